@@ -47,7 +47,10 @@ impl Notices {
         let (shard, size) = (&self.0[shard_of(one.key)], one.rule.capacity());
         // A ban reports the whole limit as used, and a fallback does not know the key's count.
         if one.verdict.outcome == Outcome::Refuse(Reason::Banned) {
-            shard.lock().ban(unix_ms, one, publish);
+            // A pause has the same reason, and is no event.
+            if one.refusal_cause().is_none() {
+                shard.lock().ban(unix_ms, one, publish);
+            }
         } else if size > 0 && !matches!(one.decided_by, DecidedBy::Fallback | DecidedBy::Switch) {
             let shares = one.limit.notify_at().iter();
             for share in shares.take_while(|it| it.is_reached(one.verdict.used, size)) {

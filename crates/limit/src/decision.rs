@@ -11,7 +11,7 @@ use crate::{
     policy::Limit,
     rule::Rule,
     units::Cost,
-    verdict::{DecidedBy, Verdict},
+    verdict::{DecidedBy, Outcome, Reason, Verdict},
 };
 
 /// The name of a node, stable across restarts: `[A-Za-z0-9._-]{1,64}`.
@@ -72,6 +72,46 @@ impl LimitDecision {
     #[must_use]
     pub fn awaits_cost(&self) -> bool {
         self.charged == Cost::ZERO && self.verdict.is_cost_pending()
+    }
+
+    /// What refused the check, where the [`Reason`] alone does not say.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn refusal_cause(&self) -> Option<RefusalCause> {
+        if self.verdict.outcome == Outcome::Refuse(Reason::Banned) {
+            let may_be_ban = self.rule.ban.is_some() || self.limit.is_block();
+            return (!may_be_ban).then_some(RefusalCause::Paused);
+        }
+        let wanted = self
+            .verdict
+            .used
+            .saturating_add(self.limit.tenant_cost()?.units());
+        // The limit's own `set_aside` gives the same reason, but only if the cost does not fit.
+        let is_share = self.verdict.outcome == Outcome::Refuse(Reason::SetAside)
+            && self.decided_by != DecidedBy::Fallback
+            && (self.rule.set_aside == 0 || wanted <= self.rule.open_capacity());
+        is_share.then_some(RefusalCause::FairShare)
+    }
+}
+
+/// A special case of a [`Reason`].
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RefusalCause {
+    /// The rest of the bucket is set aside for tenants that have used less.
+    FairShare,
+    /// A caller has paused the key. On a limit that also bans, a pause cannot be told from a ban.
+    Paused,
+}
+
+impl RefusalCause {
+    /// Its name in responses.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::FairShare => "fair_share",
+            Self::Paused => "paused",
+        }
     }
 }
 

@@ -43,6 +43,7 @@ mod rule;
 mod series;
 mod slot_set;
 mod store;
+mod tenant;
 mod units;
 mod verdict;
 
@@ -93,7 +94,13 @@ pub use self::{
 };
 
 #[doc(hidden)]
-pub use self::policy::share::Share;
+pub use self::{
+    decision::RefusalCause,
+    policy::{FairShare, share::Share},
+    receipt::{MAX_RECEIPT_TTL, ReceiptTerms},
+    store::{MAX_PAUSE, PauseError},
+    tenant::{Tenant, TenantShare, Tenants, UseCorrection},
+};
 
 #[expect(deprecated, reason = "released names stay exported")]
 pub use self::compat::{Application, Applied, Call, Counter, Merged, Settling, Writer};

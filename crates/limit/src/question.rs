@@ -41,6 +41,9 @@ pub struct CheckOptions {
     /// An ordinary check with a cost of zero only reads the counters. A reservation of zero is admitted only if there
     /// is room for one unit, and can be corrected like any other.
     pub is_reservation: bool,
+    /// The least time for which the check's receipt stays valid, up to an hour.
+    #[doc(hidden)]
+    pub receipt_ttl: Option<Nanos>,
 }
 
 /// The limits that a check is decided against.
@@ -60,6 +63,20 @@ pub enum Subject<'a> {
         /// The key's attributes; each must have a value.
         key: Attributes<'a>,
     },
+}
+
+impl<'a> Subject<'a> {
+    /// The attributes of a policy's check, or the key of an inline limit.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn attributes(&self) -> &Attributes<'a> {
+        match self {
+            Self::Policy { attributes, .. }
+            | Self::Inline {
+                key: attributes, ..
+            } => attributes,
+        }
+    }
 }
 
 /// A span of a sampled trace, identified as in W3C Trace Context. It is passed on and affects no decision.

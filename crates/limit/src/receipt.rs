@@ -13,11 +13,13 @@ use crate::{
     key::KeyHash,
     policy::spec::{CostSource, Counted},
     rule::{Algorithm, Rule},
+    tenant::Tenant,
     units::{Cost, Nanos},
     verdict::{DecidedBy, Verdict},
 };
 
-const MAX_LIFETIME: Nanos = Nanos::from_millis(3_600_000);
+/// The longest that a receipt is valid.
+pub const MAX_RECEIPT_TTL: Nanos = Nanos::from_millis(3_600_000);
 
 /// A charge, with everything needed to refund it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -143,7 +145,57 @@ impl Receipt {
             let rule = &item.charge.rule;
             rule.algorithm.refill_time().max(rule.window().span())
         });
-        lifetimes.max().unwrap_or(Nanos::ZERO).min(MAX_LIFETIME)
+        lifetimes.max().unwrap_or(Nanos::ZERO).min(MAX_RECEIPT_TTL)
+    }
+}
+
+/// What a receipt states besides its charges.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ReceiptTerms {
+    /// The lifetime that the check asked for.
+    pub ttl: Option<Nanos>,
+    /// The counter and the tenant of each charge to a limit with `fair_by`.
+    pub tenants: SmallVec<[(KeyHash, Tenant); 1]>,
+}
+
+impl ReceiptTerms {
+    #[inline]
+    #[must_use]
+    pub fn of(decision: &Decision) -> Self {
+        let mut terms = Self::default();
+        for limit in decision
+            .limits
+            .iter()
+            .filter(|limit| ChargedAt::of(limit).is_some())
+        {
+            terms.ttl = terms.ttl.or_else(|| limit.limit.receipt_ttl());
+            if let Some(tenant) = limit.limit.tenant() {
+                terms.tenants.push((limit.key, tenant));
+            }
+        }
+        terms
+    }
+
+    #[inline]
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.ttl.is_none() && self.tenants.is_empty()
+    }
+
+    #[must_use]
+    pub fn tenant_of(&self, key: KeyHash) -> Option<Tenant> {
+        self.tenants
+            .iter()
+            .find_map(|(known, tenant)| (*known == key).then_some(*tenant))
+    }
+
+    /// How long `receipt` is valid. The TTL can only lengthen [`Receipt::lifetime`].
+    #[must_use]
+    pub fn lifetime_of(&self, receipt: &Receipt) -> Nanos {
+        self.ttl
+            .unwrap_or_default()
+            .clamp(receipt.lifetime(), MAX_RECEIPT_TTL)
     }
 }
 

@@ -23,7 +23,8 @@
 //! | `shard` | The state behind one lock, and insertion within the budget |
 //! | `memory_budget` | The memory that all shards share, and which of them evicts next |
 //! | `eviction`, `clock_steps` | Which counters to drop; fixed windows after a clock correction |
-//! | `ban` | When a key is banned, for how long, and what its checks get |
+//! | `ban`, `pause` | When a key is banned or paused, for how long, and what its checks get |
+//! | `fair_share` | How tenants share one bucket |
 //! | `table`, `hash_index`, `arena` | A shard's hash table, its index and its memory |
 //! | `cell` | The stored form of a total, a foreign series or a tombstone |
 
@@ -36,9 +37,11 @@ mod cell;
 mod clock_steps;
 mod compaction;
 mod eviction;
+mod fair_share;
 mod hash_index;
 mod memory_budget;
 mod open_slots;
+mod pause;
 mod replication;
 mod shard;
 mod slot_mask;
@@ -56,10 +59,12 @@ pub use self::{
     adjust::Change,
     atomic_check::Ask,
     compaction::ClusterState,
+    pause::{MAX_PAUSE, PauseError},
     replication::urgency::{MIN_REPLICATED_WINDOW, SEND_AFTER},
 };
 use self::{
     adjust::NO_PERMIT,
+    fair_share::ShareBudget,
     memory_budget::{Budget, ReclaimOutcome},
     replication::{
         outbox::{Outbox, Signals},
@@ -162,6 +167,7 @@ pub struct Store {
     shards: Box<[PaddedShard]>,
     max_bytes: u64,
     budget: Arc<Budget>,
+    share_budget: ShareBudget,
     unix_origin: AtomicU64,
     next_permit: AtomicU64,
     sweep_cursor: AtomicUsize,
@@ -205,6 +211,7 @@ impl Store {
             shards: shards.collect(),
             max_bytes,
             budget,
+            share_budget: ShareBudget::default(),
             unix_origin: AtomicU64::new(config.unix_origin.as_nanos()),
             next_permit: AtomicU64::new(config.first_permit),
             sweep_cursor: AtomicUsize::new(0),
@@ -255,6 +262,7 @@ impl Store {
         for step in 0..shards {
             let mut shard = self.lock(first.wrapping_add(step) % SHARD_COUNT);
             dropped = dropped.saturating_add(shard.remove_expired(now));
+            shard.shares.remove_idle(&self.share_budget, now);
         }
         dropped
     }

@@ -28,7 +28,7 @@ pub enum Reason {
     QueueFull,
     /// The remaining capacity is set aside for other callers.
     SetAside,
-    /// The key is banned for its failures.
+    /// The key is banned, blocked or paused.
     Banned,
 }
 
@@ -111,6 +111,26 @@ impl Verdict {
     #[must_use]
     pub const fn is_allowed(&self) -> bool {
         matches!(self.outcome, Outcome::Allow)
+    }
+
+    /// This verdict during a ban or pause: nothing remains, and every wait lasts at least `left`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn banned_for(self, left: Nanos) -> Self {
+        // `more_after` is the wait until `remaining` grows. If units are left, that happens as the ban ends.
+        let more_after = match self.remaining {
+            0 => self.more_after,
+            1.. => Nanos::ZERO,
+        };
+        Self {
+            outcome: Outcome::Refuse(Reason::Banned),
+            used: self.used,
+            // The counter itself may demand a longer wait, for example if it is over its limit.
+            retry_after: self.retry_after.map(|wait| wait.max(left)),
+            more_after: more_after.max(left),
+            reset_after: self.reset_after.max(left),
+            ..Self::UNCOUNTED
+        }
     }
 
     /// Records that the client will report the cost later. The verdict must have charged nothing.

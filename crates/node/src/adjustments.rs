@@ -17,6 +17,7 @@ mod charge_holder;
 mod claims;
 mod counter_update;
 mod missing_counters;
+mod pause;
 mod refusal_ban;
 
 use std::sync::{Arc, Weak};
@@ -116,6 +117,10 @@ impl Adjuster {
                 let reading = self.read_counter(&routes, deadline, counter).await?;
                 let is_current = link.is_acknowledged(sequence);
                 is_current.then_some(reading).ok_or(CounterUnreachable)
+            }
+            // The charge to undo has expired, so nothing is pending.
+            Delivery::Undelivered(_) if envelope.expires <= now => {
+                self.read_counter(&routes, deadline, counter).await
             }
             Delivery::Undelivered(room) => {
                 if let Some(room) = room {

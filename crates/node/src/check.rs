@@ -193,6 +193,14 @@ impl Checker {
             ..self.new_params(now, mode_of(question, options), Purpose::Client)
         };
         let sample = (self.traffic.hot).sample(params.id.number, question, applied);
+        let is_shared = |applied: &AppliedLimit| applied.limit.fair_share().is_some();
+        if options.receipt_ttl.is_some() || applied.iter().any(is_shared) {
+            let attributes = question.subject.attributes();
+            self.set_terms(attributes, options.receipt_ttl, applied);
+            if sample.is_some() {
+                self.traffic.tenant_names.record(attributes, applied);
+            }
+        }
         let observers = Observers { sample, span };
         if charges_zero(params.mode, applied) || options.max_delay.is_some() {
             return self

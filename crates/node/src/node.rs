@@ -33,8 +33,8 @@ use std::{
 use tokio::sync::{Mutex, Semaphore, mpsc, watch};
 use tollgate_limit::{
     Action, ActionError, AmendedLimit, AppliedLimits, Ask, CheckError, CheckOptions, Cost,
-    CounterOperation, KeyHash, KeySpace, Limit, LimitSpec, Mode, Nanos, Policies, Question,
-    Receipt, Rule, SlotId, Tally,
+    CounterOperation, Decision, KeyHash, KeySpace, Limit, LimitSpec, Mode, Nanos, PauseError,
+    Policies, Question, Receipt, ReceiptTerms, Rule, SlotId, Tally,
 };
 use tollgate_wire::{identity::Phase, peer::Hello};
 
@@ -179,7 +179,32 @@ impl Node {
         receipt: Receipt,
         action: Action,
     ) -> Result<Vec<AmendedLimit>, ActionError> {
-        self.actions.act(now, receipt, action).await
+        self.act_with_terms(now, receipt, &ReceiptTerms::default(), action)
+            .await
+    }
+
+    /// As [`act`](Self::act), for a receipt with a TTL or tenants.
+    #[doc(hidden)]
+    pub async fn act_with_terms(
+        &self,
+        now: Nanos,
+        receipt: Receipt,
+        terms: &ReceiptTerms,
+        action: Action,
+    ) -> Result<Vec<AmendedLimit>, ActionError> {
+        self.actions.act(now, receipt, terms, action).await
+    }
+
+    /// Refuses a key's checks for at least `length`. Returns the time until its pause ends, within the check deadline.
+    #[doc(hidden)]
+    pub async fn pause(&self, key: KeyHash, length: Nanos) -> Result<Nanos, PauseError> {
+        self.actions.pause(key, length).await
+    }
+
+    /// Turns a delayed admission into a refusal if one of its keys has been paused since `decided_at`.
+    #[doc(hidden)]
+    pub async fn confirm_turn(&self, decided_at: Nanos, decision: &mut Decision) {
+        self.actions.confirm_turn(decided_at, decision).await;
     }
 
     /// Refunds the cost of `question`, oldest charges first, on every matching limit except concurrency
@@ -198,7 +223,7 @@ impl Node {
         Arc::clone(&self.actions).refund(now, question)
     }
 
-    /// Clears a key's counter and ban at its owner. Retries stop at the check deadline, because a late reset
+    /// Clears a key's counter, ban and pause at its owner. Retries stop at the check deadline, because a late reset
     /// would also clear later charges.
     ///
     /// # Errors

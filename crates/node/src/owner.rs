@@ -31,7 +31,8 @@ use tollgate_cluster::{
     Adjustment, Handoff, PauseWatch, ProvisionalCharges, SlotState, SlotStates,
 };
 use tollgate_limit::{
-    Ask, Change, DecidedBy, Mode, Nanos, NodeId, SlotId, SlotSet, Store, StoreConfig, Verdict,
+    Ask, Change, DecidedBy, KeyHash, Mode, Nanos, NodeId, SlotId, SlotSet, Store, StoreConfig,
+    Tenant, UseCorrection, Verdict,
 };
 use tollgate_wire::{identity::BootId, peer::Decider};
 
@@ -159,17 +160,21 @@ impl LocalNode {
     {
         let AskGroup {
             asks,
+            tenants,
             mode,
             is_provisional,
         } = group;
-        let decide = |verdicts: &mut V| match asks {
+        let decide = |verdicts: &mut V| match (asks, tenants) {
             // One key needs neither lock ordering nor a dry run.
-            [ask] => {
-                let verdict = self.store.decide_if_open(now, ask, mode);
+            ([ask], _) => {
+                let verdict = self.decide_one(now, ask, tenants.first().copied().flatten(), mode);
                 verdicts.extend(verdict);
                 verdict.is_some()
             }
-            _ => self.store.decide_all_if_open(now, asks, mode, verdicts),
+            (_, []) => self.store.decide_all_if_open(now, asks, mode, verdicts),
+            _ => self
+                .store
+                .decide_shared_if_open(now, asks, tenants, mode, verdicts),
         };
         let mut is_decided = false;
         if is_provisional {
@@ -184,6 +189,51 @@ impl LocalNode {
         }
         self.activity.mark_counter_changed();
         is_decided
+    }
+
+    /// Decides one limit, unless its slot is closed.
+    #[inline]
+    pub(crate) fn decide_one(
+        &self,
+        now: Nanos,
+        ask: &Ask,
+        tenant: Option<Tenant>,
+        mode: Mode,
+    ) -> Option<Verdict> {
+        match tenant {
+            None => self.store.decide_if_open(now, ask, mode),
+            Some(tenant) => self.store.decide_share_if_open(now, ask, tenant, mode),
+        }
+    }
+
+    /// Pauses a key, unless its slot is closed. Returns the verdict of the pause.
+    pub(crate) fn try_pause(&self, now: Nanos, key: KeyHash, length: Nanos) -> Option<Verdict> {
+        let verdict = self.store.pause_if_open(now, key, length);
+        self.activity.mark_counter_changed();
+        verdict
+    }
+
+    /// Tells a bucket's owner that `adjustment` changes what `tenant` has used.
+    pub(crate) fn correct_use(
+        &self,
+        now: Nanos,
+        routes: &Routes,
+        tenant: Tenant,
+        adjustment: &Adjustment,
+    ) {
+        let key = adjustment.ask.key;
+        let cost = i64::try_from(adjustment.ask.cost.units()).unwrap_or(i64::MAX);
+        let units = match adjustment.change {
+            Change::Charge => cost,
+            Change::GiveBack { .. } | Change::Refund | Change::RefundOf { .. } => -cost,
+            Change::Failure | Change::Reset => return,
+        };
+        let correction = UseCorrection { key, tenant, units };
+        match self.target(routes, key.slot()) {
+            Target::Local => self.store.correct_use(now, &correction),
+            Target::Peer(link) => link.correct_use(correction),
+            Target::Unavailable => {}
+        }
     }
 
     /// Whether a decision as owner of these keys is degraded, that is, possibly inexact.
@@ -231,11 +281,12 @@ impl LocalNode {
     pub(crate) fn decide_on_replica(
         &self,
         now: Nanos,
-        asks: &[Ask],
-        mode: Mode,
+        group: AskGroup<'_>,
         out: &mut impl Extend<Verdict>,
     ) {
-        self.store.decide_all(now, asks, mode, out);
+        let AskGroup { asks, mode, .. } = group;
+        self.store
+            .decide_shared(now, asks, group.tenants, mode, out);
         if mode == Mode::Consume {
             self.unreported
                 .record_replica_charges(asks.iter().map(|ask| ask.key.slot()));

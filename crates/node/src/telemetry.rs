@@ -5,6 +5,7 @@ pub(crate) mod memory_warnings;
 pub(crate) mod metrics;
 mod refusal_history;
 pub(crate) mod spans;
+mod tenant_names;
 pub(crate) mod traffic;
 
 use tollgate_limit::Nanos;

@@ -15,6 +15,8 @@ mod inspection;
 mod operator_state;
 mod reply;
 mod request;
+#[doc(hidden)]
+pub mod sharing;
 mod status;
 mod switches;
 

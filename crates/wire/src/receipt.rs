@@ -13,11 +13,12 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use tollgate_limit::{
     Charge, ChargedAt, CheckId, Cost, CostSource, Counted, Decision, HashKey, KeyHash, KeyHasher,
-    LimitDecision, MAX_LIMITS_PER_POLICY, Receipt, ReceiptItem, ReceiptItems,
+    LimitDecision, MAX_LIMITS_PER_POLICY, Nanos, Receipt, ReceiptItem, ReceiptItems, ReceiptTerms,
 };
 
 use crate::{
     codec::{self, CodecError},
+    peer::sharing::{put_tenant_of, take_tenant_of},
     rule::RawRule,
 };
 
@@ -26,6 +27,8 @@ pub const MAX_RECEIPT_TEXT: usize = 32 * 1024;
 
 /// The version of the sealed layout.
 const VERSION: u8 = 1;
+/// The same layout, followed by [`ReceiptTerms`]. Releases before 0.5.0 cannot read it, so it is used only for terms.
+const VERSION_WITH_TERMS: u8 = 2;
 /// The initial size of the encoding buffer.
 const TYPICAL_BYTES: usize = 512;
 
@@ -186,7 +189,15 @@ fn put_receipt(
         return Err(CodecError::TooLarge);
     }
     let count = u8::try_from(count).map_err(|_error| CodecError::TooLarge)?;
-    bytes.push(VERSION);
+    let terms = match contents {
+        Contents::All => ReceiptTerms::of(decision),
+        Contents::Permits => ReceiptTerms::default(),
+    };
+    bytes.push(if terms.is_empty() {
+        VERSION
+    } else {
+        VERSION_WITH_TERMS
+    });
     let head = RawReceipt {
         boot: decision.id.boot,
         number: decision.id.number,
@@ -194,7 +205,12 @@ fn put_receipt(
         items: count,
     };
     codec::put(bytes, &head)?;
-    items().try_for_each(|item| codec::put(bytes, &item))
+    items().try_for_each(|item| codec::put(bytes, &item))?;
+    if !terms.is_empty() {
+        codec::put(bytes, &terms.ttl.map(Nanos::as_nanos))?;
+        codec::put_list(bytes, MAX_LIMITS_PER_POLICY, &terms.tenants, put_tenant_of)?;
+    }
+    Ok(())
 }
 
 /// Verifies and decodes a receipt.
@@ -202,6 +218,15 @@ fn put_receipt(
 /// # Errors
 /// [`NotAReceipt`] if the text is malformed or its seal is wrong.
 pub fn open(text: &str, key: &HashKey) -> Result<Receipt, NotAReceipt> {
+    open_with_terms(text, key).map(|(receipt, _terms)| receipt)
+}
+
+/// As [`open`], with the receipt's TTL and tenants.
+///
+/// # Errors
+/// Those of [`open`].
+#[doc(hidden)]
+pub fn open_with_terms(text: &str, key: &HashKey) -> Result<(Receipt, ReceiptTerms), NotAReceipt> {
     if text.len() > MAX_RECEIPT_TEXT {
         return Err(NotAReceipt);
     }
@@ -213,13 +238,13 @@ pub fn open(text: &str, key: &HashKey) -> Result<Receipt, NotAReceipt> {
     if u64::from_le_bytes(*seal) != seal_of(body, key) {
         return Err(NotAReceipt);
     }
-    let [VERSION, body @ ..] = body else {
+    let [version @ (VERSION | VERSION_WITH_TERMS), body @ ..] = body else {
         return Err(NotAReceipt);
     };
-    read_receipt(body).map_err(|_malformed| NotAReceipt)
+    read_receipt(*version, body).map_err(|_malformed| NotAReceipt)
 }
 
-fn read_receipt(mut body: &[u8]) -> Result<Receipt, CodecError> {
+fn read_receipt(version: u8, mut body: &[u8]) -> Result<(Receipt, ReceiptTerms), CodecError> {
     let head: RawReceipt = codec::take(&mut body)?;
     if usize::from(head.items) > MAX_LIMITS_PER_POLICY {
         return Err(CodecError::Malformed);
@@ -229,15 +254,21 @@ fn read_receipt(mut body: &[u8]) -> Result<Receipt, CodecError> {
         let item = codec::take::<RawItem<'_>>(&mut body)?;
         items.push(item.into_item(head.boot)?);
     }
+    let mut terms = ReceiptTerms::default();
+    if version == VERSION_WITH_TERMS {
+        terms.ttl = codec::take::<Option<u64>>(&mut body)?.map(Nanos::new);
+        terms.tenants = codec::take_list(&mut body, MAX_LIMITS_PER_POLICY, take_tenant_of)?.into();
+    }
     codec::end(body)?;
-    Ok(Receipt {
+    let receipt = Receipt {
         id: CheckId {
             boot: head.boot,
             number: head.number,
         },
         made: head.made,
         items,
-    })
+    };
+    Ok((receipt, terms))
 }
 
 /// The MAC covers the version byte, so a receipt cannot be passed off as another version.

@@ -10,7 +10,7 @@
 
 use std::mem;
 
-use tollgate_limit::{Ask, Cost, KeyHash, Nanos, Outcome, Rule, Share, Verdict};
+use tollgate_limit::{Ask, Cost, KeyHash, Nanos, Outcome, Reason, Rule, Share, Verdict};
 
 use super::key_map::KeyMap;
 use crate::sabotage::NodeMutant;
@@ -268,7 +268,7 @@ struct Reading {
     sent_at: Nanos,
     /// At most the capacity.
     used: u64,
-    /// By this instant, any usage beyond the capacity has expired.
+    /// By this instant, any usage beyond the capacity has expired, and any pause has ended.
     fits_at: Nanos,
     /// When `used` first falls, and when it reaches zero.
     falls_at: Nanos,
@@ -288,10 +288,11 @@ impl Reading {
 
     fn of(response: &OwnerResponse, capacity: u64) -> Option<Self> {
         let (verdict, sent_at) = (response.verdict?, response.sent_at);
+        let is_paused = verdict.outcome == Outcome::Refuse(Reason::Banned);
         Some(Self {
             sent_at,
             used: verdict.used.min(capacity),
-            fits_at: match verdict.used > capacity {
+            fits_at: match is_paused || verdict.used > capacity {
                 true => response.received_at.saturating_add(verdict.more_after),
                 false => Nanos::ZERO,
             },

@@ -8,6 +8,9 @@
 //!
 //! INV-DENIAL-SOUND: absent refunds, the owner would refuse every check that the cache refuses. `CachedRefusal` decides
 //! which checks one refusal covers, and for how long.
+//!
+//! With `fair_by`, the caller passes a key for each tenant. Another tenant's charge can then end a refusal early, as a
+//! refund can.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

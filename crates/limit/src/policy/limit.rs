@@ -9,6 +9,8 @@
 //!
 //! A limit is *configured* in the policy file, sent *inline* with a check, or *internal* to the node.
 
+mod check_terms;
+mod fair_share;
 mod inspection;
 mod key_builder;
 mod on_missing;
@@ -17,16 +19,17 @@ mod refusal_ban;
 
 use std::{borrow::Cow, sync::Arc};
 
-pub use self::inspection::LimitDescription;
-pub(super) use self::{
-    key_builder::{KeyBuilder, PartialKey},
-    overridden_rule::rule_with_limit,
-};
 use self::{
+    check_terms::CheckTerms,
     key_builder::{KeySettings, LimitIdentity, Origin},
     on_missing::OnMissing,
     overridden_rule::Overridden,
     refusal_ban::compile_refusal_ban,
+};
+pub use self::{fair_share::FairShare, inspection::LimitDescription};
+pub(super) use self::{
+    key_builder::{KeyBuilder, PartialKey},
+    overridden_rule::rule_with_limit,
 };
 use crate::{
     key::{HashKey, KeyHash, KeyHasher},
@@ -59,6 +62,8 @@ pub struct Limit {
     tally: Arc<Tally>,
     /// Set only in a copy that an operator's override makes for one check.
     overridden: Option<Overridden>,
+    /// Set only in a copy for one check that has a tenant or a receipt TTL.
+    terms: Option<CheckTerms>,
 }
 
 /// The parts of a limit that no override changes. Sharing them makes a copy cheap.
@@ -80,6 +85,7 @@ struct Shared {
     tolerance: Option<Share>,
     notify_at: Vec<Share>,
     is_metered: bool,
+    fair_share: Option<Box<FairShare>>,
 }
 
 /// How a limit applies to a check: its counter, its rule, and what the check costs.
@@ -144,6 +150,7 @@ impl Limit {
     ) -> Result<Self, SpecError> {
         validate_name("name", &spec.name)?;
         validate_key(&spec.key)?;
+        fair_share::validate(&spec, &options)?;
         share::validate(&spec, &options)?;
         let rules = RuleSelector::compile(&spec, &options)?;
         let refusal_ban_rule = compile_refusal_ban(&rules.tiers, &options)?;
@@ -170,10 +177,11 @@ impl Limit {
             routes: matcher.routes(),
             ipv4_prefix: options.ipv4_prefix.unwrap_or(32),
             ipv6_prefix: spec.ipv6_prefix,
-            attribute_rules: options.rules,
+            attribute_rules: Arc::clone(&options.rules),
         };
         let key_builder = KeyBuilder::new(&identity, key_settings, hash_key);
         let shared = Shared {
+            fair_share: FairShare::compile(&options, &key_builder)?,
             name: spec.name,
             origin,
             on_missing,
@@ -197,6 +205,7 @@ impl Limit {
             falls_back_in_minority: options.falls_back_in_minority,
             tally: Arc::default(),
             overridden: None,
+            terms: None,
         })
     }
 
@@ -249,6 +258,11 @@ impl Limit {
             .chain(self.rules.attributes())
             .chain(self.cost_attributes())
             .chain(self.key().iter().map(String::as_str))
+            .chain(
+                self.fair_share()
+                    .into_iter()
+                    .flat_map(FairShare::attributes),
+            )
     }
 
     /// The attributes that its cost is made of.

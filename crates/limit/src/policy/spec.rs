@@ -77,6 +77,12 @@ pub struct LimitOptions {
     /// Whether events report each key's usage.
     #[doc(hidden)]
     pub is_metered: bool,
+    /// The attributes that identify a tenant, if tenants share the limit fairly.
+    #[doc(hidden)]
+    pub fair_by: Option<Vec<String>>,
+    /// The tenants' weights. Only [`LimitNumber::By`] is valid.
+    #[doc(hidden)]
+    pub fair_weight: Option<LimitNumber>,
 }
 
 // Nodes compare their policies by a hash of this output. The options that 0.2.0 lacks appear only
@@ -108,6 +114,8 @@ impl fmt::Debug for LimitOptions {
             Some(&self.notify_at).filter(|it| !it.is_empty()),
         );
         set(out, "meter", self.is_metered.then_some(true));
+        set(out, "fair_by", self.fair_by.as_ref());
+        set(out, "fair_weight", self.fair_weight.as_ref());
         out.finish()
     }
 }

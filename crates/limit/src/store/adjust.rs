@@ -17,6 +17,7 @@ use super::{
         length,
         total::{self, Written},
     },
+    pause,
     replication::{retirement, sum, tombstones},
     shard::{Shard, insert},
     slot_mask::SlotMask,
@@ -72,7 +73,7 @@ pub enum Change {
     Charge,
     /// Counts the cost as failures. If the rule has a ban, reaching the limit bans the key.
     Failure,
-    /// Deletes all counts of the key, and its ban.
+    /// Deletes all counts of the key, and lifts its ban and its pause.
     Reset,
 }
 
@@ -104,6 +105,8 @@ pub(super) fn apply(shard: &mut Shard, now: Nanos, ask: &Ask, change: Change, pe
         }
         Change::Reset => {
             reset(shard, clock, ask.key);
+            reset(shard, clock, pause::key_of(ask.key));
+            shard.shares.reset(ask.key);
             true
         }
     }

@@ -5,7 +5,7 @@
 //!
 //! Only [`Shard::decide`] charges. It takes these steps for one limit:
 //!
-//! 1. If the key is banned, refuse.
+//! 1. If the key is banned or paused, refuse.
 //! 2. If the key has just moved to another node, make the counts that were handed over read-only.
 //! 3. Find the total, and make it ready for a write.
 //! 4. Run the algorithm on the total. If there is no total, create one only if the check charges.
@@ -149,7 +149,14 @@ impl<'a> LockedShards<'a> {
         Some(guard)
     }
 
-    fn shard_mut(&mut self, key: KeyHash) -> Option<&mut Shard> {
+    pub(super) fn are_open(&self, asks: &[Ask]) -> bool {
+        asks.iter().all(|ask| {
+            self.shard(ask.key)
+                .is_some_and(|shard| shard.slots.is_open(ask.key))
+        })
+    }
+
+    pub(super) fn shard_mut(&mut self, key: KeyHash) -> Option<&mut Shard> {
         let position = self.position(key)?;
         let (_, guard) = self.guards.get_mut(position)?;
         Some(guard)
@@ -232,9 +239,9 @@ impl Shard {
 
     /// Whether one limit would admit a check. Cheaper than `preview`: it computes no wait times.
     pub(super) fn would_admit(&self, now: Nanos, ask: &Ask, pending: Cost) -> bool {
-        let is_banned = ask.rule.ban.is_some()
-            && ban::remaining_for_key(&self.table, now, ask.key) > Nanos::ZERO;
-        !is_banned && self.outcome_ignoring_ban(self.clock(now), ask, pending) == Outcome::Allow
+        let at = self.clock(now);
+        ban::refusal(self, at, ask, pending).is_none()
+            && self.outcome_ignoring_ban(at, ask, pending) == Outcome::Allow
     }
 
     /// The verdict of a peek for one unit, or `None` if the key has no usage and no ban.

@@ -7,7 +7,7 @@ mod state;
 
 use self::state::begin;
 pub(super) use self::state::{
-    MAX_LEVEL, WORDS, end, is_valid, level, level_zero_at, merge, remaining,
+    MAX_LEVEL, WORDS, end, extend, is_valid, level, level_zero_at, merge, remaining,
 };
 use super::{
     Ask,
@@ -16,6 +16,7 @@ use super::{
         self, CounterId, Part, Role, foreign,
         total::{self, NewTotal, Written},
     },
+    pause,
     replication::tombstones,
     shard::{Shard, insert},
     table::Table,
@@ -27,10 +28,10 @@ use crate::{
     key::KeyHash,
     rule::{Ban, Rule},
     units::{Cost, Nanos},
-    verdict::{Outcome, Reason, Verdict},
+    verdict::Verdict,
 };
 
-/// The verdict for a banned key, whatever its count: nothing remains, and every wait lasts at least until the ban ends.
+/// The verdict for a banned or paused key, whatever its count.
 /// `pending` is what earlier limits of the same check will charge to the counter.
 #[inline]
 pub(super) fn refusal(
@@ -39,28 +40,22 @@ pub(super) fn refusal(
     ask: &Ask,
     pending: Cost,
 ) -> Option<Verdict> {
+    if !shard.table.has_bans() {
+        return None;
+    }
     // Only a rule with a ban looks for one.
-    ask.rule.ban?;
-    let ban_left = remaining_for_key(&shard.table, at.now, ask.key);
-    (ban_left > Nanos::ZERO).then(|| {
-        // The counter itself may demand a longer wait than the ban, for example if it is over its limit.
-        let unbanned = shard.verdict_ignoring_ban(at, ask, pending);
-        // `more_after` is the wait until `remaining` grows. If units are left, that happens as the ban ends.
-        let more_after = match unbanned.remaining {
-            0 => unbanned.more_after,
-            1.. => Nanos::ZERO,
-        };
-        Verdict {
-            outcome: Outcome::Refuse(Reason::Banned),
-            used: unbanned.used.max(ask.rule.capacity()),
-            remaining: 0,
-            retry_after: unbanned.retry_after.map(|wait| wait.max(ban_left)),
-            more_after: more_after.max(ban_left),
-            reset_after: unbanned.reset_after.max(ban_left),
-            delay: Nanos::ZERO,
-            // This tells a refund where the charge went, and nothing was charged.
-            charged_slice: 0,
+    let ban_left = ask.rule.ban.map_or(Nanos::ZERO, |_| {
+        remaining_for_key(&shard.table, at.now, ask.key)
+    });
+    let left = ban_left.max(pause::remaining(&shard.table, at.now, ask.key));
+    (left > Nanos::ZERO).then(|| {
+        let mut verdict = shard
+            .verdict_ignoring_ban(at, ask, pending)
+            .banned_for(left);
+        if ban_left > Nanos::ZERO {
+            verdict.used = verdict.used.max(ask.rule.capacity());
         }
+        verdict
     })
 }
 
@@ -88,7 +83,20 @@ fn begin_ban(shard: &mut Shard, clock: ClockReading, key: KeyHash, rule: &Rule, 
     for part in [Part::Charges, Part::Failures] {
         tombstones::delete_counter(shard, clock, CounterId::new(key, rule, part));
     }
-    let (now, id) = (clock.now, CounterId::ban(key));
+    write(shard, clock.now, key, rule, |words| {
+        begin(words, terms, clock.now);
+    });
+}
+
+/// Stores the words that `change` makes of a key's bans in all stores.
+pub(super) fn write(
+    shard: &mut Shard,
+    now: Nanos,
+    key: KeyHash,
+    rule: &Rule,
+    change: impl Fn(&mut [u64]),
+) {
+    let id = CounterId::ban(key);
     let earlier_bans = of_key(&shard.table, now, key).unwrap_or_default();
     if shard.table.total(id).is_none() {
         let new = NewTotal {
@@ -105,7 +113,7 @@ fn begin_ban(shard: &mut Shard, clock: ClockReading, key: KeyHash, rule: &Rule, 
         if let Some(words) = state.words.get_mut(..WORDS) {
             words.copy_from_slice(&earlier_bans);
         }
-        begin(state.words, terms, now);
+        change(state.words);
         *state.updated_at = now.max(*state.updated_at);
         // A large charge is sent to the other stores at once, so report the largest. No count changes.
         Written::Charge(u64::MAX)

@@ -47,11 +47,7 @@ impl Store {
         out: &mut impl Extend<Verdict>,
     ) -> bool {
         let mut locked = LockedShards::new(self, now, asks);
-        let is_open = |ask: &Ask| {
-            let shard = locked.shard(ask.key);
-            shard.is_some_and(|shard| shard.slots.is_open(ask.key))
-        };
-        let are_open = asks.iter().all(is_open);
+        let are_open = locked.are_open(asks);
         if are_open {
             self.decide_locked(&mut locked, now, asks, mode, out);
         }

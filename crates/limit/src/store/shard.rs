@@ -37,6 +37,7 @@ use super::{
     clock_steps::ClockSteps,
     compaction::ClusterState,
     eviction::{DropCounts, Evictor, class::is_unexpired_total, victim_cache::VictimCache},
+    fair_share::ShareTables,
     memory_budget::{Budget, Priority},
     replication::{
         outbox::{Outbox, QueueBounds},
@@ -83,6 +84,8 @@ pub(super) struct Shard {
     pub(super) compactions: u64,
     /// How often counts from another store were rejected. For statistics only.
     pub(super) refused_series: u64,
+    /// The recent use of each tenant of the buckets with `fair_by`.
+    pub(super) shares: ShareTables,
 }
 
 impl Shard {
@@ -111,6 +114,7 @@ impl Shard {
             last_refund_at: Nanos::ZERO,
             compactions: 0,
             refused_series: 0,
+            shares: ShareTables::default(),
         }
     }
 

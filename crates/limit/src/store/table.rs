@@ -10,7 +10,7 @@ use smallvec::SmallVec;
 use super::{
     arena::{Arena, Handle},
     cell::{
-        self, CounterId, Role,
+        self, CounterId, Identity, Role,
         foreign::{self, OwnedSeries},
     },
     hash_index::Index,
@@ -26,6 +26,8 @@ pub(super) const INLINE_CELLS: usize = 8;
 #[repr(C)]
 pub(super) struct Table {
     index: Index,
+    /// The cells of bans and pauses, in any role.
+    ban_count: usize,
     /// One arena for each cell length that was ever needed, even if it is empty now.
     arenas: SmallVec<[Arena; 1]>,
     foreign_count: usize,
@@ -73,6 +75,10 @@ impl Table {
     pub(super) const fn total_count(&self) -> usize {
         let others = self.foreign_count.saturating_add(self.tombstone_count);
         self.len().saturating_sub(others)
+    }
+
+    pub(super) const fn has_bans(&self) -> bool {
+        self.ban_count > 0
     }
 
     pub(super) const fn foreign_count(&self) -> usize {
@@ -366,6 +372,7 @@ impl Table {
         let index = arena.push(max_bytes.saturating_sub(bytes));
         if let Some(cell) = arena.cell_mut(index) {
             init(cell);
+            self.ban_count = self.ban_count.saturating_add(is_ban(cell).into());
             match cell::role(cell) {
                 Role::Total => {}
                 Role::Foreign => self.foreign_count = self.foreign_count.saturating_add(1),
@@ -388,6 +395,7 @@ impl Table {
             return;
         };
         let (hash, role, version) = (cell::hash_of(cell), cell::role(cell), cell::version(cell));
+        self.ban_count = self.ban_count.saturating_sub(is_ban(cell).into());
         let arenas = &self.arenas;
         self.index
             .remove(hash, handle, |other| hash_at(arenas, other));
@@ -551,6 +559,10 @@ impl Table {
     pub(super) fn assert_invariants(&self) {
         let in_arenas: usize = self.arenas.iter().map(Arena::len).sum();
         assert_eq!(self.len(), in_arenas);
+        assert_eq!(
+            self.ban_count,
+            self.cells().filter(|(_, cell)| is_ban(cell)).count()
+        );
         for (handle, cell) in self.cells() {
             let found = self.index.find(cell::hash_of(cell), |it| it == handle);
             assert_eq!(found, Some(handle), "every cell has a handle");
@@ -567,6 +579,10 @@ impl Table {
 /// Whether a cell holds counts, as a total or a foreign series does.
 fn is_live(cell: &[u64]) -> bool {
     cell::role(cell) != Role::Tombstone
+}
+
+fn is_ban(cell: &[u64]) -> bool {
+    Identity::of_cell(cell) == Some(Identity::BAN)
 }
 
 fn cell_at(arenas: &[Arena], handle: Handle) -> Option<&[u64]> {

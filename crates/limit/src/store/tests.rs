@@ -4,6 +4,7 @@ mod adjustments;
 mod algorithms;
 mod bans;
 mod definitions;
+mod fair_share;
 pub(super) mod properties;
 mod rule_options;
 

@@ -23,8 +23,8 @@ use std::{
 use futures_util::future::join_all;
 use tollgate_cluster::{Adjustment, AdjustmentEnvelope};
 use tollgate_limit::{
-    Action, ActionError, AmendedLimit, AppliedLimits, Ask, Change, CheckError, Cost, KeyHash,
-    Nanos, Question, Receipt, Rule, SpecError,
+    Action, ActionError, Algorithm, AmendedLimit, AppliedLimits, Ask, Change, CheckError, Cost,
+    Decision, KeyHash, Nanos, Question, Receipt, ReceiptTerms, Rule, SpecError,
 };
 
 use super::{
@@ -46,13 +46,13 @@ use crate::{
 
 #[derive(Debug)]
 pub(crate) struct Actions {
-    checker: Arc<Checker>,
+    pub(super) checker: Arc<Checker>,
     pub(super) adjuster: Arc<Adjuster>,
     pub(super) claims: Claims,
     pub(super) clock: TokioClock,
     pub(crate) observer: OnceLock<Arc<dyn CorrectionObserver>>,
     /// How long a client waits for its response at most.
-    longest_wait: Nanos,
+    pub(super) longest_wait: Nanos,
 }
 
 /// When an action was requested, and when its response is due.
@@ -85,21 +85,23 @@ impl Actions {
         self: &Arc<Self>,
         now: Nanos,
         receipt: Receipt,
+        terms: &ReceiptTerms,
         action: Action,
     ) -> Result<Vec<AmendedLimit>, ActionError> {
         // The operator's kill switch disables all counting.
         if self.checker.switches.is_killed() {
             return Ok(Vec::new());
         }
-        let updates = updates_for(&receipt, &action, self.adjuster.local.boot)?;
+        let updates = updates_for(&receipt, terms, &action, self.adjuster.local.boot)?;
         if updates.is_empty() {
             return Ok(Vec::new());
         }
         let room = self.reserve_room(&updates)?;
         let timing = self.receipt_timing(now, &receipt);
+        let lifetime = terms.lifetime_of(&receipt);
         // An expired receipt gets the same error as one that is not recognised. This age is in whole seconds, and a
         // receipt is still accepted in the second in which it equals the lifetime.
-        if action != Action::Release && timing.min_charge_age > receipt.lifetime() {
+        if action != Action::Release && timing.min_charge_age > lifetime {
             return Err(ActionError::Unknown);
         }
         if self.adjuster.may_lack_charge(now, &updates) {
@@ -112,6 +114,7 @@ impl Actions {
         let unclaimed = UnclaimedAction {
             timing,
             receipt,
+            lifetime,
             updates,
             room,
         };
@@ -132,6 +135,8 @@ impl Actions {
     > {
         let mut applied = AppliedLimits::new();
         (self.checker).select(now, question, Intent::Refund, &mut applied)?;
+        self.checker
+            .set_terms(question.subject.attributes(), None, &mut applied);
         let updates = updates_without_receipt(&applied);
         Ok(async move {
             let room = self.reserve_room(&updates)?;
@@ -145,6 +150,26 @@ impl Actions {
             }
             Ok(self.apply_all(timing, updates, room).await)
         })
+    }
+
+    /// Returns the charges and permits of a check that was decided at `decided_at`, and whose turn has passed unused.
+    /// Its caller never got the receipt, so this needs no claim. A refund that fails only over-counts.
+    pub(super) async fn withdraw(&self, decided_at: Nanos, decision: &Decision) {
+        let receipt = Receipt::of(decision, self.clock.unix_seconds(decided_at));
+        let terms = ReceiptTerms::of(decision);
+        let updates = [Action::Release, Action::Refund].map(|action| {
+            updates_for(&receipt, &terms, &action, self.adjuster.local.boot).unwrap_or_default()
+        });
+        // A leaky bucket keeps the charge. The queued checks keep their turns, so a refund would give one out twice.
+        let is_turn = |update: &CounterUpdate| {
+            matches!(update.charge.rule.algorithm, Algorithm::LeakyBucket(_))
+        };
+        let (turns, others): (Updates, Updates) = updates.into_iter().flatten().partition(is_turn);
+        self.report(&turns);
+        if let Ok(room) = self.reserve_room(&others) {
+            let timing = self.receipt_timing(self.clock.now(), &receipt);
+            self.apply_all(timing, others, room).await;
+        }
     }
 
     /// Empties a counter at its owner. A reset that cannot be delivered is not retried.
@@ -184,16 +209,20 @@ impl Actions {
         updates: Updates,
         mut room: BacklogRoom,
     ) -> Vec<AmendedLimit> {
-        if let Some(observer) = self.observer.get() {
-            let policies = self.checker.policies.load();
-            for update in &updates {
-                update.report_to(&**observer, &policies);
-            }
-        }
+        self.report(&updates);
         let places = iter::from_fn(|| room.split());
         let applying =
             iter::zip(updates, places).map(|(update, place)| self.apply_one(timing, update, place));
         join_all(applying.collect::<Vec<_>>()).await
+    }
+
+    fn report(&self, updates: &Updates) {
+        if let Some(observer) = self.observer.get() {
+            let policies = self.checker.policies.load();
+            for update in updates {
+                update.report_to(&**observer, &policies);
+            }
+        }
     }
 
     /// Changes one counter, or only reads it if it is settled at the charged cost. Returns the client's response.
@@ -224,6 +253,14 @@ impl Actions {
         // A refusal that this node has cached may no longer be true.
         self.checker.negative_cache().forget(adjustment.ask.key);
         let expires = now.saturating_add(adjustment.life_left(timing.min_charge_age));
+        if let Some(tenant) = update.tenant.filter(|_| expires > now) {
+            self.checker
+                .negative_cache()
+                .forget(tenant.part_of(adjustment.ask.key));
+            adjuster
+                .local
+                .correct_use(now, &adjuster.routes.load(), tenant, &adjustment);
+        }
         let envelope = AdjustmentEnvelope::new(adjustment, expires, update.charged_by);
         let for_owner = match update.holder {
             ChargeHolder::Standby if is_charge_still_at_standby(adjuster, &envelope) => {

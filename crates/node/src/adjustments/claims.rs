@@ -97,13 +97,18 @@ impl Claims {
     }
 
     /// Marks a receipt as used. Fails with [`ActionError::Used`] if it already was.
-    async fn claim(&self, now: Nanos, receipt: &Receipt) -> Result<Claim, ActionError> {
+    async fn claim(
+        &self,
+        now: Nanos,
+        receipt: &Receipt,
+        lifetime: Nanos,
+    ) -> Result<Claim, ActionError> {
         let mut key = Attributes::new();
         key.insert(ID, receipt.id.to_string())
             .map_err(|_never| ActionError::Unknown)?;
         let question = Question {
             subject: Subject::Inline {
-                limit: Arc::clone(self.limit_for(receipt.lifetime())),
+                limit: Arc::clone(self.limit_for(lifetime)),
                 key,
             },
             cost: Cost::ONE,
@@ -153,6 +158,8 @@ pub(super) struct UnclaimedAction {
     /// The timing of the client's request.
     pub(super) timing: Timing,
     pub(super) receipt: Receipt,
+    /// How long the receipt is valid.
+    pub(super) lifetime: Nanos,
     pub(super) updates: Updates,
     pub(super) room: BacklogRoom,
 }
@@ -163,7 +170,11 @@ impl UnclaimedAction {
         self,
         actions: Arc<Actions>,
     ) -> Result<Vec<AmendedLimit>, ActionError> {
-        match actions.claims.claim(self.timing.now, &self.receipt).await? {
+        match actions
+            .claims
+            .claim(self.timing.now, &self.receipt, self.lifetime)
+            .await?
+        {
             Claim::First => Ok(actions
                 .apply_all(self.timing, self.updates, self.room)
                 .await),
@@ -202,11 +213,15 @@ impl UnclaimedAction {
             timing.min_charge_age = timing
                 .min_charge_age
                 .max(self.timing.min_charge_age.saturating_add(waited));
-            if timing.min_charge_age >= self.receipt.lifetime() {
+            if timing.min_charge_age >= self.lifetime {
                 debug!("a receipt expired before it could be claimed");
                 return;
             }
-            match actions.claims.claim(now, &self.receipt).await {
+            match actions
+                .claims
+                .claim(now, &self.receipt, self.lifetime)
+                .await
+            {
                 Ok(Claim::First) => {
                     let applied = actions.apply_all(timing, self.updates, self.room);
                     drop(applied.await);

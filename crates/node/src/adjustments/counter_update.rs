@@ -16,7 +16,7 @@ use smallvec::SmallVec;
 use tollgate_cluster::Adjustment;
 use tollgate_limit::{
     Action, ActionError, Algorithm, AmendedLimit, AppliedLimit, Ask, Change, Cost, Counted, Ending,
-    KeyHash, Nanos, Policies, Receipt, ReceiptItem,
+    KeyHash, Nanos, Policies, Receipt, ReceiptItem, ReceiptTerms, Tenant,
 };
 use tollgate_wire::identity::BootId;
 
@@ -44,6 +44,7 @@ pub(super) struct CounterUpdate {
     /// The counter's key and rule, and the cost that was charged.
     pub(super) charge: Ask,
     pub(super) holder: ChargeHolder,
+    pub(super) tenant: Option<Tenant>,
     /// `None` if the counter is only read.
     pub(super) adjustment: Option<Adjustment>,
     /// For a rollback, the boot that made the charge. Only that boot can identify it.
@@ -58,6 +59,7 @@ impl CounterUpdate {
             limit_name: applied.limit.name().into(),
             charge: ask,
             holder: ChargeHolder::Owner,
+            tenant: applied.limit.tenant(),
             adjustment: (ask.cost > Cost::ZERO).then_some(Adjustment { ask, change }),
             charged_by: None,
         }
@@ -99,6 +101,7 @@ impl CounterUpdate {
 /// The updates that an action requires, if the process `own_boot` carries it out.
 pub(super) fn updates_for(
     receipt: &Receipt,
+    terms: &ReceiptTerms,
     action: &Action,
     own_boot: BootId,
 ) -> Result<Updates, ActionError> {
@@ -127,6 +130,7 @@ pub(super) fn updates_for(
             limit_name: item.limit.as_str().into(),
             charge: ask_of(item, item.charge.cost),
             holder,
+            tenant: terms.tenant_of(item.charge.key),
             adjustment,
             charged_by: is_rollback.then_some(BootId(item.charge.boot)),
         });

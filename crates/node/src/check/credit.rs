@@ -357,6 +357,7 @@ impl PendingReading {
         let peek = PeerCheck {
             group: AskGroup {
                 asks: &[one_unit_of(charge)],
+                tenants: &[],
                 mode: Mode::Peek,
                 is_provisional: false,
             },

@@ -223,7 +223,8 @@ impl Dispatcher {
         }
         if !here.is_empty() {
             let asks = check.asks(&here);
-            let group = check.params.group(&asks, Finality::Final);
+            let tenants = check.tenants(&here);
+            let group = check.params.group(&asks, &tenants, Finality::Final);
             match decide_as_standby(local, now, routes, group, Replica::MayBeCurrent) {
                 GroupOutcome::Undecided => without_standby.append(&mut here),
                 outcome @ (GroupOutcome::Decided { .. } | GroupOutcome::Split(_)) => {
@@ -252,6 +253,7 @@ impl Dispatcher {
                 link: Arc::clone(group.link),
                 route: group.route,
                 asks: check.asks(&group.limits),
+                tenants: check.tenants(&group.limits),
                 finality,
             };
             match self.forwarder.send(params.now, &forward, None) {

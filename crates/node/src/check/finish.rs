@@ -7,7 +7,9 @@
 use std::sync::Arc;
 
 use tollgate_cluster::{Adjustment, ChargeSource};
-use tollgate_limit::{Charge, DecidedBy, Decision, LimitDecision, Mode, Nanos, NodeId};
+use tollgate_limit::{
+    AppliedLimit, Charge, DecidedBy, Decision, LimitDecision, Mode, Nanos, NodeId,
+};
 use tollgate_wire::identity::BootId;
 
 use super::{
@@ -44,9 +46,15 @@ impl Finisher {
         let on_charge = |source, node: &NodeId, charge: Charge| match (source, is_refused) {
             (ChargeSource::Credit, false) => self.credit.commit(now, charge.key, charge.cost),
             (ChargeSource::Credit, true) => self.credit.accounts.release(charge.key, charge.cost),
-            (ChargeSource::Store, true) => self.roll_back_in_store(now, age, &charge),
+            (ChargeSource::Store, true) => {
+                self.roll_back_in_store(now, age, &charge);
+                self.roll_back_use(now, &check.applied, &charge);
+            }
             (ChargeSource::Fallback, true) => self.roll_back_on_fallback(now, age, &charge),
-            (ChargeSource::Peer, true) => self.roll_back_at_peer(now, age, &charge, node),
+            (ChargeSource::Peer, true) => {
+                self.roll_back_at_peer(now, age, &charge, node);
+                self.roll_back_use(now, &check.applied, &charge);
+            }
             (ChargeSource::Nowhere, true) | (_, false) => {}
         };
         let limits = check
@@ -69,6 +77,17 @@ impl Finisher {
             local.unreported.record_replica_rollback(slot);
         }
         local.activity.mark_counter_changed();
+    }
+
+    /// Takes a charge out of its tenant's use, if its limit has `fair_by`.
+    fn roll_back_use(&self, now: Nanos, applied: &[AppliedLimit], charge: &Charge) {
+        let charged = applied.iter().find(|applied| applied.key == charge.key);
+        if let Some(tenant) = charged.and_then(|applied| applied.limit.tenant()) {
+            self.cache.forget(tenant.part_of(charge.key));
+            let rollback = Adjustment::rollback_of(charge, Nanos::ZERO);
+            self.local
+                .correct_use(now, &self.routes.load(), tenant, &rollback);
+        }
     }
 
     fn roll_back_on_fallback(&self, now: Nanos, age: Nanos, charge: &Charge) {

@@ -7,7 +7,7 @@
 use std::{borrow::Cow, sync::Arc};
 
 use tollgate_cluster::{ChargeSource, Failure, LimitVerdict, OwnerResponse};
-use tollgate_limit::{DecidedBy, Nanos, NodeId, Verdict};
+use tollgate_limit::{DecidedBy, Nanos, NodeId, Tenants, Verdict};
 use tollgate_wire::{
     identity::BootId,
     peer::{Decider, Route},
@@ -51,12 +51,22 @@ pub(super) struct Forward {
     pub(super) link: Arc<Link>,
     pub(super) route: Route,
     pub(super) asks: Asks,
+    pub(super) tenants: Tenants,
     pub(super) finality: Finality,
 }
 
 impl Forward {
     pub(super) fn group(&self) -> AskGroup<'_> {
-        self.params.group(&self.asks, self.finality)
+        self.params.group(&self.asks, &self.tenants, self.finality)
+    }
+
+    /// The asks under the keys by which their refusals are cached. One tenant's refusal says nothing about another.
+    fn asks_by_tenant(&self) -> Asks {
+        let mut asks = self.asks.clone();
+        for (ask, tenant) in asks.iter_mut().zip(&self.tenants) {
+            ask.key = tenant.map_or(ask.key, |tenant| tenant.part_of(ask.key));
+        }
+        asks
     }
 
     /// Addresses further attempts to the standby. They carry the id of the `unanswered` request to the owner, or an id
@@ -167,6 +177,8 @@ impl Forwarder {
         let (sent_at, asks) = (forward.params.now, forward.asks.as_slice());
         let is_exact = by.role == DecidedBy::Owner && !by.is_degraded;
         if is_exact {
+            let by_tenant = (!forward.tenants.is_empty()).then(|| forward.asks_by_tenant());
+            let asks = by_tenant.as_deref().unwrap_or(asks);
             let refusals = &self.cache.refusals;
             refusals.handle_answers(sent_at, now, (asks, verdicts), by.is_provisional);
         }

@@ -61,7 +61,7 @@ pub(super) fn decide_as_standby(
     }
     let degraded = replica == Replica::Stale || !local.is_replica_exact(routes, group.asks);
     let mut verdicts = SmallVec::<[Verdict; 2]>::new();
-    local.decide_on_replica(now, group.asks, group.mode, &mut verdicts);
+    local.decide_on_replica(now, group, &mut verdicts);
     let verdicts = verdicts
         .iter()
         .map(|verdict| own_verdict(local, *verdict, DecidedBy::Standby, degraded));

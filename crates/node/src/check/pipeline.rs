@@ -122,7 +122,7 @@ impl Pipeline {
             return None;
         }
         // The store is open only for the keys that this node decides as owner.
-        let verdict = local.store.decide_if_open(now, &ask, mode)?;
+        let verdict = local.decide_one(now, &ask, only.limit.tenant(), mode)?;
         local.activity.mark_counter_changed();
         let is_charged = mode == Mode::Consume && verdict.is_allowed();
         let applied = applied.pop()?;
@@ -188,12 +188,14 @@ impl Pipeline {
         let now = check.params.now;
         if !plan.local().is_empty() {
             let asks = check.asks(plan.local());
+            let tenants = check.tenants(plan.local());
             // A peer's refusal of another limit would roll these charges back.
             let finality = match plan.has_remote() {
                 true => Finality::Provisional,
                 false => Finality::Final,
             };
-            match decide_as_owner(&self.local, now, check.params.group(&asks, finality)) {
+            let group = check.params.group(&asks, &tenants, finality);
+            match decide_as_owner(&self.local, now, group) {
                 Some(outcome) => self
                     .fallback
                     .record_or_decide(now, check, plan.local(), outcome),
@@ -220,7 +222,8 @@ impl Pipeline {
         // with the later checks of its key cannot wait either, because they would overtake it.
         let may_wait = check.applied.len() == 1 && now < deadline && !check.params.is_ordered;
         for &limit in plan.remote().flat_map(|group| group.limits) {
-            let ask = check.applied[limit].ask();
+            let mut ask = check.applied[limit].ask();
+            ask.key = check.applied[limit].limit.refusal_key(ask.key);
             match self.cache.refusals.lookup_or_probe(now, deadline, &ask) {
                 CacheLookup::Denied(verdict) => {
                     let refusal = exact_verdict(&self.local, verdict, DecidedBy::Cached);

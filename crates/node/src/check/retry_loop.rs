@@ -278,10 +278,18 @@ impl<'a> Retry<'a> {
     /// The group's requests in doubt stay with `self`. No part uses their charges, so `self` has all of them rolled
     /// back.
     async fn ask_apart(&self, to: SplitTo) -> GroupOutcome {
-        let parts = self.forward.asks.iter().map(|ask| async move {
+        let asks = self.forward.asks.iter().enumerate();
+        let parts = asks.map(|(index, ask)| async move {
             let mut part = Forward {
                 link: Arc::clone(&self.forward.link),
                 asks: Asks::from_slice(&[*ask]),
+                tenants: self
+                    .forward
+                    .tenants
+                    .get(index)
+                    .copied()
+                    .into_iter()
+                    .collect(),
                 // If another part is refused, this part's charge will be rolled back.
                 finality: Finality::Provisional,
                 ..*self.forward

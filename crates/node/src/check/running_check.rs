@@ -6,7 +6,7 @@
 
 use smallvec::SmallVec;
 use tollgate_cluster::{ChargeSource, Combiner, LimitVerdict, sabotage::NodeMutant};
-use tollgate_limit::{AppliedLimits, Ask, CheckId, Mode, Nanos, TraceContext};
+use tollgate_limit::{AppliedLimits, Ask, CheckId, Mode, Nanos, Tenant, Tenants, TraceContext};
 
 use crate::link::AskGroup;
 
@@ -38,6 +38,17 @@ impl RunningCheck {
     pub(super) fn record_uncharged(&mut self, limit: usize, verdict: LimitVerdict) {
         self.combiner
             .record_group(ChargeSource::Nowhere, &[limit], [verdict]);
+    }
+
+    #[inline]
+    pub(super) fn tenants(&self, limits: &[usize]) -> Tenants {
+        let tenants = limits
+            .iter()
+            .map(|limit| self.applied[*limit].limit.tenant());
+        match tenants.clone().any(|tenant| tenant.is_some()) {
+            true => tenants.collect(),
+            false => Tenants::new(),
+        }
     }
 
     pub(super) fn asks(&self, limits: &[usize]) -> Asks {
@@ -75,9 +86,15 @@ pub(super) struct CheckParams {
 
 impl CheckParams {
     /// The request to decide `asks` together.
-    pub(super) fn group<'a>(&self, asks: &'a [Ask], finality: Finality) -> AskGroup<'a> {
+    pub(super) fn group<'a>(
+        &self,
+        asks: &'a [Ask],
+        tenants: &'a [Option<Tenant>],
+        finality: Finality,
+    ) -> AskGroup<'a> {
         AskGroup {
             asks,
+            tenants,
             mode: self.mode,
             is_provisional: finality == Finality::Provisional
                 && self.mode == Mode::Consume

@@ -18,6 +18,7 @@ use tollgate_limit::{
     DecidedBy, Decision, Enforcement, LimitDecision, Mode, Nanos, Policy, Question, SpecError,
     Subject,
 };
+use tollgate_wire::peer::sharing;
 
 use super::{
     Checked, Checker, Observers,
@@ -139,13 +140,28 @@ impl Checker {
         Ok(())
     }
 
+    /// Gives each selected limit the check's tenant and receipt TTL. While any member is too old to know tenants, checks
+    /// have none, so that every owner decides a plain bucket and can read the receipts.
+    pub(crate) fn set_terms(
+        &self,
+        attributes: &Attributes<'_>,
+        receipt_ttl: Option<Nanos>,
+        selected: &mut [AppliedLimit],
+    ) {
+        let has_tenants = self.pipeline.routes.load().cluster_version >= sharing::VERSION;
+        for applied in selected.iter_mut().filter(|applied| !is_uncounted(applied)) {
+            let share = applied.limit.fair_share().filter(|_| has_tenants);
+            applied.set_terms(share.map(|share| share.tenant_of(attributes)), receipt_ttl);
+        }
+    }
+
     /// Rejects a check whose rule some member of the cluster could not decide.
     #[inline]
     fn reject_unsupported_rules(&self, selected: &[AppliedLimit]) -> Result<(), CheckError> {
         let Some(applied) = selected.iter().find(|it| it.rule.has_period_start()) else {
             return Ok(());
         };
-        if self.pipeline.routes.load().view.cluster_version() >= PERIOD_START_VERSION {
+        if self.pipeline.routes.load().cluster_version >= PERIOD_START_VERSION {
             return Ok(());
         }
         Err(CheckError::Spec(SpecError {

@@ -29,6 +29,7 @@ async fn a_partial_charge_is_provisional_when_its_retry_lands_locally() {
         };
         let (now, number) = (node.now(), u64::from(number));
         let mut forward = Forward {
+            tenants: tollgate_limit::Tenants::new(),
             params: params(now, Mode::Consume),
             link: Arc::clone(node.routes.load().links().next().unwrap()),
             // The peer may not relay this again, so it responds "not the owner", as after a handoff.

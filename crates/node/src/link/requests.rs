@@ -14,11 +14,16 @@ use parking_lot::MutexGuard;
 use smallvec::SmallVec;
 use tokio::{sync::oneshot, time::timeout_at};
 use tollgate_cluster::{Failure, InFlight, Pending};
-use tollgate_limit::{Ask, Mode, Nanos, TraceContext, Verdict};
+use tollgate_limit::{
+    Ask, KeyHash, Mode, Nanos, Tenant, Tenants, TraceContext, UseCorrection, Verdict,
+};
 use tollgate_wire::{
     CodecError,
     identity::BootId,
-    peer::{CheckHead, Decider, PENDING_VERSION, PeerAsk, Request, Route, put_check},
+    peer::{
+        CheckHead, Decider, PENDING_VERSION, PeerAsk, Request, Route, put_check,
+        sharing::{self, SharingRequest},
+    },
 };
 
 use super::{Link, State, late_replies::LateReply, send_queue::FrameWriter, session::FrameId};
@@ -31,6 +36,8 @@ const OWN_LATENESS: Nanos = Nanos::from_millis(10);
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct AskGroup<'a> {
     pub(crate) asks: &'a [Ask],
+    /// The tenant of each ask, or empty if no limit has `fair_by`.
+    pub(crate) tenants: &'a [Option<Tenant>],
     pub(crate) mode: Mode,
     /// Whether other nodes decide the rest of the check, so that the charge may be rolled back.
     pub(crate) is_provisional: bool,
@@ -142,7 +149,15 @@ impl Link {
             if let Some(trace) = check.trace {
                 writer.request(id, deadline, &Request::Trace(trace))?;
             }
-            writer.frame(id, deadline, |body| put_check(body, &head, peer_asks))
+            let tenants = check.group.tenants;
+            // An older peer decides a plain bucket.
+            if tenants.is_empty() || !self.send_queue.peer_supports(sharing::VERSION) {
+                return writer.frame(id, deadline, |body| put_check(body, &head, peer_asks));
+            }
+            writer.versioned_frame(sharing::VERSION, id, deadline, |body| {
+                SharingRequest::Tenants(Tenants::from_slice(tenants)).put(body)?;
+                put_check(body, &head, peer_asks)
+            })
         })
     }
 
@@ -152,6 +167,33 @@ impl Link {
             let request = Request::Read(writer.peer_ask(ask)?);
             writer.request(id, deadline, &request)
         })
+    }
+
+    /// Pauses a key. Returns `None` as [`send`](Self::send) does, or if the peer has no pauses.
+    pub(crate) fn pause(
+        &self,
+        now: Nanos,
+        deadline: Nanos,
+        key: KeyHash,
+        length: Nanos,
+    ) -> Option<SentRequest> {
+        if !self.send_queue.peer_supports(sharing::VERSION) {
+            return None;
+        }
+        let request = SharingRequest::Pause { key, length };
+        self.send_request(now, deadline, deadline, None, |writer, id| {
+            writer.versioned_frame(sharing::VERSION, id, deadline, |body| request.put(body))
+        })
+    }
+
+    /// Sends the change of a tenant's use once, if the link can take it.
+    pub(crate) fn correct_use(&self, correction: UseCorrection) {
+        if self.is_usable() && self.send_queue.peer_supports(sharing::VERSION) {
+            let put = |body: &mut Vec<u8>| SharingRequest::CorrectUse(correction).put(body);
+            let _best_effort = self.send_queue.put(|writer| {
+                writer.versioned_frame(sharing::VERSION, FrameId::NO_REPLY, Nanos::MAX, put)
+            });
+        }
     }
 
     /// Registers a request as in flight, and queues the frames that `write` adds. A retry passes the number of its

@@ -1,6 +1,7 @@
-//! Sends an operator's query to every member and collects the responses. There are five queries:
+//! Sends an operator's query to every member and collects the responses. These are the queries:
 //!
 //! - What traffic has the member received?
+//! - Which tenants use its shared buckets?
 //! - What does it contribute to the cluster's warnings?
 //! - What are its recent events?
 //! - How often has it recently refused these counters?
@@ -14,11 +15,14 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use futures_util::future::join_all;
 use thiserror::Error;
 use tokio::time::timeout;
-use tollgate_limit::{KeyHash, NodeId};
+use tollgate_limit::{KeyHash, Nanos, NodeId};
 use tollgate_wire::{
     frame,
     identity::Identity,
-    peer::{CheckCounts, Hello, Inspection, KeyRefusals, Request, TrafficReport, put_request},
+    peer::{
+        CheckCounts, Hello, Inspection, KeyRefusals, Request, TrafficReport, put_request,
+        sharing::{self, TenantReport},
+    },
 };
 
 use super::Node;
@@ -96,6 +100,31 @@ impl Node {
         responses
             .map(|(node, response)| (node, response.and_then(refusals)))
             .collect()
+    }
+
+    /// What every member knows of tenants; nothing while a member is too old to have any. Returns within 4 s.
+    #[doc(hidden)]
+    pub async fn cluster_tenants(&self) -> Vec<(NodeId, Result<TenantReport, InspectionError>)> {
+        if self.view().cluster_version() < sharing::VERSION {
+            return Vec::new();
+        }
+        let report = |response| {
+            let Inspection::Tenants(report) = response else {
+                return Err(InspectionError::Unreachable);
+            };
+            Ok(report)
+        };
+        let responses = self.query_all(&Inspection::ReportTenants).await.into_iter();
+        responses
+            .map(|(node, response)| (node, response.and_then(report)))
+            .collect()
+    }
+
+    /// When the tables of tenants last needed more memory than they may have.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn shares_exhausted_at(&self) -> Option<Nanos> {
+        self.local.store.shares_exhausted_at()
     }
 
     /// Sets the function that writes this node's health report, which must fit a frame. Only the first call counts.
@@ -204,7 +233,7 @@ impl Node {
         &self,
         request: &Inspection,
     ) -> Vec<(NodeId, Result<Inspection, InspectionError>)> {
-        let own_response = self.traffic.respond(self.now(), request);
+        let own_response = self.traffic.respond(self.now(), &self.local.store, request);
         let own_response = own_response.ok_or(InspectionError::Busy);
         let mut responses = vec![(self.config.node.clone(), own_response)];
 

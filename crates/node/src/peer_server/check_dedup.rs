@@ -106,7 +106,7 @@ impl CheckHistory {
         verdicts: &mut V,
     ) -> Result<Decider, Undecided> {
         let decided = self.decide_once(local, arrival, verdicts, |verdicts| {
-            local.decide_on_replica(arrival.now, group.asks, group.mode, verdicts);
+            local.decide_on_replica(arrival.now, group, verdicts);
             Ok(Decided::first(is_replica_degraded))
         })?;
         let is_degraded = decided.is_degraded || is_replica_degraded;

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tollgate_cluster::SlotState;
-use tollgate_limit::{Ask, DecidedBy, Nanos, NodeId, TraceContext, Verdict};
+use tollgate_limit::{Ask, DecidedBy, Nanos, NodeId, Tenant, TraceContext, Verdict};
 use tollgate_wire::{
     CodecError, frame,
     peer::{CheckHead, Decider, PENDING_VERSION, Reply, Route, put_pending, put_verdicts},
@@ -42,6 +42,7 @@ pub(super) struct IncomingCheck<'a> {
     pub(super) frame_id: u64,
     pub(super) head: &'a CheckHead,
     pub(super) asks: &'a [Ask],
+    pub(super) tenants: &'a [Option<Tenant>],
 }
 
 #[derive(Debug)]
@@ -129,6 +130,7 @@ impl CheckHandler {
             SlotState::Held | SlotState::Overdue => {
                 let group = AskGroup {
                     asks: check.asks,
+                    tenants: check.tenants,
                     mode: check.head.mode,
                     is_provisional: check.head.is_provisional,
                 };
@@ -189,6 +191,7 @@ impl CheckHandler {
             server: Arc::clone(server),
             sender: self.peer.clone(),
             asks: check.asks.into(),
+            tenants: check.tenants.into(),
             mode: head.mode,
             is_provisional: head.is_provisional,
             route: head.way,

@@ -21,7 +21,7 @@ use std::sync::Arc;
 
 use smallvec::SmallVec;
 use tollgate_cluster::{AskedAs, Disposition, Failure, OwnerStatus, SlotState};
-use tollgate_limit::{Ask, DecidedBy, Mode, Nanos, NodeId, Verdict};
+use tollgate_limit::{Ask, DecidedBy, Mode, Nanos, NodeId, Tenants, Verdict};
 use tollgate_wire::{
     CodecError, frame,
     identity::BootId,
@@ -51,6 +51,7 @@ pub(super) struct DeferredCheck {
     /// The node from which the check arrived, which may have relayed it.
     pub(super) sender: NodeId,
     pub(super) asks: SmallVec<[Ask; 2]>,
+    pub(super) tenants: Tenants,
     pub(super) mode: Mode,
     /// Whether other limits of the check are decided elsewhere, so that this charge may be rolled back.
     pub(super) is_provisional: bool,
@@ -239,6 +240,7 @@ impl DeferredCheck {
     fn group(&self) -> AskGroup<'_> {
         AskGroup {
             asks: &self.asks,
+            tenants: &self.tenants,
             mode: self.mode,
             is_provisional: self.is_provisional,
         }

@@ -6,13 +6,14 @@
 use std::sync::{Arc, atomic::Ordering};
 
 use tollgate_cluster::{Adjustment, SlotState};
-use tollgate_limit::{Ask, Nanos, NodeId, Rule};
+use tollgate_limit::{Ask, Nanos, NodeId, Rule, Tenant};
 use tollgate_wire::{
     CodecError, frame,
     frame::Frame,
     peer::{
-        Amend, Hello, Inspection, MemberStatus, PeerAsk, Reply, Request, StateMessage,
+        Amend, CheckHead, Hello, Inspection, MemberStatus, PeerAsk, Reply, Request, StateMessage,
         is_unknown_request, put_reply, read_ask, read_request, shape_number,
+        sharing::{self, SharingRequest},
     },
     version::Protocol,
 };
@@ -149,6 +150,12 @@ impl Stream {
         {
             return Ok(kind);
         }
+        if frame.version == sharing::VERSION
+            && let Some(request) = SharingRequest::take(&mut body)?
+        {
+            self.handle_sharing(batch, Frame { body, ..frame }, &request, out)?;
+            return Ok(StreamKind::Requests);
+        }
         let request = match read_request(&mut body) {
             Err(_) if is_unknown_request(frame.body) => {
                 return Err(RequestError::Unsupported("request"));
@@ -157,13 +164,7 @@ impl Stream {
         };
         match request {
             Request::Check(head) => {
-                self.read_asks(head.asks, body)?;
-                let check = IncomingCheck {
-                    frame_id: id,
-                    head: &head,
-                    asks: &self.asks,
-                };
-                self.checks.handle(batch, check, out)?;
+                self.handle_check(batch, Frame { body, ..frame }, &head, &[], out)?;
             }
             Request::Shape { number, rule } => self.shapes.define(number, Some(rule))?,
             Request::Amend(amend) => {
@@ -190,6 +191,62 @@ impl Stream {
         Ok(StreamKind::Requests)
     }
 
+    /// The body of `frame` starts at the asks.
+    #[inline]
+    fn handle_check(
+        &mut self,
+        batch: Batch<'_>,
+        frame: Frame<'_>,
+        head: &CheckHead,
+        tenants: &[Option<Tenant>],
+        out: &mut Vec<u8>,
+    ) -> Result<(), RequestError> {
+        self.read_asks(head.asks, frame.body)?;
+        let check = IncomingCheck {
+            frame_id: frame.id,
+            head,
+            asks: &self.asks,
+            tenants,
+        };
+        Ok(self.checks.handle(batch, check, out)?)
+    }
+
+    /// The body of `frame` starts after `request`.
+    fn handle_sharing(
+        &mut self,
+        batch: Batch<'_>,
+        mut frame: Frame<'_>,
+        request: &SharingRequest,
+        out: &mut Vec<u8>,
+    ) -> Result<(), RequestError> {
+        let Batch { server, now, .. } = batch;
+        match request {
+            SharingRequest::Tenants(tenants) => {
+                if let Request::Check(head) = read_request(&mut frame.body)?
+                    && usize::from(head.asks) == tenants.len()
+                {
+                    return self.handle_check(batch, frame, &head, tenants, out);
+                }
+                return Err(CodecError::Malformed.into());
+            }
+            SharingRequest::CorrectUse(correction) => {
+                server.local.store.correct_use(now, correction);
+            }
+            // A request that has waited would end its pause too late.
+            SharingRequest::Pause { length, .. } if batch.is_late && *length > Nanos::ZERO => {
+                write_reply(out, frame.id, &Reply::TooLate)?;
+            }
+            SharingRequest::Pause { key, length } => {
+                let reply = match server.local.try_pause(now, *key, *length) {
+                    verdict @ Some(_) => Reply::Counter(verdict),
+                    None => server.not_owner(),
+                };
+                write_reply(out, frame.id, &reply)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Handles operator queries, member statuses and operator state. Returns `None` for any other request.
     fn handle_control_message(
         &self,
@@ -202,7 +259,7 @@ impl Stream {
             let unexpected = || StreamError::Malformed("a response to no question".to_owned());
             let response = server
                 .traffic
-                .respond(now, &message)
+                .respond(now, &server.local.store, &message)
                 .ok_or_else(unexpected)?;
             frame::put_versioned(out, Inspection::VERSION, id, |it| response.put(it))?;
             return Ok(Some(StreamKind::Requests));

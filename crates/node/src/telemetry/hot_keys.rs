@@ -28,6 +28,7 @@ use tollgate_limit::{
 };
 use tollgate_wire::peer::{KeyCounts, PeriodReport, RefusedKey, TrafficReport};
 
+pub(super) use self::key_name::text_of;
 use self::{
     key_name::{AliasedKey, Aliases, KeyName},
     refusals::{Description, Refusals},

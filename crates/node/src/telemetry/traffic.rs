@@ -13,12 +13,15 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tollgate_limit::{DecidedBy, Limit, LimitDecision, MatchReport, Nanos, Tally};
+use tollgate_limit::{DecidedBy, Limit, LimitDecision, MatchReport, Nanos, Store, Tally};
 use tollgate_wire::peer::{
     CheckCounts, Inspection, LimitChecks, LimitCounts, PeriodReport, TrafficReport,
 };
 
-use super::{hot_keys::HotKeys, metrics::MetricCounter, refusal_history::RefusalHistory};
+use super::{
+    hot_keys::HotKeys, metrics::MetricCounter, refusal_history::RefusalHistory,
+    tenant_names::TenantNames,
+};
 
 const CHECKS_INTERVAL: Nanos = Nanos::from_millis(1_000);
 const LIMIT_INTERVAL: Nanos = Nanos::from_millis(10_000);
@@ -31,6 +34,7 @@ pub(crate) struct Traffic {
     pub(crate) health: OnceLock<JsonSource>,
     pub(crate) events: OnceLock<JsonSource>,
     pub(crate) hot: HotKeys,
+    pub(crate) tenant_names: TenantNames,
     /// One tally for all *inline* limits, which come with a request instead of from a policy and so are unbounded in
     /// number. It is leaked, once per start, because `Node::inline_tally` is `const` and cannot dereference an `Arc`.
     pub(crate) inline_tally: &'static Tally,
@@ -108,6 +112,7 @@ impl Traffic {
             events: OnceLock::new(),
             hot: HotKeys::default(),
             refusals: RefusalHistory::new(now),
+            tenant_names: TenantNames::default(),
             inline_tally: Box::leak(Box::<Tally>::default()),
             admitted: MetricCounter::default(),
             refused: MetricCounter::default(),
@@ -234,7 +239,15 @@ impl Traffic {
     }
 
     /// The response to an operator's question; `None` if the message is not a request.
-    pub(crate) fn respond(&self, now: Nanos, request: &Inspection) -> Option<Inspection> {
+    pub(crate) fn respond(
+        &self,
+        now: Nanos,
+        store: &Store,
+        request: &Inspection,
+    ) -> Option<Inspection> {
+        if *request == Inspection::ReportTenants {
+            return Some(Inspection::Tenants(self.tenant_names.report(now, store)));
+        }
         if *request == Inspection::ReportHealth {
             let json = self.health.get().map(|source| source.0());
             return Some(Inspection::Health(json.unwrap_or_default()));

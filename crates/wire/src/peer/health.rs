@@ -37,6 +37,8 @@ pub struct HealthReport {
     pub miscased_tiers: Vec<(String, String)>,
     /// The unchecked requests that clients have recently reported.
     pub unchecked: u64,
+    /// The checks of each limit with `fair_by`, by `counters_id`; `None` once a check has named a tenant.
+    pub anonymous_checks: Vec<(u64, Option<u64>)>,
     /// By policy.
     pub addresses: BTreeMap<String, Addresses>,
 }

@@ -4,8 +4,11 @@
 
 use tollgate_limit::{KeyHash, MAX_ATTRIBUTES};
 
+use super::sharing::TenantReport;
 use crate::codec::{self, CodecError};
 
+/// The request number of the report of tenants, which needs peer version 4.
+const TENANTS_VARIANT: u8 = 23;
 /// The request number of the messages of release 0.3.0.
 const VARIANT: u8 = 13;
 /// The request number of the messages that release 0.4.0 added. Release 0.3.0 answers an unknown request number with a
@@ -34,6 +37,12 @@ pub enum Inspection {
     ResolveAliases(Vec<KeyHash>),
     /// The response to that request: each alias that the peer knows, and its counter's key.
     Aliases(Vec<(KeyHash, KeyHash)>),
+    /// Requests what the peer knows of the tenants of limits with `fair_by`.
+    #[doc(hidden)]
+    ReportTenants,
+    /// The response to that request.
+    #[doc(hidden)]
+    Tenants(TenantReport),
     /// Requests what the peer contributes to the cluster's warnings.
     #[doc(hidden)]
     ReportHealth,
@@ -196,6 +205,11 @@ impl Inspection {
                     period.put(body)?;
                 }
             }
+            Self::ReportTenants => body.extend([TENANTS_VARIANT, 0]),
+            Self::Tenants(report) => {
+                body.extend([TENANTS_VARIANT, 1]);
+                report.put(body)?;
+            }
             Self::ReportHealth => body.extend([LATER_VARIANT, 2]),
             Self::Health(json) => codec::put(body, &(LATER_VARIANT, 3_u8, json))?,
             Self::ReportEvents => body.extend([LATER_VARIANT, 4]),
@@ -229,8 +243,10 @@ impl Inspection {
     /// # Errors
     /// [`CodecError`] if it is malformed.
     pub fn read(body: &[u8]) -> Result<Option<Self>, CodecError> {
-        let Some((&variant @ (VARIANT | LATER_VARIANT | REFUSALS_VARIANT), mut body)) =
-            body.split_first()
+        let Some((
+            &variant @ (VARIANT | LATER_VARIANT | REFUSALS_VARIANT | TENANTS_VARIANT),
+            mut body,
+        )) = body.split_first()
         else {
             return Ok(None);
         };
@@ -273,6 +289,8 @@ impl Inspection {
                     })
                 })?)
             }
+            (TENANTS_VARIANT, 0) => Self::ReportTenants,
+            (TENANTS_VARIANT, 1) => Self::Tenants(TenantReport::take(body)?),
             _ => return Err(CodecError::Malformed),
         };
         codec::end(body)?;

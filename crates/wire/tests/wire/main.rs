@@ -15,4 +15,5 @@ mod receipt;
 mod round_trip;
 mod samples;
 mod saved;
+mod sharing;
 mod status;

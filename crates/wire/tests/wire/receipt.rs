@@ -5,13 +5,13 @@ use std::sync::Arc;
 use allocation_counter::measure;
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use tollgate_limit::{
-    AlgorithmSpec, ChargedAt, Cost, CostSource, Counted, DecidedBy, Decision, HashKey, KeyHasher,
-    Limit, LimitDecision, LimitNumber, LimitSpec, MAX_LIMITS_PER_POLICY, MAX_NAME_LENGTH, Nanos,
-    Receipt, Rule,
+    AlgorithmSpec, AppliedLimit, ChargedAt, Cost, CostSource, Counted, DecidedBy, Decision,
+    HashKey, KeyHash, KeyHasher, Limit, LimitDecision, LimitNumber, LimitSpec,
+    MAX_LIMITS_PER_POLICY, MAX_NAME_LENGTH, Nanos, Receipt, ReceiptTerms, Rule,
 };
 use tollgate_wire::{
     CodecError,
-    receipt::{Contents, MAX_RECEIPT_TEXT, NotAReceipt, open, seal},
+    receipt::{Contents, MAX_RECEIPT_TEXT, NotAReceipt, open, open_with_terms, seal},
 };
 
 use crate::samples::{
@@ -75,6 +75,36 @@ fn a_receipt_round_trips() {
     let receipt = open(&sealed(&decision, Contents::All), &KEY).unwrap();
     assert_eq!(receipt, Receipt::of(&decision, MADE));
     assert_eq!(receipt.items.len(), rules.len());
+}
+
+#[test]
+fn only_a_receipt_with_terms_has_version_2() {
+    let mut decision = charged(&[rule()]);
+    let key = KeyHash::from_halves(1, 2);
+    decision.limits[0].key = key;
+    let plain = URL_SAFE_NO_PAD
+        .decode(sealed(&decision, Contents::All))
+        .unwrap();
+    assert_eq!(plain[0], 1);
+    let mut applied = AppliedLimit {
+        limit: Arc::clone(&decision.limits[0].limit),
+        key,
+        rule: rule(),
+        cost: Cost::ONE,
+    };
+    applied.set_terms(Some(crate::sharing::TENANT), Some(Nanos::new(200)));
+    decision.limits[0].limit = applied.limit;
+
+    let text = sealed(&decision, Contents::All);
+    let terms = [1, 200, 1, 1, 2, 9, 3];
+    assert_eq!(
+        text,
+        forged(&[&[2], &plain[1..plain.len() - 8], &terms].concat())
+    );
+    assert_eq!(
+        open_with_terms(&text, &KEY),
+        Ok((Receipt::of(&decision, MADE), ReceiptTerms::of(&decision)))
+    );
 }
 
 #[test]

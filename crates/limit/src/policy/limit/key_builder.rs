@@ -62,6 +62,22 @@ impl KeyBuilder {
         settings: KeySettings<'_>,
         hash_key: &HashKey,
     ) -> Self {
+        Self::seeded(identity.hash(hash_key), settings, hash_key)
+    }
+
+    /// A builder that reads other attributes in the same way.
+    pub(super) fn for_attributes(&self, names: &[String]) -> Self {
+        let settings = KeySettings {
+            names: names.to_vec(),
+            routes: self.routes.as_deref(),
+            ipv4_prefix: self.ipv4_prefix,
+            ipv6_prefix: self.ipv6_prefix,
+            attribute_rules: Arc::clone(&self.attribute_rules),
+        };
+        Self::seeded(self.common_part.hasher.clone(), settings, &self.hash_key)
+    }
+
+    fn seeded(hasher: KeyHasher, settings: KeySettings<'_>, hash_key: &HashKey) -> Self {
         let KeySettings {
             names,
             attribute_rules,
@@ -72,7 +88,7 @@ impl KeyBuilder {
             .map(|name| AttributeReader::new(name, &attribute_rules));
         let credentials = names.iter().filter(|name| attribute_rules.is_masked(name));
         Self {
-            common_part: PartialKey::new(identity.hash(hash_key), names.first()),
+            common_part: PartialKey::new(hasher, names.first()),
             readers: readers.collect(),
             credentials: credentials.cloned().collect(),
             names,
@@ -106,6 +122,18 @@ impl KeyBuilder {
             key.add_value(name, &self.canonicalize_with(reader, &value));
         }
         Ok(key.finish())
+    }
+
+    /// As [`Self::hash`], but a missing value is empty. Also returns whether any attribute has a value.
+    pub(super) fn hash_allowing_missing(&self, attributes: &Attributes<'_>) -> (KeyHash, bool) {
+        let mut key = self.start_key();
+        let mut has_value = false;
+        for reader in &self.readers {
+            let value = self.find_value(reader, attributes).unwrap_or_default();
+            has_value |= !value.is_empty();
+            key.add_value(&reader.name, &self.canonicalize_with(reader, &value));
+        }
+        (key.finish(), has_value)
     }
 
     /// Starts a key, to which the caller adds the values.

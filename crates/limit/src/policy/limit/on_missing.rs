@@ -46,6 +46,13 @@ impl Limit {
         }
     }
 
+    /// As [`key_of`](Self::key_of), outside a check: a missing attribute is neither an error nor tallied.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn find_key(&self, attributes: &Attributes<'_>) -> Option<KeyHash> {
+        self.shared.key_builder.hash(attributes).ok()
+    }
+
     /// Adds up the terms of the cost, as the table at the top of this file says. `None` if the limit is skipped.
     pub(super) fn cost_of(
         &self,

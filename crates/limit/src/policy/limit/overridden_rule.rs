@@ -117,6 +117,13 @@ impl Limit {
                 id,
                 fixed_verdict: None,
             }),
+            ..self.copy_for_check(rule)
+        }
+    }
+
+    #[inline]
+    pub(super) fn copy_for_check(&self, rule: Rule) -> Self {
+        Self {
             rules: RuleSelector::always(rule),
             shared: Arc::clone(&self.shared),
             policy: Arc::clone(&self.policy),

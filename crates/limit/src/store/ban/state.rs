@@ -88,6 +88,15 @@ pub(super) fn begin(words: &mut [u64], ban: &Ban, now: Nanos) {
     begun.write_to(words);
 }
 
+/// Makes the ban last at least `length` from now, without raising the level.
+pub(in crate::store) fn extend(words: &mut [u64], now: Nanos, length: Nanos) {
+    if let Some(mut ban) = BanState::from_words(words) {
+        ban.end = ban.end.max(now.saturating_add(length));
+        ban.longest = ban.longest.max(length);
+        ban.write_to(words);
+    }
+}
+
 /// Merges another store's ban into `words`. Adding `clock_offset` converts that store's times to the local clock.
 ///
 /// Merging is idempotent. Its order affects only the level: decay restarts at the later end, which discards a partly

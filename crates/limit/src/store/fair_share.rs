@@ -1,0 +1,192 @@
+//! Shares a token bucket among tenants, by the *headroom rule*.
+//!
+//! The heaviest tenant must leave a quarter of the bucket free. Every other tenant must leave less, in proportion to
+//! its recent use for each unit of weight. So the tenant that has used least is the first to fit as the bucket refills.
+//!
+//! ```text
+//! headroom = capacity / 4 * use[tenant] / highest use
+//! admit if the bucket admits the cost, and more than the headroom is free
+//! ```
+//!
+//! INV-SHARE-ONLY-REFUSES: the rule only sets capacity aside, so the bucket's bound holds whatever the tables contain.
+//! They are therefore neither replicated nor saved.
+
+mod tables;
+
+use std::iter;
+
+use smallvec::SmallVec;
+
+pub(super) use self::tables::{ShareBudget, ShareTables};
+use super::{Ask, Store, adjust::NO_PERMIT, atomic_check::LockedShards, shard_of};
+use crate::{
+    counter,
+    tenant::{Tenant, TenantShare, UseCorrection},
+    units::Nanos,
+    verdict::{Mode, Outcome, Reason, Verdict},
+};
+
+impl Store {
+    /// As [`decide_all`](Self::decide_all). `tenants` has an entry for each ask, or is empty.
+    #[doc(hidden)]
+    pub fn decide_shared(
+        &self,
+        now: Nanos,
+        asks: &[Ask],
+        tenants: &[Option<Tenant>],
+        mode: Mode,
+        out: &mut impl Extend<Verdict>,
+    ) {
+        if tenants.is_empty() {
+            return self.decide_all(now, asks, mode, out);
+        }
+        let mut locked = LockedShards::new(self, now, asks);
+        out.extend(self.decide_shares(&mut locked, now, asks, tenants, mode));
+    }
+
+    /// As [`decide_all_if_open`](Self::decide_all_if_open). `tenants` has an entry for each ask.
+    #[doc(hidden)]
+    pub fn decide_shared_if_open(
+        &self,
+        now: Nanos,
+        asks: &[Ask],
+        tenants: &[Option<Tenant>],
+        mode: Mode,
+        out: &mut impl Extend<Verdict>,
+    ) -> bool {
+        let mut locked = LockedShards::new(self, now, asks);
+        let are_open = locked.are_open(asks);
+        if are_open {
+            out.extend(self.decide_shares(&mut locked, now, asks, tenants, mode));
+        }
+        are_open
+    }
+
+    /// As [`decide_if_open`](Self::decide_if_open), for a token bucket that `tenant` shares with others.
+    #[doc(hidden)]
+    pub fn decide_share_if_open(
+        &self,
+        now: Nanos,
+        ask: &Ask,
+        tenant: Tenant,
+        mode: Mode,
+    ) -> Option<Verdict> {
+        let mut shard = self.lock_to_write(now, ask.key);
+        if !shard.slots.is_open(ask.key) {
+            return None;
+        }
+        let headroom = shard.shares.headroom(ask, tenant);
+        let mut verdict = shard.decide(now, &leaving_free(ask, headroom), mode, NO_PERMIT);
+        restore_terms(&mut verdict, ask, headroom);
+        if counter::should_charge(verdict.outcome, ask.cost, mode) {
+            shard
+                .shares
+                .charge(&self.share_budget, now, ask, tenant, verdict.used);
+        }
+        Some(verdict)
+    }
+
+    fn decide_shares(
+        &self,
+        locked: &mut LockedShards<'_>,
+        now: Nanos,
+        asks: &[Ask],
+        tenants: &[Option<Tenant>],
+        mode: Mode,
+    ) -> SmallVec<[Verdict; 2]> {
+        let headroom_of = |(ask, tenant): (&Ask, &Option<Tenant>)| {
+            let shared = locked.shard(ask.key).zip(*tenant);
+            shared.map_or(0, |(shard, tenant)| shard.shares.headroom(ask, tenant))
+        };
+        let headrooms: SmallVec<[u64; 2]> = iter::zip(asks, tenants).map(headroom_of).collect();
+        let narrowed: SmallVec<[Ask; 2]> = iter::zip(asks, &headrooms)
+            .map(|(ask, headroom)| leaving_free(ask, *headroom))
+            .collect();
+        let mut verdicts = SmallVec::<[Verdict; 2]>::new();
+        self.decide_locked(locked, now, &narrowed, mode, &mut verdicts);
+
+        let is_admitted = iter::zip(asks, &verdicts)
+            .all(|(ask, verdict)| verdict.is_allowed() || !ask.rule.is_enforced());
+        for ((ask, tenant), (verdict, headroom)) in
+            iter::zip(asks, tenants).zip(iter::zip(&mut verdicts, headrooms))
+        {
+            restore_terms(verdict, ask, headroom);
+            if is_admitted
+                && counter::should_charge(verdict.outcome, ask.cost, mode)
+                && let Some((shard, tenant)) = locked.shard_mut(ask.key).zip(*tenant)
+            {
+                shard
+                    .shares
+                    .charge(&self.share_budget, now, ask, tenant, verdict.used);
+            }
+        }
+        verdicts
+    }
+
+    /// Changes a tenant's recent use. Does nothing if this store has no table for the bucket.
+    #[doc(hidden)]
+    pub fn correct_use(&self, now: Nanos, correction: &UseCorrection) {
+        self.lock(shard_of(correction.key))
+            .shares
+            .correct(&self.share_budget, now, correction);
+    }
+
+    /// The `per_bucket` heaviest tenants of the `buckets` most used buckets that this store decides.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn tenant_shares(&self, now: Nanos, buckets: usize, per_bucket: usize) -> Vec<TenantShare> {
+        let mut ranked = Vec::new();
+        for shard in &self.shards {
+            let shard = shard.0.lock();
+            ranked.extend(
+                shard
+                    .shares
+                    .recent_units(now)
+                    .filter(|(key, _)| shard.slots.is_open(*key)),
+            );
+        }
+        ranked.sort_by(|(_, one), (_, other)| other.total_cmp(one));
+        let keys = ranked.into_iter().take(buckets);
+        keys.flat_map(|(key, _)| self.lock(shard_of(key)).shares.heaviest(key, per_bucket))
+            .collect()
+    }
+
+    /// The bytes in the tables of tenants. They are not part of the memory budget.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn share_bytes(&self) -> usize {
+        self.share_budget.used()
+    }
+
+    /// When the tables of tenants last needed more memory than they may have.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn shares_exhausted_at(&self) -> Option<Nanos> {
+        self.share_budget.exhausted_at()
+    }
+}
+
+/// The ask that fits only if its cost fits and more than `headroom` units are free.
+const fn leaving_free(ask: &Ask, headroom: u64) -> Ask {
+    let mut narrowed = *ask;
+    if headroom > 0 {
+        let beyond_cost = headroom.saturating_add(1).saturating_sub(ask.cost.units());
+        narrowed.rule.set_aside = ask.rule.set_aside.saturating_add(beyond_cost);
+    }
+    narrowed
+}
+
+/// Makes a verdict on [`leaving_free`] describe `ask`. A cost that does not fit the plain bucket keeps the plain reason.
+fn restore_terms(verdict: &mut Verdict, ask: &Ask, headroom: u64) {
+    if headroom == 0 {
+        return;
+    }
+    let free = ask.rule.open_capacity().saturating_sub(verdict.used);
+    verdict.remaining = verdict.remaining.min(free.saturating_sub(headroom));
+    if verdict.outcome == Outcome::Refuse(Reason::SetAside)
+        && ask.rule.set_aside == 0
+        && ask.cost.units() > free
+    {
+        verdict.outcome = Outcome::Refuse(Reason::LimitExceeded);
+    }
+}

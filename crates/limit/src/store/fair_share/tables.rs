@@ -1,0 +1,287 @@
+//! Remembers each tenant's recent use of the shared buckets in one shard, within a budget for the whole store.
+//!
+//! Use fades exponentially. Instead of fading every entry, a table gives later charges a growing factor (forward
+//! decay). The ratio of two entries then needs no clock.
+
+#![expect(
+    clippy::as_conversions,
+    clippy::cast_possible_truncation,
+    clippy::cast_precision_loss,
+    clippy::cast_sign_loss,
+    clippy::float_arithmetic,
+    reason = "recent use is an estimate, on which no count depends"
+)]
+
+use std::{
+    collections::BTreeMap,
+    sync::atomic::{AtomicU64, AtomicUsize, Ordering},
+};
+
+use crate::{
+    key::KeyHash,
+    store::Ask,
+    tenant::{Tenant, TenantShare, UseCorrection},
+    units::Nanos,
+};
+
+/// The most bytes in all tables of a store.
+const MAX_BYTES: usize = 8 << 20;
+/// A table's entry in a half-empty node of the map.
+const TABLE_BYTES: usize = 2 * size_of::<(KeyHash, Table)>();
+/// The room for tenants in a new table, and in a full one.
+const FIRST_TENANTS: usize = 4;
+const MAX_TENANTS: usize = 1024;
+/// With a shorter memory, many tenants cannot be told apart.
+const MIN_MEMORY: Nanos = Nanos::from_millis(15_000);
+/// A table is dropped after this many times its memory without a charge. Under 2% of its use is then left.
+const IDLE_MEMORIES: f64 = 4.0;
+/// A table is rescaled after this many times its memory, so that its factor stays small.
+const RESCALE_MEMORIES: f64 = 16.0;
+
+#[derive(Debug, Default)]
+pub(in crate::store) struct ShareTables(BTreeMap<KeyHash, Table>);
+
+impl ShareTables {
+    /// The units that `tenant` must leave free.
+    pub(super) fn headroom(&self, ask: &Ask, tenant: Tenant) -> u64 {
+        let ratio = self
+            .0
+            .get(&ask.key)
+            .and_then(|table| table.relative_use(tenant));
+        (ask.rule.open_capacity() as f64 / 4.0 * ratio.unwrap_or(0.0)) as u64
+    }
+
+    /// Records an admitted check, after which the bucket holds `used` units.
+    pub(super) fn charge(
+        &mut self,
+        budget: &ShareBudget,
+        now: Nanos,
+        ask: &Ask,
+        tenant: Tenant,
+        used: u64,
+    ) {
+        let units = ask.cost.units() as f64;
+        if let Some(table) = self.0.get_mut(&ask.key) {
+            return table.add(budget, now, tenant, units);
+        }
+        // The second half of the budget is for contended buckets, so that a flood of keys does not take it.
+        if budget.used() > MAX_BYTES / 2 {
+            if used < ask.rule.open_capacity() / 2 {
+                return;
+            }
+            self.remove_idle(budget, now);
+        }
+        let mut table = Table::new(now, ask.rule.window().span());
+        if budget.try_take(now, table.bytes()) {
+            table.add(budget, now, tenant, units);
+            self.0.insert(ask.key, table);
+        }
+    }
+
+    pub(super) fn correct(&mut self, budget: &ShareBudget, now: Nanos, correction: &UseCorrection) {
+        if let Some(table) = self.0.get_mut(&correction.key) {
+            table.add(budget, now, correction.tenant, correction.units as f64);
+        }
+    }
+
+    /// Forgets the use of a bucket's tenants.
+    pub(in crate::store) fn reset(&mut self, key: KeyHash) {
+        if let Some(table) = self.0.get_mut(&key) {
+            table.entries.clear();
+            table.highest = 0.0;
+        }
+    }
+
+    pub(in crate::store) fn remove_idle(&mut self, budget: &ShareBudget, now: Nanos) {
+        self.0.retain(|_, table| {
+            let is_idle = table.memories_between(table.changed_at, now) > IDLE_MEMORIES;
+            if is_idle {
+                budget.release(table.bytes());
+            }
+            !is_idle
+        });
+    }
+
+    /// Each bucket with the faded sum of its charges.
+    pub(super) fn recent_units(&self, now: Nanos) -> impl Iterator<Item = (KeyHash, f64)> {
+        self.0.iter().map(move |(key, table)| {
+            (
+                *key,
+                table.units() / table.memories_between(table.origin, now).exp(),
+            )
+        })
+    }
+
+    pub(super) fn heaviest(&self, key: KeyHash, count: usize) -> Vec<TenantShare> {
+        let Some(table) = self.0.get(&key) else {
+            return Vec::new();
+        };
+        let total = table.units();
+        let shares = table.entries.iter().map(|entry| TenantShare {
+            key,
+            tenant: entry.tenant,
+            millionths: (entry.units() / total * 1e6) as u32,
+        });
+        let mut shares: Vec<_> = shares.filter(|share| share.millionths > 0).collect();
+        shares.sort_by_key(|share| std::cmp::Reverse(share.millionths));
+        shares.truncate(count);
+        shares
+    }
+}
+
+/// The tenants of one bucket.
+#[derive(Debug)]
+struct Table {
+    /// Sorted by the tenant's id.
+    entries: Vec<Entry>,
+    /// The highest use so far. A refund does not lower it.
+    highest: f64,
+    /// The time in which use fades to 1/e.
+    memory: Nanos,
+    /// When a charge had the factor 1.
+    origin: Nanos,
+    changed_at: Nanos,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Entry {
+    tenant: Tenant,
+    use_per_weight: f64,
+}
+
+impl Entry {
+    fn units(&self) -> f64 {
+        self.use_per_weight * f64::from(self.tenant.weight.get())
+    }
+}
+
+impl Table {
+    fn new(now: Nanos, window: Nanos) -> Self {
+        Self {
+            entries: Vec::with_capacity(FIRST_TENANTS),
+            highest: 0.0,
+            memory: Nanos::new(window.as_nanos() / 4).max(MIN_MEMORY),
+            origin: now,
+            changed_at: now,
+        }
+    }
+
+    /// The tenant's use as a fraction of the highest.
+    fn relative_use(&self, tenant: Tenant) -> Option<f64> {
+        let entry = self.entries.get(self.position(tenant).ok()?)?;
+        (self.highest > 0.0).then(|| entry.use_per_weight / self.highest)
+    }
+
+    /// A refund is not faded first, because that would penalise high estimates.
+    fn add(&mut self, budget: &ShareBudget, now: Nanos, tenant: Tenant, units: f64) {
+        let change = units * self.factor_at(now) / f64::from(tenant.weight.get());
+        self.changed_at = now;
+        let index = match self.position(tenant) {
+            Ok(index) => index,
+            Err(_) if units <= 0.0 => return,
+            Err(_) => self.insert(budget, now, tenant),
+        };
+        if let Some(entry) = self.entries.get_mut(index) {
+            entry.tenant = tenant;
+            entry.use_per_weight = (entry.use_per_weight + change).max(0.0);
+            self.highest = self.highest.max(entry.use_per_weight);
+        }
+    }
+
+    /// Adds a tenant and returns its index. A table that cannot grow drops the lighter half of its tenants.
+    fn insert(&mut self, budget: &ShareBudget, now: Nanos, tenant: Tenant) -> usize {
+        let count = self.entries.len();
+        if count == self.entries.capacity() {
+            if count < MAX_TENANTS && budget.try_take(now, size_of_val(self.entries.as_slice())) {
+                self.entries.reserve_exact(count);
+            } else {
+                self.entries
+                    .select_nth_unstable_by(count / 2, |one, other| {
+                        other.use_per_weight.total_cmp(&one.use_per_weight)
+                    });
+                self.entries.truncate(count / 2);
+                self.entries.sort_unstable_by_key(|entry| entry.tenant.id);
+            }
+        }
+        let (Ok(index) | Err(index)) = self.position(tenant);
+        self.entries.insert(
+            index,
+            Entry {
+                tenant,
+                use_per_weight: 0.0,
+            },
+        );
+        index
+    }
+
+    fn factor_at(&mut self, now: Nanos) -> f64 {
+        let age = self.memories_between(self.origin, now);
+        if age < RESCALE_MEMORIES {
+            return age.exp();
+        }
+        let fading = (-age).exp();
+        for entry in &mut self.entries {
+            entry.use_per_weight *= fading;
+        }
+        self.highest *= fading;
+        self.origin = now;
+        1.0
+    }
+
+    fn position(&self, tenant: Tenant) -> Result<usize, usize> {
+        self.entries
+            .binary_search_by_key(&tenant.id, |entry| entry.tenant.id)
+    }
+
+    fn memories_between(&self, earlier: Nanos, now: Nanos) -> f64 {
+        now.saturating_sub(earlier).as_nanos() as f64 / self.memory.as_nanos() as f64
+    }
+
+    fn units(&self) -> f64 {
+        self.entries.iter().map(Entry::units).sum()
+    }
+
+    const fn bytes(&self) -> usize {
+        self.entries
+            .capacity()
+            .saturating_mul(size_of::<Entry>())
+            .saturating_add(TABLE_BYTES)
+    }
+}
+
+/// The memory that the tables of all shards share.
+#[derive(Debug, Default)]
+pub(in crate::store) struct ShareBudget {
+    used: AtomicUsize,
+    /// In nanoseconds; 0 if the budget was never exhausted.
+    exhausted_at: AtomicU64,
+}
+
+impl ShareBudget {
+    pub(super) fn used(&self) -> usize {
+        self.used.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn exhausted_at(&self) -> Option<Nanos> {
+        let nanos = self.exhausted_at.load(Ordering::Relaxed);
+        (nanos > 0).then_some(Nanos::new(nanos))
+    }
+
+    fn try_take(&self, now: Nanos, bytes: usize) -> bool {
+        let fits = self
+            .used
+            .fetch_add(bytes, Ordering::Relaxed)
+            .saturating_add(bytes)
+            <= MAX_BYTES;
+        if !fits {
+            self.release(bytes);
+            self.exhausted_at
+                .store(now.as_nanos().max(1), Ordering::Relaxed);
+        }
+        fits
+    }
+
+    fn release(&self, bytes: usize) {
+        self.used.fetch_sub(bytes, Ordering::Relaxed);
+    }
+}

@@ -1,0 +1,72 @@
+//! Pauses a key: refuses its checks for a time that a caller chooses.
+//!
+//! A pause is a ban that does not escalate, so it is replicated, handed off and saved like one. It is stored under a
+//! second key in the same slot, which keeps it apart from the limit's own ban. The counts stay as they are.
+
+use super::{Store, ban, replication::retirement, slot_mask::SlotMask, table::Table};
+use crate::{
+    key::KeyHash,
+    rule::{Algorithm, Rule, SlidingLog},
+    units::{Nanos, Window},
+    verdict::Verdict,
+};
+
+/// The longest pause.
+pub const MAX_PAUSE: Nanos = Nanos::from_millis(3_600_000);
+
+/// Every write of a cell records a rule's capacity, which means nothing for a pause.
+const ANY_RULE: Rule = Rule::new(Algorithm::SlidingLog(SlidingLog {
+    limit: 1,
+    window: Window::SHORTEST,
+}));
+
+/// Why a cluster has not confirmed a pause.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, thiserror::Error, PartialEq, Eq)]
+pub enum PauseError {
+    /// Nothing was paused. The operator must finish the upgrade.
+    #[error("a member older than 0.5.0 would ignore the pause; upgrade all nodes")]
+    OlderMember,
+    /// The key may or may not be paused. The caller can repeat the request.
+    #[error("the owner of a key did not confirm the pause in time; repeat the request")]
+    Unreachable,
+}
+
+impl Store {
+    /// Pauses a key for `length`, unless it is already paused for longer. A length of zero therefore only reads.
+    ///
+    /// Returns the verdict of the pause alone, whatever the counter holds, or `None` if the slot is closed.
+    #[doc(hidden)]
+    pub fn pause_if_open(&self, now: Nanos, key: KeyHash, length: Nanos) -> Option<Verdict> {
+        let length = length.min(MAX_PAUSE);
+        let mut shard = self.lock_to_write(now, key);
+        if !shard.slots.is_open(key) {
+            return None;
+        }
+        let left = remaining(&shard.table, now, key);
+        if length > left {
+            retirement::run_if_pending(&mut shard, now, SlotMask::of(key));
+            ban::write(&mut shard, now, key_of(key), &ANY_RULE, |words| {
+                ban::extend(words, now, length);
+            });
+        }
+        Some(match length.max(left) {
+            Nanos::ZERO => Verdict::UNCOUNTED,
+            left => Verdict::UNCOUNTED.banned_for(left),
+        })
+    }
+}
+
+/// The time until the key's pause ends. Costs one comparison in a shard without bans and pauses.
+#[inline]
+pub(super) fn remaining(table: &Table, now: Nanos, key: KeyHash) -> Nanos {
+    match table.has_bans() {
+        true => ban::remaining_for_key(table, now, key_of(key)),
+        false => Nanos::ZERO,
+    }
+}
+
+/// The key under which the pause of `key` is stored.
+pub(super) const fn key_of(key: KeyHash) -> KeyHash {
+    KeyHash::from_halves(key.high(), !key.low())
+}

@@ -1,0 +1,69 @@
+//! Remembers the names of recently sampled tenants, for the report of who uses a shared bucket. Owners have only hashes.
+
+use std::{collections::BTreeMap, mem};
+
+use parking_lot::Mutex;
+use tollgate_limit::{AppliedLimit, Attributes, KeyHash, Nanos, Store};
+use tollgate_wire::peer::sharing::{TenantName, TenantReport};
+
+use super::hot_keys::text_of;
+
+/// The most characters of a key or a tenant, so that a full report fits a frame.
+const MAX_TEXT_CHARS: usize = 160;
+
+#[derive(Debug, Default)]
+pub(crate) struct TenantNames(Mutex<Generations>);
+
+/// When the newer half is full, it replaces the older.
+#[derive(Debug, Default)]
+struct Generations {
+    newer: BTreeMap<KeyHash, TenantName>,
+    older: BTreeMap<KeyHash, TenantName>,
+}
+
+impl TenantNames {
+    /// Notes the tenants of a sampled check.
+    pub(crate) fn record(&self, attributes: &Attributes<'_>, applied: &[AppliedLimit]) {
+        for AppliedLimit { limit, key, .. } in applied {
+            let Some((share, tenant)) = limit.fair_share().zip(limit.tenant()) else {
+                continue;
+            };
+            let mut names = self.0.lock();
+            if names.newer.len() >= TenantReport::MAX_NAMES / 2 {
+                names.older = mem::take(&mut names.newer);
+            }
+            names
+                .newer
+                .entry(tenant.part_of(*key))
+                .or_insert_with(|| TenantName {
+                    key: *key,
+                    tenant,
+                    policy: limit.policy().to_owned(),
+                    limit: limit.name().to_owned(),
+                    key_text: display(limit.display_key(attributes)),
+                    tenant_text: display(share.display_tenant(attributes)),
+                });
+        }
+    }
+
+    pub(super) fn report(&self, now: Nanos, store: &Store) -> TenantReport {
+        let shares = store.tenant_shares(
+            now,
+            TenantReport::MAX_BUCKETS,
+            TenantReport::TENANTS_PER_BUCKET,
+        );
+        let names = self.0.lock();
+        let names = names.newer.values().chain(names.older.values());
+        TenantReport {
+            shares,
+            names: names.cloned().collect(),
+        }
+    }
+}
+
+fn display<'a>(pairs: impl Iterator<Item = (&'a str, String)>) -> String {
+    let pairs: Vec<_> = pairs
+        .map(|(name, value)| (name.to_owned(), value))
+        .collect();
+    text_of(&pairs).chars().take(MAX_TEXT_CHARS).collect()
+}
