@@ -53,6 +53,11 @@ pub(super) fn add_limit(
     add_variables(raw, &mut options);
     add_shares(source, raw, &mut options)?;
     options.is_metered = raw.meter.as_ref().is_some_and(|it| *it.get_ref());
+    options.fair_by = raw.fair_by.clone().map(Spanned::into_inner);
+    options.fair_weight = raw
+        .fair_weight
+        .as_ref()
+        .map(|weight| weight.get_ref().to_spec());
     let limit = Limit::with_options(raw.policy(), spec, options, hash_key)
         .map_err(|error| source.spec_mistake(places.place(&error.field), error))?;
     policies.add(raw.policy(), limit).map_err(|error| {
@@ -169,17 +174,11 @@ fn number_of(source: &Source, places: &Places, raw: &RawLimit) -> Result<LimitNu
             let right = "write limit = 100, or unlimited = true";
             Err(source.mistake(places.place("limit"), "limit", "is missing", right))
         }
-        Some(RawNumber::One(limit)) => Ok(LimitNumber::One(*limit)),
-        Some(RawNumber::From(from)) => Ok(LimitNumber::One(from.default)),
-        Some(RawNumber::By(tiers)) => Ok(LimitNumber::By {
-            attribute: tiers.by.get_ref().clone(),
-            values: tiers.numbers(),
-            default: tiers.default.get_ref().0,
-        }),
+        Some(number) => Ok(number.to_spec()),
     }
 }
 
-/// A prefix length of at most `longest` bits that groups addresses. Only a limit keyed by `ip` may set it.
+/// A prefix length of at most `longest` bits that groups addresses. It needs `ip` in `key` or `fair_by`.
 fn prefix_of(
     source: &Source,
     raw: &RawLimit,
@@ -191,8 +190,12 @@ fn prefix_of(
     };
     let mistake =
         |wrong: String, right: &str| Err(source.mistake(&prefix.span(), field, wrong, right));
-    let key = raw.key.as_ref().map(|key| key.get_ref().as_slice());
-    if !key.unwrap_or_default().iter().any(|name| name == ADDRESS) {
+    let mut names = raw
+        .key
+        .iter()
+        .chain(&raw.fair_by)
+        .flat_map(Spanned::get_ref);
+    if !names.any(|name| name == ADDRESS) {
         let wrong = format!("requires the key attribute {ADDRESS:?}");
         return mistake(wrong, "set key = [\"ip\"], or remove it");
     }

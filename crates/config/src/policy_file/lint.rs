@@ -3,6 +3,7 @@
 //! These are not errors, because a caller of `/v1/check` may pass any name and any value.
 
 mod amounts;
+mod fair_share;
 mod routes;
 
 use std::{collections::BTreeSet, ops::Range};
@@ -85,6 +86,7 @@ impl<'a> Linter<'a> {
             for (span, field, text) in amounts
                 .into_iter()
                 .chain(routes::warnings(limit, from_caller))
+                .chain(fair_share::warnings(limit))
             {
                 self.warn(&span, field, Some(text));
             }
@@ -157,7 +159,11 @@ fn named_attributes(limit: &RawLimit) -> Vec<(&'static str, Range<usize>, &Strin
         .absent
         .iter()
         .map(|it| ("absent", it.span(), &it.get_ref().0));
-    for (field, span, names) in key.chain(absent) {
+    let fair_by = limit
+        .fair_by
+        .iter()
+        .map(|names| ("fair_by", names.span(), names.get_ref()));
+    for (field, span, names) in key.chain(absent).chain(fair_by) {
         named.extend(names.iter().map(|name| (field, span.clone(), name)));
     }
     if let Some(cost) = &limit.cost {

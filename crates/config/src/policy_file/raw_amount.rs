@@ -9,7 +9,7 @@ use serde::{
         value::{MapAccessDeserializer, SeqAccessDeserializer},
     },
 };
-use tollgate_limit::{CostSource, TierNumber};
+use tollgate_limit::{CostSource, LimitNumber, TierNumber};
 use toml::Spanned;
 
 use crate::raw::{Texts, Whole};
@@ -20,6 +20,21 @@ pub(super) enum RawNumber {
     One(u64),
     By(RawTiers),
     From(RawSource),
+}
+
+impl RawNumber {
+    /// The tiers, or else the number that applies unless a check states its own.
+    pub(super) fn to_spec(&self) -> LimitNumber {
+        match self {
+            Self::One(number) => LimitNumber::One(*number),
+            Self::From(source) => LimitNumber::One(source.default),
+            Self::By(tiers) => LimitNumber::By {
+                attribute: tiers.by.get_ref().clone(),
+                values: tiers.numbers(),
+                default: tiers.default.get_ref().0,
+            },
+        }
+    }
 }
 
 #[derive(Debug, PartialEq)]

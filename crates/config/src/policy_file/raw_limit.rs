@@ -89,6 +89,8 @@ pub(super) struct RawLimit {
     pub(super) tolerance: Option<Spanned<Factor>>,
     pub(super) notify_at: Option<Spanned<Vec<Spanned<Factor>>>>,
     pub(super) meter: Option<Spanned<bool>>,
+    pub(super) fair_by: Option<Spanned<Vec<String>>>,
+    pub(super) fair_weight: Option<Spanned<RawNumber>>,
 }
 
 impl RawLimit {
@@ -98,9 +100,14 @@ impl RawLimit {
             .map_or(DEFAULT_POLICY, |name| name.get_ref())
     }
 
-    /// `limit` and `burst`, each with its name, if present.
+    /// `limit`, `burst` and `fair_weight`, each with its name, if present.
     pub(super) fn numbers(&self) -> impl Iterator<Item = (&'static str, &RawNumber)> {
-        let numbers = [("limit", &self.limit), ("burst", &self.burst)].into_iter();
+        let numbers = [
+            ("limit", &self.limit),
+            ("burst", &self.burst),
+            ("fair_weight", &self.fair_weight),
+        ]
+        .into_iter();
         numbers.filter_map(|(field, number)| Some((field, number.as_ref()?.get_ref())))
     }
 
@@ -179,6 +186,8 @@ impl Places {
         places.add("tolerance", raw.tolerance.as_ref());
         places.add("notify_at", raw.notify_at.as_ref());
         places.add("meter", raw.meter.as_ref());
+        places.add("fair_by", raw.fair_by.as_ref());
+        places.add("fair_weight", raw.fair_weight.as_ref());
         places.add_nested(raw);
         places
     }

@@ -5,8 +5,16 @@
 
 use tollgate_limit::{
     Algorithm, Ask, Change, KeyHash, MAX_LOG_LIMIT, MAX_UNITS, Mode, Nanos, Policy, Rule, Store,
-    Verdict,
+    Tenant, Verdict,
 };
+
+/// The asks of one check, each with the number of its limit.
+#[derive(Clone, Copy)]
+pub(super) struct NumberedAsks<'a> {
+    pub(super) asks: &'a [(usize, Ask)],
+    /// The tenant of each ask, or empty if none has one.
+    pub(super) tenants: &'a [Option<Tenant>],
+}
 
 /// The factor by which an alternative changes a limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
@@ -53,14 +61,14 @@ impl Scale {
     }
 
     /// Decides a check in the alternative that scales the policy's limit number `scaled`, and returns whether that
-    /// limit refuses it. Each ask comes with the number of its limit.
+    /// limit refuses it.
     pub(super) fn refuses(
         self,
         store: &Store,
         now: Nanos,
         policy: &Policy,
         scaled: usize,
-        asks: &[(usize, Ask)],
+        NumberedAsks { asks, tenants }: NumberedAsks<'_>,
     ) -> bool {
         let alternative = (scaled as u64) << 1 | u64::from(self == Self::Twice);
         let own: Vec<Ask> = asks
@@ -76,7 +84,7 @@ impl Scale {
             })
             .collect();
         let mut verdicts: Vec<Verdict> = Vec::with_capacity(own.len());
-        store.decide_all(now, &own, Mode::Consume, &mut verdicts);
+        store.decide_shared(now, &own, tenants, Mode::Consume, &mut verdicts);
         for (((limit, _), ask), verdict) in asks.iter().zip(&own).zip(&verdicts) {
             let limit = policy.limits().get(*limit);
             if let Some(refusal) = limit.and_then(|it| it.refusal_to_count(ask.key, verdict)) {

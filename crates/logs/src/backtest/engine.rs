@@ -7,10 +7,13 @@ use std::sync::Arc;
 
 use tollgate_limit::{
     AppliedLimit, Ask, Attributes, CallKind, Change, CheckError, Cost, KeyHash, Limit, Mode, Nanos,
-    Policies, Policy, Rule, Store, StoreConfig, StoreStats, Verdict,
+    Policies, Policy, Rule, Store, StoreConfig, StoreStats, Tenant, Tenants, Verdict,
 };
 
-use super::{alternatives::Scale, plan::Plan};
+use super::{
+    alternatives::{NumberedAsks, Scale},
+    plan::Plan,
+};
 use crate::access_log::{attributes_as_given, field_value, repeated_values};
 
 /// Memory for all counters, and again for those of the alternatives.
@@ -33,6 +36,8 @@ pub(super) struct Outcome {
     pub(super) limit: usize,
     /// The counter.
     pub(super) key: KeyHash,
+    /// Set if the limit has `fair_by`.
+    pub(super) tenant: Option<Tenant>,
     /// What the check costs on this limit.
     pub(super) cost: Cost,
     /// Whether the limit admits it.
@@ -79,11 +84,16 @@ impl Engine {
             other => other?,
         };
         let asks: Vec<Ask> = applied.iter().map(AppliedLimit::ask).collect();
+        let shares = applied.iter().map(|applied| applied.limit.fair_share());
+        let mut tenants = Tenants::new();
+        if shares.clone().any(|share| share.is_some()) {
+            tenants.extend(shares.map(|share| Some(share?.tenant_of(&attributes))));
+        }
         let mut verdicts: Vec<Verdict> = Vec::with_capacity(asks.len());
         self.store
-            .decide_all(now, &asks, Mode::Consume, &mut verdicts);
+            .decide_shared(now, &asks, &tenants, Mode::Consume, &mut verdicts);
         let (first, mut numbered) = (outcomes.len(), Vec::with_capacity(asks.len()));
-        for (applied, verdict) in applied.iter().zip(verdicts) {
+        for (index, (applied, verdict)) in applied.iter().zip(verdicts).enumerate() {
             if let Some(refusal) = applied.limit.refusal_to_count(applied.key, &verdict) {
                 self.store.adjust(now, &refusal, Change::Failure);
             }
@@ -93,6 +103,7 @@ impl Engine {
                 outcomes.push(Outcome {
                     limit,
                     key: applied.key,
+                    tenant: tenants.get(index).copied().flatten(),
                     cost: applied.cost,
                     is_admitted: verdict.is_allowed(),
                     refuses: !verdict.is_allowed() && applied.rule.is_enforced(),
@@ -101,7 +112,15 @@ impl Engine {
             }
         }
         if let Some(outcomes) = outcomes.get_mut(first..).filter(|it| !it.is_empty()) {
-            self.check_alternatives(policy, now, &numbered, outcomes);
+            self.check_alternatives(
+                policy,
+                now,
+                NumberedAsks {
+                    asks: &numbered,
+                    tenants: &tenants,
+                },
+                outcomes,
+            );
         }
         Ok(attributes)
     }
@@ -111,7 +130,7 @@ impl Engine {
         &self,
         policy: &Policy,
         now: Nanos,
-        asks: &[(usize, Ask)],
+        asks: NumberedAsks<'_>,
         outcomes: &mut [Outcome],
     ) {
         let limits = policy.limits().iter().enumerate();

@@ -14,6 +14,7 @@ use super::{
         LimitTally, PolicyTally,
         coverage::Coverage,
         peaks::{Bucket, Peaks},
+        tenants::TenantSum,
         timeline::Timeline,
     },
 };
@@ -23,6 +24,17 @@ use crate::format::{format_time, grouped, per_period, percent, requests};
 const SIZE_HEADINGS: [&str; 4] = ["size", "limit", "refused", "share"];
 /// The number of most refused keys that are listed for each limit.
 const SHOWN_KEYS: usize = 10;
+/// The column headings of [`LimitReport::tenant_rows`].
+const TENANT_HEADINGS: [&str; 6] = [
+    "tenant",
+    "weight",
+    "requested",
+    "admitted",
+    "of its demand",
+    "share",
+];
+/// The number of tenants that the text and the page list for each limit.
+const SHOWN_TENANTS: usize = 20;
 
 /// The results of a backtest. `Display` renders them as text, and `Serialize` as JSON.
 #[derive(Debug, Serialize)]
@@ -90,6 +102,8 @@ struct LimitReport {
     key: Vec<String>,
     most_refused: Vec<KeyReport>,
     most_refused_exact: bool,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    tenants: Vec<TenantSum>,
     busiest_minute: Option<MinuteReport>,
     peaks: Vec<PeakReport>,
     #[serde(skip)]
@@ -304,6 +318,7 @@ impl LimitReport {
                 })
                 .collect(),
             most_refused_exact: tally.most_refused.is_exact(),
+            tenants: tally.tenants.ranked(),
             busiest_minute: tally
                 .busiest
                 .busiest()
@@ -319,6 +334,37 @@ impl LimitReport {
             timeline: tally.timeline.clone(),
             why_unused: coverage.why_unused(limit),
         }
+    }
+
+    /// The tenants with the highest demand, and then the others together.
+    fn tenant_rows(&self) -> Vec<[String; 6]> {
+        let total = self
+            .tenants
+            .iter()
+            .map(|sum| sum.admitted_units)
+            .fold(0, u64::saturating_add);
+        let (shown, rest) = self.tenants.split_at(self.tenants.len().min(SHOWN_TENANTS));
+        let mut others = TenantSum::default();
+        for sum in rest {
+            others.add(sum.requested_units, sum.admitted_units);
+        }
+        let sums = shown.iter().chain((!rest.is_empty()).then_some(&others));
+        sums.map(|sum| {
+            [
+                sum.tenant.as_deref().unwrap_or("(others)").to_owned(),
+                sum.weight
+                    .map(|weight| grouped(weight.into()))
+                    .unwrap_or_default(),
+                grouped(sum.requested_units),
+                grouped(sum.admitted_units),
+                percent(share(
+                    sum.admitted_units,
+                    sum.requested_units - sum.admitted_units,
+                )),
+                percent(share(sum.admitted_units, total - sum.admitted_units)),
+            ]
+        })
+        .collect()
     }
 
     /// The name, limit, refusals and refused share of half the limit, the limit itself and twice the limit.

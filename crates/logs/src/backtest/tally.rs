@@ -5,11 +5,15 @@
 pub(super) mod coverage;
 pub(super) mod most_refused;
 pub(super) mod peaks;
+pub(super) mod tenants;
 pub(super) mod timeline;
 
 use tollgate_limit::{Algorithm, Alignment, Attributes, Limit, Nanos, Rule};
 
-use self::{coverage::Coverage, most_refused::MostRefused, peaks::Peaks, timeline::Timeline};
+use self::{
+    coverage::Coverage, most_refused::MostRefused, peaks::Peaks, tenants::TenantTally,
+    timeline::Timeline,
+};
 use super::{
     engine::{Outcome, counted_rule},
     plan::Plan,
@@ -52,6 +56,7 @@ pub(super) struct LimitTally {
     /// Peaks per minute and, if its length differs, per window.
     pub(super) peaks: Vec<Peaks>,
     pub(super) timeline: Timeline,
+    pub(super) tenants: TenantTally,
 }
 
 /// A number of requests and their total cost.
@@ -90,6 +95,7 @@ pub(super) fn new(plans: &[Plan], first: Nanos, last: Nanos) -> Vec<PolicyTally>
                 .map(|period| Peaks::new(period, PEAK_KEYS / 2 / limits))
                 .collect(),
             timeline: timeline.clone(),
+            tenants: TenantTally::default(),
         })
     };
     let tallies = plans.iter().map(|plan| PolicyTally {
@@ -142,17 +148,24 @@ impl PolicyTally {
         outcomes: &[Outcome],
     ) {
         self.observe(plan, attributes);
-        if outcomes.iter().any(|outcome| outcome.refuses) {
+        let is_refused = outcomes.iter().any(|outcome| outcome.refuses);
+        if is_refused {
             self.refused += 1;
         } else {
             self.admitted += 1;
         }
         for outcome in outcomes {
-            if let Some(Some(tally)) = self.limits.get_mut(outcome.limit) {
+            if let Some(Some(tally)) = self.limits.get_mut(outcome.limit)
+                && let Some(limit) = plan.limits().get(outcome.limit)
+            {
                 tally.count(now, outcome);
-                if !outcome.is_admitted
-                    && let Some(limit) = plan.limits().get(outcome.limit)
-                {
+                tally.tenants.count(
+                    limit,
+                    attributes,
+                    outcome,
+                    outcome.is_admitted && !is_refused,
+                );
+                if !outcome.is_admitted {
                     let values = limit.display_key(attributes).map(|(_, value)| value);
                     tally.most_refused.count(outcome.key, values);
                 }

@@ -34,7 +34,7 @@ pub(super) fn warnings(limit: &RawLimit, from_caller: &[String]) -> Vec<Warning>
     }
     let templates = limit.matches.0.get("route").map(|it| &it.get_ref().0);
     for (field, span, name) in named_attributes(limit) {
-        if field == "key"
+        if matches!(field, "key" | "fair_by")
             && !from_caller.contains(name)
             && templates.is_some_and(|all| is_bare_parameter(name, all))
         {
@@ -52,7 +52,7 @@ pub(super) fn warnings(limit: &RawLimit, from_caller: &[String]) -> Vec<Warning>
             continue;
         };
         let has_it = |it: &String| route_parameters(it).is_ok_and(|all| all.contains(&parameter));
-        if field != "key" {
+        if !matches!(field, "key" | "fair_by") {
             warnings.push((
                 span,
                 field,

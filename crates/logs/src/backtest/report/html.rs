@@ -6,7 +6,7 @@ mod chart;
 
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
-use super::{LimitReport, PeakReport, PolicyReport, Report, SIZE_HEADINGS};
+use super::{LimitReport, PeakReport, PolicyReport, Report, SIZE_HEADINGS, TENANT_HEADINGS};
 use crate::format::{format_duration, grouped, per_period, percent, printable, requests};
 
 const STYLE: &str = concat!(
@@ -103,6 +103,7 @@ impl LimitReport {
                             (chart::timeline(&self.timeline))
                         }
                         @for peak in &self.peaks { (peak.section(has_costs)) }
+                        (self.tenant_table())
                         (self.refused_keys())
                     }
                 }
@@ -116,6 +117,23 @@ impl LimitReport {
                 tr { @for heading in SIZE_HEADINGS { th.n { (heading) } } }
                 @for row in self.sizes() {
                     tr { @for cell in row { td.n { (cell) } } }
+                }
+            }
+        }
+    }
+
+    fn tenant_table(&self) -> Markup {
+        let [first, labels @ ..] = TENANT_HEADINGS;
+        html! {
+            @if !self.tenants.is_empty() {
+                table.limits {
+                    tr { th { (first) } @for label in labels { th.n { (label) } } }
+                    @for [name, cells @ ..] in self.tenant_rows() {
+                        tr {
+                            td.name { (printable(&name)) }
+                            @for (label, cell) in labels.iter().zip(&cells) { (number(label, cell)) }
+                        }
+                    }
                 }
             }
         }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::{Caveat, LimitReport, PolicyReport, Report, SIZE_HEADINGS};
+use super::{Caveat, LimitReport, PolicyReport, Report, SIZE_HEADINGS, TENANT_HEADINGS};
 use crate::format::{Table, format_duration, grouped, percent, requests};
 
 impl fmt::Display for Report {
@@ -167,6 +167,17 @@ impl LimitReport {
         ));
         let peaks = self.peaks.iter().map(|peak| peak.describe(has_costs));
         lines.extend(peaks.map(|line| format!("  {line}")));
+        if !self.tenants.is_empty() {
+            let mut table = Table::default();
+            for mut row in [TENANT_HEADINGS.map(str::to_owned)]
+                .into_iter()
+                .chain(self.tenant_rows())
+            {
+                row[0].insert_str(0, "  ");
+                table.row(row);
+            }
+            lines.push(table.to_string());
+        }
         if !self.most_refused.is_empty() {
             let mut table = Table::default();
             table.row(["  most refused".to_owned(), self.refused_title().to_owned()]);
