@@ -24,6 +24,8 @@ from servers import Cluster, Node
 
 PERSISTENCE_TARGET, OVERRIDES_TARGET, EVENTS_TARGET = 1.10, 1.15, 1.15
 EVENTS_CAP_MIB = 100
+FAIR_SHARE_TARGET = 1.15
+SHARED_BUCKET = '[[limit]]\nname = "quota"\nalgorithm = "token-bucket"\nlimit = 1000000000\nwindow = "1m"\n'
 Side = Callable[[], AbstractContextManager[Cluster]]
 
 
@@ -93,6 +95,21 @@ def compare_refusals(options: argparse.Namespace) -> None:
     for nodes in (1, 3):
         sides = [partial(servers.with_quota, path, nodes, text=policies) for path in (options.baseline, options.binary)]
         Comparison(f"refusals, {nodes} node(s)", *sides, target=1.05).report(options)
+
+
+def compare_fair_share(options: argparse.Namespace) -> None:
+    @contextmanager
+    def bucket(setting: str) -> Iterator[Cluster]:
+        with tempfile.NamedTemporaryFile("w", suffix=".toml") as policies:
+            policies.write(SHARED_BUCKET + setting)
+            policies.flush()
+            with servers.dev(options.binary, "--nodes=1", f"--policies={policies.name}") as cluster:
+                yield cluster
+
+    # On several nodes, the owner of the only key would differ between the sides.
+    sides = [partial(bucket, setting) for setting in ("", 'fair_by = ["ip"]')]
+    for tenants in (100, 10_000):
+        Comparison(f"{tenants} tenants", *sides, FAIR_SHARE_TARGET, tenants).report(options)
 
 
 def compare_overrides(options: argparse.Namespace) -> None:
@@ -170,6 +187,7 @@ def report_restore(node: Node) -> None:
 
 def main() -> None:
     features = {"persistence": compare_persistence, "overrides": compare_overrides, "events": compare_events}
+    features["fair-share"] = compare_fair_share
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("binary", help="path of the tollgate binary")
     baseline = parser.add_mutually_exclusive_group(required=True)

@@ -31,9 +31,9 @@ use tollgate_api::{
 };
 use tollgate_events::Events;
 use tollgate_limit::{
-    Action, CheckError, CheckOptions, Cost, CounterOperation, DecidedBy, DirectCounter, HashKey,
-    KeyHash, Limit, LimitDecision, LimitSpec, Nanos, Outcome, Policies, Question, Reason, Receipt,
-    Rule,
+    Action, CheckError, CheckOptions, Cost, CounterOperation, DecidedBy, Decision, DirectCounter,
+    HashKey, KeyHash, Limit, LimitDecision, LimitSpec, Nanos, Outcome, PauseError, Policies,
+    Question, Reason, Receipt, ReceiptTerms, Rule,
 };
 use tollgate_node::{
     Clock as _, InlineLimits, Node, TokioClock,
@@ -44,6 +44,7 @@ use tracing::{error, info, warn};
 use self::{
     health::WarningCounts,
     long_limits::LongLimits,
+    overrides::Pending,
     reload_state::{ActiveCertificate, ActivePolicies, Reloads},
 };
 use crate::{
@@ -263,8 +264,30 @@ impl Checker for NodeAdapter {
     }
 
     fn act(&self, now: Nanos, receipt: Receipt, action: Action) -> Acted {
+        self.act_with_terms(now, receipt, ReceiptTerms::default(), action)
+    }
+
+    fn act_with_terms(
+        &self,
+        now: Nanos,
+        receipt: Receipt,
+        terms: ReceiptTerms,
+        action: Action,
+    ) -> Acted {
         let node = Arc::clone(&self.node);
-        Box::pin(async move { node.act(now, receipt, action).await })
+        Box::pin(async move { node.act_with_terms(now, receipt, &terms, action).await })
+    }
+
+    fn pause(&self, key: KeyHash, length: Nanos) -> Pending<'_, Result<Nanos, PauseError>> {
+        Box::pin(self.node.pause(key, length))
+    }
+
+    fn confirm_turn<'a>(
+        &'a self,
+        decided_at: Nanos,
+        decision: &'a mut Decision,
+    ) -> Pending<'a, ()> {
+        Box::pin(self.node.confirm_turn(decided_at, decision))
     }
 
     fn refund(&self, now: Nanos, question: &Question<'_>) -> Result<Acted, CheckError> {

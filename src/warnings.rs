@@ -6,6 +6,7 @@
 mod callers;
 pub(crate) mod cluster_size;
 pub(crate) mod credit;
+pub(crate) mod fair_share;
 pub(crate) mod health_report;
 #[cfg(test)]
 mod tests;

@@ -11,8 +11,8 @@ use tollgate_wire::{frame::MAX_PEER_FRAME, identity::Phase, peer::health::Health
 
 use super::{NodeAdapter, metrics::to_u64, overrides, switches};
 use crate::warnings::{
-    MEMBERS, Survey, certificate_expiry, cluster_size, credit, health_report, listener_certificate,
-    policy_fingerprints, rejected_files,
+    MEMBERS, Survey, certificate_expiry, cluster_size, credit, fair_share, health_report,
+    listener_certificate, policy_fingerprints, rejected_files,
 };
 
 /// Leaves room for the frame's header.
@@ -113,6 +113,7 @@ impl NodeAdapter {
         let mut report = health_report::observe(node);
         report.fingerprint = format!("{:016x}", cluster.policies);
         report.policies = policy_fingerprints(&node.policies(), &self.policies.settings());
+        report.anonymous_checks = fair_share::anonymous_checks(&node.policies());
         self.unchecked.lock().add_to_report(node.now(), &mut report);
         // A leaving node outlives its connections, and would report their loss.
         if node.view().phase() == Phase::Leaving {
@@ -150,6 +151,8 @@ impl NodeAdapter {
         }
         let texts = credit::full_accounts(node);
         add(&mut report, WarningKind::NoCredit, texts);
+        let texts = fair_share::full_tables(node);
+        add(&mut report, WarningKind::FairShare, texts);
         if node.recent_checks().by_fallback > 0 {
             let text = format!(
                 "fallbacks decided checks on {MEMBERS} in the last 10 s, so counts are not exact; \
@@ -216,6 +219,8 @@ fn survey(node: &Node, responses: Vec<(NodeId, Result<String, InspectionError>)>
             survey.silent.push((id, cause));
         }
     }
+    let plain_buckets = fair_share::plain_buckets(node, &survey.reports);
+    survey.of_policies.extend(plain_buckets);
     survey
 }
 

@@ -8,7 +8,7 @@ use std::{
 use serde_json::Value;
 use tollgate_api::{
     ClusterEvents, ClusterRefusals, ClusterWarnings, CounterError, CounterView, Inspector,
-    MemberTraffic,
+    MemberTraffic, TenantReports,
 };
 use tollgate_limit::{AppliedLimit, Attributes, KeyHash, Limit, Override, OverrideId};
 use tollgate_node::{Clock as _, InspectionError};
@@ -26,6 +26,21 @@ impl Inspector for NodeAdapter {
             reports
                 .map(|(node, report)| (node, report.map_err(|error| error.to_string())))
                 .collect()
+        })
+    }
+
+    fn cluster_tenants(&self) -> Pending<'_, TenantReports> {
+        Box::pin(async move {
+            let mut gathered = TenantReports::default();
+            for (node, response) in self.node.cluster_tenants().await {
+                match response {
+                    Ok(report) => gathered.reports.push(report),
+                    Err(error) => {
+                        gathered.missing.insert(node.to_string(), error.to_string());
+                    }
+                }
+            }
+            gathered
         })
     }
 

@@ -372,6 +372,9 @@ fn state(limit: &Value) -> String {
         _ if !limit["error"].is_null() => "unknown".to_owned(),
         None if counter["degraded"] == true => "degraded".to_owned(),
         None => "ok".to_owned(),
+        Some("banned") if counter["cause"] == "paused" => {
+            format!("paused for {}", span(&counter["retry_after_ms"]))
+        }
         Some("banned") => format!("banned for {}", span(&counter["retry_after_ms"])),
         Some(_) if limit["tier"]["assumed"] == true => "depends on the tier".to_owned(),
         Some(reason) => printable(reason),

@@ -24,11 +24,13 @@ pub(crate) enum Endpoint {
     Report,
     Acquire,
     Release,
+    Pause,
     Cluster,
     Traffic,
     ClusterTraffic,
     ClusterWarnings,
     ClusterEvents,
+    ClusterTenants,
     Usage,
     Policies,
     Keys,
@@ -71,7 +73,7 @@ impl Access {
 }
 
 impl Endpoint {
-    pub(crate) const ALL: [Self; 32] = [
+    pub(crate) const ALL: [Self; 34] = [
         Self::Check,
         Self::Checks,
         Self::Explain,
@@ -83,11 +85,13 @@ impl Endpoint {
         Self::Report,
         Self::Acquire,
         Self::Release,
+        Self::Pause,
         Self::Cluster,
         Self::Traffic,
         Self::ClusterTraffic,
         Self::ClusterWarnings,
         Self::ClusterEvents,
+        Self::ClusterTenants,
         Self::Usage,
         Self::Policies,
         Self::Keys,
@@ -147,12 +151,14 @@ impl Endpoint {
             | Self::Refund
             | Self::Report
             | Self::Acquire
-            | Self::Release => Access::Scoped(Role::Service),
+            | Self::Release
+            | Self::Pause => Access::Scoped(Role::Service),
             Self::Cluster
             | Self::Traffic
             | Self::ClusterTraffic
             | Self::ClusterWarnings
             | Self::ClusterEvents
+            | Self::ClusterTenants
             | Self::Usage
             | Self::Policies
             | Self::Keys
@@ -205,11 +211,13 @@ impl Endpoint {
             Self::Report => "/v1/report",
             Self::Acquire => "/v1/acquire",
             Self::Release => "/v1/release",
+            Self::Pause => "/v1/pause",
             Self::Cluster => "/v1/cluster",
             Self::Traffic => "/v1/traffic",
             Self::ClusterTraffic => "/v1/cluster/traffic",
             Self::ClusterWarnings => "/v1/cluster/warnings",
             Self::ClusterEvents => "/v1/cluster/events",
+            Self::ClusterTenants => "/v1/cluster/tenants",
             Self::Usage => "/v1/usage",
             Self::Policies => "/v1/policies",
             Self::Keys => "/v1/keys",
@@ -243,11 +251,13 @@ impl Endpoint {
             Self::Report => "report",
             Self::Acquire => "acquire",
             Self::Release => "release",
+            Self::Pause => "pause",
             Self::Cluster => "cluster",
             Self::Traffic => "traffic",
             Self::ClusterTraffic => "cluster_traffic",
             Self::ClusterWarnings => "cluster_warnings",
             Self::ClusterEvents => "cluster_events",
+            Self::ClusterTenants => "cluster_tenants",
             Self::Usage => "usage",
             Self::Policies => "policies",
             Self::Keys => "keys",
@@ -274,8 +284,14 @@ const STATUSES: [u16; 15] = [
 ];
 
 /// One counter for each endpoint and status.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct RequestTally([[AtomicU64; STATUSES.len()]; Endpoint::ALL.len()]);
+
+impl Default for RequestTally {
+    fn default() -> Self {
+        Self(Endpoint::ALL.map(|_| Default::default()))
+    }
+}
 
 impl RequestTally {
     pub(crate) fn count(&self, endpoint: Endpoint, status: StatusCode) {

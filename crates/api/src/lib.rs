@@ -45,7 +45,7 @@ pub use self::{
         LimitTraffic, MemberPolicies, MemberTraffic, MemberView, Metrics, MetricsSnapshot,
         Operator, OverrideMetrics, OverrideStore, OwnerMetrics, PathView, PeerMetrics,
         PersistenceView, Readiness, RecentEvent, ReloadMetrics, ReplicaMetrics, ShortTimeout,
-        StoreMetrics, Switch, Switches, TrafficView, UnmatchedChecks, WarningKind,
+        StoreMetrics, Switch, Switches, TenantReports, TrafficView, UnmatchedChecks, WarningKind,
     },
     repeated_member::repeated_member,
     token::{Token, TokenError},

@@ -6,7 +6,8 @@ use futures_util::future::BoxFuture;
 use http::StatusCode;
 use tollgate_limit::{
     Action, ActionError, AmendedLimit, CheckError, CheckOptions, CounterOperation, CounterState,
-    Decision, DirectCounter, HashKey, Limit, LimitSpec, Nanos, Policies, Question, Receipt,
+    Decision, DirectCounter, HashKey, KeyHash, Limit, LimitSpec, Nanos, PauseError, Policies,
+    Question, Receipt, ReceiptTerms,
 };
 
 use crate::{
@@ -73,6 +74,18 @@ pub trait Checker: Send + Sync + 'static {
     /// Settles, refunds, reports or releases an earlier charge, within the check deadline.
     fn act(&self, now: Nanos, receipt: Receipt, action: Action) -> Acted;
 
+    /// As [`act`](Self::act), with the receipt's TTL and tenants. The default ignores them.
+    #[doc(hidden)]
+    fn act_with_terms(
+        &self,
+        now: Nanos,
+        receipt: Receipt,
+        _terms: ReceiptTerms,
+        action: Action,
+    ) -> Acted {
+        self.act(now, receipt, action)
+    }
+
     /// Refunds a check's cost without a receipt, oldest counts first, within the check deadline.
     /// Permits and bans are unaffected.
     ///
@@ -87,6 +100,22 @@ pub trait Checker: Send + Sync + 'static {
     #[doc(hidden)]
     fn lacks_policy_files(&self) -> bool {
         false
+    }
+
+    /// Refuses a key's checks for at least `length`, and returns the time until its pause ends. The default fails.
+    #[doc(hidden)]
+    fn pause(&self, _key: KeyHash, _length: Nanos) -> BoxFuture<'_, Result<Nanos, PauseError>> {
+        Box::pin(async { Err(PauseError::OlderMember) })
+    }
+
+    /// Turns a delayed admission into a refusal if one of its keys has been paused since `decided_at`.
+    #[doc(hidden)]
+    fn confirm_turn<'a>(
+        &'a self,
+        _decided_at: Nanos,
+        _decision: &'a mut Decision,
+    ) -> BoxFuture<'a, ()> {
+        Box::pin(async {})
     }
 
     /// The attributes that blocks use. Forward-auth derives them in addition to those of the policy.
@@ -145,6 +174,18 @@ pub trait Limiter: Send + Sync + 'static {
     /// Settles, refunds, reports or releases an earlier charge, within the check deadline.
     fn act(&self, now: Nanos, receipt: Receipt, action: Action) -> Acted;
 
+    /// As [`act`](Self::act), with the receipt's TTL and tenants. The default ignores them.
+    #[doc(hidden)]
+    fn act_with_terms(
+        &self,
+        now: Nanos,
+        receipt: Receipt,
+        _terms: ReceiptTerms,
+        action: Action,
+    ) -> Acted {
+        self.act(now, receipt, action)
+    }
+
     /// Refunds a check's cost without a receipt, oldest counts first. Permits and bans are unaffected.
     ///
     /// # Errors
@@ -188,6 +229,16 @@ impl<C: Checker> Limiter for C {
 
     fn act(&self, now: Nanos, receipt: Receipt, action: Action) -> Acted {
         Checker::act(self, now, receipt, action)
+    }
+
+    fn act_with_terms(
+        &self,
+        now: Nanos,
+        receipt: Receipt,
+        terms: ReceiptTerms,
+        action: Action,
+    ) -> Acted {
+        Checker::act_with_terms(self, now, receipt, terms, action)
     }
 
     fn refund(&self, now: Nanos, question: &Question<'_>) -> Result<Acted, CheckError> {

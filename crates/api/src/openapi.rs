@@ -34,7 +34,7 @@ use utoipa::{
 use crate::operator::json::{ClusterBody, ExplanationBody, TrafficBody};
 use crate::operator::{
     ClusterEvents, cluster_traffic::ClusterTrafficBody, overrides::OverridesBody,
-    policies::PoliciesBody, usage::UsageBody, warnings::ClusterWarningsBody,
+    policies::PoliciesBody, tenants::TenantsBody, usage::UsageBody, warnings::ClusterWarningsBody,
 };
 
 /// The name of the bearer token's security scheme.
@@ -98,6 +98,9 @@ fn components() -> Components {
         schemas_of::<requests::Settle>(),
         schemas_of::<requests::Report>(),
         schemas_of::<requests::Release>(),
+        schemas_of::<requests::Pause>(),
+        schemas_of::<responses::Paused>(),
+        schemas_of::<TenantsBody<'_>>(),
         schemas_of::<requests::Switch>(),
         schemas_of::<overrides::NewOverrides>(),
         schemas_of::<overrides::SetOverrides>(),

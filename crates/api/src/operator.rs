@@ -10,6 +10,7 @@ mod metrics;
 pub(crate) mod overrides;
 pub(crate) mod policies;
 mod refusals;
+pub(crate) mod tenants;
 pub(crate) mod usage;
 pub(crate) mod warnings;
 
@@ -32,6 +33,7 @@ pub use self::{
         StoreMetrics, TrafficView,
     },
     overrides::{OverrideMetrics, OverrideStore},
+    tenants::TenantReports,
     warnings::{ClusterWarning, ClusterWarnings, MemberPolicies, UnmatchedChecks, WarningKind},
 };
 

@@ -58,13 +58,13 @@ pub(crate) fn redeem<L: Limiter>(
     id: &str,
     action: Action,
 ) -> Result<Result<Acted, Fault>, NotAReceipt> {
-    let receipt = receipt::open(id, limiter.receipt_key())?;
+    let (receipt, terms) = receipt::open_with_terms(id, limiter.receipt_key())?;
     if let Action::Settle(settling) = &action
         && let Some(fault) = incomplete_sum(&receipt, settling)
     {
         return Ok(Err(fault));
     }
-    Ok(Ok(limiter.act(now, receipt, action)))
+    Ok(Ok(limiter.act_with_terms(now, receipt, terms, action)))
 }
 
 /// Names the first term that a settle request leaves out of a sum.

@@ -73,6 +73,12 @@ fn describe_terms(limit: &Limit, rule: &Rule) -> String {
     if limit.is_concurrency() {
         text.push_str(", only for acquire");
     }
+    if let Some(share) = limit.fair_share() {
+        text.push_str(&format!(
+            ", shared fairly by {}",
+            share.names().join(" and ")
+        ));
+    }
     text.push_str(match limit.fallback() {
         Fallback::LocalFull => "",
         Fallback::LocalFair => ", fallback: a fair share",

@@ -1,4 +1,4 @@
-//! Reserving and settling costs, with the manual's policy for an LLM gateway.
+//! Reserving and settling costs, and the manual's policy for an LLM gateway.
 
 use std::fs;
 
@@ -13,6 +13,24 @@ use crate::{
 };
 
 const MANUAL: &str = include_str!("../../../docs/guide/policies.md");
+const SUMMED: &str = "
+[[limit]]
+policy = 'llm'
+name = 'requests'
+key = ['customer']
+required = true
+limit = 500
+window = '1m'
+cost = 1
+
+[[limit]]
+policy = 'llm'
+name = 'tokens'
+key = ['customer']
+limit = { from = 'tokens_per_minute', default = 400000, max = 10000000 }
+window = '1m'
+cost = 'input+output'
+";
 
 /// The text that follows each `start` in the manual's section on LLM gateways, up to `end`.
 fn excerpts(start: &str, end: &str) -> Vec<&'static str> {
@@ -38,7 +56,7 @@ fn used(body: &Value) -> Value {
 
 #[test]
 fn reservations_are_settled_at_their_actual_cost() {
-    let cluster = start(&format!("{POLICIES}\n{}", excerpts("```toml\n", "```")[0]));
+    let cluster = start(&format!("{POLICIES}{SUMMED}"));
     the_gateway_counts_requests_and_tokens(&cluster);
     for node in 0..3 {
         an_estimate_of_zero_is_settled_and_needs_room(&cluster, node);
@@ -71,9 +89,9 @@ fn reservations_are_settled_at_their_actual_cost() {
 }
 
 fn the_gateway_counts_requests_and_tokens(cluster: &Dev) {
-    let bodies = excerpts("--json '", "'");
-    let [reserve, mut settle]: [Value; 2] =
-        [0, 1].map(|at| serde_json::from_str(bodies[at]).unwrap());
+    let reserve =
+        json!({"policy": "llm", "attributes": {"customer": "c1", "input": 1000, "output": 1000}});
+    let mut settle = json!({"attributes": {"input": 1000, "output": 372}});
     let (_, reserved) = post(cluster, 0, "reserve", &reserve);
     assert_eq!(used(&reserved), json!({ "requests": 1, "tokens": 2000 }));
     let partial = json!({ "id": reserved["id"], "attributes": { "output": 372 } });
@@ -156,20 +174,27 @@ fn the_gateways_policy_has_no_warning_and_can_be_backtested() {
     let file = folder.path().join("llm.toml");
     let policies = excerpts("```toml\n", "```")[0];
     let path = file.to_str().unwrap();
-    let with_long_calls = excerpts("```toml\n", "```").concat();
-    for policies in [policies, &with_long_calls] {
+    for policies in [policies, SUMMED] {
         fs::write(&file, policies).unwrap();
         let checked = run(&["policies", "check", "--strict", path]);
         assert!(checked.status.success(), "{checked:?}");
     }
-    // The log has no customers.
-    fs::write(&file, policies.replace("key = [\"customer\"]", "")).unwrap();
+
     let log = concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/tests/data/llm-tokens-excerpt.csv"
     );
     let in_manual = excerpts("--log requests.csv", "\n")[0];
-    for fields in [in_manual, "--field input=ContextTokens+GeneratedTokens"] {
+    for (policies, fields) in [
+        (policies, in_manual),
+        (
+            SUMMED,
+            "--field input=ContextTokens --field output=GeneratedTokens",
+        ),
+        (SUMMED, "--field input=ContextTokens+GeneratedTokens"),
+    ] {
+        // The log has no customers.
+        fs::write(&file, policies.replace("key = ", "# key = ")).unwrap();
         let mut arguments = vec!["backtest", "--json", "--log", log, "--policies", path];
         arguments.extend(fields.split_whitespace());
         let report: Value = serde_json::from_slice(&run(&arguments).stdout).unwrap();

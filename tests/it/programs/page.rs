@@ -11,6 +11,7 @@ use std::{fs, path::Path, time::Duration};
 use self::browser::{Page, SOON};
 use super::program;
 use crate::{
+    fair_share,
     harness::{Dev, Signal, is_node, run, send_signal, until},
     listeners::redis,
     tokens,
@@ -58,6 +59,41 @@ fn shows_members_and_traffic() {
     send_signal(cluster.nodes[2].pid, Signal::Kill);
     let names_it = "byId('summary').textContent.includes('n3 went down without leaving')";
     page.until("the crash is named", names_it);
+}
+
+#[test]
+#[ignore = "needs chromium"]
+fn shows_who_uses_a_shared_budget() {
+    let cluster = Dev::start_alone(&fair_share::options(&fair_share::policies()));
+    for (tenant, cost) in [
+        ("<b id=x>", 200),
+        ("", 30),
+        ("c", 20),
+        ("d", 10),
+        ("e", 5),
+        ("last", 1),
+    ] {
+        fair_share::check(&mut cluster.node(1), tenant, cost);
+    }
+    let mut page = Page::open(&program("chromium"), &cluster.nodes[0].http);
+    for text in [
+        "tenant=<b id=x>",
+        "checks without a tenant",
+        "other tenants",
+        "shared fairly by tenant",
+    ] {
+        page.until(text, &format!("document.body.innerText.includes('{text}')"));
+    }
+    page.click("#all-tenants");
+    page.until(
+        "all tenants are listed",
+        "byId('tenants').innerText.includes('tenant=last')",
+    );
+    fs::write(
+        Path::new(env!("CARGO_TARGET_TMPDIR")).join("tenants.png"),
+        page.screenshot(),
+    )
+    .unwrap();
 }
 
 #[test]

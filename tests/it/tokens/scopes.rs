@@ -39,6 +39,9 @@ fn assert_checks_are_refused(dev: &Dev, inline: &Value) {
         ] {
             shop(path, &body, 403);
         }
+        let mut pause = body.clone();
+        pause["for_ms"] = 1.into();
+        shop("pause", &pause, 403);
         let batch = shop(
             "checks",
             &json!({"checks": [body, {"policy": "shop"}]}),
@@ -218,4 +221,26 @@ fn own_overrides_are_found_by_their_mask_and_fill_their_pages() {
         [first, second].map(|it| it["overrides"].as_array().unwrap().len()),
         [3, 2]
     );
+}
+
+#[test]
+fn tenants_are_masked_and_shown_only_within_the_scope() {
+    let dev = start(Dev::start);
+    let shared = POLICIES.replace(
+        "key = ['api_key']",
+        "algorithm = 'token-bucket', fair_by = ['api_key']",
+    );
+    std::fs::write(dev.folder.join("policies.toml"), shared).unwrap();
+    dev.until_logged(0, "new policies are in force", 1);
+    for policy in ["shop", "bank"] {
+        post(&dev, "check", "check", &check(policy), 200);
+    }
+    for (name, sees_bank) in [("read", true), ("shop-read", false)] {
+        let text = call(&dev, name, "GET /v1/cluster/tenants", 200).text;
+        assert!(
+            text.contains("api_key=***") && !text.contains(SECRET),
+            "{text}"
+        );
+        assert_eq!(text.contains("bank"), sees_bank);
+    }
 }

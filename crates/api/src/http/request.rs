@@ -9,6 +9,7 @@ pub(super) mod check;
 pub(super) mod field;
 pub(super) mod inline;
 pub(super) mod json;
+pub(super) mod pause;
 
 use std::{future::poll_fn, num::NonZeroU64, pin::pin, task::Poll, time::Duration};
 

@@ -39,12 +39,7 @@ pub(super) fn router<C: Checker, O: Operator>(shared: &Arc<Shared<C, O>>) -> Rou
             Endpoint::CheckRequest.path(),
             post(check_request::check_request::<C, O>),
         )
-        .route(Endpoint::Reserve.path(), post(adjust::reserve::<C, O>))
-        .route(Endpoint::Settle.path(), post(adjust::settle::<C, O>))
-        .route(Endpoint::Refund.path(), post(adjust::refund::<C, O>))
-        .route(Endpoint::Report.path(), post(adjust::report::<C, O>))
-        .route(Endpoint::Acquire.path(), post(adjust::acquire::<C, O>))
-        .route(Endpoint::Release.path(), post(adjust::release::<C, O>))
+        .merge(service_routes())
         .route(Endpoint::Cluster.path(), get(admin::cluster::<C, O>))
         .route(Endpoint::Traffic.path(), get(admin::traffic::<C, O>))
         .route(
@@ -62,6 +57,10 @@ pub(super) fn router<C: Checker, O: Operator>(shared: &Arc<Shared<C, O>>) -> Rou
         .route(
             Endpoint::ClusterEvents.path(),
             get(inspection::cluster_events::<C, O>),
+        )
+        .route(
+            Endpoint::ClusterTenants.path(),
+            get(inspection::cluster_tenants::<C, O>),
         )
         .route(Endpoint::Usage.path(), get(inspection::usage::<C, O>))
         .route(Endpoint::Policies.path(), get(inspection::policies::<C, O>))
@@ -98,6 +97,18 @@ pub(super) fn router<C: Checker, O: Operator>(shared: &Arc<Shared<C, O>>) -> Rou
         .fallback(not_found)
         .method_not_allowed_fallback(method_not_allowed)
         .with_state(Arc::clone(shared))
+}
+
+/// The endpoints of the role `service`.
+fn service_routes<C: Checker, O: Operator>() -> Router<Arc<Shared<C, O>>> {
+    Router::new()
+        .route(Endpoint::Reserve.path(), post(adjust::reserve::<C, O>))
+        .route(Endpoint::Settle.path(), post(adjust::settle::<C, O>))
+        .route(Endpoint::Refund.path(), post(adjust::refund::<C, O>))
+        .route(Endpoint::Report.path(), post(adjust::report::<C, O>))
+        .route(Endpoint::Acquire.path(), post(adjust::acquire::<C, O>))
+        .route(Endpoint::Release.path(), post(adjust::release::<C, O>))
+        .route(Endpoint::Pause.path(), post(adjust::pause::<C, O>))
 }
 
 pub(super) fn unknown_path() -> Problem {

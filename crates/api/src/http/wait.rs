@@ -2,6 +2,7 @@
 //!
 //! `?wait=true` delays an admitted check by the delay of its `leaky-bucket` limits. A response that is not delayed in
 //! full reports the remaining delay. `?max_wait_ms` also retries a refused check, and never admits before its turn.
+//! Either way, a check whose key has been paused during its delay is refused after all.
 //!
 //! Invariants: at most [`MAX_WAITERS`] responses are held at once, and none beyond its longest wait or shutdown.
 
@@ -23,6 +24,7 @@ use tokio::{
 };
 use tollgate_limit::{
     Action, Algorithm, CheckOptions, Cost, Decision, KeyHash, Nanos, Outcome, Reason, Receipt,
+    ReceiptTerms, RefusalCause,
 };
 
 use self::lines::{Head, Lines};
@@ -31,6 +33,8 @@ use crate::limiter::{Checked, Checker};
 
 /// How often a refused acquire is retried. A release can free a permit at any time.
 const PERMIT_RETRY: Nanos = Nanos::from_millis(50);
+/// How often the check of a paused key is retried. A reset can lift the pause at any time.
+const PAUSED_RETRY: Nanos = Nanos::from_millis(1_000);
 /// The most that is added to a pause. Without jitter, the waiters on the key's owner would always retry first.
 const MAX_JITTER: Nanos = Nanos::from_millis(25);
 /// The most responses that are held at once. Further checks are answered without waiting.
@@ -122,15 +126,21 @@ impl Waiters {
                 Checked::Later(decision) => decision.await,
             };
             if decision.is_allowed() {
-                drop(head);
+                head = None;
                 let wait = decision.delay();
-                if wait > Nanos::ZERO {
-                    delay(&mut decision, wait, ended, || checker.now()).await;
+                if wait == Nanos::ZERO {
+                    return Ok(decision);
                 }
+                let decided_at = checker.now();
+                delay(&mut decision, wait, &mut ended, || checker.now()).await;
                 if decision.delay() > Nanos::ZERO {
                     withdraw(checker, &mut decision).await;
+                    return Ok(decision);
                 }
-                return Ok(decision);
+                checker.confirm_turn(decided_at, &mut decision).await;
+                if decision.is_allowed() {
+                    return Ok(decision);
+                }
             }
             let Some((key, pause)) = next_attempt(&decision, until(deadline)) else {
                 return Ok(decision);
@@ -195,8 +205,12 @@ fn next_attempt(decision: &Decision, left: Nanos) -> Option<(KeyHash, Nanos)> {
         if earliest_turn >= left || verdict.outcome == Outcome::Refuse(Reason::Undecided) {
             return None;
         }
+        let pause = match limit.refusal_cause() {
+            Some(RefusalCause::Paused) => pause.min(PAUSED_RETRY),
+            Some(RefusalCause::FairShare) | None => pause,
+        };
         if longest.is_none_or(|(_, known)| pause > known) {
-            longest = Some((limit.key, pause));
+            longest = Some((limit.limit.refusal_key(limit.key), pause));
         }
     }
     let (key, pause) = longest?;
@@ -209,9 +223,14 @@ fn next_attempt(decision: &Decision, left: Nanos) -> Option<(KeyHash, Nanos)> {
 async fn withdraw<C: Checker>(checker: &C, decision: &mut Decision) {
     let now = checker.now();
     let receipt = Receipt::of(decision, checker.wall_seconds(now));
+    let terms = ReceiptTerms::of(decision);
     for action in [Action::Release, Action::Refund] {
         // A check without permits has nothing to release. A refund that fails only over-counts.
-        drop(checker.act(now, receipt.clone(), action).await);
+        drop(
+            checker
+                .act_with_terms(now, receipt.clone(), terms.clone(), action)
+                .await,
+        );
     }
     for limit in &mut decision.limits {
         limit.charged = Cost::ZERO;

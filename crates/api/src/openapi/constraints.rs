@@ -26,6 +26,14 @@ pub(super) fn add(schemas: &mut Value) {
             "then": {"properties": {"limit": {"maximum": 10_000}}},
         },
     });
+    schemas["Pause"]["allOf"] = json!([{"oneOf": [
+        {"not": {"required": ["key"]}, "properties": {"limit": {"type": "string"}}},
+        {
+            "required": ["limit", "key"],
+            "propertyNames": {"enum": ["for_ms", "limit", "key", "cost"]},
+            "properties": {"limit": {"type": "object"}, "key": {"minProperties": 1, "maxProperties": 16}},
+        },
+    ]}]);
     schemas["Settle"]["allOf"] = json!([{"anyOf": [
         {"required": ["cost"]},
         {"required": ["attributes"], "properties": {"attributes": {"minProperties": 1}}},
@@ -36,13 +44,13 @@ fn check_forms() -> Value {
     json!([
         {
             "description": "A check against a configured policy.",
-            "propertyNames": {"enum": ["policy", "attributes", "cost", "peek"]},
+            "propertyNames": {"enum": ["policy", "attributes", "cost", "peek", "ttl_ms"]},
             "properties": {"attributes": {"maxProperties": 64}},
         },
         {
             "description": "A check against an inline limit.",
             "required": ["limit", "key"],
-            "propertyNames": {"enum": ["limit", "key", "cost", "peek"]},
+            "propertyNames": {"enum": ["limit", "key", "cost", "peek", "ttl_ms"]},
             "properties": {"key": {"minProperties": 1, "maxProperties": 16}},
         },
     ])

@@ -10,7 +10,7 @@ use super::{
 use crate::operator::json::{ClusterBody, ExplanationBody, SwitchesBody, TrafficBody};
 use crate::operator::{
     ClusterEvents, cluster_traffic::ClusterTrafficBody, overrides::OverridesBody,
-    policies::PoliciesBody, usage::UsageBody, warnings::ClusterWarningsBody,
+    policies::PoliciesBody, tenants::TenantsBody, usage::UsageBody, warnings::ClusterWarningsBody,
 };
 
 pub(super) struct Endpoint {
@@ -187,6 +187,11 @@ fn adjustments() -> Vec<Endpoint> {
         post::<requests::Refund>("/v1/refund", amended(), refund),
         post::<requests::Report>("/v1/report", amended(), report),
         post::<requests::Release>("/v1/release", amended(), release),
+        post::<requests::Pause>(
+            "/v1/pause",
+            ResponseKind::Json(name::<responses::Paused>()),
+            "Refuses the keys of a check on every node, for a time.",
+        ),
     ];
     for endpoint in &mut endpoints {
         endpoint.error_statuses = &[400, 403, 404, 408, 409, 413, 415, 503];
@@ -206,7 +211,7 @@ fn counters() -> Vec<Endpoint> {
             ..get(
                 "/v1/keys",
                 ResponseKind::NoContent,
-                "Resets one counter and lifts its ban.",
+                "Resets one counter and lifts its ban or pause.",
             )
         },
     ];
@@ -255,6 +260,11 @@ fn inspection() -> Vec<Endpoint> {
             warnings,
         ),
         json("/v1/cluster/events", name::<ClusterEvents>(), events),
+        json(
+            "/v1/cluster/tenants",
+            name::<TenantsBody<'_>>(),
+            "Returns each tenant's share of the limits with `fair_by`.",
+        ),
         json("/v1/policies", name::<PoliciesBody<'_>>(), policies),
     ]
 }

@@ -33,6 +33,40 @@ pub(super) struct Check {
     /// Return the decision without charging.
     #[schema(required = false, default = false)]
     peek: bool,
+    /// Keeps the response's `id` valid for at least this long, so that a long reservation can be settled.
+    #[schema(required = false, minimum = 1, maximum = 3600000)]
+    ttl_ms: u64,
+}
+
+/// The check whose keys to pause, and for how long.
+#[derive(ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(example = json!({"policy": "api", "attributes": {"ip": "203.0.113.7"}, "for_ms": 10000}))]
+pub(super) struct Pause {
+    /// More than an hour counts as an hour. A pause that ends later stays as it is.
+    for_ms: u64,
+    /// The name of a configured policy; `default` if omitted. Not allowed with an inline limit.
+    #[schema(required = false)]
+    policy: String,
+    /// As in a check.
+    #[schema(required = false)]
+    attributes: BTreeMap<String, Attribute>,
+    #[schema(required = false)]
+    limit: PausedLimit,
+    /// The key of an inline limit.
+    #[schema(required = false)]
+    key: BTreeMap<String, Attribute>,
+    /// Ignored.
+    #[schema(required = false, maximum = 9007199254740992u64)]
+    cost: u64,
+}
+
+/// The name of the policy's only limit to pause, or an inline limit.
+#[derive(ToSchema)]
+#[serde(untagged)]
+enum PausedLimit {
+    Name(String),
+    Inline(Limit),
 }
 
 /// A batch of independent checks.

@@ -40,6 +40,9 @@ pub(super) struct Decision {
     /// Why the check was refused.
     #[schema(required = false)]
     reason: Reason,
+    /// Narrows the reason: `fair_share` for `set_aside`, or `paused` for `banned`. Later releases may add others.
+    #[schema(required = false)]
+    cause: String,
     /// The limits that refuse.
     #[schema(required = false)]
     denied_by: Vec<String>,
@@ -146,6 +149,19 @@ pub(super) struct Counter {
     unlimited_by: Option<String>,
     #[serde(flatten)]
     state: LimitState,
+}
+
+/// The limits whose keys are paused.
+#[derive(ToSchema)]
+pub(crate) struct Paused {
+    limits: Vec<PauseState>,
+}
+
+#[derive(ToSchema)]
+struct PauseState {
+    name: String,
+    /// The time until the pause ends.
+    paused_for_ms: u64,
 }
 
 /// One decision or error per check, in request order.

@@ -226,6 +226,7 @@ async fn every_accepted_request_field_is_documented() {
         ("/v1/refund", "{\"zzz\": 1}", "Check"),
         ("/v1/report", "{\"zzz\": 1}", "Report"),
         ("/v1/release", "{\"zzz\": 1}", "Release"),
+        ("/v1/pause", "{\"zzz\": 1}", "Pause"),
         ("/v1/switches/kill", "{\"zzz\": 1}", "Switch"),
         ("/v1/switches/shadow", "{\"zzz\": 1}", "Switch"),
     ] {

@@ -10,7 +10,7 @@ use serde_json::Value;
 use tollgate_limit::{AppliedLimit, Attributes, KeyHash, Limit, NodeId, Override};
 use tollgate_wire::peer::{KeyRefusals, TrafficReport};
 
-use super::{ClusterEvents, ClusterWarnings, CounterError, CounterView};
+use super::{ClusterEvents, ClusterWarnings, CounterError, CounterView, TenantReports};
 
 /// A member, and its traffic or the reason why that is missing.
 pub type MemberTraffic = (NodeId, Result<TrafficReport, String>);
@@ -33,6 +33,12 @@ pub trait Inspector: Send + Sync {
     /// The traffic of every member, this node first. The history has steps of `step_ms`, and the last complete one
     /// ended `lag_ms` ago.
     fn cluster_traffic(&self, step_ms: u32, lag_ms: u32) -> BoxFuture<'_, Vec<MemberTraffic>>;
+
+    /// Asks every member who uses its shared buckets.
+    #[doc(hidden)]
+    fn cluster_tenants(&self) -> BoxFuture<'_, TenantReports> {
+        Box::pin(async { TenantReports::default() })
+    }
 
     /// Asks every member for its problems.
     #[doc(hidden)]

@@ -2,7 +2,8 @@
 
 use serde::Serialize;
 use tollgate_limit::{
-    Algorithm, Alignment, Attributes, CostSource, Counted, Limit, Nanos, Policy, Rule, TierNumber,
+    Algorithm, Alignment, Attributes, CostSource, Counted, FairShare, Limit, Nanos, Policy, Rule,
+    TierNumber,
 };
 use utoipa::ToSchema;
 
@@ -23,6 +24,10 @@ struct LimitBody<'a> {
     name: &'a str,
     /// The attributes that it counts by.
     key: &'a [String],
+    /// The attributes that identify a tenant, if tenants share it fairly.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    fair_by: Option<&'a [String]>,
     /// Its `match`, `except` and `absent` settings, for people.
     conditions: &'a [String],
     /// Whether a check that meets the conditions is exempt from the whole policy.
@@ -87,6 +92,7 @@ impl<'a> LimitBody<'a> {
             policy: limit.policy(),
             name: limit.name(),
             key: limit.key(),
+            fair_by: limit.fair_share().map(FairShare::names),
             conditions: &description.conditions,
             exempts: limit.exempts(),
             rule: limit
@@ -117,7 +123,7 @@ impl RuleBody {
         terms.extend(limit.description().set_aside.clone());
         Self {
             limit: number_of(rule),
-            text: terms.join(", "),
+            text: format!("{}{}", terms.join(", "), sharing_of(limit)),
             algorithm: rule.algorithm.name(),
             shadow: !rule.is_enforced(),
         }
@@ -150,6 +156,20 @@ fn period_of(rule: &Rule) -> String {
         Algorithm::Concurrency(_) => "at once".to_owned(),
         Algorithm::SlidingWindow(_) | Algorithm::SlidingLog(_) | Algorithm::TokenBucket(_) => per,
     }
+}
+
+fn sharing_of(limit: &Limit) -> String {
+    let Some(share) = limit.fair_share() else {
+        return String::new();
+    };
+    let weights = share
+        .weight_attribute()
+        .map(|name| format!(", weighted by {name}"));
+    format!(
+        ", shared fairly by {}{}",
+        share.names().join(" and "),
+        weights.unwrap_or_default()
+    )
 }
 
 fn per_window(window: Nanos) -> String {

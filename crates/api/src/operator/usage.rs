@@ -13,7 +13,7 @@ use serde::Serialize;
 use thiserror::Error;
 use tollgate_limit::{
     AppliedLimit, AttributeError, Attributes, Cost, KeyHash, Limit, MismatchCause, NodeId, Outcome,
-    Override, Policy, Rule, TierNumber, is_mask, parse_network,
+    Override, Policy, RefusalCause, Rule, TierNumber, is_mask, parse_network,
 };
 use tollgate_wire::peer::Inspection;
 use utoipa::ToSchema;
@@ -420,6 +420,10 @@ struct CounterBody<'a> {
     /// Why one more unit would be refused, such as `limit_exceeded` or `banned`.
     #[schema(required = true)]
     reason: Option<&'static str>,
+    /// `paused` if the reason `banned` stands for a pause.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    cause: Option<&'static str>,
     /// Time until one more unit is admitted, which for a ban is its end. `null` means never.
     #[schema(required = true)]
     retry_after_ms: Option<u64>,
@@ -538,6 +542,7 @@ impl<'a> CounterBody<'a> {
                 Outcome::Allow => None,
                 Outcome::Refuse(reason) => Some(reason.as_str()),
             },
+            cause: view.state.refusal_cause().map(RefusalCause::as_str),
             retry_after_ms: verdict.retry_after.map(|it| it.ceil_millis()),
             owner: view.owner.as_ref().map(NodeId::as_str),
             degraded: view.state.degraded,

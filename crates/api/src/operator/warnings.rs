@@ -114,6 +114,7 @@ warning_kinds! {
     PoliciesDiffer = "policies_differ", public: true;
     Certificates = "certificates", public: false;
     Clock = "clock", public: true;
+    FairShare = "fair_share", public: false;
     NoCredit = "no_credit", public: false;
     OlderRelease = "older_release", public: true;
 }

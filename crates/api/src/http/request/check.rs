@@ -3,7 +3,7 @@
 //! After a fault, the parser keeps it and reads on, so an invalid check does not affect the rest of
 //! its batch.
 
-use std::borrow::Cow;
+use std::{borrow::Cow, num::NonZeroU32};
 
 use serde::de::{self, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess};
 use tollgate_limit::{
@@ -13,7 +13,9 @@ use tollgate_limit::{
 
 use super::{
     attributes::AttributesBody,
-    field::{boolean, cost, keep_first_fault, not_an_object, set_once, text, unknown_field},
+    field::{
+        boolean, cost, keep_first_fault, not_an_object, set_once, text, ttl_ms, unknown_field,
+    },
     inline::InlineBody,
     json::{Members, Object, Value},
 };
@@ -34,6 +36,7 @@ pub(crate) struct CheckRequest<'a> {
     subject: CheckSubject<'a>,
     cost: Cost,
     mode: Mode,
+    ttl_ms: Option<NonZeroU32>,
 }
 
 #[derive(Debug)]
@@ -99,8 +102,9 @@ impl<'a> CheckRequest<'a> {
         call: CallKind,
         checker: &C,
         (now, trace): (Nanos, Option<TraceContext>),
-        options: CheckOptions,
+        mut options: CheckOptions,
     ) -> Result<Checked, CheckError> {
+        options.receipt_ttl = self.ttl_ms.map(|ttl| Nanos::from_millis(ttl.get().into()));
         if self.cost == Cost::ZERO && !options.is_reservation {
             self.cost = Cost::ONE;
             self.mode = Mode::Peek;
@@ -126,7 +130,7 @@ impl<'a> CheckRequest<'a> {
         )
     }
 
-    fn with_question<C: Checker, T>(
+    pub(super) fn with_question<C: Checker, T>(
         self,
         (call, trace): (CallKind, Option<TraceContext>),
         checker: &C,
@@ -202,22 +206,23 @@ fn reborrow<'s>(attributes: &'s Attributes<'_>) -> Result<Attributes<'s>, CheckE
     Ok(shorter)
 }
 
-const FIELDS: &str = "one of `policy`, `attributes`, `limit`, `key`, `cost`, `peek`";
+const FIELDS: &str = "one of `policy`, `attributes`, `limit`, `key`, `cost`, `peek`, `ttl_ms`";
 
 /// The fields of one check during parsing. Rare fields are boxed, because the struct is moved often.
 #[derive(Default)]
-struct CheckBody<'a> {
+pub(super) struct CheckBody<'a> {
     policy: Option<Cow<'a, str>>,
     attributes: Option<AttributesBody<'a>>,
-    limit: Option<Box<InlineBody<'a>>>,
+    pub(super) limit: Option<Box<InlineBody<'a>>>,
     key: Option<Box<AttributesBody<'a>>>,
     cost: Option<Cost>,
     peek: Option<bool>,
-    fault: Option<Box<Fault>>,
+    ttl_ms: Option<NonZeroU32>,
+    pub(super) fault: Option<Box<Fault>>,
 }
 
 impl<'a> CheckBody<'a> {
-    fn finish(self) -> Result<CheckRequest<'a>, Fault> {
+    pub(super) fn finish(self) -> Result<CheckRequest<'a>, Fault> {
         if let Some(fault) = self.fault {
             return Err(*fault);
         }
@@ -263,6 +268,7 @@ impl<'a> CheckBody<'a> {
             subject,
             cost,
             mode,
+            ttl_ms: self.ttl_ms,
         })
     }
 }
@@ -295,6 +301,7 @@ impl<'a> Members<'a> for CheckBody<'a> {
             ),
             "cost" => set_once(&mut self.cost, "cost", cost(&map.next_value()?)),
             "peek" => set_once(&mut self.peek, "peek", boolean("peek", &map.next_value()?)),
+            "ttl_ms" => set_once(&mut self.ttl_ms, "ttl_ms", ttl_ms(&map.next_value()?)),
             other => {
                 map.next_value::<IgnoredAny>()?;
                 Err(unknown_field("", other, FIELDS))

@@ -1,8 +1,8 @@
 //! Converts JSON values to typed fields, with a [`Fault`] for each kind of mistake.
 
-use std::borrow::Cow;
+use std::{borrow::Cow, num::NonZeroU32};
 
-use tollgate_limit::{Cost, MAX_UNITS};
+use tollgate_limit::{Cost, MAX_RECEIPT_TTL, MAX_UNITS};
 
 use super::json::Value;
 use crate::fault::{Fault, UNITS};
@@ -90,6 +90,14 @@ pub(super) fn units(field: &str, value: &Value<'_>) -> Result<u64, Fault> {
 pub(crate) fn cost(value: &Value<'_>) -> Result<Cost, Fault> {
     let units = units("cost", value)?;
     Cost::new(units).map_err(|_error| Fault::new("cost", value.describe(), UNITS))
+}
+
+pub(super) fn ttl_ms(value: &Value<'_>) -> Result<NonZeroU32, Fault> {
+    const EXPECTED: &str = "a whole number of milliseconds from 1 to 3600000 (one hour)";
+    let millis = integer("ttl_ms", value, EXPECTED)?;
+    let ttl = u32::try_from(millis).ok().and_then(NonZeroU32::new);
+    ttl.filter(|_| millis <= MAX_RECEIPT_TTL.ceil_millis())
+        .ok_or_else(|| Fault::new("ttl_ms", value.describe(), EXPECTED))
 }
 
 /// Looks up a string in `names`.

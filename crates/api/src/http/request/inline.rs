@@ -68,7 +68,7 @@ impl<'a> InlineBody<'a> {
     }
 
     /// `shape` holds the value that was found in place of an object, if any.
-    fn unless_faulty(mut self, shape: Result<(), Value<'_>>) -> Result<Self, Fault> {
+    pub(super) fn unless_faulty(mut self, shape: Result<(), Value<'_>>) -> Result<Self, Fault> {
         match (shape, self.fault.take()) {
             (Err(value), _) => Err(not_an_object("limit", &value)),
             (Ok(()), Some(fault)) => Err(*fault),

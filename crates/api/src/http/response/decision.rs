@@ -7,7 +7,9 @@ mod headers;
 
 use bytes::BytesMut;
 use http::{HeaderName, HeaderValue, Response, StatusCode, header};
-use tollgate_limit::{CallKind, Decision, LimitDecision, Nanos, Outcome, Reason, Verdict};
+use tollgate_limit::{
+    CallKind, Decision, LimitDecision, Nanos, Outcome, Reason, RefusalCause, Verdict,
+};
 
 use super::{ResponseBody, boolean, number, problem::PROBLEM_JSON, text};
 use crate::{
@@ -23,6 +25,7 @@ const DEGRADED: HeaderName = HeaderName::from_static("tollgate-degraded");
 struct Refusal<'a> {
     headline: &'a LimitDecision,
     reason: Reason,
+    cause: Option<RefusalCause>,
     /// `None` where waiting does not help.
     wait: Option<Nanos>,
 }
@@ -46,6 +49,7 @@ impl<'a> Refusal<'a> {
         Some(Self {
             headline: limit,
             reason,
+            cause: limit.refusal_cause(),
             wait,
         })
     }
@@ -84,6 +88,7 @@ const DEFAULT_STATUSES: RefusalStatus = RefusalStatus {
 };
 
 const BLOCKED: &str = "Blocked by the operator";
+const PAUSED: &str = "Requests are paused";
 const UNDECIDED_WAIT: Nanos = Nanos::from_millis(1000);
 
 /// The response to a check that was decided at `now`. For an acquire, it also has the receipt of
@@ -215,6 +220,10 @@ fn write_body(
     if let Some(refusal) = &refusal {
         text(out, ",\"reason\":\"");
         text(out, refusal.reason.as_str());
+        if let Some(cause) = refusal.cause {
+            text(out, "\",\"cause\":\"");
+            text(out, cause.as_str());
+        }
         text(out, "\",\"denied_by\":");
         write_refusing_limits(out, decision);
     }
@@ -307,6 +316,9 @@ fn write_problem(
         Reason::Banned if refusal.headline.limit.is_block() => {
             ("banned", "abnormal-usage-detected", BLOCKED)
         }
+        Reason::Banned if refusal.cause.is_some() => {
+            ("rate_limit_exceeded", "temporary-reduced-capacity", PAUSED)
+        }
         Reason::Banned => (
             "banned",
             "abnormal-usage-detected",
@@ -346,6 +358,11 @@ fn write_message(out: &mut BytesMut, refusal: &Refusal<'_>) {
         Reason::LimitIsZero => ("The limit is zero", "waiting does not help"),
         Reason::Undecided => ("No node could decide in time", "retry later"),
         Reason::QueueFull => ("The queue is full", "waiting does not help"),
+        Reason::SetAside if refusal.cause.is_some() => (
+            "The fair share of the quota is used up",
+            "waiting does not help",
+        ),
+        Reason::Banned if refusal.cause.is_some() => (PAUSED, "waiting does not help"),
         Reason::SetAside => (
             "The remaining quota is reserved for other requests",
             "waiting does not help",

@@ -1,16 +1,19 @@
-//! The endpoints that make or use receipts: reserve, settle, refund, report, acquire and release.
+//! The endpoints that make or use receipts: reserve, settle, refund, report, acquire and release. Pause is
+//! here too.
 //!
-//! Each of them can lift a limit, so they require the role `service` (P8). A receipt holds the whole charge, so nothing
+//! Each can lift or close a limit, so they require the role `service` (P8). A receipt holds the whole charge, so nothing
 //! is looked up here. It is a capability: its holder may redeem it whatever its scope.
 
 use std::sync::Arc;
 
 use axum::{Extension, body::Body, extract::State};
 use bytes::BytesMut;
+use futures_util::future::join_all;
 use http::{Request, Response, StatusCode, header};
-use tollgate_limit::{self as limit, ActionError, AmendedLimit};
+use serde_json::json;
+use tollgate_limit::{self as limit, ActionError, AmendedLimit, PauseError};
 
-use super::check;
+use super::{check, overrides::json_response};
 use crate::{
     fault::Fault,
     http::{
@@ -19,8 +22,9 @@ use crate::{
         request::{
             self, BodyLimits, IncomingBody,
             adjust::{AdjustRequest, Adjustment},
+            pause::PauseRequest,
         },
-        response::{JSON, ResponseBody, number, problem::Problem, text},
+        response::{JSON, ResponseBody, number, problem::Problem, text, to_json},
     },
     limiter::Checker,
     operator::Operator,
@@ -79,6 +83,43 @@ pub(super) async fn release<C: Checker, O: Operator>(
     request: Request<Body>,
 ) -> Response<Body> {
     adjust(Adjustment::Release, &shared, &caller, request).await
+}
+
+/// `POST /v1/pause`.
+pub(super) async fn pause<C: Checker, O: Operator>(
+    State(shared): State<Arc<Shared<C, O>>>,
+    Extension(caller): Extension<Caller>,
+    request: Request<Body>,
+) -> Response<Body> {
+    const EXAMPLE: &str = "a JSON object such as {\"policy\": \"vendor\", \"for_ms\": 10000}";
+    let response = async {
+        let body =
+            request::json_body(shared.body_limits(), IncomingBody::new(request), EXAMPLE).await?;
+        let pause = PauseRequest::read(&body)
+            .map_err(|error| request::not_json(&body, &error, EXAMPLE))??;
+        caller.scope().require(pause.check.policy())?;
+        let length = pause.length;
+        let keys = pause.keys(&*shared.checker)??;
+        let pausing: Vec<_> = keys
+            .iter()
+            .map(|(_, key)| shared.checker.pause(*key, length))
+            .collect();
+        let mut limits = Vec::new();
+        for (left, (limit, _)) in join_all(pausing).await.into_iter().zip(&keys) {
+            let millis = left.map_err(pause_problem)?.ceil_millis();
+            limits.push(json!({"name": limit.name(), "paused_for_ms": millis}));
+        }
+        Ok(to_json(&json!({"limits": limits})))
+    };
+    json_response(response.await)
+}
+
+fn pause_problem(error: PauseError) -> Problem {
+    let status = match error {
+        PauseError::OlderMember => StatusCode::CONFLICT,
+        PauseError::Unreachable => StatusCode::SERVICE_UNAVAILABLE,
+    };
+    Problem::new(status, error.to_string())
 }
 
 async fn decide<C: Checker, O: Operator>(
@@ -167,8 +208,7 @@ fn problem_of(adjustment: Adjustment, error: ActionError) -> Problem {
 }
 
 fn unknown_receipt(adjustment: Adjustment, problem: String) -> Problem {
-    let expected =
-        "an unexpired id from this cluster; ids last for their longest window, at most an hour";
+    let expected = "an unexpired id from this cluster; ids last for their longest window or `ttl_ms`, at most an hour";
     Problem::of(
         StatusCode::NOT_FOUND,
         Fault::new(adjustment.id_field(), problem, expected),

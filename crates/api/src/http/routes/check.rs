@@ -122,10 +122,12 @@ pub(crate) async fn decide<C: Checker, B: Body<Data = Bytes>>(
         Started::Now(response) => return Ok(response),
         Started::Later(families, decision) => (families, decision.await),
     };
-    if waits {
+    if waits && decision.is_allowed() && decision.delay() > Nanos::ZERO {
+        let decided_at = checker.now();
         let longest = context.config.max_wait;
         let now = || checker.now();
         Box::pin(context.waiters.hold(&mut decision, longest, now)).await;
+        checker.confirm_turn(decided_at, &mut decision).await;
     }
     let now = checker.now();
     Ok(respond(&decision, call, families, checker, now, is_minimal))

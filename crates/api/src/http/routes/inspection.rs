@@ -27,6 +27,7 @@ use crate::{
         ClusterWarning, Inspector, Operator, WarningKind,
         cluster_traffic::ClusterTrafficBody,
         policies::PoliciesBody,
+        tenants::TenantsBody,
         usage::{Customer, MAX_COUNTERS, UsageBody, candidate_attributes, read_usage},
         warnings::ClusterWarningsBody,
     },
@@ -130,6 +131,20 @@ fn redact(warnings: &mut Vec<ClusterWarning>, scope: Scope<'_>) {
         }
         is_repeated
     });
+}
+
+/// `GET /v1/cluster/tenants`.
+pub(super) async fn cluster_tenants<C: Checker, O: Operator>(
+    State(shared): State<Arc<Shared<C, O>>>,
+    Extension(caller): Extension<Caller>,
+) -> Response {
+    let body = async {
+        let reports = inspector(&shared)?.cluster_tenants().await;
+        Ok(to_json(&TenantsBody::new(&reports, |policy| {
+            caller.scope().contains(policy)
+        })))
+    };
+    json_response(body.await)
 }
 
 /// `GET /v1/cluster/events`.

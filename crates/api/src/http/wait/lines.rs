@@ -1,4 +1,4 @@
-//! A first-in, first-out line for each key that refused checks wait for.
+//! A first-in, first-out line for each key that refused checks wait for. With `fair_by`, each tenant has its own.
 //!
 //! Only the head of a line retries. Waiters are therefore served in order, and a key costs its owner the same number
 //! of retries however many wait for it. A new check knows its key only after an attempt, which could overtake the

@@ -185,6 +185,7 @@ function meter(counter, isAssumed) {
 function counterText(counter, isAssumed) {
   const reset = counter.used ? `; fully available again in ${duration(counter.reset_after_ms)}` : "";
   const used = `${grouped(counter.used)} used, ${grouped(counter.remaining)} left${reset}. `;
+  if (counter.cause === "paused") return [used, element("span.trouble", `Paused for ${duration(counter.retry_after_ms)}. Reset lifts the pause.`)];
   if (counter.reason === "banned") return [used, element("span.trouble", `Banned for ${duration(counter.retry_after_ms)}. Reset lifts the ban.`)];
   return [used, counter.reason && !isAssumed && element("span.trouble", "At the limit.")];
 }

@@ -2,8 +2,8 @@
 
 const INTERVAL_MS = 2000;
 const EVENTS_INTERVAL_MS = 10000;
-const SHOWN = { limits: 6, keys: 5, events: 5, overrides: 100 };
-const choices = { period: "5m", periodText: "5\u00a0min", ranking: "refused_keys", allLimits: false, allKeys: false, allEvents: false };
+const SHOWN = { limits: 6, keys: 5, events: 5, tenants: 5, overrides: 100 };
+const choices = { period: "5m", periodText: "5\u00a0min", ranking: "refused_keys", allLimits: false, allKeys: false, allEvents: false, allTenants: false };
 /** The node's clock at the last refresh. Expiry times are relative to it, because the browser's clock may differ. */
 let nodeTime = 0;
 let policies = { fingerprint: null, limits: [] };
@@ -165,6 +165,34 @@ function showKeys(traffic) {
   setText(byId("all-keys"), choices.allKeys ? "Show fewer" : `Show ${keys.length}`);
 }
 
+/**
+ * @typedef {{policy: string, limit: string, key: string, tenants: {tenant: string, weight: number, share: number}[]}} Bucket
+ * @param {?{buckets: Bucket[], missing: Object<string, string>}} report Null if no limit has `fair_by`.
+ */
+function showTenants(report) {
+  byId("tenants-section").hidden = !report;
+  if (!report) return;
+  const count = choices.allTenants ? Infinity : SHOWN.tenants;
+  fill("tenants", report.buckets.slice(0, count).flatMap(({ policy, limit, key, tenants }) => {
+    const bucket = [limitName(policy, limit), key].filter(Boolean).join(", ");
+    const row = (name, weight, share) => [
+      [bucket, name],
+      element("td", element("span.key", name), element("small", bucket)),
+      element("td.number", weight),
+      element("td.number", percent(share, 1)),
+    ];
+    const shown = tenants.slice(0, count);
+    const rest = shown.reduce((left, { share }) => left - share, 1);
+    const rows = shown.map(({ tenant, weight, share }) => row(tenant || "checks without a tenant", grouped(weight), share));
+    return rest < 0.0001 ? rows : [...rows, row("other tenants", "", rest)];
+  }), "No tenant has used a shared budget lately.");
+  const missing = Object.keys(report.missing);
+  byId("missing-tenants").hidden = !missing.length;
+  setText(byId("missing-tenants"), `The budgets on ${listed(missing)} are missing.`);
+  byId("all-tenants").hidden = report.buckets.length <= SHOWN.tenants && report.buckets.every(({ tenants }) => tenants.length <= SHOWN.tenants);
+  setText(byId("all-tenants"), choices.allTenants ? "Show fewer" : "Show more");
+}
+
 function showOverrides({ overrides, next, error }) {
   const newestFirst = overrides.toSorted((one, other) => other.set_at_ms - one.set_at_ms);
   fill("overrides", newestFirst.map((override) => {
@@ -247,10 +275,11 @@ async function load() {
     loadEvents(),
   ]);
   if (policies.fingerprint !== cluster.policies) policies = { ...(await call("/v1/policies")), fingerprint: cluster.policies };
-  return { cluster, warnings, unmatched, traffic, protocols, overrides };
+  const tenants = policies.limits.some((limit) => limit.fair_by) ? await call("/v1/cluster/tenants") : null;
+  return { cluster, warnings, unmatched, traffic, protocols, overrides, tenants };
 }
 
-function show({ cluster, warnings, unmatched, traffic, protocols, overrides }) {
+function show({ cluster, warnings, unmatched, traffic, protocols, overrides, tenants }) {
   nodeTime = traffic.now_ms;
   grant = cluster.token;
   latest = { unmatched, traffic, refused: traffic.refused_keys, hottest: traffic.hottest, overrides: overrides.overrides };
@@ -264,6 +293,7 @@ function show({ cluster, warnings, unmatched, traffic, protocols, overrides }) {
   showTraffic(traffic);
   showLimits(traffic, overrides.overrides, unmatched);
   showKeys(traffic);
+  showTenants(tenants);
   showOverrides(overrides);
   showEvents(recent);
   showSwitch("shadow", cluster.switches.shadow, "count checks but admit all of them");
@@ -305,7 +335,7 @@ function onToggle(id, choose) {
 
 onToggle("periods", (option) => Object.assign(choices, { period: option.value, periodText: option.textContent.replace(" ", "\u00a0") }));
 onToggle("rankings", (option) => (choices.ranking = option.value));
-for (const [id, choice] of [["all-limits", "allLimits"], ["all-keys", "allKeys"], ["all-events", "allEvents"]]) {
+for (const [id, choice] of [["all-limits", "allLimits"], ["all-keys", "allKeys"], ["all-events", "allEvents"], ["all-tenants", "allTenants"]]) {
   byId(id).onclick = () => {
     choices[choice] = !choices[choice];
     refresh();

@@ -1,0 +1,68 @@
+//! Warns of a `fair_by` that has no effect.
+
+use tollgate_api::{ClusterWarning, WarningKind};
+use tollgate_limit::{FairShare, Limit, Nanos, Policies};
+use tollgate_node::Node;
+use tollgate_wire::peer::{health::HealthReport, sharing};
+
+use super::{MEMBERS, callers::policy_warning, group, names};
+
+/// A limit that has seen no tenant causes a warning after this many checks.
+const MIN_ANONYMOUS: u64 = 100;
+/// How long a lack of memory is reported.
+const EXHAUSTION_REPORTED_FOR: Nanos = Nanos::from_millis(60_000);
+
+/// This node's part of [`HealthReport::anonymous_checks`].
+pub(crate) fn anonymous_checks(policies: &Policies) -> Vec<(u64, Option<u64>)> {
+    shared_limits(policies)
+        .map(|(limit, share)| (limit.counters_id(), share.anonymous_checks()))
+        .collect()
+}
+
+/// The limits that act as plain buckets, because a member is too old or no check names a tenant.
+pub(crate) fn plain_buckets(
+    node: &Node,
+    reports: &[(String, HealthReport)],
+) -> Vec<ClusterWarning> {
+    let view = node.view();
+    let older = view
+        .members
+        .iter()
+        .filter(|member| member.newest_version < sharing::VERSION);
+    let older: Vec<_> = older.map(|member| member.node.as_str()).collect();
+    let anonymous = group(
+        reports
+            .iter()
+            .flat_map(|(_, report)| &report.anonymous_checks)
+            .copied(),
+    );
+    let policies = node.policies();
+    let warnings = shared_limits(&policies).filter_map(|(limit, share)| {
+let cause = if older.is_empty() {
+let mut counts = anonymous.get(&limit.counters_id())?.iter();
+let checks = counts.try_fold(0_u64, |sum, count| Some(sum.saturating_add((*count)?))).filter(|checks| *checks >= MIN_ANONYMOUS)?;
+let attributes = share.names().join("` or `");
+format!("none of its {checks} checks had `{attributes}`; send that attribute, or correct fair_by")
+} else {
+format!("fair_by needs release 0.5.0 on every member; upgrade {}", names(&older))
+};
+let message = format!("limit {}/{} is first come, first served, because {cause}", limit.policy(), limit.name());
+Some(policy_warning(WarningKind::FairShare, limit.policy(), &message))
+});
+    warnings.collect()
+}
+
+pub(crate) fn full_tables(node: &Node) -> Option<String> {
+    let age = node.now().saturating_sub(node.shares_exhausted_at()?);
+    (age < EXHAUSTION_REPORTED_FOR).then(|| {
+format!(
+            "the tables of tenants are full on {MEMBERS}, so some buckets are first come, first served; set fair_by \
+             only on limits with fewer keys, or add nodes"
+)
+})
+}
+
+fn shared_limits(policies: &Policies) -> impl Iterator<Item = (&Limit, &FairShare)> {
+    let limits = policies.iter().flat_map(|(_, policy)| policy.limits());
+    limits.filter_map(|limit| Some((&**limit, limit.fair_share()?)))
+}
