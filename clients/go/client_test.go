@@ -37,6 +37,31 @@ func TestDecision(t *testing.T) {
 	equal(t, "Enforced without a key", must(client.Check(ctx, tollgate.Request{})).Enforced, false)
 }
 
+func TestPause(t *testing.T) {
+	client, request := connect(t, shared.urls()...), hourly(5)
+	pause := tollgate.Pause{Limit: request.Limit, Attributes: request.Attributes, For: 10 * time.Minute}
+	equal(t, "error", client.Pause(ctx, pause), nil)
+	d := must(connect(t, shared.urls()[1]).Check(ctx, request))
+	equal(t, "refusal", []any{d.Cause, d.RetryAfter.Round(time.Minute)}, []any{"paused", 10 * time.Minute})
+	for words, mistake := range map[string]tollgate.Pause{
+		"vendr":                     {Policy: "vendr", For: time.Second},
+		"not a limit of the policy": {LimitName: "nothing", For: time.Second},
+		"at least 1ms":              {For: 10},
+	} {
+		var rejected *tollgate.RequestError
+		equal(t, words, errors.As(client.Pause(ctx, mistake), &rejected) && strings.Contains(rejected.Detail, words), true)
+	}
+}
+
+func TestAReservationSendsItsTTL(t *testing.T) {
+	client, request := connect(t, shared.urls()...), hourly(5)
+	plain := must(client.Reserve(ctx, request))
+	request.TTL = time.Hour
+	lasting := must(client.Reserve(ctx, request))
+	equal(t, "the receipt holds the TTL", len(lasting.ID) > len(plain.ID)+8, true)
+	equal(t, "error", client.Refund(ctx, lasting), nil)
+}
+
 func TestADegradedLimitDegradesTheDecision(t *testing.T) {
 	client := connect(t, serve(t, respondWith(`{"allowed":true,"limits":[{"degraded":true},{"degraded":false}]}`)))
 	equal(t, "Degraded", must(client.Check(ctx, hourly(1))).Degraded, true)

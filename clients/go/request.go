@@ -24,6 +24,7 @@ type Request struct {
 	Cost       *int64        // 1 if nil; see [Units]
 	Peek       bool          // decide without charging; only for [Client.Check]
 	MaxWait    time.Duration // how long to wait for a turn, up to an hour; extends the client's Timeout
+	TTL        time.Duration // the least time for which the decision can be settled, up to an hour
 }
 
 // Units returns a pointer to n, for the fields in which 0 differs from the default.
@@ -91,17 +92,21 @@ type checkBody struct {
 	Key        Attributes `json:"key,omitempty"`
 	Cost       *int64     `json:"cost,omitempty"`
 	Peek       bool       `json:"peek,omitempty"`
+	TTL        int64      `json:"ttl_ms,omitempty"`
 }
 
 func (r Request) body() (*checkBody, error) {
 	if r.MaxWait < 0 || r.MaxWait > time.Hour {
 		return nil, fmt.Errorf("MaxWait is %v; expected 0 to 1h", r.MaxWait)
 	}
+	if r.TTL != 0 && (r.TTL < time.Millisecond || r.TTL > time.Hour) {
+		return nil, fmt.Errorf("TTL is %v; expected 1ms to 1h", r.TTL)
+	}
 	subject, err := newSubject(r.Policy, r.Limit)
 	if err != nil {
 		return nil, err
 	}
-	body := &checkBody{subject: subject, Cost: r.Cost, Peek: r.Peek}
+	body := &checkBody{subject: subject, Cost: r.Cost, Peek: r.Peek, TTL: r.TTL.Milliseconds()}
 	if r.Limit != nil {
 		body.Key = r.Attributes.convert(fitValue)
 	} else {

@@ -26,6 +26,7 @@ type responseBody struct {
 	PermitID   string        `json:"permit_id"`
 	Allowed    *bool         `json:"allowed"`
 	Reason     string        `json:"reason"`
+	Cause      string        `json:"cause"`
 	DeniedBy   []string      `json:"denied_by"`
 	Limit      *int64        `json:"limit"`
 	Remaining  int64         `json:"remaining"`
@@ -76,7 +77,7 @@ func (r *response) lacksPolicy() bool {
 
 func (r *response) decision() *Decision {
 	d := &Decision{
-		Allowed: *r.Allowed, Reason: r.Reason, DeniedBy: r.DeniedBy,
+		Allowed: *r.Allowed, Reason: r.Reason, Cause: r.Cause, DeniedBy: r.DeniedBy,
 		Remaining: r.Remaining, ResetAfter: r.ResetAfter.duration(), Delay: r.Delay.duration(),
 		Retryable: r.RetryAfter != nil, RetryAfter: r.RetryAfter.duration(),
 		Status: r.status, Header: r.header, ID: r.ID,

@@ -57,11 +57,27 @@ export interface CheckOptions extends ChargeOptions {
   peek?: boolean;
 }
 
+export interface ReserveOptions extends ChargeOptions {
+  /** The reservation can be settled for this long, up to an hour, even if its limits' windows are shorter. */
+  ttlMs?: number;
+}
+
+export interface PauseOptions {
+  /** More than an hour counts as an hour. */
+  forMs: number;
+  /** Default: `'default'`. */
+  policy?: string;
+  /** The name of the policy's only limit to pause, or an inline limit. */
+  limit?: string | InlineLimit;
+}
+
 export interface Decision {
   /** Whether to proceed. */
   readonly allowed: boolean;
   /** Why the check was refused, such as `'limit_exceeded'` or `'overloaded'`, or `'unavailable'` if no node responded. */
   readonly reason?: string;
+  /** Narrows the reason: `'fair_share'` if the tenant's share refused the check, or `'paused'`. */
+  readonly cause?: string;
   /** No node responded, so `allowed` comes from `failClosed`. */
   readonly unavailable: boolean;
   /** The decision is unavailable, or may rest on incomplete counts. */
@@ -124,11 +140,14 @@ export class Client {
 
   /** Charges an estimate and runs `block`, which settles the actual cost. Rejects with `RateLimited` if refused. */
   reserve<T>(attributes: Attributes, block: (reservation: Reservation) => T): Promise<Awaited<T>>;
-  reserve<T>(attributes: Attributes, options: ChargeOptions, block: (reservation: Reservation) => T): Promise<Awaited<T>>;
+  reserve<T>(attributes: Attributes, options: ReserveOptions, block: (reservation: Reservation) => T): Promise<Awaited<T>>;
 
   /** Holds a concurrency permit until `block` returns or throws. Rejects with `RateLimited` if refused. */
   permit<T>(attributes: Attributes, block: (decision: Decision) => T): Promise<Awaited<T>>;
   permit<T>(attributes: Attributes, options: ChargeOptions, block: (decision: Decision) => T): Promise<Awaited<T>>;
+
+  /** Makes all nodes refuse this check's keys for a time. Resolves to whether that is confirmed. */
+  pause(attributes: Attributes, options: PauseOptions): Promise<boolean>;
 
   /** Reports the outcome for a limit that counts failures. Resolves to whether a node accepted the report. */
   report(decision: Decision, success: boolean): Promise<boolean>;

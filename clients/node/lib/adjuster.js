@@ -1,6 +1,6 @@
 'use strict';
-// Delivers settlements, refunds, reports and releases. Repeating one is safe: a cluster accepts an ID once, through
-// whichever node, and a release is idempotent.
+// Delivers settlements, refunds, reports, releases and pauses. Repeating one is safe: a cluster accepts an ID once,
+// through whichever node, and the other two are idempotent.
 
 const { performance } = require('node:perf_hooks');
 const { setTimeout: sleep } = require('node:timers/promises');
@@ -34,7 +34,9 @@ class Adjuster {
       this.#unconfirmed.delete(id);
       return true;
     }
-    if (response && response.status !== 404 && response.status !== 503) throw toRequestError(response);
+    // For a pause, 404 is an unknown policy, and 409 an upgrade in progress.
+    const blameless = name === 'pause' ? 409 : 404;
+    if (response && response.status !== blameless && response.status !== 503) throw toRequestError(response);
     if (!response) this.#transport.unavailable.add();
     this.#logger.warn(`tollgate: ${name} failed: ${response ? toRequestError(response).detail : 'no node responded'}`);
     return false;

@@ -10,6 +10,7 @@ const { checkMilliseconds, checkOptions, fitValues, limitFields, presentAttribut
 
 const CHARGE_OPTIONS = ['policy', 'limit', 'cost', 'maxWaitMs'];
 const CHECK_OPTIONS = [...CHARGE_OPTIONS, 'peek'];
+const RESERVE_OPTIONS = [...CHARGE_OPTIONS, 'ttlMs'];
 const TLS_OPTIONS = ['caFile', 'certFile', 'keyFile'];
 const NEEDS_NO_ESCAPE = /^[ !#-[\]-~]*$/;
 
@@ -49,7 +50,7 @@ class Client {
   }
 
   async reserve(attributes, ...rest) {
-    const { decision, block } = await this.#admit('/v1/reserve', attributes, rest);
+    const { decision, block } = await this.#admit('/v1/reserve', attributes, rest, RESERVE_OPTIONS);
     const settle = async (actual, options = {}) => {
       checkOptions(options, ['cost']);
       const { cost } = options;
@@ -60,12 +61,27 @@ class Client {
   }
 
   async permit(attributes, ...rest) {
-    const { decision, block, permitId } = await this.#admit('/v1/acquire', attributes, rest);
+    const { decision, block, permitId } = await this.#admit('/v1/acquire', attributes, rest, CHARGE_OPTIONS);
     try {
       return await block(decision);
     } finally {
       if (permitId) await this.#adjust('release', decision, { permit_id: permitId });
     }
+  }
+
+  /**
+   * @param {import('..').Attributes} attributes
+   * @param {import('..').PauseOptions} options
+   * @returns {Promise<boolean>}
+   */
+  async pause(attributes, options) {
+    checkOptions(options, ['forMs', 'policy', 'limit']);
+    const { forMs, policy, limit } = options;
+    if (!Number.isFinite(forMs)) throw new TypeError('forMs must be a number of milliseconds');
+    const values = fitValues(presentAttributes(attributes));
+    const subject = limit && typeof limit === 'object' ? { limit: limitFields(limit), key: values } : { limit, attributes: values };
+    // A `Retry-After` date may have passed already.
+    return this.#adjuster.adjust('pause', { policy, ...subject, for_ms: Math.max(0, Math.ceil(forMs)) });
   }
 
   async report(decision, success) {
@@ -103,10 +119,11 @@ class Client {
   }
 
   /** The first half of `reserve` and `permit`, whose `rest` is `[block]` or `[options, block]`. */
-  async #admit(path, attributes, rest) {
+  async #admit(path, attributes, rest, optionNames) {
     const [options, block] = rest.length === 1 ? [{}, rest[0]] : rest;
     if (typeof block !== 'function') throw new TypeError('the last argument must be a function');
-    checkOptions(options, CHARGE_OPTIONS);
+    checkOptions(options, optionNames);
+    if (options.ttlMs !== undefined) checkMilliseconds('ttlMs', options.ttlMs, 1);
     const response = await this.#ask(path, attributes, options);
     const decision = toDecision(response, this.#failClosed);
     if (!decision.allowed) throw new RateLimited(decision);
@@ -122,10 +139,11 @@ class Client {
 }
 
 /** The JSON text of a check. The usual one is concatenated, because `JSON.stringify` is slow to start. */
-function checkBody(attributes, { policy, limit, cost, peek }) {
-  if (limit) return JSON.stringify({ policy, limit: limitFields(limit), key: attributes, cost, peek });
-  if (cost !== undefined || peek !== undefined || (policy !== undefined && typeof policy !== 'string')) {
-    return JSON.stringify({ policy, attributes, cost, peek });
+function checkBody(attributes, { policy, limit, cost, peek, ttlMs }) {
+  const ttl = ttlMs && Math.ceil(ttlMs);
+  if (limit) return JSON.stringify({ policy, limit: limitFields(limit), key: attributes, cost, peek, ttl_ms: ttl });
+  if (cost !== undefined || peek !== undefined || ttl || (policy !== undefined && typeof policy !== 'string')) {
+    return JSON.stringify({ policy, attributes, cost, peek, ttl_ms: ttl });
   }
   let members = '';
   for (const name of Object.keys(attributes)) members += `${members && ','}${toJson(name)}:${toJson(attributes[name])}`;

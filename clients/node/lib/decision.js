@@ -34,6 +34,7 @@ class Decision {
   constructor(json, head, unavailable, degraded) {
     this.allowed = json.allowed;
     this.reason = json.reason;
+    if (json.cause) this.cause = json.cause;
     this.unavailable = unavailable;
     this.degraded = degraded;
     this.limit = json.limit;

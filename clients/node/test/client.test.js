@@ -36,6 +36,25 @@ test('three nodes share one count', async (t) => {
   ]);
 });
 
+test('a pause refuses its key on another node', async (t) => {
+  const [first, second] = cluster.urls.map((url) => newClient(t, url));
+  const inline = { name: 'vendor', limit: 5, window: '1s' };
+  for (const [paused, checked] of [[{ limit: 'per-user' }, {}], [{ limit: inline }, { limit: inline }]]) {
+    assert.equal(await first.pause({ user: 'paused' }, { ...paused, forMs: 599_999.5 }), true);
+    const { cause, retryAfterMs } = await second.check({ user: 'paused' }, checked);
+    assert.equal(cause, 'paused');
+    assert.ok(retryAfterMs > 500_000 && retryAfterMs <= 600_000);
+  }
+  await assert.rejects(first.pause({}, { policy: 'vendr', forMs: 1 }), { status: 404 });
+  await assert.rejects(first.pause({}, { forMs: '10' }), TypeError);
+});
+
+test('a reservation sends its ttlMs', async (t) => {
+  const reserve = (ttlMs) => newClient(t, cluster.urls).reserve({ user: 'ttl' }, { ttlMs }, ({ settle }) => settle(1));
+  assert.equal(await reserve(3_600_000), true);
+  await assert.rejects(reserve(3_600_001), /ttl_ms/);
+});
+
 test('inline limits, costs, peeks and refunds', async (t) => {
   const client = newClient(t, cluster.urls);
   const limit = { name: 'mail', limit: 10, window: '1h' };

@@ -1,12 +1,14 @@
 """Workers that stay under a vendor's limit together, however many threads, processes and hosts run them.
 
-Usage: python vendor_workers.py JOBS
+Usage: python vendor_workers.py JOBS [VENDOR_URL]
 """
 
 import os
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
+from urllib.error import HTTPError
+from urllib.request import urlopen
 
 from tollgate_ratelimit import Client
 
@@ -16,13 +18,25 @@ tollgate = Client(os.environ.get("TOLLGATE_URL", "http://127.0.0.1:7600"), fail_
 
 def call_vendor(job: int) -> None:
     """Replace this with the vendor's call."""
+    if len(sys.argv) > 2:
+        urlopen(sys.argv[2], timeout=30).close()
     sys.stdout.write(f"{time.time():.3f} job {job}\n")
 
 
 def work(job: int) -> None:
-    while not (decision := tollgate.check(policy="vendor", max_wait=30)).allowed:
-        time.sleep(decision.retry_after or 1)
-    call_vendor(job)
+    while True:
+        while not (decision := tollgate.check(policy="vendor", max_wait=30)).allowed:
+            time.sleep(decision.retry_after or 1)
+        try:
+            return call_vendor(job)
+        except HTTPError as error:
+            if error.code != 429:
+                raise
+            header = error.headers.get("retry-after", "")
+            seconds = int(header) if header.isdecimal() else 5
+            # This also holds the workers that already wait for their turn.
+            if not tollgate.pause(policy="vendor", seconds=seconds):
+                time.sleep(seconds)
 
 
 if __name__ == "__main__":

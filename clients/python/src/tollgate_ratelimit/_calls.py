@@ -39,6 +39,7 @@ _MAX_RETURN_WAIT_SECONDS = 2
 _CONFIRMED = b"confirmed"
 """Among the requests that may have used an ID: one whose success the program has seen."""
 _PEEK = ',"peek":true}'
+_PAUSE = b"/v1/pause"
 _CONTROL_CHARACTER = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
 
@@ -90,6 +91,17 @@ class Calls:
     def report(self, decision: Decision, success: bool) -> Operation[bool]:
         return self._adjust_by_id(b"/v1/report", decision, {"outcome": "success" if success else "failure"})
 
+    def pause_keys(
+        self, attributes: Attributes | None, policy: str | None, limit: str | InlineLimit | None, seconds: float
+    ) -> Operation[bool]:
+        # A `Retry-After` date may have passed already.
+        fields: dict[str, Any] = {"for_ms": max(0, _milliseconds("seconds", seconds))}
+        if isinstance(limit, str):
+            fields["limit"], limit = limit, None
+        request = _with_fields(check_body(attributes, policy, limit, 1), fields)
+        yield from self._await_any_node()
+        return (yield from self.adjust(_PAUSE, request))
+
     def release(self, decision: Decision) -> Operation[bool]:
         if decision.permit_id is None:
             return False
@@ -112,13 +124,14 @@ class Calls:
             logger.warning("Tollgate is unavailable, so a call of %s may be lost", path.decode())
             return False
         node, (status, _, body) = result
-        is_own_repeat = status == 409 and uses == {path + request}
+        is_own_repeat = status == 409 and path != _PAUSE and uses == {path + request}
         if is_own_repeat or _json_object(body).get("limits"):
             uses.add(_CONFIRMED)
         if is_own_repeat or (status == 200 and "limits" in _json_object(body)):
             return True
         error = _rejection(node.url, status, body)
-        if status not in (404, 503):
+        # For a pause, 404 is an unknown policy, and 409 an upgrade in progress.
+        if status not in (409 if path == _PAUSE else 404, 503):
             raise error
         logger.warning("Tollgate did not apply a call of %s: %s", path.decode(), error)
         return False
@@ -230,6 +243,20 @@ def check_body(
     if cost != 1:
         text += f',"cost":{_to_json(cost)}'
     return (text + (_PEEK if peek else "}")).encode("utf-8", "replace")
+
+
+def with_ttl(body: bytes, ttl: float | None) -> bytes:
+    return body if ttl is None else _with_fields(body, {"ttl_ms": _milliseconds("ttl", ttl)})
+
+
+def _with_fields(body: bytes, fields: dict[str, Any]) -> bytes:
+    return body[:-1] + b"," + _encode(fields)[1:]
+
+
+def _milliseconds(name: str, seconds: float) -> int:
+    if not math.isfinite(seconds):
+        raise ValueError(f"{name} must be a number of seconds, not {seconds!r}")
+    return math.ceil(seconds * 1000)
 
 
 def present(values: Mapping[str, Any]) -> dict[str, Any]:

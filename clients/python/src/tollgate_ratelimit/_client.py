@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
-from ._calls import DEFAULT_TIMEOUT, DEFAULT_URL, Attributes, Calls, InlineLimit, check_body
+from ._calls import DEFAULT_TIMEOUT, DEFAULT_URL, Attributes, Calls, InlineLimit, check_body, with_ttl
 from ._connection import run
 from ._decision import Decision
 from ._errors import RateLimited
@@ -63,9 +63,14 @@ class Client:
         limit: InlineLimit | None = None,
         cost: int = 1,
         max_wait: float | None = None,
+        ttl: float | None = None,
     ) -> Iterator[Reservation]:
-        """Charges an estimate, which stays unless the block settles or refunds it. Raises `RateLimited` if refused."""
-        decision = run(self._calls.admit(b"/v1/reserve", check_body(attributes, policy, limit, cost), max_wait))
+        """Charges an estimate, which stays unless the block settles or refunds it. Raises `RateLimited` if refused.
+
+        With `ttl`, it can be settled for that many seconds, up to an hour, even if its limits' windows are shorter.
+        """
+        body = with_ttl(check_body(attributes, policy, limit, cost), ttl)
+        decision = run(self._calls.admit(b"/v1/reserve", body, max_wait))
         if not decision.allowed:
             raise RateLimited(decision)
         yield Reservation(self._calls, decision)
@@ -88,6 +93,20 @@ class Client:
             yield decision
         finally:
             run(self._calls.release(decision))
+
+    def pause(
+        self,
+        attributes: Attributes | None = None,
+        *,
+        seconds: float,
+        policy: str | None = None,
+        limit: str | InlineLimit | None = None,
+    ) -> bool:
+        """Makes all nodes refuse this check's keys for `seconds`, at most an hour. Returns whether that is confirmed.
+
+        `limit` is the name of the policy's only limit to pause, or an inline limit.
+        """
+        return run(self._calls.pause_keys(attributes, policy, limit, seconds))
 
     def report(self, decision: Decision, success: bool) -> bool:
         """Reports an outcome to the limits that count failures. Returns whether a node accepted it."""

@@ -59,6 +59,11 @@ class Decision:
         return self._fields().get("reason")
 
     @property
+    def cause(self) -> str | None:
+        """Narrows the reason: `fair_share` if the tenant's share refused the check, or `paused`."""
+        return self._fields().get("cause")
+
+    @property
     def error(self) -> str | None:
         """The kind of refusal, for an end user's program."""
         return self._fields().get("error")
