@@ -118,6 +118,10 @@ pub trait Checker: Send + Sync + 'static {
         Box::pin(async {})
     }
 
+    /// Takes back the metered usage of an admitted check whose caller has left during its delay.
+    #[doc(hidden)]
+    fn abandon(&self, _decision: &Decision) {}
+
     /// The attributes that blocks use. Forward-auth derives them in addition to those of the policy.
     fn block_attributes(&self) -> Option<Arc<[String]>> {
         None

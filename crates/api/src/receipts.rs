@@ -3,7 +3,9 @@
 //! A receipt holds all that an adjustment needs, so nodes do not remember checks. Its text consists of
 //! `[A-Za-z0-9_-]` and needs no escaping.
 
-use tollgate_limit::{Action, ActualCosts, Attributes, Cost, Decision, HashKey, Nanos, Receipt};
+use tollgate_limit::{
+    Action, ActualCosts, Attributes, Cost, Decision, HashKey, Nanos, Receipt, ReceiptTerms,
+};
 use tollgate_wire::receipt::{self, Contents, NotAReceipt};
 
 use crate::{
@@ -60,7 +62,7 @@ pub(crate) fn redeem<L: Limiter>(
 ) -> Result<Result<Acted, Fault>, NotAReceipt> {
     let (receipt, terms) = receipt::open_with_terms(id, limiter.receipt_key())?;
     if let Action::Settle(settling) = &action
-        && let Some(fault) = incomplete_sum(&receipt, settling)
+        && let Some(fault) = incomplete_sum(&receipt, &terms, settling)
     {
         return Ok(Err(fault));
     }
@@ -68,10 +70,21 @@ pub(crate) fn redeem<L: Limiter>(
 }
 
 /// Names the first term that a settle request leaves out of a sum.
-fn incomplete_sum(receipt: &Receipt, settling: &ActualCosts) -> Option<Fault> {
-    receipt.items.iter().find_map(|item| {
-        let name = settling.missing_term(&item.cost_source)?;
-        let limit = item.limit.as_str();
+fn incomplete_sum(
+    receipt: &Receipt,
+    terms: &ReceiptTerms,
+    settling: &ActualCosts,
+) -> Option<Fault> {
+    let charges = receipt
+        .items
+        .iter()
+        .map(|item| (&item.limit, &item.cost_source));
+    let usage = terms
+        .usage
+        .iter()
+        .map(|item| (&item.limit, &item.cost_source));
+    charges.chain(usage).find_map(|(limit, source)| {
+        let name = settling.missing_term(source)?;
         let expected =
             format!("every attribute of the sum that limit `{limit}` charges, even if it is 0");
         Some(Fault::new(

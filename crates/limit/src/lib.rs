@@ -96,7 +96,7 @@ pub use self::{
 #[doc(hidden)]
 pub use self::{
     decision::RefusalCause,
-    policy::{FairShare, share::Share},
+    policy::{FairShare, MeteredCheck, Usage, UsageItem, share::Share},
     receipt::{MAX_RECEIPT_TTL, ReceiptTerms},
     store::{MAX_PAUSE, PauseError},
     tenant::{Tenant, TenantShare, Tenants, UseCorrection},

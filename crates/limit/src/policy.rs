@@ -33,7 +33,7 @@ use self::address_sample::AddressSampler;
 pub use self::{
     address_sample::RecentAddresses,
     condition::{Pattern, parse_network},
-    limit::{CounterSelection, FairShare, Limit, LimitDescription},
+    limit::{CounterSelection, FairShare, Limit, LimitDescription, MeteredCheck, Usage, UsageItem},
     match_recorder::{MatchReport, MiscasedTier},
     matcher::{CallKind, Mismatch, MismatchCause},
     route::route_parameters,

@@ -11,7 +11,10 @@ use thiserror::Error;
 use crate::{
     decision::{CheckId, Decision, LimitDecision, NodeId},
     key::KeyHash,
-    policy::spec::{CostSource, Counted},
+    policy::{
+        UsageItem,
+        spec::{CostSource, Counted},
+    },
     rule::{Algorithm, Rule},
     tenant::Tenant,
     units::{Cost, Nanos},
@@ -157,9 +160,20 @@ pub struct ReceiptTerms {
     pub ttl: Option<Nanos>,
     /// The counter and the tenant of each charge to a limit with `fair_by`.
     pub tenants: SmallVec<[(KeyHash, Tenant); 1]>,
+    /// What the check used of metered limits. [`Self::of`] omits it, because sealing needs no copy.
+    pub usage: Vec<UsageItem>,
 }
 
 impl ReceiptTerms {
+    /// The terms as they are after sealing and opening the receipt.
+    #[must_use]
+    pub fn with_usage(decision: &Decision) -> Self {
+        Self {
+            usage: UsageItem::all_of(decision).collect(),
+            ..Self::of(decision)
+        }
+    }
+
     #[inline]
     #[must_use]
     pub fn of(decision: &Decision) -> Self {
@@ -193,6 +207,10 @@ impl ReceiptTerms {
     /// How long `receipt` is valid. The TTL can only lengthen [`Receipt::lifetime`].
     #[must_use]
     pub fn lifetime_of(&self, receipt: &Receipt) -> Nanos {
+        // Units without a counter never expire.
+        if self.usage.iter().any(|item| !item.usage.is_counted) {
+            return MAX_RECEIPT_TTL;
+        }
         self.ttl
             .unwrap_or_default()
             .clamp(receipt.lifetime(), MAX_RECEIPT_TTL)

@@ -15,6 +15,7 @@
 mod actions;
 mod charge_holder;
 mod claims;
+mod corrections;
 mod counter_update;
 mod missing_counters;
 mod pause;
@@ -27,7 +28,7 @@ use tollgate_cluster::{Adjustment, AdjustmentEnvelope, SlotState};
 use tollgate_limit::{Ask, Change, Cost, Nanos, NodeId, Rule, Verdict};
 use tracing::debug;
 
-pub use self::counter_update::CorrectionObserver;
+pub use self::corrections::CorrectionObserver;
 pub(crate) use self::{actions::Actions, refusal_ban::count_refusals};
 use crate::{
     adjustment_backlog::{

@@ -40,7 +40,7 @@ use arc_swap::ArcSwap;
 use tollgate_cluster::SwitchBoard;
 use tollgate_limit::{
     AppliedLimit, AppliedLimits, CheckError, CheckId, CheckOptions, Cost, Decision, DelayCap,
-    DirectCounter, Mode, Nanos, Policies, Question,
+    DirectCounter, Enforcement, Mode, Nanos, Policies, Question,
 };
 use tollgate_wire::identity::BootId;
 
@@ -249,7 +249,11 @@ impl Checker {
         let mut applied = AppliedLimits::new();
         self.select(now, question, Intent::Check, &mut applied)?;
         let params = self.new_params(now, Mode::Consume, Purpose::Claim);
-        Ok(self.run(params, &mut applied, Observers::default()))
+        // Under either switch, a second use of a receipt would otherwise be admitted.
+        for claim in &mut applied {
+            claim.rule.enforcement = Enforcement::Enforced;
+        }
+        Ok(self.pipeline.run(params, &mut applied))
     }
 
     /// Assigns the id and hot-key sample of a check on a counter that Envoy or `CL.THROTTLE` addresses directly.

@@ -6,6 +6,8 @@
 //!
 //! Invariant: the contents are decoded only after the seal is verified.
 
+mod usage;
+
 use std::cell::RefCell;
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
@@ -193,7 +195,14 @@ fn put_receipt(
         Contents::All => ReceiptTerms::of(decision),
         Contents::Permits => ReceiptTerms::default(),
     };
-    bytes.push(if terms.is_empty() {
+    // A check that waited can be refused after its usage was attached.
+    let has_usage = contents == Contents::All
+        && decision
+            .limits
+            .iter()
+            .any(|decided| decided.limit.usage().is_some())
+        && decision.is_allowed();
+    bytes.push(if terms.is_empty() && !has_usage {
         VERSION
     } else {
         VERSION_WITH_TERMS
@@ -206,9 +215,12 @@ fn put_receipt(
     };
     codec::put(bytes, &head)?;
     items().try_for_each(|item| codec::put(bytes, &item))?;
-    if !terms.is_empty() {
+    if !terms.is_empty() || has_usage {
         codec::put(bytes, &terms.ttl.map(Nanos::as_nanos))?;
         codec::put_list(bytes, MAX_LIMITS_PER_POLICY, &terms.tenants, put_tenant_of)?;
+    }
+    if has_usage {
+        usage::put_usage(bytes, decision)?;
     }
     Ok(())
 }
@@ -258,6 +270,9 @@ fn read_receipt(version: u8, mut body: &[u8]) -> Result<(Receipt, ReceiptTerms),
     if version == VERSION_WITH_TERMS {
         terms.ttl = codec::take::<Option<u64>>(&mut body)?.map(Nanos::new);
         terms.tenants = codec::take_list(&mut body, MAX_LIMITS_PER_POLICY, take_tenant_of)?.into();
+        while !body.is_empty() && terms.usage.len() < MAX_LIMITS_PER_POLICY {
+            terms.usage.push(usage::take_usage(&mut body, &items)?);
+        }
     }
     codec::end(body)?;
     let receipt = Receipt {

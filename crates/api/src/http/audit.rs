@@ -20,6 +20,8 @@ pub(super) struct Change {
     /// The override's id, the switch's name or the member's id.
     pub(super) id: Option<String>,
     pub(super) policy: Option<String>,
+    /// Whether `policy` is an Envoy domain.
+    pub(super) is_envoy: bool,
     pub(super) limit: Option<String>,
     /// The key, as [`key_text`] writes it.
     pub(super) attributes: Option<String>,
@@ -62,6 +64,7 @@ pub(super) fn record(operator: &dyn Operator, caller: &Caller, change: &Change) 
                 "address": address,
                 "id": change.id,
                 "policy": change.policy,
+                "envoy": change.is_envoy,
                 "limit": change.limit,
                 "target": change.attributes,
                 "old": change.old,
@@ -78,6 +81,7 @@ impl Change {
             action,
             id: None,
             policy: None,
+            is_envoy: false,
             limit: None,
             attributes: None,
             old: old.to_string(),

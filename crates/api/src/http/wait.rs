@@ -132,7 +132,9 @@ impl Waiters {
                     return Ok(decision);
                 }
                 let decided_at = checker.now();
+                let waiting = WaitingCaller::new(checker, &decision);
                 delay(&mut decision, wait, &mut ended, || checker.now()).await;
+                waiting.finish();
                 if decision.delay() > Nanos::ZERO {
                     withdraw(checker, &mut decision).await;
                     return Ok(decision);
@@ -158,6 +160,33 @@ impl Waiters {
                 () = &mut ended => return Ok(decision),
                 _ = timeout(until(deadline).into(), waiting) => {}
             }
+        }
+    }
+}
+
+/// Abandons a decision if it is dropped early, as happens when the caller disconnects.
+pub(super) struct WaitingCaller<'a, C: Checker> {
+    checker: &'a C,
+    decision: Option<Decision>,
+}
+
+impl<'a, C: Checker> WaitingCaller<'a, C> {
+    pub(super) fn new(checker: &'a C, decision: &Decision) -> Self {
+        Self {
+            checker,
+            decision: Some(decision.clone()),
+        }
+    }
+
+    pub(super) fn finish(mut self) {
+        self.decision = None;
+    }
+}
+
+impl<C: Checker> Drop for WaitingCaller<'_, C> {
+    fn drop(&mut self) {
+        if let Some(decision) = &self.decision {
+            self.checker.abandon(decision);
         }
     }
 }
@@ -223,7 +252,7 @@ fn next_attempt(decision: &Decision, left: Nanos) -> Option<(KeyHash, Nanos)> {
 async fn withdraw<C: Checker>(checker: &C, decision: &mut Decision) {
     let now = checker.now();
     let receipt = Receipt::of(decision, checker.wall_seconds(now));
-    let terms = ReceiptTerms::of(decision);
+    let terms = ReceiptTerms::with_usage(decision);
     for action in [Action::Release, Action::Refund] {
         // A check without permits has nothing to release. A refund that fails only over-counts.
         drop(

@@ -44,6 +44,8 @@ pub(super) fn encode_events(
 ) -> Result<(), fmt::Error> {
     let help = "Events that this node has created";
     Family::counter(encoder, "tollgate_events", help)?.value(&[], events.created)?;
+    let help = "Events that wait in memory, once for each destination";
+    Family::gauge(encoder, "tollgate_events_pending", help)?.value(&[], events.pending)?;
     let help = "Events that wait on disk for the webhook";
     Family::gauge(encoder, "tollgate_events_spool_bytes", help)?.value(&[], events.spool_bytes)?;
     let help = "Events that this node has dropped, by reason";

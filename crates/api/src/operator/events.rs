@@ -41,6 +41,8 @@ pub struct RecentEvent {
 #[derive(Clone, Debug)]
 pub struct EventMetrics {
     pub created: u64,
+    /// Those in memory, once for each destination.
+    pub pending: u64,
     /// By reason.
     pub dropped: Vec<(&'static str, u64)>,
     pub spool_bytes: u64,

@@ -13,6 +13,7 @@ mod check_terms;
 mod fair_share;
 mod inspection;
 mod key_builder;
+mod metering;
 mod on_missing;
 mod overridden_rule;
 mod refusal_ban;
@@ -22,11 +23,16 @@ use std::{borrow::Cow, sync::Arc};
 use self::{
     check_terms::CheckTerms,
     key_builder::{KeySettings, LimitIdentity, Origin},
+    metering::Metering,
     on_missing::OnMissing,
     overridden_rule::Overridden,
     refusal_ban::compile_refusal_ban,
 };
-pub use self::{fair_share::FairShare, inspection::LimitDescription};
+pub use self::{
+    fair_share::FairShare,
+    inspection::LimitDescription,
+    metering::{MeteredCheck, Usage, UsageItem},
+};
 pub(super) use self::{
     key_builder::{KeyBuilder, PartialKey},
     overridden_rule::rule_with_limit,
@@ -64,6 +70,10 @@ pub struct Limit {
     overridden: Option<Overridden>,
     /// Set only in a copy for one check that has a tenant or a receipt TTL.
     terms: Option<CheckTerms>,
+    /// Set only in a copy for one metered check.
+    usage: Option<Usage>,
+    /// False in a copy that only carries the usage of an unlimited tier.
+    is_listed: bool,
 }
 
 /// The parts of a limit that no override changes. Sharing them makes a copy cheap.
@@ -84,7 +94,7 @@ struct Shared {
     description: LimitDescription,
     tolerance: Option<Share>,
     notify_at: Vec<Share>,
-    is_metered: bool,
+    metering: Option<Box<Metering>>,
     fair_share: Option<Box<FairShare>>,
 }
 
@@ -155,6 +165,9 @@ impl Limit {
         let rules = RuleSelector::compile(&spec, &options)?;
         let refusal_ban_rule = compile_refusal_ban(&rules.tiers, &options)?;
         let fingerprint = fingerprint_of(&spec, &options);
+        let metering = options
+            .is_metered
+            .then(|| Metering::compile(&spec, &options));
         let matcher = Matcher::new(&spec, &options);
         let on_missing = match origin {
             Origin::Configured if spec.required => OnMissing::RejectAsRequired,
@@ -193,7 +206,7 @@ impl Limit {
             description,
             tolerance: options.tolerance,
             notify_at: options.notify_at,
-            is_metered: options.is_metered,
+            metering,
         };
         Ok(Self {
             shared: Arc::new(shared),
@@ -206,6 +219,8 @@ impl Limit {
             tally: Arc::default(),
             overridden: None,
             terms: None,
+            usage: None,
+            is_listed: true,
         })
     }
 
@@ -358,7 +373,7 @@ impl Limit {
     #[doc(hidden)]
     #[must_use]
     pub fn is_metered(&self) -> bool {
-        self.shared.is_metered
+        self.shared.metering.is_some()
     }
 
     pub(super) fn attribute_rules(&self) -> &Arc<AttributeRules> {

@@ -33,9 +33,8 @@ use super::{
         ChargeHolder, adjust_fallback_counter, is_charge_still_at_standby, release_at_standby,
     },
     claims::{Claims, UnclaimedAction},
-    counter_update::{
-        CorrectionObserver, CounterUpdate, Updates, updates_for, updates_without_receipt,
-    },
+    corrections::{CorrectionObserver, Corrections},
+    counter_update::{CounterUpdate, Updates, updates_for, updates_without_receipt},
 };
 use crate::{
     adjustment_backlog::BacklogRoom,
@@ -88,15 +87,25 @@ impl Actions {
         terms: &ReceiptTerms,
         action: Action,
     ) -> Result<Vec<AmendedLimit>, ActionError> {
-        // The operator's kill switch disables all counting.
-        if self.checker.switches.is_killed() {
+        let corrections = self.corrections(&receipt, terms, &action)?;
+        let updates = match updates_for(&receipt, terms, &action, self.adjuster.local.boot) {
+            // The operator's kill switch disables all counting.
+            _ if self.checker.switches.is_killed() => Updates::new(),
+            Err(ActionError::Nothing { .. }) if !corrections.is_empty() => Updates::new(),
+            updates => updates?,
+        };
+        if updates.is_empty() && corrections.is_empty() {
             return Ok(Vec::new());
         }
-        let updates = updates_for(&receipt, terms, &action, self.adjuster.local.boot)?;
-        if updates.is_empty() {
-            return Ok(Vec::new());
-        }
-        let room = self.reserve_room(&updates)?;
+        let room = match updates.is_empty() {
+            // A pending claim needs a place too.
+            true => self
+                .adjuster
+                .backlog
+                .reserve(1)
+                .ok_or(ActionError::Unreachable)?,
+            false => self.reserve_room(&updates)?,
+        };
         let timing = self.receipt_timing(now, &receipt);
         let lifetime = terms.lifetime_of(&receipt);
         // An expired receipt gets the same error as one that is not recognised. This age is in whole seconds, and a
@@ -116,6 +125,7 @@ impl Actions {
             receipt,
             lifetime,
             updates,
+            corrections,
             room,
         };
         // A client that disconnects drops this future. Use a task, so that a claimed receipt always gets its updates.
@@ -138,6 +148,15 @@ impl Actions {
         self.checker
             .set_terms(question.subject.attributes(), None, &mut applied);
         let updates = updates_without_receipt(&applied);
+        let unix = self.clock.unix_origin().saturating_add(now);
+        let policies = self.checker.policies.load();
+        let corrections = Corrections::of_refund(
+            self.observer.get().cloned(),
+            &policies,
+            question,
+            &applied,
+            unix,
+        );
         Ok(async move {
             let room = self.reserve_room(&updates)?;
             let timing = self.timing(now);
@@ -148,6 +167,7 @@ impl Actions {
             {
                 return Err(ActionError::Unreachable);
             }
+            corrections.record();
             Ok(self.apply_all(timing, updates, room).await)
         })
     }
@@ -156,7 +176,7 @@ impl Actions {
     /// Its caller never got the receipt, so this needs no claim. A refund that fails only over-counts.
     pub(super) async fn withdraw(&self, decided_at: Nanos, decision: &Decision) {
         let receipt = Receipt::of(decision, self.clock.unix_seconds(decided_at));
-        let terms = ReceiptTerms::of(decision);
+        let terms = ReceiptTerms::with_usage(decision);
         let updates = [Action::Release, Action::Refund].map(|action| {
             updates_for(&receipt, &terms, &action, self.adjuster.local.boot).unwrap_or_default()
         });
@@ -164,8 +184,15 @@ impl Actions {
         let is_turn = |update: &CounterUpdate| {
             matches!(update.charge.rule.algorithm, Algorithm::LeakyBucket(_))
         };
-        let (turns, others): (Updates, Updates) = updates.into_iter().flatten().partition(is_turn);
-        self.report(&turns);
+        let others = Updates::from_iter(
+            updates
+                .into_iter()
+                .flatten()
+                .filter(|update| !is_turn(update)),
+        );
+        if let Ok(corrections) = self.corrections(&receipt, &terms, &Action::Refund) {
+            corrections.record();
+        }
         if let Ok(room) = self.reserve_room(&others) {
             let timing = self.receipt_timing(self.clock.now(), &receipt);
             self.apply_all(timing, others, room).await;
@@ -209,20 +236,26 @@ impl Actions {
         updates: Updates,
         mut room: BacklogRoom,
     ) -> Vec<AmendedLimit> {
-        self.report(&updates);
         let places = iter::from_fn(|| room.split());
         let applying =
             iter::zip(updates, places).map(|(update, place)| self.apply_one(timing, update, place));
         join_all(applying.collect::<Vec<_>>()).await
     }
 
-    fn report(&self, updates: &Updates) {
-        if let Some(observer) = self.observer.get() {
-            let policies = self.checker.policies.load();
-            for update in updates {
-                update.report_to(&**observer, &policies);
-            }
-        }
+    fn corrections(
+        &self,
+        receipt: &Receipt,
+        terms: &ReceiptTerms,
+        action: &Action,
+    ) -> Result<Corrections, ActionError> {
+        let observer = self.observer.get().cloned();
+        Corrections::of_action(
+            observer,
+            &self.checker.policies.load(),
+            receipt,
+            terms,
+            action,
+        )
     }
 
     /// Changes one counter, or only reads it if it is settled at the charged cost. Returns the client's response.

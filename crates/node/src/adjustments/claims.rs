@@ -30,6 +30,7 @@ use tracing::{debug, warn};
 use super::{
     Adjuster,
     actions::{Actions, Timing},
+    corrections::Corrections,
     counter_update::Updates,
 };
 use crate::{adjustment_backlog::BacklogRoom, check::Checker, clock::Clock as _};
@@ -161,6 +162,7 @@ pub(super) struct UnclaimedAction {
     /// How long the receipt is valid.
     pub(super) lifetime: Nanos,
     pub(super) updates: Updates,
+    pub(super) corrections: Corrections,
     pub(super) room: BacklogRoom,
 }
 
@@ -175,15 +177,19 @@ impl UnclaimedAction {
             .claim(self.timing.now, &self.receipt, self.lifetime)
             .await?
         {
-            Claim::First => Ok(actions
-                .apply_all(self.timing, self.updates, self.room)
-                .await),
+            Claim::First => {
+                self.corrections.record();
+                Ok(actions
+                    .apply_all(self.timing, self.updates, self.room)
+                    .await)
+            }
             Claim::Undecided if Self::may_outlast_node(&actions.adjuster) => {
                 Err(ActionError::Unreachable)
             }
             Claim::Undecided => {
                 // A response without a reading means "pending".
                 let pending = self.updates.iter().map(|it| it.response(None)).collect();
+                self.corrections.count_pending(1);
                 crate::task::spawn_boxed(self.retry(Arc::downgrade(&actions)));
                 Ok(pending)
             }
@@ -223,6 +229,8 @@ impl UnclaimedAction {
                 .await
             {
                 Ok(Claim::First) => {
+                    self.corrections.count_pending(-1);
+                    self.corrections.record();
                     let applied = actions.apply_all(timing, self.updates, self.room);
                     drop(applied.await);
                     return;
@@ -230,6 +238,7 @@ impl UnclaimedAction {
                 Ok(Claim::Undecided) => found_used = 0,
                 Err(ActionError::Used) if found_used < MAX_FOUND_USED => found_used += 1,
                 Err(ActionError::Used) => {
+                    self.corrections.count_pending(-1);
                     warn!(check = %self.receipt.id, "dropped a pending action: its receipt is marked as used");
                     return;
                 }

@@ -10,13 +10,13 @@
 //! | report a success | limits that count failed requests | rolls back the charge |
 //! | report a failure | limits that count failed requests | counts a failure towards a ban |
 
-use std::{cmp::Ordering, fmt, sync::Arc};
+use std::{cmp::Ordering, sync::Arc};
 
 use smallvec::SmallVec;
 use tollgate_cluster::Adjustment;
 use tollgate_limit::{
-    Action, ActionError, Algorithm, AmendedLimit, AppliedLimit, Ask, Change, Cost, Counted, Ending,
-    KeyHash, Nanos, Policies, Receipt, ReceiptItem, ReceiptTerms, Tenant,
+    Action, ActionError, AmendedLimit, AppliedLimit, Ask, Change, Cost, Counted, Ending, Nanos,
+    Receipt, ReceiptItem, ReceiptTerms, Tenant,
 };
 use tollgate_wire::identity::BootId;
 
@@ -29,13 +29,6 @@ use super::{
 const UNKNOWN_AGE: Nanos = Nanos::MAX;
 
 pub(super) type Updates = SmallVec<[CounterUpdate; 2]>;
-
-/// Learns of the refunds and settlements of metered limits, once for each receipt.
-#[doc(hidden)]
-pub trait CorrectionObserver: Send + Sync + fmt::Debug {
-    /// `units` is negative for a refund. The call must not block.
-    fn correct(&self, limit: &str, key: KeyHash, units: i64);
-}
 
 /// What an action does to one counter.
 #[derive(Clone, Debug)]
@@ -62,28 +55,6 @@ impl CounterUpdate {
             tenant: applied.limit.tenant(),
             adjustment: (ask.cost > Cost::ZERO).then_some(Adjustment { ask, change }),
             charged_by: None,
-        }
-    }
-
-    /// Reports the change of a metered limit's units. Releasing a permit changes none.
-    pub(super) fn report_to(&self, observer: &dyn CorrectionObserver, policies: &Policies) {
-        let is_permit = matches!(self.charge.rule.algorithm, Algorithm::Concurrency(_));
-        let changes_units = |it: &Adjustment| !is_permit && it.change != Change::Failure;
-        let Some(Adjustment { ask, change }) = self.adjustment.filter(changes_units) else {
-            return;
-        };
-        // A receipt does not name its policy.
-        let mut namesakes = policies
-            .iter()
-            .filter_map(|(_, it)| it.limit(&self.limit_name));
-        if namesakes.any(|it| it.is_metered()) {
-            let units = i64::try_from(ask.cost.units()).unwrap_or(i64::MAX);
-            let units = if change == Change::Charge {
-                units
-            } else {
-                -units
-            };
-            observer.correct(&self.limit_name, ask.key, units);
         }
     }
 

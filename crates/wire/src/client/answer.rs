@@ -258,10 +258,10 @@ pub fn put_decision(body: &mut Vec<u8>, decision: &Decision) -> Result<(), Codec
         boot: decision.id.boot,
         number: decision.id.number,
         allowed: decision.is_allowed(),
-        limits: count(decision.limits.len())?,
+        limits: count(decision.listed().count())?,
     };
     codec::put(body, &head)?;
-    let mut limits = decision.limits.iter();
+    let mut limits = decision.listed();
     limits.try_for_each(|limit| codec::put(body, &RawLimit::from(limit)))
 }
 

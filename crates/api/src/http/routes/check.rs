@@ -25,7 +25,7 @@ use crate::{
             problem::Problem,
         },
         scope::Scope,
-        wait::Waiters,
+        wait::{Waiters, WaitingCaller},
     },
     limiter::{Checked, Checker},
     operator::Operator,
@@ -126,7 +126,9 @@ pub(crate) async fn decide<C: Checker, B: Body<Data = Bytes>>(
         let decided_at = checker.now();
         let longest = context.config.max_wait;
         let now = || checker.now();
+        let waiting = WaitingCaller::new(checker, &decision);
         Box::pin(context.waiters.hold(&mut decision, longest, now)).await;
+        waiting.finish();
         checker.confirm_turn(decided_at, &mut decision).await;
     }
     let now = checker.now();

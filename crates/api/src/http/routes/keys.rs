@@ -96,6 +96,7 @@ pub(super) async fn reset<C: Checker, O: Operator>(
             .map_or_else(|| audit::UNKNOWN.to_owned(), usage_text);
         let mut change = Change::new(Action::ResetCounter, old, 0);
         change.policy = Some(policy.clone());
+        change.is_envoy = matches!(target, Target::Descriptor(_));
         (change.limit, change.attributes) = target
             .describe(&shared, &pairs(&uri)?, before.as_ref())
             .unzip();

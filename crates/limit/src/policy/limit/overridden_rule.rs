@@ -129,6 +129,7 @@ impl Limit {
             policy: Arc::clone(&self.policy),
             cost: self.cost.clone(),
             tally: Arc::clone(&self.tally),
+            usage: None,
             ..*self
         }
     }

@@ -1,0 +1,355 @@
+//! What a check has used of a metered limit, whether or not a counter was charged.
+//!
+//! A decision carries each [`Usage`] in a copy of its limit, as it does an override. The receipt gets it from there, so
+//! that any node can correct it later, whatever its policies are by then.
+
+use std::sync::Arc;
+
+use super::Limit;
+use crate::{
+    Action, ActionError, Algorithm, AppliedLimit, Attributes, CallKind, ChargedAt, Cost,
+    CostSource, Counted, DecidedBy, Decision, Ending, Enforcement, KeyHash, LimitDecision,
+    LimitNumber, LimitOptions, LimitSpec, Nanos, NodeId, Policy, ReceiptItem, Rule, TierNumber,
+    Verdict,
+    policy::{
+        attribute_reader::AttributeReader,
+        cost_terms::MissingCost,
+        tiers::{TierMap, TierRules},
+        validation::compile_algorithm,
+    },
+};
+
+/// A shorter fixed window is not a billing period. Its records would be too many.
+const MIN_PERIOD: Nanos = Nanos::from_millis(3_600_000);
+/// The most that an owner's clock is taken to lag.
+const MAX_SKEW_MS: u64 = 60_000;
+/// The most bytes of a subject or a tier's name, which receipts carry.
+const MAX_NAME_BYTES: usize = 128;
+
+/// The units of one check on one metered limit.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Usage {
+    pub key: KeyHash,
+    /// See [`Limit::subject`].
+    pub subject: String,
+    pub tier: Option<Arc<str>>,
+    /// The start and the exclusive end of the billing period, in Unix milliseconds.
+    pub period: Option<[u64; 2]>,
+    pub cost: Cost,
+    /// Whether the cost is charged to a counter.
+    pub is_counted: bool,
+}
+
+/// A [`Usage`] in a receipt.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UsageItem {
+    pub limit: String,
+    pub cost_source: CostSource,
+    pub counted: Counted,
+    pub usage: Usage,
+}
+
+/// The parts of a limit that only `meter` needs.
+#[derive(Debug)]
+pub(super) struct Metering {
+    /// The listed tiers, and then the default.
+    names: Vec<Arc<str>>,
+    /// Positions in `names`.
+    tiers: Option<TierMap<usize>>,
+    /// Gives the unlimited tiers a billing period, if there are any.
+    unlimited_rule: Option<Rule>,
+}
+
+impl Metering {
+    pub(super) fn compile(spec: &LimitSpec, options: &LimitOptions) -> Box<Self> {
+        let mut metering = Box::new(Self {
+            names: Vec::new(),
+            tiers: None,
+            unlimited_rule: None,
+        });
+        if let LimitNumber::By {
+            attribute,
+            values,
+            default,
+        } = &spec.limit
+        {
+            let names = values.iter().map(|(name, _)| name.as_str());
+            let reader = AttributeReader::new(attribute, &options.rules);
+            let positions = names.clone().map(str::to_owned).zip(0..).collect();
+            metering.tiers = Some(TierMap::new(reader, positions));
+            let is_credential = options.rules.is_masked(attribute);
+            let shown = names.map(|name| match is_credential {
+                true => "***",
+                false => &name[..name.floor_char_boundary(MAX_NAME_BYTES)],
+            });
+            metering.names = shown.chain(["default"]).map(Arc::from).collect();
+            let mut numbers = values.iter().map(|(_, number)| number).chain([default]);
+            if numbers.any(|number| *number == TierNumber::Unlimited) {
+                let algorithm = compile_algorithm(&spec.algorithm, 1, "limit").ok();
+                metering.unlimited_rule = algorithm.map(Rule::new);
+            }
+        }
+        metering
+    }
+
+    fn tier(&self, attributes: &Attributes<'_>) -> Option<Arc<str>> {
+        match self.tiers.as_ref()?.find(attributes) {
+            Some(position) => self.names.get(*position).cloned(),
+            None => self.names.last().cloned(),
+        }
+    }
+}
+
+#[doc(hidden)]
+impl Limit {
+    /// The values of the key, joined by commas and with credentials masked. Empty if that is too long.
+    #[must_use]
+    pub fn subject(&self, attributes: &Attributes<'_>) -> String {
+        let values = self
+            .display_key(attributes)
+            .map(|(name, value)| match value.contains('?') {
+                true => self.display_value(name, &value),
+                false => value,
+            });
+        let joined = values.reduce(|joined, value| format!("{joined},{value}"));
+        joined
+            .filter(|text| text.len() <= MAX_NAME_BYTES)
+            .unwrap_or_default()
+    }
+
+    /// The usage that this copy was made for.
+    #[must_use]
+    #[inline]
+    pub const fn usage(&self) -> Option<&Usage> {
+        self.usage.as_ref()
+    }
+
+    #[must_use]
+    pub fn meters_unlimited_tier(&self) -> bool {
+        self.unlimited_rule().is_some()
+    }
+
+    fn unlimited_rule(&self) -> Option<Rule> {
+        self.shared.metering.as_ref()?.unlimited_rule
+    }
+
+    /// The limit's cost for a check that no counter has priced. `None`, tallied as skipped, if it is missing or invalid.
+    fn uncounted_cost(&self, check: &MeteredCheck<'_, '_>) -> Option<Cost> {
+        let Some(terms) = &self.shared.cost_terms else {
+            return Some(check.cost);
+        };
+        let missing = match check.is_reservation {
+            true => MissingCost::ChargeZero,
+            false => MissingCost::SkipLimit,
+        };
+        self.cost_of(terms, check.attributes, missing)
+            .unwrap_or_else(|error| {
+                self.record_skip(error.faulty_attribute()?, check.attributes);
+                None
+            })
+    }
+}
+
+/// A check, or a refund without a receipt, as metering sees it.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug)]
+pub struct MeteredCheck<'a, 'v> {
+    pub attributes: &'a Attributes<'v>,
+    pub cost: Cost,
+    pub call: CallKind,
+    pub is_reservation: bool,
+    pub unix: Nanos,
+}
+
+impl MeteredCheck<'_, '_> {
+    /// The usage on a limit that has decided. A refusal costs nothing.
+    #[must_use]
+    #[inline]
+    pub fn usage_of(&self, decided: &LimitDecision) -> Usage {
+        let is_charged = decided.charged > Cost::ZERO;
+        let is_counted = decided.refuses() || ChargedAt::of(decided).is_some();
+        // At a boundary, the owner's clock decides the period.
+        let unix = match is_charged && decided.decided_by == DecidedBy::Owner {
+            true => Nanos::new(decided.verdict.charged_slice),
+            false => self.unix,
+        };
+        let cost = match is_counted {
+            true => decided.charged,
+            false => decided.limit.uncounted_cost(self).unwrap_or(Cost::ZERO),
+        };
+        // After an edit of `starts`, the counter's window may have begun in a period that is long over.
+        let period = period_at(&decided.rule, unix)
+            .filter(|[_, end]| self.unix.ceil_millis() < end.saturating_add(MAX_SKEW_MS))
+            .or_else(|| period_at(&decided.rule, self.unix));
+        Usage {
+            period,
+            is_counted,
+            ..self.uncounted(&decided.limit, decided.key, cost)
+        }
+    }
+
+    /// The usage on a limit that was selected.
+    #[must_use]
+    pub fn usage_of_applied(&self, applied: &AppliedLimit, is_counted: bool) -> Usage {
+        let period = period_at(&applied.rule, self.unix);
+        Usage {
+            period,
+            is_counted,
+            ..self.uncounted(&applied.limit, applied.key, applied.cost)
+        }
+    }
+
+    /// Applies a metered limit of `policy` even if the check's tier is unlimited.
+    #[must_use]
+    pub fn apply_metered(&self, policy: &Policy, limit: &Arc<Limit>) -> Option<AppliedLimit> {
+        let attributes = self.attributes;
+        let applies = limit.is_metered()
+            && limit.matches(attributes)
+            && (self.call == CallKind::Acquire || !limit.is_concurrency())
+            && policy.exemption(attributes).is_none();
+        if !applies {
+            return None;
+        }
+        let rule = limit.rule_of(attributes).or_else(|| {
+            let rule = limit.unlimited_rule()?;
+            let stated = limit
+                .rules
+                .rule_for_check(&TierRules::new(rule, None), attributes);
+            Some(stated.unwrap_or(rule))
+        })?;
+        let key = limit.shared.key_builder.hash(attributes);
+        Some(AppliedLimit {
+            key: key
+                .map_err(|missing| limit.record_skip(missing.name, attributes))
+                .ok()?,
+            cost: limit.uncounted_cost(self)?,
+            limit: Arc::clone(limit),
+            rule,
+        })
+    }
+
+    fn uncounted(&self, limit: &Limit, key: KeyHash, cost: Cost) -> Usage {
+        let metering = limit.shared.metering.as_ref();
+        Usage {
+            key,
+            subject: limit.subject(self.attributes),
+            tier: metering.and_then(|metering| metering.tier(self.attributes)),
+            period: None,
+            cost,
+            is_counted: false,
+        }
+    }
+}
+
+#[doc(hidden)]
+impl LimitDecision {
+    /// Has the receipt carry `usage`.
+    #[inline]
+    pub fn attach_usage(&mut self, usage: Usage) {
+        self.limit = Arc::new(self.limit.with_usage(self.rule, usage));
+    }
+}
+
+#[doc(hidden)]
+impl Decision {
+    /// Has the receipt carry the usage of an unlimited tier.
+    pub fn attach_unlisted_usage(&mut self, applied: &AppliedLimit, usage: Usage, node: NodeId) {
+        let rule = Rule {
+            enforcement: Enforcement::Shadow,
+            ..applied.rule
+        };
+        let limit = Limit {
+            is_listed: false,
+            ..applied.limit.with_usage(rule, usage)
+        };
+        self.limits.push(LimitDecision {
+            limit: Arc::new(limit),
+            key: applied.key,
+            rule,
+            charged: Cost::ZERO,
+            verdict: Verdict::UNCOUNTED,
+            decided_by: DecidedBy::Switch,
+            node,
+            boot: self.id.boot,
+            degraded: false,
+        });
+    }
+
+    /// The limits that a response lists.
+    #[inline]
+    pub fn listed(&self) -> impl Iterator<Item = &LimitDecision> {
+        self.limits.iter().filter(|decided| decided.limit.is_listed)
+    }
+}
+
+impl Limit {
+    #[inline]
+    fn with_usage(&self, rule: Rule, usage: Usage) -> Self {
+        Self {
+            usage: Some(usage),
+            ..self.copy_for_check(rule)
+        }
+    }
+}
+
+impl UsageItem {
+    /// The usage that a decision carries.
+    pub fn all_of(decision: &Decision) -> impl Iterator<Item = Self> {
+        decision
+            .limits
+            .iter()
+            .filter_map(|LimitDecision { limit, .. }| {
+                Some(Self {
+                    usage: limit.usage.clone()?,
+                    limit: limit.name().to_owned(),
+                    cost_source: limit.cost.clone(),
+                    counted: limit.counted,
+                })
+            })
+    }
+
+    /// What a charge alone tells, in a receipt that was made at `unix`.
+    #[must_use]
+    pub fn of_charge(item: &ReceiptItem, unix: Nanos) -> Self {
+        Self {
+            limit: item.limit.clone(),
+            cost_source: item.cost_source.clone(),
+            counted: item.counted,
+            usage: Usage {
+                key: item.charge.key,
+                subject: String::new(),
+                tier: None,
+                period: period_at(&item.charge.rule, unix),
+                cost: item.charge.cost,
+                is_counted: true,
+            },
+        }
+    }
+
+    /// The cost after an action; `None` if the action does not concern this limit.
+    ///
+    /// # Errors
+    /// If a settlement gives only some terms of a sum.
+    pub fn cost_after(&self, action: &Action) -> Result<Option<Cost>, ActionError> {
+        Ok(match action {
+            Action::Release => None,
+            Action::Refund => Some(Cost::ZERO).filter(|_| self.usage.cost > Cost::ZERO),
+            Action::Settle(costs) => costs.cost_of(&self.cost_source)?,
+            Action::Report(_) if self.counted == Counted::Requests => None,
+            Action::Report(Ending::Success) => Some(Cost::ZERO),
+            Action::Report(Ending::Failure) => Some(self.usage.cost),
+        })
+    }
+}
+
+fn period_at(rule: &Rule, unix: Nanos) -> Option<[u64; 2]> {
+    let Algorithm::FixedWindow(window) = &rule.algorithm else {
+        return None;
+    };
+    (rule.window().span() >= MIN_PERIOD).then(|| {
+        let (start, end) = window.window_at(unix);
+        [start.ceil_millis(), end.ceil_millis()]
+    })
+}

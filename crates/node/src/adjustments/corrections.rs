@@ -1,0 +1,139 @@
+//! Works out how a client's action changes metered usage. Unlike a counter update, that needs no counter, so it also
+//! holds for unlimited tiers and under the kill switch.
+
+use std::{fmt, sync::Arc};
+
+use tollgate_limit::{
+    Action, ActionError, AppliedLimit, CallKind, Cost, MeteredCheck, Nanos, Policies, Question,
+    Receipt, ReceiptItem, ReceiptTerms, Subject, Usage, UsageItem,
+};
+
+/// Learns of the refunds and settlements of metered limits, once for each receipt. Its calls must not block.
+#[doc(hidden)]
+pub trait CorrectionObserver: Send + Sync + fmt::Debug {
+    /// Replaces the cost of `usage`.
+    fn correct(&self, limit: &str, usage: &Usage, actual: Cost);
+
+    /// Whether a receipt from this Unix second may omit its usage, because a member ran a release before 0.5.0.
+    fn may_lack_usage(&self, made: u64) -> bool;
+
+    /// Counts the accepted actions that have not been recorded yet.
+    fn count_pending(&self, change: i64);
+}
+
+/// The corrections of one action.
+#[derive(Debug)]
+pub(super) struct Corrections {
+    observer: Option<Arc<dyn CorrectionObserver>>,
+    items: Vec<Correction>,
+}
+
+#[derive(Debug)]
+struct Correction {
+    limit: String,
+    usage: Usage,
+    actual: Cost,
+}
+
+impl Corrections {
+    pub(super) fn of_action(
+        observer: Option<Arc<dyn CorrectionObserver>>,
+        policies: &Policies,
+        receipt: &Receipt,
+        terms: &ReceiptTerms,
+        action: &Action,
+    ) -> Result<Self, ActionError> {
+        let mut used = terms.usage.clone();
+        if used.is_empty()
+            && observer
+                .as_ref()
+                .is_some_and(|observer| observer.may_lack_usage(receipt.made))
+        {
+            // A charge does not name its policy.
+            let is_metered = |item: &&ReceiptItem| {
+                let mut namesakes = policies
+                    .iter()
+                    .filter_map(|(_, policy)| policy.limit(&item.limit));
+                !item.is_permit() && namesakes.any(|limit| limit.is_metered())
+            };
+            let made = Nanos::from_millis(receipt.made.saturating_mul(1000));
+            used.extend(
+                receipt
+                    .items
+                    .iter()
+                    .filter(is_metered)
+                    .map(|item| UsageItem::of_charge(item, made)),
+            );
+        }
+        let mut items = Vec::new();
+        for item in used {
+            if let Some(actual) = item.cost_after(action)? {
+                items.push(Correction {
+                    limit: item.limit,
+                    usage: item.usage,
+                    actual,
+                });
+            }
+        }
+        Ok(Self { observer, items })
+    }
+
+    /// For a refund without a receipt, which changes the counters of `counted`.
+    pub(super) fn of_refund(
+        observer: Option<Arc<dyn CorrectionObserver>>,
+        policies: &Policies,
+        question: &Question<'_>,
+        counted: &[AppliedLimit],
+        unix: Nanos,
+    ) -> Self {
+        let mut items = Vec::new();
+        if let Subject::Policy { name, attributes } = &question.subject
+            && let Some(policy) = policies.policy(name)
+        {
+            let check = MeteredCheck {
+                attributes,
+                cost: question.cost,
+                call: CallKind::Check,
+                is_reservation: false,
+                unix,
+            };
+            for applied in policy
+                .limits()
+                .iter()
+                .filter_map(|limit| check.apply_metered(policy, limit))
+            {
+                let is_counted = counted.iter().any(|other| other.key == applied.key);
+                let usage = check.usage_of_applied(&applied, is_counted);
+                items.push(Correction {
+                    limit: applied.limit.name().to_owned(),
+                    usage,
+                    actual: Cost::ZERO,
+                });
+            }
+        }
+        Self { observer, items }
+    }
+
+    pub(super) const fn is_empty(&self) -> bool {
+        self.items.is_empty()
+    }
+
+    pub(super) fn count_pending(&self, change: i64) {
+        if let Some(observer) = self.observer.as_ref().filter(|_| !self.is_empty()) {
+            observer.count_pending(change);
+        }
+    }
+
+    pub(super) fn record(self) {
+        if let Some(observer) = self.observer {
+            for Correction {
+                limit,
+                usage,
+                actual,
+            } in self.items
+            {
+                observer.correct(&limit, &usage, actual);
+            }
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! The metered usage at the end of a receipt of version 2.
+
+use serde::{Deserialize, Serialize};
+use tollgate_limit::{
+    ChargedAt, Cost, CostSource, Counted, Decision, KeyHash, ReceiptItem, Usage, UsageItem,
+};
+
+use crate::codec::{self, CodecError};
+
+#[derive(Serialize, Deserialize)]
+struct RawUsage<'a> {
+    subject: &'a str,
+    tier: Option<&'a str>,
+    period: Option<[u64; 2]>,
+    units: RawUnits<'a>,
+}
+
+#[derive(Serialize, Deserialize)]
+enum RawUnits<'a> {
+    /// The position of the receipt's item that has them.
+    Counted(usize),
+    Uncounted {
+        limit: &'a str,
+        cost_attribute: Option<&'a str>,
+        failures: bool,
+        key: [u64; 2],
+        cost: u64,
+    },
+}
+
+pub(super) fn put_usage(bytes: &mut Vec<u8>, decision: &Decision) -> Result<(), CodecError> {
+    let mut positions = 0..;
+    for decided in &decision.limits {
+        let position = ChargedAt::of(decided).and_then(|_| positions.next());
+        let limit = &decided.limit;
+        let Some(usage) = limit.usage() else { continue };
+        let units = match position {
+            Some(position) => RawUnits::Counted(position),
+            None => RawUnits::Uncounted {
+                limit: limit.name(),
+                cost_attribute: match limit.cost_source() {
+                    CostSource::Request => None,
+                    CostSource::Attribute(name) => Some(name),
+                },
+                failures: limit.counted() == Counted::Failures,
+                key: [usage.key.high(), usage.key.low()],
+                cost: usage.cost.units(),
+            },
+        };
+        codec::put(
+            bytes,
+            &RawUsage {
+                subject: &usage.subject,
+                tier: usage.tier.as_deref(),
+                period: usage.period,
+                units,
+            },
+        )?;
+    }
+    Ok(())
+}
+
+pub(super) fn take_usage(body: &mut &[u8], items: &[ReceiptItem]) -> Result<UsageItem, CodecError> {
+    let RawUsage {
+        subject,
+        tier,
+        period,
+        units,
+    } = codec::take(body)?;
+    let usage = |key, cost, is_counted| Usage {
+        key,
+        subject: subject.to_owned(),
+        tier: tier.map(Into::into),
+        period,
+        cost,
+        is_counted,
+    };
+    Ok(match units {
+        RawUnits::Counted(position) => {
+            let item = items.get(position).ok_or(CodecError::Malformed)?.clone();
+            UsageItem {
+                usage: usage(item.charge.key, item.charge.cost, true),
+                limit: item.limit,
+                cost_source: item.cost_source,
+                counted: item.counted,
+            }
+        }
+        RawUnits::Uncounted {
+            limit,
+            cost_attribute,
+            failures,
+            key: [high, low],
+            cost,
+        } => {
+            let cost = Cost::new(cost).map_err(|_too_large| CodecError::Malformed)?;
+            UsageItem {
+                usage: usage(KeyHash::from_halves(high, low), cost, false),
+                limit: limit.to_owned(),
+                cost_source: cost_attribute.map_or(CostSource::Request, |name| {
+                    CostSource::Attribute(name.to_owned())
+                }),
+                counted: if failures {
+                    Counted::Failures
+                } else {
+                    Counted::Requests
+                },
+            }
+        }
+    })
+}
