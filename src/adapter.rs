@@ -290,6 +290,12 @@ impl Checker for NodeAdapter {
         Box::pin(self.node.confirm_turn(decided_at, decision))
     }
 
+    fn abandon(&self, decision: &Decision) {
+        if let Some(events) = self.events.get() {
+            events.abandon(decision);
+        }
+    }
+
     fn refund(&self, now: Nanos, question: &Question<'_>) -> Result<Acted, CheckError> {
         let refund = Arc::clone(&self.node).refund(now, question)?;
         Ok(Box::pin(refund))

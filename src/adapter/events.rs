@@ -3,26 +3,41 @@
 use std::{collections::BTreeSet, io, sync::Arc};
 
 use serde_json::json;
-use tokio::task::spawn_blocking;
+use tokio::{sync::Semaphore, task::spawn_blocking, time::sleep};
 use tollgate_api::{Checked, ClusterEvents};
-use tollgate_events::{Envelope, Events, Sinks, Writer, recent};
-use tollgate_limit::{CheckOptions, Cost, Mode, Nanos, Question, Subject};
-use tollgate_node::Node;
+use tollgate_events::{CONFIRMATION_DELAY, Events, Process, Sinks, Writer, recent};
+use tollgate_limit::{
+    Attributes, CheckOptions, Cost, Decision, LimitDecision, MeteredCheck, Mode, Nanos, Outcome,
+    Question, Reason, Subject,
+};
+use tollgate_node::{Clock as _, Node};
+use tollgate_wire::identity::Phase;
 use tracing::warn;
 
 use super::NodeAdapter;
 use crate::{config::PolicyFile, warnings::policy_fingerprints};
 
+/// The peer protocol version whose nodes read the usage in a receipt.
+const USAGE_RECEIPT_VERSION: u8 = 4;
+/// Bounds the estimates that wait for their owners. A later check of the key makes up for one that finds no room.
+static CONFIRMATIONS: Semaphore = Semaphore::const_new(1_024);
+
 impl NodeAdapter {
     /// Starts to create events, if the node has `[events]`.
     pub(crate) fn start_events(&self, sinks: Option<Sinks>) -> io::Result<Option<Writer>> {
         let writer = sinks.map(|sinks| {
-            let (node, config) = (&self.node, self.node.config());
-            let boot = node.view().identity.boot.0;
-            let envelope = Envelope::new(&config.cluster, config.node.as_str(), boot);
-            let events = Arc::new(Events::new(envelope, node.clock().clone(), &sinks));
+            let node = &self.node;
+            let process = Process {
+                cluster: node.config().cluster.to_string(),
+                node: node.config().node.to_string(),
+                boot: node.view().identity.boot.0,
+                started: node.clock().unix_millis(node.now()),
+            };
+            let events = Arc::new(Events::new(process, node.clock().clone(), sinks.outboxes()));
+            events.handle_policies(&node.policies());
             let listed = Arc::clone(self.events.get_or_init(|| Arc::clone(&events)));
             node.enable_events(events.clone(), Box::new(move || listed.recent.to_json()));
+            tollgate_node::spawn_boxed(follow_members(Arc::clone(node), Arc::clone(&events)));
             Writer::start(events, sinks)
         });
         self.log_unreported_limits();
@@ -37,24 +52,53 @@ impl NodeAdapter {
         now: Nanos,
         question: &Question<'_>,
         options: CheckOptions,
-        checked: Checked,
+        mut checked: Checked,
     ) -> Checked {
-        let Subject::Policy { name, attributes } = &question.subject else {
+        let Question {
+            subject:
+                Subject::Policy {
+                    name,
+                    ref attributes,
+                },
+            cost,
+            call,
+            ..
+        } = *question
+        else {
             return checked;
         };
-        if question.mode == Mode::Peek || (question.cost == Cost::ZERO && !options.is_reservation) {
+        let is_reservation = options.is_reservation;
+        if question.mode == Mode::Peek || (cost == Cost::ZERO && !is_reservation) {
             return checked;
         }
+        let unix = Nanos::from_millis(self.node.clock().unix_millis(now));
         match checked {
-            Checked::Now(ref decision) => {
-                events.observe(now, attributes, decision, options);
+            Checked::Now(ref mut decision) => {
+                let check = MeteredCheck {
+                    attributes,
+                    cost,
+                    call,
+                    is_reservation,
+                    unix,
+                };
+                record(&self.node, events, name, &check, decision);
                 checked
             }
             Checked::Later(decision) if self.is_watched(name) => {
-                let (events, attributes) = (Arc::clone(events), attributes.to_static());
+                let node = Arc::clone(&self.node);
+                let events = Arc::clone(events);
+                let policy = name.to_owned();
+                let attributes = attributes.to_static();
                 Checked::Later(Box::pin(async move {
-                    let decision = decision.await;
-                    events.observe(now, &attributes, &decision, options);
+                    let mut decision = decision.await;
+                    let check = MeteredCheck {
+                        attributes: &attributes,
+                        cost,
+                        call,
+                        is_reservation,
+                        unix,
+                    };
+                    record(&node, &events, &policy, &check, &mut decision);
                     decision
                 }))
             }
@@ -74,6 +118,7 @@ impl NodeAdapter {
         let Some(events) = self.events.get() else {
             return;
         };
+        events.handle_policies(&file.policies);
         let old = policy_fingerprints(&self.node.policies(), &self.policies.settings());
         let new = policy_fingerprints(&file.policies, &file.settings);
         for policy in BTreeSet::from_iter(old.keys().chain(new.keys())) {
@@ -99,7 +144,7 @@ impl NodeAdapter {
 
     fn unreported_limits(&self) -> Option<String> {
         let (events, policies) = (self.events.get(), self.node.policies());
-        if events.is_some_and(|it| it.has_sink) {
+        if events.is_some_and(|events| events.has_sink()) {
             return None;
         }
         let limits = policies.iter().flat_map(|(_, it)| it.limits());
@@ -113,8 +158,75 @@ impl NodeAdapter {
         };
         Some(format!(
             "`meter` or `notify_at` has no effect on {first}{more}; set `file` or `webhook` under [events] in \
-             node.toml"
+             node.toml, and keep \"usage\" in any `webhook_types`"
         ))
+    }
+}
+
+#[inline]
+fn record(
+    node: &Arc<Node>,
+    events: &Arc<Events>,
+    policy: &str,
+    check: &MeteredCheck<'_, '_>,
+    decision: &mut Decision,
+) {
+    events.observe(check, decision, |estimate| {
+        confirm(
+            Arc::clone(node),
+            Arc::clone(events),
+            check.attributes.to_static(),
+            estimate.clone(),
+        );
+    });
+    if events.meters_unlimited_tier()
+        && let Some(policy) = node.policies().policy(policy)
+    {
+        events.observe_unlimited(check, policy, decision, &node.config().node);
+    }
+}
+
+/// Reports the thresholds that the owner's counter has reached.
+fn confirm(
+    node: Arc<Node>,
+    events: Arc<Events>,
+    attributes: Attributes<'static>,
+    mut estimate: LimitDecision,
+) {
+    let Ok(permit) = CONFIRMATIONS.try_acquire() else {
+        return;
+    };
+    tollgate_node::spawn_boxed(async move {
+        sleep(CONFIRMATION_DELAY).await;
+        if let Ok(reading) = node.counter(estimate.key, estimate.rule).await {
+            estimate.verdict.reset_after = reading.verdict.reset_after;
+            let unix_ms = node.clock().unix_millis(node.now());
+            // The verdict of a paused key does not show its count.
+            if reading.verdict.outcome != Outcome::Refuse(Reason::Banned) {
+                events.notify(unix_ms, &attributes, &estimate, reading.verdict.used);
+            }
+        }
+        drop(permit);
+    });
+}
+
+async fn follow_members(node: Arc<Node>, events: Arc<Events>) {
+    let mut views = node.view_changes();
+    views.mark_changed();
+    while views.changed().await.is_ok() {
+        let view = node.view();
+        // A leaving node loses sight of members that stay.
+        if view.phase() == Phase::Leaving {
+            return;
+        }
+        let members = view
+            .members
+            .iter()
+            .map(|member| (member.boot.0, member.node.to_string()));
+        events.handle_members(
+            members.collect(),
+            view.cluster_version() < USAGE_RECEIPT_VERSION,
+        );
     }
 }
 

@@ -31,7 +31,26 @@ pub(crate) struct UsageArguments {
     /// Keep only the rows with more than this many units
     #[arg(long, value_name = "UNITS")]
     pub(crate) over: Option<u64>,
-    /// Print CSV instead of a table
+    /// Sum the usage from this date or time, such as 2026-11-01
+    #[arg(long, value_name = "TIME")]
+    pub(crate) from: Option<String>,
+    /// Sum the usage before this date or time
+    #[arg(id = "end", long = "to", value_name = "TIME")]
+    pub(crate) to: Option<String>,
+    /// Exit with 1 after a warning, such as of a gap, a crash or a missing node
+    #[arg(long)]
+    pub(crate) strict: bool,
+    #[command(flatten)]
+    pub(crate) format: UsageFormat,
+}
+
+#[derive(Debug, Args)]
+#[group(multiple = false)]
+pub(crate) struct UsageFormat {
+    /// Print CSV for a spreadsheet instead of a table
     #[arg(long)]
     pub(crate) csv: bool,
+    /// Print one line of JSON, with unchanged values, instead of a table
+    #[arg(long)]
+    pub(crate) json: bool,
 }

@@ -2,7 +2,7 @@
 
 use std::{
     fs::{self, OpenOptions},
-    io::Write as _,
+    io::{self, Read as _, Write as _},
     path::Path,
 };
 
@@ -64,8 +64,16 @@ pub(super) fn make_folder(path: &Path) -> Result<(), Failure> {
     made.map_err(|error| Failure::Usage(format!("{}: {error}", path.display())))
 }
 
-/// Reads a text file, without its byte order mark.
+/// Reads a text file of at most 4 MiB, without its byte order mark.
 pub(super) fn read(path: &Path) -> Result<String, Failure> {
-    let text = fs::read_to_string(path).map(|text| text.trim_start_matches('\u{feff}').to_owned());
-    text.map_err(|error| Failure::Usage(format!("{}: {error}", path.display())))
+    const MAX_BYTES: u64 = 4 << 20;
+    let text = fs::File::open(path).and_then(|file| io::read_to_string(file.take(MAX_BYTES + 1)));
+    let cause = match text {
+        Ok(text) if text.len() as u64 <= MAX_BYTES => {
+            return Ok(text.trim_start_matches('\u{feff}').to_owned());
+        }
+        Ok(_) => "the file is larger than 4 MiB".to_owned(),
+        Err(error) => error.to_string(),
+    };
+    Err(Failure::Usage(format!("{}: {cause}", path.display())))
 }

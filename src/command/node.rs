@@ -164,7 +164,9 @@ impl Startup {
         let events = file.events.as_ref();
         let sinks = events.map(|it| Sinks::open(it, &file.data_dir));
         Ok(Self {
-            sinks: sinks.transpose().map_err(Failure::Runtime)?,
+            sinks: sinks
+                .transpose()
+                .map_err(|error| Failure::Runtime(error.to_string()))?,
             credentials,
             grpc: GrpcFiles::load(&file)?,
             tls: TlsListeners::load(&file)?,

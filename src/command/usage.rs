@@ -1,15 +1,37 @@
-//! `tollgate usage`: prints each key's usage by day or month, as a table or as CSV.
+//! `tollgate usage`: prints each key's usage by period, and says what the files lack.
 
 use std::io::{self, BufWriter, Write as _};
 
-use tollgate_events::usage::{Ledger, write_csv, write_table};
+use jiff::{Timestamp, civil::DateTime, tz::TimeZone};
+use tollgate_events::usage::{Ledger, Query};
 use tollgate_logs::format::printable;
 
 use super::{Exit, Failure};
 use crate::{arguments::UsageArguments, output};
 
 pub(super) fn run(arguments: &UsageArguments) -> Result<Exit, Failure> {
-    let mut ledger = Ledger::new(arguments.by, arguments.time_zone.clone());
+    let zone = &arguments.time_zone;
+    let from = arguments
+        .from
+        .as_deref()
+        .map(|text| unix_ms("--from", text, zone))
+        .transpose()?;
+    let to = arguments
+        .to
+        .as_deref()
+        .map(|text| unix_ms("--to", text, zone))
+        .transpose()?;
+    if to.is_some() && from >= to {
+        return Err(Failure::Usage("--to must be later than --from".to_owned()));
+    }
+    let mut ledger = Ledger::new(Query {
+        by: arguments.by,
+        time_zone: zone.clone(),
+        from,
+        to,
+        over: arguments.over,
+        is_strict: arguments.strict,
+    });
     for file in &arguments.files {
         if !file.exists() && file.to_string_lossy().contains('=') {
             let advice = "no such file; for a customer's current usage, run `tollgate keys show`";
@@ -21,20 +43,36 @@ pub(super) fn run(arguments: &UsageArguments) -> Result<Exit, Failure> {
         let located = |cause| Failure::Usage(printable(&format!("{}: {cause}", file.display())));
         ledger.read(file).map_err(located)?;
     }
-    ledger.require_events().map_err(Failure::Usage)?;
-    let rows = ledger.report(arguments.over);
+    let report = ledger
+        .report()
+        .map_err(|error| Failure::Usage(error.to_string()))?;
     let mut out = BufWriter::new(io::stdout().lock());
-    match arguments.csv {
-        true => write_csv(&mut out, &rows)?,
-        false => write_table(&mut out, &rows)?,
+    match (arguments.format.csv, arguments.format.json) {
+        (true, _) => report.write_csv(&mut out)?,
+        (false, true) => report.write_json(&mut out)?,
+        (false, false) => report.write_table(&mut out)?,
     }
     out.flush()?;
-    if !ledger.nodes.is_empty() {
-        let nodes = Vec::from_iter(ledger.nodes.iter().map(|it| printable(it))).join(", ");
-        output::note(format_args!("usage from these nodes: {nodes}"));
+    for note in report.notes() {
+        output::note(printable(&note));
     }
-    for warning in ledger.warnings() {
-        output::note(format_args!("warning: {}", printable(&warning)));
+    for warning in &report.warnings {
+        output::note(format_args!("warning: {}", printable(warning)));
     }
-    Ok(Exit::Done)
+    match arguments.strict && !report.warnings.is_empty() {
+        true => Ok(Exit::Refused),
+        false => Ok(Exit::Done),
+    }
+}
+
+/// A date, or a time without an offset, is in `zone`.
+fn unix_ms(flag: &str, text: &str, zone: &TimeZone) -> Result<i64, Failure> {
+    let time = text
+        .parse::<Timestamp>()
+        .or_else(|_no_offset| zone.to_timestamp(text.parse::<DateTime>()?));
+    time.map(Timestamp::as_millisecond).map_err(|_invalid| {
+        Failure::Usage(format!(
+            "{flag}: expected a date or a time, such as 2026-11-01 or 2026-11-15T14:20:00Z"
+        ))
+    })
 }

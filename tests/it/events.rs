@@ -1,6 +1,8 @@
 //! Events of real nodes: their settings, the list of recent events, and helpers for the other subjects.
 
+mod completeness;
 mod delivery;
+mod invoices;
 mod metering;
 pub(crate) mod receiver;
 mod reports;
@@ -52,8 +54,10 @@ pub(crate) fn enable(dev: &mut Dev, settings: &str) {
         let config = fs::read_to_string(path).unwrap();
         fs::write(path, format!("{config}\n[events]\n{settings}")).unwrap();
         dev.stop(number);
-        restart(dev, number);
     }
+    // A member without events would be missing from every report.
+    (1..dev.nodes.len()).for_each(|number| dev.restart(number));
+    restart(dev, 0);
 }
 
 fn restart(dev: &mut Dev, number: usize) {
@@ -172,7 +176,20 @@ fn a_token_sees_only_its_policies_and_no_credential() {
         limit("shop") + &limit("bank"),
     )
     .unwrap();
-    restart_with(&mut dev, "events.file = 'events/all'");
+    fs::create_dir(dev.folder.join("domains")).unwrap();
+    let domain =
+        "{domain: shop, descriptors: [{key: a, rate_limit: {unit: hour, requests_per_unit: 1}}]}";
+    fs::write(dev.folder.join("domains/shop.yaml"), domain).unwrap();
+    restart_with(
+        &mut dev,
+        "events.file = 'events/all'\nenvoy.config = 'domains'",
+    );
+    tokens::call(
+        &dev,
+        "operator",
+        "DELETE /v1/keys?domain=shop&entry.a=1",
+        200,
+    );
     for policy in ["shop", "bank"] {
         let key = format!(r#""policy": "{policy}", "attributes": {{"api_key": "{KEY}"}}"#);
         for request in [
@@ -192,12 +209,13 @@ fn a_token_sees_only_its_policies_and_no_credential() {
         ["read", "shop-read"].map(|it| tokens::call(&dev, it, "GET /v1/cluster/events", 200));
     assert_eq!(
         [&all, &own].map(|it| it.body["events"].as_array().unwrap().len()),
-        [5, 2]
+        [6, 2]
     );
     assert!(own.text.contains("by operator at") && !own.text.contains("bank"));
     dev.stop(0);
     let file = fs::read_to_string(dev.folder.join("events/all")).unwrap();
-    assert_eq!(file.matches("***0001#").count(), 6, "{file}");
+    // Four of the six events also have it as their subject.
+    assert_eq!(file.matches("***0001#").count(), 10, "{file}");
     assert!(!file.contains(KEY) && !all.text.contains(KEY));
 }
 
@@ -220,7 +238,10 @@ fn invalid_settings_stop_the_start() {
             "24 to 64 bytes",
         ),
         ("max_disk_mb = 0", 2, "1 to 65536"),
-        ("usage_interval = '7s'", 2, "divides a minute"),
+        ("usage_interval = '7s'", 2, "divides a day"),
+        ("usage_interval = '2d'", 2, "1s to 1d"),
+        ("webhook_batch = false", 2, "set `webhook` too"),
+        ("webhook_types = ['quota']", 2, "threshold"),
         ("file = '.'", 3, "not a regular file"),
         ("file = 'short/events'", 3, "events.file: cannot open"),
     ] {

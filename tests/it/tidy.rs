@@ -78,7 +78,10 @@ const EDGES: [(&str, &[&str]); 16] = [
         "crates/config",
         &["limit", "cluster", "node", "envoy", "api"],
     ),
-    ("crates/events", &["limit", "node", "logs", "api", "config"]),
+    (
+        "crates/events",
+        &["limit", "storage", "node", "logs", "api", "config"],
+    ),
     ("crates/sim", &["limit", "wire", "cluster", "node"]),
     ("bench", &["wire", "limit", "ratelimit", "envoy"]),
     ("docker/demo", &["ratelimit"]),

@@ -2,7 +2,7 @@
 
 use std::{error::Error as StdError, fmt, net::IpAddr, path::PathBuf, str::FromStr};
 
-use reqwest::{Client, ClientBuilder, Url, redirect, retry};
+use reqwest::{Certificate, Client, ClientBuilder, Url, redirect, retry};
 use thiserror::Error;
 
 use crate::ClientTls;
@@ -79,7 +79,7 @@ pub struct UrlError;
 /// Configures a client for one server.
 ///
 /// Plain HTTP needs no CA store and never uses a proxy, which would see the bearer token. HTTPS uses the
-/// system's CA store, and `HTTPS_PROXY` unless the server is on loopback.
+/// system's CA store or else the public CAs, and `HTTPS_PROXY` unless the server is on loopback.
 #[doc(hidden)]
 pub fn client_builder(url: &Url) -> ClientBuilder {
     // This fails only if a provider is already installed.
@@ -88,10 +88,24 @@ pub fn client_builder(url: &Url) -> ClientBuilder {
         .redirect(redirect::Policy::none())
         .retry(retry::never());
     match url.scheme() {
-        "https" if is_loopback(url) => builder.no_proxy(),
-        "https" => builder,
+        "https" if is_loopback(url) => builder.no_proxy().tls_certs_merge(fallback_roots()),
+        "https" => builder.tls_certs_merge(fallback_roots()),
         _ => builder.no_proxy().tls_certs_only([]),
     }
+}
+
+/// The public CAs, if the system has no CA store, as in the image, and no variable names one.
+fn fallback_roots() -> Vec<Certificate> {
+    let is_named = ["SSL_CERT_FILE", "SSL_CERT_DIR"]
+        .iter()
+        .any(|name| std::env::var_os(name).is_some());
+    if is_named || ClientTls::default().config().is_ok() {
+        return Vec::new();
+    }
+    let roots = webpki_root_certs::TLS_SERVER_ROOT_CERTS.iter();
+    roots
+        .filter_map(|root| Certificate::from_der(root).ok())
+        .collect()
 }
 
 fn is_loopback(url: &Url) -> bool {

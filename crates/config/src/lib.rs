@@ -44,7 +44,7 @@ pub use self::{
     http_client::{client_builder, root_cause},
     listener_tls::{Listener, ListenerTls, TlsTexts},
     node_file::{
-        events::{EventFile, EventSettings, WebhookSettings},
+        events::{EventFile, EventSettings, EventType, WebhookSettings},
         own_address,
     },
     pem::Pem,

@@ -2,13 +2,11 @@
 //!
 //! The meter keeps each key's [`label`] as JSON text, so an event is assembled from lists of object members.
 
-use std::{
-    fmt::{self, Display, Write as _},
-    sync::atomic::{AtomicU64, Ordering},
-};
+use std::fmt::{self, Display, Write as _};
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
+use tollgate_config::EventType;
 use tollgate_limit::{Attributes, KeyHash, Limit};
 
 /// The `formatversion` of every event. Adding a type or a field does not change it.
@@ -16,66 +14,56 @@ pub(crate) const VERSION: u64 = 1;
 /// A longer attribute is cut off. Only a proxied request can have one.
 const MAX_VALUE_BYTES: usize = 1_024;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Kind {
-    Threshold,
-    Ban,
-    Audit,
-    Usage,
-}
+pub(crate) const USAGE: &str = "tollgate.usage";
+pub(crate) const CHECKPOINT: &str = "tollgate.checkpoint";
 
-impl Kind {
-    pub(crate) const fn name(self) -> &'static str {
-        match self {
-            Self::Threshold => "tollgate.threshold",
-            Self::Ban => "tollgate.ban",
-            Self::Audit => "tollgate.audit",
-            Self::Usage => "tollgate.usage",
-        }
-    }
-}
-
-/// What all events of one process share.
+/// The members that all events of one node share.
 #[derive(Debug)]
-pub struct Envelope {
-    members: String,
-    /// A random number for this run of the process.
-    boot: u64,
-    next_number: AtomicU64,
-}
+pub(crate) struct Envelope(String);
 
 impl Envelope {
     /// The source is the cluster, because receivers recognise a duplicate by `source` and `id` together.
-    pub fn new(cluster: impl Display, node: &str, boot: u64) -> Self {
-        let (source, node) = (json!(format!("/tollgate/{cluster}")), json!(node));
-        Self {
-            members: format!(
-                r#""specversion":"1.0","formatversion":{VERSION},"source":{source},"node":{node}"#
-            ),
-            boot,
-            next_number: AtomicU64::new(1),
-        }
+    pub(crate) fn new(cluster: &str, node: &str) -> Self {
+        let source = json!(format!("/tollgate/{cluster}"));
+        Self(format!(
+            r#""specversion":"1.0","formatversion":{VERSION},"source":{source},"node":{}"#,
+            json!(node)
+        ))
     }
 
-    pub(super) fn unique_id(&self) -> impl Display {
-        let number = self.next_number.fetch_add(1, Ordering::Relaxed);
-        fmt::from_fn(move |f| write!(f, "{:016x}-{number}", self.boot))
-    }
-
-    /// Appends one line. `id` and `time` must need no escaping, and `data` must be JSON.
-    pub(super) fn write(
+    /// `id` and `time` must need no escaping. `subject` and `data` must be JSON.
+    pub(crate) fn line(
         &self,
-        out: &mut String,
-        kind: Kind,
-        id: impl Display,
+        kind: &str,
+        id: &str,
         time: &str,
+        subject: &str,
         data: impl Display,
-    ) {
-        let (kind, shared) = (kind.name(), &self.members);
-        let _infallible = writeln!(
-            out,
-            r#"{{"type":"{kind}","id":"{id}","time":"{time}",{shared},"data":{data}}}"#
-        );
+    ) -> impl Display {
+        let shared = &self.0;
+        fmt::from_fn(move |f| {
+            writeln!(
+                f,
+                r#"{{"type":"{kind}","id":"{id}","time":"{time}",{shared},"subject":{subject},"data":{data}}}"#
+            )
+        })
+    }
+}
+
+pub(crate) const fn type_name(kind: EventType) -> &'static str {
+    match kind {
+        EventType::Threshold => "tollgate.threshold",
+        EventType::Ban => "tollgate.ban",
+        EventType::Audit => "tollgate.audit",
+        EventType::Usage => USAGE,
+    }
+}
+
+/// A subject as JSON. It must not be empty, so the key's hash replaces an empty one.
+pub(crate) fn subject(text: &str, key: KeyHash) -> String {
+    match text {
+        "" => format!("\"{}\"", hex(key)),
+        _ => json!(text).to_string(),
     }
 }
 

@@ -1,171 +1,342 @@
 //! The events of one node: thresholds, bans, usage and operators' changes.
 //!
-//! Checks add to the meter and to a queue, both in memory. The [`Writer`]'s thread empties them into the event file
-//! and the webhook's spool.
+//! Checks add their usage to the meter. The [`Recorder`] saves it in the journal every second, and turns each interval
+//! into a batch of numbered records. Batches and other events wait in one [`Outbox`] for each destination. The
+//! [`Writer`] runs the threads for all this, and [`usage`] sums the records.
 //!
-//! [`usage`] sums the event files. The crate is only for Tollgate's own use. Its log lines keep their released targets.
+//! The crate is only for Tollgate's own use. Its log lines keep their released targets.
 //!
 //! Invariants: a check never waits for I/O, and every event that is dropped is counted in [`Status`].
 
 #![doc(hidden)]
 
+mod batch;
 mod format;
+mod journal;
 mod meter;
 mod notices;
+mod outbox;
 pub mod recent;
+mod recorder;
 mod rotating_file;
 mod status;
 pub mod usage;
 mod webhook;
 mod writer;
 
-use std::{borrow::Cow, sync::atomic::AtomicBool};
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering},
+    },
+};
 
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
-use tollgate_limit::{Attributes, CheckOptions, Decision, KeyHash, Limit, LimitDecision, Nanos};
+use tollgate_config::EventType;
+use tollgate_limit::{
+    Attributes, Cost, DecidedBy, Decision, KeyHash, Limit, LimitDecision, MeteredCheck, NodeId,
+    Policies, Policy, Usage, UsageItem,
+};
 use tollgate_node::{Clock as _, CorrectionObserver, TokioClock};
 
 pub use self::{
-    format::Envelope,
+    batch::Process,
+    notices::CONFIRMATION_DELAY,
+    outbox::{Destination, Outbox, WriteError},
+    recorder::{Recorder, Step},
     status::Status,
-    writer::{Sinks, Writer},
+    writer::{OpenError, Sinks, Writer},
 };
 use self::{
-    format::Kind,
+    format::Envelope,
     meter::{Counts, Fill, Meter, Record},
-    notices::Notices,
+    notices::{Notices, Queued},
     recent::Recent,
     status::DropReason,
 };
 
-/// The most bytes of events that wait for the writer, apart from usage.
-const MAX_QUEUE_BYTES: usize = 8 << 20;
 /// The number of locks over which the tables spread their keys.
 const SHARDS: usize = 64;
+/// The seconds within which all members learn that the last node of an older release has left.
+const GOSSIP_SECONDS: u64 = 10;
 
 /// The state that checks share with the writer.
 #[derive(Debug)]
 pub struct Events {
     pub status: Status,
     pub recent: Recent,
-    /// Whether there is a file or a webhook. Without one, usage is not metered.
-    pub has_sink: bool,
+    process: Process,
     envelope: Envelope,
+    audits: AtomicU64,
     clock: TokioClock,
     meter: Meter,
     notices: Notices,
-    /// JSON Lines.
-    queue: Mutex<String>,
-    /// Wakes the writer.
+    outboxes: Vec<Arc<Outbox>>,
+    members: Mutex<Members>,
+    /// Whether this process has ever had a metered limit and a destination.
+    is_metering: AtomicBool,
+    meters_unlimited_tier: AtomicBool,
+    /// Whether a member would reject a receipt that carries usage.
+    has_older_member: AtomicBool,
+    /// The last Unix second in which that may have been so.
+    older_member_until: AtomicU64,
+    /// Checks and corrections whose units are in no record, since the recorder's last step.
+    unrecorded: AtomicU64,
+    pending_corrections: AtomicI64,
+    /// Wakes the recorder.
     has_work: Notify,
-    is_flush_due: AtomicBool,
+}
+
+/// The names of other members, by boot.
+#[derive(Debug, Default)]
+struct Members {
+    current: BTreeMap<u64, String>,
+    /// All since the recorder's last step.
+    recent: BTreeMap<u64, String>,
 }
 
 impl Events {
-    pub fn new(envelope: Envelope, clock: TokioClock, sinks: &Sinks) -> Self {
+    pub fn new(process: Process, clock: TokioClock, outboxes: Vec<Arc<Outbox>>) -> Self {
         Self {
             status: Status::new(clock.clone()),
             recent: Recent::default(),
-            has_sink: !sinks.is_empty(),
-            envelope,
+            envelope: Envelope::new(&process.cluster, &process.node),
+            older_member_until: AtomicU64::new(process.started / 1000),
+            process,
+            audits: AtomicU64::new(1),
             clock,
             meter: Meter::new(),
             notices: Notices::new(),
-            queue: Mutex::default(),
+            outboxes,
+            members: Mutex::default(),
+            is_metering: AtomicBool::new(false),
+            meters_unlimited_tier: AtomicBool::new(false),
+            has_older_member: AtomicBool::new(false),
+            unrecorded: AtomicU64::new(0),
+            pending_corrections: AtomicI64::new(0),
             has_work: Notify::new(),
-            is_flush_due: AtomicBool::new(false),
         }
+    }
+
+    /// Whether usage has a destination. Without one, it is not metered.
+    #[inline]
+    pub fn has_sink(&self) -> bool {
+        self.outboxes
+            .iter()
+            .any(|outbox| outbox.takes(EventType::Usage))
     }
 
     /// Whether a check of this limit can cause an event.
     pub fn watches(limit: &Limit) -> bool {
         let can_ban = limit
             .representative_rule()
-            .is_some_and(|it| it.ban.is_some());
+            .is_some_and(|rule| rule.ban.is_some());
         can_ban || limit.is_metered() || !limit.notify_at().is_empty()
     }
 
-    /// Records a check that was not a peek.
+    /// Call this before the policies decide a check.
+    pub fn handle_policies(&self, policies: &Policies) {
+        let limits = policies.iter().flat_map(|(_, policy)| policy.limits());
+        for limit in limits.filter(|limit| limit.is_metered() && self.has_sink()) {
+            self.is_metering.store(true, Ordering::Relaxed);
+            self.meters_unlimited_tier
+                .fetch_or(limit.meters_unlimited_tier(), Ordering::Relaxed);
+        }
+        self.has_work.notify_one();
+    }
+
+    pub fn handle_members(&self, current: BTreeMap<u64, String>, has_older_member: bool) {
+        if self.has_older_member.load(Ordering::Relaxed) {
+            self.older_member_until
+                .store(self.unix_ms() / 1000 + GOSSIP_SECONDS, Ordering::Relaxed);
+        }
+        self.has_older_member
+            .store(has_older_member, Ordering::Relaxed);
+        let mut members = self.members.lock();
+        members.recent.extend(current.clone());
+        members.current = current;
+    }
+
+    /// Records a check that was not a peek, and attaches its usage to the decision.
+    ///
+    /// `confirm` gets each estimate on credit that reaches a new threshold. After [`CONFIRMATION_DELAY`], it should pass
+    /// the owner's verdict to [`notify`](Self::notify).
     #[inline]
     pub fn observe(
         &self,
-        now: Nanos,
-        attributes: &Attributes<'_>,
-        decision: &Decision,
-        options: CheckOptions,
+        check: &MeteredCheck<'_, '_>,
+        decision: &mut Decision,
+        confirm: impl Fn(&LimitDecision),
     ) {
         let is_admitted = decision.is_allowed();
+        let unix_ms = check.unix.ceil_millis();
         // If only other limits refused, this one's charge was rolled back, and its verdict is out of date.
-        for one in decision
+        for decided in decision
             .limits
-            .iter()
-            .filter(|it| is_admitted || it.refuses())
+            .iter_mut()
+            .filter(|decided| is_admitted || decided.refuses())
         {
-            if one.limit.is_metered() && self.has_sink {
-                let label = || format::label(&one.limit, attributes);
-                self.add_usage(Record::Checks, one.key, Counts::of(one), label);
-            }
-            if one.rule.ban.is_some() || !one.limit.notify_at().is_empty() {
-                let mut one = Cow::Borrowed(one);
-                // An estimate that is settled for less would cause a false notice, and suppress the true one.
-                if options.is_reservation {
-                    one.to_mut().verdict.used =
-                        one.verdict.used.saturating_sub(one.charged.units());
+            if decided.decided_by == DecidedBy::Cached && decided.verdict.is_allowed() {
+                if self.notices.needs_confirmation(unix_ms, decided) {
+                    confirm(decided);
                 }
-                self.notify(now, attributes, &one);
+            } else if decided.rule.ban.is_some() || !decided.limit.notify_at().is_empty() {
+                // An estimate that is settled for less would cause a false notice, and suppress the true one.
+                let estimate = if check.is_reservation {
+                    decided.charged.units()
+                } else {
+                    0
+                };
+                let used = decided.verdict.used.saturating_sub(estimate);
+                self.notify(unix_ms, check.attributes, decided, used);
+            }
+            if decided.limit.is_metered() && self.has_sink() {
+                let usage = check.usage_of(decided);
+                if self.record(check, &decided.limit, &usage, is_admitted) {
+                    decided.attach_usage(usage);
+                }
             }
         }
     }
 
-    fn notify(&self, now: Nanos, attributes: &Attributes<'_>, one: &LimitDecision) {
-        let unix_ms = self.clock.unix_millis(now);
-        self.notices.find(unix_ms, one, |notice| {
-            let data = format::key_data(
-                &format::label(&one.limit, attributes),
-                one.key,
-                &notice.members,
-            )
-            .to_string();
-            self.publish(notice.kind, &notice.id, unix_ms, &data)
+    /// Whether checks need [`observe_unlimited`](Self::observe_unlimited).
+    #[inline]
+    pub fn meters_unlimited_tier(&self) -> bool {
+        self.meters_unlimited_tier.load(Ordering::Relaxed)
+    }
+
+    /// As [`observe`](Self::observe), for the limits that did not decide because the check's tier is unlimited.
+    pub fn observe_unlimited(
+        &self,
+        check: &MeteredCheck<'_, '_>,
+        policy: &Policy,
+        decision: &mut Decision,
+        node: &NodeId,
+    ) {
+        for limit in policy
+            .limits()
+            .iter()
+            .filter(|limit| limit.meters_unlimited_tier())
+        {
+            if decision
+                .limits
+                .iter()
+                .all(|decided| decided.limit.name() != limit.name())
+                && decision.is_allowed()
+                && limit.rule_of(check.attributes).is_none()
+                && let Some(applied) = check.apply_metered(policy, limit)
+            {
+                let usage = check.usage_of_applied(&applied, false);
+                if self.record(check, limit, &usage, true) {
+                    decision.attach_unlisted_usage(&applied, usage, node.clone());
+                }
+            }
+        }
+    }
+
+    /// Returns whether the receipt should carry the usage.
+    #[inline]
+    fn record(
+        &self,
+        check: &MeteredCheck<'_, '_>,
+        limit: &Limit,
+        usage: &Usage,
+        is_admitted: bool,
+    ) -> bool {
+        let counts = Counts {
+            refused: (!is_admitted).into(),
+            uncounted: (!usage.is_counted).into(),
+            ..Counts::of_units(usage, signed(usage.cost))
+        };
+        self.add_usage(Record::Checks, usage, counts, || {
+            format::label(limit, check.attributes)
+        });
+        let has_older_member = self.has_older_member.load(Ordering::Relaxed);
+        if has_older_member && check.is_reservation && !usage.is_counted {
+            // Its settlement will find nothing in the receipt.
+            self.unrecorded.fetch_add(1, Ordering::Relaxed);
+        }
+        is_admitted && !has_older_member && !limit.is_concurrency()
+    }
+
+    /// Publishes the new thresholds and bans of a key that has `used` this much.
+    pub fn notify(
+        &self,
+        unix_ms: u64,
+        attributes: &Attributes<'_>,
+        decided: &LimitDecision,
+        used: u64,
+    ) {
+        self.notices.find(unix_ms, decided, used, |notice| {
+            let label = format::label(&decided.limit, attributes);
+            let data = format::key_data(&label, decided.key, &notice.members).to_string();
+            let subject = format::subject(&decided.limit.subject(attributes), decided.key);
+            self.publish(notice.kind, &notice.id, unix_ms, &subject, &data)
         });
     }
 
-    pub fn audit(&self, data: &Value) {
-        let id = self.envelope.unique_id().to_string();
-        self.publish(Kind::Audit, &id, self.unix_ms(), &data.to_string());
+    /// Takes back the usage of a check whose caller never got the response.
+    pub fn abandon(&self, decision: &Decision) {
+        for item in UsageItem::all_of(decision) {
+            self.correct(&item.limit, &item.usage, Cost::ZERO);
+        }
     }
 
-    /// Returns whether the queue had room.
-    fn publish(&self, kind: Kind, id: &str, unix_ms: u64, data: &str) -> bool {
-        let mut line = String::new();
-        self.envelope
-            .write(&mut line, kind, id, &format::time(unix_ms), data);
-        let mut queue = self.queue.lock();
-        if queue.len() + line.len() > MAX_QUEUE_BYTES {
-            self.status.count_dropped(DropReason::Memory, 1);
-            return false;
+    pub fn audit(&self, data: &Value) {
+        let number = self.audits.fetch_add(1, Ordering::Relaxed);
+        let id = format!("{:016x}-{number}", self.process.boot);
+        let subject = data["action"].to_string();
+        self.publish(
+            EventType::Audit,
+            &id,
+            self.unix_ms(),
+            &subject,
+            &data.to_string(),
+        );
+    }
+
+    fn publish(
+        &self,
+        kind: EventType,
+        id: &str,
+        unix_ms: u64,
+        subject: &str,
+        data: &str,
+    ) -> Queued {
+        let time = format::time(unix_ms);
+        let line = self
+            .envelope
+            .line(format::type_name(kind), id, &time, subject, data)
+            .to_string();
+        let mut queued = Queued::Everywhere;
+        for outbox in self.outboxes.iter().filter(|outbox| outbox.takes(kind)) {
+            if !outbox.push_line(&line, &self.status) {
+                queued = Queued::Partly;
+            }
         }
-        queue.push_str(&line);
-        drop(queue);
+        self.status.created.fetch_add(1, Ordering::Relaxed);
         self.recent.push(kind, line);
-        self.has_work.notify_one();
-        true
+        queued
     }
 
     #[inline]
     fn add_usage(
         &self,
         record: Record,
-        key: KeyHash,
+        usage: &Usage,
         counts: Counts,
         label: impl FnOnce() -> String,
     ) {
-        match self.meter.add(record, key, counts, label) {
+        match self.meter.add(record, usage, counts, label) {
             Fill::Low => {}
             Fill::High => self.has_work.notify_one(),
-            Fill::Overflowed => self.status.count_dropped(DropReason::Memory, 1),
+            Fill::Overflowed => {
+                self.unrecorded.fetch_add(1, Ordering::Relaxed);
+                self.status.count_dropped(DropReason::Memory, 1);
+            }
         }
     }
 
@@ -175,16 +346,30 @@ impl Events {
 }
 
 impl CorrectionObserver for Events {
-    fn correct(&self, limit: &str, key: KeyHash, units: i64) {
-        if self.has_sink {
-            let counts = Counts {
-                units,
-                ..Counts::default()
-            };
+    fn correct(&self, limit: &str, usage: &Usage, actual: Cost) {
+        if self.has_sink() && actual != usage.cost {
+            // The limit may be metered only on the node that issued the receipt.
+            self.is_metering.store(true, Ordering::Relaxed);
+            let counts = Counts::of_units(usage, signed(actual) - signed(usage.cost));
             let label = || format!(r#""correction":true,"limit":{}"#, json!(limit));
-            self.add_usage(Record::Corrections, key, counts, label);
+            self.add_usage(Record::Corrections, usage, counts, label);
         }
     }
+
+    fn may_lack_usage(&self, made: u64) -> bool {
+        self.has_older_member.load(Ordering::Relaxed)
+            || made <= self.older_member_until.load(Ordering::Relaxed)
+    }
+
+    fn count_pending(&self, change: i64) {
+        self.pending_corrections
+            .fetch_add(change, Ordering::Relaxed);
+    }
+}
+
+/// A cost is at most 2^53.
+const fn signed(cost: Cost) -> i64 {
+    cost.units().cast_signed()
 }
 
 #[inline]

@@ -1,40 +1,56 @@
 //! Finds the thresholds and bans that a verdict shows, and remembers which of them this node has reported.
 
-use std::{array, collections::HashMap};
+use std::{array, collections::HashMap, time::Duration};
 
 use parking_lot::Mutex;
+use tollgate_config::EventType;
 use tollgate_limit::{DecidedBy, KeyHash, LimitDecision, Nanos, Outcome, Reason, Rule, Share};
 
 use super::{
     SHARDS,
-    format::{Kind, hex, time},
+    format::{hex, time},
     shard_of,
 };
 
-/// Fills a table of 4,096 buckets. All shards together then take under 9 MiB.
+/// Fills a table of 4,096 buckets. All shards together then take under 11 MiB.
 const MAX_PER_SHARD: usize = 3_584;
 /// Two checks compute slightly different ends for the same ban.
 const BAN_SLACK_MS: u64 = 1_000;
+/// The pause before a dropped notice is repeated. Without it, each check would repeat it to the other destination.
+const REPEAT_MS: u64 = 5_000;
+/// One reading of the owner's counter confirms a key's estimates of this long.
+const CONFIRMATION_MS: u64 = 250;
+/// The time until the owner has the charges of all those estimates.
+pub const CONFIRMATION_DELAY: Duration = Duration::from_millis(2 * CONFIRMATION_MS);
 
 #[derive(Debug)]
 pub(super) struct Notices([Mutex<Reported>; SHARDS]);
 
 #[derive(Debug)]
 pub(super) struct Notice {
-    pub(super) kind: Kind,
+    pub(super) kind: EventType,
     pub(super) id: String,
     /// The members of `data` that follow the key.
     pub(super) members: String,
 }
 
-/// When each reported notice expires, in Unix milliseconds.
+/// Which of its destinations had room for an event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Queued {
+    Everywhere,
+    Partly,
+}
+
+/// When each entry expires, in Unix milliseconds.
 #[derive(Debug, Default)]
 struct Reported(HashMap<(KeyHash, Topic), u64>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Topic {
-    Threshold(Share),
+    Threshold { share: Share, size: u64 },
     Ban,
+    DroppedBan,
+    Confirmation,
 }
 
 impl Notices {
@@ -42,80 +58,122 @@ impl Notices {
         Self(array::from_fn(|_| Mutex::default()))
     }
 
-    /// Passes each new notice to `publish`. If that returns false, the key's next check tries again.
-    pub(super) fn find(&self, unix_ms: u64, one: &LimitDecision, publish: impl Fn(Notice) -> bool) {
-        let (shard, size) = (&self.0[shard_of(one.key)], one.rule.capacity());
+    /// Passes each new notice to `publish`.
+    pub(super) fn find(
+        &self,
+        unix_ms: u64,
+        decided: &LimitDecision,
+        used: u64,
+        publish: impl Fn(Notice) -> Queued,
+    ) {
+        let shard = &self.0[shard_of(decided.key)];
+        let size = decided.rule.capacity();
+        // A pause or a tenant's share says nothing about the key's count.
+        if decided.refusal_cause().is_some() {
+            return;
+        }
         // A ban reports the whole limit as used, and a fallback does not know the key's count.
-        if one.verdict.outcome == Outcome::Refuse(Reason::Banned) {
-            // A pause has the same reason, and is no event.
-            if one.refusal_cause().is_none() {
-                shard.lock().ban(unix_ms, one, publish);
-            }
-        } else if size > 0 && !matches!(one.decided_by, DecidedBy::Fallback | DecidedBy::Switch) {
-            let shares = one.limit.notify_at().iter();
-            for share in shares.take_while(|it| it.is_reached(one.verdict.used, size)) {
-                shard.lock().threshold(unix_ms, one, *share, &publish);
+        if decided.verdict.outcome == Outcome::Refuse(Reason::Banned) {
+            shard.lock().ban(unix_ms, decided, publish);
+        } else if size > 0 && !matches!(decided.decided_by, DecidedBy::Fallback | DecidedBy::Switch)
+        {
+            // With costs above 1, a key can be cut off below any threshold.
+            let is_cut_off = !decided.verdict.is_allowed();
+            let shares = decided.limit.notify_at().iter();
+            for share in shares.take_while(|share| is_cut_off || share.is_reached(used, size)) {
+                shard
+                    .lock()
+                    .threshold(unix_ms, decided, used, *share, &publish);
             }
         }
+    }
+
+    /// Whether an estimate reaches an unreported threshold, and no reading of the owner's counter is due yet.
+    pub(super) fn needs_confirmation(&self, unix_ms: u64, estimate: &LimitDecision) -> bool {
+        let key = estimate.key;
+        let size = estimate.rule.capacity();
+        let shares = estimate.limit.notify_at().iter().copied();
+        shares
+            .take_while(|share| share.is_reached(estimate.verdict.used, size))
+            .any(|share| {
+                let mut reported = self.0[shard_of(key)].lock();
+                let is_needed = !reported.has(unix_ms, (key, Topic::Threshold { share, size }))
+                    && !reported.has(unix_ms, (key, Topic::Confirmation));
+                if is_needed {
+                    reported.insert((key, Topic::Confirmation), unix_ms + CONFIRMATION_MS);
+                }
+                is_needed
+            })
     }
 }
 
 impl Reported {
+    fn has(&self, unix_ms: u64, subject: (KeyHash, Topic)) -> bool {
+        self.0.get(&subject).is_some_and(|expiry| unix_ms < *expiry)
+    }
+
     fn threshold(
         &mut self,
         unix_ms: u64,
-        one: &LimitDecision,
+        decided: &LimitDecision,
+        used: u64,
         share: Share,
-        publish: impl Fn(Notice) -> bool,
+        publish: impl Fn(Notice) -> Queued,
     ) {
-        let subject = (one.key, Topic::Threshold(share));
-        let known = self.0.get(&subject).copied();
-        if known.is_some_and(|expiry| unix_ms < expiry) {
+        let size = decided.rule.capacity();
+        let subject = (decided.key, Topic::Threshold { share, size });
+        if self.has(unix_ms, subject) {
             return;
         }
-        let end = period_end(&one.rule, unix_ms, one.verdict.reset_after);
-        let window_ms = one.rule.window().span().ceil_millis();
+        let end = period_end(&decided.rule, unix_ms, decided.verdict.reset_after);
+        let window_ms = decided.rule.window().span().ceil_millis();
         let expiry = end.unwrap_or(unix_ms + window_ms);
         // The period has ended by this node's clock, but not yet by the owner's.
-        if known == Some(expiry) {
+        if self.0.get(&subject) == Some(&expiry) {
             return;
         }
-        let (threshold, used, size) = (share.as_f64(), one.verdict.used, one.rule.capacity());
-        let shadow = !one.rule.is_enforced();
-        let mut members =
-            format!(r#""threshold":{threshold},"used":{used},"size":{size},"shadow":{shadow}"#);
-        members.extend(end.map(|it| format!(r#","period_end":"{}""#, time(it))));
-        let period = end.unwrap_or(expiry - expiry % window_ms);
-        let (kind, id) = (
-            Kind::Threshold,
-            format!("{}-{threshold}-{period}", hex(one.key)),
+        let threshold = share.as_f64();
+        let shadow = !decided.rule.is_enforced();
+        let refused = !decided.verdict.is_allowed();
+        let mut members = format!(
+            r#""threshold":{threshold},"used":{used},"size":{size},"shadow":{shadow},"refused":{refused}"#
         );
-        if publish(Notice { kind, id, members }) {
-            self.insert(subject, expiry);
+        members.extend(end.map(|end| format!(r#","period_end":"{}""#, time(end))));
+        let period = end.unwrap_or(expiry - expiry % window_ms);
+        let id = format!("{}-{threshold}-{period}-{size}", hex(decided.key));
+        match publish(Notice {
+            kind: EventType::Threshold,
+            id,
+            members,
+        }) {
+            Queued::Everywhere => self.insert(subject, expiry),
+            Queued::Partly => self.insert(subject, expiry.min(unix_ms + REPEAT_MS)),
         }
     }
 
-    fn ban(&mut self, unix_ms: u64, one: &LimitDecision, publish: impl Fn(Notice) -> bool) {
-        let subject = (one.key, Topic::Ban);
-        let until = unix_ms + one.verdict.more_after.ceil_millis();
-        if self
-            .0
-            .get(&subject)
-            .is_some_and(|known| known.abs_diff(until) < BAN_SLACK_MS)
+    fn ban(&mut self, unix_ms: u64, decided: &LimitDecision, publish: impl Fn(Notice) -> Queued) {
+        let subject = (decided.key, Topic::Ban);
+        let dropped = (decided.key, Topic::DroppedBan);
+        let until = unix_ms + decided.verdict.more_after.ceil_millis();
+        let known = self.0.get(&subject);
+        if known.is_some_and(|known| known.abs_diff(until) < BAN_SLACK_MS)
+            || self.has(unix_ms, dropped)
         {
             return;
         }
-        let (kind, id) = (
-            Kind::Ban,
-            format!("{}-ban-{}", hex(one.key), (until + 500) / 1000),
-        );
+        let id = format!("{}-ban-{}", hex(decided.key), (until + 500) / 1000);
         let members = format!(
             r#""until":"{}","shadow":{}"#,
             time(until),
-            !one.rule.is_enforced()
+            !decided.rule.is_enforced()
         );
-        if publish(Notice { kind, id, members }) {
-            self.insert(subject, until);
+        match publish(Notice {
+            kind: EventType::Ban,
+            id,
+            members,
+        }) {
+            Queued::Everywhere => self.insert(subject, until),
+            Queued::Partly => self.insert(dropped, unix_ms + REPEAT_MS),
         }
     }
 
@@ -135,7 +193,14 @@ impl Reported {
 /// Near a boundary, this node's clock may be in another period than the owner's. The middle of the period, computed
 /// from the owner's `reset_after`, is in the right one.
 fn period_end(rule: &Rule, unix_ms: u64, reset_after: Nanos) -> Option<u64> {
-    let end = Nanos::from_millis(unix_ms).saturating_add(reset_after);
+    let now = Nanos::from_millis(unix_ms);
+    // An empty counter has no time until its reset.
+    let left = if reset_after == Nanos::ZERO {
+        rule.window_left(now)?
+    } else {
+        reset_after
+    };
+    let end = now.saturating_add(left);
     let middle = end.saturating_sub(Nanos::new(rule.window().span().as_nanos() / 2));
     Some(
         middle

@@ -5,20 +5,21 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use parking_lot::Mutex;
 use serde_json::Value;
 use tollgate_api::{ClusterEvents, RecentEvent};
+use tollgate_config::EventType;
 use tollgate_limit::NodeId;
 use tollgate_node::InspectionError;
 
-use super::format::Kind;
+use super::format::type_name;
 
 /// The bounds are for each type, so that a flood of thresholds does not displace the changes.
 const MAX_EVENTS: usize = 100;
 const MAX_BYTES: usize = 128 << 10;
 
 #[derive(Debug, Default)]
-pub struct Recent(Mutex<BTreeMap<Kind, VecDeque<String>>>);
+pub struct Recent(Mutex<BTreeMap<EventType, VecDeque<String>>>);
 
 impl Recent {
-    pub(super) fn push(&self, kind: Kind, event: String) {
+    pub(super) fn push(&self, kind: EventType, event: String) {
         let mut lists = self.0.lock();
         let list = lists.entry(kind).or_default();
         list.push_back(event);
@@ -40,7 +41,10 @@ pub fn merge(
     policies: Option<&BTreeSet<String>>,
 ) -> ClusterEvents {
     let is_visible = |event: &RecentEvent| {
-        let policy = event.data["policy"].as_str();
+        // An Envoy domain can have the name of a policy.
+        let policy = event.data["policy"]
+            .as_str()
+            .filter(|_| event.data["envoy"] != true);
         policies.is_none_or(|scope| policy.is_some_and(|it| scope.contains(it)))
     };
     let ClusterEvents {
@@ -108,15 +112,20 @@ fn summary(RecentEvent { kind, data, .. }: &RecentEvent) -> String {
     } else {
         ""
     };
-    if kind == Kind::Threshold.name() {
+    if kind == type_name(EventType::Threshold) {
         let percent = (data["threshold"].as_f64().unwrap_or_default() * 1e6).round() / 1e4;
+        let refused = if data["refused"] == true {
+            ", and was refused"
+        } else {
+            ""
+        };
         format!(
-            "{key} reached {percent} % of {limit}: {} of {}{shadow}",
+            "{key} reached {percent} % of {limit}: {} of {}{refused}{shadow}",
             data["used"], data["size"]
         )
-    } else if kind == Kind::Ban.name() {
+    } else if kind == type_name(EventType::Ban) {
         format!("{limit} banned {key} until {}{shadow}", field("until"))
-    } else if kind == Kind::Audit.name() {
+    } else if kind == type_name(EventType::Audit) {
         let target = field(if data["target"].is_null() {
             "id"
         } else {

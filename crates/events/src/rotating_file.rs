@@ -5,10 +5,13 @@
 use std::{
     collections::BTreeMap,
     fs::{self, File},
-    io::{self, BufRead as _, BufReader, ErrorKind, Write as _},
+    io::{self, BufRead as _, ErrorKind, Write as _},
     os::unix::fs::{FileExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
 };
+
+use flate2::{Compression, write::GzEncoder};
+use tollgate_logs::access_log::open_text;
 
 /// The length of a rotated file's suffix. Files with another suffix, such as `.1`, are left alone.
 const DIGITS: usize = 13;
@@ -18,8 +21,15 @@ pub(super) struct RotatingFile {
     path: PathBuf,
     rotate_at_bytes: u64,
     active_bytes: u64,
-    /// The size of each rotated file, by its suffix.
-    rotated: BTreeMap<u64, u64>,
+    /// The size of each rotated file.
+    rotated: BTreeMap<Rotated, u64>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Rotated {
+    suffix: u64,
+    /// Whether `.gz` follows the suffix.
+    is_compressed: bool,
 }
 
 impl RotatingFile {
@@ -83,12 +93,35 @@ impl RotatingFile {
         if self.active_bytes > 0 {
             self.open_active()?.sync_data()?;
             let last = self.rotated.last_key_value();
-            let suffix = last.map_or(unix_ms, |(last, _)| unix_ms.max(last + 1));
-            fs::rename(&self.path, self.rotated_path(suffix))?;
+            let suffix = last.map_or(unix_ms, |(last, _)| unix_ms.max(last.suffix + 1));
+            let rotated = Rotated {
+                suffix,
+                is_compressed: false,
+            };
+            fs::rename(&self.path, self.rotated_path(rotated))?;
             self.rotated
-                .insert(suffix, std::mem::take(&mut self.active_bytes));
+                .insert(rotated, std::mem::take(&mut self.active_bytes));
         }
         Ok(())
+    }
+
+    /// Replaces the oldest uncompressed rotated file with its gzip. Returns whether there was one.
+    pub(super) fn compress_one(&mut self) -> io::Result<bool> {
+        let Some(&plain) = self.rotated.keys().find(|file| !file.is_compressed) else {
+            return Ok(false);
+        };
+        // A pattern such as `NAME*` must not match the incomplete archive.
+        let name = self.path.file_name().unwrap_or_default().display();
+        let temporary = self.folder().join(format!(".{name}.gz"));
+        let source = self.rotated_path(plain);
+        let compressed = gzip(&source, &temporary).and_then(|()| {
+            fs::rename(&temporary, source.with_added_extension("gz"))?;
+            self.sync()?;
+            fs::remove_file(source)
+        });
+        if_present(fs::remove_file(temporary))?;
+        self.scan()?;
+        if_present(compressed.map(|()| true))
     }
 
     /// The oldest rotated file.
@@ -111,14 +144,10 @@ impl RotatingFile {
             self.scan()?;
         }
         while let Some(path) = self.oldest().filter(|_| self.bytes() > bytes) {
-            let lines = File::open(path).map(|it| {
-                BufReader::new(it)
-                    .split(b'\n')
-                    .map_while(Result::ok)
-                    .count()
-            });
+            let lines =
+                open_text(&path).map(|text| text.split(b'\n').map_while(Result::ok).count());
             self.remove_oldest()?;
-            deleted(if_present(lines)? as u64);
+            deleted(lines.unwrap_or(0) as u64);
         }
         Ok(())
     }
@@ -141,16 +170,25 @@ impl RotatingFile {
         Ok(file)
     }
 
-    fn scan(&mut self) -> io::Result<()> {
+    pub(super) fn scan(&mut self) -> io::Result<()> {
         self.rotated.clear();
         for entry in fs::read_dir(self.folder())? {
             let path = entry?.path();
-            let suffix = path.extension().filter(|it| it.len() == DIGITS);
-            if let Some(suffix) = suffix.and_then(|it| it.to_str()?.parse().ok())
-                && path == self.rotated_path(suffix)
+            let is_compressed = path.extension().is_some_and(|extension| extension == "gz");
+            let plain = if is_compressed {
+                path.with_extension("")
+            } else {
+                path.clone()
+            };
+            let suffix = plain.extension().filter(|suffix| suffix.len() == DIGITS);
+            let suffix = suffix.and_then(|suffix| suffix.to_str()?.parse().ok());
+            if let Some(rotated) = suffix.map(|suffix| Rotated {
+                suffix,
+                is_compressed,
+            }) && path == self.rotated_path(rotated)
                 && let Ok(metadata) = path.metadata()
             {
-                self.rotated.insert(suffix, metadata.len());
+                self.rotated.insert(rotated, metadata.len());
             }
         }
         Ok(())
@@ -160,9 +198,19 @@ impl RotatingFile {
         self.path.parent().unwrap_or(&self.path)
     }
 
-    fn rotated_path(&self, suffix: u64) -> PathBuf {
-        self.path.with_added_extension(format!("{suffix:0DIGITS$}"))
+    fn rotated_path(&self, rotated: Rotated) -> PathBuf {
+        let gzip = if rotated.is_compressed { ".gz" } else { "" };
+        self.path
+            .with_added_extension(format!("{:0DIGITS$}{gzip}", rotated.suffix))
     }
+}
+
+fn gzip(source: &Path, target: &Path) -> io::Result<()> {
+    let mut options = File::options();
+    options.write(true).create(true).truncate(true).mode(0o640);
+    let mut encoder = GzEncoder::new(options.open(target)?, Compression::new(3));
+    io::copy(&mut File::open(source)?, &mut encoder)?;
+    encoder.finish()?.sync_data()
 }
 
 /// Treats a missing file as an empty one.

@@ -1,7 +1,7 @@
 //! Counts created and dropped events, and words the node's problems with them.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::atomic::{AtomicU64, Ordering},
 };
 
@@ -18,10 +18,14 @@ const WARNING_TIME: Nanos = Nanos::from_millis(3_600_000);
 #[derive(Debug)]
 pub struct Status {
     pub(super) created: AtomicU64,
+    /// The events in all outboxes.
+    pub(super) pending: AtomicU64,
     pub(super) spool_bytes: AtomicU64,
     drops: Mutex<BTreeMap<DropReason, Drops>>,
     /// The error of each activity whose last attempt failed.
     failures: Mutex<BTreeMap<&'static str, String>>,
+    /// The advice for each destination that nears its cap.
+    nearly_full: Mutex<BTreeSet<&'static str>>,
     clock: TokioClock,
 }
 
@@ -38,13 +42,16 @@ pub(super) enum DropReason {
     FileCap,
     SpoolError,
     SpoolCap,
+    TooLarge,
 }
 
 impl Status {
     pub(super) fn new(clock: TokioClock) -> Self {
         Self {
             created: AtomicU64::new(0),
+            pending: AtomicU64::new(0),
             spool_bytes: AtomicU64::new(0),
+            nearly_full: Mutex::default(),
             drops: Mutex::new(DropReason::ALL.map(|it| (it, Drops::default())).into()),
             failures: Mutex::default(),
             clock,
@@ -82,8 +89,21 @@ impl Status {
         }
     }
 
+    /// Warns with `advice` while a destination is above three quarters of its cap.
+    pub(super) fn record_fill(&self, advice: &'static str, bytes: u64, max_bytes: u64) {
+        let mut nearly_full = self.nearly_full.lock();
+        if bytes <= max_bytes / 4 * 3 {
+            nearly_full.remove(advice);
+        } else if nearly_full.insert(advice) {
+            warn!(target: LOG_TARGET, problem = advice, "events are near their disk cap");
+        }
+    }
+
     pub fn problems(&self) -> Vec<String> {
-        let (now, drops, failures) = (self.clock.now(), self.drops.lock(), self.failures.lock());
+        let now = self.clock.now();
+        let nearly_full = self.nearly_full.lock().clone();
+        let drops = self.drops.lock();
+        let failures = self.failures.lock();
         let recent = drops.iter().filter(|(_, it)| now < it.warn_until);
         let dropped = recent.map(|(reason, it)| {
             format!(
@@ -95,13 +115,17 @@ impl Status {
         let failed = failures
             .iter()
             .map(|(activity, error)| format!("cannot {activity}: {error}"));
-        dropped.chain(failed).collect()
+        dropped
+            .chain(failed)
+            .chain(nearly_full.into_iter().map(str::to_owned))
+            .collect()
     }
 
     pub fn metrics(&self) -> EventMetrics {
         let drops = self.drops.lock();
         EventMetrics {
             created: self.created.load(Ordering::Relaxed),
+            pending: self.pending.load(Ordering::Relaxed),
             dropped: drops
                 .iter()
                 .map(|(reason, it)| (reason.name(), it.count))
@@ -112,12 +136,13 @@ impl Status {
 }
 
 impl DropReason {
-    const ALL: [Self; 5] = [
+    const ALL: [Self; 6] = [
         Self::Memory,
         Self::FileError,
         Self::FileCap,
         Self::SpoolError,
         Self::SpoolCap,
+        Self::TooLarge,
     ];
 
     const fn name(self) -> &'static str {
@@ -127,6 +152,7 @@ impl DropReason {
             Self::FileCap => "file_cap",
             Self::SpoolError => "spool_error",
             Self::SpoolCap => "spool_cap",
+            Self::TooLarge => "too_large",
         }
     }
 
@@ -141,6 +167,9 @@ impl DropReason {
             }
             Self::SpoolError => {
                 "the webhook's spool was unwritable or damaged; check the disk of data_dir"
+            }
+            Self::TooLarge => {
+                "the webhook responded with 413 to a single event; raise the receiver's body limit"
             }
             Self::SpoolCap => {
                 "the webhook's spool was full; fix the receiver, or raise events.max_disk_mb"

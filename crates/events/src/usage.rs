@@ -1,99 +1,280 @@
-//! Usage reports: each key's usage by day or month, as a table or as CSV.
+//! Usage reports: each key's usage by period, as a table, as CSV or as JSON.
 
+mod completeness;
 mod ledger;
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     io::{self, Write},
 };
 
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
 use tollgate_logs::format::{grouped, printable};
 
-pub use self::ledger::{Ledger, Period, Row};
+pub use self::ledger::{Ledger, Period, Query, ReadError};
 
 /// A longer key does not widen the other rows of the table.
 const MAX_WIDTH: usize = 60;
+/// The first columns of the CSV. The attributes follow, then [`CSV_TOTAL`], and then the tiers.
 const CSV_COLUMNS: [&str; 6] = ["period", "policy", "limit", "units", "refused", "hash"];
+const CSV_TOTAL: &str = "total_units";
+const CSV_TIER_PREFIX: &str = "tier.";
 
-pub fn write_table(out: &mut impl Write, rows: &[Row<'_>]) -> io::Result<()> {
-    let number = |it: i128| match u64::try_from(it.unsigned_abs()) {
-        Ok(size) => format!("{}{}", if it < 0 { "-" } else { "" }, grouped(size)),
-        Err(_) => it.to_string(),
-    };
-    let mut lines = vec![["period", "limit", "key", "units", "refused"].map(str::to_owned)];
-    for Row {
-        period,
-        hash,
-        key,
-        sum,
-    } in rows
-    {
-        let pairs = key
+#[derive(Debug)]
+pub struct Report<'a> {
+    rows: Vec<Row<'a>>,
+    nodes: &'a BTreeSet<String>,
+    /// The time after which the files say nothing, in Unix milliseconds, and the node whose records end then.
+    horizon: Option<(i64, String)>,
+    pub warnings: Vec<String>,
+    /// Records of 0.4.0 lack the uncounted units.
+    has_totals: bool,
+}
+
+#[derive(Debug, Serialize)]
+struct Row<'a> {
+    period: String,
+    hash: &'a str,
+    #[serde(flatten)]
+    key: &'a Key,
+    #[serde(flatten)]
+    sum: Sum,
+}
+
+#[derive(Debug, Default, PartialEq, Eq, Hash, Serialize)]
+struct Key {
+    /// `None` if the files have only corrections of this key.
+    policy: Option<String>,
+    limit: String,
+    attributes: BTreeMap<String, String>,
+}
+
+#[derive(Debug, Default, Serialize)]
+struct Sum {
+    units: i128,
+    refused: i128,
+    /// Includes the uncounted units, as `tiers` does.
+    total_units: i128,
+    tiers: BTreeMap<String, i128>,
+    #[serde(skip)]
+    checks_without_units: u128,
+    /// The time and the node of the last negative record.
+    #[serde(skip)]
+    last_refund: Option<(i64, String)>,
+}
+
+/// Unix milliseconds, read from RFC 3339.
+#[derive(Clone, Copy, Deserialize)]
+#[serde(try_from = "String")]
+struct Time(i64);
+
+impl Report<'_> {
+    /// What the reader should know besides the warnings.
+    pub fn notes(&self) -> Vec<String> {
+        let mut notes = Vec::new();
+        if !self.nodes.is_empty() {
+            let nodes = Vec::from_iter(self.nodes.iter().map(String::as_str));
+            notes.push(format!("usage from these nodes: {}", nodes.join(", ")));
+        }
+        if let Some((time, node)) = &self.horizon {
+            let but = if self.warnings.is_empty() {
+                ""
+            } else {
+                "apart from the warnings, "
+            };
+            notes.push(format!(
+                "{but}complete up to {}, when the records of {node} end",
+                show_time(*time)
+            ));
+        }
+        if self.has_uncounted() {
+            notes.push(format!(
+                "`units` lacks what was admitted without a counter; `{CSV_TOTAL}` has all"
+            ));
+        }
+        notes
+    }
+
+    fn has_uncounted(&self) -> bool {
+        self.rows
+            .iter()
+            .any(|row| row.sum.total_units != row.sum.units)
+    }
+
+    pub fn write_table(&self, out: &mut impl Write) -> io::Result<()> {
+        let number = |number: i128| match u64::try_from(number.unsigned_abs()) {
+            Ok(size) => format!("{}{}", if number < 0 { "-" } else { "" }, grouped(size)),
+            Err(_) => number.to_string(),
+        };
+        let has_tiers = self.rows.iter().any(|row| !row.sum.tiers.is_empty());
+        let has_more = has_tiers || self.has_uncounted();
+        let tiers = if has_tiers { "  tiers" } else { "" };
+        let mut lines = vec![
+            [
+                "period", "limit", "key", "units", "refused", CSV_TOTAL, tiers,
+            ]
+            .map(str::to_owned),
+        ];
+        for row @ Row { key, sum, .. } in &self.rows {
+            let tiers = sum
+                .tiers
+                .iter()
+                .map(|(name, units)| format!("  {name}={}", number(*units)));
+            lines.push([
+                row.period.clone(),
+                printable(&format!(
+                    "{}/{}",
+                    key.policy.as_deref().unwrap_or("?"),
+                    key.limit
+                )),
+                printable(&row.key_name()),
+                number(sum.units),
+                number(sum.refused),
+                number(sum.total_units),
+                printable(&String::from_iter(tiers)),
+            ]);
+        }
+        let [a, b, c, d, e, f] = std::array::from_fn(|column| {
+            let widths = lines.iter().map(|line| line[column].chars().count());
+            widths.max().unwrap_or(0).min(MAX_WIDTH)
+        });
+        for [period, limit, key, units, refused, total, tiers] in lines {
+            write!(
+                out,
+                "{period:a$}  {limit:b$}  {key:c$}  {units:>d$}  {refused:>e$}"
+            )?;
+            if has_more {
+                write!(out, "  {total:>f$}{tiers}")?;
+            }
+            writeln!(out)?;
+        }
+        Ok(())
+    }
+
+    pub fn write_csv(&self, out: &mut impl Write) -> io::Result<()> {
+        let names = BTreeSet::from_iter(self.rows.iter().flat_map(|row| row.key.attributes.keys()));
+        let tiers = BTreeSet::from_iter(self.rows.iter().flat_map(|row| row.sum.tiers.keys()));
+        let mut header = Vec::from(CSV_COLUMNS.map(str::to_owned));
+        header.extend(names.iter().map(|name| match is_report_column(name) {
+            true => text_cell(&format!("attributes.{name}")),
+            false => text_cell(name),
+        }));
+        header.extend(self.has_totals.then(|| CSV_TOTAL.to_owned()));
+        header.extend(
+            tiers
+                .iter()
+                .map(|tier| text_cell(&format!("{CSV_TIER_PREFIX}{tier}"))),
+        );
+        writeln!(out, "{}", header.join(","))?;
+        for Row {
+            period,
+            hash,
+            key,
+            sum,
+        } in &self.rows
+        {
+            let policy = key.policy.as_deref().unwrap_or_default();
+            let [policy, limit, hash] = [policy, &key.limit, hash].map(text_cell);
+            let mut cells = vec![
+                period.clone(),
+                policy,
+                limit,
+                sum.units.to_string(),
+                sum.refused.to_string(),
+                hash,
+            ];
+            cells.extend(
+                names
+                    .iter()
+                    .map(|name| text_cell(key.attributes.get(*name).map_or("", String::as_str))),
+            );
+            cells.extend(self.has_totals.then(|| sum.total_units.to_string()));
+            cells.extend(
+                tiers
+                    .iter()
+                    .map(|tier| sum.tiers.get(*tier).unwrap_or(&0).to_string()),
+            );
+            writeln!(out, "{}", cells.join(","))?;
+        }
+        Ok(())
+    }
+
+    pub fn write_json(&self, out: &mut impl Write) -> io::Result<()> {
+        #[derive(Serialize)]
+        struct Json<'a> {
+            complete_until: Option<String>,
+            warnings: &'a [String],
+            nodes: &'a BTreeSet<String>,
+            rows: &'a [Row<'a>],
+        }
+        let json = Json {
+            complete_until: self.horizon.as_ref().map(|(time, _)| show_time(*time)),
+            warnings: &self.warnings,
+            nodes: self.nodes,
+            rows: &self.rows,
+        };
+        serde_json::to_writer(&mut *out, &json)?;
+        writeln!(out)
+    }
+}
+
+impl Row<'_> {
+    fn key_name(&self) -> String {
+        let pairs = self
+            .key
             .attributes
             .iter()
             .map(|(name, value)| format!("{name}={value}"));
-        let (policy, name) = match key.policy.as_deref() {
-            None => ("?", format!("unknown: {hash}")),
-            Some(policy) if key.attributes.is_empty() => (policy, "all callers".to_owned()),
-            Some(policy) => (policy, Vec::from_iter(pairs).join(", ")),
-        };
-        let limit = printable(&format!("{policy}/{}", key.limit));
-        lines.push([
-            (*period).to_owned(),
-            limit,
-            printable(&name),
-            number(sum.units),
-            number(sum.refused),
-        ]);
-    }
-    let [a, b, c, d, e] = std::array::from_fn(|column| {
-        let widths = lines.iter().map(|it| it[column].chars().count());
-        widths.max().unwrap_or(0).min(MAX_WIDTH)
-    });
-    for [period, limit, key, units, refused] in lines {
-        writeln!(
-            out,
-            "{period:a$}  {limit:b$}  {key:c$}  {units:>d$}  {refused:>e$}"
-        )?;
-    }
-    Ok(())
-}
-
-/// The fixed columns come first, and then one for each attribute.
-pub fn write_csv(out: &mut impl Write, rows: &[Row<'_>]) -> io::Result<()> {
-    let names = BTreeSet::from_iter(rows.iter().flat_map(|it| it.key.attributes.keys()));
-    write!(out, "{}", CSV_COLUMNS.join(","))?;
-    for name in &names {
-        let prefix = if CSV_COLUMNS.contains(&name.as_str()) {
-            "attributes."
-        } else {
-            ""
-        };
-        write!(out, ",{}", text_cell(&format!("{prefix}{name}")))?;
-    }
-    for Row {
-        period,
-        hash,
-        key,
-        sum,
-    } in rows
-    {
-        let policy = key.policy.as_deref().unwrap_or_default();
-        let [policy, limit, hash] = [policy, &key.limit, hash].map(text_cell);
-        write!(
-            out,
-            "\n{period},{policy},{limit},{},{},{hash}",
-            sum.units, sum.refused
-        )?;
-        for name in &names {
-            write!(
-                out,
-                ",{}",
-                text_cell(key.attributes.get(*name).map_or("", String::as_str))
-            )?;
+        match self.key.policy {
+            None => format!("unknown: {}", self.hash),
+            Some(_) if self.key.attributes.is_empty() => "all callers".to_owned(),
+            Some(_) => Vec::from_iter(pairs).join(", "),
         }
     }
-    writeln!(out)
+}
+
+impl Sum {
+    fn add(&mut self, other: &Self) {
+        self.units += other.units;
+        self.refused += other.refused;
+        self.total_units += other.total_units;
+        self.checks_without_units += other.checks_without_units;
+        self.last_refund = self.last_refund.take().max(other.last_refund.clone());
+        for (tier, units) in &other.tiers {
+            *self.tiers.entry(tier.clone()).or_default() += units;
+        }
+    }
+}
+
+impl TryFrom<String> for Time {
+    type Error = jiff::Error;
+
+    fn try_from(text: String) -> Result<Self, jiff::Error> {
+        Ok(Self(text.parse::<Timestamp>()?.as_millisecond()))
+    }
+}
+
+fn timestamp(unix_ms: i64) -> Timestamp {
+    Timestamp::from_millisecond(unix_ms).unwrap_or(Timestamp::MAX)
+}
+
+fn show_time(unix_ms: i64) -> String {
+    timestamp(unix_ms).to_string()
+}
+
+/// Whether a column of the CSV is not an attribute.
+pub fn is_report_column(name: &str) -> bool {
+    CSV_COLUMNS.contains(&name) || name == CSV_TOTAL || name.starts_with(CSV_TIER_PREFIX)
+}
+
+/// Removes the apostrophes that the CSV adds to a value.
+pub fn cell_value(cell: &str) -> String {
+    Vec::from_iter(
+        cell.split(';')
+            .map(|part| part.strip_prefix('\'').unwrap_or(part)),
+    )
+    .join(";")
 }
 
 /// A cell that a spreadsheet reads as text. An apostrophe precedes what it would take for a formula or a number.

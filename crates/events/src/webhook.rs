@@ -1,64 +1,95 @@
 //! Spools events on disk, and posts them in batches that are signed as the Standard Webhooks specification says.
 //!
-//! A batch is one rotated file of the spool. It is deleted after a 2xx response, and retried unchanged until then.
+//! A rotated file of the spool is deleted once all its events have had a 2xx response. A restart repeats it from its start.
 
-use std::{fs, io, path::Path, sync::atomic::Ordering, time::Duration};
+use std::{
+    collections::VecDeque,
+    fs, io,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use base64::{
     Engine as _,
     engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD},
 };
-use http::header::{CONTENT_TYPE, RETRY_AFTER};
+use http::{
+    StatusCode,
+    header::{AUTHORIZATION, CONTENT_TYPE, RETRY_AFTER},
+};
 use parking_lot::Mutex;
 use reqwest::Client;
 use ring::{digest, hmac};
 use serde::de::IgnoredAny;
-use tokio::{sync::Notify, time::sleep};
+use thiserror::Error;
+use tokio::{
+    sync::{Notify, oneshot},
+    time::{sleep, timeout},
+};
 use tollgate_config::{WebhookSettings, client_builder, root_cause};
 use tollgate_node::Clock as _;
+use tracing::warn;
 
 use super::{
     Events,
+    outbox::{Destination, WriteError},
     rotating_file::{RotatingFile, if_present},
     status::DropReason,
 };
 
-/// Leaves room for the array's bracket in a body of 512 KiB.
-const MAX_BATCH_BYTES: u64 = (512 << 10) - 1;
+/// Release 0.4.0 posts each file as one body of at most 512 KiB.
+pub(super) const SPOOL_FILE_BYTES: u64 = (512 << 10) - 1;
+const MAX_BODY_BYTES: usize = (64 << 10) - 1;
+/// A receiver that responds with 413 to an event of this size is misconfigured, so the event is kept.
+const SMALL_EVENT_BYTES: usize = 4 << 10;
 const TIMEOUT: Duration = Duration::from_secs(15);
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const MAX_PAUSE: Duration = Duration::from_secs(60);
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(600);
+/// How long a stopping node waits for one response, and how long it tries in all to empty its spool.
+const LAST_RESPONSE: Duration = Duration::from_secs(2);
+const LAST_DELIVERY: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(super) struct Webhook {
     settings: WebhookSettings,
     client: Client,
-    pub(super) spool: Mutex<RotatingFile>,
+    spool: Mutex<RotatingFile>,
     max_spool_bytes: u64,
     has_events: Notify,
 }
 
-/// A failed attempt. Its batch stays in the spool.
+/// The progress through the spool's oldest file.
 #[derive(Debug)]
-pub(super) struct DeliveryError {
-    cause: String,
-    retry_after: Option<Duration>,
+struct Delivery {
+    unsent: VecDeque<String>,
+    /// Halved by each 413.
+    max_body_bytes: usize,
+    is_gone: bool,
+}
+
+/// A failed attempt. Its events stay in the spool.
+#[derive(Debug, Error)]
+enum DeliveryError {
+    #[error("the spool failed: {0}")]
+    Spool(#[from] io::Error),
+    #[error("{0}")]
+    Request(String),
+    #[error("it responded with {0}")]
+    Status(StatusCode, Option<Duration>),
 }
 
 impl Webhook {
-    pub(super) fn open(
+    pub(super) fn new(
         settings: &WebhookSettings,
-        data_dir: &Path,
+        spool: RotatingFile,
         max_spool_bytes: u64,
-    ) -> Result<Self, String> {
-        let path = data_dir.join("spool/events.jsonl");
-        let spool = RotatingFile::open(&path, MAX_BATCH_BYTES);
-        let spool = spool.map_err(|error| format!("cannot open {}: {error}", path.display()))?;
-        let agent = concat!("tollgate/", env!("CARGO_PKG_VERSION"));
-        let client = client_builder(&settings.url).user_agent(agent).build();
+    ) -> reqwest::Result<Self> {
+        let client = client_builder(&settings.url)
+            .user_agent(concat!("tollgate/", env!("CARGO_PKG_VERSION")))
+            .tls_certs_merge(settings.authorities.clone());
         Ok(Self {
-            client: client.map_err(|error| format!("events.webhook: {}", root_cause(&error)))?,
+            client: client.build()?,
             settings: settings.clone(),
             spool: Mutex::new(spool),
             max_spool_bytes,
@@ -66,78 +97,119 @@ impl Webhook {
         })
     }
 
-    /// Adds `count` events to the spool. A full spool keeps its older events.
-    pub(super) fn enqueue(&self, events: &Events, lines: &str, count: u64) {
-        let (status, mut spool) = (&events.status, self.spool.lock());
-        if spool.bytes() + lines.len() as u64 > self.max_spool_bytes {
-            return status.count_dropped(DropReason::SpoolCap, count);
+    /// Delivers events as they arrive, and for a short time after `stop`.
+    pub(super) async fn run(&self, events: &Events, stop: oneshot::Receiver<()>) {
+        let mut delivery = Delivery {
+            unsent: VecDeque::new(),
+            max_body_bytes: MAX_BODY_BYTES,
+            is_gone: false,
+        };
+        tokio::select! {
+            _ = stop => {}
+            () = self.deliver_until_gone(events, &mut delivery) => {}
         }
-        let error = spool.append(lines, events.unix_ms()).err();
-        if error.is_some() {
-            status.count_dropped(DropReason::SpoolError, count);
+        if delivery.is_gone {
+            return;
         }
-        status.record_attempt("write the webhook's spool", error);
-        status.spool_bytes.store(spool.bytes(), Ordering::Relaxed);
-        self.has_events.notify_one();
+        let last = async {
+            while matches!(
+                timeout(LAST_RESPONSE, self.deliver(events, &mut delivery)).await,
+                Ok(Ok(true))
+            ) {}
+        };
+        let _elapsed = timeout(LAST_DELIVERY, last).await;
+        let bytes = self.spool.lock().bytes();
+        if bytes > 0 {
+            warn!(target: "tollgate::events::writer", bytes, "undelivered events stay in the spool until the next start");
+        }
     }
 
-    /// Delivers events as they arrive, and never returns. Cancelling it loses nothing.
-    pub(super) async fn run(&self, events: &Events) {
+    /// Cancelling it loses nothing.
+    async fn deliver_until_gone(&self, events: &Events, delivery: &mut Delivery) {
         let mut failures = 0;
-        loop {
-            let result = self.deliver_batch(events).await;
-            let advice = |it: &DeliveryError| {
-                format!(
-                    "{}; check the receiver, for which events wait on disk",
-                    it.cause
-                )
-            };
-            let error = result.as_ref().err().map(advice);
+        while !delivery.is_gone {
+            let result = self.deliver(events, delivery).await;
+            let problem = result
+                .as_ref()
+                .err()
+                .map(|error| format!("{error}; {}", error.advice()));
             events
                 .status
-                .record_attempt("post to events.webhook", error);
+                .record_attempt("post to events.webhook", problem);
             failures = if result.is_ok() { 0 } else { failures + 1 };
+            // The jitter keeps nodes from retrying in step.
+            let jitter = Duration::from_micros(events.clock.now().as_nanos() % 250_000);
             match result {
                 Ok(true) => {}
                 Ok(false) => self.has_events.notified().await,
-                Err(error) => {
-                    // The jitter keeps nodes from retrying in step.
-                    let jitter = Duration::from_micros(events.clock.now().as_nanos() % 250_000);
-                    sleep(pause(failures, error.retry_after) + jitter).await;
+                Err(DeliveryError::Status(StatusCode::GONE, _)) => delivery.is_gone = true,
+                Err(DeliveryError::Status(_, retry_after)) => {
+                    sleep(pause(failures, retry_after) + jitter).await
                 }
+                Err(_) => sleep(pause(failures, None) + jitter).await,
             }
         }
     }
 
-    /// Posts the oldest batch. Returns false if there is none.
-    pub(super) async fn deliver_batch(&self, events: &Events) -> Result<bool, DeliveryError> {
-        let Some(bytes) = self.read_batch(events)? else {
-            return Ok(false);
-        };
-        let text = String::from_utf8_lossy(&bytes);
-        let is_whole = |line: &&str| serde_json::from_str::<IgnoredAny>(line).is_ok();
-        let (whole, damaged): (Vec<_>, Vec<_>) = text.lines().partition(is_whole);
-        if !whole.is_empty() {
-            self.post(format!("[{}]", whole.join(",")), events.unix_ms() / 1000)
-                .await?;
+    /// Makes at most one request. Returns false if the spool is empty.
+    async fn deliver(
+        &self,
+        events: &Events,
+        delivery: &mut Delivery,
+    ) -> Result<bool, DeliveryError> {
+        if delivery.unsent.is_empty() {
+            let Some(lines) = self.read_oldest(events)? else {
+                return Ok(false);
+            };
+            delivery.unsent = lines;
         }
-        self.spool.lock().remove_oldest()?;
-        events
-            .status
-            .count_dropped(DropReason::SpoolError, damaged.len() as u64);
+        if let Some((count, body)) = delivery.next_body(self.settings.is_batched) {
+            let bytes = body.len();
+            match self.post(body, events.unix_ms() / 1000).await {
+                Err(error @ DeliveryError::Status(StatusCode::PAYLOAD_TOO_LARGE, _)) => {
+                    if count > 1 {
+                        delivery.max_body_bytes = bytes / 2;
+                        return Ok(true);
+                    }
+                    if bytes <= SMALL_EVENT_BYTES {
+                        delivery.max_body_bytes = MAX_BODY_BYTES;
+                        return Err(error);
+                    }
+                    events.status.count_dropped(DropReason::TooLarge, 1);
+                }
+                result => result?,
+            }
+            delivery.unsent.drain(..count);
+        }
+        if delivery.unsent.is_empty() {
+            self.spool.lock().remove_oldest()?;
+        }
         Ok(true)
     }
 
-    fn read_batch(&self, events: &Events) -> io::Result<Option<Vec<u8>>> {
-        let (status, mut spool) = (&events.status, self.spool.lock());
-        status.spool_bytes.store(spool.bytes(), Ordering::Relaxed);
+    /// The whole events of the oldest file.
+    fn read_oldest(&self, events: &Events) -> io::Result<Option<VecDeque<String>>> {
+        let mut spool = self.spool.lock();
+        events
+            .status
+            .spool_bytes
+            .store(spool.bytes(), Ordering::Relaxed);
         if spool.oldest().is_none() {
             spool.rotate(events.unix_ms())?;
         }
-        spool
-            .oldest()
-            .map(|it| if_present(fs::read(it)))
-            .transpose()
+        let Some(path) = spool.oldest() else {
+            return Ok(None);
+        };
+        drop(spool);
+        let bytes = if_present(fs::read(path))?;
+        let text = String::from_utf8_lossy(&bytes);
+        let is_whole = |line: &String| serde_json::from_str::<IgnoredAny>(line).is_ok();
+        let (whole, damaged): (VecDeque<_>, _) =
+            text.lines().map(str::to_owned).partition(is_whole);
+        events
+            .status
+            .count_dropped(DropReason::SpoolError, damaged.len() as u64);
+        Ok(Some(whole))
     }
 
     async fn post(&self, body: String, unix_seconds: u64) -> Result<(), DeliveryError> {
@@ -146,35 +218,98 @@ impl Webhook {
         let signed = format!("{id}.{unix_seconds}.{body}");
         let sign = |key| format!("v1,{}", STANDARD.encode(hmac::sign(key, signed.as_bytes())));
         let signatures = Vec::from_iter(self.settings.keys.iter().map(sign));
+        let content_type = match self.settings.is_batched {
+            true => "application/cloudevents-batch+json",
+            false => "application/cloudevents+json",
+        };
+        let authorization = self
+            .settings
+            .authorization
+            .iter()
+            .map(|value| (AUTHORIZATION, value.clone()));
         let request = (self.client.post(self.settings.url.clone()))
-            .header(CONTENT_TYPE, "application/cloudevents-batch+json")
+            .headers(authorization.collect())
+            .header(CONTENT_TYPE, content_type)
             .header("webhook-id", id)
             .header("webhook-timestamp", unix_seconds)
             .header("webhook-signature", signatures.join(" "))
             .timeout(TIMEOUT)
             .body(body);
-        let response = request.send().await.map_err(|error| DeliveryError {
-            // The URL may hold a credential.
-            cause: root_cause(&error.without_url()),
-            retry_after: None,
-        })?;
+        // The URL may hold a credential.
+        let response = request
+            .send()
+            .await
+            .map_err(|error| DeliveryError::Request(root_cause(&error.without_url())))?;
         if response.status().is_success() {
             return Ok(());
         }
         let seconds = response.headers().get(RETRY_AFTER);
-        let seconds = seconds.and_then(|it| it.to_str().ok()?.parse().ok());
-        Err(DeliveryError {
-            cause: format!("it responded with {}", response.status()),
-            retry_after: seconds.map(Duration::from_secs),
-        })
+        let seconds = seconds.and_then(|value| value.to_str().ok()?.parse().ok());
+        Err(DeliveryError::Status(
+            response.status(),
+            seconds.map(Duration::from_secs),
+        ))
     }
 }
 
-impl From<io::Error> for DeliveryError {
-    fn from(error: io::Error) -> Self {
-        Self {
-            cause: format!("the spool failed: {error}"),
-            retry_after: None,
+impl Destination for Arc<Webhook> {
+    fn append(&mut self, events: &Events, lines: &str) -> Result<(), WriteError> {
+        let mut spool = self.spool.lock();
+        if spool.bytes() + lines.len() as u64 > self.max_spool_bytes {
+            return Err(WriteError::SpoolFull);
+        }
+        spool.append(lines, events.unix_ms())?;
+        events
+            .status
+            .spool_bytes
+            .store(spool.bytes(), Ordering::Relaxed);
+        self.has_events.notify_one();
+        Ok(())
+    }
+
+    fn sync(&mut self) -> io::Result<()> {
+        self.spool.lock().sync()
+    }
+
+    fn maintain(&mut self, events: &Events) {
+        let advice = "the webhook's spool is above 75% of events.max_disk_mb; fix the receiver, or raise the cap";
+        events
+            .status
+            .record_fill(advice, self.spool.lock().bytes(), self.max_spool_bytes);
+    }
+}
+
+impl Delivery {
+    /// The number of events in the next request, and its body.
+    fn next_body(&self, is_batched: bool) -> Option<(usize, String)> {
+        let first = self.unsent.front()?;
+        if !is_batched {
+            return Some((1, first.clone()));
+        }
+        let mut body = format!("[{first}");
+        let mut count = 1;
+        while let Some(line) = self.unsent.get(count)
+            && body.len() + line.len() + ",]".len() <= self.max_body_bytes
+        {
+            body.extend([",", line]);
+            count += 1;
+        }
+        Some((count, body + "]"))
+    }
+}
+
+impl DeliveryError {
+    fn advice(&self) -> &'static str {
+        match self {
+            Self::Status(StatusCode::GONE, _) => {
+                "events wait on disk, and the node posts no more until it restarts"
+            }
+            Self::Request(cause) if cause.contains("UnknownIssuer") => {
+                "to trust the receiver's CA, set events.webhook_ca_file; events wait on disk"
+            }
+            Self::Spool(_) | Self::Request(_) | Self::Status(..) => {
+                "check the receiver, for which events wait on disk"
+            }
         }
     }
 }

@@ -1,237 +1,240 @@
-//! The thread that moves events from memory to the file and the webhook. It may block on the disk.
+//! The threads that move events out of memory: one for the recorder, one for each destination, and one that posts the
+//! spool. Any of them may block without holding up the other destination.
 
 use std::{
     io::{self, Write as _},
-    mem,
-    path::Path,
-    sync::{Arc, atomic::Ordering},
-    thread,
+    path::{Path, PathBuf},
+    sync::Arc,
+    thread::{self, JoinHandle},
     time::Duration,
 };
 
-use parking_lot::Mutex;
+use thiserror::Error;
 use tokio::{
     runtime::Builder,
-    sync::oneshot,
-    task::yield_now,
-    time::{sleep, timeout},
+    sync::{mpsc, oneshot},
+    time::sleep,
 };
-use tollgate_config::{EventFile, EventSettings};
-use tracing::warn;
+use tollgate_config::{EventFile, EventSettings, root_cause};
 
-use super::{
+use crate::{
     Events,
-    format::{self, Kind},
+    outbox::{Destination, Outbox, WriteError},
+    recorder::{Recorder, Step},
     rotating_file::RotatingFile,
     status::DropReason,
-    webhook::Webhook,
+    webhook::{SPOOL_FILE_BYTES, Webhook},
 };
 
-/// Events are written, or dropped, in chunks of about this size.
-const CHUNK_BYTES: usize = 32 << 10;
 /// The event file rotates at an eighth of the disk cap, or at this size.
 const MAX_FILE_BYTES: u64 = 64 << 20;
-/// How long an event waits for others to share its write.
-const LINGER: Duration = Duration::from_millis(20);
-/// How long a stopping node tries to empty its spool.
-const LAST_DELIVERY: Duration = Duration::from_secs(2);
 
-/// The handle of the thread.
+/// The handle of the threads.
 #[derive(Debug)]
 pub struct Writer {
-    events: Arc<Events>,
-    stop: oneshot::Sender<()>,
+    /// Dropping it stops them.
+    flush: mpsc::Sender<()>,
     stopped: oneshot::Receiver<()>,
 }
 
 /// The open destinations of events.
 #[derive(Debug)]
 pub struct Sinks {
-    file: Option<FileSink>,
-    webhook: Option<Webhook>,
-    max_disk_bytes: u64,
+    file: Option<(Arc<Outbox>, FileSink)>,
+    webhook: Option<(Arc<Outbox>, Arc<Webhook>)>,
+    data_dir: PathBuf,
     usage_interval_ms: u64,
 }
 
 #[derive(Debug)]
 enum FileSink {
     Stdout,
-    Disk(Mutex<RotatingFile>),
+    Disk {
+        file: RotatingFile,
+        max_bytes: u64,
+        compresses: bool,
+    },
+}
+
+/// A destination cannot be opened, so the node must not start.
+#[derive(Debug, Error)]
+pub enum OpenError {
+    #[error("events.file: cannot open {}: {}", .0.display(), .1)]
+    File(PathBuf, io::Error),
+    #[error("cannot open {}: {}", .0.display(), .1)]
+    Spool(PathBuf, io::Error),
+    #[error("events.webhook: {}", root_cause(.0))]
+    Client(reqwest::Error),
 }
 
 impl Writer {
     pub fn start(events: Arc<Events>, sinks: Sinks) -> io::Result<Self> {
-        let ((stop, stopping), (done, stopped)) = (oneshot::channel(), oneshot::channel());
-        let runtime = Builder::new_current_thread().enable_all().build()?;
-        let writer = Self {
-            events: Arc::clone(&events),
-            stop,
-            stopped,
-        };
-        thread::Builder::new()
-            .name("events".to_owned())
-            .spawn(move || {
-                runtime.block_on(sinks.run(&events, stopping));
-                drop(done);
-            })?;
-        Ok(writer)
+        let recorder = Recorder::open(
+            Arc::clone(&events),
+            &sinks.data_dir,
+            sinks.usage_interval_ms,
+        );
+        let mut recorder = recorder.map_err(io::Error::other)?;
+        // The start is on disk before the first check.
+        recorder.step(events.unix_ms(), Step::Save);
+        let threads = sinks.spawn(&events)?;
+        let (flush, mut flushes) = mpsc::channel(1);
+        let (done, stopped) = oneshot::channel();
+        let runtime = Builder::new_current_thread().enable_time().build()?;
+        spawn("events", move || {
+            let mut step = Step::Save;
+            while step != Step::Stop {
+                let pause = Duration::from_millis(recorder.pause_ms(events.unix_ms()));
+                step = runtime.block_on(async {
+                    tokio::select! {
+                        flush = flushes.recv() => flush.map_or(Step::Stop, |()| Step::Flush),
+                        () = sleep(pause) => Step::Save,
+                        () = events.has_work.notified() => Step::Save,
+                    }
+                });
+                recorder.step(events.unix_ms(), step);
+            }
+            events.outboxes.iter().for_each(|outbox| outbox.close());
+            for thread in threads {
+                drop(thread.join());
+                recorder.step(events.unix_ms(), Step::Stop);
+            }
+            drop(recorder);
+            drop(done);
+        })?;
+        Ok(Self { flush, stopped })
     }
 
     /// Has the usage so far written, without waiting for that.
     pub fn flush(&self) {
-        self.events.is_flush_due.store(true, Ordering::Relaxed);
-        self.events.has_work.notify_one();
+        let _already_due = self.flush.try_send(());
     }
 
     /// Writes what is still in memory, and tries briefly to deliver it.
     pub async fn stop(self) {
-        drop(self.stop);
+        drop(self.flush);
         let _closed = self.stopped.await;
     }
 }
 
 impl Sinks {
-    pub fn open(settings: &EventSettings, data_dir: &Path) -> Result<Self, String> {
-        let cap = settings.max_disk_bytes;
+    pub fn open(settings: &EventSettings, data_dir: &Path) -> Result<Self, OpenError> {
+        let max_bytes = settings.max_disk_bytes;
         let file = settings.file.as_ref().map(|file| match file {
             EventFile::Stdout => Ok(FileSink::Stdout),
-            EventFile::Path(path) => RotatingFile::open(path, (cap / 8).min(MAX_FILE_BYTES))
-                .map(|it| FileSink::Disk(it.into()))
-                .map_err(|error| format!("events.file: cannot open {}: {error}", path.display())),
+            EventFile::Path(path) => RotatingFile::open(path, (max_bytes / 8).min(MAX_FILE_BYTES))
+                .map(|file| FileSink::Disk {
+                    file,
+                    max_bytes,
+                    compresses: settings.compresses,
+                })
+                .map_err(|error| OpenError::File(path.clone(), error)),
         });
-        let webhook = settings.webhook.as_ref();
+        let webhook = settings.webhook.as_ref().map(|settings| {
+            let path = data_dir.join("spool/events.jsonl");
+            let spool = RotatingFile::open(&path, SPOOL_FILE_BYTES)
+                .map_err(|error| OpenError::Spool(path, error))?;
+            let webhook = Webhook::new(settings, spool, max_bytes).map_err(OpenError::Client)?;
+            Ok((
+                Arc::new(Outbox::for_spool(settings.types.clone())),
+                Arc::new(webhook),
+            ))
+        });
         Ok(Self {
-            file: file.transpose()?,
-            webhook: webhook
-                .map(|it| Webhook::open(it, data_dir, cap))
-                .transpose()?,
-            max_disk_bytes: cap,
+            file: file
+                .transpose()?
+                .map(|file| (Arc::new(Outbox::for_file()), file)),
+            webhook: webhook.transpose()?,
+            data_dir: data_dir.to_owned(),
             usage_interval_ms: settings.usage_interval_ms,
         })
     }
 
-    pub(super) const fn is_empty(&self) -> bool {
-        self.file.is_none() && self.webhook.is_none()
+    pub fn outboxes(&self) -> Vec<Arc<Outbox>> {
+        let file = self.file.iter().map(|(outbox, _)| outbox);
+        file.chain(self.webhook.iter().map(|(outbox, _)| outbox))
+            .cloned()
+            .collect()
     }
 
-    async fn run(&self, events: &Events, stop: oneshot::Receiver<()>) {
-        let writing = self.write_until(events, stop);
-        let Some(webhook) = &self.webhook else {
-            return writing.await;
+    fn spawn(self, events: &Arc<Events>) -> io::Result<Vec<JoinHandle<()>>> {
+        let mut threads = Vec::new();
+        if let Some((outbox, mut file)) = self.file {
+            let events = Arc::clone(events);
+            threads.push(spawn("events-file", move || {
+                outbox.run(&events, &mut file)
+            })?);
+        }
+        if let Some((outbox, webhook)) = self.webhook {
+            let (spooling, spooled) = oneshot::channel();
+            let mut spool = Arc::clone(&webhook);
+            let shared = Arc::clone(events);
+            threads.push(spawn("events-spool", move || {
+                outbox.run(&shared, &mut spool);
+                drop(spooling);
+            })?);
+            let events = Arc::clone(events);
+            let runtime = Builder::new_current_thread().enable_all().build()?;
+            threads.push(spawn("events-webhook", move || {
+                runtime.block_on(webhook.run(&events, spooled));
+                // A name lookup may still hang.
+                runtime.shutdown_background();
+            })?);
+        }
+        Ok(threads)
+    }
+}
+
+impl Destination for FileSink {
+    fn append(&mut self, events: &Events, lines: &str) -> Result<(), WriteError> {
+        let Self::Disk {
+            file,
+            max_bytes,
+            compresses,
+        } = self
+        else {
+            return Ok(io::stdout().write_all(lines.as_bytes())?);
         };
-        tokio::select! {
-            () = writing => {}
-            () = webhook.run(events) => {}
-        }
-        let delivery = async { while matches!(webhook.deliver_batch(events).await, Ok(true)) {} };
-        let _elapsed = timeout(LAST_DELIVERY, delivery).await;
-        let bytes = webhook.spool.lock().bytes();
-        if bytes > 0 {
-            warn!(
-                target: "tollgate::events::writer",
-                bytes,
-                "undelivered events stay in the spool until the next start"
-            );
+        let room = max_bytes.saturating_sub(lines.len() as u64);
+        // Compress rather than delete. `maintain` reports a failure.
+        while *compresses && file.bytes() > room && file.compress_one().unwrap_or(false) {}
+        file.shrink_to(room, |count| {
+            events.status.count_dropped(DropReason::FileCap, count)
+        })?;
+        Ok(file.append(lines, events.unix_ms())?)
+    }
+
+    fn sync(&mut self) -> io::Result<()> {
+        match self {
+            Self::Stdout => Ok(()),
+            Self::Disk { file, .. } => file.sync(),
         }
     }
 
-    async fn write_until(&self, events: &Events, mut stop: oneshot::Receiver<()>) {
-        let interval = self.usage_interval_ms;
-        let (mut since, mut is_stopping) = (events.unix_ms(), false);
-        while !is_stopping {
-            let left = (since - since % interval + interval).saturating_sub(events.unix_ms());
-            tokio::select! {
-                _ = &mut stop => is_stopping = true,
-                () = sleep(Duration::from_millis(left.min(interval))) => {}
-                () = async { events.has_work.notified().await; sleep(LINGER).await } => {}
-            }
-            let (now, before) = (
-                events.unix_ms(),
-                events.status.created.load(Ordering::Relaxed),
-            );
-            let is_due = is_stopping || events.is_flush_due.swap(false, Ordering::Relaxed);
-            if is_due || now / interval != since / interval || events.meter.is_high() {
-                self.write_usage(events, mem::replace(&mut since, now))
-                    .await;
-            }
-            self.write_queue(events);
-            if events.status.created.load(Ordering::Relaxed) > before {
-                events
-                    .status
-                    .record_attempt("flush events to disk", self.sync().err());
-            }
-        }
-    }
-
-    /// The records bear the start of their interval, which is in the same day as their checks.
-    async fn write_usage(&self, events: &Events, since: u64) {
-        let (envelope, time, mut chunk) = (&events.envelope, format::time(since), String::new());
-        for entry in events.meter.take() {
-            let data = format::key_data(&entry.label, entry.key, entry.counts);
-            envelope.write(&mut chunk, Kind::Usage, envelope.unique_id(), &time, data);
-            if chunk.len() >= CHUNK_BYTES {
-                self.write(events, &mut chunk);
-                // Other events and the webhook need not wait for the whole meter.
-                self.write_queue(events);
-                yield_now().await;
-            }
-        }
-        self.write(events, &mut chunk);
-    }
-
-    fn write_queue(&self, events: &Events) {
-        let (queue, mut chunk) = (mem::take(&mut *events.queue.lock()), String::new());
-        for line in queue.split_inclusive('\n') {
-            chunk.push_str(line);
-            if chunk.len() >= CHUNK_BYTES {
-                self.write(events, &mut chunk);
-            }
-        }
-        self.write(events, &mut chunk);
-    }
-
-    /// Moves the lines of `chunk` to each destination.
-    fn write(&self, events: &Events, chunk: &mut String) {
-        if chunk.is_empty() {
+    fn maintain(&mut self, events: &Events) {
+        let Self::Disk {
+            file,
+            max_bytes,
+            compresses,
+        } = self
+        else {
             return;
+        };
+        if *compresses {
+            events
+                .status
+                .record_attempt("compress an event file", file.compress_one().err());
         }
-        let (status, count) = (&events.status, chunk.lines().count() as u64);
-        if let Some(webhook) = &self.webhook {
-            webhook.enqueue(events, chunk, count);
+        if file.bytes() > *max_bytes / 2 {
+            // Files may have been collected. If the folder is unreadable, the next write reports it.
+            drop(file.scan());
         }
-        let error = self.write_file(events, chunk).err();
-        if error.is_some() {
-            status.count_dropped(DropReason::FileError, count);
-        }
-        status.record_attempt("write events.file", error);
-        status.created.fetch_add(count, Ordering::Relaxed);
-        chunk.clear();
+        let advice = "the event files are above 75% of events.max_disk_mb, at which the oldest is deleted; collect the \
+                      rotated files, set events.compress, or raise the cap";
+        events.status.record_fill(advice, file.bytes(), *max_bytes);
     }
+}
 
-    fn write_file(&self, events: &Events, lines: &str) -> io::Result<()> {
-        match &self.file {
-            None => Ok(()),
-            Some(FileSink::Stdout) => io::stdout().write_all(lines.as_bytes()),
-            Some(FileSink::Disk(file)) => {
-                let mut file = file.lock();
-                let deleted = |count| events.status.count_dropped(DropReason::FileCap, count);
-                file.shrink_to(
-                    self.max_disk_bytes.saturating_sub(lines.len() as u64),
-                    deleted,
-                )?;
-                file.append(lines, events.unix_ms())
-            }
-        }
-    }
-
-    fn sync(&self) -> io::Result<()> {
-        let spool = self
-            .webhook
-            .as_ref()
-            .map_or(Ok(()), |it| it.spool.lock().sync());
-        if let Some(FileSink::Disk(file)) = &self.file {
-            file.lock().sync()?;
-        }
-        spool
-    }
+fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<JoinHandle<()>> {
+    thread::Builder::new().name(name.to_owned()).spawn(work)
 }

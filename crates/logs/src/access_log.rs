@@ -41,6 +41,7 @@ pub use self::{
     fields::{Fault, Fields},
     form::Form,
     input::{Lines, open_text},
+    line_parser::collected_json,
     log::{Log, OpenError, Reading},
     request::Request,
     time::{TimeError, TimeFormat, parse_time},

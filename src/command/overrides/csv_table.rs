@@ -4,6 +4,7 @@
 
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
+use tollgate_events::usage::{cell_value, is_report_column};
 use tollgate_limit::MAX_OVERRIDES;
 use tollgate_logs::access_log::csv_rows;
 
@@ -23,7 +24,7 @@ pub(super) struct LoadedLimit {
     key: Vec<String>,
 }
 
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 enum Column {
     Attribute(String),
     Field(&'static str),
@@ -51,6 +52,7 @@ pub(super) fn read(
     let best = headers.min_by_key(|(line, _, cells)| (*line, std::cmp::Reverse(cells.len())));
     let (header_line, separator, header) = best.ok_or(NO_HEADER)?;
     let mut columns: Vec<_> = header.iter().map(column).collect();
+    let is_report = adopt_usage_report(&header, &mut columns);
     for (at, (name, it)) in header.iter().zip(&columns).enumerate() {
         if *it == Column::Unknown && !name.trim().is_empty() {
             return Err(format!(
@@ -65,7 +67,7 @@ pub(super) fn read(
         }
     }
     // In a table such as `user,limit`, the limit is the number.
-    if !columns.contains(&Column::Field("value")) && defaults.value.is_none() {
+    if !is_report && !columns.contains(&Column::Field("value")) && defaults.value.is_none() {
         let named_limit = columns
             .iter_mut()
             .filter(|it| **it == Column::Field("limit"));
@@ -79,8 +81,12 @@ pub(super) fn read(
         if cells == header || cells.iter().all(|it| it.trim().is_empty()) {
             continue;
         }
-        let mut value =
-            row_of(&columns, &cells).map_err(|problem| format!("{place}: {problem}"))?;
+        let row = if is_report {
+            report_row(&columns, &cells, limits)
+        } else {
+            row_of(&columns, &cells)
+        };
+        let mut value = row.map_err(|problem| format!("{place}: {problem}"))?;
         if value["limit"].is_null()
             && defaults.limit.is_none()
             && (!value["value"].is_null() || defaults.value.is_some())
@@ -101,6 +107,62 @@ pub(super) fn read(
         )),
         Some(_) | None => Ok(rows),
     }
+}
+
+/// If the header is that of `tollgate usage --csv`, ignores its sums and returns true.
+fn adopt_usage_report(header: &[String], columns: &mut [Column]) -> bool {
+    let names = Vec::from_iter(header.iter().map(|name| name.trim().to_lowercase()));
+    let is_report = ["period", "units", "hash"]
+        .iter()
+        .all(|name| names.iter().any(|other| other == name));
+    for (name, column) in names.iter().zip(columns) {
+        if is_report && is_report_column(name) && !matches!(column, Column::Field(_)) {
+            *column = Column::Ignored;
+        }
+    }
+    is_report
+}
+
+/// A usage report escapes its values, and leaves the attributes of other limits empty.
+fn report_row(
+    columns: &[Column],
+    cells: &[String],
+    limits: &[LoadedLimit],
+) -> Result<Value, String> {
+    let cells = Vec::from_iter(cells.iter().map(|cell| cell_value(cell.trim())));
+    let field = |name| {
+        cells.get(
+            columns
+                .iter()
+                .position(|column| *column == Column::Field(name))?,
+        )
+    };
+    let limit = limits.iter().find(|limit| {
+        field("policy") == Some(&limit.policy) && field("limit") == Some(&limit.name)
+    });
+    let mut columns = columns.to_vec();
+    for (column, cell) in columns.iter_mut().zip(&cells) {
+        if let Column::Attribute(name) = column
+            && cell.is_empty()
+            && limit.is_some_and(|limit| !limit.key.contains(name))
+        {
+            *column = Column::Ignored;
+        }
+    }
+    row_of(&columns, &cells)
+}
+
+/// Warns of a value that a spreadsheet has probably changed.
+pub(super) fn changed_value(row: &Value) -> Option<String> {
+    row["attributes"].as_object()?.iter().find_map(|(name, value)| {
+        let value = value.as_str()?;
+        let plain = value.replace(',', ".").to_lowercase();
+        let is_converted = plain.contains("e+") || (plain.ends_with('0') && plain.trim_end_matches('0').ends_with('.'));
+        let is_changed = (is_converted && plain.parse::<f64>().is_ok()) || (value.starts_with('\'') && !value.ends_with('\''));
+        is_changed.then(|| {
+            format!("`{name}`: a spreadsheet may have changed this value; it matches only a caller that sends {value:?}")
+        })
+    })
 }
 
 /// Whether a row's key is the label that a spreadsheet gives to a sum.

@@ -13,7 +13,7 @@ use tollgate_node::TokioClock;
 
 use super::{
     PATH, Page, clock_warning,
-    csv_table::LoadedLimit,
+    csv_table::{LoadedLimit, changed_value},
     import_file::{self, Row},
     warnings,
 };
@@ -175,6 +175,7 @@ impl Import {
         // An id is a hash of the override's target, with the same secret as a mask.
         let is_foreign = has_mask && is_export(&row.value) && row.value["id"] != set["id"];
         let own = is_foreign.then(|| OTHER_SECRET.to_owned());
+        let own = own.or_else(|| changed_value(&row.value).filter(|_| !is_export(&row.value)));
         for warning in warnings(set).chain(own).chain(clock_warning(set)) {
             // The operator needs every such row, to restore what now ends sooner.
             if warning.ends_with(ENDS_SOONER) {

@@ -30,14 +30,13 @@ fn start(settings: &str) -> Dev {
 /// Causes one event for each customer, and waits until the node has handled them.
 fn cause(dev: &Dev, customers: Range<u64>) {
     let mut node = dev.node(0);
-    let total = node.metric("tollgate_events_total") + customers.end - customers.start;
     assert!(
         charge(&mut node, customers, 8)
             .iter()
-            .all(|it| it["allowed"] == true)
+            .all(|result| result["allowed"] == true)
     );
     until("the events are written", WITHIN, || {
-        (node.metric("tollgate_events_total") == total).then_some(())
+        (node.metric("tollgate_events_pending") == 0).then_some(())
     });
 }
 
@@ -116,27 +115,35 @@ fn at_the_cap_the_spool_keeps_the_oldest_and_the_file_the_newest() {
     let mut dev = start(&format!("{FILE}{}max_disk_mb = 1", receiver.settings()));
     let foreign = dev.folder.join("events/n1.jsonl.1");
     fs::write(&foreign, "").unwrap();
-    cause(&dev, 0..ALL as u64);
+    cause(&dev, 0..2_000);
+    until_warning(&dev, "the event files are above 75%");
+    until_warning(&dev, "spool is above 75%");
+    assert_eq!(dropped(&dev, "file_cap"), 0);
+    charge(&mut dev.node(0), 2_000..ALL, 8);
+    until_warning(&dev, "spool: it is full");
+    until("the file has the last event", WITHIN, || {
+        fs::read_to_string(dev.folder.join("events/n1.jsonl"))
+            .ok()
+            .filter(|text| text.contains("\"3999\""))
+    });
     for folder in ["events", "n1/spool"] {
         let sizes = files(&dev.folder.join(folder)).into_iter();
         let bytes: u64 = sizes.map(|it| it.metadata().unwrap().len()).sum();
         assert!((800 << 10..=1 << 20).contains(&bytes), "{folder}: {bytes}");
     }
     assert!(foreign.exists());
-    let [deleted, rejected] = ["file_cap", "spool_cap"].map(|it| dropped(&dev, it));
+    let deleted = dropped(&dev, "file_cap");
     until_warning(
         &dev,
         &format!("({deleted} so far), because the oldest event file"),
-    );
-    until_warning(
-        &dev,
-        &format!("({rejected} so far), because the webhook's spool was full"),
     );
     assert_eq!(
         customers(&written(&dev, "threshold")),
         (deleted..ALL).collect()
     );
+    let rejected = usize::try_from(dev.node(0).metric("tollgate_events_pending")).unwrap();
     dev.stop(0);
+    assert!(dev.log(0).contains("the webhook's spool was full"));
     receiver.respond(Some(OK));
     restart(&mut dev, 0);
     let arrived = customers(&receiver.until_accepted(ALL - rejected));
@@ -147,13 +154,13 @@ fn at_the_cap_the_spool_keeps_the_oldest_and_the_file_the_newest() {
             .requests
             .lock()
             .iter()
-            .all(|it| it.body.len() <= 512 << 10)
+            .all(|it| it.body.len() < 64 << 10)
     );
 }
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
-fn a_full_disk_drops_events_until_it_has_room() {
+fn a_full_disk_delays_events_until_it_has_room() {
     let mut receiver = Receiver::new();
     receiver.respond(Some(OK));
     let dev = start(&format!("{FILE}{}", receiver.settings()));
@@ -162,24 +169,29 @@ fn a_full_disk_drops_events_until_it_has_room() {
         fs::remove_file(path).unwrap();
         symlink("/dev/full", path).unwrap();
     }
-    cause(&dev, 0..10);
+    charge(&mut dev.node(0), 0..10, 8);
     until_warning(&dev, "cannot write events.file: No space left");
+    until_warning(&dev, "spool: No space left");
     paths.iter().for_each(|it| fs::remove_file(it).unwrap());
     cause(&dev, 10..20);
     assert_eq!(
         ["file_error", "spool_error"].map(|it| dropped(&dev, it)),
-        [10, 10]
+        [0, 0]
     );
-    until_warning(&dev, "events were dropped (10 so far)");
-    for events in [receiver.until_accepted(10), written(&dev, "threshold")] {
-        assert_eq!(customers(&events), (10..20).collect());
+    for events in [receiver.until_accepted(20), written(&dev, "threshold")] {
+        assert_eq!(customers(&events), (0..20).collect());
     }
 }
 
 #[test]
-fn a_blocked_standard_output_holds_up_no_check() {
+fn a_blocked_standard_output_holds_up_neither_checks_nor_the_webhook() {
     const ALL: usize = 4_500;
-    let mut dev = start("file = '-'");
+    let mut receiver = Receiver::new();
+    receiver.respond(Some(OK));
+    let mut dev = start(&format!(
+        "file = '-'\n{}webhook_types = ['audit']",
+        receiver.settings()
+    ));
     dev.stop(0);
     let mut command = tollgate();
     command
@@ -195,11 +207,106 @@ fn a_blocked_standard_output_holds_up_no_check() {
     );
     assert!(results.iter().all(|it| it["allowed"] == true));
     until_warning(&dev, "faster than they were written");
+    let raise = r#"{"limit": "quota", "attributes": {"customer": "other"}, "value": 50}"#;
+    dev.node(0).post("/v1/overrides", raise).unwrap();
+    assert_eq!(receiver.until_accepted(1)[0]["subject"], "set_override");
     let lost = dropped(&dev, "memory");
+    let output = BufReader::new(child.stdout.take().unwrap());
+    let lines = std::thread::spawn(|| output.lines().count());
+    cause(&dev, 0..0);
+    until(
+        "the last key's dropped notices are repeated",
+        WITHIN,
+        || {
+            charge(&mut dev.node(0), [format!("{:01000}", ALL - 1)], 1);
+            (dev.node(0).metric("tollgate_events_total") == 2 * ALL as u64 + 3).then_some(())
+        },
+    );
     drop(child.stdin.take());
-    let lines = BufReader::new(child.stdout.take().unwrap()).lines().count();
     assert!(child.wait().unwrap().success());
-    assert_eq!(lines + lost, 2 * ALL);
+    assert_eq!(lines.join().unwrap() + lost, 2 * ALL + 3);
+}
+
+#[test]
+fn a_batch_is_split_until_the_receiver_takes_it() {
+    let mut receiver = Receiver::new();
+    receiver.max_body_bytes = 3_000;
+    let wide = QUOTA
+        .replace("'customer'", "'a', 'b', 'c', 'd'")
+        .replace("quota", "wide");
+    let dev = super::start(
+        1,
+        &format!("{QUOTA}{wide}").replace("meter = true", ""),
+        &receiver.settings(),
+    );
+    let attributes = Value::from_iter(["a", "b", "c", "d"].map(|name| (name, name.repeat(1000))));
+    dev.node(0)
+        .post(
+            "/v1/check",
+            serde_json::json!({"attributes": attributes, "cost": 8}).to_string(),
+        )
+        .unwrap();
+    cause(&dev, 0..200);
+    receiver.respond(Some(OK));
+    assert_eq!(customers(&receiver.until_accepted(200)), (0..200).collect());
+    until_warning(&dev, "(1 so far), because the webhook responded with 413");
+}
+
+#[test]
+fn single_events_carry_a_token_until_the_receiver_is_gone() {
+    let token = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&token, "om_0123456789abcdef\r\n").unwrap();
+    let mut receiver = Receiver::new();
+    receiver.respond(Some("410 Gone"));
+    let more = format!(
+        "webhook_batch = false\nwebhook_token_file = {:?}",
+        token.path()
+    );
+    let mut dev = start(&(receiver.settings() + &more));
+    cause(&dev, 0..3);
+    until_warning(&dev, "posts no more until it restarts");
+    dev.stop(0);
+    receiver.respond(Some(OK));
+    restart(&mut dev, 0);
+    let requests = until("the events arrive", WITHIN, || {
+        Some(receiver.requests.lock().clone()).filter(|all| all.len() > 3)
+    });
+    for (request, subject) in requests.iter().zip(["0", "0", "1", "2"]) {
+        assert_eq!(
+            request.headers["authorization"],
+            "Bearer om_0123456789abcdef"
+        );
+        assert_eq!(
+            request.headers["content-type"],
+            "application/cloudevents+json"
+        );
+        assert_eq!(request.body.parse::<Value>().unwrap()["subject"], subject);
+    }
+}
+
+#[test]
+fn compressed_files_fit_where_plain_ones_leave_a_gap() {
+    for compress in [true, false] {
+        let mut dev = super::start(
+            1,
+            QUOTA,
+            &format!("{FILE}max_disk_mb = 1\ncompress = {compress}"),
+        );
+        charge(
+            &mut dev.node(0),
+            (0..1_000).map(|number| format!("{number:01000}")),
+            1,
+        );
+        dev.stop(0);
+        let report = super::invoices::report(&dev);
+        assert_eq!(report["rows"].as_array().unwrap().len() == 1_000, compress);
+        assert_eq!(
+            report["warnings"]
+                .to_string()
+                .contains("records of n1 are missing"),
+            !compress
+        );
+    }
 }
 
 #[test]

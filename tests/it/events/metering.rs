@@ -36,14 +36,12 @@ fn reported(dev: &Dev) -> (Sums, String) {
         *sum = [0, 1].map(|at| sum[at] + cells[3 + at].parse::<i64>().unwrap());
     }
     let notes = text(&output.stderr);
-    let warnings = notes
-        .lines()
-        .filter(|it| !it.starts_with("usage from these nodes"));
+    let warnings = notes.lines().filter(|line| line.starts_with("warning"));
     (sums, warnings.collect())
 }
 
 /// The prompt and completion tokens of each request: columns 2 and 3 of the CSV file `TOLLGATE_TRACE`, or else random.
-fn trace() -> Vec<[i64; 2]> {
+pub(super) fn trace() -> Vec<[i64; 2]> {
     let Some(path) = std::env::var_os("TOLLGATE_TRACE") else {
         let mut random = StdRng::seed_from_u64(1);
         return Vec::from_iter((0..600).map(|_| [4_000, 600].map(|it| random.random_range(0..it))));
@@ -140,7 +138,7 @@ fn usage_is_exact_with_a_tolerance() {
 }
 
 #[test]
-fn each_action_corrects_once_and_uncounted_checks_are_named() {
+fn each_action_corrects_once() {
     let permits = "[[limit]]\npolicy = 'jobs'\nname = 'jobs'\nkey = ['customer']\nlimit = 5\n\
                    algorithm = 'concurrency'\nttl = '1h'\nmeter = true";
     let mut dev = start(1, &format!("{QUOTA}count = 'failures'\n{permits}"), FILE);
@@ -206,10 +204,7 @@ fn each_action_corrects_once_and_uncounted_checks_are_named() {
     ];
     let expected = units.map(|(name, it)| (name.to_owned(), [it, 0]));
     assert_eq!(sums, expected.into());
-    assert!(
-        warnings.contains("whose units are missing: 2;"),
-        "{warnings}"
-    );
+    assert_eq!(warnings, "");
 }
 
 #[test]
@@ -226,5 +221,5 @@ fn a_crash_keeps_the_intervals_that_have_ended() {
     dev.stop(0);
     let (sums, warnings) = reported(&dev);
     assert_eq!(sums["a"], [7, 0]);
-    assert!(warnings.contains("starting with line 2"), "{warnings}");
+    assert!(warnings.contains("n1 crashed between"), "{warnings}");
 }

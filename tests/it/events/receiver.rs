@@ -22,6 +22,8 @@ pub(crate) struct Receiver {
     address: SocketAddr,
     unopened: Option<Socket>,
     status: Arc<Mutex<Option<&'static str>>>,
+    /// A larger body gets 413.
+    pub(super) max_body_bytes: usize,
     pub(crate) requests: Arc<Mutex<Vec<Request>>>,
 }
 
@@ -42,6 +44,7 @@ impl Receiver {
             address: socket.local_addr().unwrap().as_socket().unwrap(),
             unopened: Some(socket),
             status: Arc::default(),
+            max_body_bytes: usize::MAX,
             requests: Arc::default(),
         }
     }
@@ -61,10 +64,17 @@ impl Receiver {
         };
         socket.listen(16).unwrap();
         let (status, requests) = (Arc::clone(&self.status), Arc::clone(&self.requests));
+        let max_body_bytes = self.max_body_bytes;
         thread::spawn(move || {
             for mut stream in TcpListener::from(socket).incoming().flatten() {
-                let status = *status.lock();
-                let request = read(&stream, status);
+                let mut status = *status.lock();
+                let mut request = read(&stream, status);
+                if let Ok(request) = &mut request
+                    && request.body.len() > max_body_bytes
+                {
+                    status = Some("413 Content Too Large");
+                    request.status = status;
+                }
                 requests.lock().extend(request);
                 drop(match status {
                     Some(it) => write!(stream, "HTTP/1.1 {it}\r\nConnection: close\r\n\r\n"),

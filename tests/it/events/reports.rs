@@ -36,6 +36,11 @@ fn format_1_is_read_however_it_was_saved() {
                     2026-12  default/quota  customer=acme     12        4\n\
                     usage from these nodes: n1\n";
     let clean = fixture();
+    let collected = |wrap: fn(&str) -> String| {
+        Vec::from_iter(fixture().lines().map(wrap))
+            .join("\n")
+            .into_bytes()
+    };
     let windows = format!("\u{feff}{}", clean.replace('\n', "\r\n\r\n"));
     let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
     gzip.write_all(clean.as_bytes()).unwrap();
@@ -44,6 +49,17 @@ fn format_1_is_read_however_it_was_saved() {
         windows.encode_utf16().flat_map(u16::to_le_bytes).collect(),
         windows.repeat(2).into(),
         format!("[{}]", clean.trim().replace('\n', ",")).into(),
+        format!("[{}]", clean.repeat(200).trim().replace('\n', ","))
+            .repeat(2)
+            .into(),
+        collected(|line| {
+            format!("[pod/tollgate-0/tollgate] 2026-11-20T09:01:00.123456789Z {line}")
+        }),
+        collected(|line| format!("Nov 20 09:01:00 host tollgate[41]: {line}")),
+        collected(|line| format!("2026-11-20T09:01:00.1Z stdout F {line}")),
+        collected(|line| format!("n1-1  | {line}")),
+        collected(|line| json!({"log": format!("{line}\n"), "stream": "stdout"}).to_string()),
+        collected(|line| json!({"MESSAGE": line}).to_string()),
         clean.into(),
     ] {
         assert_eq!(usage(content, "", 0), expected);
@@ -89,6 +105,14 @@ fn rows_follow_the_period_the_zone_and_the_size() {
     .concat();
     for (flags, rows) in [
         ("", "2026-01,p,l,20,0,y,b\n2026-01,p,l,12,0,x,a\n"),
+        (
+            "--from 2026-01-31 --to 2026-01-31T23:00:00Z",
+            "2026-01,p,l,20,0,y,b\n",
+        ),
+        (
+            "--from 2026-02-01 --time-zone Europe/Berlin",
+            "2026-02,p,l,5,0,z,a\n",
+        ),
         ("--over 12", "2026-01,p,l,20,0,y,b\n"),
         (
             "--by day --over 5",
@@ -152,9 +176,24 @@ fn usage_that_cannot_be_summed_is_named() {
             0,
             "corrections but no checks: 1;",
         ),
+        (
+            record("01-01T00", "x", Some("a"), -5),
+            0,
+            "customer=a on l in 2026-01 is negative: -5",
+        ),
+        (
+            good.replace("\"units", "\"uncounted\":2,\"units"),
+            0,
+            "whose units are missing: 2;",
+        ),
+        (
+            format!("{:#}", good.parse::<Value>().unwrap()),
+            2,
+            "`jq -c . FILE`",
+        ),
         ("a,b\n1,2\n".to_owned(), 2, "no file has events"),
         (
-            format!("{good}n1 | {good}"),
+            format!("{good}unknown prefix {good}"),
             2,
             "file: line 2: invalid usage event",
         ),
@@ -168,4 +207,53 @@ fn usage_that_cannot_be_summed_is_named() {
         let printed = usage(content, "", code);
         assert!(printed.contains(message), "{printed}");
     }
+}
+
+#[test]
+fn strict_fails_only_for_what_the_range_lacks() {
+    let hour = |hour: i64| {
+        let [since, until] = [hour, hour + 1].map(|hour| format!("2026-01-01T{hour}:00:00Z"));
+        let mut event: Value = record(&format!("01-01T{hour}"), "x", Some("a"), 1)
+            .parse()
+            .unwrap();
+        event["node"] = json!("n1");
+        let data = json!({"boot": "b", "number": 2 * hour - 19, "until": until, "since": since, "state": "running",
+            "started": "2026-01-01T10:00:00Z", "unrecorded": i64::from(hour == 14), "members": {}, "left": {}});
+        event["data"]
+            .as_object_mut()
+            .unwrap()
+            .extend(data.as_object().unwrap().clone());
+        let usage = event.to_string();
+        event["type"] = json!("tollgate.checkpoint");
+        event["time"] = json!(until);
+        event["data"]["number"] = json!(2 * hour - 18);
+        format!("{usage}\nINFO a log line\n{event}\n")
+    };
+    let file = [10, 12, 13, 14, 15].map(hour).concat();
+    for (flags, code, words) in [
+        (
+            "",
+            1,
+            "2 records of n1 are missing between 2026-01-01T11:00:00Z and 2026-01-01T13:00:00Z",
+        ),
+        (
+            "--to 2026-01-01T11:00",
+            0,
+            "complete up to 2026-01-01T16:00:00Z",
+        ),
+        ("--from 2026-01-01T16:00", 0, ""),
+        ("--from 2026-01-01T14:00", 1, "n1 could not record 1 checks"),
+        (
+            "--to 2026-01-01T10:30",
+            1,
+            "cannot be divided at 2026-01-01T10:30:00Z",
+        ),
+        ("--from 2026-01-02 --to 2026-01-03", 1, "before --to"),
+        ("--from 01/02/2026", 2, "expected a date"),
+        ("--from 2026-01-02 --to 2026-01-01", 2, "must be later"),
+    ] {
+        let printed = usage(&file, &format!("--strict {flags}"), code);
+        assert!(printed.contains(words), "{flags}: {printed}");
+    }
+    assert!(usage(fixture(), "--strict", 1).contains("0.4.0 cannot be checked"));
 }

@@ -59,7 +59,6 @@ fn a_charge_that_is_not_kept_reaches_no_threshold() {
     let mut dev = start(2, &format!("{QUOTA}{other}"), FILE);
     let mut node = dev.node(0);
     charge(&mut node, (0..20).map(|it| format!("refused-{it}")), 9);
-    charge(&mut node, ["large"; 2], 6);
     let peek = json!({"attributes": {"customer": "peek"}, "cost": 9, "peek": true});
     assert!(
         node.post("/v1/check", peek.to_string())
@@ -106,4 +105,67 @@ fn a_hovering_key_is_reported_once_in_each_window() {
     assert_eq!(BTreeSet::from_iter(windows).len(), events.len());
     let ids = BTreeSet::from_iter(events.iter().map(|it| it["id"].as_str()));
     assert_eq!(ids.len(), events.len());
+}
+
+#[test]
+fn a_first_refusal_and_a_new_size_give_notices() {
+    let mut dev = start(1, QUOTA, FILE);
+    let mut node = dev.node(0);
+    charge(&mut node, ["a"; 3], 6);
+    let raise = json!({"limit": "quota", "attributes": {"customer": "a"}, "value": 100});
+    node.post("/v1/overrides", raise.to_string()).unwrap();
+    charge(&mut node, ["a"; 4], 40);
+    dev.stop(0);
+    let events = written(&dev, "threshold");
+    let notices = events
+        .iter()
+        .map(|event| ["threshold", "size", "used", "refused"].map(|name| &event["data"][name]));
+    let expected = json!([
+        [0.8, 10, 6, true],
+        [1, 10, 6, true],
+        [0.8, 100, 86, false],
+        [1, 100, 86, true]
+    ]);
+    assert_eq!(json!(Vec::from_iter(notices)), expected);
+    assert_eq!(
+        BTreeSet::from_iter(events.iter().map(|event| event["id"].as_str())).len(),
+        4
+    );
+}
+
+#[test]
+fn an_estimate_on_credit_gives_a_notice_only_if_the_owner_confirms_it() {
+    let dev = start(
+        2,
+        &QUOTA.replace("limit = 10", "limit = 1000\ntolerance = 0.1"),
+        FILE,
+    );
+    let mut node = dev.node(0);
+    let mut number = 0;
+    // Brings a new key to 800 by the estimate of n1, and to 800 less `refund` in truth.
+    let mut cross_on_credit = |refund: u64| {
+        until("a check is admitted on credit", WITHIN, || {
+            number += 1;
+            charge(&mut node, [number], 1);
+            let reserve = json!({"attributes": {"customer": number.to_string()}, "cost": 798});
+            let id = node.post("/v1/reserve", reserve.to_string()).unwrap().body["id"].take();
+            dev.node(1)
+                .post(
+                    "/v1/settle",
+                    json!({"id": id, "cost": 798 - refund}).to_string(),
+                )
+                .unwrap();
+            let limit = &charge(&mut node, [number], 1)[0]["limits"][0];
+            (limit["decided_by"] == "cached" && limit["used"] == 800).then(|| number.to_string())
+        })
+    };
+    let [wrong, right] = [700, 0].map(&mut cross_on_credit);
+    let used = |customer: &str| {
+        let mut events = written(&dev, "threshold").into_iter();
+        events.find(|event| event["data"]["attributes"]["customer"] == customer)?["data"]["used"]
+            .as_u64()
+    };
+    assert_eq!(until("the owner confirms", WITHIN, || used(&right)), 800);
+    charge(&mut node, [&wrong], 750);
+    assert_eq!(until("the true notice", WITHIN, || used(&wrong)), 850);
 }

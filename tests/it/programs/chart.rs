@@ -49,6 +49,79 @@ fn extra_egress_extends_the_default_rules() {
 
 #[test]
 #[ignore = "needs helm"]
+fn extra_variables_and_volumes_reach_the_node() {
+    let values = json!({
+        "extraEnv": [{"name": "HTTPS_PROXY", "value": "http://proxy"}],
+        "extraVolumes": [{"name": "ca", "configMap": {"name": "ca"}}],
+        "extraVolumeMounts": [{"name": "ca", "mountPath": "/ca"}],
+    });
+    let objects = render(&values).unwrap();
+    let daemons = objects
+        .iter()
+        .find(|object| object["kind"] == "DaemonSet")
+        .unwrap();
+    for (value, path) in [
+        ("extraEnv", "containers/0/env"),
+        ("extraVolumes", "volumes"),
+        ("extraVolumeMounts", "containers/0/volumeMounts"),
+    ] {
+        let list = daemons
+            .pointer(&format!("/spec/template/spec/{path}"))
+            .unwrap();
+        assert!(
+            list.as_array().unwrap().contains(&values[value][0]),
+            "{value}"
+        );
+    }
+    assert_rejected(
+        &json!({"settings": "[events]", "events": {"webhookSecret": "a"}}),
+        "with dots",
+    );
+    assert_rejected(
+        &json!({"settings": "[envoy]", "envoy": {"configMap": "a"}}),
+        "with dots",
+    );
+}
+
+#[test]
+#[ignore = "needs helm"]
+fn changes_to_the_billing_recipe_that_lose_usage_cause_a_warning() {
+    for (change, warning) in [
+        ("workers=1", None),
+        ("mode=daemonset", Some("vanishes with its pod")),
+        (
+            "mode=daemonset,events=null,settings=[events]\nfile = 'a'",
+            Some("vanishes with its pod"),
+        ),
+        (
+            "networkPolicy.extraEgress=null",
+            Some("blocks events.webhook"),
+        ),
+        ("persistence.size=5Gi", Some("can take 5376 MiB")),
+    ] {
+        let mut helm = Command::new(program("helm"));
+        helm.args([
+            "template",
+            CHART,
+            "--set",
+            "policies=meter = true",
+            "--set",
+            change,
+            "--values",
+        ]);
+        let output =
+            super::interop::succeed(helm.arg(format!("{CHART}/../../billing/values.yaml")));
+        assert_eq!(
+            output.matches("# WARNING").count(),
+            warning.iter().count(),
+            "{change}"
+        );
+        assert!(output.contains(warning.unwrap_or_default()), "{change}");
+    }
+}
+
+#[test]
+#[ignore = "needs helm"]
 fn ipv6_switches_both_listeners() {
     // `helm upgrade --reuse-values` leaves a new value unset, as null does.
     for (values, host) in [

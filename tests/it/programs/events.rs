@@ -9,7 +9,7 @@ use crate::{
         receiver::{OK, Receiver},
         start,
     },
-    harness::{Dev, DevOptions, PATIENT},
+    harness::{Dev, DevOptions, PATIENT, tollgate},
 };
 
 #[test]
@@ -30,7 +30,7 @@ fn the_reference_libraries_verify_and_parse_each_type() {
     python.args(["-c", include_str!("events/verify.py"), WEBHOOK_SECRET]);
     assert_eq!(
         succeed(python.arg(path)),
-        "tollgate.audit tollgate.ban tollgate.threshold tollgate.usage\n"
+        "tollgate.audit tollgate.ban tollgate.checkpoint tollgate.threshold tollgate.usage\n"
     );
 }
 
@@ -58,5 +58,20 @@ fn the_page_lists_another_members_events_as_text() {
     page.until(
         "metering needs a destination",
         "byId('health').textContent.includes('has no effect')",
+    );
+}
+
+#[test]
+#[ignore = "needs Express"]
+fn express_receives_every_unit_and_notice_over_https() {
+    let mut python = Command::new(program("python3"));
+    python.args([
+        "-B",
+        concat!(env!("CARGO_MANIFEST_DIR"), "/tests/kubernetes/billing.py"),
+    ]);
+    let printed = succeed(python.arg(tollgate().get_program()).arg("900"));
+    assert!(
+        printed.contains("1830000 units of 900 customers and 1200 notices"),
+        "{printed}"
     );
 }

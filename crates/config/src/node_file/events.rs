@@ -6,13 +6,15 @@ use std::{
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD_NO_PAD};
-use reqwest::Url;
+use http::HeaderValue;
+use reqwest::{Certificate, Url};
 use ring::hmac;
 use serde::Deserialize;
 use toml::Spanned;
 
 use crate::{
     error::ConfigError,
+    pem::Pem,
     raw::{Span, Whole},
     source::{Source, read_text},
 };
@@ -20,6 +22,7 @@ use crate::{
 const DISK_MB: RangeInclusive<u64> = 1..=1 << 16;
 const DEFAULT_DISK_MB: u64 = 1_024;
 const MINUTE_MS: u64 = 60_000;
+const DAY_MS: u64 = 86_400_000;
 /// The lengths that the Standard Webhooks specification allows.
 const SECRET_BYTES: RangeInclusive<usize> = 24..=64;
 const MAX_SECRETS: usize = 8;
@@ -30,7 +33,9 @@ pub struct EventSettings {
     pub webhook: Option<WebhookSettings>,
     /// The cap on the files, and separately on the spool.
     pub max_disk_bytes: u64,
-    /// Divides a minute, so that no interval spans two days.
+    /// Whether rotated files become gzip.
+    pub compresses: bool,
+    /// Divides a day.
     pub usage_interval_ms: u64,
 }
 
@@ -45,6 +50,29 @@ pub struct WebhookSettings {
     pub url: Url,
     /// More than one during a rotation.
     pub keys: Vec<hmac::Key>,
+    /// CAs to trust besides the usual ones.
+    pub authorities: Vec<Certificate>,
+    pub authorization: Option<HeaderValue>,
+    pub types: Vec<EventType>,
+    pub is_batched: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum EventType {
+    #[serde(alias = "tollgate.threshold")]
+    Threshold,
+    #[serde(alias = "tollgate.ban")]
+    Ban,
+    #[serde(alias = "tollgate.audit")]
+    Audit,
+    /// Includes the checkpoints.
+    #[serde(alias = "tollgate.usage")]
+    Usage,
+}
+
+impl EventType {
+    pub const ALL: [Self; 4] = [Self::Usage, Self::Threshold, Self::Ban, Self::Audit];
 }
 
 #[derive(Debug, Deserialize)]
@@ -53,6 +81,12 @@ pub(super) struct RawEvents {
     file: Option<String>,
     webhook: Option<Spanned<String>>,
     webhook_secret_file: Option<Spanned<String>>,
+    webhook_ca_file: Option<Spanned<String>>,
+    webhook_token_file: Option<Spanned<String>>,
+    webhook_types: Option<Spanned<Vec<EventType>>>,
+    webhook_batch: Option<Spanned<bool>>,
+    #[serde(default)]
+    compress: bool,
     max_disk_mb: Option<Spanned<Whole>>,
     usage_interval: Option<Spanned<Span>>,
 }
@@ -67,9 +101,36 @@ impl RawEvents {
             return Err(source.mistake(&raw.span(), "events.max_disk_mb", wrong, right));
         }
         let millis = interval.map_or(MINUTE_MS, |it| it.get_ref().0.ceil_millis());
-        if let Some(raw) = interval.filter(|_| millis < 1000 || !MINUTE_MS.is_multiple_of(millis)) {
-            let right = "expected a duration from 1s to 1m that divides a minute, such as \"10s\"";
+        if let Some(raw) = interval.filter(|_| millis < 1000 || !DAY_MS.is_multiple_of(millis)) {
+            let right = "expected a duration from 1s to 1d that divides a day, such as \"1h\"";
             return Err(source.mistake(&raw.span(), "events.usage_interval", "is invalid", right));
+        }
+        let options = [
+            self.webhook_ca_file.as_ref().map(Spanned::span),
+            self.webhook_token_file.as_ref().map(Spanned::span),
+            self.webhook_types.as_ref().map(Spanned::span),
+            self.webhook_batch.as_ref().map(Spanned::span),
+        ];
+        if let Some(span) = options
+            .iter()
+            .flatten()
+            .next()
+            .filter(|_| self.webhook.is_none())
+        {
+            return Err(source.mistake(
+                span,
+                "events",
+                "a setting is missing",
+                "set `webhook` too",
+            ));
+        }
+        if let Some(types) = self
+            .webhook_types
+            .as_ref()
+            .filter(|types| types.get_ref().is_empty())
+        {
+            let right = "expected some of usage, threshold, ban and audit";
+            return Err(source.mistake(&types.span(), "events.webhook_types", "is empty", right));
         }
         Ok(EventSettings {
             file: self.file.as_deref().map(|path| match path {
@@ -78,6 +139,7 @@ impl RawEvents {
             }),
             webhook: self.webhook(source).map_err(hide_value)?,
             max_disk_bytes: megabytes << 20,
+            compresses: self.compress,
             usage_interval_ms: millis,
         })
     }
@@ -97,8 +159,47 @@ impl RawEvents {
             return Err(source.mistake(&text.span(), "events.webhook", "is invalid", right));
         };
         let keys = read_keys(&source.resolve(secret.get_ref()))?;
-        Ok(Some(WebhookSettings { url, keys }))
+        let path = |file: &Spanned<String>| source.resolve(file.get_ref());
+        let authorities = self
+            .webhook_ca_file
+            .as_ref()
+            .map(|file| read_authorities(&path(file)));
+        let authorization = self
+            .webhook_token_file
+            .as_ref()
+            .map(|file| read_authorization(&path(file)));
+        Ok(Some(WebhookSettings {
+            url,
+            keys,
+            authorities: authorities.transpose()?.unwrap_or_default(),
+            authorization: authorization.transpose()?,
+            types: self
+                .webhook_types
+                .clone()
+                .map_or_else(|| EventType::ALL.into(), Spanned::into_inner),
+            is_batched: self.webhook_batch.clone().is_none_or(Spanned::into_inner),
+        }))
     }
+}
+
+fn read_authorities(file: &Path) -> Result<Vec<Certificate>, ConfigError> {
+    let pem = Pem::read(file, "events.webhook_ca_file".to_owned())?;
+    // This names the cause of more mistakes than the HTTP client does.
+    pem.roots()?;
+    Certificate::from_pem_bundle(pem.text.0.as_bytes()).map_err(|error| pem.invalid(error))
+}
+
+fn read_authorization(file: &Path) -> Result<HeaderValue, ConfigError> {
+    let token = read_text(file)?.trim().to_owned();
+    let value = HeaderValue::try_from(format!("Bearer {token}")).ok();
+    let mut value = value
+        .filter(|_| !token.is_empty())
+        .ok_or_else(|| ConfigError::Secret {
+            file: file.to_owned(),
+            reason: "events.webhook_token_file: expected one token".to_owned(),
+        })?;
+    value.set_sensitive(true);
+    Ok(value)
 }
 
 /// A webhook's URL often holds a secret.

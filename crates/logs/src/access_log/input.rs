@@ -42,6 +42,18 @@ pub(super) struct Input {
 impl Input {
     /// Opens `path`, or standard input for `-`. Advances `progress` by the stored bytes that are read.
     pub(super) fn open(path: &Path, progress: &ProgressBar) -> io::Result<Self> {
+        let input = Self::open_text(path, progress, "--log -")?;
+        if input.head.len() >= HEAD_BYTES && !input.head.contains('\n') {
+            return Err(invalid(format!(
+                "the first line is longer than {} KiB; expected one request per line",
+                HEAD_BYTES >> 10
+            )));
+        }
+        Ok(input)
+    }
+
+    /// `stdin_argument` is how the command reads standard input.
+    fn open_text(path: &Path, progress: &ProgressBar, stdin_argument: &str) -> io::Result<Self> {
         let stored: Box<dyn Read + Send + Sync> = if is_stdin(path) {
             Box::new(io::stdin())
         } else {
@@ -59,18 +71,12 @@ impl Input {
         for (offset, magic, name, command) in OTHER_ARCHIVES {
             if head.get(offset..).is_some_and(|it| it.starts_with(magic)) {
                 return Err(invalid(format!(
-                    "{name} archives are not supported; pipe `{command} FILE` into `--log -`"
+                    "{name} archives are not supported; pipe `{command} FILE` into `{stdin_argument}`"
                 )));
             }
         }
         let has_newline = head.contains(&b'\n');
         let breaks_at_cr = !has_newline && head.contains(&b'\r');
-        if !has_newline && !breaks_at_cr && head.len() == HEAD_BYTES {
-            return Err(invalid(format!(
-                "the first line is longer than {} KiB; expected one request per line",
-                HEAD_BYTES >> 10
-            )));
-        }
         let mut head = decode(&head).into_owned();
         if breaks_at_cr {
             head = head.replace('\r', "\n");
@@ -98,7 +104,7 @@ impl Input {
 /// Any I/O error, or content that is not such text.
 #[doc(hidden)]
 pub fn open_text(path: &Path) -> io::Result<impl BufRead + use<>> {
-    Ok(Input::open(path, &ProgressBar::hidden())?.text)
+    Ok(Input::open_text(path, &ProgressBar::hidden(), "tollgate usage -")?.text)
 }
 
 /// Whether `path` stands for standard input.

@@ -173,6 +173,26 @@ impl LineParser {
     }
 }
 
+/// The JSON text in a line, without a collector's prefixes and envelope.
+#[doc(hidden)]
+#[must_use]
+pub fn collected_json(line: &str) -> Option<String> {
+    let bare = |line: &str| {
+        let line = prefix::line_number(line).map_or(line, |(_, rest)| rest);
+        let mut candidates = prefix::candidates(line.trim());
+        candidates
+            .find(|text| text.starts_with('{') || text.starts_with("[{"))
+            .map(str::to_owned)
+    };
+    let outer = bare(line)?;
+    let payload = json_line::envelope(&outer).and_then(|envelope| {
+        PAYLOAD_MEMBERS
+            .iter()
+            .find_map(|member| bare(envelope.value(member)?))
+    });
+    Some(payload.unwrap_or(outer))
+}
+
 /// Caddy's console format: time, level, logger, message and a JSON object, separated by tabs.
 fn caddy_console(line: &str) -> Option<Result<Record<'_>, Fault>> {
     let fields: Vec<&str> = line.splitn(5, '\t').collect();

@@ -16,7 +16,8 @@ for request in json.loads(Path(sys.argv[2]).read_bytes()):
         event = JSONFormat().read(CloudEvent, json.dumps(member))
         assert (event.get_id(), event.get_extension("node")) == (member["id"], "n1")
         assert abs(event.get_time().timestamp() - int(headers["webhook-timestamp"])) < 300
-        assert event.get_data()["limit"] == "quota"
+        assert event.get_subject()
+        assert event.get_type() == "tollgate.checkpoint" or event.get_data()["limit"] == "quota"
         types.add(event.get_type())
     try:
         webhook.verify(body + " ", headers)

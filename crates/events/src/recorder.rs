@@ -1,0 +1,216 @@
+//! Turns the meter and the member list into batches, and saves them in the journal before the outboxes get them.
+//!
+//! Invariant: a process numbers its usage records and checkpoints from 1, without gaps.
+
+use std::{
+    collections::BTreeMap,
+    mem,
+    path::Path,
+    sync::{Arc, atomic::Ordering},
+};
+
+use tollgate_config::EventType;
+use tollgate_storage::OpenError;
+
+use crate::{
+    Events,
+    batch::{Batch, Checkpoint, Head, State},
+    journal::Journal,
+};
+
+/// How often usage is saved.
+const SAVE_INTERVAL_MS: u64 = 1_000;
+/// How often all members are listed again, so that a report does not need the files of earlier months.
+const LIST_INTERVAL_MS: u64 = 3_600_000;
+/// An interval that is closed within this time of its end counts as having ended on time.
+const PUNCTUAL_MS: u64 = 5_000;
+/// Keeps a checkpoint under 4 KiB.
+const MEMBERS_PER_CHECKPOINT: usize = 32;
+
+/// All times are Unix milliseconds.
+#[derive(Debug)]
+pub struct Recorder {
+    events: Arc<Events>,
+    journal: Journal,
+    interval_ms: u64,
+    open: Head,
+    last_serial: u64,
+    /// `None` until the process meters.
+    state: Option<State>,
+    /// The members that checkpoints have listed, and that have not left.
+    listed: BTreeMap<u64, String>,
+    listed_at: u64,
+    unsaved: Vec<Arc<Batch>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Ends the interval if it is due.
+    Save,
+    /// Ends the interval now.
+    Flush,
+    /// Ends the last interval. A later step only clears the journal of what has been written.
+    Stop,
+}
+
+impl Recorder {
+    /// The first step passes on what earlier processes have left in `data_dir`.
+    pub fn open(events: Arc<Events>, data_dir: &Path, interval_ms: u64) -> Result<Self, OpenError> {
+        let (journal, recovered) = Journal::open(&data_dir.join("usage"))?;
+        let now = events.process.started;
+        let open = Head {
+            process: events.process.clone(),
+            previous: recovered.last_boot,
+            serial: 0,
+            first_number: 1,
+            since: now,
+            until: now,
+            unrecorded: 0,
+        };
+        Ok(Self {
+            unsaved: recovered.into_batches(&events.meter, now),
+            events,
+            journal,
+            interval_ms,
+            open,
+            last_serial: 0,
+            state: None,
+            listed: BTreeMap::new(),
+            listed_at: now,
+        })
+    }
+
+    /// The time until the next step is due.
+    pub(crate) fn pause_ms(&self, now: u64) -> u64 {
+        (self.interval_ms - now % self.interval_ms).min(SAVE_INTERVAL_MS)
+    }
+
+    pub fn step(&mut self, now: u64, step: Step) {
+        // A node that has metered before keeps up its checkpoints, which then prove that it had no usage.
+        let is_metering =
+            self.events.is_metering.load(Ordering::Relaxed) || self.open.previous.is_some();
+        if !is_metering || !self.events.has_sink() {
+            self.open.since = now;
+            self.events.members.lock().recent.clear();
+            return;
+        }
+        if self.state.is_none() {
+            self.state = Some(State::Running);
+            self.announce(Checkpoint::new(State::Started, now));
+        }
+        if self.state == Some(State::Running) {
+            self.list_members(now);
+            self.advance(now, step);
+        }
+        let Events {
+            meter,
+            status,
+            outboxes,
+            process,
+            ..
+        } = &*self.events;
+        let open = Some(&self.open).filter(|_| self.state == Some(State::Running));
+        let saved = self.journal.save(&self.unsaved, open, meter, process.boot);
+        status.record_attempt("save usage in data_dir", saved.err());
+        for batch in self.unsaved.drain(..) {
+            for outbox in outboxes
+                .iter()
+                .filter(|outbox| outbox.takes(EventType::Usage))
+            {
+                outbox.push_batch(&batch, status);
+            }
+            status
+                .created
+                .fetch_add(batch.len() as u64, Ordering::Relaxed);
+        }
+    }
+
+    fn advance(&mut self, now: u64, step: Step) {
+        let events = &self.events;
+        self.open.unrecorded += events.unrecorded.swap(0, Ordering::Relaxed);
+        self.open.until = now;
+        let start = now - now % self.interval_ms;
+        let has_ended = now / self.interval_ms != self.open.since / self.interval_ms;
+        if step == Step::Save && !has_ended && !events.meter.is_high() {
+            return;
+        }
+        if has_ended && now - start < PUNCTUAL_MS {
+            self.open.until = start;
+        }
+        let mut state = State::Running;
+        if step == Step::Stop {
+            state = State::Stopped;
+            self.open.unrecorded += events
+                .pending_corrections
+                .load(Ordering::Relaxed)
+                .unsigned_abs();
+        }
+        self.state = Some(state);
+        self.push(Batch {
+            head: self.open.clone(),
+            checkpoint: Checkpoint::new(state, now),
+            usage: events.meter.take(),
+        });
+        self.last_serial += 1;
+        self.open.serial = self.last_serial;
+        self.open.since = self.open.until;
+        self.open.unrecorded = 0;
+    }
+
+    fn list_members(&mut self, now: u64) {
+        let mut members = self.events.members.lock();
+        let current = members.current.clone();
+        let mut seen = mem::take(&mut members.recent);
+        drop(members);
+        seen.extend(current.clone());
+        if now / LIST_INTERVAL_MS == mem::replace(&mut self.listed_at, now) / LIST_INTERVAL_MS {
+            seen.retain(|boot, _| !self.listed.contains_key(boot));
+        }
+        let mut left = mem::replace(&mut self.listed, current);
+        left.extend(seen.clone());
+        left.retain(|boot, _| !self.listed.contains_key(boot));
+        for members in in_parts(seen) {
+            self.announce(Checkpoint {
+                members,
+                ..Checkpoint::new(State::Running, now)
+            });
+        }
+        for left in in_parts(left) {
+            self.announce(Checkpoint {
+                left,
+                ..Checkpoint::new(State::Running, now)
+            });
+        }
+    }
+
+    /// Adds a checkpoint that leaves the interval open.
+    fn announce(&mut self, checkpoint: Checkpoint) {
+        self.last_serial += 1;
+        let head = Head {
+            serial: self.last_serial,
+            until: self.open.since,
+            unrecorded: 0,
+            ..self.open.clone()
+        };
+        self.push(Batch {
+            head,
+            checkpoint,
+            usage: self.events.meter.close(Vec::new()),
+        });
+    }
+
+    fn push(&mut self, batch: Batch) {
+        self.open.first_number += batch.len() as u64;
+        self.unsaved.push(Arc::new(batch));
+    }
+}
+
+fn in_parts(members: BTreeMap<u64, String>) -> impl Iterator<Item = BTreeMap<String, String>> {
+    let mut named = members
+        .into_iter()
+        .map(|(boot, name)| (format!("{boot:016x}"), name));
+    let parts = std::iter::repeat_with(move || {
+        BTreeMap::from_iter(named.by_ref().take(MEMBERS_PER_CHECKPOINT))
+    });
+    parts.take_while(|part| !part.is_empty())
+}

@@ -1,0 +1,287 @@
+//! Finds what a set of event files lacks, from the numbers and checkpoints of each process.
+//!
+//! Consecutive numbers are kept as one run, so memory follows the processes and the gaps, not the records. All times
+//! are Unix milliseconds.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    ops::Range,
+};
+
+use serde::Deserialize;
+
+use super::{Time, show_time};
+use crate::batch::State;
+
+/// A member that stays is listed again within this time.
+const RELISTED_MS: i64 = 3_600_000;
+/// The most gaps of one process that are named.
+const MAX_GAPS: usize = 100;
+
+/// The processes, by boot.
+#[derive(Debug, Default)]
+pub(super) struct Completeness(HashMap<String, Process>);
+
+/// The `data` of a checkpoint.
+#[derive(Deserialize)]
+pub(super) struct Checkpoint {
+    boot: String,
+    number: u64,
+    state: State,
+    started: Time,
+    previous: Option<String>,
+    since: Time,
+    until: Time,
+    unrecorded: u64,
+    members: BTreeMap<String, String>,
+    left: BTreeMap<String, String>,
+}
+
+#[derive(Debug, Default)]
+struct Process {
+    node: String,
+    numbers: Numbers,
+    /// Whether it ran a release that does not number its records.
+    is_unnumbered: bool,
+    started: Option<i64>,
+    /// The time of its last record or checkpoint, or at which another member last listed it.
+    alive: i64,
+    /// When another member first listed it.
+    joined: Option<i64>,
+    /// When another member last saw it leave.
+    left: Option<i64>,
+    /// When another process took over its data directory.
+    replaced: Option<i64>,
+    ended: Option<i64>,
+    /// Its crash and its unrecorded checks, each with the time that it concerns.
+    losses: BTreeMap<String, Range<i64>>,
+}
+
+/// A set of numbers, as runs by their first number.
+#[derive(Debug, Default)]
+pub(super) struct Numbers(BTreeMap<u64, Run>);
+
+#[derive(Clone, Copy, Debug)]
+struct Run {
+    last: u64,
+    /// The `until` of its first and of its last checkpoint.
+    first_until: Option<i64>,
+    last_until: Option<i64>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Findings {
+    pub(super) warnings: Vec<String>,
+    /// The time after which the files say nothing, and the node whose records end then.
+    pub(super) horizon: Option<(i64, String)>,
+}
+
+impl Completeness {
+    /// Returns whether the record is new.
+    pub(super) fn add_record(&mut self, boot: &str, node: &str, number: u64, time: i64) -> bool {
+        let process = self.process(boot, node);
+        process.alive = process.alive.max(time);
+        process.numbers.insert(number, None)
+    }
+
+    pub(super) fn add_unnumbered(&mut self, boot: &str, node: &str) {
+        self.process(boot, node).is_unnumbered = true;
+    }
+
+    pub(super) fn add_checkpoint(&mut self, node: &str, time: i64, checkpoint: &Checkpoint) {
+        let Checkpoint {
+            started: Time(started),
+            since: Time(since),
+            until: Time(until),
+            ..
+        } = *checkpoint;
+        let process = self.process(&checkpoint.boot, node);
+        node.clone_into(&mut process.node);
+        process.numbers.insert(checkpoint.number, Some(until));
+        process.started = Some(started);
+        process.alive = process.alive.max(time);
+        if matches!(checkpoint.state, State::Stopped | State::Crashed) {
+            process.ended = Some(time);
+        }
+        if checkpoint.state == State::Crashed {
+            let text = format!(
+                "{node} crashed between {} and {}; what it had not saved, normally its last second, is missing",
+                show_time(until),
+                show_time(time)
+            );
+            process.losses.insert(text, until..time);
+        }
+        if let count @ 1.. = checkpoint.unrecorded {
+            let text = format!(
+                "{node} could not record {count} checks or corrections between {} and {}",
+                show_time(since),
+                show_time(until)
+            );
+            process.losses.insert(text, since..until);
+        }
+        if let Some(boot) = &checkpoint.previous {
+            self.process(boot, node).replaced = Some(started);
+        }
+        for (boot, name) in &checkpoint.members {
+            let member = self.process(boot, name);
+            member.joined = Some(member.joined.map_or(time, |known| known.min(time)));
+            member.alive = member.alive.max(time);
+        }
+        for (boot, name) in &checkpoint.left {
+            let member = self.process(boot, name);
+            member.left = member.left.max(Some(time));
+        }
+    }
+
+    fn process(&mut self, boot: &str, node: &str) -> &mut Process {
+        self.0.entry(boot.to_owned()).or_insert_with(|| Process {
+            node: node.to_owned(),
+            ..Process::default()
+        })
+    }
+
+    /// What may be missing within `range`.
+    pub(super) fn findings(&self, range: &Range<i64>) -> Findings {
+        let mut processes =
+            Vec::from_iter(self.0.values().filter(|process| !process.is_unnumbered));
+        processes.sort_by_key(|process| (&process.node, process.started, process.alive));
+        let mut findings = Findings::default();
+        let mut running = Vec::new();
+        for (position, process) in processes.iter().enumerate() {
+            let node = &process.node;
+            let next = processes
+                .get(position + 1)
+                .filter(|next| next.node == *node);
+            let restarted = next.and_then(|next| next.started);
+            let gone = [process.left, restarted]
+                .into_iter()
+                .flatten()
+                .find(|time| *time >= process.alive);
+            let gone = process.replaced.or(gone);
+            let mut warn = |text: String, time: Range<i64>| {
+                if time.start < range.end && time.end >= range.start {
+                    findings.warnings.push(text);
+                }
+            };
+            if process.numbers.0.is_empty() {
+                let when = match process.joined {
+                    Some(joined) => format!("was a member at {}", show_time(joined)),
+                    None => format!("ran before {}", show_time(gone.unwrap_or(process.alive))),
+                };
+                let text = format!(
+                    "{node} {when}, but the files have no records of that process; its files are missing, or it did not meter"
+                );
+                warn(
+                    text,
+                    process.joined.unwrap_or(i64::MIN)..gone.unwrap_or(process.alive + RELISTED_MS),
+                );
+                continue;
+            }
+            for (text, time) in process
+                .gaps(range)
+                .into_iter()
+                .chain(process.losses.clone())
+            {
+                warn(text, time);
+            }
+            let until = process
+                .numbers
+                .0
+                .values()
+                .rev()
+                .find_map(|run| run.last_until)
+                .unwrap_or(process.alive);
+            match (process.ended, gone) {
+                (Some(_), _) => {}
+                (None, None) => running.push((until, node.clone())),
+                (None, Some(gone)) => {
+                    let text = format!(
+                        "{node} was gone by {}, but its records end at {} without a stop; it crashed, or a file is missing or cut",
+                        show_time(gone),
+                        show_time(until)
+                    );
+                    warn(text, until..gone);
+                }
+            }
+        }
+        let stops = processes
+            .iter()
+            .filter_map(|process| Some((process.ended?, process.node.clone())));
+        findings.horizon = running.into_iter().min().or_else(|| stops.max());
+        findings
+    }
+}
+
+impl Process {
+    /// The gaps that may concern `range`. The checkpoints around a gap bound its time.
+    fn gaps(&self, range: &Range<i64>) -> Vec<(String, Range<i64>)> {
+        let node = &self.node;
+        let runs = Vec::from_iter(&self.numbers.0);
+        let mut ends = Vec::from_iter(runs.iter().rev().scan(i64::MAX, |end, (_, run)| {
+            *end = run.first_until.unwrap_or(*end);
+            Some(*end)
+        }));
+        ends.reverse();
+        let mut gaps = Vec::new();
+        let mut expected = 1;
+        let mut since = self.started;
+        for ((first, run), end) in runs.into_iter().zip(ends) {
+            let time = since.unwrap_or(i64::MIN)..end;
+            if *first > expected && time.start < range.end && end >= range.start {
+                if gaps.len() == MAX_GAPS {
+                    gaps.push((format!("the records of {node} have further gaps"), time));
+                    break;
+                }
+                let from = since.map_or_else(|| "its start".to_owned(), show_time);
+                let to = show_time(end.min(self.alive));
+                gaps.push((
+                    format!(
+                        "{} records of {node} are missing between {from} and {to}",
+                        first - expected
+                    ),
+                    time,
+                ));
+            }
+            expected = run.last.saturating_add(1);
+            since = run.last_until.or(since);
+        }
+        gaps
+    }
+}
+
+impl Numbers {
+    /// Returns whether the number is new. A checkpoint has an `until`.
+    pub(super) fn insert(&mut self, number: u64, until: Option<i64>) -> bool {
+        let before = self
+            .0
+            .range(..=number)
+            .next_back()
+            .map(|(first, run)| (*first, *run));
+        if before.is_some_and(|(_, run)| number <= run.last) {
+            return false;
+        }
+        let mut run = Run {
+            last: number,
+            first_until: until,
+            last_until: until,
+        };
+        if let Some(after) = number.checked_add(1).and_then(|next| self.0.remove(&next)) {
+            run = run.join(after);
+        }
+        match before.filter(|(_, before)| before.last + 1 == number) {
+            Some((first, before)) => self.0.insert(first, before.join(run)),
+            None => self.0.insert(number, run),
+        };
+        true
+    }
+}
+
+impl Run {
+    fn join(self, next: Self) -> Self {
+        Self {
+            last: next.last,
+            first_until: self.first_until.or(next.first_until),
+            last_until: next.last_until.or(self.last_until),
+        }
+    }
+}

@@ -1,0 +1,333 @@
+//! Invoices from real nodes: plans, billing periods, units without a counter, and crashes.
+
+use std::{collections::BTreeMap, fs, io::Write as _, net::TcpStream, time::Duration};
+
+use flate2::read::GzDecoder;
+use jiff::Timestamp;
+use serde_json::{Value, json};
+use tollgate_node::TokioClock;
+
+use super::{
+    FILE, FIXTURES, QUOTA, WITHIN, charge, files, metering::trace, restart, start, written,
+};
+use crate::{
+    harness::{Dev, Node, assert_exit, hold, tollgate, until},
+    listeners::kill,
+};
+
+const PLANS: &str = "[[limit]]\nname = 'quota'\nkey = ['customer']\ncost = 'tokens'\nmeter = true\n\
+    algorithm = 'fixed-window'\ncalendar = 'month'\nstarts = { from = 'subscribed_at', default = 1 }\n\
+    limit = { by = 'plan', values = { free = 8000, pro = 100000000, top = 'unlimited' }, default = 1000 }\n";
+
+pub(super) fn report(dev: &Dev) -> Value {
+    let mut usage = tollgate();
+    usage
+        .args(["usage", "--json", "--strict", "--by=period"])
+        .args(files(&dev.folder.join("events")));
+    let output = usage.output().unwrap();
+    let report: Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert_eq!(
+        output.status.code(),
+        Some(report["warnings"][0].is_string().into())
+    );
+    report
+}
+
+/// Each customer's `units` and `total_units`.
+fn totals(report: &Value) -> Value {
+    let rows = report["rows"].as_array().unwrap().iter();
+    rows.map(|row| {
+        (
+            row["attributes"]["customer"].as_str().unwrap(),
+            json!([row["units"], row["total_units"]]),
+        )
+    })
+    .collect()
+}
+
+fn post(node: &mut Node, path: &str, body: &Value) -> Value {
+    let response = until(path, WITHIN, || {
+        node.post(&format!("/v1/{path}"), body.to_string())
+            .ok()
+            .filter(|response| response.status != 503)
+    });
+    assert!(
+        response.status.is_success() || response.status == 429,
+        "{}",
+        response.text
+    );
+    response.body
+}
+
+fn operate(dev: &Dev, command: &str) -> String {
+    assert_exit(
+        &dev.folder,
+        &format!("{command} --to {}", dev.nodes[0].http),
+        0,
+        "",
+    )
+}
+
+/// Waits until the first node has saved its usage so far. The second marker's write begins after the first has ended.
+fn until_saved(dev: &Dev) {
+    for marker in ["marker-1", "marker-2", "marker-3"] {
+        post(
+            &mut dev.node(0),
+            "check",
+            &json!({"attributes": {"customer": marker, "tokens": 1}}),
+        );
+        until("the journal has the marker", WITHIN, || {
+            let saved = files(&dev.folder.join("n1/usage"))
+                .into_iter()
+                .chain(files(&dev.folder.join("events")));
+            saved
+                .flat_map(fs::read)
+                .find(|bytes| String::from_utf8_lossy(bytes).contains(marker))
+        });
+    }
+}
+
+#[test]
+fn invoices_are_exact_through_an_upgrade_a_renewal_and_a_crash() {
+    let trace = trace();
+    let mut dev = start(3, PLANS, &format!("{FILE}usage_interval = '1d'"));
+    let mut nodes = [0, 1, 2].map(|number| dev.node(number));
+    let renewal = TokioClock::system_unix_seconds() + 4;
+    let renewed_at = Timestamp::from_second(renewal.cast_signed())
+        .unwrap()
+        .to_string();
+    let mut expected = BTreeMap::new();
+    for (number, [prompt, completion]) in trace.iter().enumerate() {
+        // No check may be in flight at the renewal, or its period would be unknown.
+        while (number == 100 || TokioClock::system_unix_seconds() + 2 > renewal)
+            && TokioClock::system_unix_seconds() <= renewal
+        {
+            hold(Duration::from_millis(20));
+        }
+        if number == trace.len() * 3 / 4 {
+            until_saved(&dev);
+            kill(&dev);
+            restart(&mut dev, 0);
+        }
+        let customer = format!("{}", 1000 + number % 20);
+        let is_upgraded = number % 20 == 0 && number > trace.len() / 2;
+        let plan = ["free", "pro", "top"][number % 20 % 3 + usize::from(is_upgraded)];
+        let is_renewed = TokioClock::system_unix_seconds() > renewal;
+        let attributes = json!({"customer": customer, "plan": plan, "subscribed_at": renewed_at, "tokens": prompt + 200});
+        let reserved = post(
+            &mut nodes[number % 3],
+            "reserve",
+            &json!({"attributes": attributes}),
+        );
+        if reserved["allowed"] == true {
+            let actual =
+                json!({"id": reserved["id"], "attributes": {"tokens": prompt + completion}});
+            post(&mut nodes[(number + 1) % 3], "settle", &actual);
+            *expected
+                .entry((customer, is_renewed, plan.to_owned()))
+                .or_insert(0) += prompt + completion;
+        }
+    }
+    (0..3).for_each(|number| assert_eq!(dev.stop(number), Some(0)));
+    let report = report(&dev);
+    let mut billed = BTreeMap::new();
+    for row in report["rows"].as_array().unwrap() {
+        let customer = row["attributes"]["customer"].as_str().unwrap();
+        let is_renewed = row["period"].as_str().unwrap().starts_with(&renewed_at);
+        for (plan, units) in row["tiers"].as_object().unwrap() {
+            billed.insert(
+                (customer.to_owned(), is_renewed, plan.clone()),
+                units.as_i64().unwrap(),
+            );
+        }
+    }
+    billed.retain(|(customer, ..), units| !customer.starts_with("marker") && *units != 0);
+    let warnings = report["warnings"].as_array().unwrap();
+    assert!(
+        warnings.len() == 1
+            && warnings[0]
+                .as_str()
+                .unwrap()
+                .starts_with("n1 crashed between 2"),
+        "{warnings:?}"
+    );
+    assert_eq!(billed, expected);
+    for (is_renewed, plan) in [(false, "free"), (true, "free"), (true, "pro")] {
+        assert!(expected.contains_key(&("1000".to_owned(), is_renewed, plan.to_owned())));
+    }
+    assert_exit(
+        &dev.folder,
+        "usage --strict events/n2.jsonl",
+        1,
+        "n3 was a member at 2",
+    );
+}
+
+#[test]
+fn every_admitted_unit_is_recorded_and_settled_once() {
+    let later = format!("{PLANS}policy = 'later'\n");
+    let policies = format!(
+        "{PLANS}{PLANS}policy = 'overage'\nshadow = true\n{}",
+        later.replace("meter = true", "")
+    );
+    let mut dev = start(1, &policies, FILE);
+    let mut node = dev.node(0);
+    let reserve = |policy: &str, customer: &str, plan: &str, tokens: u64| {
+        let attributes = json!({"customer": customer, "plan": plan, "tokens": tokens});
+        post(
+            &mut dev.node(0),
+            "reserve",
+            &json!({"policy": policy, "attributes": attributes}),
+        )
+    };
+    let mut settle = |reserved: &Value| {
+        let body = json!({"id": reserved["id"], "attributes": {"tokens": 10}}).to_string();
+        assert_eq!(
+            [(); 2].map(|()| node.post("/v1/settle", body.clone()).unwrap().status),
+            [200, 409]
+        );
+    };
+    let unlimited = reserve("default", "tier", "top", 500);
+    assert_eq!(unlimited["limits"], json!([]));
+    settle(&unlimited);
+    post(
+        &mut dev.node(0),
+        "refund",
+        &json!({"attributes": {"customer": "tier", "plan": "top", "tokens": 3}}),
+    );
+    operate(
+        &dev,
+        "overrides set --limit default/quota --value unlimited customer=override",
+    );
+    settle(&reserve("default", "override", "free", 0));
+    reserve("overage", "overage", "", 1000);
+    settle(&reserve("overage", "overage", "", 500));
+    for switch in ["kill", "shadow"] {
+        let before = reserve("default", switch, "", 700);
+        operate(&dev, &format!("switch {switch} on"));
+        let during = reserve("default", switch, "", 700);
+        settle(&before);
+        operate(&dev, &format!("switch {switch} off"));
+        settle(&during);
+    }
+    // A receipt from the second of the node's start could be that of an older release.
+    let second = TokioClock::system_unix_seconds();
+    until("a second begins", WITHIN, || {
+        (TokioClock::system_unix_seconds() > second + 1).then_some(())
+    });
+    let open = [
+        reserve("default", "renamed", "", 500),
+        reserve("later", "added", "", 500),
+    ];
+    fs::write(
+        dev.folder.join("policies.toml"),
+        PLANS.replace("quota", "other") + &later,
+    )
+    .unwrap();
+    dev.until_logged(0, "new policies are in force", 1);
+    open.iter().for_each(settle);
+    reserve("later", "added", "", 3);
+    dev.stop(0);
+    let report = report(&dev);
+    assert_eq!(report["warnings"], json!([]));
+    let expected = json!({"tier": [0, 7], "override": [0, 10], "overage": [1000, 1010], "kill": [10, 20],
+        "shadow": [10, 20], "renamed": [10, 10], "added": [3, 3]});
+    assert_eq!(totals(&report), expected);
+    assert!(
+        written(&dev, "usage")
+            .iter()
+            .all(|event| expected[event["subject"].as_str().unwrap()].is_array())
+    );
+}
+
+#[test]
+fn a_caller_that_leaves_the_queue_is_not_billed() {
+    let policy = "[[limit]]\nname = 'paced'\nkey = ['customer']\nalgorithm = 'leaky-bucket'\nlimit = 1\nwindow = '4s'\n\
+                  queue = 9\nmeter = true";
+    let dev = start(1, policy, &format!("{FILE}usage_interval = '1s'"));
+    let mut expected = json!({});
+    for query in ["wait=true", "max_wait_ms=5000"] {
+        charge(&mut dev.node(0), [query], 1);
+        let body = json!({"attributes": {"customer": query}}).to_string();
+        let mut caller =
+            TcpStream::connect(dev.nodes[0].http.trim_start_matches("http://")).unwrap();
+        write!(caller, "POST /v1/check?{query} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {}\r\n\r\n{body}", body.len()).unwrap();
+        until("the caller waits", WITHIN, || {
+            (totals(&report(&dev))[query][0] == 2).then_some(())
+        });
+        expected[query] = json!([1, 1]);
+    }
+    until("their units are taken back", WITHIN, || {
+        (totals(&report(&dev)) == expected).then_some(())
+    });
+    assert_eq!(report(&dev)["warnings"], json!([]));
+}
+
+#[test]
+fn a_report_can_be_imported_as_overrides() {
+    let names = ["1001", "=1+2", "'a", "b;-1"];
+    let other = QUOTA.replace("customer", "team").replace("quota", "teams");
+    let mut dev = start(1, &format!("{QUOTA}{other}"), FILE);
+    charge(&mut dev.node(0), names, 10);
+    post(
+        &mut dev.node(0),
+        "check",
+        &json!({"attributes": {"team": "x"}}),
+    );
+    dev.stop(0);
+    restart(&mut dev, 0);
+    let csv = tollgate()
+        .args(["usage", "--csv"])
+        .arg(dev.folder.join("events/n1.jsonl"))
+        .output()
+        .unwrap();
+    fs::write(dev.folder.join("report.csv"), csv.stdout).unwrap();
+    assert_eq!(
+        operate(&dev, "overrides import report.csv --value 50"),
+        "imported 5, skipped 0 expired\n"
+    );
+    assert!(
+        charge(&mut dev.node(0), names, 20)
+            .iter()
+            .all(|result| result["allowed"] == true)
+    );
+    fs::write(
+        dev.folder.join("ids.csv"),
+        "customer;value\n1.23457E+15;5\n1002.0;5\n1,2E+11;5\n'7;5\n1.5;5\n10.0.0.0;5\n",
+    )
+    .unwrap();
+    let printed = operate(&dev, "overrides import ids.csv");
+    assert!(
+        printed.contains("line 2: `customer`: a spreadsheet") && printed.contains("3 more"),
+        "{printed}"
+    );
+}
+
+#[test]
+fn a_journal_of_format_1_is_written_out() {
+    let mut dev = start(1, &QUOTA.replace("meter = true", ""), FILE);
+    dev.stop(0);
+    fs::create_dir(dev.folder.join("n1/usage")).unwrap();
+    let mut fixture =
+        GzDecoder::new(fs::File::open(format!("{FIXTURES}/journal.redb.gz")).unwrap());
+    let segment = dev
+        .folder
+        .join("n1/usage/v1-0000000000000000-000000000001.redb");
+    std::io::copy(&mut fixture, &mut fs::File::create(segment).unwrap()).unwrap();
+    fs::copy(
+        format!("{FIXTURES}/numbered.jsonl"),
+        dev.folder.join("events/earlier"),
+    )
+    .unwrap();
+    restart(&mut dev, 0);
+    dev.stop(0);
+    let report = report(&dev);
+    assert_eq!(
+        totals(&report),
+        json!({"acme": [511, 511], "birch": [0, 30]})
+    );
+    assert!(
+        report["warnings"][0].to_string().contains("crashed") && report["warnings"][1].is_null(),
+        "{report}"
+    );
+}
