@@ -4,7 +4,7 @@ FROM scratch
 
 COPY tollgate /tollgate
 COPY licences /licences
-# Stores the node's last generation number, but no counters. A volume, so the root can be read-only.
+# The data directory. A volume, so the root can be read-only.
 COPY --chown=65532:65532 data /var/lib/tollgate
 VOLUME /var/lib/tollgate
 # Output directory for `tollgate keygen` and `tollgate certs`.

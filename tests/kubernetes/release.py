@@ -80,9 +80,26 @@ class Release:
         files = ("service/charts/tollgate/small-sidecar.yaml",) if small else ()
         self._install("service", "tollgate.", f"replicas={replicas}", files=files)
 
-    def _install(self, chart: str, prefix: str, *values: str, files: tuple[str, ...] = ()) -> None:
+    def install_statefulset(self, values: str, policies: str, replicas: int) -> None:
+        """Also creates the volumes, because the cluster has no provisioner."""
+        self.workload = "sts/tollgate"
+        for number in range(replicas):
+            path = self.work / "state" / f"{self.namespace}-{number}"
+            path.mkdir()
+            path.chmod(0o777)
+            spec = {"capacity": {"storage": "1Ti"}, "accessModes": ["ReadWriteOnce"], "hostPath": {"path": str(path)}}
+            volume = {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": path.name}, "spec": spec}
+            path.with_suffix(".json").write_text(json.dumps(volume))
+            self.kubectl("create", "-f", f"{path}.json")
+        (self.work / "stage/values.yaml").write_text(values)
+        count = f"statefulset.replicas={replicas}"
+        self._install("service/charts/tollgate", "", count, files=("values.yaml",), policies=policies)
+
+    def _install(
+        self, chart: str, prefix: str, *values: str, files: tuple[str, ...] = (), policies: str = POLICIES
+    ) -> None:
         stage = self.work / "stage"
-        (stage / "policies.toml").write_text(POLICIES)
+        (stage / "policies.toml").write_text(policies)
         repository, tag = os.environ["TOLLGATE_IMAGE"].split(":")
         common = (f"image.repository={repository}", f"image.tag={tag}", "certificates.from=secret")
         run(
@@ -100,7 +117,7 @@ class Release:
         while self._watcher.is_alive():
             self._watch.terminate()
             self._watcher.join(1)
-        self.kubectl("delete", "deploy,ds", "--all", "--wait=false")
+        self.kubectl("delete", "deploy,ds,sts", "--all", "--wait=false")
 
     def kubectl(self, *arguments: str) -> str:
         return run("kubectl", "-n", self.namespace, *arguments)

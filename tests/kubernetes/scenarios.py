@@ -15,6 +15,7 @@ from functools import partial
 from itertools import combinations
 from pathlib import Path
 
+import billing
 from load import Key, Load
 from release import Failure, Pod, Release, until
 
@@ -227,6 +228,7 @@ SCENARIOS: dict[str, Callable[[Release], Problems]] = {
     "lose-1-of-2": partial(lose, lost=1, replicas=2),
     "lose-2-of-3": partial(lose, lost=2, replicas=3),
     "stop-all": stop_all,
+    "billing": billing.through_chart,
     "cold-start": cold_start,
 }
 

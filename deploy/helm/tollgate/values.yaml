@@ -61,7 +61,12 @@ workers: 0
 settings: ""
 events:
   # Secret whose key `secret` signs the webhook's requests. Set `events.webhook` in `settings`.
+  # All its keys appear in /etc/tollgate/events, for `events.webhook_ca_file` and `events.webhook_token_file`.
   webhookSecret: ""
+# Further variables of the node's container, such as HTTPS_PROXY, and further volumes with their mounts.
+extraEnv: []
+extraVolumes: []
+extraVolumeMounts: []
 # Extra seeds for a cluster that spans namespaces: "dns:tollgate.OTHER-NAMESPACE.svc:7601". List every other namespace.
 seeds: []
 # How old a DNS answer can be, at most 4m. A new pod that meets no peer stays unready for this long.
@@ -174,7 +179,7 @@ statefulset:
 
 # StatefulSet mode only.
 persistence:
-  # Each node's volume. Keep it larger than maxDiskMb.
+  # Each node's volume. Keep it larger than maxDiskMb, plus the caps of any events.
   size: 5Gi
   # Empty means the default StorageClass.
   storageClass: ""

@@ -120,6 +120,9 @@ env:
         fieldPath: {{ with (.Values.zone).label }}metadata.labels['{{ . }}']{{ else }}spec.nodeName{{ end }}
     {{- end }}
   {{- end }}
+  {{- with .Values.extraEnv }}
+  {{- toYaml . | nindent 2 }}
+  {{- end }}
 ports:
   - name: tollgate-http
     containerPort: 7600
@@ -202,6 +205,9 @@ volumeMounts:
   - name: tollgate-sockets
     mountPath: /run/tollgate-sockets
   {{- end }}
+  {{- with .Values.extraVolumeMounts }}
+  {{- toYaml . | nindent 2 }}
+  {{- end }}
 {{- end }}
 
 {{/* The init containers of a service's pod in sidecar mode. */}}
@@ -272,6 +278,9 @@ volumeMounts:
 {{- range $name, $source := include "tollgate.protocolVolumes" . | fromYaml }}
 - name: tollgate-{{ $name }}
   {{- toYaml $source | nindent 2 }}
+{{- end }}
+{{- with .Values.extraVolumes }}
+{{- toYaml . | nindent 0 }}
 {{- end }}
 {{- if .Values.unixSockets }}
 - name: tollgate-sockets

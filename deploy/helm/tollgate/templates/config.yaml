@@ -1,5 +1,7 @@
 apiVersion: v1
 kind: ConfigMap
+{{- /* `helm template` and parent charts do not show NOTES.txt. */}}
+{{- include "tollgate.eventWarnings" . | replace "\n" "\n# " }}
 metadata:
   name: {{ .Values.name }}-node
   namespace: {{ .Release.Namespace }}

@@ -38,8 +38,11 @@
   {{- fail "redis.clientCertificates requires redis.tlsSecret" }}
 {{- end }}
 {{- $settings := .Values.settings | default "" }}
-{{- with regexFind `(?m)^\s*\[\s*(http|quic|log)\s*\]` $settings }}
-  {{- fail (printf "settings cannot have the header %s; write its keys with dots, as in log.format" (trim .)) }}
+{{- /* TOML forbids the header of a table that already has dotted keys. */}}
+{{- range regexFindAll `(?m)^\s*\[\s*[a-z]+\s*\]` $settings -1 }}
+  {{- with regexFind (printf `(?m)^%s\.[a-z_]+` (regexFind "[a-z]+" .)) (include "tollgate.nodeSettings" $) }}
+    {{- fail (printf "settings cannot have the header [%s]; write its keys with dots, as in %s" (regexFind "[a-z]+" .) .) }}
+  {{- end }}
 {{- end }}
 {{- if regexMatch `(?m)^\s*http\.authority\s*=` $settings }}
   {{- fail "http.authority would fail the kubelet's probes, which have no client certificate; use tokens instead" }}

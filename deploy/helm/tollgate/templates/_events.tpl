@@ -1,0 +1,29 @@
+{{/* One line for each way in which these values lose events. */}}
+{{- define "tollgate.eventWarnings" -}}
+{{- $settings := .Values.settings | default "" }}
+{{- $events := regexFind `(?ms)^\s*\[\s*events\s*\].*?(^\s*\[|\z)` $settings }}
+{{- range regexFindAll `(?m)^\s*events\..*` $settings -1 }}
+  {{- $events = printf "%s\n%s" $events (trim . | trimPrefix "events.") }}
+{{- end }}
+{{- $hasWebhook := regexMatch `(?m)^\s*webhook\s*=` $events }}
+{{- $hasFile := regexMatch `(?m)^\s*file\s*=` $events }}
+{{- $mayMeter := or .Values.policyConfigMaps (regexMatch `(?m)^\s*meter\s*=\s*true` (.Values.policies | default "")) }}
+{{- if and (or $hasWebhook $hasFile) $mayMeter (ne .Values.mode "statefulset") }}
+WARNING: in {{ .Values.mode }} mode, undelivered usage vanishes with its pod. For billing, set mode=statefulset.
+{{- end }}
+{{- if and $hasWebhook .Values.networkPolicy.enabled (ne .Values.mode "sidecar") (not .Values.networkPolicy.extraEgress) }}
+WARNING: the NetworkPolicy blocks events.webhook. Allow the receiver in networkPolicy.extraEgress.
+{{- end }}
+{{- if and (or $hasWebhook $hasFile) (eq .Values.mode "statefulset") }}
+  {{- $cap := regexFind `(?m)^\s*max_disk_mb\s*=\s*[0-9_]+` $events | replace "_" "" | regexFind "[0-9]+" | default 1024 }}
+  {{- $onDisk := and $hasFile (not (regexMatch `(?m)^\s*file\s*=\s*["']-["']` $events)) }}
+  {{- /* The usage journal normally stays below 256 MiB. */}}
+  {{- $needed := add .Values.persistence.maxDiskMb (ternary $cap 0 $hasWebhook) (ternary $cap 0 $onDisk) 256 }}
+  {{- $size := .Values.persistence.size }}
+  {{- $unit := regexFind "[A-Za-z]*$" $size }}
+  {{- $factor := get (dict "M" 1e6 "G" 1e9 "Mi" 0x1p20 "Gi" 0x1p30) $unit }}
+  {{- if and $factor (lt (mulf (trimSuffix $unit $size) ($factor | default 0)) (mulf $needed 0x1p20)) }}
+WARNING: counters and events can take {{ $needed }} MiB, but persistence.size is {{ $size }}. Raise it, or lower persistence.maxDiskMb.
+  {{- end }}
+{{- end }}
+{{- end }}
