@@ -161,7 +161,7 @@ impl Node {
         let is_congested = self.local.activity.congestion().is_congested();
         let peers = routes.peers().map(|(member, link)| {
             let health = link.health();
-            let relay = self.transport.socket.detour_via(member.address());
+            let relay = self.transport.socket.needed_detour_via(member.address());
             PeerPath {
                 id: member.node.clone(),
                 round_trip: health.round_trips.shortest().map(Duration::from),

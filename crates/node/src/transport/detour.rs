@@ -68,6 +68,8 @@ struct Detour {
     expires: Nanos,
     /// Until this time, the direct path from the peer counts as working.
     direct_until: Nanos,
+    /// Whether the direct path was broken when the peer's last relayed packet arrived.
+    is_needed: bool,
 }
 
 impl Detour {
@@ -103,6 +105,7 @@ impl DetourSocket {
             let detour = Detour {
                 via,
                 expires: now.saturating_add(LIFETIME),
+                is_needed: previous.as_ref().is_some_and(|previous| previous.is_needed),
                 direct_until: previous.map_or(Nanos::ZERO, |previous| previous.direct_until),
             };
             state.detours.insert(canonical(peer), detour);
@@ -115,11 +118,13 @@ impl DetourSocket {
     pub(crate) fn deliver(&self, from: SocketAddr, relayed: Relayed<'_>, via: Option<Tunnel>) {
         let now = self.clock.now();
         let mut state = self.state.lock();
-        let peer_hears_this_node = relayed.hears_directly;
-        let this_node_hears_peer = match state.detours.get(&canonical(from)) {
-            Some(detour) => detour.hears_peer_directly(now),
+        let is_direct_path_broken = match state.detours.get_mut(&canonical(from)) {
+            Some(detour) => {
+                detour.is_needed = !relayed.hears_directly || !detour.hears_peer_directly(now);
+                detour.is_needed
+            }
             // Direct packets are tracked only for a peer that has a detour.
-            None => true,
+            None => !relayed.hears_directly,
         };
         if state.inbox.len() < MAX_INBOX {
             let packet = relayed.packet.to_vec();
@@ -127,7 +132,6 @@ impl DetourSocket {
             self.in_use.store(true, Ordering::Release);
         }
         drop(state);
-        let is_direct_path_broken = !peer_hears_this_node || !this_node_hears_peer;
         if is_direct_path_broken && let Some(via) = via {
             self.start_detour(now, from, via);
         }
@@ -142,6 +146,14 @@ impl DetourSocket {
         let state = self.state.lock();
         let detour = state.detours.get(&canonical(peer))?;
         Some(detour.via.remote_node.clone())
+    }
+
+    /// As [`Self::detour_via`], but only if the peer responds through the detour while the direct path fails. A peer
+    /// that has crashed or paused gets a detour too.
+    pub(crate) fn needed_detour_via(&self, peer: SocketAddr) -> Option<NodeId> {
+        let state = self.state.lock();
+        let detour = state.detours.get(&canonical(peer))?;
+        detour.is_needed.then(|| detour.via.remote_node.clone())
     }
 
     pub(crate) fn expire(&self, now: Nanos) {

@@ -116,6 +116,31 @@ fn a_broken_link_is_bypassed_until_it_is_repaired() {
 }
 
 #[test]
+fn a_silent_peer_is_not_reported_as_a_broken_link() {
+    run(5, Timeouts::adaptive(), async |rig| {
+        let nodes = rig.nodes();
+        let assert_direct_for = async |millis| {
+            for _ in 0..millis / 10 {
+                sleep(Duration::from_millis(10)).await;
+                for (seat, node) in &nodes[..4] {
+                    for peer in node.connectivity().peers {
+                        assert_eq!(peer.relayed_by, None, "from {seat} to {}", peer.id);
+                    }
+                }
+            }
+        };
+        for other in 1..=4 {
+            rig.network()
+                .block_both(Seat(5).address(), Seat(other).address());
+        }
+        assert_direct_for(1_500).await;
+        rig.network().heal_all();
+        sleep(Duration::from_millis(1_500)).await;
+        assert_direct_for(3_000).await;
+    });
+}
+
+#[test]
 fn slots_are_handed_off_around_a_broken_link() {
     run(5, Timeouts::adaptive(), async |rig| {
         let mut clients = Clients::new(rig);
