@@ -72,13 +72,22 @@ impl Survey {
         }
     }
 
-    fn down_members(&self) -> impl Iterator<Item = ClusterWarning> {
+    fn down_members(&self) -> Vec<ClusterWarning> {
         let down = self.reports.iter().rev().flat_map(|(_, it)| &it.down);
         let mut down: BTreeMap<_, _> = down.map(|(id, age_ms)| (id, *age_ms)).collect();
         for (id, _) in &self.reports {
             down.remove(id);
         }
-        down.into_iter().map(|(id, age_ms)| {
+        if down.len() > MAX_NAMED {
+            let ids: Vec<_> = down.keys().map(|id| id.as_str()).collect();
+            let message = format!(
+                "members {} went down without leaving; restart or replace them, or run \
+                 `tollgate members forget ID` for each that is gone for good",
+                names(&ids)
+            );
+            return vec![warning(WarningKind::MemberDown, &message, &ids)];
+        }
+        let warnings = down.into_iter().map(|(id, age_ms)| {
             let age = match age_ms / MINUTE_MS {
                 0 => "less than a minute".to_owned(),
                 minutes => format!("{minutes} min"),
@@ -88,7 +97,8 @@ impl Survey {
                  `tollgate members forget {id}` if it is gone for good"
             );
             warning(WarningKind::MemberDown, &message, &[id])
-        })
+        });
+        warnings.collect()
     }
 
     fn missing_reports(&self) -> Vec<ClusterWarning> {

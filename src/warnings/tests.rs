@@ -86,6 +86,15 @@ fn a_shared_problem_appears_once_after_more_urgent_ones() {
 }
 
 #[test]
+fn many_crashed_members_share_one_warning() {
+    let down: Vec<_> = (2..=26).map(|number| (format!("n{number}"), 0)).collect();
+    assert_eq!(
+        messages(&[json!({"down": down})]),
+        ["members n2, n3, n4, n5, n6 and 20 more went down without leaving"]
+    );
+}
+
+#[test]
 fn the_members_with_uncommon_policies_are_named() {
     let named = |members: &[(&str, &str)]| {
         policy_difference("n2", members.iter().copied()).map(|it| it.members.join(" "))
