@@ -262,11 +262,12 @@ impl ReplicationSender {
 }
 
 /// One read of the store covers this many shards, each of which has 64 slots.
-const SHARDS_PER_READ: usize = 64;
+const SHARDS_PER_READ: usize = 16;
 
 /// Reads are repeated until a chunk has this many series or [`CHUNK_BYTES`]. Large chunks save work, because the
-/// receiver runs its handoff state machine once per chunk.
-const CHUNK_SERIES: usize = 4_096;
+/// receiver runs its handoff state machine once per chunk. But a node with one worker decides nothing while it
+/// exports or merges one.
+const CHUNK_SERIES: usize = 1_024;
 const CHUNK_BYTES: usize = 4 << 20;
 
 /// Some slots, and the series that were exported from them. It bounds how much is read from the store at once.

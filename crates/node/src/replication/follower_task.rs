@@ -201,6 +201,7 @@ impl Receiver<'_> {
         let (local, source) = (self.local, self.source);
         match delivery {
             Delivery::Batch(series) => {
+                local.handoff.turns.wait_if_large(series.len()).await;
                 local
                     .replicator
                     .merge(&local.store, local.clock.now(), series);

@@ -102,6 +102,9 @@ async fn write_deliveries(
             }
             frame::put(&mut bytes, UNNUMBERED, |body| put_delivery(body, &delivery))?;
             send.write_all(&bytes).await.map_err(ended)?;
+            if let Delivery::Batch(series) = &delivery {
+                local.handoff.turns.wait_if_large(series.len()).await;
+            }
         } else {
             tokio::select! {
                 biased;
