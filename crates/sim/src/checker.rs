@@ -11,32 +11,34 @@ mod allowance;
 mod bans;
 mod bound;
 mod crash;
+mod evidence;
 mod key_history;
 mod owners;
 mod refusals;
 mod total;
 mod violation;
 
-use std::collections::BTreeMap;
-
 use self::key_history::KeyHistory;
-pub use self::{bound::Over, violation::Violation};
+pub use self::{
+    bound::Over,
+    evidence::{Evidence, PendingAdjustment, Removal},
+    violation::Violation,
+};
 use crate::history::{Fault, History};
-
-/// The tolerance of each counter that has one, in units.
-pub(crate) type Tolerances = BTreeMap<String, u64>;
 
 /// Returns every violation in a history.
 #[must_use]
 pub fn check(history: &History) -> Vec<Violation> {
-    check_with(history, &Tolerances::new())
+    check_with(history, &Evidence::default())
 }
 
-pub(crate) fn check_with(history: &History, tolerances: &Tolerances) -> Vec<Violation> {
+#[doc(hidden)]
+#[must_use]
+pub fn check_with(history: &History, evidence: &Evidence) -> Vec<Violation> {
     let mut violations = Vec::new();
     deadline(history, &mut violations);
     for (name, rule) in &history.rules {
-        let key = KeyHistory::of(history, name, *rule, tolerances);
+        let key = KeyHistory::of(history, name, *rule, evidence);
         bound::check(&key, &mut violations);
         bans::check(&key, &mut violations);
         refusals::check(&key, &mut violations);
@@ -49,13 +51,13 @@ pub(crate) fn check_with(history: &History, tolerances: &Tolerances) -> Vec<Viol
 /// Returns the window that exceeds its algorithm's limit by the most, if any exceeds it.
 #[must_use]
 pub fn worst(history: &History) -> Option<Over> {
-    worst_with(history, &Tolerances::new())
+    worst_with(history, &Evidence::default())
 }
 
-pub(crate) fn worst_with(history: &History, tolerances: &Tolerances) -> Option<Over> {
+pub(crate) fn worst_with(history: &History, evidence: &Evidence) -> Option<Over> {
     let rules = history.rules.iter();
     let worst = rules
-        .filter_map(|(name, rule)| bound::worst(&KeyHistory::of(history, name, *rule, tolerances)));
+        .filter_map(|(name, rule)| bound::worst(&KeyHistory::of(history, name, *rule, evidence)));
     worst.max_by_key(Over::units)
 }
 

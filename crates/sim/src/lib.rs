@@ -18,7 +18,7 @@ pub mod shipped;
 mod simulation;
 
 pub use self::{
-    checker::{Over, Violation, check, worst},
+    checker::{Evidence, Over, PendingAdjustment, Removal, Violation, check, check_with, worst},
     network::{
         BindError, Datagram, Difference, Fate, LinkConditions, Network, Record, SimSocket, Trace,
     },

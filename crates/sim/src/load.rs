@@ -16,7 +16,9 @@ use std::{
 use parking_lot::Mutex;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::{task::JoinSet, time::sleep};
-use tollgate_limit::{Action, CallKind, Cost, Decision, Ending, LimitDecision, Mode, Receipt};
+use tollgate_limit::{
+    Action, AmendedLimit, CallKind, Cost, Decision, Ending, LimitDecision, Mode, Receipt,
+};
 use tollgate_node::Node;
 
 use crate::{
@@ -281,10 +283,15 @@ async fn follow_up(
     let node = rig.node(seat)?;
     let asked = rig.network().now();
     let act = |action: Action| node.act(node.now(), receipt, action);
+    let record = |limits: Vec<AmendedLimit>| {
+        if limits.iter().any(|limit| limit.now.is_none()) {
+            rig.pending_adjustments().lock().push((seat, asked));
+        }
+    };
     let is_acknowledged = match request {
-        FollowUp::Refund => act(Action::Refund).await.is_ok(),
-        FollowUp::Release => act(Action::Release).await.is_ok(),
-        FollowUp::Report(ending) => act(Action::Report(ending)).await.is_ok(),
+        FollowUp::Refund => act(Action::Refund).await.map(record).is_ok(),
+        FollowUp::Release => act(Action::Release).await.map(record).is_ok(),
+        FollowUp::Report(ending) => act(Action::Report(ending)).await.map(record).is_ok(),
         FollowUp::Reset => {
             let mut is_reset = true;
             for (limit, value) in values {

@@ -89,6 +89,7 @@ struct Shared {
     is_persistent: AtomicBool,
     clock_shift_ms: AtomicI64,
     late_rollbacks: Arc<Mutex<Vec<(Duration, Ask)>>>,
+    pending_adjustments: Mutex<Vec<(Seat, Duration)>>,
 }
 
 /// The state of one seat.
@@ -196,6 +197,7 @@ impl Rig {
                 is_persistent: AtomicBool::new(false),
                 clock_shift_ms: AtomicI64::new(0),
                 late_rollbacks: Arc::default(),
+                pending_adjustments: Mutex::default(),
             }),
         })
     }
@@ -256,6 +258,11 @@ impl Rig {
     #[must_use]
     pub fn late_rollbacks(&self) -> Vec<(Duration, Ask)> {
         self.shared.late_rollbacks.lock().clone()
+    }
+
+    /// The entry node and the time of each adjustment whose response said that it was pending.
+    pub(crate) fn pending_adjustments(&self) -> &Mutex<Vec<(Seat, Duration)>> {
+        &self.shared.pending_adjustments
     }
 
     /// Disconnects a seat's node silently, as if its machine had died, and returns it.

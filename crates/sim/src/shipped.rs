@@ -31,7 +31,7 @@ pub use self::{
 };
 use crate::{
     Simulation,
-    checker::{Tolerances, check_with, worst_with},
+    checker::{Evidence, check_with, worst_with},
     history::{End, Fault, History, MemberChange, Terms},
     load::{Answered, Load, LoadSpec},
     report::Report,
@@ -62,7 +62,7 @@ const LONGEST_DELAY: Nanos = Nanos::from_millis(10);
 /// The observations of one run.
 struct Observations {
     history: History,
-    tolerances: Tolerances,
+    evidence: Evidence,
     log: FaultLog,
     answers: Vec<Answered>,
     settled: Option<Duration>,
@@ -115,10 +115,10 @@ pub fn run_profile(seed: u64, profile: Profile) -> Report {
                     .filter(|it| it.is_degraded())
                     .count(),
             ),
-            violations: check_with(&observed.history, &observed.tolerances),
+            violations: check_with(&observed.history, &observed.evidence),
             trouble: observed.trouble,
             settled: observed.settled,
-            worst: worst_with(&observed.history, &observed.tolerances),
+            worst: worst_with(&observed.history, &observed.evidence),
             hash,
             history: Some(observed.history),
         },
@@ -212,7 +212,7 @@ async fn scenario(
 
     record::rules(&mut history, &rig, &counters);
     history.ends = final_counts(&rig, &counters, &mut trouble).await;
-    (history.holds, history.copies) = sampler.stop();
+    let evidence = record::evidence(&rig, &counters, sampler.stop(&mut history));
     history.slowdowns.clone_from(&log.slowdowns);
     history.faults.clone_from(&log.faults);
     let start = MemberChange {
@@ -225,7 +225,7 @@ async fn scenario(
     trouble.extend(log.trouble.iter().cloned());
     record::attribute_credit(&mut history);
     Ok(Observations {
-        tolerances: record::tolerances(&rig, &counters),
+        evidence,
         history,
         log,
         answers,

@@ -7,18 +7,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use tollgate_limit::{Nanos, NodeId, Rule};
 
 use self::replication::is_unreplicated;
-use super::Tolerances;
+use super::Evidence;
 use crate::history::{Amend, Amended, Answer, Copied, Fault, Held, History, Said};
 
 /// Within this time of a fault, all but one of the nodes that decide a key mark their responses degraded.
 const DETECTION: Nanos = Nanos::from_millis(2_000);
-/// A node stops waiting for the owner this long before the deadline, and responds that the adjustment is pending.
-const RESPONSE_RESERVE: Nanos = Nanos::from_millis(2);
 
 /// One key of a history.
 #[derive(Debug)]
 pub(super) struct KeyHistory<'a> {
     pub(super) history: &'a History,
+    evidence: &'a Evidence,
     pub(super) name: &'a str,
     pub(super) rule: Rule,
     /// The units that all nodes together may admit on credit.
@@ -46,7 +45,7 @@ impl<'a> KeyHistory<'a> {
         history: &'a History,
         name: &'a str,
         rule: Rule,
-        tolerances: &Tolerances,
+        evidence: &'a Evidence,
     ) -> Self {
         let answers = history.answers.iter().filter(|answer| answer.key == name);
         let mut answers: Vec<_> = answers.collect();
@@ -68,7 +67,8 @@ impl<'a> KeyHistory<'a> {
             history,
             name,
             rule,
-            tolerance: tolerances.get(name).copied().unwrap_or(0),
+            evidence,
+            tolerance: evidence.tolerances.get(name).copied().unwrap_or(0),
             answers,
             admissions,
             amends,
@@ -148,29 +148,37 @@ impl<'a> KeyHistory<'a> {
         sum.saturating_add(rollbacks)
     }
 
-    /// Whether an owner may have applied an adjustment and lost the acknowledgement, so that the entry node sent it
-    /// again under a new number. It does so to the next owner, or to the same one after declaring it down.
+    /// Whether an owner may have applied an adjustment and lost the acknowledgement, and the entry node then lost that
+    /// owner. Only then does it send the adjustment under a new number, which defeats deduplication.
     pub(super) fn may_be_applied_twice(&self, amend: &Amend) -> bool {
-        let in_time = amend.asked.saturating_add(self.history.terms.deadline);
-        let loses = |fault: &&Fault| {
-            fault.loses_messages() && fault.since() <= in_time && amend.asked <= fault.until()
-        };
-        let mut faults = self.history.faults.iter().filter(loses);
-        let until = amend.answered.unwrap_or(Nanos::MAX);
-        if until > in_time {
-            return faults.next().is_some() && self.owners_within(amend.asked, until) > 1;
-        }
-        let has_timed_out = until >= in_time.saturating_sub(RESPONSE_RESERVE);
-        has_timed_out && faults.any(|it| self.isolates_owner(it, amend.asked))
-    }
-
-    /// Whether a fault drops what the key's owner at an instant sends, for so long that it may be declared down.
-    fn isolates_owner(&self, fault: &Fault, at: Nanos) -> bool {
-        let Fault::Cut { from, .. } = fault else {
+        let Some(recovered) = self.recovery_from_loss(amend.asked) else {
             return false;
         };
-        let is_owner = |it: &&Held| it.node == *from && it.since <= at && at <= it.until;
-        fault.until().saturating_sub(fault.since()) >= DETECTION && self.holds.iter().any(is_owner)
+        self.evidence.pending.iter().any(|pending| {
+            pending.asked == amend.asked && self.lost_owner(&pending.entry, amend.asked, recovered)
+        })
+    }
+
+    /// If faults may have lost the response to a request that was made at `asked`: when the cluster has recovered.
+    pub(super) fn recovery_from_loss(&self, asked: Nanos) -> Option<Nanos> {
+        let in_time = asked.saturating_add(self.history.terms.deadline);
+        let faults = self.history.faults.iter().filter(|fault| {
+            fault.loses_messages() && fault.since() <= in_time && asked <= fault.until()
+        });
+        let end = faults.map(Fault::until).max()?;
+        Some(end.saturating_add(self.history.terms.recovery))
+    }
+
+    /// Whether `entry` removed a member between two instants that had owned the key since the first.
+    fn lost_owner(&self, entry: &NodeId, from: Nanos, to: Nanos) -> bool {
+        self.evidence.removals.iter().any(|removal| {
+            let was_owner = |held: &&Held| {
+                held.node == removal.member && held.since <= removal.at && from <= held.until
+            };
+            removal.by == *entry
+                && (from..=to).contains(&removal.at)
+                && self.holds.iter().any(was_owner)
+        })
     }
 
     /// The number of boots that owned the key at some time between two instants.

@@ -55,7 +55,7 @@ fn refunded(key: &KeyHistory<'_>) -> (u64, u64) {
             continue;
         }
         most_refunded = most_refunded.saturating_add(units);
-        if may_be_applied_twice(key, amend.asked) {
+        if key.may_be_applied_twice(amend) {
             most_refunded = most_refunded.saturating_add(units);
         }
         // A refund may remove less than its units if it names no check (the counter may hold less), if a later crash
@@ -71,9 +71,11 @@ fn refunded(key: &KeyHistory<'_>) -> (u64, u64) {
         }
     }
     let rollbacks = key.answers.iter().filter(|it| it.said == Said::Given);
-    let rollbacks = rollbacks.filter(|it| may_be_applied_twice(key, it.asked));
+    // No client sees whether a rollback was acknowledged, so any lost message may have caused a repeat.
+    let rollbacks = rollbacks.filter(|answer| key.recovery_from_loss(answer.asked).is_some());
     let late = key.history.rollbacks.iter();
-    let late = late.filter(|it| it.key == key.name && may_be_applied_twice(key, it.at));
+    let late =
+        late.filter(|late| late.key == key.name && key.recovery_from_loss(late.at).is_some());
     for units in rollbacks.map(|it| it.cost).chain(late.map(|it| it.units)) {
         most_refunded = most_refunded.saturating_add(units);
     }
@@ -100,14 +102,6 @@ fn bucket_residue(key: &KeyHistory<'_>) -> u64 {
         Amended::Reset | Amended::Failure => None,
     });
     refunded.fold(rollbacks, u64::saturating_add)
-}
-
-/// Whether a fault may have lost the acknowledgement of a refund, so that the next owner applied it again.
-fn may_be_applied_twice(key: &KeyHistory<'_>, asked: Nanos) -> bool {
-    let sent = asked.saturating_add(key.history.terms.deadline);
-    let loses =
-        |fault: &Fault| fault.loses_messages() && fault.since() <= sent && asked <= fault.until();
-    key.history.faults.iter().any(loses)
 }
 
 /// Whether a later crash may lose a change made at this instant.

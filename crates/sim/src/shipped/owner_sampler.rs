@@ -1,4 +1,4 @@
-//! Samples which node owns each key of a run, and which standby it replicates to.
+//! Samples which node owns each key of a run, which standby it replicates to, and which members each node removes.
 //!
 //! An interval lasts from the first sample that shows it to the first that does not.
 
@@ -6,11 +6,12 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use parking_lot::Mutex;
 use tokio::{task::JoinHandle, time::sleep};
-use tollgate_limit::{Nanos, SlotId};
-use tollgate_node::Node;
+use tollgate_limit::{Nanos, NodeId, SlotId};
+use tollgate_node::{Node, View};
 
 use crate::{
-    history::{Copied, Held, SAMPLE_INTERVAL},
+    checker::Removal,
+    history::{Copied, Held, History, SAMPLE_INTERVAL},
     rig::Rig,
 };
 
@@ -25,6 +26,9 @@ pub(super) struct OwnerSampler {
 struct Intervals {
     holds: Vec<Held>,
     copies: Vec<Copied>,
+    removals: Vec<Removal>,
+    /// The view of each node at the last sample.
+    views: BTreeMap<NodeId, Arc<View>>,
 }
 
 /// The indices of the intervals of one node and key that have not ended.
@@ -42,11 +46,13 @@ impl OwnerSampler {
         Self { intervals, sampler }
     }
 
-    /// Returns all intervals. Those still open end at [`Nanos::MAX`].
-    pub(super) fn stop(self) -> (Vec<Held>, Vec<Copied>) {
+    /// Adds all intervals to the history, and returns the removals. Open intervals end at [`Nanos::MAX`].
+    pub(super) fn stop(self, history: &mut History) -> Vec<Removal> {
         self.sampler.abort();
         let intervals = std::mem::take(&mut *self.intervals.lock());
-        (intervals.holds, intervals.copies)
+        history.holds = intervals.holds;
+        history.copies = intervals.copies;
+        intervals.removals
     }
 }
 
@@ -72,6 +78,7 @@ async fn sample(rig: Rig, keys: Vec<(String, SlotId)>, intervals: Arc<Mutex<Inte
 impl Intervals {
     fn update(&mut self, now: Nanos, node: &Node, keys: &[(String, SlotId)], open: &mut [Open]) {
         let view = node.view();
+        self.record_removals(now, &view);
         for ((key, slot), open) in keys.iter().zip(open) {
             if !node.holds(*slot) {
                 self.close(now, open);
@@ -103,6 +110,27 @@ impl Intervals {
                     to: standby.clone(),
                     since: now,
                     until: Nanos::MAX,
+                });
+            }
+        }
+    }
+
+    fn record_removals(&mut self, at: Nanos, view: &Arc<View>) {
+        let by = &view.identity.node;
+        let previous = self.views.insert(by.clone(), Arc::clone(view));
+        let Some(previous) = previous.filter(|previous| !Arc::ptr_eq(previous, view)) else {
+            return;
+        };
+        for old in previous.members.iter() {
+            if !view
+                .members
+                .iter()
+                .any(|member| member.node == old.node && member.boot == old.boot)
+            {
+                self.removals.push(Removal {
+                    by: by.clone(),
+                    member: old.node.clone(),
+                    at,
                 });
             }
         }

@@ -4,7 +4,7 @@ use tollgate_limit::{DecidedBy, Ending, LimitDecision, Mode, Nanos, NodeId, Outc
 use tollgate_wire::identity::BootId;
 
 use crate::{
-    checker::Tolerances,
+    checker::{Evidence, PendingAdjustment, Removal},
     history::{Amend, Amended, Answer, History, Rollback, Said},
     load::{Answered, FollowUp, LoadSpec},
     rig::Rig,
@@ -106,7 +106,11 @@ pub(super) fn rules(history: &mut History, rig: &Rig, counters: &[(String, Strin
     }
 }
 
-pub(super) fn tolerances(rig: &Rig, counters: &[(String, String)]) -> Tolerances {
+pub(super) fn evidence(
+    rig: &Rig,
+    counters: &[(String, String)],
+    removals: Vec<Removal>,
+) -> Evidence {
     let tolerances = counters.iter().filter_map(|(limit, value)| {
         let capacity = rig.counter(limit, value)?.1.capacity();
         Some((
@@ -114,7 +118,18 @@ pub(super) fn tolerances(rig: &Rig, counters: &[(String, String)]) -> Tolerances
             rig.limit(limit)?.tolerance()?.floor_of(capacity),
         ))
     });
-    tolerances.collect()
+    let pending = rig.pending_adjustments().lock();
+    let pending = pending.iter().filter_map(|(seat, asked)| {
+        Some(PendingAdjustment {
+            entry: NodeId::new(&seat.name())?,
+            asked: (*asked).into(),
+        })
+    });
+    Evidence {
+        tolerances: tolerances.collect(),
+        pending: pending.collect(),
+        removals,
+    }
 }
 
 /// Attributes each admission on credit to the key's owner at the time, because a fault of that node can lose it.

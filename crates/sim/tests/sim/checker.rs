@@ -16,7 +16,7 @@ use tollgate_wire::identity::BootId;
 use tollgate_sim::history::{
     Amend, Amended, Answer, Copied, End, Fault, Held, History, MemberChange, Said, Terms,
 };
-use tollgate_sim::{Violation, check};
+use tollgate_sim::{Evidence, PendingAdjustment, Removal, Violation, check_with};
 
 const TERMS: Terms = Terms {
     deadline: at(50),
@@ -55,13 +55,13 @@ fn slices(limit: u64, millis: u64, oldest: OldestSlice) -> Rule {
 }
 
 /// Builds the history of one key.
-struct Builder(History);
+struct Builder(History, Evidence);
 
 impl Builder {
     fn of(rule: Rule) -> Self {
         let mut history = History::new(TERMS);
         history.rules.insert("k".into(), rule);
-        Self(history)
+        Self(history, Evidence::default())
     }
 
     /// Adds a check that node `decider` admitted at `millis`. The request is 1 ms earlier and the response 1 ms later.
@@ -103,6 +103,23 @@ impl Builder {
             what,
             asked: at(asked),
             answered: Some(at(answered)),
+        });
+        self
+    }
+
+    fn pending(mut self, entry: u64, asked: u64) -> Self {
+        self.1.pending.push(PendingAdjustment {
+            entry: node(entry),
+            asked: at(asked),
+        });
+        self
+    }
+
+    fn removed(mut self, by: u64, member: u64, millis: u64) -> Self {
+        self.1.removals.push(Removal {
+            by: node(by),
+            member: node(member),
+            at: at(millis),
         });
         self
     }
@@ -181,7 +198,7 @@ impl Builder {
     }
 
     fn violations(&self) -> Vec<Violation> {
-        check(&self.0)
+        check_with(&self.0, &self.1)
     }
 
     #[track_caller]
@@ -450,6 +467,20 @@ fn refunds_of_concurrent_owners_may_overlap() {
     };
     history(3_001).passes();
     history(3_002).violates(invented);
+}
+
+#[test]
+fn a_tolerance_raises_the_bound_once_and_again_for_each_fault() {
+    let history = |units| {
+        let mut builder = Builder::of(slices(100, 60_000, OldestSlice::Full));
+        builder.1.tolerances.insert("k".into(), 20);
+        builder.admit(100_000, 100).admit(110_000, units)
+    };
+    history(20).passes();
+    history(21).violates(too_many);
+    history(40).cut(8, 9, 105_000, 105_100).passes();
+    history(41).cut(8, 9, 105_000, 105_100).violates(too_many);
+    history(21).cut(8, 9, 1_000, 1_100).violates(too_many);
 }
 
 #[test]

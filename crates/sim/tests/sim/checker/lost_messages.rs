@@ -67,46 +67,34 @@ fn a_rollback_after_a_reset_may_remove_a_later_charge() {
     reset().admit(3_000, 3).admit(3_500, 2).violates(too_many);
 }
 
-/// The acknowledgement was lost with the connection, so the next owner removes another charge.
 #[test]
-fn two_owners_may_apply_a_refund_if_its_acknowledgement_was_lost() {
-    let history = |answered, next| {
-        let refund = Amended::Refund {
-            units: 2,
-            of: Some(0),
-        };
+fn a_refund_may_apply_twice_only_if_its_entry_node_lost_the_owner() {
+    let refunded = || {
         let history = Builder::of(log(5, 60_000)).admit(1_000, 5);
-        let history = history.held(1, 0, next).held(2, next, 90_000);
-        history.amend(refund, 2_000, answered).answer(9_000, 4, 2)
+        history.held(1, 0, 90_000).refund(0, 2, 2_000)
     };
-    history(8_000, 5_000).cut(1, 2, 1_990, 3_000).passes();
-    history(8_000, 5_000).violates(too_many);
-    history(2_002, 5_000)
-        .cut(1, 2, 1_990, 3_000)
-        .violates(too_many);
-    // A single owner deduplicates the request.
-    history(8_000, 8_001)
-        .cut(1, 2, 1_990, 3_000)
-        .violates(too_many);
-}
-
-#[test]
-fn a_pending_refund_may_be_repeated_only_if_its_owner_was_isolated() {
-    let history = |answered, later| {
-        let refund = Amended::Refund {
-            units: 2,
-            of: Some(0),
-        };
-        let history = Builder::of(log(5, 60_000)).admit(1_000, 5);
-        let history = history.held(1, 0, 90_000);
-        history.amend(refund, 2_000, answered).admit(9_000, later)
-    };
-    history(2_048, 4).cut(1, 2, 1_990, 5_000).passes();
-    history(2_048, 5).cut(1, 2, 1_990, 5_000).violates(too_many);
-    // The owner acknowledged it; the cut was short; the cut was elsewhere.
-    history(2_040, 4).cut(1, 2, 1_990, 5_000).violates(too_many);
-    history(2_048, 4).cut(1, 2, 1_990, 3_000).violates(too_many);
-    history(2_048, 4).cut(3, 2, 1_990, 5_000).violates(too_many);
+    let cut = || refunded().cut(1, 2, 1_990, 5_000);
+    let pending = || cut().pending(2, 2_000);
+    let owner_lost = || pending().removed(2, 1, 4_500);
+    owner_lost().admit(9_000, 4).passes();
+    owner_lost().admit(9_000, 5).violates(too_many);
+    owner_lost().end(1).passes();
+    let deduplicated: [&dyn Fn() -> Builder; 7] = [
+        &pending,
+        // The owner acknowledged the refund, or no message was lost.
+        &|| cut().removed(2, 1, 4_500),
+        &|| refunded().pending(2, 2_000).removed(2, 1, 4_500),
+        // The removal was by another node, of another node, or at another time.
+        &|| pending().removed(3, 1, 4_500),
+        &|| pending().removed(2, 3, 4_500),
+        &|| pending().removed(2, 1, 1_999),
+        &|| pending().removed(2, 1, 8_001),
+    ];
+    for history in deduplicated {
+        history().admit(9_000, 2).passes();
+        history().admit(9_000, 3).violates(too_many);
+        history().end(2).violates(lost);
+    }
 }
 
 /// Another limit refused the check, and the rollback reached an owner that never had the charge.

@@ -2,8 +2,8 @@
 
 use tollgate_limit::DecidedBy;
 
-use super::{BootId, Builder, Copied, Fault, Held, at, check, log, node};
-use tollgate_sim::Violation;
+use super::{BootId, Builder, Copied, Fault, Held, at, log, node};
+use tollgate_sim::{Violation, check};
 
 #[test]
 fn without_a_fault_there_is_one_owner() {

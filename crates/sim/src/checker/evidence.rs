@@ -1,0 +1,32 @@
+//! What the simulator knows about a run beyond its [`History`](crate::history::History).
+
+use std::collections::BTreeMap;
+
+use tollgate_limit::{Nanos, NodeId};
+
+/// Facts that can excuse an excess. Without them, every limit is exact and every adjustment applies once.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default)]
+pub struct Evidence {
+    /// The tolerance of each counter that has one, in units.
+    pub tolerances: BTreeMap<String, u64>,
+    pub pending: Vec<PendingAdjustment>,
+    pub removals: Vec<Removal>,
+}
+
+/// An adjustment that its entry node responded to before an owner had acknowledged it.
+#[doc(hidden)]
+#[derive(Clone, Debug)]
+pub struct PendingAdjustment {
+    pub entry: NodeId,
+    pub asked: Nanos,
+}
+
+/// A boot of `member` has disappeared from the view of the node `by`.
+#[doc(hidden)]
+#[derive(Clone, Debug)]
+pub struct Removal {
+    pub by: NodeId,
+    pub member: NodeId,
+    pub at: Nanos,
+}
