@@ -143,8 +143,12 @@ impl AttributeRules {
         if let Some(method) = first("method") {
             attributes.insert_proxied("method", map_cow(method, headers::method));
         }
+        let is_plain = target.authority.is_none() && path::is_plain(target.path);
         if let Some(raw_target) = raw_target.clone() {
-            let mut path = map_cow(raw_target, |it| self.path_of_target(it));
+            let mut path = map_cow(raw_target, |raw| match is_plain {
+                true => Cow::Borrowed(path::before(raw, '?')),
+                false => self.path_of_target(raw),
+            });
             if declared.decodes_slashes && target.path.contains('%') {
                 path = path::normalize(&path::decode_slashes(target.path))
                     .into_owned()
@@ -157,6 +161,7 @@ impl AttributeRules {
             attributes.insert_proxied("host", map_cow(host, headers::host));
         }
         if !self.raw_path
+            && !is_plain
             && let Some(alternative) = path::alternative(target.path)
         {
             attributes.insert_proxied(AMBIGUOUS_PATH, Cow::Owned(alternative));

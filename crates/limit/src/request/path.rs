@@ -35,8 +35,10 @@ pub(crate) struct Target<'a> {
 
 impl<'a> Target<'a> {
     pub(crate) fn split(target: &'a str) -> Self {
-        let path = before(target, '?');
-        let query = target.split_once('?').map(|(_, query)| before(query, '#'));
+        let (path, query) = match target.split_once('?') {
+            Some((path, query)) => (path, Some(before(query, '#'))),
+            None => (target, None),
+        };
         let absolute = (!path.starts_with('/')).then(|| path.split_once("://"));
         let (authority, path) = match absolute.flatten() {
             Some((scheme, rest)) if !scheme.contains('/') => {
@@ -51,6 +53,15 @@ impl<'a> Target<'a> {
             query,
         }
     }
+}
+
+/// Whether a path is certainly normalised and unambiguous, as most are. One pass here saves a dozen searches.
+pub(crate) fn is_plain(path: &str) -> bool {
+    let is_harmless = |(previous, byte): (u8, u8)| match byte {
+        b'/' | b'.' => previous != b'/',
+        _ => byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_',
+    };
+    path.starts_with('/') && path.bytes().zip(path.bytes().skip(1)).all(is_harmless)
 }
 
 /// Normalises percent-encoding, merges repeated slashes and resolves dot segments.

@@ -242,3 +242,13 @@ proptest! {
         prop_assert_eq!(attribute("path", &[("path", &once)]), once);
     }
 }
+
+proptest::proptest! {
+    #[test]
+    fn a_plain_path_is_normalised_and_unambiguous(text in "/([a/.]|[aZ2_/.-]|[ -~]){0,6}") {
+        if super::path::is_plain(&text) {
+            assert_eq!(super::path::normalize_url_path(&text), text);
+            assert_eq!(super::path::alternative(&text), None);
+        }
+    }
+}
