@@ -1,6 +1,6 @@
 //! The HTTP API: dispatches each request to its handler and counts the response.
 //!
-//! `POST /v1/check` and forward-auth bypass the router for speed.
+//! The routes that decide checks bypass the router for speed, with or without a token.
 //!
 //! Invariants: every response is counted once, and no input, however malformed, causes a 5xx status
 //! unless a check is undecided or the request budget is exhausted (P8).
@@ -22,6 +22,7 @@ mod wait;
 use std::{
     error::Error,
     fmt,
+    future::ready,
     pin::Pin,
     sync::{
         Arc, OnceLock,
@@ -31,7 +32,8 @@ use std::{
 
 use axum::Router;
 use bytes::Bytes;
-use http::{Method, Request, Response, StatusCode, Version, header};
+use futures_util::TryFutureExt as _;
+use http::{Method, Request, Response, StatusCode, Version};
 use http_body_util::BodyExt as _;
 use hyper::{body::Body, service::Service as _};
 use hyper_util::service::TowerToHyperService;
@@ -40,19 +42,20 @@ use tollgate_limit as limit;
 
 #[cfg(test)]
 pub(crate) use self::response::decision::write_limit_members;
-pub use self::{
-    config::{HttpConfig, HttpOptions},
-    server::{Multiplexed, ServeError, serve},
-};
 use self::{
+    auth::Caller,
     request::{BodyLimits, IncomingBody},
     response::{ResponseBody, problem::Problem},
     routes::{
         check::{self, CheckContext},
-        forward_auth, router,
+        check_request, forward_auth, router,
     },
     scope::Scope,
     wait::Waiters,
+};
+pub use self::{
+    config::{HttpConfig, HttpOptions},
+    server::{Multiplexed, ServeError, serve},
 };
 use crate::{
     endpoint::{Endpoint, RequestTally},
@@ -94,8 +97,16 @@ struct Shared<C, O> {
 
 /// How a request is handled. Everything except a check is boxed, to keep the future of a check small.
 enum Dispatch<'h, B> {
-    Check(IncomingBody<B>),
+    Check(limit::CallKind, Caller, IncomingBody<B>),
     Other(Pin<Box<dyn Future<Output = Response<ResponseBody>> + Send + 'h>>),
+}
+
+impl<'h, B> Dispatch<'h, B> {
+    fn boxed(
+        handling: impl Future<Output = Result<Response<ResponseBody>, Problem>> + Send + 'h,
+    ) -> Self {
+        Self::Other(Box::pin(handling.unwrap_or_else(Problem::into_response)))
+    }
 }
 
 impl<C: Checker, O: Operator> Http<C, O> {
@@ -186,37 +197,18 @@ impl<C: Checker, O: Operator> Http<C, O> {
             endpoint != Endpoint::ForwardAuth && request::is_read_before_pacing(request.body());
         // A probe that waited behind a flood would make a busy node look down.
         let waits_for_turn = !reads_first && !endpoint.is_probe();
-        let needs_routing = |name| name == header::ORIGIN || name == unchecked::HEADER;
-        let require_token = self.shared.options.require_token;
-        let dispatch = match (endpoint, request.method()) {
-            // `route` checks tokens and the `Host` of a browser's request, and counts unchecked requests.
-            (Endpoint::Check, &Method::POST)
-                if !require_token && !request.headers().keys().any(needs_routing) =>
-            {
-                Dispatch::Check(IncomingBody::new(request))
-            }
-            (Endpoint::ForwardAuth, _) => {
-                let Shared {
-                    checker, config, ..
-                } = &*self.shared;
-                Dispatch::Other(Box::pin(forward_auth::handle(
-                    &**checker,
-                    config,
-                    require_token.then_some(&self.shared.tokens),
-                    origin.peer,
-                    request,
-                )))
-            }
-            (_, _) => Dispatch::Other(Box::pin(self.route(endpoint, origin, request))),
-        };
+        let dispatch = self.dispatch(endpoint, origin, request);
+        let dispatch = dispatch.unwrap_or_else(|problem| Dispatch::boxed(ready(Err(problem))));
         async move {
             let _in_progress = self.shared.pacer.enter();
             if waits_for_turn {
                 self.shared.pacer.turn().await;
             }
             let response = match dispatch {
-                Dispatch::Check(incoming) => {
-                    let result = self.shared.check(incoming, Scope::ALL).await;
+                Dispatch::Check(call, caller, incoming) => {
+                    let context = self.shared.check_context(caller.scope());
+                    let result =
+                        check::decide(call, &*self.shared.checker, context, incoming).await;
                     result.unwrap_or_else(Problem::into_response)
                 }
                 Dispatch::Other(handling) => handling.await,
@@ -226,32 +218,92 @@ impl<C: Checker, O: Operator> Http<C, O> {
         }
     }
 
-    /// Authorizes a request, and passes it to its handler.
-    async fn route<B>(
+    /// Authorizes a request, and chooses its handler.
+    fn dispatch<B>(
         &self,
         endpoint: Endpoint,
         origin: Origin,
         mut request: Request<B>,
-    ) -> Response<ResponseBody>
+    ) -> Result<Dispatch<'_, B>, Problem>
     where
         B: Body<Data = Bytes> + Send + 'static,
         B::Error: Into<Box<dyn Error + Send + Sync>>,
     {
+        let shared = &*self.shared;
         // A route that the access table lacks is not served.
         if endpoint == Endpoint::Unknown {
-            return routes::unknown_path().into_response();
+            return Err(routes::unknown_path());
         }
-        match auth::authorize(&self.shared, endpoint, origin, &request) {
-            Ok(caller) => request.extensions_mut().insert(caller),
-            Err(problem) => return problem.into_response(),
-        };
-        if endpoint.takes_unchecked_count()
-            && request.method() == Method::POST
+        if endpoint == Endpoint::ForwardAuth {
+            let tokens = shared.options.require_token.then_some(&shared.tokens);
+            let handling = forward_auth::handle(
+                &*shared.checker,
+                &shared.config,
+                tokens,
+                origin.peer,
+                request,
+            );
+            return Ok(Dispatch::Other(Box::pin(handling)));
+        }
+        let caller = auth::authorize(shared, endpoint, origin, &request)?;
+        let is_post = request.method() == Method::POST;
+        if is_post
+            && endpoint.takes_unchecked_count()
             && let Some(count) = unchecked::count(request.headers())
-            && let Some(inspector) = self.shared.operator.inspector()
+            && let Some(inspector) = shared.operator.inspector()
         {
             inspector.count_unchecked(count);
         }
+        Ok(match (endpoint, is_post) {
+            (Endpoint::Check, true) => {
+                Dispatch::Check(limit::CallKind::Check, caller, IncomingBody::new(request))
+            }
+            (Endpoint::Reserve, true) => {
+                let mut incoming = IncomingBody::needing_receipt(request);
+                incoming.options.is_reservation = true;
+                Dispatch::Check(limit::CallKind::Check, caller, incoming)
+            }
+            (Endpoint::Acquire, true) => Dispatch::Check(
+                limit::CallKind::Acquire,
+                caller,
+                IncomingBody::needing_receipt(request),
+            ),
+            (Endpoint::Checks, true) => Dispatch::boxed(check::decide_batch(
+                &*shared.checker,
+                shared.body_limits(),
+                caller,
+                IncomingBody::new(request),
+            )),
+            (Endpoint::CheckRequest, true) => {
+                let reading = check_request::reading(request.headers());
+                Dispatch::boxed(check_request::decide(
+                    shared,
+                    caller,
+                    reading,
+                    IncomingBody::new(request),
+                ))
+            }
+            (
+                Endpoint::Check
+                | Endpoint::Reserve
+                | Endpoint::Acquire
+                | Endpoint::Checks
+                | Endpoint::CheckRequest,
+                false,
+            ) => Dispatch::boxed(ready(Ok(routes::only_post_allowed(request.method())))),
+            (_, _) => {
+                request.extensions_mut().insert(caller);
+                Dispatch::Other(Box::pin(self.route(endpoint, request)))
+            }
+        })
+    }
+
+    /// Passes an authorized request to the router.
+    async fn route<B>(&self, endpoint: Endpoint, request: Request<B>) -> Response<ResponseBody>
+    where
+        B: Body<Data = Bytes> + Send + 'static,
+        B::Error: Into<Box<dyn Error + Send + Sync>>,
+    {
         let failed = || {
             let detail = "failed to build the response";
             Problem::new(StatusCode::INTERNAL_SERVER_ERROR, detail).into_response()
@@ -302,16 +354,6 @@ impl<C: Checker, O> Shared<C, O> {
         self.tally.count(endpoint, status);
         self.protocols
             .count(protocol, 1, endpoint.is_error(status).into());
-    }
-
-    /// Not an `async fn`, whose future would hold a second copy of `incoming`.
-    fn check<'a, B: Body<Data = Bytes>>(
-        &'a self,
-        incoming: IncomingBody<B>,
-        scope: Scope<'a>,
-    ) -> impl Future<Output = Result<Response<ResponseBody>, Problem>> {
-        let context = self.check_context(scope);
-        check::decide(limit::CallKind::Check, &*self.checker, context, incoming)
     }
 }
 

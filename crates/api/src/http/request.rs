@@ -163,6 +163,14 @@ impl<B: Body<Data = Bytes>> IncomingBody<B> {
         }
     }
 
+    /// As [`Self::new`], for a call whose response must have a body, because that holds the receipt.
+    pub(super) fn needing_receipt(request: Request<B>) -> Self {
+        Self {
+            is_minimal: false,
+            ..Self::new(request)
+        }
+    }
+
     /// Reads the whole body.
     pub(super) async fn collect(self, limits: BodyLimits<'_>) -> Result<Bytes, BodyError> {
         if self.is_too_large {

@@ -3,7 +3,7 @@
 mod adjust;
 mod admin;
 pub(super) mod check;
-mod check_request;
+pub(super) mod check_request;
 mod envoy;
 mod explain;
 pub(super) mod forward_auth;
@@ -20,25 +20,21 @@ use axum::{
     response::Response,
     routing::{get, post, put},
 };
-use http::StatusCode;
+use http::{HeaderValue, Method, StatusCode, header};
 
 use super::{
     Shared,
-    response::problem::{Problem, boxed},
+    response::{
+        ResponseBody,
+        problem::{Problem, boxed},
+    },
 };
 use crate::{endpoint::Endpoint, limiter::Checker, operator::Operator};
 
-/// Routes every endpoint except forward-auth. `POST /v1/check` normally bypasses the router, but is
-/// listed so that other methods get 405 instead of 404.
+/// Routes the endpoints that [`Http`](super::Http) does not dispatch itself.
 pub(super) fn router<C: Checker, O: Operator>(shared: &Arc<Shared<C, O>>) -> Router {
     Router::new()
-        .route(Endpoint::Check.path(), post(check::check::<C, O>))
-        .route(Endpoint::Checks.path(), post(check::checks::<C, O>))
         .route(Endpoint::Explain.path(), post(explain::explain::<C, O>))
-        .route(
-            Endpoint::CheckRequest.path(),
-            post(check_request::check_request::<C, O>),
-        )
         .merge(service_routes())
         .route(Endpoint::Cluster.path(), get(admin::cluster::<C, O>))
         .route(Endpoint::Traffic.path(), get(admin::traffic::<C, O>))
@@ -102,11 +98,9 @@ pub(super) fn router<C: Checker, O: Operator>(shared: &Arc<Shared<C, O>>) -> Rou
 /// The endpoints of the role `service`.
 fn service_routes<C: Checker, O: Operator>() -> Router<Arc<Shared<C, O>>> {
     Router::new()
-        .route(Endpoint::Reserve.path(), post(adjust::reserve::<C, O>))
         .route(Endpoint::Settle.path(), post(adjust::settle::<C, O>))
         .route(Endpoint::Refund.path(), post(adjust::refund::<C, O>))
         .route(Endpoint::Report.path(), post(adjust::report::<C, O>))
-        .route(Endpoint::Acquire.path(), post(adjust::acquire::<C, O>))
         .route(Endpoint::Release.path(), post(adjust::release::<C, O>))
         .route(Endpoint::Pause.path(), post(adjust::pause::<C, O>))
 }
@@ -122,7 +116,21 @@ async fn not_found() -> Response {
 
 /// The router adds the `Allow` header.
 async fn method_not_allowed() -> Response {
+    std::future::ready(boxed(wrong_method())).await
+}
+
+pub(super) fn only_post_allowed(method: &Method) -> Response<ResponseBody> {
+    let mut response = wrong_method();
+    response
+        .headers_mut()
+        .insert(header::ALLOW, HeaderValue::from_static("POST"));
+    if method == Method::HEAD {
+        *response.body_mut() = ResponseBody::default();
+    }
+    response
+}
+
+fn wrong_method() -> Response<ResponseBody> {
     let detail = "method not allowed; the `Allow` header lists the supported methods";
-    let problem = Problem::new(StatusCode::METHOD_NOT_ALLOWED, detail);
-    std::future::ready(boxed(problem.into_response())).await
+    Problem::new(StatusCode::METHOD_NOT_ALLOWED, detail).into_response()
 }

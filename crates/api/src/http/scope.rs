@@ -14,8 +14,6 @@ use super::response::problem::Problem;
 pub(crate) struct Scope<'a>(pub(super) Option<&'a BTreeSet<String>>);
 
 impl Scope<'_> {
-    pub(crate) const ALL: Self = Self(None);
-
     pub(crate) const fn is_all(self) -> bool {
         self.0.is_none()
     }

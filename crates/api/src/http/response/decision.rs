@@ -128,12 +128,26 @@ pub(crate) fn respond_to_proxy<C: Checker>(
 /// The response to `POST /v1/check-request`: that of a check, with the policy's statuses.
 pub(crate) fn respond_to_middleware<C: Checker>(
     decision: &Decision,
-    families: HeaderFamilies,
+    policy: &str,
     checker: &C,
-    statuses: RefusalStatus,
+    now: Nanos,
 ) -> Response<ResponseBody> {
-    let (body, now) = (Some(CallKind::Check), checker.now());
-    render(decision, body, families, checker, now, statuses)
+    let statuses = match decision.is_allowed() {
+        true => DEFAULT_STATUSES,
+        false => RefusalStatus {
+            decided: checker.deny_status(policy),
+            undecided: checker.undecided_status(policy),
+        },
+    };
+    let families = checker.headers(policy);
+    render(
+        decision,
+        Some(CallKind::Check),
+        families,
+        checker,
+        now,
+        statuses,
+    )
 }
 
 /// Writes a body if `body_of` is set. It selects the form for a check or an acquire.

@@ -1,5 +1,4 @@
-//! The endpoints that make or use receipts: reserve, settle, refund, report, acquire and release. Pause is
-//! here too.
+//! Settle, refund, report and release, which use receipts, and pause.
 //!
 //! Each can lift or close a limit, so they require the role `service` (P8). A receipt holds the whole charge, so nothing
 //! is looked up here. It is a capability: its holder may redeem it whatever its scope.
@@ -11,9 +10,9 @@ use bytes::BytesMut;
 use futures_util::future::join_all;
 use http::{Request, Response, StatusCode, header};
 use serde_json::json;
-use tollgate_limit::{self as limit, ActionError, AmendedLimit, PauseError};
+use tollgate_limit::{ActionError, AmendedLimit, PauseError};
 
-use super::{check, overrides::json_response};
+use super::overrides::json_response;
 use crate::{
     fault::Fault,
     http::{
@@ -30,24 +29,6 @@ use crate::{
     operator::Operator,
     receipts,
 };
-
-/// `POST /v1/reserve`: a check whose cost is an estimate.
-pub(super) async fn reserve<C: Checker, O: Operator>(
-    State(shared): State<Arc<Shared<C, O>>>,
-    Extension(caller): Extension<Caller>,
-    request: Request<Body>,
-) -> Response<Body> {
-    decide(limit::CallKind::Check, &shared, &caller, request).await
-}
-
-/// `POST /v1/acquire`: a check that also acquires concurrency permits.
-pub(super) async fn acquire<C: Checker, O: Operator>(
-    State(shared): State<Arc<Shared<C, O>>>,
-    Extension(caller): Extension<Caller>,
-    request: Request<Body>,
-) -> Response<Body> {
-    decide(limit::CallKind::Acquire, &shared, &caller, request).await
-}
 
 /// `POST /v1/settle`.
 pub(super) async fn settle<C: Checker, O: Operator>(
@@ -120,22 +101,6 @@ fn pause_problem(error: PauseError) -> Problem {
         PauseError::Unreachable => StatusCode::SERVICE_UNAVAILABLE,
     };
     Problem::new(status, error.to_string())
-}
-
-async fn decide<C: Checker, O: Operator>(
-    call: limit::CallKind,
-    shared: &Shared<C, O>,
-    caller: &Caller,
-    request: Request<Body>,
-) -> Response<Body> {
-    let mut incoming = IncomingBody::new(request);
-    // The caller needs the receipt in the body.
-    incoming.is_minimal = false;
-    incoming.options.is_reservation = call == limit::CallKind::Check;
-    let context = shared.check_context(caller.scope());
-    let result = check::decide(call, &*shared.checker, context, incoming).await;
-    let response = result.unwrap_or_else(Problem::into_response);
-    response.map(Body::new)
 }
 
 async fn adjust<C: Checker, O: Operator>(

@@ -3,12 +3,11 @@
 //! A request reads the clock once, unless it is forwarded, delayed or a long batch. It waits only
 //! for its body, for a peer, and as `?wait=true` or `?max_wait_ms` asks.
 
-use std::{future::ready, pin::Pin, sync::Arc};
+use std::{future::ready, pin::Pin};
 
-use axum::{Extension, extract::State};
 use bytes::{Bytes, BytesMut};
 use futures_util::future::join_all;
-use http::{Request, Response, header};
+use http::{Response, header};
 use hyper::body::Body;
 use tollgate_limit::{CallKind, CheckOptions, Decision, Nanos, TraceContext};
 
@@ -16,7 +15,7 @@ use crate::{
     fault::Fault,
     header_families::HeaderFamilies,
     http::{
-        HttpConfig, Shared,
+        HttpConfig,
         auth::Caller,
         request::{BodyLimits, IncomingBody, Wait, check::CheckRequest, json_body, not_json},
         response::{
@@ -28,7 +27,6 @@ use crate::{
         wait::{Waiters, WaitingCaller},
     },
     limiter::{Checked, Checker},
-    operator::Operator,
     receipts::ReceiptSealer,
 };
 
@@ -46,31 +44,6 @@ const TIME_SLICE: Nanos = Nanos::new(500_000);
 const CHECKS_PER_CLOCK_READ: usize = 8;
 /// The longest body of a check with `max_wait_ms`, which is kept for its retries.
 const MAX_WAITING_BODY: usize = 16 * 1024;
-
-/// `POST /v1/check`, for the router.
-pub(super) async fn check<C: Checker, O: Operator>(
-    State(shared): State<Arc<Shared<C, O>>>,
-    Extension(caller): Extension<Caller>,
-    request: Request<axum::body::Body>,
-) -> axum::response::Response {
-    let result = shared
-        .check(IncomingBody::new(request), caller.scope())
-        .await;
-    let response = result.unwrap_or_else(Problem::into_response);
-    response.map(axum::body::Body::new)
-}
-
-/// `POST /v1/checks`.
-pub(super) async fn checks<C: Checker, O: Operator>(
-    State(shared): State<Arc<Shared<C, O>>>,
-    Extension(caller): Extension<Caller>,
-    request: Request<axum::body::Body>,
-) -> axum::response::Response {
-    let (limits, incoming) = (shared.body_limits(), IncomingBody::new(request));
-    let result = decide_batch(&*shared.checker, limits, caller.scope(), incoming).await;
-    let response = result.unwrap_or_else(Problem::into_response);
-    response.map(axum::body::Body::new)
-}
 
 /// The timeouts and the scope of a check, and the waiters that a waiting check joins.
 #[derive(Clone, Copy)]
@@ -91,18 +64,14 @@ pub(crate) async fn decide<C: Checker, B: Body<Data = Bytes>>(
     let (wait, trace, is_minimal) = (incoming.wait?, incoming.trace, incoming.is_minimal);
     let options = incoming.options;
     let body = json_body(context.body_limits, incoming, EXAMPLE).await?;
-    // Parsing twice keeps scopes out of the path of every other check.
-    if !context.scope.is_all() {
-        require_scope(context.scope, &body)?;
-    }
     if let Wait::Turn(max_wait) = wait {
+        let families = checker.headers(parse_within(context.scope, &body)?.policy());
         if body.len() > MAX_WAITING_BODY {
             return Err(Fault::new("body", "too long for `max_wait_ms`", "at most 16 KiB").into());
         }
         // A copy, so that waiters hold none of the buffers that bodies are read into.
         let check = body.to_vec();
         drop(body);
-        let families = checker.headers(parse(&check)?.policy());
         let attempt = |options| {
             let checked = parse(&check)?.submit(call, checker, (checker.now(), trace), options);
             checked.map_err(|error| Problem::of_check(error, checker))
@@ -116,7 +85,14 @@ pub(crate) async fn decide<C: Checker, B: Body<Data = Bytes>>(
         return Ok(respond(&decision, call, families, checker, now, is_minimal));
     }
     let waits = wait == Wait::Delay;
-    let started = start(call, checker, &body, (waits, trace), is_minimal, options)?;
+    let started = start(
+        call,
+        checker,
+        parse_within(context.scope, &body)?,
+        (waits, trace),
+        is_minimal,
+        options,
+    )?;
     drop(body);
     let (families, mut decision) = match started {
         Started::Now(response) => return Ok(response),
@@ -135,9 +111,11 @@ pub(crate) async fn decide<C: Checker, B: Body<Data = Bytes>>(
     Ok(respond(&decision, call, families, checker, now, is_minimal))
 }
 
-#[inline(never)]
-fn require_scope(scope: Scope<'_>, body: &[u8]) -> Result<(), Problem> {
-    scope.require(parse(body)?.policy())
+#[inline]
+fn parse_within<'a>(scope: Scope<'_>, body: &'a [u8]) -> Result<CheckRequest<'a>, Problem> {
+    let check = parse(body)?;
+    scope.require(check.policy())?;
+    Ok(check)
 }
 
 #[inline]
@@ -154,17 +132,15 @@ enum Started {
     ),
 }
 
-/// Parses and submits a check. Builds the response at once unless the check is forwarded or must be
-/// delayed.
+/// Submits a check. Builds the response at once unless the check is forwarded or must be delayed.
 fn start<C: Checker>(
     call: CallKind,
     checker: &C,
-    body: &[u8],
+    check: CheckRequest<'_>,
     (waits, trace): (bool, Option<TraceContext>),
     is_minimal: bool,
     options: CheckOptions,
 ) -> Result<Started, Problem> {
-    let check = parse(body)?;
     let families = checker.headers(check.policy());
     let now = checker.now();
     let checked = check.submit(call, checker, (now, trace), options);
@@ -181,12 +157,13 @@ fn start<C: Checker>(
 }
 
 /// Handles a batch. The results are in request order.
-async fn decide_batch<C: Checker, B: Body<Data = Bytes>>(
+pub(crate) async fn decide_batch<C: Checker, B: Body<Data = Bytes>>(
     checker: &C,
     limits: BodyLimits<'_>,
-    scope: Scope<'_>,
+    caller: Caller,
     incoming: IncomingBody<B>,
 ) -> Result<Response<ResponseBody>, Problem> {
+    let scope = caller.scope();
     let trace = incoming.trace;
     let body = json_body(limits, incoming, BATCH_EXAMPLE).await?;
     let checks = CheckRequest::read_batch(&body)

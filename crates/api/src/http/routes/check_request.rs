@@ -5,13 +5,20 @@
 //!
 //! Invariant: no value that the end user chooses can cause an error response.
 
-use std::{borrow::Cow, collections::BTreeMap, net::IpAddr, sync::Arc};
+use std::{
+    borrow::Cow,
+    collections::BTreeMap,
+    net::{IpAddr, Ipv4Addr},
+    ops::Deref,
+};
 
-use axum::{Extension, body::Body, extract::State};
-use http::{HeaderValue, Request, Response, StatusCode};
+use bytes::Bytes;
+use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
+use hyper::body::Body;
 use ipnet::IpNet;
 use serde::Deserialize;
 use serde_json::{json, value::RawValue};
+use smallvec::SmallVec;
 use tollgate_limit::{
     AttributeRules, Attributes, CallKind, Cost, MAX_ATTRIBUTES, Mode, Policy, Question, Reading,
     Subject, TraceContext, client_address, header_text, parse_address,
@@ -27,59 +34,48 @@ use crate::{
             json::Value, json_body, not_json,
         },
         response::{
-            WARNING,
-            decision::{RefusalStatus, respond_to_middleware},
-            problem::{PROBLEM_JSON, Problem, boxed},
-            respond,
+            ResponseBody, WARNING,
+            decision::respond_to_middleware,
+            problem::{PROBLEM_JSON, Problem},
         },
     },
     limiter::{Checked, Checker},
-    operator::Operator,
 };
 
 const EXAMPLE: &str =
     "a JSON object such as {\"peer\": \"203.0.113.7\", \"method\": \"GET\", \"target\": \"/\"}";
 /// The request header in which middleware says how its framework reads requests.
-const READING: &str = "tollgate-reading";
+static READING: HeaderName = HeaderName::from_static("tollgate-reading");
 const MAX_TRUSTED_PROXIES: usize = 256;
 const NETWORKS: &str = "up to 256 addresses or networks, such as \"10.0.0.0/8\"";
 
-/// `POST /v1/check-request`.
-pub(super) async fn check_request<C: Checker, O: Operator>(
-    State(shared): State<Arc<Shared<C, O>>>,
-    Extension(caller): Extension<Caller>,
-    request: Request<Body>,
-) -> Response<Body> {
-    let reading = request.headers().get(READING);
-    let reading = reading.map(|it| Reading::parse(&header_text(it.as_bytes())));
-    let result = decide(&shared, &caller, reading, IncomingBody::new(request)).await;
-    result.unwrap_or_else(|problem| boxed(problem.into_response()))
+/// How the caller's framework reads requests, if it says so.
+pub(crate) fn reading(headers: &HeaderMap) -> Option<Reading> {
+    Some(Reading::parse(&header_text(
+        headers.get(&READING)?.as_bytes(),
+    )))
 }
 
-async fn decide<C: Checker, O>(
+pub(in crate::http) async fn decide<C: Checker, O, B: Body<Data = Bytes>>(
     shared: &Shared<C, O>,
-    caller: &Caller,
+    caller: Caller,
     reading: Option<Reading>,
-    incoming: IncomingBody<Body>,
-) -> Result<Response<Body>, Problem> {
-    let (checker, trace) = (&*shared.checker, incoming.trace);
+    incoming: IncomingBody<B>,
+) -> Result<Response<ResponseBody>, Problem> {
+    let checker = &*shared.checker;
+    let trace = incoming.trace;
     let body = json_body(shared.body_limits(), incoming, EXAMPLE).await?;
     let request = DescribedRequest::parse(&body)?;
     let name = request.policy();
     caller.scope().require(name)?;
-    let statuses = RefusalStatus {
-        decided: checker.deny_status(name),
-        undecided: checker.undecided_status(name),
-    };
+    let mut now = checker.now();
     let mut warning = None;
     let checked = if let Some(limit) = request.fields.limit {
         let key = request.inline_key();
         let spec = inline::parse(limit, key.iter().map(|(name, _)| name.to_owned()).collect())?;
         let limit = checker.inline_limit(spec)?;
         let question = request.question(Subject::Inline { limit, key }, trace);
-        checker
-            .check(checker.now(), &question)
-            .map_err(blame_algorithm)
+        checker.check(now, &question).map_err(blame_algorithm)
     } else {
         let policies = checker.policies();
         let policy = policies.policy(name);
@@ -91,23 +87,26 @@ async fn decide<C: Checker, O>(
             warning = unfolded_key_warning(policy, reading, &attributes);
         }
         let question = request.question(Subject::Policy { name, attributes }, trace);
-        checker.check(checker.now(), &question)
+        checker.check(now, &question)
     };
     let decision = match checked {
         Ok(Checked::Now(decision)) => decision,
-        Ok(Checked::Later(decision)) => decision.await,
+        Ok(Checked::Later(decision)) => {
+            let decision = decision.await;
+            now = checker.now();
+            decision
+        }
         Err(error) => {
             return match error.faulty_attribute() {
-                Some(attribute) => Ok(refuse(attribute, statuses.decided)),
+                Some(attribute) => Ok(refuse(attribute, checker.deny_status(name))),
                 None => Err(Problem::of_check(error, checker)),
             };
         }
     };
-    let response = respond_to_middleware(&decision, checker.headers(name), checker, statuses);
-    let mut response = response.map(Body::new);
-    response
-        .headers_mut()
-        .extend(warning.map(|it| (WARNING, it)));
+    let mut response = respond_to_middleware(&decision, name, checker, now);
+    if let Some(warning) = warning {
+        response.headers_mut().insert(WARNING, warning);
+    }
     Ok(response)
 }
 
@@ -133,7 +132,7 @@ fn unfolded_key_warning(
 }
 
 /// Refuses a request for an attribute that the end user omitted or malformed. An error would blame the application.
-fn refuse(attribute: &str, status: StatusCode) -> Response<Body> {
+fn refuse(attribute: &str, status: StatusCode) -> Response<ResponseBody> {
     let body = json!({
         "allowed": false,
         "reason": "invalid_request",
@@ -141,27 +140,45 @@ fn refuse(attribute: &str, status: StatusCode) -> Response<Body> {
         "message": format!("The request lacks a valid {attribute}"),
         "limits": [],
     });
-    respond(status, PROBLEM_JSON, body.to_string())
+    let mut response = Response::new(ResponseBody::new(body.to_string().into()));
+    *response.status_mut() = status;
+    response
+        .headers_mut()
+        .insert(header::CONTENT_TYPE, PROBLEM_JSON);
+    response
+}
+
+/// A JSON string, which is borrowed from the body unless it has escapes.
+#[derive(Debug, Deserialize, PartialEq, Eq, PartialOrd, Ord)]
+#[serde(transparent)]
+struct Text<'a>(#[serde(borrow)] Cow<'a, str>);
+
+impl Deref for Text<'_> {
+    type Target = str;
+
+    fn deref(&self) -> &str {
+        &self.0
+    }
 }
 
 /// The body as it is written.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields, bound = "Value<'a>: Deserialize<'de>")]
 struct Fields<'a> {
-    policy: Option<String>,
+    policy: Option<Text<'a>>,
     #[serde(borrow)]
     limit: Option<&'a RawValue>,
     cost: Option<Value<'a>>,
-    peer: String,
-    method: String,
-    target: String,
+    peer: Text<'a>,
+    method: Text<'a>,
+    target: Text<'a>,
     /// Names and values in turn.
     #[serde(default)]
-    headers: Vec<String>,
+    headers: Vec<Text<'a>>,
     #[serde(default)]
-    trusted_proxies: Vec<String>,
+    trusted_proxies: Vec<Text<'a>>,
     #[serde(default)]
-    attributes: BTreeMap<String, Value<'a>>,
+    attributes: BTreeMap<Text<'a>, Value<'a>>,
 }
 
 /// A validated description of the end user's request.
@@ -171,12 +188,17 @@ struct DescribedRequest<'a> {
     cost: Cost,
     trusted: Vec<IpNet>,
     /// The application's own attributes, which replace derived ones.
-    given: Vec<(String, Cow<'a, str>)>,
+    given: Vec<(Cow<'a, str>, Cow<'a, str>)>,
 }
 
 impl<'a> DescribedRequest<'a> {
     fn parse(body: &'a [u8]) -> Result<Self, Problem> {
-        let mut fields: Fields<'a> = serde_json::from_slice(body).map_err(|error| {
+        // Validating UTF-8 once is faster than validating each string.
+        let parsed = match std::str::from_utf8(body) {
+            Ok(text) => serde_json::from_str(text),
+            Err(_) => serde_json::from_slice(body),
+        };
+        let mut fields: Fields<'a> = parsed.map_err(|error| {
             if !error.is_data() {
                 return not_json(body, &error, EXAMPLE);
             }
@@ -206,7 +228,7 @@ impl<'a> DescribedRequest<'a> {
         let trusted = fields.trusted_proxies.iter().map(|it| network(it));
         let trusted = trusted.collect::<Result<_, _>>()?;
         let mut given = Vec::new();
-        for (name, value) in std::mem::take(&mut fields.attributes) {
+        for (Text(name), value) in std::mem::take(&mut fields.attributes) {
             let value = canonical(value).map_err(|(problem, expected)| {
                 Fault::new(format!("attributes.{name:.64}"), problem, expected)
             })?;
@@ -248,7 +270,7 @@ impl<'a> DescribedRequest<'a> {
     fn inline_key(&self) -> Attributes<'_> {
         let mut key = Attributes::new();
         for (name, value) in self.given.iter().filter(|(_, value)| !value.is_empty()) {
-            key.insert_proxied(name.as_str(), value.as_ref());
+            key.insert_proxied(name.as_ref(), value.as_ref());
         }
         if key.iter().next().is_none() {
             key.insert_proxied("ip", self.ip(&AttributeRules::default()));
@@ -264,7 +286,7 @@ impl<'a> DescribedRequest<'a> {
     ) -> Attributes<'r> {
         policy.offer_names(|| {
             let headers = self.fields.headers.iter().step_by(2).map(|it| &**it);
-            let given = self.given.iter().map(|(name, _)| name.clone());
+            let given = self.given.iter().map(|(name, _)| name.to_string());
             given.chain(super::forward_auth::attribute_names(
                 headers,
                 &self.fields.target,
@@ -276,34 +298,38 @@ impl<'a> DescribedRequest<'a> {
             let is_field = |name: &str| {
                 name == field || (header.is_some() && name.eq_ignore_ascii_case(field))
             };
-            if let Some((_, value)) = self.given.iter().find(|(name, _)| is_field(name)) {
-                return vec![Cow::Borrowed(value.as_ref())];
-            }
-            match field {
-                "ip" => vec![self.ip(rules).into()],
-                "method" => vec![self.fields.method.as_str().into()],
-                "path" => vec![decode(&self.fields.target)],
-                "host" => self.lines("host"),
-                _ => header.map(|name| self.lines(name)).unwrap_or_default(),
-            }
+            let given = self.given.iter().find(|(name, _)| is_field(name));
+            let (single, header) = match (given, field) {
+                (Some((_, value)), _) => (Some(Cow::Borrowed(value.as_ref())), None),
+                (None, "ip") => (Some(self.ip(rules)), None),
+                (None, "method") => (Some(Cow::Borrowed(&*self.fields.method)), None),
+                (None, "path") => (Some(decode(&self.fields.target)), None),
+                (None, "host") => (None, Some("host")),
+                (None, _) => (None, header),
+            };
+            header.map_or_else(|| single.into_iter().collect(), |name| self.lines(name))
         })
     }
 
     /// A peer that is not an address, such as a test client's name, counts as written.
-    fn ip(&self, rules: &AttributeRules) -> String {
-        let Some(peer) = parse_address(&self.fields.peer) else {
-            return self.fields.peer.clone();
+    fn ip(&self, rules: &AttributeRules) -> Cow<'_, str> {
+        let written = &*self.fields.peer;
+        let Some(peer) = parse_address(written) else {
+            return written.into();
         };
         let is_trusted = |address: IpAddr| self.trusted.iter().any(|it| it.contains(&address));
         let header = rules.client_ip_header.as_deref();
         let header = header.unwrap_or("x-forwarded-for");
         let forwarded = is_trusted(peer).then(|| self.lines(header));
-        forwarded
-            .and_then(|lines| client_address(header, lines, is_trusted))
-            .unwrap_or_else(|| peer.to_string())
+        match forwarded.and_then(|lines| client_address(header, lines, is_trusted)) {
+            Some(client) => client.into(),
+            // A bare IPv4 address has only one spelling.
+            None if written.parse::<Ipv4Addr>().is_ok() => written.into(),
+            None => peer.to_string().into(),
+        }
     }
 
-    fn lines(&self, header: &str) -> Vec<Cow<'_, str>> {
+    fn lines(&self, header: &str) -> SmallVec<[Cow<'_, str>; 1]> {
         let (pairs, _) = self.fields.headers.as_chunks();
         pairs
             .iter()
