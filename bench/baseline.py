@@ -1,24 +1,21 @@
 #!/usr/bin/env python3
 """Compares the CPU time per check with a baseline: an earlier binary, or a node without one feature.
 
-Both sides share a CPU and are loaded at the same time, so that changes in the machine's speed affect both. Each round
-starts new processes, because a process keeps a bias of a few percent for its whole life. Requires Linux. Files go to
-TMPDIR.
+It uses the method of paired.py. Requires Linux. Files go to TMPDIR.
 """
 
 import argparse
 import shutil
-import statistics
 import tempfile
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
 import overrides
+import paired
 import servers
 from servers import Cluster, Node
 
@@ -43,27 +40,14 @@ class Comparison:
 
     def report(self, options: argparse.Namespace) -> None:
         for protocol in ("HTTP", "QUIC"):
-            # The sides take turns to start first.
-            orders = [1 if number % 2 else -1 for number in range(options.rounds)]
-            sides = [self.baseline, self.measured]
-            rounds = [self.measure(options, sides[::order], protocol)[::order] for order in orders]
-            ratios = [after / before for before, after in rounds]
-            ratio = statistics.median(ratios)
+            measure = partial(self.nanos_per_check, options.binary, protocol)
+            runs = (*self.runs[:-1], options.seconds or self.runs[-1])
+            result = paired.compare(self.baseline, self.measured, measure, runs, options.rounds)
+            ratio = result.ratio
             verdict = f"; target {self.target}: {'met' if ratio <= self.target else 'missed'}" if self.target else ""
-            print(
-                f"{self.name}, {protocol}: {ratio:.2f} times the baseline of "
-                f"{statistics.median(before for before, _ in rounds):.0f} ns "
-                f"(rounds {min(ratios):.2f} to {max(ratios):.2f}){verdict}"
-            )
+            print(f"{self.name}, {protocol}: {result} times the baseline of {result.baseline_nanos:.0f} ns{verdict}")
 
-    def measure(self, options: argparse.Namespace, sides: list[Side], protocol: str) -> list[float]:
-        with ExitStack() as stack, ThreadPoolExecutor() as pool:
-            clusters = [stack.enter_context(side()) for side in sides]
-            for seconds in (*self.runs[:-1], options.seconds or self.runs[-1]):
-                nanos = list(pool.map(partial(self.nanos_per_check, options.binary, protocol, seconds), clusters))
-            return nanos
-
-    def nanos_per_check(self, binary: str, protocol: str, seconds: int, cluster: Cluster) -> float:
+    def nanos_per_check(self, binary: str, protocol: str, cluster: Cluster, seconds: int) -> float:
         """Loads the first node, and divides the CPU time of all nodes by the checks."""
         node = cluster["nodes"][0]
         target = [f"--to={node['http']}"]
@@ -98,16 +82,8 @@ def compare_refusals(options: argparse.Namespace) -> None:
 
 
 def compare_fair_share(options: argparse.Namespace) -> None:
-    @contextmanager
-    def bucket(setting: str) -> Iterator[Cluster]:
-        with tempfile.NamedTemporaryFile("w", suffix=".toml") as policies:
-            policies.write(SHARED_BUCKET + setting)
-            policies.flush()
-            with servers.dev(options.binary, "--nodes=1", f"--policies={policies.name}") as cluster:
-                yield cluster
-
     # On several nodes, the owner of the only key would differ between the sides.
-    sides = [partial(bucket, setting) for setting in ("", 'fair_by = ["ip"]')]
+    sides = [partial(servers.with_quota, options.binary, 1, text=SHARED_BUCKET + setting) for setting in ("", 'fair_by = ["ip"]')]
     for tenants in (100, 10_000):
         Comparison(f"{tenants} tenants", *sides, FAIR_SHARE_TARGET, tenants).report(options)
 

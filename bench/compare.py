@@ -1,34 +1,45 @@
 #!/usr/bin/env python3
-"""Runs Tollgate, throttlecrab and Redis side by side: CPU per check, throughput, and latency at a fixed rate.
+"""Compares the CPU time per check of Tollgate with throttlecrab and Redis, and of each route with a plain check.
 
-The servers share one CPU and the load generator has another. Each round loads every server in turn with random
-keys that are all admitted. Requires Linux and `.ci/install --benchmarks`.
+Each pair shares one CPU, and the load generators have another. Requires Linux and `.ci/install --benchmarks`.
 """
 
 import argparse
+import json
 import random
 import re
+import secrets
 import shutil
 import socket
+import subprocess
 import tempfile
 import time
-from contextlib import ExitStack
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from dataclasses import dataclass
+from functools import partial
 from os import sched_setaffinity
 from pathlib import Path
-from statistics import median, quantiles
+from statistics import quantiles
 
+import paired
 import servers
 from chart import bar_chart
 
 CONNECTIONS = 32
+KEYS = 100_000
 LIMIT = 10_000_000
-POLICIES = f'[[limit]]\nname = "per-key"\nkey = ["key"]\nlimit = {LIMIT}\nwindow = "1m"\n'
-# Twelve characters, which each load generator replaces with as many digits.
-KEY = "__rand_int__"
+# Each load generator replaces this with an address of the same length.
+KEY = "10.XXX.XXX.XXX"
 WRK_SCRIPT = """
-function init(arguments) template, keys = arguments[1], tonumber(arguments[2]) math.randomseed(arguments[3]) end
-function request() return string.format(template, math.random(keys) - 1) end
+function init(arguments)
+  head, tail, keys = arguments[1], arguments[2], tonumber(arguments[3])
+  math.randomseed(arguments[4])
+end
+function request()
+  local key = math.random(keys) - 1
+  return string.format("%s10.%d.%d.%d%s", head, 100 + key / 10000, 100 + key / 100 % 100, 100 + key % 100, tail)
+end
 """
 # A sliding window of two counters, the previous one weighted by its overlap.
 REDIS_SCRIPT = """
@@ -42,53 +53,86 @@ if used + 1 > limit then return redis.error_reply('refused') end
 if redis.call('INCR', current) == 1 then redis.call('EXPIRE', current, 2 * window) end
 return math.floor(limit - used - 1)
 """
+BROWSER_HEADERS = {
+    "user-agent": "Mozilla/5.0 (X11; Linux x86_64; rv:140.0) Gecko/20100101 Firefox/140.0",
+    "accept": "text/html,application/xhtml+xml,application/xml;q=0.9,*/*;q=0.8",
+    "accept-language": "en-GB,en;q=0.5",
+    "accept-encoding": "gzip, deflate, br, zstd",
+    "referer": "https://shop.example/products",
+    "cookie": "session=4f1c2a9e8b7d4c3fa6e5d0b1c2938475; theme=dark",
+    "sec-fetch-mode": "navigate",
+    "host": "shop.example",
+}
+TARGET = "/products/42?page=2"
+TOKEN = secrets.token_hex(32)
+
+
+def message(line: str, headers: dict[str, str], body: str = "") -> str:
+    return f"{line} HTTP/1.1\r\n" + "".join(f"{name}: {value}\r\n" for name, value in headers.items()) + f"\r\n{body}"
+
+
+def post(path: str, fields: dict[str, object], headers: dict[str, str] | None = None) -> str:
+    body = json.dumps(fields, separators=(",", ":"))
+    usual = {"host": "localhost", "content-type": "application/json", "content-length": str(len(body))}
+    return message(f"POST {path}", usual | (headers or {}), body)
+
+
+check = partial(post, "/v1/check", {"attributes": {"ip": KEY}})
+CHECK_REQUEST = post(
+    "/v1/check-request",
+    {"peer": KEY, "method": "GET", "target": TARGET, "headers": [part for line in BROWSER_HEADERS.items() for part in line]},
+    # As the middleware for Express sends it.
+    {"tollgate-reading": "case=ignore, trailing-slash=ignore, head=get, cookie=first"},
+)
+FORWARD_AUTH = message(
+    "GET /v1/forward-auth/default",
+    BROWSER_HEADERS | {"x-forwarded-for": KEY, "x-forwarded-method": "GET", "x-forwarded-uri": TARGET},
+)
 
 
 @dataclass
 class Server:
-    name: str
     pids: list[int]
     port: int
     request: str
-    keys: int = 100_000
-    cpu: list[float] = field(default_factory=list)
-    rates: list[float] = field(default_factory=list)
-    latencies: list[float] = field(default_factory=list)
+    keys: int = KEYS
+    admits: bool = True
 
-    def saturate(self, folder: Path, seconds: int) -> int:
+    def saturate(self, seconds: int) -> int:
         """Sends as fast as the server responds, and returns the number of checks."""
-        output = servers.load(
-            *("wrk", "-t1", f"-c{CONNECTIONS}", f"-d{seconds}", f"-s{folder}/wrk.lua", f"http://127.0.0.1:{self.port}"),
-            *("--", self.request.replace(KEY, "%012d"), str(self.keys), str(random.getrandbits(30))),
-        )
-        if "Non-2xx" in output or "Socket errors" in output:
-            raise SystemExit(f"{self.name} did not admit every check:\n{output}")
+        with tempfile.NamedTemporaryFile("w", suffix=".lua") as script:
+            script.write(WRK_SCRIPT)
+            script.flush()
+            output = servers.load(
+                *("wrk", "-t1", f"-c{CONNECTIONS}", f"-d{seconds}", f"-s{script.name}", f"http://127.0.0.1:{self.port}"),
+                *("--", *self.request.split(KEY), str(self.keys), str(random.getrandbits(30))),
+            )
+        sample = self.send(0)
+        is_expected = "Non-2xx" not in output if self.admits else b'"allowed":false' in sample
+        if "Socket errors" in output or not is_expected or self.is_admission(sample) != self.admits:
+            raise SystemExit(f"unexpected responses:\n{output}\n{sample!r}")
         return int(re.findall(r"(\d+) requests in", output)[0])
 
     def is_admission(self, response: bytes) -> bool:
-        return response.startswith(b"HTTP/1.1 200") and not re.search(rb'"allowed":false|tollgate-degraded', response)
+        return response.startswith(b"HTTP/1.1 200") and b'"allowed":false' not in response
 
-    def check(self, key: str) -> bytes:
+    def request_for(self, key: int) -> bytes:
+        return self.request.replace(KEY, f"10.{100 + key // 10000}.{100 + key // 100 % 100}.{100 + key % 100}").encode()
+
+    def send(self, key: int) -> bytes:
         with socket.create_connection(("127.0.0.1", self.port)) as connection:
-            connection.sendall(self.request.replace(KEY, key).encode())
+            connection.sendall(self.request_for(key))
             return connection.recv(4096)
 
-    def with_remote_key(self) -> "Server":
-        """Always sends one key that the entry node does not own."""
-        keys = (f"{number:012}" for number in range(1000))
-        self.request = self.request.replace(KEY, next(key for key in keys if b'"node":"n1"' not in self.check(key)))
-        return self
-
-    def measure_cpu(self, folder: Path, seconds: int) -> None:
-        before, start = sum(map(servers.cpu_nanos, self.pids)), time.monotonic()
-        checks = self.saturate(folder, seconds)
-        self.rates.append(checks / (time.monotonic() - start))
+    def nanos_per_check(self, seconds: int) -> float:
+        before = sum(map(servers.cpu_nanos, self.pids))
+        checks = self.saturate(seconds)
         time.sleep(0.3)  # Includes the last replication.
-        self.cpu.append((sum(map(servers.cpu_nanos, self.pids)) - before) / checks / 1e3)
+        return (sum(map(servers.cpu_nanos, self.pids)) - before) / checks
 
-    def measure_latency(self, rate: int) -> None:
-        """Half a second on one connection. A check that is sent late counts from the time when it was due."""
-        requests = [self.request.replace(KEY, f"{random.randrange(self.keys):012}").encode() for _ in range(rate // 2)]
+    def latencies(self, rate: int) -> Iterator[float]:
+        """Half a second on one connection, in microseconds. A check that is sent late counts from when it was due."""
+        requests = [self.request_for(random.randrange(self.keys)) for _ in range(rate // 2)]
         with socket.create_connection(("127.0.0.1", self.port)) as connection:
             due = time.perf_counter() + 0.005
             for request in requests:
@@ -96,95 +140,140 @@ class Server:
                     pass
                 connection.sendall(request)
                 response = connection.recv(4096)
-                self.latencies.append((time.perf_counter() - due) * 1e6)
+                yield (time.perf_counter() - due) * 1e6
                 if not self.is_admission(response):
-                    print(f"warning: {self.name} responded with {response[:400]!r}")
+                    raise SystemExit(f"unexpected response: {response!r}")
                 due += 1 / rate
 
 
 class Redis(Server):
-    def saturate(self, folder: Path, seconds: int) -> int:
-        checks = int(seconds * median(self.rates or [40_000]))
-        options = f"-q -c {CONNECTIONS} -r {self.keys} -n {checks}"
-        servers.redis_client("redis-benchmark", self.port, *options.split(), *self.request.split())
-        return checks
+    def saturate(self, seconds: int) -> int:
+        servers.redis_client("redis-cli", self.port, "CONFIG", "RESETSTAT")
+        # redis-benchmark has no time limit of its own.
+        command = f"timeout {seconds} redis-benchmark -h 127.0.0.1 -p {self.port} -c {CONNECTIONS} -r {self.keys} -n {LIMIT}"
+        arguments = [*command.split(), *self.request.replace(KEY, "__rand_int__").split()]
+        subprocess.run(servers.pinned(servers.CPUS[-1:], *arguments), capture_output=True, check=False)
+        statistics = " ".join(servers.redis_client("redis-cli", self.port, "INFO", "commandstats"))
+        return int(re.findall(r"cmdstat_evalsha:calls=(\d+)\S*failed_calls=0", statistics)[0])
 
     def is_admission(self, response: bytes) -> bool:
         return response.startswith(b":")
 
 
-def post(path: str, body: str, header: str = "") -> str:
-    head = f"POST {path} HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n{header}"
-    return f"{head}Content-Length: {len(body)}\r\n\r\n{body}"
+Side = Callable[[], AbstractContextManager[Server]]
 
 
-def start(stack: ExitStack, folder: Path, options: argparse.Namespace) -> list[Server]:
-    """Starts all servers. The first is the baseline."""
-
-    def tollgate(name: str, binary: str, nodes: int, header: str = "", keys: int = Server.keys, file: str = "policies") -> Server:
-        cluster = stack.enter_context(servers.dev(binary, f"--nodes={nodes}", f"--policies={folder}/{file}.toml"))
-        port = int(cluster["nodes"][0]["http"].rsplit(":")[-1])
-        request = post("/v1/check", f'{{"attributes":{{"key":"{KEY}"}}}}', header)
-        return Server(name, [node["pid"] for node in cluster["nodes"]], port, request, keys)
-
-    (folder / "policies.toml").write_text(POLICIES)
-    (folder / "wrk.lua").write_text(WRK_SCRIPT)
+@contextmanager
+def throttlecrab(limit: int = LIMIT, keys: int = KEYS) -> Iterator[Server]:
     command = ("throttlecrab-server", "--log-level=error", "--http", "--http-host=127.0.0.1", "--http-port")
-    pid, port = stack.enter_context(servers.listening(*command))
-    body = f'{{"key":"{KEY}","max_burst":{LIMIT},"count_per_period":{LIMIT},"period":60}}'
-    if options.tolerance:
-        (folder / "tolerant.toml").write_text(f"{POLICIES}tolerance = 0.05\n")
-        started = [
-            Server("throttlecrab, one key", [pid], port, post("/throttle", body), keys=1),
-            tollgate("One node, one key", options.binary, 1, keys=1),
-            tollgate("Three nodes, one key", options.binary, 3, keys=1).with_remote_key(),
-            tollgate("Three nodes, one key, tolerance", options.binary, 3, keys=1, file="tolerant").with_remote_key(),
-            tollgate("Three nodes, 100,000 keys", options.binary, 3),
-            tollgate("Three nodes, 100,000 keys, tolerance", options.binary, 3, file="tolerant"),
-        ]
+    with servers.listening(*command) as (pid, port):
+        request = post("/throttle", {"key": KEY, "max_burst": limit, "count_per_period": limit, "period": 60})
+        yield Server([pid], port, request, keys, admits=limit == LIMIT)
+
+
+@contextmanager
+def redis() -> Iterator[Server]:
+    with servers.redis() as (pid, port):
+        [script] = servers.redis_client("redis-cli", port, "SCRIPT", "LOAD", REDIS_SCRIPT)
+        yield Redis([pid], port, f"EVALSHA {script} 1 {KEY} {LIMIT} 60\r\n")
+
+
+def policies(limit: int = LIMIT, settings: str = 'window = "1m"') -> str:
+    return f'[[limit]]\nname = "per-key"\nkey = ["ip"]\nlimit = {limit}\n{settings}\n'
+
+
+def first_node(cluster: servers.Cluster, request: str) -> Server:
+    return Server([node["pid"] for node in cluster["nodes"]], int(cluster["nodes"][0]["http"].rsplit(":")[-1]), request)
+
+
+@contextmanager
+def tollgate(binary: str, nodes: int = 1, request: str = check(), keys: int = KEYS, limit: int = LIMIT) -> Iterator[Server]:
+    with servers.with_quota(binary, nodes, text=policies(limit)) as cluster:
+        server = first_node(cluster, request)
+        server.keys = keys
+        server.admits = limit == LIMIT
+        yield server
+
+
+@contextmanager
+def with_tolerance(binary: str) -> Iterator[Server]:
+    with servers.with_quota(binary, 3, text=policies(settings='window = "10s"\ntolerance = 0.05')) as cluster:
+        server = first_node(cluster, check())
         # New keys get credit once the members have been stable for a window.
-        servers.wait_until(lambda: b'"cached"' in started[-1].check(f"{random.getrandbits(48):012x}"))
-        return started
-    started = [
-        Server("throttlecrab", [pid], port, post("/throttle", body)),
-        tollgate("Tollgate", options.binary, 1),
-        tollgate("Tollgate, minimal response", options.binary, 1, header="Prefer: return=minimal\r\n"),
-        tollgate("Tollgate, three nodes", options.binary, 3),
-    ]
-    if options.million:
-        started.append(tollgate("Tollgate, 1,000,000 keys", options.binary, 1, keys=1_000_000))
-    if options.previous:
-        started += [tollgate("Previous", options.previous, 1), tollgate("Previous, three nodes", options.previous, 3)]
-    pid, port = stack.enter_context(servers.redis())
-    [script] = servers.redis_client("redis-cli", port, "SCRIPT", "LOAD", REDIS_SCRIPT)
-    return [*started, Redis("Redis with a script", [pid], port, f"EVALSHA {script} 1 {KEY} {LIMIT} 60\r\n")]
+        new_keys = iter(range(KEYS))
+        servers.wait_until(lambda: re.search(rb'"cached"|"credit"', server.send(next(new_keys))) is not None)
+        yield server
 
 
-def report(measured: list[Server], chart: Path | None) -> None:
-    print("| Server | CPU per check | Ratio (range of rounds) | Checks per second | p50 | p99 |")
-    print("| --- " * 6 + "|")
-    bars = {}
-    for server in measured:
-        ratios = [own / baseline for own, baseline in zip(server.cpu, measured[0].cpu, strict=True)]
-        bars[server.name] = median(ratios)
-        percentiles = quantiles(server.latencies, n=100)
-        print(
-            f"| {server.name} | {median(server.cpu):.1f} µs "
-            f"| {median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f}) "
-            f"| {round(median(server.rates), -3):,.0f} | {percentiles[49]:,.0f} µs | {percentiles[98]:,.0f} µs |"
-        )
-    if chart:
-        chart.write_text(bar_chart("Server CPU per check, relative to throttlecrab (lower is better)", bars))
+@contextmanager
+def with_scoped_token(binary: str) -> Iterator[Server]:
+    with tempfile.TemporaryDirectory() as folder:
+        node = servers.Node(binary, Path(folder))
+        (node.folder / "policies.toml").write_text(policies())
+        (node.folder / "token").write_text(TOKEN)
+        tokens = 'require_token = true\ntoken = [{ name = "shop", file = "token", role = "check", policies = ["default"] }]'
+        node.config.write_text(node.config.read_text().replace("[http]", f"[http]\n{tokens}"))
+        with node.running() as cluster:
+            yield first_node(cluster, check({"authorization": f"Bearer {TOKEN}"}))
+
+
+def comparisons(binary: str) -> dict[str, dict[str, tuple[Side, Side]]]:
+    """The baseline and the measured side of each row, under the baseline's name."""
+    plain = partial(tollgate, binary)
+    flood = {"limit": 2, "keys": 100}
+    return {
+        "throttlecrab": {
+            "Tollgate": (throttlecrab, plain),
+            "Tollgate, minimal response": (throttlecrab, partial(plain, request=check({"prefer": "return=minimal"}))),
+            "Tollgate, refused flood": (partial(throttlecrab, **flood), partial(plain, **flood)),
+            "Tollgate, three nodes": (throttlecrab, partial(plain, 3)),
+            "Tollgate, three with tolerance": (throttlecrab, partial(with_tolerance, binary)),
+            "Redis with a script": (throttlecrab, redis),
+        },
+        "a plain check": {
+            "check-request": (plain, partial(plain, request=CHECK_REQUEST)),
+            "forward-auth": (plain, partial(plain, request=FORWARD_AUTH)),
+            "A scoped token": (plain, partial(with_scoped_token, binary)),
+            "1,000,000 keys": (plain, partial(plain, keys=1_000_000)),
+        },
+    }
+
+
+def report_cpu(options: argparse.Namespace) -> None:
+    for baseline, rows in comparisons(options.binary).items():
+        print(f"\n| Check | CPU relative to {baseline} (range of rounds) | Baseline |\n| --- | --- | --- |")
+        bars = {baseline: 1.0}
+        for name in filter(options.only.search, rows):
+            result = paired.compare(*rows[name], Server.nanos_per_check, (2, options.seconds), options.rounds)
+            print(f"| {name} | {result} | {result.baseline_nanos / 1e3:.1f} µs |", flush=True)
+            bars[name] = result.ratio
+        if options.chart and baseline == "throttlecrab":
+            options.chart.write_text(bar_chart("Server CPU per check, relative to throttlecrab (lower is better)", bars))
+
+
+def report_latency(options: argparse.Namespace) -> None:
+    with ExitStack() as stack:
+        started = {
+            "throttlecrab": stack.enter_context(throttlecrab()),
+            "Tollgate": stack.enter_context(tollgate(options.binary)),
+            "Tollgate, three nodes": stack.enter_context(tollgate(options.binary, 3)),
+            "Redis with a script": stack.enter_context(redis()),
+        }
+        latencies: dict[str, list[float]] = {name: [] for name in started}
+        for name in list(started) * options.rounds:
+            latencies[name].extend(started[name].latencies(options.rate))
+    print("\n| Server | p50 | p99 |\n| --- | --- | --- |")
+    for name, samples in latencies.items():
+        percentiles = quantiles(samples, n=100)
+        print(f"| {name} | {percentiles[49]:,.0f} µs | {percentiles[98]:,.0f} µs |")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
     parser.add_argument("binary", help="path of the tollgate binary")
-    parser.add_argument("--previous", help="path of another tollgate binary to measure beside it")
-    parser.add_argument("--million", action="store_true", help="also measure a node with 1,000,000 keys")
-    parser.add_argument("--tolerance", action="store_true", help="measure a hot key and a limit with a tolerance instead")
-    parser.add_argument("--rounds", type=int, default=21, help="number of runs per server")
-    parser.add_argument("--seconds", type=int, default=1, help="length of each run at full load")
+    parser.add_argument("--only", type=re.compile, default="", help="a pattern that selects rows, or `latency`")
+    parser.add_argument("--rounds", type=int, default=4, help="number of rounds per row")
+    parser.add_argument("--seconds", type=int, default=3, help="length of each round, after its warm-up")
     parser.add_argument("--rate", type=int, default=1000, help="checks per second for the latencies")
     parser.add_argument("--chart", type=Path, help="write the ratios to this SVG file")
     options = parser.parse_args()
@@ -193,17 +282,9 @@ def main() -> None:
             parser.error(f"{program} not found; run .ci/install --benchmarks and add ~/.cache/tollgate-tools/bin to PATH")
     random.seed(1)
     sched_setaffinity(0, servers.CPUS[-1:])
-    with ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        measured = start(stack, folder, options)
-        # Before the full load, whose background work would delay the other servers on the CPU.
-        for server in measured * options.rounds:
-            server.measure_latency(options.rate)
-        for server in measured:
-            server.saturate(folder, max(1, server.keys // 50_000))
-        for server in measured * options.rounds:
-            server.measure_cpu(folder, options.seconds)
-    report(measured, options.chart)
+    report_cpu(options)
+    if options.only.search("latency"):
+        report_latency(options)
 
 
 if __name__ == "__main__":
