@@ -75,3 +75,23 @@ fn express_receives_every_unit_and_notice_over_https() {
         "{printed}"
     );
 }
+
+#[test]
+#[ignore = "needs unshare"]
+fn an_https_webhook_needs_no_ca_store() {
+    let receiver = Receiver::new();
+    let mut dev = start(1, QUOTA, &receiver.settings().replace("http:", "https:"));
+    dev.stop(0);
+    let script =
+        r#"mount -t tmpfs none /etc/ssl && exec "$0" node --until-stdin-ends --config "$1""#;
+    let mut unshare = Command::new(program("unshare"));
+    unshare.args(["--map-root-user", "--mount", "sh", "-c", script]);
+    unshare
+        .env_remove("SSL_CERT_FILE")
+        .env_remove("SSL_CERT_DIR");
+    succeed(
+        unshare
+            .arg(tollgate().get_program())
+            .arg(&dev.nodes[0].config),
+    );
+}

@@ -17,6 +17,7 @@ use crate::{
     pem::Pem,
     raw::{Span, Whole},
     source::{Source, read_text},
+    token_file::TokenFile,
 };
 
 const DISK_MB: RangeInclusive<u64> = 1..=1 << 16;
@@ -190,7 +191,7 @@ fn read_authorities(file: &Path) -> Result<Vec<Certificate>, ConfigError> {
 }
 
 fn read_authorization(file: &Path) -> Result<HeaderValue, ConfigError> {
-    let token = read_text(file)?.trim().to_owned();
+    let token = TokenFile::first_token(file)?;
     let value = HeaderValue::try_from(format!("Bearer {token}")).ok();
     let mut value = value
         .filter(|_| !token.is_empty())
