@@ -180,6 +180,7 @@ fn spare_capacity_is_split_evenly_among_mixed_tenants() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn weights_set_the_shares() {
     let groups = [
         group(1, 5.0),
@@ -194,6 +195,7 @@ fn weights_set_the_shares() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_lone_tenant_gets_the_whole_rate_and_a_light_load_is_admitted() {
     SMALL
         .load(50.0, &[group(1, 5.0)])
@@ -291,13 +293,29 @@ fn reservations_of_model_calls_are_shared() {
         llm_calls(|context, _| context),
     ] {
         let groups = [group(1, 20.0), group(9, 0.05)].map(|group| with_calls(&calls, &group));
-        for bucket in [LARGE, SMALL] {
+        for bucket in [
+            LARGE,
+            Bucket {
+                burst: 300,
+                ..LARGE
+            },
+        ] {
             bucket
                 .scaled_to(&calls)
                 .load(180.0, &groups)
                 .assert_shares(60.0..180.0, &[GREEDY, QUIET]);
         }
     }
+}
+
+/// A bucket may keep a seventh of its `limit` from refunds, which is most of this burst. Only the greedy tenant loses.
+#[test]
+#[ignore = "long tier"]
+fn a_small_bucket_refunds_high_estimates_only_in_part() {
+    let calls = llm_calls(|context, _| context + 1_000);
+    let groups = [group(1, 20.0), group(9, 0.05)].map(|group| with_calls(&calls, &group));
+    let log = SMALL.scaled_to(&calls).load(180.0, &groups);
+    log.assert_shares_and_use(60.0..180.0, &[80.0..110.0, QUIET], 90.0);
 }
 
 /// Injects one fault at the owner, and returns the units that it may add to the bucket's bound.

@@ -79,10 +79,11 @@ fn the_later_end_wins_and_the_counts_stay() {
             }
             assert_paused(rig, limit, &value, rig.network().now() + 5 * SECOND).await;
             sleep(5 * SECOND).await;
-            let after = acquire(&entry, &[(limit, &value)]).await;
+            assert!(acquire(&entry, &[(limit, &value)]).await.is_allowed());
+            sleep(SECOND / 5).await;
             assert_eq!(
-                (after.is_allowed(), after.limits[0].verdict.used),
-                (true, 2),
+                rig.read(ENTRY, limit, &value).await.unwrap().used,
+                2,
                 "{limit}"
             );
         }

@@ -119,6 +119,16 @@ impl Log {
     /// be used was used. A group of over 100 tenants counts as one.
     #[track_caller]
     pub(super) fn assert_shares(&self, period: Range<f64>, expected: &[Range<f64>]) {
+        self.assert_shares_and_use(period, expected, 97.0);
+    }
+
+    #[track_caller]
+    pub(super) fn assert_shares_and_use(
+        &self,
+        period: Range<f64>,
+        expected: &[Range<f64>],
+        min_utilisation: f64,
+    ) {
         let accounts = self.accounts(&period);
         let percent = |accounts: &[Account]| {
             100.0 * accounts.iter().map(|account| account.admitted).sum::<f64>()
@@ -142,7 +152,7 @@ impl Log {
                 "{percents:?} is not in {range:?}"
             );
         }
-        assert!(utilisation >= 97.0, "{utilisation}");
+        assert!(utilisation >= min_utilisation, "{utilisation}");
     }
 
     fn accounts(&self, period: &Range<f64>) -> BTreeMap<(usize, u32), Account> {
