@@ -51,7 +51,7 @@ pub(super) fn refuse_existing(
 /// Removes a file, if it exists.
 pub(super) fn remove(path: &Path) -> Result<(), Failure> {
     match fs::remove_file(path) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
             Err(Failure::Usage(format!("{}: {error}", path.display())))
         }
         Ok(()) | Err(_) => Ok(()),

@@ -88,6 +88,8 @@ async fn the_document_and_the_router_have_the_same_endpoints() {
             | Endpoint::Report
             | Endpoint::Acquire
             | Endpoint::Release
+            | Endpoint::Pause
+            | Endpoint::ClusterTenants
             | Endpoint::Cluster
             | Endpoint::Traffic
             | Endpoint::ClusterTraffic
