@@ -25,7 +25,7 @@ Problems = Iterator[str]
 HOSTS = 2
 READY_WITHIN_SECONDS = 60
 RECOVERED_WITHIN_SECONDS = 45
-SMALL_KEYS_PER_POD = 50_000
+SMALL_KEYS_PER_POD = 40_000
 
 
 def install(release: Release) -> Problems:
