@@ -158,7 +158,9 @@ pub(super) fn changed_value(row: &Value) -> Option<String> {
         let value = value.as_str()?;
         let plain = value.replace(',', ".").to_lowercase();
         let is_converted = plain.contains("e+") || (plain.ends_with('0') && plain.trim_end_matches('0').ends_with('.'));
-        let is_changed = (is_converted && plain.parse::<f64>().is_ok()) || (value.starts_with('\'') && !value.ends_with('\''));
+        let escaped = value.strip_prefix('\'').filter(|rest| !rest.ends_with('\''));
+        let is_changed = (is_converted && plain.parse::<f64>().is_ok())
+            || escaped.is_some_and(|rest| !rest.starts_with(char::is_alphabetic));
         is_changed.then(|| {
             format!("`{name}`: a spreadsheet may have changed this value; it matches only a caller that sends {value:?}")
         })
