@@ -188,7 +188,7 @@ fn a_token_sees_only_its_policies_and_no_credential() {
         &dev,
         "operator",
         "DELETE /v1/keys?domain=shop&entry.a=1",
-        200,
+        204,
     );
     for policy in ["shop", "bank"] {
         let key = format!(r#""policy": "{policy}", "attributes": {{"api_key": "{KEY}"}}"#);

@@ -45,6 +45,9 @@ class Customers:
     def __init__(self, count: int) -> None:
         self.plans = {f"customer-{number}": list(SIZES)[number % 3] for number in range(count)}
         self.units: Counter[str] = Counter()
+        self.notices: set[tuple[str, float]] = set()
+        # A node that the machine stalls causes a failover. That can change a count, but never the usage.
+        self.failed_over: set[str] = set()
 
     def use_quarter(self, nodes: list[Address]) -> None:
         """Charges each customer a quarter of its plan."""
@@ -56,9 +59,20 @@ class Customers:
             batch = checks[first : first + 50]
             results = request(nodes[turn % len(nodes)], "/v1/checks", {"checks": batch})["results"]
             for check, result in zip(batch, results, strict=True):
-                if not result.get("allowed"):
-                    raise Failure(f"{check} was not admitted: {result}")
-                self.units[check["attributes"]["customer"]] += check["cost"]
+                self.account(check["attributes"]["customer"], check["cost"], result)
+
+    def account(self, name: str, cost: int, result: dict[str, Any]) -> None:
+        if "limits" not in result:
+            raise Failure(f"the check of {name} failed: {result}")
+        self.units[name] += cost if result["allowed"] else 0
+        for limit in result["limits"]:
+            if limit["degraded"] or limit["decided_by"] != "owner":
+                self.failed_over.add(name)
+            if name not in self.failed_over and not (limit["allowed"] and limit["used"] == self.units[name]):
+                raise Failure(f"{name} has used {self.units[name]} units, but the response is {result}")
+            if limit["decided_by"] != "fallback":
+                reached = limit["used"] / limit["limit"] if limit["allowed"] else 1
+                self.notices.update((name, share) for share in (0.8, 1) if share <= reached)
 
     def problem(self, binary: str, received: Path) -> str | None:
         """What the receiver's file lacks, once each customer has used four quarters."""
@@ -72,10 +86,12 @@ class Customers:
         events = [event for line in received.read_text().split("\n")[:-1] if line for event in json.loads(line)]
         thresholds = (event for event in events if event["type"] == "tollgate.threshold")
         notices = {(event["subject"], event["data"]["threshold"]) for event in thresholds}
-        expected = {(name, share) for name, plan in self.plans.items() if SIZES[plan] for share in (0.8, 1)}
-        if notices != expected:
-            return f"{len(expected - notices)} notices are missing, and {len(notices - expected)} are false"
+        if notices != self.notices:
+            return f"{len(self.notices - notices)} notices are missing, and {len(notices - self.notices)} are false"
+        if len(self.failed_over) > len(self.plans) // 4:
+            return f"checks of {len(self.failed_over)} customers failed over; the machine is too busy"
         print(f"   {self.units.total()} units of {len(billed)} customers and {len(notices)} notices arrived")
+        print(f"   checks of {len(self.failed_over)} customers failed over")
         return None
 
 

@@ -1,10 +1,13 @@
 //! Invoices from real nodes: plans, billing periods, units without a counter, and crashes.
 
-use std::{collections::BTreeMap, fs, io::Write as _, net::TcpStream, time::Duration};
+use std::{collections::BTreeMap, fs, time::Duration};
 
 use flate2::read::GzDecoder;
+use hyper::client::conn::http2;
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use jiff::Timestamp;
 use serde_json::{Value, json};
+use tokio::{net::TcpStream, runtime::Runtime};
 use tollgate_node::TokioClock;
 
 use super::{
@@ -12,7 +15,7 @@ use super::{
 };
 use crate::{
     harness::{Dev, Node, assert_exit, hold, tollgate, until},
-    listeners::kill,
+    listeners::{config_with, kill},
 };
 
 const PLANS: &str = "[[limit]]\nname = 'quota'\nkey = ['customer']\ncost = 'tokens'\nmeter = true\n\
@@ -68,7 +71,7 @@ fn operate(dev: &Dev, command: &str) -> String {
     )
 }
 
-/// Waits until the first node has saved its usage so far. The second marker's write begins after the first has ended.
+/// Waits until the first node has saved its usage so far. Each marker's write begins after the one before has ended.
 fn until_saved(dev: &Dev) {
     for marker in ["marker-1", "marker-2", "marker-3"] {
         post(
@@ -122,7 +125,9 @@ fn invoices_are_exact_through_an_upgrade_a_renewal_and_a_crash() {
         if reserved["allowed"] == true {
             let actual =
                 json!({"id": reserved["id"], "attributes": {"tokens": prompt + completion}});
-            post(&mut nodes[(number + 1) % 3], "settle", &actual);
+            // Only the node that received a check can settle what its fallback has charged.
+            let other = usize::from(reserved["limits"][0]["decided_by"] != "fallback");
+            post(&mut nodes[(number + other) % 3], "settle", &actual);
             *expected
                 .entry((customer, is_renewed, plan.to_owned()))
                 .or_insert(0) += prompt + completion;
@@ -241,17 +246,36 @@ fn every_admitted_unit_is_recorded_and_settled_once() {
 }
 
 #[test]
-fn a_caller_that_leaves_the_queue_is_not_billed() {
-    let policy = "[[limit]]\nname = 'paced'\nkey = ['customer']\nalgorithm = 'leaky-bucket'\nlimit = 1\nwindow = '4s'\n\
+fn an_http2_caller_that_leaves_the_queue_is_not_billed() {
+    let policy = "[[limit]]\nname = 'paced'\nkey = ['customer']\nalgorithm = 'leaky-bucket'\nlimit = 1\nwindow = '20s'\n\
                   queue = 9\nmeter = true";
-    let dev = start(1, policy, &format!("{FILE}usage_interval = '1s'"));
+    let mut dev = start(1, policy, &format!("{FILE}usage_interval = '1s'"));
+    dev.stop(0);
+    fs::write(
+        &dev.nodes[0].config,
+        config_with(&dev, "http.max_wait_ms = 30000"),
+    )
+    .unwrap();
+    restart(&mut dev, 0);
     let mut expected = json!({});
-    for query in ["wait=true", "max_wait_ms=5000"] {
+    for query in ["wait=true", "max_wait_ms=30000"] {
         charge(&mut dev.node(0), [query], 1);
         let body = json!({"attributes": {"customer": query}}).to_string();
-        let mut caller =
-            TcpStream::connect(dev.nodes[0].http.trim_start_matches("http://")).unwrap();
-        write!(caller, "POST /v1/check?{query} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {}\r\n\r\n{body}", body.len()).unwrap();
+        let request = http::Request::post(format!("{}/v1/check?{query}", dev.nodes[0].http))
+            .body(body)
+            .unwrap();
+        // Dropping it closes the connection.
+        let caller = Runtime::new().unwrap();
+        caller.spawn(async move {
+            let stream = TcpStream::connect(request.uri().authority().unwrap().to_string())
+                .await
+                .unwrap();
+            let (mut sender, connection) =
+                http2::handshake(TokioExecutor::new(), TokioIo::new(stream))
+                    .await
+                    .unwrap();
+            tokio::join!(sender.send_request(request), connection)
+        });
         until("the caller waits", WITHIN, || {
             (totals(&report(&dev))[query][0] == 2).then_some(())
         });
