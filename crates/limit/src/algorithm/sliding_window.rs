@@ -6,7 +6,7 @@
 //! Each count is an `i64`, stored in a `u64`.
 //!
 //! Invariants:
-//! - A refusal or a peek (a check that only reads) writes nothing. This is P4 in `docs/guide/guarantees.md`.
+//! - A refusal or a peek (a check that only reads) writes nothing. This is P4 in `docs/reference/guarantees.md`.
 //! - The state records usage, not the remaining capacity, so it stays valid if the limit changes.
 //! - Usage only falls between charges, so the first instant at which a cost fits has a closed form in each slice.
 //! - A negative count (another node's refund, replicated before its charge) weighs zero and awaits that charge.
