@@ -45,6 +45,7 @@ mod policy_folder;
 mod policy_forms;
 mod programs;
 mod readme;
+mod reference_tables;
 mod refusals;
 mod reload;
 mod request_budget;
