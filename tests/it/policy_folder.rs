@@ -197,12 +197,13 @@ fn expect_names_the_members_and_policies_that_differ() {
 }
 
 #[test]
-fn an_empty_file_is_rejected_and_skipped_ones_cause_warnings() {
+fn placeholders_and_skipped_files_cause_only_warnings() {
     let source = teams(1);
     let (mut cluster, path) = (start(1, &source), source.path());
     write(path, "empty", "# x");
     let warning = "empty.toml: cannot be read: it has no limits";
-    assert_exit(path, "policies check .", 2, warning);
+    assert_exit(path, "policies check .", 0, warning);
+    assert_exit(path, "policies check --strict .", 2, warning);
     restart_with(&mut cluster, &format!("policies = {path:?}"));
     cluster.until_logged(0, warning, 1);
 
@@ -212,9 +213,9 @@ fn an_empty_file_is_rejected_and_skipped_ones_cause_warnings() {
         "status --to {} --expect . --wait 60s",
         cluster.nodes[0].http
     );
-    assert_exit(path, &expect, 2, warning);
-    fs::remove_file(path.join("empty.toml")).unwrap();
-    for warning in ["warning: ./sub", "warning: ./shop.tml"] {
+    let unknown = cluster.node(0).get("/v1/forward-auth/unknown").unwrap();
+    assert_eq!(unknown.status, 404);
+    for warning in [warning, "warning: ./sub", "warning: ./shop.tml"] {
         assert_exit(path, &expect, 0, warning);
     }
 }

@@ -42,11 +42,12 @@ fn nodes_with_and_without_a_copy_start_beside_a_broken_and_an_emptied_file() {
         ("check?max_wait_ms=9", plain, 503),
         ("reserve", plain, 503),
         ("acquire", plain, 503),
+        ("pause", r#"{"policy": "t7", "for_ms": 9}"#, 503),
         ("refund", plain, 503),
         ("checks", r#"{"checks": [{"policy": "t7"}]}"#, 200),
         (
             "check-request",
-            r#"{"policy": "t7", "method": "GET", "target": "/"}"#,
+            r#"{"policy": "t7", "peer": "192.0.2.1", "method": "GET", "target": "/"}"#,
             503,
         ),
         ("forward-auth/t7", "", 503),

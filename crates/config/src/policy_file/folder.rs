@@ -64,6 +64,7 @@ impl PolicyFolder {
         let rejected = texts.files.iter().filter_map(|(path, text)| {
             let error = errors.remove(path)?;
             let last_good = self.files.get(path);
+            let last_good = last_good.filter(|file| !file.policies.is_empty());
             let text = text.as_ref().map_or("", |text| text.0.text());
             Some(RejectedFile {
                 path: path.clone(),
@@ -105,7 +106,10 @@ impl PolicyFolder {
         for (path, reason) in &texts.skipped {
             settings.warnings.push(unreadable(path, *reason));
         }
-        for file in self.files.values() {
+        for (path, file) in &self.files {
+            if file.policies.is_empty() {
+                settings.warnings.push(unreadable(path, NO_LIMITS));
+            }
             settings.extend(file.text.add_to(&mut policies, hash_key, |_| true)?);
         }
         for (file, names) in &self.retained {
@@ -130,7 +134,16 @@ impl PolicyFolder {
             return Ok(Arc::clone(unchanged));
         }
         let file = ValidFile::new(text)?;
-        if file.policies.is_empty() {
+        // A file with only comments is a placeholder. A blank one may have been truncated before this node saw it.
+        let is_blank = file
+            .text
+            .0
+            .text()
+            .trim_start_matches('\u{feff}')
+            .trim()
+            .is_empty();
+        let had_limits = previous.is_some_and(|previous| !previous.policies.is_empty());
+        if file.policies.is_empty() && (is_blank || had_limits) {
             return Err(unreadable(path, NO_LIMITS));
         }
         Ok(Arc::new(file))

@@ -80,7 +80,8 @@ pub(super) async fn pause<C: Checker, O: Operator>(
             .map_err(|error| request::not_json(&body, &error, EXAMPLE))??;
         caller.scope().require(pause.check.policy())?;
         let length = pause.length;
-        let keys = pause.keys(&*shared.checker)??;
+        let keys = pause.keys(&*shared.checker);
+        let keys = keys.map_err(|error| Problem::of_check(error, &*shared.checker))??;
         let pausing: Vec<_> = keys
             .iter()
             .map(|(_, key)| shared.checker.pause(*key, length))
