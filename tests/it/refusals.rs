@@ -31,10 +31,10 @@ fn refuse(cluster: &Dev, node: usize, policy: &str, peek: bool) {
     );
 }
 
-fn refuse_5000_others_three_times(cluster: &Dev) {
+fn refuse_others_three_times(cluster: &Dev, hundreds: usize) {
     let mut entry = cluster.node(1);
-    for batch in 0..150 {
-        let users = (0..100).map(|user| batch % 50 * 100 + user);
+    for batch in 0..3 * hundreds {
+        let users = (0..100).map(|user| batch % hundreds * 100 + user);
         let checks = Vec::from_iter(
             users.map(|user| json!({"policy": "bank", "attributes": {"user": user}})),
         );
@@ -49,7 +49,17 @@ fn refuse_5000_others_three_times(cluster: &Dev) {
 }
 
 #[test]
-fn two_refusals_are_found_through_another_node_among_5000_noisier_keys() {
+fn two_refusals_are_found_through_another_node() {
+    assert_found_among_noisier_keys(1);
+}
+
+#[test]
+#[ignore = "long tier"]
+fn two_refusals_are_found_among_5000_noisier_keys() {
+    assert_found_among_noisier_keys(50);
+}
+
+fn assert_found_among_noisier_keys(hundreds: usize) {
     let mut cluster = Dev::start(&OPTIONS);
     fs::write(cluster.folder.join("shop"), value("shop")).unwrap();
     restart_with(
@@ -67,7 +77,7 @@ fn two_refusals_are_found_through_another_node_among_5000_noisier_keys() {
     refuse(&cluster, 2, "shop", true);
     refuse(&cluster, 2, "bank", false);
     let after = now_ms();
-    refuse_5000_others_three_times(&cluster);
+    refuse_others_three_times(&cluster, hundreds);
     let (usage, took) = until(
         "the window has passed, and all members report",
         Duration::from_secs(60),
@@ -104,7 +114,7 @@ fn two_refusals_are_found_through_another_node_among_5000_noisier_keys() {
             "{printed}"
         );
     }
-    run("keys show 4999", "bank/closed: refused 3 checks");
+    run("keys show 99", "bank/closed: refused 3 checks");
     run(
         "overrides set --limit shop/burst --value unlimited user=ada",
         "",

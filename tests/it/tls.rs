@@ -74,12 +74,7 @@ fn commands_that_call_a_node(command: &clap::Command) -> usize {
         .get_subcommands()
         .map(commands_that_call_a_node)
         .sum();
-    below
-        + usize::from(
-            command
-                .get_arguments()
-                .any(|it| it.get_long() == Some("to")),
-        )
+    below + usize::from(command.get_arguments().any(|it| it.get_id() == "to"))
 }
 
 #[test]
@@ -154,7 +149,7 @@ fn assert_connection_flags(command: &clap::Command) {
             .get_arguments()
             .find(|flag| flag.get_long() == Some(long))
     };
-    if flag("to").is_some() {
+    if flag("to").is_some_and(|flag| flag.get_id() == "to") {
         for long in ["to", "token-file", "ca-file", "cert-file", "key-file"] {
             let help = flag(long).and_then(clap::Arg::get_help);
             assert!(

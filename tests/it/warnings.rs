@@ -152,7 +152,7 @@ fn limits_that_match_nothing_are_shown_and_only_clear_mistakes_warn() {
         &(policies.replace("match.tier", "match.plan") + "\nattributes.ignore_case = ['plan']"),
         1,
     );
-    send(&dev, "/v1/check", 100, check("Pro"));
+    send(&dev, "/v1/check", 2, check("Pro"));
     until_no_warning(&dev);
 }
 

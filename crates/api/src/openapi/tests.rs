@@ -136,7 +136,7 @@ const CHECK: &str = "{\"policy\": \"api\", \"attributes\": {\"api_key\": \"k\", 
 const CHECKS: [&str; 3] = [
     CHECK,
     "{\"attributes\": {}, \"cost\": 9007199254740992, \"peek\": true}",
-    "{\"limit\": {\"name\": \"l\", \"limit\": 5, \"window\": \"1m\"}, \"key\": {\"a\": 1}}",
+    "{\"limit\": {\"name\": \"l\", \"limit\": 5, \"window\": \"1m\"}, \"key\": {\"a\": 1}, \"ttl_ms\": 9000}",
 ];
 
 /// Inline limits that together use every field.

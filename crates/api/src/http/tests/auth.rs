@@ -183,8 +183,8 @@ fn with_service_token(config: HttpConfig) -> Tester {
 
 #[tokio::test]
 async fn the_service_token_opens_only_adjustments_and_permits() {
-    const OPEN: [&str; 6] = [
-        "reserve", "settle", "refund", "report", "acquire", "release",
+    const OPEN: [&str; 7] = [
+        "pause", "reserve", "settle", "refund", "report", "acquire", "release",
     ];
     let is_open = |path: &str| OPEN.iter().any(|name| path.ends_with(name));
     let bearer = format!("Bearer {SERVICE_TOKEN}");
