@@ -31,6 +31,7 @@ mod algorithm;
 mod calendar;
 mod compat;
 mod counter;
+mod decided_usage;
 mod decision;
 mod delay_cap;
 mod direct_counter;
@@ -96,8 +97,8 @@ pub use self::{
 #[doc(hidden)]
 pub use self::{
     decision::RefusalCause,
-    policy::{FairShare, MeteredCheck, Usage, UsageItem, share::Share},
-    receipt::{MAX_RECEIPT_TTL, ReceiptTerms},
+    policy::{FairShare, MeteredCheck, Usage, share::Share},
+    receipt::{MAX_RECEIPT_TTL, ReceiptTerms, UsageItem},
     store::{MAX_PAUSE, PauseError},
     tenant::{Tenant, TenantShare, Tenants, UseCorrection},
 };

@@ -30,10 +30,11 @@ use std::{
 use smallvec::SmallVec;
 
 use self::address_sample::AddressSampler;
+pub(crate) use self::limit::period_at;
 pub use self::{
     address_sample::RecentAddresses,
     condition::{Pattern, parse_network},
-    limit::{CounterSelection, FairShare, Limit, LimitDescription, MeteredCheck, Usage, UsageItem},
+    limit::{CounterSelection, FairShare, Limit, LimitDescription, MeteredCheck, Usage},
     match_recorder::{MatchReport, MiscasedTier},
     matcher::{CallKind, Mismatch, MismatchCause},
     route::route_parameters,

@@ -3,18 +3,18 @@
 //! A receipt is sealed with the cluster's key and returned in the response's `id` field, so any node can act on it
 //! without having remembered the check. It is valid while a charge may still count, for at most one hour.
 
+mod usage_item;
+
 use std::sync::Arc;
 
 use smallvec::SmallVec;
 use thiserror::Error;
 
+pub use self::usage_item::UsageItem;
 use crate::{
     decision::{CheckId, Decision, LimitDecision, NodeId},
     key::KeyHash,
-    policy::{
-        UsageItem,
-        spec::{CostSource, Counted},
-    },
+    policy::spec::{CostSource, Counted},
     rule::{Algorithm, Rule},
     tenant::Tenant,
     units::{Cost, Nanos},

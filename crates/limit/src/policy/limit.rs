@@ -20,6 +20,7 @@ mod refusal_ban;
 
 use std::{borrow::Cow, sync::Arc};
 
+pub(crate) use self::metering::period_at;
 use self::{
     check_terms::CheckTerms,
     key_builder::{KeySettings, LimitIdentity, Origin},
@@ -31,7 +32,7 @@ use self::{
 pub use self::{
     fair_share::FairShare,
     inspection::LimitDescription,
-    metering::{MeteredCheck, Usage, UsageItem},
+    metering::{MeteredCheck, Usage},
 };
 pub(super) use self::{
     key_builder::{KeyBuilder, PartialKey},
@@ -73,7 +74,7 @@ pub struct Limit {
     /// Set only in a copy for one metered check.
     usage: Option<Usage>,
     /// False in a copy that only carries the usage of an unlimited tier.
-    is_listed: bool,
+    pub(crate) is_listed: bool,
 }
 
 /// The parts of a limit that no override changes. Sharing them makes a copy cheap.

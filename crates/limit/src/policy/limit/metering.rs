@@ -7,10 +7,8 @@ use std::sync::Arc;
 
 use super::Limit;
 use crate::{
-    Action, ActionError, Algorithm, AppliedLimit, Attributes, CallKind, ChargedAt, Cost,
-    CostSource, Counted, DecidedBy, Decision, Ending, Enforcement, KeyHash, LimitDecision,
-    LimitNumber, LimitOptions, LimitSpec, Nanos, NodeId, Policy, ReceiptItem, Rule, TierNumber,
-    Verdict,
+    Algorithm, AppliedLimit, Attributes, CallKind, Cost, KeyHash, LimitNumber, LimitOptions,
+    LimitSpec, Nanos, Policy, Rule, TierNumber,
     policy::{
         attribute_reader::AttributeReader,
         cost_terms::MissingCost,
@@ -21,8 +19,6 @@ use crate::{
 
 /// A shorter fixed window is not a billing period. Its records would be too many.
 const MIN_PERIOD: Nanos = Nanos::from_millis(3_600_000);
-/// The most that an owner's clock is taken to lag.
-const MAX_SKEW_MS: u64 = 60_000;
 /// The most bytes of a subject or a tier's name, which receipts carry.
 const MAX_NAME_BYTES: usize = 128;
 
@@ -39,16 +35,6 @@ pub struct Usage {
     pub cost: Cost,
     /// Whether the cost is charged to a counter.
     pub is_counted: bool,
-}
-
-/// A [`Usage`] in a receipt.
-#[doc(hidden)]
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct UsageItem {
-    pub limit: String,
-    pub cost_source: CostSource,
-    pub counted: Counted,
-    pub usage: Usage,
 }
 
 /// The parts of a limit that only `meter` needs.
@@ -136,7 +122,7 @@ impl Limit {
     }
 
     /// The limit's cost for a check that no counter has priced. `None`, tallied as skipped, if it is missing or invalid.
-    fn uncounted_cost(&self, check: &MeteredCheck<'_, '_>) -> Option<Cost> {
+    pub(crate) fn uncounted_cost(&self, check: &MeteredCheck<'_, '_>) -> Option<Cost> {
         let Some(terms) = &self.shared.cost_terms else {
             return Some(check.cost);
         };
@@ -164,32 +150,6 @@ pub struct MeteredCheck<'a, 'v> {
 }
 
 impl MeteredCheck<'_, '_> {
-    /// The usage on a limit that has decided. A refusal costs nothing.
-    #[must_use]
-    #[inline]
-    pub fn usage_of(&self, decided: &LimitDecision) -> Usage {
-        let is_charged = decided.charged > Cost::ZERO;
-        let is_counted = decided.refuses() || ChargedAt::of(decided).is_some();
-        // At a boundary, the owner's clock decides the period.
-        let unix = match is_charged && decided.decided_by == DecidedBy::Owner {
-            true => Nanos::new(decided.verdict.charged_slice),
-            false => self.unix,
-        };
-        let cost = match is_counted {
-            true => decided.charged,
-            false => decided.limit.uncounted_cost(self).unwrap_or(Cost::ZERO),
-        };
-        // After an edit of `starts`, the counter's window may have begun in a period that is long over.
-        let period = period_at(&decided.rule, unix)
-            .filter(|[_, end]| self.unix.ceil_millis() < end.saturating_add(MAX_SKEW_MS))
-            .or_else(|| period_at(&decided.rule, self.unix));
-        Usage {
-            period,
-            is_counted,
-            ..self.uncounted(&decided.limit, decided.key, cost)
-        }
-    }
-
     /// The usage on a limit that was selected.
     #[must_use]
     pub fn usage_of_applied(&self, applied: &AppliedLimit, is_counted: bool) -> Usage {
@@ -230,7 +190,7 @@ impl MeteredCheck<'_, '_> {
         })
     }
 
-    fn uncounted(&self, limit: &Limit, key: KeyHash, cost: Cost) -> Usage {
+    pub(crate) fn uncounted(&self, limit: &Limit, key: KeyHash, cost: Cost) -> Usage {
         let metering = limit.shared.metering.as_ref();
         Usage {
             key,
@@ -243,50 +203,9 @@ impl MeteredCheck<'_, '_> {
     }
 }
 
-#[doc(hidden)]
-impl LimitDecision {
-    /// Has the receipt carry `usage`.
-    #[inline]
-    pub fn attach_usage(&mut self, usage: Usage) {
-        self.limit = Arc::new(self.limit.with_usage(self.rule, usage));
-    }
-}
-
-#[doc(hidden)]
-impl Decision {
-    /// Has the receipt carry the usage of an unlimited tier.
-    pub fn attach_unlisted_usage(&mut self, applied: &AppliedLimit, usage: Usage, node: NodeId) {
-        let rule = Rule {
-            enforcement: Enforcement::Shadow,
-            ..applied.rule
-        };
-        let limit = Limit {
-            is_listed: false,
-            ..applied.limit.with_usage(rule, usage)
-        };
-        self.limits.push(LimitDecision {
-            limit: Arc::new(limit),
-            key: applied.key,
-            rule,
-            charged: Cost::ZERO,
-            verdict: Verdict::UNCOUNTED,
-            decided_by: DecidedBy::Switch,
-            node,
-            boot: self.id.boot,
-            degraded: false,
-        });
-    }
-
-    /// The limits that a response lists.
-    #[inline]
-    pub fn listed(&self) -> impl Iterator<Item = &LimitDecision> {
-        self.limits.iter().filter(|decided| decided.limit.is_listed)
-    }
-}
-
 impl Limit {
     #[inline]
-    fn with_usage(&self, rule: Rule, usage: Usage) -> Self {
+    pub(crate) fn with_usage(&self, rule: Rule, usage: Usage) -> Self {
         Self {
             usage: Some(usage),
             ..self.copy_for_check(rule)
@@ -294,57 +213,8 @@ impl Limit {
     }
 }
 
-impl UsageItem {
-    /// The usage that a decision carries.
-    pub fn all_of(decision: &Decision) -> impl Iterator<Item = Self> {
-        decision
-            .limits
-            .iter()
-            .filter_map(|LimitDecision { limit, .. }| {
-                Some(Self {
-                    usage: limit.usage.clone()?,
-                    limit: limit.name().to_owned(),
-                    cost_source: limit.cost.clone(),
-                    counted: limit.counted,
-                })
-            })
-    }
-
-    /// What a charge alone tells, in a receipt that was made at `unix`.
-    #[must_use]
-    pub fn of_charge(item: &ReceiptItem, unix: Nanos) -> Self {
-        Self {
-            limit: item.limit.clone(),
-            cost_source: item.cost_source.clone(),
-            counted: item.counted,
-            usage: Usage {
-                key: item.charge.key,
-                subject: String::new(),
-                tier: None,
-                period: period_at(&item.charge.rule, unix),
-                cost: item.charge.cost,
-                is_counted: true,
-            },
-        }
-    }
-
-    /// The cost after an action; `None` if the action does not concern this limit.
-    ///
-    /// # Errors
-    /// If a settlement gives only some terms of a sum.
-    pub fn cost_after(&self, action: &Action) -> Result<Option<Cost>, ActionError> {
-        Ok(match action {
-            Action::Release => None,
-            Action::Refund => Some(Cost::ZERO).filter(|_| self.usage.cost > Cost::ZERO),
-            Action::Settle(costs) => costs.cost_of(&self.cost_source)?,
-            Action::Report(_) if self.counted == Counted::Requests => None,
-            Action::Report(Ending::Success) => Some(Cost::ZERO),
-            Action::Report(Ending::Failure) => Some(self.usage.cost),
-        })
-    }
-}
-
-fn period_at(rule: &Rule, unix: Nanos) -> Option<[u64; 2]> {
+/// The billing period of a rule, if it has one.
+pub(crate) fn period_at(rule: &Rule, unix: Nanos) -> Option<[u64; 2]> {
     let Algorithm::FixedWindow(window) = &rule.algorithm else {
         return None;
     };
