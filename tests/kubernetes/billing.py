@@ -209,6 +209,7 @@ def on_local_nodes(binary: str, folder: Path, customers: Customers) -> str | Non
             (folder / f"n{number}.toml").write_text(
                 f'node_id = "n{number}"\ndata_dir = "n{number}"\nsecret_file = "secret"\nseeds = {seeds}\n'
                 f'http.listen = "{host}:{port}"\nquic.listen = "{seeds[number]}"\nlog.level = "error"\n'
+                'persistence.interval = "1s"\n'
                 f'events.webhook_secret_file = "webhook.secret"\n{settings.replace("/etc/tollgate/events/", "")}'
             )
         nodes = [start(number) for number in range(NODES)]
