@@ -47,7 +47,15 @@ struct Reported(HashMap<(KeyHash, Topic), u64>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Topic {
-    Threshold { share: Share, size: u64 },
+    Threshold {
+        share: Share,
+        size: u64,
+    },
+    /// A threshold that a refusal has reported before the key reached it.
+    CutOff {
+        share: Share,
+        size: u64,
+    },
     Ban,
     DroppedBan,
     Confirmation,
@@ -77,8 +85,11 @@ impl Notices {
             shard.lock().ban(unix_ms, decided, publish);
         } else if size > 0 && !matches!(decided.decided_by, DecidedBy::Fallback | DecidedBy::Switch)
         {
-            // With costs above 1, a key can be cut off below any threshold.
-            let is_cut_off = !decided.verdict.is_allowed();
+            // With costs above 1, a key can be cut off below any threshold. A cost that never fits says nothing.
+            let is_cut_off = !matches!(
+                decided.verdict.outcome,
+                Outcome::Allow | Outcome::Refuse(Reason::CostExceedsLimit)
+            );
             let shares = decided.limit.notify_at().iter();
             for share in shares.take_while(|share| is_cut_off || share.is_reached(used, size)) {
                 shard
@@ -121,8 +132,13 @@ impl Reported {
         publish: impl Fn(Notice) -> Queued,
     ) {
         let size = decided.rule.capacity();
-        let subject = (decided.key, Topic::Threshold { share, size });
-        if self.has(unix_ms, subject) {
+        let reached = (decided.key, Topic::Threshold { share, size });
+        // An early notice must not suppress that of the real crossing.
+        let (subject, suffix) = match share.is_reached(used, size) {
+            true => (reached, ""),
+            false => ((decided.key, Topic::CutOff { share, size }), "-refused"),
+        };
+        if self.has(unix_ms, subject) || self.has(unix_ms, reached) {
             return;
         }
         let end = period_end(&decided.rule, unix_ms, decided.verdict.reset_after);
@@ -140,7 +156,7 @@ impl Reported {
         );
         members.extend(end.map(|end| format!(r#","period_end":"{}""#, time(end))));
         let period = end.unwrap_or(expiry - expiry % window_ms);
-        let id = format!("{}-{threshold}-{period}-{size}", hex(decided.key));
+        let id = format!("{}-{threshold}-{period}-{size}{suffix}", hex(decided.key));
         match publish(Notice {
             kind: EventType::Threshold,
             id,

@@ -114,13 +114,18 @@ fn summary(RecentEvent { kind, data, .. }: &RecentEvent) -> String {
     };
     if kind == type_name(EventType::Threshold) {
         let percent = (data["threshold"].as_f64().unwrap_or_default() * 1e6).round() / 1e4;
-        let refused = if data["refused"] == true {
-            ", and was refused"
+        let share = data["used"]
+            .as_f64()
+            .zip(data["size"].as_f64())
+            .map(|(used, size)| used / size);
+        let is_early = data["refused"] == true && share < data["threshold"].as_f64();
+        let verb = if is_early {
+            "was refused below"
         } else {
-            ""
+            "reached"
         };
         format!(
-            "{key} reached {percent} % of {limit}: {} of {}{refused}{shadow}",
+            "{key} {verb} {percent} % of {limit}: {} of {}{shadow}",
             data["used"], data["size"]
         )
     } else if kind == type_name(EventType::Ban) {

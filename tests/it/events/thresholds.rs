@@ -111,10 +111,12 @@ fn a_hovering_key_is_reported_once_in_each_window() {
 fn a_first_refusal_and_a_new_size_give_notices() {
     let mut dev = start(1, QUOTA, FILE);
     let mut node = dev.node(0);
+    charge(&mut node, ["a"], 5_000);
     charge(&mut node, ["a"; 3], 6);
     let raise = json!({"limit": "quota", "attributes": {"customer": "a"}, "value": 100});
     node.post("/v1/overrides", raise.to_string()).unwrap();
     charge(&mut node, ["a"; 4], 40);
+    charge(&mut node, ["a"; 2], 14);
     dev.stop(0);
     let events = written(&dev, "threshold");
     let notices = events
@@ -124,12 +126,13 @@ fn a_first_refusal_and_a_new_size_give_notices() {
         [0.8, 10, 6, true],
         [1, 10, 6, true],
         [0.8, 100, 86, false],
-        [1, 100, 86, true]
+        [1, 100, 86, true],
+        [1, 100, 100, false]
     ]);
     assert_eq!(json!(Vec::from_iter(notices)), expected);
     assert_eq!(
         BTreeSet::from_iter(events.iter().map(|event| event["id"].as_str())).len(),
-        4
+        5
     );
 }
 
