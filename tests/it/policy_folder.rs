@@ -157,6 +157,9 @@ fn commands_read_a_folder_and_reject_any_mistake_in_it() {
 
     write(path, "u", "[[policy]]\nname = 't0'\ndeny_status = 403");
     assert_exit(path, "policies check .", 2, "a [[limit]] in this file");
+    write(path, "t0-old", &policy("t0", 1));
+    assert_exit(path, "policies check .", 2, "t0-old.toml:2:10");
+    fs::remove_file(path.join("t0-old.toml")).unwrap();
     write(path, "u", &policy("t0", 1));
     let error = "u.toml:2:10: policy: \"t0\" is already defined in ./t0.toml";
     for command in ["policies check .", "dev --policies .", backtest] {

@@ -149,7 +149,8 @@ impl PolicyFolder {
         Ok(Arc::new(file))
     }
 
-    /// A file that defines another file's policy. The file that had it in `previous` keeps it, or else the first.
+    /// A file that defines another file's policy. The file that had it in `previous` keeps it, or else the one
+    /// that is named after it, or else the first.
     fn first_conflict(&self, previous: &Self) -> Option<(PathBuf, ConfigError)> {
         let mut owners = HashMap::new();
         for (path, file) in &self.files {
@@ -159,11 +160,16 @@ impl PolicyFolder {
                     continue;
                 };
                 let had_it = |file: &Arc<ValidFile>| file.policies.contains_key(name);
-                let ((owner, ..), (path, source, span)) =
-                    match previous.files.get(path).is_some_and(had_it) {
-                        true => (second, first),
-                        false => (first, second),
-                    };
+                let claim = |path: &PathBuf| {
+                    (
+                        previous.files.get(path).is_some_and(had_it),
+                        path.file_stem() == Some(name.as_ref()),
+                    )
+                };
+                let ((owner, ..), (path, source, span)) = match claim(path) > claim(first.0) {
+                    true => (second, first),
+                    false => (first, second),
+                };
                 let wrong = format!("{name:?} is already defined in {}", owner.display());
                 let right = "a policy belongs to one file";
                 return Some((path.clone(), source.mistake(span, "policy", wrong, right)));
