@@ -75,6 +75,8 @@ pub(crate) struct NodeAdapter {
     leaving: AtomicBool,
     address_warning: Mutex<Option<String>>,
     size_warning: Mutex<Option<String>>,
+    /// When a member last left or restarted, and took its record of refusals with it.
+    last_departure: Mutex<Option<Nanos>>,
     warning_counts: Arc<WarningCounts>,
     unchecked: Mutex<UncheckedRequests>,
     /// Unset without `[events]`.
@@ -105,6 +107,7 @@ impl NodeAdapter {
             leaving: AtomicBool::new(false),
             address_warning: Mutex::default(),
             size_warning: Mutex::default(),
+            last_departure: Mutex::default(),
             warning_counts: Arc::default(),
             unchecked: Mutex::default(),
             events: OnceLock::new(),

@@ -87,8 +87,15 @@ impl NodeAdapter {
     /// that limit, which alone would cause a false warning.
     async fn follow_departures(self: Arc<Self>) {
         let (mut views, mut asked) = (self.node.view_changes(), BTreeSet::new());
+        let mut known =
+            BTreeSet::from_iter(self.node.view().members.iter().map(|member| member.boot));
         while views.changed().await.is_ok() {
             let view = self.node.view();
+            let boots = BTreeSet::from_iter(view.members.iter().map(|member| member.boot));
+            if !known.is_subset(&boots) {
+                *self.last_departure.lock() = Some(self.node.now());
+            }
+            known = boots;
             let leaving = || view.members.iter().filter(|it| it.phase == Phase::Leaving);
             for member in leaving().filter(|it| !asked.contains(&it.boot)) {
                 let own = health_report::observe(&self.node);

@@ -59,10 +59,15 @@ impl Inspector for NodeAdapter {
     fn cluster_refusals(&self, keys: Vec<KeyHash>) -> Pending<'_, ClusterRefusals> {
         Box::pin(async move {
             let mut found = ClusterRefusals::default();
+            let departure = *self.last_departure.lock();
+            let complete_ms = departure.map_or(u64::MAX, |at| {
+                self.node.now().saturating_sub(at).ceil_millis()
+            });
             for (member, response) in self.node.cluster_refusals(keys.clone()).await {
                 let reason = match response {
                     Ok(refusals) => {
-                        for (key, refusals) in keys.iter().zip(refusals) {
+                        for (key, mut refusals) in keys.iter().zip(refusals) {
+                            refusals.covered_ms = refusals.covered_ms.min(complete_ms);
                             found.by_key.entry(*key).or_default().push(refusals);
                         }
                         continue;

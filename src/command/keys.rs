@@ -10,7 +10,7 @@ use tollgate_logs::format::{Table, format_time, grouped, printable};
 
 use super::{
     Exit, Failure,
-    operator::{parse, send},
+    operator::{note_missing_policies, parse, send},
     policies::rule_text,
 };
 use crate::{
@@ -50,6 +50,7 @@ pub(super) async fn run(command: KeysCommand, tls: &ClientTls) -> Result<Exit, F
     match command {
         KeysCommand::Show { key, json } => {
             let body: Value = parse(&send(&key.target, Call::read(&path(&key)?), tls).await?)?;
+            note_missing_policies(&body);
             if json {
                 output::json(&body)?;
             } else if names_one_counter(&key) {

@@ -131,6 +131,15 @@ pub(super) fn parse<T: DeserializeOwned>(response: &Answer) -> Result<T, Failure
         .map_err(|error| Failure::Runtime(format!("invalid response from the node: {error}")))
 }
 
+/// Warns if a response says that the node lacks some policies.
+pub(super) fn note_missing_policies(body: &Value) {
+    if body["lacks_policy_files"] == true {
+        output::note(
+            "warning: this node has rejected a policy file, whose limits are not shown; ask another node",
+        );
+    }
+}
+
 pub(super) fn printable(text: &str) -> String {
     text.replace(tollgate_logs::format::is_unprintable, "\u{fffd}")
 }

@@ -122,6 +122,22 @@ fn assert_found_among_noisier_keys(hundreds: usize) {
     run("keys show ada", "shop/burst: refused 2 checks");
 }
 
+#[test]
+fn the_history_reaches_back_only_to_the_last_departure() {
+    let mut cluster = Dev::start(&DevOptions {
+        nodes: 2,
+        ..OPTIONS
+    });
+    let mut node = cluster.node(0);
+    let before = crate::harness::now();
+    cluster.stop(1);
+    until("the reach is shortened", Duration::from_secs(60), || {
+        let usage = node.get("/v1/usage?value=ada").ok()?.body;
+        let covered = Duration::from_millis(usage["refusal_history"]["covered_ms"].as_u64()?);
+        (covered <= before.elapsed()).then_some(())
+    });
+}
+
 /// `.ci/long` selects tests by this module's name.
 mod upgrade {
     use super::{Dev, Duration, OPTIONS, assert_exit, refuse, restart_with, until};

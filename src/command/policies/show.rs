@@ -7,7 +7,7 @@ use crate::{
     arguments::PoliciesShowArguments,
     command::{
         Exit, Failure,
-        operator::{parse, send},
+        operator::{note_missing_policies, parse, send},
     },
     config::ClientTls,
     http_client::Call,
@@ -19,6 +19,7 @@ pub(in crate::command) async fn show(
     tls: &ClientTls,
 ) -> Result<Exit, Failure> {
     let body: Value = parse(&send(&arguments.target, Call::read("/v1/policies"), tls).await?)?;
+    note_missing_policies(&body);
     if arguments.json {
         output::json(&body)?;
     } else if list(&body["limits"]).is_empty() {

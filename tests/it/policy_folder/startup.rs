@@ -101,6 +101,20 @@ fn a_saved_copy_opens_and_a_damaged_one_counts_as_none() {
         "no last good version",
     );
 
+    for (command, code, words) in [
+        ("keys show ada", 0, "ask another node"),
+        ("policies show", 0, "ask another node"),
+        ("keys show ada --policy t0", 3, "not loaded"),
+        ("keys show --limit t0/all", 3, "not loaded"),
+    ] {
+        assert_exit(
+            path,
+            &format!("{command} --to {}", cluster.urls()),
+            code,
+            words,
+        );
+    }
+
     write(path, "t1", "");
     for policies in [".", "t0.toml"] {
         assert_exit(path, &format!("node --policies {policies}"), 2, "t0.toml:1");

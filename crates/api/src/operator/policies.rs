@@ -15,6 +15,9 @@ use crate::duration;
 pub(crate) struct PoliciesBody<'a> {
     /// By policy, and then in the order of the file.
     limits: Vec<LimitBody<'a>>,
+    /// Whether this node has rejected a policy file whose limits are therefore not listed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) lacks_policy_files: bool,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -69,7 +72,10 @@ impl<'a> PoliciesBody<'a> {
         let limits = policies.flat_map(|(_, policy)| policy.limits());
         let mut limits: Vec<_> = limits.map(|it| LimitBody::new(it)).collect();
         limits.sort_by_key(|it| it.policy);
-        Self { limits }
+        Self {
+            limits,
+            lacks_policy_files: false,
+        }
     }
 }
 

@@ -363,6 +363,9 @@ pub(crate) struct UsageBody<'a> {
     skipped: Vec<SkippedBody<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     refusal_history: Option<RefusalHistoryBody>,
+    /// Whether this node has rejected a policy file whose limits are therefore not listed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) lacks_policy_files: bool,
 }
 
 #[derive(Serialize, ToSchema)]

@@ -24,7 +24,9 @@ fn answers_on_call_questions_with_forty_policies() {
     );
     shows(&mut page, "#keys", r"customer=evil\\u\{202e\}gnp");
     shows(&mut page, "#limits tbody tr", r"p1/per-key.*100\.00.%");
+    page.click("#all-limits");
     shows(&mut page, "#limits", "p0/typo.matched 0 of 10");
+    page.click("#all-limits");
     finds_a_bare_value(&mut page);
     cautions_against_a_lower_limit(&mut page);
     for (width, height, scheme) in [(1280, 800, "light"), (390, 844, "dark")] {

@@ -75,6 +75,15 @@ impl Problem {
         Self::of_proxied_check(error, checker, StatusCode::SERVICE_UNAVAILABLE)
     }
 
+    /// Fails with 503 if a policy is unknown, but may be in a rejected file.
+    pub(crate) fn unless_decidable(policy: &str, checker: &impl Checker) -> Result<(), Self> {
+        if checker.lacks_policy_files() && checker.policies().policy(policy).is_none() {
+            let name = policy.to_owned();
+            return Err(Self::of_check(CheckError::UnknownPolicy { name }, checker));
+        }
+        Ok(())
+    }
+
     /// As [`Self::of_check`], with another status for a policy that is not loaded.
     pub(crate) fn of_proxied_check(
         error: CheckError,

@@ -178,6 +178,8 @@ pub(super) async fn usage<C: Checker, O: Operator>(
         policies.sort_unstable_by_key(|(name, _)| *name);
         let [policy, value] = &query.named;
         if let Some(wanted) = policy {
+            scope.require(wanted)?;
+            Problem::unless_decidable(wanted, &*shared.checker)?;
             scope.require_loaded(wanted, &loaded)?;
             policies.retain(|(name, _)| *name == wanted.as_str());
             if policies.is_empty() {
@@ -195,6 +197,7 @@ pub(super) async fn usage<C: Checker, O: Operator>(
             Fault::new("policy", problem, "the name of one policy")
         })?;
         let mut body = UsageBody::new(&usage, &customers, store);
+        body.lacks_policy_files = shared.checker.lacks_policy_files();
         body.add_refusals(inspector).await;
         if !scope.is_all() {
             body.redact_shared_blocks();
@@ -241,7 +244,9 @@ pub(super) async fn policies<C: Checker, O: Operator>(
     let visible = loaded
         .iter()
         .filter(|(name, _)| caller.scope().contains(name));
-    let body = to_json(&PoliciesBody::new(visible));
+    let mut body = PoliciesBody::new(visible);
+    body.lacks_policy_files = shared.checker.lacks_policy_files();
+    let body = to_json(&body);
     std::future::ready(json_response(Ok(body))).await
 }
 

@@ -225,6 +225,8 @@ async fn target<'s, C: Checker, O: Operator>(
             let limit =
                 limit.ok_or_else(|| Fault::new("limit", "missing", "the name of a limit"))?;
             let policies = shared.checker.policies();
+            scope.require(&policy)?;
+            Problem::unless_decidable(&policy, &*shared.checker)?;
             scope.require_loaded(&policy, &policies)?;
             let known = policies.policy(&policy).and_then(|it| it.limit(&limit));
             let Some(found) = known.cloned().zip(masked.and(inspector)) else {

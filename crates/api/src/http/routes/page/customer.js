@@ -88,6 +88,7 @@ async function showCustomer() {
     ["skipped", `${counted(usage.skipped.length, "limit")} that these attributes do not identify`, usage.skipped.map(reason)],
   ].filter(([, , items]) => items.length);
   reconcile(byId("usage"), [
+    ...(usage.lacks_policy_files ? [withId("lacking", element("div", element("p.trouble", "This node has rejected a policy file, whose limits are not shown. Ask another node.")))] : []),
     ...(isFound ? [] : [noUsageCard(asked, usage)]),
     ...usage.blocks.map(blockCard),
     ...used.toSorted((one, other) => Boolean(other.counter?.reason) - Boolean(one.counter?.reason)).map(card),
