@@ -1,6 +1,11 @@
 //! The connection flags of every command that has `--to`, and their variables.
 
-use std::{ffi::OsStr, path::PathBuf, sync::Arc};
+use std::{
+    ffi::OsStr,
+    fs::File,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use clap::{Arg, ArgMatches, Error, error::ErrorKind, value_parser};
 
@@ -42,11 +47,16 @@ fn with_variable(flag: Arg) -> Arg {
         return flag;
     };
     let variable = format!("TOLLGATE_{}", name.to_uppercase().replace('-', "_"));
+    // A node reads this variable too, and its file may be private or removed after the start.
+    let is_optional = name == "token-file";
+    let is_usable = |path: &Path| path.exists() && (!path.is_file() || File::open(path).is_ok());
     let help = flag.get_help().cloned().unwrap_or_default();
     let flag = flag
         .help(format!("{help} [env: {variable}]"))
         .help_heading("Connection");
-    match std::env::var_os(variable).filter(|value| !value.is_empty()) {
+    match std::env::var_os(variable)
+        .filter(|value| !value.is_empty() && (!is_optional || is_usable(value.as_ref())))
+    {
         Some(value) => {
             let value: &'static OsStr = Box::leak(value.into_boxed_os_str());
             flag.default_value(value)

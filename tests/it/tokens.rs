@@ -269,6 +269,8 @@ fn a_token_file_is_read_as_people_save_it_and_reloads_for_redis() {
     for (number, form) in (1..).zip([
         "\"@\"\n",
         "Bearer @",
+        "redis_password=@",
+        r#"{"token":"@"}"#,
         "export API_TOKEN='@'\r\n",
         "\u{feff}Authorization: bearer @\r\n",
     ]) {
@@ -286,7 +288,7 @@ fn a_token_file_is_read_as_people_save_it_and_reloads_for_redis() {
         assert!(redis(&dev, 0, &format!("AUTH {token}")).starts_with("+OK"));
         previous = token;
     }
-    fs::write(dev.folder.join("token"), "the token is on the wiki").unwrap();
+    fs::write(dev.folder.join("token"), format!("# API_TOKEN={TOKEN}")).unwrap();
     assert_exit(&dev.folder, &status, 2, "without spaces");
     dev.until_logged(0, "`redis.token_file` keeps its previous token", 1);
     assert!(redis(&dev, 0, &format!("AUTH {previous}")).starts_with("+OK"));

@@ -1,6 +1,9 @@
 //! Token files, as nodes and commands read them.
 
-use std::path::{Path, PathBuf};
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+};
 
 use tollgate_api::{Grant, Token, TokenError, TokenSet};
 
@@ -47,7 +50,9 @@ impl TokenFile {
         let mut lines = text.split(['\n', '\r']).map(str::trim);
         // An operator token may itself start with `#`.
         let first = lines.find(|line| !line.is_empty() && !line.starts_with('#'));
-        let token = unwrapped(first.unwrap_or(&text));
+        let written = first.unwrap_or(&text).trim();
+        // A node before release 0.5.0 that reads the same file accepts only the form as written.
+        let token = Token::new(written).map_or_else(|_wrapped| unwrapped(written), |_| written);
         if !token.bytes().all(|byte| byte.is_ascii_graphic()) {
             let reason = TokenError::Characters.to_string();
             return Err(ConfigError::Secret {
@@ -125,12 +130,24 @@ fn spellings(text: &str) -> Result<Vec<Token>, TokenError> {
     Ok(tokens)
 }
 
-/// A token without what is often copied with it: quotes, `Authorization: Bearer`, or a variable's name.
+fn names_a_secret(name: &str) -> bool {
+    let name = name.to_ascii_lowercase();
+    name.bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
+        && ["token", "password", "secret", "api_key"]
+            .iter()
+            .any(|end| name.ends_with(end))
+}
+
+/// A token without what is often copied with it: quotes, `Authorization: Bearer`, a variable's name, or a JSON object.
 pub(crate) fn unwrapped(text: &str) -> &str {
     let mut token = text.trim();
-    if let Some((name, value)) = token.split_once('=')
-        && name.ends_with("TOKEN")
-        && !name.contains('\n')
+    if let Ok(object) = serde_json::from_str::<BTreeMap<&str, &str>>(token)
+        && let Some((_, value)) = object.into_iter().find(|(name, _)| names_a_secret(name))
+    {
+        token = value;
+    } else if let Some((name, value)) = token.split_once('=')
+        && names_a_secret(name.trim_start_matches("export "))
     {
         token = value;
     }
