@@ -26,7 +26,7 @@ tests:
       - series: 'tollgate_certificate_renews{job="tollgate"}'
         values: 1x15
       - series: 'tollgate_listener_certificate_remaining_seconds{job="tollgate", listener="http"}'
-        values: 2500000x15
+        values: 80000x15
     promql_expr_test:
       - expr: count by (alertname) (last_over_time(ALERTS{alertstate="firing"}[15m]))
         eval_time: 15m
@@ -95,7 +95,7 @@ tests:
         values: 0+9x15
       - series: 'tollgate_node_pauses_total{job="tollgate"}'
         values: 0+1x15
-      - series: 'tollgate_cluster_warnings{job="tollgate", kind="node"}'
+      - series: 'tollgate_cluster_warnings{job="tollgate", kind="certificates"}'
         values: 1x15
       - series: 'tollgate_policies_rejected{job="tollgate"}'
         values: 1x15

@@ -68,9 +68,13 @@ impl Pem {
             rest.push((der, parsed));
         }
         let public_key = signer.public_key();
-        let mut next = rest
-            .iter()
-            .position(|(_, parsed)| Some(parsed.public_key().raw) == public_key.as_deref());
+        // A renewed certificate may have been appended to its predecessor.
+        let own = rest.extract_if(.., |(_, parsed)| {
+            Some(parsed.public_key().raw) == public_key.as_deref()
+        });
+        let newest = own.max_by_key(|(_, parsed)| parsed.validity.not_after);
+        let mut next = newest.is_some().then_some(rest.len());
+        rest.extend(newest);
         let (der, leaf) = next.map(|index| &rest[index]).ok_or_else(|| {
             key_file.invalid(format!(
                 "cannot be used with `{}`: it is the key of no certificate in {}",
@@ -123,6 +127,7 @@ impl Pem {
                 _ if begun > 0 => {
                     "; the file is truncated or has lost its line breaks, so copy it again"
                 }
+                _ if text.contains("BEGIN TRUSTED") => "; convert it with `openssl x509 -in FILE`",
                 _ if text.contains("BEGIN PKCS7") => {
                     "; convert it with `openssl pkcs7 -print_certs -in FILE`"
                 }
@@ -151,7 +156,7 @@ pub(super) fn read_pem(file: &Path) -> Result<String, ConfigError> {
     if text.contains('\u{fffd}') && !text.contains("-----BEGIN") {
         return Err(unreadable(file, NOT_PEM));
     }
-    let text = text.replace("\\n", "\n");
+    let text = text.trim().trim_matches('"').replace("\\n", "\n");
     let mut lines = Vec::new();
     for line in text.split(['\n', '\r']).map(str::trim) {
         match line

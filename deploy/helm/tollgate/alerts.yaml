@@ -62,11 +62,14 @@ groups:
         annotations:
           summary: A node's cluster certificate expires within 30 days.
       - alert: TollgateListenerCertificateExpiring
-        expr: tollgate_listener_certificate_remaining_seconds{job="tollgate"} < 14 * 86400
+        # The warning waits for the last quarter of a lifetime, which spares short-lived certificates.
+        expr: >-
+          tollgate_listener_certificate_remaining_seconds{job="tollgate"} < 30 * 86400
+          and on () tollgate_cluster_warnings{job="tollgate", kind="certificates"} > 0
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: An HTTP, gRPC or Redis certificate expires within 14 days.
+          summary: An HTTP, gRPC or Redis certificate is due for renewal.
       - alert: TollgateCertificatesRejected
         expr: tollgate_certificates_rejected{job="tollgate"} > 0
         for: 1m

@@ -55,6 +55,7 @@ fn chains_work_in_any_form_and_an_expired_one_replaces_no_valid_one() {
         &flags,
     );
     let forms = [
+        format!("{:?}", format!("{expired}{middle}{leaf}")).into_bytes(),
         format!("{top}{middle}{leaf}").into_bytes(),
         format!("{middle}{leaf}")
             .replace('\n', "\r\n    ")
