@@ -251,7 +251,7 @@ fn inspection() -> Vec<Endpoint> {
                 Parameter::BareValue,
                 Parameter::CustomerAttributes,
             ],
-            error_statuses: &[400, 404],
+            error_statuses: &[400, 404, 503],
             ..json("/v1/usage", name::<UsageBody<'_>>(), usage)
         },
         json(
