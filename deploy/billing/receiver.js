@@ -11,15 +11,17 @@ const https = require('node:https');
 const express = require('express');
 
 const MAX_AGE_SECONDS = 300;
-const key = Buffer.from(fs.readFileSync('webhook.secret', 'utf8').trim().replace(/^whsec_/, ''), 'base64');
-const file = fs.openSync('events.jsonl', 'a');
+const secrets = fs.readFileSync('webhook.secret', 'utf8').match(/^(whsec_)?[A-Za-z0-9+/]{32,}/gm);
+if (!secrets) throw new Error('webhook.secret holds no secret');
+const keys = secrets.map((secret) => Buffer.from(secret.replace('whsec_', ''), 'base64'));
 
 /**
  * Verifies a request as the Standard Webhooks specification says.
  * @param {import('express').Request} request
+ * @param {Buffer} key
  * @returns {boolean}
  */
-function isSigned(request) {
+function isSigned(request, key) {
   const timestamp = request.get('webhook-timestamp');
   const isRecent = Math.abs(Date.now() / 1000 - Number(timestamp)) < MAX_AGE_SECONDS;
   if (!isRecent || !Buffer.isBuffer(request.body)) return false;
@@ -31,10 +33,16 @@ function isSigned(request) {
 
 // express.json() would ignore the media type of CloudEvents, and the signature needs the raw body.
 const app = express().post('/tollgate', express.raw({ type: '*/*' }), (request, response) => {
-  if (!isSigned(request)) return response.sendStatus(401);
-  // The first line break ends a line that a crash has cut off.
-  fs.appendFileSync(file, `\n${request.body}\n`);
-  fs.fdatasyncSync(file);
+  if (!keys.some((key) => isSigned(request, key))) return response.sendStatus(401);
+  // Each request opens the file, so it can be renamed at any time.
+  const file = fs.openSync('events.jsonl', 'a');
+  try {
+    // The first line break ends a line that a crash has cut off.
+    fs.appendFileSync(file, `\n${request.body}\n`);
+    fs.fdatasyncSync(file);
+  } finally {
+    fs.closeSync(file);
+  }
   return response.sendStatus(204);
 });
 
