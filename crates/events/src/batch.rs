@@ -43,6 +43,8 @@ pub(crate) struct Head {
     /// Identifies the batch within its process.
     pub(crate) serial: u64,
     pub(crate) first_number: u64,
+    #[serde(default)]
+    pub(crate) interval_ms: u64,
     pub(crate) since: u64,
     /// The process has recorded all usage before this time.
     pub(crate) until: u64,
@@ -154,6 +156,7 @@ impl Batch {
             "state": checkpoint.state,
             "started": time(head.process.started),
             "previous": head.previous.map(|boot| format!("{boot:016x}")),
+            "interval_ms": head.interval_ms,
             "since": time(head.since),
             "until": time(head.until),
             "unrecorded": head.unrecorded,

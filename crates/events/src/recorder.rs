@@ -32,7 +32,6 @@ const MEMBERS_PER_CHECKPOINT: usize = 32;
 pub struct Recorder {
     events: Arc<Events>,
     journal: Journal,
-    interval_ms: u64,
     open: Head,
     last_serial: u64,
     /// `None` until the process meters.
@@ -63,6 +62,7 @@ impl Recorder {
             previous: recovered.last_boot,
             serial: 0,
             first_number: 1,
+            interval_ms,
             since: now,
             until: now,
             unrecorded: 0,
@@ -71,7 +71,6 @@ impl Recorder {
             unsaved: recovered.into_batches(&events.meter, now),
             events,
             journal,
-            interval_ms,
             open,
             last_serial: 0,
             state: None,
@@ -82,7 +81,7 @@ impl Recorder {
 
     /// The time until the next step is due.
     pub(crate) fn pause_ms(&self, now: u64) -> u64 {
-        (self.interval_ms - now % self.interval_ms).min(SAVE_INTERVAL_MS)
+        (self.open.interval_ms - now % self.open.interval_ms).min(SAVE_INTERVAL_MS)
     }
 
     pub fn step(&mut self, now: u64, step: Step) {
@@ -129,8 +128,8 @@ impl Recorder {
         let events = &self.events;
         self.open.unrecorded += events.unrecorded.swap(0, Ordering::Relaxed);
         self.open.until = now;
-        let start = now - now % self.interval_ms;
-        let has_ended = now / self.interval_ms != self.open.since / self.interval_ms;
+        let start = now - now % self.open.interval_ms;
+        let has_ended = now / self.open.interval_ms != self.open.since / self.open.interval_ms;
         if step == Step::Save && !has_ended && !events.meter.is_high() {
             return;
         }

@@ -35,6 +35,8 @@ pub struct Report<'a> {
 #[derive(Debug, Serialize)]
 struct Row<'a> {
     period: String,
+    /// Whether the period has ended in the files, and the range does not cut it.
+    whole_period: bool,
     hash: &'a str,
     #[serde(flatten)]
     key: &'a Key,
@@ -172,6 +174,7 @@ impl Report<'_> {
             hash,
             key,
             sum,
+            ..
         } in &self.rows
         {
             let policy = key.policy.as_deref().unwrap_or_default();

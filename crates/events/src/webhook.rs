@@ -307,6 +307,9 @@ impl DeliveryError {
             Self::Request(cause) if cause.contains("UnknownIssuer") => {
                 "to trust the receiver's CA, set events.webhook_ca_file; events wait on disk"
             }
+            Self::Request(cause) if cause.contains("CaUsedAsEndEntity") => {
+                "the receiver presents a CA's certificate; create it with `-addext basicConstraints=CA:FALSE`"
+            }
             Self::Spool(_) | Self::Request(_) | Self::Status(..) => {
                 "check the receiver, for which events wait on disk"
             }

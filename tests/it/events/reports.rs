@@ -60,6 +60,7 @@ fn format_1_is_read_however_it_was_saved() {
         collected(|line| format!("n1-1  | {line}")),
         collected(|line| json!({"log": format!("{line}\n"), "stream": "stdout"}).to_string()),
         collected(|line| json!({"MESSAGE": line}).to_string()),
+        collected(|line| format!(r#"{{"jsonPayload": {line}}}"#)),
         clean.into(),
     ] {
         assert_eq!(usage(content, "", 0), expected);
@@ -249,6 +250,11 @@ fn strict_fails_only_for_what_the_range_lacks() {
             "cannot be divided at 2026-01-01T10:30:00Z",
         ),
         ("--from 2026-01-02 --to 2026-01-03", 1, "before --to"),
+        (
+            "--from 2025-11-01 --to 2025-12-01",
+            1,
+            "the records begin at 2026-01-01T10:00:00Z",
+        ),
         ("--from 01/02/2026", 2, "expected a date"),
         ("--from 2026-01-02 --to 2026-01-01", 2, "must be later"),
     ] {
@@ -256,4 +262,48 @@ fn strict_fails_only_for_what_the_range_lacks() {
         assert!(printed.contains(words), "{flags}: {printed}");
     }
     assert!(usage(fixture(), "--strict", 1).contains("0.4.0 cannot be checked"));
+}
+
+#[test]
+fn other_nodes_reveal_one_that_fell_silent_or_began_late() {
+    let checkpoint = |node: &str, number: u64, time: &str, members: Value| {
+        let time = format!("2026-{time}:00:00Z");
+        let state = if number == 1 { "started" } else { "running" };
+        let data = json!({"boot": node, "number": number, "since": time, "until": time, "state": state, "left": {},
+            "started": "2026-01-01T00:00:00Z", "interval_ms": 3_600_000, "unrecorded": 0, "members": members});
+        let event = json!({"type": "tollgate.checkpoint", "formatversion": 1, "source": "/s", "id": "", "node": node,
+            "time": time, "data": data});
+        format!("{event}\n")
+    };
+    let sum = |number: u64, time: &str| {
+        let numbered =
+            format!(r#""boot":"n1","number":{number},"until":"2026-{time}:30:00Z","units"#);
+        record(time, "x", Some("a"), 1).replace("\"units", &numbered)
+    };
+    let file = [
+        checkpoint("n1", 1, "01-01T00", json!({"n2": "n2"})),
+        checkpoint("n2", 1, "01-01T05", json!({})),
+        sum(2, "01-02T00"),
+        sum(3, "01-03T00"),
+        checkpoint("n1", 4, "01-03T01", json!({})),
+    ]
+    .concat();
+    let printed = usage(&file, "--strict", 1);
+    assert!(
+        printed.contains("n2 had no metered limit between"),
+        "{printed}"
+    );
+    assert!(
+        printed.contains("n2 end at 2026-01-01T05:00:00Z without a stop"),
+        "{printed}"
+    );
+    let later = usage(&file, "--strict --from 2026-01-02 --by day --json", 0);
+    assert!(
+        later.contains(r#"02","whole_period":true"#)
+            && later.contains(r#"03","whole_period":false"#),
+        "{later}"
+    );
+    assert!(
+        usage(file.replace("01-02T00:00", "01-02T09:00"), "", 2).contains("replaced its `time`")
+    );
 }

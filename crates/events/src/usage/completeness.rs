@@ -15,6 +15,10 @@ use crate::batch::State;
 
 /// A member that stays is listed again within this time.
 const RELISTED_MS: i64 = 3_600_000;
+/// Allows for files that were collected one after another, and for a webhook's retries.
+const COLLECTION_MS: i64 = 300_000;
+/// Allows for nodes that reload the same policies one after another.
+const RELOAD_MS: i64 = 5_000;
 /// The most gaps of one process that are named.
 const MAX_GAPS: usize = 100;
 
@@ -30,6 +34,8 @@ pub(super) struct Checkpoint {
     state: State,
     started: Time,
     previous: Option<String>,
+    #[serde(default)]
+    interval_ms: u32,
     since: Time,
     until: Time,
     unrecorded: u64,
@@ -44,6 +50,9 @@ struct Process {
     /// Whether it ran a release that does not number its records.
     is_unnumbered: bool,
     started: Option<i64>,
+    /// When it began to meter, if that was after its start.
+    metered_from: Option<i64>,
+    interval_ms: i64,
     /// The time of its last record or checkpoint, or at which another member last listed it.
     alive: i64,
     /// When another member first listed it.
@@ -72,6 +81,8 @@ struct Run {
 #[derive(Debug, Default)]
 pub(super) struct Findings {
     pub(super) warnings: Vec<String>,
+    /// The time before which the files say nothing.
+    pub(super) beginning: Option<i64>,
     /// The time after which the files say nothing, and the node whose records end then.
     pub(super) horizon: Option<(i64, String)>,
 }
@@ -99,6 +110,10 @@ impl Completeness {
         node.clone_into(&mut process.node);
         process.numbers.insert(checkpoint.number, Some(until));
         process.started = Some(started);
+        process.interval_ms = checkpoint.interval_ms.into();
+        if checkpoint.state == State::Started && since > started {
+            process.metered_from = Some(since);
+        }
         process.alive = process.alive.max(time);
         if matches!(checkpoint.state, State::Stopped | State::Crashed) {
             process.ended = Some(time);
@@ -147,63 +162,35 @@ impl Completeness {
         processes.sort_by_key(|process| (&process.node, process.started, process.alive));
         let mut findings = Findings::default();
         let mut running = Vec::new();
+        let latest = processes
+            .iter()
+            .map(|process| process.alive)
+            .max()
+            .unwrap_or_default();
         for (position, process) in processes.iter().enumerate() {
-            let node = &process.node;
             let next = processes
                 .get(position + 1)
-                .filter(|next| next.node == *node);
+                .filter(|next| next.node == process.node);
             let restarted = next.and_then(|next| next.started);
             let gone = [process.left, restarted]
                 .into_iter()
                 .flatten()
                 .find(|time| *time >= process.alive);
-            let gone = process.replaced.or(gone);
-            let mut warn = |text: String, time: Range<i64>| {
+            let missing_end = process.missing_end(process.replaced.or(gone), latest);
+            if missing_end.is_none() && process.ended.is_none() {
+                running.push((process.until(), process.node.clone()));
+            }
+            let losses = process.late_start().into_iter().chain(process.gaps(range));
+            for (text, time) in losses.chain(process.losses.clone()).chain(missing_end) {
                 if time.start < range.end && time.end >= range.start {
                     findings.warnings.push(text);
                 }
-            };
-            if process.numbers.0.is_empty() {
-                let when = match process.joined {
-                    Some(joined) => format!("was a member at {}", show_time(joined)),
-                    None => format!("ran before {}", show_time(gone.unwrap_or(process.alive))),
-                };
-                let text = format!(
-                    "{node} {when}, but the files have no records of that process; its files are missing, or it did not meter"
-                );
-                warn(
-                    text,
-                    process.joined.unwrap_or(i64::MIN)..gone.unwrap_or(process.alive + RELISTED_MS),
-                );
-                continue;
-            }
-            for (text, time) in process
-                .gaps(range)
-                .into_iter()
-                .chain(process.losses.clone())
-            {
-                warn(text, time);
-            }
-            let until = process
-                .numbers
-                .0
-                .values()
-                .rev()
-                .find_map(|run| run.last_until)
-                .unwrap_or(process.alive);
-            match (process.ended, gone) {
-                (Some(_), _) => {}
-                (None, None) => running.push((until, node.clone())),
-                (None, Some(gone)) => {
-                    let text = format!(
-                        "{node} was gone by {}, but its records end at {} without a stop; it crashed, or a file is missing or cut",
-                        show_time(gone),
-                        show_time(until)
-                    );
-                    warn(text, until..gone);
-                }
             }
         }
+        findings.beginning = processes
+            .iter()
+            .filter_map(|process| process.metered_from.or(process.started))
+            .min();
         let stops = processes
             .iter()
             .filter_map(|process| Some((process.ended?, process.node.clone())));
@@ -213,6 +200,53 @@ impl Completeness {
 }
 
 impl Process {
+    /// The end of its last interval in the files.
+    fn until(&self) -> i64 {
+        let mut runs = self.numbers.0.values().rev();
+        runs.find_map(|run| run.last_until).unwrap_or(self.alive)
+    }
+
+    /// Only members that meter list others.
+    fn late_start(&self) -> Option<(String, Range<i64>)> {
+        let time = self.joined?..self.metered_from?;
+        let [from, to] = [time.start, time.end].map(show_time);
+        let text = format!(
+            "{} had no metered limit between {from} and {to}, but other members had",
+            self.node
+        );
+        (time.end - time.start > RELOAD_MS).then_some((text, time))
+    }
+
+    /// `None` if it has ended in the files, or may have been running at the `latest` time in them.
+    fn missing_end(&self, gone: Option<i64>, latest: i64) -> Option<(String, Range<i64>)> {
+        let node = &self.node;
+        let end = gone.unwrap_or(self.alive + self.interval_ms + RELISTED_MS);
+        if self.numbers.0.is_empty() {
+            let when = match self.joined {
+                Some(joined) => format!("was a member at {}", show_time(joined)),
+                None => format!("ran before {}", show_time(end)),
+            };
+            let text = format!(
+                "{node} {when}, but the files have no records of that process; its files are missing, or it did not meter"
+            );
+            return Some((text, self.joined.unwrap_or(i64::MIN)..end));
+        }
+        let until = self.until();
+        let evidence = match gone {
+            _ if self.ended.is_some() => return None,
+            Some(gone) => format!("it was gone by {}", show_time(gone)),
+            None if latest > until + self.interval_ms + COLLECTION_MS => {
+                format!("others go on until {}", show_time(latest))
+            }
+            None => return None,
+        };
+        let text = format!(
+            "the records of {node} end at {} without a stop, but {evidence}; it crashed, or its later records are missing",
+            show_time(until)
+        );
+        Some((text, until..end))
+    }
+
     /// The gaps that may concern `range`. The checkpoints around a gap bound its time.
     fn gaps(&self, range: &Range<i64>) -> Vec<(String, Range<i64>)> {
         let node = &self.node;

@@ -179,8 +179,6 @@ impl Ledger {
     /// Adds a file. It may also have log lines, as a container's output does, and lines that a crash has cut off.
     pub fn read(&mut self, file: &Path) -> Result<(), ReadError> {
         let text = open_text(file).map_err(ReadError::Open)?;
-        let numbered_before = self.numbered;
-        let unnumbered_before = self.unnumbered;
         let mut skipped = 0_u64;
         let mut first_skipped = None;
         for (number, bytes) in (1_u64..).zip(text.split(b'\n')) {
@@ -215,9 +213,7 @@ impl Ledger {
             skipped += 1;
             first_skipped.get_or_insert(number);
         }
-        // Among numbered records, a line that mattered leaves a gap.
-        let is_numbered = self.numbered > numbered_before && self.unnumbered == unnumbered_before;
-        if let Some(first) = first_skipped.filter(|_| !is_numbered) {
+        if let Some(first) = first_skipped {
             self.skipped.push(format!(
                 "{}: skipped lines that are cut off or are not events: {skipped}, starting with line {first}",
                 file.display()
@@ -257,6 +253,9 @@ impl Ledger {
             return Ok(());
         }
         let record: Record = serde_json::from_str(event.data.get())?;
+        if record.until.is_some_and(|until| until.0 < event.time.0) {
+            return Err(Error::custom("a collector has replaced its `time`"));
+        }
         let is_new = if let Some((boot, number)) = record.boot.as_ref().zip(record.number) {
             self.numbered += 1;
             self.completeness
@@ -357,11 +356,27 @@ impl Ledger {
         if !self.has_events && !self.skipped.is_empty() {
             return Err(ReadError::NoEvents);
         }
-        let mut rows = self.rows();
+        let range = self.query.range();
         let Findings {
             mut warnings,
+            beginning,
             horizon,
-        } = self.completeness.findings(&self.query.range());
+        } = self.completeness.findings(&range);
+        let mut rows = self.rows(
+            range.start
+                ..horizon
+                    .as_ref()
+                    .map_or(i64::MIN, |(end, _)| range.end.min(*end)),
+        );
+        if let Some((beginning, from)) = beginning.zip(self.query.from)
+            && from < beginning
+            && self.unnumbered == 0
+        {
+            warnings.push(format!(
+                "the records begin at {}, after --from",
+                show_time(beginning)
+            ));
+        }
         if let Some((end, node)) = horizon
             .as_ref()
             .filter(|(end, _)| self.query.to > Some(*end))
@@ -371,7 +386,11 @@ impl Ledger {
                 show_time(*end)
             ));
         }
-        warnings.extend(self.skipped.iter().chain(&self.straddling).cloned());
+        // Among numbered records, a line that mattered leaves a gap.
+        if self.numbered == 0 || self.unnumbered > 0 {
+            warnings.extend(self.skipped.clone());
+        }
+        warnings.extend(self.straddling.clone());
         if self.accounts.is_empty() && self.numbered == 0 {
             warnings.push("the files have no usage; set `meter = true` on a limit".to_owned());
         }
@@ -396,7 +415,7 @@ impl Ledger {
     }
 
     /// An edited window gives a key a second hash. Its row sums both, and shows the lower one.
-    fn rows(&self) -> Vec<Row<'_>> {
+    fn rows(&self, covered: Range<i64>) -> Vec<Row<'_>> {
         let mut rows = HashMap::new();
         for (hash, (key, sums)) in &self.accounts {
             let is_ambiguous = key.policy.is_none()
@@ -405,6 +424,7 @@ impl Ledger {
                 let identity = (span, key, is_ambiguous.then_some(hash));
                 let row = rows.entry(identity).or_insert_with(|| Row {
                     period: self.query.name(*span),
+                    whole_period: covered.start <= span.0 && span.1 <= covered.end,
                     hash,
                     key,
                     sum: Sum::default(),

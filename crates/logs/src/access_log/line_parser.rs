@@ -190,7 +190,16 @@ pub fn collected_json(line: &str) -> Option<String> {
             .iter()
             .find_map(|member| bare(envelope.value(member)?))
     });
-    Some(payload.unwrap_or(outer))
+    // Some collectors parse the line, and nest it as an object.
+    let nested = || {
+        let envelope: serde_json::Value = outer.parse().ok()?;
+        let members = ["jsonPayload", "_source"]
+            .into_iter()
+            .chain(PAYLOAD_MEMBERS);
+        let mut values = members.map(|member| &envelope[member]);
+        Some(values.find(|value| value.is_object())?.to_string())
+    };
+    Some(payload.or_else(nested).unwrap_or(outer))
 }
 
 /// Caddy's console format: time, level, logger, message and a JSON object, separated by tabs.
