@@ -39,11 +39,11 @@ async def call_model(prompt: str, max_tokens: int) -> tuple[str, int]:
 async def complete(
     # In production, take the tenant from your authentication: every new name gets a share.
     x_tenant: Annotated[str, Header(pattern=r"^[\w-]{1,64}$")],
-    prompt: Annotated[str, Body(max_length=20_000)],
+    prompt: Annotated[str, Body(max_length=8_000)],
     max_tokens: Annotated[int, Body(ge=1, le=10_000)],
     response: Response,
 ) -> dict[str, str | int]:
-    call = {"tenant": x_tenant, "plan": PLANS.get(x_tenant), "tokens": len(prompt) // 4 + max_tokens}
+    call = {"tenant": x_tenant, "plan": PLANS.get(x_tenant), "tokens": len(prompt) // 4 + min(max_tokens, 500)}
     async with tollgate.reserve(call, policy="llm", ttl=600) as reservation:
         try:
             text, tokens = await call_model(prompt, max_tokens)

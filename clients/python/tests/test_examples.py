@@ -35,7 +35,7 @@ def test_the_gateway_settles_its_tokens_and_pauses_all_tenants(urls):
     command = [sys.executable, "-m", "uvicorn", "--port", str(port), "llm_gateway:app"]
     with process(command, cwd=EXAMPLES, env={**os.environ, "TOLLGATE_URL": urls[0]}):
         wait_until(lambda: is_listening(port))
-        # Unsettled, these would take three times the burst.
+        # Each reserves 501 tokens and uses 6.
         assert [complete("acme", "a b c")[0] for _ in range(20)] == [200] * 20
         state = Client(urls, timeout=PATIENCE).check({"tenant": "acme", "tokens": 1}, policy="llm", peek=True)
         assert state.limits[0]["used"] == 20 and state.limits[1]["used"] <= 20 * 6
