@@ -83,7 +83,8 @@ def compare_refusals(options: argparse.Namespace) -> None:
 
 def compare_fair_share(options: argparse.Namespace) -> None:
     # On several nodes, the owner of the only key would differ between the sides.
-    sides = [partial(servers.with_quota, options.binary, 1, text=SHARED_BUCKET + setting) for setting in ("", 'fair_by = ["ip"]')]
+    texts = [SHARED_BUCKET, SHARED_BUCKET + 'fair_by = ["ip"]']
+    sides = [partial(servers.with_quota, options.binary, 1, text=text) for text in texts]
     for tenants in (100, 10_000):
         Comparison(f"{tenants} tenants", *sides, FAIR_SHARE_TARGET, tenants).report(options)
 

@@ -79,7 +79,8 @@ class Client {
     const { forMs, policy, limit } = options;
     if (!Number.isFinite(forMs)) throw new TypeError('forMs must be a number of milliseconds');
     const values = fitValues(presentAttributes(attributes));
-    const subject = limit && typeof limit === 'object' ? { limit: limitFields(limit), key: values } : { limit, attributes: values };
+    const isInline = limit && typeof limit === 'object';
+    const subject = isInline ? { limit: limitFields(limit), key: values } : { limit, attributes: values };
     // A `Retry-After` date may have passed already.
     return this.#adjuster.adjust('pause', { policy, ...subject, for_ms: Math.max(0, Math.ceil(forMs)) });
   }
