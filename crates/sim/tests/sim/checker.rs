@@ -551,7 +551,10 @@ fn the_final_count_equals_the_admitted_units() {
     split(12_000).refund(0, 4, 12_000).end(10).passes();
     split(11_999).refund(0, 4, 12_000).end(7).violates(invented);
     // A one-way cut loses the owner's acknowledgement, and the next owner repeats the refund.
-    let unacknowledged = |history: Builder| history.cut(1, 2, 11_990, 13_000);
+    let unacknowledged = |history: Builder| {
+        let cut = history.held(1, 0, 90_000).cut(1, 2, 11_990, 13_000);
+        cut.pending(2, 12_000).removed(2, 1, 13_000)
+    };
     unacknowledged(history())
         .refund(0, 4, 12_000)
         .end(2)
