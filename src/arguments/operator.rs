@@ -35,7 +35,7 @@ pub enum KeysCommand {
         #[arg(long)]
         json: bool,
     },
-    /// Reset one key's counter and lift its ban
+    /// Reset one key's counter and lift its ban or pause
     Reset(KeyArguments),
 }
 

@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// The fields of `GET /v1/keys` in the table, in order.
-const KEY_FIELDS: [&str; 17] = [
+const KEY_FIELDS: [&str; 18] = [
     "name",
     "algorithm",
     "limit",
@@ -30,6 +30,7 @@ const KEY_FIELDS: [&str; 17] = [
     "remaining",
     "allowed",
     "reason",
+    "cause",
     "retry_after_ms",
     "reset_after_ms",
     "shadow",
@@ -56,7 +57,7 @@ pub(super) async fn run(command: KeysCommand, tls: &ClientTls) -> Result<Exit, F
             } else if names_one_counter(&key) {
                 output::line(counter_table(&body))?;
                 note_refusals(&key, &body, tls).await;
-                if is_banned(&body) {
+                if is_banned(&body) && body["cause"] != "paused" {
                     output::note(HOW_TO_LIFT_A_BAN);
                 }
             } else if key.attributes.iter().any(is_bare) {
@@ -399,7 +400,7 @@ fn notes_of(limit: &Value) -> Vec<String> {
     if !limit["override"].is_null() {
         notes.push(format!("set by {}", override_text(&limit["override"])));
     }
-    if limit["counter"]["reason"] == "banned" {
+    if limit["counter"]["reason"] == "banned" && limit["counter"]["cause"] != "paused" {
         notes.push(HOW_TO_LIFT_A_BAN.to_owned());
     }
     if limit["attributes"]

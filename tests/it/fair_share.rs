@@ -97,6 +97,26 @@ fn a_refusal_names_the_share_and_the_cluster_shows_the_tenants() {
 }
 
 #[test]
+fn a_reset_for_one_tenant_is_refused() {
+    let dev = Dev::start(&DevOptions {
+        nodes: 1,
+        ..options(&policies())
+    });
+    let mut node = dev.node(0);
+    assert!(check(&mut node, "a", 400).is_allowed());
+    let reset = format!("keys reset --to {} --limit budget", dev.nodes[0].http);
+    assert_exit(
+        &dev.folder,
+        &format!("{reset} tenant=a"),
+        2,
+        "all tenants share this counter",
+    );
+    assert!(!check(&mut node, "b", 400).is_allowed());
+    assert_exit(&dev.folder, &reset, 0, "reset");
+    assert!(check(&mut node, "b", 400).is_allowed());
+}
+
+#[test]
 fn a_waiting_tenant_does_not_hold_up_another() {
     let policies = format!("{BUCKET}limit = 10\nwindow = '1s'\nburst = 40000\n{FAIR}");
     let dev = Dev::start(&DevOptions {
@@ -280,6 +300,11 @@ fn assert_shares(attribute: &str, demands: &[f64], is_admitted: fn(&mut Node, &s
         .map(|thread| thread.join().unwrap())
         .collect();
     println!("refused and admitted: {counts:?}");
+    let offered = counts[0].iter().sum::<f64>() / 1_500.0;
+    assert!(
+        offered > 0.9 * demands[0],
+        "the machine is too slow to offer the load"
+    );
     let (greedy, quiet) = counts.split_at(demands.partition_point(|demand| *demand > 1.0));
     let share = (1_500.0 - quiet.iter().flatten().sum::<f64>())
         / f64::from(u8::try_from(greedy.len()).unwrap());

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::{
     fair_share::options,
-    harness::{Answered, Dev, Node, assert_exit, now, until},
+    harness::{Answered, Dev, DevOptions, Node, assert_exit, now, until},
     listeners::exchange,
 };
 
@@ -68,12 +68,10 @@ fn a_pause_refuses_its_keys_on_every_node_until_a_reset() {
     }
     assert!(post(&mut nodes[1], "/v1/check", &check_of("c")).is_allowed());
     let to = &dev.nodes[1].http;
-    assert_exit(
-        &dev.folder,
-        &format!("keys show --to {to} vendor=b"),
-        0,
-        "paused for",
-    );
+    for flags in ["", "--limit tokens "] {
+        let command = format!("keys show --to {to} {flags}vendor=b");
+        assert!(!assert_exit(&dev.folder, &command, 0, "paused").contains("the ban"));
+    }
     assert_exit(
         &dev.folder,
         &format!("keys reset --to {to} --limit tokens vendor=b"),
@@ -87,7 +85,15 @@ fn a_pause_refuses_its_keys_on_every_node_until_a_reset() {
                 .then_some(())
         });
     }
+}
 
+#[test]
+fn a_mistaken_pause_or_ttl_is_an_error() {
+    let dev = Dev::start(&DevOptions {
+        nodes: 1,
+        ..options(POLICIES)
+    });
+    let mut node = dev.node(0);
     for (path, body, status, words) in [
         ("pause", json!({"policy": "paced"}), 400, "for_ms"),
         (
@@ -124,7 +130,7 @@ fn a_pause_refuses_its_keys_on_every_node_until_a_reset() {
         ("reserve", json!({"ttl_ms": 0}), 400, "ttl_ms"),
         ("reserve", json!({"ttl_ms": 3_600_001}), 400, "one hour"),
     ] {
-        let response = post(&mut nodes[0], &format!("/v1/{path}"), &body);
+        let response = post(&mut node, &format!("/v1/{path}"), &body);
         assert!(
             response.status == status && response.text.contains(words),
             "{body}: {}",

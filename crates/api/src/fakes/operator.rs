@@ -10,7 +10,9 @@ use std::{
     time::Duration,
 };
 
-use tollgate_limit::{Cost, DecidedBy, HashKey, KeyHash, Limit, LimitDecision, Nanos, NodeId};
+use tollgate_limit::{
+    Cost, DecidedBy, HashKey, KeyHash, Limit, LimitDecision, Nanos, NodeId, Outcome, Reason,
+};
 use tollgate_wire::identity::Phase;
 
 use super::{REFUSED, node, spec};
@@ -271,7 +273,11 @@ fn counter(query: &CounterQuery) -> Result<CounterView, CounterError> {
         query.limit.as_str(),
         query.attributes.first(),
     ) {
-        ("api", "per-key", Some((name, _))) if name == "api_key" => {
+        ("api", "per-key", Some((name, value))) if name == "api_key" => {
+            let mut verdict = REFUSED;
+            if value == "paused" {
+                verdict.outcome = Outcome::Refuse(Reason::Banned);
+            }
             let hash_key = HashKey::new([7; 16]);
             let spec = spec("per-key", 100, 60_000, &["api_key"]);
             let limit = Limit::new("api", spec, &hash_key).unwrap();
@@ -281,7 +287,7 @@ fn counter(query: &CounterQuery) -> Result<CounterView, CounterError> {
                     rule: *limit.representative_rule().unwrap(),
                     charged: Cost::ZERO,
                     limit: Arc::new(limit),
-                    verdict: REFUSED,
+                    verdict,
                     decided_by: DecidedBy::Owner,
                     node: node("n2"),
                     boot: 1,

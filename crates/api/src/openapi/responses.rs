@@ -138,6 +138,9 @@ pub(super) struct Counter {
     /// Why one unit more would be refused; `null` if it would not.
     #[schema(required = true)]
     reason: Option<Reason>,
+    /// `paused` if the reason `banned` stands for a pause.
+    #[schema(nullable = false)]
+    cause: Option<String>,
     /// The attribute that selects the limit's tier, if the query lacks its value. The default tier was assumed.
     #[schema(nullable = false)]
     assumed_tier: Option<String>,

@@ -418,7 +418,7 @@ async fn every_documented_field_of_an_operator_response_is_written() {
     assert_eq!(all(&[&traffic["limits"][0]]), properties("LimitTraffic"));
     assert_eq!(all(&[&traffic["hottest"][0]]), properties("KeyTraffic"));
     let counter = tester
-        .get("/v1/keys?policy=api&limit=per-key&attr.api_key=k")
+        .get("/v1/keys?policy=api&limit=per-key&attr.api_key=paused")
         .await;
     let tiered = "/v1/keys?policy=tiered&limit=plan&attr.plan=***%2301234567&attr.ip";
     let unlimited = tester.get(&format!("{tiered}=unlimited")).await.json();

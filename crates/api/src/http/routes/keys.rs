@@ -13,7 +13,7 @@ use serde::Serialize;
 use serde_json::Value;
 use tollgate_limit::{
     AppliedLimit, Attributes, DEFAULT_POLICY, Limit, LimitDecision, Nanos, NodeId, Outcome, Reason,
-    is_mask,
+    RefusalCause, is_mask,
 };
 
 use super::{admin::no_content, envoy::DescriptorQuery};
@@ -89,6 +89,7 @@ pub(super) async fn reset<C: Checker, O: Operator>(
 ) -> Response {
     let reset = async {
         let target = target(&shared, caller.scope(), &uri).await?;
+        target.refuse_tenant(&shared, &pairs(&uri)?)?;
         let (policy, before) = target.read(&shared).await?;
         let before = before.ok().map(|it| it.state);
         let old = before
@@ -158,6 +159,41 @@ impl Target<'_> {
                 counter.limit.policy().to_owned(),
                 inspector.read(counter.clone()).await,
             ),
+        })
+    }
+
+    /// Fails if the query names a tenant of a shared bucket, because a reset would affect the other tenants too.
+    fn refuse_tenant<C: Checker, O>(
+        &self,
+        shared: &Shared<C, O>,
+        query: &[(String, String)],
+    ) -> Result<(), Fault> {
+        let policies = shared.checker.policies();
+        let limit = match self {
+            Self::Descriptor(_) => None,
+            Self::Configured(query) => policies
+                .policy(&query.policy)
+                .and_then(|policy| policy.limit(&query.limit)),
+            Self::Identified(_, counter) => Some(&counter.limit),
+        };
+        let tenant = limit.and_then(|limit| {
+            limit
+                .fair_share()?
+                .names()
+                .iter()
+                .filter(|name| {
+                    !limit.key().contains(name) && limit.tier_attribute() != Some(name.as_str())
+                })
+                .map(|name| format!("attr.{name}"))
+                .find(|parameter| query.iter().any(|(given, _)| given == parameter))
+        });
+        tenant.map_or(Ok(()), |parameter| {
+            let expected = "no tenant, to reset it for all of them";
+            Err(Fault::new(
+                parameter,
+                "all tenants share this counter",
+                expected,
+            ))
         })
     }
 
@@ -332,6 +368,8 @@ struct CounterBody<'a> {
     standby: Option<&'a str>,
     /// Why one more unit would be refused; `null` if it would be admitted.
     reason: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cause: Option<&'a str>,
     /// The attribute that selects the limit's tier, if the query lacks its value.
     #[serde(skip_serializing_if = "Option::is_none")]
     assumed_tier: Option<&'a str>,
@@ -368,6 +406,11 @@ fn counter_response(
             Outcome::Allow => None,
             Outcome::Refuse(reason) => Some(reason.as_str()),
         },
+        cause: view
+            .state
+            .refusal_cause()
+            .filter(|_| ruling.is_none())
+            .map(RefusalCause::as_str),
         assumed_tier: view.state.limit.tier_attribute().filter(|it| !is_given(it)),
         blocked_by,
         unlimited_by,

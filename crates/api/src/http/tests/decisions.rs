@@ -3,10 +3,10 @@
 use std::{future::poll_fn, pin::pin, sync::atomic::Ordering, task::Poll};
 
 use serde_json::json;
-use tollgate_limit::{DecidedBy, Nanos, Outcome, Reason, Verdict};
+use tollgate_limit::{BanSpec, Counted, DecidedBy, LimitSpec, Nanos, Outcome, Reason, Verdict};
 
-use super::Tester;
-use crate::fakes::{ALLOWED, REFUSED};
+use super::{HttpConfig, Tester};
+use crate::fakes::{ALLOWED, FakeChecker, REFUSED, spec};
 
 const CHECK: &str = "{\"policy\":\"api\",\"attributes\":{\"api_key\":\"k1\"},\"cost\":3}";
 
@@ -110,9 +110,9 @@ async fn every_reason_has_its_problem() {
         (
             Reason::Banned,
             "banned",
-            "banned",
-            "abnormal-usage-detected",
-            "Banned after too many failures, retry in 2 seconds",
+            "rate_limit_exceeded",
+            "temporary-reduced-capacity",
+            "Requests are paused, retry in 2 seconds",
         ),
     ] {
         let outcome = Outcome::Refuse(reason);
@@ -131,6 +131,46 @@ async fn every_reason_has_its_problem() {
         assert_eq!(json["message"], message, "{name}");
         assert_eq!(json["violated-policies"], json!(["per-key"]), "{name}");
     }
+}
+
+#[tokio::test]
+async fn a_ban_has_its_problem() {
+    let banning = LimitSpec {
+        count: Counted::Failures,
+        ban: Some(BanSpec {
+            length: Nanos::from_millis(60_000),
+            escalate: 1.0,
+            longest: None,
+        }),
+        ..spec("attempts", 5, 60_000, &["user"])
+    };
+    let tester = Tester::with(
+        HttpConfig::default(),
+        FakeChecker::new().and("banning", banning),
+    );
+    let outcome = Outcome::Refuse(Reason::Banned);
+    tester
+        .checker
+        .stub("attempts", Verdict { outcome, ..REFUSED }, DecidedBy::Owner);
+    let response = tester
+        .check(r#"{"policy":"banning","attributes":{"user":"u"}}"#)
+        .await;
+    assert_eq!(response.status, 429);
+    assert_eq!(response.header("retry-after"), Some("2"));
+    let json = response.json();
+    assert_eq!(
+        json!([json["reason"], json["error"], json["cause"]]),
+        json!(["banned", "banned", null])
+    );
+    assert_eq!(
+        json["type"],
+        "https://iana.org/assignments/http-problem-types#abnormal-usage-detected"
+    );
+    assert_eq!(
+        json["message"],
+        "Banned after too many failures, retry in 2 seconds"
+    );
+    assert_eq!(json["violated-policies"], json!(["attempts"]));
 }
 
 #[tokio::test]

@@ -118,7 +118,7 @@ function keyActions({ policy, name, attributes, tier = {}, rule, block }) {
   const reset = () => confirmChange({
     title: `Reset the counter of ${limitName(policy, name)}?`,
     subject,
-    text: "Its usage returns to zero, and any ban is lifted. This cannot be undone.",
+    text: "Its usage returns to zero, and any ban or pause is lifted. This cannot be undone.",
     verb: "Reset",
     done: "The counter is reset.",
     run: () => call(`/v1/keys?${queryOf({ ...tier, ...attributes }, { policy, limit: name })}`, "DELETE"),
