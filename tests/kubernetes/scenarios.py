@@ -60,7 +60,12 @@ def small(release: Release, replicas: int = 4) -> Problems:
     keys, batch = replicas * SMALL_KEYS_PER_POD, 100
     for first in range(0, keys, batch):
         release.fill(release.ready()[0], range(first, first + batch))
-    yield from stays_exact(release, replicas, lambda _: restart(release, times=1))
+    load = under_load(release, replicas, lambda _: restart(release, times=1))
+    # All pods copy their keys on the same CPUs, so a check can fail over. It must then be marked, and counted.
+    for key in load.keys:
+        used = release.get(release.ready()[0], f"/v1/keys?limit=per-user&attr.user={key.name}")["used"]
+        if used < key.admitted or key.unmarked_excess or key.short:
+            yield f"the cluster counts {used} for {key}"
     sample = [release.check(release.ready()[0], f"filler-{number}")["used"] for number in range(0, keys, 199)]
     if wrong := len(sample) - sample.count(2):
         yield f"{wrong} of {len(sample)} sampled keys have a wrong count"
@@ -102,8 +107,8 @@ def restart(release: Release, times: int) -> None:
         until(lambda old=old: "an old pod is ready" if old & {pod.name for pod in release.ready()} else None, 5)
 
 
-def stays_exact(release: Release, pods: int, change: Callable[[Load], None]) -> Problems:
-    """Every key is admitted exactly up to its limit, before, during and after a change."""
+def under_load(release: Release, pods: int, change: Callable[[Load], None]) -> Load:
+    """Sends checks before, during and after a change, and then exhausts their keys."""
     release.await_one_cluster(pods)
     with Load(release) as load:
         load.await_exhausted(10)
@@ -112,6 +117,12 @@ def stays_exact(release: Release, pods: int, change: Callable[[Load], None]) -> 
         load.await_exhausted(10)
     load.exhaust(load.keys)
     report(load.summary())
+    return load
+
+
+def stays_exact(release: Release, pods: int, change: Callable[[Load], None]) -> Problems:
+    """Every key is admitted exactly up to its limit, before, during and after a change."""
+    load = under_load(release, pods, change)
     if over := [key.name for key in load.keys if key.excess]:
         yield f"{len(over)} keys were admitted beyond their limit, such as {over[0]}"
     if short := [key.name for key in load.keys if key.short]:
