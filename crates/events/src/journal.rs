@@ -195,7 +195,7 @@ impl Recovered {
         match block {
             Block::LastBoot(boot) => self.last_boot = Some(boot),
             Block::Checkpoint(head, checkpoint) => {
-                self.batch(&head).checkpoint = Some(checkpoint.into_owned())
+                self.batch(&head).checkpoint = Some(checkpoint.into_owned());
             }
             Block::Usage {
                 head,

@@ -144,7 +144,7 @@ impl Webhook {
                 Ok(false) => self.has_events.notified().await,
                 Err(DeliveryError::Status(StatusCode::GONE, _)) => delivery.is_gone = true,
                 Err(DeliveryError::Status(_, retry_after)) => {
-                    sleep(pause(failures, retry_after) + jitter).await
+                    sleep(pause(failures, retry_after) + jitter).await;
                 }
                 Err(_) => sleep(pause(failures, None) + jitter).await,
             }

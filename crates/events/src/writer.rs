@@ -162,7 +162,7 @@ impl Sinks {
         if let Some((outbox, mut file)) = self.file {
             let events = Arc::clone(events);
             threads.push(spawn("events-file", move || {
-                outbox.run(&events, &mut file)
+                outbox.run(&events, &mut file);
             })?);
         }
         if let Some((outbox, webhook)) = self.webhook {
@@ -199,7 +199,7 @@ impl Destination for FileSink {
         // Compress rather than delete. `maintain` reports a failure.
         while *compresses && file.bytes() > room && file.compress_one().unwrap_or(false) {}
         file.shrink_to(room, |count| {
-            events.status.count_dropped(DropReason::FileCap, count)
+            events.status.count_dropped(DropReason::FileCap, count);
         })?;
         Ok(file.append(lines, events.unix_ms())?)
     }

@@ -95,9 +95,9 @@ impl World {
             for _ in 0..6 {
                 let number = world.random.random_range(0..count);
                 if world.random.random() {
-                    world.reserve(number)
+                    world.reserve(number);
                 } else {
-                    world.settle(number)
+                    world.settle(number);
                 }
             }
             let number = world.random.random_range(0..count);
@@ -109,7 +109,7 @@ impl World {
                 }
                 4 => {
                     world.policies =
-                        policies(&format!("q{}", world.now), world.random.random_bool(0.8))
+                        policies(&format!("q{}", world.now), world.random.random_bool(0.8));
                 }
                 _ => {}
             }
@@ -120,9 +120,9 @@ impl World {
         world.disk.is_full = false;
         for number in 0..count {
             if seed.is_multiple_of(2) {
-                world.stop(number)
+                world.stop(number);
             } else {
-                world.step(number, Step::Save)
+                world.step(number, Step::Save);
             }
         }
         world
@@ -239,7 +239,7 @@ impl World {
             let account = account.map(str::to_owned);
             let keep = |text: &str| {
                 self.receipts
-                    .push((text.to_owned(), account.clone(), units))
+                    .push((text.to_owned(), account.clone(), units));
             };
             receipt::seal(
                 &decision,

@@ -90,6 +90,23 @@ fn until_saved(dev: &Dev) {
     }
 }
 
+/// The units by customer, by whether the period follows the renewal, and by plan.
+fn billed(report: &Value, renewed_at: &str) -> BTreeMap<(String, bool, String), i64> {
+    let mut billed = BTreeMap::new();
+    for row in report["rows"].as_array().unwrap() {
+        let customer = row["attributes"]["customer"].as_str().unwrap();
+        let is_renewed = row["period"].as_str().unwrap().starts_with(renewed_at);
+        for (plan, units) in row["tiers"].as_object().unwrap() {
+            billed.insert(
+                (customer.to_owned(), is_renewed, plan.clone()),
+                units.as_i64().unwrap(),
+            );
+        }
+    }
+    billed.retain(|(customer, ..), units| !customer.starts_with("marker") && *units != 0);
+    billed
+}
+
 #[test]
 fn invoices_are_exact_through_an_upgrade_a_renewal_and_a_crash() {
     let trace = trace();
@@ -135,18 +152,7 @@ fn invoices_are_exact_through_an_upgrade_a_renewal_and_a_crash() {
     }
     (0..3).for_each(|number| assert_eq!(dev.stop(number), Some(0)));
     let report = report(&dev);
-    let mut billed = BTreeMap::new();
-    for row in report["rows"].as_array().unwrap() {
-        let customer = row["attributes"]["customer"].as_str().unwrap();
-        let is_renewed = row["period"].as_str().unwrap().starts_with(&renewed_at);
-        for (plan, units) in row["tiers"].as_object().unwrap() {
-            billed.insert(
-                (customer.to_owned(), is_renewed, plan.clone()),
-                units.as_i64().unwrap(),
-            );
-        }
-    }
-    billed.retain(|(customer, ..), units| !customer.starts_with("marker") && *units != 0);
+
     let warnings = report["warnings"].as_array().unwrap();
     assert!(
         warnings.len() == 1
@@ -156,7 +162,7 @@ fn invoices_are_exact_through_an_upgrade_a_renewal_and_a_crash() {
                 .starts_with("n1 crashed between 2"),
         "{warnings:?}"
     );
-    assert_eq!(billed, expected);
+    assert_eq!(billed(&report, &renewed_at), expected);
     for (is_renewed, plan) in [(false, "free"), (true, "free"), (true, "pro")] {
         assert!(expected.contains_key(&("1000".to_owned(), is_renewed, plan.to_owned())));
     }
@@ -166,6 +172,13 @@ fn invoices_are_exact_through_an_upgrade_a_renewal_and_a_crash() {
         1,
         "n3 was a member at 2",
     );
+}
+
+fn await_whole_second() {
+    let second = TokioClock::system_unix_seconds();
+    until("a second begins", WITHIN, || {
+        (TokioClock::system_unix_seconds() > second + 1).then_some(())
+    });
 }
 
 #[test]
@@ -216,10 +229,7 @@ fn every_admitted_unit_is_recorded_and_settled_once() {
         settle(&during);
     }
     // A receipt from the second of the node's start could be that of an older release.
-    let second = TokioClock::system_unix_seconds();
-    until("a second begins", WITHIN, || {
-        (TokioClock::system_unix_seconds() > second + 1).then_some(())
-    });
+    await_whole_second();
     let open = [
         reserve("default", "renamed", "", 500),
         reserve("later", "added", "", 500),
