@@ -26,7 +26,8 @@ def call_vendor(job: int) -> None:
 def work(job: int) -> None:
     while True:
         while not (decision := tollgate.check(policy="vendor", max_wait=30)).allowed:
-            time.sleep(decision.retry_after or 1)
+            # An operator can lift a long pause early.
+            time.sleep(min(decision.retry_after or 1, 5))
         try:
             return call_vendor(job)
         except HTTPError as error:
