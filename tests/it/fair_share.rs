@@ -267,6 +267,9 @@ fn a_backtest_shows_each_tenants_share() {
     }
 }
 
+/// One sender waits for each response, so it cannot offer a greedy tenant's load.
+const SENDERS: u32 = 8;
+
 /// Sends checks against 3,000 a minute for 50 s, and asserts the shares of the last 30. Each demand is a multiple of
 /// the limit, and a tenant with a demand above 1 is greedy.
 fn assert_shares(attribute: &str, demands: &[f64], is_admitted: fn(&mut Node, &str) -> bool) {
@@ -274,10 +277,10 @@ fn assert_shares(attribute: &str, demands: &[f64], is_admitted: fn(&mut Node, &s
         format!("{BUCKET}limit = 3000\nwindow = '1m'\nburst = 500\nfair_by = ['{attribute}']");
     let dev = Dev::start_alone(&options(&policies));
     let start = now();
-    let send = |tenant: u64, demand: f64| {
+    let send = |tenant: u32, sender: u32, demand: f64| {
         let mut nodes = [0, 1, 2].map(|number| Node::new(&dev.nodes[number].http));
         move || {
-            let mut random = StdRng::seed_from_u64(tenant);
+            let mut random = StdRng::seed_from_u64((tenant * SENDERS + sender).into());
             let mut due = Duration::ZERO;
             let mut counts = [0.0; 2];
             while start.elapsed().as_secs() < 50 {
@@ -291,13 +294,25 @@ fn assert_shares(attribute: &str, demands: &[f64], is_admitted: fn(&mut Node, &s
             counts
         }
     };
-    let threads: Vec<_> = (0..)
+    let threads: Vec<Vec<_>> = (0..)
         .zip(demands)
-        .map(|(tenant, demand)| thread::spawn(send(tenant, *demand)))
+        .map(|(tenant, demand)| {
+            let senders = if *demand > 1.0 { SENDERS } else { 1 };
+            (0..senders)
+                .map(|sender| thread::spawn(send(tenant, sender, demand / f64::from(senders))))
+                .collect()
+        })
         .collect();
     let counts: Vec<[f64; 2]> = threads
         .into_iter()
-        .map(|thread| thread.join().unwrap())
+        .map(|senders| {
+            senders
+                .into_iter()
+                .map(|sender| sender.join().unwrap())
+                .fold([0.0; 2], |sum, counts| {
+                    [sum[0] + counts[0], sum[1] + counts[1]]
+                })
+        })
         .collect();
     println!("refused and admitted: {counts:?}");
     let offered = counts[0].iter().sum::<f64>() / 1_500.0;
