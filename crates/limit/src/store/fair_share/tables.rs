@@ -17,6 +17,8 @@ use std::{
     sync::atomic::{AtomicU64, AtomicUsize, Ordering},
 };
 
+use hashbrown::HashTable;
+
 use crate::{
     key::KeyHash,
     store::Ask,
@@ -28,9 +30,9 @@ use crate::{
 const MAX_BYTES: usize = 8 << 20;
 /// A table's entry in a half-empty node of the map.
 const TABLE_BYTES: usize = 2 * size_of::<(KeyHash, Table)>();
-/// The room for tenants in a new table, and in a full one.
-const FIRST_TENANTS: usize = 4;
-const MAX_TENANTS: usize = 1024;
+/// The room for tenants in a new table, and in a full one. They fill hash tables of 8 and 2,048 buckets.
+const FIRST_TENANTS: usize = 7;
+const MAX_TENANTS: usize = 1_792;
 /// With a shorter memory, many tenants cannot be told apart.
 const MIN_MEMORY: Nanos = Nanos::from_millis(15_000);
 /// A table is dropped after this many times its memory without a charge. Under 2% of its use is then left.
@@ -132,8 +134,7 @@ impl ShareTables {
 /// The tenants of one bucket.
 #[derive(Debug)]
 struct Table {
-    /// Sorted by the tenant's id.
-    entries: Vec<Entry>,
+    entries: HashTable<Entry>,
     /// The highest use so far. A refund does not lower it.
     highest: f64,
     /// The time in which use fades to 1/e.
@@ -150,6 +151,10 @@ struct Entry {
 }
 
 impl Entry {
+    const fn id(&self) -> u64 {
+        self.tenant.id
+    }
+
     fn units(&self) -> f64 {
         self.use_per_weight * f64::from(self.tenant.weight.get())
     }
@@ -158,7 +163,7 @@ impl Entry {
 impl Table {
     fn new(now: Nanos, window: Nanos) -> Self {
         Self {
-            entries: Vec::with_capacity(FIRST_TENANTS),
+            entries: HashTable::with_capacity(FIRST_TENANTS),
             highest: 0.0,
             memory: Nanos::new(window.as_nanos() / 4).max(MIN_MEMORY),
             origin: now,
@@ -168,7 +173,9 @@ impl Table {
 
     /// The tenant's use as a fraction of the highest.
     fn relative_use(&self, tenant: Tenant) -> Option<f64> {
-        let entry = self.entries.get(self.position(tenant).ok()?)?;
+        let entry = self
+            .entries
+            .find(tenant.id, |entry| entry.id() == tenant.id)?;
         (self.highest > 0.0).then(|| entry.use_per_weight / self.highest)
     }
 
@@ -176,42 +183,51 @@ impl Table {
     fn add(&mut self, budget: &ShareBudget, now: Nanos, tenant: Tenant, units: f64) {
         let change = units * self.factor_at(now) / f64::from(tenant.weight.get());
         self.changed_at = now;
-        let index = match self.position(tenant) {
-            Ok(index) => index,
-            Err(_) if units <= 0.0 => return,
-            Err(_) => self.insert(budget, now, tenant),
-        };
-        if let Some(entry) = self.entries.get_mut(index) {
+        if let Some(entry) = self
+            .entries
+            .find_mut(tenant.id, |entry| entry.id() == tenant.id)
+        {
             entry.tenant = tenant;
             entry.use_per_weight = (entry.use_per_weight + change).max(0.0);
             self.highest = self.highest.max(entry.use_per_weight);
+        } else if units > 0.0 {
+            if self.entries.len() == self.entries.capacity() {
+                self.make_room(budget, now);
+            }
+            let entry = Entry {
+                tenant,
+                use_per_weight: change,
+            };
+            self.entries.insert_unique(tenant.id, entry, Entry::id);
+            self.highest = self.highest.max(change);
         }
     }
 
-    /// Adds a tenant and returns its index. A table that cannot grow drops the lighter half of its tenants.
-    fn insert(&mut self, budget: &ShareBudget, now: Nanos, tenant: Tenant) -> usize {
-        let count = self.entries.len();
-        if count == self.entries.capacity() {
-            if count < MAX_TENANTS && budget.try_take(now, size_of_val(self.entries.as_slice())) {
-                self.entries.reserve_exact(count);
-            } else {
-                self.entries
-                    .select_nth_unstable_by(count / 2, |one, other| {
-                        other.use_per_weight.total_cmp(&one.use_per_weight)
-                    });
-                self.entries.truncate(count / 2);
-                self.entries.sort_unstable_by_key(|entry| entry.tenant.id);
-            }
+    /// Grows a full table. One that cannot grow drops the lighter half of its tenants.
+    #[cold]
+    fn make_room(&mut self, budget: &ShareBudget, now: Nanos) {
+        let mut entries: Vec<_> = self.entries.drain().collect();
+        let count = entries.len();
+        let larger =
+            (count < MAX_TENANTS).then(|| HashTable::with_capacity(count.saturating_mul(2)));
+        if let Some(larger) = larger
+            && budget.try_take(
+                now,
+                larger
+                    .allocation_size()
+                    .saturating_sub(self.entries.allocation_size()),
+            )
+        {
+            self.entries = larger;
+        } else {
+            entries.select_nth_unstable_by(count / 2, |one, other| {
+                other.use_per_weight.total_cmp(&one.use_per_weight)
+            });
+            entries.truncate(count / 2);
         }
-        let (Ok(index) | Err(index)) = self.position(tenant);
-        self.entries.insert(
-            index,
-            Entry {
-                tenant,
-                use_per_weight: 0.0,
-            },
-        );
-        index
+        for entry in entries {
+            self.entries.insert_unique(entry.id(), entry, Entry::id);
+        }
     }
 
     fn factor_at(&mut self, now: Nanos) -> f64 {
@@ -228,11 +244,6 @@ impl Table {
         1.0
     }
 
-    fn position(&self, tenant: Tenant) -> Result<usize, usize> {
-        self.entries
-            .binary_search_by_key(&tenant.id, |entry| entry.tenant.id)
-    }
-
     fn memories_between(&self, earlier: Nanos, now: Nanos) -> f64 {
         now.saturating_sub(earlier).as_nanos() as f64 / self.memory.as_nanos() as f64
     }
@@ -241,11 +252,8 @@ impl Table {
         self.entries.iter().map(Entry::units).sum()
     }
 
-    const fn bytes(&self) -> usize {
-        self.entries
-            .capacity()
-            .saturating_mul(size_of::<Entry>())
-            .saturating_add(TABLE_BYTES)
+    fn bytes(&self) -> usize {
+        self.entries.allocation_size().saturating_add(TABLE_BYTES)
     }
 }
 

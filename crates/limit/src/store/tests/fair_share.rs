@@ -84,7 +84,7 @@ fn a_million_tenants_take_one_table_which_keeps_the_heaviest() {
     for number in 1..=1_000_000 {
         assert!(check(&store, NOW, &ask(1, 8_000_000, 1), number).is_allowed());
     }
-    assert!(store.share_bytes() <= 25 << 10, "{}", store.share_bytes());
+    assert!(store.share_bytes() <= 51 << 10, "{}", store.share_bytes());
     assert!(!check(&store, NOW, &ask(1, 8_000_000, 1), 0).is_allowed());
     assert_eq!(store.shares_exhausted_at(), None);
 }
