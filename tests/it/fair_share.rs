@@ -294,15 +294,12 @@ fn assert_shares(attribute: &str, demands: &[f64], is_admitted: fn(&mut Node, &s
             counts
         }
     };
-    let threads: Vec<Vec<_>> = (0..)
-        .zip(demands)
-        .map(|(tenant, demand)| {
-            let senders = if *demand > 1.0 { SENDERS } else { 1 };
-            (0..senders)
-                .map(|sender| thread::spawn(send(tenant, sender, demand / f64::from(senders))))
-                .collect()
-        })
-        .collect();
+    let mut threads: Vec<Vec<_>> = Vec::new();
+    for (tenant, demand) in (0..).zip(demands) {
+        let senders = if *demand > 1.0 { SENDERS } else { 1 };
+        let spawn = |sender| thread::spawn(send(tenant, sender, demand / f64::from(senders)));
+        threads.push((0..senders).map(spawn).collect());
+    }
     let counts: Vec<[f64; 2]> = threads
         .into_iter()
         .map(|senders| {
