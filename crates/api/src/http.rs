@@ -219,6 +219,7 @@ impl<C: Checker, O: Operator> Http<C, O> {
     }
 
     /// Authorizes a request, and chooses its handler.
+    #[inline]
     fn dispatch<B>(
         &self,
         endpoint: Endpoint,
@@ -248,6 +249,7 @@ impl<C: Checker, O: Operator> Http<C, O> {
         let caller = auth::authorize(shared, endpoint, origin, &request)?;
         let is_post = request.method() == Method::POST;
         if is_post
+            && request::has_header(request.headers(), &unchecked::HEADER)
             && endpoint.takes_unchecked_count()
             && let Some(count) = unchecked::count(request.headers())
             && let Some(inspector) = shared.operator.inspector()

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use http::{HeaderMap, Request, StatusCode, Uri, header, uri::Authority};
 
-use super::{Shared, response::problem::Problem, scope::Scope};
+use super::{Shared, request::has_header, response::problem::Problem, scope::Scope};
 use crate::{
     endpoint::{Access, Endpoint},
     front_end::{Origin, Reach},
@@ -170,7 +170,7 @@ fn reject_rebinding<C, O, B>(
     request: &Request<B>,
 ) -> Result<(), Problem> {
     let headers = request.headers();
-    if headers.contains_key(header::ORIGIN)
+    if has_header(headers, &header::ORIGIN)
         && origin.reach == Reach::Loopback
         && !origin.is_unix_socket
         && !names_loopback(request.uri(), headers)

@@ -228,9 +228,17 @@ fn is_json(headers: &HeaderMap) -> bool {
         .eq_ignore_ascii_case(b"application/json")
 }
 
+/// Tests for a header that is usually absent. Comparing a check's few names costs less than hashing one.
+pub(super) fn has_header(headers: &HeaderMap, name: &HeaderName) -> bool {
+    headers.keys().any(|present| present == name)
+}
+
 /// Whether the first `return` preference (RFC 7240) is `minimal`.
 fn prefers_minimal(headers: &HeaderMap) -> bool {
     static PREFER: HeaderName = HeaderName::from_static("prefer");
+    if !has_header(headers, &PREFER) {
+        return false;
+    }
     let lines = headers.get_all(&PREFER).into_iter();
     let mut preferences = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
     let value = preferences.find_map(|preference| {
@@ -317,6 +325,9 @@ const SAMPLED_FLAG: u8 = 1;
 /// Parses `traceparent` (W3C Trace Context, level 1). Returns `None` if the header is absent or
 /// invalid, or the trace is not sampled.
 pub(super) fn trace_of(headers: &HeaderMap) -> Option<TraceContext> {
+    if !has_header(headers, &TRACEPARENT) {
+        return None;
+    }
     let text = headers.get(&TRACEPARENT)?.to_str().ok()?;
     let known = text.get(..TRACEPARENT_LENGTH)?;
     // Versions after 0 may append fields after another dash.

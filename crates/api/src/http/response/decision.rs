@@ -181,7 +181,10 @@ fn render<C: Checker>(
         }
     });
     if let Some(refusal) = &refusal {
-        headers.insert(header::CONTENT_TYPE, PROBLEM_JSON);
+        // `Content-Type` is the first header, so it needs no lookup.
+        if let Some(content_type) = headers.values_mut().next() {
+            *content_type = PROBLEM_JSON;
+        }
         if let Some(seconds) = refusal.seconds() {
             headers.insert(header::RETRY_AFTER, seconds.into());
         }
