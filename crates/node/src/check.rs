@@ -198,7 +198,7 @@ impl Checker {
             let attributes = question.subject.attributes();
             self.set_terms(attributes, options.receipt_ttl, applied);
             if sample.is_some() {
-                self.traffic.tenant_names.record(attributes, applied);
+                self.traffic.tenant_names.record(now, attributes, applied);
             }
         }
         let observers = Observers { sample, span };

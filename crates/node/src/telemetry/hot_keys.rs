@@ -73,7 +73,7 @@ struct Ranking {
 
 /// A sampled check, with the names of its keys.
 pub(crate) struct Sample {
-    names: SmallVec<[(KeyHash, KeyName); 2]>,
+    names: SmallVec<[(KeyHash, Arc<KeyName>); 2]>,
     /// The number of checks that it represents.
     weight: u64,
 }
@@ -129,7 +129,7 @@ impl HotKeys {
         };
         let aliases: Arc<[_]> = applied.iter().filter_map(aliased_key).collect();
         let name = |it: &AppliedLimit| KeyName::new(&it.limit, attributes, Arc::clone(&aliases));
-        let names = applied.iter().map(|it| (it.key, name(it)));
+        let names = applied.iter().map(|it| (it.key, Arc::new(name(it))));
         let names = names.collect();
         Some(Box::new(Sample { names, weight }))
     }
@@ -146,7 +146,7 @@ impl HotKeys {
             text: counter.describe(&applied.limit),
             ..KeyName::default()
         };
-        let names = SmallVec::from_iter([(applied.key, name)]);
+        let names = SmallVec::from_iter([(applied.key, Arc::new(name))]);
         Some(Box::new(Sample { names, weight }))
     }
 
@@ -169,8 +169,8 @@ impl HotKeys {
                     .refusals
                     .add(now, limit.key, weight, || Description {
                         limit: Arc::clone(&limit.limit),
-                        name: name.clone(),
-                        seen_with: name.other_attributes(names.iter().map(|(_, it)| it)),
+                        name: Arc::clone(name),
+                        seen_with: name.other_attributes(names.iter().map(|(_, other)| &**other)),
                     });
             }
         }
@@ -202,10 +202,10 @@ impl HotKeys {
     /// The most frequent keys of the current and the previous period.
     pub(crate) fn report(&self, now: Nanos) -> HotReport {
         let Ranking { length, keys } = self.rank(now);
-        self.remember_aliases(keys.iter().map(|it| &it.name));
+        self.remember_aliases(keys.iter().map(|entry| &*entry.name));
         let keys = keys.into_iter().map(|entry| HotKey {
             limit: entry.limit,
-            name: entry.name.text,
+            name: entry.name.text.clone(),
             checks: entry.checks,
             refused: entry.refused,
         });
@@ -221,7 +221,7 @@ impl HotKeys {
             rest.sort_by_key(|it| Reverse(it.refused));
         }
         keys.truncate(TrafficReport::MAX_KEYS);
-        self.remember_aliases(keys.iter().map(|it| &it.name));
+        self.remember_aliases(keys.iter().map(|entry| &*entry.name));
         let counts = keys.into_iter().map(|entry| {
             let mut counts = zero_counts(&entry.limit, entry.name);
             (counts.checks, counts.refused) = (entry.checks, entry.refused);
@@ -234,9 +234,12 @@ impl HotKeys {
     pub(super) fn most_refused(&self, now: Nanos, span: Nanos) -> Vec<RefusedKey> {
         let mut totals = self.periods.lock().refusals.since(now.saturating_sub(span));
         totals.truncate(PeriodReport::MAX_KEYS);
-        self.remember_aliases(totals.iter().map(|it| &it.description.name));
+        self.remember_aliases(totals.iter().map(|total| &*total.description.name));
         let keys = totals.iter().map(|total| {
-            let mut key = zero_counts(&total.description.limit, total.description.name.clone());
+            let mut key = zero_counts(
+                &total.description.limit,
+                Arc::clone(&total.description.name),
+            );
             (key.checks, key.refused) = (total.refused, total.refused);
             RefusedKey {
                 key,
@@ -293,7 +296,8 @@ impl HotKeys {
     }
 }
 
-fn zero_counts(limit: &Limit, name: KeyName) -> KeyCounts {
+fn zero_counts(limit: &Limit, name: Arc<KeyName>) -> KeyCounts {
+    let name = Arc::unwrap_or_clone(name);
     let mut counts = KeyCounts::default();
     limit.policy().clone_into(&mut counts.policy);
     limit.name().clone_into(&mut counts.limit);
@@ -346,7 +350,7 @@ const CAPACITY: usize = 128;
 struct KeyCount {
     key: KeyHash,
     limit: Arc<Limit>,
-    name: KeyName,
+    name: Arc<KeyName>,
     checks: u64,
     /// Never overcounted: unlike `checks`, it is not inherited from an evicted key.
     refused: u64,
@@ -413,7 +417,8 @@ mod tests {
             name: KeyName {
                 text: number.to_string(),
                 ..KeyName::default()
-            },
+            }
+            .into(),
             checks: 1,
             refused: u64::from(number.is_multiple_of(2)),
         }

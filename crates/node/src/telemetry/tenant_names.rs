@@ -10,6 +10,8 @@ use super::hot_keys::text_of;
 
 /// The most characters of a key or a tenant, so that a full report fits a frame.
 const MAX_TEXT_CHARS: usize = 160;
+/// With many tenants, names would otherwise be built and dropped faster than anyone reads them.
+const MIN_GENERATION: Nanos = Nanos::from_millis(1_000);
 
 #[derive(Debug, Default)]
 pub(crate) struct TenantNames(Mutex<Generations>);
@@ -19,17 +21,22 @@ pub(crate) struct TenantNames(Mutex<Generations>);
 struct Generations {
     newer: BTreeMap<KeyHash, TenantName>,
     older: BTreeMap<KeyHash, TenantName>,
+    next_rotation: Nanos,
 }
 
 impl TenantNames {
     /// Notes the tenants of a sampled check.
-    pub(crate) fn record(&self, attributes: &Attributes<'_>, applied: &[AppliedLimit]) {
+    pub(crate) fn record(&self, now: Nanos, attributes: &Attributes<'_>, applied: &[AppliedLimit]) {
         for AppliedLimit { limit, key, .. } in applied {
             let Some((share, tenant)) = limit.fair_share().zip(limit.tenant()) else {
                 continue;
             };
             let mut names = self.0.lock();
             if names.newer.len() >= TenantReport::MAX_NAMES / 2 {
+                if now < names.next_rotation {
+                    return;
+                }
+                names.next_rotation = now.saturating_add(MIN_GENERATION);
                 names.older = mem::take(&mut names.newer);
             }
             names

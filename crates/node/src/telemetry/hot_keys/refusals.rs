@@ -47,7 +47,7 @@ struct Entry {
 #[derive(Debug)]
 pub(super) struct Description {
     pub(super) limit: Arc<Limit>,
-    pub(super) name: KeyName,
+    pub(super) name: Arc<KeyName>,
     /// The key attributes of the check's other limits.
     pub(super) seen_with: Vec<(String, String)>,
 }
@@ -178,7 +178,8 @@ mod tests {
                 name: KeyName {
                     text: key.to_string(),
                     ..KeyName::default()
-                },
+                }
+                .into(),
                 seen_with: Vec::new(),
             }
         });
