@@ -129,7 +129,7 @@ fn a_waiting_tenant_does_not_hold_up_another() {
     };
     let [mut node, mut other] = [0, 0].map(|number| dev.node(number));
     assert!(check(&mut node, "greedy", 40_000).is_allowed());
-    // This check heads its line for 1,000 s.
+    // This check heads its line for over 2,000 s.
     let greedy = thread::spawn(move || drop(wait(&mut other, "greedy", 1)));
     until("the greedy tenant waits", WITHIN, || {
         (node.get("/v1/cluster/traffic").unwrap().body["total"]["refused"] == 1).then_some(())
@@ -394,14 +394,14 @@ mod upgrade {
     fn assert_admits(dev: &Dev, round: &str, units: usize) {
         let mut nodes = [0, 1, 2].map(|number| dev.node(number));
         for key in 0..12 {
-            let body = json!({"attributes": {"model": format!("{round}{key}"), "tenant": "a"}, "cost": 50}).to_string();
-            let admitted = (0..12).filter(|turn| {
+            let body = json!({"attributes": {"model": format!("{round}{key}"), "tenant": "a"}, "cost": 25}).to_string();
+            let admitted = (0..20).filter(|turn| {
                 nodes[turn % 3]
                     .post("/v1/check", &*body)
                     .unwrap()
                     .is_allowed()
             });
-            assert_eq!(admitted.count() * 50, units, "{round}{key}");
+            assert_eq!(admitted.count() * 25, units, "{round}{key}");
         }
     }
 

@@ -1,10 +1,11 @@
 //! Shares a token bucket among tenants, by the *headroom rule*.
 //!
-//! The heaviest tenant must leave a quarter of the bucket free. Every other tenant must leave less, in proportion to
-//! its recent use for each unit of weight. So the tenant that has used least is the first to fit as the bucket refills.
+//! The heaviest tenant must leave part of the bucket free. Every other tenant must leave less, in proportion to its
+//! recent use for each unit of weight. So the tenant that has used least is the first to fit as the bucket refills.
 //!
 //! ```text
-//! headroom = capacity / 4 * use[tenant] / highest use
+//! full     = 4 * largest recent cost, but from 1/4 to 2/3 of the capacity
+//! headroom = full * use[tenant] / highest use
 //! admit if the bucket admits the cost, and more than the headroom is free
 //! ```
 //!
@@ -75,7 +76,7 @@ impl Store {
         if !shard.slots.is_open(ask.key) {
             return None;
         }
-        let headroom = shard.shares.headroom(ask, tenant);
+        let headroom = shard.shares.headroom(ask, tenant, mode);
         let mut verdict = shard.decide(now, &leaving_free(ask, headroom), mode, NO_PERMIT);
         restore_terms(&mut verdict, ask, headroom);
         if counter::should_charge(verdict.outcome, ask.cost, mode) {
@@ -95,8 +96,10 @@ impl Store {
         mode: Mode,
     ) -> SmallVec<[Verdict; 2]> {
         let headroom_of = |(ask, tenant): (&Ask, &Option<Tenant>)| {
-            let shared = locked.shard(ask.key).zip(*tenant);
-            shared.map_or(0, |(shard, tenant)| shard.shares.headroom(ask, tenant))
+            let shared = locked.shard_mut(ask.key).zip(*tenant);
+            shared.map_or(0, |(shard, tenant)| {
+                shard.shares.headroom(ask, tenant, mode)
+            })
         };
         let headrooms: SmallVec<[u64; 2]> = iter::zip(asks, tenants).map(headroom_of).collect();
         let narrowed: SmallVec<[Ask; 2]> = iter::zip(asks, &headrooms)

@@ -308,6 +308,21 @@ fn reservations_of_model_calls_are_shared() {
     }
 }
 
+/// The bucket of the guide's gateway holds only a few of the largest calls.
+#[test]
+#[ignore = "long tier"]
+fn large_reservations_are_shared() {
+    let bucket = Bucket {
+        per_minute: 120_000,
+        burst: 60_000,
+    };
+    let calls = llm_calls(|context, _| context + 1_000);
+    let groups = [group(3, 3.0), group(7, 0.02)].map(|group| with_calls(&calls, &group));
+    bucket
+        .load(1_200.0, &groups)
+        .assert_shares(120.0..1_200.0, &[GREEDY, QUIET]);
+}
+
 /// A bucket may keep a seventh of its `limit` from refunds, which is most of this burst. Only the greedy tenant loses.
 #[test]
 #[ignore = "long tier"]

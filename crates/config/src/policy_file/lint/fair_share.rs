@@ -41,7 +41,7 @@ pub(super) fn warnings(limit: &RawLimit) -> Vec<Warning> {
     if let Some((size, needed)) = too_small {
         let text = format!(
             "a bucket of {size} is too small for fair_by, so tenants that retry fastest get more than their share; set \
-             burst to at least {needed}, and to four checks of the largest cost for each busy tenant"
+             burst to at least {needed}, and to four times the largest cost"
         );
         warnings.push((burst.span(), "burst", text));
     }

@@ -24,6 +24,7 @@ use crate::{
     store::Ask,
     tenant::{Tenant, TenantShare, UseCorrection},
     units::Nanos,
+    verdict::Mode,
 };
 
 /// The most bytes in all tables of a store.
@@ -37,20 +38,36 @@ const MAX_TENANTS: usize = 1_792;
 const MIN_MEMORY: Nanos = Nanos::from_millis(15_000);
 /// A table is dropped after this many times its memory without a charge. Under 2% of its use is then left.
 const IDLE_MEMORIES: f64 = 4.0;
-/// A table is rescaled after this many times its memory, so that its factor stays small.
-const RESCALE_MEMORIES: f64 = 16.0;
+/// Use fades in this many steps per memory, so that most charges compute no exponential.
+const STEPS_PER_MEMORY: u64 = 128;
+/// A table is rescaled when its factor passes this.
+const MAX_FACTOR: f64 = 1e7;
+/// The full headroom holds this many of the largest checks, so that a greedy tenant's charge leaves room for others.
+const HEADROOM_CHECKS: f64 = 4.0;
+/// The largest cost fades this many times more slowly than use, because a quiet tenant's checks are far apart.
+const COST_MEMORIES: f64 = 40.0;
+/// Use fades more slowly while the busiest tenant's is less than this many of the largest checks. Otherwise one check
+/// would make a quiet tenant the heaviest, and a greedy tenant would look quiet between its turns.
+const REMEMBERED_CHECKS: f64 = 8.0;
+const MAX_SLOWDOWN: f64 = 8.0;
 
 #[derive(Debug, Default)]
 pub(in crate::store) struct ShareTables(BTreeMap<KeyHash, Table>);
 
 impl ShareTables {
-    /// The units that `tenant` must leave free.
-    pub(super) fn headroom(&self, ask: &Ask, tenant: Tenant) -> u64 {
-        let ratio = self
-            .0
-            .get(&ask.key)
-            .and_then(|table| table.relative_use(tenant));
-        (ask.rule.open_capacity() as f64 / 4.0 * ratio.unwrap_or(0.0)) as u64
+    /// The units that `tenant` must leave free. Also records the cost, which may never fit until the headroom has grown.
+    pub(super) fn headroom(&mut self, ask: &Ask, tenant: Tenant, mode: Mode) -> u64 {
+        let Some(table) = self.0.get_mut(&ask.key) else {
+            return 0;
+        };
+        let capacity = ask.rule.open_capacity() as f64;
+        let cost = ask.cost.units() as f64;
+        let largest_cost = table.largest_cost.max(cost);
+        if mode != Mode::Peek && cost <= capacity {
+            table.largest_cost = largest_cost;
+        }
+        let full = (HEADROOM_CHECKS * largest_cost).clamp(capacity / 4.0, capacity * (2.0 / 3.0));
+        (full * table.relative_use(tenant).unwrap_or(0.0)) as u64
     }
 
     /// Records an admitted check, after which the bucket holds `used` units.
@@ -91,12 +108,14 @@ impl ShareTables {
         if let Some(table) = self.0.get_mut(&key) {
             table.entries.clear();
             table.highest = 0.0;
+            table.most_units = 0.0;
+            table.largest_cost = 0.0;
         }
     }
 
     pub(in crate::store) fn remove_idle(&mut self, budget: &ShareBudget, now: Nanos) {
         self.0.retain(|_, table| {
-            let is_idle = table.memories_between(table.changed_at, now) > IDLE_MEMORIES;
+            let is_idle = table.unfaded_memories(now) > IDLE_MEMORIES;
             if is_idle {
                 budget.release(table.bytes());
             }
@@ -109,7 +128,7 @@ impl ShareTables {
         self.0.iter().map(move |(key, table)| {
             (
                 *key,
-                table.units() / table.memories_between(table.origin, now).exp(),
+                table.units() / (table.factor * table.unfaded_memories(now).exp()),
             )
         })
     }
@@ -137,11 +156,14 @@ struct Table {
     entries: HashTable<Entry>,
     /// The highest use so far. A refund does not lower it.
     highest: f64,
+    /// As `highest`, but not divided by the weight.
+    most_units: f64,
+    largest_cost: f64,
     /// The time in which use fades to 1/e.
     memory: Nanos,
-    /// When a charge had the factor 1.
-    origin: Nanos,
-    changed_at: Nanos,
+    /// What a unit adds to an entry since `faded_at`.
+    factor: f64,
+    faded_at: Nanos,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -165,9 +187,11 @@ impl Table {
         Self {
             entries: HashTable::with_capacity(FIRST_TENANTS),
             highest: 0.0,
+            most_units: 0.0,
+            largest_cost: 0.0,
             memory: Nanos::new(window.as_nanos() / 4).max(MIN_MEMORY),
-            origin: now,
-            changed_at: now,
+            factor: 1.0,
+            faded_at: now,
         }
     }
 
@@ -181,26 +205,29 @@ impl Table {
 
     /// A refund is not faded first, because that would penalise high estimates.
     fn add(&mut self, budget: &ShareBudget, now: Nanos, tenant: Tenant, units: f64) {
-        let change = units * self.factor_at(now) / f64::from(tenant.weight.get());
-        self.changed_at = now;
-        if let Some(entry) = self
-            .entries
-            .find_mut(tenant.id, |entry| entry.id() == tenant.id)
+        if now.saturating_sub(self.faded_at).as_nanos() >= self.memory.as_nanos() / STEPS_PER_MEMORY
         {
-            entry.tenant = tenant;
-            entry.use_per_weight = (entry.use_per_weight + change).max(0.0);
-            self.highest = self.highest.max(entry.use_per_weight);
+            self.fade(now);
+        }
+        let mut entry = Entry {
+            tenant,
+            use_per_weight: units * self.factor / f64::from(tenant.weight.get()),
+        };
+        if let Some(known) = self
+            .entries
+            .find_mut(tenant.id, |known| known.id() == tenant.id)
+        {
+            entry.use_per_weight = (known.use_per_weight + entry.use_per_weight).max(0.0);
+            *known = entry;
         } else if units > 0.0 {
             if self.entries.len() == self.entries.capacity() {
                 self.make_room(budget, now);
             }
-            let entry = Entry {
-                tenant,
-                use_per_weight: change,
-            };
             self.entries.insert_unique(tenant.id, entry, Entry::id);
-            self.highest = self.highest.max(change);
         }
+        self.highest = self.highest.max(entry.use_per_weight);
+        self.most_units = self.most_units.max(entry.units());
+        self.largest_cost = self.largest_cost.max(units);
     }
 
     /// Grows a full table. One that cannot grow drops the lighter half of its tenants.
@@ -230,22 +257,29 @@ impl Table {
         }
     }
 
-    fn factor_at(&mut self, now: Nanos) -> f64 {
-        let age = self.memories_between(self.origin, now);
-        if age < RESCALE_MEMORIES {
-            return age.exp();
+    #[cold]
+    fn fade(&mut self, now: Nanos) {
+        // An idle table may not have been swept yet, and its factor must stay finite.
+        let elapsed = self.unfaded_memories(now).min(COST_MEMORIES);
+        self.faded_at = now;
+        self.largest_cost *= (-elapsed / COST_MEMORIES).exp();
+        let usual = self.factor * elapsed.exp();
+        let slowest = self.factor * (elapsed / MAX_SLOWDOWN).exp();
+        let remembering = self.most_units / (REMEMBERED_CHECKS * self.largest_cost.max(1.0));
+        self.factor = usual.min(remembering).max(slowest);
+        if self.factor > MAX_FACTOR {
+            for entry in &mut self.entries {
+                entry.use_per_weight /= self.factor;
+            }
+            self.highest /= self.factor;
+            self.most_units /= self.factor;
+            self.factor = 1.0;
         }
-        let fading = (-age).exp();
-        for entry in &mut self.entries {
-            entry.use_per_weight *= fading;
-        }
-        self.highest *= fading;
-        self.origin = now;
-        1.0
     }
 
-    fn memories_between(&self, earlier: Nanos, now: Nanos) -> f64 {
-        now.saturating_sub(earlier).as_nanos() as f64 / self.memory.as_nanos() as f64
+    /// The time since use last faded, as a multiple of the memory.
+    fn unfaded_memories(&self, now: Nanos) -> f64 {
+        now.saturating_sub(self.faded_at).as_nanos() as f64 / self.memory.as_nanos() as f64
     }
 
     fn units(&self) -> f64 {

@@ -1,6 +1,6 @@
 //! The headroom rule, and the bounds of its tables.
 
-use std::num::NonZeroU32;
+use std::{collections::BTreeMap, num::NonZeroU32};
 
 use super::{MEBIBYTE, NOW, SECOND, key, split_mix, store, token_bucket};
 use crate::{Ask, Cost, Mode, Nanos, Outcome, Reason, SHARD_COUNT, Store, Tenant, Verdict};
@@ -26,10 +26,16 @@ fn check(store: &Store, now: Nanos, ask: &Ask, number: u64) -> Verdict {
         .unwrap()
 }
 
+/// The units that tenant 1 gets at once from a bucket of 400, in checks of `cost`.
+fn take_all(store: &Store, now: Nanos, cost: u64) -> u64 {
+    let admitted = (0..400).take_while(|_| check(store, now, &ask(1, 400, cost), 1).is_allowed());
+    admitted.map(|_| cost).sum()
+}
+
 #[test]
 fn the_heaviest_tenant_leaves_a_quarter_free() {
     let store = store(16 * MEBIBYTE);
-    assert!(check(&store, NOW, &ask(1, 400, 300), 1).is_allowed());
+    assert_eq!(take_all(&store, NOW, 1), 300);
     let refused = check(&store, NOW, &ask(1, 400, 1), 1);
     assert_eq!(
         (refused.outcome, refused.remaining),
@@ -40,6 +46,68 @@ fn the_heaviest_tenant_leaves_a_quarter_free() {
         check(&store, NOW, &ask(1, 400, 1), 1).outcome,
         Outcome::Refuse(Reason::LimitExceeded)
     );
+}
+
+#[test]
+fn a_large_check_raises_the_headroom_for_a_while() {
+    let store = store(16 * MEBIBYTE);
+    // The bucket refills between two rounds.
+    let at = |round: u64| NOW.saturating_add(Nanos::new(round * 40 * SECOND));
+    take_all(&store, at(0), 1);
+    // Neither a peek nor a cost that can never fit has an effect.
+    store.decide_share_if_open(at(0), &ask(1, 400, 200), tenant(2), Mode::Peek);
+    check(&store, at(0), &ask(1, 400, 401), 2);
+    assert_eq!(take_all(&store, at(1), 1), 300);
+
+    assert!(!check(&store, at(1), &ask(1, 400, 200), 2).is_allowed());
+    let taken: Vec<_> = (2..40)
+        .map(|round| take_all(&store, at(round), 1))
+        .collect();
+    assert_eq!(taken[0], 134);
+    assert!(taken.is_sorted());
+    assert_eq!(taken.last(), Some(&300));
+}
+
+/// For four hours, greedy tenants send four checks a second in all, and a quiet one sends about one in two minutes.
+#[test]
+fn large_costs_do_not_starve_a_quiet_tenant() {
+    const SECONDS: u64 = 4 * 3_600;
+    const RATE: u64 = 2_000;
+    for case in [
+        (3, 10_000, 10_000),
+        (3, 15_000, 15_000),
+        (1, 1_000, 15_000),
+        (1, 15_000, 2_000),
+        (8, 3_750, 3_750),
+        (20, 2_000, 2_000),
+    ] {
+        let (greedy_tenants, greedy_cost, quiet_cost) = case;
+        let store = store(16 * MEBIBYTE);
+        let mut state = 1;
+        let mut admitted = BTreeMap::<u64, u64>::new();
+        let mut quiet_demand = 0;
+        for step in 0..4 * SECONDS {
+            let (number, cost) = if split_mix(&mut state).is_multiple_of(480) {
+                quiet_demand += quiet_cost;
+                (0, quiet_cost)
+            } else {
+                (1 + split_mix(&mut state) % greedy_tenants, greedy_cost)
+            };
+            let ask = Ask {
+                rule: token_bucket(60 * RATE, 60, 60_000),
+                ..ask(1, 1, cost)
+            };
+            let now = NOW.saturating_add(Nanos::new(step * SECOND / 4));
+            *admitted.entry(number).or_default() +=
+                cost * u64::from(check(&store, now, &ask, number).is_allowed());
+        }
+        let quiet = 100 * admitted.remove(&0).unwrap() / quiet_demand;
+        assert!(quiet >= 97, "{case:?}: {quiet}%");
+        let share = (RATE * SECONDS - quiet_demand) / greedy_tenants;
+        for greedy in admitted.values().map(|units| 100 * units / share) {
+            assert!((97..=103).contains(&greedy), "{case:?}: {greedy}%");
+        }
+    }
 }
 
 /// INV-SHARE-ONLY-REFUSES and P5, over hours. The paths for one limit and for several must agree.
