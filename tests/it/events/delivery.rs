@@ -334,14 +334,11 @@ fn a_spool_of_format_1_is_delivered_without_its_partial_line() {
 
 mod upgrade {
     use super::{FILE, OK, QUOTA, Receiver, charge, restart, written};
-    use crate::harness::{previous_is_at_least, previous_release, text, tollgate};
+    use crate::harness::{previous_release, text, tollgate};
 
     #[test]
     #[ignore = "long tier"]
     fn each_release_continues_the_file_and_spool_of_the_other() {
-        if !previous_is_at_least("0.4.0") {
-            return;
-        }
         let programs = [previous_release(), tollgate().get_program().to_owned()];
         let mut receiver = Receiver::new();
         let mut dev = crate::events::start(1, QUOTA, &format!("{FILE}{}", receiver.settings()));
