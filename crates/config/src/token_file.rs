@@ -16,7 +16,7 @@ const MAX_TOKENS: usize = 8;
 #[derive(Clone, Debug)]
 pub struct ListenerTokens {
     pub files: Vec<TokenFile>,
-    /// The tokens in those files. It accepts nobody until the node starts to watch them.
+    /// The tokens in those files. The set is empty until the node starts to watch them.
     pub active: TokenSet,
 }
 
