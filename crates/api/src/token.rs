@@ -2,7 +2,7 @@
 
 mod set;
 
-use std::{fmt, hint::black_box};
+use std::{fmt, hint::black_box, iter::zip};
 
 use http::{HeaderMap, header};
 use thiserror::Error;
@@ -40,10 +40,14 @@ impl Token {
         if self.0.len() != presented.len() {
             return false;
         }
-        let pairs = self.0.bytes().zip(presented);
-        let difference = pairs.fold(0, |found, (ours, theirs)| {
-            black_box(found | (ours ^ theirs))
-        });
+        let (our_words, our_rest) = self.0.as_bytes().as_chunks();
+        let (their_words, their_rest) = presented.as_chunks();
+        let words = zip(our_words, their_words)
+            .map(|(ours, theirs)| u64::from_ne_bytes(*ours) ^ u64::from_ne_bytes(*theirs));
+        let rest = zip(our_rest, their_rest).map(|(ours, theirs)| u64::from(ours ^ theirs));
+        let difference = words
+            .chain(rest)
+            .fold(0, |found, bits| black_box(found | bits));
         black_box(difference) == 0
     }
 

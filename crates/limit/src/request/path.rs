@@ -122,7 +122,7 @@ pub(crate) fn toggle_trailing_slash(path: &str) -> String {
     if path.ends_with('/') {
         return without_trailing_slash(path).into_owned();
     }
-    format!("{path}/")
+    [path, "/"].concat()
 }
 
 /// Whether a raw path could escape its directory, by a dot segment or by hidden structure.

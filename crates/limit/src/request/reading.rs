@@ -39,16 +39,16 @@ impl Reading {
     #[must_use]
     pub fn parse(header: &str) -> Self {
         let mut reading = Self::default();
-        for entry in header.split(',') {
-            match entry.trim() {
-                "case=ignore" => reading.ignores_case = true,
-                "trailing-slash=ignore" => reading.ignores_trailing_slash = true,
-                "encoded-slash=decode" => reading.decodes_slashes = true,
-                "head=get" => reading.head_is_get = true,
-                "query=first" => reading.query = Some(Occurrence::First),
-                "query=last" => reading.query = Some(Occurrence::Last),
-                "cookie=first" => reading.cookie = Some(Occurrence::First),
-                "cookie=last" => reading.cookie = Some(Occurrence::Last),
+        for entry in header.as_bytes().split(|byte| *byte == b',') {
+            match entry.trim_ascii() {
+                b"case=ignore" => reading.ignores_case = true,
+                b"trailing-slash=ignore" => reading.ignores_trailing_slash = true,
+                b"encoded-slash=decode" => reading.decodes_slashes = true,
+                b"head=get" => reading.head_is_get = true,
+                b"query=first" => reading.query = Some(Occurrence::First),
+                b"query=last" => reading.query = Some(Occurrence::Last),
+                b"cookie=first" => reading.cookie = Some(Occurrence::First),
+                b"cookie=last" => reading.cookie = Some(Occurrence::Last),
                 _ => {}
             }
         }
@@ -139,9 +139,9 @@ impl OtherPaths {
             }
         }
         if reading.is_some_and(|it| it.ignores_trailing_slash) {
-            let readings = [path].into_iter().chain(others.routed.as_deref());
-            let toggled: Vec<_> = readings.map(path::toggle_trailing_slash).collect();
-            for it in toggled {
+            let readings = [Some(path), others.routed.as_deref()];
+            let toggled = readings.map(|reading| reading.map(path::toggle_trailing_slash));
+            for it in toggled.into_iter().flatten() {
                 others.add(it.into(), path);
             }
         }

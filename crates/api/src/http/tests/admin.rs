@@ -338,4 +338,9 @@ fn tokens_are_bounded_and_secret() {
     let token = Token::new(TOKEN).unwrap();
     assert!(!format!("{token:?}").contains(TOKEN));
     assert!(token.is(TOKEN.as_bytes()) && !token.is(b"") && !token.is(b"a-long-enough-tokem"));
+    for position in 0..TOKEN.len() {
+        let mut wrong = TOKEN.as_bytes().to_vec();
+        wrong[position] ^= 1;
+        assert!(!token.is(&wrong), "{position}");
+    }
 }

@@ -85,11 +85,11 @@ pub(super) fn assemble(
     };
     segments.buffer.reserve(USUAL_LENGTH);
     write(&mut segments);
-    let bytes = segments.buffer.split().freeze();
+    let mut bytes = segments.buffer.split().freeze();
     BUFFER.set(segments.buffer);
     let mut headers = TEMPLATES[families.index()].clone();
     let mut start = segments.ends[0];
-    let body = bytes.slice(..start);
+
     // Skip `Content-Type`, the first header.
     let values = headers.values_mut().skip(1);
     let ends = segments.ends.iter().take(segments.count).skip(1);
@@ -107,7 +107,8 @@ pub(super) fn assemble(
         // Only this list can be empty, and an empty structured list is not sent (RFC 9651, 4.1).
         headers.remove(DRAFT_POLICY);
     }
-    (body, headers)
+    bytes.truncate(segments.ends[0]);
+    (bytes, headers)
 }
 
 /// A buffer that holds the body, followed by each header value.
