@@ -81,7 +81,8 @@ test('a reservation is settled, refunded, or stays charged', async (t) => {
   assert.equal(await reserve(500, ({ refund }) => refund()), true);
   await assert.rejects(reserve(300, () => Promise.reject(new Error('upstream'))), /upstream/);
   await assert.rejects(reserve(581, assert.fail), (error) => {
-    return error instanceof RateLimited && error.decision.remaining === 580;
+    assert.equal(error.decision.remaining, 580, JSON.stringify(error.decision));
+    return error instanceof RateLimited;
   });
 
   assert.equal(await client.reserve({ user: 'r' }, ({ settle }) => settle(2)), true);
