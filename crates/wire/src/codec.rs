@@ -45,11 +45,7 @@ pub(crate) fn put<T: Serialize>(out: &mut Vec<u8>, value: &T) -> Result<(), Code
 }
 
 /// Like [`put`] for a `u64`, but faster, as it builds no encoder and appends once.
-#[expect(
-    clippy::inline_always,
-    reason = "a call costs more than most words of a series"
-)]
-#[inline(always)]
+#[inline]
 pub(crate) fn put_u64(out: &mut Vec<u8>, value: u64) {
     let bytes = value.to_le_bytes();
     match value {

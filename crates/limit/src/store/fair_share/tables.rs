@@ -36,7 +36,7 @@ const FIRST_TENANTS: usize = 7;
 const MAX_TENANTS: usize = 1_792;
 /// With a shorter memory, many tenants cannot be told apart.
 const MIN_MEMORY: Nanos = Nanos::from_millis(15_000);
-/// A table is dropped after this many times its memory without a charge. Under 2% of its use is then left.
+/// A table is dropped after this many times its memory without a charge. Little of its use is then left.
 const IDLE_MEMORIES: f64 = 4.0;
 /// Use fades in this many steps per memory, so that most charges compute no exponential.
 const STEPS_PER_MEMORY: u64 = 128;

@@ -89,7 +89,6 @@ pub(super) fn assemble(
     BUFFER.set(segments.buffer);
     let mut headers = TEMPLATES[families.index()].clone();
     let mut start = segments.ends[0];
-
     // Skip `Content-Type`, the first header.
     let values = headers.values_mut().skip(1);
     let ends = segments.ends.iter().take(segments.count).skip(1);
