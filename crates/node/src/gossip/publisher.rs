@@ -12,6 +12,12 @@ use tollgate_limit::Nanos;
 use super::discovery::DiscoveryReport;
 use crate::view::View;
 
+/// The longest wait for the next view after this node's own identity has changed.
+///
+/// Members often become active together, each unaware of the others. This node may then take slots that another one
+/// owns. Their checks wait at that owner until this node's next view, which must therefore precede their deadline.
+const INTERVAL_AFTER_OWN_CHANGE: Nanos = Nanos::from_millis(10);
+
 /// The readers' side of a [`Publisher`].
 #[derive(Clone, Debug)]
 pub(super) struct Published {
@@ -29,6 +35,8 @@ pub(super) struct Publisher {
     has_unpublished_change: bool,
     /// When the last view was published, unless the next one is due at once.
     published_at: Option<Nanos>,
+    /// Whether the last view was due at once.
+    was_expedited: bool,
     coalescing_until: Option<Nanos>,
 }
 
@@ -46,6 +54,7 @@ impl Publisher {
             view_updates: sender,
             has_unpublished_change: false,
             published_at: None,
+            was_expedited: false,
             coalescing_until: None,
         };
         (publisher, published)
@@ -73,8 +82,7 @@ impl Publisher {
         membership: &mut Membership,
         interval: Option<Nanos>,
     ) {
-        let after = |at: Nanos| Some(at.saturating_add(interval?));
-        self.coalescing_until = self.published_at.and_then(after);
+        self.coalescing_until = self.next_view_at(interval);
         if self.coalescing_until.is_some_and(|until| now < until) {
             return;
         }
@@ -88,9 +96,18 @@ impl Publisher {
             self.published.current_view.store(view.clone());
             self.view_updates.send_replace(view);
             self.has_unpublished_change = false;
+            self.was_expedited = self.published_at.is_none();
             self.published_at = Some(now);
-            self.coalescing_until = after(now);
+            self.coalescing_until = self.next_view_at(interval);
         }
+    }
+
+    fn next_view_at(&self, interval: Option<Nanos>) -> Option<Nanos> {
+        let wait = match self.was_expedited {
+            true => interval?.min(INTERVAL_AFTER_OWN_CHANGE),
+            false => interval?,
+        };
+        Some(self.published_at?.saturating_add(wait))
     }
 }
 

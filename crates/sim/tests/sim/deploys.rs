@@ -94,6 +94,19 @@ fn the_scheduler_profile_holds() {
     }
 }
 
+#[test]
+fn pods_that_become_active_together_degrade_nothing() {
+    // With the leaving pods there are over 20 members, so views are usually further apart than a check's deadline.
+    for seed in [195, 330] {
+        let report = shipped::run_profile(seed, Profile::Scheduler);
+        assert!(
+            report.checks > 100 && report.is_good(),
+            "{:?}",
+            report.trouble
+        );
+    }
+}
+
 /// The deploys and the load of the process tests in `tests/it/fleet/deploys.rs`, where no node lacks CPU time.
 fn assert_deploys_degrade_nothing(seed: u64, delay_ms: u64, deadline_ms: u64) {
     let run = Simulation::run(seed, async |simulation| {
