@@ -8,7 +8,7 @@ use std::{
 
 use parking_lot::Mutex;
 use tokio::{
-    sync::Notify,
+    sync::{Notify, watch},
     time::{error::Elapsed, timeout},
 };
 use tollgate_limit::Nanos;
@@ -25,7 +25,8 @@ const MAX_HANDSHAKE_PATIENCE: Nanos = Nanos::from_millis(20_000);
 pub(crate) struct Activity {
     has_counter_changed: AtomicBool,
     wake: Notify,
-    is_mass_leave: AtomicBool,
+    /// Its receivers are notified only when it reaches zero.
+    leaving_members: watch::Sender<usize>,
     slack_ns: AtomicU64,
     congestion: Mutex<CongestionGauge>,
 }
@@ -114,12 +115,18 @@ impl Activity {
 
     /// Whether so many members are leaving that their handoffs take priority over new replicas.
     pub(crate) fn is_mass_leave(&self) -> bool {
-        self.is_mass_leave.load(Ordering::Relaxed)
+        *self.leaving_members.borrow() as u64 > SEVERE_ABOVE
+    }
+
+    /// Waits until no member is leaving. Cancel safe.
+    pub(crate) async fn all_left(&self) {
+        let mut leaving = self.leaving_members.subscribe();
+        drop(leaving.wait_for(|count| *count == 0).await);
     }
 
     pub(crate) fn set_leaving_members(&self, count: usize) {
-        self.is_mass_leave
-            .store(count as u64 > SEVERE_ABOVE, Ordering::Relaxed);
+        self.leaving_members
+            .send_if_modified(|it| std::mem::replace(it, count) > 0 && count == 0);
     }
 
     pub(crate) fn set_slack(&self, slack: Nanos) {

@@ -14,6 +14,8 @@ use tokio::{sync::Notify, time::timeout};
 use tollgate_limit::SlotSet;
 use tollgate_wire::replica::Order;
 
+use crate::activity::Activity;
+
 const MAX_ORDERS: usize = 1_024;
 /// No further report is made while this many series wait. Unacknowledged reports are repeated, so they would otherwise
 /// pile up behind a slow owner.
@@ -25,7 +27,8 @@ const MAX_SERIES: usize = 4_096;
 /// after which this node drops those replicas.
 const LINGER_MS: u64 = 2_000;
 const LINGER_JITTER_MS: u64 = 6_000;
-/// While many members leave, any `Subscribe` waits at least this long, so that their handoffs get the CPU first.
+/// While many members leave, any `Subscribe` waits at least this long, so that their handoffs get the CPU first. The
+/// wait ends once all have left, because the slots may have no replica until then.
 const MASS_LEAVE_LINGER_MS: u64 = 6_500;
 
 /// Orders that wait for the task that writes the stream.
@@ -98,15 +101,12 @@ impl OrderQueue {
     }
 
     /// Waits for the next order; `None` after an overflow. `jitter` is a random number. Cancel safe.
-    pub(crate) async fn next(
-        &self,
-        jitter: u64,
-        is_mass_leave: impl Fn() -> bool,
-    ) -> Option<Order> {
+    pub(crate) async fn next(&self, jitter: u64, activity: &Activity) -> Option<Order> {
         while self.state.lock().orders.is_empty() {
             self.ready.notified().await;
         }
-        let (may_linger, min_linger_ms): (fn(&State) -> bool, _) = match is_mass_leave() {
+        let is_mass_leave = activity.is_mass_leave();
+        let (may_linger, min_linger_ms): (fn(&State) -> bool, _) = match is_mass_leave {
             true => (State::only_subscribes, MASS_LEAVE_LINGER_MS),
             false => (State::only_unsubscribes, 0),
         };
@@ -117,7 +117,11 @@ impl OrderQueue {
         };
         let linger =
             Duration::from_millis((LINGER_MS + jitter % LINGER_JITTER_MS).max(min_linger_ms));
-        drop(timeout(linger, other_order_queued).await);
+        tokio::select! {
+            biased;
+            _ = timeout(linger, other_order_queued) => {}
+            () = activity.all_left(), if is_mass_leave => {}
+        }
         let mut state = self.state.lock();
         state.pop().filter(|_| !state.has_overflowed)
     }
@@ -136,7 +140,7 @@ mod tests {
     use tollgate_limit::{Body, CounterKind, KeyHash, Series, SlotId, SlotSet, WriterId};
     use tollgate_wire::replica::Order;
 
-    use super::{MAX_ORDERS, MAX_SERIES, OrderQueue};
+    use super::{Activity, MAX_ORDERS, MAX_SERIES, OrderQueue};
 
     fn slots(slots: &[u16]) -> SlotSet {
         slots.iter().copied().map(SlotId::new).collect()
@@ -144,13 +148,26 @@ mod tests {
 
     #[tokio::test]
     async fn a_mass_leave_delays_subscriptions_but_not_handoffs() {
-        let queue = OrderQueue::default();
-        let next = || queue.next(0, || true).now_or_never().flatten();
+        let (queue, activity) = (OrderQueue::default(), Activity::default());
+        activity.set_leaving_members(13);
+        let next = || queue.next(0, &activity).now_or_never().flatten();
         queue.push(Order::Subscribe(slots(&[1])));
         assert_eq!(next(), None);
         queue.push(Order::Take(slots(&[1])));
         assert_eq!(next(), Some(Order::Subscribe(slots(&[1]))));
         assert_eq!(next(), Some(Order::Take(slots(&[1]))));
+    }
+
+    #[tokio::test]
+    async fn a_delayed_subscription_is_sent_once_the_last_member_has_left() {
+        let (queue, activity) = (OrderQueue::default(), Activity::default());
+        let order = || Order::Subscribe(slots(&[1]));
+        queue.push(order());
+        let mut next = std::pin::pin!(queue.next(0, &activity));
+        for (leaving, sent) in [(13, None), (1, None), (0, Some(order()))] {
+            activity.set_leaving_members(leaving);
+            assert_eq!(next.as_mut().now_or_never().flatten(), sent);
+        }
     }
 
     #[tokio::test]
@@ -164,7 +181,7 @@ mod tests {
         orders.push(Order::Subscribe(slots(&[5])));
         let mut got = Vec::new();
         for _ in 0..4 {
-            got.extend(orders.next(0, || false).await);
+            got.extend(orders.next(0, &Activity::default()).await);
         }
         assert_eq!(
             got,
@@ -181,8 +198,10 @@ mod tests {
     async fn a_shrinking_subscription_waits_and_is_not_hidden_by_a_growing_one() {
         let orders = OrderQueue::default();
         let subscribe = |numbers| Order::Subscribe(slots(numbers));
-        let ready =
-            || std::iter::from_fn(|| orders.next(0, || false).now_or_never()?).collect::<Vec<_>>();
+        let ready = || {
+            std::iter::from_fn(|| orders.next(0, &Activity::default()).now_or_never()?)
+                .collect::<Vec<_>>()
+        };
         orders.push(subscribe(&[1, 2, 3]));
         assert_eq!(ready(), [subscribe(&[1, 2, 3])]);
         orders.push(subscribe(&[1, 2]));
@@ -205,7 +224,7 @@ mod tests {
         let (orders, series) = (OrderQueue::default(), vec![one; MAX_SERIES]);
         orders.push(Order::Report { number: 1, series });
         assert!(!orders.has_room());
-        orders.next(0, || false).await.unwrap();
+        orders.next(0, &Activity::default()).await.unwrap();
         assert!(orders.has_room());
     }
 
@@ -216,6 +235,6 @@ mod tests {
             orders.push(Order::Take(slots(&[1])));
             orders.push(Order::Acked(slots(&[1])));
         }
-        assert_eq!(orders.next(0, || false).await, None);
+        assert_eq!(orders.next(0, &Activity::default()).await, None);
     }
 }

@@ -119,7 +119,7 @@ async fn run_stream(
 /// would otherwise make all members send theirs at once.
 async fn write_orders(local: &LocalNode, orders: &OrderQueue, mut send: SendStream, jitter: u64) {
     let mut bytes = Vec::new();
-    while let Some(order) = orders.next(jitter, || local.activity.is_mass_leave()).await {
+    while let Some(order) = orders.next(jitter, &local.activity).await {
         bytes.clear();
         if let Err(error) = frame::put(&mut bytes, UNNUMBERED, |body| put_order(body, &order)) {
             warn!(%error, "cannot encode an order");

@@ -81,30 +81,32 @@ fn id(seat: u8) -> NodeId {
     NodeId::new(&Seat(seat).name()).unwrap()
 }
 
-#[test]
-fn the_scheduler_profile_holds() {
-    // In seed 5 a check waits on a new link. In the others, slots return to a node that has just handed them off.
-    for seed in [5, 47, 171, 272] {
-        let report = shipped::run_profile(seed, Profile::Scheduler);
+fn assert_scheduler_holds(seeds: &[u64]) {
+    for seed in seeds {
+        let report = shipped::run_profile(*seed, Profile::Scheduler);
         assert!(
             report.checks > 100 && report.is_good(),
-            "{:?}",
+            "seed {seed}: {:?}",
             report.trouble
         );
     }
 }
 
 #[test]
+fn the_scheduler_profile_holds() {
+    // In seed 5 a check waits on a new link. In the others, slots return to a node that has just handed them off.
+    assert_scheduler_holds(&[5, 47, 171, 272]);
+}
+
+#[test]
 fn pods_that_become_active_together_degrade_nothing() {
     // With the leaving pods there are over 20 members, so views are usually further apart than a check's deadline.
-    for seed in [195, 330] {
-        let report = shipped::run_profile(seed, Profile::Scheduler);
-        assert!(
-            report.checks > 100 && report.is_good(),
-            "{:?}",
-            report.trouble
-        );
-    }
+    assert_scheduler_holds(&[195, 330]);
+}
+
+#[test]
+fn a_crash_soon_after_a_mass_leave_loses_no_slot() {
+    assert_scheduler_holds(&[290]);
 }
 
 /// The deploys and the load of the process tests in `tests/it/fleet/deploys.rs`, where no node lacks CPU time.
