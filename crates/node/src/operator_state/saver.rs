@@ -19,7 +19,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 use tollgate_limit::OverrideError;
-use tollgate_wire::peer::StateEntry;
+use tollgate_wire::{identity::Phase, peer::StateEntry};
 use tracing::{error, info, warn};
 
 use super::{MAX_READ_AT_ONCE, OperatorState, replicates_operator_state};
@@ -47,11 +47,11 @@ impl OperatorState {
             let peers = routes.peers();
             peers.filter(|(peer, _)| replicates_operator_state(peer.newest_version))
         };
-        let mut is_unconfirmed = replicating().next().is_some();
+        let mut is_unconfirmed = replicating().any(|(peer, _)| peer.phase != Phase::Leaving);
         if replicating().any(|(_, link)| link.is_usable()) {
             let mut replicated = self.replicated_up_to.subscribe();
             let is_replicated = replicated.wait_for(|it| *it >= sequence);
-            is_unconfirmed = timeout(PEER_TIMEOUT, is_replicated).await.is_err();
+            is_unconfirmed &= timeout(PEER_TIMEOUT, is_replicated).await.is_err();
         }
         let saved = match self.disk.get() {
             Some(disk) => disk.wait_until_saved(sequence, 0).await,
@@ -65,8 +65,14 @@ impl OperatorState {
     /// has concluded, which takes some seconds longer than a link takes to fail.
     pub(crate) fn reach_warning(&self, is_minority: bool) -> Option<&'static str> {
         let routes = self.context.routes.load();
-        let members = routes.peers().count() + 1;
-        let reachable = routes.peers().filter(|(_, link)| link.is_usable()).count() + 1;
+        // A leaving member closes its connections shortly before it disappears from the view.
+        let staying = || {
+            routes
+                .peers()
+                .filter(|(peer, _)| peer.phase != Phase::Leaving)
+        };
+        let members = staying().count() + 1;
+        let reachable = staying().filter(|(_, link)| link.is_usable()).count() + 1;
         if is_minority || 2 * reachable <= members {
             Some(
                 "this change reached only a minority of the cluster, and the other nodes ignore it until they are \

@@ -118,6 +118,20 @@ async fn set_change_and_remove(rig: &Rig) {
 }
 
 #[test]
+fn a_member_that_leaves_causes_no_warning_about_a_change() {
+    run(2, false, async |rig| {
+        let changes = async {
+            for units in 1..1_000 {
+                set(&node(rig, 1), raise("a", units)).await;
+                assert_eq!(node(rig, 1).reach_warning(), None);
+                sleep(Duration::from_millis(1)).await;
+            }
+        };
+        tokio::join!(rig.leave(Seat(2)), changes);
+    });
+}
+
+#[test]
 fn an_override_is_set_changed_and_removed_on_five_nodes() {
     fleet::run(5, Timeouts::adaptive(), set_change_and_remove);
 }
