@@ -18,7 +18,6 @@ use std::{
     collections::{HashMap, VecDeque},
     hash::{BuildHasherDefault, DefaultHasher},
     sync::Arc,
-    time::Duration,
 };
 
 use parking_lot::Mutex;
@@ -34,8 +33,6 @@ use crate::clock::Clock as _;
 const MAX_ENTRIES: usize = 4096;
 /// A congested peer can reply many seconds late.
 const RETENTION: Nanos = Nanos::from_millis(30_000);
-/// How much longer a node that relays a check waits for the reply after its request has timed out.
-const LATE_REPLY_TIMEOUT: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Default)]
 pub(super) struct LateReplies {
@@ -163,11 +160,11 @@ impl LateReplies {
 }
 
 impl Link {
-    /// Waits up to [`LATE_REPLY_TIMEOUT`] for the reply to the timed-out request `number`. A node that relays a check
+    /// Waits up to [`RETENTION`] for the reply to the timed-out request `number`. A node that relays a check
     /// passes that reply on, because only the check's sender knows whether the charge must be rolled back.
     pub(crate) async fn await_late_reply(&self, number: u64) -> Option<LateReply> {
         let receiver = self.state.lock().late_replies.subscribe(number)?;
-        timeout(LATE_REPLY_TIMEOUT, receiver).await.ok()?.ok()
+        timeout(RETENTION.into(), receiver).await.ok()?.ok()
     }
 
     /// Records that a check has finished without the reply to its timed-out request `number`. If that reply has arrived

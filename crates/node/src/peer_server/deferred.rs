@@ -106,12 +106,16 @@ impl DeferredCheck {
     ///
     /// A check can get two answers: first `NoAnswer`, and later its verdicts. See [`Self::relay`].
     pub(super) async fn respond(self, outbox: Arc<Outbox>, ticket: Ticket, frame_id: u64) {
-        let send_no_answer = || {
-            // If the outbox is full, the sender times out instead.
-            if let Some(ticket) = outbox.reserve() {
-                let _best_effort = Answer::Failed(Reply::NoAnswer).send(&outbox, ticket, frame_id);
+        // The first answer uses the ticket, so that a long wait for the second does not keep other checks out.
+        let mut ticket = Some(ticket);
+        let mut send = |answer: &Answer| {
+            if let Some(ticket) = ticket.take().or_else(|| outbox.reserve())
+                && let Err(error) = answer.send(&outbox, ticket, frame_id)
+            {
+                tracing::debug!(%error, "cannot encode a deferred response");
             }
         };
+        let send_no_answer = || send(&Answer::Failed(Reply::NoAnswer));
         let Some(answer) = self.resolve(send_no_answer).await else {
             return;
         };
@@ -120,14 +124,12 @@ impl DeferredCheck {
             let is_relayed = decider.as_ref().is_some_and(|it| it.boot != own_boot);
             self.server.spans.decided(span, is_relayed, verdicts);
         }
-        if let Err(error) = answer.send(&outbox, ticket, frame_id) {
-            tracing::debug!(%error, "cannot encode a deferred response");
-        }
+        send(&answer);
     }
 
     /// Works out the answer. Returns `None` if there is nothing to send, because the deadline has passed or `NoAnswer`
     /// was the last word.
-    async fn resolve(&self, send_no_answer: impl Fn() + Sync) -> Option<Answer> {
+    async fn resolve(&self, mut send_no_answer: impl FnMut()) -> Option<Answer> {
         loop {
             let now = self.server.local.clock.now();
             if now >= self.deadline {
@@ -147,7 +149,7 @@ impl DeferredCheck {
                 // Wait for the slot to arrive here. A timeout makes it `Overdue`, so the next round decides either way.
                 Disposition::Hold => drop(self.await_handoff().await),
                 Disposition::Relay(to, until) => {
-                    let answer = self.relay(now, until, &to, &send_no_answer).await;
+                    let answer = self.relay(now, until, &to, &mut send_no_answer).await;
                     // This node may have become the owner during the relay. The sender would then find no other owner
                     // and fail over. `NotOwner` means that nothing was charged, so choose again.
                     let is_rejected =
@@ -253,7 +255,7 @@ impl DeferredCheck {
         now: Nanos,
         until: Nanos,
         to: &NodeId,
-        send_no_answer: impl Fn(),
+        send_no_answer: impl FnOnce(),
     ) -> Option<Answer> {
         if let Some(answer) = self.earlier_answer() {
             return Some(answer);
@@ -277,7 +279,7 @@ impl DeferredCheck {
         // The check is about to be decided without `to`. If `to` charges it as well, that charge must be rolled back.
         if self.asked_as() == AskedAs::Owner {
             // The sender does the rollback. `NoAnswer` makes it ask the standby now, without taking this node for
-            // unresponsive. If verdicts follow shortly, pass them on, so that the sender learns of the charge.
+            // unresponsive. If verdicts follow, pass them on, so that the sender learns of the charge.
             send_no_answer();
             let late = link.await_late_reply(number).await?;
             return Some(relayed_answer(link, boot, late.decider, late.verdicts));

@@ -5,11 +5,16 @@
 
 use std::time::Duration;
 
-use tollgate_limit::{DecidedBy, Fallback};
+use tokio::{task::JoinSet, time::sleep};
+use tollgate_limit::{DecidedBy, Decision, Fallback};
 use tollgate_node::Timeouts;
-use tollgate_sim::{LinkConditions, Simulation};
+use tollgate_sim::{LinkConditions, Simulation, rig::Seat};
 
-use crate::cluster::{Cluster, LIMIT_UNITS, check, wait_until};
+use crate::{
+    asking::ask,
+    cluster::{Cluster, LIMIT_UNITS, check, wait_until},
+    fleet::{self, PATIENCE},
+};
 
 const NODES: u8 = 3;
 const ENTRY: usize = 0;
@@ -46,7 +51,7 @@ fn ask_while_replies_are_late(
             assert!(check(owner, &key).await.is_allowed());
         }
         // Wait for replication.
-        tokio::time::sleep(Duration::from_secs(1)).await;
+        sleep(Duration::from_secs(1)).await;
         let (entry_address, standby_address) = (cluster.address(ENTRY), cluster.address(STANDBY));
         let slow = LinkConditions {
             delay: LATE,
@@ -68,7 +73,7 @@ fn ask_while_replies_are_late(
             owner.report().decided_for_peers > decided
         })
         .await;
-        tokio::time::sleep(Duration::from_secs(4)).await;
+        sleep(Duration::from_secs(4)).await;
         let [limit] = &*decision.limits else {
             panic!("{decision:?}")
         };
@@ -124,4 +129,47 @@ fn a_fallback_admission_counts_once_at_the_owner() {
 fn a_late_refusal_rolls_nothing_back() {
     let outcome = ask_while_replies_are_late(LateAt::Standby, Fallback::LocalFull, LIMIT_UNITS);
     assert_eq!(outcome, (DecidedBy::Standby, false, LIMIT_UNITS));
+}
+
+/// Node 1 has not heard yet that node 4 is leaving, so node 4 relays its checks to the new owners. Their replies take
+/// `delay_ms`.
+fn assert_relayed_checks_count_once(delay_ms: u64) {
+    fleet::run(4, Timeouts::adaptive(), async |rig| {
+        let delay = |from: u8, to: u8, ms: u64| {
+            let slow = LinkConditions {
+                delay: Duration::from_millis(ms),
+                ..LinkConditions::default()
+            };
+            rig.network()
+                .set_link(Seat(from).address(), Seat(to).address(), slow);
+        };
+        let check_all = async || {
+            let checks = (0..100).map(|key| {
+                let entry = rig.node(Seat(1)).unwrap();
+                async move { ask(&entry, &[("user", &key.to_string())], 1).await }
+            });
+            checks.collect::<JoinSet<_>>().join_all().await
+        };
+        (2..=4).for_each(|from| delay(from, 1, 200));
+        let checks = async {
+            sleep(Duration::from_millis(100)).await;
+            (2..=3).for_each(|from| delay(from, 4, delay_ms));
+            assert!(check_all().await.iter().all(Decision::is_allowed));
+            sleep(Duration::from_millis(delay_ms)).await;
+            rig.network().reset_links();
+        };
+        tokio::join!(rig.leave(Seat(4)), checks);
+        rig.settle(PATIENCE).await.unwrap();
+        sleep(Duration::from_secs(4)).await;
+        let counts = check_all().await.into_iter();
+        let counts: Vec<_> = counts.map(|it| it.limits[0].verdict.used).collect();
+        assert_eq!(counts, [2; 100], "{delay_ms} ms late");
+    });
+}
+
+#[test]
+fn a_previous_owner_passes_on_a_reply_that_is_very_late() {
+    for delay_ms in [100, 400] {
+        assert_relayed_checks_count_once(delay_ms);
+    }
 }
