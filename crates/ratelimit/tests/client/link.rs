@@ -58,18 +58,17 @@ async fn a_replaced_connection_is_drained() {
         ..config(&authority, &[&old, &new])
     })
     .await;
-    let first = tokio::spawn({
-        let client = client.clone();
-        async move { client.check(&check(1)).await }
-    });
+    let first = async { client.check(&check(1)).await };
     // The old node is not responding yet, so any response comes from the new one.
     let moved = async {
         let brief = Duration::from_millis(20);
         while timeout(brief, client.check(&check(2))).await.is_err() {}
+        resume.notify_one();
     };
-    timeout(LONG, moved).await.expect("no other connection");
-    resume.notify_one();
-    let answer = timeout(LONG, first).await.expect("hangs").unwrap().unwrap();
+    // The old node responds only to its first read, so `first` must be sent first.
+    let (first, moved) = tokio::join!(biased; timeout(LONG, first), timeout(LONG, moved));
+    moved.expect("no other connection");
+    let answer = first.expect("hangs").unwrap();
     assert_eq!(answer.limits[0].verdict.used, 1);
     assert_closed(timeout(LONG, old.closed()).await.unwrap(), 0);
     answered(&client).await;
