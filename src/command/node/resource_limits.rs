@@ -1,8 +1,9 @@
 //! Adapts the node to the process's limits on memory and open files.
 
-use std::{fs, path::Path};
+use std::{fs, path::Path, time::Duration};
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tokio::time::sleep;
 use tracing::{debug, warn};
 
 const MIB: u64 = 1 << 20;
@@ -12,6 +13,8 @@ const HEADROOM_BYTES: u64 = 128 * MIB;
 const RESERVED_DESCRIPTORS: u64 = 128;
 /// The soft limit on open files where there is no hard one, as on macOS, which may reject a higher value.
 const OPEN_MAX: u64 = 10_240;
+/// Half of the time for which mimalloc keeps unused pages.
+const COLLECT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Returns the bytes that counters may use, and warns if the configured budget is too large for the cgroup.
 ///
@@ -72,6 +75,17 @@ fn cgroup_limit(mount: &Path, membership: &str) -> Option<u64> {
             .min()
     });
     limits.min()
+}
+
+/// Returns unused memory to the system, for as long as the node runs.
+///
+/// mimalloc does so only in the course of many allocations, so an idle node would keep the memory of its last peak.
+pub(super) async fn release_unused_memory() {
+    loop {
+        sleep(COLLECT_INTERVAL).await;
+        // Without `force`, recently freed pages stay, so a busy node reuses them without page faults.
+        mimalloc::collect(false);
+    }
 }
 
 /// Raises the soft limit on open files to the hard limit, if permitted.
