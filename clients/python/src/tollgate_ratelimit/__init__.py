@@ -8,7 +8,7 @@ from ._client import Client, Reservation
 from ._decision import Decision, LimitState
 from ._errors import RateLimited, RequestError, TollgateError, Unavailable
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"
 
 __all__ = [
     "AsyncClient",
