@@ -18,7 +18,7 @@ use std::{
     pin::Pin,
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -79,6 +79,7 @@ pub(crate) struct NodeAdapter {
     last_departure: Mutex<Option<Nanos>>,
     warning_counts: Arc<WarningCounts>,
     unchecked: Mutex<UncheckedRequests>,
+    withdrawn_admissions: AtomicU64,
     /// Unset without `[events]`.
     events: OnceLock<Arc<Events>>,
 }
@@ -110,6 +111,7 @@ impl NodeAdapter {
             last_departure: Mutex::default(),
             warning_counts: Arc::default(),
             unchecked: Mutex::default(),
+            withdrawn_admissions: AtomicU64::new(0),
             events: OnceLock::new(),
         }
     }
@@ -297,6 +299,12 @@ impl Checker for NodeAdapter {
         if let Some(events) = self.events.get() {
             events.abandon(decision);
         }
+    }
+
+    fn withdraw(&self, decided_at: Nanos, decision: Decision) {
+        self.withdrawn_admissions.fetch_add(1, Ordering::Relaxed);
+        let node = Arc::clone(&self.node);
+        tollgate_node::spawn_boxed(async move { node.withdraw(decided_at, &decision).await });
     }
 
     fn refund(&self, now: Nanos, question: &Question<'_>) -> Result<Acted, CheckError> {

@@ -33,7 +33,9 @@ impl NodeAdapter {
                 boot: node.view().identity.boot.0,
                 started: node.clock().unix_millis(node.now()),
             };
-            let events = Arc::new(Events::new(process, node.clock().clone(), sinks.outboxes()));
+            let mut events = Events::new(process, node.clock().clone(), sinks.outboxes());
+            events.sends_cutoff_as_threshold = sinks.sends_cutoff_as_threshold;
+            let events = Arc::new(events);
             events.handle_policies(&node.policies());
             let listed = Arc::clone(self.events.get_or_init(|| Arc::clone(&events)));
             node.enable_events(events.clone(), Box::new(move || listed.recent.to_json()));

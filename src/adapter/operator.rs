@@ -154,6 +154,7 @@ impl Operator for NodeAdapter {
             listener_certificates: certificates.collect(),
             remote_checks: metrics::remote_checks(&self.node),
             unchecked_requests,
+            withdrawn_admissions: self.withdrawn_admissions.load(Ordering::Relaxed),
             events: self.events.get().map(|events| events.status.metrics()),
             ..Metrics::from_released(self)
         }

@@ -27,7 +27,7 @@ use tollgate_api::{
     front_end::{RequestBudget, Unauthenticated},
     grpc::{Grpc, GrpcConfig},
     redis::{Redis, RedisConfig},
-    serve_stream_within,
+    serve_withdrawable_stream,
 };
 use tollgate_events::{Sinks, Writer};
 use tollgate_node::{
@@ -311,6 +311,7 @@ fn start_front_ends(
     options.tokens = Some(file.front_ends.http_tokens.active.clone());
     options.grpc_tokens.clone_from(&grpc.tokens);
     options.require_token = file.front_ends.require_token;
+    options.unloaded_policy_is_404 = file.front_ends.unloaded_policy_is_404;
     options.grpc_token.clone_from(&file.grpc.token);
     options.tls = bound.tls.config(Listener::Http);
     options.budget = budget.clone();
@@ -465,13 +466,15 @@ async fn serve_clients(node: Arc<Node>, adapter: Arc<NodeAdapter>, budget: Reque
         } else {
             ClientAccess::Check
         };
+        let withdrawal = authorized.withdrawal();
         let stream = authorized.stream;
-        let serving = serve_stream_within(
+        let serving = serve_withdrawable_stream(
             stream.receive,
             stream.send,
             Arc::clone(&adapter),
             access,
             budget.clone(),
+            withdrawal,
         );
         tollgate_node::spawn_boxed(async move {
             if let Err(error) = serving.await {

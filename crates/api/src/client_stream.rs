@@ -2,11 +2,12 @@
 //!
 //! The frames that have arrived form one batch, which costs one clock reading and one write.
 //!
-//! Memory is bounded: at most [`MAX_WAITING`] requests wait for a peer, about [`MAX_OUTPUT`] bytes
+//! Memory is bounded: at most [`MAX_WAITING`] requests wait for a peer, about [`MAX_OUTPUT`](output::MAX_OUTPUT) bytes
 //! wait to be written, and one read plus one frame wait to be decided. If a client
 //! stops reading, the node stops reading too.
 
 mod input;
+mod output;
 mod request;
 mod response;
 #[cfg(test)]
@@ -24,6 +25,7 @@ use tollgate_wire::{
 
 use self::{
     input::{Arrival, Input, claimed_id},
+    output::Output,
     request::Started,
     response::{Response, fault, fault_of_frame},
 };
@@ -32,8 +34,6 @@ use crate::{front_end::RequestBudget, limiter::Limiter};
 /// The most checks of one stream that may wait for a peer. At this bound, the node stops reading
 /// the stream.
 pub const MAX_WAITING: usize = 1024;
-/// A batch ends and is written once its responses reach this many bytes.
-const MAX_OUTPUT: usize = 1 << 17;
 
 /// A stream ended abnormally. Every earlier request got its response, if the transport allowed it.
 #[derive(Debug, Error)]
@@ -92,65 +92,84 @@ pub async fn serve_stream_with<L: Limiter>(
 /// # Errors
 /// [`StreamError`] if the stream did not end between two frames.
 pub async fn serve_stream_within<L: Limiter>(
+    reader: impl AsyncRead + Unpin,
+    writer: impl AsyncWrite + Unpin,
+    limiter: Arc<L>,
+    access: ClientAccess,
+    budget: RequestBudget,
+) -> Result<(), StreamError> {
+    serve_withdrawable_stream(reader, writer, limiter, access, budget, || None).await
+}
+
+/// As [`serve_stream_within`]. Once the client has withdrawn its checks, `withdrawal` returns the number of responses
+/// that it had read.
+///
+/// # Errors
+/// [`StreamError`] if the stream did not end between two frames.
+#[doc(hidden)]
+pub async fn serve_withdrawable_stream<L: Limiter>(
     mut reader: impl AsyncRead + Unpin,
     mut writer: impl AsyncWrite + Unpin,
     limiter: Arc<L>,
     access: ClientAccess,
     budget: RequestBudget,
+    withdrawal: impl Fn() -> Option<u64> + Sync,
 ) -> Result<(), StreamError> {
+    let limiter = &*limiter;
     let mut input = Input::new(&budget);
-    let mut output = Vec::new();
+    let mut output = Output::default();
     let mut pending = FuturesUnordered::<PendingResponse>::new();
-    let mut end = None;
-    loop {
-        let mut may_continue = true;
-        while may_continue && end.is_none() {
-            let batch = Batch::decide(&*limiter, access, input.bytes(), &mut output, &pending);
-            input.consume(batch.consumed);
-            end = batch.error.map(|error| Err(StreamError::Frame(error)));
-            // Only a batch that filled the output can continue now. Any other needs more input or a
-            // peer's response.
-            may_continue = output.len() >= MAX_OUTPUT;
-            write(&mut writer, &mut output).await?;
-        }
-        if end.is_some() && pending.is_empty() {
-            break;
-        }
-        let reading = end.is_none() && pending.len() < MAX_WAITING;
-        tokio::select! {
-            biased;
-            Some((id, response)) = pending.next(), if !pending.is_empty() => {
-                response.write(&*limiter, id, &mut output);
-                while output.len() < MAX_OUTPUT
-                    && let Some(Some((id, response))) = pending.next().now_or_never()
-                {
-                    response.write(&*limiter, id, &mut output);
-                }
-                write(&mut writer, &mut output).await?;
+    let serving = async {
+        let mut end = None;
+        while withdrawal().is_none() {
+            let mut may_continue = true;
+            while may_continue && end.is_none() {
+                let batch = Batch::decide(limiter, access, input.bytes(), &mut output, &pending);
+                input.consume(batch.consumed);
+                end = batch.error.map(|error| Err(StreamError::Frame(error)));
+                // Only a batch that filled the output can continue now. Any other needs more input or a
+                // peer's response.
+                may_continue = output.is_full();
+                output.write(&mut writer).await?;
             }
-            arrival = input.read(&mut reader), if reading => match arrival? {
-                Arrival::Data => {}
-                Arrival::Skipped { id, reason } => {
-                    let response = Response::Fault(fault(FaultKind::Unavailable, None, reason));
-                    response.write(&*limiter, id, &mut output);
+            if end.is_some() && pending.is_empty() {
+                break;
+            }
+            let reading = end.is_none() && pending.len() < MAX_WAITING;
+            tokio::select! {
+                biased;
+                Some((id, response)) = pending.next(), if !pending.is_empty() => {
+                    output.push(limiter, id, response);
+                    while !output.is_full()
+                        && let Some(Some((id, response))) = pending.next().now_or_never()
+                    {
+                        output.push(limiter, id, response);
+                    }
+                    output.write(&mut writer).await?;
                 }
-                Arrival::End { is_between_frames: true } => end = Some(Ok(())),
-                Arrival::End { is_between_frames: false } => end = Some(Err(StreamError::Truncated)),
-            },
+                arrival = input.read(&mut reader), if reading => match arrival? {
+                    Arrival::Data => {}
+                    Arrival::Skipped { id, reason } => {
+                        let response = Response::Fault(fault(FaultKind::Unavailable, None, reason));
+                        output.push(limiter, id, response);
+                    }
+                    Arrival::End { is_between_frames: true } => end = Some(Ok(())),
+                    Arrival::End { is_between_frames: false } => end = Some(Err(StreamError::Truncated)),
+                },
+            }
+        }
+        writer.shutdown().await?;
+        end.unwrap_or(Ok(()))
+    };
+    let result = serving.await;
+    if let Some(read) = withdrawal() {
+        output.withdraw_after(limiter, read);
+        while let Some((id, response)) = pending.next().await {
+            output.push(limiter, id, response);
+            output.withdraw_after(limiter, read);
         }
     }
-    writer.shutdown().await?;
-    end.unwrap_or(Ok(()))
-}
-
-async fn write(writer: &mut (impl AsyncWrite + Unpin), output: &mut Vec<u8>) -> io::Result<()> {
-    if output.is_empty() {
-        return Ok(());
-    }
-    writer.write_all(output).await?;
-    writer.flush().await?;
-    output.clear();
-    Ok(())
+    result
 }
 
 /// The result of decoding and deciding the buffered input.
@@ -167,26 +186,30 @@ impl Batch {
         limiter: &L,
         access: ClientAccess,
         input: &[u8],
-        output: &mut Vec<u8>,
+        output: &mut Output,
         pending: &FuturesUnordered<PendingResponse>,
     ) -> Self {
         let mut consumed: usize = 0;
         let mut now = None;
-        while output.len() < MAX_OUTPUT && pending.len() < MAX_WAITING {
+        while !output.is_full() && pending.len() < MAX_WAITING {
             let rest = input.get(consumed..).unwrap_or_default();
             match frame::split(rest, MAX_CLIENT_FRAME) {
                 Ok(Some((frame, length))) => {
                     let now = *now.get_or_insert_with(|| limiter.now());
                     match request::start(limiter, access, now, &frame) {
-                        Ok(Started::Now(response)) => response.write(limiter, frame.id, output),
+                        Ok(Started::Now(response)) => output.push(limiter, frame.id, response),
                         Ok(Started::Later(response)) => pending.push(response),
-                        Err(fault) => Response::Fault(fault).write(limiter, frame.id, output),
+                        Err(fault) => output.push(limiter, frame.id, Response::Fault(fault)),
                     }
                     consumed = consumed.saturating_add(length);
                 }
                 Ok(None) => break,
                 Err(error) => {
-                    Response::Fault(fault_of_frame(error)).write(limiter, claimed_id(rest), output);
+                    output.push(
+                        limiter,
+                        claimed_id(rest),
+                        Response::Fault(fault_of_frame(error)),
+                    );
                     return Self {
                         consumed,
                         error: Some(error),

@@ -10,6 +10,8 @@ use crate::token::Role;
 
 /// The largest count in `Tollgate-Unchecked`.
 pub(crate) const MAX_UNCHECKED: u32 = 1_000_000_000;
+/// The status of a check that was withdrawn before it was decided. nginx uses it for the same event.
+pub(crate) const CALLER_GONE: u16 = 499;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Endpoint {
@@ -175,6 +177,19 @@ impl Endpoint {
         matches!(self, Self::Livez | Self::Readyz | Self::Healthcheck)
     }
 
+    /// Whether this endpoint decides checks, which a caller can withdraw.
+    pub(crate) const fn is_check(self) -> bool {
+        matches!(
+            self,
+            Self::Check
+                | Self::Checks
+                | Self::ForwardAuth
+                | Self::CheckRequest
+                | Self::Reserve
+                | Self::Acquire
+        )
+    }
+
     /// Whether this endpoint reads `Tollgate-Unchecked`. Forward-auth does not, because its headers come from end users.
     pub(crate) fn takes_unchecked_count(self) -> bool {
         self != Self::ForwardAuth
@@ -187,7 +202,7 @@ impl Endpoint {
     /// Whether a response of this endpoint reports a failure, as opposed to a decision.
     pub(crate) fn is_error(self, status: StatusCode) -> bool {
         match status.as_u16() {
-            ..400 | 429 => false,
+            ..400 | 429 | CALLER_GONE => false,
             400 | 404 => true,
             // Policies choose the status of refusals for proxies and middleware.
             _ => !matches!(
@@ -279,8 +294,8 @@ impl Endpoint {
 }
 
 /// The statuses that have their own counter. The last entry stands for all others.
-const STATUSES: [u16; 15] = [
-    200, 204, 400, 401, 403, 404, 405, 408, 409, 413, 415, 429, 500, 503, 0,
+const STATUSES: [u16; 16] = [
+    200, 204, 400, 401, 403, 404, 405, 408, 409, 413, 415, 429, 499, 500, 503, 0,
 ];
 
 /// One counter for each endpoint and status.

@@ -101,6 +101,8 @@ pub(crate) struct FakeChecker {
     pub(crate) actions: Mutex<Vec<(Receipt, Action)>>,
     /// Refunds without a receipt: the limit's name and the cost.
     pub(crate) refunds: Mutex<Vec<(String, u64)>>,
+    /// The number of admissions that were withdrawn.
+    pub(crate) withdrawn: AtomicU64,
     /// If set, every action fails with this error.
     pub(crate) action_error: Mutex<Option<ActionError>>,
 }
@@ -172,6 +174,7 @@ impl FakeChecker {
             started: AtomicU64::new(0),
             actions: Mutex::default(),
             refunds: Mutex::default(),
+            withdrawn: AtomicU64::new(0),
             action_error: Mutex::default(),
         }
     }
@@ -374,6 +377,10 @@ impl Checker for FakeChecker {
         });
         let amended: Vec<_> = amended.collect();
         Ok(Box::pin(async move { Ok(amended) }))
+    }
+
+    fn withdraw(&self, _decided_at: Nanos, _decision: Decision) {
+        self.withdrawn.fetch_add(1, Ordering::Relaxed);
     }
 
     fn policies(&self) -> Arc<Policies> {

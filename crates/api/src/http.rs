@@ -18,6 +18,7 @@ mod server;
 pub(crate) mod tests;
 mod unchecked;
 mod wait;
+mod withdrawal;
 
 use std::{
     error::Error,
@@ -33,7 +34,7 @@ use std::{
 use axum::Router;
 use bytes::Bytes;
 use futures_util::TryFutureExt as _;
-use http::{Method, Request, Response, StatusCode, Version};
+use http::{HeaderName, Method, Request, Response, StatusCode, Version};
 use http_body_util::BodyExt as _;
 use hyper::{body::Body, service::Service as _};
 use hyper_util::service::TowerToHyperService;
@@ -44,7 +45,7 @@ use tollgate_limit as limit;
 pub(crate) use self::response::decision::write_limit_members;
 use self::{
     auth::Caller,
-    request::{BodyLimits, IncomingBody},
+    request::{BodyLimits, IncomingBody, Wait},
     response::{ResponseBody, problem::Problem},
     routes::{
         check::{self, CheckContext},
@@ -52,6 +53,7 @@ use self::{
     },
     scope::Scope,
     wait::Waiters,
+    withdrawal::OnClose,
 };
 pub use self::{
     config::{HttpConfig, HttpOptions},
@@ -71,6 +73,9 @@ use crate::{
 pub const MAX_BODY: usize = 1 << 20;
 /// The most checks of one `POST /v1/checks`.
 pub const MAX_CHECKS: usize = 1000;
+
+/// The header of `/readyz` that tells a client whether a late check may still be in this node's queue.
+const BACKLOG: HeaderName = HeaderName::from_static("tollgate-backlog");
 
 /// The HTTP API of one node, shared by all its listeners.
 pub struct Http<C, O> {
@@ -172,6 +177,12 @@ impl<C: Checker, O: Operator> Http<C, O> {
         self.connections.available_permits() < max_connections.min(Semaphore::MAX_PERMITS) / 3
     }
 
+    /// The checks that are late at this node. The listen queue, whose length is unknown, counts as one.
+    fn backlog(&self) -> usize {
+        let is_full = self.connections.available_permits() == 0;
+        self.shared.pacer.backlog(self.shared.checker.now()) + usize::from(is_full)
+    }
+
     /// Sends every response that is waiting, and holds no more. `?wait=true` reports its remaining delay, and
     /// `?max_wait_ms` is refused.
     pub fn end_waits(&self) {
@@ -182,10 +193,11 @@ impl<C: Checker, O: Operator> Http<C, O> {
     ///
     /// The returned future is moved several times per request, so a check keeps only the parts of
     /// the request that it needs.
-    fn handle<B>(
-        &self,
+    fn handle<'h, B>(
+        &'h self,
         origin: Origin,
         request: Request<B>,
+        on_close: OnClose<'h>,
     ) -> impl Future<Output = Response<ResponseBody>> + Send
     where
         B: Body<Data = Bytes> + Send + 'static,
@@ -197,22 +209,44 @@ impl<C: Checker, O: Operator> Http<C, O> {
             endpoint != Endpoint::ForwardAuth && request::is_read_before_pacing(request.body());
         // A probe that waited behind a flood would make a busy node look down.
         let waits_for_turn = !reads_first && !endpoint.is_probe();
-        let dispatch = self.dispatch(endpoint, origin, request);
+        let expects_404 = self.shared.options.unloaded_policy_is_404
+            && endpoint != Endpoint::ForwardAuth
+            && !request::names_package(request.headers());
+        let dispatch = self.dispatch(endpoint, origin, request, on_close);
         let dispatch = dispatch.unwrap_or_else(|problem| Dispatch::boxed(ready(Err(problem))));
         async move {
-            let _in_progress = self.shared.pacer.enter();
+            let _in_progress = match &dispatch {
+                Dispatch::Check(_, _, incoming) if incoming.wait != Ok(Wait::No) => {
+                    self.shared.pacer.enter()
+                }
+                _ if endpoint.is_check() => self.shared.pacer.enter_check(),
+                _ => self.shared.pacer.enter(),
+            };
             if waits_for_turn {
                 self.shared.pacer.turn().await;
             }
-            let response = match dispatch {
+            let mut response = match dispatch {
                 Dispatch::Check(call, caller, incoming) => {
-                    let context = self.shared.check_context(caller.scope());
+                    let context = self.shared.check_context(caller.scope(), on_close);
                     let result =
                         check::decide(call, &*self.shared.checker, context, incoming).await;
                     result.unwrap_or_else(Problem::into_response)
                 }
                 Dispatch::Other(handling) => handling.await,
             };
+            if expects_404 {
+                Problem::change_unloaded_policy_to_404(&mut response);
+            }
+            // A proxy would pass the header on to the end user.
+            if on_close.is_requested() && endpoint != Endpoint::ForwardAuth {
+                let headers = response.headers_mut();
+                headers.insert(&withdrawal::HEADER, withdrawal::ON_CLOSE);
+            }
+            if endpoint == Endpoint::Readyz {
+                response
+                    .headers_mut()
+                    .insert(BACKLOG, self.backlog().into());
+            }
             self.shared.count(endpoint, version, response.status());
             response
         }
@@ -220,12 +254,13 @@ impl<C: Checker, O: Operator> Http<C, O> {
 
     /// Authorizes a request, and chooses its handler.
     #[inline]
-    fn dispatch<B>(
-        &self,
+    fn dispatch<'h, B>(
+        &'h self,
         endpoint: Endpoint,
         origin: Origin,
         mut request: Request<B>,
-    ) -> Result<Dispatch<'_, B>, Problem>
+        on_close: OnClose<'h>,
+    ) -> Result<Dispatch<'h, B>, Problem>
     where
         B: Body<Data = Bytes> + Send + 'static,
         B::Error: Into<Box<dyn Error + Send + Sync>>,
@@ -243,6 +278,7 @@ impl<C: Checker, O: Operator> Http<C, O> {
                 tokens,
                 origin.peer,
                 request,
+                on_close,
             );
             return Ok(Dispatch::Other(Box::pin(handling)));
         }
@@ -251,6 +287,8 @@ impl<C: Checker, O: Operator> Http<C, O> {
         if is_post
             && request::has_header(request.headers(), &unchecked::HEADER)
             && endpoint.takes_unchecked_count()
+            // A caller that has gone reports the count again.
+            && !on_close.is_closed()
             && let Some(count) = unchecked::count(request.headers())
             && let Some(inspector) = shared.operator.inspector()
         {
@@ -275,6 +313,7 @@ impl<C: Checker, O: Operator> Http<C, O> {
                 shared.body_limits(),
                 caller,
                 IncomingBody::new(request),
+                on_close,
             )),
             (Endpoint::CheckRequest, true) => {
                 let reading = check_request::reading(request.headers());
@@ -283,6 +322,7 @@ impl<C: Checker, O: Operator> Http<C, O> {
                     caller,
                     reading,
                     IncomingBody::new(request),
+                    on_close,
                 ))
             }
             (
@@ -339,12 +379,17 @@ impl<C, O> Shared<C, O> {
 }
 
 impl<C: Checker, O> Shared<C, O> {
-    const fn check_context<'a>(&'a self, scope: Scope<'a>) -> CheckContext<'a> {
+    const fn check_context<'a>(
+        &'a self,
+        scope: Scope<'a>,
+        on_close: OnClose<'a>,
+    ) -> CheckContext<'a> {
         CheckContext {
             scope,
             config: &self.config,
             body_limits: self.body_limits(),
             waiters: &self.waiters,
+            on_close,
         }
     }
 

@@ -32,7 +32,7 @@ pub use self::token::{Grant, Role, TokenSet};
 pub use self::{
     client_stream::{
         ClientAccess, MAX_WAITING, StreamError, serve_stream, serve_stream_with,
-        serve_stream_within,
+        serve_stream_within, serve_withdrawable_stream,
     },
     front_end::Reach,
     header_families::{FamiliesCollide, Family, FamilyNameError, HeaderFamilies},

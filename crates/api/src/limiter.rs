@@ -122,6 +122,10 @@ pub trait Checker: Send + Sync + 'static {
     #[doc(hidden)]
     fn abandon(&self, _decision: &Decision) {}
 
+    /// Rolls back the charges, permits and usage of an admission whose caller has withdrawn it. Returns at once.
+    #[doc(hidden)]
+    fn withdraw(&self, _decided_at: Nanos, _decision: Decision) {}
+
     /// The attributes that blocks use. Forward-auth derives them in addition to those of the policy.
     fn block_attributes(&self) -> Option<Arc<[String]>> {
         None
@@ -198,6 +202,10 @@ pub trait Limiter: Send + Sync + 'static {
 
     /// The active policies.
     fn policies(&self) -> Arc<Policies>;
+
+    /// Rolls back the charges, permits and usage of an admission whose caller has withdrawn it. Returns at once.
+    #[doc(hidden)]
+    fn withdraw(&self, _decided_at: Nanos, _decision: Decision) {}
 }
 
 // A supertrait would be simpler, but would break existing implementations of `Checker`.
@@ -251,6 +259,10 @@ impl<C: Checker> Limiter for C {
 
     fn policies(&self) -> Arc<Policies> {
         Checker::policies(self)
+    }
+
+    fn withdraw(&self, decided_at: Nanos, decision: Decision) {
+        Checker::withdraw(self, decided_at, decision);
     }
 }
 

@@ -224,6 +224,9 @@ impl Scrape {
         let help = "Requests that clients admitted without a check, as reported to this node";
         Family::counter(encoder, "tollgate_unchecked_requests", help)?
             .value(&[], self.node.unchecked_requests)?;
+        let help = "Admissions that were rolled back because the caller withdrew the check";
+        Family::counter(encoder, "tollgate_withdrawn_admissions", help)?
+            .value(&[], self.node.withdrawn_admissions)?;
         let help = "Memory reserved for buffered requests, on all listeners";
         Family::gauge(encoder, "tollgate_request_budget_used_bytes", help)?
             .value(&[], self.budget.used_bytes() as u64)?;

@@ -53,6 +53,7 @@ impl Envelope {
 pub(crate) const fn type_name(kind: EventType) -> &'static str {
     match kind {
         EventType::Threshold => "tollgate.threshold",
+        EventType::Cutoff => "tollgate.cutoff",
         EventType::Ban => "tollgate.ban",
         EventType::Audit => "tollgate.audit",
         EventType::Usage => USAGE,

@@ -68,6 +68,8 @@ const GOSSIP_SECONDS: u64 = 10;
 pub struct Events {
     pub status: Status,
     pub recent: Recent,
+    /// The setting `events.cutoff_as_threshold`.
+    pub sends_cutoff_as_threshold: bool,
     process: Process,
     envelope: Envelope,
     audits: AtomicU64,
@@ -103,6 +105,7 @@ impl Events {
         Self {
             status: Status::new(clock.clone()),
             recent: Recent::default(),
+            sends_cutoff_as_threshold: false,
             envelope: Envelope::new(&process.cluster, &process.node),
             older_member_until: AtomicU64::new(process.started / 1000),
             process,
@@ -274,7 +277,15 @@ impl Events {
             let label = format::label(&decided.limit, attributes);
             let data = format::key_data(&label, decided.key, &notice.members).to_string();
             let subject = format::subject(&decided.limit.subject(attributes), decided.key);
-            self.publish(notice.kind, &notice.id, unix_ms, &subject, &data)
+            let publish = |kind, id: &str| self.publish(kind, id, unix_ms, &subject, &data);
+            let queued = publish(notice.kind, &notice.id);
+            match notice
+                .id_as_threshold()
+                .filter(|_| self.sends_cutoff_as_threshold)
+            {
+                Some(id) if publish(EventType::Threshold, &id) == Queued::Partly => Queued::Partly,
+                Some(_) | None => queued,
+            }
         });
     }
 

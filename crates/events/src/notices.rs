@@ -22,6 +22,7 @@ const REPEAT_MS: u64 = 5_000;
 const CONFIRMATION_MS: u64 = 250;
 /// The time until the owner has the charges of all those estimates.
 pub const CONFIRMATION_DELAY: Duration = Duration::from_millis(2 * CONFIRMATION_MS);
+const CUTOFF_SUFFIX: &str = "-cutoff";
 
 #[derive(Debug)]
 pub(super) struct Notices([Mutex<Reported>; SHARDS]);
@@ -32,6 +33,13 @@ pub(super) struct Notice {
     pub(super) id: String,
     /// The members of `data` that follow the key.
     pub(super) members: String,
+}
+
+impl Notice {
+    /// The id with which release 0.5.0 sent a cutoff, as a threshold. `None` for other notices.
+    pub(super) fn id_as_threshold(&self) -> Option<String> {
+        Some(format!("{}-refused", self.id.strip_suffix(CUTOFF_SUFFIX)?))
+    }
 }
 
 /// Which of its destinations had room for an event.
@@ -134,9 +142,13 @@ impl Reported {
         let size = decided.rule.capacity();
         let reached = (decided.key, Topic::Threshold { share, size });
         // An early notice must not suppress that of the real crossing.
-        let (subject, suffix) = match share.is_reached(used, size) {
-            true => (reached, ""),
-            false => ((decided.key, Topic::CutOff { share, size }), "-refused"),
+        let (kind, subject, suffix) = match share.is_reached(used, size) {
+            true => (EventType::Threshold, reached, ""),
+            false => (
+                EventType::Cutoff,
+                (decided.key, Topic::CutOff { share, size }),
+                CUTOFF_SUFFIX,
+            ),
         };
         if self.has(unix_ms, subject) || self.has(unix_ms, reached) {
             return;
@@ -157,11 +169,7 @@ impl Reported {
         members.extend(end.map(|end| format!(r#","period_end":"{}""#, time(end))));
         let period = end.unwrap_or(expiry - expiry % window_ms);
         let id = format!("{}-{threshold}-{period}-{size}{suffix}", hex(decided.key));
-        match publish(Notice {
-            kind: EventType::Threshold,
-            id,
-            members,
-        }) {
+        match publish(Notice { kind, id, members }) {
             Queued::Everywhere => self.insert(subject, expiry),
             Queued::Partly => self.insert(subject, expiry.min(unix_ms + REPEAT_MS)),
         }

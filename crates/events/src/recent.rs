@@ -112,7 +112,7 @@ fn summary(RecentEvent { kind, data, .. }: &RecentEvent) -> String {
     } else {
         ""
     };
-    if kind == type_name(EventType::Threshold) {
+    if kind == type_name(EventType::Threshold) || kind == type_name(EventType::Cutoff) {
         let percent = (data["threshold"].as_f64().unwrap_or_default() * 1e6).round() / 1e4;
         let share = data["used"]
             .as_f64()

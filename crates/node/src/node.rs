@@ -207,6 +207,12 @@ impl Node {
         self.actions.confirm_turn(decided_at, decision).await;
     }
 
+    /// Rolls back the charges, permits and usage of an admission whose response was never sent.
+    #[doc(hidden)]
+    pub async fn withdraw(&self, decided_at: Nanos, decision: &Decision) {
+        self.actions.withdraw(decided_at, decision).await;
+    }
+
     /// Refunds the cost of `question`, oldest charges first, on every matching limit except concurrency
     /// limits. Bans stay. The future returns [`ActionError::Unreachable`] if nothing was changed.
     ///

@@ -65,7 +65,8 @@ impl Client {
             Some(seed) => StdRng::seed_from_u64(seed),
             None => StdRng::try_from_rng(&mut SysRng).map_err(std::io::Error::other)?,
         };
-        let shared = Arc::new(Shared::new(config.deadline, config.max_in_flight));
+        let shared = Shared::new(config.deadline, config.max_in_flight);
+        let shared = Arc::new(shared.with_servers(config.servers.len()));
         let bind = || Dialler::new(quic, config.servers, name);
         let link = LinkThread::start(Arc::clone(&shared), random.fork(), bind)?;
         Ok(Self {
@@ -238,10 +239,13 @@ impl Client {
             let receiver = self.shared.send_with(request, Some(max_silence))?;
             pending::response(&self.shared, receiver).await
         };
+        let start = clock::now();
         match call().await {
             Err(CheckError::Disconnected { .. } | CheckError::ConnectionLost { .. }) => {
                 self.shared.redialled(max_silence).await;
-                call().await
+                self.shared
+                    .within_max_wait(start, max_silence, call())
+                    .await
             }
             result => result,
         }

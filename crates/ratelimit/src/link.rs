@@ -1,6 +1,7 @@
 //! The connection task: dials the nodes in turn, then reads, writes and times out calls.
 //!
 //! A node asks the client to reconnect before it closes an old connection, so the two connections overlap.
+//! They also overlap when the client leaves an unresponsive node, whose checks it then withdraws.
 //! When a connection is lost, all its calls fail. Every failed dial is followed by a jittered wait.
 
 mod reader;
@@ -13,7 +14,7 @@ use std::{
     pin::pin,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -21,7 +22,10 @@ use std::{
 use quinn::{Connection, Endpoint, RecvStream, SendStream, VarInt, crypto::rustls::HandshakeData};
 use rand::{Rng as _, rngs::StdRng};
 use tokio::{sync::Notify, task::JoinSet, time};
-use tollgate_wire::version::{CLIENT, Protocol};
+use tollgate_wire::{
+    client::{CLOSE_WITHDRAWN, WITHDRAWAL_VERSION},
+    version::{CLIENT, Protocol},
+};
 
 pub(crate) use self::thread::LinkThread;
 use crate::{
@@ -32,6 +36,8 @@ use crate::{
 
 /// Applications filter logs by the crate's former name.
 const LOG_TARGET: &str = "tollgate_client::link";
+
+const UNRESPONSIVE: &str = "the node stopped responding";
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The bounds of the wait before the next dial.
@@ -77,6 +83,15 @@ impl Lost {
     }
 }
 
+/// Why a connection that still works is replaced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Replacement {
+    /// The node asked for it, and answers the calls that it has.
+    Requested,
+    /// The node is unresponsive.
+    Failover,
+}
+
 impl Dialler {
     pub(crate) fn new(
         config: quinn::ClientConfig,
@@ -102,16 +117,22 @@ impl Dialler {
         })
     }
 
-    /// Waits until the node asks the client to reconnect, then dials. The old connection serves calls meanwhile.
-    async fn next_after(&mut self, last: &Connection, random: &mut StdRng) -> Connection {
-        if last.accept_uni().await.is_err() {
-            // The connection is closed, which the reader reports.
-            return std::future::pending().await;
-        }
+    /// Waits until the connection must be replaced, then dials. The old connection serves calls meanwhile.
+    async fn next_after(
+        &mut self,
+        last: &Connection,
+        shared: &Shared,
+        random: &mut StdRng,
+    ) -> (Connection, Replacement) {
+        let replacement = tokio::select! {
+            // After an error the connection is closed, which the reader reports.
+            Ok(_) = last.accept_uni() => Replacement::Requested,
+            () = shared.failover_needed() => Replacement::Failover,
+        };
         let mut steps = Steps::new(FIRST_WAIT, LONGEST_WAIT);
         loop {
             match self.dial().await {
-                Ok(connection) => return connection,
+                Ok(connection) => return (connection, replacement),
                 Err(cause) => {
                     tracing::debug!(target: LOG_TARGET, %cause, "no other connection to a node");
                 }
@@ -146,10 +167,10 @@ async fn run(shared: Arc<Shared>, dialler: &mut Dialler, mut random: StdRng) {
     loop {
         match dialler.dial().await {
             Ok(connection) => {
-                let responded = Arc::<AtomicBool>::default();
-                let lost = serve(connection, (shared, &responded), dialler, &mut random).await;
+                let mut has_responded = false;
+                let lost =
+                    serve(connection, shared, &mut has_responded, dialler, &mut random).await;
                 // Reset the backoff only if a node responded on this connection.
-                let has_responded = responded.load(Ordering::Relaxed);
                 if has_responded {
                     steps.reset();
                 }
@@ -169,7 +190,8 @@ async fn run(shared: Arc<Shared>, dialler: &mut Dialler, mut random: StdRng) {
 /// Serves calls on a connection and its replacements, until one is lost.
 async fn serve(
     mut connection: Connection,
-    (shared, responded): (&Arc<Shared>, &Arc<AtomicBool>),
+    shared: &Arc<Shared>,
+    has_responded: &mut bool,
     dialler: &mut Dialler,
     random: &mut StdRng,
 ) -> Lost {
@@ -185,28 +207,45 @@ async fn serve(
         };
         let version = protocol.newest();
         tracing::debug!(target: LOG_TARGET, node = %connection.remote_address(), version, "connected to a node");
+        let can_withdraw = version >= WITHDRAWAL_VERSION;
         shared.up(version);
         let replaced = Arc::<Notify>::default();
-        let (shared_too, responded) = (Arc::clone(shared), Arc::clone(responded));
+        let responses = Arc::<AtomicU64>::default();
         let mut exchange = Box::pin(exchange(
             streams,
             protocol,
-            shared_too,
-            responded,
+            Arc::clone(shared),
+            Arc::clone(&responses),
             Arc::clone(&replaced),
         ));
         let next = tokio::select! {
             biased;
             lost = &mut exchange => Err(lost),
             lost = expire(shared) => Err(lost),
-            next = dialler.next_after(&connection, random) => Ok(next),
+            next = dialler.next_after(&connection, shared, random) => Ok(next),
         };
+        let responses = responses.load(Ordering::Relaxed);
+        *has_responded |= responses > 0;
         match next {
-            Ok(next) => {
+            Ok((next, Replacement::Requested)) => {
                 replaced.notify_one();
                 let last = std::mem::replace(&mut connection, next);
                 while ending.try_join_next().is_some() {}
                 ending.spawn(end(last, exchange, Arc::clone(shared)));
+            }
+            Ok((next, Replacement::Failover)) => {
+                tracing::warn!(
+                    target: LOG_TARGET,
+                    node = %connection.remote_address(),
+                    next = %next.remote_address(),
+                    "a node is unresponsive, so calls go to another"
+                );
+                withdraw(&std::mem::replace(&mut connection, next), responses);
+                shared.disconnect(&UNRESPONSIVE.into(), true);
+            }
+            Err(lost) if lost.code == CLOSE_SILENT && can_withdraw => {
+                withdraw(&connection, responses);
+                return lost;
             }
             Err(lost) => {
                 connection.close(lost.code, lost.cause.as_bytes());
@@ -214,6 +253,11 @@ async fn serve(
             }
         }
     }
+}
+
+/// Closes a connection, and has its node roll back the patient calls whose responses are unread.
+fn withdraw(connection: &Connection, responses: u64) {
+    connection.close(CLOSE_WITHDRAWN.into(), responses.to_string().as_bytes());
 }
 
 /// The versions that the handshake agreed on.
@@ -226,12 +270,12 @@ async fn exchange(
     (send, receive): (SendStream, RecvStream),
     protocol: Protocol,
     shared: Arc<Shared>,
-    responded: Arc<AtomicBool>,
+    responses: Arc<AtomicU64>,
     replaced: Arc<Notify>,
 ) -> Lost {
     tokio::select! {
         biased;
-        lost = reader::read(receive, protocol, &shared, &responded) => lost,
+        lost = reader::read(receive, protocol, &shared, &responses) => lost,
         lost = writer::write(send, &shared, &replaced) => lost,
     }
 }
@@ -259,7 +303,7 @@ async fn expire(shared: &Shared) -> Lost {
             Expiry::Silent => {
                 return Lost {
                     code: CLOSE_SILENT,
-                    cause: "the node stopped responding".into(),
+                    cause: UNRESPONSIVE.into(),
                 };
             }
         }

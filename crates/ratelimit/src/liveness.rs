@@ -12,7 +12,7 @@ const TICKS_PER_TIMEOUT: u32 = 5;
 const MIN_TICK: Duration = Duration::from_millis(1);
 /// What each further waiting call adds to the timeout, and the most that this can raise it to.
 const PATIENCE_PER_CALL: Duration = Duration::from_millis(5);
-const MAX_PATIENCE: Duration = Duration::from_millis(500);
+pub(crate) const MAX_PATIENCE: Duration = Duration::from_millis(500);
 
 /// Measures how long a node has not responded.
 #[derive(Debug)]
@@ -46,6 +46,14 @@ impl Liveness {
 
     pub(crate) const fn timeout(&self) -> Duration {
         self.timeout
+    }
+
+    pub(crate) const fn silence(&self) -> Duration {
+        self.silence
+    }
+
+    pub(crate) fn tick_length(&self) -> Duration {
+        tick_length(self.timeout)
     }
 
     pub(crate) const fn next_tick(&self) -> Instant {

@@ -12,7 +12,7 @@ use tokio::{
     time::Instant,
 };
 use tollgate_wire::{
-    client::{Check, Fault, FaultKind, Request, Response, put_request},
+    client::{Check, Fault, FaultKind, Request, Response, WITHDRAWAL_VERSION, put_request},
     frame,
     version::CLIENT,
 };
@@ -22,7 +22,7 @@ use crate::{
     calls::{Call, Calls, Taken},
     clock,
     error::CheckError,
-    liveness::Health,
+    liveness::{Health, MAX_PATIENCE},
 };
 
 mod patient;
@@ -33,6 +33,8 @@ mod tests;
 const MAX_UNSENT: usize = 1 << 20;
 /// The connection is closed after this many consecutive, non-overlapping timeouts without any response.
 const MAX_SILENCES: u32 = 3;
+/// How long patient calls wait for a silent node while the client dials another.
+const FAILOVER_TIMEOUT: Duration = Duration::from_millis(750);
 
 type Reply = oneshot::Sender<Result<Response, CheckError>>;
 pub(crate) type Receiver = oneshot::Receiver<Result<Response, CheckError>>;
@@ -41,12 +43,15 @@ pub(crate) type Receiver = oneshot::Receiver<Result<Response, CheckError>>;
 pub(crate) struct Shared {
     deadline: Duration,
     max_in_flight: usize,
+    has_other_servers: bool,
     state: Mutex<State>,
     /// Wakes the writer.
     unsent: Notify,
     /// Wakes the timer.
     due: Notify,
     connection_changed: Notify,
+    /// Makes the connection task dial another node.
+    failover: Notify,
 }
 
 #[derive(Debug)]
@@ -60,6 +65,8 @@ struct State {
     patient: PatientCalls,
     /// Set from the loss of a working connection until the next dial ends.
     redial: Option<Redial>,
+    /// Calls that were sent until then may be repeats, which are not withdrawn again.
+    repeats_until: Option<Instant>,
     timer: Timer,
     silence: Silence,
 }
@@ -117,17 +124,26 @@ impl Shared {
             calls: Calls::new(max_in_flight),
             patient: PatientCalls::new(max_in_flight),
             redial: None,
+            repeats_until: None,
             timer: Timer::Set,
             silence: Silence::none(),
         };
         Self {
             deadline,
             max_in_flight,
+            has_other_servers: false,
             state: Mutex::new(state),
             unsent: Notify::new(),
             due: Notify::new(),
             connection_changed: Notify::new(),
+            failover: Notify::new(),
         }
+    }
+
+    /// With several servers, the client leaves an unresponsive node for another.
+    pub(crate) const fn with_servers(mut self, count: usize) -> Self {
+        self.has_other_servers = count > 1;
+        self
     }
 
     pub(crate) const fn deadline(&self) -> Duration {
@@ -163,9 +179,13 @@ impl Shared {
             }));
         }
         let room = state.unsent.len() < MAX_UNSENT;
+        // One call at a time still goes to a node that answers only probes, to find out when it is back.
+        let trial = max_silence.filter(|_| state.patient.answers_only_probes());
         let id = match max_silence {
             None => state.calls.next_id(),
-            Some(deadline) if state.patient.is_silent() => {
+            Some(deadline)
+                if state.patient.is_silent() || trial.is_some() && state.patient.len() > 0 =>
+            {
                 return Err(CheckError::DeadlineExceeded { deadline });
             }
             Some(_) => state.patient.next_id(),
@@ -194,7 +214,9 @@ impl Shared {
         if wakes_timer {
             self.due.notify_one();
         }
-        Ok(receiver)
+        trial.map_or(Ok(receiver), |deadline| {
+            Err(CheckError::DeadlineExceeded { deadline })
+        })
     }
 
     /// Waits until the send buffer has data, then swaps it with the emptied `spare`.
@@ -253,9 +275,24 @@ impl Shared {
         if state.silence.count >= MAX_SILENCES {
             return Expiry::Silent;
         }
-        match state.patient.handle_tick(now) {
+        let health = state.patient.handle_tick(now);
+        let has_repeat = state
+            .repeats_until
+            .is_some_and(|time| state.patient.has_call_from(time));
+        if self.has_other_servers && state.patient.answers_only_probes() {
+            return Expiry::Silent;
+        }
+        let can_fail_over = self.has_other_servers && state.version >= WITHDRAWAL_VERSION;
+        if can_fail_over && !has_repeat && state.patient.are_lost() {
+            self.failover.notify_waiters();
+        }
+        match health {
             None | Some(Health::Alive) => {}
             Some(Health::Suspect) => self.probe(&mut state.unsent),
+            // The calls wait for the dial, because another node can probably decide them.
+            Some(Health::Down(silence)) if can_fail_over && silence < FAILOVER_TIMEOUT => {
+                self.probe(&mut state.unsent);
+            }
             Some(Health::Down(silence)) if silence >= deadline * MAX_SILENCES => {
                 return Expiry::Silent;
             }
@@ -309,6 +346,11 @@ impl Shared {
         self.connection_changed.notify_waiters();
     }
 
+    /// Waits until patient calls are lost on a node that the client may leave.
+    pub(crate) async fn failover_needed(&self) {
+        self.failover.notified().await;
+    }
+
     /// Marks the client as disconnected, and fails all calls in flight.
     pub(crate) fn down(&self, cause: &Arc<str>) {
         self.disconnect(cause, false);
@@ -320,6 +362,8 @@ impl Shared {
         let since = clock::now();
         let waiting = state.patient.len();
         state.redial = expects_node.then_some(Redial { since, waiting });
+        state.repeats_until = expects_node.then(|| since + MAX_PATIENCE);
+        state.patient.handle_disconnect();
         state.patient.lose_calls_from(since, cause);
         state.down = Some(Arc::clone(cause));
         state.unsent.clear();
@@ -351,6 +395,19 @@ impl Shared {
             };
             drop(tokio::time::timeout_at(end, connection_changed).await);
         }
+    }
+
+    /// Ends a repeated call when its first attempt, which began at `start`, would have ended.
+    #[cfg(feature = "tower")]
+    pub(crate) async fn within_max_wait(
+        &self,
+        start: Instant,
+        timeout: Duration,
+        call: impl Future<Output = Result<Response, CheckError>>,
+    ) -> Result<Response, CheckError> {
+        let max = self.max_in_flight;
+        let result = tokio::time::timeout_at(start + patient::max_wait(timeout), call).await;
+        result.unwrap_or(Err(CheckError::TooManyInFlight { max }))
     }
 
     /// Waits until there is a connection.

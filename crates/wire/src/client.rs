@@ -34,6 +34,17 @@ use crate::{
     frame::{HEADER_LENGTH, MAX_CLIENT_FRAME},
 };
 
+/// The version that lets a client withdraw checks.
+#[doc(hidden)]
+pub const WITHDRAWAL_VERSION: u8 = 3;
+/// A check can be withdrawn if its request id is at least this.
+#[doc(hidden)]
+pub const WITHDRAWABLE_ID: u64 = 1 << 63;
+/// The close code with which a client withdraws the unanswered checks of its connection's first stream. The reason is the
+/// number of responses that it has read there, in decimal.
+#[doc(hidden)]
+pub const CLOSE_WITHDRAWN: u32 = 6;
+
 /// Appends a value that must fit into a client's frame.
 #[inline]
 fn put_bounded<T: Serialize>(body: &mut Vec<u8>, value: &T) -> Result<(), CodecError> {

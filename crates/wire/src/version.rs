@@ -4,11 +4,12 @@
 //! frame's version byte is the version that introduced its layout, at most the agreed one.
 //! `docs/internals/extending.md` explains how to add a version.
 
-/// The protocol between clients and nodes. Version 2 adds receipts, permits and adjustments.
+/// The protocol between clients and nodes. Version 2 adds receipts, permits and adjustments. Version 3 adds
+/// withdrawal, and no message.
 pub const CLIENT: Protocol = Protocol {
     name: "tollgate",
     oldest: 1,
-    newest: 2,
+    newest: 3,
 };
 
 /// The protocol between nodes. Since version 2, an unknown request or algorithm gets an

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{FILE, QUOTA, WITHIN, charge, start, written};
 use crate::{harness::until, listeners::kill};
@@ -107,9 +107,9 @@ fn a_hovering_key_is_reported_once_in_each_window() {
     assert_eq!(ids.len(), events.len());
 }
 
-#[test]
-fn a_first_refusal_and_a_new_size_give_notices() {
-    let mut dev = start(1, QUOTA, FILE);
+/// The thresholds and the cutoffs of a key that is refused below its thresholds, before and after its limit is raised.
+fn notices_of_early_refusals(settings: &str) -> [Value; 2] {
+    let mut dev = start(1, QUOTA, &format!("{FILE}\n{settings}"));
     let mut node = dev.node(0);
     charge(&mut node, ["a"], 5_000);
     charge(&mut node, ["a"; 3], 6);
@@ -118,10 +118,29 @@ fn a_first_refusal_and_a_new_size_give_notices() {
     charge(&mut node, ["a"; 4], 40);
     charge(&mut node, ["a"; 2], 14);
     dev.stop(0);
-    let events = written(&dev, "threshold");
-    let notices = events
-        .iter()
-        .map(|event| ["threshold", "size", "used", "refused"].map(|name| &event["data"][name]));
+    let mut ids = BTreeSet::new();
+    ["threshold", "cutoff"].map(|kind| {
+        let events = written(&dev, kind);
+        let notices = events.iter().map(|event| {
+            assert!(ids.insert(event["id"].to_string()), "{event}");
+            ["threshold", "size", "used", "refused"].map(|name| &event["data"][name])
+        });
+        json!(Vec::from_iter(notices))
+    })
+}
+
+#[test]
+fn a_refusal_below_a_threshold_is_a_cutoff_and_a_new_size_gives_new_notices() {
+    let [thresholds, cutoffs] = notices_of_early_refusals("");
+    let expected = json!([[0.8, 100, 86, false], [1, 100, 100, false]]);
+    assert_eq!(thresholds, expected);
+    let expected = json!([[0.8, 10, 6, true], [1, 10, 6, true], [1, 100, 86, true]]);
+    assert_eq!(cutoffs, expected);
+}
+
+#[test]
+fn a_setting_also_sends_each_cutoff_as_a_threshold() {
+    let [thresholds, cutoffs] = notices_of_early_refusals("cutoff_as_threshold = true");
     let expected = json!([
         [0.8, 10, 6, true],
         [1, 10, 6, true],
@@ -129,11 +148,8 @@ fn a_first_refusal_and_a_new_size_give_notices() {
         [1, 100, 86, true],
         [1, 100, 100, false]
     ]);
-    assert_eq!(json!(Vec::from_iter(notices)), expected);
-    assert_eq!(
-        BTreeSet::from_iter(events.iter().map(|event| event["id"].as_str())).len(),
-        5
-    );
+    assert_eq!(thresholds, expected);
+    assert_eq!(cutoffs.as_array().unwrap().len(), 3);
 }
 
 #[test]

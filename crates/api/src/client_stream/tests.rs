@@ -3,7 +3,7 @@
 mod inline;
 
 use std::{
-    sync::{Arc, atomic::Ordering},
+    sync::{Arc, OnceLock, atomic::Ordering},
     time::Duration,
 };
 
@@ -16,12 +16,16 @@ use tokio::{
 };
 use tollgate_limit::{CheckId, DecidedBy};
 use tollgate_wire::{
-    client::{self, Answer, Check, Fault, FaultKind, Pairs, Subject},
+    client::{self, Answer, Check, Fault, FaultKind, Pairs, Subject, WITHDRAWABLE_ID},
     frame::{self, MAX_CLIENT_FRAME},
 };
 
 use self::inline::inline;
-use super::{Batch, ClientAccess, MAX_OUTPUT, MAX_WAITING, StreamError, serve_stream_within};
+use super::{
+    Batch, ClientAccess, MAX_WAITING, StreamError,
+    output::{MAX_OUTPUT, Output},
+    serve_withdrawable_stream,
+};
 use crate::{
     fakes::{FakeChecker, REFUSED},
     front_end::RequestBudget,
@@ -33,6 +37,8 @@ struct Client {
     stream: DuplexStream,
     buffer: Vec<u8>,
     checker: Arc<FakeChecker>,
+    /// The number of responses that the client had read when it withdrew its checks.
+    withdrawal: Arc<OnceLock<u64>>,
     served: JoinHandle<Result<(), StreamError>>,
 }
 
@@ -46,17 +52,21 @@ impl Client {
         let (stream, node) = duplex(capacity);
         let (reader, writer) = tokio::io::split(node);
         let checker = Arc::new(FakeChecker::new());
-        let served = tokio::spawn(serve_stream_within(
+        let withdrawal = Arc::<OnceLock<u64>>::default();
+        let read = Arc::clone(&withdrawal);
+        let served = tokio::spawn(serve_withdrawable_stream(
             reader,
             writer,
             Arc::clone(&checker),
             ClientAccess::Check,
             budget,
+            move || read.get().copied(),
         ));
         Self {
             stream,
             buffer: Vec::new(),
             checker,
+            withdrawal,
             served,
         }
     }
@@ -224,7 +234,7 @@ async fn costs_and_key_order_behave_as_over_http() {
 async fn an_unknown_version_or_message_gets_a_fault_and_keeps_the_stream() {
     let mut client = Client::new(1 << 16);
     let frame = framed(4, &policy("api", &[("api_key", "k")]));
-    for version in [0, 3, 255] {
+    for version in [0, 4, 255] {
         let mut other = frame.clone();
         other[4] = version;
         let (id, fault) = client.fault(&other).await;
@@ -297,7 +307,7 @@ async fn a_batch_ends_at_its_bounds() {
     let checker = FakeChecker::new();
     for (name, started) in [("later", Some(MAX_WAITING)), ("api", None)] {
         let frame = framed(1, &policy(name, &[("ip", "a"), ("api_key", "a")]));
-        let (mut output, pending) = (Vec::new(), FuturesUnordered::new());
+        let (mut output, pending) = (Output::default(), FuturesUnordered::new());
         let batch = Batch::decide(
             &checker,
             ClientAccess::Check,
@@ -311,9 +321,9 @@ async fn a_batch_ends_at_its_bounds() {
             None => assert!(decided < 20_000, "{decided} were decided"),
         }
         assert!(
-            output.len() < MAX_OUTPUT + 1024,
+            output.bytes.len() < MAX_OUTPUT + 1024,
             "{} bytes wait",
-            output.len()
+            output.bytes.len()
         );
     }
 }
@@ -396,4 +406,25 @@ async fn a_large_frame_without_memory_or_time_is_skipped_and_the_stream_continue
     assert_eq!(kind(slow.fault(&large).await), (1, FaultKind::Malformed));
     assert_eq!(budget.used_bytes(), 0);
     slow.end().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_withdrawal_rolls_back_the_admissions_that_the_client_has_not_read() {
+    let mut client = Client::new(1 << 16);
+    let local = policy("default", &[("ip", "a")]);
+    let forwarded = policy("later", &[("ip", "a")]);
+    let frames = [
+        framed(WITHDRAWABLE_ID + 1, &forwarded),
+        framed(WITHDRAWABLE_ID + 2, &local),
+        framed(WITHDRAWABLE_ID + 3, &local),
+        framed(4, &local),
+    ];
+    client.send(&frames.concat()).await;
+    assert_eq!(client.next().await.unwrap().0, WITHDRAWABLE_ID + 2);
+    client.withdrawal.set(1).unwrap();
+    client.send(&framed(WITHDRAWABLE_ID + 5, &local)).await;
+    client.checker.gate.add_permits(1);
+    client.served.await.unwrap().unwrap();
+    assert_eq!(client.checker.started.load(Ordering::Relaxed), 4);
+    assert_eq!(client.checker.withdrawn.load(Ordering::Relaxed), 2);
 }

@@ -5,18 +5,30 @@
 //! therefore starts only a few requests per turn of the event loop. This does not cap the number
 //! in progress, so a slow peer or client holds up nobody. The connection and stream limits bound
 //! the queue.
+//!
+//! The pacer also measures the backlog, without a record of each check. It counts checks in two generations: new ones
+//! join the current generation, and those that remain in the previous one are late.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use parking_lot::Mutex;
 use tokio::{sync::Semaphore, task::yield_now};
+use tollgate_limit::Nanos;
 
 /// Requests start at once while fewer than this are in progress or queued.
 const BUSY: usize = 128;
 const STARTS_PER_TURN: usize = 32;
+/// A check is part of the backlog once it has been in progress this long.
+const LATE: Nanos = Nanos::from_millis(50);
 
 #[derive(Debug)]
 pub(crate) struct Pacer {
+    /// The requests that are not part of a generation.
     requests: AtomicUsize,
+    generations: [AtomicUsize; 2],
+    /// The index of the current generation.
+    current: AtomicUsize,
+    current_since: Mutex<Nanos>,
     starts: Semaphore,
 }
 
@@ -28,6 +40,9 @@ impl Pacer {
     pub(crate) const fn new() -> Self {
         Self {
             requests: AtomicUsize::new(0),
+            generations: [AtomicUsize::new(0), AtomicUsize::new(0)],
+            current: AtomicUsize::new(0),
+            current_since: Mutex::new(Nanos::ZERO),
             starts: Semaphore::const_new(STARTS_PER_TURN),
         }
     }
@@ -41,13 +56,34 @@ impl Pacer {
 
     /// Counts a request that waits for its [`turn`](Self::turn) later.
     pub(crate) fn enter(&self) -> InProgress<'_> {
-        self.requests.fetch_add(1, Ordering::Relaxed);
-        InProgress(&self.requests)
+        InProgress::new(&self.requests)
+    }
+
+    /// As [`enter`](Self::enter), for a check whose caller expects a prompt response.
+    pub(crate) fn enter_check(&self) -> InProgress<'_> {
+        InProgress::new(&self.generations[self.current.load(Ordering::Relaxed) % 2])
+    }
+
+    /// The number of checks that were in progress at an earlier call, at least [`LATE`] ago, and still are.
+    pub(crate) fn backlog(&self, now: Nanos) -> usize {
+        let mut since = self.current_since.lock();
+        if now.saturating_sub(*since) < LATE {
+            return 0;
+        }
+        let previous = self.current.load(Ordering::Relaxed) ^ 1;
+        let backlog = self.generations[previous].load(Ordering::Relaxed);
+        if backlog == 0 {
+            self.current.store(previous, Ordering::Relaxed);
+            *since = now;
+        }
+        backlog
     }
 
     /// Waits until a request that has entered may start. Cancel safe.
     pub(crate) async fn turn(&self) {
-        if self.requests.load(Ordering::Relaxed) > BUSY {
+        let [first, second] = &self.generations;
+        let counts = [&self.requests, first, second].map(|count| count.load(Ordering::Relaxed));
+        if counts.iter().sum::<usize>() > BUSY {
             // Boxed, so that the future of a request that need not wait stays small.
             Box::pin(self.wait_for_turn()).await;
         }
@@ -56,6 +92,13 @@ impl Pacer {
     async fn wait_for_turn(&self) {
         let _start = self.starts.acquire().await;
         yield_now().await;
+    }
+}
+
+impl<'a> InProgress<'a> {
+    fn new(count: &'a AtomicUsize) -> Self {
+        count.fetch_add(1, Ordering::Relaxed);
+        Self(count)
     }
 }
 
@@ -73,6 +116,19 @@ mod tests {
     use tokio::task::JoinSet;
 
     use super::*;
+
+    #[test]
+    fn only_late_checks_are_a_backlog() {
+        let pacer = Pacer::new();
+        let backlog = |millis| pacer.backlog(Nanos::from_millis(millis));
+        let _waiting_for_its_turn = pacer.enter();
+        let slow = [pacer.enter_check(), pacer.enter_check()];
+        assert_eq!([backlog(1000), backlog(1049)], [0, 0]);
+        let _recent = pacer.enter_check();
+        assert_eq!([backlog(1050), backlog(1051), backlog(9000)], [2, 2, 2]);
+        drop(slow);
+        assert_eq!([backlog(9001), backlog(9051)], [0, 1]);
+    }
 
     #[tokio::test]
     async fn a_flood_leaves_turns_for_other_tasks_and_all_of_it_starts() {

@@ -68,6 +68,9 @@ pub struct HttpOptions {
     /// Whether checks need a token too. Default false.
     #[doc(hidden)]
     pub require_token: bool,
+    /// Whether a policy that is not loaded gets 404 instead of 503, as packages before 0.5.0 need. Default false.
+    #[doc(hidden)]
+    pub unloaded_policy_is_404: bool,
     /// The token of the gRPC listener. If it is set, `/json` requires it or the operator token. Default none.
     pub grpc_token: Option<Token>,
     /// Reloadable values, which replace that of `grpc_token` if it is set.

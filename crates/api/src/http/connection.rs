@@ -1,6 +1,7 @@
 //! Serves one HTTP/1 or HTTP/2 connection, and closes it on a timeout or at shutdown.
 
 pub(super) mod budget;
+mod close_watch;
 mod lazy_poll;
 mod stream;
 mod timeouts;
@@ -12,9 +13,9 @@ use std::{
     time::Duration,
 };
 
-use futures_util::FutureExt as _;
+use futures_util::{FutureExt as _, future::Either};
 use hyper::{
-    Request,
+    Request, Response,
     body::Incoming,
     header::{self, HeaderValue},
     server::conn::{http1, http2},
@@ -29,11 +30,17 @@ use tracing::debug;
 
 use self::{
     budget::{ResponseBudget, track_until_sent},
+    close_watch::{CloseWatch, WatchedStream},
     lazy_poll::LazyPoll,
     stream::{TrackedStream, Version},
     timeouts::{Activity, Timeouts},
 };
-use super::{Http, request::MAX_DRAINED};
+use super::{
+    Http,
+    request::MAX_DRAINED,
+    response::ResponseBody,
+    withdrawal::{self, OnClose, Withdrawal, respond_unless_reset},
+};
 use crate::{
     endpoint::Endpoint,
     front_end::{
@@ -45,6 +52,9 @@ use crate::{
 
 /// The most requests of one HTTP/2 connection at once.
 const MAX_STREAMS: u32 = 128;
+/// The most HTTP/2 requests that are reset before the node has started them. A proxy resets each check that times out,
+/// so a stall of this node must not look like an attack.
+const MAX_UNSTARTED_RESETS: usize = 1024;
 /// The most bytes of a request's head.
 const MAX_HEAD: u32 = 1 << 16;
 /// The most header lines of an HTTP/1 request. Proxies pass on their clients' headers and add their own,
@@ -75,16 +85,21 @@ pub(super) async fn serve<C: Checker, O: Operator>(
 ) {
     let first_request = Arc::new(http.shared.options.unauthenticated.register(true));
     let activity = Arc::new(Activity::new(Arc::clone(&first_request)));
+    let (stream, watch) = WatchedStream::new(stream, Arc::clone(&http.shared.checker) as _);
     let config = http.shared.options.tls.clone();
     let Some(config) = config.filter(|_| !origin.is_unix_socket) else {
-        let serving = Box::pin(serve_requests(stream, http, origin, stages, activity));
+        let serving = Box::pin(serve_requests(
+            stream, http, origin, stages, activity, watch,
+        ));
         serve_unless_silent(serving, &first_request).await;
         return;
     };
     let serving = Box::pin(async {
         let refusal = TLS_REQUIRED.as_bytes();
         match tls::accept(Box::new(stream), &config, refusal, stages.clone()).await {
-            Ok(secured) => serve_requests(secured.stream, http, origin, stages, activity).await,
+            Ok(secured) => {
+                serve_requests(secured.stream, http, origin, stages, activity, watch).await
+            }
             Err(error) => debug!(%error, peer = ?origin.peer, "TLS handshake failed"),
         }
     });
@@ -110,6 +125,7 @@ async fn serve_requests<C: Checker, O: Operator>(
     origin: Origin,
     stages: watch::Receiver<Stage>,
     activity: Arc<Activity>,
+    watch: Arc<CloseWatch>,
 ) {
     let (opened_while_leaving, shutdown) = (http.is_leaving(), stages.clone());
     // Announcing `Connection: close` keeps the client from sending a request that races with the close.
@@ -132,19 +148,22 @@ async fn serve_requests<C: Checker, O: Operator>(
         Ok(Version::Http1) => {
             let service = service_fn(|request: Request<Incoming>| {
                 let in_flight = activity.start_request();
-                let is_last = &is_last;
+                let (is_last, watch) = (&is_last, &*watch);
+                let on_close = watch.start(withdrawal::is_requested(request.headers()));
                 // A health checker keeps its connection, because a new one would wait behind the crowd.
                 let makes_room =
                     http.is_crowded() && !Endpoint::of(request.uri().path()).is_probe();
                 // An `async` block would store the handler's future twice, and copy it once more.
-                http.handle(origin, request).map(move |mut response| {
-                    drop(in_flight);
-                    if makes_room || is_last() {
-                        let close = HeaderValue::from_static("close");
-                        response.headers_mut().insert(header::CONNECTION, close);
-                    }
-                    Ok::<_, Infallible>(response)
-                })
+                http.handle(origin, request, on_close)
+                    .map(move |mut response| {
+                        drop(in_flight);
+                        watch.stop();
+                        if makes_room || is_last() {
+                            let close = HeaderValue::from_static("close");
+                            response.headers_mut().insert(header::CONNECTION, close);
+                        }
+                        Ok::<_, Infallible>(response)
+                    })
             });
             let mut builder = http1::Builder::new();
             // `pipeline_flush` stays off: with it, hyper 1.12 never sends the 400 for an invalid
@@ -167,25 +186,42 @@ async fn serve_requests<C: Checker, O: Operator>(
             let budget = Arc::new(ResponseBudget::new());
             let service = service_fn(move |request: Request<Incoming>| {
                 let (http, activity) = (Arc::clone(&http), Arc::clone(&activity));
-                let budget = Arc::clone(&budget);
-                async move {
-                    let _in_flight = activity.start_request();
-                    let reservation = budget.reserve(&request).await;
-                    let response = http.handle(origin, request).await;
-                    Ok::<_, Infallible>(
-                        response.map(|body| track_until_sent(reservation, &activity, body)),
-                    )
-                }
+                handle_stream(http, origin, activity, Arc::clone(&budget), request)
             });
             let mut builder = http2::Builder::new(TokioExecutor::new());
             builder
                 .max_concurrent_streams(MAX_STREAMS)
+                .max_pending_accept_reset_streams(MAX_UNSTARTED_RESETS)
                 .initial_stream_window_size(HTTP2_STREAM_WINDOW)
                 .max_header_list_size(MAX_HEAD);
             let connection = builder.serve_connection(TokioIo::new(stream), service);
             drive(pin!(connection), signals).await;
         }
         Err(error) => debug!(%error, "HTTP connection failed before its first request"),
+    }
+}
+
+/// Handles one HTTP/2 request.
+fn handle_stream<C: Checker, O: Operator>(
+    http: Arc<Http<C, O>>,
+    origin: Origin,
+    activity: Arc<Activity>,
+    budget: Arc<ResponseBudget>,
+    request: Request<Incoming>,
+) -> impl Future<Output = Result<Response<ResponseBody>, Infallible>> {
+    let withdrawal = withdrawal::is_requested(request.headers())
+        .then(|| Arc::new(Withdrawal::new(Arc::clone(&http.shared.checker) as _)));
+    let shared = withdrawal.clone();
+    let handler = async move {
+        let _in_flight = activity.start_request();
+        let reservation = budget.reserve(&request).await;
+        let on_close = shared.as_deref().map(OnClose::withdraw).unwrap_or_default();
+        let response = http.handle(origin, request, on_close).await;
+        Ok(response.map(|body| track_until_sent(reservation, &activity, body)))
+    };
+    match withdrawal {
+        Some(withdrawal) => Either::Left(respond_unless_reset(withdrawal, Box::pin(handler))),
+        None => Either::Right(handler),
     }
 }
 

@@ -21,6 +21,7 @@ use super::{
     connection::{self, budget::ResponseBudget},
     request::BodyError,
     response::{ResponseBody, problem::Problem},
+    withdrawal::OnClose,
 };
 use crate::{
     endpoint::Endpoint,
@@ -121,7 +122,10 @@ impl<C: Checker, O: Operator> Multiplexed<C, O> {
             Ok(body) => {
                 let request = Request::from_parts(head, Full::new(body));
                 let reservation = self.budget.reserve(&request).await;
-                let response = self.http.handle(self.origin, request).await;
+                let response = self
+                    .http
+                    .handle(self.origin, request, OnClose::default())
+                    .await;
                 response.map(|body| {
                     Bytes::from_owner(Unsent {
                         body: body.into_bytes(),

@@ -23,6 +23,7 @@ mod shadow;
 mod shutdown;
 mod sockets;
 mod switches;
+mod withdrawal;
 
 use std::{net::Ipv4Addr, sync::Arc};
 
@@ -33,7 +34,7 @@ use serde_json::Value;
 use tollgate_limit::Receipt;
 use tollgate_wire::receipt;
 
-use super::{Http, HttpConfig, HttpOptions};
+use super::{Http, HttpConfig, HttpOptions, withdrawal::OnClose};
 use crate::{
     fakes::{FakeChecker, FakeOperator},
     front_end::{Origin, Reach},
@@ -88,7 +89,7 @@ impl Tester {
         request: Request<Full<Bytes>>,
     ) -> TestResponse {
         let (method, path) = (request.method().clone(), request.uri().path().to_owned());
-        let response: Response<_> = self.http.handle(origin, request).await;
+        let response: Response<_> = self.http.handle(origin, request, OnClose::default()).await;
         let (parts, body) = response.into_parts();
         let body = body.collect().await.unwrap().to_bytes();
         conformance::assert_documented(&method, &path, &parts, &body);

@@ -28,7 +28,7 @@ use tollgate_limit::{
 };
 
 use self::lines::{Head, Lines};
-use super::response::problem::Problem;
+use super::{response::problem::Problem, withdrawal::OnClose};
 use crate::limiter::{Checked, Checker};
 
 /// How often a refused acquire is retried. A release can free a permit at any time.
@@ -46,6 +46,15 @@ pub(super) struct Waiters {
     permits: Semaphore,
     ended: Notify,
     lines: Lines,
+}
+
+/// A check with `max_wait_ms`.
+pub(super) struct WaitingCheck<'a> {
+    /// The request's body.
+    pub(super) request: &'a [u8],
+    pub(super) options: CheckOptions,
+    pub(super) max_wait: Nanos,
+    pub(super) on_close: OnClose<'a>,
 }
 
 impl Default for Waiters {
@@ -91,22 +100,22 @@ impl Waiters {
     }
 
     /// Repeats a check until it is admitted and its delay has passed, or returns a refusal that has charged nothing.
-    /// `attempt` submits the check, whose body is `request`.
+    /// `attempt` submits the check. The wait ends early if the caller withdraws the check.
     pub(super) async fn until_turn<C: Checker>(
         &self,
         checker: &C,
-        request: &[u8],
-        mut options: CheckOptions,
-        max_wait: Nanos,
+        check: WaitingCheck<'_>,
         attempt: impl Fn(CheckOptions) -> Result<Checked, Problem>,
     ) -> Result<Decision, Problem> {
-        let mut ended = pin!(self.ended.notified());
+        let mut options = check.options;
+        let ended = pin!(self.ended.notified());
+        let mut ended = check.on_close.or_closed(ended);
         let permit = self.permits.try_acquire();
-        let max_wait = permit.as_ref().map_or(Nanos::ZERO, |_| max_wait);
+        let max_wait = permit.as_ref().map_or(Nanos::ZERO, |_| check.max_wait);
         let deadline = checker.now().saturating_add(max_wait);
         let until = |at: Nanos| at.saturating_sub(checker.now());
         let mut head: Option<Head<'_>> = None;
-        let request = BuildHasherDefault::<DefaultHasher>::default().hash_one(request);
+        let request = BuildHasherDefault::<DefaultHasher>::default().hash_one(check.request);
         if let Some(key) = self.lines.key_of(request) {
             head = tokio::select! {
                 biased;
@@ -135,6 +144,9 @@ impl Waiters {
                 let waiting = WaitingCaller::new(checker, &decision);
                 delay(&mut decision, wait, &mut ended, || checker.now()).await;
                 waiting.finish();
+                if check.on_close.is_closed() {
+                    return Ok(decision);
+                }
                 if decision.delay() > Nanos::ZERO {
                     withdraw(checker, &mut decision).await;
                     return Ok(decision);

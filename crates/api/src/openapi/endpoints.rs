@@ -77,6 +77,8 @@ pub(super) enum Parameter {
     Prefer,
     /// The header that reports unchecked requests.
     Unchecked,
+    /// The header that asks for withdrawal.
+    Withdraw,
     /// The policy in the path.
     PolicyInPath,
     /// The status of a refusal.

@@ -36,6 +36,9 @@ pub(super) fn operation(endpoint: &Endpoint, method: &str) -> Operation {
     if route.takes_unchecked_count() {
         operation = operation.parameter(describe_parameter(Parameter::Unchecked));
     }
+    if route.is_check() {
+        operation = operation.parameter(describe_parameter(Parameter::Withdraw));
+    }
     if let Some(body) = &endpoint.body {
         let body = RequestBodyBuilder::new()
             .content(JSON, Content::new(Some(Ref::from_schema_name(body))))
@@ -119,6 +122,7 @@ fn describe_parameter(parameter: Parameter) -> path::Parameter {
                 .maximum(Some(MAX_UNCHECKED));
             query("Tollgate-Unchecked", count).parameter_in(ParameterIn::Header)
         }
+        Parameter::Withdraw => text("Tollgate-Withdraw").parameter_in(ParameterIn::Header),
         Parameter::PolicyInPath => in_path("policy"),
         Parameter::NodeInPath | Parameter::OverrideInPath => in_path("id"),
         Parameter::After => text("after"),
@@ -153,6 +157,9 @@ const fn description_of(parameter: Parameter) -> &'static str {
         }
         Parameter::Unchecked => {
             "How many requests the caller has admitted without a check since its last report."
+        }
+        Parameter::Withdraw => {
+            "With `on-close`, closing the connection before the response withdraws the check."
         }
         Parameter::PolicyInPath => "The policy.",
         Parameter::NodeInPath => "The node's id.",

@@ -36,6 +36,8 @@ pub struct Metrics {
     pub remote_checks: BTreeMap<(String, String), u64>,
     /// The requests that clients admitted without a check.
     pub unchecked_requests: u64,
+    /// The admissions that were rolled back because the caller withdrew the check.
+    pub withdrawn_admissions: u64,
     /// `None` if events are off.
     pub events: Option<EventMetrics>,
 }

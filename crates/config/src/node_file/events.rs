@@ -38,6 +38,8 @@ pub struct EventSettings {
     pub compresses: bool,
     /// Divides a day.
     pub usage_interval_ms: u64,
+    /// Whether each cutoff is also sent as a threshold, as release 0.5.0 did.
+    pub sends_cutoff_as_threshold: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -63,6 +65,9 @@ pub struct WebhookSettings {
 pub enum EventType {
     #[serde(alias = "tollgate.threshold")]
     Threshold,
+    /// A refusal below a threshold.
+    #[serde(alias = "tollgate.cutoff")]
+    Cutoff,
     #[serde(alias = "tollgate.ban")]
     Ban,
     #[serde(alias = "tollgate.audit")]
@@ -73,7 +78,13 @@ pub enum EventType {
 }
 
 impl EventType {
-    pub const ALL: [Self; 4] = [Self::Usage, Self::Threshold, Self::Ban, Self::Audit];
+    pub const ALL: [Self; 5] = [
+        Self::Usage,
+        Self::Threshold,
+        Self::Cutoff,
+        Self::Ban,
+        Self::Audit,
+    ];
 }
 
 #[derive(Debug, Deserialize)]
@@ -88,6 +99,8 @@ pub(super) struct RawEvents {
     webhook_batch: Option<Spanned<bool>>,
     #[serde(default)]
     compress: bool,
+    #[serde(default)]
+    cutoff_as_threshold: bool,
     max_disk_mb: Option<Spanned<Whole>>,
     usage_interval: Option<Spanned<Span>>,
 }
@@ -130,7 +143,7 @@ impl RawEvents {
             .as_ref()
             .filter(|types| types.get_ref().is_empty())
         {
-            let right = "expected some of usage, threshold, ban and audit";
+            let right = "expected some of usage, threshold, cutoff, ban and audit";
             return Err(source.mistake(&types.span(), "events.webhook_types", "is empty", right));
         }
         Ok(EventSettings {
@@ -142,6 +155,7 @@ impl RawEvents {
             max_disk_bytes: megabytes << 20,
             compresses: self.compress,
             usage_interval_ms: millis,
+            sends_cutoff_as_threshold: self.cutoff_as_threshold,
         })
     }
 

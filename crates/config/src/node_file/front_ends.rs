@@ -15,7 +15,7 @@ use toml::Spanned;
 
 use super::{
     fields,
-    raw::{ChargeRefused, RawEnvoy, RawGrpc, RawNode, RawRedis},
+    raw::{ChargeRefused, RawEnvoy, RawGrpc, RawHttp, RawNode, RawRedis},
     tokens,
 };
 use crate::{
@@ -130,6 +130,9 @@ pub struct FrontEndOptions {
     /// Whether HTTP checks need a token.
     #[doc(hidden)]
     pub require_token: bool,
+    /// Whether `http.unloaded_policy_status` is 404.
+    #[doc(hidden)]
+    pub unloaded_policy_is_404: bool,
     /// A gRPC client's certificate must have one of these names. Empty admits every name.
     pub grpc_client_names: Vec<String>,
     /// How long a gRPC connection is used before its client must reconnect.
@@ -192,6 +195,7 @@ pub(super) fn options(
             .require_token
             .as_ref()
             .is_some_and(|it| *it.get_ref()),
+        unloaded_policy_is_404: unloaded_policy_is_404(source, &raw.http)?,
         service_token,
         grpc_client_names: client_names(source, &raw.grpc)?,
         grpc_connection_age: fields::connection_age(source, age, DEFAULT_GRPC_CONNECTION_AGE)?,
@@ -209,6 +213,21 @@ pub(super) fn options(
             [&raw.redis.certificate, &raw.redis.key, &raw.redis.authority],
         )?,
     })
+}
+
+fn unloaded_policy_is_404(source: &Source, raw: &RawHttp) -> Result<bool, ConfigError> {
+    let Some(status) = &raw.unloaded_policy_status else {
+        return Ok(false);
+    };
+    match status.get_ref().0 {
+        404 => Ok(true),
+        503 => Ok(false),
+        other => {
+            let field = "http.unloaded_policy_status";
+            let wrong = format!("{other} is not supported");
+            Err(source.mistake(&status.span(), field, wrong, "expected 503 or 404"))
+        }
+    }
 }
 
 fn client_names(source: &Source, raw: &RawGrpc) -> Result<Vec<String>, ConfigError> {

@@ -59,6 +59,7 @@ pub(super) struct RawHttp {
     #[serde(default)]
     pub(super) token: Vec<RawToken>,
     pub(super) require_token: Option<Spanned<bool>>,
+    pub(super) unloaded_policy_status: Option<Spanned<Whole>>,
     pub(super) trusted_proxies: Option<Vec<Spanned<String>>>,
     pub(super) max_wait_ms: Option<Spanned<Whole>>,
     pub(super) socket: Option<Spanned<String>>,

@@ -172,9 +172,9 @@ impl Actions {
         })
     }
 
-    /// Returns the charges and permits of a check that was decided at `decided_at`, and whose turn has passed unused.
+    /// Returns the charges and permits of a check that was decided at `decided_at`, and whose request will not run.
     /// Its caller never got the receipt, so this needs no claim. A refund that fails only over-counts.
-    pub(super) async fn withdraw(&self, decided_at: Nanos, decision: &Decision) {
+    pub(crate) async fn withdraw(&self, decided_at: Nanos, decision: &Decision) {
         let receipt = Receipt::of(decision, self.clock.unix_seconds(decided_at));
         let terms = ReceiptTerms::with_usage(decision);
         let updates = [Action::Release, Action::Refund].map(|action| {

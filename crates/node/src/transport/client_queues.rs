@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
-use quinn::{Connection, RecvStream, SendStream, VarInt};
+use quinn::{Connection, ConnectionError, RecvStream, SendStream, VarInt};
 use rustls::pki_types::CertificateDer;
 use tokio::sync::mpsc;
+use tollgate_wire::client::CLOSE_WITHDRAWN;
 
 use super::ClientConnection;
 
@@ -31,6 +32,24 @@ pub struct AuthorizedStream {
     pub stream: ClientStream,
     /// Whether the certificate has the *adjust* right, which permits the calls that can lift a limit.
     pub may_adjust: bool,
+    /// Set for the first stream of a connection, whose checks the client can withdraw.
+    withdrawable: Option<Connection>,
+}
+
+impl AuthorizedStream {
+    /// Returns a function that tells whether the client has withdrawn its checks, and after how many responses.
+    #[doc(hidden)]
+    pub fn withdrawal(&self) -> impl Fn() -> Option<u64> + Send + Sync + use<> {
+        let connection = self.withdrawable.clone();
+        move || match connection.as_ref()?.close_reason()? {
+            ConnectionError::ApplicationClosed(close)
+                if close.error_code == CLOSE_WITHDRAWN.into() =>
+            {
+                str::from_utf8(&close.reason).ok()?.parse().ok()
+            }
+            _ => None,
+        }
+    }
 }
 
 /// Accepts the streams of each connection. The returned queue ends when the node has stopped.
@@ -53,12 +72,17 @@ async fn accept_streams(
 ) {
     let may_adjust = has_adjust_right(&connection);
     while let Ok((send, receive)) = connection.accept_bi().await {
+        let withdrawable = (send.id().index() == 0).then(|| connection.clone());
         let stream = ClientStream {
             receive,
             send,
             client: client.clone(),
         };
-        let authorized = AuthorizedStream { stream, may_adjust };
+        let authorized = AuthorizedStream {
+            stream,
+            may_adjust,
+            withdrawable,
+        };
         if streams.send(authorized).await.is_err() {
             return;
         }

@@ -1,6 +1,6 @@
 //! Reads responses and routes each to its call.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use quinn::RecvStream;
 use tollgate_wire::{
@@ -14,12 +14,12 @@ use crate::shared::Shared;
 
 const BUFFER: usize = MAX_CLIENT_FRAME;
 
-/// Reads until the connection is lost. Sets `responded` at the first response.
+/// Reads until the connection is lost. Counts each response in `responses`.
 pub(super) async fn read(
     mut stream: RecvStream,
     protocol: Protocol,
     shared: &Shared,
-    responded: &AtomicBool,
+    responses: &AtomicU64,
 ) -> Lost {
     let mut buffer = vec![0; BUFFER];
     let mut filled = 0_usize;
@@ -32,12 +32,16 @@ pub(super) async fn read(
             Ok(None) => return Lost::protocol_error("an unexpected end of stream"),
             Err(error) => return Lost::network_error(&error),
         }
-        let used = match route(buffer.get(..filled).unwrap_or_default(), protocol, shared) {
+        let used = match route(
+            buffer.get(..filled).unwrap_or_default(),
+            protocol,
+            shared,
+            responses,
+        ) {
             Ok(used) => used,
             Err(lost) => return lost,
         };
         if used > 0 {
-            responded.store(true, Ordering::Relaxed);
             buffer.copy_within(used..filled, 0);
             filled = filled.saturating_sub(used);
         }
@@ -45,12 +49,18 @@ pub(super) async fn read(
 }
 
 /// Routes every complete frame to its call, and returns the number of bytes consumed.
-fn route(mut bytes: &[u8], protocol: Protocol, shared: &Shared) -> Result<usize, Lost> {
+fn route(
+    mut bytes: &[u8],
+    protocol: Protocol,
+    shared: &Shared,
+    responses: &AtomicU64,
+) -> Result<usize, Lost> {
     let mut used = 0_usize;
     loop {
         match frame::split(bytes, MAX_CLIENT_FRAME) {
             Ok(Some((frame, length))) => {
                 deliver(&frame, protocol, shared)?;
+                responses.fetch_add(1, Ordering::Relaxed);
                 used = used.saturating_add(length);
                 bytes = bytes.get(length..).unwrap_or_default();
             }

@@ -3,18 +3,26 @@
 use std::{sync::Arc, time::Duration};
 
 use tokio::time::Instant;
+use tollgate_wire::client::WITHDRAWABLE_ID;
 
 use super::{Reply, finish_call};
 use crate::{
     calls::{Call, Calls, Taken},
     error::CheckError,
-    liveness::{Health, Liveness},
+    liveness::{Health, Liveness, MAX_PATIENCE, patience},
 };
 
 /// Set in the ids of patient calls, which have their own sequence. Alone, it is the id of every probe.
-pub(super) const PATIENT_ID: u64 = 1 << 63;
+pub(super) const PATIENT_ID: u64 = WITHDRAWABLE_ID;
 /// The longest wait for a node that is alive.
-pub(super) const MAX_WAIT: Duration = Duration::from_secs(30);
+pub(super) const MAX_WAIT: Duration = Duration::from_secs(8);
+/// A node that answers probes but no call for this long is down.
+pub(super) const MAX_UNANSWERED: Duration = Duration::from_secs(5);
+
+/// The longest wait of a call with this timeout.
+pub(super) fn max_wait(timeout: Duration) -> Duration {
+    MAX_WAIT.max(timeout * 2)
+}
 
 #[derive(Debug)]
 pub(super) struct PatientCalls {
@@ -24,6 +32,8 @@ pub(super) struct PatientCalls {
     liveness: Option<Liveness>,
     /// Whether the node has timed out and not responded since.
     is_silent: bool,
+    /// How long calls have waited without a response to any of them, counted in ticks.
+    unanswered: Duration,
 }
 
 impl PatientCalls {
@@ -33,6 +43,7 @@ impl PatientCalls {
             max,
             liveness: None,
             is_silent: false,
+            unanswered: Duration::ZERO,
         }
     }
 
@@ -42,6 +53,35 @@ impl PatientCalls {
 
     pub(super) const fn is_silent(&self) -> bool {
         self.is_silent
+    }
+
+    /// Whether the node is down although it responds to probes.
+    pub(super) fn answers_only_probes(&self) -> bool {
+        self.unanswered >= MAX_UNANSWERED + self.timeout()
+    }
+
+    /// Whether the calls would be better off at another node: this one is silent, or answers none of them.
+    pub(super) fn are_lost(&self) -> bool {
+        let silence = self
+            .liveness
+            .as_ref()
+            .map_or(Duration::ZERO, Liveness::silence);
+        let timeout = self.timeout();
+        let max_silence = patience(timeout, self.len())
+            .min(MAX_PATIENCE / 2)
+            .max(timeout);
+        self.len() > 0 && (silence >= max_silence || self.unanswered >= MAX_PATIENCE.max(timeout))
+    }
+
+    fn timeout(&self) -> Duration {
+        self.liveness
+            .as_ref()
+            .map_or(Duration::ZERO, Liveness::timeout)
+    }
+
+    /// Gives the next node a fresh start.
+    pub(super) const fn handle_disconnect(&mut self) {
+        self.unanswered = Duration::ZERO;
     }
 
     pub(super) fn next_id(&self) -> Option<u64> {
@@ -54,7 +94,7 @@ impl PatientCalls {
 
     /// Adds a call, and returns whether the next tick has changed. The shortest timeout applies to all calls.
     pub(super) fn push(&mut self, sent: Instant, timeout: Duration, reply: Reply) -> bool {
-        let due = sent + MAX_WAIT.max(timeout * 2);
+        let due = sent + max_wait(timeout);
         self.calls.push(Call { sent, due, reply });
         let current = self.liveness.as_ref().map(Liveness::timeout);
         let is_shortest = current.is_none_or(|current| timeout < current);
@@ -67,6 +107,9 @@ impl PatientCalls {
     /// Records a response to any call. Returns `None` if the id is that of an ordinary call.
     pub(super) fn handle_response(&mut self, id: u64) -> Option<Taken<Reply>> {
         self.is_silent = false;
+        if id != PATIENT_ID {
+            self.unanswered = Duration::ZERO;
+        }
         if let Some(liveness) = &mut self.liveness {
             liveness.handle_response();
         }
@@ -78,7 +121,15 @@ impl PatientCalls {
 
     /// Fails the calls that have waited too long, and returns the node's health if a tick is due.
     pub(super) fn handle_tick(&mut self, now: Instant) -> Option<Health> {
-        let health = self.liveness.as_mut()?.handle_tick(now, self.calls.len())?;
+        let liveness = self.liveness.as_mut()?;
+        let health = liveness.handle_tick(now, self.calls.len())?;
+        let tick = liveness.tick_length();
+        if self.len() > 0 && !self.answers_only_probes() {
+            self.unanswered += tick;
+            if self.answers_only_probes() {
+                self.fail_all(self.unanswered);
+            }
+        }
         while let Some(call) = self.calls.pop_due(now) {
             // As with a full queue, the cause is overload and not an outage.
             finish_call(
@@ -95,6 +146,10 @@ impl PatientCalls {
     /// Fails all calls, and marks the node as silent until it responds.
     pub(super) fn time_out(&mut self, deadline: Duration) {
         self.is_silent = true;
+        self.fail_all(deadline);
+    }
+
+    fn fail_all(&mut self, deadline: Duration) {
         while let Some(call) = self.calls.pop() {
             finish_call(call.reply, Err(CheckError::DeadlineExceeded { deadline }));
         }

@@ -10,7 +10,8 @@ use tollgate_wire::{
 };
 
 use super::{
-    Expiry, MAX_SILENCES, MAX_UNSENT, PATIENT_ID, Receiver, Shared, UnknownId, patient::MAX_WAIT,
+    Expiry, FAILOVER_TIMEOUT, MAX_SILENCES, MAX_UNSENT, PATIENT_ID, Receiver, Shared, UnknownId,
+    patient::{MAX_UNANSWERED, MAX_WAIT},
 };
 use crate::{clock, error::CheckError, pending};
 
@@ -224,18 +225,94 @@ async fn wait_for(shared: &Shared, call: &Receiver, mut node: impl FnMut()) -> D
     clock::now() - start
 }
 
+fn answer_probes(shared: &Shared) {
+    let sent = std::mem::take(&mut shared.state.lock().unsent);
+    if ids(&sent).contains(&PATIENT_ID) {
+        shared.complete(PATIENT_ID, Err(fault())).unwrap();
+    }
+}
+
 #[tokio::test(start_paused = true)]
-async fn a_patient_call_waits_while_probes_are_answered_and_ends_as_overload() {
+async fn a_patient_call_waits_while_other_calls_are_answered_and_ends_as_overload() {
+    let shared = up(1000);
+    let call = ask_patiently(&shared).unwrap();
+    let mut id = PATIENT_ID + 1;
+    let answer_another_call = || {
+        id += 1;
+        let _call = ask_patiently(&shared).unwrap();
+        shared.complete(id, Err(fault())).unwrap();
+    };
+    assert_eq!(
+        wait_for(&shared, &call, answer_another_call).await,
+        MAX_WAIT
+    );
+    assert_eq!(
+        call.await,
+        Ok(Err(CheckError::TooManyInFlight { max: 1000 }))
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_answers_only_probes_is_down_until_it_answers_a_call() {
     let shared = up(8);
     let call = ask_patiently(&shared).unwrap();
-    let answer_probes = || {
-        let sent = std::mem::take(&mut shared.state.lock().unsent);
-        if ids(&sent).contains(&PATIENT_ID) {
-            shared.complete(PATIENT_ID, Err(fault())).unwrap();
-        }
-    };
-    assert_eq!(wait_for(&shared, &call, answer_probes).await, MAX_WAIT);
-    assert_eq!(call.await, Ok(Err(CheckError::TooManyInFlight { max: 8 })));
+    let waited = wait_for(&shared, &call, || answer_probes(&shared)).await;
+    assert_eq!(waited, MAX_UNANSWERED + MAX_SILENCE);
+    assert!(matches!(
+        call.await,
+        Ok(Err(CheckError::DeadlineExceeded { .. }))
+    ));
+    for _ in 0..3 {
+        let error = ask_patiently(&shared).unwrap_err();
+        assert!(matches!(error, CheckError::DeadlineExceeded { .. }));
+    }
+    assert_eq!(
+        ids(&shared.state.lock().unsent),
+        [PATIENT_ID, PATIENT_ID + 2]
+    );
+    shared.complete(PATIENT_ID + 2, Err(fault())).unwrap();
+    assert!(ask_patiently(&shared).is_ok());
+}
+
+/// How long a call waits until the client wants another node, if that happens before the call ends.
+async fn time_to_failover(shared: &Shared, mut node: impl FnMut()) -> Option<u128> {
+    let call = ask_patiently(shared).unwrap();
+    let start = clock::now();
+    tokio::select! {
+        biased;
+        () = shared.failover_needed() => Some(start.elapsed().as_millis()),
+        _ = wait_for(shared, &call, &mut node) => None,
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_node_that_supports_withdrawal_is_left_for_another() {
+    for (version, servers, answers_probes, expected) in [
+        (3, 2, false, Some(50)),
+        (3, 2, true, Some(500)),
+        (3, 1, false, None),
+        (2, 2, false, None),
+        (2, 2, true, None),
+    ] {
+        let shared = Shared::new(DEADLINE, 8).with_servers(servers);
+        shared.up(version);
+        let node = || {
+            if answers_probes {
+                answer_probes(&shared)
+            }
+        };
+        assert_eq!(time_to_failover(&shared, node).await, expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_repeated_call_is_not_withdrawn_again() {
+    let shared = Shared::new(DEADLINE, 8).with_servers(2);
+    shared.disconnect(&"left".into(), true);
+    shared.up(3);
+    let start = clock::now();
+    assert_eq!(time_to_failover(&shared, || {}).await, None);
+    assert_eq!(start.elapsed(), FAILOVER_TIMEOUT);
 }
 
 #[tokio::test(start_paused = true)]

@@ -24,7 +24,7 @@ pub(crate) const PROBLEM_JSON: HeaderValue = HeaderValue::from_static("applicati
 const MAX_LISTED: usize = 64;
 
 /// An error response.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Problem {
     status: StatusCode,
     detail: String,
@@ -102,6 +102,15 @@ impl Problem {
         error.into()
     }
 
+    /// Packages before 0.5.0 take any 503 for an outage, and would then skip their other limits too.
+    #[cold]
+    pub(crate) fn change_unloaded_policy_to_404(response: &mut Response<ResponseBody>) {
+        if let Some(problem) = response.extensions_mut().remove::<Self>() {
+            let status = StatusCode::NOT_FOUND;
+            *response = Self { status, ..problem }.into_response();
+        }
+    }
+
     /// The problem of an unknown policy, with the valid names. Not for forward-auth, whose errors reach end users.
     pub(crate) fn unknown_policy(name: &str, policies: &Policies) -> Self {
         let name = name.to_owned();
@@ -155,6 +164,9 @@ impl Problem {
         }
         if self.status == StatusCode::SERVICE_UNAVAILABLE {
             headers.insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
+            if self.field.as_deref() == Some("policy") {
+                response.extensions_mut().insert(self);
+            }
         }
         response
     }

@@ -3,17 +3,16 @@
 //! A request reads the clock once, unless it is forwarded, delayed or a long batch. It waits only
 //! for its body, for a peer, and as `?wait=true` or `?max_wait_ms` asks.
 
-use std::{future::ready, pin::Pin};
+use std::pin::pin;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::future::join_all;
 use http::{Response, header};
 use hyper::body::Body;
-use tollgate_limit::{CallKind, CheckOptions, Decision, Nanos, TraceContext};
+use tollgate_limit::{CallKind, CheckOptions, Decision, Nanos};
 
 use crate::{
     fault::Fault,
-    header_families::HeaderFamilies,
     http::{
         HttpConfig,
         auth::Caller,
@@ -24,7 +23,8 @@ use crate::{
             problem::Problem,
         },
         scope::Scope,
-        wait::{Waiters, WaitingCaller},
+        wait::{Waiters, WaitingCaller, WaitingCheck},
+        withdrawal::OnClose,
     },
     limiter::{Checked, Checker},
     receipts::ReceiptSealer,
@@ -45,13 +45,14 @@ const CHECKS_PER_CLOCK_READ: usize = 8;
 /// The longest body of a check with `max_wait_ms`, which is kept for its retries.
 const MAX_WAITING_BODY: usize = 16 * 1024;
 
-/// The timeouts and the scope of a check, and the waiters that a waiting check joins.
+/// The timeouts, scope and caller of a check, and the waiters that a waiting check joins.
 #[derive(Clone, Copy)]
 pub(crate) struct CheckContext<'a> {
     pub(crate) config: &'a HttpConfig,
     pub(crate) body_limits: BodyLimits<'a>,
     pub(crate) scope: Scope<'a>,
     pub(crate) waiters: &'a Waiters,
+    pub(crate) on_close: OnClose<'a>,
 }
 
 /// Handles one check, reservation or acquire.
@@ -63,6 +64,7 @@ pub(crate) async fn decide<C: Checker, B: Body<Data = Bytes>>(
 ) -> Result<Response<ResponseBody>, Problem> {
     let (wait, trace, is_minimal) = (incoming.wait?, incoming.trace, incoming.is_minimal);
     let options = incoming.options;
+    let on_close = context.on_close;
     let body = json_body(context.body_limits, incoming, EXAMPLE).await?;
     if let Wait::Turn(max_wait) = wait {
         let families = checker.headers(parse_within(context.scope, &body)?.policy());
@@ -73,42 +75,63 @@ pub(crate) async fn decide<C: Checker, B: Body<Data = Bytes>>(
         let check = body.to_vec();
         drop(body);
         let attempt = |options| {
+            on_close.require_caller()?;
             let checked = parse(&check)?.submit(call, checker, (checker.now(), trace), options);
             checked.map_err(|error| Problem::of_check(error, checker))
         };
-        let turn = context
-            .waiters
-            .until_turn(checker, &check, options, max_wait, attempt);
+        let waiting = WaitingCheck {
+            request: &check,
+            options,
+            max_wait,
+            on_close,
+        };
+        let turn = context.waiters.until_turn(checker, waiting, attempt);
         // Boxed, so that the future of every other check stays small.
         let decision = Box::pin(turn).await?;
         let now = checker.now();
-        return Ok(respond(&decision, call, families, checker, now, is_minimal));
+        let response = respond(&decision, call, families, checker, now, is_minimal);
+        on_close.keep(now, decision);
+        return Ok(response);
     }
-    let waits = wait == Wait::Delay;
-    let started = start(
-        call,
-        checker,
-        parse_within(context.scope, &body)?,
-        (waits, trace),
-        is_minimal,
-        options,
-    )?;
-    drop(body);
-    let (families, mut decision) = match started {
-        Started::Now(response) => return Ok(response),
-        Started::Later(families, decision) => (families, decision.await),
+    on_close.require_caller()?;
+    let mut now = checker.now();
+    let started_at = now;
+    let (families, checked) = {
+        let check = parse_within(context.scope, &body)?;
+        let families = checker.headers(check.policy());
+        (families, check.submit(call, checker, (now, trace), options))
     };
-    if waits && decision.is_allowed() && decision.delay() > Nanos::ZERO {
-        let decided_at = checker.now();
-        let longest = context.config.max_wait;
-        let now = || checker.now();
-        let waiting = WaitingCaller::new(checker, &decision);
-        Box::pin(context.waiters.hold(&mut decision, longest, now)).await;
-        waiting.finish();
-        checker.confirm_turn(decided_at, &mut decision).await;
+    drop(body);
+    let mut decision = match checked.map_err(|error| Problem::of_check(error, checker))? {
+        Checked::Now(decision) => decision,
+        Checked::Later(decision) => {
+            let decision = decision.await;
+            now = checker.now();
+            decision
+        }
+    };
+    if wait == Wait::Delay && decision.is_allowed() && decision.delay() > Nanos::ZERO {
+        // Boxed, so that the future of every other check stays small.
+        Box::pin(wait_out_delay(checker, context, now, &mut decision)).await;
+        now = checker.now();
     }
-    let now = checker.now();
-    Ok(respond(&decision, call, families, checker, now, is_minimal))
+    let response = respond(&decision, call, families, checker, now, is_minimal);
+    on_close.keep(started_at, decision);
+    Ok(response)
+}
+
+async fn wait_out_delay<C: Checker>(
+    checker: &C,
+    context: CheckContext<'_>,
+    decided_at: Nanos,
+    decision: &mut Decision,
+) {
+    let waiting = WaitingCaller::new(checker, decision);
+    let longest = context.config.max_wait;
+    let holding = context.waiters.hold(decision, longest, || checker.now());
+    context.on_close.or_closed(pin!(holding)).await;
+    waiting.finish();
+    checker.confirm_turn(decided_at, decision).await;
 }
 
 #[inline]
@@ -123,45 +146,13 @@ fn parse(body: &[u8]) -> Result<CheckRequest<'_>, Problem> {
     Ok(CheckRequest::read(body).map_err(|error| not_json(body, &error, EXAMPLE))??)
 }
 
-/// A check that has its response, or waits for a peer or a delay.
-enum Started {
-    Now(Response<ResponseBody>),
-    Later(
-        HeaderFamilies,
-        Pin<Box<dyn Future<Output = Decision> + Send>>,
-    ),
-}
-
-/// Submits a check. Builds the response at once unless the check is forwarded or must be delayed.
-fn start<C: Checker>(
-    call: CallKind,
-    checker: &C,
-    check: CheckRequest<'_>,
-    (waits, trace): (bool, Option<TraceContext>),
-    is_minimal: bool,
-    options: CheckOptions,
-) -> Result<Started, Problem> {
-    let families = checker.headers(check.policy());
-    let now = checker.now();
-    let checked = check.submit(call, checker, (now, trace), options);
-    let checked = checked.map_err(|error| Problem::of_check(error, checker))?;
-    Ok(match checked {
-        Checked::Now(decision) if waits && decision.delay() > Nanos::ZERO => {
-            Started::Later(families, Box::pin(ready(decision)))
-        }
-        Checked::Now(decision) => {
-            Started::Now(respond(&decision, call, families, checker, now, is_minimal))
-        }
-        Checked::Later(decision) => Started::Later(families, decision),
-    })
-}
-
 /// Handles a batch. The results are in request order.
 pub(crate) async fn decide_batch<C: Checker, B: Body<Data = Bytes>>(
     checker: &C,
     limits: BodyLimits<'_>,
     caller: Caller,
     incoming: IncomingBody<B>,
+    on_close: OnClose<'_>,
 ) -> Result<Response<ResponseBody>, Problem> {
     let scope = caller.scope();
     let trace = incoming.trace;
@@ -172,6 +163,7 @@ pub(crate) async fn decide_batch<C: Checker, B: Body<Data = Bytes>>(
     out.extend_from_slice(RESULTS);
     let mut checks = checks.into_iter();
     loop {
+        on_close.require_caller()?;
         let now = checker.now();
         let mut started = Vec::new();
         for check in checks.by_ref() {
@@ -195,6 +187,9 @@ pub(crate) async fn decide_batch<C: Checker, B: Body<Data = Bytes>>(
         let sealer = ReceiptSealer::at(now, checker);
         for result in join_all(started).await {
             write_item(&mut out, &result, sealer);
+            if let Ok(decision) = result {
+                on_close.keep(now, decision);
+            }
         }
         if checks.as_slice().is_empty() {
             break;

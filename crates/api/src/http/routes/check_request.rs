@@ -38,6 +38,7 @@ use crate::{
             decision::respond_to_middleware,
             problem::{PROBLEM_JSON, Problem},
         },
+        withdrawal::OnClose,
     },
     limiter::{Checked, Checker},
 };
@@ -61,6 +62,7 @@ pub(in crate::http) async fn decide<C: Checker, O, B: Body<Data = Bytes>>(
     caller: Caller,
     reading: Option<Reading>,
     incoming: IncomingBody<B>,
+    on_close: OnClose<'_>,
 ) -> Result<Response<ResponseBody>, Problem> {
     let checker = &*shared.checker;
     let trace = incoming.trace;
@@ -68,7 +70,9 @@ pub(in crate::http) async fn decide<C: Checker, O, B: Body<Data = Bytes>>(
     let request = DescribedRequest::parse(&body)?;
     let name = request.policy();
     caller.scope().require(name)?;
+    on_close.require_caller()?;
     let mut now = checker.now();
+    let started_at = now;
     let mut warning = None;
     let checked = if let Some(limit) = request.fields.limit {
         let key = request.inline_key();
@@ -104,6 +108,7 @@ pub(in crate::http) async fn decide<C: Checker, O, B: Body<Data = Bytes>>(
         }
     };
     let mut response = respond_to_middleware(&decision, name, checker, now);
+    on_close.keep(started_at, decision);
     if let Some(warning) = warning {
         response.headers_mut().insert(WARNING, warning);
     }

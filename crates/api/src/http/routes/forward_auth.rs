@@ -28,6 +28,7 @@ use crate::{
             decision::{RefusalStatus, respond_to_proxy},
             problem::Problem,
         },
+        withdrawal::OnClose,
     },
     limiter::{Checked, Checker},
     token::TokenSet,
@@ -41,6 +42,7 @@ pub(crate) async fn handle<C: Checker, B: Body<Data = Bytes>>(
     tokens: Option<&TokenSet>,
     peer: Option<IpAddr>,
     request: Request<B>,
+    on_close: OnClose<'_>,
 ) -> Response<ResponseBody> {
     let (head, body) = request.into_parts();
     let result = match AuthUrl::of(&head.uri) {
@@ -53,7 +55,7 @@ pub(crate) async fn handle<C: Checker, B: Body<Data = Bytes>>(
             };
             match tokens.map(|it| authorize_proxy(it, &head.headers, url.policy)) {
                 Some(Err(problem)) => Err(problem),
-                Some(Ok(())) | None => decide(checker, &url, &proxied).await,
+                Some(Ok(())) | None => decide(checker, &url, &proxied, on_close).await,
             }
         }
         Err(fault) => Err(fault.into()),
@@ -70,7 +72,9 @@ async fn decide<C: Checker>(
     checker: &C,
     url: &AuthUrl<'_>,
     proxied: &ProxiedRequest<'_>,
+    on_close: OnClose<'_>,
 ) -> Result<Response<ResponseBody>, Problem> {
+    on_close.require_caller()?;
     let statuses = RefusalStatus {
         decided: url
             .deny_status
@@ -80,14 +84,10 @@ async fn decide<C: Checker>(
             .unwrap_or_else(|| checker.undecided_status(url.policy)),
     };
     let families = checker.headers(url.policy);
-    let now = checker.now();
-    let decision = match submit(checker, now, url, proxied) {
-        Ok(Checked::Now(decision)) => {
-            return Ok(respond_to_proxy(
-                &decision, families, checker, now, statuses,
-            ));
-        }
-        Ok(Checked::Later(decision)) => decision.await,
+    let started_at = checker.now();
+    let (decision, now) = match submit(checker, started_at, url, proxied) {
+        Ok(Checked::Now(decision)) => (decision, started_at),
+        Ok(Checked::Later(decision)) => (decision.await, checker.now()),
         Err(error) if error.faulty_attribute().is_some() => {
             return Ok(refuse(error, statuses.decided));
         }
@@ -99,10 +99,9 @@ async fn decide<C: Checker>(
             ));
         }
     };
-    let now = checker.now();
-    Ok(respond_to_proxy(
-        &decision, families, checker, now, statuses,
-    ))
+    let response = respond_to_proxy(&decision, families, checker, now, statuses);
+    on_close.keep(started_at, decision);
+    Ok(response)
 }
 
 fn submit<C: Checker>(

@@ -13,6 +13,7 @@ use super::{Tester, sockets::BODY};
 use crate::{
     fakes::FakeChecker,
     front_end::{Origin, RequestBudget},
+    http::withdrawal::OnClose,
     http::{HttpConfig, HttpOptions},
     openapi::conformance::assert_documented,
 };
@@ -25,7 +26,7 @@ async fn post(tester: &Tester, path: &str, padding: usize, stalls: bool) -> u16 
     let request = Request::post(path).body(body).unwrap();
     let (head, body) = tester
         .http
-        .handle(Origin::UNIX_SOCKET, request)
+        .handle(Origin::UNIX_SOCKET, request, OnClose::default())
         .await
         .into_parts();
     assert_documented(&Method::POST, path, &head, &body.into_bytes());

@@ -10,6 +10,7 @@ use super::Tester;
 use crate::{
     fakes::{ALLOWED, REFUSED},
     front_end::{Origin, Reach},
+    http::withdrawal::OnClose,
 };
 
 async fn post(tester: &Tester, path: &str, policy: &str, prefer: &str) -> (Parts, Bytes) {
@@ -20,7 +21,11 @@ async fn post(tester: &Tester, path: &str, policy: &str, prefer: &str) -> (Parts
     let request = request.body(Full::new(Bytes::from(body))).unwrap();
     let response = tester
         .http
-        .handle(Origin::new(Reach::Loopback, None), request)
+        .handle(
+            Origin::new(Reach::Loopback, None),
+            request,
+            OnClose::default(),
+        )
         .await;
     let (parts, body) = response.into_parts();
     (parts, body.into_bytes())

@@ -28,6 +28,7 @@ use crate::{
     fakes::{FakeOperator, node},
     front_end::{Origin, Reach},
     header_families::HeaderFamilies,
+    http::withdrawal::OnClose,
     http::{Http, HttpConfig},
     limiter::{Acted, Checked, Checker},
 };
@@ -187,7 +188,9 @@ impl Cluster {
         let request = Request::post(path).header("host", "localhost");
         let request = request.body(Full::new(Bytes::from(body.to_string())));
         let origin = Origin::new(Reach::Loopback, None);
-        let response = self.servers[server].handle(origin, request.unwrap()).await;
+        let response = self.servers[server]
+            .handle(origin, request.unwrap(), OnClose::default())
+            .await;
         let status = response.status().as_u16();
         let body = response.into_body().collect().await.unwrap().to_bytes();
         (status, serde_json::from_slice(&body).unwrap())

@@ -1,0 +1,222 @@
+//! Lets a caller withdraw a check by closing its connection or resetting its stream (P14).
+//!
+//! A caller asks for this with `Tollgate-Withdraw: on-close`. The handler then decides nothing once the caller has
+//! gone, and leaves each admission with the request's [`Withdrawal`] until the response is sent. The transport reports
+//! both events: `connection::close_watch` for HTTP/1, and [`respond_unless_reset`] for HTTP/2.
+//!
+//! Invariant: a withdrawal never cancels a handler. A cancelled handler would lose the decision that must be rolled back.
+
+use std::{
+    future::poll_fn,
+    mem,
+    pin::Pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    task::Poll,
+    time::Duration,
+};
+
+use futures_util::{future::BoxFuture, task::AtomicWaker};
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+use parking_lot::Mutex;
+use smallvec::SmallVec;
+use tokio::{runtime::Handle, time::sleep};
+use tollgate_limit::{Decision, Nanos};
+
+use super::response::problem::Problem;
+use crate::{endpoint::CALLER_GONE, limiter::Checker};
+
+/// A response repeats the request's header, to say that this node supports it.
+pub(super) static HEADER: HeaderName = HeaderName::from_static("tollgate-withdraw");
+pub(super) const ON_CLOSE: HeaderValue = HeaderValue::from_static("on-close");
+
+/// After this long, the process may have been stalled, and the runtime may not have seen a close yet. No caller gives up
+/// on a check sooner.
+pub(super) const STALE_AFTER: Nanos = Nanos::from_millis(20);
+/// The time in which an HTTP/2 connection's task reads the resets that arrived during a stall.
+const RESET_READ_TIME: Duration = Duration::from_millis(2);
+
+/// Whether a request asks for withdrawal.
+pub(super) fn is_requested(headers: &HeaderMap) -> bool {
+    let mut headers = headers.iter();
+    headers.any(|(name, value)| name == HEADER && value == ON_CLOSE)
+}
+
+/// The state that a transport shares with the handler of one request at a time. Dropping it rolls back the admissions
+/// whose response was not sent.
+///
+/// One task at a time uses it, so relaxed ordering suffices.
+pub(super) struct Withdrawal {
+    checker: Arc<dyn Checker>,
+    is_closed: AtomicBool,
+    /// Wakes a handler that waits for its turn.
+    waiter: AtomicWaker,
+    /// Whether `unsent` has an entry, which saves other requests the lock.
+    has_unsent: AtomicBool,
+    unsent: Mutex<SmallVec<[Admission; 1]>>,
+}
+
+struct Admission {
+    decided_at: Nanos,
+    decision: Decision,
+}
+
+impl Withdrawal {
+    pub(super) fn new(checker: Arc<dyn Checker>) -> Self {
+        Self {
+            checker,
+            is_closed: AtomicBool::new(false),
+            waiter: AtomicWaker::new(),
+            has_unsent: AtomicBool::new(false),
+            unsent: Mutex::default(),
+        }
+    }
+
+    pub(super) fn now(&self) -> Nanos {
+        self.checker.now()
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.is_closed.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn has_unsent(&self) -> bool {
+        self.has_unsent.load(Ordering::Relaxed)
+    }
+
+    /// Records that the caller has gone.
+    pub(super) fn handle_close(&self) {
+        self.is_closed.store(true, Ordering::Relaxed);
+        self.waiter.wake();
+    }
+
+    /// Records that the response is on its way, so that its admissions stand.
+    pub(super) fn handle_sent(&self) {
+        self.has_unsent.store(false, Ordering::Relaxed);
+        mem::take(&mut *self.unsent.lock());
+    }
+}
+
+impl Drop for Withdrawal {
+    fn drop(&mut self) {
+        for admission in self.unsent.get_mut().drain(..) {
+            self.checker
+                .withdraw(admission.decided_at, admission.decision);
+        }
+    }
+}
+
+/// A handler's view of its caller. The default is a caller that has not asked for withdrawal, and so never goes.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct OnClose<'a>(Option<&'a Withdrawal>);
+
+impl<'a> OnClose<'a> {
+    pub(super) const fn withdraw(withdrawal: &'a Withdrawal) -> Self {
+        Self(Some(withdrawal))
+    }
+
+    pub(super) const fn is_requested(self) -> bool {
+        self.0.is_some()
+    }
+
+    pub(super) fn is_closed(self) -> bool {
+        self.0.is_some_and(Withdrawal::is_closed)
+    }
+
+    /// Call this before each charge. The status is not a 5xx, which would make a proxy fail open.
+    pub(super) fn require_caller(self) -> Result<(), Problem> {
+        if !self.is_closed() {
+            return Ok(());
+        }
+        let status = StatusCode::from_u16(CALLER_GONE).unwrap_or(StatusCode::BAD_REQUEST);
+        let detail = "the caller closed the connection, so the check was withdrawn";
+        Err(Problem::new(status, detail))
+    }
+
+    /// Takes a final decision, to roll it back if its response is not sent.
+    pub(super) fn keep(self, decided_at: Nanos, decision: Decision) {
+        if let Some(withdrawal) = self.0
+            && decision.is_allowed()
+        {
+            withdrawal.has_unsent.store(true, Ordering::Relaxed);
+            withdrawal.unsent.lock().push(Admission {
+                decided_at,
+                decision,
+            });
+        }
+    }
+
+    /// Completes when `event` does, or once the caller has gone. It may be polled again if `event` may.
+    pub(super) fn or_closed<F: Future<Output = ()>>(
+        self,
+        mut event: Pin<&mut F>,
+    ) -> impl Future<Output = ()> + Unpin {
+        poll_fn(move |context| {
+            if let Some(withdrawal) = self.0 {
+                withdrawal.waiter.register(context.waker());
+            }
+            match self.is_closed() {
+                true => Poll::Ready(()),
+                false => event.as_mut().poll(context),
+            }
+        })
+    }
+}
+
+/// Runs the handler of an HTTP/2 request. hyper drops this future if it is pending and the stream has been reset.
+pub(super) fn respond_unless_reset<T: Send + 'static>(
+    withdrawal: Arc<Withdrawal>,
+    handler: BoxFuture<'static, T>,
+) -> impl Future<Output = T> {
+    // This runs in the connection's task, which has just read the socket.
+    let received_at = withdrawal.now();
+    async move {
+        let_hyper_see_reset().await;
+        let mut running = RunningHandler {
+            handler: None,
+            withdrawal: &withdrawal,
+        };
+        let response = running.handler.insert(handler).await;
+        running.handler = None;
+        if withdrawal.has_unsent() && withdrawal.now().saturating_sub(received_at) > STALE_AFTER {
+            sleep(RESET_READ_TIME).await;
+            let_hyper_see_reset().await;
+        }
+        withdrawal.handle_sent();
+        response
+    }
+}
+
+/// Is pending once. Unlike tokio's `yield_now`, it does not wait for a turn of the event loop.
+async fn let_hyper_see_reset() {
+    let mut has_yielded = false;
+    poll_fn(|context| {
+        if mem::replace(&mut has_yielded, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}
+
+/// Moves an unfinished handler to a task of its own when dropped.
+struct RunningHandler<'a, T: Send + 'static> {
+    handler: Option<BoxFuture<'static, T>>,
+    withdrawal: &'a Withdrawal,
+}
+
+impl<T: Send + 'static> Drop for RunningHandler<'_, T> {
+    fn drop(&mut self) {
+        // A handler that has panicked must not be polled again.
+        if let Some(handler) = self.handler.take()
+            && !std::thread::panicking()
+            && let Ok(runtime) = Handle::try_current()
+        {
+            self.withdrawal.handle_close();
+            runtime.spawn(handler);
+        }
+    }
+}
