@@ -56,9 +56,11 @@ impl FallbackDecider {
         let members = active_members.max(local.degradation.cluster_size_if_minority());
         let applied: SmallVec<[_; 2]> = limits.iter().map(|limit| &check.applied[*limit]).collect();
         // A node that has a key's counts normally decides on them, and does not fall back. The exceptions are a cluster
-        // in which all nodes are stopping, and a minority partition. The fallback then starts from those counts.
+        // in which all nodes are stopping, a minority partition, and the checks that waited through a pause of this
+        // process. The fallback then starts from those counts.
+        let was_paused = local.pause.was_recently_paused(now);
         for applied in &applied {
-            if (active_members == 0 || lacks_majority(local, applied))
+            if (active_members == 0 || was_paused || lacks_majority(local, applied))
                 && let Some(known) = local.store.read(now, applied.key, &applied.rule)
             {
                 counters.start_from(now, applied, known.used, members);

@@ -384,6 +384,18 @@ fn an_owner_answers_degraded_right_after_a_long_pause() {
 }
 
 #[test]
+fn an_owner_refuses_an_exhausted_key_right_after_a_long_pause() {
+    let finished = Simulation::run(0, async |simulation| {
+        let fixture = Fixture::start(simulation).await;
+        while fixture.log_in().await.is_allowed() {}
+        advance(1_500 * TICK).await;
+        ask(&fixture.node(OWNER), &[("login", &fixture.account)], 1).await
+    });
+    let decision = finished.unwrap().output;
+    assert!(decision.is_degraded() && !decision.is_allowed());
+}
+
+#[test]
 #[cfg_attr(not(debug_assertions), ignore = "needs mutants")]
 fn a_partial_charge_on_the_entry_node_is_provisional() {
     assert_caught(NodeMutant::PartialChargeIsFinal, true, async |it| {
