@@ -311,7 +311,7 @@ fn start_front_ends(
     options.tokens = Some(file.front_ends.http_tokens.active.clone());
     options.grpc_tokens.clone_from(&grpc.tokens);
     options.require_token = file.front_ends.require_token;
-    options.unloaded_policy_is_404 = file.front_ends.unloaded_policy_is_404;
+    options.unloaded_policy_status = file.front_ends.unloaded_policy_status;
     options.grpc_token.clone_from(&file.grpc.token);
     options.tls = bound.tls.config(Listener::Http);
     options.budget = budget.clone();

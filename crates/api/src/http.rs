@@ -18,7 +18,7 @@ mod server;
 pub(crate) mod tests;
 mod unchecked;
 mod wait;
-mod withdrawal;
+pub(crate) mod withdrawal;
 
 use std::{
     error::Error,
@@ -209,18 +209,16 @@ impl<C: Checker, O: Operator> Http<C, O> {
             endpoint != Endpoint::ForwardAuth && request::is_read_before_pacing(request.body());
         // A probe that waited behind a flood would make a busy node look down.
         let waits_for_turn = !reads_first && !endpoint.is_probe();
-        let expects_404 = self.shared.options.unloaded_policy_is_404
-            && endpoint != Endpoint::ForwardAuth
-            && !request::names_package(request.headers());
+        let unloaded_status = self.shared.options.unloaded_policy_status.filter(|_| {
+            endpoint != Endpoint::ForwardAuth && !request::names_package(request.headers())
+        });
         let dispatch = self.dispatch(endpoint, origin, request, on_close);
         let dispatch = dispatch.unwrap_or_else(|problem| Dispatch::boxed(ready(Err(problem))));
         async move {
-            let _in_progress = match &dispatch {
-                Dispatch::Check(_, _, incoming) if incoming.wait != Ok(Wait::No) => {
-                    self.shared.pacer.enter()
-                }
-                _ if endpoint.is_check() => self.shared.pacer.enter_check(),
-                _ => self.shared.pacer.enter(),
+            let waits = matches!(&dispatch, Dispatch::Check(_, _, incoming) if incoming.wait != Ok(Wait::No));
+            let _in_progress = match endpoint.is_check() && !waits {
+                true => self.shared.pacer.enter_check(),
+                false => self.shared.pacer.enter(),
             };
             if waits_for_turn {
                 self.shared.pacer.turn().await;
@@ -234,8 +232,8 @@ impl<C: Checker, O: Operator> Http<C, O> {
                 }
                 Dispatch::Other(handling) => handling.await,
             };
-            if expects_404 {
-                Problem::change_unloaded_policy_to_404(&mut response);
+            if let Some(status) = unloaded_status {
+                Problem::set_unloaded_policy_status(&mut response, status);
             }
             // A proxy would pass the header on to the end user.
             if on_close.is_requested() && endpoint != Endpoint::ForwardAuth {
@@ -284,15 +282,9 @@ impl<C: Checker, O: Operator> Http<C, O> {
         }
         let caller = auth::authorize(shared, endpoint, origin, &request)?;
         let is_post = request.method() == Method::POST;
-        if is_post
-            && request::has_header(request.headers(), &unchecked::HEADER)
-            && endpoint.takes_unchecked_count()
-            // A caller that has gone reports the count again.
-            && !on_close.is_closed()
-            && let Some(count) = unchecked::count(request.headers())
-            && let Some(inspector) = shared.operator.inspector()
-        {
-            inspector.count_unchecked(count);
+        // A caller that has gone reports its count again.
+        if is_post && !on_close.is_closed() {
+            unchecked::report(&*shared.operator, endpoint, request.headers());
         }
         Ok(match (endpoint, is_post) {
             (Endpoint::Check, true) => {

@@ -11,7 +11,7 @@ use std::{
 };
 
 use futures_util::future::{BoxFuture, OptionFuture};
-use hyper::{server::conn::http2, service::service_fn};
+use hyper::{Request, body::Incoming, server::conn::http2, service::service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
@@ -21,8 +21,9 @@ use tokio::{
 use tracing::debug;
 
 use super::{Grpc, READ_TIMEOUT, Session, message::Budget};
-use crate::front_end::{
-    Authentication, ByteStream, HTTP2_STREAM_WINDOW, Origin, Reach, Stage, tls,
+use crate::{
+    front_end::{Authentication, ByteStream, HTTP2_STREAM_WINDOW, Origin, Reach, Stage, tls},
+    http::withdrawal,
 };
 
 const MAX_STREAMS: u32 = 1024;
@@ -91,10 +92,15 @@ async fn run(
         is_trusted,
         authentication: Arc::clone(&authentication),
     });
-    let service = service_fn(move |request| {
+    let service = service_fn(move |request: Request<Incoming>| {
         let session = Arc::clone(&session);
         // The future is large, and hyper and tokio would copy it several times.
-        Box::pin(async move { Ok::<_, Infallible>(session.call(request).await) })
+        Box::pin(async move {
+            if withdrawal::is_requested(request.headers()) {
+                withdrawal::let_hyper_see_reset().await;
+            }
+            Ok::<_, Infallible>(session.call(request).await)
+        })
     });
     let connection = http2::Builder::new(TokioExecutor::new())
         .timer(TokioTimer::new())

@@ -7,6 +7,7 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
+use http::StatusCode;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use tokio_rustls::rustls::ServerConfig;
 
@@ -68,9 +69,9 @@ pub struct HttpOptions {
     /// Whether checks need a token too. Default false.
     #[doc(hidden)]
     pub require_token: bool,
-    /// Whether a policy that is not loaded gets 404 instead of 503, as packages before 0.5.0 need. Default false.
+    /// Replaces the 503 for a policy that is not loaded, unless the caller names its package. Default none.
     #[doc(hidden)]
-    pub unloaded_policy_is_404: bool,
+    pub unloaded_policy_status: Option<StatusCode>,
     /// The token of the gRPC listener. If it is set, `/json` requires it or the operator token. Default none.
     pub grpc_token: Option<Token>,
     /// Reloadable values, which replace that of `grpc_token` if it is set.

@@ -98,7 +98,7 @@ pub(super) async fn serve<C: Checker, O: Operator>(
         let refusal = TLS_REQUIRED.as_bytes();
         match tls::accept(Box::new(stream), &config, refusal, stages.clone()).await {
             Ok(secured) => {
-                serve_requests(secured.stream, http, origin, stages, activity, watch).await
+                serve_requests(secured.stream, http, origin, stages, activity, watch).await;
             }
             Err(error) => debug!(%error, peer = ?origin.peer, "TLS handshake failed"),
         }

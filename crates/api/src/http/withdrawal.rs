@@ -39,7 +39,7 @@ pub(super) const STALE_AFTER: Nanos = Nanos::from_millis(20);
 const RESET_READ_TIME: Duration = Duration::from_millis(2);
 
 /// Whether a request asks for withdrawal.
-pub(super) fn is_requested(headers: &HeaderMap) -> bool {
+pub(crate) fn is_requested(headers: &HeaderMap) -> bool {
     let mut headers = headers.iter();
     headers.any(|(name, value)| name == HEADER && value == ON_CLOSE)
 }
@@ -189,8 +189,8 @@ pub(super) fn respond_unless_reset<T: Send + 'static>(
     }
 }
 
-/// Is pending once. Unlike tokio's `yield_now`, it does not wait for a turn of the event loop.
-async fn let_hyper_see_reset() {
+/// Is pending once, so that hyper drops the handler of a stream that has been reset. Unlike tokio's `yield_now`, it does not wait for a turn of the event loop.
+pub(crate) async fn let_hyper_see_reset() {
     let mut has_yielded = false;
     poll_fn(|context| {
         if mem::replace(&mut has_yielded, true) {

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use http::HeaderName;
+use http::{HeaderName, StatusCode};
 use ipnet::IpNet;
 use rustls::pki_types::ServerName;
 use tollgate_api::{Token, envoy::HeaderNames};
@@ -130,9 +130,9 @@ pub struct FrontEndOptions {
     /// Whether HTTP checks need a token.
     #[doc(hidden)]
     pub require_token: bool,
-    /// Whether `http.unloaded_policy_status` is 404.
+    /// `http.unloaded_policy_status`, unless it is the default.
     #[doc(hidden)]
-    pub unloaded_policy_is_404: bool,
+    pub unloaded_policy_status: Option<StatusCode>,
     /// A gRPC client's certificate must have one of these names. Empty admits every name.
     pub grpc_client_names: Vec<String>,
     /// How long a gRPC connection is used before its client must reconnect.
@@ -195,7 +195,7 @@ pub(super) fn options(
             .require_token
             .as_ref()
             .is_some_and(|it| *it.get_ref()),
-        unloaded_policy_is_404: unloaded_policy_is_404(source, &raw.http)?,
+        unloaded_policy_status: unloaded_policy_status(source, &raw.http)?,
         service_token,
         grpc_client_names: client_names(source, &raw.grpc)?,
         grpc_connection_age: fields::connection_age(source, age, DEFAULT_GRPC_CONNECTION_AGE)?,
@@ -215,13 +215,16 @@ pub(super) fn options(
     })
 }
 
-fn unloaded_policy_is_404(source: &Source, raw: &RawHttp) -> Result<bool, ConfigError> {
+fn unloaded_policy_status(
+    source: &Source,
+    raw: &RawHttp,
+) -> Result<Option<StatusCode>, ConfigError> {
     let Some(status) = &raw.unloaded_policy_status else {
-        return Ok(false);
+        return Ok(None);
     };
     match status.get_ref().0 {
-        404 => Ok(true),
-        503 => Ok(false),
+        404 => Ok(Some(StatusCode::NOT_FOUND)),
+        503 => Ok(None),
         other => {
             let field = "http.unloaded_policy_status";
             let wrong = format!("{other} is not supported");

@@ -41,13 +41,13 @@ impl AuthorizedStream {
     #[doc(hidden)]
     pub fn withdrawal(&self) -> impl Fn() -> Option<u64> + Send + Sync + use<> {
         let connection = self.withdrawable.clone();
-        move || match connection.as_ref()?.close_reason()? {
-            ConnectionError::ApplicationClosed(close)
-                if close.error_code == CLOSE_WITHDRAWN.into() =>
-            {
-                str::from_utf8(&close.reason).ok()?.parse().ok()
-            }
-            _ => None,
+        move || {
+            let ConnectionError::ApplicationClosed(close) = connection.as_ref()?.close_reason()?
+            else {
+                return None;
+            };
+            let responses = str::from_utf8(&close.reason).ok()?.parse().ok();
+            responses.filter(|_| close.error_code == CLOSE_WITHDRAWN.into())
         }
     }
 }

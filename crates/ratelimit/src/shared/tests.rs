@@ -298,7 +298,7 @@ async fn only_a_node_that_supports_withdrawal_is_left_for_another() {
         shared.up(version);
         let node = || {
             if answers_probes {
-                answer_probes(&shared)
+                answer_probes(&shared);
             }
         };
         assert_eq!(time_to_failover(&shared, node).await, expected);

@@ -104,9 +104,11 @@ impl Problem {
 
     /// Packages before 0.5.0 take any 503 for an outage, and would then skip their other limits too.
     #[cold]
-    pub(crate) fn change_unloaded_policy_to_404(response: &mut Response<ResponseBody>) {
+    pub(crate) fn set_unloaded_policy_status(
+        response: &mut Response<ResponseBody>,
+        status: StatusCode,
+    ) {
         if let Some(problem) = response.extensions_mut().remove::<Self>() {
-            let status = StatusCode::NOT_FOUND;
             *response = Self { status, ..problem }.into_response();
         }
     }
