@@ -11,9 +11,10 @@ from pathlib import Path
 ROOT = Path(__file__).parent.parent
 VERSION = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
 MANIFESTS = (
+    "clients/go/version.go",
     "clients/node/package.json",
     "clients/python/pyproject.toml",
-    "clients/python/src/tollgate_ratelimit/__init__.py",
+    "clients/python/src/tollgate_ratelimit/_version.py",
     "deploy/helm/tollgate/Chart.yaml",
 )
 

@@ -62,7 +62,11 @@ func (a *adjuster) deliver(ctx context.Context, call call) (*response, error) {
 			return nil, err
 		}
 	}
-	for _, call.only = range a.transport.nodes {
+	call.expiresAt = a.transport.expiry()
+	isSlow := func(n *node) bool { return n.health.slow.Load() }
+	quick := slices.DeleteFunc(slices.Clone(a.transport.nodes), isSlow)
+	slow := slices.DeleteFunc(slices.Clone(a.transport.nodes), func(n *node) bool { return slices.Contains(quick, n) })
+	for _, call.only = range append(quick, slow...) {
 		deadline := time.Now().Add(a.transport.timeout)
 		for repeats := 0; ; repeats++ {
 			call.isFirstTry = repeats == 0

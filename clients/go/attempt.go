@@ -4,9 +4,12 @@ import (
 	"context"
 	"net"
 	"net/http/httptrace"
+	"runtime"
 	"sync/atomic"
 	"time"
 )
+
+const maxUnanswered = 5 * time.Second // how long a node may answer only probes, beyond the timeout
 
 // An attempt is the context of one request to one node. Package http passes its values on to the dial.
 // One that succeeds promptly is reused, because a context and a timer are much of the CPU time that the client adds.
@@ -18,7 +21,7 @@ type attempt struct {
 	sent   atomic.Bool // the request has a connection, so the node may have counted it
 
 	timer  *time.Timer // starts watch
-	call   *call
+	call   call
 	target *node
 }
 
@@ -39,33 +42,52 @@ func newAttempt(ctx context.Context) *attempt {
 
 // start arms the watch over a call to target, which is one of all.
 func (a *attempt) start(call *call, target *node, all []*node) {
-	a.call, a.target = call, target
+	a.call, a.target = *call, target
 	a.sent.Store(false)
 	if a.timer == nil {
-		a.timer = time.AfterFunc(silentTicks*target.tick, func() { a.watch(a.call, a.target, all) })
+		a.timer = time.AfterFunc(lateTicks*target.tick, func() { a.watch(&a.call, a.target, all) })
 	} else {
-		a.timer.Reset(silentTicks * target.tick)
+		a.timer.Reset(lateTicks * target.tick)
 	}
 }
 
-// watch lets a slow attempt wait for as long as its node is alive. It runs from silentTicks after the attempt's start.
+// watch lets a late attempt wait until its node is down or has lost it. Cancelling the attempt closes its connection,
+// which withdraws a check. It runs from lateTicks after the attempt's start.
 func (a *attempt) watch(call *call, target *node, all []*node) {
 	defer a.cancel()
-	dueAt := time.Now().Add((ticksPerTimeout-silentTicks)*target.tick + call.maxWait)
-	if a.sent.Load() && sleep(a, call.maxWait) != nil {
-		return
+	// The timer has overtaken the goroutines that may only be waiting for the CPU.
+	for range 3 {
+		runtime.Gosched()
 	}
+	health, wasSent := &target.health, false
+	var dueAt time.Duration
 	for ; a.Err() == nil && time.Now().Before(call.expiresAt); sleep(a, target.pollInterval()) {
-		isSent, isDown := a.sent.Load(), target.health.down.Load()
+		isSent := a.sent.Load()
+		if dueAt == 0 || isSent != wasSent {
+			if isSent && call.maxWait > 0 && sleep(a, call.maxWait) != nil {
+				return
+			}
+			wasSent, dueAt = isSent, clock()-lateTicks*target.tick
+			defer health.countLate(dueAt)
+		}
+		overdue := clock() - dueAt - ticksPerTimeout*target.tick
+		isLost := overdue > 0 && health.withdraws.Load() && health.lostBefore.after(dueAt+lateTicks*target.tick)
 		switch {
-		case !isSent && isDown:
+		case !isSent, health.answeredAt.after(dueAt):
+		case overdue > maxUnanswered, isLost && call.lostAt == target:
+			health.markSlow(errOnlyProbes)
+		case overdue > ticksPerTimeout*target.tick:
+			health.markSlow(nil)
+		}
+		switch isDown := health.down.Load(); {
+		case isLost, !isSent && isDown:
 			return
-		case isSent && (isDown || call.isFirstTry) && time.Now().After(dueAt):
+		case isSent && (isDown || call.isFirstTry) && overdue > 0:
 			// Not earlier, because a node that is leaving is marked down but still answers the calls that it has.
 			return
-		case target.health.silence() < silentTicks*target.tick:
+		case clock()-dueAt < silentTicks*target.tick:
 		case isSent:
-			target.health.suspect()
+			health.suspect()
 		default:
 			// If the network is gone, probing all nodes at once finds that out within one timeout.
 			for _, node := range all {

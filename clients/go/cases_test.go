@@ -73,7 +73,7 @@ func TestSharedFailures(t *testing.T) {
 			t.Parallel()
 			config := tollgate.Config{FailClosed: c.FailClosed}
 			if slices.ContainsFunc(c.Nodes, func(name string) bool { return cases.Mocks[name].DelayMs > 0 }) ||
-				slices.Contains(c.Outcomes, "failed_open") {
+				slices.Contains(c.Outcomes, "failed_open") || slices.Contains(c.Nodes, "withdraws_but_loses") {
 				config.Timeout = brief
 			}
 			received := make([]atomic.Int64, len(c.Nodes))
@@ -100,6 +100,7 @@ type mock struct {
 	Send    string
 	Close   bool
 	Ready   int
+	Backlog *int
 	DelayMs int `json:"delay_ms"`
 }
 
@@ -114,7 +115,9 @@ func (m mock) start(t *testing.T, received, unchecked *atomic.Int64) string {
 		defer conn.Close()
 		for {
 			if r.Method == http.MethodPost {
-				received.Add(1)
+				if r.URL.Path == "/v1/check" {
+					received.Add(1)
+				}
 				unchecked.Add(must(strconv.ParseInt(cmp.Or(r.Header.Get("Tollgate-Unchecked"), "0"), 10, 64)))
 				time.Sleep(time.Duration(m.DelayMs) * time.Millisecond)
 				io.WriteString(conn, m.Send)
@@ -122,7 +125,11 @@ func (m mock) start(t *testing.T, received, unchecked *atomic.Int64) string {
 					return
 				}
 			} else if m.Ready != 0 {
-				fmt.Fprintf(conn, "HTTP/1.1 %d Status\r\ncontent-length: 0\r\n\r\n", m.Ready)
+				more := ""
+				if m.Backlog != nil {
+					more = fmt.Sprintf("tollgate-withdraw: on-close\r\ntollgate-backlog: %d\r\n", *m.Backlog)
+				}
+				fmt.Fprintf(conn, "HTTP/1.1 %d Status\r\n%scontent-length: 0\r\n\r\n", m.Ready, more)
 			}
 			if r, err = http.ReadRequest(buffer.Reader); err != nil {
 				return

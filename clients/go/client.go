@@ -5,8 +5,8 @@
 //	limit := tollgate.Middleware(tollgate.Options{})
 //	log.Fatal(http.ListenAndServe("127.0.0.1:8000", limit(mux)))
 //
-// A [Client] limits anything else. It sends each call to the first node that is up, and never repeats a check that a
-// node may have counted. An outage is not an error: the [Decision] is then Unavailable, and admits the check unless
+// A [Client] limits anything else. It sends each call to the first node that is up, and withdraws a check before it
+// repeats it. An outage is not an error: the [Decision] is then Unavailable, and admits the check unless
 // the client fails closed. An error never means that the caller may proceed.
 package tollgate
 
@@ -24,7 +24,7 @@ type Config struct {
 	// The default is http://127.0.0.1:7600.
 	Nodes []string
 	// Timeout is how long a node may answer neither calls nor a probe before it counts as down. The default is 500 ms.
-	// While its node is alive, a call waits up to 30 seconds longer, unless its context ends.
+	// While its node is alive, a call waits up to 8 seconds longer, unless its context ends.
 	Timeout time.Duration
 	// FailClosed refuses checks when no node responds, instead of admitting them.
 	FailClosed bool
@@ -37,7 +37,7 @@ type Config struct {
 }
 
 // A Client calls a Tollgate cluster. It is safe for concurrent use and keeps connections open, so create one with
-// [New] and share it. A call whose context ends returns the context's error, and may have been counted.
+// [New] and share it. A call whose context ends returns the context's error, and withdraws its check.
 type Client struct {
 	transport  *transport
 	adjuster   *adjuster

@@ -1,7 +1,9 @@
 package tollgate
 
+const Version = version
+
 // Queued returns the number of calls that wait for a slot.
 func (c *Client) Queued() int64 { return c.transport.queued.Load() }
 
-// RemoveOvertime spares a test 30 seconds.
+// RemoveOvertime spares a test 8 seconds.
 func (c *Client) RemoveOvertime() { c.transport.overtime = 0 }

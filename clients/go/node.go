@@ -31,9 +31,9 @@ type node struct {
 	health health
 }
 
-func newNode(endpoint endpoint, header http.Header, timeout time.Duration, log *clientLog) *node {
+func newNode(endpoint endpoint, header http.Header, timeout time.Duration, log *clientLog, isAlone bool) *node {
 	n := &node{endpoint: endpoint, header: header, tick: timeout / ticksPerTimeout}
-	n.health.node, n.health.log = n, log
+	n.health.node, n.health.log, n.health.isAlone = n, log, isAlone
 	// Unlike http.DefaultClient, this follows no redirect and uses no proxy from the environment.
 	n.pool = &http.Transport{
 		DialContext:            n.dial,
@@ -77,18 +77,29 @@ func (c *countedConn) Close() error {
 	return c.Conn.Close()
 }
 
-// ping gives the node a chance to answer on a pooled connection.
-func (n *node) ping(ctx context.Context) {
+// ping reports whether the node answers on a pooled connection.
+func (n *node) ping(ctx context.Context, question question) bool {
 	a := newAttempt(ctx)
 	defer a.cancel()
-	if response, err := n.roundTrip(a, n.newRequest(a, http.MethodGet, "/readyz")); err == nil && response.status < 500 {
-		n.health.hear()
+	response, err := n.roundTrip(n.pool, a, n.newRequest(a, question.method, question.path, []byte(question.body)))
+	if err != nil || response.status >= 500 {
+		return false
 	}
+	n.health.hear(response.status, response.header)
+	return true
+}
+
+// poolOf returns a pool that has only conn, for one call.
+func (n *node) poolOf(conn net.Conn) *http.Transport {
+	pool := n.pool.Clone()
+	pool.DisableKeepAlives = true
+	pool.DialContext = func(context.Context, string, string) (net.Conn, error) { return conn, nil }
+	return pool
 }
 
 // post fails for a 5xx status, unless a healthy node gives it.
-func (n *node) post(a *attempt, call *call, body []byte, unchecked int64) (*response, error) {
-	request := n.newRequest(a, http.MethodPost, call.path)
+func (n *node) post(pool *http.Transport, a *attempt, call *call, body []byte, unchecked int64) (*response, error) {
+	request := n.newRequest(a, http.MethodPost, call.path, body)
 	if call.header != nil {
 		request.Header = call.header
 	}
@@ -96,14 +107,10 @@ func (n *node) post(a *attempt, call *call, body []byte, unchecked int64) (*resp
 		request.Header = request.Header.Clone()
 		request.Header.Set("Tollgate-Unchecked", strconv.FormatInt(unchecked, 10))
 	}
-	if call.maxWait > 0 {
+	if call.waits {
 		request.URL.RawQuery = fmt.Sprint("max_wait_ms=", call.maxWait.Milliseconds())
 	}
-	// With GetBody, package http repeats a POST on a new connection if it wrote nothing to the old one.
-	request.GetBody = func() (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(body)), nil }
-	request.Body, _ = request.GetBody()
-	request.ContentLength = int64(len(body))
-	response, err := n.roundTrip(a, request)
+	response, err := n.roundTrip(pool, a, request)
 	if err != nil {
 		return nil, err
 	}
@@ -113,18 +120,24 @@ func (n *node) post(a *attempt, call *call, body []byte, unchecked int64) (*resp
 	if response.status >= 500 && !response.isDecision() && !isDeclined && !response.lacksPolicy() {
 		return nil, fmt.Errorf("status %d", response.status)
 	}
-	n.health.hear()
+	n.health.answeredAt.Store(n.health.hear(response.status, response.header))
 	return response, nil
 }
 
-func (n *node) newRequest(ctx context.Context, method, path string) *http.Request {
+func (n *node) newRequest(ctx context.Context, method, path string, body []byte) *http.Request {
 	// The scheme is always http, because dial adds TLS.
 	request := http.Request{Method: method, URL: &url.URL{Scheme: "http", Host: n.host, Path: path}, Header: n.header}
+	if len(body) > 0 {
+		// With GetBody, package http repeats a POST on a new connection if it wrote nothing to the old one.
+		request.GetBody = func() (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(body)), nil }
+		request.Body, _ = request.GetBody()
+		request.ContentLength = int64(len(body))
+	}
 	return request.WithContext(ctx)
 }
 
-func (n *node) roundTrip(a *attempt, request *http.Request) (*response, error) {
-	reply, err := n.pool.RoundTrip(request)
+func (n *node) roundTrip(pool *http.Transport, a *attempt, request *http.Request) (*response, error) {
+	reply, err := pool.RoundTrip(request)
 	if err != nil {
 		return nil, err
 	}

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"math"
 	"net"
 	"net/http"
 	"os"
@@ -15,39 +16,112 @@ import (
 )
 
 const (
-	ticksPerTimeout = 20
-	silentTicks     = 4  // of silence before a probe
-	probeTicks      = 15 // for the probe to connect, and again for its response
+	ticksPerTimeout  = 20
+	lateTicks        = 2
+	silentTicks      = 4  // of silence before a probe
+	probeTicks       = 15 // for the probe to connect, and again for its response
+	probeConnections = 10
 )
 
 var errSilent = errors.New("the request timed out")
 
-// probe returns the status of a request on a new connection.
+// A question is a request that charges nothing.
+type question struct{ method, path, body string }
+
+var (
+	readiness = question{http.MethodGet, "/readyz", ""}
+	trial     = question{http.MethodPost, "/v1/checks", `{"checks":[]}`} // takes the path of a check
+)
+
+// A probeReply holds an error, or a response and its connection, which the caller must close.
+type probeReply struct {
+	status int
+	header http.Header
+	conn   net.Conn
+	err    error
+}
+
+func (r probeReply) close() {
+	if r.conn != nil {
+		r.conn.Close()
+	}
+	spares.keep(0)
+}
+
+// probe returns the first response. It opens its connections one after another, and each may reach another balanced node.
+func (n *node) probe(ctx context.Context, question question, connections int) probeReply {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	replies, pending := make(chan probeReply), 0
+	next := time.After(0)
+	for {
+		select {
+		case <-next:
+			go func(mayUseSpare bool) {
+				reply := n.probeOnce(ctx, n.newRequest(ctx, question.method, question.path, []byte(question.body)), mayUseSpare)
+				select {
+				case replies <- reply:
+				case <-ctx.Done():
+					reply.close()
+				}
+			}(pending == 0)
+			if pending, connections, next = pending+1, connections-1, nil; connections > 0 {
+				next = time.After(n.pollInterval())
+			}
+		case reply := <-replies:
+			pending--
+			isLast := pending == 0 && (connections == 0 || reply.err == errOverloaded)
+			if reply.err == nil || isLast || errors.Is(reply.err, errSilent) || isMisconfiguration(reply.err) {
+				return reply
+			}
+			if isRefusal(reply.err) && connections > 0 {
+				next = time.After(0)
+			}
+		case <-ctx.Done():
+			return probeReply{err: ctx.Err()}
+		}
+	}
+}
+
+func isRefusal(err error) bool {
+	return errors.Is(err, syscall.ECONNREFUSED) || errors.Is(err, syscall.ENOENT)
+}
+
+// probeOnce sends a request on a new connection.
 //
 // Among thousands of runnable goroutines, a timer fires long before package http has written a request or read a
 // response that has arrived. So a probe does its own I/O, and its timeouts count chances to make progress.
-func (e endpoint) probe(ctx context.Context, request *http.Request, tick time.Duration) (status int, err error) {
-	defer spares.keep(0)
-	raw, err := e.connectPatiently(ctx, tick)
+func (n *node) probeOnce(ctx context.Context, request *http.Request, mayUseSpare bool) probeReply {
+	raw, err := n.connectPatiently(ctx, n.tick, mayUseSpare)
 	if err != nil {
-		return 0, err
+		return probeReply{err: err}
 	}
-	defer raw.Close()
 	defer context.AfterFunc(ctx, func() { raw.Close() })()
-	conn, err := e.handshake(context.Background(), &patientConn{Conn: raw, tick: tick, ticksLeft: probeTicks})
+	patient := &patientConn{Conn: raw, tick: n.tick, ticksLeft: probeTicks}
+	conn, err := n.handshake(context.Background(), patient)
 	if err != nil {
-		return 0, err
+		return probeReply{err: err}
 	}
 	request.Write(conn) // Read reports a failure.
 	reply, err := http.ReadResponse(bufio.NewReader(io.LimitReader(conn, maxBodyBytes)), nil)
-	if err != nil {
-		return 0, err
+	if err == nil {
+		_, err = io.Copy(io.Discard, reply.Body)
 	}
-	_, err = io.Copy(io.Discard, reply.Body)
-	return reply.StatusCode, err
+	if err != nil {
+		raw.Close()
+		return probeReply{err: err}
+	}
+	n.health.hear(reply.StatusCode, reply.Header)
+	// A call may follow, and has its own watch.
+	patient.tick, patient.ticksLeft = time.Hour, math.MaxInt
+	if reply.Close {
+		conn.Close()
+		conn = nil
+	}
+	return probeReply{status: reply.StatusCode, header: reply.Header, conn: conn}
 }
 
-func (e endpoint) connectPatiently(ctx context.Context, tick time.Duration) (net.Conn, error) {
+func (e endpoint) connectPatiently(ctx context.Context, tick time.Duration, mayUseSpare bool) (net.Conn, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	go func() {
@@ -69,7 +143,7 @@ func (e endpoint) connectPatiently(ctx context.Context, tick time.Duration) (net
 			sleep(ctx, tick)
 		case !isShortage(err):
 			return nil, err
-		case !spares.release():
+		case !mayUseSpare || !spares.release():
 			return nil, errOverloaded
 		}
 	}

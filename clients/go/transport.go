@@ -21,11 +21,16 @@ const (
 	smallBodyBytes      = 4 << 10 // a larger body needs room in the node's request budget
 	maxActiveCalls      = 64      // each needs a connection
 	maxQueuedCalls      = 10_000
-	maxOvertime         = 30 * time.Second // how long a call may outlast its timeout while its node is alive
+	maxOvertime         = 8 * time.Second // how long a call may outlast its timeout while its node is alive
 	maxUncheckedPerCall = 1_000_000_000
+	withdrawHeader      = "Tollgate-Withdraw"
+
+	// The budget for repeats after a live node has lost a check.
+	maxSavedRepeats, callsPerRepeat = 256, 25
 )
 
-// A transport queues calls, sends each to the first node that is up, and never repeats one that may have been counted.
+// A transport queues calls, and chooses their nodes. It repeats a check only after closing its connection, which
+// withdraws it.
 type transport struct {
 	nodes     []*node
 	timeout   time.Duration
@@ -36,17 +41,21 @@ type transport struct {
 	attempts  sync.Pool
 	queued    atomic.Int64
 	unchecked atomic.Int64 // checks that were admitted without a decision, and that no node knows of yet
+	owed      atomic.Int64 // the calls that have yet to pay for repeats
 	closed    atomic.Bool
 }
 
 type call struct {
-	path      string
-	body      any
-	header    http.Header   // replaces the usual headers if it is set
-	maxWait   time.Duration // how long the node may hold the response
-	expiresAt time.Time
-	isPeek    bool
-	undo      func(*response) // if set, receives a response that arrives after the caller has left
+	path       string
+	body       any
+	header     http.Header   // replaces the usual headers if it is set
+	maxWait    time.Duration // how long the node may still hold the response
+	waits      bool          // maxWait was not zero at first
+	needsProbe bool          // the last attempt has failed, and the next must find a connection that works
+	lostAt     *node         // the node that lost the last attempt
+	expiresAt  time.Time
+	isPeek     bool
+	undo       func(*response) // if set, receives a response that arrives after the caller has left
 
 	// For an adjustment:
 	only       *node  // the node to try
@@ -57,7 +66,7 @@ type call struct {
 func (c *call) isAdjustment() bool { return c.only != nil }
 
 // takesSlot is false for a call that waits for its turn, so that it cannot hold up other calls.
-func (c *call) takesSlot() bool { return c.maxWait == 0 }
+func (c *call) takesSlot() bool { return !c.waits }
 
 func newTransport(config Config) (*transport, error) {
 	config.Timeout = cmp.Or(config.Timeout, defaultTimeout)
@@ -85,7 +94,7 @@ func newTransport(config Config) (*transport, error) {
 			return nil, err
 		}
 		usesTLS = usesTLS || endpoint.tls != nil
-		t.nodes = append(t.nodes, newNode(endpoint, header, t.timeout, t.log))
+		t.nodes = append(t.nodes, newNode(endpoint, header, t.timeout, t.log, len(config.Nodes) == 1))
 	}
 	if config.TLSConfig != nil && !usesTLS {
 		return nil, errors.New("TLSConfig needs an https:// URL")
@@ -96,7 +105,11 @@ func newTransport(config Config) (*transport, error) {
 }
 
 func callHeader(token string) (http.Header, error) {
-	header := http.Header{"Content-Type": {"application/json"}}
+	header := http.Header{
+		"Content-Type": {"application/json"},
+		"User-Agent":   {"tollgate-go/" + version},
+		withdrawHeader: {"on-close"},
+	}
 	if token == "" {
 		return header, nil
 	}
@@ -138,7 +151,12 @@ func (t *transport) post(ctx context.Context, call call) (*response, error) {
 	if _, err := t.choose(&call); err != nil {
 		return nil, err
 	}
-	call.expiresAt = time.Now().Add(t.timeout).Add(call.maxWait + t.overtime)
+	if call.waits = call.maxWait > 0; !call.isAdjustment() {
+		call.expiresAt = t.expiry().Add(call.maxWait)
+	}
+	if t.owed.Load() > 0 {
+		t.owed.Add(-1)
+	}
 	if call.takesSlot() {
 		if err := t.awaitSlot(ctx, &call); err != nil {
 			return nil, err
@@ -150,19 +168,29 @@ func (t *transport) post(ctx context.Context, call call) (*response, error) {
 	return t.send(ctx, &call, body)
 }
 
-// choose returns the first node that is up.
-func (t *transport) choose(call *call) (*node, error) {
-	err := ErrUnavailable
+// expiry returns when a call that starts now gives up on a live node.
+func (t *transport) expiry() time.Time { return time.Now().Add(t.timeout + t.overtime) }
+
+// choose returns the first node that is up. It avoids those that are slow, or have lost the call.
+func (t *transport) choose(call *call) (best *node, err error) {
+	err = ErrUnavailable
 	for _, node := range t.nodes {
 		switch {
 		case call.isAdjustment() && node != call.only:
-		case !node.health.down.Load():
+		case node.health.down.Load():
+			if node.health.stale.Load() {
+				err = errOverloaded
+			}
+		case !node.health.slow.Load() && node != call.lostAt:
 			return node, nil
-		case node.health.stale.Load():
-			err = errOverloaded
+		case best == nil || best == call.lostAt:
+			best = node
 		}
 	}
-	return nil, err
+	if best != nil {
+		err = nil
+	}
+	return best, err
 }
 
 // awaitSlot needs no timer, because the calls that are ahead expire first.
@@ -218,7 +246,7 @@ func (t *transport) send(caller context.Context, call *call, body []byte) (*resp
 	if call.takesSlot() {
 		defer func() { <-t.active }()
 	}
-	for mayReconnect := true; ; {
+	for {
 		node, err := t.choose(call)
 		if err != nil {
 			return nil, cmp.Or(caller.Err(), err)
@@ -247,20 +275,52 @@ func (t *transport) send(caller context.Context, call *call, body []byte) (*resp
 		case <-caller.Done():
 			return nil, caller.Err()
 		case isDown := <-node.health.confirm():
+			call.needsProbe = isSent || !isDown
+			if call.waits {
+				// A call expires as long after the end of its wait as a new call does after now.
+				call.maxWait = max(call.expiresAt.Sub(t.expiry()), 0)
+			}
 			switch {
-			case isDown && isSent:
+			case isSent && t.takeRepeat(call, node, isDown), !isSent && (isDown || !isShortage(err)):
+			case isDown:
 				return nil, ErrUnavailable
-			case !isDown && (isSent || !mayReconnect):
+			default:
 				return nil, errOverloaded
 			}
-			// Nothing was sent. If the node is up, it may have started between the call and the probe.
-			mayReconnect = isDown
 		}
 	}
 }
 
+// takeRepeat reports whether to repeat a check: once, but a waiting one after each node that goes down.
+func (t *transport) takeRepeat(call *call, node *node, isDown bool) bool {
+	isFirst := call.lostAt == nil
+	call.lostAt = node
+	if !node.health.withdraws.Load() || time.Now().After(call.expiresAt) {
+		return false
+	}
+	if isDown {
+		return isFirst || call.maxWait > 0
+	}
+	if !isFirst || t.owed.Load() >= maxSavedRepeats*callsPerRepeat {
+		return false
+	}
+	t.owed.Add(callsPerRepeat)
+	return true
+}
+
 // try makes one attempt, which also reports the unchecked requests.
 func (t *transport) try(ctx context.Context, call *call, node *node, body []byte) (_ *response, isSent bool, _ error) {
+	pool := node.pool
+	if call.needsProbe {
+		// Behind a balancer, only a response shows that a connection does not lead to the same stalled node.
+		reply := node.probe(ctx, readiness, probeConnections)
+		defer reply.close()
+		if reply.err != nil && reply.err != errOverloaded {
+			return nil, false, reply.err
+		} else if reply.conn != nil {
+			pool = node.poolOf(reply.conn)
+		}
+	}
 	// A caller's trace hooks are in its context, so such an attempt is not shared.
 	isTraced := httptrace.ContextClientTrace(ctx) != nil
 	var a *attempt
@@ -275,7 +335,7 @@ func (t *transport) try(ctx context.Context, call *call, node *node, body []byte
 	}
 	a.start(call, node, t.nodes)
 	unchecked := t.takeUnchecked()
-	response, err := node.post(a, call, body, unchecked)
+	response, err := node.post(pool, a, call, body, unchecked)
 	if err != nil {
 		t.unchecked.Add(unchecked)
 	}

@@ -49,17 +49,55 @@ func TestLocalNodeIsKilledRestartedAndPaused(t *testing.T) {
 	waitFor(t, "the restart", func() bool { return client.logged("node is back") == 1 })
 	wantLimitsHold("after the restart", 3)
 
-	// The node stays paused, so only the deadline can end this call. No other node counts it.
 	pause(local)
-	equal(t, "outcome of the call to the paused node", client.outcome(counted), "failed_open")
-	wantLimitsHold("during the pause", 4)
+	equal(t, "outcome of the call to the paused node", client.outcome(counted), "allowed")
+	wantLimitsHold("during the pause", 5)
 
 	check(local.Signal(syscall.SIGCONT))
 	waitFor(t, "the node to resume", func() bool { return client.logged("node is back") == 2 })
 	equal(t, "outages", client.logged("node is down"), 2)
-	if used := connect(t, cluster.urls()[1]).peek(counted).Used; used > 5 {
+	if used := connect(t, cluster.urls()[1]).peek(counted).Used; used != 5 {
 		t.Errorf("5 calls were counted %d times", used)
 	}
+}
+
+func TestACallNamesThePackageAndAsksForWithdrawal(t *testing.T) {
+	headers := make(chan http.Header, 1)
+	client := connect(t, serve(t, func(w http.ResponseWriter, r *http.Request) {
+		headers <- r.Header
+		io.WriteString(w, admitted)
+	}))
+	client.outcome(hourly(1))
+	header := <-headers
+	equal(t, "User-Agent", header.Get("User-Agent"), "tollgate-go/"+tollgate.Version)
+	equal(t, "Tollgate-Withdraw", header.Get("Tollgate-Withdraw"), "on-close")
+}
+
+func TestRepeatsHaveABudget(t *testing.T) {
+	t.Parallel()
+	var received, unchecked atomic.Int64
+	client := connect(t, cases.Mocks["withdraws_but_drops"].start(t, &received, &unchecked))
+	for range 400 {
+		equal(t, "outcome", client.outcome(hourly(1)), "overloaded")
+	}
+	equal(t, "checks received", received.Load(), 400+256+16)
+}
+
+func TestASlowNodeIsAvoidedUntilItIsQuick(t *testing.T) {
+	t.Parallel()
+	var isQuick atomic.Bool
+	first := serve(t, func(w http.ResponseWriter, r *http.Request) {
+		if !isQuick.Load() {
+			time.Sleep(brief / 2)
+		}
+		io.WriteString(w, admitted)
+	})
+	client := configure(t, tollgate.Config{Nodes: []string{first, shared.urls()[0]}, Timeout: 2 * brief})
+	waitFor(t, "the second node", func() bool { return client.outcome(hourly(0)) == "refused" })
+	equal(t, "warnings", client.logged("node is slow"), 1)
+	isQuick.Store(true)
+	waitFor(t, "the first node", func() bool { return client.logged("node is quick again") == 1 })
+	equal(t, "outcome", client.outcome(hourly(0)), "allowed")
 }
 
 func TestCancellingLeavesAHealthyNodeUp(t *testing.T) {

@@ -48,10 +48,12 @@ class Adjuster {
     const end = performance.now() + Math.min(this.#timeoutMs, MAX_RETURN_WAIT_MS);
     while (this.#transport.pools.every(({ health }) => health.down) && performance.now() < end) await sleep(BACKOFFS_MS[0]);
     let declined = null;
-    for (const pool of this.#transport.pools) {
+    const expiresAt = this.#transport.expiry();
+    for (const pool of [...this.#transport.pools].sort((one, other) => one.health.slow - other.health.slow)) {
       const deadline = performance.now() + this.#timeoutMs;
-      for (let repeats = 0; !pool.health.down; repeats++) {
-        const response = await this.#transport.post(path, body, { adjustment: { pool, onLost, isFirst: repeats === 0 } });
+      for (let repeats = 0; !pool.health.down && performance.now() < expiresAt; repeats++) {
+        const adjustment = { pool, onLost, expiresAt, isFirst: repeats === 0 };
+        const response = await this.#transport.post(path, body, { adjustment });
         if (response?.status === 503) declined = response;
         else if (response) return response;
         const backoffMs = BACKOFFS_MS[repeats];

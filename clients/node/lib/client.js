@@ -115,8 +115,7 @@ class Client {
     const { maxWaitMs, peek } = options;
     if (maxWaitMs === undefined) return this.#transport.post(path, body, { peek });
     checkMilliseconds('maxWaitMs', maxWaitMs, 0);
-    const waitMs = Math.ceil(maxWaitMs);
-    return this.#transport.post(`${path}?max_wait_ms=${waitMs}`, body, { waitMs, peek });
+    return this.#transport.post(path, body, { maxWaitMs: Math.ceil(maxWaitMs), peek });
   }
 
   /** The first half of `reserve` and `permit`, whose `rest` is `[block]` or `[options, block]`. */

@@ -21,6 +21,8 @@ class TransportError extends Error {
     super(message);
     this.sent = sent;
     this.isShortage = socketError !== undefined && isShortage(socketError);
+    /** Whether nothing listens at the address. */
+    this.isRefusal = ['ECONNREFUSED', 'ENOENT'].includes(message) && !this.isShortage;
   }
 }
 

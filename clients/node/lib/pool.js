@@ -5,7 +5,8 @@ const net = require('node:net');
 const { performance } = require('node:perf_hooks');
 
 const { Connection, TransportError } = require('./connection');
-const { Health } = require('./health');
+const { Health, LATE_SHARE, SILENCE_SHARE } = require('./health');
+const { CachingLookup } = require('./lookup');
 const { parseBody } = require('./response');
 
 const MAX_IDLE_CONNECTIONS = 64;
@@ -13,10 +14,15 @@ const MAX_IDLE_CONNECTIONS = 64;
 const MAX_IDLE_MS = 60_000;
 // A larger body needs room in the node's request budget.
 const SMALL_BODY_BYTES = 4 << 10;
-// The part of the timeout after which a silent node is probed.
-const SILENCE_SHARE = 0.2;
+// How long a node may answer only probes, beyond the timeout.
+const MAX_UNANSWERED_MS = 5000;
+const WITHDRAWS = /\ntollgate-withdraw:/i;
 
 class Pool {
+  /** Whether the node rolls back a check whose connection is closed. */
+  withdraws = false;
+  resolver = new CachingLookup();
+
   #timeoutMs;
   #onSlowConnect;
   #idle = [];
@@ -25,16 +31,15 @@ class Pool {
   // Attempts that a local shortage has left without a connection.
   #parked = [];
   #timer = null;
-  #silentMs = 0;
-  #responses = 0;
+  #olderReleaseAt = -Infinity;
 
-  constructor(url, { timeoutMs, logger, secureContext, onSlowConnect }) {
+  constructor(url, { timeoutMs, logger, secureContext, headers, isAlone, onSlowConnect }) {
     const { address, host } = parseUrl(url, secureContext);
     this.url = url;
-    this.host = host;
-    this.address = address;
+    this.headers = `host: ${host}\r\n${headers}`;
+    this.address = { ...address, lookup: this.resolver.lookup };
     this.tickMs = Math.min(Math.ceil(timeoutMs / 20), 25);
-    this.health = new Health(this, { timeoutMs, logger });
+    this.health = new Health(this, { timeoutMs, logger, isAlone });
     this.#timeoutMs = timeoutMs;
     this.#onSlowConnect = onSlowConnect;
   }
@@ -42,9 +47,13 @@ class Pool {
   /** Sends the `request` of a transport's `call`, and calls `done` as `Connection.send` does. */
   send(call, request, done) {
     // The first tick covers time before the attempt began.
-    const attempt = { call, request, done, ageMs: -this.tickMs, error: null };
-    this.#timer ??= setInterval(() => this.#tick(), this.tickMs);
-    this.#dispatch(attempt, this.takeIdle() ?? new Connection(this.address));
+    const attempt = { call, request, done, ageMs: -this.tickMs, lateAt: 0, answers: 0, error: null };
+    if (!call.needsProbe) return this.#dispatch(attempt);
+    // Behind a balancer, only a response shows that a connection does not lead to the same stalled node.
+    this.health.probe({ hasCaller: true }).then(({ error }) => {
+      if (error && !error.isShortage) this.#lose(attempt, Object.assign(error, { sent: false }));
+      else this.#dispatch(attempt);
+    });
   }
 
   takeIdle() {
@@ -57,7 +66,13 @@ class Pool {
     return undefined;
   }
 
-  putIdle(connection) {
+  /** Takes back a connection after its `response`. */
+  putIdle(connection, response) {
+    if (response?.status < 500) {
+      if (!WITHDRAWS.test(response.head)) this.#olderReleaseAt = connection.usedAt;
+      // During an upgrade, a balancer's pooled connections may reach either release.
+      this.withdraws = connection.usedAt > this.#olderReleaseAt + MAX_IDLE_MS;
+    }
     if (!connection.open || this.health.down || this.#idle.length === MAX_IDLE_CONNECTIONS) connection.close();
     else if (this.#parked.length > 0) this.#dispatch(this.#parked.shift(), connection);
     else this.#idle.push(connection);
@@ -67,11 +82,13 @@ class Pool {
     for (const connection of this.#idle.splice(0)) connection.close();
   }
 
-  #dispatch(attempt, connection) {
+  #dispatch(attempt, connection = this.takeIdle() ?? new Connection(this.address)) {
+    this.#timer ??= setInterval(() => this.#tick(), this.tickMs);
     this.#attempts.set(connection, attempt);
     connection.send(attempt.request, (error, response) => {
       // The next tick deletes the entry, because a map reallocates whenever it empties.
       this.#attempts.set(connection, null);
+      if (attempt.lateAt) this.health.countLate(attempt.lateAt - LATE_SHARE * this.#timeoutMs);
       if (!error) this.#receive(attempt, connection, response);
       else if (!(error instanceof TransportError)) attempt.done(error);
       else if (error.isShortage && !error.sent) this.#park(attempt, error);
@@ -79,19 +96,20 @@ class Pool {
     });
   }
 
-  #receive(attempt, connection, { status, head, body }) {
+  #receive(attempt, connection, response) {
+    const { status, head, body } = response;
     const json = parseBody(body);
     const isLarge = attempt.call.length > SMALL_BODY_BYTES;
     // A node whose request budget is exhausted closes the connection unannounced.
     if (status === 503 && isLarge) connection.close();
-    else this.putIdle(connection);
+    else this.putIdle(connection, response);
     // A healthy node declines an adjustment that it cannot deliver, and a body that exceeds its request budget.
     const isDeclined = status === 503 && typeof json?.detail === 'string' && (isLarge || attempt.call.adjustment);
     const lacksPolicy = status === 503 && json?.field === 'policy';
     if (status >= 500 && typeof json?.allowed !== 'boolean' && !isDeclined && !lacksPolicy) {
       this.#lose(attempt, new TransportError(`status ${status}`, true));
     } else {
-      this.health.responses += 1;
+      this.health.answers += 1;
       attempt.done(null, { url: this.url, status, head, body, json, lacksPolicy });
     }
   }
@@ -105,14 +123,13 @@ class Pool {
 
   /** Ends an attempt once a probe has shown whether the node is down. An adjustment is repeated either way. */
   #lose({ call, done }, error) {
+    this.#timer ??= setInterval(() => this.#tick(), this.tickMs);
     if (call.adjustment && error.sent) done(error);
     else this.health.confirm((isDown) => done(Object.assign(error, { isDown })));
   }
 
   #tick() {
     const now = performance.now();
-    this.#silentMs = this.#responses === this.health.responses ? this.#silentMs + this.tickMs : 0;
-    this.#responses = this.health.responses;
     for (const [connection, attempt] of this.#attempts) {
       if (attempt) this.#watch(attempt, connection, now);
       else this.#attempts.delete(connection);
@@ -127,19 +144,26 @@ class Pool {
     this.#timer = null;
   }
 
-  /** Lets a call wait for as long as its node is alive. */
+  /** Lets a call wait until its node is down or has lost it. Closing the connection withdraws a check. */
   #watch(attempt, connection, now) {
-    const { waitMs, expiresAt, adjustment } = attempt.call;
+    const { call } = attempt;
+    const { health } = this;
     attempt.ageMs += this.tickMs;
-    const lateMs = attempt.ageMs - (connection.connected ? waitMs : 0);
+    const lateMs = attempt.ageMs - (connection.connected ? call.waitMs : 0);
+    if (lateMs < LATE_SHARE * this.#timeoutMs) attempt.lateAt = 0;
+    else if (!attempt.lateAt) Object.assign(attempt, { lateAt: now, answers: health.answers });
     // A node that is leaving is marked down, but still answers the calls that it has.
-    const isOver = connection.connected
-      ? lateMs >= this.#timeoutMs && (this.health.down || adjustment?.isFirst)
-      : this.health.down;
-    if (isOver || now > expiresAt) {
+    const isOverdue = lateMs >= this.#timeoutMs;
+    const isLost = isOverdue && this.withdraws && health.isLost(attempt.lateAt);
+    const isUseless = lateMs >= this.#timeoutMs + MAX_UNANSWERED_MS || (isLost && call.lostAt === this);
+    const isUnanswered = connection.connected && attempt.answers === health.answers;
+    if (isUseless && isUnanswered) health.markSlow(new Error('it answers only probes'));
+    else if (isUnanswered && lateMs >= 2 * this.#timeoutMs) health.markSlow();
+    const isOver = connection.connected ? isOverdue && (health.down || call.adjustment?.isFirst) : health.down;
+    if (isOver || isLost || now > call.expiresAt) {
       connection.close('the request timed out');
-    } else if (Math.min(lateMs, this.#silentMs) >= SILENCE_SHARE * this.#timeoutMs) {
-      if (connection.connected) this.health.suspect();
+    } else if (lateMs >= SILENCE_SHARE * this.#timeoutMs) {
+      if (connection.connected) health.suspect();
       else this.#onSlowConnect();
     }
   }

@@ -20,7 +20,7 @@ function isShortage(error) {
   return SHORTAGES.includes(error.code) || (error.syscall === 'getaddrinfo' && lacksDescriptors());
 }
 
-/** Opens spare descriptors, up to the largest `count` so far. */
+/** Opens spare descriptors, up to the largest `count` so far. Returns whether it has them all. */
 function keepSpares(count = 0) {
   wantedSpares = Math.max(wantedSpares, count);
   try {
@@ -28,6 +28,7 @@ function keepSpares(count = 0) {
   } catch {
     // The next probe tries again.
   }
+  return spares.length >= wantedSpares;
 }
 
 /** Frees a descriptor for the next socket. Returns false if there is no spare. */

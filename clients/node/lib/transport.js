@@ -1,8 +1,9 @@
 'use strict';
-// Queues calls, sends each to the first node that is up, and never repeats a check that a node may have counted.
+// Queues calls, and chooses their nodes. It repeats a check only after closing its connection, which withdraws it.
 
 const { performance } = require('node:perf_hooks');
 
+const { version } = require('../package.json');
 const { TransportError } = require('./connection');
 const { OVERLOADED } = require('./decision');
 const { RequestError } = require('./errors');
@@ -16,7 +17,9 @@ const MAX_ACTIVE_CALLS = 256;
 // Adjustments are exempt, because a flood must not keep an admitted request from releasing its permit.
 const MAX_QUEUED_CALLS = 10_000;
 // How long a call may outlast its timeout while its node is alive.
-const MAX_OVERTIME_MS = 30_000;
+const MAX_OVERTIME_MS = 8000;
+// The budget for repeats after a live node has lost a check.
+const [MAX_REPEATS, REPEATS_PER_CALL] = [256, 0.04];
 const MAX_UNCHECKED_PER_CALL = 1e9;
 
 const isUp = (pool) => !pool.health.down;
@@ -24,11 +27,11 @@ const isUp = (pool) => !pool.health.down;
 class Transport {
   #timeoutMs;
   #failClosed;
-  #commonHeaders;
   #overloaded;
   #withoutPolicy;
   #active = 0;
   #queued = 0;
+  #repeats = MAX_REPEATS;
   // A linked list, because Array.prototype.shift takes linear time on long arrays.
   #firstQueued = null;
   #lastQueued = null;
@@ -38,10 +41,13 @@ class Transport {
   constructor(urls, { timeoutMs, token, logger, failClosed, secureContext }) {
     // If the network is gone, probing all nodes at once finds that out within one timeout.
     const onSlowConnect = () => this.pools.forEach((pool) => pool.health.suspect());
-    this.pools = urls.map((url) => new Pool(url, { timeoutMs, logger, secureContext, onSlowConnect }));
+    const headers =
+      `content-type: application/json\r\n${token ? `authorization: Bearer ${token}\r\n` : ''}` +
+      `user-agent: tollgate-node/${version}\r\ntollgate-withdraw: on-close\r\n`;
+    const settings = { timeoutMs, logger, secureContext, headers, isAlone: urls.length === 1, onSlowConnect };
+    this.pools = urls.map((url) => new Pool(url, settings));
     this.#timeoutMs = timeoutMs;
     this.#failClosed = failClosed;
-    this.#commonHeaders = `content-type: application/json\r\n${token ? `authorization: Bearer ${token}\r\n` : ''}`;
     const action = failClosed ? 'failing closed' : 'failing open';
     this.unavailable = new Tally((calls) => logger.warn(`tollgate: no node responded to ${calls}; ${action}`));
     this.#overloaded = new Tally((calls) => logger.warn(`tollgate: overloaded: refused ${calls}`));
@@ -52,26 +58,34 @@ class Transport {
 
   /**
    * Posts the JSON text `body`. Resolves to the response with its parsed `json`, to `OVERLOADED`, or to null if the call
-   * is unavailable. `waitMs` is how long the node may hold the response. `headers` holds further header lines.
+   * is unavailable. `maxWaitMs` is how long the node may hold the response. `headers` holds further header lines.
    *
    * An `adjustment` goes only to its `pool`, and resolves to null without a response; if it may have arrived, `onLost`
    * is called. With `isFirst` it ends after the timeout even if the node is alive, so that it can be repeated.
    */
-  post(path, body, { waitMs = 0, peek = false, adjustment = null, headers = '' }) {
+  post(path, body, { maxWaitMs, peek = false, adjustment = null, headers = '' }) {
     return new Promise((resolve, reject) => {
       const length = Buffer.byteLength(body);
       // The node may reset the connection instead of reading such a body.
       if (length > MAX_BODY_BYTES) throw new RequestError(413, 'the request is larger than 1 MiB');
-      const expiresAt = performance.now() + this.#timeoutMs + waitMs + MAX_OVERTIME_MS;
+      const waitMs = maxWaitMs ?? 0;
+      const expiresAt = adjustment?.expiresAt ?? this.expiry() + waitMs;
       const call = {
-        path, headers, body, length, waitMs, peek, adjustment, expiresAt, resolve, reject, mayReconnect: true, next: null,
+        path, headers, body, length, maxWaitMs, waitMs, peek, adjustment, expiresAt, resolve, reject,
+        needsProbe: false, lostAt: null, next: null,
       };
+      this.#repeats += REPEATS_PER_CALL;
       // A call that waits for its turn takes no slot, so that it cannot hold up other calls.
       if (waitMs > 0) this.#attempt(call);
       else if ((this.#active < MAX_ACTIVE_CALLS && !this.#firstQueued) || !this.pools.some(isUp)) this.#start(call);
       else if (this.#queued < MAX_QUEUED_CALLS || adjustment) this.#enqueue(call);
       else this.#refuse(call);
     });
+  }
+
+  /** When a call that starts now gives up on a live node. */
+  expiry() {
+    return performance.now() + this.#timeoutMs + MAX_OVERTIME_MS;
   }
 
   close() {
@@ -97,7 +111,7 @@ class Transport {
 
   /** Frees the slot of a finished call for the queued ones. They need no timer, because active calls expire first. */
   #release(call) {
-    if (call.waitMs > 0) return;
+    if (call.maxWaitMs > 0) return;
     this.#active -= 1;
     while (this.#firstQueued && this.#active < MAX_ACTIVE_CALLS) {
       const queued = this.#firstQueued;
@@ -109,9 +123,11 @@ class Transport {
     }
   }
 
-  /** Sends the call to the first node that is up. Ends it and returns false if there is none. */
+  /** Sends the call to the best node that is up. Ends it and returns false if there is none. */
   #attempt(call) {
-    const pool = call.adjustment?.pool ?? this.pools.find(isUp);
+    const isOther = (pool) => isUp(pool) && pool !== call.lostAt;
+    const pool = call.adjustment?.pool ??
+      this.pools.find((each) => isOther(each) && !each.health.slow) ?? this.pools.find(isOther) ?? call.lostAt;
     if (!pool || pool.health.down) {
       if (this.pools.some(({ health }) => health.isStale)) this.#refuse(call);
       else this.#giveUp(call);
@@ -119,8 +135,9 @@ class Transport {
     }
     const unchecked = Math.min(this.#unchecked, MAX_UNCHECKED_PER_CALL);
     this.#unchecked -= unchecked;
+    const query = call.maxWaitMs === undefined ? '' : `?max_wait_ms=${call.waitMs}`;
     const request =
-      `POST ${call.path} HTTP/1.1\r\nhost: ${pool.host}\r\n${this.#commonHeaders}${call.headers}` +
+      `POST ${call.path}${query} HTTP/1.1\r\n${pool.headers}${call.headers}` +
       `${unchecked ? `tollgate-unchecked: ${unchecked}\r\n` : ''}content-length: ${call.length}\r\n\r\n${call.body}`;
     pool.send(call, request, (error, response) => {
       if (error) this.#unchecked += unchecked;
@@ -135,16 +152,26 @@ class Transport {
 
   /** Sends a failed call again and returns true, or ends it. */
   #recover(call, pool, { sent, isDown, isShortage }) {
+    // A call expires as long after the end of its wait as a new call does after now.
+    call.waitMs = call.maxWaitMs ? Math.max(Math.ceil(call.expiresAt - this.expiry()), 0) : 0;
+    call.needsProbe = sent || !isDown;
     if (sent) call.adjustment?.onLost();
-    else if (pool.health.down) return this.#attempt(call);
-    else if (call.mayReconnect && !isShortage && performance.now() < call.expiresAt) {
-      // The node may have started between the call and the probe.
-      call.mayReconnect = false;
-      return this.#attempt(call);
-    }
+    const hasTime = performance.now() < call.expiresAt;
+    const mayRetry = sent ? hasTime && !call.adjustment && this.#takeRepeat(call, pool, isDown) : hasTime && !isShortage;
+    if (mayRetry || (isDown && !sent)) return this.#attempt(call);
     if (isDown) this.#giveUp(call);
     else this.#refuse(call);
     return false;
+  }
+
+  /** A check is repeated once, but a waiting one after each node that goes down. */
+  #takeRepeat(call, pool, isDown) {
+    const isFirst = !call.lostAt;
+    call.lostAt = pool;
+    if (!pool.withdraws || isDown) return pool.withdraws && (isFirst || call.waitMs > 0);
+    if (!isFirst || this.#repeats < 1) return false;
+    this.#repeats = Math.min(this.#repeats, MAX_REPEATS) - 1;
+    return true;
   }
 
   #giveUp(call, tally = this.unavailable) {

@@ -49,7 +49,7 @@ test('the limit holds while the local node is killed, restarted and paused', asy
   assert.deepEqual(await requests(3), ['200 1', '200 0', '429 0']);
 
   await cluster.pause(local);
-  assert.deepEqual(await requests(4), ['200 uncounted', '429 0', '429 0', '429 0']);
+  assert.deepEqual(await requests(4), Array(4).fill('429 0'));
   process.kill(local.pid, 'SIGCONT');
   await until(() => returns() === 2);
   assert.deepEqual(await requests(1), ['429 0']);

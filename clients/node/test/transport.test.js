@@ -3,6 +3,7 @@
 
 const assert = require('node:assert/strict');
 const { execFile } = require('node:child_process');
+const dns = require('node:dns');
 const { once } = require('node:events');
 const http = require('node:http');
 const { test } = require('node:test');
@@ -33,9 +34,9 @@ async function outcome(client) {
 
 test('the shared failure cases', { concurrency: true }, async (suite) => {
   const run = async (t, { nodes, fail_closed: failClosed, outcomes, received, unchecked }) => {
-    const start = async ({ listen: listens = true, send = '', close, ready, delay_ms: delayMs }) =>
+    const start = async ({ listen: listens = true, send = '', close, ready, backlog, delay_ms: delayMs }) =>
       listens
-        ? startMock(t, (socket) => setTimeout(() => socket[close ? 'end' : 'write'](send, 'latin1'), delayMs), ready)
+        ? startMock(t, (socket) => setTimeout(() => socket[close ? 'end' : 'write'](send, 'latin1'), delayMs), ready, backlog)
         : { url: await deadUrl(t), requests: [] };
     const mocks = await Promise.all(nodes.map((name) => start(cases.mocks[name])));
     const client = newClient(t, mocks.map((mock) => mock.url), { failClosed, timeoutMs: 500 });
@@ -45,6 +46,48 @@ test('the shared failure cases', { concurrency: true }, async (suite) => {
     if (unchecked) assert.deepEqual(reported, unchecked);
   };
   await Promise.all(cases.failures.map((each) => suite.test(each.name, (t) => run(t, each))));
+});
+
+test('a call names the package and asks for withdrawal', async (t) => {
+  const mock = await startMock(t, admit);
+  await newClient(t, mock.url).check();
+  const { version } = require('tollgate-ratelimit/package.json');
+  assert.ok(mock.requests[0].text.includes(`user-agent: tollgate-node/${version}\r\ntollgate-withdraw: on-close\r\n`));
+});
+
+test('repeats have a budget', async (t) => {
+  const mock = await startMock(t, (socket) => socket.destroy(), 200, 0);
+  const client = newClient(t, mock.url);
+  for (let call = 0; call < 400; call++) assert.equal(await outcome(client), 'overloaded');
+  assert.equal(mock.requests.length, 400 + 256 + 15);
+});
+
+test('a slow node is avoided until it is quick', async (t) => {
+  let delayMs = 400;
+  const first = await startMock(t, (socket) => setTimeout(admit, delayMs, socket), 200);
+  const second = await startMock(t, (socket) => socket.write(cases.mocks.refuse.send));
+  const client = newClient(t, [first.url, second.url], { timeoutMs: 2000 });
+  await until(async () => (await outcome(client)) === 'refused');
+  delayMs = 0;
+  await until(async () => (await outcome(client)) === 'allowed');
+  assert.deepEqual(client.warnings, [
+    `tollgate: ${first.url} is slow, so calls prefer the other nodes`,
+    `tollgate: ${first.url} is quick again`,
+  ]);
+});
+
+test('slow lookups are no outage, and only the first delays a call', async (t) => {
+  const mock = await startMock(t, (socket) => socket.end(cases.mocks.admit_and_close.send), 200);
+  const lookups = [];
+  const control = newClient(t, (await startMock(t, hang)).url, { timeoutMs: 1000 });
+  t.mock.method(dns, 'lookup', (host, options, done) => lookups.push(done));
+  const client = newClient(t, mock.url.replace('127.0.0.1', 'node.test'), { timeoutMs: 200 });
+  const first = outcome(client);
+  // This takes five of the client's timeouts.
+  assert.equal(await outcome(control), 'failed_open');
+  lookups.shift()(null, [{ address: '127.0.0.1', family: 4 }]);
+  assert.deepEqual([await first, await outcome(client), lookups.length], ['allowed', 'allowed', 1]);
+  assert.deepEqual(client.warnings, []);
 });
 
 test('an outage is logged without flooding the log, and the node is used again once it is ready', async (t) => {

@@ -15,7 +15,8 @@ class Relay(socketserver.ThreadingTCPServer):
     """Each call takes the first of `faults`, or else `fault`.
 
     "reset", "502" and "503" keep the call from the node. "lose" drops its response, and "hold" delays that until
-    `released` is set. With "down", probes get 503, and with "hang" no response.
+    `released` is set. With "down", probes get 503, and with "hang" no response. The relay hides the node's support for
+    withdrawal, because it reads each response before its client does.
     """
 
     daemon_threads = True
@@ -51,7 +52,7 @@ class Handler(socketserver.StreamRequestHandler):
         if fault in ("502", "503"):
             return DECLINED if fault == "503" else CASES["mocks"]["bad_gateway"]["send"].encode()
         with socket.create_connection(("127.0.0.1", relay.node_port)) as node, node.makefile("rb") as stream:
-            node.sendall(request)
+            node.sendall(request.replace(b"tollgate-withdraw: on-close\r\n", b""))
             response = read_message(stream)
         if fault in ("hold", "hang"):
             relay.released.wait()

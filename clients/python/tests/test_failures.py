@@ -12,9 +12,10 @@ from contextlib import ExitStack, contextmanager
 import pytest
 from cluster import CASES, ONCE_PER_USER, binary, dev_cluster, free_port, is_listening, process, single_node, wait_until
 
-from tollgate_ratelimit import AsyncClient, Client, RateLimited, RequestError
+from tollgate_ratelimit import AsyncClient, Client, RateLimited, RequestError, __version__, _transport
 
 TIMEOUTS = {"hang": 0.5, "drop": 0.5, "truncate": 0.5, "bad_gateway": 0.5, "ready_but_slow": 1, "joining_and_slow": 1}
+TIMEOUTS |= {"only_probes": 1, "withdraws_but_loses": 1, "withdraws_but_busy": 1}
 """For the mocks that make a client wait."""
 
 
@@ -29,7 +30,8 @@ def mock_node(behaviour):
                 head = b"".join(iter(self.rfile.readline, b"\r\n"))
                 if line.startswith(b"POST"):
                     self.rfile.read(int(re.search(rb"content-length: (\d+)", head)[1]))
-                    received.append(head)
+                    if b"/v1/checks" not in line:
+                        received.append(head)
                     # The test may change the behaviour as soon as it has the response.
                     current = dict(behaviour)
                     time.sleep(current.get("delay_ms", 0) / 1000)
@@ -40,7 +42,10 @@ def mock_node(behaviour):
                     if current.get("close"):
                         return
                 elif "ready" in behaviour:
-                    self.wfile.write(b"HTTP/1.1 %d Probed\r\ncontent-length: 0\r\n\r\n" % behaviour["ready"])
+                    backlog = behaviour.get("backlog")
+                    more = "" if backlog is None else f"tollgate-withdraw: on-close\r\ntollgate-backlog: {backlog}\r\n"
+                    status = behaviour["ready"]
+                    self.wfile.write(f"HTTP/1.1 {status} Probed\r\n{more}content-length: 0\r\n\r\n".encode())
 
     if not behaviour.get("listen", True):
         with socket.socket() as closed:
@@ -81,6 +86,31 @@ def test_shared_case(case, new_client, caplog):
         reports = [sum(map(int, re.findall(rb"tollgate-unchecked: (\d+)", b"".join(heads)))) for _, heads in mocks]
         assert reports == case.get("unchecked", reports)
         assert ("is unavailable" in caplog.text) == any(it.startswith("failed") for it in case["outcomes"])
+
+
+def test_a_call_names_the_package_and_asks_for_withdrawal(new_client):
+    with mock_node(CASES["mocks"]["admit"]) as (url, received):
+        new_client(url).check()
+        assert f"user-agent: tollgate-python/{__version__}\r\ntollgate-withdraw: on-close\r\n".encode() in received[0]
+
+
+def test_repeats_have_a_budget(new_client, monkeypatch):
+    monkeypatch.setattr(_transport, "_MAX_REPEATS", 3)
+    with mock_node(CASES["mocks"]["withdraws_but_drops"]) as (url, received):
+        client = new_client(url)
+        assert {outcome(client) for _ in range(60)} == {"overloaded"}
+        assert len(received) == 60 + 3 + 2
+
+
+def test_a_slow_node_is_avoided_until_it_is_quick(new_client, caplog):
+    slow = {**CASES["mocks"]["admit"], "ready": 200, "delay_ms": 300}
+    with mock_node(slow) as (first, _), mock_node(CASES["mocks"]["refuse"]) as (second, _):
+        client = new_client([first, second], timeout=2)
+        assert [outcome(client) for _ in range(7)] == ["allowed"] * 5 + ["refused"] * 2
+        assert f"{first} is slow" in caplog.text
+        slow["delay_ms"] = 0
+        wait_until(lambda: outcome(client) == "allowed")
+        assert f"{first} is quick again" in caplog.text
 
 
 def unavailable(detail):
@@ -165,7 +195,7 @@ def test_the_local_node_is_paused_killed_and_restarted(tmp_path, caplog):
         blocking, asynchronous = Client(cluster.urls, timeout=1.5), AsyncClient(cluster.urls, timeout=1.5)
         checks = [blocking.check, lambda key: asyncio.run(asynchronous.check(key))]
         key = {"user": "u"}
-        wait_until(lambda: blocking.check(key).reason == "limit_exceeded")
+        wait_until(lambda: all(check(key).reason == "limit_exceeded" for check in checks))
         cluster.wait_for_replication()
 
         def calls(count):
@@ -181,7 +211,7 @@ def test_the_local_node_is_paused_killed_and_restarted(tmp_path, caplog):
             return lambda: caplog.text.count(f"{cluster.urls[0]} is back") >= count
 
         cluster.pause(0)
-        assert calls(3) == [(1, 0)] * 2
+        assert calls(3) == [(0, 0)] * 2
         cluster.signal(0, signal.SIGCONT)
         wait_until(is_back(2))
 

@@ -162,6 +162,25 @@ def test_an_invalid_proxy_is_rejected_at_once():
         wsgi.TollgateMiddleware(None, trusted_proxies=["proxy.example"])
 
 
+@pytest.mark.parametrize(
+    ("server", "status"),
+    [(("192.0.2.1", 80), 503), (("::1", 80, 0, 0), 503), (("/run/app.sock", None), 200), (("testserver", 80), 200)],
+)
+def test_a_tcp_connection_without_a_peer_does_not_count_as_local(server, status, cluster, unique):
+    sent = []
+
+    async def app(_scope, _receive, send):
+        await send({"type": "http.response.start", "status": 200})
+
+    async def record(message):
+        sent.append(message)
+
+    middleware = asgi.TollgateMiddleware(app, Client(cluster.urls, timeout=PATIENCE), policy="ip")
+    scope = {"type": "http", "path": "/", "client": None, "server": server, "headers": [(b"x-case", unique.encode())]}
+    asyncio.run(middleware(scope, None, record))
+    assert sent[0]["status"] == status
+
+
 def test_websocket_handshakes_and_lifespan(cluster, unique):
     sent = []
 

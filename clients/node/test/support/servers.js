@@ -22,9 +22,9 @@ async function listen(t, server, socketPath) {
 
 /**
  * Starts a mock node that calls `respond(socket, { target, body, unchecked })` for each POST request.
- * It responds to a probe only while `ready` holds a status.
+ * It responds to a probe only while `ready` holds a status. With a `backlog`, it supports withdrawal.
  */
-async function startMock(t, respond, ready) {
+async function startMock(t, respond, ready, backlog) {
   const mock = { requests: [], sockets: [], ready };
   const server = net.createServer({ noDelay: true }, (socket) => {
     mock.sockets.push(socket);
@@ -33,14 +33,16 @@ async function startMock(t, respond, ready) {
       text += chunk;
       if (text.startsWith('GET /readyz') && mock.ready) {
         text = '';
-        socket.write(jsonResponse(mock.ready, 'ready'));
+        const more = backlog === undefined ? '' : `tollgate-withdraw: on-close\r\ntollgate-backlog: ${backlog}\r\n`;
+        socket.write(jsonResponse(mock.ready, 'ready').replace('\r\n', `\r\n${more}`));
       }
       const [, target, length, body] = /^POST (\S+).*?content-length: (\d+)\r\n\r\n(.*)$/s.exec(text) ?? [];
       if (body?.length !== Number(length)) return;
       const unchecked = Number(/\ntollgate-unchecked: (\d+)/.exec(text)?.[1] ?? 0);
+      const request = { target, unchecked, text, body: JSON.parse(Buffer.from(body, 'latin1')) };
       text = '';
-      mock.requests.push({ target, unchecked, body: JSON.parse(Buffer.from(body, 'latin1')) });
-      respond(socket, mock.requests.at(-1));
+      if (target !== '/v1/checks') mock.requests.push(request);
+      respond(socket, request);
     });
   });
   return Object.assign(mock, { url: `http://127.0.0.1:${await listen(t, server)}` });

@@ -7,8 +7,7 @@ from ._async_client import AsyncClient, AsyncReservation
 from ._client import Client, Reservation
 from ._decision import Decision, LimitState
 from ._errors import RateLimited, RequestError, TollgateError, Unavailable
-
-__version__ = "0.6.0"
+from ._version import __version__ as __version__
 
 __all__ = [
     "AsyncClient",

@@ -19,10 +19,10 @@ from uuid import UUID
 from ._connection import Operation, Response, pause
 from ._decision import Decision, failed_closed, failed_open, overloaded, request_too_large
 from ._errors import RequestError
-from ._node import Node, Overloaded
+from ._node import Node
 from ._tally import logger
 from ._tls import TlsFiles
-from ._transport import SMALL_BODY_BYTES, Lost, Transport
+from ._transport import SMALL_BODY_BYTES, Call, Overloaded, Transport
 
 Attributes = Mapping[str, str | int | float | Decimal | bool | UUID | IPv4Address | IPv6Address | None]
 InlineLimit = Mapping[str, Any]
@@ -77,7 +77,7 @@ class Calls:
         body = _encode(fields)
         if len(body) > MAX_BODY_BYTES:
             return request_too_large()
-        return (yield from _after_delay((yield from self.decide_once(b"/v1/check-request", body, 0, headers))))
+        return (yield from _after_delay((yield from self.decide_once(b"/v1/check-request", body, None, headers))))
 
     def settle(self, decision: Decision, attributes: Attributes | None, cost: int | None) -> Operation[bool]:
         if attributes is None and cost is None:
@@ -114,10 +114,10 @@ class Calls:
         Repeating is safe: the cluster accepts an ID once, and the adjustments without one are idempotent.
         """
         uses = set() if uses is None else uses
-        result = None
+        result, call = None, Call(path, request, self.transport.expiry())
         with suppress(Overloaded):
-            for node in self.transport.nodes:
-                result = (yield from self._repeat_at(node, path, request, uses)) or result
+            for node in sorted(self.transport.nodes, key=lambda node: node.is_slow):
+                result = (yield from self._repeat_at(node, call, uses)) or result
                 if result and result[1][0] < 500:
                     break
         if result is None or (result[1][0] >= 500 and path + request in uses):
@@ -137,32 +137,31 @@ class Calls:
         return False
 
     def decide_once(
-        self, path: bytes, request: bytes, hold: float = 0, headers: bytes = b"", is_recorded: bool = True
+        self, path: bytes, request: bytes, max_wait: float | None = None, headers: bytes = b"", is_recorded: bool = True
     ) -> Operation[Decision]:
         """Without `is_recorded`, the caller chooses what to pass to `record_undecided`."""
+        call = Call(path, request, self.transport.expiry(), headers)
+        if max_wait is not None:
+            call.wait_until = monotonic() + max_wait
+            call.expires_at += max_wait
         try:
-            try:
-                result = yield from self.transport.post(path, request, hold, headers)
-            except Lost as lost:
-                result = None
-                if isinstance(lost.cause, Overloaded):
-                    raise lost.cause from None
-                if not isinstance(lost.cause, TimeoutError):
-                    yield from lost.node.confirm_down(lost.cause)
-            if result:
-                node, (status, head, body) = result
-                # Inside a JSON string the quotes would be escaped, and each limit has an `allowed` only in a decision.
-                if status == 200 and body.startswith(b'{"id":"') and b'"allowed":true' in body:
-                    return Decision(True, status, head, body)
-                if isinstance(allowed := _json_object(body).get("allowed"), bool):
-                    return Decision(allowed, status, head, body)
-                if status == 503 and _json_object(body).get("field") == "policy":
-                    self.transport.tally.warn(f"Tollgate node {node.url} has rejected a file and lacks the policy")
-                # End users choose the size of a request, so an exhausted request budget must not fail open.
-                elif status < 500 or (len(request) > SMALL_BODY_BYTES and _is_declined(result[1])):
-                    raise _rejection(node.url, status, body)
-                else:
-                    yield from node.confirm_down(f"status {status}")
+            while result := (yield from self.transport.post(call)):
+                node, response = result
+                if not isinstance(response, OSError):
+                    status, head, body = response
+                    # In a JSON string the quotes would be escaped, and a limit has an `allowed` only in a decision.
+                    if status == 200 and body.startswith(b'{"id":"') and b'"allowed":true' in body:
+                        return Decision(True, status, head, body)
+                    if isinstance(allowed := _json_object(body).get("allowed"), bool):
+                        return Decision(allowed, status, head, body)
+                    if status == 503 and _json_object(body).get("field") == "policy":
+                        self.transport.tally.warn(f"Tollgate node {node.url} has rejected a file and lacks the policy")
+                        break
+                    # End users choose the size of a request, so an exhausted request budget must not fail open.
+                    if status < 500 or (len(request) > SMALL_BODY_BYTES and _is_declined(response)):
+                        raise _rejection(node.url, status, body)
+                if not (yield from self.transport.recover(call, node, response)):
+                    break
             decision = failed_closed() if self._fail_closed else failed_open()
         except Overloaded:
             decision = overloaded()
@@ -193,9 +192,7 @@ class Calls:
         while all(node.is_down for node in self.transport.nodes) and monotonic() < end:
             yield from pause(_BACKOFF_SECONDS[1])
 
-    def _repeat_at(
-        self, node: Node, path: bytes, request: bytes, uses: set[bytes]
-    ) -> Operation[tuple[Node, Response] | None]:
+    def _repeat_at(self, node: Node, call: Call, uses: set[bytes]) -> Operation[tuple[Node, Response] | None]:
         """Repeats an adjustment within the timeout. Returns the node's last own response."""
         end = math.inf
         declined = None
@@ -203,25 +200,21 @@ class Calls:
             if monotonic() + backoff > end:
                 break
             yield from pause(backoff)
-            try:
-                result = yield from self.transport.post(path, request, only=node, is_patient=backoff > 0)
-                if result is None or result[1][0] < 500:
-                    return result or declined
-                if _is_declined(result[1]):
-                    declined = result
-                else:
-                    uses.add(path + request)
-            except Lost as lost:
-                uses.add(path + request)
-                if isinstance(lost.cause, TimeoutError):
-                    break
+            if not (result := (yield from self.transport.post(call, only=node, is_patient=backoff > 0))):
+                break
+            response = result[1]
+            if not isinstance(response, OSError) and response[0] < 500:
+                return node, response
+            if not isinstance(response, OSError) and _is_declined(response):
+                declined = node, response
+            else:
+                uses.add(call.path + call.body)
             # The time starts at the first failure, so that the queue cannot use it up.
             end = min(end, monotonic() + self._timeout)
         return declined
 
     def _wait_for_turn(self, path: bytes, request: bytes, max_wait: float) -> Operation[Decision]:
-        query = b"?max_wait_ms=%d" % round(max_wait * 1000)
-        decision = yield from self.decide_once(path + query, request, max_wait)
+        decision = yield from self.decide_once(path, request, max_wait)
         # An older node ignores the parameter, and returns a leaky bucket's delay.
         if decision.allowed and decision.delay > max_wait:
             raise RequestError("the node ignored max_wait, which needs version 0.3.0", decision.status)

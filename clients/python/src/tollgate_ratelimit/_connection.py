@@ -219,12 +219,12 @@ def connect(
             failures.append(Shortage(*error.args) if _is_shortage(error, (family, target)) else error)
     raise max(
         failures,
-        key=lambda failure: (isinstance(failure, Shortage), isinstance(failure, TimeoutError), is_broken(failure)),
+        key=lambda failure: (isinstance(failure, Shortage), isinstance(failure, TimeoutError), _is_broken(failure)),
         default=OSError("the host name does not resolve"),
     )
 
 
-def is_broken(error: OSError) -> bool:
+def _is_broken(error: OSError) -> bool:
     """Whether a connection was accepted and then closed, which a busy server does too."""
     return isinstance(error, ConnectionError) and not isinstance(error, ConnectionRefusedError)
 

@@ -6,6 +6,7 @@ character, as in WSGI.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Any
 from urllib.parse import quote, unquote_to_bytes
@@ -14,6 +15,8 @@ from . import _reading
 from ._reading import Reading
 
 UNIX_PEER = "127.0.0.1"
+GONE = ""
+"""In place of the peer of a TCP connection that has none."""
 _LOOPBACK = ("127.", "::1", "::ffff:127.")
 
 
@@ -83,7 +86,8 @@ def _peer(scope: Mapping[str, Any]) -> str:
     """
     client, server = scope.get("client"), scope.get("server")
     if not client or not client[0]:
-        return UNIX_PEER
+        # A server cannot read the address of a connection that its end user has reset.
+        return GONE if server and server[1] and re.fullmatch(r"[\d.]+|.*:.*", server[0]) else UNIX_PEER
     if server and server[0].startswith(_LOOPBACK):
         is_replaced = not client[1] or not client[0].startswith(_LOOPBACK)
         for name, value in scope["headers"]:

@@ -21,6 +21,10 @@ def refill_spares() -> None:
             _spares.append(os.open(os.devnull, os.O_RDONLY))
 
 
+def has_all_spares() -> bool:
+    return len(_spares) >= _SPARES
+
+
 def open_socket(family: int, is_probe: bool) -> socket.socket:
     """Gives up a spare descriptor if the process has no other."""
     try:

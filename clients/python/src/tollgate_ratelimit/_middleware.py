@@ -14,7 +14,8 @@ from ._async_client import AsyncClient
 from ._calls import DEFAULT_URL, Attributes, InlineLimit, present
 from ._client import Client
 from ._connection import Operation, run
-from ._decision import Decision
+from ._decision import Decision, overloaded
+from ._describe import GONE
 from ._driver import Driver
 from ._errors import RequestError
 from ._proxies import TrustedProxies
@@ -115,6 +116,10 @@ class RequestChecker:
             logger.warning("Tollgate: this limiter has logged %d different warnings, and logs no more", MAX_WARNINGS)
 
     def _decide(self, description: dict[str, Any], attributes: object, cost: object) -> Operation[Decision]:
+        if description["peer"] == GONE:
+            # Any stand-in address would give an exhausted end user a fresh counter.
+            self.warn_once("a request without a client address was refused; its end user had probably disconnected")
+            return overloaded()
         if "proxy" not in self._warned and (proxy := self._proxies.unlisted(description)):
             self.warn_once(
                 f"X-Forwarded-For from {proxy} is ignored, so all end users behind that proxy count as one address; "

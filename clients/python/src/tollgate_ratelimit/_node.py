@@ -1,12 +1,14 @@
 """One node's address, connections and health.
 
-Invariant: a node is marked down only on evidence. It cannot be connected to, or a probe confirms a failed call, or it
-responds to neither calls nor a probe for the timeout. A delay or a shortage in this process is no evidence.
+Invariant: a node is marked down only on evidence. It fails a probe, or it answers probes but no call. A delay or a
+shortage in this process is no evidence.
 """
 
 from __future__ import annotations
 
 import errno
+import math
+import random
 import re
 import socket
 import ssl
@@ -14,13 +16,14 @@ import threading
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable, Generator
-from contextlib import closing, suppress
+from collections.abc import Callable
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 from time import monotonic
 from urllib.parse import urlsplit
 
 from ._connection import (
+    MAX_IDLE_SECONDS,
     POLL,
     POLL_SECONDS,
     Address,
@@ -31,22 +34,30 @@ from ._connection import (
     Shortage,
     Steps,
     connect,
+    pause,
     run,
 )
+from ._descriptors import has_all_spares
 from ._errors import RequestError
 from ._tally import logger
 from ._tls import TlsConnection
+from ._version import __version__
 
 MAX_IDLE_CONNECTIONS = 64
 PROBE_INTERVAL_SECONDS = 0.1
-_MAX_CONFIRMATION_SECONDS = 2
-"""How long a probe may take after a call has failed, if the timeout is longer."""
-_SILENCE_BEFORE_PROBE, _PROBE_PATIENCE = 0.2, 0.75
-"""Fractions of the timeout. Their sum leaves time to connect."""
-
-
-class Overloaded(Exception):
-    """A call got no response, although no evidence says that its node is down."""
+MAX_UNANSWERED_SECONDS = 5
+"""How long a node may answer only probes, beyond the timeout."""
+LATE, SILENCE_BEFORE_PROBE, PROBE_PATIENCE = 0.1, 0.2, 0.75
+"""Fractions of the timeout."""
+PROBE_CONNECTIONS, _PROBE_STAGGER_SECONDS = 10, 0.025
+_CLEAR_PROBES = 4
+"""A call is lost once this many later probes in a row have reported no backlog."""
+_SLOW_CALLS, _SLOW_GAP_SECONDS, _QUICK_TRIALS = 5, 2, 20
+"""A node is slow after so many late calls without such a gap, and until so many trials in a row are quick."""
+_READINESS = b"GET /readyz HTTP/1.1\r\n%b\r\n"
+_TRIAL = b'POST /v1/checks HTTP/1.1\r\n%bcontent-length: 13\r\n\r\n{"checks":[]}'
+"""Takes the path of a check, and charges nothing."""
+_NO_BACKLOG = re.compile(rb"\ntollgate-backlog: *0\b", re.IGNORECASE)
 
 
 class InvalidUrl(ValueError):
@@ -61,8 +72,9 @@ class InvalidUrl(ValueError):
 class Node:
     """Safe to share between threads and event loops."""
 
-    def __init__(self, url: str, timeout: float, token: str | None, tls: ssl.SSLContext | None) -> None:
+    def __init__(self, url: str, timeout: float, token: str | None, tls: ssl.SSLContext | None, is_alone: bool) -> None:
         self.url = url
+        self._is_alone = is_alone
         self._timeout = timeout
         self.addresses: list[Address] = []
         self.wrap: Callable[[socket.socket], Connection] = Connection
@@ -83,7 +95,10 @@ class Node:
             if tls and parts.scheme == "https":
                 self.wrap = partial(TlsConnection, context=tls, host=parts.hostname, url=url)
         authorization = f"authorization: Bearer {token}\r\n" if token else ""
-        self.headers = f"host: {host}\r\n{authorization}content-type: application/json\r\n".encode()
+        self.headers = (
+            f"host: {host}\r\n{authorization}content-type: application/json\r\n"
+            f"user-agent: tollgate-python/{__version__}\r\ntollgate-withdraw: on-close\r\n"
+        ).encode()
         self.resolve()
         self.reset()
 
@@ -91,11 +106,12 @@ class Node:
         self.idle: deque[Connection] = deque(maxlen=MAX_IDLE_CONNECTIONS)
         self.active: set[object] = set()
         """The calls that are expected to return a connection to `idle` soon."""
-        self.is_down = False
-        self.responded_at = 0.0
-        self._alive_at = 0.0
-        """When the request of the last response was sent. The response itself may be read after the node's end."""
-        self._failed_at = 0.0
+        self.is_down = self.is_slow = self.withdraws = self._is_watched = self._is_ready = False
+        self.responded_at = self._answered_at = self._probed_at = self._examined_at = self._late_at = 0.0
+        self._older_release_at = -math.inf
+        self._late_calls = self._quick_trials = 0
+        self._clear_probes = deque([0.0] * _CLEAR_PROBES, _CLEAR_PROBES)
+        """When the last probes began, if they reported no backlog."""
         self._lock = threading.Lock()
         self._probing = threading.Lock()
 
@@ -116,162 +132,191 @@ class Node:
                 return connection
             connection.close()
 
-    def exchange(self, connection: Connection, request: bytes, hold: float, give_up_at: float) -> Operation[Response]:
-        """Waits for the response while the node is alive. The node may hold it for `hold` seconds more.
-
-        Raises `TimeoutError` if the node is silent, and `Overloaded` if only this call is.
-        """
-        steps = connection.exchange(request)
-        response: Response
-        try:
-            event = next(steps)
-            yield connection, event, connection.sent_at + hold + self._timeout * _SILENCE_BEFORE_PROBE
-            next(steps)
-            response = yield from self._keep_waiting(connection, steps, hold, give_up_at)
-        except StopIteration as stop:
-            response = stop.value
-        finally:
-            steps.close()
-        self.responded_at = monotonic()
-        if response[0] < 500:
-            self._alive_at = connection.sent_at
-        return response
-
-    def confirm_down(self, cause: object) -> Operation[None]:
-        """Marks the node down after a failed call, or raises `Overloaded` if the node may be alive."""
-        if self.is_down:
-            return
-        start = monotonic()
-        seconds = min(self._timeout, _MAX_CONFIRMATION_SECONDS)
-        try:
-            is_alive = yield from self.probe(seconds)
-        except Shortage:
-            is_alive = not self.is_down
-        except ConnectionRefusedError:
-            is_alive = False
-        except OSError:
-            # A server at its limit drops new connections, and serves those that it has.
-            while self.active and self._alive_at < start and not self.is_down and monotonic() < start + seconds:
-                yield None, POLL, monotonic() + POLL_SECONDS
-            is_alive = self._alive_at >= start
-        if is_alive:
-            raise Overloaded
-        self.mark_down(cause)
-
-    def mark_down(self, cause: object) -> None:
-        with self._lock:
-            if self.is_down:
-                return
-            self.is_down = True
-        self._failed_at = monotonic()
-        self.close_idle()
-        logger.warning("Tollgate node %s is marked down: %s", self.url, cause)
-        try:
-            threading.Thread(
-                target=_await_return, args=(weakref.ref(self), self._timeout), name="tollgate-probe", daemon=True
-            ).start()
-        except RuntimeError:
-            # Without a probe, only further calls can find out that the node is back.
-            self.is_down = False
-
     def close_idle(self) -> None:
         while connection := self.take_idle(monotonic()):
             connection.close()
 
-    def probe(self, seconds: float) -> Operation[bool]:
-        """Returns whether the node is ready. Raises `OSError` if it does not respond."""
+    def exchange(
+        self, connection: Connection, request: bytes, hold: float, give_up_at: float, is_repeat: bool
+    ) -> Operation[Response]:
+        """The node may hold the response for `hold` seconds. After an error, the connection is closed."""
+        steps = connection.exchange(request)
+        response: Response
         try:
-            if connection := self.take_idle(monotonic()):
-                with suppress(ConnectionError):
-                    is_ready = yield from self._ask_readiness(connection, seconds)
-                    self.idle.append(connection)
-                    return is_ready
-            connection = yield from connect(self.addresses, self.wrap, seconds, is_probe=True)
-            is_ready = yield from self._ask_readiness(connection, seconds)
-        except RequestError:
-            # Another program has the port, or a certificate is wrong. Calls must reach it to raise the mistake.
-            return True
-        # The descriptor may be a spare that the next probe needs.
-        connection.close()
-        return is_ready
+            event = next(steps)
+            yield connection, event, connection.sent_at + hold + self._timeout * LATE
+            next(steps)
+            response = yield from self._keep_waiting(connection, steps, hold, give_up_at, is_repeat)
+        except StopIteration as stop:
+            response = stop.value
+        finally:
+            steps.close()
+        self._answered_at = self._hear(response)
+        return response
 
-    def _ask_readiness(self, connection: Connection, seconds: float) -> Operation[bool]:
-        request = b"GET /readyz HTTP/1.1\r\n%b\r\n" % self.headers
-        status, _, _ = yield from connection.within(seconds, connection.exchange(request))
-        if status < 500:
-            self._alive_at = connection.sent_at
-        return status < 500
+    def examine(self, since: float, seconds: float, must_be_ready: bool) -> Operation[None]:
+        """Waits for a probe that began after `since`, and marks the node down if it fails. One call probes for all."""
+        lock = self._probing
+        while not self.is_down and self._examined_at < since:
+            if not lock.acquire(blocking=False):
+                yield None, POLL, monotonic() + POLL_SECONDS
+                continue
+            start = self._probed_at = monotonic()
+            try:
+                status, head, _ = yield from self.probe(seconds * PROBE_PATIENCE, PROBE_CONNECTIONS)
+                self._is_ready = status < 500
+                self._clear_probes.extend([start] if _NO_BACKLOG.search(head) else [0.0] * _CLEAR_PROBES)
+            except OSError as error:
+                self._is_ready = True
+                # A server at its limit drops new connections, and serves those that it has.
+                is_alive = self.responded_at > start and not isinstance(error, ConnectionRefusedError)
+                if not (is_alive or isinstance(error, Shortage)):
+                    self._avoid(f"is marked down: {error}", is_down=True)
+            finally:
+                lock.release()
+            self._examined_at = start
+        if must_be_ready and not self._is_ready:
+            self._avoid("is marked down: it is not ready", is_down=True)
+
+    def probe(self, seconds: float, connections: int, request: bytes = _READINESS) -> Operation[Response]:
+        """Returns the first response, and pools its connection. Each connection may reach another balanced node."""
+        attempts: list[Operation[Response]] = []
+        start_at = 0.0
+        with ExitStack() as stack:
+            while True:
+                if connections and monotonic() >= start_at:
+                    attempts.append(stack.enter_context(closing(self._ask(request % self.headers, seconds))))
+                    connections, start_at = connections - 1, monotonic() + _PROBE_STAGGER_SECONDS
+                connection, event = None, POLL
+                for attempt in list(attempts):
+                    try:
+                        connection, event, _ = next(attempt)
+                    except StopIteration as stop:
+                        response: Response = stop.value
+                        return response
+                    except RequestError:
+                        # Another program has the port, or a certificate is wrong. Calls must reach it to raise that.
+                        return 200, b"", b""
+                    except OSError as error:
+                        attempts.remove(attempt)
+                        if isinstance(error, TimeoutError) or not (attempts or connections):
+                            raise
+                        if not isinstance(error, ConnectionResetError | BrokenPipeError):
+                            start_at = 0.0
+                yield connection, event, min(monotonic() + POLL_SECONDS, start_at if connections else math.inf)
+
+    def _ask(self, request: bytes, seconds: float) -> Operation[Response]:
+        connection = self.take_idle(monotonic()) or (yield from connect(self.addresses, self.wrap, seconds, True))
+        response = yield from connection.within(seconds, connection.exchange(request))
+        self._hear(response)
+        # The descriptor may be a spare that the next probe needs.
+        if has_all_spares():
+            self.idle.append(connection)
+        else:
+            connection.close()
+        return response
+
+    def _hear(self, response: Response) -> float:
+        now = self.responded_at = monotonic()
+        if response[0] < 500:
+            if b"\ntollgate-withdraw:" not in response[1].lower():
+                self._older_release_at = now
+            # During an upgrade, a balancer's pooled connections may reach either release.
+            self.withdraws = now > self._older_release_at + MAX_IDLE_SECONDS
+        return now
 
     def _keep_waiting(
-        self, connection: Connection, steps: Steps[Response], hold: float, give_up_at: float
+        self, connection: Connection, steps: Steps[Response], hold: float, give_up_at: float, is_repeat: bool
     ) -> Operation[Response]:
+        due_at = connection.sent_at + hold
         # Even a call that has spent its time in the queue waits long enough to find a hung node.
-        give_up_at = max(give_up_at, connection.sent_at + 2 * self._timeout) + hold
-        deadline = Deadline(self._timeout)
-        silent_since = 0.0
-        probe = self._probe_in_silence(silent_since)
+        give_up_at = max(give_up_at, due_at + 2 * self._timeout)
+        overdue, unanswered = Deadline(self._timeout), Deadline(self._timeout + MAX_UNANSWERED_SECONDS)
+        probes = self._probe_while_late(due_at)
         try:
             while True:
                 now = monotonic()
                 event = next(steps)
-                if (latest := max(connection.sent_at + hold, self.responded_at)) > silent_since:
-                    silent_since = latest
-                    probe.close()
-                    probe = self._probe_in_silence(silent_since)
-                is_overdue = deadline.has_passed(silent_since, now)
-                poll_at = next(probe, None)
-                if poll_at is None and is_overdue:
+                _, _, until = next(probes)
+                is_lost = self.withdraws and due_at < self._clear_probes[0]
+                if self._answered_at < due_at and now > due_at + 2 * self._timeout:
+                    self._mark_slow()
+                if self._answered_at < due_at and (unanswered.has_passed(due_at, now) or (is_lost and is_repeat)):
+                    self._avoid("is marked down: it answers only probes", is_down=True, is_slow=True)
+                # A node that is leaving is marked down, but still answers the calls that it has.
+                if now >= give_up_at or (overdue.has_passed(due_at, now) and (self.is_down or is_lost)):
                     raise TimeoutError("timed out")
-                if now >= give_up_at:
-                    raise Overloaded
-                yield connection, event, min(poll_at or deadline.end, give_up_at)
+                yield connection, event, min(until, overdue.end if now < overdue.end else give_up_at)
         except StopIteration as stop:
             response: Response = stop.value
             return response
         finally:
-            probe.close()
+            probes.close()
+            self._count_if_late(due_at)
 
-    def _probe_in_silence(self, since: float) -> Generator[float, None, None]:
-        """Yields the times at which to resume it, and ends when a probe has failed.
+    def _probe_while_late(self, due_at: float) -> Operation[None]:
+        """The waiting call polls this beside its own connection, so it needs no thread."""
+        while True:
+            since = max(due_at, self._probed_at) + self._timeout * SILENCE_BEFORE_PROBE
+            yield from pause(since - monotonic())
+            yield from self.examine(since, self._timeout, must_be_ready=False)
+            yield None, POLL, monotonic() + POLL_SECONDS
 
-        One of the waiting calls polls the probe beside its own connection, so this needs no thread.
-        """
-        while monotonic() < (start := since + self._timeout * _SILENCE_BEFORE_PROBE):
-            yield start
-        lock = self._probing
-        while not self.is_down and self._failed_at < since:
-            if lock.acquire(blocking=False):
-                try:
-                    with closing(self.probe(self._timeout * _PROBE_PATIENCE)) as probe:
-                        for connection, event, until in probe:
-                            if not (connection and connection.block(event, 0)):
-                                yield min(until, monotonic() + POLL_SECONDS)
-                    self.responded_at = monotonic()
-                except Shortage:
-                    pass
-                except OSError:
-                    self._failed_at = monotonic()
-                    return
-                finally:
-                    lock.release()
-            yield monotonic() + POLL_SECONDS
+    def _count_if_late(self, due_at: float) -> None:
+        """The calls of one stall count once."""
+        if self._late_at < due_at < monotonic() - self._timeout * LATE:
+            self._late_calls = self._late_calls + 1 if due_at < self._late_at + _SLOW_GAP_SECONDS else 1
+            self._late_at = monotonic()
+            if self._late_calls >= _SLOW_CALLS:
+                self._mark_slow()
 
+    def _mark_slow(self) -> None:
+        if not (self.is_slow or self._is_alone):
+            self._avoid("is slow, so calls prefer the other nodes", is_slow=True)
 
-def _await_return(reference: weakref.ref[Node], timeout: float) -> None:
-    """Runs until the node is back, or its client is closed or collected."""
-    while (node := reference()) and node.is_down:
-        node.resolve()
-        try:
-            if run(node.probe(timeout)):
-                logger.warning("Tollgate node %s is back", node.url)
-                node.responded_at = monotonic()
-                node.is_down = False
+    def _avoid(self, warning: str, is_down: bool = False, is_slow: bool = False) -> None:
+        with self._lock:
+            if self.is_down:
                 return
+            self.is_down, self.is_slow = is_down, is_slow or self.is_slow
+            was_watched, self._is_watched, self._quick_trials = self._is_watched, True, 0
+        if is_down:
+            self.close_idle()
+        logger.warning("Tollgate node %s %s", self.url, warning)
+        if not was_watched:
+            try:
+                threading.Thread(target=_watch, args=(weakref.ref(self),), name="tollgate-probe", daemon=True).start()
+            except RuntimeError:
+                # Without a probe, only further calls can find out that the node is back.
+                self._is_watched = self.is_down = self.is_slow = False
+
+    def recheck(self) -> bool:
+        """Probes a node that calls avoid. Returns whether they still do."""
+        self.resolve()
+        start, was_down = monotonic(), self.is_down
+        try:
+            requests = [_READINESS] * was_down + [_TRIAL] * self.is_slow
+            is_up = all(run(self.probe(self._timeout, 1, request))[0] < 500 for request in requests)
         except OSError as error:
             # The probes themselves fill the queue of a hung node's unix socket.
-            if isinstance(error, Shortage) and error.errno != errno.EAGAIN:
-                logger.warning("Tollgate node %s cannot be probed, so it is no longer marked down: %s", node.url, error)
-                node.is_down = False
-                return
+            if is_up := was_down and isinstance(error, Shortage) and error.errno != errno.EAGAIN:
+                logger.warning("Tollgate node %s cannot be probed, so it is no longer marked down: %s", self.url, error)
+                self.is_down = was_down = False
+        self._quick_trials = self._quick_trials + 1 if is_up and monotonic() < start + self._timeout * LATE else 0
+        if was_down and is_up:
+            logger.warning("Tollgate node %s is back", self.url)
+            self.is_down = False
+        elif self.is_slow and self._quick_trials >= _QUICK_TRIALS:
+            logger.warning("Tollgate node %s is quick again", self.url)
+            self.is_slow = False
+        with self._lock:
+            self._is_watched = self.is_down or self.is_slow
+            return self._is_watched
+
+
+def _watch(reference: weakref.ref[Node]) -> None:
+    """Runs until the node is back and quick, or its client is closed or collected."""
+    while (node := reference()) and node.recheck():
         del node
-        time.sleep(PROBE_INTERVAL_SECONDS)
+        # Without jitter, the probes could keep pace with a CPU quota.
+        time.sleep(PROBE_INTERVAL_SECONDS * random.uniform(0.5, 1.5))

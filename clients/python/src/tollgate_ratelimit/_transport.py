@@ -1,7 +1,7 @@
-"""Queues each call, and chooses its node and connection.
+"""Queues each call, chooses its node and connection, and decides whether a lost check is repeated.
 
-Invariants: `post` writes a request to at most one connection, so a check is never counted twice. No call waits for DNS,
-or for a node that is marked down. A forked child uses none of its parent's connections, locks, threads or counts.
+Invariants: a check is repeated only after its connection was closed, which withdraws it. No call waits for DNS, or for
+a node that is marked down. A forked child uses none of its parent's connections, locks, threads or counts.
 """
 
 from __future__ import annotations
@@ -11,30 +11,43 @@ import os
 import random
 import re
 from collections.abc import Sequence
+from dataclasses import dataclass
 from time import monotonic
 
-from ._connection import POLL, TURN, Connection, Operation, Response, Shortage, connect, is_broken
+from ._connection import POLL, TURN, Connection, Operation, Response, Shortage, connect
 from ._descriptors import refill_spares
-from ._node import Node, Overloaded
+from ._node import PROBE_CONNECTIONS, PROBE_PATIENCE, SILENCE_BEFORE_PROBE, Node
 from ._tally import Tally
 from ._tls import TlsFiles
 
 MAX_QUEUED_CALLS = 10_000
-MAX_WAIT_SECONDS = 30
+MAX_WAIT_SECONDS = 8
 """How long a call waits for a live node, beyond the timeout."""
 SMALL_BODY_BYTES = 4 << 10
 """A larger body needs room in the node's request budget."""
+_MAX_REPEATS, _REPEATS_PER_CALL = 256, 0.04
+"""The budget for repeats after a live node has lost a check."""
 _POLLS_PER_SECOND = 2000
 """How often the calls that lack a connection look for one, all together."""
 
+Result = tuple[Node, Response | OSError]
+"""With an error, the request may have arrived."""
 
-class Lost(Exception):
-    """A request was sent and got no response, so it may have taken effect."""
 
-    def __init__(self, node: Node, cause: OSError | Overloaded) -> None:
-        super().__init__(cause)
-        self.node = node
-        self.cause = cause
+class Overloaded(Exception):
+    """A call got no response, although no evidence says that its node is down."""
+
+
+@dataclass(slots=True, eq=False)
+class Call:
+    path: bytes
+    body: bytes
+    expires_at: float
+    headers: bytes = b""
+    wait_until: float | None = None
+    """Until when the node may hold the response."""
+    lost_at: Node | None = None
+    """The node that lost the call's last attempt."""
 
 
 class Transport:
@@ -49,56 +62,54 @@ class Transport:
                 raise ValueError("token must consist of visible ASCII characters")
         self.urls = [urls] if isinstance(urls, str) else list(urls)
         tls = files.load() if any(url.startswith("https://") for url in self.urls) else None
-        self.nodes = [Node(url, timeout, token, tls) for url in self.urls]
+        self.nodes = [Node(url, timeout, token, tls, len(self.urls) == 1) for url in self.urls]
         if not self.nodes:
             raise ValueError("a client needs at least one node URL")
         if files and not tls:
             raise ValueError("ca_file, cert_file and key_file need a node with an https URL")
         self._timeout = timeout
+        self._repeats: float = _MAX_REPEATS
         self._start_process()
 
-    def post(
-        self,
-        path: bytes,
-        body: bytes,
-        hold: float = 0,
-        headers: bytes = b"",
-        only: Node | None = None,
-        is_patient: bool = True,
-    ) -> Operation[tuple[Node, Response] | None]:
-        """Returns None if the nodes are down. Raises `Overloaded` if nothing was sent, and otherwise `Lost`.
+    def expiry(self) -> float:
+        """When a call that starts now gives up on a live node."""
+        return monotonic() + self._timeout + MAX_WAIT_SECONDS
 
-        `hold` is how long the node may hold the response. An adjustment goes to `only` one node. It may join a full
-        queue, because it belongs to a check that was admitted. Unless it `is_patient`, it is lost two timeouts after
-        it was sent, even if the node is alive.
+    def candidates(self, lost_at: Node | None = None) -> list[Node]:
+        """The nodes that are up, best first."""
+        return sorted((node for node in self.nodes if not node.is_down), key=lambda it: (it is lost_at, it.is_slow))
+
+    def post(self, call: Call, only: Node | None = None, is_patient: bool = True) -> Operation[Result | None]:
+        """Makes one attempt. Returns None if the nodes are down, and raises `Overloaded` if nothing could be sent.
+
+        An adjustment goes to `only` one node. It may join a full queue, because it belongs to an admitted check.
+        Unless it `is_patient`, it is lost two timeouts after it was sent, even if the node is alive.
         """
         # Some servers fork without running Python's fork hooks.
         if self._process != os.getpid():
             self.close()
             self._start_process()
-        nodes = self.nodes if only is None else [only]
-        if len(self._queued) >= MAX_QUEUED_CALLS and only is None:
-            if all(node.is_down for node in nodes):
-                return None
+        if len(self._queued) >= MAX_QUEUED_CALLS and only is None and self.candidates():
             raise Overloaded
-        give_up_at = monotonic() + self._timeout + MAX_WAIT_SECONDS
-        call = object()
         self._queued.add(call)
         try:
             yield TURN
+            node = only or self.nodes[0]
             now = monotonic()
-            for node in nodes:
-                if node.is_down:
-                    continue
-                if now > give_up_at:
-                    raise Overloaded
-                if connection := node.take_idle(now) or (yield from self._connect(node, now, give_up_at)):
-                    break
-            else:
-                return None
+            is_usual = not (node.is_down or node.is_slow or call.lost_at) and now < call.expires_at
+            connection = node.take_idle(now) if is_usual else None
+            while not connection:
+                if not (nodes := [it for it in self.candidates(call.lost_at) if only in (None, it)]):
+                    return None
+                node = nodes[0]
+                connection = yield from self._connect(call, node, self._timeout / len(nodes))
         finally:
             self._queued.discard(call)
 
+        path, headers, body, hold = call.path, call.headers, call.body, 0.0
+        if call.wait_until is not None:
+            hold = max(call.wait_until - monotonic(), 0)
+            path += b"?max_wait_ms=%d" % math.ceil(hold * 1000)
         if unchecked := self.tally.unchecked and self.tally.take_unchecked():
             headers += b"tollgate-unchecked: %d\r\n" % unchecked
         request = b"POST %b HTTP/1.1\r\n%b%bcontent-length: %d\r\n\r\n%b" % (
@@ -110,8 +121,10 @@ class Transport:
         )
         if not hold:
             node.active.add(call)
+        self._repeats += _REPEATS_PER_CALL
         try:
-            response = yield from node.exchange(connection, request, hold, give_up_at if is_patient else now)
+            give_up_at = call.expires_at if is_patient else now
+            response = yield from node.exchange(connection, request, hold, give_up_at, call.lost_at is node)
             if unchecked and _has_counted(response):
                 unchecked = 0
             if response[0] == 503 and len(body) > SMALL_BODY_BYTES:
@@ -120,14 +133,25 @@ class Transport:
             else:
                 node.idle.append(connection)
             return node, response
-        except (OSError, Overloaded) as error:
-            if isinstance(error, TimeoutError):
-                node.mark_down(error)
-            raise Lost(node, error) from None
+        except OSError as error:
+            return node, error
         finally:
             node.active.discard(call)
             if unchecked:
                 self.tally.add_unchecked(unchecked)
+
+    def recover(self, call: Call, node: Node, cause: Response | OSError) -> Operation[bool]:
+        """Returns whether to repeat a check that failed. If not, and its node is alive, raises `Overloaded`."""
+        if not isinstance(cause, TimeoutError):
+            yield from node.examine(monotonic(), self._timeout, must_be_ready=True)
+        now, is_repeat, call.lost_at = monotonic(), call.lost_at is not None, node
+        self._repeats = min(self._repeats, _MAX_REPEATS)
+        if node.is_down:
+            return node.withdraws and now < call.expires_at and (not is_repeat or now < (call.wait_until or 0))
+        if not node.withdraws or is_repeat or self._repeats < 1:
+            raise Overloaded
+        self._repeats -= 1
+        return True
 
     def close(self) -> None:
         self.tally.flush()
@@ -137,37 +161,33 @@ class Transport:
     def _start_process(self) -> None:
         self._process = os.getpid()
         self.tally = Tally()
-        self._queued: set[object] = set()
-        self._polling: set[object] = set()
+        self._queued: set[Call] = set()
+        self._polling: set[Call] = set()
         refill_spares()
 
-    def _connect(self, node: Node, start: float, give_up_at: float) -> Operation[Connection | None]:
+    def _connect(self, call: Call, node: Node, seconds: float) -> Operation[Connection | None]:
         """Opens a connection, or waits for another call's if that fails on a live node. None if the node is down."""
-        candidates = sum(not later.is_down for later in self.nodes[self.nodes.index(node) + 1 :]) + 1
-        share = max((start + self._timeout - monotonic()) / candidates, self._timeout / len(self.nodes))
-        call = object()
+        if call.lost_at and monotonic() < call.expires_at:
+            # Behind a balancer, only a response shows that a connection does not lead to the same stalled node.
+            try:
+                yield from node.probe(seconds * PROBE_PATIENCE, PROBE_CONNECTIONS)
+            except OSError:
+                yield from node.examine(monotonic(), seconds, must_be_ready=False)
+        patience = seconds * SILENCE_BEFORE_PROBE
         while not node.is_down:
-            if (attempted_at := monotonic()) > give_up_at:
+            if (start := monotonic()) > call.expires_at:
                 raise Overloaded
             node.active.add(call)
             try:
-                return node.take_idle(attempted_at) or (yield from connect(node.addresses, node.wrap, share))
+                return node.take_idle(start) or (yield from connect(node.addresses, node.wrap, patience))
             except OSError as error:
-                failure = error
+                is_shortage, patience = isinstance(error, Shortage), self._timeout
             finally:
                 node.active.discard(call)
-            if isinstance(failure, Shortage):
-                may_wait = bool(node.idle or node.active) or node.responded_at > attempted_at - share
-            elif isinstance(failure, TimeoutError) or is_broken(failure):
-                may_wait = bool(node.idle) or node.responded_at > attempted_at
-            else:
-                may_wait = False
-            if not may_wait:
-                if isinstance(failure, Shortage) or is_broken(failure):
-                    yield from node.confirm_down(failure)
-                else:
-                    node.mark_down(failure)
-                break
+            if not (is_shortage and (node.idle or node.active or node.responded_at > start - seconds)):
+                yield from node.examine(start, seconds, must_be_ready=True)
+                if is_shortage and not node.is_down:
+                    raise Overloaded
             self._polling.add(call)
             try:
                 yield None, POLL, monotonic() + 2 * random.random() * len(self._polling) / _POLLS_PER_SECOND
