@@ -239,8 +239,21 @@ def comparisons(binary: str) -> dict[str, dict[str, tuple[Side, Side]]]:
     }
 
 
+def comparisons_with_earlier(binary: str, earlier: str) -> dict[str, dict[str, tuple[Side, Side]]]:
+    """Both binaries get the same requests, with the header that the packages and the proxy recipes send."""
+    requests = {"check": check(), "check-request": CHECK_REQUEST, "forward-auth": FORWARD_AUTH}
+    rows = {}
+    for name, request in requests.items():
+        request = request.replace("\r\n", "\r\ntollgate-withdraw: on-close\r\n", 1)
+        for nodes in (1, 3):
+            before, after = (partial(tollgate, path, nodes, request) for path in (earlier, binary))
+            rows[f"{name}, {nodes} node(s)"] = before, after
+    return {"the earlier binary": rows}
+
+
 def report_cpu(options: argparse.Namespace) -> None:
-    for baseline, rows in comparisons(options.binary).items():
+    tables = comparisons_with_earlier(options.binary, options.earlier) if options.earlier else comparisons(options.binary)
+    for baseline, rows in tables.items():
         print(f"\n| Check | CPU relative to {baseline} (range of rounds) | Baseline |\n| --- | --- | --- |")
         bars = {baseline: 1.0}
         for name in filter(options.only.search, rows):
@@ -271,19 +284,20 @@ def report_latency(options: argparse.Namespace) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
     parser.add_argument("binary", help="path of the tollgate binary")
+    parser.add_argument("--earlier", help="path of an earlier binary, to compare with in place of the other servers")
     parser.add_argument("--only", type=re.compile, default="", help="a pattern that selects rows, or `latency`")
     parser.add_argument("--rounds", type=int, default=4, help="number of rounds per row")
     parser.add_argument("--seconds", type=int, default=3, help="length of each round, after its warm-up")
     parser.add_argument("--rate", type=int, default=1000, help="checks per second for the latencies")
     parser.add_argument("--chart", type=Path, help="write the ratios to this SVG file")
     options = parser.parse_args()
-    for program in ("throttlecrab-server", "wrk", "redis-server", "redis-benchmark"):
+    for program in ("wrk",) if options.earlier else ("throttlecrab-server", "wrk", "redis-server", "redis-benchmark"):
         if not shutil.which(program):
             parser.error(f"{program} not found; run .ci/install --benchmarks and add ~/.cache/tollgate-tools/bin to PATH")
     random.seed(1)
     sched_setaffinity(0, servers.CPUS[-1:])
     report_cpu(options)
-    if options.only.search("latency"):
+    if options.only.search("latency") and not options.earlier:
         report_latency(options)
 
 

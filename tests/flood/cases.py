@@ -8,7 +8,9 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
 
+import stalls
 from integrations import Conditions, Site
+from ledger import Ledger
 from load import expect, flooding
 from nodes import LIMIT, Node, Nodes
 
@@ -54,28 +56,39 @@ def limit_holds(trial, connections=2000, has_room=True):
     site = trial.site
     client = trial.exhausted_client()
     handled = site.handled()
-    degraded = trial.node.degraded_admissions()
+    degraded = trial.node.metric("degraded_admissions_total")
+    withdrawals = trial.node.withdrawals()
+    ledger = Ledger(trial).prepare(SAMPLES)
     with ThreadPoolExecutor(SAMPLES) as pool, flooding(client, connections) as flood:
-        calls = spread(pool, trial.seconds, site.client("/other").send)
+        calls = spread(pool, trial.seconds, ledger.send)
         needed = connections if has_room else CROWD
         expect(f"{needed} connections open", lambda: len(flood.connected) >= needed)
         expect(f"the flood gets {needed} responses", lambda: flood.statuses.copy().total() >= needed)
+        # The end of the flood withdraws the checks in flight.
+        withdrawals = trial.node.withdrawals() - withdrawals
     other = Counter(call.result() for call in calls)
     expect("the client is refused after the flood", lambda: client.send() == 429)
     leaked = site.handled() - handled
     figures = f"{leaked} reached the handler; flood {dict(flood.statuses)}, other client {dict(other)}"
-    degraded = trial.node.degraded_admissions() - degraded
+    figures += f", {withdrawals} withdrawn"
+    degraded = trial.node.metric("degraded_admissions_total") - degraded
     assert not leaked and not flood.statuses[200], f"{figures}; the node made {degraded} degraded admissions"
     assert not other[429], f"the other client got 429; {figures}"
     if has_room:
         assert flood.statuses[429] > flood.statuses.total() / 2, f"the node decided too few requests; {figures}"
         assert other[200] > SAMPLES / 2, f"the other client was not served; {figures}"
+        assert not other[None], f"a request stalled; {figures}"
+    assert withdrawals < flood.statuses.total() / 20, f"too many checks were repeated; {figures}"
+    # A site that is short of descriptors can fail a request after its check.
+    counted = ledger.audit()
+    assert other[200] <= counted <= (other[200] if has_room else SAMPLES), f"{counted} were counted; {figures}"
     return figures
 
 
 def fails_open(trial, fault, connections):
     site = trial.site
     client = trial.exhausted_client()
+    ledger = Ledger(trial).prepare(1)
     with ThreadPoolExecutor(SAMPLES) as pool, flooding(client, connections) as flood:
         usual = max(timed(client)[1] for _ in range(3))
         bound = max(AT_ONCE + 2 * usual, site.integration.hang_seconds if fault is Node.paused else 0)
@@ -87,15 +100,12 @@ def fails_open(trial, fault, connections):
             # The last quartile leaves room for requests that serve as probes.
             later = statistics.quantiles(delays)[-1]
             assert later < 0.25 + 4 * usual, f"requests took {later:.2f} s in the outage, and {usual:.2f} s before"
+            assert ledger.send() == 200
             assert flood.statuses[200] or not connections, "the flood did not pass"
         returned = time.monotonic()
-
-        def is_limited():
-            handled = site.handled()
-            return all(client.send() == 429 for _ in range(5)) and site.handled() == handled
-
-        expect("limits resume", is_limited, 15)
+        stalls.wait_until_limited(site, client)
         resumed = time.monotonic() - returned
+    assert not ledger.audit(), "a request was counted although it passed unchecked"
     return (
         f"first request {first:.2f} s, then {later:.3f} s; limited after {resumed:.1f} s; flood {dict(flood.statuses)}"
     )
@@ -108,6 +118,9 @@ class Case:
     conditions: Conditions = field(default_factory=Conditions)
 
 
+BALANCED = Conditions(is_balanced=True)
+TWO_NODES = Conditions(has_second_node=True)
+BALANCED_AND_SECOND = Conditions(is_balanced=True, has_second_node=True)
 CASES = {
     **{str(count): Case(1, partial(limit_holds, connections=count)) for count in (64, 256, 2000)},
     "work": Case(2, limit_holds, Conditions(work_ms=2)),
@@ -117,4 +130,21 @@ CASES = {
     "kill-flood": Case(3, partial(fails_open, fault=Node.stopped, connections=256)),
     "pause": Case(3, partial(fails_open, fault=Node.paused, connections=0)),
     "pause-flood": Case(3, partial(fails_open, fault=Node.paused, connections=256)),
+    **{
+        f"{mode}stall-{seconds}": Case(
+            4, partial(stalls.only_node_stalls, seconds=seconds), Conditions(mode=mode[:-1], logs_unchecked=True)
+        )
+        for mode in ("", "reserve-")
+        for seconds in (3, 7)
+    },
+    "balanced-pause": Case(4, partial(stalls.another_node_decides, fault=Node.paused), BALANCED),
+    "balanced-drop": Case(4, partial(stalls.another_node_decides, fault=None), BALANCED),
+    "balanced-kill": Case(4, partial(stalls.another_node_decides, fault=stalls.killed_with_calls), BALANCED),
+    "failover": Case(4, partial(stalls.another_node_decides, fault=Node.paused), TWO_NODES),
+    "starved": Case(4, stalls.starved_node_is_left, TWO_NODES),
+    "probes-only": Case(4, partial(stalls.useless_server_is_left, withdraws=True), BALANCED_AND_SECOND),
+    "probes-only-old": Case(4, partial(stalls.useless_server_is_left, withdraws=False), BALANCED_AND_SECOND),
+    "waiting": Case(4, stalls.workers_keep_waiting, Conditions(has_second_node=True, mode="wait")),
+    "disconnect": Case(4, stalls.disconnects_pass_nothing),
+    "survey": Case(4, stalls.survey, BALANCED),
 }

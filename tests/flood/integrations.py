@@ -4,6 +4,7 @@ Every site serves /other and /flood. The handler of /flood writes one byte to it
 """
 
 import os
+import re
 import shutil
 import subprocess
 from collections.abc import Callable
@@ -14,13 +15,26 @@ from pathlib import Path
 
 import recipes
 import variants
+from balancer import Balancer, serving
 from cluster import process
 from load import Client, expect
 from nodes import TOKEN
 
 APPS = Path(__file__).parent / "apps"
+CLIENTS = Path(os.environ["TOLLGATE_CLIENTS"])
 OUTAGES = ("kill", "kill-flood", "pause", "pause-flood")
-ALL = ("64", "256", "2000", "descriptors", *OUTAGES)
+STALLS = ("stall-3", "stall-7", "disconnect")
+ALL = ("64", "256", "2000", "descriptors", *OUTAGES, *STALLS)
+FAILOVERS = (
+    "balanced-pause",
+    "balanced-drop",
+    "balanced-kill",
+    "failover",
+    "starved",
+    "probes-only",
+    "probes-only-old",
+)
+CLIENT_CALLS = ("reserve-stall-3", "reserve-stall-7", "waiting")
 
 
 @dataclass(frozen=True)
@@ -28,6 +42,12 @@ class Conditions:
     work_ms: int = 0
     descriptors: int = 20000
     nginx_events: str = recipes.NGINX_EVENTS
+    logs_unchecked: bool = False
+    """Whether a proxy logs its checks, as the manual describes."""
+    is_balanced: bool = False
+    has_second_node: bool = False
+    mode: str = ""
+    """In place of middleware, the handler calls the client: "reserve" fails closed, and "wait" has a `max_wait`."""
 
 
 @dataclass
@@ -38,18 +58,24 @@ class Integration:
     """The longest that a hung node may delay a request."""
     has_tls: bool = False
     headers: str = ""
+    is_billed: bool = True
 
 
 class Site:
     """A running integration."""
 
-    def __init__(self, integration, conditions, folder, cleanup):
+    def __init__(self, integration, conditions, nodes, folder, cleanup):
+        self.nodes = nodes
+        self.balancer = None
+        self.unchecked_line = None
+        """A regular expression for a line of the log that reports unchecked requests. Its group is their number."""
         self.integration = integration
         self.conditions = conditions
         self.folder = folder
         self.cleanup = cleanup
         self.processes = []
         self.port = self.reserve_port()
+        self.unchecked_before = nodes.unchecked()
 
     def reserve_port(self):
         return self.cleanup.enter_context(recipes.reserved_port())
@@ -59,6 +85,15 @@ class Site:
 
     def handled(self):
         return (self.folder / "handled").stat().st_size
+
+    def log(self):
+        return (self.folder / "log").read_text()
+
+    def unchecked(self):
+        """The requests that the site has reported as unchecked."""
+        if self.unchecked_line:
+            return sum(int(match.groupdict().get("count", 1)) for match in re.finditer(self.unchecked_line, self.log()))
+        return self.nodes.unchecked() - self.unchecked_before
 
     def spawn(self, command, output, descriptors, **environment):
         with (self.folder / output).open("a") as stdout, (self.folder / "log").open("a") as stderr:
@@ -73,10 +108,10 @@ class Site:
 
 
 @contextmanager
-def start_site(integration, conditions, node, folder):
+def start_site(integration, conditions, node, nodes, folder):
     folder.mkdir()
     with ExitStack() as cleanup:
-        site = Site(integration, conditions, folder, cleanup)
+        site = Site(integration, conditions, nodes, folder, cleanup)
         integration.start(site, node)
         client = site.client("/other")
         expect("the site serves requests", lambda: site.assert_running() or client.send() == 200)
@@ -88,6 +123,8 @@ def start_site(integration, conditions, node, folder):
 
 def start_proxy(recipe, site, node):
     setup = recipe()
+    if site.conditions.logs_unchecked:
+        site.unchecked_line = recipes.log_unchecked(setup)
     ports = {
         8000: site.port,
         8080: site.reserve_port(),
@@ -107,14 +144,20 @@ def start_proxy(recipe, site, node):
 
 
 def start_application(command, site, node):
+    members = [node, site.nodes.members[2]] if site.conditions.has_second_node else [node]
+    urls = [member.url for member in members]
+    if site.conditions.is_balanced:
+        site.balancer = site.cleanup.enter_context(serving(Balancer(node.port)))
+        urls[0] = site.balancer.url
     site.spawn(
         command(site),
         "handled",
         site.conditions.descriptors,
         PORT=str(site.port),
         WORK_MS=str(site.conditions.work_ms),
-        NODE=node.url,
-        NODE_QUIC=node.announcement["quic"],
+        MODE=site.conditions.mode,
+        NODE=",".join(urls),
+        NODE_QUIC=",".join(member.announcement["quic"] for member in members),
         NODE_DIR=str(node.folder),
     )
 
@@ -124,17 +167,15 @@ def uvicorn(factory):
     return lambda site: ["frameworks-python", *options.split(), f"--port={site.port}"]
 
 
-def gunicorn(factory):
+def gunicorn(factory, workers="--threads=32"):
     # gunicorn's worker exits if it runs out of descriptors, so its default of 1,000 connections stays.
-    options = f"-m gunicorn --threads=32 python_apps:{factory}()"
+    options = f"-m gunicorn {workers} python_apps:{factory}()"
     return lambda site: ["frameworks-python", *options.split(), f"--bind=127.0.0.1:{site.port}"]
 
 
 @cache
 def build_go(folder):
-    subprocess.run(
-        ["go", "build", "-o", folder / "go-app", APPS / "app.go"], cwd=recipes.ROOT / "clients/go", check=True
-    )
+    subprocess.run(["go", "build", "-o", folder / "go-app", APPS / "app.go"], cwd=CLIENTS / "go", check=True)
     return folder / "go-app"
 
 
@@ -142,37 +183,44 @@ def proxy(recipe, cases=ALL, **options):
     return Integration(partial(start_proxy, recipe), cases, hang_seconds=5, **options)
 
 
-def application(command, cases=(*ALL, "work")):
-    return Integration(partial(start_application, command), cases, hang_seconds=1)
+def application(command, cases=(*ALL, "work"), **options):
+    return Integration(partial(start_application, command), cases, hang_seconds=1, **options)
+
+
+def tower_app(site):
+    site.unchecked_line = r"admitted unchecked.*?count\S*?=(?:\x1b\[0m)?(?P<count>\d+)"
+    return [os.environ["TOLLGATE_TOWER_APP"]]
 
 
 # A variant shares its handling of failures with another entry, so it runs only the cases in which it could differ.
-VARIANT = ("2000",)
-TLS_VARIANT = ("2000", "descriptors", "kill", "pause-flood")
+PACKAGE = (*ALL, "work", *FAILOVERS, *CLIENT_CALLS)
+VARIANT = ("2000", "disconnect")
+TLS_VARIANT = ("2000", "descriptors", "kill", "pause-flood", "stall-3")
 INTEGRATIONS = {
     "nginx": proxy(recipes.nginx, (*ALL, "worker-connections")),
     "caddy": proxy(recipes.caddy),
     "traefik": proxy(recipes.traefik),
     "haproxy": proxy(recipes.haproxy),
     "envoy": proxy(recipes.envoy),
-    "envoy-ratelimit": proxy(recipes.envoy_ratelimit),
+    "envoy-ratelimit": proxy(recipes.envoy_ratelimit, is_billed=False),
     "nginx-429": proxy(variants.nginx_429, ("descriptors",)),
-    "istio": proxy(variants.istio, ("2000", "kill")),
+    "istio": proxy(variants.istio, ("2000", "kill"), is_billed=False),
     **{f"{name}-web": proxy(recipe, VARIANT, headers=variants.WEB_HEADERS) for name, recipe in variants.WEB.items()},
     **{f"{name}-grpc": proxy(recipe, VARIANT) for name, recipe in variants.GRPC.items()},
     **{f"{name}-tls": proxy(recipe, TLS_VARIANT, has_tls=True) for name, recipe in variants.TLS.items()},
-    "asgi": application(uvicorn("asgi_app")),
-    "wsgi": application(gunicorn("wsgi_app")),
+    "asgi": application(uvicorn("asgi_app"), PACKAGE),
+    "wsgi": application(gunicorn("wsgi_app"), PACKAGE),
+    "wsgi-sync": application(gunicorn("wsgi_app", "--workers=2"), ("stall-3", "balanced-pause", "starved")),
     "django": application(gunicorn("django_app")),
-    "flask-limiter": application(gunicorn("flask_limiter_app")),
+    "flask-limiter": application(gunicorn("flask_limiter_app"), is_billed=False),
     "fastapi-view": application(uvicorn("fastapi_view_app"), VARIANT),
     "flask-view": application(gunicorn("flask_view_app"), VARIANT),
     "django-asgi": application(uvicorn("django_asgi_app"), VARIANT),
     "django-view": application(gunicorn("django_view_app"), VARIANT),
     "rest-framework": application(gunicorn("rest_framework_app"), VARIANT),
-    "slowapi": application(uvicorn("slowapi_app"), ("descriptors",)),
-    "limits-aio": application(uvicorn("limits_aio_app"), ("work", "descriptors")),
-    "express": application(lambda _: ["node", APPS / "app.js"]),
-    "go": application(lambda site: [build_go(site.folder.parent)]),
-    "tower": application(lambda _: [os.environ["TOLLGATE_TOWER_APP"]]),
+    "slowapi": application(uvicorn("slowapi_app"), ("descriptors", "disconnect"), is_billed=False),
+    "limits-aio": application(uvicorn("limits_aio_app"), ("work", "descriptors", "disconnect"), is_billed=False),
+    "express": application(lambda _: ["node", APPS / "app.js"], PACKAGE),
+    "go": application(lambda site: [build_go(site.folder.parent)], PACKAGE),
+    "tower": application(tower_app, (*ALL, "work", "failover", "starved")),
 }

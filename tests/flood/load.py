@@ -105,7 +105,9 @@ def flooding(client, connections):
 
 
 def expect(description, condition, seconds=PATIENCE):
+    """`description` may be a function, to show the state at the end."""
     deadline = time.monotonic() + seconds
     while not condition():
-        assert time.monotonic() < deadline, f"not within {seconds} s: {description}"
+        if time.monotonic() > deadline:
+            raise AssertionError(f"not within {seconds} s: {description() if callable(description) else description}")
         time.sleep(0.02)

@@ -16,10 +16,11 @@ from nodes import start_nodes
 def parse_arguments():
     parser = argparse.ArgumentParser(prog="tests/flood/run", description=__doc__)
     parser.add_argument("integrations", nargs="*", default=["*"], help=f"names or patterns: {', '.join(INTEGRATIONS)}")
-    parser.add_argument("--row", type=int, action="append", help="1: a flood; 2: with a shortage; 3: outages")
+    parser.add_argument("--row", type=int, action="append", help="1: a flood; 2: with a shortage; 3: outages; 4: stalls")
     parser.add_argument("--case", action="append", choices=CASES, help="also runs it on variants that leave it out")
     parser.add_argument("--seconds", type=float, default=10, help="the length of a flood in rows 1 and 2 (default: 10)")
     parser.add_argument("--patient", action="store_true", help="for a busy machine: nodes never give up on an owner")
+    parser.add_argument("--unmetered", action="store_true", help="for the case `survey` with nodes before 0.4.0")
     arguments = parser.parse_args()
     for pattern in arguments.integrations:
         if not any(fnmatch(name, pattern) for name in INTEGRATIONS):
@@ -36,7 +37,7 @@ def select(arguments):
         for case in arguments.case or integration.cases
         if not arguments.row or CASES[case].row in arguments.row
     ]
-    return sorted(pairs, key=lambda pair: CASES[pair[1]].row == 3)
+    return sorted(pairs, key=lambda pair: CASES[pair[1]].row >= 3)
 
 
 def main():
@@ -47,7 +48,7 @@ def main():
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     folder = Path(tempfile.mkdtemp(prefix="tollgate-flood-"))
     failures = 0
-    with start_nodes(folder, arguments.patient) as nodes:
+    with start_nodes(folder, arguments.patient, not arguments.unmetered) as nodes:
         for name, case_name in pairs:
             integration = INTEGRATIONS[name]
             case = CASES[case_name]
@@ -55,7 +56,7 @@ def main():
             nodes.wait_until_settled()
             logs = folder / f"{name}-{case_name}"
             try:
-                with start_site(integration, case.conditions, node, logs) as site:
+                with start_site(integration, case.conditions, node, nodes, logs) as site:
                     result = "passed  " + case.run(Trial(site, node, nodes, arguments.seconds))
                 shutil.rmtree(logs)
             except AssertionError as error:

@@ -2,10 +2,12 @@
 
 import json
 import os
+import re
 import select
 import signal
 import ssl
 import subprocess
+from collections import Counter
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from urllib.request import HTTPSHandler, ProxyHandler, Request, build_opener
@@ -30,13 +32,25 @@ class Node:
         self.tls = None
         cleanup.callback(self.send_signal, signal.SIGKILL)
 
-    def get(self, path):
-        request = Request(self.url + path, headers={"Authorization": f"Bearer {TOKEN}"} if self.tls else {})
+    def get(self, path, body=None):
+        headers = {"Content-Type": "application/json"} | ({"Authorization": f"Bearer {TOKEN}"} if self.tls else {})
+        request = Request(self.url + path, body, headers)
         with build_opener(ProxyHandler({}), HTTPSHandler(context=self.tls)).open(request, timeout=PATIENCE) as response:
             return response.read().decode()
 
-    def degraded_admissions(self):
-        return int(self.get("/metrics").split("\ntollgate_degraded_admissions_total ")[1].split()[0])
+    def post(self, path, fields):
+        return self.get(path, json.dumps(fields).encode())
+
+    def metric(self, pattern):
+        """The sum of the series whose name and labels start with `tollgate_` and the regular expression."""
+        return sum(map(int, re.findall(rf"\ntollgate_{pattern}\S* (\d+)", self.get("/metrics"))))
+
+    def withdrawals(self):
+        return self.metric("withdrawn_admissions_total") + self.metric(r'\S*status="499"')
+
+    def owns(self, address):
+        counter = json.loads(self.get(f"/v1/keys?policy=api&limit=per-ip&attr.ip={address}"))
+        return counter["owner"] == self.announcement["id"]
 
     def is_settled(self):
         try:
@@ -44,7 +58,11 @@ class Node:
             members = json.loads(self.get("/v1/cluster"))["members"]
         except OSError:
             return False
-        return sum(member["phase"] == "active" and not member["replication_lag_ms"] for member in members) == 3
+        # A node reports what its fallback admitted after a delay.
+        return (
+            not self.metric("replica_owed_slots")
+            and sum(member["phase"] == "active" and not member["replication_lag_ms"] for member in members) == 3
+        )
 
     def send_signal(self, number):
         with suppress(ProcessLookupError):
@@ -82,6 +100,24 @@ class Nodes:
     def wait_until_settled(self):
         wait_until(lambda: all(node.is_settled() for node in self.members))
 
+    def start_metering(self):
+        for node in self.members:
+            config = Path(node.announcement["config"])
+            with node.stopped(signal.SIGTERM):
+                events = f"[events]\nfile = 'events/{node.announcement['id']}.jsonl'\nusage_interval = '1s'"
+                config.write_text(f"{config.read_text()}\n{events}\n")
+            self.wait_until_settled()
+
+    def unchecked(self):
+        return sum(node.metric("unchecked_requests_total") for node in self.members)
+
+    def billed(self, addresses):
+        command = [binary(), "usage", "--json", *(self.plain.folder / "events").iterdir()]
+        units = Counter()
+        for row in json.loads(subprocess.run(command, capture_output=True, check=True).stdout)["rows"]:
+            units[row["attributes"]["ip"]] += row["units"]
+        return [units[address] for address in addresses]
+
     def secured(self):
         """The second node, which from its first use requires TLS and a token."""
         node = self.members[1]
@@ -100,9 +136,10 @@ class Nodes:
 
 
 @contextmanager
-def start_nodes(folder, is_patient):
+def start_nodes(folder, is_patient, is_metered=True):
     """Starts `tollgate dev` with the manual's limits, lowered to LIMIT."""
-    (folder / "policies.toml").write_text(edit(code_block("Common setup"), {"100": str(LIMIT), "1m": "1d"}))
+    policies = edit(code_block("Common setup"), {"100": str(LIMIT), "1m": "1d"})
+    (folder / "policies.toml").write_text(policies + "meter = true\n" * is_metered)
     (folder / "envoy").mkdir()
     rules = edit(code_block("From envoyproxy/ratelimit", 1), {"1000": str(LIMIT), "minute": "year"})
     (folder / "envoy/site.yaml").write_text(rules)
@@ -113,4 +150,7 @@ def start_nodes(folder, is_patient):
         environment = {**os.environ, "TMPDIR": str(folder)}
         dev = cleanup.enter_context(process(command, cwd=folder, env=environment, stdout=subprocess.PIPE, stderr=log))
         cluster = json.loads(dev.stdout.readline())
-        yield Nodes([Node(node, Path(cluster["dir"]), cleanup) for node in cluster["nodes"]])
+        nodes = Nodes([Node(node, Path(cluster["dir"]), cleanup) for node in cluster["nodes"]])
+        if is_metered:
+            nodes.start_metering()
+        yield nodes

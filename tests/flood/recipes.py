@@ -112,3 +112,31 @@ def envoy(heading="Envoy", index=0):
 
 def envoy_ratelimit():
     return envoy("From envoyproxy/ratelimit", 2)
+
+
+def log_unchecked(setup):
+    """Makes a proxy log its checks as the manual says. Returns a regular expression for the line of an unchecked one."""
+    match setup.command.split()[0]:
+        case "nginx":
+            setup.replace("access_log off;", "log_format checks '$tollgate_status'; access_log /dev/stdout checks;")
+            return r"(?m)^.*50[24]$"
+        case "caddy":
+            setup.replace("http://:7699 {", "http://:7699 {\nlog")
+            return r'"status":204'
+        case "traefik":
+            setup.replace("log: {", "accessLog: {}\nlog: {")
+            return r'" 200 2 .*"tollgate@file"'
+        case "haproxy":
+            setup.replace(
+                "listen site", 'listen site\nlog stdout format raw daemon\nlog-format "%[var(txn.tollgate_unchecked)]"'
+            )
+            return r"(?m)^1$"
+    # The manual's statistics would need the admin port. A request without the node's headers has not been checked.
+    log = """access_log:
+- name: stdout
+  typed_config:
+    "@type": type.googleapis.com/envoy.extensions.access_loggers.stream.v3.StdoutAccessLog
+    log_format: { text_format_source: { inline_string: "%RESPONSE_CODE% %RESP(x-ratelimit-limit)%\\n" } }"""
+    setup.insert_before("stat_prefix: site", log)
+    setup.command += " --file-flush-interval-msec 100"
+    return r"(?m)^200 -$"

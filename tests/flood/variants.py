@@ -64,7 +64,7 @@ def caddy_web():
 
 
 def traefik_web():
-    return traefik().insert_before("retry:\n", cors(4)).replace("[retry]", "[cors, retry]")
+    return traefik().insert_before("retry:\n", cors(4)).replace("[withdraw, retry]", "[cors, withdraw, retry]")
 
 
 def haproxy_web():
@@ -101,7 +101,11 @@ def caddy_tls():
 
 def traefik_tls():
     middleware, transport = tls(2).removeprefix("middlewares:\n").split("serversTransports:\n  tollgate:\n")
-    setup = traefik().replace("http://127.0.0.1:07600", "https://127.0.0.1:07600").replace("[retry]", "[retry, token]")
+    setup = (
+        traefik()
+        .replace("http://127.0.0.1:07600", "https://127.0.0.1:07600")
+        .replace("[withdraw, retry]", "[withdraw, retry, token]")
+    )
     setup.insert_before("retry:\n", textwrap.dedent(middleware))
     return setup.insert_before("forwardingTimeouts", textwrap.dedent(transport))
 

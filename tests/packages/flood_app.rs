@@ -61,7 +61,9 @@ async fn layer() -> Result<TollgateLayer, Box<dyn Error>> {
     let folder = PathBuf::from(env::var("NODE_DIR")?);
     let read = |name| fs::read(folder.join(name));
     let trust = Trust::from_pem(&read("authority.pem")?)?;
-    let mut config = ClientConfig::new("dev", vec![env::var("NODE_QUIC")?.parse()?], trust);
+    let servers = env::var("NODE_QUIC")?;
+    let servers = servers.split(',').map(str::parse);
+    let mut config = ClientConfig::new("dev", servers.collect::<Result<_, _>>()?, trust);
     config.credentials = Some(Credentials::from_pem(
         &read("client.pem")?,
         &read("client.key")?,

@@ -4,7 +4,9 @@ import os
 import time
 
 NODE = os.environ["NODE"]
-OPTIONS = {"client": NODE, "policy": "api"}
+MODE = os.environ["MODE"]
+OPTIONS = {"client": NODE.split(","), "policy": "api"}
+RESERVATION = {"policy": "api", "max_wait": 30 if MODE == "wait" else None}
 STORAGE = NODE.replace("http", "tollgate")
 STORAGE_LIMIT = "30/year"
 WORK_SECONDS = int(os.environ["WORK_MS"]) / 1000
@@ -55,9 +57,47 @@ def fastapi_with(decorator=lambda view: view, dependencies=()):
 def asgi_app():
     from tollgate_ratelimit.asgi import TollgateMiddleware
 
+    if MODE:
+        return reserving_asgi()
     app = fastapi_with()
     app.add_middleware(TollgateMiddleware, **OPTIONS)
     return busy_asgi(app)
+
+
+def status_of(refusal):
+    return 429 if refusal.decision.reason == "limit_exceeded" else 503
+
+
+def reserving_asgi():
+    from fastapi import HTTPException, Request
+    from tollgate_ratelimit import AsyncClient, RateLimited
+
+    client = AsyncClient(OPTIONS["client"], fail_closed=MODE == "reserve")
+
+    async def reserve(request: Request):
+        try:
+            async with client.reserve({"ip": request.client.host}, **RESERVATION):
+                pass
+        except RateLimited as refusal:
+            raise HTTPException(status_of(refusal)) from None
+
+    return fastapi_with(dependencies=[reserve])
+
+
+def reserving_wsgi():
+    from flask import request
+    from tollgate_ratelimit import Client, RateLimited
+
+    client = Client(OPTIONS["client"], fail_closed=MODE == "reserve")
+
+    def view(name):
+        try:
+            with client.reserve({"ip": request.remote_addr}, **RESERVATION):
+                return handle(name)
+        except RateLimited as refusal:
+            return "", status_of(refusal)
+
+    return flask_with(view)
 
 
 def fastapi_view_app():
@@ -99,6 +139,8 @@ def flask_with(view):
 def wsgi_app():
     from tollgate_ratelimit.wsgi import TollgateMiddleware
 
+    if MODE:
+        return reserving_wsgi()
     return busy_wsgi(TollgateMiddleware(flask_with(handle), **OPTIONS))
 
 

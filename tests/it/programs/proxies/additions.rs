@@ -87,7 +87,7 @@ fn with_cors(recipe: Recipe, origin: &str) -> Setup {
         Recipe::Caddy => setup.insert_before("forward_auth", &block(3)),
         Recipe::Traefik => setup
             .insert_before("retry:\n", &block(4))
-            .replace("[retry]", "[cors, retry]"),
+            .replace("[withdraw, retry]", "[cors, withdraw, retry]"),
         Recipe::Haproxy => setup.insert_before("server service", &block(5)),
         Recipe::Envoy => setup.insert_before(ENVOY_ROUTES, &block(6)),
     }

@@ -1,0 +1,42 @@
+"""Stalls a node behind a balancer, with a release's packages and today's node, and the reverse.
+
+TOLLGATE_BINARY=TODAYS_BINARY tests/flood/releases.py RELEASE_CHECKOUT RELEASE_BINARY
+"""
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+PACKAGES = {"python": "asgi", "node": "express", "go": "go"}
+NOISE = {"repeats": 0, "errors": 0, "slowest": 0.5, "passed": 10}
+"""By how much two runs of the same programs may differ."""
+
+
+def survey(integration, **environment):
+    command = [Path(__file__).with_name("run"), integration, "--case=survey", "--unmetered"]
+    result = subprocess.run(command, env=os.environ | environment, stdout=subprocess.PIPE, text=True, check=False)
+    assert result.returncode == 0, result.stdout
+    return json.loads(result.stdout.partition("passed")[2])
+
+
+def main():
+    checkout, binary = map(Path, sys.argv[1:])
+    clients = checkout / "clients"
+    for package, integration in PACKAGES.items():
+        # Middleware needs nodes of 0.3.0, which also has the first packages.
+        if not clients.exists():
+            return
+        newer = survey(integration, TOLLGATE_BINARY=binary)
+        print(f"today's {package} package, node {checkout.name}: {newer}", flush=True)
+        assert not newer["repeats"] and not newer["errors"] and newer["slowest"] < 10
+        if (clients / package).exists():
+            own = survey(integration, TOLLGATE_CLIENTS=clients, TOLLGATE_BINARY=binary)
+            older = survey(integration, TOLLGATE_CLIENTS=clients)
+            print(f"{package} package {checkout.name}, today's node: {older}; its own: {own}", flush=True)
+            assert all(older[name] <= own[name] + noise for name, noise in NOISE.items())
+
+
+if __name__ == "__main__":
+    main()
