@@ -34,10 +34,10 @@ async function outcome(client) {
 
 test('the shared failure cases', { concurrency: true }, async (suite) => {
   const run = async (t, { nodes, fail_closed: failClosed, outcomes, received, unchecked }) => {
-    const start = async ({ listen: listens = true, send = '', close, ready, backlog, delay_ms: delayMs }) =>
-      listens
-        ? startMock(t, (socket) => setTimeout(() => socket[close ? 'end' : 'write'](send, 'latin1'), delayMs), ready, backlog)
-        : { url: await deadUrl(t), requests: [] };
+    const start = async ({ listen: listens = true, send = '', close, ready, backlog, delay_ms: delayMs }) => {
+      const respond = (socket) => setTimeout(() => socket[close ? 'end' : 'write'](send, 'latin1'), delayMs);
+      return listens ? startMock(t, respond, ready, backlog) : { url: await deadUrl(t), requests: [] };
+    };
     const mocks = await Promise.all(nodes.map((name) => start(cases.mocks[name])));
     const client = newClient(t, mocks.map((mock) => mock.url), { failClosed, timeoutMs: 500 });
     for (const expected of outcomes) assert.equal(await outcome(client), expected);

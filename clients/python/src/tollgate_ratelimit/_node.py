@@ -210,7 +210,7 @@ class Node:
         response = yield from connection.within(seconds, connection.exchange(request))
         self._hear(response)
         # The descriptor may be a spare that the next probe needs.
-        if has_all_spares():
+        if has_all_spares() and not self.is_down:
             self.idle.append(connection)
         else:
             connection.close()
@@ -287,8 +287,13 @@ class Node:
             try:
                 threading.Thread(target=_watch, args=(weakref.ref(self),), name="tollgate-probe", daemon=True).start()
             except RuntimeError:
-                # Without a probe, only further calls can find out that the node is back.
-                self._is_watched = self.is_down = self.is_slow = False
+                self._is_watched = False
+
+    def clear_unless_watched(self) -> None:
+        """Without a thread for probes, only further calls can find out that the node is back."""
+        with self._lock:
+            if not self._is_watched:
+                self.is_down = self.is_slow = False
 
     def recheck(self) -> bool:
         """Probes a node that calls avoid. Returns whether they still do."""

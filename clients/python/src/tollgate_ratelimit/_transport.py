@@ -98,6 +98,8 @@ class Transport:
             now = monotonic()
             is_usual = not (node.is_down or node.is_slow or call.lost_at) and now < call.expires_at
             connection = node.take_idle(now) if is_usual else None
+            for other in () if connection or call.lost_at else self.nodes:
+                other.clear_unless_watched()
             while not connection:
                 if not (nodes := [it for it in self.candidates(call.lost_at) if only in (None, it)]):
                     return None
