@@ -159,13 +159,20 @@ impl Link {
     pub(super) fn handle_pong(&self, now: Nanos, sent_at: Nanos, fingerprints: Fingerprints) {
         let mut state = self.state.lock();
         state.fingerprints = Some(fingerprints);
-        state
-            .health
-            .round_trips
-            .record(now, now.saturating_sub(sent_at));
+        let health = &mut state.health;
+        let was_queued = health.round_trips.sample_since(sent_at).is_some();
+        health.round_trips.record(now, now.saturating_sub(sent_at));
+        // A peer that resumes answers all the pings of its pause together, so they measure the pause. With such a
+        // round trip, its next pause would use up each check's deadline and leave no time for the standby.
+        let pings_again =
+            was_queued && sent_at >= health.last_ping && health.round_trips.is_inflated();
         self.set_round_trip(state.health.round_trips.shortest().unwrap_or_default());
         if let Some(transition) = state.breaker.handle_pong() {
             self.handle_breaker_change(&state, transition);
+        }
+        drop(state);
+        if pings_again {
+            self.ping(now);
         }
     }
 }

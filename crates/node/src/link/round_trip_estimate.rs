@@ -36,6 +36,11 @@ impl RoundTrips {
         self.samples[0].filter(|_| self.sampled_at > since)
     }
 
+    /// Whether the estimate is long enough to affect a timeout, although the samples disagree.
+    pub(super) fn is_inflated(&self) -> bool {
+        self.shortest().is_some_and(|it| it > SHORT_ROUND_TRIP) && self.needs_sample()
+    }
+
     /// Whether to ping again, because there is no sample or a long one may be an outlier. A long sample is trusted once
     /// both earlier ones are within a quarter of it: 40 ms is trusted after 35 and 45 ms, but not after 2 and 45 ms.
     pub(crate) fn needs_sample(&self) -> bool {
@@ -62,5 +67,19 @@ mod tests {
             round_trips.confirmed()
         });
         assert_eq!(confirmed, [None, None, Some(Nanos::from_millis(2))]);
+    }
+
+    #[test]
+    fn the_pings_of_a_pause_inflate_the_estimate() {
+        let is_inflated = |samples: [u64; 3]| {
+            let mut round_trips = RoundTrips::default();
+            for millis in samples {
+                round_trips.record(Nanos::ZERO, Nanos::from_millis(millis));
+            }
+            round_trips.is_inflated()
+        };
+        assert!(is_inflated([242, 142, 42]));
+        assert!(!is_inflated([142, 42, 1]));
+        assert!(!is_inflated([150, 140, 145]));
     }
 }
