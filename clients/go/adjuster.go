@@ -52,7 +52,7 @@ func (a *adjuster) adjust(ctx context.Context, name string, body adjustment) err
 	return response.requestError()
 }
 
-// deliver gives each node its own timeout, so that a hung one leaves time for the next.
+// deliver repeats an adjustment at each node in turn.
 func (a *adjuster) deliver(ctx context.Context, call call) (*response, error) {
 	// A node that has just returned stays marked down until its next probe.
 	end := time.Now().Add(min(a.transport.timeout, maxReturnWait))
@@ -66,23 +66,31 @@ func (a *adjuster) deliver(ctx context.Context, call call) (*response, error) {
 	isSlow := func(n *node) bool { return n.health.slow.Load() }
 	quick := slices.DeleteFunc(slices.Clone(a.transport.nodes), isSlow)
 	slow := slices.DeleteFunc(slices.Clone(a.transport.nodes), func(n *node) bool { return slices.Contains(quick, n) })
+	var unknown *response
 	for _, call.only = range append(quick, slow...) {
-		deadline := time.Now().Add(a.transport.timeout)
 		for repeats := 0; ; repeats++ {
 			call.isFirstTry = repeats == 0
 			response, err := a.transport.post(ctx, call)
+			if err == nil && response.status == http.StatusNotFound {
+				// Only the node whose fallback decided a check knows its ID.
+				unknown = response
+				break
+			}
 			isDeclined := err == nil && response.status == http.StatusServiceUnavailable
 			if !isDeclined && err != ErrUnavailable && err != errOverloaded {
 				return response, err
 			}
 			backoff := firstBackoff << repeats
-			if call.only.health.down.Load() || repeats == maxRepeats || (repeats > 0 && time.Until(deadline) < backoff) {
+			if call.only.health.down.Load() || repeats == maxRepeats {
 				break
 			}
 			if err := sleep(ctx, backoff); err != nil {
 				return nil, err
 			}
 		}
+	}
+	if unknown != nil {
+		return unknown, nil
 	}
 	a.transport.log.unavailable.add()
 	return nil, ErrUnavailable

@@ -71,10 +71,10 @@ func (a *attempt) watch(call *call, target *node, all []*node) {
 			defer health.countLate(dueAt)
 		}
 		overdue := clock() - dueAt - ticksPerTimeout*target.tick
-		isLost := overdue > 0 && health.withdraws.Load() && health.lostBefore.after(dueAt+lateTicks*target.tick)
+		isLost := overdue > 0 && call.lostAt == nil && health.withdraws.Load() && health.lostBefore.after(dueAt+lateTicks*target.tick)
 		switch {
 		case !isSent, health.answeredAt.after(dueAt):
-		case overdue > maxUnanswered, isLost && call.lostAt == target:
+		case overdue > maxUnanswered:
 			health.markSlow(errOnlyProbes)
 		case overdue > ticksPerTimeout*target.tick:
 			health.markSlow(nil)

@@ -48,7 +48,7 @@ func (r probeReply) close() {
 	spares.keep(0)
 }
 
-// probe returns the first response. It opens its connections one after another, and each may reach another balanced node.
+// probe returns the first good response. It opens its connections one after another, and each may reach another balanced node.
 func (n *node) probe(ctx context.Context, question question, connections int) probeReply {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -71,7 +71,10 @@ func (n *node) probe(ctx context.Context, question question, connections int) pr
 		case reply := <-replies:
 			pending--
 			isLast := pending == 0 && (connections == 0 || reply.err == errOverloaded)
-			if reply.err == nil || isLast || errors.Is(reply.err, errSilent) || isMisconfiguration(reply.err) {
+			if reply.status >= 500 && connections > 0 {
+				reply.close()
+				next = time.After(0)
+			} else if reply.err == nil || isLast || errors.Is(reply.err, errSilent) || isMisconfiguration(reply.err) {
 				return reply
 			}
 			if isRefusal(reply.err) && connections > 0 {

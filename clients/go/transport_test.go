@@ -100,6 +100,11 @@ func TestASlowNodeIsAvoidedUntilItIsQuick(t *testing.T) {
 	equal(t, "outcome", client.outcome(hourly(0)), "allowed")
 }
 
+func TestAnIDThatOneNodeDoesNotKnowIsSentToTheNext(t *testing.T) {
+	client := connect(t, serve(t, http.NotFound), serve(t, respondWith(admitted)))
+	wantError(t, client.Refund(ctx, &tollgate.Decision{ID: "a"}), nil)
+}
+
 func TestCancellingLeavesAHealthyNodeUp(t *testing.T) {
 	forbidLeaks(t)
 	leaving, leave := context.WithCancel(ctx)

@@ -137,6 +137,9 @@ CASES = {
         for mode in ("", "reserve-")
         for seconds in (3, 7)
     },
+    "http-balancer": Case(
+        4, partial(stalls.only_node_stalls, seconds=3), Conditions(has_http_balancer=True, mode="reserve")
+    ),
     "balanced-pause": Case(4, partial(stalls.another_node_decides, fault=Node.paused), BALANCED),
     "balanced-drop": Case(4, partial(stalls.another_node_decides, fault=None), BALANCED),
     "balanced-kill": Case(4, partial(stalls.another_node_decides, fault=stalls.killed_with_calls), BALANCED),

@@ -16,7 +16,7 @@ from pathlib import Path
 import recipes
 import variants
 from balancer import Balancer, serving
-from cluster import process
+from cluster import is_listening, process
 from load import Client, expect
 from nodes import TOKEN
 
@@ -34,7 +34,7 @@ FAILOVERS = (
     "probes-only",
     "probes-only-old",
 )
-CLIENT_CALLS = ("reserve-stall-3", "reserve-stall-7", "waiting")
+CLIENT_CALLS = ("reserve-stall-3", "reserve-stall-7", "http-balancer", "waiting")
 
 
 @dataclass(frozen=True)
@@ -45,6 +45,7 @@ class Conditions:
     logs_unchecked: bool = False
     """Whether a proxy logs its checks, as the manual describes."""
     is_balanced: bool = False
+    has_http_balancer: bool = False
     has_second_node: bool = False
     mode: str = ""
     """In place of middleware, the handler calls the client: "reserve" fails closed, and "wait" has a `max_wait`."""
@@ -149,6 +150,11 @@ def start_application(command, site, node):
     if site.conditions.is_balanced:
         site.balancer = site.cleanup.enter_context(serving(Balancer(node.port)))
         urls[0] = site.balancer.url
+    if site.conditions.has_http_balancer:
+        port = site.reserve_port()
+        site.spawn(recipes.http_balancer().write(site.folder, {8000: port, 7600: node.port}), "log", 20000)
+        expect("the balancer listens", lambda: is_listening(port))
+        urls[0] = f"http://127.0.0.1:{port}"
     site.spawn(
         command(site),
         "handled",
@@ -218,7 +224,8 @@ INTEGRATIONS = {
     "django-asgi": application(uvicorn("django_asgi_app"), VARIANT),
     "django-view": application(gunicorn("django_view_app"), VARIANT),
     "rest-framework": application(gunicorn("rest_framework_app"), VARIANT),
-    "slowapi": application(uvicorn("slowapi_app"), ("descriptors", "disconnect"), is_billed=False),
+    # slowapi's own key function gives 127.0.0.1 for a connection that was reset, so it cannot pass "disconnect".
+    "slowapi": application(uvicorn("slowapi_app"), ("descriptors",), is_billed=False),
     "limits-aio": application(uvicorn("limits_aio_app"), ("work", "descriptors", "disconnect"), is_billed=False),
     "express": application(lambda _: ["node", APPS / "app.js"], PACKAGE),
     "go": application(lambda site: [build_go(site.folder.parent)], PACKAGE),

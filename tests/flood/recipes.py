@@ -105,6 +105,21 @@ def haproxy():
     return Setup("haproxy -db -f haproxy.cfg", {"haproxy.cfg": config, "tollgate.lua": code_block("HAProxy", 1)})
 
 
+def http_balancer():
+    """HAProxy in front of the nodes, with the option that the manual requires."""
+    config = """defaults
+        mode http
+        option abortonclose
+        timeout connect 5s
+        timeout client 30s
+        timeout server 30s
+    listen nodes
+        bind 127.0.0.1:8000
+        server node 127.0.0.1:7600
+    """
+    return Setup("haproxy -db -f balancer.cfg", {"balancer.cfg": config.rstrip() + "\n"})
+
+
 def envoy(heading="Envoy", index=0):
     config = edit(code_block(heading, index), {"0.0.0.0": "127.0.0.1"})
     return Setup("envoy --concurrency 2 --disable-hot-restart --log-level warn -c envoy.yaml", {"envoy.yaml": config})

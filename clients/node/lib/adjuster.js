@@ -42,7 +42,7 @@ class Adjuster {
     return false;
   }
 
-  /** Resolves to the last response, if any. Each node has its own timeout, so a hung one leaves time for the next. */
+  /** Resolves to the last response, if any. */
   async #deliver(path, body, onLost) {
     // A node that has just returned stays marked down until its next probe.
     const end = performance.now() + Math.min(this.#timeoutMs, MAX_RETURN_WAIT_MS);
@@ -50,14 +50,15 @@ class Adjuster {
     let declined = null;
     const expiresAt = this.#transport.expiry();
     for (const pool of [...this.#transport.pools].sort((one, other) => one.health.slow - other.health.slow)) {
-      const deadline = performance.now() + this.#timeoutMs;
       for (let repeats = 0; !pool.health.down && performance.now() < expiresAt; repeats++) {
         const adjustment = { pool, onLost, expiresAt, isFirst: repeats === 0 };
         const response = await this.#transport.post(path, body, { adjustment });
-        if (response?.status === 503) declined = response;
-        else if (response) return response;
+        if (response && ![404, 503].includes(response.status)) return response;
+        declined = response ?? declined;
+        // Only the node whose fallback decided a check knows its ID.
+        if (response?.status === 404) break;
         const backoffMs = BACKOFFS_MS[repeats];
-        if (pool.health.down || !backoffMs || (repeats > 0 && performance.now() + backoffMs > deadline)) break;
+        if (pool.health.down || !backoffMs) break;
         await sleep(backoffMs);
       }
     }

@@ -152,8 +152,8 @@ class Health {
   }
 
   /**
-   * Resolves to the first `response`, whose connection it pools, or to an `error`. It starts one connection in each tick,
-   * because each may reach another balanced node. Idle ones come first: a node at its limit answers on no new one.
+   * Resolves to the first good `response`, whose connection it pools, or to an `error`. It starts one connection in each
+   * tick, because each may reach another balanced node. Idle ones come first, for a node at its connection limit.
    */
   probe({ connections = PROBE_CONNECTIONS, request = READINESS, hasCaller = false }) {
     const pool = this.#pool;
@@ -175,6 +175,11 @@ class Health {
         pending.add(connection);
         connection.send(request(pool.headers), (error, response) => {
           if (!pending.delete(connection)) return;
+          if (response?.status >= 500 && connections > 1) {
+            connection.close();
+            connections -= 1;
+            return start();
+          }
           // If another program has the port, or the certificate is wrong, calls must reach it to raise the mistake.
           if (!(error instanceof TransportError)) finish({ response }, connection);
           // A live node soon makes room in its listen queue. A hung one never does.

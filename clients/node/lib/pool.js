@@ -154,8 +154,8 @@ class Pool {
     else if (!attempt.lateAt) Object.assign(attempt, { lateAt: now, answers: health.answers });
     // A node that is leaving is marked down, but still answers the calls that it has.
     const isOverdue = lateMs >= this.#timeoutMs;
-    const isLost = isOverdue && this.withdraws && health.isLost(attempt.lateAt);
-    const isUseless = lateMs >= this.#timeoutMs + MAX_UNANSWERED_MS || (isLost && call.lostAt === this);
+    const isLost = isOverdue && this.withdraws && !call.lostAt && health.isLost(attempt.lateAt);
+    const isUseless = lateMs >= this.#timeoutMs + MAX_UNANSWERED_MS;
     const isUnanswered = connection.connected && attempt.answers === health.answers;
     if (isUseless && isUnanswered) health.markSlow(new Error('it answers only probes'));
     else if (isUnanswered && lateMs >= 2 * this.#timeoutMs) health.markSlow();

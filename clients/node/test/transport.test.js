@@ -234,6 +234,11 @@ test('an adjustment that fails returns false and leaves the node up', async (t) 
   assert.equal(await outcome(client), 'allowed');
 });
 
+test('an ID that one node does not know is sent to the next', async (t) => {
+  const mocks = [await startMock(t, (socket) => socket.write(cases.mocks.unknown_policy.send)), await startMock(t, admit)];
+  assert.equal(await newClient(t, mocks.map(({ url }) => url)).refund(ADMITTED), true);
+});
+
 test('an exhausted request budget does not fail open', async (t) => {
   const mock = await startMock(t, (socket, { body }) => {
     if (body.policy) socket.write(jsonResponse(503, { detail: 'too many large requests' }));

@@ -15,7 +15,7 @@ from cluster import CASES, ONCE_PER_USER, binary, dev_cluster, free_port, is_lis
 from tollgate_ratelimit import AsyncClient, Client, RateLimited, RequestError, __version__, _transport
 
 TIMEOUTS = {"hang": 0.5, "drop": 0.5, "truncate": 0.5, "bad_gateway": 0.5, "ready_but_slow": 1, "joining_and_slow": 1}
-TIMEOUTS |= {"only_probes": 1, "withdraws_but_loses": 1, "withdraws_but_busy": 1}
+TIMEOUTS |= {"only_probes": 1, "withdraws_but_loses": 1, "withdraws_but_busy": 1, "withdraws_but_slow": 1}
 """For the mocks that make a client wait."""
 
 
@@ -141,6 +141,15 @@ def test_every_failed_adjustment_is_logged(failure, cause, new_client, caplog):
         behaviour.update(failure)
         assert [client.refund(decision) for _ in range(3)] == [False] * 3
         assert caplog.text.count("/v1/refund") == caplog.text.count(cause) == 3
+
+
+def test_an_id_that_one_node_does_not_know_is_sent_to_the_next(new_client):
+    behaviour = dict(CASES["mocks"]["admit"])
+    with mock_node(behaviour) as (first, _), mock_node(CASES["mocks"]["admit"]) as (second, _):
+        client = new_client([first, second])
+        decision = client.check()
+        behaviour.update(CASES["mocks"]["unknown_policy"])
+        assert client.refund(decision)
 
 
 def test_a_node_that_ignores_max_wait(new_client):

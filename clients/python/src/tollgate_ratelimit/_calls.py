@@ -118,7 +118,8 @@ class Calls:
         with suppress(Overloaded):
             for node in sorted(self.transport.nodes, key=lambda node: node.is_slow):
                 result = (yield from self._repeat_at(node, call, uses)) or result
-                if result and result[1][0] < 500:
+                # Only the node whose fallback decided a check knows its ID.
+                if result and result[1][0] < 500 and result[1][0] != 404:
                     break
         if result is None or (result[1][0] >= 500 and path + request in uses):
             logger.warning("Tollgate is unavailable, so a call of %s may be lost", path.decode())
@@ -193,12 +194,9 @@ class Calls:
             yield from pause(_BACKOFF_SECONDS[1])
 
     def _repeat_at(self, node: Node, call: Call, uses: set[bytes]) -> Operation[tuple[Node, Response] | None]:
-        """Repeats an adjustment within the timeout. Returns the node's last own response."""
-        end = math.inf
+        """Repeats an adjustment at one node. Returns its last own response."""
         declined = None
         for backoff in _BACKOFF_SECONDS:
-            if monotonic() + backoff > end:
-                break
             yield from pause(backoff)
             if not (result := (yield from self.transport.post(call, only=node, is_patient=backoff > 0))):
                 break
@@ -209,8 +207,6 @@ class Calls:
                 declined = node, response
             else:
                 uses.add(call.path + call.body)
-            # The time starts at the first failure, so that the queue cannot use it up.
-            end = min(end, monotonic() + self._timeout)
         return declined
 
     def _wait_for_turn(self, path: bytes, request: bytes, max_wait: float) -> Operation[Decision]:

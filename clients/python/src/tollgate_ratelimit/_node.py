@@ -179,7 +179,7 @@ class Node:
             self._avoid("is marked down: it is not ready", is_down=True)
 
     def probe(self, seconds: float, connections: int, request: bytes = _READINESS) -> Operation[Response]:
-        """Returns the first response, and pools its connection. Each connection may reach another balanced node."""
+        """Returns the first good response, and pools its connection. Each one may reach another balanced node."""
         attempts: list[Operation[Response]] = []
         start_at = 0.0
         with ExitStack() as stack:
@@ -193,7 +193,10 @@ class Node:
                         connection, event, _ = next(attempt)
                     except StopIteration as stop:
                         response: Response = stop.value
-                        return response
+                        if response[0] < 500 or not connections:
+                            return response
+                        attempts.remove(attempt)
+                        start_at = 0.0
                     except RequestError:
                         # Another program has the port, or a certificate is wrong. Calls must reach it to raise that.
                         return 200, b"", b""
@@ -210,7 +213,7 @@ class Node:
         response = yield from connection.within(seconds, connection.exchange(request))
         self._hear(response)
         # The descriptor may be a spare that the next probe needs.
-        if has_all_spares() and not self.is_down:
+        if has_all_spares() and response[0] < 500:
             self.idle.append(connection)
         else:
             connection.close()
@@ -238,10 +241,10 @@ class Node:
                 now = monotonic()
                 event = next(steps)
                 _, _, until = next(probes)
-                is_lost = self.withdraws and due_at < self._clear_probes[0]
+                is_lost = self.withdraws and not is_repeat and due_at < self._clear_probes[0]
                 if self._answered_at < due_at and now > due_at + 2 * self._timeout:
                     self._mark_slow()
-                if self._answered_at < due_at and (unanswered.has_passed(due_at, now) or (is_lost and is_repeat)):
+                if self._answered_at < due_at and unanswered.has_passed(due_at, now):
                     self._avoid("is marked down: it answers only probes", is_down=True, is_slow=True)
                 # A node that is leaving is marked down, but still answers the calls that it has.
                 if now >= give_up_at or (overdue.has_passed(due_at, now) and (self.is_down or is_lost)):

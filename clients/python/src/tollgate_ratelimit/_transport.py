@@ -126,7 +126,7 @@ class Transport:
         self._repeats += _REPEATS_PER_CALL
         try:
             give_up_at = call.expires_at if is_patient else now
-            response = yield from node.exchange(connection, request, hold, give_up_at, call.lost_at is node)
+            response = yield from node.exchange(connection, request, hold, give_up_at, call.lost_at is not None)
             if unchecked and _has_counted(response):
                 unchecked = 0
             if response[0] == 503 and len(body) > SMALL_BODY_BYTES:
