@@ -11,9 +11,11 @@ use tollgate_limit::{
     CallKind, Decision, LimitDecision, Nanos, Outcome, Reason, RefusalCause, Verdict,
 };
 
+pub(crate) use self::headers::HeaderLayout;
 use super::{ResponseBody, boolean, number, problem::PROBLEM_JSON, text};
 use crate::{
     header_families::{Draft, Family, HeaderFamilies},
+    http::withdrawal::OnClose,
     limiter::Checker,
     receipts::ReceiptSealer,
 };
@@ -96,7 +98,7 @@ const UNDECIDED_WAIT: Nanos = Nanos::from_millis(1000);
 pub(crate) fn respond<C: Checker>(
     decision: &Decision,
     call: CallKind,
-    families: HeaderFamilies,
+    layout: HeaderLayout,
     checker: &C,
     now: Nanos,
     is_minimal: bool,
@@ -106,7 +108,7 @@ pub(crate) fn respond<C: Checker>(
     render(
         decision,
         has_body.then_some(call),
-        families,
+        layout,
         checker,
         now,
         DEFAULT_STATUSES,
@@ -122,7 +124,11 @@ pub(crate) fn respond_to_proxy<C: Checker>(
     statuses: RefusalStatus,
 ) -> Response<ResponseBody> {
     let body = (!decision.is_allowed()).then_some(CallKind::Check);
-    render(decision, body, families, checker, now, statuses)
+    let layout = HeaderLayout {
+        families,
+        confirms_withdrawal: false,
+    };
+    render(decision, body, layout, checker, now, statuses)
 }
 
 /// The response to `POST /v1/check-request`: that of a check, with the policy's statuses.
@@ -131,6 +137,7 @@ pub(crate) fn respond_to_middleware<C: Checker>(
     policy: &str,
     checker: &C,
     now: Nanos,
+    on_close: OnClose<'_>,
 ) -> Response<ResponseBody> {
     let statuses = match decision.is_allowed() {
         true => DEFAULT_STATUSES,
@@ -139,11 +146,14 @@ pub(crate) fn respond_to_middleware<C: Checker>(
             undecided: checker.undecided_status(policy),
         },
     };
-    let families = checker.headers(policy);
+    let layout = HeaderLayout {
+        families: checker.headers(policy),
+        confirms_withdrawal: on_close.is_requested(),
+    };
     render(
         decision,
         Some(CallKind::Check),
-        families,
+        layout,
         checker,
         now,
         statuses,
@@ -154,15 +164,15 @@ pub(crate) fn respond_to_middleware<C: Checker>(
 fn render<C: Checker>(
     decision: &Decision,
     body_of: Option<CallKind>,
-    families: HeaderFamilies,
+    layout: HeaderLayout,
     checker: &C,
     now: Nanos,
     statuses: RefusalStatus,
 ) -> Response<ResponseBody> {
     let headline = decision.headline();
     let refusal = headline.and_then(Refusal::of);
-    let families = headline.map_or(HeaderFamilies::NONE, |_| families);
-    let (body, mut headers) = headers::assemble(families, |segments| {
+    let families = headline.map_or(HeaderFamilies::NONE, |_| layout.families);
+    let (body, mut headers) = headers::assemble(HeaderLayout { families, ..layout }, |segments| {
         if let Some(call) = body_of {
             let sealer = ReceiptSealer::at(now, checker);
             write_body(&mut segments.buffer, decision, call, sealer, statuses);

@@ -19,7 +19,7 @@ use crate::{
         request::{BodyLimits, IncomingBody, Wait, check::CheckRequest, json_body, not_json},
         response::{
             JSON, ResponseBody,
-            decision::{respond, write_decision},
+            decision::{HeaderLayout, respond, write_decision},
             problem::Problem,
         },
         scope::Scope,
@@ -65,6 +65,10 @@ pub(crate) async fn decide<C: Checker, B: Body<Data = Bytes>>(
     let (wait, trace, is_minimal) = (incoming.wait?, incoming.trace, incoming.is_minimal);
     let options = incoming.options;
     let on_close = context.on_close;
+    let layout = |families| HeaderLayout {
+        families,
+        confirms_withdrawal: on_close.is_requested(),
+    };
     let body = json_body(context.body_limits, incoming, EXAMPLE).await?;
     if let Wait::Turn(max_wait) = wait {
         let families = checker.headers(parse_within(context.scope, &body)?.policy());
@@ -89,7 +93,7 @@ pub(crate) async fn decide<C: Checker, B: Body<Data = Bytes>>(
         // Boxed, so that the future of every other check stays small.
         let decision = Box::pin(turn).await?;
         let now = checker.now();
-        let response = respond(&decision, call, families, checker, now, is_minimal);
+        let response = respond(&decision, call, layout(families), checker, now, is_minimal);
         on_close.keep(now, decision);
         return Ok(response);
     }
@@ -115,7 +119,7 @@ pub(crate) async fn decide<C: Checker, B: Body<Data = Bytes>>(
         Box::pin(wait_out_delay(checker, context, now, &mut decision)).await;
         now = checker.now();
     }
-    let response = respond(&decision, call, families, checker, now, is_minimal);
+    let response = respond(&decision, call, layout(families), checker, now, is_minimal);
     on_close.keep(started_at, decision);
     Ok(response)
 }

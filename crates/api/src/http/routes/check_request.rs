@@ -107,7 +107,7 @@ pub(in crate::http) async fn decide<C: Checker, O, B: Body<Data = Bytes>>(
             };
         }
     };
-    let mut response = respond_to_middleware(&decision, name, checker, now);
+    let mut response = respond_to_middleware(&decision, name, checker, now, on_close);
     on_close.keep(started_at, decision);
     if let Some(warning) = warning {
         response.headers_mut().insert(WARNING, warning);

@@ -17,6 +17,7 @@ use super::Refusal;
 use crate::{
     header_families::{Draft, Family, HeaderFamilies},
     http::response::{JSON, number},
+    http::withdrawal,
     limiter::Checker,
 };
 
@@ -46,9 +47,21 @@ thread_local! {
     static BUFFER: RefCell<BytesMut> = RefCell::new(BytesMut::with_capacity(BUFFER_LENGTH));
 }
 
-/// A header map for each set of families. Only `Content-Type` has a value.
-static TEMPLATES: LazyLock<[HeaderMap; HeaderFamilies::SETS]> =
-    LazyLock::new(|| HeaderFamilies::all().map(template));
+/// The headers that a response starts with. Adding one later makes the map grow, which costs an allocation.
+#[derive(Clone, Copy)]
+pub(crate) struct HeaderLayout {
+    pub(crate) families: HeaderFamilies,
+    pub(crate) confirms_withdrawal: bool,
+}
+
+/// A header map for each layout. The headers of the families have no value yet.
+static TEMPLATES: LazyLock<[[HeaderMap; 2]; HeaderFamilies::SETS]> = LazyLock::new(|| {
+    HeaderFamilies::all().map(|families| {
+        let mut confirming = template(families);
+        confirming.insert(&withdrawal::HEADER, withdrawal::ON_CLOSE);
+        [template(families), confirming]
+    })
+});
 
 fn template(families: HeaderFamilies) -> HeaderMap {
     let mut headers = HeaderMap::with_capacity(12);
@@ -73,9 +86,9 @@ fn names_of(family: Family) -> &'static [HeaderName] {
 }
 
 /// Builds a response's body and headers. `write` must write the body and then one segment for each
-/// header of `families`, in order.
+/// header of the layout's families, in order.
 pub(super) fn assemble(
-    families: HeaderFamilies,
+    layout: HeaderLayout,
     write: impl FnOnce(&mut Segments),
 ) -> (Bytes, HeaderMap) {
     let mut segments = Segments {
@@ -87,12 +100,17 @@ pub(super) fn assemble(
     write(&mut segments);
     let mut bytes = segments.buffer.split().freeze();
     BUFFER.set(segments.buffer);
-    let mut headers = TEMPLATES[families.index()].clone();
+    let mut headers =
+        TEMPLATES[layout.families.index()][usize::from(layout.confirms_withdrawal)].clone();
     let mut start = segments.ends[0];
     // Skip `Content-Type`, the first header.
     let values = headers.values_mut().skip(1);
     let ends = segments.ends.iter().take(segments.count).skip(1);
-    debug_assert_eq!(values.size_hint().0, ends.len(), "a value for each name");
+    debug_assert_eq!(
+        values.size_hint().0,
+        ends.len() + usize::from(layout.confirms_withdrawal),
+        "a value for each name"
+    );
     let mut has_empty_value = false;
     for (value, end) in values.zip(ends) {
         has_empty_value |= start == *end;
