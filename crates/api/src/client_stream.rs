@@ -19,7 +19,7 @@ use futures_util::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tollgate_wire::{
-    client::FaultKind,
+    client::{FaultKind, Withdrawn},
     frame::{self, FrameError, MAX_CLIENT_FRAME},
 };
 
@@ -101,8 +101,7 @@ pub async fn serve_stream_within<L: Limiter>(
     serve_withdrawable_stream(reader, writer, limiter, access, budget, || None).await
 }
 
-/// As [`serve_stream_within`]. Once the client has withdrawn its checks, `withdrawal` returns the number of responses
-/// that it had read.
+/// As [`serve_stream_within`]. Once the client has withdrawn its checks, `withdrawal` tells which.
 ///
 /// # Errors
 /// [`StreamError`] if the stream did not end between two frames.
@@ -113,7 +112,7 @@ pub async fn serve_withdrawable_stream<L: Limiter>(
     limiter: Arc<L>,
     access: ClientAccess,
     budget: RequestBudget,
-    withdrawal: impl Fn() -> Option<u64> + Sync,
+    withdrawal: impl Fn() -> Option<Withdrawn> + Sync,
 ) -> Result<(), StreamError> {
     let limiter = &*limiter;
     let mut input = Input::new(&budget);
@@ -162,7 +161,11 @@ pub async fn serve_withdrawable_stream<L: Limiter>(
         end.unwrap_or(Ok(()))
     };
     let result = serving.await;
-    if let Some(read) = withdrawal() {
+    if let Some(withdrawn) = withdrawal() {
+        let read = match withdrawn {
+            Withdrawn::After(read) => read,
+            Withdrawn::Unwritten => output.written(),
+        };
         output.withdraw_after(limiter, read);
         while let Some((id, response)) = pending.next().await {
             output.push(limiter, id, response);

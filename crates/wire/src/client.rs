@@ -45,6 +45,16 @@ pub const WITHDRAWABLE_ID: u64 = 1 << 63;
 #[doc(hidden)]
 pub const CLOSE_WITHDRAWN: u32 = 6;
 
+/// The checks that the end of a connection withdraws.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Withdrawn {
+    /// All but this many, whose responses the client has read.
+    After(u64),
+    /// Those whose responses have not been written.
+    Unwritten,
+}
+
 /// Appends a value that must fit into a client's frame.
 #[inline]
 fn put_bounded<T: Serialize>(body: &mut Vec<u8>, value: &T) -> Result<(), CodecError> {

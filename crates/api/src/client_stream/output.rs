@@ -19,6 +19,8 @@ pub(super) struct Output {
     pub(super) bytes: Vec<u8>,
     /// The number of responses since the start of the stream.
     responses: u64,
+    /// How many of them have been written.
+    written: u64,
     /// A write succeeds before QUIC has processed a close that has arrived, so admissions are kept beyond it.
     admissions: VecDeque<Admission>,
 }
@@ -33,6 +35,10 @@ struct Admission {
 impl Output {
     pub(super) const fn is_full(&self) -> bool {
         self.bytes.len() >= MAX_OUTPUT
+    }
+
+    pub(super) const fn written(&self) -> u64 {
+        self.written
     }
 
     /// Appends the response to request `id`.
@@ -62,6 +68,7 @@ impl Output {
         writer.write_all(&self.bytes).await?;
         writer.flush().await?;
         self.bytes.clear();
+        self.written = self.responses;
         Ok(())
     }
 

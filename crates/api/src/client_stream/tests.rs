@@ -16,7 +16,7 @@ use tokio::{
 };
 use tollgate_limit::{CheckId, DecidedBy};
 use tollgate_wire::{
-    client::{self, Answer, Check, Fault, FaultKind, Pairs, Subject, WITHDRAWABLE_ID},
+    client::{self, Answer, Check, Fault, FaultKind, Pairs, Subject, WITHDRAWABLE_ID, Withdrawn},
     frame::{self, MAX_CLIENT_FRAME},
 };
 
@@ -38,7 +38,7 @@ struct Client {
     buffer: Vec<u8>,
     checker: Arc<FakeChecker>,
     /// The number of responses that the client had read when it withdrew its checks.
-    withdrawal: Arc<OnceLock<u64>>,
+    withdrawal: Arc<OnceLock<Withdrawn>>,
     served: JoinHandle<Result<(), StreamError>>,
 }
 
@@ -52,7 +52,7 @@ impl Client {
         let (stream, node) = duplex(capacity);
         let (reader, writer) = tokio::io::split(node);
         let checker = Arc::new(FakeChecker::new());
-        let withdrawal = Arc::<OnceLock<u64>>::default();
+        let withdrawal = Arc::<OnceLock<Withdrawn>>::default();
         let read = Arc::clone(&withdrawal);
         let served = tokio::spawn(serve_withdrawable_stream(
             reader,
@@ -410,6 +410,16 @@ async fn a_large_frame_without_memory_or_time_is_skipped_and_the_stream_continue
 
 #[tokio::test]
 async fn a_withdrawal_rolls_back_the_admissions_that_the_client_has_not_read() {
+    assert_eq!(rollbacks(Withdrawn::After(1)).await, 2);
+}
+
+#[tokio::test]
+async fn a_reset_rolls_back_the_admissions_that_were_not_written() {
+    assert_eq!(rollbacks(Withdrawn::Unwritten).await, 1);
+}
+
+/// Withdraws while one check is forwarded, one response has been read, and another has only been written.
+async fn rollbacks(withdrawn: Withdrawn) -> u64 {
     let mut client = Client::new(1 << 16);
     let local = policy("default", &[("ip", "a")]);
     let forwarded = policy("later", &[("ip", "a")]);
@@ -421,10 +431,10 @@ async fn a_withdrawal_rolls_back_the_admissions_that_the_client_has_not_read() {
     ];
     client.send(&frames.concat()).await;
     assert_eq!(client.next().await.unwrap().0, WITHDRAWABLE_ID + 2);
-    client.withdrawal.set(1).unwrap();
+    client.withdrawal.set(withdrawn).unwrap();
     client.send(&framed(WITHDRAWABLE_ID + 5, &local)).await;
     client.checker.gate.add_permits(1);
     client.served.await.unwrap().unwrap();
     assert_eq!(client.checker.started.load(Ordering::Relaxed), 4);
-    assert_eq!(client.checker.withdrawn.load(Ordering::Relaxed), 2);
+    client.checker.withdrawn.load(Ordering::Relaxed)
 }

@@ -6,7 +6,7 @@ use arc_swap::ArcSwapOption;
 use quinn::{Connection, ConnectionError, RecvStream, SendStream, VarInt};
 use rustls::pki_types::CertificateDer;
 use tokio::sync::mpsc;
-use tollgate_wire::client::CLOSE_WITHDRAWN;
+use tollgate_wire::client::{CLOSE_WITHDRAWN, Withdrawn};
 
 use super::ClientConnection;
 
@@ -37,17 +37,18 @@ pub struct AuthorizedStream {
 }
 
 impl AuthorizedStream {
-    /// Returns a function that tells whether the client has withdrawn its checks, and after how many responses.
+    /// Returns a function that tells which checks the client has withdrawn, if any.
     #[doc(hidden)]
-    pub fn withdrawal(&self) -> impl Fn() -> Option<u64> + Send + Sync + use<> {
+    pub fn withdrawal(&self) -> impl Fn() -> Option<Withdrawn> + Send + Sync + use<> {
         let connection = self.withdrawable.clone();
         move || {
-            let ConnectionError::ApplicationClosed(close) = connection.as_ref()?.close_reason()?
-            else {
-                return None;
+            let reason = connection.as_ref()?.close_reason()?;
+            let ConnectionError::ApplicationClosed(close) = reason else {
+                // After a stall, the client has forgotten the connection. Its stateless reset can replace its close.
+                return (reason == ConnectionError::Reset).then_some(Withdrawn::Unwritten);
             };
-            let responses = str::from_utf8(&close.reason).ok()?.parse().ok();
-            responses.filter(|_| close.error_code == CLOSE_WITHDRAWN.into())
+            let read = str::from_utf8(&close.reason).ok()?.parse().ok()?;
+            (close.error_code == CLOSE_WITHDRAWN.into()).then_some(Withdrawn::After(read))
         }
     }
 }
