@@ -410,16 +410,6 @@ async fn a_large_frame_without_memory_or_time_is_skipped_and_the_stream_continue
 
 #[tokio::test]
 async fn a_withdrawal_rolls_back_the_admissions_that_the_client_has_not_read() {
-    assert_eq!(rollbacks(Withdrawn::After(1)).await, 2);
-}
-
-#[tokio::test]
-async fn a_reset_rolls_back_the_admissions_that_were_not_written() {
-    assert_eq!(rollbacks(Withdrawn::Unwritten).await, 1);
-}
-
-/// Withdraws while one check is forwarded, one response has been read, and another has only been written.
-async fn rollbacks(withdrawn: Withdrawn) -> u64 {
     let mut client = Client::new(1 << 16);
     let local = policy("default", &[("ip", "a")]);
     let forwarded = policy("later", &[("ip", "a")]);
@@ -431,10 +421,26 @@ async fn rollbacks(withdrawn: Withdrawn) -> u64 {
     ];
     client.send(&frames.concat()).await;
     assert_eq!(client.next().await.unwrap().0, WITHDRAWABLE_ID + 2);
-    client.withdrawal.set(withdrawn).unwrap();
+    client.withdrawal.set(Withdrawn::After(1)).unwrap();
     client.send(&framed(WITHDRAWABLE_ID + 5, &local)).await;
     client.checker.gate.add_permits(1);
     client.served.await.unwrap().unwrap();
     assert_eq!(client.checker.started.load(Ordering::Relaxed), 4);
-    client.checker.withdrawn.load(Ordering::Relaxed)
+    assert_eq!(client.checker.withdrawn.load(Ordering::Relaxed), 2);
+}
+
+#[tokio::test]
+async fn a_reset_rolls_back_the_admissions_that_were_not_written() {
+    let mut client = Client::new(1 << 16);
+    let frames = [
+        framed(WITHDRAWABLE_ID + 1, &policy("later", &[("ip", "a")])),
+        framed(WITHDRAWABLE_ID + 2, &policy("default", &[("ip", "a")])),
+    ];
+    client.send(&frames.concat()).await;
+    assert_eq!(client.next().await.unwrap().0, WITHDRAWABLE_ID + 2);
+    client.withdrawal.set(Withdrawn::Unwritten).unwrap();
+    drop(client.stream);
+    client.checker.gate.add_permits(1);
+    drop(client.served.await.unwrap());
+    assert_eq!(client.checker.withdrawn.load(Ordering::Relaxed), 1);
 }
