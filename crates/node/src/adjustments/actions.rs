@@ -26,6 +26,7 @@ use tollgate_limit::{
     Action, ActionError, Algorithm, AmendedLimit, AppliedLimits, Ask, Change, CheckError, Cost,
     Decision, KeyHash, Nanos, Question, Receipt, ReceiptTerms, Rule, SpecError,
 };
+use tracing::warn;
 
 use super::{
     Adjuster, CounterReading, CounterUnreachable,
@@ -173,7 +174,7 @@ impl Actions {
     }
 
     /// Returns the charges and permits of a check that was decided at `decided_at`, and whose request will not run.
-    /// Its caller never got the receipt, so this needs no claim. A refund that fails only over-counts.
+    /// Its caller never got the receipt, so this needs no claim.
     pub(crate) async fn withdraw(&self, decided_at: Nanos, decision: &Decision) {
         let receipt = Receipt::of(decision, self.clock.unix_seconds(decided_at));
         let terms = ReceiptTerms::with_usage(decision);
@@ -193,10 +194,12 @@ impl Actions {
         if let Ok(corrections) = self.corrections(&receipt, &terms, &Action::Refund) {
             corrections.record();
         }
-        if let Ok(room) = self.reserve_room(&others) {
-            let timing = self.receipt_timing(self.clock.now(), &receipt);
-            self.apply_all(timing, others, room).await;
-        }
+        let Ok(room) = self.reserve_room(&others) else {
+            warn!(check = %receipt.id, "a charge stays: a withdrawal cannot reach the owner");
+            return;
+        };
+        let timing = self.receipt_timing(self.clock.now(), &receipt);
+        self.apply_all(timing, others, room).await;
     }
 
     /// Empties a counter at its owner. A reset that cannot be delivered is not retried.

@@ -314,7 +314,7 @@ impl Write for Writer {
     }
 }
 
-fn capture_log() {
+pub(crate) fn capture_log() {
     LOG.take();
     CAPTURE.call_once(|| {
         let subscriber = tracing_subscriber::fmt()
@@ -326,7 +326,7 @@ fn capture_log() {
 }
 
 /// The lines that contain all of `parts`.
-fn log_lines(parts: &[&str]) -> Vec<String> {
+pub(crate) fn log_lines(parts: &[&str]) -> Vec<String> {
     let matches = |line: &&str| parts.iter().all(|part| line.contains(part));
     LOG.with_borrow(|log| log.lines().filter(matches).map(str::to_owned).collect())
 }

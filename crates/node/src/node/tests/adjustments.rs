@@ -13,7 +13,12 @@ use tollgate_limit::{
 };
 
 use super::cluster::{Cluster, await_that, key_of, limit};
-use crate::{clock::Clock as _, node::Node};
+use crate::{
+    adjustment_backlog::MAX_WAITING,
+    clock::Clock as _,
+    gossip::tests::{capture_log, log_lines},
+    node::Node,
+};
 
 type ActionResult = Result<Vec<AmendedLimit>, ActionError>;
 
@@ -53,6 +58,17 @@ fn used_in(done: &ActionResult) -> u64 {
         panic!("{done:?}")
     };
     limit.now.unwrap().used
+}
+
+#[tokio::test]
+async fn a_withdrawal_that_cannot_be_delivered_is_logged() {
+    capture_log();
+    let cluster = Cluster::start(1, vec![user(100)]).await;
+    let node = &cluster.nodes[0];
+    let (decision, _) = ask(node, "a", 30).await;
+    let _full = node.adjuster.backlog.reserve(MAX_WAITING).unwrap();
+    node.withdraw(node.now(), &decision).await;
+    assert_eq!(log_lines(&["WARN", "a charge stays"]).len(), 1);
 }
 
 #[tokio::test]
