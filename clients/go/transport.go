@@ -109,6 +109,7 @@ func callHeader(token string) (http.Header, error) {
 		"Content-Type": {"application/json"},
 		"User-Agent":   {"tollgate-go/" + version},
 		withdrawHeader: {"on-close"},
+		"Connection":   {"keep-alive, tollgate"}, // shows the node that there is no HTTP proxy, which would change it
 	}
 	if token == "" {
 		return header, nil

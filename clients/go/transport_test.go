@@ -71,6 +71,7 @@ func TestACallNamesThePackageAndAsksForWithdrawal(t *testing.T) {
 	header := <-headers
 	equal(t, "User-Agent", header.Get("User-Agent"), "tollgate-go/"+tollgate.Version)
 	equal(t, "Tollgate-Withdraw", header.Get("Tollgate-Withdraw"), "on-close")
+	equal(t, "Connection", header.Get("Connection"), "keep-alive, tollgate")
 }
 
 func TestRepeatsHaveABudget(t *testing.T) {

@@ -312,6 +312,7 @@ fn start_front_ends(
     options.grpc_tokens.clone_from(&grpc.tokens);
     options.require_token = file.front_ends.require_token;
     options.unloaded_policy_status = file.front_ends.unloaded_policy_status;
+    options.proxy_passes_close = file.front_ends.proxy_passes_close;
     options.grpc_token.clone_from(&file.grpc.token);
     options.tls = bound.tls.config(Listener::Http);
     options.budget = budget.clone();

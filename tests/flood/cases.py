@@ -140,6 +140,9 @@ CASES = {
     "http-balancer": Case(
         4, partial(stalls.only_node_stalls, seconds=3), Conditions(has_http_balancer=True, mode="reserve")
     ),
+    "hidden-close": Case(
+        4, stalls.nothing_is_repeated, Conditions(has_http_balancer=True, passes_close=False, has_second_node=True)
+    ),
     "balanced-pause": Case(4, partial(stalls.another_node_decides, fault=Node.paused), BALANCED),
     "balanced-drop": Case(4, partial(stalls.another_node_decides, fault=None), BALANCED),
     "balanced-kill": Case(4, partial(stalls.another_node_decides, fault=stalls.killed_with_calls), BALANCED),

@@ -34,7 +34,7 @@ FAILOVERS = (
     "probes-only",
     "probes-only-old",
 )
-CLIENT_CALLS = ("reserve-stall-3", "reserve-stall-7", "http-balancer", "waiting")
+CLIENT_CALLS = ("reserve-stall-3", "reserve-stall-7", "http-balancer", "hidden-close", "waiting")
 
 
 @dataclass(frozen=True)
@@ -46,6 +46,8 @@ class Conditions:
     """Whether a proxy logs its checks, as the manual describes."""
     is_balanced: bool = False
     has_http_balancer: bool = False
+    passes_close: bool = True
+    """Whether the HTTP balancer ends a request when its client closes."""
     has_second_node: bool = False
     mode: str = ""
     """In place of middleware, the handler calls the client: "reserve" fails closed, and "wait" has a `max_wait`."""
@@ -152,7 +154,8 @@ def start_application(command, site, node):
         urls[0] = site.balancer.url
     if site.conditions.has_http_balancer:
         port = site.reserve_port()
-        site.spawn(recipes.http_balancer().write(site.folder, {8000: port, 7600: node.port}), "log", 20000)
+        balancer = recipes.http_balancer(site.conditions.passes_close)
+        site.spawn(balancer.write(site.folder, {8000: port, 7600: node.port}), "log", 20000)
         expect("the balancer listens", lambda: is_listening(port))
         urls[0] = f"http://127.0.0.1:{port}"
     site.spawn(

@@ -105,11 +105,11 @@ def haproxy():
     return Setup("haproxy -db -f haproxy.cfg", {"haproxy.cfg": config, "tollgate.lua": code_block("HAProxy", 1)})
 
 
-def http_balancer():
-    """HAProxy in front of the nodes, with the option that the manual requires."""
-    config = """defaults
+def http_balancer(passes_close):
+    """HAProxy in front of the nodes."""
+    config = f"""defaults
         mode http
-        option abortonclose
+        {"" if passes_close else "no "}option abortonclose
         timeout connect 5s
         timeout client 30s
         timeout server 30s

@@ -128,6 +128,20 @@ def another_node_decides(trial, fault):
     return traffic.figures()
 
 
+def nothing_is_repeated(trial):
+    """The first node decides its checks when it resumes, because its balancer hides that their callers have gone."""
+    traffic = Traffic(trial, 6)
+    with traffic.running():
+        with trial.node.paused():
+            time.sleep(3)
+        time.sleep(2)
+    assert traffic.slowest() < 2, traffic.figures()
+    admitted, counted = traffic.ledger.statuses[200], traffic.ledger.audit()
+    assert counted == admitted, f"{admitted} were admitted and {counted} counted; {traffic.figures()}"
+    expect("the admissions without a decision are reported", lambda: trial.site.unchecked() >= traffic.passed)
+    return traffic.figures()
+
+
 def only_node_stalls(trial, seconds):
     traffic = Traffic(trial, seconds + 3)
     with traffic.running():

@@ -41,9 +41,10 @@ class Transport {
   constructor(urls, { timeoutMs, token, logger, failClosed, secureContext }) {
     // If the network is gone, probing all nodes at once finds that out within one timeout.
     const onSlowConnect = () => this.pools.forEach((pool) => pool.health.suspect());
+    // An HTTP proxy changes `connection`, which shows the node that a close may not reach it.
     const headers =
       `content-type: application/json\r\n${token ? `authorization: Bearer ${token}\r\n` : ''}` +
-      `user-agent: tollgate-node/${version}\r\ntollgate-withdraw: on-close\r\n`;
+      `user-agent: tollgate-node/${version}\r\ntollgate-withdraw: on-close\r\nconnection: keep-alive, tollgate\r\n`;
     const settings = { timeoutMs, logger, secureContext, headers, isAlone: urls.length === 1, onSlowConnect };
     this.pools = urls.map((url) => new Pool(url, settings));
     this.#timeoutMs = timeoutMs;

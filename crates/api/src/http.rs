@@ -26,7 +26,7 @@ use std::{
     future::ready,
     pin::Pin,
     sync::{
-        Arc, OnceLock,
+        Arc, Once, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
 };
@@ -34,12 +34,13 @@ use std::{
 use axum::Router;
 use bytes::Bytes;
 use futures_util::TryFutureExt as _;
-use http::{HeaderName, Method, Request, Response, StatusCode, Version};
+use http::{HeaderMap, HeaderName, Method, Request, Response, StatusCode, Version};
 use http_body_util::BodyExt as _;
 use hyper::{body::Body, service::Service as _};
 use hyper_util::service::TowerToHyperService;
 use tokio::sync::Semaphore;
 use tollgate_limit as limit;
+use tracing::warn;
 
 #[cfg(test)]
 pub(crate) use self::response::decision::write_limit_members;
@@ -83,6 +84,7 @@ pub struct Http<C, O> {
     router: TowerToHyperService<Router>,
     connections: Arc<Semaphore>,
     is_leaving: AtomicBool,
+    proxy_warning: Once,
 }
 
 /// The state that all handlers share.
@@ -146,6 +148,7 @@ impl<C: Checker, O: Operator> Http<C, O> {
             shared,
             connections: Arc::new(Semaphore::new(max_connections)),
             is_leaving: AtomicBool::new(false),
+            proxy_warning: Once::new(),
         }
     }
 
@@ -183,6 +186,20 @@ impl<C: Checker, O: Operator> Http<C, O> {
         self.shared.pacer.backlog(self.shared.checker.now()) + usize::from(is_full)
     }
 
+    /// Whether the close of the caller that sent these headers can be relied on to reach this node.
+    fn sees_close(&self, headers: &HeaderMap) -> bool {
+        if self.shared.options.proxy_passes_close || !withdrawal::is_proxied_package(headers) {
+            return true;
+        }
+        self.proxy_warning.call_once(|| {
+            warn!(
+                "clients behind an HTTP proxy cannot repeat a lost check; \
+                 set http.proxy_passes_close if the proxy ends a request when its client closes"
+            );
+        });
+        false
+    }
+
     /// Sends every response that is waiting, and holds no more. `?wait=true` reports its remaining delay, and
     /// `?max_wait_ms` is refused.
     pub fn end_waits(&self) {
@@ -212,6 +229,10 @@ impl<C: Checker, O: Operator> Http<C, O> {
         let unloaded_status = self.shared.options.unloaded_policy_status.filter(|_| {
             endpoint != Endpoint::ForwardAuth && !request::names_package(request.headers())
         });
+        // A proxy would pass forward-auth's confirmation on to the end user.
+        let confirms_withdrawal = on_close.is_requested()
+            && endpoint != Endpoint::ForwardAuth
+            && self.sees_close(request.headers());
         let dispatch = self.dispatch(endpoint, origin, request, on_close);
         let dispatch = dispatch.unwrap_or_else(|problem| Dispatch::boxed(ready(Err(problem))));
         async move {
@@ -235,10 +256,12 @@ impl<C: Checker, O: Operator> Http<C, O> {
             if let Some(status) = unloaded_status {
                 Problem::set_unloaded_policy_status(&mut response, status);
             }
-            // A proxy would pass the header on to the end user.
-            if on_close.is_requested() && endpoint != Endpoint::ForwardAuth {
+            if confirms_withdrawal {
                 let headers = response.headers_mut();
                 headers.insert(&withdrawal::HEADER, withdrawal::ON_CLOSE);
+            } else if on_close.is_requested() {
+                // The template of a decision's headers has it.
+                response.headers_mut().remove(&withdrawal::HEADER);
             }
             if endpoint == Endpoint::Readyz {
                 response

@@ -98,6 +98,8 @@ class Node:
         self.headers = (
             f"host: {host}\r\n{authorization}content-type: application/json\r\n"
             f"user-agent: tollgate-python/{__version__}\r\ntollgate-withdraw: on-close\r\n"
+            # An HTTP proxy changes this header, which shows the node that a close may not reach it.
+            "connection: keep-alive, tollgate\r\n"
         ).encode()
         self.resolve()
         self.reset()

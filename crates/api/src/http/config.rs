@@ -72,6 +72,9 @@ pub struct HttpOptions {
     /// Replaces the 503 for a policy that is not loaded, unless the caller names its package. Default none.
     #[doc(hidden)]
     pub unloaded_policy_status: Option<StatusCode>,
+    /// Whether packages may withdraw checks through an HTTP proxy. Default false.
+    #[doc(hidden)]
+    pub proxy_passes_close: bool,
     /// The token of the gRPC listener. If it is set, `/json` requires it or the operator token. Default none.
     pub grpc_token: Option<Token>,
     /// Reloadable values, which replace that of `grpc_token` if it is set.

@@ -19,18 +19,21 @@ use std::{
 };
 
 use futures_util::{future::BoxFuture, task::AtomicWaker};
-use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tokio::{runtime::Handle, time::sleep};
 use tollgate_limit::{Decision, Nanos};
 
-use super::response::problem::Problem;
+use super::{request::names_package, response::problem::Problem};
 use crate::{endpoint::CALLER_GONE, limiter::Checker};
 
 /// A response repeats the request's header, to say that this node supports it.
 pub(super) static HEADER: HeaderName = HeaderName::from_static("tollgate-withdraw");
 pub(super) const ON_CLOSE: HeaderValue = HeaderValue::from_static("on-close");
+
+/// The `Connection` header of Tollgate's packages. An HTTP proxy removes the header, or at least its first option.
+const DIRECT_CONNECTION: HeaderValue = HeaderValue::from_static("keep-alive, tollgate");
 
 /// After this long, the process may have been stalled, and the runtime may not have seen a close yet. No caller gives up
 /// on a check sooner.
@@ -42,6 +45,12 @@ const RESET_READ_TIME: Duration = Duration::from_millis(2);
 pub(crate) fn is_requested(headers: &HeaderMap) -> bool {
     let mut headers = headers.iter();
     headers.any(|(name, value)| name == HEADER && value == ON_CLOSE)
+}
+
+/// Whether a package's request has passed an HTTP proxy. Some proxies keep a request going after its caller has closed,
+/// so a package must not be told that it can withdraw a check: the check and its repeat would both count.
+pub(super) fn is_proxied_package(headers: &HeaderMap) -> bool {
+    headers.get(header::CONNECTION) != Some(&DIRECT_CONNECTION) && names_package(headers)
 }
 
 /// The state that a transport shares with the handler of one request at a time. Dropping it rolls back the admissions

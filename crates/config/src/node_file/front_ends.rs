@@ -133,6 +133,9 @@ pub struct FrontEndOptions {
     /// `http.unloaded_policy_status`, unless it is the default.
     #[doc(hidden)]
     pub unloaded_policy_status: Option<StatusCode>,
+    /// Whether packages may withdraw checks through an HTTP proxy.
+    #[doc(hidden)]
+    pub proxy_passes_close: bool,
     /// A gRPC client's certificate must have one of these names. Empty admits every name.
     pub grpc_client_names: Vec<String>,
     /// How long a gRPC connection is used before its client must reconnect.
@@ -196,6 +199,7 @@ pub(super) fn options(
             .as_ref()
             .is_some_and(|it| *it.get_ref()),
         unloaded_policy_status: unloaded_policy_status(source, &raw.http)?,
+        proxy_passes_close: raw.http.proxy_passes_close,
         service_token,
         grpc_client_names: client_names(source, &raw.grpc)?,
         grpc_connection_age: fields::connection_age(source, age, DEFAULT_GRPC_CONNECTION_AGE)?,

@@ -60,6 +60,8 @@ pub(super) struct RawHttp {
     pub(super) token: Vec<RawToken>,
     pub(super) require_token: Option<Spanned<bool>>,
     pub(super) unloaded_policy_status: Option<Spanned<Whole>>,
+    #[serde(default)]
+    pub(super) proxy_passes_close: bool,
     pub(super) trusted_proxies: Option<Vec<Spanned<String>>>,
     pub(super) max_wait_ms: Option<Spanned<Whole>>,
     pub(super) socket: Option<Spanned<String>>,

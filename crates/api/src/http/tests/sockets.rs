@@ -34,7 +34,7 @@ impl Server {
         Self::start_with(config, HttpOptions::default()).await
     }
 
-    async fn start_with(config: HttpConfig, options: HttpOptions) -> Self {
+    pub(super) async fn start_with(config: HttpConfig, options: HttpOptions) -> Self {
         let tester = Tester::with_options(config, options, FakeChecker::new());
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();

@@ -19,7 +19,7 @@ use tollgate_limit::{DecidedBy, Nanos, Verdict};
 use super::sockets::{DEADLINE, Server, post, responses, to_end};
 use crate::{
     fakes::{ALLOWED, REFUSED},
-    http::HttpConfig,
+    http::{HttpConfig, HttpOptions},
 };
 
 const WITHDRAW: &str = "Tollgate-Withdraw: on-close\r\n";
@@ -121,6 +121,34 @@ async fn an_admission_stands_once_its_response_is_sent() {
     drop(server.stop.take());
     server.served.await.unwrap().unwrap();
     assert_eq!(server.tester.checker.withdrawn.load(Ordering::Relaxed), 0);
+}
+
+#[tokio::test]
+async fn a_package_behind_an_http_proxy_is_not_told_to_rely_on_withdrawal() {
+    for (connection, proxy_passes_close, is_confirmed) in [
+        ("Connection: keep-alive, tollgate\r\n", false, true),
+        ("Connection: tollgate\r\n", false, false),
+        ("Connection: keep-alive\r\n", false, false),
+        ("", false, false),
+        ("", true, true),
+    ] {
+        let options = HttpOptions {
+            proxy_passes_close,
+            ..HttpOptions::default()
+        };
+        let server = Server::start_with(HttpConfig::default(), options).await;
+        let headers = format!("User-Agent: tollgate-go/0.6.0\r\n{WITHDRAW}{connection}");
+        let probe = format!("GET /readyz HTTP/1.1\r\nHost: localhost\r\n{headers}\r\n");
+        let last = "GET /readyz HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
+        let requests = post(&headers) + &probe + last;
+        let responses = server.exchange(requests.as_bytes()).await;
+        assert_eq!(responses.matches("HTTP/1.1 200").count(), 3, "{responses}");
+        assert_eq!(
+            responses.matches("tollgate-withdraw").count(),
+            2 * usize::from(is_confirmed),
+            "{connection}{responses}"
+        );
+    }
 }
 
 #[tokio::test]
