@@ -31,9 +31,9 @@ use tollgate_api::{
 };
 use tollgate_events::Events;
 use tollgate_limit::{
-    Action, CheckError, CheckOptions, Cost, CounterOperation, DecidedBy, Decision, DirectCounter,
-    HashKey, KeyHash, Limit, LimitDecision, LimitSpec, Nanos, Outcome, PauseError, Policies,
-    Question, Reason, Receipt, ReceiptTerms, Rule,
+    Action, CheckError, CheckOptions, Checking, Cost, CounterOperation, DecidedBy, DecidedCheck,
+    DirectCounter, HashKey, KeyHash, Limit, LimitDecision, LimitSpec, Nanos, Outcome, PauseError,
+    Policies, Question, Reason, Receipt, ReceiptTerms, Rule,
 };
 use tollgate_node::{
     Clock as _, InlineLimits, Node, TokioClock,
@@ -244,16 +244,16 @@ impl Checker for NodeAdapter {
     }
 
     fn check(&self, now: Nanos, question: &Question<'_>) -> Result<Checked, CheckError> {
-        self.check_with(now, question, CheckOptions::default())
+        self.start_check(now, question, CheckOptions::default()).map(Into::into)
     }
 
-    fn check_with(
+    fn start_check(
         &self,
         now: Nanos,
         question: &Question<'_>,
         options: CheckOptions,
-    ) -> Result<Checked, CheckError> {
-        let checked = self.node.check_with(now, question, options).map(checked_of);
+    ) -> Result<Checking, CheckError> {
+        let checked = self.node.start_check(now, question, options);
         match self.events.get() {
             None => checked,
             Some(events) => Ok(self.observe(events, now, question, options, checked?)),
@@ -290,18 +290,18 @@ impl Checker for NodeAdapter {
     fn confirm_turn<'a>(
         &'a self,
         decided_at: Nanos,
-        decision: &'a mut Decision,
+        decision: &'a mut DecidedCheck,
     ) -> Pending<'a, ()> {
         Box::pin(self.node.confirm_turn(decided_at, decision))
     }
 
-    fn abandon(&self, decision: &Decision) {
+    fn abandon(&self, decision: &DecidedCheck) {
         if let Some(events) = self.events.get() {
             events.abandon(decision);
         }
     }
 
-    fn withdraw(&self, decided_at: Nanos, decision: Decision) {
+    fn withdraw(&self, decided_at: Nanos, decision: DecidedCheck) {
         self.withdrawn_admissions.fetch_add(1, Ordering::Relaxed);
         let node = Arc::clone(&self.node);
         tollgate_node::spawn_boxed(async move { node.withdraw(decided_at, &decision).await });
@@ -338,13 +338,6 @@ impl Checker for NodeAdapter {
 
     fn headers(&self, policy: &str) -> HeaderFamilies {
         self.policies.settings_of(policy).headers
-    }
-}
-
-fn checked_of(checked: tollgate_node::Checked) -> Checked {
-    match checked {
-        tollgate_node::Checked::Now(decision) => Checked::Now(decision),
-        tollgate_node::Checked::Later(decision) => Checked::Later(decision),
     }
 }
 

@@ -4,11 +4,11 @@ use std::{collections::BTreeSet, io, sync::Arc};
 
 use serde_json::json;
 use tokio::{sync::Semaphore, task::spawn_blocking, time::sleep};
-use tollgate_api::{Checked, ClusterEvents};
+use tollgate_api::ClusterEvents;
 use tollgate_events::{CONFIRMATION_DELAY, Events, Process, Sinks, Writer, recent};
 use tollgate_limit::{
-    Attributes, CheckOptions, Cost, Decision, LimitDecision, MeteredCheck, Mode, Nanos, Outcome,
-    Question, Reason, Subject,
+    Attributes, CheckOptions, Checking, Cost, DecidedCheck, LimitCheck, MeteredCheck, Mode, Nanos,
+    Outcome, Question, Reason, Subject,
 };
 use tollgate_node::{Clock as _, Node};
 use tollgate_wire::identity::Phase;
@@ -54,8 +54,8 @@ impl NodeAdapter {
         now: Nanos,
         question: &Question<'_>,
         options: CheckOptions,
-        mut checked: Checked,
-    ) -> Checked {
+        mut checked: Checking,
+    ) -> Checking {
         let Question {
             subject:
                 Subject::Policy {
@@ -75,7 +75,7 @@ impl NodeAdapter {
         }
         let unix = Nanos::from_millis(self.node.clock().unix_millis(now));
         match checked {
-            Checked::Now(ref mut decision) => {
+            Checking::Now(ref mut decision) => {
                 let check = MeteredCheck {
                     attributes,
                     cost,
@@ -86,12 +86,12 @@ impl NodeAdapter {
                 record(&self.node, events, name, &check, decision);
                 checked
             }
-            Checked::Later(decision) if self.is_watched(name) => {
+            Checking::Later(decision) if self.is_watched(name) => {
                 let node = Arc::clone(&self.node);
                 let events = Arc::clone(events);
                 let policy = name.to_owned();
                 let attributes = attributes.to_static();
-                Checked::Later(Box::pin(async move {
+                Checking::Later(Box::pin(async move {
                     let mut decision = decision.await;
                     let check = MeteredCheck {
                         attributes: &attributes,
@@ -104,7 +104,7 @@ impl NodeAdapter {
                     decision
                 }))
             }
-            Checked::Later(_) => checked,
+            Checking::Later(_) => checked,
         }
     }
 
@@ -171,7 +171,7 @@ fn record(
     events: &Arc<Events>,
     policy: &str,
     check: &MeteredCheck<'_, '_>,
-    decision: &mut Decision,
+    decision: &mut DecidedCheck,
 ) {
     events.observe(check, decision, |estimate| {
         confirm(
@@ -184,7 +184,7 @@ fn record(
     if events.meters_unlimited_tier()
         && let Some(policy) = node.policies().policy(policy)
     {
-        events.observe_unlimited(check, policy, decision, &node.config().node);
+        events.observe_unlimited(check, policy, decision);
     }
 }
 
@@ -193,7 +193,7 @@ fn confirm(
     node: Arc<Node>,
     events: Arc<Events>,
     attributes: Attributes<'static>,
-    mut estimate: LimitDecision,
+    mut estimate: LimitCheck,
 ) {
     let Ok(permit) = CONFIRMATIONS.try_acquire() else {
         return;

@@ -16,15 +16,16 @@ use http::StatusCode;
 use tokio::sync::Semaphore;
 use tollgate_limit::{
     Action, ActionError, AlgorithmSpec, AmendedLimit, AppliedLimit, AppliedLimits, CallKind,
-    ChargedAt, CheckError, CheckId, Cost, CostSource, DecidedBy, Decision, HashKey, KeyHash, Limit,
-    LimitDecision, LimitNumber, LimitSpec, MAX_LIMITS_PER_POLICY, Mode, Nanos, NodeId, Outcome,
-    Policies, Question, Reason, Receipt, Subject, Verdict,
+    ChargedAt, CheckError, CheckId, Cost, CostSource, DecidedBy, DecidedCheck, Decision, HashKey,
+    KeyHash, Limit, LimitDecision, LimitNumber, LimitSpec, MAX_LIMITS_PER_POLICY, Mode, Nanos,
+    NodeId, Outcome, Policies, Question, Reason, Receipt, Subject, Verdict,
 };
 
 pub(crate) use self::operator::FakeOperator;
 use crate::{
+    Checked,
     header_families::HeaderFamilies,
-    limiter::{Acted, Checked, Checker},
+    limiter::{Acted, Checker},
 };
 
 /// Unix time at the origin of the fake clock, half a second past a whole one.
@@ -379,7 +380,7 @@ impl Checker for FakeChecker {
         Ok(Box::pin(async move { Ok(amended) }))
     }
 
-    fn withdraw(&self, _decided_at: Nanos, _decision: Decision) {
+    fn withdraw(&self, _decided_at: Nanos, _decision: DecidedCheck) {
         self.withdrawn.fetch_add(1, Ordering::Relaxed);
     }
 

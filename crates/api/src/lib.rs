@@ -29,6 +29,8 @@ mod token;
 
 #[doc(hidden)]
 pub use self::token::{Grant, Role, TokenSet};
+pub use tollgate_limit::Checked;
+
 pub use self::{
     client_stream::{
         ClientAccess, MAX_WAITING, StreamError, serve_stream, serve_stream_with,
@@ -37,7 +39,7 @@ pub use self::{
     front_end::Reach,
     header_families::{FamiliesCollide, Family, FamilyNameError, HeaderFamilies},
     http::{Http, HttpConfig, HttpOptions, MAX_BODY, MAX_CHECKS, Multiplexed, ServeError, serve},
-    limiter::{Acted, Checked, Checker},
+    limiter::{Acted, Checker},
     operator::{
         Breaker, ClusterEvents, ClusterRefusals, ClusterView, ClusterWarning, ClusterWarnings,
         ConnectivityView, CounterError, CounterQuery, CounterView, EventMetrics, FollowerMetrics,

@@ -5,32 +5,15 @@ use std::{fmt, pin::Pin, sync::Arc, time::Duration};
 use futures_util::future::BoxFuture;
 use http::StatusCode;
 use tollgate_limit::{
-    Action, ActionError, AmendedLimit, CheckError, CheckOptions, CounterOperation, CounterState,
-    Decision, DirectCounter, HashKey, KeyHash, Limit, LimitSpec, Nanos, PauseError, Policies,
-    Question, Receipt, ReceiptTerms,
+    Action, ActionError, AmendedLimit, CheckError, CheckOptions, Checked, Checking, CounterOperation,
+    CounterState, DecidedCheck, DirectCounter, HashKey, KeyHash, Limit, LimitSpec, Nanos,
+    PauseError, Policies, Question, Receipt, ReceiptTerms,
 };
 
 use crate::{
     header_families::HeaderFamilies,
     operator::{CounterError, CounterView, Switches},
 };
-
-/// The result of starting a check.
-pub enum Checked {
-    /// Decided locally, which is the usual case.
-    Now(Decision),
-    /// Completes when a peer responds or the check's deadline passes. Never fails.
-    Later(Pin<Box<dyn Future<Output = Decision> + Send>>),
-}
-
-impl fmt::Debug for Checked {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Now(decision) => f.debug_tuple("Now").field(decision).finish(),
-            Self::Later(_) => f.write_str("Later"),
-        }
-    }
-}
 
 /// The pending result of an adjustment: the new state of each affected limit.
 pub type Acted = Pin<Box<dyn Future<Output = Result<Vec<AmendedLimit>, ActionError>> + Send>>;
@@ -60,6 +43,17 @@ pub trait Checker: Send + Sync + 'static {
         _options: CheckOptions,
     ) -> Result<Checked, CheckError> {
         self.check(now, question)
+    }
+
+    /// What the front ends call. The default converts the result of [`check_with`](Self::check_with).
+    #[doc(hidden)]
+    fn start_check(
+        &self,
+        now: Nanos,
+        question: &Question<'_>,
+        options: CheckOptions,
+    ) -> Result<Checking, CheckError> {
+        self.check_with(now, question, options).map(Into::into)
     }
 
     /// Compiles an inline limit.
@@ -113,18 +107,18 @@ pub trait Checker: Send + Sync + 'static {
     fn confirm_turn<'a>(
         &'a self,
         _decided_at: Nanos,
-        _decision: &'a mut Decision,
+        _decision: &'a mut DecidedCheck,
     ) -> BoxFuture<'a, ()> {
         Box::pin(async {})
     }
 
     /// Takes back the metered usage of an admitted check whose caller has left during its delay.
     #[doc(hidden)]
-    fn abandon(&self, _decision: &Decision) {}
+    fn abandon(&self, _decision: &DecidedCheck) {}
 
     /// Rolls back the charges, permits and usage of an admission whose caller has withdrawn it. Returns at once.
     #[doc(hidden)]
-    fn withdraw(&self, _decided_at: Nanos, _decision: Decision) {}
+    fn withdraw(&self, _decided_at: Nanos, _decision: DecidedCheck) {}
 
     /// The attributes that blocks use. Forward-auth derives them in addition to those of the policy.
     fn block_attributes(&self) -> Option<Arc<[String]>> {
@@ -170,6 +164,17 @@ pub trait Limiter: Send + Sync + 'static {
         self.check(now, question)
     }
 
+    /// What the front ends call. The default converts the result of [`check_with`](Self::check_with).
+    #[doc(hidden)]
+    fn start_check(
+        &self,
+        now: Nanos,
+        question: &Question<'_>,
+        options: CheckOptions,
+    ) -> Result<Checking, CheckError> {
+        self.check_with(now, question, options).map(Into::into)
+    }
+
     /// Compiles an inline limit.
     ///
     /// # Errors
@@ -205,7 +210,7 @@ pub trait Limiter: Send + Sync + 'static {
 
     /// Rolls back the charges, permits and usage of an admission whose caller has withdrawn it. Returns at once.
     #[doc(hidden)]
-    fn withdraw(&self, _decided_at: Nanos, _decision: Decision) {}
+    fn withdraw(&self, _decided_at: Nanos, _decision: DecidedCheck) {}
 }
 
 // A supertrait would be simpler, but would break existing implementations of `Checker`.
@@ -229,6 +234,15 @@ impl<C: Checker> Limiter for C {
         options: CheckOptions,
     ) -> Result<Checked, CheckError> {
         Checker::check_with(self, now, question, options)
+    }
+
+    fn start_check(
+        &self,
+        now: Nanos,
+        question: &Question<'_>,
+        options: CheckOptions,
+    ) -> Result<Checking, CheckError> {
+        Checker::start_check(self, now, question, options)
     }
 
     fn inline_limit(&self, spec: LimitSpec) -> Result<Arc<Limit>, CheckError> {
@@ -261,7 +275,7 @@ impl<C: Checker> Limiter for C {
         Checker::policies(self)
     }
 
-    fn withdraw(&self, decided_at: Nanos, decision: Decision) {
+    fn withdraw(&self, decided_at: Nanos, decision: DecidedCheck) {
         Checker::withdraw(self, decided_at, decision);
     }
 }

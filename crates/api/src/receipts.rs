@@ -4,7 +4,7 @@
 //! `[A-Za-z0-9_-]` and needs no escaping.
 
 use tollgate_limit::{
-    Action, ActualCosts, Attributes, Cost, Decision, HashKey, Nanos, Receipt, ReceiptTerms,
+    Action, ActualCosts, Attributes, Cost, DecidedCheck, HashKey, Nanos, Receipt, ReceiptTerms,
 };
 use tollgate_wire::receipt::{self, Contents, NotAReceipt};
 
@@ -32,12 +32,12 @@ impl<'a> ReceiptSealer<'a> {
     }
 
     /// Passes the receipt of the whole charge to `write`.
-    pub(crate) fn id(self, decision: &Decision, write: impl FnMut(&str)) {
+    pub(crate) fn id(self, decision: &DecidedCheck, write: impl FnMut(&str)) {
         self.seal(decision, Contents::All, write);
     }
 
     /// Passes the receipt of the permits to `write`, if the check was admitted and took any.
-    pub(crate) fn permit_id(self, decision: &Decision, write: impl FnMut(&str)) {
+    pub(crate) fn permit_id(self, decision: &DecidedCheck, write: impl FnMut(&str)) {
         let mut limits = decision.limits.iter();
         let has_permits = limits.any(|one| one.limit.is_concurrency() && one.charged > Cost::ZERO);
         if has_permits && decision.is_allowed() {
@@ -45,8 +45,9 @@ impl<'a> ReceiptSealer<'a> {
         }
     }
 
-    fn seal(self, decision: &Decision, contents: Contents, mut write: impl FnMut(&str)) {
-        if receipt::seal(decision, contents, self.unix_seconds, self.key, &mut write).is_err() {
+    fn seal(self, decision: &DecidedCheck, contents: Contents, mut write: impl FnMut(&str)) {
+        if receipt::seal_check(decision, contents, self.unix_seconds, self.key, &mut write).is_err()
+        {
             debug_assert!(false, "a policy has fewer limits than a receipt holds");
             write(&decision.id.to_string());
         }

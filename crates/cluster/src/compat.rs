@@ -51,6 +51,12 @@ pub struct Combined {
 }
 
 impl Combiner {
+    /// Starts with no verdict for any limit.
+    #[must_use]
+    pub fn new(applied: &AppliedLimits) -> Self {
+        Self::for_limits(&Vec::from_iter(applied.iter().map(Into::into)))
+    }
+
     /// Records the verdicts of one group. `answers` are in the order of `limits`.
     pub fn record(
         &mut self,
@@ -72,14 +78,16 @@ impl Combiner {
     pub fn finish(self, mode: Mode, applied: &AppliedLimits) -> Combined {
         let is_refused = self.is_refused();
         let mut give_back = SmallVec::new();
-        let limits = self.into_decisions(mode, applied, |source, node, charge| match source {
+        let mut limits = applied.iter().map(Into::into).collect();
+        self.write_verdicts(mode, &mut limits, |source, limit, charge| match source {
             _ if !is_refused => {}
             ChargeSource::Store => give_back.push(Rollback::Owner(charge)),
             ChargeSource::Fallback => give_back.push(Rollback::Fallback(charge)),
-            ChargeSource::Peer => give_back.push(Rollback::Peer(node.clone(), charge)),
+            ChargeSource::Peer => give_back.push(Rollback::Peer(limit.node.clone(), charge)),
             // No `ChargeSite` converts to `Credit`.
             ChargeSource::Credit | ChargeSource::Nowhere => {}
         });
+        let limits = limits.into_iter().map(Into::into).collect();
         Combined { limits, give_back }
     }
 }

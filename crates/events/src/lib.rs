@@ -37,8 +37,8 @@ use serde_json::{Value, json};
 use tokio::sync::Notify;
 use tollgate_config::EventType;
 use tollgate_limit::{
-    Attributes, Cost, DecidedBy, Decision, KeyHash, Limit, LimitDecision, MeteredCheck, NodeId,
-    Policies, Policy, Usage, UsageItem,
+    Attributes, Cost, DecidedCheck, Decider, KeyHash, Limit, LimitCheck, MeteredCheck, Policies,
+    Policy, Usage, UsageItem,
 };
 use tollgate_node::{Clock as _, CorrectionObserver, TokioClock};
 
@@ -171,8 +171,8 @@ impl Events {
     pub fn observe(
         &self,
         check: &MeteredCheck<'_, '_>,
-        decision: &mut Decision,
-        confirm: impl Fn(&LimitDecision),
+        decision: &mut DecidedCheck,
+        confirm: impl Fn(&LimitCheck),
     ) {
         let is_admitted = decision.is_allowed();
         let unix_ms = check.unix.ceil_millis();
@@ -182,7 +182,7 @@ impl Events {
             .iter_mut()
             .filter(|decided| is_admitted || decided.refuses())
         {
-            if decided.decided_by == DecidedBy::Cached && decided.verdict.is_allowed() {
+            if decided.decider == Decider::Credit {
                 if self.notices.needs_confirmation(unix_ms, decided) {
                     confirm(decided);
                 }
@@ -199,7 +199,7 @@ impl Events {
             if decided.limit.is_metered() && self.has_sink() {
                 let usage = check.usage_of(decided);
                 if self.record(check, &decided.limit, &usage, is_admitted) {
-                    decided.attach_usage(usage);
+                    decided.usage = Some(usage);
                 }
             }
         }
@@ -216,8 +216,7 @@ impl Events {
         &self,
         check: &MeteredCheck<'_, '_>,
         policy: &Policy,
-        decision: &mut Decision,
-        node: &NodeId,
+        decision: &mut DecidedCheck,
     ) {
         for limit in policy
             .limits()
@@ -230,11 +229,11 @@ impl Events {
                 .all(|decided| decided.limit.name() != limit.name())
                 && decision.is_allowed()
                 && limit.rule_of(check.attributes).is_none()
-                && let Some(applied) = check.apply_metered(policy, limit)
+                && let Some(selection) = check.apply_metered(policy, limit)
             {
-                let usage = check.usage_of_applied(&applied, false);
+                let usage = check.usage_of_selected(limit, selection, false);
                 if self.record(check, limit, &usage, true) {
-                    decision.attach_unlisted_usage(&applied, usage, node.clone());
+                    decision.unlimited_usage.push(UsageItem::new(limit, usage));
                 }
             }
         }
@@ -270,7 +269,7 @@ impl Events {
         &self,
         unix_ms: u64,
         attributes: &Attributes<'_>,
-        decided: &LimitDecision,
+        decided: &LimitCheck,
         used: u64,
     ) {
         self.notices.find(unix_ms, decided, used, |notice| {
@@ -290,7 +289,7 @@ impl Events {
     }
 
     /// Takes back the usage of a check whose caller never got the response.
-    pub fn abandon(&self, decision: &Decision) {
+    pub fn abandon(&self, decision: &DecidedCheck) {
         for item in UsageItem::all_of(decision) {
             self.correct(&item.limit, &item.usage, Cost::ZERO);
         }

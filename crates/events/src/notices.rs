@@ -4,7 +4,7 @@ use std::{array, collections::HashMap, time::Duration};
 
 use parking_lot::Mutex;
 use tollgate_config::EventType;
-use tollgate_limit::{DecidedBy, KeyHash, LimitDecision, Nanos, Outcome, Reason, Rule, Share};
+use tollgate_limit::{Decider, KeyHash, LimitCheck, Nanos, Outcome, Reason, Rule, Share};
 
 use super::{
     SHARDS,
@@ -78,7 +78,7 @@ impl Notices {
     pub(super) fn find(
         &self,
         unix_ms: u64,
-        decided: &LimitDecision,
+        decided: &LimitCheck,
         used: u64,
         publish: impl Fn(Notice) -> Queued,
     ) {
@@ -91,7 +91,11 @@ impl Notices {
         // A ban reports the whole limit as used, and a fallback does not know the key's count.
         if decided.verdict.outcome == Outcome::Refuse(Reason::Banned) {
             shard.lock().ban(unix_ms, decided, publish);
-        } else if size > 0 && !matches!(decided.decided_by, DecidedBy::Fallback | DecidedBy::Switch)
+        } else if size > 0
+            && !matches!(
+                decided.decider,
+                Decider::Fallback | Decider::KillSwitch | Decider::Override
+            )
         {
             // With costs above 1, a key can be cut off below any threshold. A cost that never fits says nothing.
             let is_cut_off = !matches!(
@@ -108,7 +112,7 @@ impl Notices {
     }
 
     /// Whether an estimate reaches an unreported threshold, and no reading of the owner's counter is due yet.
-    pub(super) fn needs_confirmation(&self, unix_ms: u64, estimate: &LimitDecision) -> bool {
+    pub(super) fn needs_confirmation(&self, unix_ms: u64, estimate: &LimitCheck) -> bool {
         let key = estimate.key;
         let size = estimate.rule.capacity();
         let shares = estimate.limit.notify_at().iter().copied();
@@ -134,7 +138,7 @@ impl Reported {
     fn threshold(
         &mut self,
         unix_ms: u64,
-        decided: &LimitDecision,
+        decided: &LimitCheck,
         used: u64,
         share: Share,
         publish: impl Fn(Notice) -> Queued,
@@ -175,7 +179,7 @@ impl Reported {
         }
     }
 
-    fn ban(&mut self, unix_ms: u64, decided: &LimitDecision, publish: impl Fn(Notice) -> Queued) {
+    fn ban(&mut self, unix_ms: u64, decided: &LimitCheck, publish: impl Fn(Notice) -> Queued) {
         let subject = (decided.key, Topic::Ban);
         let dropped = (decided.key, Topic::DroppedBan);
         let until = unix_ms + decided.verdict.more_after.ceil_millis();

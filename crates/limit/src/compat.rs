@@ -1,7 +1,10 @@
-//! The former names of released items. Each one leads to the item under its current name.
+//! Released items that the program does not use: wrappers, and former names that lead to the current ones.
 //!
 //! An enum is re-exported, because its variants cannot be imported through a type alias.
 
+mod check;
+
+pub use self::check::{AppliedLimit, AppliedLimits, Checked, Decision, FixedVerdict, LimitDecision};
 use crate::*;
 
 /// The former name of [`WriterId`].
@@ -93,6 +96,31 @@ impl SlotSet {
 }
 
 impl Store {
+    /// Decides all limits of one check atomically, and appends one verdict for each ask, in order.
+    ///
+    /// If an enforced limit refuses, nothing is charged, and the other verdicts report the usage without this check. A
+    /// shadow (unenforced) limit that refuses skips only its own charge. The costs of asks for the same counter add up.
+    /// Allocates only for checks of more than four limits.
+    pub fn decide_all(&self, now: Nanos, asks: &[Ask], mode: Mode, out: &mut impl Extend<Verdict>) {
+        self.decide_group(now, asks, &[], mode, Slots::Any, out);
+    }
+
+    /// Like [`decide`](Self::decide), but does nothing and returns `None` if the slot is closed.
+    pub fn decide_if_open(&self, now: Nanos, ask: &Ask, mode: Mode) -> Option<Verdict> {
+        self.decide_one(now, ask, None, mode, Slots::Open)
+    }
+
+    /// Like [`decide_all`](Self::decide_all), but does nothing and returns false if the slot of any ask is closed.
+    pub fn decide_all_if_open(
+        &self,
+        now: Nanos,
+        asks: &[Ask],
+        mode: Mode,
+        out: &mut impl Extend<Verdict>,
+    ) -> bool {
+        self.decide_group(now, asks, &[], mode, Slots::Open, out)
+    }
+
     /// The former name of [`Self::adjust`].
     #[deprecated(since = "0.3.0", note = "renamed to `adjust`")]
     pub fn amend(&self, now: Nanos, ask: &Ask, change: Change) -> bool {

@@ -8,13 +8,12 @@
 use smallvec::SmallVec;
 
 use crate::{
-    decision::Decision,
+    check::{DecidedCheck, Decider, LimitCheck},
     key::KeyHash,
-    policy::AppliedLimit,
     question::CheckOptions,
     rule::{Algorithm, LeakyBucket},
     units::{Cost, Nanos},
-    verdict::{DecidedBy, Outcome, Reason},
+    verdict::{Outcome, Reason},
 };
 
 /// The queues that [`apply`](Self::apply) has shortened for one check, for [`restore`](Self::restore) to put back.
@@ -30,8 +29,9 @@ struct ShortenedQueue {
 impl DelayCap {
     /// Shortens the queue of each enforced leaky bucket to the units that drain within the options' `max_delay`. With
     /// [`CheckOptions::yields`], the check also leaves the queue's last place to other callers.
+    #[doc(hidden)]
     #[must_use]
-    pub fn apply(limits: &mut [AppliedLimit], options: CheckOptions) -> Self {
+    pub fn shorten(limits: &mut [LimitCheck], options: CheckOptions) -> Self {
         let mut shortened = SmallVec::new();
         for limit in limits.iter_mut().filter(|it| it.rule.is_enforced()) {
             let Algorithm::LeakyBucket(bucket) = limit.rule.algorithm else {
@@ -52,7 +52,8 @@ impl DelayCap {
     }
 
     /// Makes the decision describe the configured queues. A turn that is too late is refused as `queue_full`.
-    pub fn restore(&self, decision: &mut Decision) {
+    #[doc(hidden)]
+    pub fn restore_in(&self, decision: &mut DecidedCheck) {
         for limit in &mut decision.limits {
             let Some(queue) = self.0.iter().find(|queue| queue.key == limit.key) else {
                 continue;
@@ -64,7 +65,7 @@ impl DelayCap {
             }
             // If the key's owner was unreachable, a fallback on this node may have decided with only a fraction of the
             // queue. Its `remaining` then stays.
-            if verdict.is_allowed() && limit.decided_by != DecidedBy::Fallback {
+            if verdict.is_allowed() && limit.decider != Decider::Fallback {
                 verdict.remaining = limit.rule.open_capacity().saturating_sub(verdict.used);
             }
         }

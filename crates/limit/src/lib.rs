@@ -29,12 +29,13 @@
 
 mod algorithm;
 mod calendar;
+mod check;
 mod compat;
 mod counter;
-mod decided_usage;
-mod decision;
 mod delay_cap;
 mod direct_counter;
+mod header_rules;
+mod ids;
 mod key;
 mod policy;
 mod question;
@@ -50,18 +51,18 @@ mod verdict;
 
 pub use self::{
     calendar::{CalendarUnit, PeriodStart, Zone},
-    decision::{CheckId, Decision, LimitDecision, NodeId},
+    compat::{AppliedLimit, AppliedLimits, Decision, FixedVerdict, LimitDecision},
     delay_cap::DelayCap,
     direct_counter::{CounterOperation, CounterState, DirectCounter, KeySpace},
+    ids::{CheckId, NodeId},
     key::{HashKey, KeyHash, KeyHasher, SLOT_COUNT, SlotId},
     policy::{
-        AppliedLimit, AppliedLimits, CallKind, CheckError, CounterSelection, DEFAULT_POLICY,
-        DEFAULT_SLICES, Limit, LimitDescription, MAX_LIMITS_PER_POLICY, MatchReport, MiscasedTier,
-        Mismatch, MismatchCause, Pattern, Policies, Policy, PolicyError, RecentAddresses,
-        SkipCause, Tally,
+        CallKind, CheckError, CounterSelection, DEFAULT_POLICY, DEFAULT_SLICES, Limit,
+        LimitDescription, MAX_LIMITS_PER_POLICY, MatchReport, MiscasedTier, Mismatch,
+        MismatchCause, Pattern, Policies, Policy, PolicyError, RecentAddresses, SkipCause, Tally,
         overrides::{
-            FixedVerdict, MAX_OVERRIDES, Override, OverrideAttribute, OverrideChange,
-            OverrideError, OverrideId, OverrideIndex, OverrideSpec,
+            MAX_OVERRIDES, Override, OverrideAttribute, OverrideChange, OverrideError, OverrideId,
+            OverrideIndex, OverrideSpec,
         },
         parse_network, route_parameters,
         spec::{
@@ -96,10 +97,11 @@ pub use self::{
 
 #[doc(hidden)]
 pub use self::{
-    decision::RefusalCause,
-    policy::{FairShare, MeteredCheck, Usage, share::Share},
+    check::{Checking, DecidedCheck, Decider, LimitCheck, Overridden, RefusalCause},
+    header_rules::{MAX_HEADER_INTEGER, header_window},
+    policy::{FairShare, MeteredCheck, Usage, cost_terms::MissingCost, share::Share},
     receipt::{MAX_RECEIPT_TTL, ReceiptTerms, UsageItem},
-    store::{MAX_PAUSE, PauseError},
+    store::{MAX_PAUSE, PauseError, Slots},
     tenant::{Tenant, TenantShare, Tenants, UseCorrection},
 };
 

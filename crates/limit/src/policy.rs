@@ -27,8 +27,6 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use smallvec::SmallVec;
-
 use self::address_sample::AddressSampler;
 pub(crate) use self::limit::period_at;
 pub use self::{
@@ -43,51 +41,10 @@ pub use self::{
     validation::{DEFAULT_POLICY, DEFAULT_SLICES, MAX_LIMITS_PER_POLICY, PolicyError},
 };
 use crate::{
-    key::{HashKey, KeyHash, KeyHasher},
+    key::{HashKey, KeyHasher},
     policy::{spec::SpecError, validation::validate_new_limit},
     request::{AttributeError, AttributeRules, Attributes},
-    rule::Rule,
-    store::Ask,
-    units::Cost,
 };
-
-/// A limit that applies to a check, and the key of its counter.
-#[derive(Clone, Debug)]
-pub struct AppliedLimit {
-    /// The limit.
-    pub limit: Arc<Limit>,
-    /// The counter's key.
-    pub key: KeyHash,
-    /// The algorithm and its numbers for this check, which may depend on an attribute such as `plan`.
-    pub rule: Rule,
-    /// What the check costs on this limit.
-    pub cost: Cost,
-}
-
-impl AppliedLimit {
-    const fn new(limit: Arc<Limit>, selection: CounterSelection) -> Self {
-        let CounterSelection { key, rule, cost } = selection;
-        Self {
-            limit,
-            key,
-            rule,
-            cost,
-        }
-    }
-
-    /// The request to send to the key's owner, the node that holds its counter.
-    #[must_use]
-    pub const fn ask(&self) -> Ask {
-        Ask {
-            key: self.key,
-            rule: self.rule,
-            cost: self.cost,
-        }
-    }
-}
-
-/// The limits that apply to one check.
-pub type AppliedLimits = SmallVec<[AppliedLimit; 2]>;
 
 /// A named group of limits that are checked together.
 #[derive(Debug, Default)]

@@ -12,13 +12,14 @@ use thiserror::Error;
 
 pub use self::usage_item::UsageItem;
 use crate::{
-    decision::{CheckId, Decision, LimitDecision, NodeId},
+    check::{DecidedCheck, Decider, LimitCheck},
+    ids::{CheckId, NodeId},
     key::KeyHash,
     policy::spec::{CostSource, Counted},
     rule::{Algorithm, Rule},
     tenant::Tenant,
     units::{Cost, Nanos},
-    verdict::{DecidedBy, Verdict},
+    verdict::Verdict,
 };
 
 /// The longest that a receipt is valid.
@@ -55,20 +56,17 @@ impl ChargedAt {
     /// `None` if no counter was involved, or if the limit has charged nothing and expects no cost later.
     #[doc(hidden)]
     #[inline]
-    pub fn of(decision: &LimitDecision) -> Option<Self> {
+    pub fn of(decision: &LimitCheck) -> Option<Self> {
         if decision.charged == Cost::ZERO && !decision.awaits_cost() {
             return None;
         }
-        match decision.decided_by {
-            DecidedBy::Owner => Some(Self::Owner),
+        match decision.decider {
+            Decider::Owner | Decider::Credit => Some(Self::Owner),
             // Nothing is charged yet: the client will settle the cost later, and that goes to the owner.
-            DecidedBy::Standby | DecidedBy::Fallback if decision.awaits_cost() => Some(Self::Owner),
-            DecidedBy::Standby => Some(Self::Standby),
-            DecidedBy::Fallback => Some(Self::Local),
-            // An admission on credit.
-            DecidedBy::Cached if decision.verdict.is_allowed() => Some(Self::Owner),
-            // Neither a cached refusal nor the kill switch charges a counter.
-            DecidedBy::Cached | DecidedBy::Switch => None,
+            Decider::Standby | Decider::Fallback if decision.awaits_cost() => Some(Self::Owner),
+            Decider::Standby => Some(Self::Standby),
+            Decider::Fallback => Some(Self::Local),
+            Decider::NegativeCache | Decider::KillSwitch | Decider::Override => None,
         }
     }
 }
@@ -90,7 +88,7 @@ pub struct ReceiptItem {
 
 impl ReceiptItem {
     /// `None` if the limit has charged nothing, and expects no cost later.
-    fn of(decision: &LimitDecision) -> Option<Self> {
+    fn of(decision: &LimitCheck) -> Option<Self> {
         let at = ChargedAt::of(decision)?;
         Some(Self {
             limit: decision.limit.name().to_owned(),
@@ -130,8 +128,9 @@ pub struct Receipt {
 
 impl Receipt {
     /// The receipt for a decision made at Unix second `made`.
+    #[doc(hidden)]
     #[must_use]
-    pub fn of(decision: &Decision, made: u64) -> Self {
+    pub fn of_check(decision: &DecidedCheck, made: u64) -> Self {
         let items = decision.limits.iter().filter_map(ReceiptItem::of);
         Self {
             id: decision.id,
@@ -167,7 +166,7 @@ pub struct ReceiptTerms {
 impl ReceiptTerms {
     /// The terms as they are after sealing and opening the receipt.
     #[must_use]
-    pub fn with_usage(decision: &Decision) -> Self {
+    pub fn with_usage(decision: &DecidedCheck) -> Self {
         Self {
             usage: UsageItem::all_of(decision).collect(),
             ..Self::of(decision)
@@ -176,15 +175,15 @@ impl ReceiptTerms {
 
     #[inline]
     #[must_use]
-    pub fn of(decision: &Decision) -> Self {
+    pub fn of(decision: &DecidedCheck) -> Self {
         let mut terms = Self::default();
         for limit in decision
             .limits
             .iter()
             .filter(|limit| ChargedAt::of(limit).is_some())
         {
-            terms.ttl = terms.ttl.or_else(|| limit.limit.receipt_ttl());
-            if let Some(tenant) = limit.limit.tenant() {
+            terms.ttl = terms.ttl.or(limit.receipt_ttl);
+            if let Some(tenant) = limit.tenant {
                 terms.tenants.push((limit.key, tenant));
             }
         }
@@ -310,7 +309,7 @@ pub enum ActionError {
 mod tests {
     use super::{Charge, ChargedAt, Receipt, ReceiptItem};
     use crate::{
-        decision::CheckId,
+        ids::CheckId,
         key::KeyHash,
         policy::spec::{CostSource, Counted},
         rule::{Algorithm, Rule, TokenBucket},

@@ -59,6 +59,7 @@ pub use self::{
     adjust::Change,
     atomic_check::Ask,
     compaction::ClusterState,
+    open_slots::Slots,
     pause::{MAX_PAUSE, PauseError},
     replication::urgency::{MIN_REPLICATED_WINDOW, SEND_AFTER},
 };

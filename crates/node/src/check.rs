@@ -3,9 +3,9 @@
 //! The [`Checker`] gives the check an id and a deadline, has the [`Pipeline`] decide it, and records the result for the
 //! hot-key report and for tracing. Say that a client's check falls under two limits, one per user and one per address:
 //!
-//! 1. `select` turns the client's [`Question`] into two [`AppliedLimit`]s, each with a key, a rule and a cost.
+//! 1. `select` turns the client's [`Question`] into two [`LimitCheck`]s, each with a key, a rule and a cost.
 //! 2. `start` passes them to the pipeline, which has each decided by the node that owns its key.
-//! 3. The two verdicts make up one [`Decision`]. The caller gets it as [`Checked`]: at once, or as a future.
+//! 3. The two verdicts make up one [`DecidedCheck`]. The caller gets it as [`Checking`]: at once, or as a future.
 //!
 //! There are two other ways in. `check_direct` serves Envoy and Redis clients, which name one counter and so need no
 //! selection. `claim` runs this node's own checks, which keep a client from getting the same refund twice.
@@ -26,21 +26,16 @@ mod selection;
 #[cfg(test)]
 mod tests;
 
-use std::{
-    fmt,
-    future::Future,
-    pin::Pin,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering},
 };
 
 use arc_swap::ArcSwap;
 use tollgate_cluster::SwitchBoard;
 use tollgate_limit::{
-    AppliedLimit, AppliedLimits, CheckError, CheckId, CheckOptions, Cost, Decision, DelayCap,
-    DirectCounter, Enforcement, Mode, Nanos, Policies, Question,
+    CheckError, CheckId, CheckOptions, Checking, Cost, DecidedCheck, DelayCap, DirectCounter,
+    Enforcement, LimitCheck, Mode, Nanos, Policies, Question,
 };
 use tollgate_wire::identity::BootId;
 
@@ -64,45 +59,6 @@ use crate::{
     },
 };
 
-/// The result of starting a check.
-pub enum Checked {
-    /// The check was decided at once.
-    Now(Decision),
-    /// The check waits for another node. The future completes within the check's deadline.
-    Later(Pin<Box<dyn Future<Output = Decision> + Send>>),
-}
-
-impl fmt::Debug for Checked {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Now(decision) => f.debug_tuple("Now").field(decision).finish(),
-            Self::Later(_) => f.write_str("Later"),
-        }
-    }
-}
-
-impl Checked {
-    /// Waits for the decision, if necessary.
-    pub async fn decision(self) -> Decision {
-        match self {
-            Self::Now(decision) => decision,
-            Self::Later(decision) => decision.await,
-        }
-    }
-
-    /// Changes or inspects the decision as soon as it exists.
-    fn on_decision(self, visit: impl FnOnce(&mut Decision) + Send + 'static) -> Self {
-        let visited = |mut decision| {
-            visit(&mut decision);
-            decision
-        };
-        match self {
-            Self::Now(decision) => Self::Now(visited(decision)),
-            Self::Later(decision) => Self::Later(Box::pin(async { visited(decision.await) })),
-        }
-    }
-}
-
 #[derive(Debug)]
 pub(crate) struct Checker {
     pub(crate) pipeline: Arc<Pipeline>,
@@ -123,7 +79,7 @@ pub(crate) struct Checker {
 
 /// A check of one [`DirectCounter`] that no longer borrows the counter's name.
 pub(crate) struct DirectCheck {
-    pub(crate) applied: AppliedLimit,
+    pub(crate) applied: LimitCheck,
     id: CheckId,
     sample: Option<Box<Sample>>,
 }
@@ -174,16 +130,14 @@ impl Checker {
     }
 
     /// Decides a client's check of the limits that [`select`](Self::select) found.
-    ///
-    /// The limits may be moved out of `applied`, so the caller must not read it afterwards.
     #[inline]
     pub(crate) fn start(
         self: &Arc<Self>,
         now: Nanos,
         question: &Question<'_>,
-        applied: &mut AppliedLimits,
+        mut applied: Vec<LimitCheck>,
         options: CheckOptions,
-    ) -> Checked {
+    ) -> Checking {
         let span = question
             .trace
             .and_then(|trace| self.spans.begin(trace, now));
@@ -192,17 +146,17 @@ impl Checker {
             may_use_credit: !options.is_reservation && options.max_delay.is_none(),
             ..self.new_params(now, mode_of(question, options), Purpose::Client)
         };
-        let sample = (self.traffic.hot).sample(params.id.number, question, applied);
-        let is_shared = |applied: &AppliedLimit| applied.limit.fair_share().is_some();
+        let sample = (self.traffic.hot).sample(params.id.number, question, &applied);
+        let is_shared = |applied: &LimitCheck| applied.limit.fair_share().is_some();
         if options.receipt_ttl.is_some() || applied.iter().any(is_shared) {
             let attributes = question.subject.attributes();
-            self.set_terms(attributes, options.receipt_ttl, applied);
+            self.set_terms(attributes, options.receipt_ttl, &mut applied);
             if sample.is_some() {
-                self.traffic.tenant_names.record(now, attributes, applied);
+                self.traffic.tenant_names.record(now, attributes, &applied);
             }
         }
         let observers = Observers { sample, span };
-        if charges_zero(params.mode, applied) || options.max_delay.is_some() {
+        if charges_zero(params.mode, &applied) || options.max_delay.is_some() {
             return self
                 .run_with_zero_cost_or_max_delay(question, options, params, applied, observers);
         }
@@ -215,22 +169,22 @@ impl Checker {
         question: &Question<'_>,
         options: CheckOptions,
         params: CheckParams,
-        applied: &mut AppliedLimits,
+        mut applied: Vec<LimitCheck>,
         observers: Observers,
-    ) -> Checked {
+    ) -> Checking {
         // A reservation charges an estimate, which the client corrects later. Even a full counter admits an estimate of
         // zero, so such a limit must first show that it has room for one unit.
-        let charges_zero = charges_zero(params.mode, applied);
+        let charges_zero = charges_zero(params.mode, &applied);
         let must_have_room = match charges_zero && options.is_reservation {
-            true => reservation::zero_estimates(question, applied),
-            false => AppliedLimits::new(),
+            true => reservation::zero_estimates(question, &applied),
+            false => Vec::new(),
         };
         // The client accepts a delay of at most `max_delay`, so shorten the queue of each leaky bucket for this check.
-        let delay_cap = DelayCap::apply(applied, options);
+        let delay_cap = DelayCap::shorten(&mut applied, options);
         let checked = self.run_if_room(must_have_room, params, applied, observers);
         checked.on_decision(move |decision| {
             // The decision shows the configured queue.
-            delay_cap.restore(decision);
+            delay_cap.restore_in(decision);
             // The client can still report the actual cost of a limit that was charged zero.
             if charges_zero {
                 decision.mark_costs_pending();
@@ -245,22 +199,21 @@ impl Checker {
         self: &Arc<Self>,
         now: Nanos,
         question: &Question<'_>,
-    ) -> Result<Checked, CheckError> {
-        let mut applied = AppliedLimits::new();
-        self.select(now, question, Intent::Check, &mut applied)?;
+    ) -> Result<Checking, CheckError> {
+        let mut applied = self.select(now, question, Intent::Check)?;
         let params = self.new_params(now, Mode::Consume, Purpose::Claim);
         // Under either switch, a second use of a receipt would otherwise be admitted.
         for claim in &mut applied {
             claim.rule.enforcement = Enforcement::Enforced;
         }
-        Ok(self.pipeline.run(params, &mut applied))
+        Ok(self.pipeline.run(params, applied))
     }
 
     /// Assigns the id and hot-key sample of a check on a counter that Envoy or `CL.THROTTLE` addresses directly.
     pub(crate) fn prepare_direct(
         &self,
         counter: &DirectCounter<'_>,
-        applied: AppliedLimit,
+        applied: LimitCheck,
     ) -> DirectCheck {
         let id = self.next_id();
         let sample = self.traffic.hot.sample_direct(id.number, counter, &applied);
@@ -277,7 +230,7 @@ impl Checker {
         now: Nanos,
         deadline: Nanos,
         check: DirectCheck,
-    ) -> Checked {
+    ) -> Checking {
         let params = CheckParams {
             id: check.id,
             now,
@@ -293,13 +246,11 @@ impl Checker {
             may_use_credit: false,
             trace: None,
         };
-        let mut applied = AppliedLimits::new();
-        applied.push(check.applied);
         let observers = Observers {
             sample: check.sample,
             span: None,
         };
-        self.run(params, &mut applied, observers)
+        self.run(params, vec![check.applied], observers)
     }
 
     #[inline]
@@ -324,7 +275,7 @@ impl Checker {
         }
     }
 
-    fn notify(&self, observers: Observers, decision: &Decision) {
+    fn notify(&self, observers: Observers, decision: &DecidedCheck) {
         if let Some(sample) = observers.sample {
             self.traffic.hot.record(self.clock.now(), *sample, decision);
         }
@@ -337,7 +288,7 @@ impl Checker {
 /// Whether the check is in charging mode and one of its limits has a cost of zero. A limit can take its cost from an
 /// attribute, such as `tokens`, so this is possible whatever the check's own cost.
 #[inline]
-fn charges_zero(mode: Mode, applied: &[AppliedLimit]) -> bool {
+fn charges_zero(mode: Mode, applied: &[LimitCheck]) -> bool {
     mode == Mode::Consume && applied.iter().any(|it| it.cost == Cost::ZERO)
 }
 

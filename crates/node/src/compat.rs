@@ -1,4 +1,4 @@
-//! The released ways to start a node, which convert to a `NodeSetup`, and the former names of public items.
+//! The released ways to start a node and a check, and the former names of public items.
 //!
 //! An enum is re-exported, because its variants cannot be imported through a type alias.
 
@@ -6,7 +6,9 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::runtime::Handle;
 use tollgate_cluster::Zone;
-use tollgate_limit::{NodeId, Policies};
+use tollgate_limit::{
+    CheckError, CheckOptions, Checked, Nanos, NodeId, Policies, Question,
+};
 
 use crate::{
     Node, NodeConfig, NodeSetup, Persistence, StartError, Surroundings, View,
@@ -25,6 +27,31 @@ pub struct NodeOptions {
 }
 
 impl Node {
+    /// Decides a check. `now` comes from [`Node::now`], and one reading may serve a whole batch.
+    ///
+    /// # Errors
+    /// [`CheckError`] if the request is invalid; nothing was counted.
+    pub fn check(
+        self: &Arc<Self>,
+        now: Nanos,
+        question: &Question<'_>,
+    ) -> Result<Checked, CheckError> {
+        self.check_with(now, question, CheckOptions::default())
+    }
+
+    /// As [`check`](Self::check), with options.
+    ///
+    /// # Errors
+    /// [`CheckError`] if the request is invalid; nothing was counted.
+    pub fn check_with(
+        self: &Arc<Self>,
+        now: Nanos,
+        question: &Question<'_>,
+        options: CheckOptions,
+    ) -> Result<Checked, CheckError> {
+        self.start_check(now, question, options).map(Into::into)
+    }
+
     /// Starts a node on the current runtime.
     ///
     /// # Errors

@@ -20,13 +20,13 @@ use std::{
 use futures_util::future::{BoxFuture, join_all};
 use tollgate_cluster::{Adjustment, AdjustmentEnvelope};
 use tollgate_limit::{
-    AppliedLimit, Ask, Change, Cost, CounterOperation, CounterState, Decision, HashKey, KeyHash,
-    KeySpace, Limit, Nanos, SpecError, Verdict,
+    Ask, Change, Checking, Cost, CounterOperation, CounterSelection, CounterState, DecidedCheck,
+    HashKey, KeyHash, KeySpace, Limit, LimitCheck, Nanos, SpecError, Verdict,
 };
 
 use crate::{
     adjustments::Adjuster,
-    check::{Checked, Checker, DirectCheck, empty_verdict},
+    check::{Checker, DirectCheck, empty_verdict},
     clock::Clock as _,
     config::NodeConfig,
     routes::Target,
@@ -120,12 +120,16 @@ impl DirectCounters {
 
     fn prepare(&self, index: usize, operation: &CounterOperation<'_>) -> Operation {
         let counter = &operation.counter;
-        let applied = AppliedLimit {
-            limit: Arc::clone(self.limit(counter.space())),
+        let selection = CounterSelection {
             key: counter.key(&self.hash_key),
             rule: counter.rule(),
             cost: operation.cost,
         };
+        let applied = LimitCheck::new(
+            self.limit(counter.space()),
+            selection,
+            &self.adjuster.local.node,
+        );
         Operation {
             index,
             check: self.checker.prepare_direct(counter, applied),
@@ -159,11 +163,11 @@ impl DirectCounters {
             self.forget_inexact_refusal(&ask);
         }
         let decision = match self.checker.check_direct(now, deadline, check) {
-            Checked::Now(decision) => {
+            Checking::Now(decision) => {
                 let state = self.state_of(now, &ask, &decision);
                 return Started::Finished(Finished { index, state });
             }
-            Checked::Later(decision) => decision,
+            Checking::Later(decision) => decision,
         };
         let this = Arc::clone(self);
         let finished = Box::pin(async move {
@@ -280,12 +284,12 @@ impl DirectCounters {
     }
 
     /// The counter's state according to a check's decision. A decision that lists no limit reads as an unused counter.
-    fn state_of(&self, now: Nanos, ask: &Ask, decision: &Decision) -> CounterState {
+    fn state_of(&self, now: Nanos, ask: &Ask, decision: &DecidedCheck) -> CounterState {
         let Some(limit) = decision.limits.first() else {
             return CounterState::new(ask, &empty_verdict(&ask.rule), self.unix_time(now));
         };
         let mut state = CounterState::new(ask, &limit.verdict, self.unix_time(now));
-        state.decided_by = limit.decided_by;
+        state.decided_by = limit.decider.reported();
         state.degraded = limit.degraded;
         state
     }

@@ -27,8 +27,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use smallvec::SmallVec;
 use tollgate_cluster::{Adjustment, LastAnswers, Substitute, sabotage::NodeMutant, substitute_for};
 use tollgate_limit::{
-    AppliedLimit, Ask, Change, CounterKind, Fallback, KeyHash, Mode, Nanos, Rule, Series, SlotSet,
-    Store, StoreConfig, Verdict,
+    Ask, Change, CounterKind, Fallback, KeyHash, LimitCheck, Mode, Nanos, Rule, Series, SlotSet,
+    Slots, Store, StoreConfig, Verdict,
 };
 use tollgate_wire::identity::BootId;
 
@@ -154,7 +154,7 @@ impl FallbackCounters {
     ///
     /// In a minority, or while all nodes are stopping, this node falls back even for keys that it has in its main
     /// store. The caller then passes the count from that store, before it calls [`decide`](Self::decide).
-    pub(crate) fn start_from(&self, now: Nanos, applied: &AppliedLimit, used: u64, members: usize) {
+    pub(crate) fn start_from(&self, now: Nanos, applied: &LimitCheck, used: u64, members: usize) {
         let fallback = applied.limit.fallback();
         // Only `LocalFull` and `LocalFair` give `Decide`, with the rule of their counter.
         if let Substitute::Decide(rule) = substitute_for(&applied.rule, fallback, members) {
@@ -200,7 +200,7 @@ impl FallbackCounters {
     pub(crate) fn decide(
         &self,
         now: Nanos,
-        limits: &[&AppliedLimit],
+        limits: &[&LimitCheck],
         mode: Mode,
         members: usize,
     ) -> FallbackVerdicts {
@@ -223,7 +223,7 @@ impl FallbackCounters {
         if !asks.is_empty() {
             self.in_use.store(true, Ordering::Relaxed);
             self.counters
-                .decide_all(now, &asks, mode, &mut local_verdicts);
+                .decide_group(now, &asks, &[], mode, Slots::Any, &mut local_verdicts);
         }
         let mut decided = asks.iter().zip(&local_verdicts);
         if decided.any(|(ask, verdict)| ask.rule.is_enforced() && !verdict.is_allowed()) {
@@ -258,7 +258,7 @@ impl FallbackCounters {
     fn prepare_counters(
         &self,
         now: Nanos,
-        limits: &[&AppliedLimit],
+        limits: &[&LimitCheck],
         substitutes: &[Substitute],
     ) -> SmallVec<[Ask; 2]> {
         let mut asks = SmallVec::new();
@@ -282,7 +282,7 @@ pub(crate) struct FallbackVerdicts {
 }
 
 /// The key and cost of a check's limit, under the rule of its counter.
-fn with_rule(applied: &AppliedLimit, rule: Rule) -> Ask {
+fn with_rule(applied: &LimitCheck, rule: Rule) -> Ask {
     let Ask { key, cost, .. } = applied.ask();
     Ask { key, rule, cost }
 }

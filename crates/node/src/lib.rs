@@ -57,9 +57,11 @@ mod view;
 
 #[doc(hidden)]
 pub use self::task::spawn_boxed;
+pub use tollgate_limit::Checked;
+
 pub use self::{
     adjustments::{CorrectionObserver, CounterReading, CounterUnreachable},
-    check::{Checked, TimeoutAdvice},
+    check::TimeoutAdvice,
     clock::{Clock, TokioClock},
     compat::{Did, NodeOptions},
     config::{Clients, ControlHost, InlineLimits, NodeConfig, Seed, Surroundings, Timeouts},

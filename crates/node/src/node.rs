@@ -32,9 +32,9 @@ use std::{
 
 use tokio::sync::{Mutex, Semaphore, mpsc, watch};
 use tollgate_limit::{
-    Action, ActionError, AmendedLimit, AppliedLimits, Ask, CheckError, CheckOptions, Cost,
-    CounterOperation, Decision, KeyHash, KeySpace, Limit, LimitSpec, Mode, Nanos, PauseError,
-    Policies, Question, Receipt, ReceiptTerms, Rule, SlotId, Tally,
+    Action, ActionError, AmendedLimit, Ask, CheckError, CheckOptions, Checking, Cost,
+    CounterOperation, DecidedCheck, KeyHash, KeySpace, Limit, LimitCheck, LimitSpec, Mode, Nanos,
+    PauseError, Policies, Question, Receipt, ReceiptTerms, Rule, SlotId, Tally,
 };
 use tollgate_wire::{identity::Phase, peer::Hello};
 
@@ -46,7 +46,7 @@ pub use self::{
 };
 use crate::{
     adjustments::{Actions, Adjuster, CounterReading, CounterUnreachable, count_refusals},
-    check::{Checked, Checker, Intent, mode_of},
+    check::{Checker, Intent, mode_of},
     clock::{Clock as _, TokioClock},
     config::{InlineLimits, NodeConfig},
     credentials::Credentials,
@@ -108,36 +108,21 @@ pub struct Node {
 
 /// Checks, and other operations on counters.
 impl Node {
-    /// Decides a check. `now` comes from [`Node::now`], and one reading may serve a whole batch.
-    ///
-    /// # Errors
-    /// [`CheckError`] if the request is invalid; nothing was counted.
-    pub fn check(
-        self: &Arc<Self>,
-        now: Nanos,
-        question: &Question<'_>,
-    ) -> Result<Checked, CheckError> {
-        self.check_with(now, question, CheckOptions::default())
-    }
-
-    /// As [`check`](Self::check), with options.
-    ///
-    /// # Errors
-    /// [`CheckError`] if the request is invalid; nothing was counted.
-    pub fn check_with(
+    /// Starts a check. `now` comes from [`Node::now`], and one reading may serve a whole batch.
+    #[doc(hidden)]
+    pub fn start_check(
         self: &Arc<Self>,
         now: Nanos,
         question: &Question<'_>,
         options: CheckOptions,
-    ) -> Result<Checked, CheckError> {
+    ) -> Result<Checking, CheckError> {
         let intent = match options.is_reservation && question.mode == Mode::Consume {
             true => Intent::Reserve,
             false => Intent::Check,
         };
-        let mut applied = AppliedLimits::new();
-        self.checker.select(now, question, intent, &mut applied)?;
+        let applied = self.checker.select(now, question, intent)?;
         let may_ban = may_refusal_ban(&applied, question, options);
-        let checked = self.checker.start(now, question, &mut applied, options);
+        let checked = self.checker.start(now, question, applied, options);
         if !may_ban {
             return Ok(checked);
         }
@@ -203,13 +188,13 @@ impl Node {
 
     /// Turns a delayed admission into a refusal if one of its keys has been paused since `decided_at`.
     #[doc(hidden)]
-    pub async fn confirm_turn(&self, decided_at: Nanos, decision: &mut Decision) {
+    pub async fn confirm_turn(&self, decided_at: Nanos, decision: &mut DecidedCheck) {
         self.actions.confirm_turn(decided_at, decision).await;
     }
 
     /// Rolls back the charges, permits and usage of an admission whose response was never sent.
     #[doc(hidden)]
-    pub async fn withdraw(&self, decided_at: Nanos, decision: &Decision) {
+    pub async fn withdraw(&self, decided_at: Nanos, decision: &DecidedCheck) {
         self.actions.withdraw(decided_at, decision).await;
     }
 
@@ -460,11 +445,7 @@ impl Node {
 /// Whether a refusal of this check counts towards a ban, which some limits impose after repeated refusals. A caller
 /// with `max_delay` is exempt, because it is refused while it waits for its turn.
 #[inline]
-fn may_refusal_ban(
-    applied: &AppliedLimits,
-    question: &Question<'_>,
-    options: CheckOptions,
-) -> bool {
+fn may_refusal_ban(applied: &[LimitCheck], question: &Question<'_>, options: CheckOptions) -> bool {
     applied.iter().any(|it| it.limit.bans_for_refusals())
         && mode_of(question, options) == Mode::Consume
         && options.max_delay.is_none()

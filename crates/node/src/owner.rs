@@ -31,8 +31,8 @@ use tollgate_cluster::{
     Adjustment, Handoff, PauseWatch, ProvisionalCharges, SlotState, SlotStates,
 };
 use tollgate_limit::{
-    Ask, Change, DecidedBy, KeyHash, Mode, Nanos, NodeId, SlotId, SlotSet, Store, StoreConfig,
-    Tenant, UseCorrection, Verdict,
+    Ask, Change, DecidedBy, KeyHash, Mode, Nanos, NodeId, SlotId, SlotSet, Slots, Store,
+    StoreConfig, Tenant, UseCorrection, Verdict,
 };
 use tollgate_wire::{identity::BootId, peer::Decider};
 
@@ -164,17 +164,9 @@ impl LocalNode {
             mode,
             is_provisional,
         } = group;
-        let decide = |verdicts: &mut V| match (asks, tenants) {
-            // One key needs neither lock ordering nor a dry run.
-            ([ask], _) => {
-                let verdict = self.decide_one(now, ask, tenants.first().copied().flatten(), mode);
-                verdicts.extend(verdict);
-                verdict.is_some()
-            }
-            (_, []) => self.store.decide_all_if_open(now, asks, mode, verdicts),
-            _ => self
-                .store
-                .decide_shared_if_open(now, asks, tenants, mode, verdicts),
+        let decide = |verdicts: &mut V| {
+            self.store
+                .decide_group(now, asks, tenants, mode, Slots::Open, verdicts)
         };
         let mut is_decided = false;
         if is_provisional {
@@ -189,21 +181,6 @@ impl LocalNode {
         }
         self.activity.mark_counter_changed();
         is_decided
-    }
-
-    /// Decides one limit, unless its slot is closed.
-    #[inline]
-    pub(crate) fn decide_one(
-        &self,
-        now: Nanos,
-        ask: &Ask,
-        tenant: Option<Tenant>,
-        mode: Mode,
-    ) -> Option<Verdict> {
-        match tenant {
-            None => self.store.decide_if_open(now, ask, mode),
-            Some(tenant) => self.store.decide_share_if_open(now, ask, tenant, mode),
-        }
     }
 
     /// Pauses a key, unless its slot is closed. Returns the verdict of the pause.
@@ -286,7 +263,7 @@ impl LocalNode {
     ) {
         let AskGroup { asks, mode, .. } = group;
         self.store
-            .decide_shared(now, asks, group.tenants, mode, out);
+            .decide_group(now, asks, group.tenants, mode, Slots::Any, out);
         if mode == Mode::Consume {
             self.unreported
                 .record_replica_charges(asks.iter().map(|ask| ask.key.slot()));

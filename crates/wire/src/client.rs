@@ -15,7 +15,7 @@ use serde::Serialize;
 pub use tollgate_limit::{CalendarUnit, Fallback};
 
 pub use self::{
-    answer::{Algorithm, Answer, LimitAnswer, put_decision},
+    answer::{Algorithm, Answer, LimitAnswer, put_decided},
     check::{Check, Subject},
     fault::{Fault, FaultKind, put_fault},
     inline::{InlineAlgorithm, InlineLimit},
@@ -25,10 +25,11 @@ pub use self::{
         read_request,
     },
     response::{
-        AdjustedLimit, ReceiptedAnswer, Rejection, Response, put_adjusted, put_receipted,
-        put_rejection, read_answer, read_response,
+        AdjustedLimit, ReceiptedAnswer, Rejection, Response, put_adjusted,
+        put_decided_with_receipts, put_rejection, read_answer, read_response,
     },
 };
+pub use crate::compat::{put_decision, put_receipted};
 use crate::{
     codec::{self, CodecError},
     frame::{HEADER_LENGTH, MAX_CLIENT_FRAME},

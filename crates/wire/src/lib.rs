@@ -12,6 +12,7 @@
 
 pub mod client;
 mod codec;
+mod compat;
 pub mod frame;
 pub mod identity;
 pub mod name;

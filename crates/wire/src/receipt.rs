@@ -14,10 +14,12 @@ use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use tollgate_limit::{
-    Charge, ChargedAt, CheckId, Cost, CostSource, Counted, Decision, HashKey, KeyHash, KeyHasher,
-    LimitDecision, MAX_LIMITS_PER_POLICY, Nanos, Receipt, ReceiptItem, ReceiptItems, ReceiptTerms,
+    Charge, ChargedAt, CheckId, Cost, CostSource, Counted, DecidedCheck, HashKey, KeyHash,
+    KeyHasher, LimitCheck, MAX_LIMITS_PER_POLICY, Nanos, Receipt, ReceiptItem, ReceiptItems,
+    ReceiptTerms,
 };
 
+pub use crate::compat::seal;
 use crate::{
     codec::{self, CodecError},
     peer::sharing::{put_tenant_of, take_tenant_of},
@@ -81,7 +83,7 @@ struct RawItem<'a> {
 
 impl<'a> RawItem<'a> {
     /// `None` if the limit has no charge to adjust.
-    fn of(decision: &'a LimitDecision, entry_boot: u64) -> Option<Self> {
+    fn of(decision: &'a LimitCheck, entry_boot: u64) -> Option<Self> {
         let at = match ChargedAt::of(decision)? {
             ChargedAt::Owner => AT_OWNER,
             ChargedAt::Standby => AT_STANDBY,
@@ -140,12 +142,9 @@ thread_local! {
 }
 
 /// Builds the receipt of a decision and passes it to `write`. `made` is the decision's Unix time in seconds.
-///
-/// # Errors
-/// [`CodecError::TooLarge`] if the decision has more limits, or longer attribute names, than a valid
-/// check can. `write` is not called.
-pub fn seal(
-    decision: &Decision,
+#[doc(hidden)]
+pub fn seal_check(
+    decision: &DecidedCheck,
     contents: Contents,
     made: u64,
     key: &HashKey,
@@ -175,7 +174,7 @@ pub fn seal(
 
 fn put_receipt(
     bytes: &mut Vec<u8>,
-    decision: &Decision,
+    decision: &DecidedCheck,
     contents: Contents,
     made: u64,
 ) -> Result<(), CodecError> {
@@ -197,10 +196,11 @@ fn put_receipt(
     };
     // A check that waited can be refused after its usage was attached.
     let has_usage = contents == Contents::All
-        && decision
+        && (decision
             .limits
             .iter()
-            .any(|decided| decided.limit.usage().is_some())
+            .any(|decided| decided.usage.is_some())
+            || !decision.unlimited_usage.is_empty())
         && decision.is_allowed();
     bytes.push(if terms.is_empty() && !has_usage {
         VERSION

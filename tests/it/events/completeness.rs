@@ -11,8 +11,8 @@ use tollgate_events::{
     usage::{Ledger, Period, Query},
 };
 use tollgate_limit::{
-    Attributes, CallKind, CheckId, Cost, DecidedBy, Decision, HashKey, LimitDecision, MeteredCheck,
-    Nanos, NodeId, Outcome, Policies, Verdict,
+    Attributes, CallKind, CheckId, Cost, DecidedBy, DecidedCheck, HashKey, LimitDecision,
+    MeteredCheck, Nanos, NodeId, Outcome, Policies, Verdict,
 };
 use tollgate_node::{CorrectionObserver as _, TokioClock};
 use tollgate_wire::receipt;
@@ -219,10 +219,8 @@ impl World {
             boot: 1,
             degraded: false,
         });
-        let mut decision = Decision {
-            id: CheckId { boot: 1, number: 1 },
-            limits: limits.collect(),
-        };
+        let id = CheckId { boot: 1, number: 1 };
+        let mut decision = DecidedCheck::new(id, limits.map(|limit| (&limit).into()).collect());
         let unix = Nanos::from_millis(self.now);
         let check = MeteredCheck {
             attributes: &attributes,
@@ -233,15 +231,14 @@ impl World {
         };
         node.events
             .observe(&check, &mut decision, |_| unreachable!());
-        node.events
-            .observe_unlimited(&check, policy, &mut decision, &name);
+        node.events.observe_unlimited(&check, policy, &mut decision);
         if policy.limits()[0].is_metered() {
             let account = account.map(str::to_owned);
             let keep = |text: &str| {
                 self.receipts
                     .push((text.to_owned(), account.clone(), units));
             };
-            receipt::seal(
+            receipt::seal_check(
                 &decision,
                 receipt::Contents::All,
                 self.now / 1000,

@@ -2,8 +2,8 @@
 
 use futures_util::FutureExt as _;
 use tollgate_limit::{
-    Action, Attributes, CallKind, CheckError, CheckOptions, Cost, Decision, Ending, LimitNumber,
-    LimitSpec, Mode, Nanos, Question, Subject,
+    Action, Attributes, CallKind, CheckError, CheckOptions, Checking, Cost, DecidedCheck, Ending,
+    LimitNumber, LimitSpec, Mode, Nanos, Question, Subject,
 };
 use tollgate_wire::{
     client::{self, Check, FaultKind, InlineAlgorithm, InlineLimit, Pairs, Rejection, Request},
@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     fault::{Fault, UNITS},
-    limiter::{Acted, Checked, Limiter},
+    limiter::{Acted, Limiter},
     receipts,
 };
 
@@ -112,18 +112,18 @@ impl<L: Limiter> Handler<'_, L> {
         &self,
         check: &Check<'_>,
         call: CallKind,
-        respond: fn(Decision) -> Response,
+        respond: fn(DecidedCheck) -> Response,
     ) -> Result<Started, client::Fault> {
         let checked = self.with_question(check, call, |mut question| {
             if question.cost == Cost::ZERO && !self.options.is_reservation {
                 (question.cost, question.mode) = (Cost::ONE, Mode::Peek);
             }
-            self.limiter.check_with(self.now, &question, self.options)
+            self.limiter.start_check(self.now, &question, self.options)
         })?;
         let id = self.id;
         Ok(match checked {
-            Checked::Now(decision) => Started::Now(respond(decision)),
-            Checked::Later(decision) => {
+            Checking::Now(decision) => Started::Now(respond(decision)),
+            Checking::Later(decision) => {
                 Started::Later(Box::pin(async move { (id, respond(decision.await)) }))
             }
         })

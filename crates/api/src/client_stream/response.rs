@@ -1,6 +1,6 @@
 //! Writes responses as frames, and converts errors to the protocol's faults.
 
-use tollgate_limit::{ActionError, AmendedLimit, CheckError, Decision};
+use tollgate_limit::{ActionError, AmendedLimit, CheckError, DecidedCheck};
 use tollgate_wire::{
     CodecError,
     client::{self, ADJUSTMENTS_VERSION, FaultKind, Rejection},
@@ -15,8 +15,8 @@ use crate::{
 
 /// The result of one request.
 pub(super) enum Response {
-    Answer(Decision),
-    Receipted(Decision),
+    Answer(DecidedCheck),
+    Receipted(DecidedCheck),
     Adjusted(Vec<AmendedLimit>),
     Rejected(Rejection),
     Fault(client::Fault),
@@ -56,7 +56,7 @@ impl Response {
     ) -> Result<(), CodecError> {
         match self {
             Self::Answer(decision) => {
-                frame::put(output, id, |body| client::put_decision(body, decision))
+                frame::put(output, id, |body| client::put_decided(body, decision))
             }
             Self::Fault(fault) => frame::put(output, id, |body| client::put_fault(body, fault)),
             Self::Rejected(rejection) => {
@@ -73,7 +73,12 @@ impl Response {
                 sealer.id(decision, |text| receipt.push_str(text));
                 sealer.permit_id(decision, |text| permit_id = Some(text.to_owned()));
                 frame::put_versioned(output, ADJUSTMENTS_VERSION, id, |body| {
-                    client::put_receipted(body, decision, &receipt, permit_id.as_deref())
+                    client::put_decided_with_receipts(
+                        body,
+                        decision,
+                        &receipt,
+                        permit_id.as_deref(),
+                    )
                 })
             }
         }

@@ -64,7 +64,7 @@ pub(crate) fn blocked_limit_state() -> serde_json::Value {
         degraded: false,
     };
     let mut json = BytesMut::from("{");
-    write_limit_members(&mut json, &decision);
+    write_limit_members(&mut json, &(&decision).into());
     json.extend_from_slice(b"}");
     serde_json::from_slice(&json).unwrap()
 }

@@ -23,13 +23,13 @@ use tokio::{
     time::{sleep, timeout},
 };
 use tollgate_limit::{
-    Action, Algorithm, CheckOptions, Cost, Decision, KeyHash, Nanos, Outcome, Reason, Receipt,
-    ReceiptTerms, RefusalCause,
+    Action, Algorithm, CheckOptions, Checking, Cost, DecidedCheck, KeyHash, Nanos, Outcome, Reason,
+    Receipt, ReceiptTerms, RefusalCause,
 };
 
 use self::lines::{Head, Lines};
 use super::{response::problem::Problem, withdrawal::OnClose};
-use crate::limiter::{Checked, Checker};
+use crate::limiter::Checker;
 
 /// How often a refused acquire is retried. A release can free a permit at any time.
 const PERMIT_RETRY: Nanos = Nanos::from_millis(50);
@@ -82,7 +82,7 @@ impl Waiters {
     /// the decision's times. Cancel safe.
     pub(super) async fn hold(
         &self,
-        decision: &mut Decision,
+        decision: &mut DecidedCheck,
         longest: Duration,
         now: impl Fn() -> Nanos,
     ) {
@@ -105,8 +105,8 @@ impl Waiters {
         &self,
         checker: &C,
         check: WaitingCheck<'_>,
-        attempt: impl Fn(CheckOptions) -> Result<Checked, Problem>,
-    ) -> Result<Decision, Problem> {
+        attempt: impl Fn(CheckOptions) -> Result<Checking, Problem>,
+    ) -> Result<DecidedCheck, Problem> {
         let mut options = check.options;
         let ended = pin!(self.ended.notified());
         let mut ended = check.on_close.or_closed(ended);
@@ -131,8 +131,8 @@ impl Waiters {
             (options.max_delay, options.yields) = (Some(left), head.is_none());
             let checked = attempt(options)?;
             let mut decision = match checked {
-                Checked::Now(decision) => decision,
-                Checked::Later(decision) => decision.await,
+                Checking::Now(decision) => decision,
+                Checking::Later(decision) => decision.await,
             };
             if decision.is_allowed() {
                 head = None;
@@ -179,11 +179,11 @@ impl Waiters {
 /// Abandons a decision if it is dropped early, as happens when the caller disconnects.
 pub(super) struct WaitingCaller<'a, C: Checker> {
     checker: &'a C,
-    decision: Option<Decision>,
+    decision: Option<DecidedCheck>,
 }
 
 impl<'a, C: Checker> WaitingCaller<'a, C> {
-    pub(super) fn new(checker: &'a C, decision: &Decision) -> Self {
+    pub(super) fn new(checker: &'a C, decision: &DecidedCheck) -> Self {
         Self {
             checker,
             decision: Some(decision.clone()),
@@ -205,7 +205,7 @@ impl<C: Checker> Drop for WaitingCaller<'_, C> {
 
 /// Sleeps for `wait`, or until `ended`, and subtracts the time slept from the decision's times.
 async fn delay(
-    decision: &mut Decision,
+    decision: &mut DecidedCheck,
     wait: Nanos,
     ended: impl Future<Output = ()>,
     now: impl Fn() -> Nanos,
@@ -229,7 +229,7 @@ async fn delay(
 
 /// The key that a refused check waits for, and the pause before its next attempt. `None` if it cannot proceed
 /// within `left`.
-fn next_attempt(decision: &Decision, left: Nanos) -> Option<(KeyHash, Nanos)> {
+fn next_attempt(decision: &DecidedCheck, left: Nanos) -> Option<(KeyHash, Nanos)> {
     let mut longest: Option<(KeyHash, Nanos)> = None;
     for limit in decision.limits.iter().filter(|limit| limit.refuses()) {
         let verdict = &limit.verdict;
@@ -251,7 +251,7 @@ fn next_attempt(decision: &Decision, left: Nanos) -> Option<(KeyHash, Nanos)> {
             Some(RefusalCause::FairShare) | None => pause,
         };
         if longest.is_none_or(|(_, known)| pause > known) {
-            longest = Some((limit.limit.refusal_key(limit.key), pause));
+            longest = Some((limit.refusal_key(), pause));
         }
     }
     let (key, pause) = longest?;
@@ -261,9 +261,9 @@ fn next_attempt(decision: &Decision, left: Nanos) -> Option<(KeyHash, Nanos)> {
 }
 
 /// Turns an admitted check into a refusal, because the node stops before its turn. Returns its charges and permits.
-async fn withdraw<C: Checker>(checker: &C, decision: &mut Decision) {
+async fn withdraw<C: Checker>(checker: &C, decision: &mut DecidedCheck) {
     let now = checker.now();
-    let receipt = Receipt::of(decision, checker.wall_seconds(now));
+    let receipt = Receipt::of_check(decision, checker.wall_seconds(now));
     let terms = ReceiptTerms::with_usage(decision);
     for action in [Action::Release, Action::Refund] {
         // A check without permits has nothing to release. A refund that fails only over-counts.

@@ -23,7 +23,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tokio::{runtime::Handle, time::sleep};
-use tollgate_limit::{Decision, Nanos};
+use tollgate_limit::{DecidedCheck, Nanos};
 
 use super::{request::names_package, response::problem::Problem};
 use crate::{endpoint::CALLER_GONE, limiter::Checker};
@@ -69,7 +69,7 @@ pub(super) struct Withdrawal {
 
 struct Admission {
     decided_at: Nanos,
-    decision: Decision,
+    decision: DecidedCheck,
 }
 
 impl Withdrawal {
@@ -145,7 +145,7 @@ impl<'a> OnClose<'a> {
     }
 
     /// Takes a final decision, to roll it back if its response is not sent.
-    pub(super) fn keep(self, decided_at: Nanos, decision: Decision) {
+    pub(super) fn keep(self, decided_at: Nanos, decision: DecidedCheck) {
         if let Some(withdrawal) = self.0
             && decision.is_allowed()
         {

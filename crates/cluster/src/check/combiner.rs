@@ -7,9 +7,7 @@
 //! check's other groups made are listed for rollback.
 
 use smallvec::SmallVec;
-use tollgate_limit::{
-    AppliedLimits, Charge, Cost, DecidedBy, LimitDecision, Mode, NodeId, Verdict,
-};
+use tollgate_limit::{Charge, Cost, DecidedBy, Decider, LimitCheck, Mode, NodeId, Verdict};
 
 /// One limit's verdict, and the node that decided it.
 #[derive(Clone, Debug, PartialEq)]
@@ -42,7 +40,7 @@ pub enum ChargeSource {
     Nowhere,
 }
 
-/// Collects the verdicts of one check. For up to two limits, only the final list allocates.
+/// Collects the verdicts of one check. It does not allocate for up to two limits.
 #[derive(Clone, Debug)]
 pub struct Combiner {
     limits: SmallVec<[LimitState; 2]>,
@@ -60,10 +58,11 @@ struct LimitState {
 
 impl Combiner {
     /// Starts with no verdict for any limit.
+    #[doc(hidden)]
     #[must_use]
-    pub fn new(applied: &AppliedLimits) -> Self {
-        let states = applied.iter().map(|applied| LimitState {
-            enforced: applied.rule.is_enforced(),
+    pub fn for_limits(limits: &[LimitCheck]) -> Self {
+        let states = limits.iter().map(|limit| LimitState {
+            enforced: limit.rule.is_enforced(),
             answer: None,
             source: ChargeSource::Nowhere,
             charged: false,
@@ -110,46 +109,49 @@ impl Combiner {
         self.refused
     }
 
-    /// Returns the decisions, and passes each charge to `on_charge`, with the node that decided it. If the check
-    /// [is refused](Self::is_refused), the caller must roll them all back. `mode` and `applied` are those of the check.
+    /// Writes the verdicts into the check's `limits`, and removes those that have none. Passes each charge to
+    /// `on_charge`. If the check [is refused](Self::is_refused), the caller must roll them all back.
     #[doc(hidden)]
     #[inline]
-    pub fn into_decisions(
+    pub fn write_verdicts(
         self,
         mode: Mode,
-        applied: &AppliedLimits,
-        mut on_charge: impl FnMut(ChargeSource, &NodeId, Charge),
-    ) -> Vec<LimitDecision> {
-        let mut limits = Vec::with_capacity(self.limits.len());
-        for (applied, state) in applied.iter().zip(self.limits) {
-            let Some(answer) = state.answer else { continue };
-            let consumed = state.charged && mode == Mode::Consume && applied.cost > Cost::ZERO;
-            if consumed {
+        limits: &mut Vec<LimitCheck>,
+        mut on_charge: impl FnMut(ChargeSource, &LimitCheck, Charge),
+    ) {
+        let mut states = self.limits.into_iter();
+        limits.retain_mut(|limit| {
+            let Some(LimitState {
+                answer: Some(answer),
+                source,
+                charged,
+                ..
+            }) = states.next()
+            else {
+                return false;
+            };
+            // An *overdraft* rule counts costs beyond its limit, so the store admits them. The caller must see a
+            // refusal. Unlike other refusals, this one rolls nothing back.
+            limit.verdict = limit.rule.enforce_overdraft(limit.cost, answer.verdict);
+            limit.decider = Decider::of(answer.decided_by, &answer.verdict);
+            limit.node = answer.node;
+            limit.boot = answer.boot;
+            limit.degraded = answer.degraded;
+            if charged && mode == Mode::Consume && limit.cost > Cost::ZERO {
+                if !self.refused && source != ChargeSource::Nowhere {
+                    limit.charged = limit.cost;
+                }
                 let charge = Charge {
-                    key: applied.key,
-                    rule: applied.rule,
-                    cost: applied.cost,
+                    key: limit.key,
+                    rule: limit.rule,
+                    cost: limit.cost,
                     slice: answer.verdict.charged_slice,
                     boot: answer.boot,
                 };
-                on_charge(state.source, &answer.node, charge);
+                on_charge(source, limit, charge);
             }
-            let is_kept = consumed && !self.refused && state.source != ChargeSource::Nowhere;
-            limits.push(LimitDecision {
-                limit: applied.limit.clone(),
-                key: applied.key,
-                rule: applied.rule,
-                charged: if is_kept { applied.cost } else { Cost::ZERO },
-                // An *overdraft* rule counts costs beyond its limit, so the store admits them. The caller must see a
-                // refusal. Unlike other refusals, this one rolls nothing back.
-                verdict: applied.rule.enforce_overdraft(applied.cost, answer.verdict),
-                decided_by: answer.decided_by,
-                node: answer.node,
-                boot: answer.boot,
-                degraded: answer.degraded,
-            });
-        }
-        limits
+            true
+        });
     }
 }
 

@@ -9,7 +9,7 @@
 //!
 //! A limit is *configured* in the policy file, sent *inline* with a check, or *internal* to the node.
 
-mod check_terms;
+mod compat;
 mod fair_share;
 mod inspection;
 mod key_builder;
@@ -21,14 +21,6 @@ mod refusal_ban;
 use std::{borrow::Cow, sync::Arc};
 
 pub(crate) use self::metering::period_at;
-use self::{
-    check_terms::CheckTerms,
-    key_builder::{KeySettings, LimitIdentity, Origin},
-    metering::Metering,
-    on_missing::OnMissing,
-    overridden_rule::Overridden,
-    refusal_ban::compile_refusal_ban,
-};
 pub use self::{
     fair_share::FairShare,
     inspection::LimitDescription,
@@ -38,7 +30,14 @@ pub(super) use self::{
     key_builder::{KeyBuilder, PartialKey},
     overridden_rule::rule_with_limit,
 };
+use self::{
+    key_builder::{KeySettings, LimitIdentity, Origin},
+    metering::Metering,
+    on_missing::OnMissing,
+    refusal_ban::compile_refusal_ban,
+};
 use crate::{
+    check::LimitCheck,
     key::{HashKey, KeyHash, KeyHasher},
     policy::{
         CheckError, Tally,
@@ -67,17 +66,11 @@ pub struct Limit {
     fallback: Fallback,
     falls_back_in_minority: bool,
     tally: Arc<Tally>,
-    /// Set only in a copy that an operator's override makes for one check.
-    overridden: Option<Overridden>,
-    /// Set only in a copy for one check that has a tenant or a receipt TTL.
-    terms: Option<CheckTerms>,
-    /// Set only in a copy for one metered check.
-    usage: Option<Usage>,
-    /// False in a copy that only carries the usage of an unlimited tier.
-    pub(crate) is_listed: bool,
+    /// Set only in a copy that [`compat`] makes for a released type.
+    check: Option<Box<LimitCheck>>,
 }
 
-/// The parts of a limit that no override changes. Sharing them makes a copy cheap.
+/// The parts of a limit that its copies in [`compat`] share.
 #[derive(Debug)]
 struct Shared {
     name: String,
@@ -218,10 +211,7 @@ impl Limit {
             fallback: spec.fallback,
             falls_back_in_minority: options.falls_back_in_minority,
             tally: Arc::default(),
-            overridden: None,
-            terms: None,
-            usage: None,
-            is_listed: true,
+            check: None,
         })
     }
 
@@ -368,6 +358,14 @@ impl Limit {
     #[must_use]
     pub fn notify_at(&self) -> &[Share] {
         &self.shared.notify_at
+    }
+
+    /// Its `fair_by` and `fair_weight` settings.
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn fair_share(&self) -> Option<&FairShare> {
+        self.shared.fair_share.as_deref()
     }
 
     /// Whether events report each key's usage.
@@ -523,17 +521,24 @@ impl Limit {
                 return self.on_invalid_value(error, tier, attributes);
             }
         };
-        let Some(terms) = &self.shared.cost_terms else {
-            return Ok(Some(CounterSelection {
-                key,
-                rule,
-                cost: check_cost,
-            }));
-        };
-        match self.cost_of(terms, attributes, missing_cost) {
+        match self.cost_for(attributes, check_cost, missing_cost) {
             Ok(cost) => Ok(cost.map(|cost| CounterSelection { key, rule, cost })),
             // This includes a missing term of a limit that is not optional, which stays an error.
             Err(error) => self.on_invalid_value(error, tier, attributes),
+        }
+    }
+
+    /// What a check costs on this limit. `None` if the limit is skipped.
+    #[inline]
+    fn cost_for(
+        &self,
+        attributes: &Attributes<'_>,
+        check_cost: Cost,
+        missing_cost: MissingCost,
+    ) -> Result<Option<Cost>, CheckError> {
+        match &self.shared.cost_terms {
+            Some(terms) => self.cost_of(terms, attributes, missing_cost),
+            None => Ok(Some(check_cost)),
         }
     }
 }
@@ -561,19 +566,6 @@ impl RuleSelector {
             per_check,
             set_aside,
         })
-    }
-
-    /// Chooses `rule` for every check.
-    #[inline]
-    const fn always(rule: Rule) -> Self {
-        Self {
-            tiers: Tiers::One(TierRules {
-                full: rule,
-                restricted: rule,
-            }),
-            per_check: None,
-            set_aside: None,
-        }
     }
 
     /// The rule that describes the limit outside a check, with nothing set aside. `None` if every tier is unlimited.

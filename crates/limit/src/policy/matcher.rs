@@ -22,7 +22,7 @@
 use std::sync::Arc;
 
 use super::{
-    AppliedLimit, AppliedLimits, CheckError, Limit, Policy,
+    CheckError, CounterSelection, Limit, Policy,
     attribute_reader::AttributeReader,
     condition::Condition,
     cost_terms::MissingCost,
@@ -45,72 +45,23 @@ pub enum CallKind {
 }
 
 impl Policy {
-    /// The limits that apply to a check, in the order of the file; none if an exemption matches. A limit that
-    /// needs a missing attribute is left out and tallied as skipped.
-    ///
-    /// # Errors
-    /// Those of [`Limit::apply`], or [`CheckError::OnlyConcurrency`] if only concurrency limits match a
-    /// [`CallKind::Check`]. Both are the caller's fault.
-    pub fn select(
-        &self,
-        attributes: &Attributes<'_>,
-        cost: Cost,
-        call: CallKind,
-    ) -> Result<AppliedLimits, CheckError> {
-        let mut applied = AppliedLimits::new();
-        self.select_into(attributes, cost, call, &mut applied)?;
-        Ok(applied)
-    }
-
-    /// As [`select`](Self::select), but fills an empty list, which saves copying it.
-    ///
-    /// # Errors
-    /// Those of [`select`](Self::select).
-    pub fn select_into(
-        &self,
-        attributes: &Attributes<'_>,
-        cost: Cost,
-        call: CallKind,
-        applied: &mut AppliedLimits,
-    ) -> Result<(), CheckError> {
-        self.select_with(attributes, cost, call, MissingCost::SkipLimit, applied)
-    }
-
-    /// As [`select`](Self::select), for a check whose costs are estimates. A limit whose cost attribute is missing
-    /// applies with a cost of zero, so that the caller can report the actual cost later.
-    ///
-    /// # Errors
-    /// Those of [`select`](Self::select).
-    pub fn select_for_reservation(
-        &self,
-        attributes: &Attributes<'_>,
-        cost: Cost,
-    ) -> Result<AppliedLimits, CheckError> {
-        let mut applied = AppliedLimits::new();
-        self.select_with(
-            attributes,
-            cost,
-            CallKind::Check,
-            MissingCost::ChargeZero,
-            &mut applied,
-        )?;
-        Ok(applied)
-    }
-
+    /// Passes on each limit that applies to a check, in the order of the file. The errors are those of `select`.
+    #[doc(hidden)]
     #[inline]
-    fn select_with(
+    pub fn select_each(
         &self,
         attributes: &Attributes<'_>,
         cost: Cost,
         call: CallKind,
         missing_cost: MissingCost,
-        applied: &mut AppliedLimits,
+        mut on_selected: impl FnMut(&Arc<Limit>, CounterSelection),
     ) -> Result<(), CheckError> {
         // An exemption wins wherever it is in the file, so an exempt check need not have required attributes.
         if self.exemption(attributes).is_some() {
             return Ok(());
         }
         let mut skipped_concurrency = false;
+        let mut has_selected = false;
         for limit in self
             .limits
             .iter()
@@ -121,10 +72,11 @@ impl Policy {
                 continue;
             }
             if let Some(selection) = limit.apply_with(attributes, cost, missing_cost)? {
-                applied.push(AppliedLimit::new(Arc::clone(limit), selection));
+                has_selected = true;
+                on_selected(limit, selection);
             }
         }
-        if skipped_concurrency && applied.is_empty() && self.rejects_concurrency_only(attributes) {
+        if skipped_concurrency && !has_selected && self.rejects_concurrency_only(attributes) {
             return Err(CheckError::OnlyConcurrency);
         }
         Ok(())

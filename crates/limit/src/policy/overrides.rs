@@ -27,11 +27,10 @@ use thiserror::Error;
 pub use self::index::OverrideIndex;
 use crate::{
     policy::{
-        AppliedLimit, Limit, Policies, Policy,
+        Limit, Policies, Policy,
         spec::{SpecError, TierNumber},
     },
     units::Nanos,
-    verdict::Verdict,
 };
 
 /// The most overrides, including blocks, that a cluster accepts.
@@ -203,16 +202,6 @@ pub struct OverrideChange {
     pub entry: Arc<Override>,
     /// The override of the same key that applied before.
     pub replaced: Option<Arc<Override>>,
-}
-
-/// A limit that an override decides without a counter: a block, or a limit that is overridden to `unlimited`.
-#[derive(Clone, Debug)]
-#[non_exhaustive]
-pub struct FixedVerdict {
-    /// The limit, which has the override's [id](Limit::override_id). Its cost is never charged.
-    pub applied: AppliedLimit,
-    /// The verdict.
-    pub verdict: Verdict,
 }
 
 /// An override as an operator requests it, before validation.

@@ -2,7 +2,7 @@
 
 use super::{Action, ActionError, Ending, ReceiptItem};
 use crate::{
-    Cost, CostSource, Counted, Decision, LimitDecision, Nanos,
+    Cost, CostSource, Counted, DecidedCheck, Limit, Nanos,
     policy::{Usage, period_at},
 };
 
@@ -17,19 +17,22 @@ pub struct UsageItem {
 }
 
 impl UsageItem {
+    #[must_use]
+    pub fn new(limit: &Limit, usage: Usage) -> Self {
+        Self {
+            limit: limit.name().to_owned(),
+            cost_source: limit.cost_source().clone(),
+            counted: limit.counted(),
+            usage,
+        }
+    }
+
     /// The usage that a decision carries.
-    pub fn all_of(decision: &Decision) -> impl Iterator<Item = Self> {
-        decision
-            .limits
-            .iter()
-            .filter_map(|LimitDecision { limit, .. }| {
-                Some(Self {
-                    usage: limit.usage()?.clone(),
-                    limit: limit.name().to_owned(),
-                    cost_source: limit.cost_source().clone(),
-                    counted: limit.counted(),
-                })
-            })
+    pub fn all_of(decision: &DecidedCheck) -> impl Iterator<Item = Self> {
+        let limits = decision.limits.iter();
+        limits
+            .filter_map(|check| Some(Self::new(&check.limit, check.usage.clone()?)))
+            .chain(decision.unlimited_usage.iter().cloned())
     }
 
     /// What a charge alone tells, in a receipt that was made at `unix`.

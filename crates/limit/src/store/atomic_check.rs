@@ -1,6 +1,6 @@
 //! Decides a check: charges all of its limits or none (guarantee P4).
 //!
-//! [`Store::decide_all`] locks the shards of all limits, and asks each limit whether it
+//! [`Store::decide_group`] locks the shards of all limits, and asks each limit whether it
 //! [`would_admit`](Shard::would_admit). If one refuses, [`preview`](Shard::preview) supplies the verdicts.
 //!
 //! Only [`Shard::decide`] charges. It takes these steps for one limit:
@@ -17,7 +17,7 @@ use parking_lot::MutexGuard;
 use smallvec::SmallVec;
 
 use super::{
-    Store, ban,
+    Slots, Store, ban,
     cell::{
         CounterId, Identity, Part, length,
         total::{self, Written},
@@ -33,6 +33,7 @@ use crate::{
     counter::{self, ClockReading, CounterRef},
     key::KeyHash,
     rule::Rule,
+    tenant::Tenant,
     units::{Cost, MAX_UNITS, Nanos},
     verdict::{Mode, Outcome, Verdict},
 };
@@ -79,18 +80,61 @@ impl Store {
         shard.decide(now, ask, mode, permit)
     }
 
-    /// Decides all limits of one check atomically, and appends one verdict for each ask, in order.
+    /// As [`decide`](Self::decide), with the tenant of a shared bucket. `None` if `slots` lacks the key.
+    #[doc(hidden)]
+    pub fn decide_one(
+        &self,
+        now: Nanos,
+        ask: &Ask,
+        tenant: Option<Tenant>,
+        mode: Mode,
+        slots: Slots,
+    ) -> Option<Verdict> {
+        let permit = self.issue_permit(&ask.rule);
+        let mut shard = self.lock_to_write(now, ask.key);
+        if slots == Slots::Open && !shard.slots.is_open(ask.key) {
+            return None;
+        }
+        Some(match tenant {
+            None => shard.decide(now, ask, mode, permit),
+            Some(tenant) => self.decide_share(&mut shard, now, ask, tenant, mode),
+        })
+    }
+
+    /// Decides all limits of one check atomically, and appends one verdict for each ask, in order. `tenants` has an
+    /// entry for each ask, or is empty. Does nothing and returns false if `slots` lacks a key.
     ///
-    /// If an enforced limit refuses, nothing is charged, and the other verdicts report the usage without this check. A
-    /// shadow (unenforced) limit that refuses skips only its own charge. The costs of asks for the same counter add up.
-    /// Allocates only for checks of more than four limits.
-    pub fn decide_all(&self, now: Nanos, asks: &[Ask], mode: Mode, out: &mut impl Extend<Verdict>) {
+    /// If an enforced limit refuses, nothing is charged. A shadow limit that refuses skips only its own charge.
+    #[doc(hidden)]
+    #[expect(
+        clippy::too_many_arguments,
+        reason = "one method for every kind of group"
+    )]
+    pub fn decide_group(
+        &self,
+        now: Nanos,
+        asks: &[Ask],
+        tenants: &[Option<Tenant>],
+        mode: Mode,
+        slots: Slots,
+        out: &mut impl Extend<Verdict>,
+    ) -> bool {
+        // One key needs neither lock ordering nor a dry run.
         if let [ask] = asks {
-            out.extend([self.decide(now, ask, mode)]);
-            return;
+            let verdict =
+                self.decide_one(now, ask, tenants.first().copied().flatten(), mode, slots);
+            out.extend(verdict);
+            return verdict.is_some();
         }
         let mut locked = LockedShards::new(self, now, asks);
-        self.decide_locked(&mut locked, now, asks, mode, out);
+        if slots == Slots::Open && !locked.are_open(asks) {
+            return false;
+        }
+        match tenants {
+            [] => self.decide_locked(&mut locked, now, asks, mode, out),
+            _ => out.extend(self.decide_shares(&mut locked, now, asks, tenants, mode)),
+        }
+        true
     }
 
     /// Two passes: the first tests whether every enforced limit admits, and the second charges them or only previews.
@@ -149,7 +193,7 @@ impl<'a> LockedShards<'a> {
         Some(guard)
     }
 
-    pub(super) fn are_open(&self, asks: &[Ask]) -> bool {
+    fn are_open(&self, asks: &[Ask]) -> bool {
         asks.iter().all(|ask| {
             self.shard(ask.key)
                 .is_some_and(|shard| shard.slots.is_open(ask.key))

@@ -19,7 +19,7 @@ use std::iter;
 use smallvec::SmallVec;
 
 pub(super) use self::tables::{ShareBudget, ShareTables};
-use super::{Ask, Store, adjust::NO_PERMIT, atomic_check::LockedShards, shard_of};
+use super::{Ask, Store, adjust::NO_PERMIT, atomic_check::LockedShards, shard::Shard, shard_of};
 use crate::{
     counter,
     tenant::{Tenant, TenantShare, UseCorrection},
@@ -28,54 +28,15 @@ use crate::{
 };
 
 impl Store {
-    /// As [`decide_all`](Self::decide_all). `tenants` has an entry for each ask, or is empty.
-    #[doc(hidden)]
-    pub fn decide_shared(
+    /// Decides a token bucket that `tenant` shares with others.
+    pub(super) fn decide_share(
         &self,
-        now: Nanos,
-        asks: &[Ask],
-        tenants: &[Option<Tenant>],
-        mode: Mode,
-        out: &mut impl Extend<Verdict>,
-    ) {
-        if tenants.is_empty() {
-            return self.decide_all(now, asks, mode, out);
-        }
-        let mut locked = LockedShards::new(self, now, asks);
-        out.extend(self.decide_shares(&mut locked, now, asks, tenants, mode));
-    }
-
-    /// As [`decide_all_if_open`](Self::decide_all_if_open). `tenants` has an entry for each ask.
-    #[doc(hidden)]
-    pub fn decide_shared_if_open(
-        &self,
-        now: Nanos,
-        asks: &[Ask],
-        tenants: &[Option<Tenant>],
-        mode: Mode,
-        out: &mut impl Extend<Verdict>,
-    ) -> bool {
-        let mut locked = LockedShards::new(self, now, asks);
-        let are_open = locked.are_open(asks);
-        if are_open {
-            out.extend(self.decide_shares(&mut locked, now, asks, tenants, mode));
-        }
-        are_open
-    }
-
-    /// As [`decide_if_open`](Self::decide_if_open), for a token bucket that `tenant` shares with others.
-    #[doc(hidden)]
-    pub fn decide_share_if_open(
-        &self,
+        shard: &mut Shard,
         now: Nanos,
         ask: &Ask,
         tenant: Tenant,
         mode: Mode,
-    ) -> Option<Verdict> {
-        let mut shard = self.lock_to_write(now, ask.key);
-        if !shard.slots.is_open(ask.key) {
-            return None;
-        }
+    ) -> Verdict {
         let headroom = shard.shares.headroom(ask, tenant, mode);
         let mut verdict = shard.decide(now, &leaving_free(ask, headroom), mode, NO_PERMIT);
         restore_terms(&mut verdict, ask, headroom);
@@ -84,10 +45,10 @@ impl Store {
                 .shares
                 .charge(&self.share_budget, now, ask, tenant, verdict.used);
         }
-        Some(verdict)
+        verdict
     }
 
-    fn decide_shares(
+    pub(super) fn decide_shares(
         &self,
         locked: &mut LockedShards<'_>,
         now: Nanos,

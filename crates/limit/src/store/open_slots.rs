@@ -1,6 +1,6 @@
 //! Opens and closes the store's slots for a handoff.
 //!
-//! A slot is *open* while this store decides its checks, and otherwise *closed*. The `_if_open` calls do nothing in a
+//! A slot is *open* while this store decides its checks, and otherwise *closed*. The `_if_open` calls and [`Slots::Open`] do nothing in a
 //! closed slot. A standby, which decides while the owner is unreachable, uses the plain calls. Those also charge a
 //! closed slot.
 //!
@@ -17,43 +17,22 @@
 
 use super::{
     Ask, Change, Store, adjust,
-    atomic_check::LockedShards,
     replication::export::{self, CounterFilter, Scope},
     slot_mask::SlotMask,
 };
-use crate::{
-    counter::merge::finalize,
-    series::Series,
-    slot_set::SlotSet,
-    units::Nanos,
-    verdict::{Mode, Verdict},
-};
+use crate::{counter::merge::finalize, series::Series, slot_set::SlotSet, units::Nanos};
+
+/// The slots in which a check may be decided.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Slots {
+    /// For the owner.
+    Open,
+    /// For a standby, and for a store that is not part of a cluster.
+    Any,
+}
 
 impl Store {
-    /// Like [`decide`](Self::decide), but does nothing and returns `None` if the slot is closed.
-    pub fn decide_if_open(&self, now: Nanos, ask: &Ask, mode: Mode) -> Option<Verdict> {
-        let permit = self.issue_permit(&ask.rule);
-        let mut shard = self.lock_to_write(now, ask.key);
-        let is_open = shard.slots.is_open(ask.key);
-        is_open.then(|| shard.decide(now, ask, mode, permit))
-    }
-
-    /// Like [`decide_all`](Self::decide_all), but does nothing and returns false if the slot of any ask is closed.
-    pub fn decide_all_if_open(
-        &self,
-        now: Nanos,
-        asks: &[Ask],
-        mode: Mode,
-        out: &mut impl Extend<Verdict>,
-    ) -> bool {
-        let mut locked = LockedShards::new(self, now, asks);
-        let are_open = locked.are_open(asks);
-        if are_open {
-            self.decide_locked(&mut locked, now, asks, mode, out);
-        }
-        are_open
-    }
-
     /// Like [`adjust`](Self::adjust), but does nothing if the slot is closed. Returns whether it was open.
     pub fn adjust_if_open(&self, now: Nanos, ask: &Ask, change: Change) -> bool {
         let permit = self.issue_permit(&ask.rule);

@@ -4,8 +4,8 @@
 //! result equals that of a second backtest with the edited file. All alternatives share one store.
 
 use tollgate_limit::{
-    Algorithm, Ask, Change, KeyHash, MAX_LOG_LIMIT, MAX_UNITS, Mode, Nanos, Policy, Rule, Store,
-    Tenant, Verdict,
+    Algorithm, Ask, Change, KeyHash, MAX_LOG_LIMIT, MAX_UNITS, Mode, Nanos, Policy, Rule, Slots,
+    Store, Tenant, Verdict,
 };
 
 /// The asks of one check, each with the number of its limit.
@@ -84,7 +84,7 @@ impl Scale {
             })
             .collect();
         let mut verdicts: Vec<Verdict> = Vec::with_capacity(own.len());
-        store.decide_shared(now, &own, tenants, Mode::Consume, &mut verdicts);
+        store.decide_group(now, &own, tenants, Mode::Consume, Slots::Any, &mut verdicts);
         for (((limit, _), ask), verdict) in asks.iter().zip(&own).zip(&verdicts) {
             let limit = policy.limits().get(*limit);
             if let Some(refusal) = limit.and_then(|it| it.refusal_to_count(ask.key, verdict)) {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use tollgate_limit::{
     AppliedLimit, Ask, Attributes, CallKind, Change, CheckError, Cost, KeyHash, Limit, Mode, Nanos,
-    Policies, Policy, Rule, Store, StoreConfig, StoreStats, Tenant, Tenants, Verdict,
+    Policies, Policy, Rule, Slots, Store, StoreConfig, StoreStats, Tenant, Tenants, Verdict,
 };
 
 use super::{
@@ -90,8 +90,14 @@ impl Engine {
             tenants.extend(shares.map(|share| Some(share?.tenant_of(&attributes))));
         }
         let mut verdicts: Vec<Verdict> = Vec::with_capacity(asks.len());
-        self.store
-            .decide_shared(now, &asks, &tenants, Mode::Consume, &mut verdicts);
+        self.store.decide_group(
+            now,
+            &asks,
+            &tenants,
+            Mode::Consume,
+            Slots::Any,
+            &mut verdicts,
+        );
         let (first, mut numbered) = (outcomes.len(), Vec::with_capacity(asks.len()));
         for (index, (applied, verdict)) in applied.iter().zip(verdicts).enumerate() {
             if let Some(refusal) = applied.limit.refusal_to_count(applied.key, &verdict) {

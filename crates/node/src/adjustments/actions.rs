@@ -23,8 +23,8 @@ use std::{
 use futures_util::future::join_all;
 use tollgate_cluster::{Adjustment, AdjustmentEnvelope};
 use tollgate_limit::{
-    Action, ActionError, Algorithm, AmendedLimit, AppliedLimits, Ask, Change, CheckError, Cost,
-    Decision, KeyHash, Nanos, Question, Receipt, ReceiptTerms, Rule, SpecError,
+    Action, ActionError, Algorithm, AmendedLimit, Ask, Change, CheckError, Cost, DecidedCheck,
+    KeyHash, Nanos, Question, Receipt, ReceiptTerms, Rule, SpecError,
 };
 use tracing::warn;
 
@@ -144,8 +144,7 @@ impl Actions {
         impl Future<Output = Result<Vec<AmendedLimit>, ActionError>> + Send + use<>,
         CheckError,
     > {
-        let mut applied = AppliedLimits::new();
-        (self.checker).select(now, question, Intent::Refund, &mut applied)?;
+        let mut applied = self.checker.select(now, question, Intent::Refund)?;
         self.checker
             .set_terms(question.subject.attributes(), None, &mut applied);
         let updates = updates_without_receipt(&applied);
@@ -175,8 +174,8 @@ impl Actions {
 
     /// Returns the charges and permits of a check that was decided at `decided_at`, and whose request will not run.
     /// Its caller never got the receipt, so this needs no claim.
-    pub(crate) async fn withdraw(&self, decided_at: Nanos, decision: &Decision) {
-        let receipt = Receipt::of(decision, self.clock.unix_seconds(decided_at));
+    pub(crate) async fn withdraw(&self, decided_at: Nanos, decision: &DecidedCheck) {
+        let receipt = Receipt::of_check(decision, self.clock.unix_seconds(decided_at));
         let terms = ReceiptTerms::with_usage(decision);
         let updates = [Action::Release, Action::Refund].map(|action| {
             updates_for(&receipt, &terms, &action, self.adjuster.local.boot).unwrap_or_default()

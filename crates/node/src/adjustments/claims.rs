@@ -20,9 +20,9 @@ use std::{
 
 use tollgate_cluster::{Adjustment, sabotage::NodeMutant};
 use tollgate_limit::{
-    ActionError, AlgorithmSpec, AmendedLimit, Attributes, CallKind, Cost, DecidedBy, Decision,
-    Fallback, HashKey, Limit, LimitDecision, LimitNumber, LimitSpec, Mode, Nanos, Question,
-    Receipt, SpecError, Subject,
+    ActionError, AlgorithmSpec, AmendedLimit, Attributes, CallKind, Cost, DecidedCheck, Decider,
+    Fallback, HashKey, Limit, LimitCheck, LimitNumber, LimitSpec, Mode, Nanos, Question, Receipt,
+    SpecError, Subject,
 };
 use tollgate_wire::identity::BootId;
 use tracing::{debug, warn};
@@ -122,7 +122,7 @@ impl Claims {
             .claim(now, &question)
             .map_err(|_never| ActionError::Unknown)?;
         let decision = checked.decision().await;
-        let is_fallback = |limit: &LimitDecision| limit.decided_by == DecidedBy::Fallback;
+        let is_fallback = |limit: &LimitCheck| limit.decider == Decider::Fallback;
         // The simulator injects the bug `ReceiptReusable` to test its checker.
         let is_used = !decision.is_allowed() && !NodeMutant::ReceiptReusable.is_active();
         if decision.limits.iter().any(is_fallback) {
@@ -139,9 +139,9 @@ impl Claims {
     }
 
     /// Undoes a claim that was just made.
-    fn roll_back(&self, now: Nanos, decision: &Decision) {
+    fn roll_back(&self, now: Nanos, decision: &DecidedCheck) {
         // `Receipt::of` only serves to list the decision's charges here, so its time does not matter.
-        let (charges, age) = (Receipt::of(decision, 0).items, Nanos::ZERO);
+        let (charges, age) = (Receipt::of_check(decision, 0).items, Nanos::ZERO);
         for (item, limit) in charges.iter().zip(&decision.limits) {
             let rollback = Adjustment::rollback_of(&item.charge, age);
             let boot = BootId(item.charge.boot);

@@ -4,7 +4,7 @@
 use std::{fmt, sync::Arc};
 
 use tollgate_limit::{
-    Action, ActionError, AppliedLimit, CallKind, Cost, MeteredCheck, Nanos, Policies, Question,
+    Action, ActionError, CallKind, Cost, LimitCheck, MeteredCheck, Nanos, Policies, Question,
     Receipt, ReceiptItem, ReceiptTerms, Subject, Usage, UsageItem,
 };
 
@@ -83,7 +83,7 @@ impl Corrections {
         observer: Option<Arc<dyn CorrectionObserver>>,
         policies: &Policies,
         question: &Question<'_>,
-        counted: &[AppliedLimit],
+        counted: &[LimitCheck],
         unix: Nanos,
     ) -> Self {
         let mut items = Vec::new();
@@ -97,15 +97,14 @@ impl Corrections {
                 is_reservation: false,
                 unix,
             };
-            for applied in policy
-                .limits()
-                .iter()
-                .filter_map(|limit| check.apply_metered(policy, limit))
-            {
-                let is_counted = counted.iter().any(|other| other.key == applied.key);
-                let usage = check.usage_of_applied(&applied, is_counted);
+            for limit in policy.limits() {
+                let Some(selection) = check.apply_metered(policy, limit) else {
+                    continue;
+                };
+                let is_counted = counted.iter().any(|other| other.key == selection.key);
+                let usage = check.usage_of_selected(limit, selection, is_counted);
                 items.push(Correction {
-                    limit: applied.limit.name().to_owned(),
+                    limit: limit.name().to_owned(),
                     usage,
                     actual: Cost::ZERO,
                 });

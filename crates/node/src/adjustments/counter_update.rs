@@ -15,7 +15,7 @@ use std::{cmp::Ordering, sync::Arc};
 use smallvec::SmallVec;
 use tollgate_cluster::Adjustment;
 use tollgate_limit::{
-    Action, ActionError, AmendedLimit, AppliedLimit, Ask, Change, Cost, Counted, Ending, Nanos,
+    Action, ActionError, AmendedLimit, Ask, Change, Cost, Counted, Ending, LimitCheck, Nanos,
     Receipt, ReceiptItem, ReceiptTerms, Tenant,
 };
 use tollgate_wire::identity::BootId;
@@ -46,13 +46,13 @@ pub(super) struct CounterUpdate {
 
 impl CounterUpdate {
     /// The refund of a cost for which the client has no receipt. It subtracts the cost from the owner's counter.
-    fn refund_without_receipt(applied: &AppliedLimit) -> Self {
+    fn refund_without_receipt(applied: &LimitCheck) -> Self {
         let (ask, change) = (applied.ask(), Change::Refund);
         Self {
             limit_name: applied.limit.name().into(),
             charge: ask,
             holder: ChargeHolder::Owner,
-            tenant: applied.limit.tenant(),
+            tenant: applied.tenant,
             adjustment: (ask.cost > Cost::ZERO).then_some(Adjustment { ask, change }),
             charged_by: None,
         }
@@ -116,7 +116,7 @@ pub(super) fn updates_for(
 }
 
 /// The updates for a refund without a receipt. It skips concurrency limits, because only a receipt identifies a permit.
-pub(super) fn updates_without_receipt(applied: &[AppliedLimit]) -> Updates {
+pub(super) fn updates_without_receipt(applied: &[LimitCheck]) -> Updates {
     let refundable = applied.iter().filter(|it| !it.limit.is_concurrency());
     refundable
         .map(CounterUpdate::refund_without_receipt)

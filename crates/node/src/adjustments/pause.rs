@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tollgate_limit::{
-    Cost, DecidedBy, Decision, KeyHash, LimitDecision, Nanos, PauseError, Verdict,
+    Cost, DecidedCheck, Decider, KeyHash, LimitCheck, Nanos, PauseError, Verdict,
 };
 use tollgate_wire::peer::sharing;
 
@@ -37,7 +37,7 @@ impl Actions {
 
     /// Turns an admitted check into a refusal if one of its keys was paused while it waited for its turn. If an owner
     /// does not respond, the admission stands.
-    pub(crate) async fn confirm_turn(&self, decided_at: Nanos, decision: &mut Decision) {
+    pub(crate) async fn confirm_turn(&self, decided_at: Nanos, decision: &mut DecidedCheck) {
         if self.checker.switches.is_killed() || self.checker.switches.is_shadow() {
             return;
         }
@@ -64,8 +64,10 @@ impl Actions {
     }
 
     /// The time for which a pause will refuse the limit's checks, if any.
-    async fn read_pause(&self, deadline: Nanos, limit: &LimitDecision) -> Option<Nanos> {
-        if !limit.rule.is_enforced() || limit.decided_by == DecidedBy::Switch {
+    async fn read_pause(&self, deadline: Nanos, limit: &LimitCheck) -> Option<Nanos> {
+        if !limit.rule.is_enforced()
+            || matches!(limit.decider, Decider::KillSwitch | Decider::Override)
+        {
             return None;
         }
         let verdict = self

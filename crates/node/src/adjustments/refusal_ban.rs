@@ -10,27 +10,27 @@
 use std::sync::Arc;
 
 use tollgate_cluster::{Adjustment, AdjustmentEnvelope};
-use tollgate_limit::{Ask, Change, Decision, LimitDecision, Nanos, Outcome, Reason, Verdict};
+use tollgate_limit::{
+    Ask, Change, Checking, DecidedCheck, LimitCheck, Nanos, Outcome, Reason, Verdict,
+};
 
 use super::Adjuster;
-use crate::{
-    check::{Checked, Checker},
-    clock::Clock as _,
-};
+use crate::{check::Checker, clock::Clock as _};
 
 /// Reports the refusals of a check once it is decided.
 pub(crate) fn count_refusals(
-    checked: Checked,
+    checked: Checking,
     adjuster: &Arc<Adjuster>,
     checker: &Arc<Checker>,
     deadline: Nanos,
-) -> Checked {
-    let has_nothing_to_report = |it: &Decision| it.limits.iter().all(|it| refusal_of(it).is_none());
-    if matches!(&checked, Checked::Now(decision) if has_nothing_to_report(decision)) {
+) -> Checking {
+    let has_nothing_to_report =
+        |it: &DecidedCheck| it.limits.iter().all(|it| refusal_of(it).is_none());
+    if matches!(&checked, Checking::Now(decision) if has_nothing_to_report(decision)) {
         return checked;
     }
     let (adjuster, checker) = (Arc::clone(adjuster), Arc::clone(checker));
-    Checked::Later(Box::pin(async move {
+    Checking::Later(Box::pin(async move {
         let mut decision = checked.decision().await;
         for limit in &mut decision.limits {
             if let Some(banned) = report(&adjuster, limit, deadline).await {
@@ -50,12 +50,12 @@ pub(crate) fn count_refusals(
 }
 
 /// The key and rule of the counter of refusals, with a cost of one. `None` if this verdict does not count.
-fn refusal_of(limit: &LimitDecision) -> Option<Ask> {
+fn refusal_of(limit: &LimitCheck) -> Option<Ask> {
     limit.limit.refusal_to_count(limit.key, &limit.verdict)
 }
 
 /// Reports one limit's refusal, if it counts. Returns the owner's verdict if the key is now banned.
-async fn report(adjuster: &Adjuster, limit: &LimitDecision, deadline: Nanos) -> Option<Verdict> {
+async fn report(adjuster: &Adjuster, limit: &LimitCheck, deadline: Nanos) -> Option<Verdict> {
     let refusal_counter = refusal_of(limit)?;
     let now = adjuster.local.clock.now();
     let adjustment = Adjustment {

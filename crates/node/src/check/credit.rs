@@ -18,8 +18,7 @@ use tollgate_cluster::{
     CreditTerms, LimitVerdict, OwnerResponse,
 };
 use tollgate_limit::{
-    Algorithm, AppliedLimit, Ask, Change, Cost, DecidedBy, KeyHash, Mode, Nanos, TokenBucket,
-    Verdict,
+    Algorithm, Ask, Change, Cost, DecidedBy, KeyHash, LimitCheck, Mode, Nanos, TokenBucket, Verdict,
 };
 use tollgate_wire::peer::Route;
 
@@ -128,7 +127,7 @@ impl Credit {
         now: Nanos,
         routes: &Routes,
         owner: &Link,
-        applied: &AppliedLimit,
+        applied: &LimitCheck,
     ) -> Option<LimitVerdict> {
         let terms = CreditTerms {
             tolerance: applied.limit.tolerance()?,

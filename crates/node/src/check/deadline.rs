@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use tollgate_cluster::{Failure, SlotState};
-use tollgate_limit::{AppliedLimit, Nanos};
+use tollgate_limit::{LimitCheck, Nanos};
 use tollgate_wire::peer::Route;
 
 use super::{
@@ -60,9 +60,9 @@ pub(super) fn skips_standby(
 pub(super) async fn await_handoff(
     local: &LocalNode,
     params: &CheckParams,
-    applied: &[AppliedLimit],
+    applied: &[LimitCheck],
 ) -> bool {
-    let asks: Asks = applied.iter().map(AppliedLimit::ask).collect();
+    let asks: Asks = applied.iter().map(LimitCheck::ask).collect();
     // At least one key is awaited here. If the keys together are `NotHeld`, another of them is on a peer.
     let needs_peers_too = local.slot_state(&asks) == SlotState::NotHeld && asks.len() > 1;
     let until = match needs_peers_too {

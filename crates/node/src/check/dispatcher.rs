@@ -11,12 +11,11 @@ use std::{future::Future, sync::Arc};
 use futures_util::future::join_all;
 use smallvec::SmallVec;
 use tollgate_cluster::{Indices, Place, Plan, SlotState};
-use tollgate_limit::Decision;
+use tollgate_limit::{Checking, DecidedCheck};
 use tollgate_wire::peer::Route;
 use tracing::error;
 
 use super::{
-    Checked,
     fallback::{FallbackDecider, lacks_majority},
     finish::Finisher,
     forward::{Forward, Forwarder},
@@ -156,19 +155,19 @@ impl Dispatcher {
         plan: &CheckPlan<'a>,
         mut check: RunningCheck,
         probe: Option<Probe>,
-    ) -> Checked {
+    ) -> Checking {
         let now = check.params.now;
         let routed = self.route_or_decide(routes, plan, &mut check);
         if check.is_refused() {
-            return Checked::Now(self.finisher.finish(now, check));
+            return Checking::Now(self.finisher.finish(now, check));
         }
         let sent = self.send_all(&mut check, routed);
         if sent.is_empty() {
-            return Checked::Now(self.finisher.finish(now, check));
+            return Checking::Now(self.finisher.finish(now, check));
         }
         // A single limit never needs a rollback, so it does not matter if the caller drops this future.
         if check.applied.len() == 1 {
-            return Checked::Later(Box::pin(self.gather(check, sent, probe)));
+            return Checking::Later(Box::pin(self.gather(check, sent, probe)));
         }
         self.gather_in_task(check, sent, probe)
     }
@@ -275,12 +274,12 @@ impl Dispatcher {
         mut check: RunningCheck,
         sent: SentGroups,
         probe: Option<Probe>,
-    ) -> Checked {
+    ) -> Checking {
         let groups = sent.iter().map(|group| &group.limits);
         let sent_limits: Indices = groups.flatten().copied().collect();
         let task = tokio::spawn(self.gather(check.clone(), sent, probe));
         let this = Arc::clone(self);
-        Checked::Later(Box::pin(async move {
+        Checking::Later(Box::pin(async move {
             task.await.unwrap_or_else(|error| {
                 error!(%error, "the task of a forwarded check failed");
                 let now = this.forwarder.local.clock.now();
@@ -296,7 +295,7 @@ impl Dispatcher {
         mut check: RunningCheck,
         mut sent: SentGroups,
         probe: Option<Probe>,
-    ) -> impl Future<Output = Decision> + use<> {
+    ) -> impl Future<Output = DecidedCheck> + use<> {
         let this = Arc::clone(self);
         async move {
             let forwarder = &this.forwarder;

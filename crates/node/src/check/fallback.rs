@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use smallvec::SmallVec;
 use tollgate_cluster::ChargeSource;
-use tollgate_limit::{AppliedLimit, DecidedBy, Nanos};
+use tollgate_limit::{DecidedBy, LimitCheck, Nanos};
 
 use super::{
     own_counters::own_verdict,
@@ -79,7 +79,7 @@ impl FallbackDecider {
     }
 
     /// Notes that the owners of these limits must later be sent the charges.
-    fn schedule_reports(&self, limits: &[&AppliedLimit]) {
+    fn schedule_reports(&self, limits: &[&LimitCheck]) {
         let unreported = &self.local.unreported;
         for applied in limits {
             match lacks_majority(&self.local, applied) {
@@ -91,6 +91,6 @@ impl FallbackDecider {
 }
 
 /// Whether a limit uses its fallback because this node is on the minority side of a partition.
-pub(super) fn lacks_majority(local: &LocalNode, applied: &AppliedLimit) -> bool {
+pub(super) fn lacks_majority(local: &LocalNode, applied: &LimitCheck) -> bool {
     local.degradation.is_minority() && applied.limit.falls_back_in_minority()
 }

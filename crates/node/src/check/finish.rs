@@ -7,9 +7,7 @@
 use std::sync::Arc;
 
 use tollgate_cluster::{Adjustment, ChargeSource};
-use tollgate_limit::{
-    AppliedLimit, Charge, DecidedBy, Decision, LimitDecision, Mode, Nanos, NodeId,
-};
+use tollgate_limit::{Charge, DecidedCheck, Decider, LimitCheck, Mode, Nanos, NodeId};
 use tollgate_wire::identity::BootId;
 
 use super::{
@@ -39,32 +37,31 @@ pub(super) struct Finisher {
 }
 
 impl Finisher {
-    pub(super) fn finish(&self, now: Nanos, check: RunningCheck) -> Decision {
-        let params = check.params;
+    pub(super) fn finish(&self, now: Nanos, check: RunningCheck) -> DecidedCheck {
         let is_refused = check.is_refused();
+        let RunningCheck {
+            params,
+            applied: mut limits,
+            combiner,
+        } = check;
         let age = now.saturating_sub(params.now);
-        let on_charge = |source, node: &NodeId, charge: Charge| match (source, is_refused) {
+        let on_charge = |source, limit: &LimitCheck, charge: Charge| match (source, is_refused) {
             (ChargeSource::Credit, false) => self.credit.commit(now, charge.key, charge.cost),
             (ChargeSource::Credit, true) => self.credit.accounts.release(charge.key, charge.cost),
             (ChargeSource::Store, true) => {
                 self.roll_back_in_store(now, age, &charge);
-                self.roll_back_use(now, &check.applied, &charge);
+                self.roll_back_use(now, limit, &charge);
             }
             (ChargeSource::Fallback, true) => self.roll_back_on_fallback(now, age, &charge),
             (ChargeSource::Peer, true) => {
-                self.roll_back_at_peer(now, age, &charge, node);
-                self.roll_back_use(now, &check.applied, &charge);
+                self.roll_back_at_peer(now, age, &charge, &limit.node);
+                self.roll_back_use(now, limit, &charge);
             }
             (ChargeSource::Nowhere, true) | (_, false) => {}
         };
-        let limits = check
-            .combiner
-            .into_decisions(params.mode, &check.applied, on_charge);
+        combiner.write_verdicts(params.mode, &mut limits, on_charge);
         self.count_in_metrics(&params, &limits);
-        Decision {
-            id: params.id,
-            limits,
-        }
+        DecidedCheck::new(params.id, limits)
     }
 
     /// Undoes a charge that this node made as the key's owner, or on its replica in the owner's place.
@@ -80,9 +77,8 @@ impl Finisher {
     }
 
     /// Takes a charge out of its tenant's use, if its limit has `fair_by`.
-    fn roll_back_use(&self, now: Nanos, applied: &[AppliedLimit], charge: &Charge) {
-        let charged = applied.iter().find(|applied| applied.key == charge.key);
-        if let Some(tenant) = charged.and_then(|applied| applied.limit.tenant()) {
+    fn roll_back_use(&self, now: Nanos, limit: &LimitCheck, charge: &Charge) {
+        if let Some(tenant) = limit.tenant {
             self.cache.forget(tenant.part_of(charge.key));
             let rollback = Adjustment::rollback_of(charge, Nanos::ZERO);
             self.local
@@ -111,7 +107,7 @@ impl Finisher {
     }
 
     /// Counts a decision, unless the check only read its counters.
-    pub(super) fn count_in_metrics(&self, params: &CheckParams, limits: &[LimitDecision]) {
+    pub(super) fn count_in_metrics(&self, params: &CheckParams, limits: &[LimitCheck]) {
         if params.mode != Mode::Consume {
             return;
         }
@@ -128,8 +124,8 @@ impl Finisher {
                 true => self.traffic.inline_tally,
                 false => limit.limit.tally(),
             };
-            tally.count(&limit.verdict, limit.decided_by);
-            if limit.boot != self.local.boot.0 && limit.decided_by != DecidedBy::Cached {
+            tally.count(&limit.verdict, limit.decider.reported());
+            if limit.boot != self.local.boot.0 && limit.decider != Decider::Credit {
                 tally.count_remote();
             }
             if limit.degraded && limit.verdict.is_allowed() {

@@ -16,11 +16,11 @@ use std::sync::Arc;
 
 use tollgate_cluster::CacheLookup;
 use tollgate_limit::{
-    AppliedLimits, Cost, DecidedBy, Decision, KeyHash, LimitDecision, Mode, Nanos, Outcome, Verdict,
+    Checking, DecidedBy, DecidedCheck, Decider, KeyHash, LimitCheck, Mode, Nanos, Outcome, Slots,
+    Verdict,
 };
 
 use super::{
-    Checked,
     deadline::await_handoff,
     dispatcher::{CheckPlan, Dispatcher},
     fallback::FallbackDecider,
@@ -91,62 +91,54 @@ impl Pipeline {
         }
     }
 
-    /// Decides a check, and empties `applied`.
     pub(super) fn run(
         self: &Arc<Self>,
         params: CheckParams,
-        applied: &mut AppliedLimits,
-    ) -> Checked {
-        match self.fast_path(&params, applied) {
-            Some(decision) => Checked::Now(decision),
-            None => self.run_stages(params, std::mem::take(applied)),
+        mut applied: Vec<LimitCheck>,
+    ) -> Checking {
+        match self.fast_path(&params, &mut applied) {
+            true => Checking::Now(DecidedCheck::new(params.id, applied)),
+            false => self.run_stages(params, applied),
         }
     }
 
     /// The fast path for one limit that this node owns and can decide exactly. Planning and combining would add half to
-    /// its cost. Returns `None`, with nothing charged, in any other situation.
+    /// its cost. Returns false, with nothing charged, in any other situation.
     #[inline]
-    pub(super) fn fast_path(
-        &self,
-        params: &CheckParams,
-        applied: &mut AppliedLimits,
-    ) -> Option<Decision> {
-        let [only] = applied.as_slice() else {
-            return None;
+    pub(super) fn fast_path(&self, params: &CheckParams, applied: &mut [LimitCheck]) -> bool {
+        let [only] = applied else {
+            return false;
         };
-        let CheckParams { id, now, mode, .. } = *params;
+        let CheckParams { now, mode, .. } = *params;
         let local = &self.local;
         let ask = only.ask();
         // The stages handle the cases in which counts may be missing, or a peer may have taken over during a pause.
         if local.is_degraded(now, std::slice::from_ref(&ask)) || local.pause.may_be_replaced(now) {
-            return None;
+            return false;
         }
-        // The store is open only for the keys that this node decides as owner.
-        let verdict = local.decide_one(now, &ask, only.limit.tenant(), mode)?;
+        let Some(verdict) = local
+            .store
+            .decide_one(now, &ask, only.tenant, mode, Slots::Open)
+        else {
+            return false;
+        };
         local.activity.mark_counter_changed();
-        let is_charged = mode == Mode::Consume && verdict.is_allowed();
-        let applied = applied.pop()?;
-        let limits = vec![LimitDecision {
-            limit: applied.limit,
-            key: applied.key,
-            rule: applied.rule,
-            charged: if is_charged { applied.cost } else { Cost::ZERO },
-            // The store admits costs beyond the limit of an *overdraft* rule, but the client must see a refusal.
-            verdict: applied.rule.enforce_overdraft(applied.cost, verdict),
-            decided_by: DecidedBy::Owner,
-            node: local.node.clone(),
-            boot: local.boot.0,
-            degraded: false,
-        }];
-        self.finisher.count_in_metrics(params, &limits);
-        Some(Decision { id, limits })
+        if mode == Mode::Consume && verdict.is_allowed() {
+            only.charged = only.cost;
+        }
+        // The store admits costs beyond the limit of an *overdraft* rule, but the client must see a refusal.
+        only.verdict = only.rule.enforce_overdraft(only.cost, verdict);
+        only.decider = Decider::Owner;
+        only.boot = local.boot.0;
+        self.finisher.count_in_metrics(params, applied);
+        true
     }
 
     pub(super) fn run_stages(
         self: &Arc<Self>,
         params: CheckParams,
-        applied: AppliedLimits,
-    ) -> Checked {
+        applied: Vec<LimitCheck>,
+    ) -> Checking {
         let routes = self.routes.load();
         let mut check = RunningCheck::new(params, applied);
         // There is no plan while a counter of the check is still on its way to this node.
@@ -160,7 +152,7 @@ impl Pipeline {
             self.finisher.credit.decide(&routes, &mut check, &mut plan);
         }
         if check.is_refused() || !plan.has_remote() {
-            return Checked::Now(self.finisher.finish(params.now, check));
+            return Checking::Now(self.finisher.finish(params.now, check));
         }
         match self.consult_cache(&mut check, &plan) {
             Ok(probe) => self.dispatcher.dispatch(&routes, &plan, check, probe),
@@ -169,7 +161,7 @@ impl Pipeline {
     }
 
     /// Admits a check without counting it, as the operator's kill switch requires.
-    pub(super) fn bypass(&self, params: CheckParams, applied: AppliedLimits) -> Decision {
+    pub(super) fn bypass(&self, params: CheckParams, applied: Vec<LimitCheck>) -> DecidedCheck {
         let mut check = RunningCheck::new(params, applied);
         for limit in 0..check.applied.len() {
             let verdict = Verdict {
@@ -223,7 +215,7 @@ impl Pipeline {
         let may_wait = check.applied.len() == 1 && now < deadline && !check.params.is_ordered;
         for &limit in plan.remote().flat_map(|group| group.limits) {
             let mut ask = check.applied[limit].ask();
-            ask.key = check.applied[limit].limit.refusal_key(ask.key);
+            ask.key = check.applied[limit].refusal_key();
             match self.cache.refusals.lookup_or_probe(now, deadline, &ask) {
                 CacheLookup::Denied(verdict) => {
                     let refusal = exact_verdict(&self.local, verdict, DecidedBy::Cached);
@@ -246,10 +238,14 @@ impl Pipeline {
     }
 
     /// Runs a check again after a wait. It must not have charged anything.
-    fn restart_after(self: &Arc<Self>, wait: Wait, check: RunningCheck) -> Checked {
-        let (mut params, mut applied) = (check.params, check.applied);
+    fn restart_after(self: &Arc<Self>, wait: Wait, check: RunningCheck) -> Checking {
+        let RunningCheck {
+            mut params,
+            applied,
+            ..
+        } = check;
         let pipeline = Arc::clone(self);
-        Checked::Later(Box::pin(async move {
+        Checking::Later(Box::pin(async move {
             let Self { local, cache, .. } = &*pipeline;
             match wait {
                 Wait::Handoff => {
@@ -262,7 +258,7 @@ impl Pipeline {
                 }
             }
             params.now = local.clock.now();
-            pipeline.run(params, &mut applied).decision().await
+            pipeline.run(params, applied).decision().await
         }))
     }
 }

@@ -7,20 +7,20 @@
 
 use std::sync::Arc;
 
-use tollgate_limit::{AppliedLimit, AppliedLimits, Cost, Mode, Question, Subject};
+use tollgate_limit::{Checking, Cost, LimitCheck, Mode, Question, Subject};
 
-use super::{Checked, Checker, Observers, running_check::CheckParams};
+use super::{Checker, Observers, running_check::CheckParams};
 use crate::clock::Clock as _;
 
 impl Checker {
     /// Decides `applied`, but only if a peek at `must_have_room` is admitted or that list is empty.
     pub(super) fn run_if_room(
         self: &Arc<Self>,
-        mut must_have_room: AppliedLimits,
+        must_have_room: Vec<LimitCheck>,
         params: CheckParams,
-        applied: &mut AppliedLimits,
+        applied: Vec<LimitCheck>,
         observers: Observers,
-    ) -> Checked {
+    ) -> Checking {
         if must_have_room.is_empty() {
             return self.run(params, applied, observers);
         }
@@ -28,9 +28,9 @@ impl Checker {
             mode: Mode::Peek,
             ..params
         };
-        let peeked = self.run(peek, &mut must_have_room, Observers::default());
-        let (checker, mut applied) = (Arc::clone(self), std::mem::take(applied));
-        Checked::Later(Box::pin(async move {
+        let peeked = self.run(peek, must_have_room, Observers::default());
+        let checker = Arc::clone(self);
+        Checking::Later(Box::pin(async move {
             let peeked = peeked.decision().await;
             if !peeked.is_allowed() {
                 // The metrics ignore peeks, but this one is the check's refusal.
@@ -42,7 +42,7 @@ impl Checker {
                 return peeked;
             }
             let now = checker.clock.now();
-            let checked = checker.run(CheckParams { now, ..params }, &mut applied, observers);
+            let checked = checker.run(CheckParams { now, ..params }, applied, observers);
             checked.decision().await
         }))
     }
@@ -53,7 +53,7 @@ impl Checker {
 /// A limit may take its cost from attributes that the request omits. If the cost is a sum of attributes, an omitted one
 /// counts as an estimate of zero. If the cost is a single attribute, omitting it gives no estimate, and the limit is
 /// left out. That keeps the behaviour of released versions, which never refuse such a reservation.
-pub(super) fn zero_estimates(question: &Question<'_>, applied: &[AppliedLimit]) -> AppliedLimits {
+pub(super) fn zero_estimates(question: &Question<'_>, applied: &[LimitCheck]) -> Vec<LimitCheck> {
     let (Subject::Policy { attributes, .. }
     | Subject::Inline {
         key: attributes, ..
@@ -62,7 +62,7 @@ pub(super) fn zero_estimates(question: &Question<'_>, applied: &[AppliedLimit]) 
         let is_sum = it.limit.cost_attributes().count() > 1;
         it.cost == Cost::ZERO && (is_sum || it.limit.has_estimate(attributes))
     });
-    zero.map(|it| AppliedLimit {
+    zero.map(|it| LimitCheck {
         cost: Cost::ONE,
         ..it.clone()
     })

@@ -6,7 +6,7 @@
 
 use smallvec::SmallVec;
 use tollgate_cluster::{ChargeSource, Combiner, LimitVerdict, sabotage::NodeMutant};
-use tollgate_limit::{AppliedLimits, Ask, CheckId, Mode, Nanos, Tenant, Tenants, TraceContext};
+use tollgate_limit::{Ask, CheckId, LimitCheck, Mode, Nanos, Tenant, Tenants, TraceContext};
 
 use crate::link::AskGroup;
 
@@ -14,17 +14,17 @@ use crate::link::AskGroup;
 #[derive(Clone)]
 pub(super) struct RunningCheck {
     pub(super) params: CheckParams,
-    pub(super) applied: AppliedLimits,
+    pub(super) applied: Vec<LimitCheck>,
     /// Collects the verdict of each limit as it arrives.
     pub(super) combiner: Combiner,
 }
 
 impl RunningCheck {
     #[inline]
-    pub(super) fn new(params: CheckParams, applied: AppliedLimits) -> Self {
+    pub(super) fn new(params: CheckParams, applied: Vec<LimitCheck>) -> Self {
         Self {
             params,
-            combiner: Combiner::new(&applied),
+            combiner: Combiner::for_limits(&applied),
             applied,
         }
     }
@@ -42,9 +42,7 @@ impl RunningCheck {
 
     #[inline]
     pub(super) fn tenants(&self, limits: &[usize]) -> Tenants {
-        let tenants = limits
-            .iter()
-            .map(|limit| self.applied[*limit].limit.tenant());
+        let tenants = limits.iter().map(|limit| self.applied[*limit].tenant);
         match tenants.clone().any(|tenant| tenant.is_some()) {
             true => tenants.collect(),
             false => Tenants::new(),

@@ -14,14 +14,13 @@
 use std::sync::Arc;
 
 use tollgate_limit::{
-    AppliedLimit, AppliedLimits, Attributes, CallKind, CheckError, Cost, CounterSelection,
-    DecidedBy, Decision, Enforcement, LimitDecision, Mode, Nanos, Policy, Question, SpecError,
-    Subject,
+    Attributes, CallKind, CheckError, Checking, Cost, DecidedCheck, Enforcement, LimitCheck,
+    MissingCost, Mode, Nanos, NodeId, Policy, Question, SpecError, Subject,
 };
 use tollgate_wire::peer::sharing;
 
 use super::{
-    Checked, Checker, Observers,
+    Checker, Observers,
     running_check::{CheckParams, Purpose},
 };
 use crate::clock::Clock as _;
@@ -29,8 +28,8 @@ use crate::clock::Clock as _;
 /// The peer protocol version that carries the start of a calendar period.
 const PERIOD_START_VERSION: u8 = 3;
 
-/// `DecidedBy` has no variant for an override. The closest is `Switch`, for an operator's cluster-wide switches.
-const DECIDED_BY: DecidedBy = DecidedBy::Switch;
+/// The limits of a check for which one allocation suffices.
+const USUAL_LIMITS: usize = 2;
 
 /// What the caller will do with the limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,15 +43,16 @@ pub(crate) enum Intent {
 }
 
 impl Checker {
-    /// Adds the limits of a check to `selected`, which must be empty. The list is large, so it is not returned.
+    /// The limits of a check. The list becomes that of its decision.
     #[inline]
     pub(crate) fn select(
         &self,
         now: Nanos,
         question: &Question<'_>,
         intent: Intent,
-        selected: &mut AppliedLimits,
-    ) -> Result<(), CheckError> {
+    ) -> Result<Vec<LimitCheck>, CheckError> {
+        let mut selected = Vec::with_capacity(USUAL_LIMITS);
+        let entry = &self.pipeline.local.node;
         let cost = match intent {
             Intent::Check => question.cost.max(Cost::ONE),
             Intent::Reserve | Intent::Refund => question.cost,
@@ -73,9 +73,10 @@ impl Checker {
                     call: question.call,
                     intent,
                     is_shadow,
+                    entry,
                 };
                 query.policy.sample_address(now, attributes);
-                self.select_from_policy(now, &query, selected)?;
+                self.select_from_policy(now, &query, &mut selected)?;
             }
             // Overrides do not concern a limit that came with its check.
             Subject::Inline { limit, key } => {
@@ -83,24 +84,18 @@ impl Checker {
                 if question.call == CallKind::Check && limit.is_concurrency() {
                     return Err(CheckError::OnlyConcurrency);
                 }
-                if let Some(CounterSelection { key, rule, cost }) = limit.apply(key, cost)? {
-                    let limit = Arc::clone(limit);
-                    selected.push(AppliedLimit {
-                        limit,
-                        key,
-                        rule,
-                        cost,
-                    });
-                }
+                let selection = limit.apply(key, cost)?;
+                selected
+                    .extend(selection.map(|selection| LimitCheck::new(limit, selection, entry)));
             }
         }
-        self.reject_unsupported_rules(selected)?;
+        self.reject_unsupported_rules(&selected)?;
         if is_shadow {
-            for applied in selected {
+            for applied in &mut selected {
                 applied.rule.enforcement = Enforcement::Shadow;
             }
         }
-        Ok(())
+        Ok(selected)
     }
 
     /// Selects a policy's limits under the overrides. Unlimited limits and the block, which have no
@@ -110,7 +105,7 @@ impl Checker {
         &self,
         now: Nanos,
         query: &PolicyQuery<'_, '_>,
-        selected: &mut AppliedLimits,
+        selected: &mut Vec<LimitCheck>,
     ) -> Result<(), CheckError> {
         let Some(overrides) = self.state.index_if_nonempty() else {
             return query.select_without_overrides(selected);
@@ -119,23 +114,18 @@ impl Checker {
         let unix_ms = self.clock.unix_millis(now);
         // The kill switch admits every check, even a blocked one.
         let block = match query.intent != Intent::Refund && !self.switches.is_killed() {
-            true => overrides.find_block(policy, attributes, unix_ms),
+            true => overrides.block_check(policy, attributes, unix_ms, query.entry),
             false => None,
         };
         // A blocked check charges nothing, unless the shadow switch lets it pass.
         if block.is_none() || query.is_shadow {
             query.select_without_overrides(selected)?;
             let terms = (query.cost, query.call);
-            // `apply` changes the limits in `selected`, and returns those that are overridden to `unlimited`.
-            for unlimited in overrides.apply(policy, attributes, terms, unix_ms, selected)? {
-                selected.push(unlimited.applied);
-            }
+            overrides.override_limits(policy, attributes, terms, unix_ms, query.entry, selected)?;
         }
-        if let Some(block) = block {
-            selected.push(block.applied);
-        }
+        selected.extend(block);
         if query.intent == Intent::Refund {
-            selected.retain(|it| !is_uncounted(it));
+            selected.retain(|limit| !limit.is_uncounted());
         }
         Ok(())
     }
@@ -146,18 +136,22 @@ impl Checker {
         &self,
         attributes: &Attributes<'_>,
         receipt_ttl: Option<Nanos>,
-        selected: &mut [AppliedLimit],
+        selected: &mut [LimitCheck],
     ) {
         let has_tenants = self.pipeline.routes.load().cluster_version >= sharing::VERSION;
-        for applied in selected.iter_mut().filter(|applied| !is_uncounted(applied)) {
+        for applied in selected
+            .iter_mut()
+            .filter(|applied| !applied.is_uncounted())
+        {
             let share = applied.limit.fair_share().filter(|_| has_tenants);
-            applied.set_terms(share.map(|share| share.tenant_of(attributes)), receipt_ttl);
+            applied.tenant = share.map(|share| share.tenant_of(attributes));
+            applied.receipt_ttl = receipt_ttl;
         }
     }
 
     /// Rejects a check whose rule some member of the cluster could not decide.
     #[inline]
-    fn reject_unsupported_rules(&self, selected: &[AppliedLimit]) -> Result<(), CheckError> {
+    fn reject_unsupported_rules(&self, selected: &[LimitCheck]) -> Result<(), CheckError> {
         let Some(applied) = selected.iter().find(|it| it.rule.has_period_start()) else {
             return Ok(());
         };
@@ -179,15 +173,15 @@ impl Checker {
     pub(super) fn run(
         self: &Arc<Self>,
         params: CheckParams,
-        applied: &mut AppliedLimits,
+        applied: Vec<LimitCheck>,
         observers: Observers,
-    ) -> Checked {
+    ) -> Checking {
         // An operator's override can give a limit a constant verdict. `select` puts such limits last.
-        if applied.last().is_some_and(is_uncounted) {
+        if applied.last().is_some_and(LimitCheck::is_uncounted) {
             return self.run_with_uncounted(params, applied, observers);
         }
         if self.switches.is_killed() {
-            return Checked::Now(self.pipeline.bypass(params, std::mem::take(applied)));
+            return Checking::Now(self.pipeline.bypass(params, applied));
         }
         let checked = self.pipeline.run(params, applied);
         if observers.sample.is_none() && observers.span.is_none() {
@@ -202,13 +196,13 @@ impl Checker {
     fn run_with_uncounted(
         self: &Arc<Self>,
         mut params: CheckParams,
-        applied: &mut AppliedLimits,
+        applied: Vec<LimitCheck>,
         observers: Observers,
-    ) -> Checked {
-        let (uncounted, mut counted): (AppliedLimits, _) =
-            applied.drain(..).partition(is_uncounted);
+    ) -> Checking {
+        let (uncounted, counted): (Vec<_>, _) =
+            applied.into_iter().partition(LimitCheck::is_uncounted);
         // A block that is not enforced is a dry run: the response shows it, but the check is not refused.
-        let is_enforced_block = |it: &AppliedLimit| it.limit.is_block() && it.rule.is_enforced();
+        let is_enforced_block = |it: &LimitCheck| it.is_block() && it.rule.is_enforced();
         if uncounted.iter().any(is_enforced_block) {
             // A blocked check must charge nothing, so `select` has left `counted` empty. `run` still records the check
             // in the traffic statistics, and must be told to record it as blocked.
@@ -216,32 +210,20 @@ impl Checker {
         }
         let checker = Arc::clone(self);
         // The observers must see the whole decision, so `run` gets none. They are notified below.
-        let checked = self.run(params, &mut counted, Observers::default());
-        checked.on_decision(move |decision: &mut Decision| {
-            let decide = |applied| checker.decide_uncounted(applied, params.mode);
-            decision
-                .limits
-                .extend(uncounted.into_iter().filter_map(decide));
+        let checked = self.run(params, counted, Observers::default());
+        checked.on_decision(move |decision: &mut DecidedCheck| {
+            for mut limit in uncounted {
+                limit.boot = checker.boot.0;
+                // The metrics ignore a check that only reads.
+                if params.mode == Mode::Consume {
+                    limit
+                        .limit
+                        .tally()
+                        .count(&limit.verdict, limit.decider.reported());
+                }
+                decision.limits.push(limit);
+            }
             checker.notify(observers, decision);
-        })
-    }
-
-    fn decide_uncounted(&self, applied: AppliedLimit, mode: Mode) -> Option<LimitDecision> {
-        let verdict = *applied.limit.fixed_verdict()?;
-        if mode == Mode::Consume {
-            // Update the limit's metrics, unless the check only reads.
-            applied.limit.tally().count(&verdict, DECIDED_BY);
-        }
-        Some(LimitDecision {
-            limit: applied.limit,
-            key: applied.key,
-            rule: applied.rule,
-            charged: Cost::ZERO,
-            verdict,
-            decided_by: DECIDED_BY,
-            node: self.pipeline.local.node.clone(),
-            boot: self.boot.0,
-            degraded: false,
         })
     }
 }
@@ -255,24 +237,24 @@ struct PolicyQuery<'a, 'v> {
     call: CallKind,
     intent: Intent,
     is_shadow: bool,
+    entry: &'a NodeId,
 }
 
 impl PolicyQuery<'_, '_> {
     #[inline]
-    fn select_without_overrides(&self, selected: &mut AppliedLimits) -> Result<(), CheckError> {
-        let (policy, attributes) = (self.policy, self.attributes);
-        match self.intent {
-            Intent::Check | Intent::Refund => {
-                policy.select_into(attributes, self.cost, self.call, selected)
-            }
-            Intent::Reserve => {
-                *selected = policy.select_for_reservation(attributes, self.cost)?;
-                Ok(())
-            }
-        }
+    fn select_without_overrides(&self, selected: &mut Vec<LimitCheck>) -> Result<(), CheckError> {
+        let (call, missing_cost) = match self.intent {
+            Intent::Check | Intent::Refund => (self.call, MissingCost::SkipLimit),
+            Intent::Reserve => (CallKind::Check, MissingCost::ChargeZero),
+        };
+        self.policy.select_each(
+            self.attributes,
+            self.cost,
+            call,
+            missing_cost,
+            |limit, selection| {
+                selected.push(LimitCheck::new(limit, selection, self.entry));
+            },
+        )
     }
-}
-
-pub(super) fn is_uncounted(applied: &AppliedLimit) -> bool {
-    applied.limit.fixed_verdict().is_some()
 }

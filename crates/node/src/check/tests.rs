@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use futures_util::FutureExt as _;
 use tollgate_cluster::ChargeSource;
-use tollgate_limit::{AppliedLimit, Ask, CheckId, Cost, DecidedBy, Fallback, Mode, Nanos};
+use tollgate_limit::{
+    AppliedLimit, Ask, CheckId, Cost, DecidedBy, Fallback, LimitCheck, Mode, Nanos,
+};
 use tollgate_wire::peer::Route;
 
 use super::{
@@ -97,13 +99,12 @@ async fn the_local_shortcut_decides_as_the_full_pipeline_does() {
     };
     for mode in [Mode::Peek, Mode::Consume].repeat(3) {
         let params = params(now, mode);
-        let short = pipeline
-            .fast_path(&params, &mut [applied("a")].into_iter().collect())
-            .unwrap();
-        let full = pipeline.run_stages(params, [applied("b")].into_iter().collect());
+        let mut short = vec![LimitCheck::from(&applied("a"))];
+        assert!(pipeline.fast_path(&params, &mut short));
+        let full = pipeline.run_stages(params, vec![(&applied("b")).into()]);
         let mut full = full.decision().await;
-        full.limits[0].key = short.limits[0].key;
-        assert_eq!(format!("{short:?}"), format!("{full:?}"));
+        full.limits[0].key = short[0].key;
+        assert_eq!(format!("{short:?}"), format!("{:?}", full.limits));
     }
 }
 

@@ -24,7 +24,7 @@ use std::{
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tollgate_limit::{
-    AppliedLimit, AppliedLimits, Decision, DirectCounter, KeyHash, Limit, Nanos, Question, Subject,
+    AppliedLimit, DecidedCheck, DirectCounter, KeyHash, Limit, LimitCheck, Nanos, Question, Subject,
 };
 use tollgate_wire::peer::{KeyCounts, PeriodReport, RefusedKey, TrafficReport};
 
@@ -116,19 +116,19 @@ impl HotKeys {
         &self,
         number: u64,
         question: &Question<'_>,
-        applied: &AppliedLimits,
+        applied: &[LimitCheck],
     ) -> Option<Box<Sample>> {
         let weight = self.weight_if_sampled(number)?;
         let (Subject::Policy { attributes, .. }
         | Subject::Inline {
             key: attributes, ..
         }) = &question.subject;
-        let aliased_key = |it: &AppliedLimit| {
+        let aliased_key = |it: &LimitCheck| {
             let alias = it.limit.alias_of(attributes)?;
             Some(AliasedKey { alias, key: it.key })
         };
         let aliases: Arc<[_]> = applied.iter().filter_map(aliased_key).collect();
-        let name = |it: &AppliedLimit| KeyName::new(&it.limit, attributes, Arc::clone(&aliases));
+        let name = |it: &LimitCheck| KeyName::new(it, attributes, Arc::clone(&aliases));
         let names = applied.iter().map(|it| (it.key, Arc::new(name(it))));
         let names = names.collect();
         Some(Box::new(Sample { names, weight }))
@@ -139,7 +139,7 @@ impl HotKeys {
         &self,
         number: u64,
         counter: &DirectCounter<'_>,
-        applied: &AppliedLimit,
+        applied: &LimitCheck,
     ) -> Option<Box<Sample>> {
         let weight = self.weight_if_sampled(number)?;
         let name = KeyName {
@@ -159,7 +159,7 @@ impl HotKeys {
         is_multiple_of_stride.then_some(stride)
     }
 
-    pub(crate) fn record(&self, now: Nanos, sample: Sample, decision: &Decision) {
+    pub(crate) fn record(&self, now: Nanos, sample: Sample, decision: &DecidedCheck) {
         let Sample { names, weight } = sample;
         let mut periods = self.periods.lock();
         periods.rotate(now, &self.stride);
@@ -204,7 +204,11 @@ impl HotKeys {
         let Ranking { length, keys } = self.rank(now);
         self.remember_aliases(keys.iter().map(|entry| &*entry.name));
         let keys = keys.into_iter().map(|entry| HotKey {
-            limit: entry.limit,
+            limit: entry
+                .name
+                .block
+                .as_deref()
+                .map_or(entry.limit, |block| AppliedLimit::from(block).limit),
             name: entry.name.text.clone(),
             checks: entry.checks,
             refused: entry.refused,
@@ -299,9 +303,13 @@ impl HotKeys {
 fn zero_counts(limit: &Limit, name: Arc<KeyName>) -> KeyCounts {
     let name = Arc::unwrap_or_clone(name);
     let mut counts = KeyCounts::default();
-    limit.policy().clone_into(&mut counts.policy);
+    let policy = name
+        .block
+        .as_deref()
+        .map_or_else(|| limit.policy(), LimitCheck::policy);
+    policy.clone_into(&mut counts.policy);
     limit.name().clone_into(&mut counts.limit);
-    counts.is_block = limit.is_block();
+    counts.is_block = name.block.is_some();
     (counts.name, counts.attributes, counts.tier) = (name.text, name.attributes, name.tier);
     counts
 }

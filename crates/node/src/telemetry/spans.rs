@@ -8,7 +8,7 @@ use std::{
 };
 
 use tokio::sync::mpsc;
-use tollgate_limit::{DecidedBy, Decision, Nanos, TraceContext, Verdict};
+use tollgate_limit::{DecidedBy, DecidedCheck, Nanos, TraceContext, Verdict};
 
 use crate::clock::{Clock, TokioClock};
 
@@ -85,11 +85,11 @@ impl Spans {
     }
 
     /// Ends the entry node's span.
-    pub(crate) fn answered(&self, open: OpenSpan, decision: &Decision) {
+    pub(crate) fn answered(&self, open: OpenSpan, decision: &DecidedCheck) {
         let limits = decision.limits.iter();
         let limits = limits.map(|it| {
-            let (policy, name) = (it.limit.policy(), it.limit.name());
-            (format!("{policy}/{name}"), it.decided_by)
+            let (policy, name) = (it.policy(), it.limit.name());
+            (format!("{policy}/{name}"), it.decider.reported())
         });
         self.end(
             open,

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, mem};
 
 use parking_lot::Mutex;
-use tollgate_limit::{AppliedLimit, Attributes, KeyHash, Nanos, Store};
+use tollgate_limit::{Attributes, KeyHash, LimitCheck, Nanos, Store};
 use tollgate_wire::peer::sharing::{TenantName, TenantReport};
 
 use super::hot_keys::text_of;
@@ -26,9 +26,12 @@ struct Generations {
 
 impl TenantNames {
     /// Notes the tenants of a sampled check.
-    pub(crate) fn record(&self, now: Nanos, attributes: &Attributes<'_>, applied: &[AppliedLimit]) {
-        for AppliedLimit { limit, key, .. } in applied {
-            let Some((share, tenant)) = limit.fair_share().zip(limit.tenant()) else {
+    pub(crate) fn record(&self, now: Nanos, attributes: &Attributes<'_>, applied: &[LimitCheck]) {
+        for LimitCheck {
+            limit, key, tenant, ..
+        } in applied
+        {
+            let Some((share, tenant)) = limit.fair_share().zip(*tenant) else {
                 continue;
             };
             let mut names = self.0.lock();

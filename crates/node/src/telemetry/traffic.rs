@@ -13,7 +13,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tollgate_limit::{DecidedBy, Limit, LimitDecision, MatchReport, Nanos, Store, Tally};
+use tollgate_limit::{DecidedBy, Decider, Limit, LimitCheck, MatchReport, Nanos, Store, Tally};
 use tollgate_wire::peer::{
     CheckCounts, Inspection, LimitChecks, LimitCounts, PeriodReport, TrafficReport,
 };
@@ -128,7 +128,7 @@ impl Traffic {
     }
 
     /// Counts one check, given the decisions of all its limits.
-    pub(crate) fn count(&self, now: Nanos, limits: &[LimitDecision]) {
+    pub(crate) fn count(&self, now: Nanos, limits: &[LimitCheck]) {
         let mut is_refused = false;
         for refusal in limits.iter().filter(|decision| decision.refuses()) {
             is_refused = true;
@@ -140,7 +140,7 @@ impl Traffic {
             true => self.refused.increment(),
             false => self.admitted.increment(),
         }
-        if limits.iter().any(|it| it.decided_by == DecidedBy::Fallback) {
+        if limits.iter().any(|it| it.decider == Decider::Fallback) {
             self.by_fallback.increment();
         }
     }

@@ -1,24 +1,17 @@
 //! The rate limit headers of a response, which match those of the node's HTTP API.
 //!
-//! Times are rounded up to whole seconds, so that a caller never retries too early. No headers are added if
-//! no limit applies.
+//! No headers are added if no limit applies.
 
-use std::fmt::{self, Write as _};
+use std::{
+    fmt::{self, Write as _},
+    time::Duration,
+};
 
 use http::{HeaderMap, HeaderName, HeaderValue};
-use tollgate_limit::{Nanos, Outcome, Reason};
+use tollgate_limit::{MAX_HEADER_INTEGER, Nanos, header_window};
 
-use super::{
-    WallClock,
-    header_families::HeaderFamilies,
-    refusal::{self, Refusal},
-};
+use super::{WallClock, header_families::HeaderFamilies, refusal};
 use crate::{Algorithm, Answer, LimitAnswer};
-
-/// The largest integer of a structured field: 15 digits.
-const MAX_INTEGER: u64 = 999_999_999_999_999;
-/// Shorter windows are omitted, because the draft supports only whole seconds.
-const MIN_WINDOW: Nanos = Nanos::from_millis(1000);
 
 const X_RATE_LIMIT: [HeaderName; 3] = [
     HeaderName::from_static("x-ratelimit-limit"),
@@ -74,28 +67,14 @@ fn put_family<const N: usize>(
 }
 
 fn x_rate_limit(headline: &LimitAnswer, clock: &WallClock) -> [HeaderValue; 3] {
-    let reset = clock.since_epoch();
-    let reset = reset.saturating_add(headline.verdict.reset_after);
-    // A fixed window that ends on a whole second must have one reset time, however late the answer arrives.
-    let ends_on_a_second = headline.algorithm == Algorithm::FixedWindow
-        && headline
-            .window
-            .span()
-            .as_nanos()
-            .is_multiple_of(1_000_000_000)
-        && headline.verdict.reset_after > Nanos::ZERO
-        && !matches!(
-            headline.verdict.outcome,
-            Outcome::Refuse(Reason::Banned | Reason::Undecided)
-        );
-    let reset = match ends_on_a_second {
-        true => reset.saturating_sub(Nanos::from_millis(500)),
-        false => reset,
-    };
+    let fixed_window = (headline.algorithm == Algorithm::FixedWindow).then_some(headline.window);
+    let reset = clock
+        .since_epoch()
+        .saturating_add(headline.verdict.reset_offset(fixed_window));
     [
         headline.capacity.into(),
         headline.verdict.remaining.into(),
-        reset.ceil_seconds().into(),
+        Duration::from(reset).as_secs().into(),
     ]
 }
 
@@ -114,22 +93,20 @@ fn draft_10(limits: &[LimitAnswer], refill_times: &[Nanos]) -> Option<[HeaderVal
 }
 
 /// The `w` that makes `q / w` the rate. A bucket has none unless the node sent its refill time.
-fn advertised_window(limit: &LimitAnswer, refill_time: Option<Nanos>) -> Option<Nanos> {
+fn advertised_window(limit: &LimitAnswer, refill_time: Option<Nanos>) -> Option<u64> {
     let is_bucket = matches!(
         limit.algorithm,
         Algorithm::TokenBucket | Algorithm::LeakyBucket
     );
-    let window = if is_bucket {
-        refill_time?
-    } else {
-        limit.window.span()
-    };
-    (window >= MIN_WINDOW).then_some(window)
+    header_window(match is_bucket {
+        true => refill_time?,
+        false => limit.window.span(),
+    })
 }
 
 fn write_limit(
     limit: &LimitAnswer,
-    window: Option<Nanos>,
+    window: Option<u64>,
     policy: &mut String,
     rate: &mut String,
 ) -> fmt::Result {
@@ -138,26 +115,17 @@ fn write_limit(
     write!(
         policy,
         "{comma}\"{name}\";q={}",
-        limit.capacity.min(MAX_INTEGER)
+        limit.capacity.min(MAX_HEADER_INTEGER)
     )?;
     if let Some(window) = window {
-        write!(policy, ";w={}", window.ceil_seconds())?;
+        write!(policy, ";w={window}")?;
     }
-    let remaining = limit.verdict.remaining.min(MAX_INTEGER);
+    let remaining = limit.verdict.remaining.min(MAX_HEADER_INTEGER);
     write!(rate, "{comma}\"{name}\";r={remaining}")?;
-    if let Some(seconds) = seconds_until_more(limit) {
+    if let Some(seconds) = limit.verdict.seconds_until_more() {
         write!(rate, ";t={seconds}")?;
     }
     Ok(())
-}
-
-/// Equals `Retry-After` for a refusal, and is `None` if the whole quota is available.
-fn seconds_until_more(limit: &LimitAnswer) -> Option<u64> {
-    match Refusal::of(limit) {
-        Some(refusal) => refusal.seconds(),
-        None if limit.verdict.more_after == Nanos::ZERO => None,
-        None => Some(limit.verdict.more_after.ceil_seconds()),
-    }
 }
 
 /// Returns the name only if it is a valid limit name, which makes it safe in a header.

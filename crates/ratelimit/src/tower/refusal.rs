@@ -11,8 +11,6 @@ mod problem;
 mod tests;
 
 pub(super) const PROBLEM_JSON: HeaderValue = HeaderValue::from_static("application/problem+json");
-/// The retry time of an undecided limit whose verdict has none.
-const UNDECIDED_WAIT: Nanos = Nanos::from_millis(1000);
 
 /// Why a limit refuses, and for how long.
 #[derive(Clone, Copy, Debug)]
@@ -28,8 +26,7 @@ impl Refusal {
         let Outcome::Refuse(reason) = limit.verdict.outcome else {
             return None;
         };
-        let default_wait = matches!(reason, Reason::Undecided).then_some(UNDECIDED_WAIT);
-        let wait = limit.verdict.retry_after.or(default_wait);
+        let wait = limit.verdict.stated_wait();
         Some(Self { reason, wait })
     }
 

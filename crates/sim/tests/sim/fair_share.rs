@@ -463,7 +463,7 @@ fn rollbacks_refunds_and_settlements_change_a_tenants_use() {
         }
         sleep(SECOND / 100).await;
         assert_eq!(percents().await, [50, 50]);
-        let terms = ReceiptTerms::of(&reserved);
+        let terms = ReceiptTerms::of(&(&reserved).into());
         entry
             .act_with_terms(
                 entry.now(),
@@ -494,7 +494,10 @@ fn a_ttl_lets_a_long_call_settle_once() {
                 options,
             );
             let decision = checked.unwrap().decision().await;
-            reserved.push((receipt(&entry, &decision), ReceiptTerms::of(&decision)));
+            reserved.push((
+                receipt(&entry, &decision),
+                ReceiptTerms::of(&(&decision).into()),
+            ));
         }
         let settle = async |index: usize, units| {
             let (receipt, terms) = &reserved[index];

@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tollgate_limit as limit;
 use tollgate_limit::{
-    CheckId, DecidedBy, Decision, LimitDecision, MAX_LIMITS_PER_POLICY, Nanos, Rule, Verdict,
+    CheckId, DecidedBy, DecidedCheck, LimitCheck, MAX_LIMITS_PER_POLICY, Nanos, Rule, Verdict,
     Window,
 };
 
@@ -212,8 +212,8 @@ impl From<RawDecidedBy> for DecidedBy {
     }
 }
 
-impl<'a> From<&'a LimitDecision> for RawLimit<'a> {
-    fn from(decision: &'a LimitDecision) -> Self {
+impl<'a> From<&'a LimitCheck> for RawLimit<'a> {
+    fn from(decision: &'a LimitCheck) -> Self {
         let rule = &decision.rule;
         Self {
             name: decision.limit.name(),
@@ -221,7 +221,7 @@ impl<'a> From<&'a LimitDecision> for RawLimit<'a> {
             capacity: rule.capacity(),
             window_nanos: rule.window().span().as_nanos(),
             verdict: (&decision.verdict).into(),
-            decided_by: decision.decided_by.into(),
+            decided_by: decision.decider.reported().into(),
             node: decision.node.as_str(),
             degraded: decision.degraded,
             shadow: !rule.is_enforced(),
@@ -249,19 +249,17 @@ impl TryFrom<RawLimit<'_>> for LimitAnswer {
 }
 
 /// Appends the answer to a check to a body.
-///
-/// # Errors
-/// [`CodecError::TooLarge`] with more limits than a policy can have.
+#[doc(hidden)]
 #[inline]
-pub fn put_decision(body: &mut Vec<u8>, decision: &Decision) -> Result<(), CodecError> {
+pub fn put_decided(body: &mut Vec<u8>, decision: &DecidedCheck) -> Result<(), CodecError> {
     let head = RawReply::Answer {
         boot: decision.id.boot,
         number: decision.id.number,
         allowed: decision.is_allowed(),
-        limits: count(decision.listed().count())?,
+        limits: count(decision.limits.len())?,
     };
     codec::put(body, &head)?;
-    let mut limits = decision.listed();
+    let mut limits = decision.limits.iter();
     limits.try_for_each(|limit| codec::put(body, &RawLimit::from(limit)))
 }
 

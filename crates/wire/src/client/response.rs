@@ -3,13 +3,13 @@
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use tollgate_limit::{
-    AmendedLimit, CheckId, Decision, MAX_LIMITS_PER_POLICY, Nanos, NodeId, Verdict,
+    AmendedLimit, CheckId, DecidedCheck, MAX_LIMITS_PER_POLICY, Nanos, NodeId, Verdict,
 };
 
 use super::{
     Algorithm, Answer, Fault, FaultKind,
     answer::{RawReply, count, read_limits},
-    put_decision,
+    put_decided,
 };
 use crate::{
     codec::{self, CodecError},
@@ -102,18 +102,16 @@ struct RawAdjusted<'a> {
 }
 
 /// Appends a decision and its receipts to a body.
-///
-/// # Errors
-/// [`CodecError::TooLarge`] with more limits than a policy can have.
-pub fn put_receipted(
+#[doc(hidden)]
+pub fn put_decided_with_receipts(
     body: &mut Vec<u8>,
-    decision: &Decision,
+    decision: &DecidedCheck,
     receipt: &str,
     permit_id: Option<&str>,
 ) -> Result<(), CodecError> {
     codec::put(body, &RawReply::Receipted { receipt, permit_id })?;
-    put_decision(body, decision)?;
-    let mut limits = decision.listed();
+    put_decided(body, decision)?;
+    let mut limits = decision.limits.iter();
     limits.try_for_each(|limit| codec::put(body, &limit.rule.algorithm.refill_time().as_nanos()))
 }
 

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use tollgate_limit::{
-    ChargedAt, Cost, CostSource, Counted, Decision, KeyHash, ReceiptItem, Usage, UsageItem,
+    ChargedAt, Cost, CostSource, Counted, DecidedCheck, KeyHash, ReceiptItem, Usage, UsageItem,
 };
 
 use crate::codec::{self, CodecError};
@@ -28,36 +28,52 @@ enum RawUnits<'a> {
     },
 }
 
-pub(super) fn put_usage(bytes: &mut Vec<u8>, decision: &Decision) -> Result<(), CodecError> {
+pub(super) fn put_usage(bytes: &mut Vec<u8>, decision: &DecidedCheck) -> Result<(), CodecError> {
     let mut positions = 0..;
     for decided in &decision.limits {
         let position = ChargedAt::of(decided).and_then(|_| positions.next());
-        let limit = &decided.limit;
-        let Some(usage) = limit.usage() else { continue };
-        let units = match position {
-            Some(position) => RawUnits::Counted(position),
-            None => RawUnits::Uncounted {
-                limit: limit.name(),
-                cost_attribute: match limit.cost_source() {
-                    CostSource::Request => None,
-                    CostSource::Attribute(name) => Some(name),
-                },
-                failures: limit.counted() == Counted::Failures,
-                key: [usage.key.high(), usage.key.low()],
-                cost: usage.cost.units(),
-            },
+        let Some(usage) = &decided.usage else {
+            continue;
         };
-        codec::put(
-            bytes,
-            &RawUsage {
-                subject: &usage.subject,
-                tier: usage.tier.as_deref(),
-                period: usage.period,
-                units,
-            },
-        )?;
+        let limit = &decided.limit;
+        let units = position.map_or_else(
+            || uncounted(limit.name(), limit.cost_source(), limit.counted(), usage),
+            RawUnits::Counted,
+        );
+        put_item(bytes, usage, units)?;
     }
-    Ok(())
+    decision.unlimited_usage.iter().try_for_each(|item| {
+        let units = uncounted(&item.limit, &item.cost_source, item.counted, &item.usage);
+        put_item(bytes, &item.usage, units)
+    })
+}
+
+fn uncounted<'a>(
+    limit: &'a str,
+    source: &'a CostSource,
+    counted: Counted,
+    usage: &Usage,
+) -> RawUnits<'a> {
+    RawUnits::Uncounted {
+        limit,
+        cost_attribute: match source {
+            CostSource::Request => None,
+            CostSource::Attribute(name) => Some(name),
+        },
+        failures: counted == Counted::Failures,
+        key: [usage.key.high(), usage.key.low()],
+        cost: usage.cost.units(),
+    }
+}
+
+fn put_item(bytes: &mut Vec<u8>, usage: &Usage, units: RawUnits<'_>) -> Result<(), CodecError> {
+    let raw = RawUsage {
+        subject: &usage.subject,
+        tier: usage.tier.as_deref(),
+        period: usage.period,
+        units,
+    };
+    codec::put(bytes, &raw)
 }
 
 pub(super) fn take_usage(body: &mut &[u8], items: &[ReceiptItem]) -> Result<UsageItem, CodecError> {

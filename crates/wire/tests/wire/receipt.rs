@@ -5,9 +5,9 @@ use std::sync::Arc;
 use allocation_counter::measure;
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use tollgate_limit::{
-    AlgorithmSpec, AppliedLimit, ChargedAt, Cost, CostSource, Counted, DecidedBy, Decision,
-    HashKey, KeyHash, KeyHasher, Limit, LimitDecision, LimitNumber, LimitSpec,
-    MAX_LIMITS_PER_POLICY, MAX_NAME_LENGTH, Nanos, Receipt, ReceiptTerms, Rule,
+    AlgorithmSpec, ChargedAt, Cost, CostSource, Counted, DecidedBy, Decision, HashKey, KeyHash,
+    KeyHasher, Limit, LimitCheck, LimitDecision, LimitNumber, LimitSpec, MAX_LIMITS_PER_POLICY,
+    MAX_NAME_LENGTH, Nanos, Receipt, ReceiptTerms, Rule,
 };
 use tollgate_wire::{
     CodecError,
@@ -86,14 +86,10 @@ fn only_a_receipt_with_terms_has_version_2() {
         .decode(sealed(&decision, Contents::All))
         .unwrap();
     assert_eq!(plain[0], 1);
-    let mut applied = AppliedLimit {
-        limit: Arc::clone(&decision.limits[0].limit),
-        key,
-        rule: rule(),
-        cost: Cost::ONE,
-    };
-    applied.set_terms(Some(crate::sharing::TENANT), Some(Nanos::new(200)));
-    decision.limits[0].limit = applied.limit;
+    let mut check = LimitCheck::from(&decision.limits[0]);
+    check.tenant = Some(crate::sharing::TENANT);
+    check.receipt_ttl = Some(Nanos::new(200));
+    decision.limits[0] = check.into();
 
     let text = sealed(&decision, Contents::All);
     let terms = [1, 200, 1, 1, 2, 9, 3];
@@ -103,7 +99,10 @@ fn only_a_receipt_with_terms_has_version_2() {
     );
     assert_eq!(
         open_with_terms(&text, &KEY),
-        Ok((Receipt::of(&decision, MADE), ReceiptTerms::of(&decision)))
+        Ok((
+            Receipt::of(&decision, MADE),
+            ReceiptTerms::of(&(&decision).into())
+        ))
     );
 }
 

@@ -7,8 +7,8 @@ use std::{borrow::Cow, num::NonZeroU32};
 
 use serde::de::{self, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess};
 use tollgate_limit::{
-    Attributes, CallKind, CheckError, CheckOptions, Cost, DEFAULT_POLICY, LimitSpec, Mode, Nanos,
-    Question, SpecError, Subject, TraceContext,
+    Attributes, CallKind, CheckError, CheckOptions, Checking, Cost, DEFAULT_POLICY, LimitSpec,
+    Mode, Nanos, Question, SpecError, Subject, TraceContext,
 };
 
 use super::{
@@ -22,7 +22,7 @@ use super::{
 use crate::{
     fault::{ACQUIRE, Fault},
     http::MAX_CHECKS,
-    limiter::{Acted, Checked, Checker},
+    limiter::{Acted, Checker},
 };
 
 /// One check of a batch.
@@ -103,14 +103,14 @@ impl<'a> CheckRequest<'a> {
         checker: &C,
         (now, trace): (Nanos, Option<TraceContext>),
         mut options: CheckOptions,
-    ) -> Result<Checked, CheckError> {
+    ) -> Result<Checking, CheckError> {
         options.receipt_ttl = self.ttl_ms.map(|ttl| Nanos::from_millis(ttl.get().into()));
         if self.cost == Cost::ZERO && !options.is_reservation {
             self.cost = Cost::ONE;
             self.mode = Mode::Peek;
         }
         self.with_question((call, trace), checker, |question| {
-            checker.check_with(now, question, options)
+            checker.start_check(now, question, options)
         })
     }
 

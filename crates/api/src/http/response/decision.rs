@@ -7,9 +7,7 @@ mod headers;
 
 use bytes::BytesMut;
 use http::{HeaderName, HeaderValue, Response, StatusCode, header};
-use tollgate_limit::{
-    CallKind, Decision, LimitDecision, Nanos, Outcome, Reason, RefusalCause, Verdict,
-};
+use tollgate_limit::{CallKind, DecidedCheck, LimitCheck, Nanos, Outcome, Reason, RefusalCause};
 
 pub(crate) use self::headers::HeaderLayout;
 use super::{ResponseBody, boolean, number, problem::PROBLEM_JSON, text};
@@ -25,34 +23,21 @@ const DEGRADED: HeaderName = HeaderName::from_static("tollgate-degraded");
 /// Why a limit refuses, and for how long.
 #[derive(Clone, Copy)]
 struct Refusal<'a> {
-    headline: &'a LimitDecision,
+    headline: &'a LimitCheck,
     reason: Reason,
     cause: Option<RefusalCause>,
-    /// `None` where waiting does not help.
-    wait: Option<Nanos>,
 }
 
 impl<'a> Refusal<'a> {
     /// The refusal of one limit; `None` if it admits.
-    fn of(limit: &'a LimitDecision) -> Option<Self> {
+    fn of(limit: &'a LimitCheck) -> Option<Self> {
         let Outcome::Refuse(reason) = limit.verdict.outcome else {
             return None;
-        };
-        let wait = match reason {
-            // The outage's length is unknown, and the API documents one second.
-            Reason::Undecided => Some(limit.verdict.retry_after.unwrap_or(UNDECIDED_WAIT)),
-            Reason::LimitExceeded
-            | Reason::CostExceedsLimit
-            | Reason::LimitIsZero
-            | Reason::QueueFull
-            | Reason::SetAside
-            | Reason::Banned => limit.verdict.retry_after,
         };
         Some(Self {
             headline: limit,
             reason,
             cause: limit.refusal_cause(),
-            wait,
         })
     }
 
@@ -70,7 +55,7 @@ impl<'a> Refusal<'a> {
 
     /// The wait in whole seconds, rounded up, at least 1.
     fn seconds(&self) -> Option<u64> {
-        self.wait.map(|wait| wait.ceil_seconds().max(1))
+        self.headline.verdict.retry_seconds()
     }
 }
 
@@ -91,12 +76,11 @@ const DEFAULT_STATUSES: RefusalStatus = RefusalStatus {
 
 const BLOCKED: &str = "Blocked by the operator";
 const PAUSED: &str = "Requests are paused";
-const UNDECIDED_WAIT: Nanos = Nanos::from_millis(1000);
 
 /// The response to a check that was decided at `now`. For an acquire, it also has the receipt of
 /// the permits.
 pub(crate) fn respond<C: Checker>(
-    decision: &Decision,
+    decision: &DecidedCheck,
     call: CallKind,
     layout: HeaderLayout,
     checker: &C,
@@ -117,7 +101,7 @@ pub(crate) fn respond<C: Checker>(
 
 /// The response to a forward-auth request. Only a refusal has a body.
 pub(crate) fn respond_to_proxy<C: Checker>(
-    decision: &Decision,
+    decision: &DecidedCheck,
     families: HeaderFamilies,
     checker: &C,
     now: Nanos,
@@ -133,7 +117,7 @@ pub(crate) fn respond_to_proxy<C: Checker>(
 
 /// The response to `POST /v1/check-request`: that of a check, with the policy's statuses.
 pub(crate) fn respond_to_middleware<C: Checker>(
-    decision: &Decision,
+    decision: &DecidedCheck,
     policy: &str,
     checker: &C,
     now: Nanos,
@@ -162,7 +146,7 @@ pub(crate) fn respond_to_middleware<C: Checker>(
 
 /// Writes a body if `body_of` is set. It selects the form for a check or an acquire.
 fn render<C: Checker>(
-    decision: &Decision,
+    decision: &DecidedCheck,
     body_of: Option<CallKind>,
     layout: HeaderLayout,
     checker: &C,
@@ -214,7 +198,7 @@ fn render<C: Checker>(
 /// Appends a decision's JSON, with the default statuses.
 pub(crate) fn write_decision(
     out: &mut BytesMut,
-    decision: &Decision,
+    decision: &DecidedCheck,
     call: CallKind,
     sealer: ReceiptSealer<'_>,
 ) {
@@ -224,7 +208,7 @@ pub(crate) fn write_decision(
 /// Appends a decision's JSON.
 fn write_body(
     out: &mut BytesMut,
-    decision: &Decision,
+    decision: &DecidedCheck,
     call: CallKind,
     sealer: ReceiptSealer<'_>,
     statuses: RefusalStatus,
@@ -262,7 +246,7 @@ fn write_body(
         number(out, decision.delay().ceil_millis());
     }
     text(out, ",\"limits\":[");
-    for (index, limit) in decision.listed().enumerate() {
+    for (index, limit) in decision.limits.iter().enumerate() {
         if index > 0 {
             text(out, ",");
         }
@@ -278,7 +262,7 @@ fn write_body(
 }
 
 /// Appends the fields of one limit's result, without the braces.
-pub(crate) fn write_limit_members(out: &mut BytesMut, limit: &LimitDecision) {
+pub(crate) fn write_limit_members(out: &mut BytesMut, limit: &LimitCheck) {
     let rule = &limit.rule;
     text(out, "\"name\":\"");
     text(out, limit.limit.name());
@@ -294,43 +278,37 @@ pub(crate) fn write_limit_members(out: &mut BytesMut, limit: &LimitDecision) {
     text(out, ",\"allowed\":");
     boolean(out, limit.verdict.is_allowed());
     text(out, ",\"decided_by\":\"");
-    text(out, limit.decided_by.as_str());
+    text(out, limit.decider.reported().as_str());
     text(out, "\",\"node\":\"");
     text(out, limit.node.as_str());
     text(out, "\",\"degraded\":");
     boolean(out, limit.degraded);
     text(out, ",\"shadow\":");
     boolean(out, !rule.is_enforced());
-    if let Some(id) = limit.limit.override_id() {
+    if let Some(id) = limit.override_id() {
         text(out, ",\"override\":\"");
         text(out, &id.to_string());
         text(out, "\"");
     }
 }
 
-fn write_numbers(out: &mut BytesMut, limit: &LimitDecision) {
-    let Verdict {
-        remaining,
-        retry_after,
-        reset_after,
-        ..
-    } = &limit.verdict;
-    let wait = Refusal::of(limit).map_or(*retry_after, |refusal| refusal.wait);
+fn write_numbers(out: &mut BytesMut, limit: &LimitCheck) {
+    let verdict = &limit.verdict;
     text(out, ",\"remaining\":");
-    number(out, *remaining);
+    number(out, verdict.remaining);
     text(out, ",\"retry_after_ms\":");
-    match wait {
+    match verdict.stated_wait() {
         Some(wait) => number(out, wait.ceil_millis()),
         None => text(out, "null"),
     }
     text(out, ",\"reset_after_ms\":");
-    number(out, reset_after.ceil_millis());
+    number(out, verdict.reset_after.ceil_millis());
 }
 
 /// Appends the fields that make a refusal a problem details object (RFC 9457).
 fn write_problem(
     out: &mut BytesMut,
-    decision: &Decision,
+    decision: &DecidedCheck,
     refusal: &Refusal<'_>,
     statuses: RefusalStatus,
 ) {
@@ -340,7 +318,7 @@ fn write_problem(
             "temporary-reduced-capacity",
             "Request cannot be decided at the moment",
         ),
-        Reason::Banned if refusal.headline.limit.is_block() => {
+        Reason::Banned if refusal.headline.is_block() => {
             ("banned", "abnormal-usage-detected", BLOCKED)
         }
         Reason::Banned if refusal.cause.is_some() => {
@@ -394,7 +372,7 @@ fn write_message(out: &mut BytesMut, refusal: &Refusal<'_>) {
             "The remaining quota is reserved for other requests",
             "waiting does not help",
         ),
-        Reason::Banned if refusal.headline.limit.is_block() => (BLOCKED, "waiting does not help"),
+        Reason::Banned if refusal.headline.is_block() => (BLOCKED, "waiting does not help"),
         Reason::Banned if refusal.headline.limit.bans_for_refusals() => (
             "Banned after too many refused requests",
             "waiting does not help",
@@ -411,7 +389,7 @@ fn write_message(out: &mut BytesMut, refusal: &Refusal<'_>) {
     text(out, if seconds == 1 { " second" } else { " seconds" });
 }
 
-fn write_refusing_limits(out: &mut BytesMut, decision: &Decision) {
+fn write_refusing_limits(out: &mut BytesMut, decision: &DecidedCheck) {
     text(out, "[");
     let refusing = decision.limits.iter().filter(|limit| limit.refuses());
     for (index, limit) in refusing.enumerate() {

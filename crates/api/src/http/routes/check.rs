@@ -9,7 +9,7 @@ use bytes::{Bytes, BytesMut};
 use futures_util::future::join_all;
 use http::{Response, header};
 use hyper::body::Body;
-use tollgate_limit::{CallKind, CheckOptions, Decision, Nanos};
+use tollgate_limit::{CallKind, CheckOptions, Checking, DecidedCheck, Nanos};
 
 use crate::{
     fault::Fault,
@@ -26,7 +26,7 @@ use crate::{
         wait::{Waiters, WaitingCaller, WaitingCheck},
         withdrawal::OnClose,
     },
-    limiter::{Checked, Checker},
+    limiter::Checker,
     receipts::ReceiptSealer,
 };
 
@@ -107,8 +107,8 @@ pub(crate) async fn decide<C: Checker, B: Body<Data = Bytes>>(
     };
     drop(body);
     let mut decision = match checked.map_err(|error| Problem::of_check(error, checker))? {
-        Checked::Now(decision) => decision,
-        Checked::Later(decision) => {
+        Checking::Now(decision) => decision,
+        Checking::Later(decision) => {
             let decision = decision.await;
             now = checker.now();
             decision
@@ -128,7 +128,7 @@ async fn wait_out_delay<C: Checker>(
     checker: &C,
     context: CheckContext<'_>,
     decided_at: Nanos,
-    decision: &mut Decision,
+    decision: &mut DecidedCheck,
 ) {
     let waiting = WaitingCaller::new(checker, decision);
     let longest = context.config.max_wait;
@@ -206,14 +206,15 @@ pub(crate) async fn decide_batch<C: Checker, B: Body<Data = Bytes>>(
     Ok(response)
 }
 
-async fn decided(checked: Result<Checked, Problem>) -> Result<Decision, Problem> {
-    Ok(match checked? {
-        Checked::Now(decision) => decision,
-        Checked::Later(decision) => decision.await,
-    })
+async fn decided(checked: Result<Checking, Problem>) -> Result<DecidedCheck, Problem> {
+    Ok(checked?.decision().await)
 }
 
-fn write_item(out: &mut BytesMut, result: &Result<Decision, Problem>, sealer: ReceiptSealer<'_>) {
+fn write_item(
+    out: &mut BytesMut,
+    result: &Result<DecidedCheck, Problem>,
+    sealer: ReceiptSealer<'_>,
+) {
     if out.len() > RESULTS.len() {
         out.extend_from_slice(b",");
     }

@@ -20,8 +20,8 @@ use serde::Deserialize;
 use serde_json::{json, value::RawValue};
 use smallvec::SmallVec;
 use tollgate_limit::{
-    AttributeRules, Attributes, CallKind, Cost, MAX_ATTRIBUTES, Mode, Policy, Question, Reading,
-    Subject, TraceContext, client_address, header_text, parse_address,
+    AttributeRules, Attributes, CallKind, CheckOptions, Checking, Cost, MAX_ATTRIBUTES, Mode,
+    Policy, Question, Reading, Subject, TraceContext, client_address, header_text, parse_address,
 };
 
 use crate::{
@@ -40,7 +40,7 @@ use crate::{
         },
         withdrawal::OnClose,
     },
-    limiter::{Checked, Checker},
+    limiter::Checker,
 };
 
 const EXAMPLE: &str =
@@ -79,7 +79,9 @@ pub(in crate::http) async fn decide<C: Checker, O, B: Body<Data = Bytes>>(
         let spec = inline::parse(limit, key.iter().map(|(name, _)| name.to_owned()).collect())?;
         let limit = checker.inline_limit(spec)?;
         let question = request.question(Subject::Inline { limit, key }, trace);
-        checker.check(now, &question).map_err(blame_algorithm)
+        checker
+            .start_check(now, &question, CheckOptions::default())
+            .map_err(blame_algorithm)
     } else {
         let policies = checker.policies();
         let policy = policies.policy(name);
@@ -91,11 +93,11 @@ pub(in crate::http) async fn decide<C: Checker, O, B: Body<Data = Bytes>>(
             warning = unfolded_key_warning(policy, reading, &attributes);
         }
         let question = request.question(Subject::Policy { name, attributes }, trace);
-        checker.check(now, &question)
+        checker.start_check(now, &question, CheckOptions::default())
     };
     let decision = match checked {
-        Ok(Checked::Now(decision)) => decision,
-        Ok(Checked::Later(decision)) => {
+        Ok(Checking::Now(decision)) => decision,
+        Ok(Checking::Later(decision)) => {
             let decision = decision.await;
             now = checker.now();
             decision

@@ -12,8 +12,8 @@ use http::{Method, Request, Response, StatusCode, Uri, header, request::Parts};
 use hyper::body::Body;
 use ipnet::IpNet;
 use tollgate_limit::{
-    Attributes, CallKind, CheckError, Cost, MAX_ATTRIBUTES, Mode, Nanos, Policy, Question, Subject,
-    client_address, header_text,
+    Attributes, CallKind, CheckError, CheckOptions, Checking, Cost, MAX_ATTRIBUTES, Mode, Nanos,
+    Policy, Question, Subject, client_address, header_text,
 };
 
 use crate::{
@@ -30,7 +30,7 @@ use crate::{
         },
         withdrawal::OnClose,
     },
-    limiter::{Checked, Checker},
+    limiter::Checker,
     token::TokenSet,
 };
 
@@ -86,8 +86,8 @@ async fn decide<C: Checker>(
     let families = checker.headers(url.policy);
     let started_at = checker.now();
     let (decision, now) = match submit(checker, started_at, url, proxied) {
-        Ok(Checked::Now(decision)) => (decision, started_at),
-        Ok(Checked::Later(decision)) => (decision.await, checker.now()),
+        Ok(Checking::Now(decision)) => (decision, started_at),
+        Ok(Checking::Later(decision)) => (decision.await, checker.now()),
         Err(error) if error.faulty_attribute().is_some() => {
             return Ok(refuse(error, statuses.decided));
         }
@@ -109,7 +109,7 @@ fn submit<C: Checker>(
     now: Nanos,
     url: &AuthUrl<'_>,
     proxied: &ProxiedRequest<'_>,
-) -> Result<Checked, CheckError> {
+) -> Result<Checking, CheckError> {
     let policies = checker.policies();
     let policy = policies.policy(url.policy);
     let wanted = policy.map(|it| wanted_attributes(checker, it));
@@ -126,7 +126,7 @@ fn submit<C: Checker>(
         call: CallKind::Check,
         trace: trace_of(&proxied.head.headers),
     };
-    checker.check(now, &question)
+    checker.start_check(now, &question, CheckOptions::default())
 }
 
 /// The attributes of a policy, and those that only a block uses.

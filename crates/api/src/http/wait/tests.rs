@@ -7,7 +7,7 @@ use futures_util::{FutureExt as _, future::join_all};
 use http::Request;
 use http_body_util::Full;
 use tokio::{join, time::Instant};
-use tollgate_limit::{CheckId, DecidedBy, Decision, Nanos, Verdict};
+use tollgate_limit::{CheckId, DecidedBy, DecidedCheck, Nanos, Verdict};
 
 use super::{MAX_WAITERS, Waiters};
 use crate::{
@@ -104,13 +104,13 @@ async fn an_invalid_wait_is_rejected_before_counting() {
     assert_eq!(tester.checker.used(), 0);
 }
 
-async fn decision(tester: &Tester) -> Decision {
+async fn decision(tester: &Tester) -> DecidedCheck {
     tester
         .checker
         .stub("per-key", after(1000), DecidedBy::Owner);
-    let limits = vec![tester.checker.decided("api", "per-key")];
+    let limits = vec![(&tester.checker.decided("api", "per-key")).into()];
     let id = CheckId { boot: 0, number: 0 };
-    std::future::ready(Decision { id, limits }).await
+    std::future::ready(DecidedCheck::new(id, limits)).await
 }
 
 #[tokio::test(start_paused = true)]

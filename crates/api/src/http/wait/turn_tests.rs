@@ -25,12 +25,13 @@ use tollgate_limit::{
 };
 
 use crate::{
+    Checked,
     fakes::{FakeOperator, node},
     front_end::{Origin, Reach},
     header_families::HeaderFamilies,
     http::withdrawal::OnClose,
     http::{Http, HttpConfig},
-    limiter::{Acted, Checked, Checker},
+    limiter::{Acted, Checker},
 };
 
 static KEY: HashKey = HashKey::new([7; 16]);

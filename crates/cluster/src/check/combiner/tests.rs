@@ -274,7 +274,8 @@ fn a_charge_on_credit_is_reported_whether_or_not_the_check_is_refused() {
         combiner.record_group(ChargeSource::Credit, &[0], [allow(0, 5)]);
         combiner.record_group(ChargeSource::Peer, &[1], [other]);
         let mut charges = Vec::new();
-        let limits = combiner.into_decisions(Mode::Consume, &applied, |source, _, charge| {
+        let mut limits = applied.iter().map(Into::into).collect();
+        combiner.write_verdicts(Mode::Consume, &mut limits, |source, _, charge| {
             charges.push((source, charge));
         });
         assert_eq!(charges[0], (ChargeSource::Credit, charge(&applied, 0, 5)));

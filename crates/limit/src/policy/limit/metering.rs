@@ -1,14 +1,11 @@
 //! What a check has used of a metered limit, whether or not a counter was charged.
-//!
-//! A decision carries each [`Usage`] in a copy of its limit, as it does an override. The receipt gets it from there, so
-//! that any node can correct it later, whatever its policies are by then.
 
 use std::sync::Arc;
 
 use super::Limit;
 use crate::{
-    Algorithm, AppliedLimit, Attributes, CallKind, Cost, KeyHash, LimitNumber, LimitOptions,
-    LimitSpec, Nanos, Policy, Rule, TierNumber,
+    Algorithm, Attributes, CallKind, ChargedAt, Cost, CounterSelection, Decider, KeyHash,
+    LimitCheck, LimitNumber, LimitOptions, LimitSpec, Nanos, Policy, Rule, TierNumber,
     policy::{
         attribute_reader::AttributeReader,
         cost_terms::MissingCost,
@@ -19,6 +16,8 @@ use crate::{
 
 /// A shorter fixed window is not a billing period. Its records would be too many.
 const MIN_PERIOD: Nanos = Nanos::from_millis(3_600_000);
+/// The most that an owner's clock is taken to lag.
+const MAX_SKEW_MS: u64 = 60_000;
 /// The most bytes of a subject or a tier's name, which receipts carry.
 const MAX_NAME_BYTES: usize = 128;
 
@@ -105,13 +104,6 @@ impl Limit {
             .unwrap_or_default()
     }
 
-    /// The usage that this copy was made for.
-    #[must_use]
-    #[inline]
-    pub const fn usage(&self) -> Option<&Usage> {
-        self.usage.as_ref()
-    }
-
     #[must_use]
     pub fn meters_unlimited_tier(&self) -> bool {
         self.unlimited_rule().is_some()
@@ -122,15 +114,12 @@ impl Limit {
     }
 
     /// The limit's cost for a check that no counter has priced. `None`, tallied as skipped, if it is missing or invalid.
-    pub(crate) fn uncounted_cost(&self, check: &MeteredCheck<'_, '_>) -> Option<Cost> {
-        let Some(terms) = &self.shared.cost_terms else {
-            return Some(check.cost);
-        };
+    fn uncounted_cost(&self, check: &MeteredCheck<'_, '_>) -> Option<Cost> {
         let missing = match check.is_reservation {
             true => MissingCost::ChargeZero,
             false => MissingCost::SkipLimit,
         };
-        self.cost_of(terms, check.attributes, missing)
+        self.cost_for(check.attributes, check.cost, missing)
             .unwrap_or_else(|error| {
                 self.record_skip(error.faulty_attribute()?, check.attributes);
                 None
@@ -150,20 +139,51 @@ pub struct MeteredCheck<'a, 'v> {
 }
 
 impl MeteredCheck<'_, '_> {
-    /// The usage on a limit that was selected.
+    /// The usage on a limit that has decided. A refusal costs nothing.
     #[must_use]
-    pub fn usage_of_applied(&self, applied: &AppliedLimit, is_counted: bool) -> Usage {
-        let period = period_at(&applied.rule, self.unix);
+    #[inline]
+    pub fn usage_of(&self, decided: &LimitCheck) -> Usage {
+        let is_charged = decided.charged > Cost::ZERO;
+        let is_counted = decided.refuses() || ChargedAt::of(decided).is_some();
+        // At a boundary, the owner's clock decides the period.
+        let unix = match is_charged && decided.decider == Decider::Owner {
+            true => Nanos::new(decided.verdict.charged_slice),
+            false => self.unix,
+        };
+        let cost = match is_counted {
+            true => decided.charged,
+            false => decided.limit.uncounted_cost(self).unwrap_or(Cost::ZERO),
+        };
+        // After an edit of `starts`, the counter's window may have begun in a period that is long over.
+        let period = period_at(&decided.rule, unix)
+            .filter(|[_, end]| self.unix.ceil_millis() < end.saturating_add(MAX_SKEW_MS))
+            .or_else(|| period_at(&decided.rule, self.unix));
         Usage {
             period,
             is_counted,
-            ..self.uncounted(&applied.limit, applied.key, applied.cost)
+            ..self.uncounted(&decided.limit, decided.key, cost)
+        }
+    }
+
+    /// The usage on a limit that was selected.
+    #[must_use]
+    pub fn usage_of_selected(
+        &self,
+        limit: &Limit,
+        selection: CounterSelection,
+        is_counted: bool,
+    ) -> Usage {
+        let period = period_at(&selection.rule, self.unix);
+        Usage {
+            period,
+            is_counted,
+            ..self.uncounted(limit, selection.key, selection.cost)
         }
     }
 
     /// Applies a metered limit of `policy` even if the check's tier is unlimited.
     #[must_use]
-    pub fn apply_metered(&self, policy: &Policy, limit: &Arc<Limit>) -> Option<AppliedLimit> {
+    pub fn apply_metered(&self, policy: &Policy, limit: &Limit) -> Option<CounterSelection> {
         let attributes = self.attributes;
         let applies = limit.is_metered()
             && limit.matches(attributes)
@@ -180,17 +200,16 @@ impl MeteredCheck<'_, '_> {
             Some(stated.unwrap_or(rule))
         })?;
         let key = limit.shared.key_builder.hash(attributes);
-        Some(AppliedLimit {
+        Some(CounterSelection {
             key: key
                 .map_err(|missing| limit.record_skip(missing.name, attributes))
                 .ok()?,
             cost: limit.uncounted_cost(self)?,
-            limit: Arc::clone(limit),
             rule,
         })
     }
 
-    pub(crate) fn uncounted(&self, limit: &Limit, key: KeyHash, cost: Cost) -> Usage {
+    fn uncounted(&self, limit: &Limit, key: KeyHash, cost: Cost) -> Usage {
         let metering = limit.shared.metering.as_ref();
         Usage {
             key,
@@ -199,16 +218,6 @@ impl MeteredCheck<'_, '_> {
             period: None,
             cost,
             is_counted: false,
-        }
-    }
-}
-
-impl Limit {
-    #[inline]
-    pub(crate) fn with_usage(&self, rule: Rule, usage: Usage) -> Self {
-        Self {
-            usage: Some(usage),
-            ..self.copy_for_check(rule)
         }
     }
 }

@@ -1,75 +1,21 @@
-//! Builds the copy of a limit that represents an operator's override in one check.
-//!
-//! A response is built from the [`Limit`]s in the decision. So when an override applies, the check
-//! gets a copy of the limit that carries the override's id. There are three kinds:
-//!
-//! | Override | The copy has |
-//! | --- | --- |
-//! | A number, such as 500 instead of 100 | One rule, with that number, and a default `burst` or `queue` resized |
-//! | `unlimited` | A fixed verdict that admits |
-//! | A block | A fixed verdict that refuses |
-//!
-//! A copy shares the original's counters and metrics.
+//! Gives a limit's rule the number of an operator's override.
 
-use std::sync::Arc;
-
-use super::{Limit, RuleSelector};
+use super::{CounterSelection, Limit};
 use crate::{
     policy::{
-        overrides::{Override, OverrideId},
+        CheckError,
+        cost_terms::MissingCost,
         per_check_rule::set_limit,
-        spec::{SpecError, TierNumber},
+        spec::SpecError,
+        tiers::TierRules,
         validation::{validate_log_limit, validate_permit_limit, validate_units},
     },
     request::Attributes,
     rule::{Algorithm, Rule},
-    verdict::Verdict,
+    units::Cost,
 };
 
-/// The override that a copy was made for.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Overridden {
-    id: OverrideId,
-    /// Set for a block and for an `unlimited` override, which no counter decides.
-    fixed_verdict: Option<Verdict>,
-}
-
 impl Limit {
-    /// The override that this copy was made for; `None` for an original limit.
-    #[must_use]
-    pub fn override_id(&self) -> Option<OverrideId> {
-        self.overridden.map(|it| it.id)
-    }
-
-    /// Whether it stands for an operator's block.
-    #[must_use]
-    pub fn is_block(&self) -> bool {
-        self.fixed_verdict().is_some_and(|it| !it.is_allowed())
-    }
-
-    /// The verdict, if an override has decided it without a counter: for a block, or an `unlimited` override.
-    #[must_use]
-    #[inline]
-    pub fn fixed_verdict(&self) -> Option<&Verdict> {
-        self.overridden.as_ref()?.fixed_verdict.as_ref()
-    }
-
-    /// A copy of this limit for a check to which an override applies. `rule` is what the check would get without the
-    /// override. `None` if its number is invalid, or if it is `unlimited` and so needs a fixed verdict instead.
-    #[must_use]
-    pub fn with_override(
-        &self,
-        entry: &Override,
-        rule: &Rule,
-        attributes: &Attributes<'_>,
-    ) -> Option<Self> {
-        let TierNumber::Units(number) = entry.value else {
-            return None;
-        };
-        let rule = self.overridden_rule(rule, number, attributes)?;
-        Some(self.with_rule(entry.id, rule))
-    }
-
     /// `rule` with an override's number; `None` if the algorithm cannot take that number.
     #[inline]
     pub(in crate::policy) fn overridden_rule(
@@ -82,55 +28,25 @@ impl Limit {
         Some(self.rules.apply_set_aside(overridden, attributes))
     }
 
-    /// The rule that an override starts from if the check has none, because its tier is unlimited.
-    pub(in crate::policy) fn rule_for_unlimited_tier(
+    /// As [`apply`](Self::apply), for a check whose tier is unlimited but which an override gives a number.
+    pub(in crate::policy) fn apply_to_unlimited_tier(
         &self,
+        number: u64,
         attributes: &Attributes<'_>,
-    ) -> Option<Rule> {
-        let tier = self.rules.tiers.representative()?;
-        self.rules.rule_for_check(tier, attributes).ok()
-    }
-
-    /// A copy with a fixed verdict. It names the check's `policy`, because one block may cover all policies.
-    pub(in crate::policy) fn with_fixed_verdict(
-        &self,
-        policy: &str,
-        id: OverrideId,
-        rule: Rule,
-        verdict: Verdict,
-    ) -> Self {
-        Self {
-            policy: policy.into(),
-            overridden: Some(Overridden {
-                id,
-                fixed_verdict: Some(verdict),
-            }),
-            ..self.with_rule(id, rule)
-        }
-    }
-
-    /// A copy whose only rule is `rule`, which already reflects the check's attributes.
-    #[inline]
-    pub(in crate::policy) fn with_rule(&self, id: OverrideId, rule: Rule) -> Self {
-        Self {
-            overridden: Some(Overridden {
-                id,
-                fixed_verdict: None,
-            }),
-            ..self.copy_for_check(rule)
-        }
-    }
-
-    #[inline]
-    pub(super) fn copy_for_check(&self, rule: Rule) -> Self {
-        Self {
-            rules: RuleSelector::always(rule),
-            shared: Arc::clone(&self.shared),
-            policy: Arc::clone(&self.policy),
-            cost: self.cost.clone(),
-            tally: Arc::clone(&self.tally),
-            usage: None,
-            ..*self
+        check_cost: Cost,
+    ) -> Result<Option<CounterSelection>, CheckError> {
+        let tier = self.rules.tiers.representative();
+        let rule = tier.and_then(|tier| self.rules.rule_for_check(tier, attributes).ok());
+        let Some(rule) = rule.and_then(|rule| self.overridden_rule(&rule, number, attributes))
+        else {
+            return Ok(None);
+        };
+        let Some(key) = self.key_of(attributes)? else {
+            return Ok(None);
+        };
+        match self.cost_for(attributes, check_cost, MissingCost::SkipLimit) {
+            Ok(cost) => Ok(cost.map(|cost| CounterSelection { key, rule, cost })),
+            Err(error) => self.on_invalid_value(error, &TierRules::new(rule, None), attributes),
         }
     }
 }

@@ -17,13 +17,15 @@ use std::{
 };
 
 use super::{
-    FixedVerdict, Override,
+    Override,
     table::{Column, OverrideTable, Row},
 };
 use crate::{
+    check::{Decider, LimitCheck, Overridden},
+    ids::NodeId,
     key::HashKey,
     policy::{
-        AppliedLimit, Limit, Policies, Policy,
+        CounterSelection, Limit, Policies, Policy,
         route::{self, ROUTE},
         spec::{AlgorithmSpec, LimitNumber, LimitOptions, LimitSpec, SpecError},
     },
@@ -94,7 +96,7 @@ impl Blocks {
         self.shared_tables.iter().chain(of_policies)
     }
 
-    /// The refusal of a check, if a block matches it. The verdict is *fixed*, which means that no counter is consulted.
+    /// The longest block that matches a check, and its placeholder limit.
     #[inline]
     pub(super) fn find(
         &self,
@@ -102,10 +104,10 @@ impl Blocks {
         policy: &Policy,
         attributes: &Attributes<'_>,
         unix_ms: u64,
-    ) -> Option<FixedVerdict> {
+    ) -> Option<(&Row, &Arc<Limit>)> {
         // A permanent block has the largest expiry. The id breaks a tie, so that all nodes choose the same block.
         let rank = |row: &Row| (row.expires_at_ms, row.id);
-        let mut longest: Option<(&Row, &Limit)> = None;
+        let mut longest: Option<(&Row, &Arc<Limit>)> = None;
         let shared = self.shared_tables.iter();
         let shared = shared.filter(|it| it.scope.attribute_rules == policy.attribute_rules);
         let own = self.policy_tables.get(policy_name).into_iter().flatten();
@@ -119,8 +121,7 @@ impl Blocks {
             table.for_each_match(attributes, known_key, unix_ms, &mut keep_longest);
             table.for_each_match_of_other_readings(attributes, unix_ms, keep_longest);
         }
-        let (block, placeholder) = longest?;
-        refusal(block, placeholder, policy_name, attributes, unix_ms)
+        longest
     }
 
     /// Applies `change` to each table that a block belongs in. Creates missing tables, and drops empty ones.
@@ -254,13 +255,14 @@ fn templates_for<'p>(block: &Override, policy: &'p Policy) -> BTreeSet<&'p str> 
 
 /// Builds the refusal of a check that `block` matches. The `?`s never return early: a placeholder has a rule, and a
 /// matching check has all the attributes of its key.
-fn refusal(
+pub(super) fn refusal(
     block: &Row,
-    placeholder: &Limit,
+    placeholder: &Arc<Limit>,
     policy_name: &str,
     attributes: &Attributes<'_>,
     unix_ms: u64,
-) -> Option<FixedVerdict> {
+    entry: &NodeId,
+) -> Option<LimitCheck> {
     let rule = *placeholder.representative_rule()?;
     let key = placeholder.key_of(attributes).ok().flatten()?;
     // Clients see a block as a ban. A permanent block has no time left to report.
@@ -273,14 +275,16 @@ fn refusal(
         reset_after: time_left.unwrap_or_default(),
         ..Verdict::UNCOUNTED
     };
-    let limit = Arc::new(placeholder.with_fixed_verdict(policy_name, block.id, rule, verdict));
-    let applied = AppliedLimit {
-        limit,
-        key,
-        rule,
-        cost: Cost::ONE,
-    };
-    Some(FixedVerdict { applied, verdict })
+    let cost = Cost::ONE;
+    Some(LimitCheck {
+        overridden: Some(Overridden::Block {
+            id: block.id,
+            policy: policy_name.into(),
+        }),
+        verdict,
+        decider: Decider::Override,
+        ..LimitCheck::new(placeholder, CounterSelection { key, rule, cost }, entry)
+    })
 }
 
 /// What blocks must have in common to share their tables. Each combination costs a check one lookup, or one for each

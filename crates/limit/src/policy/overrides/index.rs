@@ -1,8 +1,8 @@
 //! Applies the operator's overrides to a check. The index is built for one version of the policies.
 //!
 //! Say the limit `per-user` allows 100 a minute, and the operator gives `user = alice` 500. A check by
-//! alice first selects its limits from the policy. [`OverrideIndex::apply`] then finds the override, and
-//! replaces `per-user` with a copy that allows 500. An override may also make a limit unlimited.
+//! alice first selects its limits from the policy. [`OverrideIndex::override_limits`] then finds the override, and
+//! changes the check's rule to allow 500. An override may also make a limit unlimited.
 //!
 //! Each overridden limit has a few hash tables, such as one for single keys and one for all keys. A check searches only
 //! those. A key's own override wins over one for all keys, and otherwise the one that was set later. Blocks are in
@@ -16,8 +16,8 @@ use std::{
 };
 
 use super::{
-    FixedVerdict, Override, OverrideAttribute, OverrideError, OverrideId, OverrideSpec,
-    blocks::{BlockBudget, Blocks},
+    Override, OverrideAttribute, OverrideError, OverrideId, OverrideSpec,
+    blocks::{self, BlockBudget, Blocks},
     mask_index::MaskIndex,
     network_warnings::network_warnings,
     table::{Column, OverrideTable, Row},
@@ -26,15 +26,16 @@ use super::{
     warnings,
 };
 use crate::{
+    check::{Decider, LimitCheck, Overridden},
+    ids::NodeId,
     key::{HashKey, KeyHash},
     policy::{
-        AppliedLimit, AppliedLimits, CallKind, CheckError, Limit, Policies, Policy,
+        CallKind, CheckError, Limit, Policies, Policy,
         spec::{SpecError, TierNumber},
     },
     request::{Attributes, credential_masks::Mask, same_name},
-    rule::{Enforcement, Rule},
+    rule::Enforcement,
     units::Cost,
-    verdict::Verdict,
 };
 
 /// The overrides of a node, arranged for lookup by a check's attributes.
@@ -303,15 +304,18 @@ impl OverrideIndex {
         Ok(())
     }
 
-    /// The block that refuses a check of the policy called `name`, if any.
+    /// The refusal of a check of the policy called `name`, if a block matches it.
+    #[doc(hidden)]
     #[must_use]
-    pub fn find_block(
+    pub fn block_check(
         &self,
         (name, policy): (&str, &Policy),
         attributes: &Attributes<'_>,
         unix_ms: u64,
-    ) -> Option<FixedVerdict> {
-        self.blocks.find(name, policy, attributes, unix_ms)
+        entry: &NodeId,
+    ) -> Option<LimitCheck> {
+        let (block, placeholder) = self.blocks.find(name, policy, attributes, unix_ms)?;
+        blocks::refusal(block, placeholder, name, attributes, unix_ms, entry)
     }
 
     /// The override that sets a limit's number for these attributes, if any.
@@ -332,52 +336,56 @@ impl OverrideIndex {
         self.masks.full_mask(mask)
     }
 
-    /// Changes the limits that [`Policy::select`] returned for a check. An override with a number
-    /// replaces its limit, or adds it if the check's tier was unlimited. A limit that is overridden to
-    /// `unlimited` is removed, and returned with its fixed verdict.
-    ///
-    /// # Errors
-    /// Those of [`Limit::apply`], for a limit whose tier is unlimited but which an override gives a number.
-    pub fn apply(
+    /// Changes the limits that were selected for a check. An override with a number changes its limit's rule, or adds
+    /// the limit if the check's tier is unlimited. Limits that are overridden to `unlimited` are admitted, and come last.
+    #[doc(hidden)]
+    #[expect(
+        clippy::too_many_arguments,
+        reason = "those of the released `apply`, and the entry node"
+    )]
+    pub fn override_limits(
         &self,
         (name, policy): (&str, &Policy),
         attributes: &Attributes<'_>,
         (cost, call): (Cost, CallKind),
         unix_ms: u64,
-        applied: &mut AppliedLimits,
-    ) -> Result<Vec<FixedVerdict>, CheckError> {
-        let mut unlimited = Vec::new();
+        entry: &NodeId,
+        selected: &mut Vec<LimitCheck>,
+    ) -> Result<(), CheckError> {
         let Some(tables) = self.limit_tables.get(name) else {
-            return Ok(unlimited);
+            return Ok(());
         };
         for limit in policy.limits() {
-            let selected = applied.iter_mut().find(|it| Arc::ptr_eq(&it.limit, limit));
-            let known_key = selected.as_ref().map(|it| it.key);
+            let check = selected
+                .iter_mut()
+                .find(|check| Arc::ptr_eq(&check.limit, limit));
+            let known_key = check.as_ref().map(|check| check.key);
             let Some(row) = find_winner(tables, limit, attributes, known_key, unix_ms) else {
                 continue;
             };
-            let Some(selected) = selected else {
-                if is_only_unlimited_by_tier(policy, limit, attributes, call) {
-                    applied.extend(apply_to_unlimited_tier(
-                        limit, &row.entry, attributes, cost,
-                    )?);
-                }
-                continue;
-            };
-            match row.number {
-                TierNumber::Units(number) => {
-                    if let Some(rule) = limit.overridden_rule(&selected.rule, number, attributes) {
-                        selected.rule = rule;
-                        selected.limit = Arc::new(limit.with_rule(row.id, rule));
+            match (check, row.number) {
+                (Some(check), TierNumber::Units(number)) => {
+                    if let Some(rule) = limit.overridden_rule(&check.rule, number, attributes) {
+                        check.rule = rule;
+                        check.overridden = Some(Overridden::Number(row.id));
                     }
                 }
-                TierNumber::Unlimited => {
-                    unlimited.push(admit_as_unlimited(selected, row.id));
-                    applied.retain(|it| !Arc::ptr_eq(&it.limit, limit));
+                (Some(check), TierNumber::Unlimited) => admit_as_unlimited(check, row.id),
+                (None, TierNumber::Units(number)) => {
+                    if is_only_unlimited_by_tier(policy, limit, attributes, call)
+                        && let Some(selection) =
+                            limit.apply_to_unlimited_tier(number, attributes, cost)?
+                    {
+                        let mut check = LimitCheck::new(limit, selection, entry);
+                        check.overridden = Some(Overridden::Number(row.id));
+                        selected.push(check);
+                    }
                 }
+                (None, TierNumber::Unlimited) => {}
             }
         }
-        Ok(unlimited)
+        selected.sort_by_key(LimitCheck::is_uncounted);
+        Ok(())
     }
 }
 
@@ -393,21 +401,6 @@ fn is_only_unlimited_by_tier(
         // Concurrency limits apply only when the caller acquires permits.
         && (call == CallKind::Acquire || !limit.is_concurrency())
         && policy.exemption(attributes).is_none()
-}
-
-/// Applies an override's number to a check whose tier is unlimited.
-fn apply_to_unlimited_tier(
-    limit: &Limit,
-    entry: &Override,
-    attributes: &Attributes<'_>,
-    cost: Cost,
-) -> Result<Option<AppliedLimit>, CheckError> {
-    let rule = limit.rule_for_unlimited_tier(attributes);
-    let Some(copy) = rule.and_then(|rule| limit.with_override(entry, &rule, attributes)) else {
-        return Ok(None);
-    };
-    let selection = copy.apply(attributes, cost)?;
-    Ok(selection.map(|it| AppliedLimit::new(Arc::new(copy), it)))
 }
 
 /// The override that wins among those of a limit. `known_key` is the check's key under that limit, if known.
@@ -437,21 +430,10 @@ fn precedence(row: &Row) -> (bool, u64, OverrideId) {
 }
 
 /// Admits a check on a selected limit. The limit is reported as not enforced, so that it is in no rate limit header.
-fn admit_as_unlimited(selected: &AppliedLimit, id: OverrideId) -> FixedVerdict {
-    let rule = Rule {
-        enforcement: Enforcement::Shadow,
-        ..selected.rule
-    };
-    let verdict = Verdict {
-        remaining: rule.open_capacity(),
-        ..Verdict::UNCOUNTED
-    };
-    let original = &selected.limit;
-    let applied = AppliedLimit {
-        limit: Arc::new(original.with_fixed_verdict(original.policy(), id, rule, verdict)),
-        key: selected.key,
-        rule,
-        cost: Cost::ONE,
-    };
-    FixedVerdict { applied, verdict }
+fn admit_as_unlimited(check: &mut LimitCheck, id: OverrideId) {
+    check.rule.enforcement = Enforcement::Shadow;
+    check.cost = Cost::ONE;
+    check.verdict.remaining = check.rule.open_capacity();
+    check.decider = Decider::Override;
+    check.overridden = Some(Overridden::Unlimited(id));
 }

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, num::NonZeroU32};
 
 use super::{MEBIBYTE, NOW, SECOND, key, split_mix, store, token_bucket};
-use crate::{Ask, Cost, Mode, Nanos, Outcome, Reason, SHARD_COUNT, Store, Tenant, Verdict};
+use crate::{Ask, Cost, Mode, Nanos, Outcome, Reason, SHARD_COUNT, Slots, Store, Tenant, Verdict};
 
 fn ask(bucket: u64, burst: u64, cost: u64) -> Ask {
     Ask {
@@ -22,7 +22,7 @@ fn tenant(number: u64) -> Tenant {
 
 fn check(store: &Store, now: Nanos, ask: &Ask, number: u64) -> Verdict {
     store
-        .decide_share_if_open(now, ask, tenant(number), Mode::Consume)
+        .decide_one(now, ask, Some(tenant(number)), Mode::Consume, Slots::Open)
         .unwrap()
 }
 
@@ -55,7 +55,13 @@ fn a_large_check_raises_the_headroom_for_a_while() {
     let at = |round: u64| NOW.saturating_add(Nanos::new(round * 40 * SECOND));
     take_all(&store, at(0), 1);
     // Neither a peek nor a cost that can never fit has an effect.
-    store.decide_share_if_open(at(0), &ask(1, 400, 200), tenant(2), Mode::Peek);
+    store.decide_one(
+        at(0),
+        &ask(1, 400, 200),
+        Some(tenant(2)),
+        Mode::Peek,
+        Slots::Open,
+    );
     check(&store, at(0), &ask(1, 400, 401), 2);
     assert_eq!(take_all(&store, at(1), 1), 300);
 
@@ -123,11 +129,12 @@ fn the_rule_only_adds_refusals_whose_retries_succeed() {
         let number = split_mix(&mut state) % 5;
         let both = |now| {
             let mut verdicts = Vec::new();
-            grouped.decide_shared(
+            grouped.decide_group(
                 now,
                 &[ask],
                 &[Some(tenant(number))],
                 Mode::Consume,
+                Slots::Any,
                 &mut verdicts,
             );
             assert_eq!(verdicts, [check(&single, now, &ask, number)]);

@@ -67,7 +67,7 @@ async fn a_withdrawal_that_cannot_be_delivered_is_logged() {
     let node = &cluster.nodes[0];
     let (decision, _) = ask(node, "a", 30).await;
     let _full = node.adjuster.backlog.reserve(MAX_WAITING).unwrap();
-    node.withdraw(node.now(), &decision).await;
+    node.withdraw(node.now(), &(&decision).into()).await;
     assert_eq!(log_lines(&["WARN", "a charge stays"]).len(), 1);
 }
 

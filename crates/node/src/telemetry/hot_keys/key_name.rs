@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use tollgate_limit::{Attributes, KeyHash, Limit, MAX_VALUE_LENGTH};
+use tollgate_limit::{Attributes, KeyHash, Limit, LimitCheck, MAX_VALUE_LENGTH};
 
 /// The most characters that are kept of each attribute value.
 const MAX_VALUE_CHARS: usize = 64;
@@ -20,6 +20,8 @@ pub(super) struct KeyName {
     pub(super) attributes: Vec<(String, String)>,
     /// The name and value of the attribute that selects the limit's tier, such as a plan.
     pub(super) tier: Option<(String, String)>,
+    /// The refusal, if the key is that of a block. Its placeholder limit does not name the policy.
+    pub(super) block: Option<Box<LimitCheck>>,
     /// Each counter of the sampled check whose key has a credential. With them, an operator can read all limits of a
     /// customer who is reported under only one.
     pub(super) aliases: Arc<[AliasedKey]>,
@@ -35,7 +37,12 @@ pub(super) struct AliasedKey {
 }
 
 impl KeyName {
-    pub(super) fn new(limit: &Limit, given: &Attributes<'_>, aliases: Arc<[AliasedKey]>) -> Self {
+    pub(super) fn new(
+        check: &LimitCheck,
+        given: &Attributes<'_>,
+        aliases: Arc<[AliasedKey]>,
+    ) -> Self {
+        let limit = &check.limit;
         // `display_key` masks the credentials.
         let pairs = limit.display_key(given);
         let mut attributes: Vec<_> = pairs
@@ -48,7 +55,8 @@ impl KeyName {
         Self {
             text,
             attributes,
-            tier: tier_of(limit, given),
+            tier: tier_of(limit, given).filter(|_| check.overridden.is_none()),
+            block: check.is_block().then(|| Box::new(check.clone())),
             aliases,
         }
     }

@@ -4,16 +4,13 @@
 //! it. Earlier responses have normally been sent by the time it is full, so its memory is reused.
 //! The header map is cloned from a template for the policy's families, which is much faster than
 //! inserting each name.
-//!
-//! Times are rounded up to whole seconds, so a client that waits that long has waited long enough.
 
 use std::{cell::RefCell, ptr, sync::LazyLock};
 
 use bytes::{Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue, header};
-use tollgate_limit::{Algorithm, LimitDecision, Nanos, Outcome, Reason};
+use tollgate_limit::{Algorithm, LimitCheck, MAX_HEADER_INTEGER, Nanos, header_window};
 
-use super::Refusal;
 use crate::{
     header_families::{Draft, Family, HeaderFamilies},
     http::response::{JSON, number},
@@ -149,17 +146,10 @@ impl Segments {
     }
 }
 
-/// The largest integer of a structured field: 15 digits.
-const MAX_INTEGER: u64 = 999_999_999_999_999;
-/// Shorter windows are omitted, because the draft has only whole seconds.
-const MIN_WINDOW: Nanos = Nanos::from_millis(1000);
-/// Added before truncating to whole seconds, to round up.
-const ALMOST_A_SECOND: Nanos = Nanos::new(999_999_999);
-
 /// `X-RateLimit-*`, for the headline (most restrictive) limit.
 pub(super) fn write_x_rate_limit<C: Checker>(
     segments: &mut Segments,
-    headline: &LimitDecision,
+    headline: &LimitCheck,
     checker: &C,
     now: Nanos,
 ) {
@@ -167,42 +157,20 @@ pub(super) fn write_x_rate_limit<C: Checker>(
     segments.end_segment();
     number(&mut segments.buffer, headline.verdict.remaining);
     segments.end_segment();
-    let reset = now.saturating_add(headline.verdict.reset_after);
-    let reset = checker.wall_seconds(reset.saturating_add(reset_rounding(headline)));
-    number(&mut segments.buffer, reset);
+    let is_fixed = matches!(headline.rule.algorithm, Algorithm::FixedWindow(_));
+    let offset = headline
+        .verdict
+        .reset_offset(is_fixed.then(|| headline.rule.window()));
+    number(
+        &mut segments.buffer,
+        checker.wall_seconds(now.saturating_add(offset)),
+    );
     segments.end_segment();
-}
-
-/// What to add to a reset time before it is truncated to seconds.
-///
-/// The owner's time to the end of a fixed window arrives a little late, and the nodes' clocks differ. If the window ends
-/// on a whole second, the nearest second is therefore that end on every node. All other times are rounded up.
-fn reset_rounding(limit: &LimitDecision) -> Nanos {
-    let ends_on_a_second = matches!(limit.rule.algorithm, Algorithm::FixedWindow(_))
-        && limit
-            .rule
-            .window()
-            .span()
-            .as_nanos()
-            .is_multiple_of(1_000_000_000)
-        && limit.verdict.reset_after > Nanos::ZERO
-        && !matches!(
-            limit.verdict.outcome,
-            Outcome::Refuse(Reason::Banned | Reason::Undecided)
-        );
-    match ends_on_a_second {
-        true => Nanos::from_millis(500),
-        false => ALMOST_A_SECOND,
-    }
 }
 
 /// Revision 6: `RateLimit-Policy` for each limit, then `RateLimit-Limit`, `-Remaining` and `-Reset`
 /// for the headline limit.
-pub(super) fn write_draft_6(
-    segments: &mut Segments,
-    limits: &[LimitDecision],
-    headline: &LimitDecision,
-) {
+pub(super) fn write_draft_6(segments: &mut Segments, limits: &[LimitCheck], headline: &LimitCheck) {
     write_unnamed_policies(segments, limits, headline);
     for value in headline_numbers(headline) {
         number(&mut segments.buffer, value);
@@ -211,11 +179,7 @@ pub(super) fn write_draft_6(
 }
 
 /// Revision 7: `RateLimit-Policy` for each limit, and `RateLimit` for the headline limit.
-pub(super) fn write_draft_7(
-    segments: &mut Segments,
-    limits: &[LimitDecision],
-    headline: &LimitDecision,
-) {
+pub(super) fn write_draft_7(segments: &mut Segments, limits: &[LimitCheck], headline: &LimitCheck) {
     write_unnamed_policies(segments, limits, headline);
     let names: [&[u8]; 3] = [b"limit=", b", remaining=", b", reset="];
     for (name, value) in names.into_iter().zip(headline_numbers(headline)) {
@@ -227,19 +191,15 @@ pub(super) fn write_draft_7(
 
 /// Limit, remaining and reset. For a refusal, reset equals `Retry-After`, which must not be earlier
 /// than it.
-fn headline_numbers(headline: &LimitDecision) -> [u64; 3] {
-    let wait = Refusal::of(headline).and_then(|refusal| refusal.seconds());
+fn headline_numbers(headline: &LimitCheck) -> [u64; 3] {
+    let wait = headline.verdict.retry_seconds();
     let reset = wait.unwrap_or_else(|| headline.verdict.reset_after.ceil_seconds());
     [headline.rule.capacity(), headline.verdict.remaining, reset]
-        .map(|value| value.min(MAX_INTEGER))
+        .map(|value| value.min(MAX_HEADER_INTEGER))
 }
 
 /// `10;w=60, 1000;w=86400`. Revisions 6 and 7 require `w` and forbid two members with the same quota.
-fn write_unnamed_policies(
-    segments: &mut Segments,
-    limits: &[LimitDecision],
-    headline: &LimitDecision,
-) {
+fn write_unnamed_policies(segments: &mut Segments, limits: &[LimitCheck], headline: &LimitCheck) {
     let windowed = enforced(limits).filter(|limit| window_seconds(limit).is_some());
     let members = distinct(windowed, headline, |a, b| quota(a) == quota(b));
     for (index, limit) in members.enumerate() {
@@ -253,15 +213,15 @@ fn write_unnamed_policies(
 }
 
 /// Revision 10: `RateLimit-Policy` and `RateLimit`, one member for each limit.
-pub(super) fn write_draft_10(segments: &mut Segments, limits: &[LimitDecision]) {
+pub(super) fn write_draft_10(segments: &mut Segments, limits: &[LimitCheck]) {
     write_named(segments, enforced(limits), b'r', b't');
 }
 
 /// Revision 12 renames two parameters of revision 10 and forbids names that differ only in case.
 pub(super) fn write_draft_12(
     segments: &mut Segments,
-    limits: &[LimitDecision],
-    headline: &LimitDecision,
+    limits: &[LimitCheck],
+    headline: &LimitCheck,
 ) {
     let members = distinct(enforced(limits), headline, |a, b| {
         a.limit.name().eq_ignore_ascii_case(b.limit.name())
@@ -271,7 +231,7 @@ pub(super) fn write_draft_12(
 
 fn write_named<'a>(
     segments: &mut Segments,
-    limits: impl Iterator<Item = &'a LimitDecision> + Clone,
+    limits: impl Iterator<Item = &'a LimitCheck> + Clone,
     remaining_key: u8,
     seconds_key: u8,
 ) {
@@ -288,24 +248,24 @@ fn write_named<'a>(
     for (index, limit) in limits.enumerate() {
         let out = &mut segments.buffer;
         write_name(out, index, limit);
-        let remaining = limit.verdict.remaining.min(MAX_INTEGER);
+        let remaining = limit.verdict.remaining.min(MAX_HEADER_INTEGER);
         write_parameter(out, remaining_key, Some(remaining));
-        write_parameter(out, seconds_key, seconds_until_more(limit));
+        write_parameter(out, seconds_key, limit.verdict.seconds_until_more());
     }
     segments.end_segment();
 }
 
 /// Shadow limits cannot refuse a request, so they appear in no header.
-fn enforced(limits: &[LimitDecision]) -> impl Iterator<Item = &LimitDecision> + Clone {
+fn enforced(limits: &[LimitCheck]) -> impl Iterator<Item = &LimitCheck> + Clone {
     limits.iter().filter(|limit| limit.rule.is_enforced())
 }
 
 /// Among limits that a client could not distinguish, keeps the headline limit, or else the first.
 fn distinct<'a>(
-    limits: impl Iterator<Item = &'a LimitDecision> + Clone,
-    headline: &'a LimitDecision,
-    is_same: fn(&LimitDecision, &LimitDecision) -> bool,
-) -> impl Iterator<Item = &'a LimitDecision> + Clone {
+    limits: impl Iterator<Item = &'a LimitCheck> + Clone,
+    headline: &'a LimitCheck,
+    is_same: fn(&LimitCheck, &LimitCheck) -> bool,
+) -> impl Iterator<Item = &'a LimitCheck> + Clone {
     limits.clone().filter(move |limit| {
         let mut candidates = std::iter::once(headline).chain(limits.clone());
         let kept = candidates.find(|other| is_same(limit, other));
@@ -313,15 +273,14 @@ fn distinct<'a>(
     })
 }
 
-fn quota(limit: &LimitDecision) -> u64 {
-    limit.rule.capacity().min(MAX_INTEGER)
+fn quota(limit: &LimitCheck) -> u64 {
+    limit.rule.capacity().min(MAX_HEADER_INTEGER)
 }
 
 /// The window, unless it is shorter than a second. Concurrency limits have none.
-fn window_seconds(limit: &LimitDecision) -> Option<u64> {
-    let window = limit.rule.algorithm.refill_time();
+fn window_seconds(limit: &LimitCheck) -> Option<u64> {
     let has_window = !matches!(limit.rule.algorithm, Algorithm::Concurrency(_));
-    (has_window && window >= MIN_WINDOW).then(|| window.ceil_seconds())
+    header_window(limit.rule.algorithm.refill_time()).filter(|_| has_window)
 }
 
 fn write_parameter(out: &mut BytesMut, key: u8, value: Option<u64>) {
@@ -331,17 +290,7 @@ fn write_parameter(out: &mut BytesMut, key: u8, value: Option<u64>) {
     }
 }
 
-/// Seconds until more quota is available. Equals `Retry-After` for a refusal, and is `None` for a
-/// full quota.
-fn seconds_until_more(limit: &LimitDecision) -> Option<u64> {
-    match Refusal::of(limit) {
-        Some(refusal) => refusal.seconds(),
-        None if limit.verdict.more_after == Nanos::ZERO => None,
-        None => Some(limit.verdict.more_after.ceil_seconds()),
-    }
-}
-
-fn write_name(out: &mut BytesMut, index: usize, limit: &LimitDecision) {
+fn write_name(out: &mut BytesMut, index: usize, limit: &LimitCheck) {
     out.extend_from_slice(if index == 0 { b"\"" } else { b", \"" });
     out.extend_from_slice(limit.limit.name().as_bytes());
     out.extend_from_slice(b"\"");

@@ -3,24 +3,36 @@
 //! A check is admitted if no enforced limit refuses it, and its delay is the longest of theirs. The *headline* is the
 //! enforced limit that represents the whole response.
 
-use std::cmp::Reverse;
+use std::{cmp::Reverse, fmt, pin::Pin};
 
-use super::{Decision, LimitDecision};
-use crate::units::Nanos;
+use super::LimitCheck;
+use crate::{CheckId, Cost, Nanos, UsageItem};
 
-impl LimitDecision {
-    /// Whether the limit refuses the check and is enforced.
-    #[must_use]
-    pub const fn refuses(&self) -> bool {
-        !self.verdict.is_allowed() && self.rule.is_enforced()
-    }
+/// A check whose limits have their verdicts.
+#[doc(hidden)]
+#[derive(Clone, Debug)]
+pub struct DecidedCheck {
+    pub id: CheckId,
+    /// The limits that were decided. Those after a refusal may be missing.
+    pub limits: Vec<LimitCheck>,
+    /// The usage of metered limits that did not apply because the check's tier is unlimited.
+    pub unlimited_usage: Vec<UsageItem>,
 }
 
-impl Decision {
+impl DecidedCheck {
+    #[must_use]
+    pub const fn new(id: CheckId, limits: Vec<LimitCheck>) -> Self {
+        Self {
+            id,
+            limits,
+            unlimited_usage: Vec::new(),
+        }
+    }
+
     /// Whether every limit that is enforced admits the check.
     #[must_use]
     pub fn is_allowed(&self) -> bool {
-        !self.limits.iter().any(LimitDecision::refuses)
+        !self.limits.iter().any(LimitCheck::refuses)
     }
 
     /// How long the caller should delay the request: the longest delay of the enforced limits.
@@ -35,25 +47,85 @@ impl Decision {
     /// For a refused check, this is the refusing limit with the longest wait, where "never" is longest. For an admitted
     /// check, it is the limit with the least remaining, and among equals the one that resets last.
     #[must_use]
-    pub fn headline(&self) -> Option<&LimitDecision> {
+    pub fn headline(&self) -> Option<&LimitCheck> {
         self.longest_refusal().or_else(|| self.tightest_limit())
     }
 
+    /// Whether any limit was decided with counts possibly missing.
+    #[must_use]
+    pub fn is_degraded(&self) -> bool {
+        self.limits.iter().any(|limit| limit.degraded)
+    }
+
+    /// If the check was admitted, marks the rate limits on which it cost nothing, so that the
+    /// caller can settle their actual cost later. Do not call it for a check that only reads.
+    pub fn mark_costs_pending(&mut self) {
+        if !self.is_allowed() {
+            return;
+        }
+        for limit in &mut self.limits {
+            let cost_nothing = limit.charged == Cost::ZERO && limit.verdict.is_allowed();
+            if cost_nothing && !limit.limit.is_concurrency() {
+                limit.verdict.mark_cost_pending();
+            }
+        }
+    }
+
     /// The refusing limit with the longest wait; the first of them if several are equal.
-    fn longest_refusal(&self) -> Option<&LimitDecision> {
+    fn longest_refusal(&self) -> Option<&LimitCheck> {
         let refusing = self.limits.iter().filter(|limit| limit.refuses());
         // `None`, which means never, sorts first. The waits follow in descending order.
         refusing.min_by_key(|limit| limit.verdict.retry_after.map(Reverse))
     }
 
     /// The enforced limit with the fewest units left. The later reset breaks a tie, and then the earlier position.
-    fn tightest_limit(&self) -> Option<&LimitDecision> {
+    fn tightest_limit(&self) -> Option<&LimitCheck> {
         self.enforced()
             .min_by_key(|limit| (limit.verdict.remaining, Reverse(limit.verdict.reset_after)))
     }
 
-    fn enforced(&self) -> impl Iterator<Item = &LimitDecision> {
+    fn enforced(&self) -> impl Iterator<Item = &LimitCheck> {
         self.limits.iter().filter(|limit| limit.rule.is_enforced())
+    }
+}
+
+/// The result of starting a check.
+#[doc(hidden)]
+pub enum Checking {
+    Now(DecidedCheck),
+    /// The check waits for another node. The future completes within the check's deadline.
+    Later(Pin<Box<dyn Future<Output = DecidedCheck> + Send>>),
+}
+
+impl Checking {
+    /// Waits for the decision, if necessary.
+    pub async fn decision(self) -> DecidedCheck {
+        match self {
+            Self::Now(decision) => decision,
+            Self::Later(decision) => decision.await,
+        }
+    }
+
+    /// Changes or inspects the decision as soon as it exists.
+    #[must_use]
+    pub fn on_decision(self, visit: impl FnOnce(&mut DecidedCheck) + Send + 'static) -> Self {
+        let visited = |mut decision| {
+            visit(&mut decision);
+            decision
+        };
+        match self {
+            Self::Now(decision) => Self::Now(visited(decision)),
+            Self::Later(decision) => Self::Later(Box::pin(async { visited(decision.await) })),
+        }
+    }
+}
+
+impl fmt::Debug for Checking {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Now(decision) => f.debug_tuple("Now").field(decision).finish(),
+            Self::Later(_) => f.write_str("Later"),
+        }
     }
 }
 
@@ -62,7 +134,7 @@ mod tests {
     use std::sync::Arc;
 
     use crate::{
-        decision::{CheckId, Decision, LimitDecision, NodeId},
+        CheckId, Decision, LimitDecision, NodeId,
         key::KeyHash,
         policy::{
             Limit,

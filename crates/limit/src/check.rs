@@ -1,0 +1,223 @@
+//! The state of a check on its entry node, from the selection of its limits to the response.
+//!
+//! Selection lists one [`LimitCheck`] for each limit that applies. The pipeline writes the verdicts into that list, and
+//! the response and the receipt are built from it as a [`DecidedCheck`].
+
+mod decided;
+
+use std::sync::Arc;
+
+pub use self::decided::{Checking, DecidedCheck};
+use crate::{
+    Ask, Cost, CounterSelection, DecidedBy, KeyHash, Limit, Nanos, NodeId, Outcome, OverrideId,
+    Reason, Rule, Tenant, Usage, Verdict,
+};
+
+/// One limit's part of a check.
+#[doc(hidden)]
+#[derive(Clone, Debug)]
+pub struct LimitCheck {
+    pub limit: Arc<Limit>,
+    /// The counter's key.
+    pub key: KeyHash,
+    /// The algorithm and its numbers for this check, after tiers and overrides.
+    pub rule: Rule,
+    pub cost: Cost,
+    pub overridden: Option<Overridden>,
+    /// Set if the limit has `fair_by`.
+    pub tenant: Option<Tenant>,
+    /// The lifetime that the caller wants its receipt to have.
+    pub receipt_ttl: Option<Nanos>,
+    /// An admission without a counter, until the limit is decided.
+    pub verdict: Verdict,
+    /// The units that the check has added to the counter. Zero if the check was refused.
+    pub charged: Cost,
+    pub decider: Decider,
+    /// The node that decided.
+    pub node: NodeId,
+    /// The boot of that node. Only this boot's counters hold the charge.
+    pub boot: u64,
+    /// Whether the verdict may lack counts that exist elsewhere in the cluster.
+    pub degraded: bool,
+    /// The metered usage for the receipt, with which any node can correct it whatever its policies are by then.
+    pub usage: Option<Usage>,
+}
+
+impl LimitCheck {
+    /// A limit that the entry node has selected and not yet decided.
+    #[inline]
+    #[must_use]
+    pub fn new(limit: &Arc<Limit>, selection: CounterSelection, entry: &NodeId) -> Self {
+        Self {
+            limit: Arc::clone(limit),
+            key: selection.key,
+            rule: selection.rule,
+            cost: selection.cost,
+            overridden: None,
+            tenant: None,
+            receipt_ttl: None,
+            verdict: Verdict::UNCOUNTED,
+            charged: Cost::ZERO,
+            decider: Decider::Owner,
+            node: entry.clone(),
+            boot: 0,
+            degraded: false,
+            usage: None,
+        }
+    }
+
+    /// The request to send to the key's owner.
+    #[must_use]
+    pub const fn ask(&self) -> Ask {
+        Ask {
+            key: self.key,
+            rule: self.rule,
+            cost: self.cost,
+        }
+    }
+
+    /// The name of the check's policy. Empty for an inline limit.
+    #[must_use]
+    pub fn policy(&self) -> &str {
+        match &self.overridden {
+            Some(Overridden::Block { policy, .. }) => policy,
+            Some(Overridden::Number(_) | Overridden::Unlimited(_)) | None => self.limit.policy(),
+        }
+    }
+
+    #[inline]
+    #[must_use]
+    pub fn override_id(&self) -> Option<OverrideId> {
+        let (Overridden::Number(id) | Overridden::Unlimited(id) | Overridden::Block { id, .. }) =
+            self.overridden.as_ref()?;
+        Some(*id)
+    }
+
+    #[must_use]
+    pub const fn is_block(&self) -> bool {
+        matches!(self.overridden, Some(Overridden::Block { .. }))
+    }
+
+    /// Whether an override has given the verdict at selection, so that no counter is asked.
+    #[must_use]
+    pub const fn is_uncounted(&self) -> bool {
+        matches!(self.decider, Decider::Override)
+    }
+
+    /// What a refusal holds for: the check's tenant, or else the whole key.
+    #[inline]
+    #[must_use]
+    pub fn refusal_key(&self) -> KeyHash {
+        self.tenant
+            .map_or(self.key, |tenant| tenant.part_of(self.key))
+    }
+
+    /// Whether the limit refuses the check and is enforced.
+    #[must_use]
+    pub const fn refuses(&self) -> bool {
+        !self.verdict.is_allowed() && self.rule.is_enforced()
+    }
+
+    /// Whether the check cost nothing on this limit, but an actual cost can be settled later.
+    #[inline]
+    #[must_use]
+    pub fn awaits_cost(&self) -> bool {
+        self.charged == Cost::ZERO && self.verdict.is_cost_pending()
+    }
+
+    /// What refused the check, where the [`Reason`] alone does not say.
+    #[must_use]
+    pub fn refusal_cause(&self) -> Option<RefusalCause> {
+        if self.verdict.outcome == Outcome::Refuse(Reason::Banned) {
+            let may_be_ban = self.rule.ban.is_some() || self.is_block();
+            return (!may_be_ban).then_some(RefusalCause::Paused);
+        }
+        let wanted = self.verdict.used.saturating_add(self.cost.units());
+        // The limit's own `set_aside` gives the same reason, but only if the cost does not fit.
+        let is_share = self.tenant.is_some()
+            && self.verdict.outcome == Outcome::Refuse(Reason::SetAside)
+            && self.decider != Decider::Fallback
+            && (self.rule.set_aside == 0 || wanted <= self.rule.open_capacity());
+        is_share.then_some(RefusalCause::FairShare)
+    }
+}
+
+/// The operator's override that applies to a limit.
+#[doc(hidden)]
+#[derive(Clone, Debug)]
+pub enum Overridden {
+    /// The rule has the override's number.
+    Number(OverrideId),
+    Unlimited(OverrideId),
+    /// The limit is a placeholder, which all policies may share.
+    Block {
+        id: OverrideId,
+        policy: Arc<str>,
+    },
+}
+
+/// The source of a verdict.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Decider {
+    Owner,
+    Standby,
+    /// The entry node has repeated an owner's refusal.
+    NegativeCache,
+    /// The entry node has admitted the check within the limit's `tolerance`.
+    Credit,
+    Fallback,
+    KillSwitch,
+    /// A block, or an `unlimited` override.
+    Override,
+}
+
+impl Decider {
+    /// The decider of a verdict that names its source as responses and peers do.
+    #[inline]
+    #[must_use]
+    pub const fn of(decided_by: DecidedBy, verdict: &Verdict) -> Self {
+        match decided_by {
+            DecidedBy::Owner => Self::Owner,
+            DecidedBy::Standby => Self::Standby,
+            DecidedBy::Cached if verdict.is_allowed() => Self::Credit,
+            DecidedBy::Cached => Self::NegativeCache,
+            DecidedBy::Fallback => Self::Fallback,
+            DecidedBy::Switch => Self::KillSwitch,
+        }
+    }
+
+    /// How responses and metrics name it.
+    #[inline]
+    #[must_use]
+    pub const fn reported(self) -> DecidedBy {
+        match self {
+            Self::Owner => DecidedBy::Owner,
+            Self::Standby => DecidedBy::Standby,
+            Self::NegativeCache | Self::Credit => DecidedBy::Cached,
+            Self::Fallback => DecidedBy::Fallback,
+            Self::KillSwitch | Self::Override => DecidedBy::Switch,
+        }
+    }
+}
+
+/// A special case of a [`Reason`].
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RefusalCause {
+    /// The rest of the bucket is set aside for tenants that have used less.
+    FairShare,
+    /// A caller has paused the key. On a limit that also bans, a pause cannot be told from a ban.
+    Paused,
+}
+
+impl RefusalCause {
+    /// Its name in responses.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::FairShare => "fair_share",
+            Self::Paused => "paused",
+        }
+    }
+}
