@@ -44,6 +44,7 @@ mod request;
 mod rule;
 mod series;
 mod slot_set;
+mod space_saving;
 mod store;
 mod tenant;
 mod units;
@@ -51,7 +52,7 @@ mod verdict;
 
 pub use self::{
     calendar::{CalendarUnit, PeriodStart, Zone},
-    compat::{AppliedLimit, AppliedLimits, Decision, FixedVerdict, LimitDecision},
+    compat::{AppliedLimit, AppliedLimits, Checked, Decision, FixedVerdict, LimitDecision},
     delay_cap::DelayCap,
     direct_counter::{CounterOperation, CounterState, DirectCounter, KeySpace},
     ids::{CheckId, NodeId},
@@ -99,8 +100,11 @@ pub use self::{
 pub use self::{
     check::{Checking, DecidedCheck, Decider, LimitCheck, Overridden, RefusalCause},
     header_rules::{MAX_HEADER_INTEGER, header_window},
-    policy::{FairShare, MeteredCheck, Usage, cost_terms::MissingCost, share::Share},
+    policy::{
+        AlgorithmFields, FairShare, MeteredCheck, Usage, cost_terms::MissingCost, share::Share,
+    },
     receipt::{MAX_RECEIPT_TTL, ReceiptTerms, UsageItem},
+    space_saving::{SpaceSaving, Tracked},
     store::{MAX_PAUSE, PauseError, Slots},
     tenant::{Tenant, TenantShare, Tenants, UseCorrection},
 };

@@ -4,6 +4,7 @@
 //! part of the key is hashed. A check therefore looks up only its policy by name.
 
 mod address_sample;
+mod algorithm_fields;
 mod attribute_reader;
 mod condition;
 pub(crate) mod cost_terms;
@@ -31,6 +32,7 @@ use self::address_sample::AddressSampler;
 pub(crate) use self::limit::period_at;
 pub use self::{
     address_sample::RecentAddresses,
+    algorithm_fields::AlgorithmFields,
     condition::{Pattern, parse_network},
     limit::{CounterSelection, FairShare, Limit, LimitDescription, MeteredCheck, Usage},
     match_recorder::{MatchReport, MiscasedTier},

@@ -4,7 +4,7 @@
 //! bounds.
 
 use tollgate_limit::{
-    AlgorithmKind, AlgorithmSpec, CalendarUnit, DEFAULT_SLICES, Nanos, TierNumber,
+    AlgorithmFields, AlgorithmKind, AlgorithmSpec, CalendarUnit, Nanos, TierNumber,
 };
 use toml::Spanned;
 
@@ -47,54 +47,29 @@ pub(super) fn algorithm_of(
             return Err(source.mistake(place, field, wrong, right));
         }
     }
-    let required = |field, written: Option<&Spanned<Span>>, right| match written {
-        Some(span) => Ok(span.get_ref().0),
-        None if unlimited => Ok(UNUSED_WINDOW),
-        None => Err(source.mistake(places.place(field), field, "is missing", right)),
+    let duration = |written: Option<&Spanned<Span>>| {
+        let span = written.map(|span| span.get_ref().0);
+        span.or_else(|| unlimited.then_some(UNUSED_WINDOW))
     };
-    let window = |right| required("window", raw.window.as_ref(), right);
-    Ok(match kind {
-        AlgorithmKind::SlidingWindow => AlgorithmSpec::SlidingWindow {
-            window: window(WINDOW)?,
-            slices: raw
-                .slices
-                .as_ref()
-                .map_or(DEFAULT_SLICES, |slices| slices.get_ref().0),
-            hard: raw.hard.as_ref().is_some_and(|hard| *hard.get_ref()),
-        },
-        AlgorithmKind::SlidingLog => AlgorithmSpec::SlidingLog {
-            window: window(WINDOW)?,
-        },
-        AlgorithmKind::FixedWindow => match calendar_of(source, places, raw)? {
-            Some(unit) => AlgorithmSpec::CalendarWindow {
-                unit,
-                time_zone: raw.time_zone.as_ref().map(|zone| zone.get_ref().clone()),
-            },
-            None => AlgorithmSpec::FixedWindow {
-                window: window("write window = \"1m\", or calendar = \"day\"")?,
-            },
-        },
-        AlgorithmKind::TokenBucket => AlgorithmSpec::TokenBucket {
-            window: window(WINDOW)?,
-            burst: default_burst(source, places, raw)?,
-        },
-        AlgorithmKind::LeakyBucket => AlgorithmSpec::LeakyBucket {
-            window: window(WINDOW)?,
-            queue: raw.queue.as_ref().map(|queue| queue.get_ref().0),
-        },
-        AlgorithmKind::Concurrency => AlgorithmSpec::Concurrency {
-            ttl: required("ttl", raw.ttl.as_ref(), TTL)?,
-        },
-        _ => {
-            let wrong = format!("{:?} is not supported in policy files", kind.name());
-            return Err(source.mistake(
-                places.place("algorithm"),
-                "algorithm",
-                wrong,
-                "choose another",
-            ));
-        }
-    })
+    let fields = AlgorithmFields {
+        window: duration(raw.window.as_ref()),
+        calendar: calendar_of(source, places, raw)?,
+        time_zone: raw.time_zone.clone().map(Spanned::into_inner),
+        slices: raw.slices.as_ref().map(|slices| slices.get_ref().0),
+        hard: raw.hard.as_ref().map(|hard| *hard.get_ref()),
+        burst: default_burst(source, places, raw)?,
+        queue: raw.queue.as_ref().map(|queue| queue.get_ref().0),
+        ttl: duration(raw.ttl.as_ref()),
+    };
+    let (field, right) = if kind.accepts("ttl") {
+        ("ttl", TTL)
+    } else if kind.accepts("calendar") {
+        ("window", "write window = \"1m\", or calendar = \"day\"")
+    } else {
+        ("window", WINDOW)
+    };
+    let spec = fields.into_spec(kind);
+    spec.ok_or_else(|| source.mistake(places.place(field), field, "is missing", right))
 }
 
 /// The burst of a check that selects no other.

@@ -1,7 +1,7 @@
 //! Finds the most frequently checked keys, and keeps their names: the store has only hashes.
 //!
 //! Recording every check would cost too much. So one check in `stride` is sampled, and counts `stride` times in a
-//! fixed-size top-k [`Sketch`]. An unsampled check costs one atomic load and one multiplication.
+//! fixed-size [`SpaceSaving`] sketch. An unsampled check costs one atomic load and one multiplication.
 //!
 //! The stride follows the load, so that a [`PERIOD`] has about [`SAMPLES_PER_PERIOD`] samples. After a period with a
 //! count of 100,000, the stride is 100,000 / 4,096 = 24, rounded up to a power of two: 32. The load may also rise
@@ -24,7 +24,8 @@ use std::{
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tollgate_limit::{
-    AppliedLimit, DecidedCheck, DirectCounter, KeyHash, Limit, LimitCheck, Nanos, Question, Subject,
+    AppliedLimit, DecidedCheck, DirectCounter, KeyHash, Limit, LimitCheck, Nanos, Question,
+    SpaceSaving, Subject, Tracked,
 };
 use tollgate_wire::peer::{KeyCounts, PeriodReport, RefusedKey, TrafficReport};
 
@@ -35,6 +36,8 @@ use self::{
 };
 
 const PERIOD: Nanos = Nanos::from_millis(10_000);
+/// The most keys that a period tracks.
+const CAPACITY: usize = 128;
 const SAMPLES_PER_PERIOD: u64 = 4_096;
 /// 2^64 divided by the golden ratio.
 const FIBONACCI_HASH_FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
@@ -58,10 +61,11 @@ struct Periods {
     refusals: Refusals,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Period {
     started_at: Nanos,
-    sketch: Sketch,
+    /// The sketch's own count replaces [`KeyCount::checks`].
+    sketch: SpaceSaving<KeyCount>,
 }
 
 /// The keys of the current and the previous period, most frequent first.
@@ -179,17 +183,20 @@ impl HotKeys {
             let Some(limit) = limits.find(|limit| limit.key == key) else {
                 continue;
             };
-            periods.current.sketch.add(KeyCount {
+            add_to(
+                &mut periods.current.sketch,
                 key,
-                limit: Arc::clone(&limit.limit),
-                name,
-                checks: weight,
-                refused: if limit.verdict.is_allowed() {
-                    0
-                } else {
-                    weight
+                KeyCount {
+                    limit: Arc::clone(&limit.limit),
+                    name,
+                    checks: weight,
+                    refused: if limit.verdict.is_allowed() {
+                        0
+                    } else {
+                        weight
+                    },
                 },
-            });
+            );
         }
         periods.samples = periods.samples.saturating_add(1);
         if periods.samples > SAMPLES_PER_PERIOD {
@@ -286,12 +293,12 @@ impl HotKeys {
         let mut periods = self.periods.lock();
         periods.rotate(now, &self.stride);
         let mut both = periods.previous.sketch.clone();
-        for entry in &periods.current.sketch.keys {
-            both.add(entry.clone());
+        for tracked in periods.current.sketch.iter() {
+            add_to(&mut both, tracked.key, KeyCount::of(tracked));
         }
         let length = now.saturating_sub(periods.previous.started_at);
         drop(periods);
-        let mut keys = both.keys;
+        let mut keys: Vec<_> = both.iter().map(KeyCount::of).collect();
         keys.sort_by(|one, other| {
             let by_name = || one.name.text.cmp(&other.name.text);
             other.checks.cmp(&one.checks).then_with(by_name)
@@ -323,7 +330,8 @@ impl Periods {
             return;
         }
         let ended = std::mem::replace(&mut self.current, Period::starting_at(now));
-        let checks_per_sample = ended.sketch.total / SAMPLES_PER_PERIOD;
+        let checks_per_sample =
+            ended.sketch.iter().map(|key| key.count).sum::<u64>() / SAMPLES_PER_PERIOD;
         let next_stride = checks_per_sample.checked_next_power_of_two().unwrap_or(1);
         stride.store(next_stride, Ordering::Relaxed);
         let is_recent = length < PERIOD.saturating_add(PERIOD);
@@ -337,8 +345,9 @@ impl Periods {
     /// The aliases of each key in the two periods.
     fn aliases(&self) -> Vec<Arc<[AliasedKey]>> {
         let (current, previous) = (&self.current.sketch, &self.previous.sketch);
-        let keys = current.keys.iter().chain(&previous.keys);
-        keys.map(|it| Arc::clone(&it.name.aliases)).collect()
+        let keys = current.iter().chain(previous.iter());
+        keys.map(|key| Arc::clone(&key.value.name.aliases))
+            .collect()
     }
 }
 
@@ -346,17 +355,19 @@ impl Period {
     fn starting_at(now: Nanos) -> Self {
         Self {
             started_at: now,
-            sketch: Sketch::default(),
+            sketch: SpaceSaving::new(CAPACITY),
         }
     }
 }
 
-/// The most keys that a sketch tracks.
-const CAPACITY: usize = 128;
+impl Default for Period {
+    fn default() -> Self {
+        Self::starting_at(Nanos::ZERO)
+    }
+}
 
 #[derive(Clone, Debug)]
 struct KeyCount {
-    key: KeyHash,
     limit: Arc<Limit>,
     name: Arc<KeyName>,
     checks: u64,
@@ -364,102 +375,35 @@ struct KeyCount {
     refused: u64,
 }
 
-/// A top-k summary of keys in fixed memory: the Space-Saving algorithm of Metwally, Agrawal and El Abbadi (2005).
-///
-/// Any key with more than `1 / CAPACITY` of all checks is present, and no key is overcounted by more than that share.
-#[derive(Clone, Debug, Default)]
-struct Sketch {
-    /// The tracked keys, unordered.
-    keys: Vec<KeyCount>,
-    /// The low half of each entry's key. Searching this dense copy avoids most cache misses.
-    hashes: Vec<u64>,
-    /// A dense copy of each entry's `checks`, for the same reason.
-    checks: Vec<u64>,
-    /// The checks of all keys that were ever added, including evicted keys.
-    total: u64,
-}
-
-impl Sketch {
-    /// Adds to a key's counts. If the sketch is full, a new key replaces the rarest one and inherits its checks.
-    fn add(&mut self, entry: KeyCount) {
-        self.total = self.total.saturating_add(entry.checks);
-        let hash = entry.key.low();
-        let mut positions = 0..self.keys.len();
-        if let Some(at) =
-            positions.find(|at| self.hashes[*at] == hash && self.keys[*at].key == entry.key)
-        {
-            let known = &mut self.keys[at];
-            known.checks = known.checks.saturating_add(entry.checks);
-            known.refused = known.refused.saturating_add(entry.refused);
-            known.name = entry.name;
-            self.checks[at] = known.checks;
-        } else if self.keys.len() < CAPACITY {
-            self.hashes.push(hash);
-            self.checks.push(entry.checks);
-            self.keys.push(entry);
-        } else if let Some(at) = (0..CAPACITY).min_by_key(|at| self.checks[*at]) {
-            let checks = self.checks[at].saturating_add(entry.checks);
-            (self.hashes[at], self.checks[at]) = (hash, checks);
-            self.keys[at] = KeyCount { checks, ..entry };
+impl KeyCount {
+    fn of(tracked: &Tracked<Self>) -> Self {
+        Self {
+            checks: tracked.count,
+            ..tracked.value.clone()
         }
     }
+}
+
+fn add_to(sketch: &mut SpaceSaving<KeyCount>, key: KeyHash, added: KeyCount) {
+    let known = sketch.add(key, added.checks, || KeyCount {
+        refused: 0,
+        ..added.clone()
+    });
+    known.refused = known.refused.saturating_add(added.refused);
+    known.name = added.name;
 }
 
 #[cfg(test)]
 mod tests {
-    use std::{collections::BTreeMap, sync::Arc};
+    use std::sync::Arc;
 
-    use proptest::prelude::*;
-    use tollgate_limit::{Fallback, HashKey, KeyHash, Limit, Nanos};
+    use tollgate_limit::{Fallback, Nanos};
 
-    use super::{CAPACITY, KeyCount, KeyName, PERIOD, SAMPLES_PER_PERIOD, Sketch};
+    use super::{PERIOD, SAMPLES_PER_PERIOD};
     use crate::node::{
         Node,
         tests::cluster::{Cluster, limit, question},
     };
-
-    fn entry(number: u8, limit: &Arc<Limit>) -> KeyCount {
-        KeyCount {
-            key: KeyHash::from_halves(u64::from(number), 0),
-            limit: Arc::clone(limit),
-            name: KeyName {
-                text: number.to_string(),
-                ..KeyName::default()
-            }
-            .into(),
-            checks: 1,
-            refused: u64::from(number.is_multiple_of(2)),
-        }
-    }
-
-    proptest! {
-        /// The two guarantees of Space-Saving, on streams of up to 256 keys, some of them frequent.
-        #[test]
-        fn frequent_keys_are_tracked_with_a_bounded_overcount(
-            stream in prop::collection::vec(prop_oneof![0_u8..8, any::<u8>()], 0..4_000)
-        ) {
-            let spec = limit("user", 1, Fallback::Deny);
-            let limit = Arc::new(Limit::new("default", spec, &HashKey::new([1; 16])).unwrap());
-            let mut sketch = Sketch::default();
-            let mut exact = BTreeMap::<String, u64>::new();
-            for number in &stream {
-                sketch.add(entry(*number, &limit));
-                *exact.entry(number.to_string()).or_default() += 1;
-            }
-            let share = sketch.total / u64::try_from(CAPACITY).unwrap();
-            prop_assert!(sketch.keys.len() <= CAPACITY);
-            let held: BTreeMap<_, _> = sketch.keys.iter().map(|it| (it.name.text.clone(), it)).collect();
-            for (name, count) in exact {
-                match held.get(&name) {
-                    None => prop_assert!(count <= share, "{name} came {count} times of {share}"),
-                    Some(it) => {
-                        prop_assert!((count..=count + share).contains(&it.checks));
-                        prop_assert!(it.refused <= count);
-                    }
-                }
-            }
-        }
-    }
 
     fn check(node: &Arc<Node>, now: Nanos, user: &str) {
         drop(node.check(now, &question(&[("user", user)])).unwrap());

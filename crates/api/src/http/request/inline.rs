@@ -9,9 +9,11 @@ use std::borrow::Cow;
 
 use serde::de::{DeserializeSeed as _, IgnoredAny, MapAccess};
 use serde_json::value::RawValue;
-use tollgate_limit::{AlgorithmKind, CalendarUnit, Fallback, LimitNumber, LimitSpec, Nanos};
+use tollgate_limit::{
+    AlgorithmFields, AlgorithmKind, CalendarUnit, Fallback, LimitNumber, LimitSpec, Nanos,
+};
 
-use self::algorithm::{ALGORITHM, AlgorithmFields, CALENDAR, SLICES, TTL, WINDOW};
+use self::algorithm::{ALGORITHM, CALENDAR, SLICES, TTL, WINDOW, spec_of};
 use super::{
     field::{
         boolean, by_name, integer, keep_first_fault, not_an_object, one_of, set_once, text, units,
@@ -39,7 +41,8 @@ pub(crate) fn parse(limit: &RawValue, key: Vec<String>) -> Result<LimitSpec, Fau
 pub(super) struct InlineBody<'a> {
     name: Option<Cow<'a, str>>,
     limit: Option<u64>,
-    algorithm_fields: AlgorithmFields<'a>,
+    algorithm: Option<AlgorithmKind>,
+    algorithm_fields: AlgorithmFields,
     shadow: Option<bool>,
     fallback: Option<FallbackName>,
     share: Option<Share>,
@@ -90,7 +93,7 @@ impl<'a> InlineBody<'a> {
             ..LimitSpec::new(
                 &name,
                 LimitNumber::One(limit),
-                self.algorithm_fields.finish()?,
+                spec_of(self.algorithm.unwrap_or_default(), self.algorithm_fields)?,
             )
         })
     }
@@ -119,7 +122,7 @@ impl<'a> InlineBody<'a> {
                     AlgorithmKind::from_name,
                     ALGORITHM,
                 );
-                set_once(&mut algorithm_fields.algorithm, field, named)
+                set_once(&mut self.algorithm, field, named)
             }
             "window" => {
                 let window = parse_duration("limit.window", &map.next_value()?, WINDOW);
@@ -130,7 +133,7 @@ impl<'a> InlineBody<'a> {
                 set_once(&mut algorithm_fields.calendar, "limit.calendar", unit)
             }
             "time_zone" => {
-                let zone = text("limit.time_zone", map.next_value()?);
+                let zone = text("limit.time_zone", map.next_value()?).map(Into::into);
                 set_once(&mut algorithm_fields.time_zone, "limit.time_zone", zone)
             }
             "slices" => {

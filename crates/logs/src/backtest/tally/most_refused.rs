@@ -1,33 +1,17 @@
-//! Finds the most refused keys with the Space-Saving algorithm.
-//!
-//! Counts are exact until the sketch is full. After that, a new key replaces the key with the fewest refusals
-//! and inherits its count as a possible overcount. Any key with more than `total / capacity` refusals is kept.
+//! Finds the most refused keys in fixed memory.
 
-use std::collections::{BTreeSet, HashMap};
+use std::cmp::Reverse;
 
-use tollgate_limit::KeyHash;
+use tollgate_limit::{KeyHash, SpaceSaving};
 
 use crate::format::printable;
 
 /// Longer attribute values are truncated, which bounds the memory per key.
 const MAX_SHOWN: usize = 64;
 
-/// A Space-Saving sketch of refusals per key.
+/// The refusals of each key, with the values of its attributes.
 #[derive(Debug)]
-pub(crate) struct MostRefused {
-    capacity: usize,
-    keys: HashMap<KeyHash, Entry>,
-    /// The same keys, ordered by count.
-    by_count: BTreeSet<(u64, KeyHash)>,
-    exact: bool,
-}
-
-#[derive(Debug)]
-struct Entry {
-    count: u64,
-    too_high_by: u64,
-    values: Vec<String>,
-}
+pub(crate) struct MostRefused(SpaceSaving<Vec<String>>);
 
 /// A key and how often it was refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,58 +25,28 @@ pub(crate) struct RefusedKey {
 
 impl MostRefused {
     pub(crate) fn new(capacity: usize) -> Self {
-        Self {
-            capacity: capacity.max(1),
-            keys: HashMap::new(),
-            by_count: BTreeSet::new(),
-            exact: true,
-        }
+        Self(SpaceSaving::new(capacity))
     }
 
     /// Whether no key has been replaced, so that all counts are exact.
-    pub(crate) const fn is_exact(&self) -> bool {
-        self.exact
+    pub(crate) fn is_exact(&self) -> bool {
+        self.0.iter().all(|key| key.inherited == 0)
     }
 
     /// Counts a refusal. `values` are the key's attribute values, for display.
     pub(crate) fn count(&mut self, key: KeyHash, values: impl Iterator<Item = impl AsRef<str>>) {
-        if let Some(entry) = self.keys.get_mut(&key) {
-            self.by_count.remove(&(entry.count, key));
-            entry.count = entry.count.saturating_add(1);
-            self.by_count.insert((entry.count, key));
-            return;
-        }
-        let mut inherited = 0;
-        if self.keys.len() >= self.capacity
-            && let Some((least, evicted)) = self.by_count.pop_first()
-        {
-            self.keys.remove(&evicted);
-            self.exact = false;
-            inherited = least;
-        }
-        let count = inherited.saturating_add(1);
-        self.by_count.insert((count, key));
-        let entry = Entry {
-            count,
-            too_high_by: inherited,
-            values: values
-                .map(|value| printable(&truncate(value.as_ref())))
-                .collect(),
-        };
-        self.keys.insert(key, entry);
+        let shown = values.map(|value| printable(&truncate(value.as_ref())));
+        self.0.add(key, 1, || shown.collect());
     }
 
     /// The `wanted` most refused keys, in descending order. Ties are ordered by their values.
     pub(crate) fn top(&self, wanted: usize) -> Vec<RefusedKey> {
-        let mut all: Vec<_> = self.keys.values().collect();
-        all.sort_unstable_by(|one, other| {
-            let more = other.count.cmp(&one.count);
-            more.then_with(|| one.values.cmp(&other.values))
-        });
-        let first = all.into_iter().take(wanted).map(|entry| RefusedKey {
-            values: entry.values.clone(),
-            refused: entry.count,
-            too_high_by: entry.too_high_by,
+        let mut all: Vec<_> = self.0.iter().collect();
+        all.sort_by_key(|key| (Reverse(key.count), &key.value));
+        let first = all.into_iter().take(wanted).map(|key| RefusedKey {
+            values: key.value.clone(),
+            refused: key.count,
+            too_high_by: key.inherited,
         });
         first.collect()
     }
@@ -151,7 +105,7 @@ mod tests {
             }
         }
         assert!(!sketch.is_exact());
-        assert_eq!((sketch.keys.len(), sketch.by_count.len()), (20, 20));
+        assert_eq!(sketch.top(100).len(), 20);
         let (key, count, too_high_by) = first(&sketch, 1).remove(0);
         assert_eq!(key, "1");
         assert!(

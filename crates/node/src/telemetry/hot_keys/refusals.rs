@@ -9,7 +9,7 @@ use std::{
     sync::Arc,
 };
 
-use tollgate_limit::{KeyHash, Limit, Nanos};
+use tollgate_limit::{KeyHash, Limit, Nanos, SpaceSaving};
 
 use super::key_name::KeyName;
 use crate::telemetry::traffic::RETENTION;
@@ -22,21 +22,21 @@ const KEPT: usize = 24;
 
 #[derive(Debug, Default)]
 pub(super) struct Refusals {
-    /// Oldest first. A minute begins with a refusal, so idle time takes no memory.
-    minutes: VecDeque<Minute>,
+    /// A minute begins with a refusal, so idle time takes no memory.
+    current: Option<Minute<SpaceSaving<Entry>>>,
+    /// Oldest first.
+    ended: VecDeque<Minute<Vec<Entry>>>,
 }
 
 #[derive(Debug)]
-struct Minute {
+struct Minute<T> {
     started_at: Nanos,
-    entries: Vec<Entry>,
+    entries: T,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Entry {
     key: KeyHash,
-    /// Its refusals, and those of the evicted keys whose place it took. The entry with the fewest is evicted next.
-    rank: u64,
     refused: u64,
     first_at: Nanos,
     last_at: Nanos,
@@ -69,36 +69,53 @@ impl Refusals {
         describe: impl FnOnce() -> Description,
     ) {
         self.expire(now);
-        let is_current = |it: &&mut Minute| now.saturating_sub(it.started_at) < MINUTE;
-        if let Some(minute) = self.minutes.back_mut().filter(is_current) {
-            return minute.add(now, key, weight, describe);
-        }
-        if let Some(ended) = self.minutes.back_mut() {
-            ended.entries.sort_by_key(|it| Reverse(it.refused));
-            ended.entries.truncate(KEPT);
-            ended.entries.shrink_to_fit();
-        }
-        let mut minute = Minute {
+        let minute = self.current.get_or_insert_with(|| Minute {
             started_at: now,
-            entries: Vec::new(),
-        };
-        minute.add(now, key, weight, describe);
-        self.minutes.push_back(minute);
+            entries: SpaceSaving::new(CAPACITY),
+        });
+        let entry = minute.entries.add(key, weight, || Entry {
+            key,
+            refused: 0,
+            first_at: now,
+            last_at: now,
+            description: Arc::new(describe()),
+        });
+        entry.refused = entry.refused.saturating_add(weight);
+        entry.last_at = entry.last_at.max(now);
     }
 
-    /// Drops the minutes that no report can cover.
+    /// Ends the current minute if it is over, and drops the minutes that no report can cover.
     pub(super) fn expire(&mut self, now: Nanos) {
-        let max_age = RETENTION.saturating_add(MINUTE);
-        let is_old = |it: &Minute| now.saturating_sub(it.started_at) > max_age;
-        while self.minutes.front().is_some_and(is_old) {
-            self.minutes.pop_front();
+        if let Some(Minute {
+            started_at,
+            entries,
+        }) = self
+            .current
+            .take_if(|minute| now.saturating_sub(minute.started_at) >= MINUTE)
+        {
+            let mut entries: Vec<_> = entries.iter().map(|key| key.value.clone()).collect();
+            entries.sort_by_key(|entry| Reverse(entry.refused));
+            entries.truncate(KEPT);
+            entries.shrink_to_fit();
+            self.ended.push_back(Minute {
+                started_at,
+                entries,
+            });
         }
+        let max_age = RETENTION.saturating_add(MINUTE);
+        while self
+            .ended
+            .pop_front_if(|minute| now.saturating_sub(minute.started_at) > max_age)
+            .is_some()
+        {}
     }
 
     /// The keys that were refused since `start`, most refused first.
     pub(super) fn since(&self, start: Nanos) -> Vec<Total> {
         let mut totals = BTreeMap::<KeyHash, Total>::new();
-        let newest_first = self.minutes.iter().rev().flat_map(|it| &it.entries);
+        let current = self.current.iter().flat_map(|minute| minute.entries.iter());
+        let ended = self.ended.iter().rev().flat_map(|minute| &minute.entries);
+        let newest_first = current.map(|key| &key.value).chain(ended);
         for entry in newest_first.filter(|it| it.last_at >= start) {
             let total = totals.entry(entry.key).or_insert_with(|| Total {
                 refused: 0,
@@ -110,37 +127,6 @@ impl Refusals {
         let mut totals: Vec<_> = totals.into_values().collect();
         totals.sort_by_key(|it| Reverse(it.refused));
         totals
-    }
-}
-
-impl Minute {
-    fn add(
-        &mut self,
-        now: Nanos,
-        key: KeyHash,
-        weight: u64,
-        describe: impl FnOnce() -> Description,
-    ) {
-        if let Some(known) = self.entries.iter_mut().find(|it| it.key == key) {
-            known.rank = known.rank.saturating_add(weight);
-            known.refused = known.refused.saturating_add(weight);
-            known.last_at = known.last_at.max(now);
-            return;
-        }
-        let entry = Entry {
-            key,
-            rank: weight,
-            refused: weight,
-            first_at: now,
-            last_at: now,
-            description: Arc::new(describe()),
-        };
-        if self.entries.len() < CAPACITY {
-            self.entries.push(entry);
-        } else if let Some(rarest) = self.entries.iter_mut().min_by_key(|it| it.rank) {
-            let rank = rarest.rank.saturating_add(weight);
-            *rarest = Entry { rank, ..entry };
-        }
     }
 }
 
@@ -163,7 +149,7 @@ mod tests {
 
     use tollgate_limit::{Fallback, HashKey, KeyHash, Limit, Nanos};
 
-    use super::{CAPACITY, Description, KEPT, KeyName, Refusals};
+    use super::{Description, KEPT, KeyName, Refusals};
     use crate::node::tests::cluster::limit;
 
     fn seconds(seconds: u64) -> Nanos {
@@ -211,9 +197,9 @@ mod tests {
             (1..4).for_each(|other| refuse(&mut refusals, second, second * 4 + other));
         }
         assert_eq!(since(&refusals, 3_600)[0], (0, 3_600));
-        let entries: usize = refusals.minutes.iter().map(|it| it.entries.len()).sum();
-        assert!(entries <= 62 * KEPT + CAPACITY, "{entries}");
+        let entries: usize = refusals.ended.iter().map(|it| it.entries.len()).sum();
+        assert!(entries <= 62 * KEPT, "{entries}");
         refusals.expire(seconds(11_000));
-        assert!(refusals.minutes.is_empty());
+        assert!(refusals.ended.is_empty() && refusals.current.is_none());
     }
 }
