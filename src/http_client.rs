@@ -12,7 +12,7 @@ use reqwest::Client;
 use thiserror::Error;
 use tokio::time::timeout;
 
-use crate::config::{ClientTls, client_builder, root_cause};
+use crate::config::{ClientTls, TlsFailure, client_builder, root_cause};
 pub use crate::config::{NodeUrl, UrlError};
 
 /// The longest that one call may take.
@@ -179,41 +179,33 @@ impl Connection {
         })
     }
 
-    fn unreachable(&self, error: &dyn StdError) -> CallError {
+    fn unreachable(&self, error: &(dyn StdError + 'static)) -> CallError {
         CallError::Connect {
             url: self.url.to_string(),
-            reason: with_advice(root_cause(error)),
+            reason: with_advice(root_cause(error), TlsFailure::of(error)),
         }
     }
 
-    fn broken(&self, error: &dyn StdError) -> CallError {
+    fn broken(&self, error: &(dyn StdError + 'static)) -> CallError {
         CallError::Broken {
             url: self.url.to_string(),
-            reason: with_advice(root_cause(error)),
+            reason: with_advice(root_cause(error), TlsFailure::of(error)),
         }
     }
 }
 
 /// Adds the remedy to the message of a common TLS failure, which rustls only names.
-pub(crate) fn with_advice(message: String) -> String {
-    let advice = [
-        (
-            "UnknownIssuer",
-            "pass the node's CA with --ca-file, and put any intermediate CA in the node's certificate file",
-        ),
-        // This is `errSecNotTrusted` on macOS.
-        ("-67843", "pass the node's CA with --ca-file"),
-        ("CertificateRequired", "pass --cert-file and --key-file"),
-        ("InvalidContentType", "the port has no TLS, so use http://"),
-        (
-            "CaUsedAsEndEntity",
-            "the node needs a certificate with CA:FALSE",
-        ),
-    ];
-    match advice.iter().find(|(name, _)| message.contains(name)) {
-        Some((_, advice)) => format!("{message}; {advice}"),
-        None => message,
-    }
+pub(crate) fn with_advice(message: String, failure: Option<TlsFailure>) -> String {
+    let advice = match failure {
+        Some(TlsFailure::UnknownIssuer) => {
+            "pass the node's CA with --ca-file, and put any intermediate CA in the node's certificate file"
+        }
+        Some(TlsFailure::CaAsServer) => "the node needs a certificate with CA:FALSE",
+        Some(TlsFailure::ClientCertificateRequired) => "pass --cert-file and --key-file",
+        Some(TlsFailure::Plaintext) => "the port has no TLS, so use http://",
+        None => return message,
+    };
+    format!("{message}; {advice}")
 }
 
 #[cfg(test)]

@@ -1,8 +1,9 @@
 //! The URL of a server, and the TLS and proxy settings that commands, webhooks and trace export share.
 
-use std::{error::Error as StdError, fmt, net::IpAddr, path::PathBuf, str::FromStr};
+use std::{error::Error as StdError, fmt, io, net::IpAddr, path::PathBuf, str::FromStr};
 
 use reqwest::{Certificate, Client, ClientBuilder, Url, redirect, retry};
+use rustls::{AlertDescription, CertificateError, InvalidMessage};
 use thiserror::Error;
 
 use crate::ClientTls;
@@ -71,10 +72,10 @@ impl fmt::Display for NodeUrl {
 
 /// The text is not a valid [`NodeUrl`].
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
-#[error(
-    "use an http:// or https:// URL without credentials or a query, such as http://127.0.0.1:7600"
-)]
+#[error("{URL_FORM}, such as http://127.0.0.1:7600")]
 pub struct UrlError;
+
+pub(crate) const URL_FORM: &str = "use an http:// or https:// URL without credentials or a query";
 
 /// Configures a client for one server.
 ///
@@ -123,4 +124,50 @@ pub fn root_cause(mut error: &dyn StdError) -> String {
         error = source;
     }
     error.to_string()
+}
+
+/// A TLS failure that has a known remedy.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TlsFailure {
+    UnknownIssuer,
+    /// The server presents a CA's certificate as its own.
+    CaAsServer,
+    ClientCertificateRequired,
+    /// The server does not speak TLS.
+    Plaintext,
+}
+
+impl TlsFailure {
+    /// Searches an error and its causes.
+    #[must_use]
+    pub fn of(mut error: &(dyn StdError + 'static)) -> Option<Self> {
+        while !error.is::<rustls::Error>() {
+            // The `source` of an I/O error skips the error that it wraps.
+            error = match error.downcast_ref().and_then(io::Error::get_ref) {
+                Some(wrapped) => wrapped,
+                None => error.source()?,
+            };
+        }
+        match error.downcast_ref() {
+            Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
+                Some(Self::UnknownIssuer)
+            }
+            Some(rustls::Error::InvalidCertificate(CertificateError::Other(other))) => {
+                match other.0.downcast_ref() {
+                    Some(webpki::Error::CaUsedAsEndEntity) => Some(Self::CaAsServer),
+                    Some(_) => None,
+                    // The verifier of macOS reports an untrusted certificate in a type of its own.
+                    None => Some(Self::UnknownIssuer),
+                }
+            }
+            Some(rustls::Error::AlertReceived(AlertDescription::CertificateRequired)) => {
+                Some(Self::ClientCertificateRequired)
+            }
+            Some(rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType)) => {
+                Some(Self::Plaintext)
+            }
+            _ => None,
+        }
+    }
 }

@@ -41,7 +41,7 @@ use tollgate_cluster::JOIN_TIMEOUT;
 pub use self::{
     client_tls::ClientTls,
     envoy_folder::SkippedFile,
-    http_client::{client_builder, root_cause},
+    http_client::{TlsFailure, client_builder, root_cause},
     listener_tls::{Listener, ListenerTls, TlsTexts},
     node_file::{
         events::{EventFile, EventSettings, EventType, WebhookSettings},

@@ -26,7 +26,7 @@ use tokio::{
     sync::{Notify, oneshot},
     time::{sleep, timeout},
 };
-use tollgate_config::{WebhookSettings, client_builder, root_cause};
+use tollgate_config::{TlsFailure, WebhookSettings, client_builder, root_cause};
 use tollgate_node::Clock as _;
 use tracing::warn;
 
@@ -74,7 +74,7 @@ enum DeliveryError {
     #[error("the spool failed: {0}")]
     Spool(#[from] io::Error),
     #[error("{0}")]
-    Request(String),
+    Request(String, Option<TlsFailure>),
     #[error("it responded with {0}")]
     Status(StatusCode, Option<Duration>),
 }
@@ -236,10 +236,10 @@ impl Webhook {
             .timeout(TIMEOUT)
             .body(body);
         // The URL may hold a credential.
-        let response = request
-            .send()
-            .await
-            .map_err(|error| DeliveryError::Request(root_cause(&error.without_url())))?;
+        let response = request.send().await.map_err(|error| {
+            let failure = TlsFailure::of(&error);
+            DeliveryError::Request(root_cause(&error.without_url()), failure)
+        })?;
         if response.status().is_success() {
             return Ok(());
         }
@@ -304,13 +304,13 @@ impl DeliveryError {
             Self::Status(StatusCode::GONE, _) => {
                 "events wait on disk, and the node posts no more until it restarts"
             }
-            Self::Request(cause) if cause.contains("UnknownIssuer") => {
+            Self::Request(_, Some(TlsFailure::UnknownIssuer)) => {
                 "to trust the receiver's CA, set events.webhook_ca_file; events wait on disk"
             }
-            Self::Request(cause) if cause.contains("CaUsedAsEndEntity") => {
+            Self::Request(_, Some(TlsFailure::CaAsServer)) => {
                 "the receiver presents a CA's certificate; create it with `-addext basicConstraints=CA:FALSE`"
             }
-            Self::Spool(_) | Self::Request(_) | Self::Status(..) => {
+            Self::Spool(_) | Self::Request(..) | Self::Status(..) => {
                 "check the receiver, for which events wait on disk"
             }
         }

@@ -13,7 +13,7 @@ use super::{
 use crate::{
     DEFAULTS,
     error::ConfigError,
-    http_client::NodeUrl,
+    http_client::{NodeUrl, URL_FORM, UrlError},
     raw::{Span, Whole},
     source::Source,
     values::{self, LOG_FILTER_FORM},
@@ -21,8 +21,6 @@ use crate::{
 
 /// The most seeds of a node.
 const MAX_SEEDS: usize = 64;
-/// The least memory for counters, in MiB.
-const MIN_MEMORY_MB: u64 = 1;
 /// The most memory for counters, in MiB: one TiB.
 const MAX_MEMORY_MB: u64 = 1 << 20;
 /// The smallest `max_connection_age`.
@@ -182,9 +180,9 @@ pub(super) fn collector(
         return Ok(None);
     };
     let parsed = collector.get_ref().parse::<NodeUrl>();
-    parsed.map(Some).map_err(|error| {
+    parsed.map(Some).map_err(|UrlError| {
         let wrong = format!("{:?} is not a collector URL", collector.get_ref());
-        let right = error.to_string().replace("7600", "4318");
+        let right = format!("{URL_FORM}, such as http://127.0.0.1:4318");
         source.mistake(&collector.span(), "traces.collector", wrong, right)
     })
 }
@@ -230,18 +228,8 @@ pub(super) fn max_memory_bytes(
     source: &Source,
     raw: Option<&Spanned<Whole>>,
 ) -> Result<u64, ConfigError> {
-    let megabytes = raw.map_or(DEFAULTS.max_memory_mb, |number| number.get_ref().0);
-    if (MIN_MEMORY_MB..=MAX_MEMORY_MB).contains(&megabytes) {
-        return Ok(megabytes << 20);
-    }
-    let span = raw.map_or(0..0, Spanned::span);
-    let right = format!("expected a whole number from {MIN_MEMORY_MB} to {MAX_MEMORY_MB}");
-    Err(source.mistake(
-        &span,
-        "max_memory_mb",
-        format!("{megabytes} is out of range"),
-        right,
-    ))
+    let megabytes = raw.map(|raw| one_to(MAX_MEMORY_MB, source, "max_memory_mb", raw));
+    Ok(megabytes.unwrap_or(Ok(DEFAULTS.max_memory_mb))? << 20)
 }
 
 pub(super) fn millis(
@@ -250,13 +238,10 @@ pub(super) fn millis(
     field: &str,
     default: u64,
 ) -> Result<Duration, ConfigError> {
-    let millis = raw.map_or(default, |number| number.get_ref().0);
-    if (1..=MAX_DEADLINE_MS).contains(&millis) {
-        return Ok(Duration::from_millis(millis));
-    }
-    let span = raw.map_or(0..0, Spanned::span);
-    let right = format!("expected a whole number from 1 to {MAX_DEADLINE_MS}");
-    Err(source.mistake(&span, field, format!("{millis} is out of range"), right))
+    raw.map_or(Ok(default), |raw| {
+        one_to(MAX_DEADLINE_MS, source, field, raw)
+    })
+    .map(Duration::from_millis)
 }
 
 pub(super) fn connection_age(
