@@ -35,6 +35,7 @@ pub struct Process {
     pub started: u64,
 }
 
+/// The place of a batch among those of its process, and the interval that it covers.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub(crate) struct Head {
     pub(crate) process: Process,
@@ -42,12 +43,14 @@ pub(crate) struct Head {
     pub(crate) previous: Option<u64>,
     /// Identifies the batch within its process.
     pub(crate) serial: u64,
+    /// The number of its first event.
     pub(crate) first_number: u64,
     #[serde(default)]
     pub(crate) interval_ms: u64,
     pub(crate) since: u64,
     /// The process has recorded all usage before this time.
     pub(crate) until: u64,
+    /// The checks and corrections of the interval whose units are in no record.
     pub(crate) unrecorded: u64,
 }
 
@@ -60,6 +63,7 @@ pub(crate) struct Checkpoint {
     pub(crate) left: BTreeMap<String, String>,
 }
 
+/// The state of the process at a checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum State {
@@ -85,65 +89,36 @@ impl Batch {
     pub(crate) fn render(&self, first: usize, bytes: usize, out: &mut String) -> usize {
         let process = &self.head.process;
         let envelope = Envelope::new(&process.cluster, &process.node);
-        let mut times = BTreeMap::new();
+        // Formatting a time is slow, and most records of a batch share their period.
+        let mut spans = BTreeMap::new();
         let mut position = first;
         while position < self.len() && out.len() < bytes {
             let number = self.head.first_number + position as u64;
             let id = format!("{:016x}-u{number}", process.boot);
-            let _infallible = match self.usage.entries.get(position) {
-                Some(Entry { counts, label, .. }) => {
-                    let [start, more] = times
-                        .entry(label.period)
-                        .or_insert_with(|| self.times(label.period));
-                    let (subject, members) = label.text.split_once('\n').unwrap_or_default();
-                    let key = KeyHash::from_halves(label.key[0], label.key[1]);
-                    let rest = fmt::from_fn(|f| write!(f, r#"{counts},{more},"number":{number}"#));
-                    let data = format::key_data(members, key, rest);
-                    write!(out, "{}", envelope.line(USAGE, &id, start, subject, data))
-                }
-                None => {
-                    let at = time(self.checkpoint.time);
-                    let subject = json!(process.node).to_string();
-                    write!(
-                        out,
-                        "{}",
-                        envelope.line(CHECKPOINT, &id, &at, &subject, self.checkpoint_data(number))
-                    )
-                }
+            let _infallible = if let Some(entry) = self.usage.entries.get(position) {
+                let period = entry.label.period;
+                let span = spans
+                    .entry(period)
+                    .or_insert_with(|| Span::new(&self.head, period));
+                let data = usage_data(entry, span, process.boot, number);
+                write!(
+                    out,
+                    "{}",
+                    envelope.line(USAGE, &id, &span.since, entry.label.subject(), data)
+                )
+            } else {
+                let at = time(self.checkpoint.time);
+                let subject = json!(process.node).to_string();
+                let data = self.checkpoint_data(number);
+                write!(
+                    out,
+                    "{}",
+                    envelope.line(CHECKPOINT, &id, &at, &subject, data)
+                )
             };
             position += 1;
         }
         position - first
-    }
-
-    /// The `time` of a period's records, and the members of `data` that they share.
-    fn times(&self, period: Option<[u64; 2]>) -> [String; 2] {
-        let Head {
-            mut since,
-            mut until,
-            ..
-        } = self.head;
-        let mut members = String::new();
-        if let Some([start, end]) = period {
-            since = since.max(start);
-            // A correction can follow the end of its period.
-            if since < end {
-                until = until.min(end);
-            }
-            members = format!(
-                r#""period_start":"{}","period_end":"{}","#,
-                time(start),
-                time(end)
-            );
-        }
-        let boot = self.head.process.boot;
-        [
-            time(since),
-            format!(
-                r#"{members}"until":"{}","boot":"{boot:016x}""#,
-                time(until.max(since))
-            ),
-        ]
     }
 
     fn checkpoint_data(&self, number: u64) -> serde_json::Value {
@@ -164,6 +139,53 @@ impl Batch {
             "left": checkpoint.left,
         })
     }
+}
+
+/// The part of a batch's interval that lies in one billing period, as formatted times.
+struct Span {
+    since: String,
+    until: String,
+    /// Its start and end.
+    period: Option<[String; 2]>,
+}
+
+impl Span {
+    fn new(head: &Head, period: Option<[u64; 2]>) -> Self {
+        let [start, end] = period.unwrap_or([0, u64::MAX]);
+        let since = head.since.max(start);
+        // A correction can follow the end of its period.
+        let until = if since < end {
+            head.until.min(end)
+        } else {
+            head.until
+        };
+        Self {
+            since: time(since),
+            until: time(until.max(since)),
+            period: period.map(|bounds| bounds.map(time)),
+        }
+    }
+}
+
+/// The `data` of a usage record. It is written by hand, because the label is stored as JSON text.
+fn usage_data(entry: &Entry, span: &Span, boot: u64, number: u64) -> impl fmt::Display {
+    let members = fmt::from_fn(move |f| {
+        write!(f, "{}", entry.counts)?;
+        if let Some([start, end]) = &span.period {
+            write!(f, r#","period_start":"{start}","period_end":"{end}""#)?;
+        }
+        write!(
+            f,
+            r#","until":"{}","boot":"{boot:016x}","number":{number}"#,
+            span.until
+        )
+    });
+    let [high, low] = entry.label.key;
+    format::key_data(
+        entry.label.members(),
+        KeyHash::from_halves(high, low),
+        members,
+    )
 }
 
 impl Checkpoint {

@@ -13,6 +13,7 @@
 mod batch;
 mod format;
 mod journal;
+mod members;
 mod meter;
 mod notices;
 mod outbox;
@@ -52,6 +53,7 @@ pub use self::{
 };
 use self::{
     format::Envelope,
+    members::Members,
     meter::{Counts, Fill, Meter, Record},
     notices::{Notices, Queued},
     recent::Recent,
@@ -90,14 +92,6 @@ pub struct Events {
     pending_corrections: AtomicI64,
     /// Wakes the recorder.
     has_work: Notify,
-}
-
-/// The names of other members, by boot.
-#[derive(Debug, Default)]
-struct Members {
-    current: BTreeMap<u64, String>,
-    /// All since the recorder's last step.
-    recent: BTreeMap<u64, String>,
 }
 
 impl Events {
@@ -158,9 +152,7 @@ impl Events {
         }
         self.has_older_member
             .store(has_older_member, Ordering::Relaxed);
-        let mut members = self.members.lock();
-        members.recent.extend(current.clone());
-        members.current = current;
+        self.members.lock().replace(current);
     }
 
     /// Records a check that was not a peek, and attaches its usage to the decision.

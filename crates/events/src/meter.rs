@@ -82,6 +82,16 @@ pub(crate) struct Label {
     pub(crate) text: Box<str>,
 }
 
+impl Label {
+    pub(crate) fn subject(&self) -> &str {
+        self.text.split_once('\n').unwrap_or_default().0
+    }
+
+    pub(crate) fn members(&self) -> &str {
+        self.text.split_once('\n').unwrap_or_default().1
+    }
+}
+
 #[derive(Clone, Copy, Debug, Default, Deserialize, Serialize)]
 #[serde(from = "(i64, u32, u32, i64)", into = "(i64, u32, u32, i64)")]
 pub(crate) struct Counts {

@@ -4,7 +4,6 @@
 
 use std::{
     collections::BTreeMap,
-    mem,
     path::Path,
     sync::{Arc, atomic::Ordering},
 };
@@ -16,12 +15,11 @@ use crate::{
     Events,
     batch::{Batch, Checkpoint, Head, State},
     journal::Journal,
+    members::{ListedMembers, Names},
 };
 
 /// How often usage is saved.
 const SAVE_INTERVAL_MS: u64 = 1_000;
-/// How often all members are listed again, so that a report does not need the files of earlier months.
-const LIST_INTERVAL_MS: u64 = 3_600_000;
 /// An interval that is closed within this time of its end counts as having ended on time.
 const PUNCTUAL_MS: u64 = 5_000;
 /// Keeps a checkpoint under 4 KiB.
@@ -32,14 +30,22 @@ const MEMBERS_PER_CHECKPOINT: usize = 32;
 pub struct Recorder {
     events: Arc<Events>,
     journal: Journal,
+    /// The head of the interval that the meter is filling.
     open: Head,
     last_serial: u64,
-    /// `None` until the process meters.
-    state: Option<State>,
-    /// The members that checkpoints have listed, and that have not left.
-    listed: BTreeMap<u64, String>,
-    listed_at: u64,
+    phase: Phase,
+    members: ListedMembers,
     unsaved: Vec<Arc<Batch>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    /// The process has no metered limit or no destination, and writes nothing.
+    Idle,
+    /// An interval is open.
+    Metering,
+    /// The last interval has ended.
+    Stopped,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,7 +54,7 @@ pub enum Step {
     Save,
     /// Ends the interval now.
     Flush,
-    /// Ends the last interval. A later step only clears the journal of what has been written.
+    /// Ends the last interval.
     Stop,
 }
 
@@ -73,9 +79,8 @@ impl Recorder {
             journal,
             open,
             last_serial: 0,
-            state: None,
-            listed: BTreeMap::new(),
-            listed_at: now,
+            phase: Phase::Idle,
+            members: ListedMembers::new(now),
         })
     }
 
@@ -85,21 +90,29 @@ impl Recorder {
     }
 
     pub fn step(&mut self, now: u64, step: Step) {
-        // A node that has metered before keeps up its checkpoints, which then prove that it had no usage.
-        let is_metering =
-            self.events.is_metering.load(Ordering::Relaxed) || self.open.previous.is_some();
-        if !is_metering || !self.events.has_sink() {
-            self.open.since = now;
-            self.events.members.lock().recent.clear();
-            return;
-        }
-        if self.state.is_none() {
-            self.state = Some(State::Running);
+        if self.phase == Phase::Idle {
+            // A node that has metered before keeps up its checkpoints, which then prove that it had no usage.
+            let is_metering =
+                self.events.is_metering.load(Ordering::Relaxed) || self.open.previous.is_some();
+            if !is_metering || !self.events.has_sink() {
+                self.open.since = now;
+                self.events.members.lock().take_seen();
+                return;
+            }
+            self.phase = Phase::Metering;
             self.announce(Checkpoint::new(State::Started, now));
         }
-        if self.state == Some(State::Running) {
-            self.list_members(now);
+        if self.phase == Phase::Metering {
+            self.announce_members(now);
             self.advance(now, step);
+        }
+        self.save();
+    }
+
+    /// Updates the journal, which forgets the batches that have been written, and passes new ones to the outboxes.
+    pub(crate) fn save(&mut self) {
+        if self.phase == Phase::Idle {
+            return;
         }
         let Events {
             meter,
@@ -108,7 +121,7 @@ impl Recorder {
             process,
             ..
         } = &*self.events;
-        let open = Some(&self.open).filter(|_| self.state == Some(State::Running));
+        let open = Some(&self.open).filter(|_| self.phase == Phase::Metering);
         let saved = self.journal.save(&self.unsaved, open, meter, process.boot);
         status.record_attempt("save usage in data_dir", saved.err());
         for batch in self.unsaved.drain(..) {
@@ -124,6 +137,7 @@ impl Recorder {
         }
     }
 
+    /// Extends the open interval to `now`. Ends it if it is due, if the meter is filling up, or if `step` says so.
     fn advance(&mut self, now: u64, step: Step) {
         let events = &self.events;
         self.open.unrecorded += events.unrecorded.swap(0, Ordering::Relaxed);
@@ -139,12 +153,12 @@ impl Recorder {
         let mut state = State::Running;
         if step == Step::Stop {
             state = State::Stopped;
+            self.phase = Phase::Stopped;
             self.open.unrecorded += events
                 .pending_corrections
                 .load(Ordering::Relaxed)
                 .unsigned_abs();
         }
-        self.state = Some(state);
         self.push(Batch {
             head: self.open.clone(),
             checkpoint: Checkpoint::new(state, now),
@@ -156,25 +170,15 @@ impl Recorder {
         self.open.unrecorded = 0;
     }
 
-    fn list_members(&mut self, now: u64) {
-        let mut members = self.events.members.lock();
-        let current = members.current.clone();
-        let mut seen = mem::take(&mut members.recent);
-        drop(members);
-        seen.extend(current.clone());
-        if now / LIST_INTERVAL_MS == mem::replace(&mut self.listed_at, now) / LIST_INTERVAL_MS {
-            seen.retain(|boot, _| !self.listed.contains_key(boot));
-        }
-        let mut left = mem::replace(&mut self.listed, current);
-        left.extend(seen.clone());
-        left.retain(|boot, _| !self.listed.contains_key(boot));
-        for members in in_parts(seen) {
+    fn announce_members(&mut self, now: u64) {
+        let changes = self.members.update(now, &mut self.events.members.lock());
+        for members in in_parts(changes.present) {
             self.announce(Checkpoint {
                 members,
                 ..Checkpoint::new(State::Running, now)
             });
         }
-        for left in in_parts(left) {
+        for left in in_parts(changes.left) {
             self.announce(Checkpoint {
                 left,
                 ..Checkpoint::new(State::Running, now)
@@ -204,7 +208,7 @@ impl Recorder {
     }
 }
 
-fn in_parts(members: BTreeMap<u64, String>) -> impl Iterator<Item = BTreeMap<String, String>> {
+fn in_parts(members: Names) -> impl Iterator<Item = BTreeMap<String, String>> {
     let mut named = members
         .into_iter()
         .map(|(boot, name)| (format!("{boot:016x}"), name));

@@ -29,11 +29,12 @@ use crate::{
 /// The event file rotates at an eighth of the disk cap, or at this size.
 const MAX_FILE_BYTES: u64 = 64 << 20;
 
-/// The handle of the threads.
+/// The handle of the threads. Dropping it stops them without waiting.
 #[derive(Debug)]
 pub struct Writer {
-    /// Dropping it stops them.
-    flush: mpsc::Sender<()>,
+    /// The steps that the recorder is asked to take before its next is due.
+    requests: mpsc::Sender<Step>,
+    /// Signals that all threads have ended, and that the journal is closed.
     stopped: oneshot::Receiver<()>,
 }
 
@@ -79,42 +80,50 @@ impl Writer {
         // The start is on disk before the first check.
         recorder.step(events.unix_ms(), Step::Save);
         let threads = sinks.spawn(&events)?;
-        let (flush, mut flushes) = mpsc::channel(1);
-        let (done, stopped) = oneshot::channel();
+        let (requests, mut requested) = mpsc::channel(1);
+        let (signal_stopped, stopped) = oneshot::channel();
         let runtime = Builder::new_current_thread().enable_time().build()?;
         spawn("events", move || {
             let mut step = Step::Save;
             while step != Step::Stop {
                 let pause = Duration::from_millis(recorder.pause_ms(events.unix_ms()));
-                step = runtime.block_on(async {
-                    tokio::select! {
-                        flush = flushes.recv() => flush.map_or(Step::Stop, |()| Step::Flush),
-                        () = sleep(pause) => Step::Save,
-                        () = events.has_work.notified() => Step::Save,
-                    }
-                });
+                step = runtime.block_on(next_step(&events, pause, &mut requested));
                 recorder.step(events.unix_ms(), step);
             }
-            events.outboxes.iter().for_each(|outbox| outbox.close());
-            for thread in threads {
-                drop(thread.join());
-                recorder.step(events.unix_ms(), Step::Stop);
-            }
-            drop(recorder);
-            drop(done);
+            drain(&events, recorder, threads);
+            let _unawaited = signal_stopped.send(());
         })?;
-        Ok(Self { flush, stopped })
+        Ok(Self { requests, stopped })
     }
 
     /// Has the usage so far written, without waiting for that.
     pub fn flush(&self) {
-        let _already_due = self.flush.try_send(());
+        let _already_due = self.requests.try_send(Step::Flush);
     }
 
     /// Writes what is still in memory, and tries briefly to deliver it.
     pub async fn stop(self) {
-        drop(self.flush);
-        let _closed = self.stopped.await;
+        // Both fail only if the recorder's thread has panicked.
+        if self.requests.send(Step::Stop).await.is_ok() {
+            let _panicked = self.stopped.await;
+        }
+    }
+}
+
+async fn next_step(events: &Events, pause: Duration, requested: &mut mpsc::Receiver<Step>) -> Step {
+    tokio::select! {
+        step = requested.recv() => step.unwrap_or(Step::Stop),
+        () = sleep(pause) => Step::Save,
+        () = events.has_work.notified() => Step::Save,
+    }
+}
+
+/// Ends the destinations' threads. Saves after each, because the process may exit while a later one is blocked.
+fn drain(events: &Events, mut recorder: Recorder, threads: Vec<JoinHandle<()>>) {
+    events.outboxes.iter().for_each(|outbox| outbox.close());
+    for thread in threads {
+        drop(thread.join());
+        recorder.save();
     }
 }
 
@@ -168,17 +177,17 @@ impl Sinks {
             })?);
         }
         if let Some((outbox, webhook)) = self.webhook {
-            let (spooling, spooled) = oneshot::channel();
+            let (signal_spooled, all_spooled) = oneshot::channel();
             let mut spool = Arc::clone(&webhook);
             let shared = Arc::clone(events);
             threads.push(spawn("events-spool", move || {
                 outbox.run(&shared, &mut spool);
-                drop(spooling);
+                let _unawaited = signal_spooled.send(());
             })?);
             let events = Arc::clone(events);
             let runtime = Builder::new_current_thread().enable_all().build()?;
             threads.push(spawn("events-webhook", move || {
-                runtime.block_on(webhook.run(&events, spooled));
+                runtime.block_on(webhook.run(&events, all_spooled));
                 // A name lookup may still hang.
                 runtime.shutdown_background();
             })?);
