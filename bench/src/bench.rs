@@ -1,7 +1,8 @@
-//! The main benchmark: starts the servers, measures them in rounds and prints the report.
+//! The main benchmark: starts the two sides of each comparison, measures them in rounds and prints the report.
 
 use std::{
     env, fs,
+    net::SocketAddr,
     path::{Path, PathBuf},
 };
 
@@ -15,8 +16,8 @@ use crate::{
     baseline::{self, Listening},
     cluster::{self, Cluster, POLICY, UNREPLICATED},
     cpu::Cores,
-    report::{self, Findings},
-    rounds::{self, Case, Load, Subject},
+    paired::{self, Case, Load, Subject},
+    report::{self, COMPARISONS, Findings},
     server::Server,
 };
 
@@ -37,8 +38,7 @@ pub(crate) fn run(options: &BenchOptions) -> anyhow::Result<()> {
     let cores = Cores::divide()?;
     cores.enter_load()?;
     let runtime = Builder::new_current_thread().enable_all().build()?;
-    let measurements = runtime.block_on(measure(options, &cores))?;
-    let findings = Findings::new(cores.are_apart(), measurements);
+    let findings = runtime.block_on(measure(options, cores))?;
     if options.json {
         findings.print_json()
     } else {
@@ -46,26 +46,40 @@ pub(crate) fn run(options: &BenchOptions) -> anyhow::Result<()> {
     }
 }
 
-async fn measure(
-    options: &BenchOptions,
-    cores: &Cores,
-) -> anyhow::Result<Vec<rounds::Measurement>> {
-    let scratch = TempDir::new()?;
-    let program = program(options, &env::current_exe()?.with_file_name("tollgate"))?;
-    let clusters = match &program {
-        Some(program) => {
-            let distinct = if options.smoke {
-                KEYS_OF_ONE_NODE
-            } else {
-                DISTINCT_KEYS
-            };
-            Some(Clusters::start(cores, program, scratch.path(), distinct).await?)
-        }
-        None => None,
+async fn measure(options: &BenchOptions, cores: Cores) -> anyhow::Result<Findings> {
+    let mut launcher = Launcher {
+        cores,
+        scratch: TempDir::new()?,
+        program: program(options, &env::current_exe()?.with_file_name("tollgate"))?,
+        distinct_keys: if options.smoke {
+            KEYS_OF_ONE_NODE
+        } else {
+            DISTINCT_KEYS
+        },
+        http_answer: SAMPLE_ANSWER.to_vec(),
+        quic_answer_bytes: SAMPLE_QUIC_ANSWER_BYTES,
     };
-    let baselines = Baselines::start(cores, scratch.path(), clusters.as_ref()).await?;
-    let cases = cases(&baselines, clusters.as_ref())?;
-    rounds::run(&cases, options, report::progress).await
+    let has_program = launcher.program.is_some();
+    if has_program {
+        launcher.copy_answers().await?;
+    }
+    let mut findings = Findings::new(cores.are_apart());
+    for ratio in COMPARISONS {
+        if !(has_program || ratio.of.is_baseline() && ratio.to.is_baseline()) {
+            continue;
+        }
+        let mut rounds = Vec::new();
+        for round in 1..=options.rounds() {
+            report::progress(round, options.rounds(), ratio.of);
+            let cases = [
+                launcher.start(ratio.of).await?,
+                launcher.start(ratio.to).await?,
+            ];
+            rounds.push(paired::measure(&cases, ratio.figure, round, options).await?);
+        }
+        findings.add(ratio, rounds);
+    }
+    Ok(findings)
 }
 
 /// The binary to measure, or `None` if only the baselines are measured.
@@ -85,205 +99,161 @@ fn program(options: &BenchOptions, beside: &Path) -> anyhow::Result<Option<PathB
     Ok(Some(beside.to_owned()))
 }
 
-/// A single node, and a cluster of two with keys for each owner.
-struct Clusters {
-    one: Cluster,
-    two: Cluster,
-    local_keys: Vec<String>,
-    remote_keys: Vec<String>,
-    /// Keys that the entry node owns, for the replicated and the unreplicated policy.
-    copied_keys: Vec<String>,
-    uncopied_keys: Vec<String>,
+/// Starts new processes for each measurement, because a process keeps a bias of a few percent for its whole life.
+struct Launcher {
+    cores: Cores,
+    scratch: TempDir,
+    program: Option<PathBuf>,
+    distinct_keys: usize,
+    /// The responses of the baselines.
+    http_answer: Vec<u8>,
+    quic_answer_bytes: usize,
 }
 
-impl Clusters {
-    async fn start(
-        cores: &Cores,
-        program: &Path,
-        scratch: &Path,
-        distinct: usize,
-    ) -> anyhow::Result<Self> {
-        let one = Cluster::start(cores, program, 1, scratch)?;
-        let two = Cluster::start(cores, program, 2, scratch)?;
-        let [entry, other] = two.nodes.as_slice() else {
-            anyhow::bail!("not two nodes");
+impl Launcher {
+    /// Makes the baselines' responses as long as Tollgate's.
+    async fn copy_answers(&mut self) -> anyhow::Result<()> {
+        let cluster = self.cluster(1)?;
+        let key = cluster::key(0);
+        let (head, body) = whole_answer(cluster.entry.http()?, &cluster::http_check(&key)).await?;
+        self.http_answer = [head, body].concat();
+        let check = cluster::quic_check(POLICY, &key)?;
+        let answer = one_answer(
+            cluster.entry.quic,
+            "localhost",
+            cluster.quic_config()?,
+            &check,
+        );
+        self.quic_answer_bytes = answer.await?.len();
+        Ok(())
+    }
+
+    async fn start(&self, subject: Subject) -> anyhow::Result<Case> {
+        let keys: Vec<String> = (0..KEYS).map(cluster::key).collect();
+        let http = |address| {
+            Load::Http(HttpLoad {
+                address,
+                requests: keys.iter().map(|key| cluster::http_check(key)).collect(),
+                connections: HTTP_CONNECTIONS,
+                per_second: None,
+                volume: Volume::Requests(0),
+            })
         };
-        let local_keys = two.keys_of(entry, POLICY, KEYS_OF_ONE_NODE).await?;
-        let remote_keys = two.keys_of(other, POLICY, KEYS_OF_ONE_NODE).await?;
-        let copied_keys = two.keys_of(entry, POLICY, distinct).await?;
-        let uncopied_keys = two.keys_of(entry, UNREPLICATED, distinct).await?;
-        Ok(Self {
-            one,
-            two,
-            local_keys,
-            remote_keys,
-            copied_keys,
-            uncopied_keys,
+        let (server, processes, load) = match subject {
+            Subject::BaselineHttp => {
+                let path = self.scratch.path().join("answer.http");
+                fs::write(&path, &self.http_answer)?;
+                let (server, listening) =
+                    self.baseline("yardstick-http", format!("--answer={}", path.display()))?;
+                let process = server.process();
+                (server, vec![process], http(listening.address))
+            }
+            Subject::BaselineQuic | Subject::LoneBaseline => {
+                let (server, listening) = self.baseline(
+                    "yardstick-quic",
+                    format!("--answer-bytes={}", self.quic_answer_bytes),
+                )?;
+                let config = baseline::quic::client_config(&listening.certificate)?;
+                let load = QuicLoad {
+                    server_name: baseline::quic::SERVER_NAME.to_owned(),
+                    answers: Answers::Echoes,
+                    ..quic_load(subject, listening.address, config, &keys)?
+                };
+                let process = server.process();
+                (server, vec![process], Load::Quic(load))
+            }
+            Subject::CheckHttp => {
+                let cluster = self.cluster(1)?;
+                (
+                    cluster.server,
+                    vec![cluster.entry.pid],
+                    http(cluster.entry.http()?),
+                )
+            }
+            Subject::CheckQuic => {
+                let cluster = self.cluster(1)?;
+                let load = quic_load(subject, cluster.entry.quic, cluster.quic_config()?, &keys)?;
+                (cluster.server, vec![cluster.entry.pid], Load::Quic(load))
+            }
+            Subject::LocalOfTwo
+            | Subject::LoneLocal
+            | Subject::ForwardedOfTwo
+            | Subject::LoneForwarded
+            | Subject::Copied
+            | Subject::Uncopied => self.start_two_nodes(subject).await?,
+        };
+        Ok(Case {
+            subject,
+            _server: server,
+            processes,
+            load,
         })
     }
 
-    fn quic_load(cluster: &Cluster, policy: &str, keys: &[String]) -> anyhow::Result<QuicLoad> {
-        let bodies = keys.iter().map(|key| cluster::quic_check(policy, key));
-        let bodies: anyhow::Result<Vec<Vec<u8>>> = bodies.collect();
-        Ok(QuicLoad {
-            address: cluster.nodes.first().context("no nodes")?.quic,
-            server_name: "localhost".to_owned(),
-            config: cluster.quic_config()?,
-            bodies: bodies?.into(),
-            connections: QUIC_CONNECTIONS,
-            in_flight: QUIC_IN_FLIGHT,
-            answers: Answers::Decisions,
-            volume: Volume::Requests(0),
-        })
+    async fn start_two_nodes(&self, subject: Subject) -> anyhow::Result<(Server, Vec<u32>, Load)> {
+        let cluster = self.cluster(2)?;
+        let other = cluster.others.first().context("not two nodes")?;
+        let owner = match matches!(subject, Subject::ForwardedOfTwo | Subject::LoneForwarded) {
+            true => other,
+            false => &cluster.entry,
+        };
+        let (wanted, processes) = match matches!(subject, Subject::Copied | Subject::Uncopied) {
+            true => (self.distinct_keys, vec![cluster.entry.pid]),
+            false => (KEYS_OF_ONE_NODE, vec![cluster.entry.pid, other.pid]),
+        };
+        let keys = cluster.keys_of(owner, policy_of(subject), wanted).await?;
+        let load = quic_load(subject, cluster.entry.quic, cluster.quic_config()?, &keys)?;
+        Ok((cluster.server, processes, Load::Quic(load)))
+    }
+
+    fn cluster(&self, nodes: usize) -> anyhow::Result<Cluster> {
+        let program = self.program.as_ref().context("no program")?;
+        Cluster::start(&self.cores, program, nodes, self.scratch.path())
+    }
+
+    fn baseline(&self, role: &str, option: String) -> anyhow::Result<(Server, Listening)> {
+        let (server, line) = Server::start(
+            &self.cores,
+            &env::current_exe()?,
+            &[role.into(), option.into()],
+        )?;
+        let listening =
+            serde_json::from_str(&line).with_context(|| format!("{role} printed {line:?}"))?;
+        Ok((server, listening))
     }
 }
 
-/// The two baseline servers, whose responses are as long as Tollgate's.
-struct Baselines {
-    http: (Server, Listening),
-    quic: (Server, Listening),
-}
-
-impl Baselines {
-    async fn start(
-        cores: &Cores,
-        scratch: &Path,
-        clusters: Option<&Clusters>,
-    ) -> anyhow::Result<Self> {
-        let (mut answer, mut quic_bytes) = (SAMPLE_ANSWER.to_vec(), SAMPLE_QUIC_ANSWER_BYTES);
-        if let Some(clusters) = clusters {
-            let node = clusters.one.nodes.first().context("no nodes")?;
-            let (head, body) =
-                whole_answer(node.http()?, &cluster::http_check(&cluster::key(0))).await?;
-            answer = [head, body].concat();
-            let load = Clusters::quic_load(&clusters.one, POLICY, &[cluster::key(0)])?;
-            let body = load.bodies.first().context("no check")?;
-            let answer = one_answer(load.address, &load.server_name, load.config, body).await?;
-            quic_bytes = answer.len();
-        }
-        let path = scratch.join("answer.http");
-        fs::write(&path, answer)?;
-        Ok(Self {
-            http: start_baseline(cores, "yardstick-http", "--answer", path.as_os_str())?,
-            quic: start_baseline(
-                cores,
-                "yardstick-quic",
-                "--answer-bytes",
-                quic_bytes.to_string().as_ref(),
-            )?,
-        })
+fn policy_of(subject: Subject) -> &'static str {
+    if subject == Subject::Uncopied {
+        UNREPLICATED
+    } else {
+        POLICY
     }
 }
 
-fn start_baseline(
-    cores: &Cores,
-    role: &str,
-    option: &str,
-    value: &std::ffi::OsStr,
-) -> anyhow::Result<(Server, Listening)> {
-    let arguments = [role.into(), option.into(), value.to_owned()];
-    let (server, line) = Server::start(cores, &env::current_exe()?, &arguments)?;
-    let listening =
-        serde_json::from_str(&line).with_context(|| format!("{role} printed {line:?}"))?;
-    Ok((server, listening))
-}
-
-/// All benchmark cases, alternating between a baseline and Tollgate.
-fn cases(baselines: &Baselines, clusters: Option<&Clusters>) -> anyhow::Result<Vec<Case>> {
-    let keys: Vec<String> = (0..KEYS).map(cluster::key).collect();
-    let (server, listening) = &baselines.http;
-    let http = HttpLoad {
-        address: listening.address,
-        requests: keys.iter().map(|key| cluster::http_check(key)).collect(),
-        connections: HTTP_CONNECTIONS,
-        per_second: None,
-        volume: Volume::Requests(0),
-    };
-    let load = Load::Http(http.clone());
-    let bare = case(Subject::BaselineHttp, vec![server.process()], load);
-    let mut cases = vec![bare];
-    if let Some(Clusters { one, .. }) = clusters {
-        let address = one.nodes.first().context("no nodes")?.http()?;
-        let load = Load::Http(HttpLoad { address, ..http });
-        cases.push(case(Subject::CheckHttp, one.processes(), load));
-    }
-    let (server, listening) = &baselines.quic;
-    let bodies = keys.iter().map(|key| cluster::quic_check(POLICY, key));
-    let bodies: anyhow::Result<Vec<Vec<u8>>> = bodies.collect();
-    let echo = QuicLoad {
-        address: listening.address,
-        server_name: baseline::quic::SERVER_NAME.to_owned(),
-        config: baseline::quic::client_config(&listening.certificate)?,
-        bodies: bodies?.into(),
-        connections: QUIC_CONNECTIONS,
-        in_flight: QUIC_IN_FLIGHT,
-        answers: Answers::Echoes,
-        volume: Volume::Requests(0),
-    };
-    let echo_process = vec![server.process()];
-    let echo_subjects = (Subject::BaselineQuic, Subject::LoneBaseline);
-    let [echo, lone_echo] = loaded_and_lone(echo_subjects, &echo_process, echo);
-    cases.push(echo);
-    let mut lone = vec![lone_echo];
-    if let Some(Clusters {
-        one,
-        two,
-        local_keys,
-        remote_keys,
-        copied_keys,
-        uncopied_keys,
-    }) = clusters
-    {
-        let load = Load::Quic(Clusters::quic_load(one, POLICY, &keys)?);
-        cases.push(case(Subject::CheckQuic, one.processes(), load));
-        for (subjects, keys) in [
-            ((Subject::LocalOfTwo, Subject::LoneLocal), local_keys),
-            (
-                (Subject::ForwardedOfTwo, Subject::LoneForwarded),
-                remote_keys,
-            ),
-        ] {
-            let load = Clusters::quic_load(two, POLICY, keys)?;
-            let [loaded, alone] = loaded_and_lone(subjects, &two.processes(), load);
-            cases.push(loaded);
-            lone.push(alone);
-        }
-        let asked = two.nodes.first().context("no nodes")?.pid;
-        for (subject, policy, keys) in [
-            (Subject::Copied, POLICY, copied_keys),
-            (Subject::Uncopied, UNREPLICATED, uncopied_keys),
-        ] {
-            let load = Load::Quic(Clusters::quic_load(two, policy, keys)?);
-            cases.push(case(subject, vec![asked], load));
-        }
-    }
-    cases.extend(lone);
-    Ok(cases)
-}
-
-const fn case(subject: Subject, processes: Vec<u32>, load: Load) -> Case {
-    Case {
+fn quic_load(
+    subject: Subject,
+    address: SocketAddr,
+    config: quinn::ClientConfig,
+    keys: &[String],
+) -> anyhow::Result<QuicLoad> {
+    let bodies = keys
+        .iter()
+        .map(|key| cluster::quic_check(policy_of(subject), key));
+    let is_lone = matches!(
         subject,
-        processes,
-        load,
-    }
-}
-
-/// Two cases for one load: pipelined, and one frame at a time.
-fn loaded_and_lone(
-    (loaded, lone): (Subject, Subject),
-    processes: &[u32],
-    load: QuicLoad,
-) -> [Case; 2] {
-    let one_at_a_time = QuicLoad {
-        connections: 1,
-        in_flight: 1,
-        ..load.clone()
-    };
-    [
-        case(loaded, processes.to_vec(), Load::Quic(load)),
-        case(lone, processes.to_vec(), Load::Quic(one_at_a_time)),
-    ]
+        Subject::LoneBaseline | Subject::LoneLocal | Subject::LoneForwarded
+    );
+    Ok(QuicLoad {
+        address,
+        server_name: "localhost".to_owned(),
+        config,
+        bodies: bodies.collect::<anyhow::Result<_>>()?,
+        connections: if is_lone { 1 } else { QUIC_CONNECTIONS },
+        in_flight: if is_lone { 1 } else { QUIC_IN_FLIGHT },
+        answers: Answers::Decisions,
+        volume: Volume::Requests(0),
+    })
 }
 
 #[cfg(test)]

@@ -1,13 +1,12 @@
 //! Starts a cluster with `tollgate dev`, and finds the keys that each node owns.
 
 use std::{
-    ffi::OsString,
     fs,
     net::SocketAddr,
     path::{Path, PathBuf},
 };
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use serde::Deserialize;
 use tollgate_bench::load::{http_request, whole_answer};
 use tollgate_ratelimit::{Check, Credentials, Pairs, Subject, Trust};
@@ -42,10 +41,10 @@ const KEYS_PER_REQUEST: usize = 1000;
 /// A running cluster, which stops when dropped.
 #[derive(Debug)]
 pub(crate) struct Cluster {
-    _server: Server,
+    pub(crate) server: Server,
     directory: PathBuf,
-    /// The first is the entry node.
-    pub(crate) nodes: Vec<Node>,
+    pub(crate) entry: Node,
+    pub(crate) others: Vec<Node>,
 }
 
 #[derive(Clone, Debug, Deserialize)]
@@ -72,34 +71,24 @@ impl Cluster {
     ) -> anyhow::Result<Self> {
         let policies = scratch.join("policies.toml");
         fs::write(&policies, POLICIES)?;
-        let nodes_argument = nodes.to_string();
         let arguments = [
-            "dev",
-            "--nodes",
-            &nodes_argument,
-            "--base-port",
-            "0",
-            "--json",
+            "dev".into(),
+            format!("--nodes={nodes}").into(),
+            "--base-port=0".into(),
+            "--json".into(),
+            "--policies".into(),
+            policies.into(),
         ];
-        let mut arguments: Vec<OsString> = arguments.map(OsString::from).to_vec();
-        arguments.extend(["--policies".into(), policies.into_os_string()]);
         let (server, line) = Server::start(cores, program, &arguments)?;
         let started: Started = serde_json::from_str(&line)
             .with_context(|| format!("`tollgate dev` printed {line:?}"))?;
-        ensure!(
-            started.nodes.len() == nodes,
-            "`tollgate dev` printed {line:?}"
-        );
+        let mut nodes = started.nodes.into_iter();
         Ok(Self {
-            _server: server,
+            server,
             directory: started.dir,
-            nodes: started.nodes,
+            entry: nodes.next().context("no nodes")?,
+            others: nodes.collect(),
         })
-    }
-
-    /// The process ids of the nodes.
-    pub(crate) fn processes(&self) -> Vec<u32> {
-        self.nodes.iter().map(|node| node.pid).collect()
     }
 
     pub(crate) fn quic_config(&self) -> anyhow::Result<quinn::ClientConfig> {
@@ -123,7 +112,7 @@ impl Cluster {
         policy: &str,
         wanted: usize,
     ) -> anyhow::Result<Vec<String>> {
-        let entry = self.nodes.first().context("no nodes")?.http()?;
+        let entry = self.entry.http()?;
         let mut keys = Vec::with_capacity(wanted);
         for batch in 0..(wanted * MAX_TRIES_PER_KEY).div_ceil(KEYS_PER_REQUEST) {
             let first = batch * KEYS_PER_REQUEST;

@@ -1,4 +1,4 @@
-//! Compares the CPU time per `ShouldRateLimit` call of one node with that of a bare tonic server.
+//! Compares the CPU time per `ShouldRateLimit` call of one node with that of a bare tonic server, by the paired method.
 
 pub(crate) mod baseline;
 mod load;
@@ -38,7 +38,8 @@ struct Target {
     grpc: SocketAddr,
 }
 
-pub(crate) fn run(options: &BenchOptions) -> anyhow::Result<()> {
+#[tokio::main(flavor = "current_thread")]
+pub(crate) async fn run(options: &BenchOptions) -> anyhow::Result<()> {
     let (cores, this) = (Cores::divide()?, env::current_exe()?);
     let program = options
         .program
@@ -57,10 +58,10 @@ pub(crate) fn run(options: &BenchOptions) -> anyhow::Result<()> {
     for streams in [1, 16] {
         let mut rounds = Vec::new();
         for _ in 0..options.rounds() {
-            let (tonic, tollgate) = (
-                measure(&baseline, streams, options)?,
-                measure(&node, streams, options)?,
-            );
+            let (tonic, tollgate) = tokio::try_join!(
+                measure(&baseline, streams, options),
+                measure(&node, streams, options)
+            )?;
             rounds.push((tollgate / tonic, tollgate, tonic));
         }
         rounds.sort_by(|a, b| a.0.total_cmp(&b.0));
@@ -82,9 +83,9 @@ pub(crate) fn run(options: &BenchOptions) -> anyhow::Result<()> {
 }
 
 /// Returns microseconds of server CPU time per call.
-fn measure(target: &Target, streams: u32, options: &BenchOptions) -> anyhow::Result<f64> {
-    load::run(target.grpc, streams, options.warm_up())?;
+async fn measure(target: &Target, streams: u32, options: &BenchOptions) -> anyhow::Result<f64> {
+    load::run(target.grpc, streams, options.warm_up()).await?;
     let before = cpu_seconds(&[target.pid])?;
-    let calls = load::run(target.grpc, streams, options.volume())?;
+    let calls = load::run(target.grpc, streams, options.volume()).await?;
     Ok((cpu_seconds(&[target.pid])? - before) * 1e6 / f64::from(calls))
 }

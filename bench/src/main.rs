@@ -10,8 +10,8 @@ mod bench;
 mod cluster;
 mod cpu;
 mod grpc;
+mod paired;
 mod report;
-mod rounds;
 mod server;
 
 use std::process::ExitCode;

@@ -1,33 +1,80 @@
 //! Prints the measurements and their ratios.
 
-mod ratio;
-
 use std::{
-    fmt::Write as _,
+    collections::BTreeSet,
+    fmt::{self, Write as _},
     io::{Write as _, stderr, stdout},
 };
 
 use serde::Serialize;
 
-use self::ratio::Ratio;
-use crate::rounds::{Measurement, Subject};
+use crate::paired::{
+    Figure::{self, Cpu, Latency},
+    Measurement, Subject,
+};
+
+/// Ten clock ticks. Shorter CPU times are too coarse to compare.
+const MIN_CPU_S: f64 = 0.1;
+
+/// The compared subjects, with the target for each ratio.
+pub(crate) const COMPARISONS: [Ratio; 9] = {
+    use Subject::{
+        BaselineHttp, BaselineQuic, CheckHttp, CheckQuic, Copied, ForwardedOfTwo, LocalOfTwo,
+        LoneBaseline, LoneForwarded, LoneLocal, Uncopied,
+    };
+    [
+        Ratio::new(CheckHttp, BaselineHttp, Cpu, Some(1.2)),
+        Ratio::new(CheckQuic, BaselineQuic, Cpu, Some(4.0)),
+        Ratio::new(CheckQuic, CheckHttp, Cpu, Some(0.2)),
+        Ratio::new(ForwardedOfTwo, LocalOfTwo, Cpu, Some(2.0)),
+        Ratio::new(Copied, Uncopied, Cpu, Some(2.0)),
+        Ratio::new(BaselineQuic, BaselineHttp, Cpu, None),
+        Ratio::new(LoneLocal, LoneBaseline, Latency, None),
+        Ratio::new(LoneForwarded, LoneLocal, Latency, None),
+        Ratio::new(LoneForwarded, LoneBaseline, Latency, None),
+    ]
+};
 
 #[derive(Debug, Serialize)]
 pub(crate) struct Findings {
     /// Whether server and load had a core each.
-    pub(crate) cores_apart: bool,
+    cores_apart: bool,
     measurements: Vec<Measurement>,
     ratios: Vec<Ratio>,
 }
 
+/// The cost of one subject relative to another.
+#[derive(Debug, Serialize)]
+pub(crate) struct Ratio {
+    pub(crate) of: Subject,
+    pub(crate) to: Subject,
+    pub(crate) figure: Figure,
+    /// The target.
+    at_most: Option<f64>,
+    /// The median over rounds; absent if the rounds were too short to measure.
+    median: Option<f64>,
+    by_round: Vec<f64>,
+}
+
 impl Findings {
-    pub(crate) fn new(cores_apart: bool, measurements: Vec<Measurement>) -> Self {
-        let ratios = ratio::all(&measurements);
+    pub(crate) const fn new(cores_apart: bool) -> Self {
         Self {
             cores_apart,
-            measurements,
-            ratios,
+            measurements: Vec::new(),
+            ratios: Vec::new(),
         }
+    }
+
+    pub(crate) fn add(&mut self, mut ratio: Ratio, rounds: Vec<[Measurement; 2]>) {
+        let by_round = rounds.iter().filter_map(|[of, to]| match ratio.figure {
+            Cpu if of.cpu_s < MIN_CPU_S || to.cpu_s < MIN_CPU_S => None,
+            Cpu => Some(of.cpu_s_per_million / to.cpu_s_per_million),
+            Latency => Some(of.latency.p50_us / to.latency.p50_us),
+        });
+        ratio.by_round = by_round.collect();
+        ratio.median = median(ratio.by_round.iter().copied());
+        self.ratios.push(ratio);
+        self.measurements.extend(rounds.into_iter().flatten());
     }
 
     pub(crate) fn print_json(&self) -> anyhow::Result<()> {
@@ -69,18 +116,18 @@ impl Findings {
         Ok(stdout().write_all(table.as_bytes())?)
     }
 
-    fn subjects(&self) -> impl Iterator<Item = Subject> {
-        let first_round = self.measurements.iter().filter(|one| one.round == 1);
-        first_round.map(|one| one.subject)
+    fn subjects(&self) -> BTreeSet<Subject> {
+        self.measurements.iter().map(|one| one.subject).collect()
     }
 
-    fn put_row(&self, table: &mut String, subject: Subject) -> std::fmt::Result {
+    fn put_row(&self, table: &mut String, subject: Subject) -> fmt::Result {
         let rounds = || {
             self.measurements
                 .iter()
                 .filter(|one| one.subject == subject)
         };
-        let median = |figure: fn(&Measurement) -> f64| ratio::median(rounds().map(figure));
+        let median =
+            |figure: fn(&Measurement) -> f64| median(rounds().map(figure)).unwrap_or_default();
         writeln!(
             table,
             "{:<18}{:>11.0}{:>11.2}{:>9.0}{:>9.0}{:>9.0}{:>9.0}{:>10.0}{:>9}{:>9}",
@@ -96,6 +143,45 @@ impl Findings {
             rounds().map(|one| one.degraded).sum::<u64>(),
         )
     }
+}
+
+impl Ratio {
+    const fn new(of: Subject, to: Subject, figure: Figure, at_most: Option<f64>) -> Self {
+        Self {
+            of,
+            to,
+            figure,
+            at_most,
+            median: None,
+            by_round: Vec::new(),
+        }
+    }
+}
+
+impl fmt::Display for Ratio {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let figure = match self.figure {
+            Cpu => "CPU",
+            Latency => "p50",
+        };
+        let name = format!("{figure} of {} / {}", self.of.name(), self.to.name());
+        let Some(median) = self.median else {
+            return write!(f, "{name:<44} too short to tell");
+        };
+        write!(f, "{name:<44}{median:>7.2}")?;
+        if let Some(at_most) = self.at_most {
+            let verdict = if median <= at_most { "met" } else { "MISSED" };
+            write!(f, "  (at most {at_most}: {verdict})")?;
+        }
+        write!(f, "  {:.2?}", self.by_round)
+    }
+}
+
+/// The upper median.
+fn median(figures: impl Iterator<Item = f64>) -> Option<f64> {
+    let mut figures: Vec<f64> = figures.collect();
+    figures.sort_by(f64::total_cmp);
+    figures.get(figures.len() / 2).copied()
 }
 
 impl Subject {
@@ -127,4 +213,46 @@ pub(crate) fn print_error(error: &anyhow::Error) {
 /// Prints to standard error, and ignores write errors.
 pub(crate) fn print_note(line: &str) {
     drop(writeln!(stderr(), "{line}"));
+}
+
+#[cfg(test)]
+mod tests {
+    use tollgate_bench::load::LatencySummary;
+
+    use super::*;
+
+    fn ratio_of(rounds: &[[f64; 2]]) -> Ratio {
+        let measurement = |cpu_s| Measurement {
+            subject: Subject::CheckHttp,
+            round: 1,
+            answered: 1_000_000,
+            inspected: 0,
+            refused: 0,
+            degraded: 0,
+            per_second: 1.0,
+            cpu_s,
+            cpu_s_per_million: cpu_s,
+            latency: LatencySummary::default(),
+        };
+        let [http, ..] = COMPARISONS;
+        let mut findings = Findings::new(true);
+        findings.add(
+            http,
+            rounds.iter().map(|pair| pair.map(measurement)).collect(),
+        );
+        findings.ratios.remove(0)
+    }
+
+    #[test]
+    fn a_ratio_is_the_median_of_per_round_ratios() {
+        let ratio = ratio_of(&[[11.0, 10.0], [300.0, 100.0], [1.5, 1.0]]);
+        assert_eq!(ratio.by_round, [1.1, 3.0, 1.5]);
+        assert_eq!(ratio.median, Some(1.5));
+        assert!(ratio.to_string().contains("MISSED"));
+    }
+
+    #[test]
+    fn too_little_cpu_time_gives_no_ratio() {
+        assert_eq!(ratio_of(&[[0.02, 0.01]]).median, None);
+    }
 }

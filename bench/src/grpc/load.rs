@@ -23,7 +23,6 @@ pub(super) const CONNECTIONS: u32 = 8;
 const KEYS: u32 = 10_000;
 
 /// Keeps `streams` calls in flight on each connection, and returns how many were made.
-#[tokio::main(flavor = "current_thread")]
 pub(super) async fn run(address: SocketAddr, streams: u32, volume: Volume) -> anyhow::Result<u32> {
     let uri: Uri = format!("http://{address}{SHOULD_RATE_LIMIT}").parse()?;
     let (sent, last) = (

@@ -1,17 +1,17 @@
-//! Measures servers in interleaved rounds, so that background noise affects them equally.
+//! The paired method: two servers share a core and are loaded at the same time, so the machine's speed affects both.
 
 use serde::Serialize;
 use tollgate_bench::load::{
     HttpLoad, LatencySummary, LoadError, QuicLoad, Report, Volume, run_http, run_quic,
 };
 
-use crate::{arguments::BenchOptions, cpu::cpu_seconds};
+use crate::{arguments::BenchOptions, cpu::cpu_seconds, server::Server};
 
 /// A smoke run sends at most this many requests for each one in flight.
 const REQUESTS_PER_PLACE: u64 = 200;
 
 /// What is measured.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Subject {
     /// The bare hyper server.
@@ -41,10 +41,30 @@ pub(crate) enum Subject {
     LoneForwarded,
 }
 
+impl Subject {
+    pub(crate) const fn is_baseline(self) -> bool {
+        matches!(
+            self,
+            Self::BaselineHttp | Self::BaselineQuic | Self::LoneBaseline
+        )
+    }
+}
+
+/// The quantity that is compared.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Figure {
+    /// The servers' CPU time per request.
+    Cpu,
+    /// The median latency.
+    Latency,
+}
+
 /// One server under one load.
 #[derive(Debug)]
 pub(crate) struct Case {
     pub(crate) subject: Subject,
+    pub(crate) _server: Server,
     /// The processes whose CPU time is measured.
     pub(crate) processes: Vec<u32>,
     pub(crate) load: Load,
@@ -72,24 +92,24 @@ pub(crate) struct Measurement {
     pub(crate) latency: LatencySummary,
 }
 
-/// Measures each case once in each round. Calls `progress` first, with the round and the number of rounds.
-pub(crate) async fn run(
-    cases: &[Case],
+/// Measures one round. Latency is measured in turns, because each side would delay the other.
+pub(crate) async fn measure(
+    [of, to]: &[Case; 2],
+    figure: Figure,
+    round: u8,
     options: &BenchOptions,
-    progress: impl Fn(u8, u8, Subject),
-) -> anyhow::Result<Vec<Measurement>> {
-    let mut measurements = Vec::new();
-    for round in 1..=options.rounds() {
-        for case in cases {
-            progress(round, options.rounds(), case.subject);
-            case.load.run(options.warm_up()).await?;
-            let before = cpu_seconds(&case.processes)?;
-            let report = case.load.run(options.volume()).await?;
-            let cpu_s = cpu_seconds(&case.processes)? - before;
-            measurements.push(Measurement::new(case.subject, round, cpu_s, &report));
-        }
-    }
-    Ok(measurements)
+) -> anyhow::Result<[Measurement; 2]> {
+    let measure = async |case: &Case| {
+        case.load.run(options.warm_up()).await?;
+        let before = cpu_seconds(&case.processes)?;
+        let report = case.load.run(options.volume()).await?;
+        let cpu_s = cpu_seconds(&case.processes)? - before;
+        anyhow::Ok(Measurement::new(case.subject, round, cpu_s, &report))
+    };
+    Ok(match figure {
+        Figure::Cpu => tokio::try_join!(measure(of), measure(to))?.into(),
+        Figure::Latency => [measure(of).await?, measure(to).await?],
+    })
 }
 
 impl Load {
