@@ -21,8 +21,7 @@ use self::{
 use super::{Exit, Failure, signals::StopSignal};
 use crate::{arguments::DevArguments, output};
 
-/// How often the cluster is started with `--base-port 0`. Another process may take a port before a node binds
-/// it.
+/// How often the cluster is started. Another process may take a port before a node binds it.
 const MAX_ATTEMPTS: u32 = 5;
 
 pub(super) async fn run(arguments: DevArguments) -> Result<Exit, Failure> {
@@ -52,11 +51,7 @@ pub(super) async fn run(arguments: DevArguments) -> Result<Exit, Failure> {
                 processes.stop().await;
                 return Err(failed(layout, &reason.to_string()));
             }
-            Startup::Died(exited)
-                if arguments.base_port == 0
-                    && attempt < MAX_ATTEMPTS
-                    && !exited.was_misconfigured() =>
-            {
+            Startup::Died(exited) if attempt < MAX_ATTEMPTS && !exited.was_misconfigured() => {
                 processes.stop().await;
                 attempt += 1;
             }

@@ -1,12 +1,6 @@
 //! Nodes whose QUIC listener, advertised address and seeds mix IPv4 and IPv6.
 
-use std::{
-    fs,
-    net::{TcpListener, UdpSocket},
-    process::Stdio,
-};
-
-use crate::harness::{text, tollgate};
+use crate::harness::{Host, text};
 
 #[test]
 fn a_node_that_cannot_reach_any_peer_refuses_to_start() {
@@ -47,38 +41,17 @@ fn a_dual_stack_listener_accepts_both_families() {
 
 /// Runs a node that stops as soon as it has started. Returns its exit code and log.
 fn start_and_stop(listen: &str, advertise: &str, seeds: &str) -> (Option<i32>, String) {
-    let directory = tempfile::tempdir().unwrap();
-    let run = |arguments: &str| {
-        tollgate()
-            .args(arguments.split(' '))
-            .current_dir(&directory)
-            .stdin(Stdio::null())
-            .output()
-            .unwrap()
-    };
-    assert!(run("certs init --cluster test --out .").status.success());
-    assert!(
-        run("certs issue --authority . --node n1 --out .")
-            .status
-            .success()
-    );
-    let http = TcpListener::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap();
-    let port = UdpSocket::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap()
-        .port();
+    let host = Host::new();
+    host.run("certs init --cluster test --out .");
+    host.run("certs issue --authority . --node n1 --out .");
     let config = format!(
-        "node_id = 'n1'\nseeds = [{seeds}]\njoin_timeout = '10ms'\n[http]\nlisten = '{http}'\n\
-         [quic]\nlisten = '{listen}:{port}'\nadvertise = '{advertise}'\n\
+        "node_id = 'n1'\nseeds = [{seeds}]\njoin_timeout = '10ms'\n\
+         [quic]\nadvertise = '{advertise}'\n\
          authority = 'authority.pem'\ncertificate = 'n1.pem'\nkey = 'n1.key'\n"
     );
-    fs::write(directory.path().join("node.toml"), config).unwrap();
-    let policies = "[[limit]]\nname = 'all'\nlimit = 1\nwindow = '1m'\n";
-    fs::write(directory.path().join("policies.toml"), policies).unwrap();
-    let output = run("node --config node.toml --until-stdin-ends");
+    host.write("node.toml", config);
+    let mut command = host.command("node --config node.toml --until-stdin-ends");
+    command.env("TOLLGATE_QUIC", format!("{listen}:{}", host.quic.port()));
+    let output = command.output().unwrap();
     (output.status.code(), text(&output.stderr))
 }

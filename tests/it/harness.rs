@@ -1,8 +1,10 @@
-//! Real clusters for tests: `tollgate dev` as a child process, killed when dropped.
+//! Starts the processes of all tests: a [`Dev`] cluster, a single node on a [`Host`], or any other [`Process`].
 
 mod dev;
+pub(crate) mod host;
 mod load;
 mod node;
+mod ports;
 mod processes;
 pub(crate) mod quic;
 mod wait;
@@ -10,9 +12,11 @@ mod workers;
 
 pub(crate) use self::{
     dev::{Dev, DevNode, DevOptions, PATIENT, is_node},
+    host::Host,
     load::{Load, Sent, Totals},
     node::{Answered, Node},
-    processes::{Signal, peak_resident_bytes, resident_bytes, send_signal},
+    ports::Ports,
+    processes::{Process, Signal, peak_resident_bytes, resident_bytes, send_signal},
     wait::{hold, now, until},
     workers::Workers,
 };

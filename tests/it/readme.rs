@@ -5,10 +5,7 @@ use std::{fs, os::unix::fs::symlink, path::Path, process::Command};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::{
-    harness::{Dev, DevOptions, PATIENT, text, tollgate},
-    setup::Host,
-};
+use crate::harness::{Dev, DevOptions, Host, PATIENT, text, tollgate};
 
 const README: &str = include_str!("../../README.md");
 const SAMPLE_POLICIES: &str = include_str!("../../src/command/dev/sample_policies.toml");

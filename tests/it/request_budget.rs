@@ -342,6 +342,7 @@ fn a_burst_of_more_connections_than_descriptors_is_queued_and_served() {
 
 #[test]
 fn unauthenticated_connections_leave_descriptors_for_other_clients_and_for_reloads() {
+    raise_open_file_limit();
     let cluster = with_few_descriptors();
     let node = &cluster.nodes[0];
     let connect = |address: &str| {

@@ -11,7 +11,7 @@ use tollgate_limit::HashKey;
 
 use super::{
     first_check::first_check,
-    ports::{self, Ports},
+    ports::{self, Ports, Reservation},
 };
 use crate::{
     arguments::DevArguments,
@@ -47,6 +47,7 @@ pub(super) struct Layout {
     /// The body of a check to try first.
     pub(super) first_check: String,
     pub(super) nodes: Vec<NodePlan>,
+    _reservation: Reservation,
 }
 
 /// The ports and files of one node.
@@ -73,9 +74,9 @@ impl Layout {
         if let Some(files) = &envoy {
             files.write(&path.join(ENVOY_FOLDER))?;
         }
-        let ports = ports::choose(arguments.base_port, arguments.nodes)?;
+        let reservation = ports::choose(arguments.base_port, arguments.nodes)?;
         let mut nodes = Vec::new();
-        for (number, ports) in (1..).zip(&ports) {
+        for (number, ports) in (1..).zip(&reservation.nodes) {
             let id = format!("n{number}");
             certs::make_node(&authority, path, &id)?;
             nodes.push(NodePlan {
@@ -99,6 +100,7 @@ impl Layout {
             envoy,
             first_check: first_check(&compiled.policies),
             nodes,
+            _reservation: reservation,
         })
     }
 

@@ -1,7 +1,8 @@
 //! Chooses the ports of a development cluster.
 //!
-//! Free ports come from below the ephemeral range, so a restarted node finds its port unused. They are not
-//! reserved, so another process may take one before the node binds it.
+//! Free ports come from below the ephemeral range, so a restarted node finds its port unused. A cluster
+//! keeps other clusters off a node's four ports by binding the UDP port with the number of the first, which the node
+//! does not use. Any other program may still take one, so the start is retried.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 
@@ -25,6 +26,13 @@ pub(super) struct Ports {
     pub(super) redis: SocketAddr,
 }
 
+/// The ports of all nodes.
+#[derive(Debug, Default)]
+pub(super) struct Reservation {
+    pub(super) nodes: Vec<Ports>,
+    claims: Vec<UdpSocket>,
+}
+
 /// The distance between the HTTP ports of consecutive nodes.
 const STEP: u16 = 10;
 /// The range in which free ports are chosen.
@@ -33,29 +41,33 @@ const FREE_RANGE: std::ops::Range<u16> = 10_240..32_000;
 const MAX_TRIES: usize = 1000;
 
 /// Assigns ports to `nodes` nodes, starting at `base`. A `base` of 0 picks free ports.
-pub(super) fn choose(base: u16, nodes: u16) -> Result<Vec<Ports>, Failure> {
+pub(super) fn choose(base: u16, nodes: u16) -> Result<Reservation, Failure> {
+    let mut reservation = Reservation::default();
     if base == 0 {
-        return free(nodes);
-    }
-    let mut chosen = starting_at(base, nodes)?;
-    if let Some(Ports { http, quic, .. }) = chosen.iter().find(|ports| !are_required_free(ports)) {
-        return Err(Failure::Runtime(format!(
-            "port {} or {} is in use, possibly by another cluster; use `--base-port 0` to pick free ports",
-            http.port(),
-            quic.port()
-        )));
-    }
-    // A taken gRPC or Redis port must not stop a user who needs neither.
-    let mut reserved = chosen.clone();
-    for address in chosen
-        .iter_mut()
-        .flat_map(|ports| [&mut ports.grpc, &mut ports.redis])
-    {
-        if !is_free(*address) {
-            *address = reserve_free(&mut reserved)?.http;
+        for _ in 0..nodes {
+            let ports = reservation.claim_free()?;
+            reservation.nodes.push(ports);
         }
+        return Ok(reservation);
     }
-    Ok(chosen)
+    reservation.nodes = starting_at(base, nodes)?;
+    for (number, mut ports) in reservation.nodes.clone().into_iter().enumerate() {
+        if !are_required_free(&ports) {
+            return Err(Failure::Runtime(format!(
+                "port {} or {} is in use, possibly by another cluster; use `--base-port 0` to pick free ports",
+                ports.http.port(),
+                ports.quic.port()
+            )));
+        }
+        // A taken gRPC or Redis port must not stop a user who needs neither.
+        for address in [&mut ports.grpc, &mut ports.redis] {
+            if !is_free(*address) {
+                *address = reservation.claim_free()?.http;
+            }
+        }
+        reservation.nodes[number] = ports;
+    }
+    Ok(reservation)
 }
 
 fn starting_at(base: u16, nodes: u16) -> Result<Vec<Ports>, Failure> {
@@ -75,23 +87,26 @@ fn consecutive(http: u16) -> Option<Ports> {
     })
 }
 
-fn free(nodes: u16) -> Result<Vec<Ports>, Failure> {
-    let mut reserved = Vec::new();
-    (0..nodes).map(|_| reserve_free(&mut reserved)).collect()
-}
-
-/// Finds four consecutive free ports that overlap none in `reserved`, and adds them to it.
-fn reserve_free(reserved: &mut Vec<Ports>) -> Result<Ports, Failure> {
-    let mut random = StdRng::try_from_rng(&mut SysRng)
-        .map_err(|error| Failure::Runtime(format!("cannot read system randomness: {error}")))?;
-    let ports = (0..MAX_TRIES)
-        .map(|_| random.random_range(FREE_RANGE) & !3)
-        .filter(|http| reserved.iter().all(|it| it.http.port().abs_diff(*http) > 3))
-        .filter_map(consecutive)
-        .find(|ports| are_required_free(ports) && is_free(ports.grpc) && is_free(ports.redis))
-        .ok_or_else(|| Failure::Runtime("no free ports were found".to_owned()))?;
-    reserved.push(ports);
-    Ok(ports)
+impl Reservation {
+    /// Finds four consecutive free ports that overlap those of no node.
+    fn claim_free(&mut self) -> Result<Ports, Failure> {
+        let mut random = StdRng::try_from_rng(&mut SysRng)
+            .map_err(|error| Failure::Runtime(format!("cannot read system randomness: {error}")))?;
+        let (ports, claim) = (0..MAX_TRIES)
+            .map(|_| random.random_range(FREE_RANGE) & !3)
+            .filter(|http| {
+                self.nodes
+                    .iter()
+                    .all(|node| node.http.port().abs_diff(*http) > 3)
+            })
+            .filter_map(|http| consecutive(http).zip(UdpSocket::bind(loopback(http)).ok()))
+            .find(|(ports, _)| {
+                are_required_free(ports) && is_free(ports.grpc) && is_free(ports.redis)
+            })
+            .ok_or_else(|| Failure::Runtime("no free ports were found".to_owned()))?;
+        self.claims.push(claim);
+        Ok(ports)
+    }
 }
 
 fn are_required_free(ports: &Ports) -> bool {
@@ -108,7 +123,7 @@ fn loopback(port: u16) -> SocketAddr {
 
 #[cfg(test)]
 mod tests {
-    use super::{choose, free, starting_at};
+    use super::{choose, starting_at};
 
     #[test]
     fn nodes_are_ten_ports_apart_and_quic_follows_http() {
@@ -128,9 +143,10 @@ mod tests {
 
     #[test]
     fn a_taken_port_is_reported_before_any_node_starts() {
-        let ports = free(1).unwrap();
+        let reservation = choose(0, 1).unwrap();
+        let ports = &reservation.nodes;
         let base = ports[0].http.port();
-        assert_eq!(choose(base, 1).unwrap(), ports);
+        assert_eq!(&choose(base, 1).unwrap().nodes, ports);
         let taken = std::net::UdpSocket::bind(ports[0].quic).unwrap();
         let refused = choose(base, 1).unwrap_err().to_string();
         assert!(refused.contains("--base-port 0"), "{refused}");
@@ -139,27 +155,30 @@ mod tests {
 
     #[test]
     fn a_taken_redis_port_is_replaced() {
-        let usual = free(1).unwrap()[0];
+        let reservation = choose(0, 1).unwrap();
+        let usual = reservation.nodes[0];
         let base = usual.http.port();
         assert_eq!(
             [usual.grpc.port(), usual.redis.port()],
             [base + 2, base + 3]
         );
         let _taken = std::net::TcpListener::bind(usual.redis).unwrap();
-        let chosen = choose(base, 1).unwrap()[0];
+        let replaced = choose(base, 1).unwrap();
+        let chosen = replaced.nodes[0];
         assert_eq!((chosen.http, chosen.grpc), (usual.http, usual.grpc));
         std::net::TcpListener::bind(chosen.redis).unwrap();
     }
 
     #[test]
-    fn free_ports_differ() {
-        let ports = choose(0, 8).unwrap();
-        let mut numbers: Vec<_> = ports
+    fn the_ports_of_clusters_differ_while_no_node_runs() {
+        let clusters = [(); 20].map(|()| choose(0, 10).unwrap());
+        let mut numbers: Vec<_> = clusters
             .iter()
+            .flat_map(|cluster| &cluster.nodes)
             .flat_map(|it| [it.http, it.quic, it.grpc, it.redis])
             .collect();
         numbers.sort_unstable();
         numbers.dedup();
-        assert_eq!(numbers.len(), 32);
+        assert_eq!(numbers.len(), 800);
     }
 }

@@ -59,7 +59,15 @@ fn a_batch_outlasts_refusals_a_crash_and_a_hang() {
     let mut receiver = Receiver::new();
     let mut dev = start(&receiver.settings());
     cause(&dev, 0..10);
-    until_warning(&dev, "Connection refused");
+    // macOS drops the packets to a port that is bound but not listening.
+    until_warning(
+        &dev,
+        if cfg!(target_os = "macos") {
+            "check the receiver"
+        } else {
+            "Connection refused"
+        },
+    );
     receiver.respond(Some("429 Too Many Requests\r\nRetry-After: 600"));
     until_warning(&dev, "responded with 429");
     cause(&dev, 10..20);

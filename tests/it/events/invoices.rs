@@ -1,6 +1,6 @@
 //! Invoices from real nodes: plans, billing periods, units without a counter, and crashes.
 
-use std::{collections::BTreeMap, fs, time::Duration};
+use std::{collections::BTreeMap, fs};
 
 use flate2::read::GzDecoder;
 use hyper::client::conn::http2;
@@ -14,7 +14,7 @@ use super::{
     FILE, FIXTURES, QUOTA, WITHIN, charge, files, metering::trace, restart, start, written,
 };
 use crate::{
-    harness::{Dev, Node, assert_exit, hold, tollgate, until},
+    harness::{Dev, Node, assert_exit, tollgate, until},
     listeners::{config_with, kill},
 };
 
@@ -112,17 +112,25 @@ fn invoices_are_exact_through_an_upgrade_a_renewal_and_a_crash() {
     let trace = trace();
     let mut dev = start(3, PLANS, &format!("{FILE}usage_interval = '1d'"));
     let mut nodes = [0, 1, 2].map(|number| dev.node(number));
-    let renewal = TokioClock::system_unix_seconds() + 4;
-    let renewed_at = Timestamp::from_second(renewal.cast_signed())
-        .unwrap()
-        .to_string();
-    let mut expected = BTreeMap::new();
+    let unix = TokioClock::system_unix_seconds;
+    // Try again if the machine is so slow that no check is certain to precede the renewal.
+    let (renewal, renewed_at) = loop {
+        let renewal = unix() + 3;
+        let renewed_at = Timestamp::from_second(renewal.cast_signed())
+            .unwrap()
+            .to_string();
+        let attributes =
+            json!({"customer": "1000", "plan": "top", "subscribed_at": renewed_at, "tokens": 1});
+        let reserved = post(&mut nodes[0], "reserve", &json!({"attributes": attributes}));
+        if unix() + 1 < renewal {
+            break (renewal, renewed_at);
+        }
+        post(&mut nodes[0], "refund", &json!({"id": reserved["id"]}));
+    };
+    let mut expected = BTreeMap::from([(("1000".to_owned(), false, "top".to_owned()), 1)]);
     for (number, [prompt, completion]) in trace.iter().enumerate() {
-        // No check may be in flight at the renewal, or its period would be unknown.
-        while (number == 100 || TokioClock::system_unix_seconds() + 2 > renewal)
-            && TokioClock::system_unix_seconds() <= renewal
-        {
-            hold(Duration::from_millis(20));
+        if number == 100 {
+            until("the renewal", WITHIN, || (unix() > renewal).then_some(()));
         }
         if number == trace.len() * 3 / 4 {
             until_saved(&dev);
@@ -132,7 +140,7 @@ fn invoices_are_exact_through_an_upgrade_a_renewal_and_a_crash() {
         let customer = format!("{}", 1000 + number % 20);
         let is_upgraded = number % 20 == 0 && number > trace.len() / 2;
         let plan = ["free", "pro", "top"][number % 20 % 3 + usize::from(is_upgraded)];
-        let is_renewed = TokioClock::system_unix_seconds() > renewal;
+        let is_renewed = unix() > renewal;
         let attributes = json!({"customer": customer, "plan": plan, "subscribed_at": renewed_at, "tokens": prompt + 200});
         let reserved = post(
             &mut nodes[number % 3],
@@ -140,16 +148,19 @@ fn invoices_are_exact_through_an_upgrade_a_renewal_and_a_crash() {
             &json!({"attributes": attributes}),
         );
         if reserved["allowed"] == true {
-            let actual =
-                json!({"id": reserved["id"], "attributes": {"tokens": prompt + completion}});
+            // The period of a check near the renewal is unknown, so it uses nothing.
+            let is_certain = is_renewed || unix() + 1 < renewal;
+            let tokens = i64::from(is_certain) * (prompt + completion);
+            let actual = json!({"id": reserved["id"], "attributes": {"tokens": tokens}});
             // Only the node that received a check can settle what its fallback has charged.
             let other = usize::from(reserved["limits"][0]["decided_by"] != "fallback");
             post(&mut nodes[(number + other) % 3], "settle", &actual);
             *expected
                 .entry((customer, is_renewed, plan.to_owned()))
-                .or_insert(0) += prompt + completion;
+                .or_insert(0) += tokens;
         }
     }
+    expected.retain(|_, units| *units != 0);
     (0..3).for_each(|number| assert_eq!(dev.stop(number), Some(0)));
     let report = report(&dev);
 
@@ -163,8 +174,8 @@ fn invoices_are_exact_through_an_upgrade_a_renewal_and_a_crash() {
         "{warnings:?}"
     );
     assert_eq!(billed(&report, &renewed_at), expected);
-    for (is_renewed, plan) in [(false, "free"), (true, "free"), (true, "pro")] {
-        assert!(expected.contains_key(&("1000".to_owned(), is_renewed, plan.to_owned())));
+    for plan in ["free", "pro"] {
+        assert!(expected.contains_key(&("1000".to_owned(), true, plan.to_owned())));
     }
     assert_exit(
         &dev.folder,

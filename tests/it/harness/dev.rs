@@ -15,18 +15,13 @@ use tempfile::TempDir;
 
 use super::{
     node::{ClusterSeen, Node},
-    processes::{Signal, send_signal, try_signal},
+    processes::{Process, STOP_DEADLINE, Signal, send_signal, try_signal},
     tollgate,
     wait::until,
 };
 
 /// Allows for a busy host.
 const START_DEADLINE: Duration = Duration::from_secs(120);
-/// Each node has ten seconds to stop.
-const END_DEADLINE: Duration = Duration::from_secs(20);
-
-const STOP_DEADLINE: Duration = Duration::from_secs(10);
-
 /// The timeout for a line to appear in the log.
 const LOG_DEADLINE: Duration = Duration::from_secs(60);
 
@@ -44,11 +39,11 @@ pub(crate) const PATIENT: [&str; 4] = ["--check-deadline", "5s", "--forward-time
 /// A running development cluster.
 #[derive(Debug)]
 pub(crate) struct Dev {
-    child: Child,
+    child: Process,
     pub(crate) folder: PathBuf,
     pub(crate) nodes: Vec<DevNode>,
     /// Nodes that a test has started again.
-    restarted: Vec<Child>,
+    restarted: Vec<Process>,
     /// The binary that nodes are restarted with.
     pub(crate) program: PathBuf,
     _policies: TempDir,
@@ -109,21 +104,21 @@ impl Dev {
         let policies = folder.path().join("policies.toml");
         fs::write(&policies, options.policies).unwrap();
         let own = (!options.more.contains(&"--policies")).then_some(policies);
-        let mut child = command
-            .args([
-                "dev",
-                "--base-port",
-                "0",
-                "--json",
-                "--nodes",
-                &options.nodes.to_string(),
-            ])
-            .args(own.map(|path| format!("--policies={}", path.display())))
-            .args(options.more)
-            .stdout(Stdio::piped())
-            .spawn()
-            .unwrap();
-        let line = first_line(&mut child);
+        let mut child = Process::spawn(
+            command
+                .args([
+                    "dev",
+                    "--base-port",
+                    "0",
+                    "--json",
+                    "--nodes",
+                    &options.nodes.to_string(),
+                ])
+                .args(own.map(|path| format!("--policies={}", path.display())))
+                .args(options.more)
+                .stdout(Stdio::piped()),
+        );
+        let line = first_line(&mut child.0);
         let announced: Announcement = serde_json::from_str(&line).unwrap();
         assert!(announced.dir.is_dir());
         assert_eq!(announced.nodes.len(), usize::from(options.nodes));
@@ -140,7 +135,7 @@ impl Dev {
 
     /// The process id of `dev` itself.
     pub(crate) fn process_id(&self) -> u32 {
-        self.child.id()
+        self.child.0.id()
     }
 
     /// Connects to a node. Numbers start at 0.
@@ -176,28 +171,31 @@ impl Dev {
     /// Restarts a stopped node with another log destination.
     pub(crate) fn restart_to(&mut self, number: usize, log: impl Into<Stdio>) {
         let node = &mut self.nodes[number];
-        let child = Command::new(&self.program)
-            .arg("node")
-            .arg("--config")
-            .arg(&node.config)
-            .stderr(log)
-            .spawn()
-            .unwrap();
-        node.pid = child.id();
+        let child = Process::spawn(
+            Command::new(&self.program)
+                .arg("node")
+                .arg("--config")
+                .arg(&node.config)
+                .stderr(log),
+        );
+        node.pid = child.0.id();
         self.restarted.push(child);
     }
 
     /// Stops a node gracefully. Returns its exit code if the test had restarted it.
     pub(crate) fn stop(&mut self, number: usize) -> Option<i32> {
         let node = &self.nodes[number];
-        send_signal(node.pid, Signal::Terminate);
-        let mut again = self.restarted.iter_mut();
-        match again.find(|child| child.id() == node.pid) {
-            Some(child) => until("it ends", STOP_DEADLINE, || child.try_wait().unwrap()).code(),
-            None => until("it ends", STOP_DEADLINE, || {
-                (!is_node(node)).then_some(None)
-            }),
+        if let Some(child) = self
+            .restarted
+            .iter_mut()
+            .find(|child| child.0.id() == node.pid)
+        {
+            return child.terminate().code();
         }
+        send_signal(node.pid, Signal::Terminate);
+        until("it ends", STOP_DEADLINE, || {
+            (!is_node(node)).then_some(None)
+        })
     }
 
     /// Waits until a node's view of the cluster meets a condition.
@@ -216,8 +214,7 @@ impl Dev {
 
     /// Stops the cluster as Ctrl-C does, and returns the exit code.
     pub(crate) fn end(mut self) -> Option<i32> {
-        send_signal(self.child.id(), Signal::Terminate);
-        let status = until("dev ends", END_DEADLINE, || self.child.try_wait().unwrap());
+        let status = self.child.terminate();
         // Skip the cleanup, so that the caller can inspect what is left.
         self.folder = PathBuf::new();
         status.code()
@@ -247,17 +244,13 @@ impl Drop for Dev {
         if thread::panicking() {
             self.show_warnings();
         }
-        for node in &mut self.restarted {
-            drop(node.kill());
-            drop(node.wait());
-        }
-        drop(self.child.kill());
-        drop(self.child.wait());
+        self.restarted.clear();
+        drop(self.child.0.kill());
         for node in self.nodes.iter().filter(|node| is_node(node)) {
             try_signal(node.pid, Signal::Kill);
         }
         if !thread::panicking() && self.folder.is_dir() {
-            until("the nodes exit", END_DEADLINE, || {
+            until("the nodes exit", STOP_DEADLINE, || {
                 (!self.nodes.iter().any(is_node)).then_some(())
             });
             drop(fs::remove_dir_all(&self.folder));

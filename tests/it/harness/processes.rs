@@ -1,6 +1,10 @@
-//! Sends signals to processes, and reads their memory use.
+//! Starts processes, sends them signals, and reads their memory use.
 
-use std::{fs, process::Command, time::Duration};
+use std::{
+    fs,
+    process::{Child, Command, ExitStatus},
+    time::Duration,
+};
 
 use super::until;
 
@@ -78,4 +82,37 @@ fn status_bytes(process_id: u32, field: &str) -> Option<u64> {
     let line = status.lines().find(|line| line.starts_with(field))?;
     let kilobytes: u64 = line.split_whitespace().nth(1)?.parse().ok()?;
     Some(kilobytes * 1024)
+}
+
+/// Allows for the node's own limit of ten seconds, on a busy host.
+pub(super) const STOP_DEADLINE: Duration = Duration::from_secs(60);
+
+/// A child process that is killed on drop.
+#[derive(Debug)]
+pub(crate) struct Process(pub(crate) Child);
+
+impl Process {
+    pub(crate) fn spawn(command: &mut Command) -> Self {
+        Self(command.spawn().unwrap())
+    }
+
+    /// Stops it gracefully.
+    pub(crate) fn terminate(&mut self) -> ExitStatus {
+        send_signal(self.0.id(), Signal::Terminate);
+        until("the process exits", STOP_DEADLINE, || {
+            self.0.try_wait().unwrap()
+        })
+    }
+
+    #[track_caller]
+    pub(crate) fn stop(mut self) {
+        assert!(self.terminate().success());
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        drop(self.0.kill());
+        drop(self.0.wait());
+    }
 }

@@ -2,7 +2,6 @@
 
 use std::{
     fs,
-    net::{TcpListener, UdpSocket},
     path::{Path, PathBuf},
     process::Command,
     time::Duration,
@@ -11,7 +10,7 @@ use std::{
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::harness::{Signal, assert_exit, run, run_in, send_signal, text, tollgate, until};
+use crate::harness::{Ports, Process, assert_exit, run, run_in, text, tollgate, until};
 
 /// Where the pod's containers look for files.
 const PLACES: [&str; 3] = ["/etc/tollgate", "/run/tollgate", "/var/lib/tollgate"];
@@ -152,10 +151,12 @@ impl Pod {
                 fs::copy(root.join("run/tollgate").join(from), to).unwrap();
             }
         }
-        let http = free_port(&root.join("etc/tollgate/node/node.toml"));
-        let mut node = self.command(root, container).spawn().unwrap();
-        until("the node is ready", Duration::from_secs(30), || {
-            let ended = node.try_wait().unwrap();
+        let ports = Ports::reserve();
+        let http = ports.tcp.port();
+        set_ports(&root.join("etc/tollgate/node/node.toml"), &ports);
+        let mut node = Process::spawn(&mut self.command(root, container));
+        until("the node is ready", Duration::from_secs(60), || {
+            let ended = node.0.try_wait().unwrap();
             assert!(ended.is_none(), "the node ended: {ended:?}");
             let probe = &self.container(container)["readinessProbe"]["httpGet"];
             let to = match probe["scheme"].as_str() {
@@ -167,21 +168,19 @@ impl Pod {
                 .success()
                 .then_some(())
         });
-        send_signal(node.id(), Signal::Terminate);
-        assert!(node.wait().unwrap().success());
+        node.stop();
     }
 }
 
-/// Replaces the pod's fixed ports with free ones, and returns the HTTP port.
-fn free_port(node_file: &Path) -> u16 {
-    let http = TcpListener::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap();
-    let quic = UdpSocket::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap();
+/// Replaces the pod's fixed ports.
+fn set_ports(
+    node_file: &Path,
+    Ports {
+        tcp: http,
+        udp: quic,
+        ..
+    }: &Ports,
+) {
     let file = fs::read_to_string(node_file).unwrap();
     let file = file.replace("0.0.0.0:7600", &http.to_string());
     // The Service's name exists only inside a cluster.
@@ -191,7 +190,6 @@ fn free_port(node_file: &Path) -> u16 {
         file.replace("0.0.0.0:7601", &format!("0.0.0.0:{}", quic.port())),
     )
     .unwrap();
-    http.port()
 }
 
 /// Issues the certificate that a container expects, without its pod's commands.

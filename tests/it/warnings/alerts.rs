@@ -3,7 +3,6 @@
 use std::{
     collections::BTreeSet,
     fs,
-    net::TcpListener,
     path::Path,
     process::{Command, Stdio},
     time::Duration,
@@ -13,15 +12,14 @@ use serde_json::json;
 
 use super::{start, until_ready};
 use crate::{
-    harness::{Dev, Node, until},
+    harness::{Dev, Node, Ports, Process, until},
     programs::program,
-    setup::Process,
 };
 
 const PATIENCE: Duration = Duration::from_secs(600);
 const EVER_FIRED: &str = r#"last_over_time(ALERTS{alertstate="firing"}[1h])"#;
 
-fn start_prometheus(dev: &Dev, folder: &Path) -> (Process, Node) {
+fn start_prometheus(dev: &Dev, folder: &Path, ports: &Ports) -> (Process, Node) {
     let targets = Vec::from_iter(
         dev.nodes
             .iter()
@@ -33,10 +31,7 @@ fn start_prometheus(dev: &Dev, folder: &Path) -> (Process, Node) {
         "scrape_configs": [{"job_name": "tollgate", "static_configs": [{"targets": targets}]}],
     });
     fs::write(folder.join("config"), config.to_string()).unwrap();
-    let address = TcpListener::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap();
+    let address = ports.tcp;
     let flags =
         format!("--config.file=config --storage.tsdb.path=data --web.listen-address={address}");
     let mut command = Command::new(program("prometheus"));
@@ -56,7 +51,8 @@ fn start_prometheus(dev: &Dev, folder: &Path) -> (Process, Node) {
 fn stopped_nodes_raise_alerts_and_a_rolling_restart_raises_none() {
     let mut dev = start();
     let folder = tempfile::tempdir().unwrap();
-    let (_prometheus, mut api) = start_prometheus(&dev, folder.path());
+    let ports = Ports::reserve();
+    let (_prometheus, mut api) = start_prometheus(&dev, folder.path(), &ports);
     // A series that is no alert has the empty name.
     let mut until_names = |query: &str, expected: &[&str]| {
         let encoded: String = form_urlencoded::byte_serialize(query.as_bytes()).collect();

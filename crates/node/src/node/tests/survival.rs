@@ -1,7 +1,5 @@
 //! Tests of handoff, reports of fallback counts, switches and the negative cache.
 
-use std::time::Duration;
-
 use tollgate_cluster::Switch;
 use tollgate_limit::{DecidedBy, Fallback};
 
@@ -137,18 +135,18 @@ async fn a_flood_of_refused_checks_does_not_reach_the_owner() {
     let user = cluster.owned_by(1, "user", 0);
     let before = cluster.nodes[1].report().decided_for_peers;
     let started = cluster.nodes[0].clock().now();
-    let mut asked = 0_u64;
-    let two_seconds = tollgate_limit::Nanos::from_millis(2_200);
-    while cluster.nodes[0].clock().now().saturating_sub(started) < two_seconds {
+    for _ in 0..100 {
         let values = [("user", &*user)];
         let together = (0..20).map(|_| cluster.check(0, &values));
         let decisions = futures_util::future::join_all(together).await;
         let admitted = decisions.iter().filter(|one| one.is_allowed()).count();
         assert!(admitted <= 2);
-        asked += 20;
-        tokio::time::sleep(Duration::from_millis(1)).await;
     }
+    let elapsed = cluster.nodes[0].clock().now().saturating_sub(started);
     let reached = cluster.nodes[1].report().decided_for_peers - before;
     // The first twenty at once, and then a probe a second.
-    assert!(asked > 1_000 && reached <= 20 + 3, "{reached} of {asked}");
+    assert!(
+        reached <= 20 + elapsed.ceil_seconds(),
+        "{reached} in {elapsed:?}"
+    );
 }
