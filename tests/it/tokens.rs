@@ -9,7 +9,7 @@ use serde_json::json;
 use tollgate::http_client::Call;
 
 use crate::{
-    harness::{Answered, Dev, DevOptions, PATIENT, assert_exit, run, text, until},
+    harness::{Answered, Dev, DevOptions, Host, PATIENT, assert_exit, run, text, until},
     listeners::{TOKEN, cluster, over_socket, redis, restart_with},
 };
 
@@ -271,6 +271,8 @@ fn a_token_file_is_read_as_people_save_it_and_reloads_for_redis() {
         "Bearer @",
         "redis_password=@",
         r#"{"token":"@"}"#,
+        "{\n  \"token\": \"@\"\n}\n",
+        r#"{"token":"@","ttl":3600}"#,
         "export API_TOKEN='@'\r\n",
         "\u{feff}Authorization: bearer @\r\n",
     ]) {
@@ -292,4 +294,23 @@ fn a_token_file_is_read_as_people_save_it_and_reloads_for_redis() {
     assert_exit(&dev.folder, &status, 2, "without spaces");
     dev.until_logged(0, "`redis.token_file` keeps its previous token", 1);
     assert!(redis(&dev, 0, &format!("AUTH {previous}")).starts_with("+OK"));
+}
+
+#[test]
+fn a_node_and_a_command_reject_an_ambiguous_token_file() {
+    let host = Host::new();
+    for (form, cause) in [
+        (r#"{"refresh_token":"r@","token":"@"}"#, "but has 2"),
+        (
+            "{\n \"refresh_token\": \"r@\",\n \"token\": \"@\"\n}",
+            "but has 2",
+        ),
+        (r#"{"value":"@"}"#, "but has 0"),
+    ] {
+        fs::write(host.path("token"), form.replace('@', TOKEN)).unwrap();
+        for command in ["node --until-stdin-ends", "status --to $URL"] {
+            let error = host.assert_rejects(&format!("{command} --token-file token"), cause);
+            assert!(!error.contains(TOKEN), "{error}");
+        }
+    }
 }

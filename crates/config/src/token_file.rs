@@ -1,10 +1,9 @@
 //! Token files, as nodes and commands read them.
 
-use std::{
-    collections::BTreeMap,
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
 
+use serde_json::{Map, Value};
+use thiserror::Error;
 use tollgate_api::{Grant, Token, TokenError, TokenSet};
 
 use super::{ConfigError, Digest, check_no_pipe, source::read_lossy};
@@ -47,20 +46,18 @@ impl TokenFile {
     /// The token that a command sends. Of several, as during a rotation, it takes the first.
     pub fn first_token(path: &Path) -> Result<String, ConfigError> {
         let text = read_lossy(path)?;
-        let mut lines = text.split(['\n', '\r']).map(str::trim);
         // An operator token may itself start with `#`.
-        let first = lines.find(|line| !line.is_empty() && !line.starts_with('#'));
-        let written = first.unwrap_or(&text).trim();
-        // A node before release 0.5.0 that reads the same file accepts only the form as written.
-        let token = Token::new(written).map_or_else(|_wrapped| unwrapped(written), |_| written);
-        if !token.bytes().all(|byte| byte.is_ascii_graphic()) {
-            let reason = TokenError::Characters.to_string();
-            return Err(ConfigError::Secret {
-                file: path.to_owned(),
-                reason,
-            });
-        }
-        Ok(token.to_owned())
+        let first = entries(&text).first().map_or(&*text, |entry| entry.text);
+        let token = preferred(first).and_then(|token| {
+            match token.bytes().all(|byte| byte.is_ascii_graphic()) {
+                true => Ok(token),
+                false => Err(TokenError::Characters.into()),
+            }
+        });
+        token.map_err(|error| ConfigError::Secret {
+            file: path.to_owned(),
+            reason: error.to_string(),
+        })
     }
 
     pub fn read(&self) -> TokenText {
@@ -95,21 +92,13 @@ impl TokenFile {
             return spellings(text).map_err(|error| invalid(error.to_string()));
         }
         let mut tokens = Vec::new();
-        for (number, line) in (1..).zip(
-            text.replace("\r\n", "\n")
-                .split(['\n', '\r'])
-                .map(str::trim),
-        ) {
-            if line.is_empty() || line.starts_with('#') {
-                continue;
-            }
+        for Entry { line, text } in entries(text) {
             if tokens.len() == MAX_TOKENS {
                 return Err(invalid(format!(
                     "a file can hold at most {MAX_TOKENS} tokens"
                 )));
             }
-            tokens
-                .push(spellings(line).map_err(|error| invalid(format!("line {number}: {error}")))?);
+            tokens.push(spellings(text).map_err(|error| invalid(format!("line {line}: {error}")))?);
         }
         Ok(tokens.concat())
     }
@@ -122,12 +111,57 @@ impl TokenText {
     }
 }
 
-/// The token in a text, and the text itself if that is valid too, because a caller may send the file as it is.
-fn spellings(text: &str) -> Result<Vec<Token>, TokenError> {
-    let mut tokens = vec![Token::new(unwrapped(text))?];
-    tokens.extend(Token::new(text.trim()));
+/// The text of a token is unusable. The messages do not quote it.
+#[derive(Debug, Error)]
+pub(crate) enum EntryError {
+    #[error(transparent)]
+    Token(#[from] TokenError),
+    #[error(
+        "the JSON object must have exactly one text member named like `token`, but has {0}; save only the token"
+    )]
+    Ambiguous(usize),
+}
+
+/// One token as its file has it.
+struct Entry<'a> {
+    line: usize,
+    text: &'a str,
+}
+
+/// Splits a file that may hold several tokens: one on each line, or one JSON object on any number of lines.
+fn entries(text: &str) -> Vec<Entry<'_>> {
+    if json_object(text).is_some() {
+        return vec![Entry { line: 1, text }];
+    }
+    let lines = text.lines().flat_map(|line| line.split('\r'));
+    let entries = (1..).zip(lines).map(|(line, text)| Entry {
+        line,
+        text: text.trim(),
+    });
+    entries
+        .filter(|entry| !entry.text.is_empty() && !entry.text.starts_with('#'))
+        .collect()
+}
+
+/// The form of an entry that a command sends: as written if that is valid, because a node before release 0.5.0 that
+/// reads the same file accepts no other.
+pub(crate) fn preferred(text: &str) -> Result<String, EntryError> {
+    let token = unwrapped(text)?;
+    Ok(Token::new(text.trim()).map_or(token, |_valid| text.trim().to_owned()))
+}
+
+/// The forms of an entry that a node accepts.
+fn spellings(text: &str) -> Result<Vec<Token>, EntryError> {
+    let mut tokens = vec![
+        Token::new(&unwrapped(text)?)?,
+        Token::new(&preferred(text)?)?,
+    ];
     tokens.dedup();
     Ok(tokens)
+}
+
+fn json_object(text: &str) -> Option<Map<String, Value>> {
+    serde_json::from_str(text).ok()
 }
 
 fn names_a_secret(name: &str) -> bool {
@@ -140,11 +174,15 @@ fn names_a_secret(name: &str) -> bool {
 }
 
 /// A token without what is often copied with it: quotes, `Authorization: Bearer`, a variable's name, or a JSON object.
-pub(crate) fn unwrapped(text: &str) -> &str {
+fn unwrapped(text: &str) -> Result<String, EntryError> {
     let mut token = text.trim();
-    if let Ok(object) = serde_json::from_str::<BTreeMap<&str, &str>>(token)
-        && let Some((_, value)) = object.into_iter().find(|(name, _)| names_a_secret(name))
-    {
+    let object = json_object(token);
+    if let Some(object) = &object {
+        let secrets = object.iter().filter(|(name, _)| names_a_secret(name));
+        let values: Vec<_> = secrets.filter_map(|(_, value)| value.as_str()).collect();
+        let [value] = values[..] else {
+            return Err(EntryError::Ambiguous(values.len()));
+        };
         token = value;
     } else if let Some((name, value)) = token.split_once('=')
         && names_a_secret(name.trim_start_matches("export "))
@@ -164,9 +202,6 @@ pub(crate) fn unwrapped(text: &str) -> &str {
             token = rest.trim_start();
         }
     }
-    if Token::new(token).is_ok() {
-        token
-    } else {
-        text.trim()
-    }
+    let is_wrapped = object.is_some() || Token::new(token).is_ok();
+    Ok(if is_wrapped { token } else { text.trim() }.to_owned())
 }

@@ -22,7 +22,7 @@ use crate::{
     DEFAULTS, ListenerTokens, NodeOverrides,
     error::ConfigError,
     source::{Source, read_lossy},
-    token_file::unwrapped,
+    token_file::preferred,
 };
 
 /// Read and write access for the owner and the group.
@@ -118,6 +118,7 @@ pub struct EnvoySettings {
 /// Further settings of the front ends.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
+#[expect(clippy::struct_excessive_bools, reason = "independent settings")]
 pub struct FrontEndOptions {
     /// The token that may reserve, settle, refund, report and hold permits.
     pub service_token: Option<Token>,
@@ -499,8 +500,8 @@ fn read_token(
     invalid: impl FnOnce(String) -> ConfigError,
 ) -> Result<Token, ConfigError> {
     let text = read_lossy(path)?;
-    // A token that is valid as written stays so. The watcher adds its unwrapped form.
-    Token::new(text.trim())
-        .or_else(|_wrapped| Token::new(unwrapped(&text)))
+    // The watcher adds the token's other form.
+    preferred(&text)
+        .and_then(|token| Ok(Token::new(&token)?))
         .map_err(|error| invalid(error.to_string()))
 }
