@@ -8,6 +8,9 @@ use tollgate::{arguments::CommandLine, command};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
+/// What a shell reports for a program that SIGPIPE has ended. The command did not finish, so 0 could hide a failure.
+const CLOSED_PIPE: u8 = 141;
+
 fn main() -> ExitCode {
     let mut parser = CommandLine::parser();
     let matches = parser.try_get_matches_from_mut(std::env::args_os());
@@ -15,11 +18,10 @@ fn main() -> ExitCode {
     let line = CommandLine::from_matches(&matches);
     match command::execute(line.unwrap_or_else(|error| error.format(&mut parser).exit())) {
         Ok(exit) => exit.into(),
+        Err(failure) if failure.is_closed_pipe() => ExitCode::from(CLOSED_PIPE),
         Err(failure) => {
-            if !failure.is_closed_pipe() {
-                // A failure to write to standard error cannot be reported.
-                drop(writeln!(std::io::stderr(), "tollgate: {failure}"));
-            }
+            // A failure to write to standard error cannot be reported.
+            drop(writeln!(std::io::stderr(), "tollgate: {failure}"));
             failure.exit().into()
         }
     }

@@ -183,7 +183,7 @@ fn a_closed_output_pipe_prints_no_error() {
         .output()
         .unwrap();
     assert_eq!(text(&output.stderr), "");
-    assert_eq!(output.status.code(), Some(3));
+    assert_eq!(output.status.code(), Some(141));
 }
 
 /// The output of `policies check` for a request with these attributes.
