@@ -229,7 +229,7 @@ async fn run_node(
         .activate(&startup.file, &adapter, &mut watches)?;
     adapter.share_health(startup.file.min_members);
     tollgate_node::spawn_boxed(reload_signal.run(watches));
-    tollgate_node::spawn_boxed(resource_limits::release_unused_memory());
+    tollgate_node::spawn_boxed(resource_limits::release_unused_memory(workers.clone()));
     let quic = startup.file.quic.clone();
     tollgate_node::spawn_boxed(address_watch::run(node.clone(), adapter.clone(), quic));
     if startup.file.persistence.is_some() {

@@ -1,9 +1,10 @@
 //! Adapts the node to the process's limits on memory and open files.
 
-use std::{fs, path::Path, time::Duration};
+use std::{fs, path::Path, sync::Arc, time::Duration};
 
+use parking_lot::{Condvar, Mutex};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use tokio::time::sleep;
+use tokio::{runtime::Handle, time::sleep};
 use tracing::{debug, warn};
 
 const MIB: u64 = 1 << 20;
@@ -15,6 +16,11 @@ const RESERVED_DESCRIPTORS: u64 = 128;
 const OPEN_MAX: u64 = 10_240;
 /// Half of the time for which mimalloc keeps unused pages.
 const COLLECT_INTERVAL: Duration = Duration::from_secs(2);
+/// The workers collect less often than the main thread, because waking them all costs an idle node more.
+const COLLECTIONS_PER_WAKE: u32 = 5;
+/// Workers that did more than this between two wakes are left alone, so that no check waits for a rendezvous.
+const MAX_IDLE_WORK: Duration = Duration::from_millis(500);
+const RENDEZVOUS_TIMEOUT: Duration = Duration::from_millis(5);
 
 /// Returns the bytes that counters may use, and warns if the configured budget is too large for the cgroup.
 ///
@@ -80,11 +86,46 @@ fn cgroup_limit(mount: &Path, membership: &str) -> Option<u64> {
 /// Returns unused memory to the system, for as long as the node runs.
 ///
 /// mimalloc does so only in the course of many allocations, so an idle node would keep the memory of its last peak.
-pub(super) async fn release_unused_memory() {
+/// A collection covers only the calling thread's pages.
+pub(super) async fn release_unused_memory(workers: Handle) {
+    let metrics = workers.metrics();
+    let busy_time = || -> Duration {
+        let all = 0..metrics.num_workers();
+        all.map(|worker| metrics.worker_total_busy_duration(worker))
+            .sum()
+    };
+    // Without `force`, recently freed pages stay, so a busy node reuses them without page faults.
+    let collect = || mimalloc::collect(false);
     loop {
-        sleep(COLLECT_INTERVAL).await;
-        // Without `force`, recently freed pages stay, so a busy node reuses them without page faults.
-        mimalloc::collect(false);
+        let busy_before = busy_time();
+        for _ in 0..COLLECTIONS_PER_WAKE {
+            sleep(COLLECT_INTERVAL).await;
+            collect();
+        }
+        if metrics.num_workers() > 1 && busy_time() < busy_before + MAX_IDLE_WORK {
+            on_each_worker(&workers, RENDEZVOUS_TIMEOUT, collect);
+        }
+    }
+}
+
+/// Runs `work` once on each worker that is free within `timeout`. Tokio cannot address a worker, so each task blocks
+/// its own until all have started.
+fn on_each_worker(workers: &Handle, timeout: Duration, work: impl Fn() + Clone + Send + 'static) {
+    let count = workers.metrics().num_workers();
+    let rendezvous = Arc::new((Mutex::new(count), Condvar::new()));
+    for _ in 0..count {
+        let rendezvous = Arc::clone(&rendezvous);
+        let work = work.clone();
+        workers.spawn(async move {
+            let (missing, changed) = &*rendezvous;
+            let mut missing = missing.lock();
+            *missing = missing.saturating_sub(1);
+            changed.wait_while_for(&mut missing, |missing| *missing > 0, timeout);
+            *missing = 0;
+            changed.notify_all();
+            drop(missing);
+            work();
+        });
     }
 }
 
@@ -175,5 +216,16 @@ mod tests {
         setrlimit(Resource::Nofile, lower).unwrap();
         raise_open_file_limit();
         assert_eq!(getrlimit(Resource::Nofile).current, Some(maximum));
+    }
+
+    #[test]
+    fn every_worker_collects() {
+        let mut pool = tokio::runtime::Builder::new_multi_thread();
+        let pool = pool.worker_threads(4).build().unwrap();
+        let (sender, threads) = std::sync::mpsc::channel();
+        on_each_worker(pool.handle(), Duration::from_secs(60), move || {
+            sender.send(std::thread::current().id()).unwrap();
+        });
+        assert_eq!(std::collections::HashSet::<_>::from_iter(threads).len(), 4);
     }
 }
