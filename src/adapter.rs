@@ -244,7 +244,8 @@ impl Checker for NodeAdapter {
     }
 
     fn check(&self, now: Nanos, question: &Question<'_>) -> Result<Checked, CheckError> {
-        self.start_check(now, question, CheckOptions::default()).map(Into::into)
+        self.start_check(now, question, CheckOptions::default())
+            .map(Into::into)
     }
 
     fn start_check(

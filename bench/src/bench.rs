@@ -71,11 +71,9 @@ async fn measure(options: &BenchOptions, cores: Cores) -> anyhow::Result<Finding
         let mut rounds = Vec::new();
         for round in 1..=options.rounds() {
             report::progress(round, options.rounds(), ratio.of);
-            let cases = [
-                launcher.start(ratio.of).await?,
-                launcher.start(ratio.to).await?,
-            ];
-            rounds.push(paired::measure(&cases, ratio.figure, round, options).await?);
+            let (_server, of) = launcher.start(ratio.of).await?;
+            let (_other_server, to) = launcher.start(ratio.to).await?;
+            rounds.push(paired::measure(&[of, to], ratio.figure, round, options).await?);
         }
         findings.add(ratio, rounds);
     }
@@ -128,7 +126,7 @@ impl Launcher {
         Ok(())
     }
 
-    async fn start(&self, subject: Subject) -> anyhow::Result<Case> {
+    async fn start(&self, subject: Subject) -> anyhow::Result<(Server, Case)> {
         let keys: Vec<String> = (0..KEYS).map(cluster::key).collect();
         let http = |address| {
             Load::Http(HttpLoad {
@@ -182,12 +180,14 @@ impl Launcher {
             | Subject::Copied
             | Subject::Uncopied => self.start_two_nodes(subject).await?,
         };
-        Ok(Case {
-            subject,
-            _server: server,
-            processes,
-            load,
-        })
+        Ok((
+            server,
+            Case {
+                subject,
+                processes,
+                load,
+            },
+        ))
     }
 
     async fn start_two_nodes(&self, subject: Subject) -> anyhow::Result<(Server, Vec<u32>, Load)> {

@@ -5,7 +5,7 @@ use tollgate_bench::load::{
     HttpLoad, LatencySummary, LoadError, QuicLoad, Report, Volume, run_http, run_quic,
 };
 
-use crate::{arguments::BenchOptions, cpu::cpu_seconds, server::Server};
+use crate::{arguments::BenchOptions, cpu::cpu_seconds};
 
 /// A smoke run sends at most this many requests for each one in flight.
 const REQUESTS_PER_PLACE: u64 = 200;
@@ -64,7 +64,6 @@ pub(crate) enum Figure {
 #[derive(Debug)]
 pub(crate) struct Case {
     pub(crate) subject: Subject,
-    pub(crate) _server: Server,
     /// The processes whose CPU time is measured.
     pub(crate) processes: Vec<u32>,
     pub(crate) load: Load,

@@ -308,7 +308,10 @@ fn a_node_and_a_command_reject_an_ambiguous_token_file() {
         (r#"{"value":"@"}"#, "but has 0"),
     ] {
         fs::write(host.path("token"), form.replace('@', TOKEN)).unwrap();
-        for command in ["node --until-stdin-ends", "status --to $URL"] {
+        for command in [
+            "node --policies policies.toml --until-stdin-ends",
+            "status --to $URL",
+        ] {
             let error = host.assert_rejects(&format!("{command} --token-file token"), cause);
             assert!(!error.contains(TOKEN), "{error}");
         }

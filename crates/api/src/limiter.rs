@@ -5,9 +5,9 @@ use std::{fmt, pin::Pin, sync::Arc, time::Duration};
 use futures_util::future::BoxFuture;
 use http::StatusCode;
 use tollgate_limit::{
-    Action, ActionError, AmendedLimit, CheckError, CheckOptions, Checked, Checking, CounterOperation,
-    CounterState, DecidedCheck, DirectCounter, HashKey, KeyHash, Limit, LimitSpec, Nanos,
-    PauseError, Policies, Question, Receipt, ReceiptTerms,
+    Action, ActionError, AmendedLimit, CheckError, CheckOptions, Checked, Checking,
+    CounterOperation, CounterState, DecidedCheck, DirectCounter, HashKey, KeyHash, Limit,
+    LimitSpec, Nanos, PauseError, Policies, Question, Receipt, ReceiptTerms,
 };
 
 use crate::{

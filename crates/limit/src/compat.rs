@@ -4,7 +4,9 @@
 
 mod check;
 
-pub use self::check::{AppliedLimit, AppliedLimits, Checked, Decision, FixedVerdict, LimitDecision};
+pub use self::check::{
+    AppliedLimit, AppliedLimits, Checked, Decision, FixedVerdict, LimitDecision,
+};
 use crate::*;
 
 /// The former name of [`WriterId`].

@@ -46,13 +46,13 @@ impl Verdict {
         }
     }
 
-    /// What to add to the current time, before it is truncated to Unix seconds, to get the time of the reset.
+    /// What to add to the time of the reset before it is truncated to seconds.
     ///
     /// The owner's time to the end of a fixed window arrives a little late, and the nodes' clocks differ. If the window
     /// ends on a whole second, the nearest second is therefore that end on every node.
     #[inline]
     #[must_use]
-    pub fn reset_offset(&self, fixed_window: Option<Window>) -> Nanos {
+    pub fn reset_rounding(&self, fixed_window: Option<Window>) -> Nanos {
         let ends_on_a_second = fixed_window
             .is_some_and(|window| window.span().as_nanos().is_multiple_of(SECOND.as_nanos()))
             && self.reset_after > Nanos::ZERO
@@ -60,9 +60,9 @@ impl Verdict {
                 self.outcome,
                 Outcome::Refuse(Reason::Banned | Reason::Undecided)
             );
-        self.reset_after.saturating_add(match ends_on_a_second {
+        match ends_on_a_second {
             true => Nanos::from_millis(500),
             false => Nanos::new(999_999_999),
-        })
+        }
     }
 }

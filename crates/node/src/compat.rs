@@ -6,9 +6,7 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::runtime::Handle;
 use tollgate_cluster::Zone;
-use tollgate_limit::{
-    CheckError, CheckOptions, Checked, Nanos, NodeId, Policies, Question,
-};
+use tollgate_limit::{CheckError, CheckOptions, Checked, Nanos, NodeId, Policies, Question};
 
 use crate::{
     Node, NodeConfig, NodeSetup, Persistence, StartError, Surroundings, View,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures_util::FutureExt as _;
 use tollgate_cluster::ChargeSource;
 use tollgate_limit::{
-    AppliedLimit, Ask, CheckId, Cost, DecidedBy, Fallback, LimitCheck, Mode, Nanos,
+    Ask, CheckId, Cost, CounterSelection, DecidedBy, Fallback, LimitCheck, Mode, Nanos,
 };
 use tollgate_wire::peer::Route;
 
@@ -91,17 +91,19 @@ async fn the_local_shortcut_decides_as_the_full_pipeline_does() {
     let node = &cluster.nodes[0];
     let (pipeline, policies, now) = (&node.checker.pipeline, node.policies(), node.now());
     let limit = &policies.policy("default").unwrap().limits()[0];
-    let applied = |user| AppliedLimit {
-        limit: Arc::clone(limit),
-        key: key_of(limit, "user", user),
-        rule: *limit.representative_rule().unwrap(),
-        cost: Cost::ONE,
+    let applied = |user| {
+        let selection = CounterSelection {
+            key: key_of(limit, "user", user),
+            rule: *limit.representative_rule().unwrap(),
+            cost: Cost::ONE,
+        };
+        LimitCheck::new(limit, selection, &node.config().node)
     };
     for mode in [Mode::Peek, Mode::Consume].repeat(3) {
         let params = params(now, mode);
-        let mut short = vec![LimitCheck::from(&applied("a"))];
+        let mut short = vec![applied("a")];
         assert!(pipeline.fast_path(&params, &mut short));
-        let full = pipeline.run_stages(params, vec![(&applied("b")).into()]);
+        let full = pipeline.run_stages(params, vec![applied("b")]);
         let mut full = full.decision().await;
         full.limits[0].key = short[0].key;
         assert_eq!(format!("{short:?}"), format!("{:?}", full.limits));

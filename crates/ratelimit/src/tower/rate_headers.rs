@@ -70,11 +70,14 @@ fn x_rate_limit(headline: &LimitAnswer, clock: &WallClock) -> [HeaderValue; 3] {
     let fixed_window = (headline.algorithm == Algorithm::FixedWindow).then_some(headline.window);
     let reset = clock
         .since_epoch()
-        .saturating_add(headline.verdict.reset_offset(fixed_window));
+        .saturating_add(headline.verdict.reset_after);
+    let rounding = headline.verdict.reset_rounding(fixed_window);
     [
         headline.capacity.into(),
         headline.verdict.remaining.into(),
-        Duration::from(reset).as_secs().into(),
+        (Duration::from(reset) + Duration::from(rounding))
+            .as_secs()
+            .into(),
     ]
 }
 

@@ -363,11 +363,11 @@ fn the_largest_receipt_fits() {
 
 #[test]
 fn the_usual_receipt_allocates_nothing_after_the_first() {
-    let decision = charged(&[rule(), rule_on_all_terms()]);
+    let decision = (&charged(&[rule(), rule_on_all_terms()])).into();
     let mut length = 0;
     let mut sealing = || {
         let memory = measure(|| {
-            seal(&decision, Contents::All, MADE, &KEY, |text| {
+            tollgate_wire::receipt::seal_check(&decision, Contents::All, MADE, &KEY, |text| {
                 length = text.len();
             })
             .unwrap();

@@ -158,12 +158,13 @@ pub(super) fn write_x_rate_limit<C: Checker>(
     number(&mut segments.buffer, headline.verdict.remaining);
     segments.end_segment();
     let is_fixed = matches!(headline.rule.algorithm, Algorithm::FixedWindow(_));
-    let offset = headline
+    let reset = now.saturating_add(headline.verdict.reset_after);
+    let rounding = headline
         .verdict
-        .reset_offset(is_fixed.then(|| headline.rule.window()));
+        .reset_rounding(is_fixed.then(|| headline.rule.window()));
     number(
         &mut segments.buffer,
-        checker.wall_seconds(now.saturating_add(offset)),
+        checker.wall_seconds(reset.saturating_add(rounding)),
     );
     segments.end_segment();
 }
