@@ -39,7 +39,7 @@ use tokio::sync::Notify;
 use tollgate_config::EventType;
 use tollgate_limit::{
     Attributes, Cost, DecidedCheck, Decider, KeyHash, Limit, LimitCheck, MeteredCheck, Policies,
-    Policy, Usage, UsageItem,
+    Policy, UnlimitedUsage, Usage, UsageItem,
 };
 use tollgate_node::{Clock as _, CorrectionObserver, TokioClock};
 
@@ -225,7 +225,10 @@ impl Events {
             {
                 let usage = check.usage_of_selected(limit, selection, false);
                 if self.record(check, limit, &usage, true) {
-                    decision.unlimited_usage.push(UsageItem::new(limit, usage));
+                    decision.unlimited_usage.push(UnlimitedUsage {
+                        limit: Arc::clone(limit),
+                        usage,
+                    });
                 }
             }
         }

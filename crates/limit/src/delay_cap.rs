@@ -8,8 +8,9 @@
 use smallvec::SmallVec;
 
 use crate::{
-    check::{DecidedCheck, Decider, LimitCheck},
+    decided_check::DecidedCheck,
     key::KeyHash,
+    policy::{Decider, LimitCheck},
     question::CheckOptions,
     rule::{Algorithm, LeakyBucket},
     units::{Cost, Nanos},

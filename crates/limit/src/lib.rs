@@ -29,9 +29,9 @@
 
 mod algorithm;
 mod calendar;
-mod check;
 mod compat;
 mod counter;
+mod decided_check;
 mod delay_cap;
 mod direct_counter;
 mod header_rules;
@@ -58,7 +58,7 @@ pub use self::{
     ids::{CheckId, NodeId},
     key::{HashKey, KeyHash, KeyHasher, SLOT_COUNT, SlotId},
     policy::{
-        CallKind, CheckError, CounterSelection, DEFAULT_POLICY, DEFAULT_SLICES, Limit,
+        CallKind, ChargedAt, CheckError, CounterSelection, DEFAULT_POLICY, DEFAULT_SLICES, Limit,
         LimitDescription, MAX_LIMITS_PER_POLICY, MatchReport, MiscasedTier, Mismatch,
         MismatchCause, Pattern, Policies, Policy, PolicyError, RecentAddresses, SkipCause, Tally,
         overrides::{
@@ -73,8 +73,8 @@ pub use self::{
     },
     question::{CheckOptions, Question, Subject, TraceContext},
     receipt::{
-        Action, ActionError, ActualCosts, AmendedLimit, Charge, ChargedAt, Ending, Receipt,
-        ReceiptItem, ReceiptItems,
+        Action, ActionError, ActualCosts, AmendedLimit, Charge, Ending, Receipt, ReceiptItem,
+        ReceiptItems,
     },
     request::{
         AMBIGUOUS_PATH, AttributeError, AttributeRules, Attributes, DEFAULT_IPV6_PREFIX,
@@ -98,10 +98,11 @@ pub use self::{
 
 #[doc(hidden)]
 pub use self::{
-    check::{Checking, DecidedCheck, Decider, LimitCheck, Overridden, RefusalCause},
+    decided_check::{Checking, DecidedCheck, UnlimitedUsage},
     header_rules::{MAX_HEADER_INTEGER, header_window},
     policy::{
-        AlgorithmFields, FairShare, MeteredCheck, Usage, cost_terms::MissingCost, share::Share,
+        AlgorithmFields, Decider, FairShare, LimitCheck, MeteredCheck, Overridden, RefusalCause,
+        Usage, cost_terms::MissingCost, share::Share,
     },
     receipt::{MAX_RECEIPT_TTL, ReceiptTerms, UsageItem},
     space_saving::{SpaceSaving, Tracked},

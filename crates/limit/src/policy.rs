@@ -9,6 +9,7 @@ mod attribute_reader;
 mod condition;
 pub(crate) mod cost_terms;
 mod limit;
+mod limit_check;
 mod match_recorder;
 mod matcher;
 pub(crate) mod overrides;
@@ -35,6 +36,7 @@ pub use self::{
     algorithm_fields::AlgorithmFields,
     condition::{Pattern, parse_network},
     limit::{CounterSelection, FairShare, Limit, LimitDescription, MeteredCheck, Usage},
+    limit_check::{ChargedAt, Decider, LimitCheck, Overridden, RefusalCause},
     match_recorder::{MatchReport, MiscasedTier},
     matcher::{CallKind, Mismatch, MismatchCause},
     route::route_parameters,

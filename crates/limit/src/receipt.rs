@@ -12,10 +12,13 @@ use thiserror::Error;
 
 pub use self::usage_item::UsageItem;
 use crate::{
-    check::{DecidedCheck, Decider, LimitCheck},
+    decided_check::DecidedCheck,
     ids::{CheckId, NodeId},
     key::KeyHash,
-    policy::spec::{CostSource, Counted},
+    policy::{
+        ChargedAt, LimitCheck,
+        spec::{CostSource, Counted},
+    },
     rule::{Algorithm, Rule},
     tenant::Tenant,
     units::{Cost, Nanos},
@@ -39,36 +42,6 @@ pub struct Charge {
     pub slice: u64,
     /// The boot of the node that made the charge. Only this boot's counters hold it.
     pub boot: u64,
-}
-
-/// The node whose counter holds a charge.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum ChargedAt {
-    /// The key's owner: the node that normally decides its checks.
-    Owner,
-    /// The node that decided while the owner was unreachable. Only that standby can remove the charge from its counts.
-    Standby,
-    /// The entry node, which decided alone because neither owner nor standby responded.
-    Local,
-}
-
-impl ChargedAt {
-    /// `None` if no counter was involved, or if the limit has charged nothing and expects no cost later.
-    #[doc(hidden)]
-    #[inline]
-    pub fn of(decision: &LimitCheck) -> Option<Self> {
-        if decision.charged == Cost::ZERO && !decision.awaits_cost() {
-            return None;
-        }
-        match decision.decider {
-            Decider::Owner | Decider::Credit => Some(Self::Owner),
-            // Nothing is charged yet: the client will settle the cost later, and that goes to the owner.
-            Decider::Standby | Decider::Fallback if decision.awaits_cost() => Some(Self::Owner),
-            Decider::Standby => Some(Self::Standby),
-            Decider::Fallback => Some(Self::Local),
-            Decider::NegativeCache | Decider::KillSwitch | Decider::Override => None,
-        }
-    }
 }
 
 /// The charge to one limit.

@@ -5,6 +5,7 @@
 
 mod answer;
 mod check;
+mod compat;
 mod fault;
 mod inline;
 mod pairs;
@@ -17,6 +18,7 @@ pub use tollgate_limit::{CalendarUnit, Fallback};
 pub use self::{
     answer::{Algorithm, Answer, LimitAnswer, put_decided},
     check::{Check, Subject},
+    compat::{put_decision, put_receipted},
     fault::{Fault, FaultKind, put_fault},
     inline::{InlineAlgorithm, InlineLimit},
     pairs::Pairs,
@@ -29,7 +31,6 @@ pub use self::{
         put_decided_with_receipts, put_rejection, read_answer, read_response,
     },
 };
-pub use crate::compat::{put_decision, put_receipted};
 use crate::{
     codec::{self, CodecError},
     frame::{HEADER_LENGTH, MAX_CLIENT_FRAME},

@@ -12,7 +12,6 @@
 
 pub mod client;
 mod codec;
-mod compat;
 pub mod frame;
 pub mod identity;
 pub mod name;

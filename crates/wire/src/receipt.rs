@@ -14,12 +14,11 @@ use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use tollgate_limit::{
-    Charge, ChargedAt, CheckId, Cost, CostSource, Counted, DecidedCheck, HashKey, KeyHash,
-    KeyHasher, LimitCheck, MAX_LIMITS_PER_POLICY, Nanos, Receipt, ReceiptItem, ReceiptItems,
-    ReceiptTerms,
+    Charge, ChargedAt, CheckId, Cost, CostSource, Counted, DecidedCheck, Decision, HashKey,
+    KeyHash, KeyHasher, LimitCheck, MAX_LIMITS_PER_POLICY, Nanos, Receipt, ReceiptItem,
+    ReceiptItems, ReceiptTerms,
 };
 
-pub use crate::compat::seal;
 use crate::{
     codec::{self, CodecError},
     peer::sharing::{put_tenant_of, take_tenant_of},
@@ -142,6 +141,21 @@ thread_local! {
 }
 
 /// Builds the receipt of a decision and passes it to `write`. `made` is the decision's Unix time in seconds.
+///
+/// # Errors
+/// [`CodecError::TooLarge`] if the decision has more limits, or longer attribute names, than a valid
+/// check can. `write` is not called.
+pub fn seal(
+    decision: &Decision,
+    contents: Contents,
+    made: u64,
+    key: &HashKey,
+    write: impl FnOnce(&str),
+) -> Result<(), CodecError> {
+    seal_check(&decision.into(), contents, made, key, write)
+}
+
+/// As [`seal`], without converting the decision.
 #[doc(hidden)]
 pub fn seal_check(
     decision: &DecidedCheck,

@@ -37,10 +37,9 @@ use self::{
     refusal_ban::compile_refusal_ban,
 };
 use crate::{
-    check::LimitCheck,
     key::{HashKey, KeyHash, KeyHasher},
     policy::{
-        CheckError, Tally,
+        CheckError, LimitCheck, Tally,
         cost_terms::{CostTerms, MissingCost},
         matcher::{Matcher, Mismatch},
         per_check_rule::{InvalidValue, PerCheckRule},

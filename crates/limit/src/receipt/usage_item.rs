@@ -17,8 +17,7 @@ pub struct UsageItem {
 }
 
 impl UsageItem {
-    #[must_use]
-    pub fn new(limit: &Limit, usage: Usage) -> Self {
+    fn new(limit: &Limit, usage: Usage) -> Self {
         Self {
             limit: limit.name().to_owned(),
             cost_source: limit.cost_source().clone(),
@@ -30,9 +29,10 @@ impl UsageItem {
     /// The usage that a decision carries.
     pub fn all_of(decision: &DecidedCheck) -> impl Iterator<Item = Self> {
         let limits = decision.limits.iter();
+        let unlimited = decision.unlimited_usage.iter();
         limits
             .filter_map(|check| Some(Self::new(&check.limit, check.usage.clone()?)))
-            .chain(decision.unlimited_usage.iter().cloned())
+            .chain(unlimited.map(|entry| Self::new(&entry.limit, entry.usage.clone())))
     }
 
     /// What a charge alone tells, in a receipt that was made at `unix`.

@@ -2,7 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 use tollgate_limit::{
-    ChargedAt, Cost, CostSource, Counted, DecidedCheck, KeyHash, ReceiptItem, Usage, UsageItem,
+    ChargedAt, Cost, CostSource, Counted, DecidedCheck, KeyHash, Limit, ReceiptItem, Usage,
+    UsageItem,
 };
 
 use crate::codec::{self, CodecError};
@@ -32,41 +33,34 @@ pub(super) fn put_usage(bytes: &mut Vec<u8>, decision: &DecidedCheck) -> Result<
     let mut positions = 0..;
     for decided in &decision.limits {
         let position = ChargedAt::of(decided).and_then(|_| positions.next());
-        let Some(usage) = &decided.usage else {
-            continue;
-        };
-        let limit = &decided.limit;
-        let units = position.map_or_else(
-            || uncounted(limit.name(), limit.cost_source(), limit.counted(), usage),
-            RawUnits::Counted,
-        );
-        put_item(bytes, usage, units)?;
+        if let Some(usage) = &decided.usage {
+            put_item(bytes, &decided.limit, usage, position)?;
+        }
     }
-    decision.unlimited_usage.iter().try_for_each(|item| {
-        let units = uncounted(&item.limit, &item.cost_source, item.counted, &item.usage);
-        put_item(bytes, &item.usage, units)
-    })
+    let mut unlimited = decision.unlimited_usage.iter();
+    unlimited.try_for_each(|entry| put_item(bytes, &entry.limit, &entry.usage, None))
 }
 
-fn uncounted<'a>(
-    limit: &'a str,
-    source: &'a CostSource,
-    counted: Counted,
+/// `position` is that of the receipt's item with the charge, if there is one.
+fn put_item(
+    bytes: &mut Vec<u8>,
+    limit: &Limit,
     usage: &Usage,
-) -> RawUnits<'a> {
-    RawUnits::Uncounted {
-        limit,
-        cost_attribute: match source {
-            CostSource::Request => None,
-            CostSource::Attribute(name) => Some(name),
+    position: Option<usize>,
+) -> Result<(), CodecError> {
+    let units = match position {
+        Some(position) => RawUnits::Counted(position),
+        None => RawUnits::Uncounted {
+            limit: limit.name(),
+            cost_attribute: match limit.cost_source() {
+                CostSource::Request => None,
+                CostSource::Attribute(name) => Some(name),
+            },
+            failures: limit.counted() == Counted::Failures,
+            key: [usage.key.high(), usage.key.low()],
+            cost: usage.cost.units(),
         },
-        failures: counted == Counted::Failures,
-        key: [usage.key.high(), usage.key.low()],
-        cost: usage.cost.units(),
-    }
-}
-
-fn put_item(bytes: &mut Vec<u8>, usage: &Usage, units: RawUnits<'_>) -> Result<(), CodecError> {
+    };
     let raw = RawUsage {
         subject: &usage.subject,
         tier: usage.tier.as_deref(),

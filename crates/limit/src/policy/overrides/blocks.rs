@@ -21,9 +21,9 @@ use super::{
     table::{Column, OverrideTable, Row},
 };
 use crate::{
-    check::{Decider, LimitCheck, Overridden},
     ids::NodeId,
     key::HashKey,
+    policy::limit_check::{Decider, LimitCheck, Overridden},
     policy::{
         CounterSelection, Limit, Policies, Policy,
         route::{self, ROUTE},

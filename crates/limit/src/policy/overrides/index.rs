@@ -26,9 +26,9 @@ use super::{
     warnings,
 };
 use crate::{
-    check::{Decider, LimitCheck, Overridden},
     ids::NodeId,
     key::{HashKey, KeyHash},
+    policy::limit_check::{Decider, LimitCheck, Overridden},
     policy::{
         CallKind, CheckError, Limit, Policies, Policy,
         spec::{SpecError, TierNumber},

@@ -1,13 +1,10 @@
 //! The state of a check on its entry node, from the selection of its limits to the response.
 //!
 //! Selection lists one [`LimitCheck`] for each limit that applies. The pipeline writes the verdicts into that list, and
-//! the response and the receipt are built from it as a [`DecidedCheck`].
-
-mod decided;
+//! the response and the receipt are built from it as a [`DecidedCheck`](crate::DecidedCheck).
 
 use std::sync::Arc;
 
-pub use self::decided::{Checking, DecidedCheck};
 use crate::{
     Ask, Cost, CounterSelection, DecidedBy, KeyHash, Limit, Nanos, NodeId, Outcome, OverrideId,
     Reason, Rule, Tenant, Usage, Verdict,
@@ -139,6 +136,36 @@ impl LimitCheck {
             && self.decider != Decider::Fallback
             && (self.rule.set_aside == 0 || wanted <= self.rule.open_capacity());
         is_share.then_some(RefusalCause::FairShare)
+    }
+}
+
+/// The node whose counter holds a charge.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum ChargedAt {
+    /// The key's owner: the node that normally decides its checks.
+    Owner,
+    /// The node that decided while the owner was unreachable. Only that standby can remove the charge from its counts.
+    Standby,
+    /// The entry node, which decided alone because neither owner nor standby responded.
+    Local,
+}
+
+impl ChargedAt {
+    /// `None` if no counter was involved, or if the limit has charged nothing and expects no cost later.
+    #[doc(hidden)]
+    #[inline]
+    pub fn of(decision: &LimitCheck) -> Option<Self> {
+        if decision.charged == Cost::ZERO && !decision.awaits_cost() {
+            return None;
+        }
+        match decision.decider {
+            Decider::Owner | Decider::Credit => Some(Self::Owner),
+            // Nothing is charged yet: the client will settle the cost later, and that goes to the owner.
+            Decider::Standby | Decider::Fallback if decision.awaits_cost() => Some(Self::Owner),
+            Decider::Standby => Some(Self::Standby),
+            Decider::Fallback => Some(Self::Local),
+            Decider::NegativeCache | Decider::KillSwitch | Decider::Override => None,
+        }
     }
 }
 

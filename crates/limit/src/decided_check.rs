@@ -3,10 +3,9 @@
 //! A check is admitted if no enforced limit refuses it, and its delay is the longest of theirs. The *headline* is the
 //! enforced limit that represents the whole response.
 
-use std::{cmp::Reverse, fmt, pin::Pin};
+use std::{cmp::Reverse, fmt, pin::Pin, sync::Arc};
 
-use super::LimitCheck;
-use crate::{CheckId, Cost, Nanos, UsageItem};
+use crate::{CheckId, Cost, Limit, LimitCheck, Nanos, Usage};
 
 /// A check whose limits have their verdicts.
 #[doc(hidden)]
@@ -15,8 +14,15 @@ pub struct DecidedCheck {
     pub id: CheckId,
     /// The limits that were decided. Those after a refusal may be missing.
     pub limits: Vec<LimitCheck>,
-    /// The usage of metered limits that did not apply because the check's tier is unlimited.
-    pub unlimited_usage: Vec<UsageItem>,
+    pub unlimited_usage: Vec<UnlimitedUsage>,
+}
+
+/// The usage of a metered limit that did not apply because the check's tier is unlimited.
+#[doc(hidden)]
+#[derive(Clone, Debug)]
+pub struct UnlimitedUsage {
+    pub limit: Arc<Limit>,
+    pub usage: Usage,
 }
 
 impl DecidedCheck {
