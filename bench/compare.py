@@ -244,7 +244,7 @@ def comparisons_with_earlier(binary: str, earlier: str) -> dict[str, dict[str, t
     requests = {"check": check(), "check-request": CHECK_REQUEST, "forward-auth": FORWARD_AUTH}
     rows = {}
     for name, request in requests.items():
-        request = request.replace("\r\n", "\r\ntollgate-withdraw: on-close\r\nconnection: keep-alive, tollgate\r\n", 1)
+        request = request.replace("\r\n", "\r\ntollgate-withdraw: if-direct\r\nconnection: keep-alive, tollgate\r\n", 1)
         for nodes in (1, 3):
             before, after = (partial(tollgate, path, nodes, request) for path in (earlier, binary))
             rows[f"{name}, {nodes} node(s)"] = before, after

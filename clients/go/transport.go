@@ -108,7 +108,7 @@ func callHeader(token string) (http.Header, error) {
 	header := http.Header{
 		"Content-Type": {"application/json"},
 		"User-Agent":   {"tollgate-go/" + version},
-		withdrawHeader: {"on-close"},
+		withdrawHeader: {"if-direct"},
 		"Connection":   {"keep-alive, tollgate"}, // shows the node that there is no HTTP proxy, which would change it
 	}
 	if token == "" {

@@ -70,7 +70,7 @@ func TestACallNamesThePackageAndAsksForWithdrawal(t *testing.T) {
 	client.outcome(hourly(1))
 	header := <-headers
 	equal(t, "User-Agent", header.Get("User-Agent"), "tollgate-go/"+tollgate.Version)
-	equal(t, "Tollgate-Withdraw", header.Get("Tollgate-Withdraw"), "on-close")
+	equal(t, "Tollgate-Withdraw", header.Get("Tollgate-Withdraw"), "if-direct")
 	equal(t, "Connection", header.Get("Connection"), "keep-alive, tollgate")
 }
 

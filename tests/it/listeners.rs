@@ -171,7 +171,7 @@ fn a_setting_confirms_withdrawal_to_a_package_behind_an_http_proxy() {
         let address = cluster.nodes[0].http.trim_start_matches("http://");
         let mut stream = TcpStream::connect(address).unwrap();
         let request = "GET /readyz HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\
-                       User-Agent: tollgate-go/0.6.0\r\nTollgate-Withdraw: on-close\r\n\r\n";
+                       Tollgate-Withdraw: if-direct\r\n\r\n";
         stream.write_all(request.as_bytes()).unwrap();
         let response = std::io::read_to_string(stream).unwrap();
         assert_eq!(response.contains("tollgate-withdraw"), passes_close);

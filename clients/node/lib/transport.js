@@ -44,7 +44,7 @@ class Transport {
     // An HTTP proxy changes `connection`, which shows the node that a close may not reach it.
     const headers =
       `content-type: application/json\r\n${token ? `authorization: Bearer ${token}\r\n` : ''}` +
-      `user-agent: tollgate-node/${version}\r\ntollgate-withdraw: on-close\r\nconnection: keep-alive, tollgate\r\n`;
+      `user-agent: tollgate-node/${version}\r\ntollgate-withdraw: if-direct\r\nconnection: keep-alive, tollgate\r\n`;
     const settings = { timeoutMs, logger, secureContext, headers, isAlone: urls.length === 1, onSlowConnect };
     this.pools = urls.map((url) => new Pool(url, settings));
     this.#timeoutMs = timeoutMs;

@@ -52,7 +52,7 @@ test('a call names the package and asks for withdrawal', async (t) => {
   const mock = await startMock(t, admit);
   await newClient(t, mock.url).check();
   const { version } = require('tollgate-ratelimit/package.json');
-  assert.ok(mock.requests[0].text.includes(`user-agent: tollgate-node/${version}\r\ntollgate-withdraw: on-close\r\n`));
+  assert.ok(mock.requests[0].text.includes(`user-agent: tollgate-node/${version}\r\ntollgate-withdraw: if-direct\r\n`));
 });
 
 test('repeats have a budget', async (t) => {

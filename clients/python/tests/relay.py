@@ -52,7 +52,7 @@ class Handler(socketserver.StreamRequestHandler):
         if fault in ("502", "503"):
             return DECLINED if fault == "503" else CASES["mocks"]["bad_gateway"]["send"].encode()
         with socket.create_connection(("127.0.0.1", relay.node_port)) as node, node.makefile("rb") as stream:
-            node.sendall(request.replace(b"tollgate-withdraw: on-close\r\n", b""))
+            node.sendall(request.replace(b"tollgate-withdraw: if-direct\r\n", b""))
             response = read_message(stream)
         if fault in ("hold", "hang"):
             relay.released.wait()

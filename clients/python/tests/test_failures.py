@@ -91,7 +91,7 @@ def test_shared_case(case, new_client, caplog):
 def test_a_call_names_the_package_and_asks_for_withdrawal(new_client):
     with mock_node(CASES["mocks"]["admit"]) as (url, received):
         new_client(url).check()
-        assert f"user-agent: tollgate-python/{__version__}\r\ntollgate-withdraw: on-close\r\n".encode() in received[0]
+        assert f"user-agent: tollgate-python/{__version__}\r\ntollgate-withdraw: if-direct\r\n".encode() in received[0]
 
 
 def test_repeats_have_a_budget(new_client, monkeypatch):

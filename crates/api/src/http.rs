@@ -188,7 +188,7 @@ impl<C: Checker, O: Operator> Http<C, O> {
 
     /// Whether the close of the caller that sent these headers can be relied on to reach this node.
     fn sees_close(&self, headers: &HeaderMap) -> bool {
-        if self.shared.options.proxy_passes_close || !withdrawal::is_proxied_package(headers) {
+        if self.shared.options.proxy_passes_close || !withdrawal::is_indirect(headers) {
             return true;
         }
         self.proxy_warning.call_once(|| {

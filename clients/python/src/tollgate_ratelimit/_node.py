@@ -97,7 +97,7 @@ class Node:
         authorization = f"authorization: Bearer {token}\r\n" if token else ""
         self.headers = (
             f"host: {host}\r\n{authorization}content-type: application/json\r\n"
-            f"user-agent: tollgate-python/{__version__}\r\ntollgate-withdraw: on-close\r\n"
+            f"user-agent: tollgate-python/{__version__}\r\ntollgate-withdraw: if-direct\r\n"
             # An HTTP proxy changes this header, which shows the node that a close may not reach it.
             "connection: keep-alive, tollgate\r\n"
         ).encode()

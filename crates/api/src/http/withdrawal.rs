@@ -25,14 +25,17 @@ use smallvec::SmallVec;
 use tokio::{runtime::Handle, time::sleep};
 use tollgate_limit::{DecidedCheck, Nanos};
 
-use super::{request::names_package, response::problem::Problem};
+use super::response::problem::Problem;
 use crate::{endpoint::CALLER_GONE, limiter::Checker};
 
 /// A response repeats the request's header, to say that this node supports it.
 pub(super) static HEADER: HeaderName = HeaderName::from_static("tollgate-withdraw");
 pub(super) const ON_CLOSE: HeaderValue = HeaderValue::from_static("on-close");
 
-/// The `Connection` header of Tollgate's packages. An HTTP proxy removes the header, or at least its first option.
+/// Like [`ON_CLOSE`], from a caller that will repeat a withdrawn check, as the packages do.
+const IF_DIRECT: HeaderValue = HeaderValue::from_static("if-direct");
+
+/// The `Connection` header that goes with [`IF_DIRECT`]. An HTTP proxy removes the header, or at least its first option.
 const DIRECT_CONNECTION: HeaderValue = HeaderValue::from_static("keep-alive, tollgate");
 
 /// After this long, the process may have been stalled, and the runtime may not have seen a close yet. No caller gives up
@@ -44,13 +47,14 @@ const RESET_READ_TIME: Duration = Duration::from_millis(2);
 /// Whether a request asks for withdrawal.
 pub(crate) fn is_requested(headers: &HeaderMap) -> bool {
     let mut headers = headers.iter();
-    headers.any(|(name, value)| name == HEADER && value == ON_CLOSE)
+    headers.any(|(name, value)| name == HEADER && (value == ON_CLOSE || value == IF_DIRECT))
 }
 
-/// Whether a package's request has passed an HTTP proxy. Some proxies keep a request going after its caller has closed,
-/// so a package must not be told that it can withdraw a check: the check and its repeat would both count.
-pub(super) fn is_proxied_package(headers: &HeaderMap) -> bool {
-    headers.get(header::CONNECTION) != Some(&DIRECT_CONNECTION) && names_package(headers)
+/// Whether a request with [`IF_DIRECT`] has passed an HTTP proxy. Some proxies keep a request going after its caller has
+/// closed, so the caller must not be told that it can withdraw a check: the check and its repeat would both count.
+pub(super) fn is_indirect(headers: &HeaderMap) -> bool {
+    headers.get(header::CONNECTION) != Some(&DIRECT_CONNECTION)
+        && headers.get(&HEADER) == Some(&IF_DIRECT)
 }
 
 /// The state that a transport shares with the handler of one request at a time. Dropping it rolls back the admissions

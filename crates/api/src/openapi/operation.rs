@@ -159,7 +159,7 @@ const fn description_of(parameter: Parameter) -> &'static str {
             "How many requests the caller has admitted without a check since its last report."
         }
         Parameter::Withdraw => {
-            "With `on-close`, closing the connection before the response withdraws the check."
+            "With `on-close` or `if-direct`, closing the connection before the response withdraws the check."
         }
         Parameter::PolicyInPath => "The policy.",
         Parameter::NodeInPath => "The node's id.",

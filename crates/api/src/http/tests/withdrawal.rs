@@ -137,7 +137,7 @@ async fn a_package_behind_an_http_proxy_is_not_told_to_rely_on_withdrawal() {
             ..HttpOptions::default()
         };
         let server = Server::start_with(HttpConfig::default(), options).await;
-        let headers = format!("User-Agent: tollgate-go/0.6.0\r\n{WITHDRAW}{connection}");
+        let headers = format!("User-Agent: proxy\r\nTollgate-Withdraw: if-direct\r\n{connection}");
         let probe = format!("GET /readyz HTTP/1.1\r\nHost: localhost\r\n{headers}\r\n");
         let last = "GET /readyz HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
         let requests = post(&headers) + &probe + last;
