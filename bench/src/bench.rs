@@ -77,6 +77,11 @@ async fn measure(options: &BenchOptions, cores: Cores) -> anyhow::Result<Finding
         }
         findings.add(ratio, rounds);
     }
+    // This baseline is compared only with the program.
+    for round in (1..=options.rounds()).filter(|_| !has_program) {
+        let (_server, lone) = launcher.start(Subject::LoneBaseline).await?;
+        findings.add_measurement(lone.measure(round, options).await?);
+    }
     Ok(findings)
 }
 

@@ -98,17 +98,25 @@ pub(crate) async fn measure(
     round: u8,
     options: &BenchOptions,
 ) -> anyhow::Result<[Measurement; 2]> {
-    let measure = async |case: &Case| {
-        case.load.run(options.warm_up()).await?;
-        let before = cpu_seconds(&case.processes)?;
-        let report = case.load.run(options.volume()).await?;
-        let cpu_s = cpu_seconds(&case.processes)? - before;
-        anyhow::Ok(Measurement::new(case.subject, round, cpu_s, &report))
-    };
+    let [of, to] = [of, to].map(|case| case.measure(round, options));
     Ok(match figure {
-        Figure::Cpu => tokio::try_join!(measure(of), measure(to))?.into(),
-        Figure::Latency => [measure(of).await?, measure(to).await?],
+        Figure::Cpu => tokio::try_join!(of, to)?.into(),
+        Figure::Latency => [of.await?, to.await?],
     })
+}
+
+impl Case {
+    pub(crate) async fn measure(
+        &self,
+        round: u8,
+        options: &BenchOptions,
+    ) -> anyhow::Result<Measurement> {
+        self.load.run(options.warm_up()).await?;
+        let before = cpu_seconds(&self.processes)?;
+        let report = self.load.run(options.volume()).await?;
+        let cpu_s = cpu_seconds(&self.processes)? - before;
+        Ok(Measurement::new(self.subject, round, cpu_s, &report))
+    }
 }
 
 impl Load {

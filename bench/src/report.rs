@@ -74,7 +74,15 @@ impl Findings {
         ratio.by_round = by_round.collect();
         ratio.median = median(ratio.by_round.iter().copied());
         self.ratios.push(ratio);
-        self.measurements.extend(rounds.into_iter().flatten());
+        for measurement in rounds.into_iter().flatten() {
+            self.add_measurement(measurement);
+        }
+    }
+
+    pub(crate) fn add_measurement(&mut self, measurement: Measurement) {
+        self.measurements.push(measurement);
+        self.measurements
+            .sort_by_key(|one| (one.round, one.subject));
     }
 
     pub(crate) fn print_json(&self) -> anyhow::Result<()> {

@@ -32,7 +32,11 @@ fn every_request_of_a_smoke_run_is_answered() {
             )
         })
         .collect();
-    let expected = [("yardstick-quic", 3000), ("yardstick-http", 3000)];
+    let expected = [
+        ("yardstick-http", 3000),
+        ("yardstick-quic", 3000),
+        ("lone-yardstick", 200),
+    ];
     assert_eq!(answered, expected);
     for one in measurements {
         let p50 = one["latency"]["p50_us"].as_f64().unwrap();
