@@ -119,15 +119,21 @@ fn invoices_are_exact_through_an_upgrade_a_renewal_and_a_crash() {
         let renewed_at = Timestamp::from_second(renewal.cast_signed())
             .unwrap()
             .to_string();
-        let attributes =
-            json!({"customer": "1000", "plan": "top", "subscribed_at": renewed_at, "tokens": 1});
-        let reserved = post(&mut nodes[0], "reserve", &json!({"attributes": attributes}));
+        let reservations = ["free", "top"].map(|plan| {
+            let attributes =
+                json!({"customer": "1000", "plan": plan, "subscribed_at": renewed_at, "tokens": 1});
+            post(&mut nodes[0], "reserve", &json!({"attributes": attributes}))
+        });
         if unix() + 1 < renewal {
             break (renewal, renewed_at);
         }
-        post(&mut nodes[0], "refund", &json!({"id": reserved["id"]}));
+        for reserved in reservations {
+            post(&mut nodes[0], "refund", &json!({"id": reserved["id"]}));
+        }
     };
-    let mut expected = BTreeMap::from([(("1000".to_owned(), false, "top".to_owned()), 1)]);
+    let mut expected = BTreeMap::from(
+        ["free", "top"].map(|plan| (("1000".to_owned(), false, plan.to_owned()), 1)),
+    );
     for (number, [prompt, completion]) in trace.iter().enumerate() {
         if number == 100 {
             until("the renewal", WITHIN, || (unix() > renewal).then_some(()));
@@ -174,8 +180,8 @@ fn invoices_are_exact_through_an_upgrade_a_renewal_and_a_crash() {
         "{warnings:?}"
     );
     assert_eq!(billed(&report, &renewed_at), expected);
-    for plan in ["free", "pro"] {
-        assert!(expected.contains_key(&("1000".to_owned(), true, plan.to_owned())));
+    for (is_renewed, plan) in [(false, "free"), (true, "free"), (true, "pro")] {
+        assert!(expected.contains_key(&("1000".to_owned(), is_renewed, plan.to_owned())));
     }
     assert_exit(
         &dev.folder,
