@@ -275,6 +275,7 @@ fn receipts_still_work_in_a_minority() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn an_expired_certificate_causes_no_unmarked_excess() {
     let connection_age = Duration::from_secs(10);
     run(

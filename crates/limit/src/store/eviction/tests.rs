@@ -234,19 +234,20 @@ fn cells_of_one_length_make_room_for_another() {
     }
 }
 
-const FLOOD: u64 = 1_000_000;
+/// A flood has this many keys for each mebibyte of the store, which holds about a tenth of them.
+const KEYS_PER_MEBIBYTE: u64 = 62_500;
 
-/// Charges a million keys once each, a microsecond apart, and checks one exhausted key in between.
+/// Charges `keys` keys once each, a microsecond apart, and checks one exhausted key in between.
 /// Returns how often that key was admitted.
-fn flood(store: &Store, limit: u64) -> u64 {
+fn flood(store: &Store, keys: u64) -> u64 {
     let exhausted = ask(key(u64::MAX), per_minute(20), 1);
     let mut admitted = 0;
     for _ in 0..20 {
         admitted += u64::from(store.decide(NOW, &exhausted, Mode::Consume).is_allowed());
     }
-    for number in 0..FLOOD {
+    for number in 0..keys {
         let now = NOW.saturating_add(Nanos::new(number * 1000));
-        store.decide(now, &ask(key(number), per_minute(limit), 1), Mode::Consume);
+        store.decide(now, &ask(key(number), per_minute(20), 1), Mode::Consume);
         if number % 1000 == 0 {
             admitted += u64::from(store.decide(now, &exhausted, Mode::Consume).is_allowed());
             let stats = store.stats();
@@ -256,34 +257,51 @@ fn flood(store: &Store, limit: u64) -> u64 {
     admitted
 }
 
-#[test]
-fn a_flood_of_keys_cannot_reset_a_limit() {
-    let store = store(16 * MEBIBYTE);
+fn assert_flood_resets_no_limit(mebibytes: u8) {
+    let store = store(usize::from(mebibytes) * MEBIBYTE);
+    let keys = u64::from(mebibytes) * KEYS_PER_MEBIBYTE;
     assert_eq!(
-        flood(&store, 20),
+        flood(&store, keys),
         20,
         "the exhausted key is refused to the end"
     );
     let stats = store.stats();
     assert_eq!(stats.evicted_at_limit, 0);
-    assert_eq!(stats.keys + stats.evicted, FLOOD + 1);
-    assert!(stats.keys > 80_000, "memory is used: {stats:?}");
+    assert_eq!(stats.keys + stats.evicted, keys + 1);
+    assert!(stats.keys > keys * 8 / 100, "memory is used: {stats:?}");
 }
 
-#[test]
-fn a_flood_of_keys_at_their_limit_is_counted_in_the_statistics() {
-    let store = store(16 * MEBIBYTE);
-    for number in 0..FLOOD {
+fn assert_flood_at_the_limit_is_counted(mebibytes: u8) {
+    let store = store(usize::from(mebibytes) * MEBIBYTE);
+    let keys = u64::from(mebibytes) * KEYS_PER_MEBIBYTE;
+    for number in 0..keys {
         let now = NOW.saturating_add(Nanos::new(number * 1000));
         store.decide(now, &ask(key(number), per_minute(1), 1), Mode::Consume);
     }
     let stats = store.stats();
     assert_eq!(stats.evicted, 0, "none was below its limit");
-    assert_eq!(stats.keys + stats.evicted_at_limit, FLOOD);
+    assert_eq!(stats.keys + stats.evicted_at_limit, keys);
     assert!(
-        stats.keys > 80_000 && stats.bytes <= stats.max_bytes,
+        stats.keys > keys * 8 / 100 && stats.bytes <= stats.max_bytes,
         "{stats:?}"
     );
+}
+
+#[test]
+fn a_flood_of_keys_cannot_reset_a_limit() {
+    assert_flood_resets_no_limit(4);
+}
+
+#[test]
+fn a_flood_of_keys_at_their_limit_is_counted_in_the_statistics() {
+    assert_flood_at_the_limit_is_counted(4);
+}
+
+#[test]
+#[ignore = "long tier"]
+fn floods_of_a_million_keys_reset_no_limit_and_are_counted() {
+    assert_flood_resets_no_limit(16);
+    assert_flood_at_the_limit_is_counted(16);
 }
 
 #[test]
