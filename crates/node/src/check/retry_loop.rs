@@ -150,6 +150,16 @@ impl<'a> Retry<'a> {
             NextStep::AskNewOwner => self.ask_new_owner(owner).await,
             NextStep::AskApart => Some(self.ask_apart(SplitTo::Owners).await),
             NextStep::PullMembers => self.pull_members(max_wait).await,
+            // The owner is unchanged after the pull, so it may have rejected the check during a handoff that was reversed.
+            // A remote standby would relay the check to it. This node does the same before it decides on its replica.
+            NextStep::AskStandby
+                if self.last_failure == Failure::NotOwner
+                    && newest_owner == NewestOwner::Same
+                    && !self.steps_taken.redirected
+                    && self.common_standby(routes) == Target::Local =>
+            {
+                self.ask_new_owner(owner).await
+            }
             NextStep::AskStandby => self.ask_standby(now, routes).await,
             NextStep::FallBack => Some(GroupOutcome::Undecided),
         }

@@ -95,7 +95,8 @@ fn assert_scheduler_holds(seeds: &[u64]) {
 #[test]
 fn the_scheduler_profile_holds() {
     // In seed 5 a check waits on a new link. In seed 47, slots return to a node that has just handed them off.
-    assert_scheduler_holds(&[5, 47]);
+    // In seed 296, the owner rejects a check meanwhile, and the entry node is the standby.
+    assert_scheduler_holds(&[5, 47, 296]);
 }
 
 #[test]
