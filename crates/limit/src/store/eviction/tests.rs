@@ -257,9 +257,9 @@ fn flood(store: &Store, keys: u64) -> u64 {
     admitted
 }
 
-fn assert_flood_resets_no_limit(mebibytes: u8) {
-    let store = store(usize::from(mebibytes) * MEBIBYTE);
-    let keys = u64::from(mebibytes) * KEYS_PER_MEBIBYTE;
+fn assert_flood_resets_no_limit(mebibytes: u64) {
+    let store = store(mebibytes * MEBIBYTE);
+    let keys = mebibytes * KEYS_PER_MEBIBYTE;
     assert_eq!(
         flood(&store, keys),
         20,
@@ -271,9 +271,9 @@ fn assert_flood_resets_no_limit(mebibytes: u8) {
     assert!(stats.keys > keys * 8 / 100, "memory is used: {stats:?}");
 }
 
-fn assert_flood_at_the_limit_is_counted(mebibytes: u8) {
-    let store = store(usize::from(mebibytes) * MEBIBYTE);
-    let keys = u64::from(mebibytes) * KEYS_PER_MEBIBYTE;
+fn assert_flood_at_the_limit_is_counted(mebibytes: u64) {
+    let store = store(mebibytes * MEBIBYTE);
+    let keys = mebibytes * KEYS_PER_MEBIBYTE;
     for number in 0..keys {
         let now = NOW.saturating_add(Nanos::new(number * 1000));
         store.decide(now, &ask(key(number), per_minute(1), 1), Mode::Consume);
