@@ -107,14 +107,11 @@ fn billed(report: &Value, renewed_at: &str) -> BTreeMap<(String, bool, String), 
     billed
 }
 
-#[test]
-fn invoices_are_exact_through_an_upgrade_a_renewal_and_a_crash() {
-    let trace = trace();
-    let mut dev = start(3, PLANS, &format!("{FILE}usage_interval = '1d'"));
-    let mut nodes = [0, 1, 2].map(|number| dev.node(number));
+/// Chooses a renewal in a few seconds, and charges customer 1000 a unit in each of two plans before it.
+fn charge_before_renewal(node: &mut Node) -> (u64, String) {
     let unix = TokioClock::system_unix_seconds;
     // Try again if the machine is so slow that no check is certain to precede the renewal.
-    let (renewal, renewed_at) = loop {
+    loop {
         let renewal = unix() + 3;
         let renewed_at = Timestamp::from_second(renewal.cast_signed())
             .unwrap()
@@ -122,15 +119,24 @@ fn invoices_are_exact_through_an_upgrade_a_renewal_and_a_crash() {
         let reservations = ["free", "top"].map(|plan| {
             let attributes =
                 json!({"customer": "1000", "plan": plan, "subscribed_at": renewed_at, "tokens": 1});
-            post(&mut nodes[0], "reserve", &json!({"attributes": attributes}))
+            post(node, "reserve", &json!({"attributes": attributes}))
         });
         if unix() + 1 < renewal {
-            break (renewal, renewed_at);
+            return (renewal, renewed_at);
         }
         for reserved in reservations {
-            post(&mut nodes[0], "refund", &json!({"id": reserved["id"]}));
+            post(node, "refund", &json!({"id": reserved["id"]}));
         }
-    };
+    }
+}
+
+#[test]
+fn invoices_are_exact_through_an_upgrade_a_renewal_and_a_crash() {
+    let trace = trace();
+    let mut dev = start(3, PLANS, &format!("{FILE}usage_interval = '1d'"));
+    let mut nodes = [0, 1, 2].map(|number| dev.node(number));
+    let unix = TokioClock::system_unix_seconds;
+    let (renewal, renewed_at) = charge_before_renewal(&mut nodes[0]);
     let mut expected = BTreeMap::from(
         ["free", "top"].map(|plan| (("1000".to_owned(), false, plan.to_owned()), 1)),
     );
