@@ -6,6 +6,7 @@ It uses the method of paired.py. Requires Linux. Files go to TMPDIR.
 
 import argparse
 import shutil
+import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Iterator
@@ -22,6 +23,7 @@ from servers import Cluster, Node
 PERSISTENCE_TARGET, OVERRIDES_TARGET, EVENTS_TARGET = 1.10, 1.15, 1.15
 EVENTS_CAP_MIB = 100
 FAIR_SHARE_TARGET = 1.15
+TAP_TARGET = 1.15
 SHARED_BUCKET = '[[limit]]\nname = "quota"\nalgorithm = "token-bucket"\nlimit = 1000000000\nwindow = "1m"\n'
 Side = Callable[[], AbstractContextManager[Cluster]]
 
@@ -87,6 +89,24 @@ def compare_fair_share(options: argparse.Namespace) -> None:
     sides = [partial(servers.with_quota, options.binary, 1, text=text) for text in texts]
     for tenants in (100, 10_000):
         Comparison(f"{tenants} tenants", *sides, FAIR_SHARE_TARGET, tenants).report(options)
+
+
+def compare_tap(options: argparse.Namespace) -> None:
+    plain = partial(servers.with_quota, options.binary, 1)
+
+    @contextmanager
+    def tapped() -> Iterator[Cluster]:
+        with plain() as cluster:
+            command = [options.binary, "tap", f"--to={cluster['nodes'][0]['http']}"]
+            with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as tap:
+                try:
+                    yield cluster
+                    if tap.poll() is not None:
+                        raise SystemExit("the tap ended early")
+                finally:
+                    tap.terminate()
+
+    Comparison("one tap", plain, tapped, TAP_TARGET).report(options)
 
 
 def compare_overrides(options: argparse.Namespace) -> None:
@@ -165,6 +185,7 @@ def report_restore(node: Node) -> None:
 def main() -> None:
     features = {"persistence": compare_persistence, "overrides": compare_overrides, "events": compare_events}
     features["fair-share"] = compare_fair_share
+    features["tap"] = compare_tap
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("binary", help="path of the tollgate binary")
     baseline = parser.add_mutually_exclusive_group(required=True)

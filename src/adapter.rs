@@ -12,6 +12,7 @@ mod metrics;
 mod operator;
 mod overrides;
 mod reload_state;
+mod tap;
 
 use std::{
     collections::BTreeMap,
@@ -26,7 +27,7 @@ use std::{
 use http::StatusCode;
 use parking_lot::Mutex;
 use tollgate_api::{
-    Acted, Checked, Checker, CounterError, CounterView, HeaderFamilies, Switches,
+    Acted, Checked, Checker, CounterError, CounterView, HeaderFamilies, Switches, Tap,
     front_end::{Counting, DirectLimiter},
 };
 use tollgate_events::Events;
@@ -53,7 +54,7 @@ use crate::{
         Settings,
     },
     telemetry::LogQueue,
-    warnings::UncheckedRequests,
+    warnings::{RejectedCommands, UncheckedRequests},
 };
 
 /// A running node, with the state that the front ends need beside it.
@@ -79,7 +80,9 @@ pub(crate) struct NodeAdapter {
     last_departure: Mutex<Option<Nanos>>,
     warning_counts: Arc<WarningCounts>,
     unchecked: Mutex<UncheckedRequests>,
+    rejected_commands: Mutex<RejectedCommands>,
     withdrawn_admissions: AtomicU64,
+    tap: Arc<Tap>,
     /// Unset without `[events]`.
     events: OnceLock<Arc<Events>>,
 }
@@ -95,6 +98,7 @@ impl NodeAdapter {
         let long_limits = LongLimits::default();
         long_limits.replace_policies(&node.policies());
         Self {
+            tap: tap::start(&node),
             node,
             long_limits,
             policies: ActivePolicies::new(settings),
@@ -111,6 +115,7 @@ impl NodeAdapter {
             last_departure: Mutex::default(),
             warning_counts: Arc::default(),
             unchecked: Mutex::default(),
+            rejected_commands: Mutex::default(),
             withdrawn_admissions: AtomicU64::new(0),
             events: OnceLock::new(),
         }
@@ -308,6 +313,11 @@ impl Checker for NodeAdapter {
         tollgate_node::spawn_boxed(async move { node.withdraw(decided_at, &decision).await });
     }
 
+    #[inline]
+    fn tap(&self) -> Option<&Arc<Tap>> {
+        self.tap.if_in_use()
+    }
+
     fn refund(&self, now: Nanos, question: &Question<'_>) -> Result<Acted, CheckError> {
         let refund = Arc::clone(&self.node).refund(now, question)?;
         Ok(Box::pin(refund))
@@ -419,5 +429,13 @@ impl DirectLimiter for NodeAdapter {
 
     fn allows_inline_limits(&self) -> bool {
         matches!(self.node.config().inline_limits, InlineLimits::Allow)
+    }
+
+    fn tap(&self) -> Option<&Arc<Tap>> {
+        self.tap.if_in_use()
+    }
+
+    fn count_rejected_command(&self, name: &'static str) {
+        self.rejected_commands.lock().add(self.node.now(), name);
     }
 }

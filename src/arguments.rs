@@ -8,6 +8,7 @@ mod node;
 mod operator;
 mod overrides;
 mod policies;
+mod tap;
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
@@ -31,16 +32,18 @@ pub(crate) use self::{
     events::{EventsArguments, UsageArguments},
     overrides::pair_or_address,
     policies::PoliciesAction,
+    tap::TapArguments,
 };
 use crate::config::{ClientTls, NodeUrl, UrlError};
 
 /// The help lists these first, and then the others by name.
-const EVERYDAY_COMMANDS: [&str; 10] = [
+const EVERYDAY_COMMANDS: [&str; 11] = [
     "dev",
     "check",
     "policies",
     "status",
     "top",
+    "tap",
     "keys",
     "overrides",
     "switch",
@@ -172,6 +175,8 @@ pub(crate) enum Action {
     },
     /// Show the cluster's recent thresholds, bans and changes
     Events(EventsArguments),
+    /// Print checks as they arrive, or test that a site's requests are limited
+    Tap(TapArguments),
     /// Sum each key's usage from the nodes' event files
     Usage(UsageArguments),
 }

@@ -16,6 +16,7 @@ mod policies;
 mod replay;
 mod signals;
 mod status;
+mod tap;
 mod top;
 mod usage;
 
@@ -138,6 +139,7 @@ pub fn execute(CommandLine { action, tls }: CommandLine) -> Result<Exit, Failure
         Action::Policies(PoliciesAction::Check(arguments)) => policies::check(&arguments),
         Action::Policies(PoliciesAction::Show(show)) => on_runtime(policies::show(show, &tls)),
         Action::Events(arguments) => on_runtime(events::run(arguments, &tls)),
+        Action::Tap(arguments) => on_runtime(tap::run(arguments, &tls)),
         Action::Usage(arguments) => usage::run(&arguments),
     }
 }

@@ -8,6 +8,7 @@ pub(crate) mod cluster_size;
 pub(crate) mod credit;
 pub(crate) mod fair_share;
 pub(crate) mod health_report;
+mod redis_commands;
 #[cfg(test)]
 mod tests;
 mod unchecked;
@@ -20,7 +21,10 @@ use tollgate_logs::format::{format_time, printable};
 use tollgate_node::credentials::Lifetime;
 use tollgate_wire::peer::health::HealthReport;
 
-pub(crate) use self::{health_report::policy_fingerprints, unchecked::UncheckedRequests};
+pub(crate) use self::{
+    health_report::policy_fingerprints, redis_commands::RejectedCommands,
+    unchecked::UncheckedRequests,
+};
 
 const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;

@@ -128,6 +128,8 @@ impl NodeAdapter {
         }
         let too_few = self.size_warning.lock().clone();
         add(&mut report, WarningKind::TooFewMembers, too_few);
+        let rejected_commands = self.rejected_commands.lock().warning(node.now());
+        add(&mut report, WarningKind::RedisCommands, rejected_commands);
         let connectivity = self.node_problems();
         add(&mut report, WarningKind::Node, connectivity.warnings());
         let texts = overrides::warnings(node);

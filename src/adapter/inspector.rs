@@ -8,12 +8,12 @@ use std::{
 use serde_json::Value;
 use tollgate_api::{
     ClusterEvents, ClusterRefusals, ClusterWarnings, CounterError, CounterView, Inspector,
-    MemberTraffic, TenantReports,
+    MemberTraffic, Tap, TapQuery, TappedChecks, TenantReports,
 };
 use tollgate_limit::{AppliedLimit, Attributes, KeyHash, Limit, Override, OverrideId};
 use tollgate_node::{Clock as _, InspectionError};
 
-use super::{NodeAdapter, events, health, overrides::Pending, read_counter};
+use super::{NodeAdapter, events, health, overrides::Pending, read_counter, tap};
 
 impl Inspector for NodeAdapter {
     fn unix_ms(&self) -> u64 {
@@ -54,6 +54,14 @@ impl Inspector for NodeAdapter {
 
     fn cluster_events(&self, policies: Option<BTreeSet<String>>) -> Pending<'_, ClusterEvents> {
         Box::pin(events::cluster_events(&self.node, policies))
+    }
+
+    fn cluster_tap(&self, query: TapQuery) -> Pending<'_, TappedChecks> {
+        Box::pin(async move { tap::poll_cluster(&self.node, &query).await })
+    }
+
+    fn tap(&self) -> Option<&Arc<Tap>> {
+        self.tap.if_in_use()
     }
 
     fn cluster_refusals(&self, keys: Vec<KeyHash>) -> Pending<'_, ClusterRefusals> {

@@ -51,6 +51,7 @@ mod reload;
 mod request_budget;
 mod setup;
 mod survival;
+mod tap;
 mod tidy;
 mod tls;
 mod tokens;

@@ -33,6 +33,7 @@ pub(crate) enum Endpoint {
     ClusterWarnings,
     ClusterEvents,
     ClusterTenants,
+    ClusterTap,
     Usage,
     Policies,
     Keys,
@@ -75,7 +76,7 @@ impl Access {
 }
 
 impl Endpoint {
-    pub(crate) const ALL: [Self; 34] = [
+    pub(crate) const ALL: [Self; 35] = [
         Self::Check,
         Self::Checks,
         Self::Explain,
@@ -94,6 +95,7 @@ impl Endpoint {
         Self::ClusterWarnings,
         Self::ClusterEvents,
         Self::ClusterTenants,
+        Self::ClusterTap,
         Self::Usage,
         Self::Policies,
         Self::Keys,
@@ -161,6 +163,7 @@ impl Endpoint {
             | Self::ClusterWarnings
             | Self::ClusterEvents
             | Self::ClusterTenants
+            | Self::ClusterTap
             | Self::Usage
             | Self::Policies
             | Self::Keys
@@ -233,6 +236,7 @@ impl Endpoint {
             Self::ClusterWarnings => "/v1/cluster/warnings",
             Self::ClusterEvents => "/v1/cluster/events",
             Self::ClusterTenants => "/v1/cluster/tenants",
+            Self::ClusterTap => "/v1/cluster/tap",
             Self::Usage => "/v1/usage",
             Self::Policies => "/v1/policies",
             Self::Keys => "/v1/keys",
@@ -273,6 +277,7 @@ impl Endpoint {
             Self::ClusterWarnings => "cluster_warnings",
             Self::ClusterEvents => "cluster_events",
             Self::ClusterTenants => "cluster_tenants",
+            Self::ClusterTap => "cluster_tap",
             Self::Usage => "usage",
             Self::Policies => "policies",
             Self::Keys => "keys",

@@ -102,6 +102,14 @@ impl RateLimitService {
         request: &Request,
         caller: Caller,
     ) -> Result<Response, RequestError> {
+        let response = self.decide(request, caller).await?;
+        if let Some(tap) = self.limiter.tap() {
+            tap.observe_envoy(request, &response);
+        }
+        Ok(response)
+    }
+
+    async fn decide(&self, request: &Request, caller: Caller) -> Result<Response, RequestError> {
         validate(request).map_err(RequestError::Invalid)?;
         self.authorize(request, caller)
             .map_err(RequestError::Forbidden)?;

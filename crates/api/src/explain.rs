@@ -1,8 +1,8 @@
-//! Explains why a limit does not apply to a check, for `POST /v1/explain` and `tollgate policies check`.
+//! Explains why a limit does not apply to a check, for `POST /v1/explain`, `tollgate tap` and `tollgate policies check`.
 //!
 //! Nothing here changes a counter or a metric.
 
-use tollgate_limit::{Attributes, Limit, Mismatch, MismatchCause, Policy};
+use tollgate_limit::{Attributes, CallKind, Limit, Mismatch, MismatchCause, Policy};
 
 /// Why the policy does not select `limit` for a check with these attributes; `None` if it does.
 #[must_use]
@@ -48,4 +48,17 @@ pub fn missing_attribute(limit: &Limit, attributes: &Attributes<'_>) -> Option<S
     let names: Vec<_> = limit.cost_attributes().collect();
     let lacks_cost = !names.is_empty() && !limit.has_estimate(attributes);
     lacks_cost.then(|| format!("{}, its cost, is absent", names.join("+")))
+}
+
+/// Why `limit` does not apply to such a call; `None` if it does.
+pub(crate) fn why_unapplied(
+    policy: &Policy,
+    limit: &Limit,
+    attributes: &Attributes<'_>,
+    call: CallKind,
+) -> Option<String> {
+    let only_acquire = || "it limits concurrency, so only /v1/acquire uses it".to_owned();
+    exclusion(policy, limit, attributes)
+        .or_else(|| missing_attribute(limit, attributes))
+        .or_else(|| (limit.is_concurrency() && call != CallKind::Acquire).then(only_acquire))
 }

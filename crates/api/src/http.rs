@@ -253,6 +253,12 @@ impl<C: Checker, O: Operator> Http<C, O> {
                 }
                 Dispatch::Other(handling) => handling.await,
             };
+            if let Some(tap) = self.shared.checker.tap()
+                && (endpoint.is_check() || endpoint == Endpoint::EnvoyJson)
+                && let Some(problem) = Problem::describe_untapped(&response)
+            {
+                tap.observe_rejection(endpoint.label(), problem);
+            }
             if let Some(status) = unloaded_status {
                 Problem::set_unloaded_policy_status(&mut response, status);
             }

@@ -25,10 +25,14 @@ mod operator;
 mod receipts;
 pub mod redis;
 mod repeated_member;
+mod tap;
 mod token;
 
 #[doc(hidden)]
-pub use self::token::{Grant, Role, TokenSet};
+pub use self::{
+    tap::{Tap, TapQuery, TappedCheck, TappedChecks, TappedLimit},
+    token::{Grant, Role, TokenSet},
+};
 pub use tollgate_limit::Checked;
 
 pub use self::{

@@ -13,6 +13,7 @@ use tollgate_limit::{
 use crate::{
     header_families::HeaderFamilies,
     operator::{CounterError, CounterView, Switches},
+    tap::Tap,
 };
 
 /// The pending result of an adjustment: the new state of each affected limit.
@@ -120,6 +121,12 @@ pub trait Checker: Send + Sync + 'static {
     #[doc(hidden)]
     fn withdraw(&self, _decided_at: Nanos, _decision: DecidedCheck) {}
 
+    /// The node's tap, while it is in use.
+    #[doc(hidden)]
+    fn tap(&self) -> Option<&Arc<Tap>> {
+        None
+    }
+
     /// The attributes that blocks use. Forward-auth derives them in addition to those of the policy.
     fn block_attributes(&self) -> Option<Arc<[String]>> {
         None
@@ -211,6 +218,12 @@ pub trait Limiter: Send + Sync + 'static {
     /// Rolls back the charges, permits and usage of an admission whose caller has withdrawn it. Returns at once.
     #[doc(hidden)]
     fn withdraw(&self, _decided_at: Nanos, _decision: DecidedCheck) {}
+
+    /// The node's tap, while it is in use.
+    #[doc(hidden)]
+    fn tap(&self) -> Option<&Arc<Tap>> {
+        None
+    }
 }
 
 // A supertrait would be simpler, but would break existing implementations of `Checker`.
@@ -278,6 +291,10 @@ impl<C: Checker> Limiter for C {
     fn withdraw(&self, decided_at: Nanos, decision: DecidedCheck) {
         Checker::withdraw(self, decided_at, decision);
     }
+
+    fn tap(&self) -> Option<&Arc<Tap>> {
+        Checker::tap(self)
+    }
 }
 
 /// Runs operations on [`DirectCounter`]s through the same pipeline as a [`Limiter`].
@@ -304,6 +321,16 @@ pub trait DirectLimiter: Send + Sync + 'static {
 
     /// Whether callers may choose a counter's numbers. The front end must enforce this.
     fn allows_inline_limits(&self) -> bool;
+
+    /// The node's tap, while it is in use.
+    #[doc(hidden)]
+    fn tap(&self) -> Option<&Arc<Tap>> {
+        None
+    }
+
+    /// Records that the Redis port has rejected a command that stores or reads data.
+    #[doc(hidden)]
+    fn count_rejected_command(&self, _name: &'static str) {}
 }
 
 /// The result of [`DirectLimiter::count`].

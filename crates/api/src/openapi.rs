@@ -36,6 +36,7 @@ use crate::operator::{
     ClusterEvents, cluster_traffic::ClusterTrafficBody, overrides::OverridesBody,
     policies::PoliciesBody, tenants::TenantsBody, usage::UsageBody, warnings::ClusterWarningsBody,
 };
+use crate::tap::TappedChecks;
 
 /// The name of the bearer token's security scheme.
 const TOKEN: &str = "token";
@@ -119,6 +120,7 @@ fn components() -> Components {
         schemas_of::<TrafficBody<'_>>(),
         schemas_of::<ClusterWarningsBody>(),
         schemas_of::<ClusterEvents>(),
+        schemas_of::<TappedChecks>(),
         schemas_of::<ClusterTrafficBody<'_>>(),
         schemas_of::<UsageBody<'_>>(),
         schemas_of::<PoliciesBody<'_>>(),

@@ -3,7 +3,10 @@
 use std::{process::Command, thread};
 
 use super::{interop::succeed, program};
-use crate::listeners::{TOKEN, cluster, restart_with};
+use crate::{
+    listeners::{TOKEN, cluster, restart_with},
+    warnings::{until_no_warning, until_warned},
+};
 
 fn redis_py(scenario: &str) -> Command {
     let mut command = Command::new(program("clients-python"));
@@ -16,6 +19,7 @@ fn redis_py(scenario: &str) -> Command {
 fn redis_py_shares_one_count_in_both_protocol_versions() {
     let cluster = cluster(3);
     succeed(redis_py("shared_count").args(cluster.nodes.iter().map(|node| &node.redis)));
+    until_no_warning(&cluster);
 }
 
 #[test]
@@ -58,4 +62,19 @@ fn redis_cli_reads_what_pipelined_benchmarks_counted() {
             "{reply}"
         );
     }
+    until_no_warning(&cluster);
+}
+
+#[test]
+#[ignore = "needs rack-attack and Rails"]
+fn rack_attack_admits_everything_and_causes_a_warning() {
+    let cluster = cluster(3);
+    let mut ruby = Command::new(program("ruby"));
+    ruby.args([
+        "-e",
+        include_str!("redis/rack_attack.rb"),
+        &cluster.nodes[0].redis,
+    ]);
+    assert_eq!(succeed(&mut ruby), "200 200 200 200 200\n");
+    until_warned(&cluster, "redis_commands", &["n1 keeps rejecting"]);
 }

@@ -19,8 +19,10 @@ use crate::{
     fault::{Fault, UNITS},
     limiter::{Acted, Limiter},
     receipts,
+    tap::Source,
 };
 
+const TAP_CALL: &str = "quic";
 const KEY: &str = "at least one attribute";
 
 /// A request that is complete or waits for a peer.
@@ -31,6 +33,22 @@ pub(super) enum Started {
 
 /// Starts the request in a frame. After a fault, nothing has changed.
 pub(super) fn start<L: Limiter>(
+    limiter: &L,
+    access: ClientAccess,
+    now: Nanos,
+    frame: &Frame<'_>,
+) -> Result<Started, client::Fault> {
+    dispatch(limiter, access, now, frame).inspect_err(|fault| {
+        if let Some(tap) = limiter.tap() {
+            // The message may quote a value.
+            let field = fault.field.as_deref().unwrap_or("request");
+            tap.observe_rejection(TAP_CALL, format_args!("invalid {field}"));
+        }
+    })
+}
+
+#[inline]
+fn dispatch<L: Limiter>(
     limiter: &L,
     access: ClientAccess,
     now: Nanos,
@@ -118,7 +136,18 @@ impl<L: Limiter> Handler<'_, L> {
             if question.cost == Cost::ZERO && !self.options.is_reservation {
                 (question.cost, question.mode) = (Cost::ONE, Mode::Peek);
             }
-            self.limiter.start_check(self.now, &question, self.options)
+            let checking = self
+                .limiter
+                .start_check(self.now, &question, self.options)?;
+            match self.limiter.tap() {
+                None => Ok(checking),
+                Some(tap) => tap.observe(
+                    Source::plain(TAP_CALL),
+                    &question,
+                    &self.limiter.policies(),
+                    Ok(checking),
+                ),
+            }
         })?;
         let id = self.id;
         Ok(match checked {

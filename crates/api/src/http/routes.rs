@@ -58,6 +58,10 @@ pub(super) fn router<C: Checker, O: Operator>(shared: &Arc<Shared<C, O>>) -> Rou
             Endpoint::ClusterTenants.path(),
             get(inspection::cluster_tenants::<C, O>),
         )
+        .route(
+            Endpoint::ClusterTap.path(),
+            get(inspection::cluster_tap::<C, O>),
+        )
         .route(Endpoint::Usage.path(), get(inspection::usage::<C, O>))
         .route(Endpoint::Policies.path(), get(inspection::policies::<C, O>))
         .route(

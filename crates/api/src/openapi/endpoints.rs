@@ -12,6 +12,7 @@ use crate::operator::{
     ClusterEvents, cluster_traffic::ClusterTrafficBody, overrides::OverridesBody,
     policies::PoliciesBody, tenants::TenantsBody, usage::UsageBody, warnings::ClusterWarningsBody,
 };
+use crate::tap::TappedChecks;
 
 pub(super) struct Endpoint {
     pub(super) methods: &'static [NamedMethod],
@@ -95,6 +96,11 @@ pub(super) enum Parameter {
     OnlyPolicy,
     BareValue,
     CustomerAttributes,
+    /// A tap's session, and the checks that it selects.
+    TapSession,
+    TapAttributes,
+    TapUserAgent,
+    TapPath,
     /// The length of a traffic history.
     Period,
     /// The Envoy domain of a counter.
@@ -267,6 +273,21 @@ fn inspection() -> Vec<Endpoint> {
             name::<TenantsBody<'_>>(),
             "Returns each tenant's share of the limits with `fair_by`.",
         ),
+        Endpoint {
+            parameters: &[
+                Parameter::TapSession,
+                Parameter::OnlyPolicy,
+                Parameter::TapAttributes,
+                Parameter::TapUserAgent,
+                Parameter::TapPath,
+            ],
+            error_statuses: &[400],
+            ..json(
+                "/v1/cluster/tap",
+                name::<TappedChecks>(),
+                "Returns a sample of the checks that all members have received since the previous poll.",
+            )
+        },
         json("/v1/policies", name::<PoliciesBody<'_>>(), policies),
     ]
 }

@@ -135,7 +135,10 @@ fn describe_parameter(parameter: Parameter) -> path::Parameter {
         Parameter::Inline => text("inline"),
         Parameter::Period => text("period"),
         Parameter::Domain => text("domain"),
-        Parameter::Attributes | Parameter::CustomerAttributes => {
+        Parameter::TapSession => text("session").required(Required::True),
+        Parameter::TapUserAgent => text("user_agent"),
+        Parameter::TapPath => text("path"),
+        Parameter::Attributes | Parameter::CustomerAttributes | Parameter::TapAttributes => {
             let schema = ObjectBuilder::new().additional_properties(Some(Attribute::schema()));
             let attributes = query("attributes", schema).style(Some(ParameterStyle::Form));
             attributes.explode(Some(true))
@@ -181,6 +184,16 @@ const fn description_of(parameter: Parameter) -> &'static str {
             "The `limit` object of a check as JSON, instead of `policy` and `limit`."
         }
         Parameter::Period => "The length of the history, from `1m` to `1h`; `5m` if omitted.",
+        Parameter::TapSession => {
+            "A random text. Polls with the same parameters continue one session."
+        }
+        Parameter::TapAttributes => {
+            "`attr.<name>=<value>` for each attribute that a check must have."
+        }
+        Parameter::TapUserAgent => "The `User-Agent` that a check's request must have.",
+        Parameter::TapPath => {
+            "With `user_agent`, the `path` of checks that come without their request's headers."
+        }
         Parameter::Domain => "An Envoy domain, instead of `policy` and `limit`.",
         Parameter::Attributes => {
             "`attr.<name>=<value>` for each key attribute of the limit; a credential may be masked. With \

@@ -95,6 +95,7 @@ async fn the_document_and_the_router_have_the_same_endpoints() {
             | Endpoint::ClusterTraffic
             | Endpoint::ClusterWarnings
             | Endpoint::ClusterEvents
+            | Endpoint::ClusterTap
             | Endpoint::Usage
             | Endpoint::Policies
             | Endpoint::Page

@@ -11,6 +11,7 @@ use tollgate_limit::{AppliedLimit, Attributes, KeyHash, Limit, NodeId, Override}
 use tollgate_wire::peer::{KeyRefusals, TrafficReport};
 
 use super::{ClusterEvents, ClusterWarnings, CounterError, CounterView, TenantReports};
+use crate::tap::{Tap, TapQuery, TappedChecks};
 
 /// A member, and its traffic or the reason why that is missing.
 pub type MemberTraffic = (NodeId, Result<TrafficReport, String>);
@@ -56,6 +57,18 @@ pub trait Inspector: Send + Sync {
     #[doc(hidden)]
     fn cluster_events(&self, _policies: Option<BTreeSet<String>>) -> BoxFuture<'_, ClusterEvents> {
         Box::pin(async { ClusterEvents::default() })
+    }
+
+    /// Asks every member for the checks that it has sampled for a tap.
+    #[doc(hidden)]
+    fn cluster_tap(&self, _query: TapQuery) -> BoxFuture<'_, TappedChecks> {
+        Box::pin(async { TappedChecks::default() })
+    }
+
+    /// The node's tap, while it is in use.
+    #[doc(hidden)]
+    fn tap(&self) -> Option<&Arc<Tap>> {
+        None
     }
 
     /// Asks every member for its recent refusals of these counters.

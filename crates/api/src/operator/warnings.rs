@@ -102,6 +102,7 @@ warning_kinds! {
     UncheckedRequests = "unchecked_requests", public: false;
     LimitSkipped = "limit_skipped", public: false;
     LimitUnmatched = "limit_unmatched", public: false;
+    RedisCommands = "redis_commands", public: true;
     TierCase = "tier_case", public: false;
     ProbableProxy = "probable_proxy", public: false;
     InvalidIp = "invalid_ip", public: false;

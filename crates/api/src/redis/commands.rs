@@ -107,6 +107,23 @@ pub(super) fn is(argument: &[u8], keyword: &str) -> bool {
     argument.eq_ignore_ascii_case(keyword.as_bytes())
 }
 
+/// The commands with which rate limiters count in a real Redis.
+#[rustfmt::skip]
+const DATA_COMMANDS: [&str; 36] = [
+    "DECR", "DECRBY", "DEL", "EVAL", "EVALSHA", "EXISTS", "EXPIRE", "EXPIREAT", "FCALL", "GET", "GETEX", "HGET",
+    "HGETALL", "HINCRBY", "HMGET", "HMSET", "HSET", "INCR", "INCRBY", "INCRBYFLOAT", "INCREX", "LPUSH", "MGET",
+    "PEXPIRE", "PSETEX", "PTTL", "SCRIPT", "SET", "SETEX", "SETNX", "TTL", "WATCH", "ZADD", "ZCARD", "ZCOUNT",
+    "ZREMRANGEBYSCORE",
+];
+
+/// The name of an unknown command, if it shows that its client expects to store counters.
+pub(super) fn data_command(name: &[u8], arguments: &[&[u8]]) -> Option<&'static str> {
+    // StackExchange.Redis reads this key whenever it connects.
+    let is_handshake = arguments == [b"__Booksleeve_TieBreak"];
+    let known = DATA_COMMANDS.into_iter().find(|known| is(name, known));
+    known.filter(|_| !is_handshake)
+}
+
 /// `COMMAND [COUNT | DOCS ... | INFO ...]`.
 pub(super) fn command<'r>(
     arguments: &[&[u8]],

@@ -124,6 +124,9 @@ impl<'r> Session<'r> {
             };
             batch.commands += 1;
             if let Err(error) = result {
+                if let Some(tap) = self.redis.limiter.tap() {
+                    tap.observe_rejection("redis", &error);
+                }
                 batch.fail(&error);
             }
         }
@@ -144,7 +147,7 @@ impl<'r> Session<'r> {
             batch.errors += 1;
             return Ok(());
         }
-        let kind = self.admit(name, arguments.len());
+        let kind = self.admit(name, arguments);
         let is_immediate = matches!(
             kind,
             Ok(Kind::Multi | Kind::Exec | Kind::Discard | Kind::Quit)
@@ -159,14 +162,19 @@ impl<'r> Session<'r> {
     }
 
     /// Checks that the command exists, is allowed and has a valid number of arguments.
-    fn admit(&self, name: &[u8], arguments: usize) -> Result<Kind, CommandError> {
+    fn admit(&self, name: &[u8], arguments: &[&[u8]]) -> Result<Kind, CommandError> {
         let command = Command::named(name);
         let is_exempt = |it: &Command| matches!(it.kind, Kind::Auth | Kind::Hello | Kind::Quit);
         if !self.authentication.is_complete() && !command.is_some_and(is_exempt) {
             return Err(CommandError::NotAuthenticated);
         }
-        let command = command.ok_or_else(|| CommandError::UnknownCommand(Quoted::new(name)))?;
-        command.check_arity(arguments)?;
+        let Some(command) = command else {
+            if let Some(name) = commands::data_command(name, arguments) {
+                self.redis.limiter.count_rejected_command(name);
+            }
+            return Err(CommandError::UnknownCommand(Quoted::new(name)));
+        };
+        command.check_arity(arguments.len())?;
         Ok(command.kind)
     }
 
@@ -391,6 +399,11 @@ impl<'a> Batch<'a> {
         if !self.operations.is_empty() {
             let states = limiter.count(&self.operations, None).states().await;
             let is_shadow = limiter.switches().shadow;
+            if let Some(tap) = limiter.tap() {
+                for (operation, state) in self.operations.iter().zip(&states) {
+                    tap.observe_redis(operation, state, is_shadow);
+                }
+            }
             for (state, &offset) in states.iter().zip(&self.offsets) {
                 if offset > copied {
                     output.0.extend_from_slice(&self.replies.0[copied..offset]);

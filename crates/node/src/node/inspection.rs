@@ -4,6 +4,7 @@
 //! - Which tenants use its shared buckets?
 //! - What does it contribute to the cluster's warnings?
 //! - What are its recent events?
+//! - Which checks has it sampled for a tap?
 //! - How often has it recently refused these counters?
 //! - Which counters do these aliases stand for? A member that has reported a credential's mask remembers its counter.
 //!
@@ -130,7 +131,9 @@ impl Node {
     /// Sets the function that writes this node's health report, which must fit a frame. Only the first call counts.
     #[doc(hidden)]
     pub fn set_health_source(&self, source: Box<dyn Fn() -> String + Send + Sync>) {
-        self.traffic.health.get_or_init(|| JsonSource(source));
+        self.traffic
+            .health
+            .get_or_init(|| JsonSource(Box::new(move |_query| source())));
     }
 
     /// The health report of every member, this node first. Returns within 4 s.
@@ -148,7 +151,9 @@ impl Node {
         recent: Box<dyn Fn() -> String + Send + Sync>,
     ) {
         self.actions.observer.get_or_init(|| observer);
-        self.traffic.events.get_or_init(|| JsonSource(recent));
+        self.traffic
+            .events
+            .get_or_init(|| JsonSource(Box::new(move |_query| recent())));
     }
 
     /// The recent events of every member, this node first; `null` if it has not enabled them. Returns within 4 s.
@@ -157,12 +162,29 @@ impl Node {
         self.query_json(&Inspection::ReportEvents).await
     }
 
+    /// Sets the function that answers a tap's query within one frame. Only the first call counts.
+    #[doc(hidden)]
+    pub fn set_tap_source(&self, source: Box<dyn Fn(&str) -> String + Send + Sync>) {
+        self.traffic.tap.get_or_init(|| JsonSource(source));
+    }
+
+    /// The response of every member to a tap's query, this node first. Returns within 4 s.
+    #[doc(hidden)]
+    pub async fn cluster_tap(
+        &self,
+        query: String,
+    ) -> Vec<(NodeId, Result<String, InspectionError>)> {
+        self.query_json(&Inspection::PollTap(query)).await
+    }
+
     async fn query_json(
         &self,
         request: &Inspection,
     ) -> Vec<(NodeId, Result<String, InspectionError>)> {
         let json = |response| {
-            let (Inspection::Health(json) | Inspection::Events(json)) = response else {
+            let (Inspection::Health(json) | Inspection::Events(json) | Inspection::Tapped(json)) =
+                response
+            else {
                 return Err(InspectionError::Unreachable);
             };
             Ok(json)

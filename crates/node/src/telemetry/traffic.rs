@@ -33,6 +33,7 @@ const HOUR: Nanos = Nanos::from_millis(3_600_000);
 pub(crate) struct Traffic {
     pub(crate) health: OnceLock<JsonSource>,
     pub(crate) events: OnceLock<JsonSource>,
+    pub(crate) tap: OnceLock<JsonSource>,
     pub(crate) hot: HotKeys,
     pub(crate) tenant_names: TenantNames,
     /// One tally for all *inline* limits, which come with a request instead of from a policy and so are unbounded in
@@ -46,8 +47,8 @@ pub(crate) struct Traffic {
     histories: Mutex<Histories>,
 }
 
-/// Writes this node's [`Inspection::Health`] or [`Inspection::Events`], whose content only the program knows.
-pub(crate) struct JsonSource(pub(crate) Box<dyn Fn() -> String + Send + Sync>);
+/// Writes a response whose content only the program knows. Only a tap's poll has a query; the others pass an empty one.
+pub(crate) struct JsonSource(pub(crate) Box<dyn Fn(&str) -> String + Send + Sync>);
 
 impl fmt::Debug for JsonSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -110,6 +111,7 @@ impl Traffic {
         Self {
             health: OnceLock::new(),
             events: OnceLock::new(),
+            tap: OnceLock::new(),
             hot: HotKeys::default(),
             refusals: RefusalHistory::new(now),
             tenant_names: TenantNames::default(),
@@ -249,14 +251,18 @@ impl Traffic {
             return Some(Inspection::Tenants(self.tenant_names.report(now, store)));
         }
         if *request == Inspection::ReportHealth {
-            let json = self.health.get().map(|source| source.0());
+            let json = self.health.get().map(|source| source.0(""));
             return Some(Inspection::Health(json.unwrap_or_default()));
         }
         if *request == Inspection::ReportEvents {
-            let json = self.events.get().map(|source| source.0());
+            let json = self.events.get().map(|source| source.0(""));
             return Some(Inspection::Events(
                 json.unwrap_or_else(|| "null".to_owned()),
             ));
+        }
+        if let Inspection::PollTap(query) = request {
+            let json = self.tap.get().map(|source| source.0(query));
+            return Some(Inspection::Tapped(json.unwrap_or_default()));
         }
         if let Inspection::ReportRefusals(keys) = request {
             let refusals = keys.iter().map(|key| self.refusals.read(now, *key));

@@ -16,6 +16,8 @@ const VARIANT: u8 = 13;
 const LATER_VARIANT: u8 = 14;
 /// The request number of the look-up of refusals, which earlier releases than 0.5.0 answer with a fault.
 const REFUSALS_VARIANT: u8 = 30;
+/// The request number of a tap's poll, which earlier releases than 0.6.0 answer with a fault.
+const TAP_VARIANT: u8 = 31;
 
 /// An operator's question to a peer, or its answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,6 +63,12 @@ pub enum Inspection {
     /// The response to that request, in its order.
     #[doc(hidden)]
     Refusals(Vec<KeyRefusals>),
+    /// Requests the checks that the peer has sampled for a tap's query, which is a JSON object.
+    #[doc(hidden)]
+    PollTap(String),
+    /// The response to that request, also a JSON object.
+    #[doc(hidden)]
+    Tapped(String),
 }
 
 /// The recent refusals of one counter, among the checks that one node received.
@@ -214,6 +222,8 @@ impl Inspection {
             Self::Health(json) => codec::put(body, &(LATER_VARIANT, 3_u8, json))?,
             Self::ReportEvents => body.extend([LATER_VARIANT, 4]),
             Self::Events(json) => codec::put(body, &(LATER_VARIANT, 5_u8, json))?,
+            Self::PollTap(json) => codec::put(body, &(TAP_VARIANT, 0_u8, json))?,
+            Self::Tapped(json) => codec::put(body, &(TAP_VARIANT, 1_u8, json))?,
             Self::ReportRefusals(keys) => {
                 body.extend([REFUSALS_VARIANT, 0]);
                 codec::put_list(body, Self::MAX_ALIASES, keys, put_hash)?;
@@ -244,7 +254,7 @@ impl Inspection {
     /// [`CodecError`] if it is malformed.
     pub fn read(body: &[u8]) -> Result<Option<Self>, CodecError> {
         let Some((
-            &variant @ (VARIANT | LATER_VARIANT | REFUSALS_VARIANT | TENANTS_VARIANT),
+            &variant @ (VARIANT | LATER_VARIANT | REFUSALS_VARIANT | TAP_VARIANT | TENANTS_VARIANT),
             mut body,
         )) = body.split_first()
         else {
@@ -289,6 +299,8 @@ impl Inspection {
                     })
                 })?)
             }
+            (TAP_VARIANT, 0) => Self::PollTap(codec::take::<&str>(body)?.to_owned()),
+            (TAP_VARIANT, 1) => Self::Tapped(codec::take::<&str>(body)?.to_owned()),
             (TENANTS_VARIANT, 0) => Self::ReportTenants,
             (TENANTS_VARIANT, 1) => Self::Tenants(TenantReport::take(body)?),
             _ => return Err(CodecError::Malformed),

@@ -23,6 +23,7 @@ use crate::{
     fault::{ACQUIRE, Fault},
     http::MAX_CHECKS,
     limiter::{Acted, Checker},
+    tap::Source,
 };
 
 /// One check of a batch.
@@ -110,7 +111,16 @@ impl<'a> CheckRequest<'a> {
             self.mode = Mode::Peek;
         }
         self.with_question((call, trace), checker, |question| {
-            checker.start_check(now, question, options)
+            let checking = checker.start_check(now, question, options);
+            match checker.tap() {
+                None => checking,
+                Some(tap) => tap.observe(
+                    Source::plain("check"),
+                    question,
+                    &checker.policies(),
+                    checking,
+                ),
+            }
         })
     }
 

@@ -30,6 +30,8 @@ pub(crate) struct Problem {
     detail: String,
     field: Option<String>,
     expected: Option<Cow<'static, str>>,
+    /// Whether it comes from a check, which a tap has seen with its attributes.
+    is_tapped: bool,
 }
 
 #[derive(Serialize)]
@@ -53,6 +55,7 @@ impl Problem {
             detail: detail.into(),
             field: None,
             expected: None,
+            is_tapped: false,
         }
     }
 
@@ -66,7 +69,30 @@ impl Problem {
             ),
             field: Some(fault.field),
             expected: Some(fault.expected),
+            is_tapped: false,
         }
+    }
+
+    pub(crate) const fn already_tapped(mut self) -> Self {
+        self.is_tapped = true;
+        self
+    }
+
+    /// Describes a response's problem to a tap, without the values that the problem of a field may quote.
+    pub(crate) fn describe_untapped(response: &Response<ResponseBody>) -> Option<String> {
+        let problem = response
+            .extensions()
+            .get::<Self>()
+            .filter(|it| !it.is_tapped)?;
+        let status = problem.status.as_u16();
+        Some(
+            match problem.field.as_ref().zip(problem.expected.as_ref()) {
+                Some((field, expected)) => {
+                    format!("{status}: invalid {field}; expected: {expected}")
+                }
+                None => format!("{status}: {}", problem.detail),
+            },
+        )
     }
 
     /// The problem of a check. The packages recognise a policy that is not loaded by the status 503 and the field.
@@ -97,9 +123,9 @@ impl Problem {
                 "policy `{name}` is not loaded, and may be in a file that this node rejected"
             );
             let expected = "valid policy files; `tollgate status` names the mistake";
-            return Self::of(undecided, Fault::new("policy", problem, expected));
+            return Self::of(undecided, Fault::new("policy", problem, expected)).already_tapped();
         }
-        error.into()
+        Self::from(error).already_tapped()
     }
 
     /// Packages before 0.5.0 take any 503 for an outage, and would then skip their other limits too.
@@ -108,7 +134,10 @@ impl Problem {
         response: &mut Response<ResponseBody>,
         status: StatusCode,
     ) {
-        if let Some(problem) = response.extensions_mut().remove::<Self>() {
+        if let Some(problem) = response.extensions_mut().remove::<Self>()
+            && problem.status == StatusCode::SERVICE_UNAVAILABLE
+            && problem.field.as_deref() == Some("policy")
+        {
             *response = Self { status, ..problem }.into_response();
         }
     }
@@ -166,10 +195,8 @@ impl Problem {
         }
         if self.status == StatusCode::SERVICE_UNAVAILABLE {
             headers.insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
-            if self.field.as_deref() == Some("policy") {
-                response.extensions_mut().insert(self);
-            }
         }
+        response.extensions_mut().insert(self);
         response
     }
 }

@@ -20,11 +20,13 @@ use serde::Deserialize;
 use serde_json::{json, value::RawValue};
 use smallvec::SmallVec;
 use tollgate_limit::{
-    AttributeRules, Attributes, CallKind, CheckOptions, Checking, Cost, MAX_ATTRIBUTES, Mode,
-    Policy, Question, Reading, Subject, TraceContext, client_address, header_text, parse_address,
+    AttributeRules, Attributes, CallKind, CheckError, CheckOptions, Checking, Cost, MAX_ATTRIBUTES,
+    Mode, Nanos, Policy, Question, Reading, Subject, TraceContext, client_address, header_text,
+    parse_address,
 };
 
 use crate::{
+    endpoint::Endpoint,
     fault::Fault,
     http::{
         Shared,
@@ -41,6 +43,7 @@ use crate::{
         withdrawal::OnClose,
     },
     limiter::Checker,
+    tap::Source,
 };
 
 const EXAMPLE: &str =
@@ -79,8 +82,8 @@ pub(in crate::http) async fn decide<C: Checker, O, B: Body<Data = Bytes>>(
         let spec = inline::parse(limit, key.iter().map(|(name, _)| name.to_owned()).collect())?;
         let limit = checker.inline_limit(spec)?;
         let question = request.question(Subject::Inline { limit, key }, trace);
-        checker
-            .start_check(now, &question, CheckOptions::default())
+        request
+            .submit(checker, now, &question)
             .map_err(blame_algorithm)
     } else {
         let policies = checker.policies();
@@ -93,7 +96,7 @@ pub(in crate::http) async fn decide<C: Checker, O, B: Body<Data = Bytes>>(
             warning = unfolded_key_warning(policy, reading, &attributes);
         }
         let question = request.question(Subject::Policy { name, attributes }, trace);
-        checker.start_check(now, &question, CheckOptions::default())
+        request.submit(checker, now, &question)
     };
     let decision = match checked {
         Ok(Checking::Now(decision)) => decision,
@@ -270,6 +273,36 @@ impl<'a> DescribedRequest<'a> {
             mode,
             call: CallKind::Check,
             trace,
+        }
+    }
+
+    #[inline]
+    fn submit(
+        &self,
+        checker: &impl Checker,
+        now: Nanos,
+        question: &Question<'_>,
+    ) -> Result<Checking, CheckError> {
+        let checking = checker.start_check(now, question, CheckOptions::default());
+        match checker.tap() {
+            None => checking,
+            Some(tap) => tap.observe(self.source(), question, &checker.policies(), checking),
+        }
+    }
+
+    fn source(&self) -> Source<'_> {
+        let (pairs, _) = self.fields.headers.as_chunks();
+        let header = |wanted| {
+            pairs
+                .iter()
+                .find(|[name, _]| name.eq_ignore_ascii_case(wanted))
+        };
+        let is_untrusted = |peer: &IpAddr| !self.trusted.iter().any(|it| it.contains(peer));
+        let proxy = header("x-forwarded-for").and_then(|_| parse_address(&self.fields.peer));
+        Source {
+            call: Endpoint::CheckRequest.label(),
+            user_agent: Some(header("user-agent").map_or(b"", |[_, value]| value.as_bytes())),
+            untrusted_proxy: proxy.filter(is_untrusted),
         }
     }
 

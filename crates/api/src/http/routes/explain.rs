@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use axum::{Extension, body::Body, extract::State, response::Response};
 use http::{Request, StatusCode};
-use tollgate_limit::{Attributes, Limit, Policy};
+use tollgate_limit::{Attributes, CallKind, Limit, Policy};
 
 use super::check::EXAMPLE;
 use crate::{
-    explain::{exclusion, missing_attribute},
+    explain::why_unapplied,
     fault::Fault,
     http::{
         Shared,
@@ -84,10 +84,7 @@ fn explain_limit<'a>(
     limit: &'a Limit,
     attributes: &Attributes<'_>,
 ) -> LimitExplanationBody<'a> {
-    let only_acquire = || "it limits concurrency, so only /v1/acquire uses it".to_owned();
-    let reason = exclusion(policy, limit, attributes)
-        .or_else(|| missing_attribute(limit, attributes))
-        .or_else(|| limit.is_concurrency().then(only_acquire));
+    let reason = why_unapplied(policy, limit, attributes, CallKind::Check);
     LimitExplanationBody {
         name: limit.name(),
         applies: reason.is_none(),

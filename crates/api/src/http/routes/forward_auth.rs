@@ -8,7 +8,7 @@ use std::{borrow::Cow, net::IpAddr};
 
 use axum::extract::Query;
 use bytes::Bytes;
-use http::{Method, Request, Response, StatusCode, Uri, header, request::Parts};
+use http::{HeaderValue, Method, Request, Response, StatusCode, Uri, header, request::Parts};
 use hyper::body::Body;
 use ipnet::IpNet;
 use tollgate_limit::{
@@ -31,6 +31,7 @@ use crate::{
         withdrawal::OnClose,
     },
     limiter::Checker,
+    tap::Source,
     token::TokenSet,
 };
 
@@ -126,7 +127,11 @@ fn submit<C: Checker>(
         call: CallKind::Check,
         trace: trace_of(&proxied.head.headers),
     };
-    checker.start_check(now, &question, CheckOptions::default())
+    let checking = checker.start_check(now, &question, CheckOptions::default());
+    match checker.tap() {
+        None => checking,
+        Some(tap) => tap.observe(proxied.source(), &question, &policies, checking),
+    }
 }
 
 /// The attributes of a policy, and those that only a block uses.
@@ -159,7 +164,7 @@ pub(super) fn attribute_names<'h>(
 /// Refuses a request for an attribute that is missing or malformed. A 400 would wrongly blame the proxy.
 fn refuse(error: CheckError, status: StatusCode) -> Response<ResponseBody> {
     let (_, fault) = Fault::of_check(error);
-    let mut response = Problem::of(status, fault).into_response();
+    let mut response = Problem::of(status, fault).already_tapped().into_response();
     // Neither a token nor time would help.
     let headers = response.headers_mut();
     headers.remove(header::WWW_AUTHENTICATE);
@@ -267,6 +272,22 @@ impl<'r> ProxiedRequest<'r> {
             let header = field.strip_prefix("header.").map(|name| self.lines(name));
             single.into_iter().chain(header.into_iter().flatten())
         })
+    }
+
+    fn source(&self) -> Source<'r> {
+        let headers = &self.head.headers;
+        let is_proxied = headers.contains_key("x-forwarded-for");
+        Source {
+            call: Endpoint::ForwardAuth.label(),
+            user_agent: Some(
+                headers
+                    .get(header::USER_AGENT)
+                    .map_or(b"", HeaderValue::as_bytes),
+            ),
+            untrusted_proxy: self
+                .peer
+                .filter(|peer| is_proxied && !self.is_trusted(*peer)),
+        }
     }
 
     fn target(&self) -> Option<Cow<'r, str>> {

@@ -1,5 +1,5 @@
-//! The operator endpoints that only read: the cluster's traffic, warnings and events, one customer's usage, and the
-//! loaded policies.
+//! The operator endpoints that only read: the cluster's traffic, warnings, events and tap, one customer's usage, and
+//! the loaded policies.
 
 use std::sync::Arc;
 
@@ -31,9 +31,12 @@ use crate::{
         usage::{Customer, MAX_COUNTERS, UsageBody, candidate_attributes, read_usage},
         warnings::ClusterWarningsBody,
     },
+    tap::TapQuery,
 };
 
 const DEFAULT_PERIOD_MS: u32 = 300_000;
+/// Every member keeps a tap's query, and compares it with each check.
+const MAX_TAP_QUERY_BYTES: usize = 4096;
 
 /// `GET /v1/cluster/traffic?period=`.
 pub(super) async fn cluster_traffic<C: Checker, O: Operator>(
@@ -157,6 +160,59 @@ pub(super) async fn cluster_events<C: Checker, O: Operator>(
         Ok(to_json(&inspector(&shared)?.cluster_events(policies).await))
     };
     json_response(body.await)
+}
+
+/// `GET /v1/cluster/tap?session=&policy=&attr.<name>=&user_agent=&path=`.
+pub(super) async fn cluster_tap<C: Checker, O: Operator>(
+    State(shared): State<Arc<Shared<C, O>>>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+) -> Response {
+    let body = async {
+        let query = tap_query(&uri, caller.scope())?;
+        Ok(to_json(&inspector(&shared)?.cluster_tap(query).await))
+    };
+    json_response(body.await)
+}
+
+fn tap_query(uri: &Uri, scope: Scope<'_>) -> Result<TapQuery, Problem> {
+    const EXPECTED: &str =
+        "`session`, and optionally `policy`, `attr.<name>`, `user_agent` and `path`";
+    if uri.query().map_or(0, str::len) > MAX_TAP_QUERY_BYTES {
+        return Err(Fault::new("query", "too long", "at most 4,096 bytes").into());
+    }
+    let parsed = Query::<Vec<(String, String)>>::try_from_uri(uri);
+    let Query(pairs) = parsed.map_err(|error| Fault::new("query", error.to_string(), EXPECTED))?;
+    let mut query = TapQuery {
+        scope: scope.0.cloned(),
+        ..TapQuery::default()
+    };
+    for (name, value) in pairs {
+        match (name.as_str(), name.strip_prefix("attr.")) {
+            (_, Some(attribute)) => query.filters.push((attribute.to_owned(), value)),
+            ("policy", _) => {
+                scope.require(&value)?;
+                query.filters.push((name, value));
+            }
+            ("session", _) => query.session = value,
+            ("user_agent", _) => query.user_agent = Some(value),
+            ("path", _) => query.path = Some(value),
+            _ => {
+                return Err(
+                    Fault::new(format!("{name:.64}"), "unknown parameter", EXPECTED).into(),
+                );
+            }
+        }
+    }
+    if query.session.is_empty() {
+        return Err(Fault::new(
+            "session",
+            "missing",
+            "a random text, the same in every poll",
+        )
+        .into());
+    }
+    Ok(query)
 }
 
 /// `GET /v1/usage?policy=&value=&attr.<name>=`.

@@ -15,7 +15,8 @@ use crate::{
 const TOKEN: &str = "a-long-enough-token";
 const SERVICE_TOKEN: &str = "a-token-for-services";
 /// Method, path, body, and the status for an authorized caller.
-const CALLS: [(&str, &str, &str, u16); 20] = [
+const CALLS: [(&str, &str, &str, u16); 21] = [
+    ("GET", "/v1/cluster/tap?session=a", "", 200),
     ("GET", "/v1/cluster/events", "", 200),
     ("GET", "/v1/cluster/traffic", "", 200),
     ("GET", "/v1/cluster/warnings", "", 200),

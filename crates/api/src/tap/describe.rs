@@ -1,0 +1,250 @@
+//! Offers each protocol's calls to a [`Tap`], and describes those that it samples.
+
+use std::{fmt::Display, net::IpAddr, sync::Arc};
+
+use tollgate_envoy::messages::{Code, Descriptor, Request, Response, Status};
+use tollgate_limit::{
+    Attributes, CallKind, CheckError, Checking, CounterOperation, CounterState, DecidedCheck,
+    Decider, Limit, LimitCheck, Outcome, Policies, Policy, Question, RefusalCause, Subject,
+};
+
+use super::{Candidate, Tap, TappedCheck, TappedLimit};
+use crate::explain::why_unapplied;
+
+/// The attributes that are shown even if no limit reads them.
+const STANDARD: [&str; 4] = ["ip", "method", "host", "path"];
+const MAX_TEXT_CHARS: usize = 256;
+const MAX_DESCRIPTORS: usize = 64;
+
+/// How a check reached the node.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Source<'a> {
+    pub(crate) call: &'static str,
+    /// Empty if the request has none; `None` if the check does not come with its request's headers.
+    pub(crate) user_agent: Option<&'a [u8]>,
+    pub(crate) untrusted_proxy: Option<IpAddr>,
+}
+
+impl Source<'_> {
+    pub(crate) const fn plain(call: &'static str) -> Self {
+        Self {
+            call,
+            user_agent: None,
+            untrusted_proxy: None,
+        }
+    }
+}
+
+impl Tap {
+    /// Passes a started check through, and records it once it is decided.
+    #[cold]
+    pub(crate) fn observe(
+        self: &Arc<Self>,
+        source: Source<'_>,
+        question: &Question<'_>,
+        policies: &Policies,
+        checking: Result<Checking, CheckError>,
+    ) -> Result<Checking, CheckError> {
+        let (name, attributes) = match &question.subject {
+            Subject::Policy { name, attributes } => (Some(*name), attributes),
+            Subject::Inline { key, .. } => (None, key),
+        };
+        let Some(sample) = self.sample(&Candidate {
+            policy: name,
+            has: &|name, value| attributes.value(name) == Some(value),
+            user_agent: source.user_agent,
+        }) else {
+            return checking;
+        };
+        let policy = name.and_then(|name| policies.policy(name));
+        let mut check = TappedCheck {
+            call: source.call.to_owned(),
+            policy: name.map(shorten),
+            untrusted_proxy: source.untrusted_proxy.map(|address| address.to_string()),
+            ..TappedCheck::default()
+        };
+        let limits = policy.map_or(&[][..], Policy::limits);
+        let masks = limits.first().unwrap_or(&self.default_masks);
+        let read = policy.map_or(&[][..], Policy::attributes);
+        for (attribute, value) in attributes.iter() {
+            let is_read = name.is_none() || read.iter().any(|read| read == attribute);
+            if is_read || STANDARD.contains(&attribute) {
+                let value = shorten(masks.display_value(attribute, value));
+                check.attributes.insert(attribute.to_owned(), value);
+            } else {
+                check.unused_attributes.push(attribute.to_owned());
+            }
+        }
+        match checking {
+            Ok(checking) => {
+                let explained = policy.map(|policy| explain(policy, attributes, question.call));
+                check.limits = explained.unwrap_or_default();
+                Ok(checking.on_decision(move |decision| {
+                    add_verdicts(&mut check, decision);
+                    sample.record(check);
+                }))
+            }
+            Err(error) => {
+                check.error = Some(shorten(&error));
+                sample.record(check);
+                Err(error)
+            }
+        }
+    }
+
+    /// Records a call that was rejected before it became a check. `error` must not quote the call's values.
+    #[cold]
+    pub(crate) fn observe_rejection(self: &Arc<Self>, call: &str, error: impl Display) {
+        if let Some(sample) = self.sample(&Candidate {
+            policy: None,
+            has: &|_, _| false,
+            user_agent: None,
+        }) {
+            sample.record(TappedCheck {
+                call: call.to_owned(),
+                error: Some(shorten(error)),
+                ..TappedCheck::default()
+            });
+        }
+    }
+
+    #[cold]
+    pub(crate) fn observe_envoy(self: &Arc<Self>, request: &Request, response: &Response) {
+        let has = |name: &str, value: &str| {
+            let mut entries = request.descriptors.iter().flat_map(|it| &it.entries);
+            (name == "domain" && request.domain == value)
+                || entries.any(|entry| entry.key == name && entry.value == value)
+        };
+        let Some(sample) = self.sample(&Candidate {
+            policy: None,
+            has: &has,
+            user_agent: None,
+        }) else {
+            return;
+        };
+        let descriptors = request.descriptors.iter().zip(&response.statuses);
+        let limits = descriptors.map(|(descriptor, status)| self.descriptor(descriptor, status));
+        let domain = shorten(String::from_utf8_lossy(&request.domain));
+        sample.record(TappedCheck {
+            call: "envoy".to_owned(),
+            attributes: [("domain".to_owned(), domain)].into(),
+            allowed: Some(response.overall_code() == Code::Ok),
+            limits: limits.take(MAX_DESCRIPTORS).collect(),
+            ..TappedCheck::default()
+        });
+    }
+
+    fn descriptor(&self, descriptor: &Descriptor, status: &Status) -> TappedLimit {
+        let entries = descriptor.entries.iter().map(|entry| {
+            let [key, value] = [&entry.key, &entry.value].map(|text| String::from_utf8_lossy(text));
+            match &*key {
+                // Envoy's name for a constant only looks like that of a credential.
+                "generic_key" => format!("{key}={value}"),
+                _ => format!("{key}={}", self.default_masks.display_value(&key, &value)),
+            }
+        });
+        TappedLimit {
+            name: shorten(entries.collect::<Vec<_>>().join(", ")),
+            applies: status.current_limit.is_some(),
+            summary: match status.current_limit {
+                Some(_) => counted(status.code() == Code::Ok, status.limit_remaining.into()),
+                None => "no rule limits it".to_owned(),
+            },
+        }
+    }
+
+    #[cold]
+    pub(crate) fn observe_redis(
+        self: &Arc<Self>,
+        operation: &CounterOperation<'_>,
+        state: &CounterState,
+        is_shadow: bool,
+    ) {
+        if let Some(sample) = self.sample(&Candidate {
+            policy: None,
+            has: &|_, _| false,
+            user_agent: None,
+        }) {
+            sample.record(TappedCheck {
+                call: "redis".to_owned(),
+                allowed: Some(!state.is_over || is_shadow),
+                limits: vec![TappedLimit {
+                    name: operation.counter.describe(&self.default_masks),
+                    applies: true,
+                    summary: counted(!state.is_over, state.remaining),
+                }],
+                ..TappedCheck::default()
+            });
+        }
+    }
+}
+
+/// Every limit of the policy, before any has its verdict.
+fn explain(policy: &Policy, attributes: &Attributes<'_>, call: CallKind) -> Vec<TappedLimit> {
+    let explain = |limit: &Arc<Limit>| {
+        let reason = why_unapplied(policy, limit, attributes, call);
+        TappedLimit {
+            name: limit.name().to_owned(),
+            applies: false,
+            summary: shorten(reason.as_deref().unwrap_or("not asked after a refusal")),
+        }
+    };
+    let limits = policy.limits().iter().filter(|limit| !limit.exempts());
+    limits.map(explain).collect()
+}
+
+fn add_verdicts(check: &mut TappedCheck, decision: &DecidedCheck) {
+    check.allowed = Some(decision.is_allowed());
+    for decided in &decision.limits {
+        let limit = verdict(decided);
+        match check.limits.iter_mut().find(|it| it.name == limit.name) {
+            Some(explained) => *explained = limit,
+            None => check.limits.push(limit),
+        }
+    }
+}
+
+fn verdict(check: &LimitCheck) -> TappedLimit {
+    let lifted_by = if check.decider == Decider::KillSwitch {
+        Some("the kill switch is on")
+    } else {
+        (check.is_uncounted() && !check.is_block()).then_some("an override lifts it")
+    };
+    let mut summary = match (lifted_by, check.verdict.outcome) {
+        (Some(cause), _) => cause.to_owned(),
+        (None, Outcome::Refuse(reason)) => {
+            let cause = check.refusal_cause();
+            format!(
+                "refuses, {}",
+                cause.map_or(reason.as_str(), RefusalCause::as_str)
+            )
+        }
+        (None, _) => counted(true, check.verdict.remaining),
+    };
+    if !check.rule.is_enforced() {
+        summary.push_str(", in shadow mode");
+    }
+    if check.degraded {
+        summary.push_str(", degraded");
+    }
+    TappedLimit {
+        name: check.limit.name().to_owned(),
+        applies: lifted_by.is_none(),
+        summary,
+    }
+}
+
+fn counted(admits: bool, remaining: u64) -> String {
+    match admits {
+        true => format!("admits, {remaining} left"),
+        false => "refuses, limit_exceeded".to_owned(),
+    }
+}
+
+fn shorten(text: impl Display) -> String {
+    let mut text = text.to_string();
+    if let Some((end, _)) = text.char_indices().nth(MAX_TEXT_CHARS) {
+        text.replace_range(end.., "…");
+    }
+    text
+}

@@ -1,0 +1,155 @@
+//! `tollgate tap --request`: sends requests to the user's site, and compares them with the checks that arrive.
+//!
+//! The requests have a random `User-Agent`, which every recipe and middleware passes on, and which no rewrite changes.
+
+use std::collections::BTreeSet;
+
+use http::{HeaderMap, StatusCode, header};
+use reqwest::Url;
+use tokio::time::sleep;
+use tollgate_api::TappedCheck;
+use tollgate_limit::AttributeRules;
+use tollgate_logs::format::printable;
+
+use super::{Exit, Failure, POLL_INTERVAL, Session, print, random_id};
+use crate::{
+    arguments::TapArguments,
+    config::{ClientTls, client_builder, root_cause},
+    http_client::CALL_TIMEOUT,
+    output,
+};
+
+const REQUESTS: usize = 3;
+
+pub(super) async fn test(
+    url: &Url,
+    arguments: &TapArguments,
+    tls: &ClientTls,
+) -> Result<Exit, Failure> {
+    let user_agent = format!("Tollgate-Tap/{}", random_id());
+    let path = normalised(url.path());
+    let parameters = [("user_agent", &*user_agent), ("path", &path)];
+    let mut session = Session::open(arguments, &parameters, tls).await?;
+    let headers = HeaderMap::from_iter(arguments.headers.iter().cloned());
+    let mut statuses = Vec::new();
+    let mut checks = Vec::new();
+    let mut unseen = BTreeSet::new();
+    for round in 0..=REQUESTS {
+        unseen.extend(session.missing.keys().cloned());
+        match round {
+            // A second check may follow the response.
+            REQUESTS => sleep(POLL_INTERVAL).await,
+            _ => statuses.push(get(url, headers.clone(), &user_agent).await?),
+        }
+        checks.extend(session.poll().await?);
+    }
+    unseen.extend(session.missing.into_keys());
+    for check in &checks {
+        print(check, arguments.json)?;
+    }
+    let Some(problem) = diagnose(&path, &statuses, &checks) else {
+        if let Some(warning) = untrusted_proxy(&checks) {
+            output::note(printable(&format!("warning: {warning}")));
+        }
+        output::note("ok: a limit applied once to each request");
+        return Ok(Exit::Done);
+    };
+    output::note(printable(&problem));
+    if checks.len() < REQUESTS && !unseen.is_empty() {
+        let members = Vec::from_iter(unseen).join(", ");
+        output::note(printable(&format!(
+            "checks may also have gone unseen to {members}"
+        )));
+    }
+    Ok(Exit::Refused)
+}
+
+async fn get(url: &Url, headers: HeaderMap, user_agent: &str) -> Result<StatusCode, Failure> {
+    let failed = |error: reqwest::Error| {
+        let site = url.origin().ascii_serialization();
+        Failure::Runtime(format!("{site}: request failed: {}", root_cause(&error)))
+    };
+    let client = client_builder(url).timeout(CALL_TIMEOUT).build();
+    let request = client.map_err(failed)?.get(url.clone()).headers(headers);
+    let response = request.header(header::USER_AGENT, user_agent).send().await;
+    Ok(response.map_err(failed)?.status())
+}
+
+/// The `path` attribute of a request with this target.
+fn normalised(target: &str) -> String {
+    let field = |name: &str| (name == "path").then(|| target.into());
+    let attributes = AttributeRules::default().extract(&[], field);
+    attributes.value("path").unwrap_or(target).to_owned()
+}
+
+/// The likely cause, unless a limit applied once to each request.
+fn diagnose(path: &str, statuses: &[StatusCode], checks: &[TappedCheck]) -> Option<String> {
+    if let Some(error) = checks.iter().find_map(|check| check.error.as_ref()) {
+        return Some(format!("rejected check: {error}"));
+    }
+    let count = checks.len();
+    match count {
+        0 => return Some(no_check(statuses)),
+        1..REQUESTS => {
+            return Some(format!(
+                "cached check: only {count} of {REQUESTS} requests reached the cluster. Turn the proxy's cache off \
+                 for the check, and put the limit in front of any cache of pages."
+            ));
+        }
+        REQUESTS => {}
+        _ => {
+            return Some(format!(
+                "double check: {REQUESTS} requests caused {count} checks. Look for a second limiter on their way, or \
+                 an internal redirect. If you have two on purpose, add policy=NAME."
+            ));
+        }
+    }
+    let is_same = |seen: &String| match seen.strip_suffix('…') {
+        Some(start) => path.starts_with(start),
+        None => normalised(seen) == path,
+    };
+    // Envoy's descriptors are selected by their path, but have no attributes.
+    let paths = checks.iter().filter(|check| check.call != "envoy");
+    let mut paths = paths.map(|check| check.attributes.get("path"));
+    if let Some(seen) = paths.find(|seen| !seen.is_some_and(is_same)) {
+        return Some(match (seen, untrusted_proxy(checks)) {
+            (Some(seen), _) => format!(
+                "rewritten path: limits see {seen} in place of {path}. Check the request before it is rewritten."
+            ),
+            (None, Some(problem)) => problem,
+            (None, None) => {
+                "no path: the proxy must send the request's URI in X-Forwarded-Uri.".to_owned()
+            }
+        });
+    }
+    let is_limited = |check: &TappedCheck| check.limits.iter().any(|limit| limit.applies);
+    let problem = "no limit applied: the checks arrived, and the lines under each say why.";
+    (!checks.iter().all(is_limited)).then(|| problem.to_owned())
+}
+
+fn no_check(statuses: &[StatusCode]) -> String {
+    let hint = match statuses.iter().any(StatusCode::is_redirection) {
+        true => "Try the URL that it redirects to.",
+        false => {
+            "The limit is off for this URL, a cache or sign-on responds first, the check is rewritten, or it goes to \
+             another cluster. `tollgate tap` also shows rejected calls, and checks that lack the path and User-Agent."
+        }
+    };
+    let statuses = Vec::from_iter(statuses.iter().map(StatusCode::as_str)).join(", ");
+    format!(
+        "no check: the site responded with {statuses}, but the cluster saw none of the requests. {hint}"
+    )
+}
+
+fn untrusted_proxy(checks: &[TappedCheck]) -> Option<String> {
+    let check = checks.iter().find(|it| it.untrusted_proxy.is_some())?;
+    let proxy = check.untrusted_proxy.as_ref()?;
+    let setting = match check.call.as_str() {
+        "forward_auth" => "http.trusted_proxies in node.toml",
+        _ => "the middleware's trusted proxies",
+    };
+    Some(format!(
+        "untrusted proxy: the forwarding headers of {proxy} are ignored, so all its clients share its address. Add \
+         it to {setting}."
+    ))
+}
