@@ -20,7 +20,7 @@ from recipes import (
 
 JWT = json.loads((ROOT / "tests/it/programs/proxies/jwt.json").read_text())
 WEB_HEADERS = f"Origin: https://app.example.com\r\nAuthorization: Bearer {JWT['tokens']['alice']}\r\n"
-ENVOY_CHECK = "- name: envoy.filters.http.ext_authz"
+ENVOY_CHECK = "- name: tollgate\n                    typed_config"
 NGINX_SERVICE = "proxy_pass http://127.0.0.1:8080;"
 
 cors = partial(code_block, "CORS")
@@ -96,7 +96,7 @@ def nginx_tls():
 
 
 def caddy_tls():
-    return caddy().insert_before("lb_retries", "header_up Tollgate-Token TOKEN").insert_before("dial_timeout", tls(1))
+    return caddy().insert_before("health_uri", "header_up Tollgate-Token TOKEN").insert_before("dial_timeout", tls(1))
 
 
 def traefik_tls():

@@ -5,6 +5,7 @@ mod client;
 mod process;
 mod recipe;
 mod service;
+mod sites;
 
 use std::{fs, net::SocketAddr, time::Duration};
 
@@ -46,6 +47,7 @@ macro_rules! recipe_tests {
 recipe_tests!(nginx, Nginx, "needs nginx");
 recipe_tests!(nginx_429, Nginx429, "needs nginx");
 recipe_tests!(caddy, Caddy, "needs caddy");
+recipe_tests!(oldest_caddy, OldestCaddy, "needs Debian's caddy");
 recipe_tests!(traefik, Traefik, "needs traefik");
 recipe_tests!(haproxy, Haproxy, "needs haproxy");
 recipe_tests!(envoy, Envoy, "needs envoy");

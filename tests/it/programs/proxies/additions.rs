@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::{
     DEADLINE, address_of, policies,
     process::{Proxy, Timeouts, reserve_port},
-    recipe::{Recipe, Setup, code_block},
+    recipe::{ENVOY_CHECK, ENVOY_ROUTES, Recipe, Setup, code_block},
     service::Service,
 };
 use crate::{
@@ -20,8 +20,6 @@ use crate::{
     programs::{page::browser::Page, program},
 };
 
-const ENVOY_ROUTES: &str = "stat_prefix: site";
-const ENVOY_CHECK: &str = "- name: envoy.filters.http.ext_authz";
 const NGINX_SERVICE: &str = "proxy_pass http://127.0.0.1:8080;\n    }\n\n";
 
 /// The policy with a section's limit, lowered to two requests an hour.
@@ -84,7 +82,7 @@ fn with_cors(recipe: Recipe, origin: &str) -> Setup {
         Recipe::Nginx | Recipe::Nginx429 => setup
             .insert_before("server {", &block(1))
             .insert_before("add_header Retry-After", &block(2)),
-        Recipe::Caddy => setup.insert_before("forward_auth", &block(3)),
+        Recipe::Caddy | Recipe::OldestCaddy => setup.insert_before("forward_auth", &block(3)),
         Recipe::Traefik => setup
             .insert_before("retry:\n", &block(4))
             .replace("[withdraw, retry]", "[cors, withdraw, retry]"),
@@ -105,7 +103,9 @@ fn websocket_handshakes_are_counted_and_admitted_ones_work() {
                 recipe.setup().insert_before(NGINX_SERVICE, &block(1))
             }
             Recipe::Envoy => recipe.setup().insert_before(ENVOY_ROUTES, &block(2)),
-            Recipe::Caddy | Recipe::Traefik | Recipe::Haproxy => recipe.setup(),
+            Recipe::Caddy | Recipe::OldestCaddy | Recipe::Traefik | Recipe::Haproxy => {
+                recipe.setup()
+            }
         };
         let proxy = start(setup, &cluster, service);
         let statuses = [(); 4].map(|()| open_websocket(proxy.address));

@@ -61,7 +61,9 @@ impl Proxy {
                 }
             }
             if timeouts == Timeouts::Long {
-                for timeout in [" 1s", " 1.5s", " 2s", " 3400ms", " 3500ms", " 4s"] {
+                for timeout in [
+                    " 1s", " 1.5s", " 2s", " 3400ms", " 3500ms", " 4s", " 4500ms",
+                ] {
                     text = text.replace(timeout, " 20s");
                 }
             }

@@ -9,6 +9,10 @@ use crate::programs::program;
 
 /// `user:secret`, which opens `/private`.
 pub(super) const CREDENTIALS: &str = "Authorization: Basic dXNlcjpzZWNyZXQ=";
+pub(super) const ENVOY_ROUTES: &str = "stat_prefix: site";
+pub(super) const ENVOY_CHECK: &str = "- name: tollgate\n                    typed_config";
+pub(super) const ENVOY_SITE_ROUTE: &str =
+    "- match: { prefix: / }\n                          route:";
 const PASSWORD_BCRYPT: &str = "$2b$04$gl06n9.s6ZYyCmvRklJoH.Kbo1AmbAeve7ZOAjACKni/78RUonxa.";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,6 +21,8 @@ pub(super) enum Recipe {
     /// The documented variation in which the node responds with 429.
     Nginx429,
     Caddy,
+    /// Debian 12's release.
+    OldestCaddy,
     Traefik,
     Haproxy,
     Envoy,
@@ -49,7 +55,8 @@ impl Recipe {
                 ("\"403$\"", "\"429$\""),
                 ("return 403", "return 500"),
             ]),
-            Self::Caddy => caddy(),
+            Self::Caddy => caddy("caddy", "basic_auth"),
+            Self::OldestCaddy => caddy("caddy-debian", "basicauth"),
             Self::Traefik => traefik(),
             Self::Haproxy => haproxy(),
             Self::Envoy => envoy(),
@@ -161,12 +168,12 @@ fn nginx(variation: &[(&str, &str)]) -> Setup {
     Setup::new("nginx", "-p . -c nginx.conf -e stderr", files)
 }
 
-fn caddy() -> Setup {
+fn caddy(program: &str, basic_auth: &str) -> Setup {
     let site = format!(
         "http://:8000 {{
             bind 127.0.0.1
             error /forbidden 403
-            basic_auth /private {{
+            {basic_auth} /private {{
                 user {PASSWORD_BCRYPT}
             }}"
     );
@@ -178,7 +185,7 @@ fn caddy() -> Setup {
         ],
     );
     Setup::new(
-        "caddy",
+        program,
         "run --config Caddyfile",
         vec![("Caddyfile", config)],
     )
@@ -190,7 +197,7 @@ fn traefik() -> Setup {
     let router = |name| {
         format!(
             "    {name}: {{ entryPoints: [web], rule: 'PathPrefix(`/{name}`)', \
-             middlewares: [tollgate, {name}], service: site }}\n"
+             middlewares: [{name}], service: site }}\n"
         )
     };
     let rules = ["private", "forbidden"].map(router).concat()
@@ -228,8 +235,8 @@ fn envoy() -> Setup {
   direct_response: { status: 403 }
 - match: { path: /private, headers: [{ name: authorization, present_match: false }] }
   direct_response: { status: 401 }";
-    let site_route = "- match: { prefix: / }\n                          route:";
     let config = edit(code_block("Envoy", 0), &[("0.0.0.0", "127.0.0.1")]);
     let arguments = "--concurrency 1 --disable-hot-restart --log-level warn -c envoy.yaml";
-    Setup::new("envoy", arguments, vec![("envoy.yaml", config)]).insert_before(site_route, rules)
+    Setup::new("envoy", arguments, vec![("envoy.yaml", config)])
+        .insert_before(ENVOY_SITE_ROUTE, rules)
 }

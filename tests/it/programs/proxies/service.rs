@@ -43,7 +43,7 @@ impl Service {
         }
     }
 
-    /// The number of requests received so far.
+    /// The number of requests received so far, other than those of sign-on.
     pub(super) fn requests(&self) -> usize {
         self.requests.load(Ordering::SeqCst)
     }
@@ -58,8 +58,9 @@ async fn serve(listener: TcpListener, requests: Arc<AtomicUsize>) {
         .max_buf_size(4 << 20);
     while let Ok((stream, _)) = listener.accept().await {
         let requests = Arc::clone(&requests);
-        let service = service_fn(move |request| {
-            requests.fetch_add(1, Ordering::SeqCst);
+        let service = service_fn(move |request: Request<Incoming>| {
+            let is_sign_on = request.uri().path().starts_with("/session");
+            requests.fetch_add(usize::from(!is_sign_on), Ordering::SeqCst);
             respond(request)
         });
         tokio::spawn(server.serve_connection(TokioIo::new(stream), service));
@@ -69,6 +70,7 @@ async fn serve(listener: TcpListener, requests: Arc<AtomicUsize>) {
 async fn respond(request: Request<Incoming>) -> io::Result<Response<Full<Bytes>>> {
     let (head, body) = request.into_parts();
     let status = match head.uri.path() {
+        path if path.starts_with("/session") && !head.headers.contains_key("cookie") => 401,
         "/status/401" => 401,
         "/status/403" => 403,
         "/status/502" => 502,
@@ -83,6 +85,9 @@ async fn respond(request: Request<Incoming>) -> io::Result<Response<Full<Bytes>>
         String::from_utf8_lossy(&body)
     );
     let mut response = Response::builder().status(status);
+    if head.uri.path() == "/site/cached" {
+        response = response.header("cache-control", "public, max-age=3600");
+    }
     if let Some(origin) = head.headers.get("origin") {
         response = response
             .header("access-control-allow-origin", origin)
