@@ -33,10 +33,16 @@ pub(super) async fn poll_cluster(node: &Node, query: &TapQuery) -> TappedChecks 
     let responses = node.cluster_tap(query).await;
     // Parsing the checks of a large cluster takes longer than a check may wait.
     let merged = spawn_blocking(|| merge(responses)).await;
-    merged.unwrap_or_else(|error| TappedChecks {
+    let mut tapped = merged.unwrap_or_else(|error| TappedChecks {
         missing: [("any member".to_owned(), error.to_string())].into(),
         ..TappedChecks::default()
-    })
+    });
+    // The proxies and applications of such a node may be failing open.
+    for (member, _) in node.down_members().ages(node.now()) {
+        let reason = "it is down".to_owned();
+        tapped.missing.insert(member.to_string(), reason);
+    }
+    tapped
 }
 
 fn merge(responses: Vec<(NodeId, Result<String, InspectionError>)>) -> TappedChecks {

@@ -128,7 +128,12 @@ fn checks_of_every_member_are_explained_masked_and_filtered() {
     send_signal(dev.nodes[1].pid, Signal::Stop);
     let command = format!("tap --for 1ms --to {}", dev.nodes[0].http);
     assert_exit(&dev.folder, &command, 0, "cannot see the checks of n2");
-    send_signal(dev.nodes[1].pid, Signal::Continue);
+    send_signal(dev.nodes[1].pid, Signal::Kill);
+    until("the down member is named", Duration::from_secs(60), || {
+        assert_exit(&dev.folder, &command, 0, "")
+            .contains("n2: it is down")
+            .then_some(())
+    });
 }
 
 #[test]

@@ -54,11 +54,13 @@ pub(super) async fn test(
         output::note("ok: a limit applied once to each request");
         return Ok(Exit::Done);
     };
-    output::note(printable(&problem));
+    problem
+        .lines()
+        .for_each(|line| output::note(printable(line)));
     if checks.len() < REQUESTS && !unseen.is_empty() {
         let members = Vec::from_iter(unseen).join(", ");
         output::note(printable(&format!(
-            "checks may also have gone unseen to {members}"
+            "the site may use {members}, which the tap could not see"
         )));
     }
     Ok(Exit::Refused)
@@ -131,8 +133,11 @@ fn no_check(statuses: &[StatusCode]) -> String {
     let hint = match statuses.iter().any(StatusCode::is_redirection) {
         true => "Try the URL that it redirects to.",
         false => {
-            "The limit is off for this URL, a cache or sign-on responds first, the check is rewritten, or it goes to \
-             another cluster. `tollgate tap` also shows rejected calls, and checks that lack the path and User-Agent."
+            "Likely causes:\n\
+             - The limit is off for this URL, a cache or sign-on responds first, or the check is rewritten.\n\
+             - The site cannot reach its node and fails open, or it uses another cluster.\n\
+             - Your token's `policies` lack the site's policy.\n\
+             - The check is rejected, or lacks the path and User-Agent. `tollgate tap` shows these."
         }
     };
     let statuses = Vec::from_iter(statuses.iter().map(StatusCode::as_str)).join(", ");

@@ -117,6 +117,21 @@ fn the_check_inherits_nothing_from_an_nginx_server() {
 
 #[test]
 #[ignore = "needs nginx"]
+fn a_front_server_passes_on_the_true_address_and_long_headers() {
+    let site = Site::start(nginx_front(), "");
+    let client = site.proxy.client(2);
+    client.expect(
+        403,
+        "GET /office",
+        &["X-Forwarded-For: 127.0.0.3", "X-Real-IP: 127.0.0.3"],
+    );
+    site.proxy.client(3).expect(200, "GET /office", &[]);
+    // The service echoes the origin in a header.
+    client.expect(200, "GET /a", &[&format!("Origin: {}", "a".repeat(6_000))]);
+}
+
+#[test]
+#[ignore = "needs nginx"]
 fn neither_long_headers_nor_a_sites_retries_make_nginx_fail_open() {
     let mut limits = String::new();
     for number in 0..50 {
@@ -244,9 +259,14 @@ fn nginx_front() -> Setup {
     let front = front.strip_prefix("location / {").unwrap();
     let site = format!(
         "proxy_intercept_errors on;
+        set_real_ip_from 192.0.2.9;
+        real_ip_header X-Forwarded-For;
         server {{
             {}
             root .;
+            proxy_buffer_size 16k;
+            proxy_buffers 4 16k;
+            location /office {{ allow 127.0.0.3; deny all; auth_request off; proxy_pass http://127.0.0.1:8080; }}
             error_page 502 /sorry.html;
             rewrite ^/site/page$ /front.php last;
             auth_request /session;
