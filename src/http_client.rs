@@ -1,7 +1,7 @@
 //! The HTTP client of the command line.
 //!
-//! A request takes at most [`CALL_TIMEOUT`] and a response has at most [`MAX_ANSWER`] bytes. Requests are
-//! never retried or redirected, because a check that was sent may have been counted.
+//! A request takes at most [`CALL_TIMEOUT`] and a response has at most [`MAX_ANSWER`] bytes. Except after
+//! a 401, requests are never retried or redirected, because a check that was sent may have been counted.
 
 use std::{error::Error as StdError, time::Duration};
 
@@ -12,7 +12,7 @@ use reqwest::Client;
 use thiserror::Error;
 use tokio::time::timeout;
 
-use crate::config::{ClientTls, TlsFailure, client_builder, root_cause};
+use crate::config::{ClientTls, TlsFailure, TokenFile, client_builder, root_cause};
 pub use crate::config::{NodeUrl, UrlError};
 
 /// The longest that one call may take.
@@ -137,7 +137,7 @@ impl Connection {
             Some(client) => client,
             None => self.new_client()?,
         };
-        let response = timeout(CALL_TIMEOUT, self.exchange(&client, call))
+        let response = timeout(CALL_TIMEOUT, self.authenticate(&client, call))
             .await
             .map_err(|_elapsed| CallError::Timeout {
                 url: self.url.to_string(),
@@ -154,6 +154,18 @@ impl Connection {
                 builder.tls_backend_preconfigured(config.map_err(|it| self.unreachable(&it))?);
         }
         builder.build().map_err(|error| self.unreachable(&error))
+    }
+
+    /// A node knows a wrapped token only if its own file has the same wrapping, so a 401 is tried again without it.
+    async fn authenticate(&self, client: &Client, call: Call<'_>) -> Result<Answer, CallError> {
+        let Some(inner) = call.token.and_then(TokenFile::inner_token) else {
+            return self.exchange(client, call).await;
+        };
+        let response = self.exchange(client, call.clone()).await?;
+        match response.status {
+            StatusCode::UNAUTHORIZED => self.exchange(client, call.with_token(Some(&inner))).await,
+            _ => Ok(response),
+        }
     }
 
     async fn exchange(&self, client: &Client, call: Call<'_>) -> Result<Answer, CallError> {

@@ -120,7 +120,7 @@ pub(super) fn describe_error(response: &Answer) -> String {
     let start: String = start.chars().take(MAX_QUOTED).collect();
     let detail = printable(problem["detail"].as_str().unwrap_or(&start));
     let advice = match response.status {
-        StatusCode::UNAUTHORIZED => "; pass the token with --token-file, without quotes around it",
+        StatusCode::UNAUTHORIZED => "; pass the token with --token-file",
         _ => "",
     };
     format!("{}: {detail}{advice}", response.status)

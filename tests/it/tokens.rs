@@ -265,6 +265,11 @@ fn a_token_file_is_read_as_people_save_it_and_reloads_for_redis() {
         "redis.token_file = 'token'\nhttp.token = [{ name = 'a', file = 'token', role = 'read' }]",
     );
     let status = format!("status --to {} --token-file token", dev.urls());
+    for form in ["\"@\"", "API_TOKEN=@", r#"{"token":"@"}"#] {
+        fs::write(dev.folder.join("wrapped"), form.replace('@', TOKEN)).unwrap();
+        let status = status.replace("file token", "file wrapped");
+        assert_exit(&dev.folder, &status, 0, "n1");
+    }
     let mut previous = TOKEN.to_owned();
     for (number, form) in (1..).zip([
         "\"@\"\n",

@@ -60,6 +60,12 @@ impl TokenFile {
         })
     }
 
+    /// The token inside the [first token](Self::first_token), if that is wrapped, as in `API_TOKEN=value`.
+    pub fn inner_token(first_token: &str) -> Option<String> {
+        let inner = unwrapped(first_token).ok();
+        inner.filter(|inner| inner != first_token)
+    }
+
     pub fn read(&self) -> TokenText {
         let path = self.path.as_deref();
         TokenText(path.map(|it| check_no_pipe(it).and_then(|()| read_lossy(it))))

@@ -191,7 +191,7 @@ fn a_missing_token_is_reported_in_a_sentence() {
         let error = text(&output.stderr);
         assert!(!output.status.success() && !error.contains('{'), "{error}");
         assert!(
-            error.ends_with("pass the token with --token-file, without quotes around it\n"),
+            error.ends_with("pass the token with --token-file\n"),
             "{error}"
         );
         host.run(&format!("{command} --to $URL --token-file token"));
