@@ -133,6 +133,21 @@ impl RateLimitService {
         Ok(response)
     }
 
+    /// Refunds the hits of an admitted request whose response did not reach its caller.
+    pub(crate) async fn withdraw(&self, request: &Request, response: &Response) {
+        if response.overall_code() != Code::Ok {
+            return;
+        }
+        let rules = self.rules.load_full();
+        let mut plan = Plan::new(&rules, request);
+        for (item, status) in plan.items.iter_mut().zip(&response.statuses) {
+            if status.current_limit.is_none() || status.code() != Code::Ok {
+                item.counted = None;
+            }
+        }
+        plan.refund_passed(&*self.limiter, None).await;
+    }
+
     async fn count(&self, plan: &mut Plan<'_>, timeout: Option<Duration>) {
         // The last quarter of the caller's timeout is left for the network.
         let quarters = |count| timeout.map(|timeout| timeout / 4 * count);

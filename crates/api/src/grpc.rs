@@ -6,6 +6,7 @@ mod health;
 mod message;
 #[cfg(test)]
 mod tests;
+mod withdrawal;
 
 use std::{
     fmt,
@@ -31,8 +32,7 @@ use crate::{
         Authentication, ByteStream, FrontEnd, Origin, Pacer, Protocol, ProtocolTally,
         RequestBudget, Stage, Unauthenticated,
     },
-    operator::Inspector,
-    operator::Operator,
+    operator::{Inspector, Operator},
     token::{Token, TokenSet, bearer},
 };
 
@@ -164,9 +164,14 @@ impl Session {
                 "the rate limit service is off; set `envoy.config`",
             ));
         };
+        let is_withdrawable = crate::http::withdrawal::is_requested(request.headers());
         let request = self.budget.read(request).await?;
         let _in_progress = self.server.pacer.start().await;
-        match envoy.should_rate_limit(&request, caller).await {
+        let result = match is_withdrawable {
+            true => withdrawal::decide_unless_reset(envoy, request, caller).await,
+            false => envoy.should_rate_limit(&request, caller).await,
+        };
+        match result {
             Ok(response) => self.budget.respond(response),
             Err(RequestError::Invalid(message)) => Err(Status::invalid_argument(message)),
             Err(RequestError::Forbidden(message)) => Err(Status::permission_denied(message)),

@@ -326,14 +326,19 @@ async fn connections_end_at_different_times_before_the_maximum_age_and_finish_th
         .unwrap();
 }
 
-/// Records the timeout of each call.
+/// Records the timeout of each call, and whether each operation is a refund. A call takes 5 ms.
 #[derive(Default)]
-struct Timeouts(Mutex<Vec<Option<Duration>>>);
+struct Timeouts(Mutex<Vec<Option<Duration>>>, Mutex<Vec<bool>>);
 
 impl DirectLimiter for Timeouts {
-    fn count(&self, _: &[CounterOperation<'_>], timeout: Option<Duration>) -> Counting {
+    fn count(&self, operations: &[CounterOperation<'_>], timeout: Option<Duration>) -> Counting {
         self.0.lock().unwrap().push(timeout);
-        Counting::Now(Vec::new())
+        let refunds = operations.iter().map(|operation| operation.is_refund);
+        self.1.lock().unwrap().extend(refunds);
+        Counting::Later(Box::pin(async {
+            sleep(Duration::from_millis(5)).await;
+            Vec::new()
+        }))
     }
 
     fn read_counter(
@@ -353,6 +358,43 @@ impl DirectLimiter for Timeouts {
 
     fn allows_inline_limits(&self) -> bool {
         true
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_withdrawable_call_that_is_reset_is_refunded() {
+    for (withdraw, patience_ms, refunds) in [
+        ("on-close", 2, &[false, true][..]),
+        ("on-close", 9, &[false]),
+        ("never", 2, &[false]),
+    ] {
+        let limiter = Arc::new(Timeouts::default());
+        let yaml =
+            "domain: d\ndescriptors: [{ key: k, rate_limit: { unit: day, requests_per_unit: 5 } }]";
+        let config = Config::parse(&[yaml], false).unwrap();
+        let service = RateLimitService::new(config, Options::default(), limiter.clone());
+        let server = Server::with(GrpcConfig {
+            envoy: Some(Arc::new(service)),
+            ..GrpcConfig::default()
+        });
+        let mut client = server.client().await;
+        let json =
+            br#"{"domain": "d", "descriptors": [{"entries": [{"key": "k", "value": "v"}]}]}"#;
+        let message = parse_request(json)
+            .unwrap()
+            .encode_length_delimited_to_vec();
+        let request = Request::post(format!("http://node{SHOULD_RATE_LIMIT}"))
+            .header("content-type", "application/grpc")
+            .header("tollgate-withdraw", withdraw);
+        let request = request.body(whole(&[vec![0; 4], message].concat()));
+        let response = client.0.send_request(request.unwrap());
+        drop(timeout(Duration::from_millis(patience_ms), response).await);
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(
+            *limiter.1.lock().unwrap(),
+            refunds,
+            "{withdraw} {patience_ms}"
+        );
     }
 }
 
