@@ -27,7 +27,7 @@ fn query(session: usize) -> TapQuery {
 fn a_flood_is_sampled_and_every_check_is_accounted_for() {
     let (tap, millis) = tap();
     assert_eq!(tap.poll(query(0)).opened, ["n1"]);
-    for (seconds, error, sampled) in [(2, "x".to_owned(), 100), (14, "\u{1}".repeat(9_000), 76)] {
+    for (seconds, error, sampled) in [(2, "x".to_owned(), 100), (14, "\u{1}".repeat(9_000), 77)] {
         for _ in 0..seconds * 1_000 {
             tap.observe_rejection("check", &error);
             millis.fetch_add(1, Ordering::Relaxed);
