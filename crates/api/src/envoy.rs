@@ -135,7 +135,9 @@ impl RateLimitService {
 
     /// Refunds the hits of an admitted request whose response did not reach its caller.
     pub(crate) async fn withdraw(&self, request: &Request, response: &Response) {
-        if response.overall_code() != Code::Ok {
+        let is_over = response.statuses.iter().any(|it| it.code() != Code::Ok);
+        // Shadow mode admits a request whose hits `charge_only_exceeded` has already refunded.
+        if response.overall_code() != Code::Ok || (is_over && self.options.charge_only_exceeded) {
             return;
         }
         let rules = self.rules.load_full();
