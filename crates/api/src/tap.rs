@@ -130,6 +130,15 @@ struct Candidate<'a> {
     user_agent: Option<&'a [u8]>,
 }
 
+impl Candidate<'_> {
+    /// A call without a policy, attributes or headers.
+    const OPAQUE: Self = Self {
+        policy: None,
+        has: &|_, _| false,
+        user_agent: None,
+    };
+}
+
 /// A check that some sessions have sampled, and that is still to be described.
 struct Sample {
     tap: Arc<Tap>,

@@ -95,11 +95,7 @@ impl Tap {
     /// Records a call that was rejected before it became a check. `error` must not quote the call's values.
     #[cold]
     pub(crate) fn observe_rejection(self: &Arc<Self>, call: &str, error: impl Display) {
-        if let Some(sample) = self.sample(&Candidate {
-            policy: None,
-            has: &|_, _| false,
-            user_agent: None,
-        }) {
+        if let Some(sample) = self.sample(&Candidate::OPAQUE) {
             sample.record(TappedCheck {
                 call: call.to_owned(),
                 error: Some(shorten(error)),
@@ -115,11 +111,9 @@ impl Tap {
             (name == "domain" && request.domain == value)
                 || entries.any(|entry| entry.key == name && entry.value == value)
         };
-        let Some(sample) = self.sample(&Candidate {
-            policy: None,
-            has: &has,
-            user_agent: None,
-        }) else {
+        let mut candidate = Candidate::OPAQUE;
+        candidate.has = &has;
+        let Some(sample) = self.sample(&candidate) else {
             return;
         };
         let descriptors = request.descriptors.iter().zip(&response.statuses);
@@ -160,11 +154,7 @@ impl Tap {
         state: &CounterState,
         is_shadow: bool,
     ) {
-        if let Some(sample) = self.sample(&Candidate {
-            policy: None,
-            has: &|_, _| false,
-            user_agent: None,
-        }) {
+        if let Some(sample) = self.sample(&Candidate::OPAQUE) {
             sample.record(TappedCheck {
                 call: "redis".to_owned(),
                 allowed: Some(!state.is_over || is_shadow),
