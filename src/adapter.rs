@@ -438,4 +438,8 @@ impl DirectLimiter for NodeAdapter {
     fn count_rejected_command(&self, name: &'static str) {
         self.rejected_commands.lock().add(self.node.now(), name);
     }
+
+    fn count_withdrawal(&self) {
+        self.withdrawn_admissions.fetch_add(1, Ordering::Relaxed);
+    }
 }

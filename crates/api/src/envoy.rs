@@ -135,11 +135,15 @@ impl RateLimitService {
 
     /// Refunds the hits of an admitted request whose response did not reach its caller.
     pub(crate) async fn withdraw(&self, request: &Request, response: &Response) {
-        let is_over = response.statuses.iter().any(|it| it.code() != Code::Ok);
+        let is_over = response
+            .statuses
+            .iter()
+            .any(|status| status.code() != Code::Ok);
         // Shadow mode admits a request whose hits `charge_only_exceeded` has already refunded.
         if response.overall_code() != Code::Ok || (is_over && self.options.charge_only_exceeded) {
             return;
         }
+        self.limiter.count_withdrawal();
         let rules = self.rules.load_full();
         let mut plan = Plan::new(&rules, request);
         for (item, status) in plan.items.iter_mut().zip(&response.statuses) {

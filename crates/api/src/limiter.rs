@@ -331,6 +331,10 @@ pub trait DirectLimiter: Send + Sync + 'static {
     /// Records that the Redis port has rejected a command that stores or reads data.
     #[doc(hidden)]
     fn count_rejected_command(&self, _name: &'static str) {}
+
+    /// Records that the caller of an admitted request has withdrawn it.
+    #[doc(hidden)]
+    fn count_withdrawal(&self) {}
 }
 
 /// The result of [`DirectLimiter::count`].

@@ -232,16 +232,20 @@ impl DirectCounters {
         let envelope = AdjustmentEnvelope::for_any_owner(refund, expires);
         // Reserve a place in the queue of retries. If that queue is full, the refund gets only one attempt.
         let room = self.adjuster.backlog.reserve(1);
-        if now >= deadline {
-            if let Some(room) = room {
-                self.adjuster.backlog.put(now, room, envelope);
-            }
-            return None;
+        let has_room = room.is_some();
+        let mut reading = None;
+        if now < deadline {
+            let delivery = self
+                .adjuster
+                .deliver_and_read(now, deadline, envelope, room, ask.rule);
+            reading = delivery.await.ok();
+        } else if let Some(room) = room {
+            self.adjuster.backlog.put(now, room, envelope);
         }
-        let reading = self
-            .adjuster
-            .deliver_and_read(now, deadline, envelope, room, ask.rule);
-        reading.await.ok().map(|reading| reading.verdict)
+        if reading.is_none() && !has_room {
+            tracing::warn!("a charge stays: a refund cannot reach the owner");
+        }
+        reading.map(|reading| reading.verdict)
     }
 
     /// While a key's owner is unreachable, this node charges a *fallback counter* of its own, which then takes the

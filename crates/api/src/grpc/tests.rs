@@ -326,9 +326,9 @@ async fn connections_end_at_different_times_before_the_maximum_age_and_finish_th
         .unwrap();
 }
 
-/// Records the timeout of each call, and whether each operation is a refund. A call takes 5 ms.
+/// Records the timeout of each call, whether each operation is a refund, and the withdrawals. A call takes 5 ms.
 #[derive(Default)]
-struct Timeouts(Mutex<Vec<Option<Duration>>>, Mutex<Vec<bool>>);
+struct Timeouts(Mutex<Vec<Option<Duration>>>, Mutex<Vec<bool>>, Mutex<usize>);
 
 impl DirectLimiter for Timeouts {
     fn count(&self, operations: &[CounterOperation<'_>], timeout: Option<Duration>) -> Counting {
@@ -358,6 +358,38 @@ impl DirectLimiter for Timeouts {
 
     fn allows_inline_limits(&self) -> bool {
         true
+    }
+
+    fn count_withdrawal(&self) {
+        *self.2.lock().unwrap() += 1;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_withdrawn_refusal_in_shadow_mode_is_refunded_once() {
+    for (charge_only_exceeded, refunds) in [(false, &[true][..]), (true, &[])] {
+        let limiter = Arc::new(Timeouts::default());
+        let yaml =
+            "domain: d\ndescriptors: [{ key: k, rate_limit: { unit: day, requests_per_unit: 5 } }]";
+        let options = Options {
+            charge_only_exceeded,
+            shadow_mode: true,
+            ..Options::default()
+        };
+        let config = Config::parse(&[yaml], false).unwrap();
+        let service = RateLimitService::new(config, options, limiter.clone());
+        let json = br#"{"domain": "d", "descriptors": [{"entries": [{"key": "k", "value": "a"}]},
+            {"entries": [{"key": "k", "value": "b"}]}]}"#;
+        let request = parse_request(json).unwrap();
+        let caller = crate::envoy::Caller {
+            is_trusted: false,
+            timeout: None,
+        };
+        let mut response = service.should_rate_limit(&request, caller).await.unwrap();
+        response.statuses[1].set_code(tollgate_envoy::messages::Code::OverLimit);
+        limiter.1.lock().unwrap().clear();
+        service.withdraw(&request, &response).await;
+        assert_eq!(*limiter.1.lock().unwrap(), refunds);
     }
 }
 
@@ -395,6 +427,7 @@ async fn only_a_withdrawable_call_that_is_reset_is_refunded() {
             refunds,
             "{withdraw} {patience_ms}"
         );
+        assert_eq!(*limiter.2.lock().unwrap(), refunds.len() - 1);
     }
 }
 
