@@ -283,7 +283,7 @@ impl Adjuster {
             if self
                 .local
                 .degradation
-                .may_regain_counts(now, &envelope.adjustment().ask)
+                .may_regain_charge(now, &envelope.adjustment())
             {
                 if now < not_before.saturating_add(MISSING_CHARGE_BACKOFF) {
                     return Some(queued);

@@ -16,8 +16,8 @@ use std::sync::{
     atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
 };
 
-use tollgate_cluster::SlotStates;
-use tollgate_limit::{Ask, Nanos, Rule};
+use tollgate_cluster::{Adjustment, MINORITY_TIMEOUT, SlotStates};
+use tollgate_limit::{Ask, Change, Nanos, Rule};
 
 use crate::{lost_slots::LostSlots, persistence_state::PersistenceState};
 
@@ -30,6 +30,8 @@ pub(crate) struct Degradation {
     cluster_size_if_minority: AtomicUsize,
     /// Until this instant, other nodes may be deciding any of this node's keys.
     contested_until: AtomicU64,
+    /// When a member last went down without leaving.
+    last_failure_at: AtomicU64,
     /// The slots that have lost all copies of their counters.
     pub(crate) lost: Arc<LostSlots>,
     /// The rules by which [receipt counters](Self::is_receipt_rule) are recognised.
@@ -76,9 +78,27 @@ impl Degradation {
             && self.is_restore_in_progress()
     }
 
-    /// Whether the key may have counts that its owner lacks, and that a restore or a returning node would bring back.
-    pub(crate) fn may_regain_counts(&self, now: Nanos, ask: &Ask) -> bool {
-        self.awaits_saved_counts(&ask.rule) || self.awaits_missing_node(now, ask)
+    /// Whether the key's owner may lack the charge that an adjustment undoes, and a restore or a returning node would
+    /// bring it back.
+    pub(crate) fn may_regain_charge(&self, now: Nanos, adjustment: &Adjustment) -> bool {
+        self.awaits_saved_counts(&adjustment.ask.rule)
+            || self.awaits_missing_node(now, &adjustment.ask)
+            || self.may_be_unreplicated(now, adjustment.change)
+    }
+
+    /// Whether the charge preceded a recent failure. A member that has only stalled returns with the charges that it
+    /// had not replicated. Its return does not end this, because its counters arrive later.
+    fn may_be_unreplicated(&self, now: Nanos, change: Change) -> bool {
+        let (Change::GiveBack { age, .. } | Change::RefundOf { age }) = change else {
+            return false;
+        };
+        let failed_at = Nanos::new(self.last_failure_at.load(Ordering::Relaxed));
+        now.saturating_sub(age) <= failed_at && now < failed_at.saturating_add(MINORITY_TIMEOUT)
+    }
+
+    pub(crate) fn record_failure(&self, now: Nanos) {
+        self.last_failure_at
+            .store(now.as_nanos(), Ordering::Relaxed);
     }
 
     /// Whether such counts may be on a node that is down. The wait for that node can take five minutes.

@@ -285,7 +285,7 @@ impl LocalNode {
         let owner = view.placement.owner(ask.key.slot());
         let has_other_owner = owner.is_some() && owner != view.own;
         if may_undo_other_charge
-            && (has_other_owner || self.degradation.may_regain_counts(now, ask))
+            && (has_other_owner || self.degradation.may_regain_charge(now, adjustment))
         {
             self.store.refund_if_charged(now, ask, *change)
         } else {

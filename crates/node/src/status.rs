@@ -100,21 +100,23 @@ impl StatusBoard {
         has_changed
     }
 
-    /// Updates the members that are down from a change of the view.
-    pub(crate) fn track_down_members(&self, now: Nanos, before: &View, after: &View) {
+    /// Updates the members that are down from a change of the view. Returns whether one has just gone down.
+    pub(crate) fn track_down_members(&self, now: Nanos, before: &View, after: &View) -> bool {
         let lost = before.members.iter().filter(|it| {
             // Views are coalesced, so a quick departure may show only in the member's last status.
             it.phase == Phase::Active
                 && after.peer(&it.node).is_none()
                 && self.read(it, |status| status.identity.phase) != Some(Phase::Leaving)
         });
-        let lost = lost.map(|it| it.node.clone()).collect();
+        let lost: Vec<_> = lost.map(|it| it.node.clone()).collect();
+        let has_lost = !lost.is_empty();
         let mut down = self.down.lock();
         // A joining node can hear of members that have already left.
         if before.phase() == Phase::Active {
             down.record(now, lost, before.active_ids().len());
         }
         down.update(now, &after.active_ids());
+        has_lost
     }
 
     pub(crate) fn set_credentials(&self, credentials: &Credentials) {

@@ -97,8 +97,12 @@ impl Router {
             warn!(node_id = %loss.node, slots = loss.slots.len(), "slots have lost every copy: their keys are degraded");
         }
         lost_slots.merge(now, losses.clone(), view);
-        self.statuses
-            .track_down_members(now, &old_routes.view, view);
+        if self
+            .statuses
+            .track_down_members(now, &old_routes.view, view)
+        {
+            local.degradation.record_failure(now);
+        }
         let has_new_identity = self.statuses.handle_view(view);
         if has_new_identity || !losses.is_empty() {
             let mut status = self.statuses.base_status();

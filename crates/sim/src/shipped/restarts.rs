@@ -2,7 +2,8 @@
 //!
 //! No limit is reached and nothing expires, so each count has a floor and a ceiling. An admission
 //! leaves the floor only where `docs/reference/failures.md` allows its loss. The same holds for the refunds, settlements and
-//! releases that are sent throughout, which [`Reservations`] checks.
+//! releases that are sent throughout, which [`Reservations`] checks. The run ends with such adjustments
+//! while their owner is stalled.
 
 use std::{
     cell::{Cell, RefCell},
@@ -98,6 +99,8 @@ pub(super) async fn scenario(simulation: &Simulation, report: Report) -> Result<
         sleep(REST).await;
         run.verify(settled).await;
     }
+    let settled = run.stall_owner(&mut faults).await?;
+    run.verify(settled).await;
     Ok(run.report.into_inner())
 }
 
@@ -117,6 +120,32 @@ async fn charge(node: &Arc<Node>, limit: &str, value: &str) -> Result<Decision, 
 impl Run {
     fn any_entry(&self, random: &mut StdRng) -> Option<Arc<Node>> {
         self.rig.node(*self.rig.entries().choose(random)?)
+    }
+
+    /// Reserves, stalls a node before it has replicated its charges, and settles at the others meanwhile.
+    async fn stall_owner(&self, random: &mut StdRng) -> Result<Duration, RigError> {
+        let mut nodes = self.rig.nodes();
+        nodes.shuffle(random);
+        if let [(stalled, _), (_, entry), (_, other), ..] = &nodes[..] {
+            *self
+                .report
+                .borrow_mut()
+                .faults
+                .entry("stalled owner")
+                .or_default() += 1;
+            let first = ROUNDS * RESERVED_KEYS;
+            self.reservations
+                .reserve(entry, first..first + RESERVED_KEYS)
+                .await;
+            self.rig.suspend(*stalled);
+            sleep(Duration::from_millis(random.random_range(0..6_000))).await;
+            self.reservations.adjust_all(other).await;
+            sleep(Duration::from_millis(random.random_range(0..9_000))).await;
+            self.rig.resume(*stalled);
+        }
+        let settled = self.rig.settle(SETTLE).await?;
+        sleep(REST).await;
+        Ok(settled)
     }
 
     async fn adjust(&self, random: &mut StdRng) {

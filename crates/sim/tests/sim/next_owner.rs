@@ -74,6 +74,31 @@ fn an_old_receipt_works_at_the_next_owner() {
 }
 
 #[test]
+fn a_settlement_waits_for_a_stalled_owner_that_alone_has_its_charge() {
+    let fixed = AlgorithmSpec::FixedWindow { window: HOUR };
+    for algorithm in [window(HOUR), fixed] {
+        let limits = [limit("user", 10_000_000, algorithm)];
+        run(62, &limits, async |simulation, cluster| {
+            let entry = &cluster.nodes[ENTRY];
+            let user = cluster.value_at(OWNER, "user", 0);
+            let values = &[("user", &*user)];
+            ask(entry, values, 1_000).await;
+            // Wait for replication.
+            sleep(Duration::from_secs(1)).await;
+            let reserved = receipt(entry, &ask(entry, values, 50_000).await);
+            simulation.network().suspend(cluster.address(OWNER));
+            act(&cluster.nodes[OTHER], &reserved, settling(600))
+                .await
+                .unwrap();
+            sleep(Duration::from_secs(9)).await;
+            simulation.network().resume(cluster.address(OWNER));
+            sleep(Duration::from_secs(10)).await;
+            assert_eq!(cluster.used(ENTRY, "user", &user).await, 1_600);
+        });
+    }
+}
+
+#[test]
 #[ignore = "long tier"]
 fn a_full_queue_of_adjustments_outlives_its_owner() {
     let many = limit("user", 100_000, window(HOUR));
