@@ -91,6 +91,9 @@ impl Inspector for NodeAdapter {
 
     fn count_unchecked(&self, requests: u32) {
         self.unchecked.lock().add(self.node.now(), requests.into());
+        if let Some(events) = self.events.get() {
+            events.count_unchecked(requests.into());
+        }
     }
 
     fn audit(&self, data: &dyn Fn() -> Value) {

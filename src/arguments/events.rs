@@ -37,6 +37,9 @@ pub(crate) struct UsageArguments {
     /// Sum the usage before this date or time
     #[arg(id = "end", long = "to", value_name = "TIME")]
     pub(crate) to: Option<String>,
+    /// Sum the whole periods that end after --from and by --to, as for an invoice
+    #[arg(long, requires = "end")]
+    pub(crate) whole: bool,
     /// Exit with 1 after a warning, such as of a gap, a crash or a missing node
     #[arg(long)]
     pub(crate) strict: bool,

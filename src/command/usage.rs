@@ -29,6 +29,7 @@ pub(super) fn run(arguments: &UsageArguments) -> Result<Exit, Failure> {
         time_zone: zone.clone(),
         from,
         to,
+        is_whole: arguments.whole,
         over: arguments.over,
         is_strict: arguments.strict,
     });

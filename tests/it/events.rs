@@ -7,6 +7,7 @@ mod metering;
 pub(crate) mod receiver;
 mod reports;
 mod thresholds;
+pub(crate) mod world;
 
 use std::{
     fs,

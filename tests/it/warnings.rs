@@ -1,7 +1,7 @@
 //! The cluster's warnings. Each cause arises on the first two of three nodes, and the third is asked.
 
 mod alerts;
-mod unchecked;
+pub(crate) mod unchecked;
 
 use std::{fs, time::Duration};
 

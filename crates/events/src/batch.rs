@@ -50,8 +50,20 @@ pub(crate) struct Head {
     pub(crate) since: u64,
     /// The process has recorded all usage before this time.
     pub(crate) until: u64,
-    /// The checks and corrections of the interval whose units are in no record.
+    #[serde(flatten)]
+    pub(crate) incidents: Incidents,
+}
+
+/// What makes an interval's usage incomplete or misplaced.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub(crate) struct Incidents {
+    /// The checks and corrections whose units are in no record.
     pub(crate) unrecorded: u64,
+    /// The requests that clients have reported as admitted without a check.
+    #[serde(default)]
+    pub(crate) unchecked: u64,
+    /// The earliest and the latest time between which the wall clock was stepped.
+    pub(crate) clock_step: Option<[u64; 2]>,
 }
 
 #[derive(Clone, Debug, Deserialize, Serialize)]
@@ -91,6 +103,7 @@ impl Batch {
         let envelope = Envelope::new(&process.cluster, &process.node);
         // Formatting a time is slow, and most records of a batch share their period.
         let mut spans = BTreeMap::new();
+        let recovered = self.recovered_member();
         let mut position = first;
         while position < self.len() && out.len() < bytes {
             let number = self.head.first_number + position as u64;
@@ -100,7 +113,7 @@ impl Batch {
                 let span = spans
                     .entry(period)
                     .or_insert_with(|| Span::new(&self.head, period));
-                let data = usage_data(entry, span, process.boot, number);
+                let data = usage_data(entry, span, process.boot, number, &recovered);
                 write!(
                     out,
                     "{}",
@@ -121,6 +134,16 @@ impl Batch {
         position - first
     }
 
+    /// Marks the records of an interval that its own process did not end. If the journal was a copy, that process has
+    /// given their numbers to other records.
+    fn recovered_member(&self) -> String {
+        let interval = json!([self.head.since, self.head.until].map(time));
+        match self.checkpoint.state {
+            State::Crashed => format!(r#","recovered":{interval}"#),
+            State::Started | State::Stopped | State::Running => String::new(),
+        }
+    }
+
     fn checkpoint_data(&self, number: u64) -> serde_json::Value {
         let Self {
             head, checkpoint, ..
@@ -134,7 +157,9 @@ impl Batch {
             "interval_ms": head.interval_ms,
             "since": time(head.since),
             "until": time(head.until),
-            "unrecorded": head.unrecorded,
+            "unrecorded": head.incidents.unrecorded,
+            "unchecked": head.incidents.unchecked,
+            "clock_step": head.incidents.clock_step.map(|times| times.map(time)),
             "members": checkpoint.members,
             "left": checkpoint.left,
         })
@@ -168,7 +193,13 @@ impl Span {
 }
 
 /// The `data` of a usage record. It is written by hand, because the label is stored as JSON text.
-fn usage_data(entry: &Entry, span: &Span, boot: u64, number: u64) -> impl fmt::Display {
+fn usage_data(
+    entry: &Entry,
+    span: &Span,
+    boot: u64,
+    number: u64,
+    recovered: &str,
+) -> impl fmt::Display {
     let members = fmt::from_fn(move |f| {
         write!(f, "{}", entry.counts)?;
         if let Some([start, end]) = &span.period {
@@ -176,7 +207,7 @@ fn usage_data(entry: &Entry, span: &Span, boot: u64, number: u64) -> impl fmt::D
         }
         write!(
             f,
-            r#","until":"{}","boot":"{boot:016x}","number":{number}"#,
+            r#","until":"{}","boot":"{boot:016x}","number":{number}{recovered}"#,
             span.until
         )
     });

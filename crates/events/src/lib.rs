@@ -64,6 +64,8 @@ use self::{
 const SHARDS: usize = 64;
 /// The seconds within which all members learn that the last node of an older release has left.
 const GOSSIP_SECONDS: u64 = 10;
+/// In every time zone, a month starts at a multiple of this.
+const QUARTER_HOUR_MS: u64 = 900_000;
 
 /// The state that checks share with the writer.
 #[derive(Debug)]
@@ -89,6 +91,10 @@ pub struct Events {
     older_member_until: AtomicU64,
     /// Checks and corrections whose units are in no record, since the recorder's last step.
     unrecorded: AtomicU64,
+    /// The requests that clients have reported as admitted without a check, since that step.
+    unchecked: AtomicU64,
+    /// When the open interval began, in Unix milliseconds.
+    interval_start: AtomicU64,
     pending_corrections: AtomicI64,
     /// Wakes the recorder.
     has_work: Notify,
@@ -102,6 +108,7 @@ impl Events {
             sends_cutoff_as_threshold: false,
             envelope: Envelope::new(&process.cluster, &process.node),
             older_member_until: AtomicU64::new(process.started / 1000),
+            interval_start: AtomicU64::new(process.started),
             process,
             audits: AtomicU64::new(1),
             clock,
@@ -113,6 +120,7 @@ impl Events {
             meters_unlimited_tier: AtomicBool::new(false),
             has_older_member: AtomicBool::new(false),
             unrecorded: AtomicU64::new(0),
+            unchecked: AtomicU64::new(0),
             pending_corrections: AtomicI64::new(0),
             has_work: Notify::new(),
         }
@@ -286,8 +294,12 @@ impl Events {
     /// Takes back the usage of a check whose caller never got the response.
     pub fn abandon(&self, decision: &DecidedCheck) {
         for item in UsageItem::all_of(decision) {
-            self.correct(&item.limit, &item.usage, Cost::ZERO);
+            self.correct(&item.limit, &item.usage, Cost::ZERO, None);
         }
+    }
+
+    pub fn count_unchecked(&self, requests: u64) {
+        self.unchecked.fetch_add(requests, Ordering::Relaxed);
     }
 
     pub fn audit(&self, data: &Value) {
@@ -351,13 +363,26 @@ impl Events {
 }
 
 impl CorrectionObserver for Events {
-    fn correct(&self, limit: &str, usage: &Usage, actual: Cost) {
+    fn correct(&self, limit: &str, usage: &Usage, actual: Cost, made: Option<u64>) {
         if self.has_sink() && actual != usage.cost {
             // The limit may be metered only on the node that issued the receipt.
             self.is_metering.store(true, Ordering::Relaxed);
             let counts = Counts::of_units(usage, signed(actual) - signed(usage.cost));
-            let label = || format!(r#""correction":true,"limit":{}"#, json!(limit));
-            self.add_usage(Record::Corrections, usage, counts, label);
+            // Without a billing period, only the time of its check puts a late correction in the right month.
+            let checked = made
+                .filter(|_| usage.period.is_none())
+                .map(|made| made.saturating_mul(1000) / QUARTER_HOUR_MS * QUARTER_HOUR_MS)
+                .filter(|quarter| {
+                    quarter + QUARTER_HOUR_MS <= self.interval_start.load(Ordering::Relaxed)
+                });
+            let label = || {
+                let label = format!(r#""correction":true,"limit":{}"#, json!(limit));
+                match checked.map(format::time) {
+                    Some(time) => format!(r#"{label},"checked":"{time}""#),
+                    None => label,
+                }
+            };
+            self.add_usage(Record::Corrections { checked }, usage, counts, label);
         }
     }
 

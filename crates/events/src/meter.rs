@@ -62,7 +62,10 @@ struct Sum {
 pub(crate) enum Record {
     Checks,
     /// Refunds and settlements, whose attributes are unknown.
-    Corrections,
+    Corrections {
+        /// The quarter of an hour in which their checks were made, if the record states it.
+        checked: Option<u64>,
+    },
 }
 
 /// The content of one usage record. The journal stores it.
@@ -150,7 +153,11 @@ impl Meter {
             (None, None) => 0,
             parts => BuildHasherDefault::<DefaultHasher>::default().hash_one(parts),
         };
-        let series = [usage.key.low() ^ variant, usage.key.high() ^ record as u64];
+        let kind = match record {
+            Record::Checks => 0,
+            Record::Corrections { checked } => checked.map_or(1, |time| time + 2),
+        };
+        let series = [usage.key.low() ^ variant, usage.key.high() ^ kind];
         let table = &mut *self.shards[shard_of(usage.key)].0.lock();
         table.has_changes = true;
         let Some(sum) = table.sums.find_mut(series[0], |sum| sum.series == series) else {

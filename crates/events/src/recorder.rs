@@ -13,7 +13,7 @@ use tollgate_storage::OpenError;
 
 use crate::{
     Events,
-    batch::{Batch, Checkpoint, Head, State},
+    batch::{Batch, Checkpoint, Head, Incidents, State},
     journal::Journal,
     members::{ListedMembers, Names},
 };
@@ -22,6 +22,8 @@ use crate::{
 const SAVE_INTERVAL_MS: u64 = 1_000;
 /// An interval that is closed within this time of its end counts as having ended on time.
 const PUNCTUAL_MS: u64 = 5_000;
+/// A smaller step of the wall clock misplaces no more usage than a late end of an interval does.
+const MIN_CLOCK_STEP_MS: u64 = 1_000;
 /// Keeps a checkpoint under 4 KiB.
 const MEMBERS_PER_CHECKPOINT: usize = 32;
 
@@ -71,7 +73,7 @@ impl Recorder {
             interval_ms,
             since: now,
             until: now,
-            unrecorded: 0,
+            incidents: Incidents::default(),
         };
         Ok(Self {
             unsaved: recovered.into_batches(&events.meter, now),
@@ -97,6 +99,8 @@ impl Recorder {
             if !is_metering || !self.events.has_sink() {
                 self.open.since = now;
                 self.events.members.lock().take_seen();
+                self.collect_incidents(now);
+                self.open.incidents = Incidents::default();
                 return;
             }
             self.phase = Phase::Metering;
@@ -139,8 +143,8 @@ impl Recorder {
 
     /// Extends the open interval to `now`. Ends it if it is due, if the meter is filling up, or if `step` says so.
     fn advance(&mut self, now: u64, step: Step) {
+        self.collect_incidents(now);
         let events = &self.events;
-        self.open.unrecorded += events.unrecorded.swap(0, Ordering::Relaxed);
         self.open.until = now;
         let start = now - now % self.open.interval_ms;
         let has_ended = now / self.open.interval_ms != self.open.since / self.open.interval_ms;
@@ -154,7 +158,7 @@ impl Recorder {
         if step == Step::Stop {
             state = State::Stopped;
             self.phase = Phase::Stopped;
-            self.open.unrecorded += events
+            self.open.incidents.unrecorded += events
                 .pending_corrections
                 .load(Ordering::Relaxed)
                 .unsigned_abs();
@@ -167,7 +171,25 @@ impl Recorder {
         self.last_serial += 1;
         self.open.serial = self.last_serial;
         self.open.since = self.open.until;
-        self.open.unrecorded = 0;
+        self.open.incidents = Incidents::default();
+        self.events
+            .interval_start
+            .store(self.open.since, Ordering::Relaxed);
+    }
+
+    fn collect_incidents(&mut self, now: u64) {
+        let events = &self.events;
+        let incidents = &mut self.open.incidents;
+        incidents.unrecorded += events.unrecorded.swap(0, Ordering::Relaxed);
+        incidents.unchecked += events.unchecked.swap(0, Ordering::Relaxed);
+        let excursion = events.clock.take_excursion();
+        if excursion.behind_ms + excursion.ahead_ms > MIN_CLOCK_STEP_MS {
+            // The clock was stepped at some time since this last ran.
+            let first = now.saturating_sub(excursion.behind_ms + SAVE_INTERVAL_MS);
+            let last = now + excursion.ahead_ms;
+            let [earliest, latest] = incidents.clock_step.unwrap_or([first, last]);
+            incidents.clock_step = Some([earliest.min(first), latest.max(last)]);
+        }
     }
 
     fn announce_members(&mut self, now: u64) {
@@ -192,7 +214,7 @@ impl Recorder {
         let head = Head {
             serial: self.last_serial,
             until: self.open.since,
-            unrecorded: 0,
+            incidents: Incidents::default(),
             ..self.open.clone()
         };
         self.push(Batch {

@@ -2,6 +2,7 @@
 
 mod completeness;
 mod ledger;
+mod replays;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,6 +29,8 @@ pub struct Report<'a> {
     /// The time after which the files say nothing, in Unix milliseconds, and the node whose records end then.
     horizon: Option<(i64, String)>,
     pub warnings: Vec<String>,
+    /// When periods that have ended will be final, unless a warning says so.
+    unfinished: Option<String>,
     /// Records of 0.4.0 lack the uncounted units.
     has_totals: bool,
 }
@@ -35,7 +38,7 @@ pub struct Report<'a> {
 #[derive(Debug, Serialize)]
 struct Row<'a> {
     period: String,
-    /// Whether the period has ended in the files, and the range does not cut it.
+    /// Whether the period is final in the files, and the range does not cut it.
     whole_period: bool,
     hash: &'a str,
     #[serde(flatten)]
@@ -67,7 +70,7 @@ struct Sum {
 }
 
 /// Unix milliseconds, read from RFC 3339.
-#[derive(Clone, Copy, Deserialize)]
+#[derive(Clone, Copy, Debug, Deserialize)]
 #[serde(try_from = "String")]
 struct Time(i64);
 
@@ -90,6 +93,7 @@ impl Report<'_> {
                 show_time(*time)
             ));
         }
+        notes.extend(self.unfinished.clone());
         if self.has_uncounted() {
             notes.push(format!(
                 "`units` lacks what was admitted without a counter; `{CSV_TOTAL}` has all"

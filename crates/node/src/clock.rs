@@ -46,8 +46,33 @@ pub trait Clock: Send + Sync + std::fmt::Debug + 'static {
 pub struct TokioClock {
     start: Instant,
     /// Shared by all clones.
-    unix_millis_at_origin: Arc<AtomicU64>,
+    origin: Arc<Origin>,
     is_system: bool,
+}
+
+/// The wall time at a clock's origin, in Unix milliseconds.
+#[derive(Debug)]
+struct Origin {
+    current: AtomicU64,
+    /// The extremes since the last [`TokioClock::take_excursion`].
+    lowest: AtomicU64,
+    highest: AtomicU64,
+}
+
+/// How far the wall clock has been behind and ahead of its present setting.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug)]
+pub struct ClockExcursion {
+    pub behind_ms: u64,
+    pub ahead_ms: u64,
+}
+
+impl Origin {
+    fn set(&self, unix_millis: u64) {
+        let previous = self.current.swap(unix_millis, Ordering::Relaxed);
+        self.lowest.fetch_min(previous, Ordering::Relaxed);
+        self.highest.fetch_max(previous, Ordering::Relaxed);
+    }
 }
 
 impl TokioClock {
@@ -57,9 +82,11 @@ impl TokioClock {
     pub fn new(unix_millis: u64) -> Self {
         Self {
             start: Instant::now(),
-            unix_millis_at_origin: Arc::new(
-                unix_millis.saturating_sub(millis(ORIGIN_OFFSET)).into(),
-            ),
+            origin: Arc::new(Origin {
+                current: unix_millis.saturating_sub(millis(ORIGIN_OFFSET)).into(),
+                lowest: u64::MAX.into(),
+                highest: 0.into(),
+            }),
             is_system: false,
         }
     }
@@ -92,7 +119,20 @@ impl TokioClock {
     /// Sets the wall time of this clock and its clones. Monotonic time is unaffected.
     pub fn set_unix_millis(&self, unix_millis: u64) {
         let origin = unix_millis.saturating_sub(millis(self.now().into()));
-        self.unix_millis_at_origin.store(origin, Ordering::Relaxed);
+        self.origin.set(origin);
+    }
+
+    /// The effect of the steps since the last call.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn take_excursion(&self) -> ClockExcursion {
+        let lowest = self.origin.lowest.swap(u64::MAX, Ordering::Relaxed);
+        let highest = self.origin.highest.swap(0, Ordering::Relaxed);
+        let current = self.unix_millis_at_origin();
+        ClockExcursion {
+            behind_ms: current.saturating_sub(lowest),
+            ahead_ms: highest.saturating_sub(current),
+        }
     }
 
     /// Adopts the system's wall time after a correction or a suspend. Skips a reading during which the thread stalled.
@@ -106,7 +146,7 @@ impl TokioClock {
         let was_preempted = after.saturating_sub(before).ceil_millis() > TOLERANCE_MILLIS / 4;
         let origin = millis(unix.saturating_sub(after.into()));
         if !was_preempted && origin.abs_diff(self.unix_millis_at_origin()) > TOLERANCE_MILLIS {
-            self.unix_millis_at_origin.store(origin, Ordering::Relaxed);
+            self.origin.set(origin);
         }
     }
 
@@ -130,7 +170,7 @@ impl Clock for TokioClock {
     }
 
     fn unix_millis_at_origin(&self) -> u64 {
-        self.unix_millis_at_origin.load(Ordering::Relaxed)
+        self.origin.current.load(Ordering::Relaxed)
     }
 }
 

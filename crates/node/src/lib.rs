@@ -62,7 +62,7 @@ pub use tollgate_limit::Checked;
 pub use self::{
     adjustments::{CorrectionObserver, CounterReading, CounterUnreachable},
     check::TimeoutAdvice,
-    clock::{Clock, TokioClock},
+    clock::{Clock, ClockExcursion, TokioClock},
     compat::{Did, NodeOptions},
     config::{Clients, ControlHost, InlineLimits, NodeConfig, Seed, Surroundings, Timeouts},
     credentials::RoleError,

@@ -1,351 +1,206 @@
-//! The recorder, its journal and `usage` in virtual time: a report equals an independent sum, or says what it lacks.
+//! `usage` on the files of a [`World`]: a report equals an independent sum, or says what it lacks.
 
-use std::{collections::BTreeMap, fs, io, path::Path, sync::Arc};
+use std::{collections::BTreeMap, fs, ops::Range};
 
 use jiff::{Timestamp, tz::TimeZone};
-use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
+use rand::{
+    RngExt as _,
+    seq::{IndexedRandom as _, SliceRandom as _},
+};
 use serde_json::Value;
-use tollgate::config::PolicyFile;
-use tollgate_events::{
-    Destination, Events, Outbox, Process, Recorder, Step, WriteError,
-    usage::{Ledger, Period, Query},
+use tollgate_events::usage::{Ledger, Period, Query};
+
+use super::world::{HOUR, MONTH_END, World};
+
+const DAY: u64 = 24 * HOUR;
+const MONTH_START: u64 = MONTH_END - 30 * DAY;
+/// The number of a data directory that holds a backup.
+const BACKUP: usize = 99;
+const ACME: [&str; 2] = ["acme", "pro"];
+const INVOICE: Flags = Flags {
+    by: Period::Billing,
+    from: None,
+    to: Some(MONTH_END),
+    is_whole: false,
 };
-use tollgate_limit::{
-    Attributes, CallKind, CheckId, Cost, DecidedBy, DecidedCheck, HashKey, LimitDecision,
-    MeteredCheck, Nanos, NodeId, Outcome, Policies, Verdict,
-};
-use tollgate_node::{CorrectionObserver as _, TokioClock};
-use tollgate_wire::receipt;
 
-const KEY: HashKey = HashKey::new([7; 16]);
-const INTERVAL_MS: u64 = 4_000;
+/// Units by customer, plan and the first day of the period.
+type Sums = BTreeMap<[String; 3], i64>;
 
-/// Units by customer and plan.
-type Sums = BTreeMap<[String; 2], i64>;
-
-struct Node {
-    boot: u64,
-    events: Arc<Events>,
-    outbox: Arc<Outbox>,
-    recorder: Recorder,
+#[derive(Clone, Copy, Debug)]
+struct Flags {
+    by: Period,
+    from: Option<u64>,
+    to: Option<u64>,
+    is_whole: bool,
 }
 
-#[derive(Default)]
-struct Disk {
-    files: Vec<String>,
-    is_full: bool,
+/// What happens in a run, besides restarts, reloads and a full disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Scenario {
+    Scaling,
+    Crashes,
+    Restores,
+    Clones,
+    ClockSteps,
+    /// Single nodes follow each other on empty disks.
+    Succession,
 }
 
-struct Charge {
-    time: u64,
-    boot: u64,
-    account: [String; 2],
-    units: i64,
-}
+const SCENARIOS: [Scenario; 6] = [
+    Scenario::Scaling,
+    Scenario::Crashes,
+    Scenario::Restores,
+    Scenario::Clones,
+    Scenario::ClockSteps,
+    Scenario::Succession,
+];
 
-struct World {
-    random: StdRng,
-    folder: tempfile::TempDir,
-    now: u64,
-    nodes: BTreeMap<usize, Node>,
-    disk: Disk,
-    policies: Policies,
-    /// Open reservations, with their estimates.
-    receipts: Vec<(String, [String; 2], i64)>,
-    charges: Vec<Charge>,
-    crashes: usize,
-}
-
-impl Destination for Disk {
-    fn append(&mut self, _events: &Events, lines: &str) -> Result<(), WriteError> {
-        if self.is_full {
-            return Err(io::Error::from(io::ErrorKind::StorageFull).into());
-        }
-        self.files.push(lines.to_owned());
-        Ok(())
-    }
-}
-
-fn policies(name: &str, is_metered: bool) -> Policies {
-    let text = format!(
-        "[[limit]]\nname = '{name}'\nkey = ['customer']\nwindow = '1d'\nmeter = {is_metered}\n\
-         limit = {{ by = 'plan', values = {{ free = 10, pro = 20, top = 'unlimited' }}, default = 1 }}"
-    );
-    PolicyFile::parse(Path::new("policies.toml"), &text, &KEY)
-        .unwrap()
-        .policies
-}
-
-impl World {
-    fn run(seed: u64) -> Self {
-        let mut world = Self {
-            random: StdRng::seed_from_u64(seed),
-            folder: tempfile::tempdir().unwrap(),
-            now: 1_800_000_000_000,
-            nodes: BTreeMap::new(),
-            disk: Disk::default(),
-            policies: policies("quota", true),
-            receipts: Vec::new(),
-            charges: Vec::new(),
-            crashes: 0,
-        };
-        let count = world.random.random_range(1..=3);
-        (0..count).for_each(|number| world.start(number));
-        for _ in 0..12 {
-            for _ in 0..6 {
-                let number = world.random.random_range(0..count);
-                if world.random.random() {
-                    world.reserve(number);
-                } else {
-                    world.settle(number);
-                }
+/// Returns the number of crashes too.
+fn run(seed: u64, scenario: Scenario) -> (World, usize) {
+    let count = if scenario == Scenario::Succession {
+        1
+    } else {
+        1 + seed as usize / SCENARIOS.len() % 3
+    };
+    let mut world = World::new(seed, count);
+    let mut crashes = 0;
+    world.copy(0, BACKUP);
+    for unused in count..count + 18 {
+        (0..4).for_each(|_| charge(&mut world));
+        let running = world.running();
+        let number = *running.choose(&mut world.random).unwrap();
+        match (world.random.random_range(0..10), scenario) {
+            (0..4, Scenario::Crashes) => {
+                world.crash(number);
+                crashes += 1;
             }
-            let number = world.random.random_range(0..count);
-            match world.random.random_range(0..10) {
-                0 | 1 if seed.is_multiple_of(3) => world.crash(number),
-                2 | 3 => {
-                    world.stop(number);
-                    world.start(number);
-                }
-                4 => {
-                    world.policies =
-                        policies(&format!("q{}", world.now), world.random.random_bool(0.8));
-                }
-                _ => {}
+            (0 | 1, Scenario::Scaling) => world.start(unused),
+            (2 | 3, Scenario::Scaling) if running.len() > 1 => replace(&mut world, number, None),
+            (0..4, Scenario::Succession) => replace(&mut world, number, Some(unused)),
+            (0 | 1, Scenario::Restores) => world.copy(0, BACKUP),
+            (2 | 3, Scenario::Restores) => restore(&mut world),
+            (0 | 1, Scenario::Clones) => {
+                world.copy(number, unused);
+                world.start(unused);
             }
-            world.disk.is_full = world.random.random_bool(0.3);
-            world.now += 1_000;
-            (0..count).for_each(|number| world.step(number, Step::Save));
-        }
-        world.disk.is_full = false;
-        for number in 0..count {
-            if seed.is_multiple_of(2) {
+            (0 | 1, Scenario::ClockSteps) => {
+                let minutes = *[-120, -20, 20, 120, 7_200]
+                    .choose(&mut world.random)
+                    .unwrap();
+                world.step_clock(number, minutes * 60_000);
+                (0..4).for_each(|_| charge(&mut world));
+                world.step_clock(number, -minutes * 60_000);
+            }
+            (4 | 5, _) => {
                 world.stop(number);
-            } else {
-                world.step(number, Step::Save);
+                world.start(number);
             }
+            (6, _) => {
+                let [is_metered, is_daily] = [0.8, 0.5].map(|odds| world.random.random_bool(odds));
+                world.reload(is_metered, is_daily);
+            }
+            _ => {}
         }
+        world.disk.is_full = world.random.random_bool(0.3);
+        world.pass(HOUR / 4);
+    }
+    world.disk.is_full = false;
+    (0..6).for_each(|_| world.pass(HOUR / 4));
+    if world.random.random() {
         world
+            .running()
+            .into_iter()
+            .for_each(|number| world.stop(number));
     }
+    (world, crashes)
+}
 
-    fn start(&mut self, number: usize) {
-        let boot = self.random.random();
-        let node = format!("n{number}");
-        let folder = self.folder.path().join(&node);
-        let process = Process {
-            cluster: "test".to_owned(),
-            node,
-            boot,
-            started: self.now,
-        };
-        let outbox = Arc::new(Outbox::for_file());
-        let events = Arc::new(Events::new(
-            process,
-            TokioClock::new(self.now),
-            vec![outbox.clone()],
-        ));
-        events.handle_policies(&policies("quota", true));
-        let recorder = Recorder::open(events.clone(), &folder, INTERVAL_MS).unwrap();
-        self.nodes.insert(
-            number,
-            Node {
-                boot,
-                events,
-                outbox,
-                recorder,
-            },
-        );
-        for node in self.nodes.values() {
-            let others = self
-                .nodes
-                .iter()
-                .filter(|(_, other)| other.boot != node.boot);
-            node.events.handle_members(
-                others
-                    .map(|(number, other)| (other.boot, format!("n{number}")))
-                    .collect(),
-                false,
-            );
-        }
-        self.step(number, Step::Save);
-    }
-
-    fn step(&mut self, number: usize, step: Step) {
-        let node = self.nodes.get_mut(&number).unwrap();
-        node.recorder.step(self.now, step);
-        node.outbox.drain(&node.events, &mut self.disk);
-    }
-
-    fn stop(&mut self, number: usize) {
-        self.step(number, Step::Stop);
-        self.step(number, Step::Stop);
-        self.nodes.remove(&number);
-    }
-
-    /// Loses exactly the current second.
-    fn crash(&mut self, number: usize) {
-        let boot = self.nodes.remove(&number).unwrap().boot;
-        self.charges
-            .retain(|charge| charge.boot != boot || charge.time < self.now);
-        self.crashes += 1;
-        self.start(number);
-    }
-
-    fn reserve(&mut self, number: usize) {
-        let node = &self.nodes[&number];
-        let account = [["a", "b", "c"], ["free", "pro", "top"]]
-            .map(|names| names[self.random.random_range(0..3)]);
-        let mut attributes = Attributes::new();
-        attributes.insert("customer", account[0]).unwrap();
-        attributes.insert("plan", account[1]).unwrap();
-        let units: i64 = self.random.random_range(1..1_000);
-        let cost = Cost::new(units.unsigned_abs()).unwrap();
-        let policy = self.policies.policy("default").unwrap();
-        let name = NodeId::new("owner").unwrap();
-        let is_killed = self.random.random_bool(0.2);
-        let selected = policy.select_for_reservation(&attributes, cost).unwrap();
-        let limits = selected.into_iter().map(|applied| LimitDecision {
-            limit: applied.limit,
-            key: applied.key,
-            rule: applied.rule,
-            charged: if is_killed { Cost::ZERO } else { cost },
-            verdict: ADMITTED,
-            decided_by: if is_killed {
-                DecidedBy::Switch
-            } else {
-                DecidedBy::Owner
-            },
-            node: name.clone(),
-            boot: 1,
-            degraded: false,
-        });
-        let id = CheckId { boot: 1, number: 1 };
-        let mut decision = DecidedCheck::new(id, limits.map(|limit| (&limit).into()).collect());
-        let unix = Nanos::from_millis(self.now);
-        let check = MeteredCheck {
-            attributes: &attributes,
-            cost,
-            call: CallKind::Check,
-            is_reservation: true,
-            unix,
-        };
-        node.events
-            .observe(&check, &mut decision, |_| unreachable!());
-        node.events.observe_unlimited(&check, policy, &mut decision);
-        if policy.limits()[0].is_metered() {
-            let account = account.map(str::to_owned);
-            let keep = |text: &str| {
-                self.receipts
-                    .push((text.to_owned(), account.clone(), units));
-            };
-            receipt::seal_check(
-                &decision,
-                receipt::Contents::All,
-                self.now / 1000,
-                &KEY,
-                keep,
-            )
-            .unwrap();
-            self.charges.push(Charge {
-                time: self.now,
-                boot: node.boot,
-                account,
-                units,
-            });
-        }
-    }
-
-    fn settle(&mut self, number: usize) {
-        let Some((text, account, estimate)) = self.receipts.pop() else {
-            return;
-        };
-        let node = &self.nodes[&number];
-        let actual: i64 = self.random.random_range(0..1_000);
-        for item in receipt::open_with_terms(&text, &KEY).unwrap().1.usage {
-            node.events.correct(
-                &item.limit,
-                &item.usage,
-                Cost::new(actual.unsigned_abs()).unwrap(),
-            );
-        }
-        self.charges.push(Charge {
-            time: self.now,
-            boot: node.boot,
-            account,
-            units: actual - estimate,
-        });
-    }
-
-    /// The files after one to three mishaps.
-    fn damaged(&mut self) -> Vec<String> {
-        let mut files = self.disk.files.clone();
-        for _ in 0..self.random.random_range(1..=3) {
-            let position = self.random.random_range(0..files.len());
-            let first: Value = files[position]
-                .lines()
-                .next()
-                .and_then(|line| line.parse().ok())
-                .unwrap_or_default();
-            let mut clear = |from: usize, text: String| {
-                files[from..]
-                    .iter_mut()
-                    .filter(|file| file.contains(&text))
-                    .for_each(String::clear);
-            };
-            match self.random.random_range(0..6) {
-                0 => clear(0, format!("\"node\":{}", first["node"])),
-                1 => clear(position, format!("\"node\":{}", first["node"])),
-                2 => clear(0, format!("\"boot\":{}", first["data"]["boot"])),
-                3 => files.truncate(position + 1),
-                4 => files[position].clear(),
-                _ => {
-                    let length = self.random.random_range(0..=files[position].len());
-                    files[position].truncate(length);
-                }
-            }
-        }
-        files
-    }
-
-    /// Reads the files in any order, some of them twice.
-    fn report(&mut self, files: &[String], to: Option<u64>) -> Option<Value> {
-        let mut files = [files, &files[..files.len() / 4]].concat();
-        files.shuffle(&mut self.random);
-        let path = self.folder.path().join("all");
-        fs::write(&path, files.join("\n")).unwrap();
-        let to = to.map(u64::cast_signed);
-        let mut ledger = Ledger::new(Query {
-            by: Period::Month,
-            time_zone: TimeZone::UTC,
-            from: None,
-            to,
-            over: None,
-            is_strict: true,
-        });
-        ledger.read(&path).unwrap();
-        let mut json = Vec::new();
-        ledger.report().ok()?.write_json(&mut json).unwrap();
-        serde_json::from_slice(&json).unwrap()
-    }
-
-    fn expected(&self, to: u64) -> Sums {
-        let charges = self.charges.iter().filter(|charge| charge.time < to);
-        sums(charges.map(|charge| (charge.account.clone(), charge.units)))
+fn charge(world: &mut World) {
+    let number = *world.running().choose(&mut world.random).unwrap();
+    let units = world.random.random_range(1..1_000);
+    if world.random.random() {
+        let names = [["a", "b", "c"], ["free", "pro", "top"]];
+        let account = names.map(|names| *names.choose(&mut world.random).unwrap());
+        world.reserve(number, account, units);
+    } else {
+        world.settle(number, units);
     }
 }
 
-const ADMITTED: Verdict = Verdict {
-    outcome: Outcome::Allow,
-    used: 0,
-    remaining: 0,
-    retry_after: None,
-    more_after: Nanos::ZERO,
-    reset_after: Nanos::ZERO,
-    delay: Nanos::ZERO,
-    charged_slice: 0,
-};
+/// Stops a node for good, once it can write its records.
+fn replace(world: &mut World, number: usize, successor: Option<usize>) {
+    world.disk.is_full = false;
+    world.stop(number);
+    if let Some(successor) = successor {
+        world.start(successor);
+    }
+}
 
-fn sums(parts: impl Iterator<Item = ([String; 2], i64)>) -> Sums {
+fn restore(world: &mut World) {
+    replace(world, 0, None);
+    world.copy(BACKUP, 0);
+    world.start(0);
+}
+
+/// Reads the files in any order, some of them twice.
+fn report(world: &mut World, files: &[String], flags: Flags) -> Option<Value> {
+    let mut files = [files, &files[..files.len() / 4]].concat();
+    files.shuffle(&mut world.random);
+    let path = world.folder.path().join("all");
+    fs::write(&path, files.join("\n")).unwrap();
+    let mut ledger = Ledger::new(Query {
+        by: flags.by,
+        time_zone: TimeZone::UTC,
+        from: flags.from.map(u64::cast_signed),
+        to: flags.to.map(u64::cast_signed),
+        is_whole: flags.is_whole,
+        over: None,
+        is_strict: true,
+    });
+    ledger.read(&path).unwrap();
+    let mut json = Vec::new();
+    ledger.report().ok()?.write_json(&mut json).unwrap();
+    serde_json::from_slice(&json).unwrap()
+}
+
+fn intact(world: &mut World, flags: Flags) -> Value {
+    report(world, &world.disk.files.clone(), flags).unwrap()
+}
+
+fn expected(world: &World, flags: Flags) -> Sums {
+    let day = |time| time / DAY * DAY..time / DAY * DAY + DAY;
+    let month = |time| {
+        if time < MONTH_END {
+            MONTH_START..MONTH_END
+        } else {
+            MONTH_END..MONTH_END + 31 * DAY
+        }
+    };
+    sums(world.charges.iter().filter_map(|charge| {
+        let period = match flags.by {
+            Period::Day => day(charge.time),
+            Period::Month => month(charge.time),
+            Period::Billing if charge.is_daily => day(charge.checked),
+            Period::Billing => month(charge.checked),
+        };
+        let time = if flags.is_whole {
+            period.end - 1
+        } else {
+            charge.time.min(period.end - 1)
+        };
+        let start = Timestamp::from_millisecond(period.start.cast_signed())
+            .unwrap()
+            .to_string();
+        let [customer, plan] = charge.account.clone();
+        let range = flags.from.unwrap_or(0)..flags.to.unwrap_or(u64::MAX);
+        range
+            .contains(&time)
+            .then(|| ([customer, plan, start[..10].to_owned()], charge.units))
+    }))
+}
+
+fn sums(parts: impl Iterator<Item = ([String; 3], i64)>) -> Sums {
     let mut sums = Sums::new();
     parts.for_each(|(account, units)| *sums.entry(account).or_default() += units);
     sums.retain(|_, units| *units != 0);
@@ -355,53 +210,116 @@ fn sums(parts: impl Iterator<Item = ([String; 2], i64)>) -> Sums {
 fn reported(report: &Value) -> Sums {
     sums(report["rows"].as_array().unwrap().iter().flat_map(|row| {
         let customer = row["attributes"]["customer"].as_str().unwrap_or_default();
+        let start = format!("{}-01", row["period"].as_str().unwrap());
         let tiers = row["tiers"].as_object().unwrap().iter();
-        tiers.map(|(plan, units)| ([customer.to_owned(), plan.clone()], units.as_i64().unwrap()))
+        tiers.map(move |(plan, units)| {
+            (
+                [customer, plan, &start[..10]].map(str::to_owned),
+                units.as_i64().unwrap(),
+            )
+        })
     }))
 }
 
-fn check_seeds(seeds: std::ops::Range<u64>) {
-    let mut unwarned = 0;
-    for seed in seeds {
-        let mut world = World::run(seed);
-        let whole = world.report(&world.disk.files.clone(), None).unwrap();
-        let warnings = whole["warnings"].to_string();
-        assert_eq!(
-            warnings.matches("crashed between").count(),
-            world.crashes,
-            "seed {seed}: {warnings}"
-        );
-        assert!(
-            world.crashes > 0 || warnings == "[]",
-            "seed {seed}: {warnings}"
-        );
-        let [found, expected] = [reported(&whole), world.expected(u64::MAX)];
+fn total(report: &Value) -> i64 {
+    reported(report).values().sum()
+}
+
+/// Without those of a negative sum, which a cut between a check and its correction rightly causes.
+fn warnings(report: &Value) -> String {
+    let all = report["warnings"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|text| text.as_str().unwrap());
+    Vec::from_iter(all.filter(|text| !text.contains("is negative"))).join("\n")
+}
+
+fn every_combination() -> Vec<Flags> {
+    let mut all = Vec::new();
+    for by in [Period::Day, Period::Month, Period::Billing] {
+        for from in [
+            None,
+            Some(MONTH_START),
+            Some(MONTH_END - HOUR),
+            Some(MONTH_END),
+        ] {
+            for to in [
+                None,
+                Some(MONTH_END - HOUR),
+                Some(MONTH_END),
+                Some(MONTH_END + HOUR),
+            ] {
+                if to.is_none() || from < to {
+                    let wholes = [false, true]
+                        .into_iter()
+                        .take(1 + usize::from(to.is_some()));
+                    all.extend(wholes.map(|is_whole| Flags {
+                        by,
+                        from,
+                        to,
+                        is_whole,
+                    }));
+                }
+            }
+        }
+    }
+    all
+}
+
+fn check_intact_files(seed: u64, scenario: Scenario, world: &mut World, crashes: usize) {
+    for flags in every_combination() {
+        let report = intact(world, flags);
+        let warnings = warnings(&report);
+        let context = format!("seed {seed}, {scenario:?}, {flags:?}: {warnings}");
+        let expected = expected(world, flags);
         // A crash can take the only check that names the customer of a correction.
         if warnings.contains("but no checks") {
-            assert_eq!(
-                found.values().sum::<i64>(),
-                expected.values().sum::<i64>(),
-                "seed {seed}"
-            );
-        } else {
-            assert_eq!(found, expected, "seed {seed}");
+            assert_eq!(total(&report), expected.values().sum::<i64>(), "{context}");
+        } else if !warnings.contains("was stepped") {
+            assert_eq!(reported(&report), expected, "{context}");
         }
+        let is_harmless = ![Scenario::Crashes, Scenario::ClockSteps].contains(&scenario);
+        assert!(!is_harmless || warnings.is_empty(), "{context}");
+        if flags.from.is_none() && flags.to.is_none() {
+            assert_eq!(
+                warnings.matches("crashed between").count(),
+                crashes,
+                "{context}"
+            );
+            let invoices = [(None, Some(MONTH_END)), (Some(MONTH_END), None)]
+                .map(|(from, to)| total(&intact(world, Flags { from, to, ..flags })));
+            let charged: i64 = world.charges.iter().map(|charge| charge.units).sum();
+            assert_eq!(invoices[0] + invoices[1], charged, "{context}");
+        }
+    }
+}
+
+fn check_seeds(seeds: Range<u64>) {
+    // Without bounds, nothing reveals the loss of the first or the last records.
+    let bounded = Vec::from_iter(
+        every_combination()
+            .into_iter()
+            .filter(|flags| flags.from.and(flags.to).is_some()),
+    );
+    let mut unwarned = 0;
+    for seed in seeds {
+        let scenario = SCENARIOS[seed as usize % SCENARIOS.len()];
+        let (mut world, crashes) = run(seed, scenario);
+        check_intact_files(seed, scenario, &mut world, crashes);
         for _ in 0..12 {
             let files = world.damaged();
-            let Some(report) = world
-                .report(&files, None)
-                .filter(|report| report["warnings"][0].is_null())
-            else {
-                continue;
-            };
-            let until: Timestamp = report["complete_until"].as_str().unwrap().parse().unwrap();
-            let to = until.as_millisecond().unsigned_abs() / INTERVAL_MS * INTERVAL_MS;
-            assert_eq!(
-                reported(&world.report(&files, Some(to)).unwrap()),
-                world.expected(to),
-                "seed {seed}"
-            );
-            unwarned += 1;
+            let flags = *bounded.choose(&mut world.random).unwrap();
+            if let Some(report) =
+                report(&mut world, &files, flags).filter(|report| warnings(report).is_empty())
+            {
+                assert_eq!(
+                    reported(&report),
+                    expected(&world, flags),
+                    "seed {seed}, {scenario:?}, {flags:?}"
+                );
+                unwarned += 1;
+            }
         }
     }
     assert!(unwarned > 0);
@@ -409,11 +327,112 @@ fn check_seeds(seeds: std::ops::Range<u64>) {
 
 #[test]
 fn a_report_is_exact_or_says_what_it_lacks() {
-    check_seeds(0..9);
+    check_seeds(3..9);
 }
 
 #[test]
 #[ignore = "long tier"]
 fn a_report_is_exact_or_says_what_it_lacks_for_many_seeds() {
     check_seeds(9..300);
+}
+
+#[test]
+fn a_period_is_whole_once_no_settlement_can_arrive() {
+    for is_daily in [true, false] {
+        let mut world = World::new(0, 1);
+        world.reload(true, is_daily);
+        world.pass(2 * HOUR);
+        world.pass(HOUR - 1_000);
+        world.reserve(0, ACME, 100);
+        world.reserve(0, ACME, 50_000);
+        world.pass(1_000);
+        let early = intact(&mut world, INVOICE);
+        assert!(
+            warnings(&early).ends_with("final in files that reach 2026-12-01T02:00:00Z"),
+            "{early}"
+        );
+        world.pass(2_000);
+        world.settle(0, 600);
+        for is_whole in [false, true] {
+            world.pass(HOUR);
+            let report = intact(&mut world, INVOICE);
+            assert_eq!(total(&report), 700);
+            assert_eq!(report["rows"][0]["whole_period"], is_whole);
+            assert_eq!(warnings(&report).is_empty(), is_whole);
+        }
+    }
+}
+
+#[test]
+fn a_backup_that_0_5_0_replayed_is_named_as_a_conflict() {
+    let mut world = World::new(0, 1);
+    world.reserve(0, ACME, 10);
+    world.pass(1_000);
+    world.copy(0, BACKUP);
+    world.reserve(0, ACME, 990);
+    world.reserve(0, ACME, 1);
+    restore(&mut world);
+    let flags = Flags {
+        to: None,
+        ..INVOICE
+    };
+    let report = intact(&mut world, flags);
+    assert_eq!((total(&report), &*warnings(&report)), (1_001, ""));
+    let lines = world.disk.files.concat();
+    let as_0_5_0 = lines.lines().map(|line| {
+        let mut event: Value = line.parse().unwrap();
+        let data = event["data"].as_object_mut().unwrap();
+        data.retain(|name, _| !["recovered", "unchecked", "clock_step"].contains(&&**name));
+        event.to_string()
+    });
+    let file = Vec::from_iter(as_0_5_0.rev()).join("\n");
+    let report = self::report(&mut world, &[file], flags).unwrap();
+    let missing = 1_001 - total(&report);
+    let doubt = warnings(&report);
+    let doubt = doubt
+        .split("up to ")
+        .nth(1)
+        .unwrap()
+        .split(' ')
+        .next()
+        .unwrap();
+    assert!((1..=doubt.parse().unwrap()).contains(&missing), "{report}");
+}
+
+#[test]
+fn a_time_without_a_process_is_named_unless_it_was_a_restart() {
+    for (successor, pause_ms, is_named) in [(0, 60_000, false), (0, 61_000, true), (1, 1_000, true)]
+    {
+        let mut world = World::new(0, 1);
+        world.stop(0);
+        world.pass(pause_ms);
+        world.start(successor);
+        let found = warnings(&intact(
+            &mut world,
+            Flags {
+                to: None,
+                ..INVOICE
+            },
+        ));
+        let named = "no process in the files ran between 2026-11-30T21:00:00Z and";
+        assert_eq!(found.contains(named), is_named, "{found}");
+    }
+}
+
+#[test]
+fn a_clock_step_is_named_if_it_crosses_the_end_of_a_period() {
+    for (hours, is_named) in [(2, false), (4, true), (-22, true)] {
+        let mut world = World::new(0, 1);
+        world.reserve(0, ACME, 10);
+        world.step_clock(0, hours * HOUR.cast_signed());
+        world.reserve(0, ACME, 1);
+        world.step_clock(0, -hours * HOUR.cast_signed());
+        (0..5).for_each(|_| world.pass(HOUR));
+        let found = warnings(&intact(&mut world, INVOICE));
+        assert_eq!(
+            found.contains("the clock of n0 was stepped"),
+            is_named,
+            "{found}"
+        );
+    }
 }

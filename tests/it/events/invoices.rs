@@ -388,3 +388,15 @@ fn a_journal_of_format_1_is_written_out() {
         "{report}"
     );
 }
+
+#[test]
+fn unchecked_requests_are_named_with_their_number() {
+    let mut dev = start(1, QUOTA, FILE);
+    assert_eq!(
+        crate::warnings::unchecked::report(&dev, 0, "POST /v1/check", "300", ""),
+        200
+    );
+    dev.stop(0);
+    let words = "applications admitted 300 requests unchecked";
+    assert_exit(&dev.folder, "usage --strict events/n1.jsonl", 1, words);
+}

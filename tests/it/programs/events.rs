@@ -1,6 +1,6 @@
 //! Events in the reference libraries of their two specifications, and on the status page.
 
-use std::{fs, process::Command};
+use std::{env, fs, os::unix::fs::PermissionsExt as _, path::Path, process::Command};
 
 use super::{interop::succeed, page::browser::Page, program};
 use crate::{
@@ -8,6 +8,7 @@ use crate::{
         BAN, QUOTA, WEBHOOK_SECRET, cause_each_type, enable,
         receiver::{OK, Receiver},
         start,
+        world::{HOUR, World},
     },
     harness::{Dev, DevOptions, PATIENT, tollgate},
 };
@@ -90,5 +91,66 @@ fn an_https_webhook_needs_no_ca_store() {
         unshare
             .arg(tollgate().get_program())
             .arg(&dev.nodes[0].config),
+    );
+}
+
+#[test]
+#[ignore = "needs rsync"]
+fn the_guides_billing_procedure_gives_the_invoice_once_it_is_final() {
+    let guide = include_str!("../../../docs/guide/customers.md");
+    let section = guide
+        .split("\n## ")
+        .find(|text| text.starts_with("Report usage"))
+        .unwrap();
+    let blocks = section.split("```sh\n").skip(1);
+    let script = String::from_iter(blocks.filter_map(|rest| rest.split("```").next()));
+    let folder = tempfile::tempdir().unwrap();
+    let root = folder.path();
+    // Stands in for ssh: each host's `/var/lib/tollgate` is a folder here.
+    let shell = root.join("remote-shell");
+    let text = "#!/bin/bash\nhost=$1; shift\nexec \"${@//\\/var\\/lib\\/tollgate/$PWD/$host}\"\n";
+    fs::write(&shell, text).unwrap();
+    fs::set_permissions(&shell, fs::Permissions::from_mode(0o755)).unwrap();
+    let binary = Path::new(env!("CARGO_BIN_EXE_tollgate"));
+    let folders =
+        [binary, &program("rsync")].map(|file| file.parent().unwrap().display().to_string());
+    let path = format!("{}:{}", folders.join(":"), env::var("PATH").unwrap());
+    let bill = |world: &World| {
+        for number in 0..3 {
+            let events = root.join(format!("n{}/events", number + 1));
+            fs::create_dir_all(&events).unwrap();
+            let node = format!(r#""node":"n{number}""#);
+            let own = world
+                .disk
+                .files
+                .iter()
+                .filter(|lines| lines.contains(&node));
+            fs::write(events.join("events.jsonl"), String::from_iter(own.cloned())).unwrap();
+        }
+        let mut bash = Command::new("bash");
+        bash.args(["-ec", &script])
+            .env("PATH", &path)
+            .env("RSYNC_RSH", &shell);
+        bash.current_dir(root).output().unwrap()
+    };
+
+    let mut world = World::new(0, 3);
+    world.pass(2 * HOUR);
+    world.pass(HOUR - 1_000);
+    world.reserve(0, ["acme", "pro"], 100);
+    world.reserve(1, ["acme", "pro"], 50_000);
+    world.pass(1_000);
+    world.pass(2_000);
+    world.settle(2, 600);
+    world.reserve(0, ["acme", "pro"], 5);
+    let early = bill(&world);
+    assert_eq!(early.status.code(), Some(1), "{early:?}");
+    (0..2).for_each(|_| world.pass(HOUR));
+    let output = bill(&world);
+    assert!(output.status.success(), "{output:?}");
+    let invoice = fs::read_to_string(root.join("november.csv")).unwrap();
+    assert!(
+        invoice.lines().count() == 2 && invoice.ends_with(",acme,700,700\n"),
+        "{invoice}"
     );
 }

@@ -14,7 +14,7 @@ use crate::{
 const METRIC: &str = "tollgate_unchecked_requests_total";
 
 /// Sends a check with the header, and returns the status. `call` is the method and path.
-fn report(dev: &Dev, node: usize, call: &str, count: &str, token: &str) -> u16 {
+pub(crate) fn report(dev: &Dev, node: usize, call: &str, count: &str, token: &str) -> u16 {
     let address = dev.nodes[node].http.trim_start_matches("http://");
     let mut stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(WITHIN)).unwrap();

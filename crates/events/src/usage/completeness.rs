@@ -4,7 +4,7 @@
 //! are Unix milliseconds.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, BTreeSet, HashMap},
     ops::Range,
 };
 
@@ -19,6 +19,10 @@ const RELISTED_MS: i64 = 3_600_000;
 const COLLECTION_MS: i64 = 300_000;
 /// Allows for nodes that reload the same policies one after another.
 const RELOAD_MS: i64 = 5_000;
+/// A node that is back on its data directory within this time was only restarted.
+const RESTART_MS: i64 = 60_000;
+/// Clients report unchecked requests with their next call, which is taken to come within this time.
+const REPORTING_MS: i64 = 300_000;
 /// The most gaps of one process that are named.
 const MAX_GAPS: usize = 100;
 
@@ -27,18 +31,20 @@ const MAX_GAPS: usize = 100;
 pub(super) struct Completeness(HashMap<String, Process>);
 
 /// The `data` of a checkpoint.
-#[derive(Deserialize)]
+#[derive(Debug, Deserialize)]
 pub(super) struct Checkpoint {
-    boot: String,
-    number: u64,
-    state: State,
+    pub(super) boot: String,
+    pub(super) number: u64,
+    pub(super) state: State,
     started: Time,
     previous: Option<String>,
     #[serde(default)]
     interval_ms: u32,
-    since: Time,
-    until: Time,
+    pub(super) since: Time,
+    pub(super) until: Time,
     unrecorded: u64,
+    unchecked: Option<u64>,
+    clock_step: Option<[Time; 2]>,
     members: BTreeMap<String, String>,
     left: BTreeMap<String, String>,
 }
@@ -47,6 +53,10 @@ pub(super) struct Checkpoint {
 struct Process {
     node: String,
     numbers: Numbers,
+    /// The last number of a usage record, or of a checkpoint that ended an interval.
+    last_written: u64,
+    /// The size of the units in its repeated records, by their time.
+    repeated_units: BTreeMap<i64, u128>,
     /// Whether it ran a release that does not number its records.
     is_unnumbered: bool,
     started: Option<i64>,
@@ -59,11 +69,13 @@ struct Process {
     joined: Option<i64>,
     /// When another member last saw it leave.
     left: Option<i64>,
-    /// When another process took over its data directory.
-    replaced: Option<i64>,
+    /// When other processes started on its data directory, or on a copy of that.
+    successors: BTreeSet<i64>,
     ended: Option<i64>,
-    /// Its crash and its unrecorded checks, each with the time that it concerns.
+    /// Warnings of what its records lack, each with the time that it concerns.
     losses: BTreeMap<String, Range<i64>>,
+    /// The earliest and the latest time of each step of its clock.
+    clock_steps: BTreeSet<[i64; 2]>,
 }
 
 /// A set of numbers, as runs by their first number.
@@ -87,12 +99,75 @@ pub(super) struct Findings {
     pub(super) horizon: Option<(i64, String)>,
 }
 
+impl Checkpoint {
+    pub(super) const fn is_of_0_5_0(&self) -> bool {
+        self.unchecked.is_none()
+    }
+
+    /// The warnings that it gives rise to, if it was written at `time`.
+    fn losses(&self, node: &str, time: i64) -> Vec<(String, Range<i64>)> {
+        let (Time(since), Time(until)) = (self.since, self.until);
+        let between = |from, to| format!("between {} and {}", show_time(from), show_time(to));
+        let mut losses = Vec::new();
+        if self.state == State::Crashed {
+            let text = format!(
+                "{node} crashed {}; what it had not saved, normally its last second, is missing. If a backup was \
+                 restored, that is everything since the backup",
+                between(until, time)
+            );
+            losses.push((text, until..time));
+        }
+        if let count @ 1.. = self.unrecorded {
+            let when = between(since, until);
+            let text = format!("{node} could not record {count} checks or corrections {when}");
+            losses.push((text, since..until));
+        }
+        if let Some(count @ 1..) = self.unchecked {
+            let text = format!(
+                "applications admitted {count} requests unchecked, which are in no record; they reported them to {node} {}",
+                between(since, until)
+            );
+            losses.push((text, since - REPORTING_MS..time));
+        }
+        losses
+    }
+}
+
 impl Completeness {
     /// Returns whether the record is new.
     pub(super) fn add_record(&mut self, boot: &str, node: &str, number: u64, time: i64) -> bool {
         let process = self.process(boot, node);
         process.alive = process.alive.max(time);
+        process.last_written = process.last_written.max(number);
         process.numbers.insert(number, None)
+    }
+
+    pub(super) fn add_repeat(&mut self, boot: &str, time: i64, units: u128) {
+        if let Some(process) = self.0.get_mut(boot) {
+            *process.repeated_units.entry(time).or_default() += units;
+        }
+    }
+
+    /// Whether the process has written usage or ended an interval under this number or a later one.
+    pub(super) fn has_written(&self, boot: &str, number: u64) -> bool {
+        let process = self.0.get(boot);
+        process.is_some_and(|process| process.last_written >= number)
+    }
+
+    /// Records that different records have the same numbers in the interval that starts `time`.
+    pub(super) fn add_conflict(&mut self, boot: &str, time: Range<i64>) {
+        if let Some(process) = self.0.get_mut(boot) {
+            let repeats = process.repeated_units.range(time.start..);
+            let text = format!(
+                "the records of {} from {} conflict with those that 0.5.0 wrote from a copy of its data directory at {}; \
+                 up to {} units were left out as repeats, and may be the right ones; remove the copy's records",
+                process.node,
+                show_time(time.start),
+                show_time(time.end),
+                repeats.map(|(_, units)| units).sum::<u128>()
+            );
+            process.losses.insert(text, time);
+        }
     }
 
     pub(super) fn add_unnumbered(&mut self, boot: &str, node: &str) {
@@ -118,24 +193,19 @@ impl Completeness {
         if matches!(checkpoint.state, State::Stopped | State::Crashed) {
             process.ended = Some(time);
         }
-        if checkpoint.state == State::Crashed {
-            let text = format!(
-                "{node} crashed between {} and {}; what it had not saved, normally its last second, is missing",
-                show_time(until),
-                show_time(time)
-            );
-            process.losses.insert(text, until..time);
+        let is_announcement = checkpoint.state == State::Started
+            || !(checkpoint.members.is_empty() && checkpoint.left.is_empty());
+        if !is_announcement {
+            process.last_written = process.last_written.max(checkpoint.number);
         }
-        if let count @ 1.. = checkpoint.unrecorded {
-            let text = format!(
-                "{node} could not record {count} checks or corrections between {} and {}",
-                show_time(since),
-                show_time(until)
-            );
-            process.losses.insert(text, since..until);
-        }
+        process.losses.extend(checkpoint.losses(node, time));
+        // A checkpoint of 0.5.0 shows only a step back, by ending before it begins.
+        let step = checkpoint.clock_step.map(|times| times.map(|time| time.0));
+        process
+            .clock_steps
+            .extend(step.or((until < since).then_some([until, since])));
         if let Some(boot) = &checkpoint.previous {
-            self.process(boot, node).replaced = Some(started);
+            self.process(boot, node).successors.insert(started);
         }
         for (boot, name) in &checkpoint.members {
             let member = self.process(boot, name);
@@ -162,6 +232,7 @@ impl Completeness {
         processes.sort_by_key(|process| (&process.node, process.started, process.alive));
         let mut findings = Findings::default();
         let mut running = Vec::new();
+        let mut lifetimes = Vec::new();
         let latest = processes
             .iter()
             .map(|process| process.alive)
@@ -176,17 +247,19 @@ impl Completeness {
                 .into_iter()
                 .flatten()
                 .find(|time| *time >= process.alive);
-            let missing_end = process.missing_end(process.replaced.or(gone), latest);
+            let missing_end = process.missing_end(process.replaced().or(gone), latest);
+            lifetimes.push(process.lifetime(missing_end.as_ref().map(|(_, time)| time.end)));
             if missing_end.is_none() && process.ended.is_none() {
                 running.push((process.until(), process.node.clone()));
             }
             let losses = process.late_start().into_iter().chain(process.gaps(range));
             for (text, time) in losses.chain(process.losses.clone()).chain(missing_end) {
-                if time.start < range.end && time.end >= range.start {
+                if overlaps(&time, range) {
                     findings.warnings.push(text);
                 }
             }
         }
+        findings.warnings.extend(uncovered(lifetimes, range));
         findings.beginning = processes
             .iter()
             .filter_map(|process| process.metered_from.or(process.started))
@@ -197,9 +270,79 @@ impl Completeness {
         findings.horizon = running.into_iter().min().or_else(|| stops.max());
         findings
     }
+
+    /// Warns of each step of a clock that crossed one of the `boundaries`.
+    pub(super) fn clock_steps(&self, boundaries: &BTreeSet<i64>) -> BTreeSet<String> {
+        let mut warnings = BTreeSet::new();
+        for Process {
+            node, clock_steps, ..
+        } in self.0.values()
+        {
+            for &[first, last] in clock_steps {
+                if let Some(&boundary) = boundaries
+                    .range(first..)
+                    .next()
+                    .filter(|time| **time <= last)
+                {
+                    let [first, last, boundary] = [first, last, boundary].map(show_time);
+                    warnings.insert(format!(
+                        "the clock of {node} was stepped between {first} and {last}; usage may be on the wrong side of {boundary}"
+                    ));
+                }
+            }
+        }
+        warnings
+    }
+
+    /// The first time from `time` on at which every process has ended an interval.
+    pub(super) fn next_checkpoint(&self, time: i64) -> i64 {
+        let intervals = self.0.values().map(|process| process.interval_ms.max(1));
+        let ends = intervals.map(|interval| time + (-time).rem_euclid(interval));
+        ends.max().unwrap_or(time)
+    }
+}
+
+/// Warns of each time between the first and the last process in which none ran.
+fn uncovered(mut lifetimes: Vec<Range<i64>>, range: &Range<i64>) -> Vec<String> {
+    lifetimes.sort_by_key(|lifetime| lifetime.start);
+    let mut warnings = Vec::new();
+    let mut covered_until = lifetimes.first().map_or(0, |first| first.start);
+    for lifetime in lifetimes {
+        let gap = covered_until..lifetime.start;
+        if !gap.is_empty() && overlaps(&gap, range) {
+            let [from, to] = [gap.start, gap.end].map(show_time);
+            warnings.push(format!(
+                "no process in the files ran between {from} and {to}; its files are missing, or the cluster was down"
+            ));
+        }
+        covered_until = covered_until.max(lifetime.end);
+    }
+    warnings
+}
+
+/// The end of `time` is inclusive.
+const fn overlaps(time: &Range<i64>, range: &Range<i64>) -> bool {
+    time.start < range.end && time.end >= range.start
 }
 
 impl Process {
+    /// When another process took over its data directory. One that started while it still ran had a copy.
+    fn replaced(&self) -> Option<i64> {
+        let last_until = self.numbers.0.values().rev().find_map(|run| run.last_until);
+        let mut later = self.successors.range(last_until.unwrap_or(i64::MIN)..);
+        later.next().copied()
+    }
+
+    /// The time that it accounts for, with its records or with a warning that they are missing until `missing_until`.
+    fn lifetime(&self, missing_until: Option<i64>) -> Range<i64> {
+        let end = self.ended.or(missing_until).unwrap_or(i64::MAX);
+        let restarted = self
+            .replaced()
+            .filter(|time| time.saturating_sub(end) <= RESTART_MS);
+        self.started.or(self.joined).unwrap_or(i64::MIN)
+            ..restarted.map_or(end, |time| time.max(end))
+    }
+
     /// The end of its last interval in the files.
     fn until(&self) -> i64 {
         let mut runs = self.numbers.0.values().rev();
@@ -261,7 +404,7 @@ impl Process {
         let mut since = self.started;
         for ((first, run), end) in runs.into_iter().zip(ends) {
             let time = since.unwrap_or(i64::MIN)..end;
-            if *first > expected && time.start < range.end && end >= range.start {
+            if *first > expected && overlaps(&time, range) {
                 if gaps.len() == MAX_GAPS {
                     gaps.push((format!("the records of {node} have further gaps"), time));
                     break;

@@ -7,6 +7,7 @@ use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},
     io::{self, BufRead as _},
+    mem,
     ops::Range,
     path::Path,
 };
@@ -15,25 +16,32 @@ use clap::ValueEnum;
 use jiff::{ToSpan as _, tz::TimeZone};
 use serde::{Deserialize, de::Error as _};
 use serde_json::{Deserializer, Error, value::RawValue};
-use tollgate_limit::{HashKey, KeyHash, KeyHasher};
+use tollgate_limit::{HashKey, KeyHash, KeyHasher, MAX_RECEIPT_TTL};
 use tollgate_logs::access_log::{collected_json, open_text};
 
 use super::{
     Key, Report, Row, Sum, Time,
-    completeness::{Completeness, Findings, Numbers},
+    completeness::{Checkpoint, Completeness, Findings, Numbers},
+    replays::Replays,
     show_time, timestamp,
 };
-use crate::format::{CHECKPOINT, USAGE, VERSION, may_be_shortened};
+use crate::{
+    batch::State,
+    format::{CHECKPOINT, USAGE, VERSION, may_be_shortened},
+};
 
 const EXPECTED: &str =
     "expected one event or batch in JSON on each line; convert indented JSON with `jq -c . FILE`";
 /// The most keys that a warning names.
 const MAX_NAMED: usize = 10;
+/// Allows for a receipt's age in whole seconds, and for the clock of the node that redeems it.
+const RECEIPT_MARGIN_MS: i64 = 60_000;
 
 #[derive(Debug)]
 pub struct Ledger {
     query: Query,
     completeness: Completeness,
+    replays: Replays<Dated>,
     /// The ids of unnumbered records. Those of 0.4.0 end in a number, and are kept by the hash of the rest.
     sequential_ids: HashMap<KeyHash, Numbers>,
     other_ids: HashSet<KeyHash>,
@@ -61,6 +69,8 @@ pub struct Query {
     /// In Unix milliseconds.
     pub from: Option<i64>,
     pub to: Option<i64>,
+    /// Whether `from` and `to` select whole periods by their end, instead of cutting them.
+    pub is_whole: bool,
     pub over: Option<u64>,
     pub is_strict: bool,
 }
@@ -77,6 +87,14 @@ pub enum Period {
 /// A start and an exclusive end, in Unix milliseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 struct Span(i64, i64);
+
+struct Coverage {
+    /// The periods within this time are whole.
+    whole: Range<i64>,
+    horizon: Option<(i64, String)>,
+    warnings: Vec<String>,
+    unfinished: Option<String>,
+}
 
 /// The files cannot be summed.
 #[derive(Debug, thiserror::Error)]
@@ -106,7 +124,16 @@ struct Event<'a> {
     data: &'a RawValue,
 }
 
-#[derive(Deserialize)]
+/// A record with its place in the report.
+#[derive(Debug)]
+struct Dated {
+    node: Option<String>,
+    time: i64,
+    span: Span,
+    record: Record,
+}
+
+#[derive(Debug, Deserialize)]
 struct Record {
     policy: Option<String>,
     limit: String,
@@ -125,11 +152,27 @@ struct Record {
     until: Option<Time>,
     boot: Option<String>,
     number: Option<u64>,
+    checked: Option<Time>,
+    recovered: Option<[Time; 2]>,
+}
+
+impl Record {
+    fn total_units(&self) -> i128 {
+        i128::from(self.units) + i128::from(self.uncounted_units)
+    }
 }
 
 impl Query {
     fn range(&self) -> Range<i64> {
         self.from.unwrap_or(i64::MIN)..self.to.unwrap_or(i64::MAX)
+    }
+
+    /// For how long after its end a period can get corrections.
+    fn correction_ms(&self) -> i64 {
+        match self.by {
+            Period::Day | Period::Month => 0,
+            Period::Billing => MAX_RECEIPT_TTL.ceil_millis().cast_signed() + RECEIPT_MARGIN_MS,
+        }
     }
 
     /// The day or month at `time`.
@@ -162,6 +205,7 @@ impl Ledger {
         Self {
             query,
             completeness: Completeness::default(),
+            replays: Replays::new(),
             sequential_ids: HashMap::new(),
             other_ids: HashSet::new(),
             accounts: HashMap::new(),
@@ -244,31 +288,61 @@ impl Ledger {
         }
         let node = event.node.as_deref().unwrap_or("a node");
         if event.kind == CHECKPOINT {
-            self.completeness.add_checkpoint(
-                node,
-                event.time.0,
-                &serde_json::from_str(event.data.get())?,
-            );
+            let checkpoint: Checkpoint = serde_json::from_str(event.data.get())?;
+            match checkpoint.state == State::Crashed {
+                true => self.replays.add_checkpoint(node, event.time.0, checkpoint),
+                false => self
+                    .completeness
+                    .add_checkpoint(node, event.time.0, &checkpoint),
+            }
             self.numbered += 1;
             return Ok(());
         }
-        let record: Record = serde_json::from_str(event.data.get())?;
+        let mut record: Record = serde_json::from_str(event.data.get())?;
         if record.until.is_some_and(|until| until.0 < event.time.0) {
             return Err(Error::custom("a collector has replaced its `time`"));
         }
-        let is_new = if let Some((boot, number)) = record.boot.as_ref().zip(record.number) {
-            self.numbered += 1;
-            self.completeness
-                .add_record(boot, node, number, event.time.0)
-        } else {
-            self.unnumbered += 1;
-            self.is_new_id(event, node)
+        let (boot, number, recovered) = (record.boot.take(), record.number, record.recovered);
+        let time = event.time.0;
+        let dated = Dated {
+            node: event.node.clone(),
+            time,
+            span: self.span_of(time, &record).map_err(Error::custom)?,
+            record,
         };
-        if is_new {
-            self.sum(event, node, record)
+        let Some((boot, number)) = boot.zip(number) else {
+            self.unnumbered += 1;
+            if self.is_new_id(event, node) {
+                self.sum(dated);
+            }
+            return Ok(());
+        };
+        self.numbered += 1;
+        if let Some(interval) = recovered {
+            let interval = interval.map(|time| time.0);
+            self.replays
+                .add_record(&boot, node, interval, number, dated);
+        } else if self.completeness.add_record(&boot, node, number, time) {
+            self.sum(dated);
         } else {
-            Ok(())
+            let units = dated.record.total_units().unsigned_abs();
+            self.completeness.add_repeat(&boot, time, units);
         }
+        Ok(())
+    }
+
+    /// The period of a record's row.
+    fn span_of(&mut self, mut time: i64, record: &Record) -> Result<Span, jiff::Error> {
+        if self.query.by == Period::Billing {
+            if let Some((start, end)) = record.period_start.zip(record.period_end) {
+                return Ok(Span(start.0, end.0));
+            }
+            time = record.checked.map_or(time, |checked| checked.0);
+        }
+        if !(self.calendar.0..self.calendar.1).contains(&time) {
+            self.calendar = self.query.calendar_span(time)?;
+        }
+        Ok(self.calendar)
     }
 
     fn is_new_id(&mut self, event: &Event<'_>, node: &str) -> bool {
@@ -292,25 +366,31 @@ impl Ledger {
             .insert(number, None)
     }
 
-    fn sum(&mut self, event: &Event<'_>, node: &str, record: Record) -> Result<(), Error> {
-        let time = event.time.0;
-        if !(self.calendar.0..self.calendar.1).contains(&time) {
-            self.calendar = self.query.calendar_span(time).map_err(Error::custom)?;
-        }
-        let billing = record
-            .period_start
-            .zip(record.period_end)
-            .filter(|_| self.query.by == Period::Billing);
-        let span = billing.map_or(self.calendar, |(start, end)| Span(start.0, end.0));
+    fn sum(
+        &mut self,
+        Dated {
+            node: source,
+            time,
+            span,
+            record,
+        }: Dated,
+    ) {
+        let node = source.as_deref().unwrap_or("a node");
         let range = self.query.range();
-        let boundary = if time < range.start {
-            range.start
-        } else {
-            range.end.min(span.1)
+        // A correction that follows the end of its period counts as the period's last usage.
+        let counted_at = match self.query.is_whole {
+            true => span.1 - 1,
+            false => time.min(span.1 - 1),
         };
-        if let Some(Time(until)) = record
-            .until
-            .filter(|until| time < boundary && boundary < until.0)
+        let boundary = match self.query.is_whole {
+            true => span.1,
+            false if time < range.start => range.start,
+            false => range.end.min(span.1),
+        };
+        if let Some(Time(until)) = record.until
+            && time < boundary.min(span.1)
+            && boundary < until
+            && (range.start..=range.end).contains(&boundary)
         {
             self.straddling.get_or_insert_with(|| {
                 let [time, until, boundary] = [time, until, boundary].map(show_time);
@@ -320,6 +400,7 @@ impl Ledger {
                 )
             });
         }
+        let total = record.total_units();
         // A record outside the range still names the key of a correction within it.
         let (key, sums) = self.accounts.entry(record.hash).or_default();
         if key.policy.is_none() {
@@ -329,11 +410,10 @@ impl Ledger {
                 attributes: record.attributes,
             };
         }
-        if !range.contains(&time) {
-            return Ok(());
+        if !range.contains(&counted_at) {
+            return;
         }
         let sum = sums.entry(span).or_default();
-        let total = i128::from(record.units) + i128::from(record.uncounted_units);
         sum.units += i128::from(record.units);
         sum.total_units += total;
         sum.refused += i128::from(record.refused);
@@ -347,45 +427,25 @@ impl Ledger {
             self.sums_unnumbered = true;
             sum.checks_without_units += u128::from(record.uncounted);
         }
-        self.nodes.extend(event.node.clone());
-        Ok(())
+        self.nodes.extend(source);
     }
 
     /// Fails if the files have only other lines. One such file among others is normal: the output of an idle node.
-    pub fn report(&self) -> Result<Report<'_>, ReadError> {
+    pub fn report(&mut self) -> Result<Report<'_>, ReadError> {
         if !self.has_events && !self.skipped.is_empty() {
             return Err(ReadError::NoEvents);
         }
-        let range = self.query.range();
-        let Findings {
-            mut warnings,
-            beginning,
+        let replays = mem::replace(&mut self.replays, Replays::new());
+        for dated in replays.resolve(&mut self.completeness) {
+            self.sum(dated);
+        }
+        let Coverage {
+            whole,
             horizon,
-        } = self.completeness.findings(&range);
-        let mut rows = self.rows(
-            range.start
-                ..horizon
-                    .as_ref()
-                    .map_or(i64::MIN, |(end, _)| range.end.min(*end)),
-        );
-        if let Some((beginning, from)) = beginning.zip(self.query.from)
-            && from < beginning
-            && self.unnumbered == 0
-        {
-            warnings.push(format!(
-                "the records begin at {}, after --from",
-                show_time(beginning)
-            ));
-        }
-        if let Some((end, node)) = horizon
-            .as_ref()
-            .filter(|(end, _)| self.query.to > Some(*end))
-        {
-            warnings.push(format!(
-                "the records of {node} end at {}, before --to",
-                show_time(*end)
-            ));
-        }
+            mut warnings,
+            unfinished,
+        } = self.coverage();
+        let mut rows = self.rows(whole);
         // Among numbered records, a line that mattered leaves a gap.
         if self.numbered == 0 || self.unnumbered > 0 {
             warnings.extend(self.skipped.clone());
@@ -410,8 +470,75 @@ impl Ledger {
             nodes: &self.nodes,
             horizon: horizon.filter(|_| !self.sums_unnumbered),
             warnings,
+            unfinished,
             has_totals: self.numbered > 0,
         })
+    }
+
+    /// Compares the time that the sums depend on with the time that the files cover.
+    fn coverage(&self) -> Coverage {
+        let query = &self.query;
+        let spans = BTreeSet::from_iter(self.accounts.values().flat_map(|(_, sums)| sums.keys()));
+        let mut range = query.range();
+        if let Some(first) = spans.first().filter(|_| query.is_whole) {
+            range.start = range.start.min(first.0);
+        }
+        let last_end = |until| {
+            spans
+                .iter()
+                .map(|span| span.1)
+                .filter(|end| *end <= until)
+                .max()
+        };
+        let delay = query.correction_ms();
+        let needed_until = last_end(range.end).map_or(range.end, |end| range.end.max(end + delay));
+        let Findings {
+            mut warnings,
+            beginning,
+            horizon,
+        } = self.completeness.findings(&(range.start..needed_until));
+        let bounds = spans.iter().flat_map(|span| [span.0, span.1]);
+        let boundaries = bounds.chain(query.from).chain(query.to);
+        let boundaries = boundaries.filter(|time| (range.start..=range.end).contains(time));
+        warnings.extend(self.completeness.clock_steps(&boundaries.collect()));
+        if let Some((beginning, from)) = beginning.zip(query.from)
+            && range.start < beginning
+            && self.unnumbered == 0
+        {
+            let start = match from < beginning {
+                true => "--from".to_owned(),
+                false => format!("the period that starts at {}", show_time(range.start)),
+            };
+            warnings.push(format!(
+                "the records begin at {}, after {start}",
+                show_time(beginning)
+            ));
+        }
+        let mut unfinished = None;
+        let mut whole = range.start..i64::MIN;
+        if let Some((until, node)) = &horizon {
+            whole.end = range.end.min(until - delay);
+            if query.to > Some(*until) {
+                let until = show_time(*until);
+                warnings.push(format!("the records of {node} end at {until}, before --to"));
+            }
+            let ended = last_end(query.to.unwrap_or(*until));
+            unfinished = ended.filter(|end| delay > 0 && *end > whole.end).map(|end| {
+                format!(
+                    "the period that ends at {} can still be corrected; it is final in files that reach {}",
+                    show_time(end),
+                    show_time(self.completeness.next_checkpoint(end + delay))
+                )
+            });
+            // Without `--to`, periods that are not whole are expected.
+            warnings.extend(unfinished.take_if(|_| query.to.is_some()));
+        }
+        Coverage {
+            whole,
+            horizon,
+            warnings,
+            unfinished,
+        }
     }
 
     /// An edited window gives a key a second hash. Its row sums both, and shows the lower one.

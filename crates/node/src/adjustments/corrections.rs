@@ -11,8 +11,8 @@ use tollgate_limit::{
 /// Learns of the refunds and settlements of metered limits, once for each receipt. Its calls must not block.
 #[doc(hidden)]
 pub trait CorrectionObserver: Send + Sync + fmt::Debug {
-    /// Replaces the cost of `usage`.
-    fn correct(&self, limit: &str, usage: &Usage, actual: Cost);
+    /// Replaces the cost of `usage`. `made` is the Unix second of its check, if a receipt tells it.
+    fn correct(&self, limit: &str, usage: &Usage, actual: Cost, made: Option<u64>);
 
     /// Whether a receipt from this Unix second may omit its usage, because a member ran a release before 0.5.0.
     fn may_lack_usage(&self, made: u64) -> bool;
@@ -26,6 +26,8 @@ pub trait CorrectionObserver: Send + Sync + fmt::Debug {
 pub(super) struct Corrections {
     observer: Option<Arc<dyn CorrectionObserver>>,
     items: Vec<Correction>,
+    /// The Unix second of the receipt.
+    made: Option<u64>,
 }
 
 #[derive(Debug)]
@@ -75,7 +77,11 @@ impl Corrections {
                 });
             }
         }
-        Ok(Self { observer, items })
+        Ok(Self {
+            observer,
+            items,
+            made: Some(receipt.made),
+        })
     }
 
     /// For a refund without a receipt, which changes the counters of `counted`.
@@ -110,7 +116,11 @@ impl Corrections {
                 });
             }
         }
-        Self { observer, items }
+        Self {
+            observer,
+            items,
+            made: None,
+        }
     }
 
     pub(super) const fn is_empty(&self) -> bool {
@@ -131,7 +141,7 @@ impl Corrections {
                 actual,
             } in self.items
             {
-                observer.correct(&limit, &usage, actual);
+                observer.correct(&limit, &usage, actual, self.made);
             }
         }
     }
