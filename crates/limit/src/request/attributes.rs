@@ -119,7 +119,7 @@ impl<'a> Attributes<'a> {
         value: impl Into<Cow<'a, str>>,
     ) -> Result<(), AttributeError> {
         let (name, value) = (name.into(), value.into());
-        if name.is_empty() || name.len() > MAX_NAME_LENGTH || name.chars().any(char::is_control) {
+        if name.is_empty() || name.len() > MAX_NAME_LENGTH || has_control(&name) {
             return Err(AttributeError::IllegalName);
         }
         if value.len() > MAX_VALUE_LENGTH {
@@ -127,7 +127,7 @@ impl<'a> Attributes<'a> {
                 name: name.into_owned(),
             });
         }
-        if value.chars().any(char::is_control) {
+        if has_control(&value) {
             return Err(AttributeError::ControlCharacter {
                 name: name.into_owned(),
             });
@@ -285,6 +285,14 @@ pub(crate) fn same_name(one: &str, other: &str) -> bool {
     one == other || (one.starts_with(HEADER) && one.eq_ignore_ascii_case(other))
 }
 
+/// Decodes only text that has a byte with which a control character can start in UTF-8.
+#[inline]
+fn has_control(text: &str) -> bool {
+    text.bytes()
+        .any(|byte| matches!(byte, ..0x20 | 0x7f | 0xc2))
+        && text.chars().any(char::is_control)
+}
+
 #[cfg(test)]
 mod tests {
     use super::{AttributeError, Attributes, MAX_ATTRIBUTES, MAX_NAME_LENGTH, MAX_VALUE_LENGTH};
@@ -335,5 +343,17 @@ mod tests {
             insert("one more".to_owned(), name()),
             Err(AttributeError::TooMany)
         );
+    }
+
+    #[test]
+    fn exactly_the_control_characters_are_found() {
+        for character in '\0'..='\u{2ff}' {
+            let text = format!("a{character}");
+            assert_eq!(
+                super::has_control(&text),
+                character.is_control(),
+                "{character:?}"
+            );
+        }
     }
 }
