@@ -168,10 +168,16 @@ impl Usage for WindowUsage<'_> {
             return Nanos::ZERO;
         }
         // Step into the future, slice by slice. In each, another count is the oldest and the others count in full.
-        let mut future_slice = self.cursor.current_slice;
-        let mut in_others = self.unweighted;
         let LiveCounts { older, newer } = self.cursor.live_counts(self.ring);
-        for count in older.iter().chain(newer) {
+        let counts = older.iter().chain(newer);
+        // Nothing expires before the first slice with a count, and the ring of a new key is mostly empty.
+        let empty_slices = counts.clone().position(|count| *count != 0).unwrap_or(0);
+        let mut future_slice = self
+            .cursor
+            .current_slice
+            .saturating_add(to_u64(empty_slices));
+        let mut in_others = self.unweighted;
+        for count in counts.skip(empty_slices) {
             let in_oldest = units_in(count.cast_signed());
             in_others = in_others.saturating_sub(in_oldest);
             if let Some(room_for_oldest) = room.checked_sub(in_others)
