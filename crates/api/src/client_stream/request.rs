@@ -54,7 +54,12 @@ fn dispatch<L: Limiter>(
     now: Nanos,
     frame: &Frame<'_>,
 ) -> Result<Started, client::Fault> {
-    let request = read(frame)?;
+    require_support(frame)?;
+    // The request is large, so it is borrowed from its result instead of moved out.
+    let decoded = client::read_request(frame.body);
+    let request = decoded
+        .as_ref()
+        .map_err(|error| fault(FaultKind::Malformed, None, error.to_string()))?;
     if request.needs_adjust_right() && access != ClientAccess::Adjust {
         return Ok(Started::Now(Response::Rejected(Rejection::Forbidden)));
     }
@@ -66,7 +71,7 @@ fn dispatch<L: Limiter>(
         now,
         id: frame.id,
     };
-    match &request {
+    match request {
         Request::Check(check) => handler.decide(check, CallKind::Check, Response::Answer),
         Request::CheckWithReceipt(check) | Request::Reserve(check) => {
             handler.decide(check, CallKind::Check, Response::Receipted)
@@ -97,7 +102,7 @@ fn dispatch<L: Limiter>(
     }
 }
 
-fn read<'a>(frame: &Frame<'a>) -> Result<Request<'a, Check<'a>>, client::Fault> {
+fn require_support(frame: &Frame<'_>) -> Result<(), client::Fault> {
     if !CLIENT.supports(frame.version) {
         let (oldest, newest) = (CLIENT.oldest(), CLIENT.newest());
         let message = format!(
@@ -109,8 +114,7 @@ fn read<'a>(frame: &Frame<'a>) -> Result<Request<'a, Check<'a>>, client::Fault> 
     if client::is_unknown_request(frame.version, frame.body) {
         return Err(unsupported_request());
     }
-    client::read_request(frame.body)
-        .map_err(|error| fault(FaultKind::Malformed, None, error.to_string()))
+    Ok(())
 }
 
 fn unsupported_request() -> client::Fault {
@@ -132,18 +136,16 @@ impl<L: Limiter> Handler<'_, L> {
         call: CallKind,
         respond: fn(DecidedCheck) -> Response,
     ) -> Result<Started, client::Fault> {
-        let checked = self.with_question(check, call, |mut question| {
+        let checked = self.with_question(check, call, |question| {
             if question.cost == Cost::ZERO && !self.options.is_reservation {
                 (question.cost, question.mode) = (Cost::ONE, Mode::Peek);
             }
-            let checking = self
-                .limiter
-                .start_check(self.now, &question, self.options)?;
+            let checking = self.limiter.start_check(self.now, question, self.options)?;
             match self.limiter.tap() {
                 None => Ok(checking),
                 Some(tap) => tap.observe(
                     Source::plain(TAP_CALL),
-                    &question,
+                    question,
                     &self.limiter.policies(),
                     Ok(checking),
                 ),
@@ -163,7 +165,7 @@ impl<L: Limiter> Handler<'_, L> {
             return Err(bad_request(Fault::peeking_refund()));
         }
         let adjusting = self.with_question(check, CallKind::Check, |question| {
-            self.limiter.refund(self.now, &question)
+            self.limiter.refund(self.now, question)
         })?;
         Ok(self.adjust(adjusting))
     }
@@ -191,7 +193,7 @@ impl<L: Limiter> Handler<'_, L> {
         &self,
         check: &Check<'_>,
         call: CallKind,
-        submit: impl FnOnce(Question<'_>) -> Result<T, CheckError>,
+        submit: impl FnOnce(&mut Question<'_>) -> Result<T, CheckError>,
     ) -> Result<T, client::Fault> {
         let cost = cost_of(check.cost)?;
         let mode = if check.peek {
@@ -222,7 +224,7 @@ impl<L: Limiter> Handler<'_, L> {
                 Subject::Inline { limit, key }
             }
         };
-        submit(Question {
+        submit(&mut Question {
             subject,
             cost,
             mode,

@@ -90,7 +90,11 @@ pub(super) fn to_json<T: Serialize>(value: &T) -> Vec<u8> {
 /// Appends a decimal number.
 #[inline]
 pub(super) fn number(out: &mut BytesMut, number: u64) {
-    out.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
+    // Many numbers of a response are 0, and one byte needs no call of `memcpy`.
+    match u8::try_from(number) {
+        Ok(digit @ ..10) => out.extend_from_slice(&[b'0' | digit]),
+        _ => out.extend_from_slice(itoa::Buffer::new().format(number).as_bytes()),
+    }
 }
 
 /// Appends text that needs no escaping.

@@ -140,14 +140,21 @@ async fn wait_out_delay<C: Checker>(
 
 #[inline]
 fn parse_within<'a>(scope: Scope<'_>, body: &'a [u8]) -> Result<CheckRequest<'a>, Problem> {
-    let check = parse(body)?;
-    scope.require(check.policy())?;
-    Ok(check)
+    let parsed = parse(body);
+    if let Ok(check) = &parsed {
+        scope.require(check.policy())?;
+    }
+    parsed
 }
 
 #[inline]
 fn parse(body: &[u8]) -> Result<CheckRequest<'_>, Problem> {
-    Ok(CheckRequest::read(body).map_err(|error| not_json(body, &error, EXAMPLE))??)
+    // Each `?` would copy the check.
+    match CheckRequest::read(body) {
+        Ok(Ok(check)) => Ok(check),
+        Ok(Err(fault)) => Err(fault.into()),
+        Err(error) => Err(not_json(body, &error, EXAMPLE)),
+    }
 }
 
 /// Handles a batch. The results are in request order.
