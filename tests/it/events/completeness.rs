@@ -436,3 +436,24 @@ fn a_clock_step_is_named_if_it_crosses_the_end_of_a_period() {
         );
     }
 }
+
+#[test]
+fn restoring_the_backup_of_a_stopped_node_causes_no_warning() {
+    let mut world = World::new(0, 1);
+    for (from, to) in [(0, BACKUP), (BACKUP, 0)] {
+        world.reserve(0, ACME, 10);
+        world.stop(0);
+        world.copy(from, to);
+        world.pass(1_000);
+        world.start(0);
+        world.pass(HOUR / 4);
+    }
+    let report = intact(
+        &mut world,
+        Flags {
+            to: None,
+            ..INVOICE
+        },
+    );
+    assert_eq!((total(&report), &*warnings(&report)), (20, ""));
+}

@@ -69,6 +69,8 @@ struct Process {
     joined: Option<i64>,
     /// When another member last saw it leave.
     left: Option<i64>,
+    /// Whether it started on a used data directory.
+    has_predecessor: bool,
     /// When other processes started on its data directory, or on a copy of that.
     successors: BTreeSet<i64>,
     ended: Option<i64>,
@@ -76,6 +78,11 @@ struct Process {
     losses: BTreeMap<String, Range<i64>>,
     /// The earliest and the latest time of each step of its clock.
     clock_steps: BTreeSet<[i64; 2]>,
+}
+
+struct Lifetime {
+    time: Range<i64>,
+    has_predecessor: bool,
 }
 
 /// A set of numbers, as runs by their first number.
@@ -111,8 +118,8 @@ impl Checkpoint {
         let mut losses = Vec::new();
         if self.state == State::Crashed {
             let text = format!(
-                "{node} crashed {}; what it had not saved, normally its last second, is missing. If a backup was \
-                 restored, that is everything since the backup",
+                "{node} crashed {}; what it had not saved, normally its last second, is missing. If its data \
+                 directory was restored or cloned instead, everything since the copy is missing: collect its files",
                 between(until, time)
             );
             losses.push((text, until..time));
@@ -185,6 +192,7 @@ impl Completeness {
         node.clone_into(&mut process.node);
         process.numbers.insert(checkpoint.number, Some(until));
         process.started = Some(started);
+        process.has_predecessor = checkpoint.previous.is_some();
         process.interval_ms = checkpoint.interval_ms.into();
         if checkpoint.state == State::Started && since > started {
             process.metered_from = Some(since);
@@ -303,19 +311,24 @@ impl Completeness {
 }
 
 /// Warns of each time between the first and the last process in which none ran.
-fn uncovered(mut lifetimes: Vec<Range<i64>>, range: &Range<i64>) -> Vec<String> {
-    lifetimes.sort_by_key(|lifetime| lifetime.start);
+fn uncovered(mut lifetimes: Vec<Lifetime>, range: &Range<i64>) -> Vec<String> {
+    lifetimes.sort_by_key(|lifetime| (lifetime.time.start, lifetime.has_predecessor));
     let mut warnings = Vec::new();
-    let mut covered_until = lifetimes.first().map_or(0, |first| first.start);
-    for lifetime in lifetimes {
-        let gap = covered_until..lifetime.start;
-        if !gap.is_empty() && overlaps(&gap, range) {
+    let mut covered_until = lifetimes.first().map_or(0, |first| first.time.start);
+    for Lifetime {
+        time,
+        has_predecessor,
+    } in lifetimes
+    {
+        let gap = covered_until..time.start;
+        let allowed = if has_predecessor { RESTART_MS } else { 0 };
+        if gap.end.saturating_sub(gap.start) > allowed && overlaps(&gap, range) {
             let [from, to] = [gap.start, gap.end].map(show_time);
             warnings.push(format!(
                 "no process in the files ran between {from} and {to}; its files are missing, or the cluster was down"
             ));
         }
-        covered_until = covered_until.max(lifetime.end);
+        covered_until = covered_until.max(time.end);
     }
     warnings
 }
@@ -334,13 +347,12 @@ impl Process {
     }
 
     /// The time that it accounts for, with its records or with a warning that they are missing until `missing_until`.
-    fn lifetime(&self, missing_until: Option<i64>) -> Range<i64> {
-        let end = self.ended.or(missing_until).unwrap_or(i64::MAX);
-        let restarted = self
-            .replaced()
-            .filter(|time| time.saturating_sub(end) <= RESTART_MS);
-        self.started.or(self.joined).unwrap_or(i64::MIN)
-            ..restarted.map_or(end, |time| time.max(end))
+    fn lifetime(&self, missing_until: Option<i64>) -> Lifetime {
+        let start = self.started.or(self.joined).unwrap_or(i64::MIN);
+        Lifetime {
+            time: start..self.ended.or(missing_until).unwrap_or(i64::MAX),
+            has_predecessor: self.has_predecessor,
+        }
     }
 
     /// The end of its last interval in the files.

@@ -393,10 +393,11 @@ impl Ledger {
             && (range.start..=range.end).contains(&boundary)
         {
             self.straddling.get_or_insert_with(|| {
+                let advice = if self.query.by == Period::Billing { "" } else { "--by period, or " };
                 let [time, until, boundary] = [time, until, boundary].map(show_time);
                 format!(
                     "records of {node} from {time} to {until} cannot be divided at {boundary}, and count before it; use \
-                     --by period, or a shorter events.usage_interval"
+                     {advice}a shorter events.usage_interval"
                 )
             });
         }

@@ -137,11 +137,17 @@ impl Run {
             self.reservations
                 .reserve(entry, first..first + RESERVED_KEYS)
                 .await;
-            self.rig.suspend(*stalled);
+            // A process that resumes rejects the requests that waited for it. A suspended seat would apply them, because
+            // its timers have kept running, so the stall is a cut of all its links.
+            for (peer, _) in &nodes[1..] {
+                self.rig
+                    .network()
+                    .block_both(stalled.address(), peer.address());
+            }
             sleep(Duration::from_millis(random.random_range(0..6_000))).await;
             self.reservations.adjust_all(other).await;
             sleep(Duration::from_millis(random.random_range(0..9_000))).await;
-            self.rig.resume(*stalled);
+            self.rig.network().heal_all();
         }
         let settled = self.rig.settle(SETTLE).await?;
         sleep(REST).await;
