@@ -27,8 +27,11 @@ use tollgate_wire::{
 };
 
 use crate::{
-    absences::Absences, credentials::Credentials, down_members::DownMembers, lost_slots::LostSlots,
-    view::View,
+    absences::Absences,
+    credentials::Credentials,
+    down_members::DownMembers,
+    lost_slots::LostSlots,
+    view::{GENERATION_STEP, View},
 };
 
 /// The most statuses that are kept of nodes outside the current view.
@@ -109,7 +112,16 @@ impl StatusBoard {
                 && self.read(it, |status| status.identity.phase) != Some(Phase::Leaving)
         });
         let lost: Vec<_> = lost.map(|it| it.node.clone()).collect();
-        let has_lost = !lost.is_empty();
+        // A member that is back at once never disappears from the view.
+        let has_rejoined = |member: &Identity| {
+            let renewed = after
+                .peer(&member.node)
+                .filter(|_| member.phase == Phase::Active);
+            renewed.is_some_and(|renewed| {
+                renewed.generation >= member.generation.saturating_add(GENERATION_STEP)
+            })
+        };
+        let has_lost = !lost.is_empty() || before.members.iter().any(has_rejoined);
         let mut down = self.down.lock();
         // A joining node can hear of members that have already left.
         if before.phase() == Phase::Active {

@@ -146,7 +146,8 @@ impl Run {
             }
             sleep(Duration::from_millis(random.random_range(0..6_000))).await;
             self.reservations.adjust_all(other).await;
-            sleep(Duration::from_millis(random.random_range(0..9_000))).await;
+            // Long enough for its streams to close. A paused process would not have written to them meanwhile.
+            sleep(Duration::from_millis(random.random_range(9_000..12_000))).await;
             self.rig.network().heal_all();
         }
         let settled = self.rig.settle(SETTLE).await?;
