@@ -257,7 +257,8 @@ impl DirectCounters {
             Target::Peer(link) => link.is_usable(),
             Target::Unavailable => false,
         };
-        if is_owner_reachable {
+        // An owner that has just become reachable lacks those charges, and would find nothing to subtract.
+        if is_owner_reachable && !local.unreported.has_recent_fallback_charges(slot) {
             return false;
         }
         let is_refunded = self.checker.fallback_counters().adjust(now, refund);

@@ -281,6 +281,23 @@ fn a_refund_in_fallback_takes_effect_at_once_and_reaches_the_owner_once() {
 }
 
 #[test]
+fn a_refund_finds_a_fallback_charge_that_the_owner_still_lacks() {
+    let counter = window(9, HOUR);
+    run(counter, async |cluster, Roles { owner, entry, .. }| {
+        cluster.rig.suspend(seat(&entry));
+        let charged = one(&entry, counter.charge(3)).await;
+        assert_eq!(charged.decided_by, DecidedBy::Fallback);
+        cluster.rig.resume(seat(&entry));
+        while one(&entry, counter.charge(0)).await.decided_by != DecidedBy::Owner {
+            sleep(Duration::from_millis(5)).await;
+        }
+        one(&entry, counter.refund(3)).await;
+        sleep(5 * SECOND).await;
+        assert_eq!(one(&owner, counter.charge(0)).await.used, 0);
+    });
+}
+
+#[test]
 fn the_fallback_does_not_inherit_the_previous_windows_count() {
     let counter = window(5, Nanos::from_millis(5000));
     run(counter, async |cluster, Roles { entry, .. }| {
