@@ -439,6 +439,10 @@ impl DirectLimiter for NodeAdapter {
         self.rejected_commands.lock().add(self.node.now(), name);
     }
 
+    fn monotonic_time(&self) -> Nanos {
+        self.node.now()
+    }
+
     fn count_withdrawal(&self) {
         self.withdrawn_admissions.fetch_add(1, Ordering::Relaxed);
     }

@@ -15,7 +15,7 @@ use tollgate_envoy::{
     Config, Unit,
     messages::{Code, Request, Response},
 };
-use tollgate_limit::DirectCounter;
+use tollgate_limit::{DirectCounter, Nanos};
 
 use self::plan::Plan;
 pub use self::response::HeaderNames;
@@ -91,6 +91,10 @@ impl RateLimitService {
     pub fn replace_config(&self, config: Config) {
         self.rules
             .store(Arc::new(RuleSet::new(config, &self.rules.load())));
+    }
+
+    pub(crate) fn now(&self) -> Nanos {
+        self.limiter.monotonic_time()
     }
 
     pub(crate) fn rules(&self) -> Arc<RuleSet> {

@@ -165,11 +165,12 @@ impl Session {
             ));
         };
         let is_withdrawable = crate::http::withdrawal::is_requested(request.headers());
+        let received_at = is_withdrawable.then(|| envoy.now());
         let request = self.budget.read(request).await?;
         let _in_progress = self.server.pacer.start().await;
-        let result = match is_withdrawable {
-            true => withdrawal::decide_unless_reset(envoy, request, caller).await,
-            false => envoy.should_rate_limit(&request, caller).await,
+        let result = match received_at {
+            Some(time) => withdrawal::decide_unless_reset(envoy, request, caller, time).await,
+            None => envoy.should_rate_limit(&request, caller).await,
         };
         match result {
             Ok(response) => self.budget.respond(response),

@@ -332,6 +332,12 @@ pub trait DirectLimiter: Send + Sync + 'static {
     #[doc(hidden)]
     fn count_rejected_command(&self, _name: &'static str) {}
 
+    /// The node's monotonic time.
+    #[doc(hidden)]
+    fn monotonic_time(&self) -> Nanos {
+        Nanos::ZERO
+    }
+
     /// Records that the caller of an admitted request has withdrawn it.
     #[doc(hidden)]
     fn count_withdrawal(&self) {}

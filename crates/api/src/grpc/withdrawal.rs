@@ -8,10 +8,11 @@ use futures_util::{
 };
 use tokio::runtime::Handle;
 use tollgate_envoy::messages::{Request, Response};
+use tollgate_limit::Nanos;
 
 use crate::{
     envoy::{Caller, RateLimitService, RequestError},
-    http::withdrawal::let_hyper_see_reset,
+    http::withdrawal::{let_hyper_see_reset, read_resets_if_stale},
 };
 
 /// hyper drops this future if it is pending and the stream has been reset.
@@ -19,6 +20,7 @@ pub(super) async fn decide_unless_reset(
     service: &Arc<RateLimitService>,
     request: Request,
     caller: Caller,
+    received_at: Nanos,
 ) -> Result<Response, RequestError> {
     let request = Arc::new(request);
     let mut unsent = UnsentDecision {
@@ -33,6 +35,7 @@ pub(super) async fn decide_unless_reset(
         .insert(deciding.boxed().shared())
         .clone()
         .await;
+    read_resets_if_stale(unsent.service.now().saturating_sub(received_at)).await;
     let_hyper_see_reset().await;
     unsent.pending = None;
     result

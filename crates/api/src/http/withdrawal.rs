@@ -193,12 +193,19 @@ pub(super) fn respond_unless_reset<T: Send + 'static>(
         };
         let response = running.handler.insert(handler).await;
         running.handler = None;
-        if withdrawal.has_unsent() && withdrawal.now().saturating_sub(received_at) > STALE_AFTER {
-            sleep(RESET_READ_TIME).await;
-            let_hyper_see_reset().await;
+        if withdrawal.has_unsent() {
+            read_resets_if_stale(withdrawal.now().saturating_sub(received_at)).await;
         }
         withdrawal.handle_sent();
         response
+    }
+}
+
+/// Lets the connection's task read the socket again, if a stream's handler has taken so long that it may have been reset.
+pub(crate) async fn read_resets_if_stale(elapsed: Nanos) {
+    if elapsed > STALE_AFTER {
+        sleep(RESET_READ_TIME).await;
+        let_hyper_see_reset().await;
     }
 }
 
