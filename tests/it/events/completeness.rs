@@ -16,6 +16,8 @@ const DAY: u64 = 24 * HOUR;
 const MONTH_START: u64 = MONTH_END - 30 * DAY;
 /// The number of a data directory that holds a backup.
 const BACKUP: usize = 99;
+/// Only the first has a billing period.
+const ALGORITHMS: [&str; 2] = ["fixed-window", "sliding-window"];
 const ACME: [&str; 2] = ["acme", "pro"];
 const INVOICE: Flags = Flags {
     by: Period::Billing,
@@ -61,7 +63,7 @@ fn run(seed: u64, scenario: Scenario) -> (World, usize) {
     let count = if scenario == Scenario::Succession {
         1
     } else {
-        1 + seed as usize / SCENARIOS.len() % 3
+        1 + usize::try_from(seed).unwrap() / SCENARIOS.len() % 3
     };
     let mut world = World::new(seed, count);
     let mut crashes = 0;
@@ -97,8 +99,9 @@ fn run(seed: u64, scenario: Scenario) -> (World, usize) {
                 world.start(number);
             }
             (6, _) => {
-                let [is_metered, is_daily] = [0.8, 0.5].map(|odds| world.random.random_bool(odds));
-                world.reload(is_metered, is_daily);
+                let is_metered = world.random.random_bool(0.8);
+                let algorithm = ALGORITHMS.choose(&mut world.random).unwrap();
+                world.reload(is_metered, algorithm);
             }
             _ => {}
         }
@@ -304,7 +307,7 @@ fn check_seeds(seeds: Range<u64>) {
     );
     let mut unwarned = 0;
     for seed in seeds {
-        let scenario = SCENARIOS[seed as usize % SCENARIOS.len()];
+        let scenario = SCENARIOS[usize::try_from(seed).unwrap() % SCENARIOS.len()];
         let (mut world, crashes) = run(seed, scenario);
         check_intact_files(seed, scenario, &mut world, crashes);
         for _ in 0..12 {
@@ -338,9 +341,9 @@ fn a_report_is_exact_or_says_what_it_lacks_for_many_seeds() {
 
 #[test]
 fn a_period_is_whole_once_no_settlement_can_arrive() {
-    for is_daily in [true, false] {
+    for algorithm in ALGORITHMS {
         let mut world = World::new(0, 1);
-        world.reload(true, is_daily);
+        world.reload(true, algorithm);
         world.pass(2 * HOUR);
         world.pass(HOUR - 1_000);
         world.reserve(0, ACME, 100);

@@ -70,11 +70,10 @@ impl Destination for Disk {
     }
 }
 
-fn policies(name: &str, is_metered: bool, is_daily: bool) -> Policies {
-    let algorithm = if is_daily { "fixed" } else { "sliding" };
+fn policies(name: &str, is_metered: bool, algorithm: &str) -> Policies {
     let text = format!(
         "[[limit]]\nname = '{name}'\nkey = ['customer']\nwindow = '1d'\nmeter = {is_metered}\n\
-         algorithm = '{algorithm}-window'\n\
+         algorithm = '{algorithm}'\n\
          limit = {{ by = 'plan', values = {{ free = 10, pro = 20, top = 'unlimited' }}, default = 1 }}"
     );
     PolicyFile::parse(Path::new("policies.toml"), &text, &KEY)
@@ -91,7 +90,7 @@ impl World {
             now: MONTH_END - 31 * 24 * HOUR,
             nodes: BTreeMap::new(),
             disk: Disk::default(),
-            policies: policies("quota", true, true),
+            policies: policies("quota", true, "fixed-window"),
             receipts: Vec::new(),
             charges: Vec::new(),
         };
@@ -123,7 +122,7 @@ impl World {
         let outbox = Arc::new(Outbox::for_file());
         let clock = TokioClock::new(self.now);
         let events = Arc::new(Events::new(process, clock.clone(), vec![outbox.clone()]));
-        events.handle_policies(&policies("quota", true, true));
+        events.handle_policies(&policies("quota", true, "fixed-window"));
         let folder = self.folder.path().join(number.to_string());
         let recorder = Recorder::open(events.clone(), &folder, HOUR).unwrap();
         self.nodes.insert(
@@ -203,8 +202,8 @@ impl World {
         self.step(number, Step::Save);
     }
 
-    pub(super) fn reload(&mut self, is_metered: bool, is_daily: bool) {
-        self.policies = policies(&format!("q{}", self.now), is_metered, is_daily);
+    pub(super) fn reload(&mut self, is_metered: bool, algorithm: &str) {
+        self.policies = policies(&format!("q{}", self.now), is_metered, algorithm);
     }
 
     pub(crate) fn reserve(&mut self, number: usize, account: [&str; 2], units: i64) {

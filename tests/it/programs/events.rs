@@ -1,6 +1,6 @@
 //! Events in the reference libraries of their two specifications, and on the status page.
 
-use std::{env, fs, os::unix::fs::PermissionsExt as _, path::Path, process::Command};
+use std::{fs, os::unix::fs::PermissionsExt as _, path::Path, process::Command};
 
 use super::{interop::succeed, page::browser::Page, program};
 use crate::{
@@ -114,7 +114,7 @@ fn the_guides_billing_procedure_gives_the_invoice_once_it_is_final() {
     let binary = Path::new(env!("CARGO_BIN_EXE_tollgate"));
     let folders =
         [binary, &program("rsync")].map(|file| file.parent().unwrap().display().to_string());
-    let path = format!("{}:{}", folders.join(":"), env::var("PATH").unwrap());
+    let path = format!("{}:/usr/bin:/bin", folders.join(":"));
     let bill = |world: &World| {
         for number in 0..3 {
             let events = root.join(format!("n{}/events", number + 1));

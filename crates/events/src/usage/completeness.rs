@@ -73,7 +73,9 @@ struct Process {
     has_predecessor: bool,
     /// When other processes started on its data directory, or on a copy of that.
     successors: BTreeSet<i64>,
-    ended: Option<i64>,
+    stopped: Option<i64>,
+    /// When another process found its last interval open.
+    crashed: Option<i64>,
     /// Warnings of what its records lack, each with the time that it concerns.
     losses: BTreeMap<String, Range<i64>>,
     /// The earliest and the latest time of each step of its clock.
@@ -198,8 +200,10 @@ impl Completeness {
             process.metered_from = Some(since);
         }
         process.alive = process.alive.max(time);
-        if matches!(checkpoint.state, State::Stopped | State::Crashed) {
-            process.ended = Some(time);
+        match checkpoint.state {
+            State::Stopped => process.stopped = Some(time),
+            State::Crashed => process.crashed = Some(time),
+            State::Started | State::Running => {}
         }
         let is_announcement = checkpoint.state == State::Started
             || !(checkpoint.members.is_empty() && checkpoint.left.is_empty());
@@ -211,7 +215,7 @@ impl Completeness {
         let step = checkpoint.clock_step.map(|times| times.map(|time| time.0));
         process
             .clock_steps
-            .extend(step.or((until < since).then_some([until, since])));
+            .extend(step.or_else(|| (until < since).then_some([until, since])));
         if let Some(boot) = &checkpoint.previous {
             self.process(boot, node).successors.insert(started);
         }
@@ -257,7 +261,7 @@ impl Completeness {
                 .find(|time| *time >= process.alive);
             let missing_end = process.missing_end(process.replaced().or(gone), latest);
             lifetimes.push(process.lifetime(missing_end.as_ref().map(|(_, time)| time.end)));
-            if missing_end.is_none() && process.ended.is_none() {
+            if missing_end.is_none() && process.ended().is_none() {
                 running.push((process.until(), process.node.clone()));
             }
             let losses = process.late_start().into_iter().chain(process.gaps(range));
@@ -274,7 +278,7 @@ impl Completeness {
             .min();
         let stops = processes
             .iter()
-            .filter_map(|process| Some((process.ended?, process.node.clone())));
+            .filter_map(|process| Some((process.ended()?, process.node.clone())));
         findings.horizon = running.into_iter().min().or_else(|| stops.max());
         findings
     }
@@ -343,14 +347,25 @@ impl Process {
     fn replaced(&self) -> Option<i64> {
         let last_until = self.numbers.0.values().rev().find_map(|run| run.last_until);
         let mut later = self.successors.range(last_until.unwrap_or(i64::MIN)..);
-        later.next().copied()
+        later.find(|time| !self.was_member_after(**time)).copied()
+    }
+
+    /// When it stopped, or when its crash was found. A clone finds a crash even if the process goes on.
+    fn ended(&self) -> Option<i64> {
+        let crashed = self.crashed.filter(|time| !self.was_member_after(*time));
+        self.stopped.or(crashed)
+    }
+
+    /// Other members need a moment to notice that a process is gone.
+    fn was_member_after(&self, time: i64) -> bool {
+        self.left.unwrap_or(i64::MIN).max(self.alive) > time + RESTART_MS
     }
 
     /// The time that it accounts for, with its records or with a warning that they are missing until `missing_until`.
     fn lifetime(&self, missing_until: Option<i64>) -> Lifetime {
         let start = self.started.or(self.joined).unwrap_or(i64::MIN);
         Lifetime {
-            time: start..self.ended.or(missing_until).unwrap_or(i64::MAX),
+            time: start..self.ended().or(missing_until).unwrap_or(i64::MAX),
             has_predecessor: self.has_predecessor,
         }
     }
@@ -388,7 +403,7 @@ impl Process {
         }
         let until = self.until();
         let evidence = match gone {
-            _ if self.ended.is_some() => return None,
+            _ if self.ended().is_some() => return None,
             Some(gone) => format!("it was gone by {}", show_time(gone)),
             None if latest > until + self.interval_ms + COLLECTION_MS => {
                 format!("others go on until {}", show_time(latest))
