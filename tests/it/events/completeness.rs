@@ -1,6 +1,6 @@
 //! `usage` on the files of a [`World`]: a report equals an independent sum, or says what it lacks.
 
-use std::{collections::BTreeMap, fs, ops::Range};
+use std::{collections::BTreeMap, fs};
 
 use jiff::{Timestamp, tz::TimeZone};
 use rand::{
@@ -298,14 +298,14 @@ fn check_intact_files(seed: u64, scenario: Scenario, world: &mut World, crashes:
     }
 }
 
-fn check_seeds(seeds: Range<u64>) {
+fn check_seeds(seeds: impl Iterator<Item = u64>) {
+    let mut unwarned = 0;
     // Without bounds, nothing reveals the loss of the first or the last records.
     let bounded = Vec::from_iter(
         every_combination()
             .into_iter()
             .filter(|flags| flags.from.and(flags.to).is_some()),
     );
-    let mut unwarned = 0;
     for seed in seeds {
         let scenario = SCENARIOS[usize::try_from(seed).unwrap() % SCENARIOS.len()];
         let (mut world, crashes) = run(seed, scenario);
@@ -330,7 +330,8 @@ fn check_seeds(seeds: Range<u64>) {
 
 #[test]
 fn a_report_is_exact_or_says_what_it_lacks() {
-    check_seeds(3..9);
+    // Seed 33 loses the files of a clone's original. In seed 97, no process has a known end.
+    check_seeds((3..9).chain([33, 97]));
 }
 
 #[test]

@@ -276,10 +276,14 @@ impl Completeness {
             .iter()
             .filter_map(|process| process.metered_from.or(process.started))
             .min();
-        let stops = processes
+        let with_records = processes
             .iter()
-            .filter_map(|process| Some((process.ended()?, process.node.clone())));
-        findings.horizon = running.into_iter().min().or_else(|| stops.max());
+            .filter(|process| !process.numbers.0.is_empty());
+        let ends = with_records.map(|process| {
+            let end = process.ended().unwrap_or_else(|| process.until());
+            (end, process.node.clone())
+        });
+        findings.horizon = running.into_iter().min().or_else(|| ends.max());
         findings
     }
 
