@@ -5,7 +5,8 @@ use std::{io, time::Duration};
 use arc_swap::ArcSwap;
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
-    sync::watch,
+    sync::{Semaphore, watch},
+    task::yield_now,
     time::{sleep, timeout},
 };
 use tokio_rustls::{TlsAcceptor, rustls::ServerConfig};
@@ -20,6 +21,9 @@ const LINGER: Duration = Duration::from_secs(1);
 const MAX_DISCARDED: u64 = 1 << 20;
 /// The first byte of every TLS connection (RFC 8446, 5.1).
 const HANDSHAKE_RECORD: u8 = 22;
+
+/// The most handshakes that start in one turn of the event loop.
+const HANDSHAKES_PER_TURN: usize = 2;
 
 /// A connection after its handshake. Writes may stay in its buffer until it is flushed.
 pub(crate) struct Secured {
@@ -54,6 +58,7 @@ async fn handshake(
     // This buffer only holds the first byte. Later reads are larger, and bypass it.
     let mut stream = BufReader::with_capacity(1, stream);
     let (error, stream) = if matches!(stream.fill_buf().await?, [] | [HANDSHAKE_RECORD]) {
+        take_turn().await;
         let accepting = TlsAcceptor::from(config.load_full()).accept(stream);
         match accepting.into_fallible().await {
             Ok(stream) => {
@@ -71,4 +76,12 @@ async fn handshake(
     // A reset could destroy the refusal or the TLS alert, and clients take a reset for an outage and fail open.
     drop(close_in_stages(stream, MAX_DISCARDED, sleep(LINGER)).await);
     Err(error)
+}
+
+/// A handshake costs as much as dozens of checks. If a burst of them ran in one turn, health checks and peers'
+/// responses would time out behind it, and the limit would fail open.
+async fn take_turn() {
+    static TURNS: Semaphore = Semaphore::const_new(HANDSHAKES_PER_TURN);
+    let _turn = TURNS.acquire().await;
+    yield_now().await;
 }
