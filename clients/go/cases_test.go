@@ -36,6 +36,11 @@ type caseTable struct {
 		FailClosed          bool `json:"fail_closed"`
 		Received, Unchecked []int64
 	}
+	RetryAfter []struct {
+		Headers map[string]string
+		MS      time.Duration
+		Capped  bool
+	} `json:"retry_after"`
 }
 
 var cases = func() (table caseTable) {

@@ -82,23 +82,33 @@ func (c *Client) Reserve(ctx context.Context, request Request) (*Decision, error
 // Permit runs work while it holds a concurrency permit, and returns work's error. It releases the permit even if
 // work panics or ctx ends. A refusal is a [*RateLimitedError], and work does not run.
 func (c *Client) Permit(ctx context.Context, request Request, work func(*Decision) error) error {
-	undo := func(late *response) { c.release(ctx, late.PermitID) }
-	decision, err := c.admit(ctx, call{path: "/v1/acquire", undo: undo}, request)
+	decision, err := c.acquire(ctx, request)
 	if err != nil {
 		return err
 	}
 	defer c.release(ctx, decision.permitID)
-	if err := decision.wait(ctx); err != nil {
-		return err
-	}
 	return work(decision)
 }
 
-// release logs a failure, and the permit then expires.
-func (c *Client) release(ctx context.Context, permitID string) {
-	if permitID != "" {
-		c.adjust(context.WithoutCancel(ctx), "release", &Decision{}, adjustment{PermitID: permitID})
+func (c *Client) acquire(ctx context.Context, request Request) (*Decision, error) {
+	undo := func(late *response) { c.release(ctx, late.PermitID) }
+	decision, err := c.admit(ctx, call{path: "/v1/acquire", undo: undo}, request)
+	if err != nil {
+		return nil, err
 	}
+	if err := decision.wait(ctx); err != nil {
+		c.release(ctx, decision.permitID)
+		return nil, err
+	}
+	return decision, nil
+}
+
+// release logs a failure, and the permit then expires.
+func (c *Client) release(ctx context.Context, permitID string) error {
+	if permitID == "" {
+		return nil
+	}
+	return c.adjust(context.WithoutCancel(ctx), "release", &Decision{}, adjustment{PermitID: permitID})
 }
 
 // Usage is the actual cost of a reservation. A limit whose cost is not given keeps its estimate.

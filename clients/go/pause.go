@@ -5,6 +5,9 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"regexp"
+	"strconv"
+	"strings"
 	"time"
 )
 
@@ -41,6 +44,29 @@ func (c *Client) Pause(ctx context.Context, pause Pause) error {
 		return fmt.Errorf("%w: %s", ErrUnavailable, response.Detail)
 	}
 	return response.requestError()
+}
+
+var decimal = regexp.MustCompile(`^[0-9]+(\.[0-9]*)?$`)
+
+// RetryAfter reads a vendor's retry-after-ms, or its Retry-After as seconds or a date. Otherwise wait is fallback.
+// The result capped says that the vendor asked for more than an hour, which is the longest pause.
+func RetryAfter(header http.Header, fallback time.Duration) (wait time.Duration, capped bool) {
+	value := func(name string) string { return strings.TrimSpace(header.Get(name)) }
+	seconds := fallback.Seconds()
+	if text := value("Retry-After-Ms"); decimal.MatchString(text) {
+		seconds, _ = strconv.ParseFloat(text+"e-3", 64) // Too large a number is infinite.
+	} else if text := value("Retry-After"); decimal.MatchString(text) {
+		seconds, _ = strconv.ParseFloat(text, 64)
+	} else if end, err := http.ParseTime(text); err == nil {
+		// The vendor's clock may differ from this one.
+		now, err := http.ParseTime(value("Date"))
+		if err != nil {
+			now = time.Now()
+		}
+		seconds = max(end.Sub(now).Seconds(), 0)
+	}
+	longest := time.Hour.Seconds()
+	return time.Duration(min(seconds, longest) * float64(time.Second)).Round(time.Millisecond), seconds > longest
 }
 
 func (p Pause) body() (*pauseBody, error) {

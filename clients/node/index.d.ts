@@ -62,6 +62,11 @@ export interface ReserveOptions extends ChargeOptions {
   ttlMs?: number;
 }
 
+export interface LeaseOptions {
+  /** Closes it when this signal aborts or this stream ends, as a response does when its client disconnects. */
+  until?: { readonly aborted: boolean } | { on(event: string, listener: (...values: any[]) => void): unknown };
+}
+
 export interface PauseOptions {
   /** More than an hour counts as an hour. */
   forMs: number;
@@ -127,6 +132,28 @@ export interface Reservation {
   refund(): Promise<boolean>;
 }
 
+/** A reservation that takes running totals. */
+export interface OpenReservation extends Reservation {
+  /** Notes the cost so far, as `settle` takes it, and sends nothing. It has no effect after the end. */
+  update(cost: number): void;
+  update(attributes: Attributes, options?: { cost?: number }): void;
+  /** Settles the latest `update`, if any. Later calls do nothing. */
+  close(): Promise<boolean>;
+}
+
+/** A concurrency permit that is held until it is closed. */
+export interface Permit {
+  readonly decision: Decision;
+  /** Releases the permit. Later calls do nothing. */
+  close(): Promise<boolean>;
+}
+
+/**
+ * Reads a response's `retry-after-ms`, or its `Retry-After` as seconds or a date. Otherwise `ms` is `defaultMs`, or 5000.
+ * `capped` says that the vendor asked for more than an hour, which is the longest pause.
+ */
+export function retryAfter(headers: object, defaultMs?: number): { ms: number; capped: boolean };
+
 export class Client {
   /**
    * @param urls `http://HOST:PORT`, `https://HOST:PORT` or `unix:///PATH`, in order of preference.
@@ -139,12 +166,18 @@ export class Client {
   check(attributes?: Attributes, options?: CheckOptions): Promise<Decision>;
 
   /** Charges an estimate and runs `block`, which settles the actual cost. Rejects with `RateLimited` if refused. */
-  reserve<T>(attributes: Attributes, block: (reservation: Reservation) => T): Promise<Awaited<T>>;
-  reserve<T>(attributes: Attributes, options: ReserveOptions, block: (reservation: Reservation) => T): Promise<Awaited<T>>;
+  reserve<T>(attributes: Attributes, block: (reservation: OpenReservation) => T): Promise<Awaited<T>>;
+  reserve<T>(attributes: Attributes, options: ReserveOptions, block: (reservation: OpenReservation) => T): Promise<Awaited<T>>;
+
+  /** As `reserve`, without a block. */
+  openReservation(attributes: Attributes, options?: ReserveOptions & LeaseOptions): Promise<OpenReservation>;
 
   /** Holds a concurrency permit until `block` returns or throws. Rejects with `RateLimited` if refused. */
   permit<T>(attributes: Attributes, block: (decision: Decision) => T): Promise<Awaited<T>>;
   permit<T>(attributes: Attributes, options: ChargeOptions, block: (decision: Decision) => T): Promise<Awaited<T>>;
+
+  /** As `permit`, without a block. */
+  openPermit(attributes: Attributes, options?: ChargeOptions & LeaseOptions): Promise<Permit>;
 
   /** Makes all nodes refuse this check's keys for a time. Resolves to whether that is confirmed. */
   pause(attributes: Attributes, options: PauseOptions): Promise<boolean>;

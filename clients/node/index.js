@@ -3,5 +3,6 @@
 const { Client } = require('./lib/client');
 const { RateLimited, RequestError } = require('./lib/errors');
 const { rateLimit, withRateLimit } = require('./lib/middleware');
+const { retryAfter } = require('./lib/retry-after');
 
-module.exports = { Client, RateLimited, RequestError, rateLimit, withRateLimit };
+module.exports = { Client, RateLimited, RequestError, rateLimit, retryAfter, withRateLimit };

@@ -4,6 +4,7 @@
 const { Adjuster } = require('./adjuster');
 const { toDecision, waitOutDelay } = require('./decision');
 const { RateLimited, RequestError } = require('./errors');
+const { Lease, checkUntil } = require('./lease');
 const { secureContext } = require('./tls');
 const { Transport } = require('./transport');
 const { checkMilliseconds, checkOptions, fitValues, limitFields, presentAttributes } = require('./validate');
@@ -50,23 +51,49 @@ class Client {
   }
 
   async reserve(attributes, ...rest) {
-    const { decision, block } = await this.#admit('/v1/reserve', attributes, rest, RESERVE_OPTIONS);
-    const settle = async (actual, options = {}) => {
-      checkOptions(options, ['cost']);
-      const { cost } = options;
+    const [options, block] = withBlock(rest, RESERVE_OPTIONS);
+    const reservation = await this.openReservation(attributes, options);
+    try {
+      return await block(reservation);
+    } finally {
+      await reservation.close();
+    }
+  }
+
+  async openReservation(attributes, options = {}) {
+    const { decision, lease } = await this.#admit('/v1/reserve', attributes, options, RESERVE_OPTIONS);
+    const settlement = (actual, settleOptions = {}) => {
+      checkOptions(settleOptions, ['cost']);
+      const { cost } = settleOptions;
       const costs = typeof actual === 'number' ? { cost: actual } : { attributes: presentAttributes(actual), cost };
-      return this.#adjust('settle', decision, { id: decision.id, ...costs });
+      return () => this.#adjust('settle', decision, { id: decision.id, ...costs });
     };
-    return block({ decision, settle, refund: () => this.refund(decision) });
+    const endNow = (ending) => {
+      lease.cancel();
+      return ending();
+    };
+    return lease.expose({
+      decision,
+      update: (...actual) => lease.endWith(settlement(...actual)),
+      settle: async (...actual) => endNow(settlement(...actual)),
+      refund: () => endNow(() => this.refund(decision)),
+    });
   }
 
   async permit(attributes, ...rest) {
-    const { decision, block, permitId } = await this.#admit('/v1/acquire', attributes, rest, CHARGE_OPTIONS);
+    const [options, block] = withBlock(rest, CHARGE_OPTIONS);
+    const permit = await this.openPermit(attributes, options);
     try {
-      return await block(decision);
+      return await block(permit.decision);
     } finally {
-      if (permitId) await this.#adjust('release', decision, { permit_id: permitId });
+      await permit.close();
     }
+  }
+
+  async openPermit(attributes, options = {}) {
+    const { decision, lease, permitId } = await this.#admit('/v1/acquire', attributes, options, CHARGE_OPTIONS);
+    if (permitId) lease.endWith(() => this.#adjust('release', decision, { permit_id: permitId }));
+    return lease.expose({ decision });
   }
 
   /**
@@ -118,17 +145,18 @@ class Client {
     return this.#transport.post(path, body, { maxWaitMs: Math.ceil(maxWaitMs), peek });
   }
 
-  /** The first half of `reserve` and `permit`, whose `rest` is `[block]` or `[options, block]`. */
-  async #admit(path, attributes, rest, optionNames) {
-    const [options, block] = rest.length === 1 ? [{}, rest[0]] : rest;
-    if (typeof block !== 'function') throw new TypeError('the last argument must be a function');
-    checkOptions(options, optionNames);
+  /** Opens a reservation or a permit. */
+  async #admit(path, attributes, options, optionNames) {
+    checkOptions(options, [...optionNames, 'until']);
+    checkUntil(options.until);
     if (options.ttlMs !== undefined) checkMilliseconds('ttlMs', options.ttlMs, 1);
     const response = await this.#ask(path, attributes, options);
     const decision = toDecision(response, this.#failClosed);
     if (!decision.allowed) throw new RateLimited(decision);
     if (mustWait(decision, options) || decision.delayMs > 0) await waitOutDelay(decision);
-    return { decision, block, permitId: response?.json.permit_id };
+    const lease = new Lease();
+    lease.closeAfter(options.until, (error) => this[warn](`a reservation or permit could not be closed: ${error.message}`));
+    return { decision, lease, permitId: response?.json.permit_id };
   }
 
   async #adjust(name, decision, fields) {
@@ -136,6 +164,14 @@ class Client {
     if (!decision.id) return false;
     return this.#adjuster.adjust(name, fields);
   }
+}
+
+/** The last arguments of `reserve` and `permit` are `[block]` or `[options, block]`. */
+function withBlock(rest, optionNames) {
+  const [options, block] = rest.length === 1 ? [{}, rest[0]] : rest;
+  if (typeof block !== 'function') throw new TypeError('the last argument must be a function');
+  checkOptions(options, optionNames);
+  return [options, block];
 }
 
 /** The JSON text of a check. The usual one is concatenated, because `JSON.stringify` is slow to start. */

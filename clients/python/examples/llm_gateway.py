@@ -1,61 +1,39 @@
-"""A gateway whose tenants share one quota at a model provider.
+import openai
+from fastapi import FastAPI, Header, HTTPException
+from fastapi.responses import StreamingResponse
 
-    uvicorn llm_gateway:app
-    curl -i 127.0.0.1:8000/complete -H 'x-tenant: acme' --json '{"prompt": "Say hello", "max_tokens": 500}'
+from tollgate_ratelimit import AsyncClient, RateLimited, retry_after
 
-The prompt "busy" makes the stand-in provider respond with 429.
-"""
-
-import math
-import os
-from dataclasses import dataclass
-from typing import Annotated
-
-from fastapi import Body, FastAPI, Header, HTTPException, Request, Response
-from fastapi.responses import JSONResponse
-
-from tollgate_ratelimit import AsyncClient, RateLimited
-
-PLANS = {"acme": "pro"}
-
-app = FastAPI()
-tollgate = AsyncClient(os.environ.get("TOLLGATE_URL", "http://127.0.0.1:7600"))
+TENANTS = {"Bearer acme-key": {"tenant": "acme", "plan": "pro"}, "Bearer globex-key": {"tenant": "globex"}}
+USAGE = {"stream_options": {"include_usage": True}}
+app, tollgate, vendor = FastAPI(), AsyncClient("http://127.0.0.1:7600"), openai.AsyncOpenAI(max_retries=0)
 
 
-@dataclass
-class ProviderBusy(Exception):
-    retry_after: float
+@app.post("/v1/chat/completions")
+async def chat(body: dict, authorization: str = Header()) -> StreamingResponse:
+    if authorization not in TENANTS or not body.get("stream"):
+        raise HTTPException(400 if authorization in TENANTS else 401, "Send a known key and stream=true")
+    prompt = len(str(body.get("messages"))) // 4
+    call = {**TENANTS[authorization], "model": str(body.get("model")), "tokens": prompt + 500}
+    try:
+        reservation = await tollgate.open_reservation(call, policy="llm", ttl=600)
+        stream = await vendor.chat.completions.create(model="", messages=[], stream=True, extra_body=body | USAGE)
+    except RateLimited as error:
+        hopeless = {} if error.decision.retry_after else {"x-should-retry": "false"}
+        raise HTTPException(error.decision.status, str(error), error.decision.headers | hopeless) from None
+    except openai.APIError as error:
+        await reservation.refund()
+        if isinstance(error, openai.RateLimitError):
+            wait = retry_after(error.response.headers)
+            await tollgate.pause(call, policy="llm", limit="tokens", seconds=wait.seconds)
+        raise HTTPException(getattr(error, "status_code", 502), error.message) from None
+    reservation.update({"tokens": prompt})
 
+    async def relay(text: str = ""):
+        async with reservation, stream:
+            async for chunk in stream:
+                text += "".join(choice.delta.content or "" for choice in chunk.choices)
+                reservation.update({"tokens": chunk.usage.total_tokens if chunk.usage else prompt + len(text) // 4})
+                yield f"data: {chunk.to_json(indent=None)}\n\n"
 
-async def call_model(prompt: str, max_tokens: int) -> tuple[str, int]:
-    """Replace this echo with your provider's call. Returns the text and the total number of tokens."""
-    if prompt == "busy":
-        raise ProviderBusy(retry_after=30)
-    words = prompt.split()
-    return " ".join(words[:max_tokens]), len(words) + len(words[:max_tokens])
-
-
-@app.post("/complete")
-async def complete(
-    # In production, take the tenant from your authentication: every new name gets a share.
-    x_tenant: Annotated[str, Header(pattern=r"^[\w-]{1,64}$")],
-    prompt: Annotated[str, Body(max_length=8_000)],
-    max_tokens: Annotated[int, Body(ge=1, le=10_000)],
-    response: Response,
-) -> dict[str, str | int]:
-    call = {"tenant": x_tenant, "plan": PLANS.get(x_tenant), "tokens": len(prompt) // 4 + min(max_tokens, 500)}
-    async with tollgate.reserve(call, policy="llm", ttl=600) as reservation:
-        try:
-            text, tokens = await call_model(prompt, max_tokens)
-        except ProviderBusy as busy:
-            await tollgate.pause(policy="llm", limit="tokens", seconds=busy.retry_after)
-            await reservation.refund()
-            raise HTTPException(429, headers={"retry-after": str(math.ceil(busy.retry_after))}) from None
-        await reservation.settle({"tokens": tokens})
-    response.headers.update(reservation.decision.headers)
-    return {"text": text, "tokens": tokens}
-
-
-@app.exception_handler(RateLimited)
-async def refuse(_: Request, error: RateLimited) -> JSONResponse:
-    return JSONResponse({"message": error.decision.message}, error.decision.status, error.decision.headers)
+    return StreamingResponse(relay(), media_type="text/event-stream", headers=reservation.decision.headers)

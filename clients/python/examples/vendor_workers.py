@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from urllib.error import HTTPError
 from urllib.request import urlopen
 
-from tollgate_ratelimit import Client
+from tollgate_ratelimit import Client, retry_after
 
 # Exceeding a vendor's limit is worse than a late job, so the workers stop during an outage.
 tollgate = Client(os.environ.get("TOLLGATE_URL", "http://127.0.0.1:7600"), fail_closed=True)
@@ -33,8 +33,7 @@ def work(job: int) -> None:
         except HTTPError as error:
             if error.code != 429:
                 raise
-            header = error.headers.get("retry-after", "")
-            seconds = int(header) if header.isdecimal() else 5
+            seconds = retry_after(error.headers).seconds
             # This also holds the workers that already wait for their turn.
             if not tollgate.pause(policy="vendor", seconds=seconds):
                 time.sleep(seconds)

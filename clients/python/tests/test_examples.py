@@ -1,18 +1,15 @@
-"""Runs the examples against their own policy file."""
+"""Runs the example workers against their own policy file."""
 
-import json
 import os
-import re
 import shutil
 import subprocess
 import sys
-import textwrap
 import time
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from urllib.request import Request, urlopen
 
 import pytest
-from cluster import PACKAGE, PATIENCE, dev_cluster, free_port, is_listening, process, send, wait_until
+from cluster import PACKAGE, PATIENCE, dev_cluster, process, wait_until
 
 from tollgate_ratelimit import Client, RequestError
 
@@ -25,38 +22,11 @@ def urls(tmp_path_factory):
         yield cluster.urls
 
 
-def test_the_gateway_settles_its_tokens_and_pauses_all_tenants(urls):
-    port = free_port()
-
-    def complete(tenant, prompt):
-        headers = [("X-Tenant", tenant), ("Content-Type", "application/json")]
-        return send(port, "/complete", headers, "POST", json.dumps({"prompt": prompt, "max_tokens": 9000}))
-
-    command = [sys.executable, "-m", "uvicorn", "--port", str(port), "llm_gateway:app"]
-    with process(command, cwd=EXAMPLES, env={**os.environ, "TOLLGATE_URL": urls[0]}):
-        wait_until(lambda: is_listening(port))
-        # Each reserves 501 tokens and uses 6.
-        assert [complete("acme", "a b c")[0] for _ in range(20)] == [200] * 20
-        state = Client(urls, timeout=PATIENCE).check({"tenant": "acme", "tokens": 1}, policy="llm", peek=True)
-        assert state.limits[0]["used"] == 20 and state.limits[1]["used"] <= 20 * 6
-        assert complete("acme", "busy")[0] == 429
-        status, headers, body = complete("other", "a b c")
-        assert status == 429 and int(headers["retry-after"]) <= 30 and "paused" in str(body)
-
-
-def test_the_guide_quotes_the_gateway():
-    guide = (PACKAGE / "../../docs/guide/policies.md").read_text()
-    section = guide.split("## Limits for an LLM gateway")[1].split("\n## ")[0]
-    blocks = dict(re.findall(r"```(\w+)\n(.*?)```", section, re.DOTALL))
-    assert blocks["toml"] in (EXAMPLES / "policies.toml").read_text()
-    assert textwrap.indent(blocks["python"], "    ") in (EXAMPLES / "llm_gateway.py").read_text()
-
-
 def test_a_worker_that_gets_429_pauses_the_others(urls):
     class BusyVendor(BaseHTTPRequestHandler):
         def do_GET(self):
             self.send_response(429)
-            self.send_header("Retry-After", "600")
+            self.send_header("Retry-After", "600.0")
             self.end_headers()
 
     client = Client(urls[1], timeout=PATIENCE)
@@ -66,6 +36,7 @@ def test_a_worker_that_gets_429_pauses_the_others(urls):
         with process(command, env={**os.environ, "TOLLGATE_URL": urls[0]}):
             vendor.handle_request()
             wait_until(lambda: client.check(policy="vendor", peek=True).cause == "paused")
+            assert client.check(policy="vendor", peek=True).retry_after > 500
     urlopen(Request(f"{urls[1]}/v1/keys?policy=vendor&limit=calls", method="DELETE"), timeout=PATIENCE).close()
     wait_until(lambda: all(Client(url, timeout=PATIENCE).check(policy="vendor", peek=True) for url in urls))
 

@@ -1,23 +1,29 @@
 """Client for Tollgate, a distributed rate limiter.
 
-The submodules `asgi`, `wsgi`, `django`, `fastapi`, `flask`, `rest_framework` and `limits` connect it to frameworks.
+The submodules `asgi`, `wsgi`, `django`, `fastapi`, `flask`, `rest_framework`, `limits` and `litellm` connect it to
+frameworks.
 """
 
-from ._async_client import AsyncClient, AsyncReservation
-from ._client import Client, Reservation
+from ._async_client import AsyncClient, AsyncPermit, AsyncReservation
+from ._client import Client, Permit, Reservation
 from ._decision import Decision, LimitState
 from ._errors import RateLimited, RequestError, TollgateError, Unavailable
+from ._retry_after import RetryAfter, retry_after
 from ._version import __version__ as __version__
 
 __all__ = [
     "AsyncClient",
+    "AsyncPermit",
     "AsyncReservation",
     "Client",
     "Decision",
     "LimitState",
+    "Permit",
     "RateLimited",
     "RequestError",
     "Reservation",
+    "RetryAfter",
     "TollgateError",
     "Unavailable",
+    "retry_after",
 ]

@@ -9,6 +9,7 @@ from ._calls import DEFAULT_TIMEOUT, DEFAULT_URL, Attributes, Calls, InlineLimit
 from ._decision import Decision
 from ._driver import Driver
 from ._errors import RateLimited
+from ._lease import PermitLease, ReservationLease
 from ._tls import Path, TlsFiles
 
 
@@ -62,16 +63,31 @@ class AsyncClient:
         max_wait: float | None = None,
         ttl: float | None = None,
     ) -> AsyncIterator[AsyncReservation]:
-        """Charges an estimate, which stays unless the block settles or refunds it. Raises `RateLimited` if refused.
+        """Charges an estimate, which stays unless the block changes it. Raises `RateLimited` if refused.
 
         With `ttl`, it can be settled for that many seconds, up to an hour, even if its limits' windows are shorter.
         """
+        opening = self.open_reservation(attributes, policy=policy, limit=limit, cost=cost, max_wait=max_wait, ttl=ttl)
+        async with await opening as reservation:
+            yield reservation
+
+    async def open_reservation(
+        self,
+        attributes: Attributes | None = None,
+        *,
+        policy: str | None = None,
+        limit: InlineLimit | None = None,
+        cost: int = 1,
+        max_wait: float | None = None,
+        ttl: float | None = None,
+    ) -> AsyncReservation:
+        """As `reserve`, without a block. Close the reservation, or enter it where the response is streamed."""
         body = with_ttl(check_body(attributes, policy, limit, cost), ttl)
         reserve = self._calls.admit(b"/v1/reserve", body, max_wait)
         decision = await self._driver.run(reserve, max_wait is None)
         if not decision.allowed:
             raise RateLimited(decision)
-        yield AsyncReservation(self, decision)
+        return AsyncReservation(self, decision)
 
     @asynccontextmanager
     async def permit(
@@ -84,14 +100,30 @@ class AsyncClient:
         max_wait: float | None = None,
     ) -> AsyncIterator[Decision]:
         """Holds a concurrency permit until the block ends or the task is cancelled. Raises `RateLimited` if refused."""
-        acquire = self._calls.admit(b"/v1/acquire", check_body(attributes, policy, limit, cost), max_wait)
-        decision = await self._driver.run_shielded(acquire, max_wait is None, undo=self._calls.release)
-        if not decision.allowed:
-            raise RateLimited(decision)
+        decision = await self._acquire(check_body(attributes, policy, limit, cost), max_wait)
         try:
             yield decision
         finally:
             await self._driver.run_shielded(self._calls.release(decision))
+
+    async def open_permit(
+        self,
+        attributes: Attributes | None = None,
+        *,
+        policy: str | None = None,
+        limit: InlineLimit | None = None,
+        cost: int = 1,
+        max_wait: float | None = None,
+    ) -> AsyncPermit:
+        """As `permit`, without a block. Close the permit, or enter it where the response is streamed."""
+        return AsyncPermit(self, await self._acquire(check_body(attributes, policy, limit, cost), max_wait))
+
+    async def _acquire(self, body: bytes, max_wait: float | None) -> Decision:
+        acquire = self._calls.admit(b"/v1/acquire", body, max_wait)
+        decision = await self._driver.run_shielded(acquire, max_wait is None, undo=self._calls.release)
+        if not decision.allowed:
+            raise RateLimited(decision)
+        return decision
 
     async def pause(
         self,
@@ -126,17 +158,51 @@ class AsyncClient:
         await self.aclose()
 
 
-class AsyncReservation:
+class AsyncReservation(ReservationLease):
     """An admitted estimate. It can be settled or refunded once."""
 
     def __init__(self, client: AsyncClient, decision: Decision) -> None:
+        super().__init__(client._calls, decision)
         self._client = client
-        self.decision = decision
 
     async def settle(self, attributes: Attributes | None = None, *, cost: int | None = None) -> bool:
         """Replaces the estimate with the actual cost. Returns whether a node accepted it."""
-        return await self._client._driver.run_shielded(self._client._calls.settle(self.decision, attributes, cost))
+        settlement = self._calls.settle(self.decision, attributes, cost)
+        self._take_ending()
+        return await self._client._driver.run_shielded(settlement)
 
     async def refund(self) -> bool:
         """Returns the estimate. Returns whether a node accepted the refund."""
-        return await self._client.refund(self.decision)
+        self._take_ending()
+        return await self._client._driver.run_shielded(self._calls.refund(self.decision))
+
+    async def aclose(self) -> bool:
+        """Settles the latest `update`, if any. Returns whether a node accepted that. Later calls do nothing."""
+        ending = self._take_ending()
+        return ending is not None and await self._client._driver.run_shielded(ending())
+
+    async def __aenter__(self) -> AsyncReservation:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.aclose()
+
+
+class AsyncPermit(PermitLease):
+    """A concurrency permit that is held until it is closed."""
+
+    def __init__(self, client: AsyncClient, decision: Decision) -> None:
+        super().__init__(client._calls, decision)
+        self._client = client
+        self._release_at_end()
+
+    async def aclose(self) -> bool:
+        """Releases the permit. Returns whether a node accepted that. Later calls do nothing."""
+        ending = self._take_ending()
+        return ending is not None and await self._client._driver.run_shielded(ending())
+
+    async def __aenter__(self) -> AsyncPermit:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.aclose()

@@ -9,6 +9,7 @@ from ._calls import DEFAULT_TIMEOUT, DEFAULT_URL, Attributes, Calls, InlineLimit
 from ._connection import run
 from ._decision import Decision
 from ._errors import RateLimited
+from ._lease import PermitLease, ReservationLease
 from ._tls import Path, TlsFiles
 
 
@@ -65,15 +66,30 @@ class Client:
         max_wait: float | None = None,
         ttl: float | None = None,
     ) -> Iterator[Reservation]:
-        """Charges an estimate, which stays unless the block settles or refunds it. Raises `RateLimited` if refused.
+        """Charges an estimate, which stays unless the block changes it. Raises `RateLimited` if refused.
 
         With `ttl`, it can be settled for that many seconds, up to an hour, even if its limits' windows are shorter.
         """
+        opened = self.open_reservation(attributes, policy=policy, limit=limit, cost=cost, max_wait=max_wait, ttl=ttl)
+        with opened as reservation:
+            yield reservation
+
+    def open_reservation(
+        self,
+        attributes: Attributes | None = None,
+        *,
+        policy: str | None = None,
+        limit: InlineLimit | None = None,
+        cost: int = 1,
+        max_wait: float | None = None,
+        ttl: float | None = None,
+    ) -> Reservation:
+        """As `reserve`, without a block. Close the reservation, or enter it where the response is streamed."""
         body = with_ttl(check_body(attributes, policy, limit, cost), ttl)
         decision = run(self._calls.admit(b"/v1/reserve", body, max_wait))
         if not decision.allowed:
             raise RateLimited(decision)
-        yield Reservation(self._calls, decision)
+        return Reservation(self._calls, decision)
 
     @contextmanager
     def permit(
@@ -86,13 +102,29 @@ class Client:
         max_wait: float | None = None,
     ) -> Iterator[Decision]:
         """Holds a concurrency permit until the block ends. Raises `RateLimited` if refused."""
-        decision = run(self._calls.admit(b"/v1/acquire", check_body(attributes, policy, limit, cost), max_wait))
-        if not decision.allowed:
-            raise RateLimited(decision)
+        decision = self._acquire(check_body(attributes, policy, limit, cost), max_wait)
         try:
             yield decision
         finally:
             run(self._calls.release(decision))
+
+    def open_permit(
+        self,
+        attributes: Attributes | None = None,
+        *,
+        policy: str | None = None,
+        limit: InlineLimit | None = None,
+        cost: int = 1,
+        max_wait: float | None = None,
+    ) -> Permit:
+        """As `permit`, without a block. Close the permit, or enter it where the response is streamed."""
+        return Permit(self, self._acquire(check_body(attributes, policy, limit, cost), max_wait))
+
+    def _acquire(self, body: bytes, max_wait: float | None) -> Decision:
+        decision = run(self._calls.admit(b"/v1/acquire", body, max_wait))
+        if not decision.allowed:
+            raise RateLimited(decision)
+        return decision
 
     def pause(
         self,
@@ -127,17 +159,46 @@ class Client:
         self.close()
 
 
-class Reservation:
+class Reservation(ReservationLease):
     """An admitted estimate. It can be settled or refunded once."""
-
-    def __init__(self, calls: Calls, decision: Decision) -> None:
-        self._calls = calls
-        self.decision = decision
 
     def settle(self, attributes: Attributes | None = None, *, cost: int | None = None) -> bool:
         """Replaces the estimate with the actual cost. Returns whether a node accepted it."""
-        return run(self._calls.settle(self.decision, attributes, cost))
+        settlement = self._calls.settle(self.decision, attributes, cost)
+        self._take_ending()
+        return run(settlement)
 
     def refund(self) -> bool:
         """Returns the estimate. Returns whether a node accepted the refund."""
+        self._take_ending()
         return run(self._calls.refund(self.decision))
+
+    def close(self) -> bool:
+        """Settles the latest `update`, if any. Returns whether a node accepted that. Later calls do nothing."""
+        ending = self._take_ending()
+        return ending is not None and run(ending())
+
+    def __enter__(self) -> Reservation:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+class Permit(PermitLease):
+    """A concurrency permit that is held until it is closed."""
+
+    def __init__(self, client: Client, decision: Decision) -> None:
+        super().__init__(client._calls, decision)
+        self._release_at_end()
+
+    def close(self) -> bool:
+        """Releases the permit. Returns whether a node accepted that. Later calls do nothing."""
+        ending = self._take_ending()
+        return ending is not None and run(ending())
+
+    def __enter__(self) -> Permit:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
