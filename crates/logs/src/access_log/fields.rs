@@ -161,9 +161,18 @@ impl<'a> TimeReader<'a> {
         {
             self.date_like.get_or_insert_with(|| quotable_value(&text));
         } else {
-            self.is_relative |= is_near_epoch(time);
+            self.is_relative |= is_near_epoch(time) && decimal(&text).is_some();
         }
         Ok(time)
+    }
+
+    /// A warning if a number's unit was guessed, and gave a time in 1970.
+    pub(crate) fn unit_warning(&self) -> Option<String> {
+        (self.is_relative && self.format.is_none()).then(|| {
+            "Times fall in 1970, as in a trace that counts from its start. They were read as seconds; state their unit \
+             with --time-format s, ms, us or ns."
+                .to_owned()
+        })
     }
 
     /// An error message if the times read so far are more likely dates than Unix times.

@@ -27,7 +27,7 @@ pub(super) struct LogSummary {
     pub(super) to: String,
     /// The field names found in the logs.
     pub(super) fields: Vec<String>,
-    /// Assumptions that were made about the records and their client addresses.
+    /// Assumptions that were made about the records, their times and their client addresses.
     pub(super) warnings: Vec<String>,
     #[serde(skip)]
     pub(super) has_costs: bool,
@@ -80,6 +80,7 @@ pub(super) fn read(
     let clients = converter.clients.iter().flatten();
     let mut warnings = read.visitors.warnings();
     warnings.extend(clients.flat_map(ClientResolver::warnings));
+    warnings.extend(converter.times.unit_warning());
     let summary = LogSummary {
         form: read.form,
         requests: read.requests,

@@ -98,6 +98,9 @@ struct LimitReport {
     alternatives: Vec<Alternative>,
     #[serde(skip)]
     units_per_window: u64,
+    /// Whether it has `fair_by`.
+    #[serde(skip)]
+    is_shared: bool,
     /// The attributes that it counts by.
     key: Vec<String>,
     most_refused: Vec<KeyReport>,
@@ -153,6 +156,7 @@ struct PeakReport {
     period: Nanos,
     keys: u64,
     exact: bool,
+    p90: u64,
     p99: u64,
     p999: u64,
     most: u64,
@@ -309,6 +313,7 @@ impl LimitReport {
             refused_share: share(refused.requests, admitted.requests),
             alternatives: alternatives(tally),
             units_per_window: units_per_window(&tally.rule),
+            is_shared: limit.fair_share().is_some(),
             key: limit.key().to_vec(),
             most_refused: most_refused
                 .map(|key| KeyReport {
@@ -334,6 +339,19 @@ impl LimitReport {
             timeline: tally.timeline.clone(),
             why_unused: coverage.why_unused(limit),
         }
+    }
+
+    /// The limit as the policy states it, and a bucket's size if that differs.
+    fn size(&self) -> String {
+        let rate = grouped(self.units_per_window);
+        match self.capacity == self.units_per_window {
+            true => rate,
+            false => format!("{rate}, holds {}", grouped(self.capacity)),
+        }
+    }
+
+    fn lacks_tenants(&self) -> bool {
+        self.is_shared && !self.is_unused() && self.tenants.len() < 2
     }
 
     /// The tenants with the highest demand, and then the others together.
@@ -424,6 +442,7 @@ impl PeakReport {
             period: summary.period,
             keys: summary.keys,
             exact: summary.exact,
+            p90: summary.p90,
             p99: summary.p99,
             p999: summary.p999,
             most: summary.most,
@@ -440,12 +459,26 @@ impl PeakReport {
             return format!("the only key peaks at {most}{unit} {period}");
         }
         let about = if self.exact { "" } else { "about " };
+        // A share that leaves out no key would only repeat the maximum, which is often an abuser's.
+        let quantiles = [
+            (1_000, "99.9", self.p999),
+            (100, "99", self.p99),
+            (10, "90", self.p90),
+        ];
+        let mut quantiles = quantiles
+            .into_iter()
+            .filter(|(keys, ..)| self.keys >= *keys);
+        let (keys, most) = (grouped(self.keys), grouped(self.most));
+        let Some((_, share, peak)) = quantiles.next() else {
+            return format!("the busiest of {keys} keys peaks at {most}{unit} {period}");
+        };
+        let next = quantiles
+            .next()
+            .map(|(_, share, peak)| format!(", {share} % within {}", grouped(peak)));
         format!(
-            "99.9 % of keys stay within {}{unit} {period}, 99 % within {} ({about}{} keys, maximum {})",
-            grouped(self.p999),
-            grouped(self.p99),
-            grouped(self.keys),
-            grouped(self.most),
+            "{share} % of keys stay within {}{unit} {period}{} ({about}{keys} keys, maximum {most})",
+            grouped(peak),
+            next.unwrap_or_default(),
         )
     }
 }

@@ -59,7 +59,7 @@ impl Report {
         html! {
             table.limits {
                 tr {
-                    th { "limit" } th { "algorithm" } th.n { "capacity" } th.n { "window" }
+                    th { "limit" } th { "algorithm" } th.n { "size" } th.n { "window" }
                     th.n { "admitted" } th.n { "refused" } th.n { "share" }
                     @if self.has_costs { th.n { "admitted units" } th.n { "refused units" } }
                 }
@@ -67,7 +67,7 @@ impl Report {
                     @for limit in &policy.limits {
                         tr {
                             td.name { (policy.name) "/" (limit.name) } td.name { (limit.algorithm) }
-                            (number("capacity", &grouped(limit.capacity)))
+                            (number("size", &limit.size()))
                             (number("window", &format_duration(limit.window)))
                             (number("admitted", &grouped(limit.admitted)))
                             (number("refused", &grouped(limit.refused)))
@@ -159,7 +159,7 @@ impl PeakReport {
         let axis = format!("a key's peak, in {unit} {}", per_period(self.period));
         html! {
             p.advice { (unbroken(&self.describe(has_costs))) "." }
-            figure {
+            @if self.keys > 1 { figure {
                 figcaption {
                     @if self.exact { "Keys" } @else { "Sampled keys" }
                     " by peak demand, on a logarithmic scale"
@@ -169,7 +169,7 @@ impl PeakReport {
                     "."
                 }
                 (chart::peaks(&self.histogram, self.limit, &axis))
-            }
+            } }
         }
     }
 }

@@ -45,7 +45,7 @@ impl Report {
         let mut head = vec![
             "limit",
             "algorithm",
-            "capacity",
+            "size",
             "window",
             "admitted",
             "refused",
@@ -60,7 +60,7 @@ impl Report {
                 let mut row = vec![
                     format!("{}/{}", policy.name, limit.name),
                     limit.algorithm.to_owned(),
-                    grouped(limit.capacity),
+                    limit.size(),
                     format_duration(limit.window),
                     grouped(limit.admitted),
                     grouped(limit.refused),
@@ -96,6 +96,13 @@ impl Report {
                 )
             }));
             for limit in &policy.limits {
+                notes.extend(limit.lacks_tenants().then(|| {
+                    format!(
+                        "{}/{} saw only one tenant, so the report cannot show shares. Use a log that has the \
+                         attributes of fair_by, or map them with --field.",
+                        policy.name, limit.name
+                    )
+                }));
                 notes.extend(limit.caveats.iter().map(|caveat| {
                     let words = match caveat {
                         Caveat::InShadow => {

@@ -34,6 +34,8 @@ pub(crate) struct PeakSummary {
     pub(crate) keys: u64,
     /// Whether the sample holds every key.
     pub(crate) exact: bool,
+    /// The 90th percentile of the peaks.
+    pub(crate) p90: u64,
     /// The 99th percentile of the peaks.
     pub(crate) p99: u64,
     /// The 99.9th percentile of the peaks.
@@ -95,6 +97,7 @@ impl Peaks {
             period: self.period,
             keys: kept.checked_shl(self.sample_bits).unwrap_or(u64::MAX),
             exact: self.sample_bits == 0,
+            p90: quantile(&peaks, 900),
             p99: quantile(&peaks, 990),
             p999: quantile(&peaks, 999),
             most,
