@@ -105,6 +105,8 @@ class Node:
         self.binary, self.folder, self.addresses = binary, folder, cluster["nodes"][0]
         self.config, self.state = folder / "n1.toml", folder / "n1/state"
         (folder / "policies.toml").write_text(POLICIES)
+        tables = self.config.read_text().split("\n\n")
+        self.config.write_text("\n\n".join(table for table in tables if not table.startswith("[events]")))
 
     def metric(self, name: str) -> float:
         return metric(self.addresses["http"], name)

@@ -27,7 +27,7 @@ use std::{
 use http::StatusCode;
 use parking_lot::Mutex;
 use tollgate_api::{
-    Acted, Checked, Checker, CounterError, CounterView, HeaderFamilies, Switches, Tap,
+    Acted, Checked, Checker, CounterError, CounterView, HeaderFamilies, PauseTarget, Switches, Tap,
     front_end::{Counting, DirectLimiter},
 };
 use tollgate_events::Events;
@@ -260,7 +260,7 @@ impl Checker for NodeAdapter {
         options: CheckOptions,
     ) -> Result<Checking, CheckError> {
         let checked = self.node.start_check(now, question, options);
-        match self.events.get() {
+        match self.events.get().filter(|events| events.watches_checks()) {
             None => checked,
             Some(events) => Ok(self.observe(events, now, question, options, checked?)),
         }
@@ -289,8 +289,19 @@ impl Checker for NodeAdapter {
         Box::pin(async move { node.act_with_terms(now, receipt, &terms, action).await })
     }
 
-    fn pause(&self, key: KeyHash, length: Nanos) -> Pending<'_, Result<Nanos, PauseError>> {
-        Box::pin(self.node.pause(key, length))
+    fn pause(
+        &self,
+        target: PauseTarget,
+        length: Nanos,
+    ) -> Pending<'static, Result<Nanos, PauseError>> {
+        let (node, events) = (Arc::clone(&self.node), self.events.get().cloned());
+        Box::pin(async move {
+            let left = node.pause(target.key, length).await?;
+            if length > Nanos::ZERO {
+                events::announce_pause(&node, events.as_deref(), &target, left);
+            }
+            Ok(left)
+        })
     }
 
     fn confirm_turn<'a>(

@@ -36,19 +36,28 @@ pub(crate) use self::{
 };
 use crate::config::{ClientTls, NodeUrl, UrlError};
 
-/// The help lists these first, and then the others by name.
-const EVERYDAY_COMMANDS: [&str; 11] = [
+/// The order in `--help`: start nodes, try policies, watch a cluster, change it, and then the tools.
+const COMMAND_ORDER: [&str; 20] = [
     "dev",
+    "node",
     "check",
     "policies",
+    "backtest",
+    "replay",
     "status",
     "top",
     "tap",
+    "events",
+    "health",
     "keys",
     "overrides",
     "switch",
-    "events",
-    "node",
+    "members",
+    "usage",
+    "keygen",
+    "certs",
+    "bench",
+    "completions",
 ];
 
 /// The parsed command line.
@@ -67,10 +76,10 @@ pub struct CommandLine {
 impl CommandLine {
     pub fn parser() -> clap::Command {
         let parser = Self::command().mut_subcommands(|command| {
-            let rank = EVERYDAY_COMMANDS
+            let rank = COMMAND_ORDER
                 .iter()
                 .position(|name| *name == command.get_name());
-            command.display_order(rank.unwrap_or(EVERYDAY_COMMANDS.len()))
+            command.display_order(rank.unwrap_or(COMMAND_ORDER.len()))
         });
         let json = clap::arg!(--json "Has no effect, because the output is always JSON");
         let parser = parser.mut_subcommand("overrides", |overrides| {

@@ -4,6 +4,7 @@
 //! reports. Every message names a cause and a remedy.
 
 mod callers;
+mod closed_keys;
 pub(crate) mod cluster_size;
 pub(crate) mod credit;
 pub(crate) mod fair_share;
@@ -55,6 +56,7 @@ impl Survey {
         warnings.extend(self.down_members());
         warnings.extend(self.missing_reports());
         warnings.extend(unchecked::sum(&self.reports));
+        warnings.extend(closed_keys::debts(&self.reports));
         warnings.extend(callers::skipped_limits(&self.reports));
         let unmatched = callers::unmatched_limits(&self.reports, &mut warnings);
         warnings.extend(callers::miscased_tiers(&self.reports));
@@ -64,6 +66,7 @@ impl Survey {
         warnings.extend(self.wrong_clocks());
         warnings.extend(self.of_policies);
         warnings.sort_by_key(|it| WarningKind::from_name(&it.kind));
+        let pauses = closed_keys::pauses(&self.reports);
         let members = self.reports.into_iter().map(|(id, report)| MemberPolicies {
             id,
             policies: report.policies,
@@ -73,6 +76,7 @@ impl Survey {
             warnings,
             members,
             unmatched,
+            pauses,
         }
     }
 

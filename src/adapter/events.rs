@@ -4,15 +4,16 @@ use std::{collections::BTreeSet, io, sync::Arc};
 
 use serde_json::json;
 use tokio::{sync::Semaphore, task::spawn_blocking, time::sleep};
-use tollgate_api::ClusterEvents;
+use tollgate_api::{ClusterEvents, PauseTarget};
 use tollgate_events::{CONFIRMATION_DELAY, Events, Process, Sinks, Writer, recent};
 use tollgate_limit::{
     Attributes, CheckOptions, Checking, Cost, DecidedCheck, LimitCheck, MeteredCheck, Mode, Nanos,
     Outcome, Question, Reason, Subject,
 };
+use tollgate_logs::format::format_time;
 use tollgate_node::{Clock as _, Node};
 use tollgate_wire::identity::Phase;
-use tracing::warn;
+use tracing::{info, warn};
 
 use super::NodeAdapter;
 use crate::{config::PolicyFile, warnings::policy_fingerprints};
@@ -185,6 +186,35 @@ fn record(
         && let Some(policy) = node.policies().policy(policy)
     {
         events.observe_unlimited(check, policy, decision);
+    }
+}
+
+/// Lists, logs and publishes a pause that ends after `left`.
+pub(super) fn announce_pause(
+    node: &Node,
+    events: Option<&Events>,
+    target: &PauseTarget,
+    left: Nanos,
+) {
+    let PauseTarget {
+        limit,
+        key,
+        attributes,
+    } = target;
+    let Some(name) = node.list_pause(limit, attributes, *key, left) else {
+        return;
+    };
+    let end = node.clock().unix_millis(node.now().saturating_add(left));
+    let until = format_time(Nanos::from_millis(end));
+    info!(
+        policy = name.policy,
+        limit = name.limit,
+        key = name.key,
+        until,
+        "a caller paused a key"
+    );
+    if let Some(events) = events.filter(|_| !limit.is_inline()) {
+        events.pause(limit, attributes, *key, end);
     }
 }
 

@@ -121,6 +121,7 @@ impl NodeAdapter {
         report.fingerprint = format!("{:016x}", cluster.policies);
         report.policies = policy_fingerprints(&node.policies(), &self.policies.settings());
         report.anonymous_checks = fair_share::anonymous_checks(&node.policies());
+        report.closed_keys = node.closed_keys();
         self.unchecked.lock().add_to_report(node.now(), &mut report);
         // A leaving node outlives its connections, and would report their loss.
         if node.view().phase() == Phase::Leaving {

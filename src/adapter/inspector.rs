@@ -14,6 +14,7 @@ use tollgate_limit::{AppliedLimit, Attributes, KeyHash, Limit, Override, Overrid
 use tollgate_node::{Clock as _, InspectionError};
 
 use super::{NodeAdapter, events, health, overrides::Pending, read_counter, tap};
+use crate::warnings::fair_share;
 
 impl Inspector for NodeAdapter {
     fn unix_ms(&self) -> u64 {
@@ -32,7 +33,14 @@ impl Inspector for NodeAdapter {
     fn cluster_tenants(&self) -> Pending<'_, TenantReports> {
         Box::pin(async move {
             let mut gathered = TenantReports::default();
-            for (node, response) in self.node.cluster_tenants().await {
+            let policies = self.node.policies();
+            if fair_share::shared_limits(&policies).next().is_none() {
+                return gathered;
+            }
+            let (tenants, buckets) =
+                tokio::join!(self.node.cluster_tenants(), self.node.cluster_buckets());
+            gathered.buckets = buckets;
+            for (node, response) in tenants {
                 match response {
                     Ok(report) => gathered.reports.push(report),
                     Err(error) => {

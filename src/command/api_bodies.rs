@@ -3,7 +3,9 @@
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
-use tollgate_api::{ClusterWarnings, Switches};
+use tollgate_api::{ClusterWarnings, Switches, duration};
+use tollgate_limit::Nanos;
+use tollgate_logs::format::format_time;
 
 use super::operator::printable;
 use crate::warnings::{certificate_expiry, policy_difference, rejected_files, switch_warnings};
@@ -82,6 +84,23 @@ pub(super) struct ClusterResponse {
     pub(super) warnings: Vec<String>,
     pub(super) persistence: Option<PersistenceStatus>,
     pub(super) members: Vec<Member>,
+}
+
+/// One line for each paused key, escaped for a terminal.
+pub(super) fn pause_lines(list: Option<&ClusterWarnings>) -> Vec<String> {
+    let pauses = list.into_iter().flat_map(|list| &list.pauses);
+    let lines = pauses.map(|pause| {
+        let name = format!("{}/{} {}", pause.policy, pause.limit, pause.key);
+        printable(&format!(
+            "{} is paused until {}, in {}",
+            name.trim_start_matches('/').trim_end(),
+            format_time(Nanos::from_millis(pause.until_ms)),
+            duration::render(Nanos::from_millis(
+                pause.remaining_ms.next_multiple_of(1_000)
+            ))
+        ))
+    });
+    lines.collect()
 }
 
 /// The state of the cluster's switches.

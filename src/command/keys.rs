@@ -1,6 +1,6 @@
 //! `tollgate keys`: shows all limits of one customer, or shows or resets one counter.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use http::Method;
 use serde_json::Value;
@@ -110,8 +110,13 @@ fn refusals_text(limit: &Value) -> Option<String> {
         limit["refusals"]["last_at_ms"].as_u64()?,
     ));
     let checks = if count == 1 { "check" } else { "checks" };
+    let whose = if limit["tenant"].is_null() {
+        ""
+    } else {
+        " of this tenant"
+    };
     Some(format!(
-        "refused {} {checks}, last at {last}",
+        "refused {} {checks}{whose}, last at {last}",
         grouped(count)
     ))
 }
@@ -255,6 +260,9 @@ fn list<'a>(usage: &'a Value, name: &str) -> &'a [Value] {
 
 /// Whether a limit of `GET /v1/usage` has, or may have, usage to show for the customer.
 fn is_in_use(limit: &Value) -> bool {
+    if limit["tenant"]["seen"] == true {
+        return true;
+    }
     let counter = &limit["counter"];
     let is_own = limit["attributes"]
         .as_object()
@@ -279,8 +287,7 @@ fn search_text(usage: &Value) -> String {
     let (used, unused): (Vec<_>, Vec<_>) =
         list(usage, "limits").iter().partition(|it| is_in_use(it));
     let key_of = |limit: &Value| {
-        let pairs = limit["attributes"].as_object().into_iter().flatten();
-        let pairs: Vec<_> = pairs
+        let pairs: Vec<_> = identifying_pairs(limit)
             .map(|(name, it)| format!("{}={}", printable(name), text(it)))
             .collect();
         pairs.join(" ")
@@ -293,13 +300,20 @@ fn search_text(usage: &Value) -> String {
         let table = usage_text(&serde_json::json!({ "limits": limits }));
         parts.push(format!("{key}\n{table}"));
     }
+    let is_found = !parts.is_empty();
+    let (paused, unused): (Vec<_>, Vec<_>) = unused
+        .into_iter()
+        .partition(|limit| limit["counter"]["cause"] == "paused");
+    if !paused.is_empty() {
+        parts.push(usage_text(&serde_json::json!({ "limits": paused })));
+    }
     let (unknown, unused): (Vec<_>, Vec<_>) = unused
         .into_iter()
         .partition(|it| it["unknown_mask"] == true);
     let (unlimited, unused): (Vec<_>, Vec<_>) =
         unused.into_iter().partition(|it| it["rule"].is_null());
     let mut notes = Vec::new();
-    if parts.is_empty() && unknown.is_empty() {
+    if !is_found && unknown.is_empty() {
         notes.push("no usage, override or block was found; check the spelling and case".to_owned());
     }
     for (limits, what) in [
@@ -310,10 +324,8 @@ fn search_text(usage: &Value) -> String {
             "that no member has lately seen this mask use; give the credential itself",
         ),
     ] {
-        let names = limits.iter().filter_map(|it| it["attributes"].as_object());
-        let names: BTreeSet<_> = names
-            .flat_map(|it| it.keys().map(|it| printable(it)))
-            .collect();
+        let pairs = limits.iter().flat_map(|limit| identifying_pairs(limit));
+        let names: BTreeSet<_> = pairs.map(|(name, _)| printable(name)).collect();
         if !limits.is_empty() {
             let names = Vec::from_iter(names).join(", ");
             notes.push(format!("limits {what}: {} (by {names})", limits.len()));
@@ -322,6 +334,12 @@ fn search_text(usage: &Value) -> String {
     notes.extend(list(usage, "skipped").iter().map(skipped_text));
     parts.extend((!notes.is_empty()).then(|| notes.join("\n")));
     parts.join("\n\n")
+}
+
+/// The attributes of a limit's key, and those of the customer as its tenant.
+fn identifying_pairs(limit: &Value) -> impl Iterator<Item = (&String, &Value)> {
+    let objects = [&limit["attributes"], &limit["tenant"]["attributes"]].into_iter();
+    BTreeMap::from_iter(objects.filter_map(Value::as_object).flatten()).into_iter()
 }
 
 fn skipped_text(limit: &Value) -> String {
@@ -403,7 +421,9 @@ fn notes_of(limit: &Value) -> Vec<String> {
     if limit["counter"]["reason"] == "banned" && limit["counter"]["cause"] != "paused" {
         notes.push(HOW_TO_LIFT_A_BAN.to_owned());
     }
-    if limit["attributes"]
+    if !limit["tenant"].is_null() {
+        notes.push("all tenants share this counter".to_owned());
+    } else if limit["attributes"]
         .as_object()
         .is_some_and(serde_json::Map::is_empty)
     {

@@ -52,6 +52,15 @@ pub(super) fn check(arguments: &PoliciesCheckArguments) -> Result<Exit, Failure>
         "{path}: valid; limits: {limits}, policies: {}",
         policies.len()
     ))?;
+    for limit in policies.iter().flat_map(|(_, policy)| policy.limits()) {
+        if limit.is_metered() && limit.fair_share().is_some() && !limit.meters_tenants() {
+            output::note(format_args!(
+                "note: {}/{} reports the usage of all its tenants together; to bill each, write meter_tenants = true",
+                limit.policy(),
+                limit.name()
+            ));
+        }
+    }
     if arguments.attributes.is_empty() {
         return Ok(Exit::Done);
     }

@@ -2,7 +2,7 @@
 
 mod expectation;
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, io::IsTerminal as _, time::Duration};
 
 use http::StatusCode;
 use serde::{Deserialize, de::DeserializeOwned};
@@ -13,7 +13,7 @@ use tollgate_logs::format::Table;
 use self::expectation::Expectation;
 use super::{
     Exit, Failure,
-    api_bodies::{ClusterResponse, PersistenceStatus},
+    api_bodies::{ClusterResponse, Member, PersistenceStatus, pause_lines},
     operator::{describe_error, printable, read_token},
 };
 use crate::{
@@ -51,7 +51,7 @@ pub(super) async fn run(
     };
     match arguments.json {
         true => output::line(with_warnings(&status.json, status.list.as_ref()))?,
-        false => print(&status.cluster, &status.warnings)?,
+        false => print(&status)?,
     }
     if options.strict && status.list.is_none() {
         output::note("this node runs a release before 0.4.0, and knows only its own warnings");
@@ -133,20 +133,27 @@ pub(super) async fn fetch_warnings<T: DeserializeOwned>(
     }
 }
 
-/// Appends `cluster_warnings` to the node's JSON object, whose members keep their order.
+/// Appends `cluster_warnings` and `pauses` to the node's JSON object, whose members keep their order.
 fn with_warnings(object: &str, list: Option<&ClusterWarnings>) -> String {
     match object.strip_suffix('}').zip(list) {
         Some((open, list)) => {
             format!(
-                "{open},\"cluster_warnings\":{}}}",
-                serde_json::json!(list.warnings)
+                "{open},\"cluster_warnings\":{},\"pauses\":{}}}",
+                serde_json::json!(list.warnings),
+                serde_json::json!(list.pauses)
             )
         }
         None => object.to_owned(),
     }
 }
 
-fn print(cluster: &ClusterResponse, warnings: &[String]) -> Result<(), Failure> {
+fn print(status: &Status) -> Result<(), Failure> {
+    let Status {
+        cluster,
+        warnings,
+        list,
+        ..
+    } = status;
     output::line(format_args!(
         "as {} sees it: {} active, placement {}, policies {}",
         cluster.this,
@@ -154,14 +161,17 @@ fn print(cluster: &ClusterResponse, warnings: &[String]) -> Result<(), Failure> 
         cluster.placement,
         cluster.policies
     ))?;
-    output::line(members(cluster))?;
+    output::line(members(cluster, std::io::stdout().is_terminal()))?;
     if let Some(persistence) = &cluster.persistence {
         output::line(format_args!("\n{}", last_write(persistence)))?;
     }
     for warning in warnings {
         output::line(format_args!("\nwarning: {warning}"))?;
     }
-    for line in cluster.notices() {
+    for line in pause_lines(list.as_ref())
+        .into_iter()
+        .chain(cluster.notices())
+    {
         output::line(format_args!("\n{line}"))?;
     }
     Ok(())
@@ -176,9 +186,22 @@ fn last_write(persistence: &PersistenceStatus) -> String {
     format!("counters last saved {seconds:.1} s ago, {mebibytes} MiB on disk")
 }
 
-fn members(cluster: &ClusterResponse) -> Table {
+/// A terminal gets the columns of fingerprints only if a member's differ from those in the first line. Scripts count
+/// columns, so other outputs always have them.
+fn members(cluster: &ClusterResponse, is_terminal: bool) -> Table {
+    let differs = |member: &Member| {
+        let is_other =
+            |theirs: &Option<String>, own| theirs.as_ref().is_some_and(|theirs| theirs != own);
+        is_other(&member.placement, &cluster.placement)
+            || is_other(&member.policies, &cluster.policies)
+    };
+    let fingerprints = if !is_terminal || cluster.members.iter().any(differs) {
+        2
+    } else {
+        0
+    };
     let mut table = Table::default();
-    table.row([
+    let headings = [
         "node",
         "phase",
         "reachable",
@@ -186,29 +209,27 @@ fn members(cluster: &ClusterResponse) -> Table {
         "weight",
         "peer",
         "http",
-        "placement",
-        "policies",
-        "lag",
-        "rtt",
-        "version",
-        "zone",
-    ]);
-    let known = |fingerprint: &Option<String>| {
-        let unknown = || "unknown".to_owned();
-        fingerprint.clone().unwrap_or_else(unknown)
-    };
+    ]
+    .into_iter();
+    let headings = headings.chain(["placement", "policies"].into_iter().take(fingerprints));
+    table.row(headings.chain(["lag", "rtt", "version", "zone"]));
     for member in &cluster.members {
-        let reachable = if member.reachable { "yes" } else { "no" };
-        table.row([
+        let mut row = vec![
             member.id.clone(),
             member.phase.clone(),
-            reachable.to_owned(),
+            if member.reachable { "yes" } else { "no" }.to_owned(),
             member.slots.to_string(),
             member.weight.to_string(),
             member.peer.to_string(),
             member.api.to_string(),
-            known(&member.placement),
-            known(&member.policies),
+        ];
+        let reported = [&member.placement, &member.policies]
+            .into_iter()
+            .take(fingerprints);
+        row.extend(
+            reported.map(|fingerprint| fingerprint.as_deref().unwrap_or("unknown").to_owned()),
+        );
+        row.extend([
             lag(member.replication_lag_ms),
             member
                 .round_trip_ms
@@ -216,6 +237,7 @@ fn members(cluster: &ClusterResponse) -> Table {
             printable(member.version.as_deref().unwrap_or("unknown")),
             printable(member.zone.as_deref().unwrap_or("-")),
         ]);
+        table.row(row);
     }
     table
 }
@@ -248,4 +270,23 @@ pub(super) async fn health(
         Some(problem) => output::note(format_args!("not ready: {problem}")),
     }
     Ok(problem.map_or(Exit::Done, |_| Exit::Refused))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    #[test]
+    fn a_terminal_gets_fingerprints_only_if_they_differ() {
+        for (policies, is_terminal, has_columns) in
+            [("a", true, false), ("b", true, true), ("a", false, true)]
+        {
+            let member = json!({"id": "n2", "phase": "active", "reachable": true, "peer": "127.0.0.1:1",
+                                "api": "127.0.0.1:2", "weight": 1, "slots": 1, "placement": "p", "policies": policies});
+            let cluster =
+                json!({"self": "n1", "placement": "p", "policies": "a", "members": [member]});
+            let table = super::members(&from_value(cluster).unwrap(), is_terminal).to_string();
+            assert_eq!(table.contains("placement"), has_columns, "{table}");
+        }
+    }
 }

@@ -1,4 +1,4 @@
-//! `tollgate top`: a live view of the cluster's warnings, most refused keys, limits and members.
+//! `tollgate top`: a live view of the cluster's warnings, most refused keys, limits, tenants and members.
 //!
 //! It calls only one node, which gathers the traffic of the others. A terminal gets an interactive view, and anything
 //! else one frame of text after another.
@@ -102,8 +102,12 @@ impl Poller {
         let warnings = timeout(REQUEST_TIMEOUT, fetch_warnings::<Value>(node, token))
             .await
             .map_err(|_elapsed| NO_RESPONSE)??;
+        // Releases before 0.5.0 lack this route.
+        let tenants = fetch::<Value>(node, "/v1/cluster/tenants", token)
+            .await
+            .ok();
         serde_json::from_value(
-            json!({"cluster": cluster, "traffic": traffic, "warnings": warnings}),
+            json!({"cluster": cluster, "traffic": traffic, "warnings": warnings, "tenants": tenants}),
         )
         .map_err(|error| format!("invalid response from the node: {error}"))
     }

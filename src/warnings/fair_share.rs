@@ -62,7 +62,7 @@ format!(
 })
 }
 
-fn shared_limits(policies: &Policies) -> impl Iterator<Item = (&Limit, &FairShare)> {
+pub(crate) fn shared_limits(policies: &Policies) -> impl Iterator<Item = (&Limit, &FairShare)> {
     let limits = policies.iter().flat_map(|(_, policy)| policy.limits());
     limits.filter_map(|limit| Some((&**limit, limit.fair_share()?)))
 }

@@ -105,7 +105,8 @@ class Nodes:
             config = Path(node.announcement["config"])
             with node.stopped(signal.SIGTERM):
                 events = f"[events]\nfile = 'events/{node.announcement['id']}.jsonl'\nusage_interval = '1s'"
-                config.write_text(f"{config.read_text()}\n{events}\n")
+                tables = [table for table in config.read_text().split("\n\n") if not table.startswith("[events]")]
+                config.write_text("\n\n".join([*tables, events]))
             self.wait_until_settled()
 
     def unchecked(self):

@@ -43,6 +43,15 @@ pub(crate) fn start(nodes: u16, policies: &str, settings: &str) -> Dev {
     dev
 }
 
+/// The text of a node's configuration from `dev`, without its `[events]`.
+pub(crate) fn without_events(path: &Path) -> String {
+    let config = fs::read_to_string(path).unwrap();
+    let tables = config
+        .split("\n\n")
+        .filter(|table| !table.starts_with("[events]"));
+    Vec::from_iter(tables).join("\n\n")
+}
+
 pub(crate) fn enable(dev: &mut Dev, settings: &str) {
     let secrets = format!(
         "\u{feff}# Two, as during a rotation\r\n{}\r\n{WEBHOOK_SECRET}\r\n",
@@ -52,7 +61,7 @@ pub(crate) fn enable(dev: &mut Dev, settings: &str) {
     for number in 0..dev.nodes.len() {
         let path = &dev.nodes[number].config;
         let settings = settings.replace("NODE", &format!("n{}", number + 1));
-        let config = fs::read_to_string(path).unwrap();
+        let config = without_events(path);
         fs::write(path, format!("{config}\n[events]\n{settings}")).unwrap();
         dev.stop(number);
     }
@@ -128,6 +137,13 @@ fn any_node_lists_the_events_of_all_once_they_are_enabled() {
         more: &PATIENT,
     });
     let command = format!("events --to {}", dev.nodes[2].http);
+    assert!(!assert_exit(&dev.folder, &command, 0, "no recent events").contains("warning"));
+    for number in 0..3 {
+        let path = &dev.nodes[number].config;
+        fs::write(path, without_events(path)).unwrap();
+        dev.stop(number);
+    }
+    (0..3).for_each(|number| dev.restart(number));
     warnings::until_warned(&dev, "events", &["has no effect on default/quota"]);
     dev.until_logged(0, "the events of some limits have no destination", 1);
     assert_exit(

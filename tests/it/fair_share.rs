@@ -7,7 +7,7 @@ use rand::{RngExt, SeedableRng, rngs::StdRng};
 use serde_json::{Value, json};
 
 use crate::{
-    harness::{Answered, Dev, DevOptions, Node, PATIENT, assert_exit, hold, now, until},
+    harness::{Answered, Dev, DevOptions, Node, PATIENT, Workers, assert_exit, hold, now, until},
     warnings::{until_no_warning, until_warned},
 };
 
@@ -96,6 +96,205 @@ fn a_refusal_names_the_share_and_the_cluster_shows_the_tenants() {
     until_no_warning(&dev);
 }
 
+/// A cluster that has refused `acme` on each node, and never `globex`.
+pub(crate) fn with_refused_tenant() -> Dev {
+    let dev = Dev::start(&options(&policies()));
+    assert!(check(&mut dev.node(0), "acme", 320).is_allowed());
+    for number in 0..3 {
+        assert!(!check(&mut dev.node(number), "acme", 1).is_allowed());
+    }
+    assert!(check(&mut dev.node(1), "globex", 30).is_allowed());
+    dev
+}
+
+fn output(dev: &Dev, command: &str, words: &str) -> String {
+    assert_exit(
+        &dev.folder,
+        &format!("{command} --to {}", dev.nodes[0].http),
+        0,
+        words,
+    )
+}
+
+#[test]
+fn each_tenant_has_its_own_refusals_and_rate() {
+    let dev = with_refused_tenant();
+    for customer in ["acme", "tenant=acme"] {
+        output(
+            &dev,
+            &format!("keys show {customer}"),
+            "default/budget: refused 3 checks of this tenant",
+        );
+    }
+    for customer in ["globex", "tenant=globex"] {
+        let text = output(
+            &dev,
+            &format!("keys show {customer}"),
+            "all tenants share this counter",
+        );
+        assert!(
+            !text.contains("refused") && !text.contains("check the spelling"),
+            "{text}"
+        );
+    }
+    output(
+        &dev,
+        "keys show initech",
+        "no usage, override or block was found",
+    );
+
+    let report = dev.node(2).get("/v1/cluster/tenants").unwrap().body;
+    let (bucket, tenants) = (&report["buckets"][0], &report["buckets"][0]["tenants"]);
+    assert_eq!(
+        json!([bucket["remaining"], bucket["capacity"]]),
+        json!([50, 400])
+    );
+    assert_eq!(
+        json!([tenants[0]["refused"], tenants[1]["refused"]]),
+        json!([3, 0])
+    );
+    // Use is averaged over a quarter of the window.
+    let rates = [0, 1].map(|index| tenants[index]["units_per_minute"].as_u64().unwrap());
+    assert!(
+        (80..=128).contains(&rates[0]) && (7..=12).contains(&rates[1]),
+        "{report}"
+    );
+    assert!(output(&dev, "top --count 1", "50 of 400").contains("tenant=globex"));
+}
+
+#[test]
+fn a_shared_key_is_not_blamed_on_one_of_its_refused_callers() {
+    let per_tenant =
+        "[[limit]]\nname = 'requests'\nkey = ['tenant']\ncost = 1\nlimit = 99\nwindow = '1h'\n";
+    let dev = Dev::start(&options(&format!("{per_tenant}{BUCKET}{SLOW}")));
+    let seen_with = |node: usize, tenant| {
+        assert!(!check(&mut dev.node(node), tenant, 500).is_allowed());
+        dev.node(2).get("/v1/cluster/traffic").unwrap().body["refused_keys"][0]["seen_with"].take()
+    };
+    assert_eq!(seen_with(0, "a"), json!({"tenant": "a"}));
+    assert_eq!(seen_with(1, "b"), json!({}));
+    assert_eq!(seen_with(0, "b"), json!({}));
+    assert_eq!(seen_with(1, "a"), json!({}));
+}
+
+#[test]
+fn a_pause_shows_until_it_is_lifted_and_is_no_warning() {
+    let mut dev = Dev::start(&options(&policies()));
+    until_no_warning(&dev);
+    for _ in 0..3 {
+        let pause = json!({"attributes": {}, "for_ms": 3_000_000}).to_string();
+        assert_eq!(dev.node(2).post("/v1/pause", pause).unwrap().status, 200);
+    }
+    let pause = "default/budget is paused until ";
+    output(&dev, "status --strict", pause);
+    output(&dev, "status --json", r#""pauses":[{"#);
+    output(&dev, "top --count 1", pause);
+    output(
+        &dev,
+        "events",
+        "default/budget is paused for all callers until ",
+    );
+    output(&dev, "keys show acme", "paused for ");
+    assert!(
+        dev.until_logged(2, "a caller paused a key", 1)
+            .contains("until=")
+    );
+
+    dev.stop(2);
+    assert_eq!(check(&mut dev.node(1), "acme", 1).body["cause"], "paused");
+    output(&dev, "status", pause);
+    output(&dev, "keys reset --limit budget", "reset");
+    until("the pause is gone", WITHIN, || {
+        (!output(&dev, "status", "active").contains(pause)).then_some(())
+    });
+}
+
+#[test]
+fn a_long_debt_names_its_tenant_and_the_remedy() {
+    let dev = Dev::start(&options(&format!(
+        "{BUCKET}limit = 400\nwindow = '10m'\n{FAIR}"
+    )));
+    let ids = ["globex", "acme"].map(|tenant| {
+        let body = json!({"attributes": {"tenant": tenant}, "cost": 10});
+        dev.node(1)
+            .post("/v1/reserve", body.to_string())
+            .unwrap()
+            .body["id"]
+            .take()
+    });
+    let settle = |id: &Value, cost: u64| {
+        let settlement = json!({"id": id, "cost": cost}).to_string();
+        assert_eq!(
+            dev.node(2).post("/v1/settle", settlement).unwrap().status,
+            200
+        );
+    };
+    settle(&ids[0], 500);
+    until_no_warning(&dev);
+    settle(&ids[1], 1_000_000_010);
+    let cause = "tenant=acme settled 1 000 000 000 above its estimate";
+    until_warned(
+        &dev,
+        "debt",
+        &[cause, "tollgate keys reset --limit default/budget`"],
+    );
+    output(&dev, "keys reset --limit default/budget", "reset");
+    until_no_warning(&dev);
+}
+
+#[test]
+fn usage_is_metered_by_tenant() {
+    let mut dev = Dev::start(&options(&format!("{}meter_tenants = true", policies())));
+    for (number, tenant, actual) in [(0, "acme", 70), (1, "globex", 5), (2, "acme", 1)] {
+        let body = json!({"attributes": {"tenant": tenant}, "cost": 10});
+        let reserved = dev
+            .node(number)
+            .post("/v1/reserve", body.to_string())
+            .unwrap();
+        let settlement = json!({"id": reserved.body["id"], "cost": actual}).to_string();
+        assert_eq!(
+            dev.node((number + 1) % 3)
+                .post("/v1/settle", settlement)
+                .unwrap()
+                .status,
+            200
+        );
+    }
+    for number in 0..3 {
+        dev.stop(number);
+    }
+    let files = "n1/events.jsonl n2/events.jsonl n3/events.jsonl";
+    let report = assert_exit(&dev.folder, &format!("usage --json {files}"), 0, "rows");
+    let report: Value = serde_json::from_str(&report).unwrap();
+    let rows = report["rows"].as_array().unwrap().iter();
+    let mut rows =
+        Vec::from_iter(rows.map(|row| format!("{} {}", row["attributes"], row["units"])));
+    rows.sort();
+    assert_eq!(
+        rows,
+        [r#"{"tenant":"acme"} 71"#, r#"{"tenant":"globex"} 5"#]
+    );
+}
+
+#[test]
+fn a_large_waiting_check_gets_its_turn_in_a_leaky_bucket() {
+    let policies = "[[limit]]\nname = 'a'\nalgorithm = 'leaky-bucket'\nlimit = 20000\nwindow = '1s'\nqueue = 20000";
+    let dev = Dev::start(&options(policies));
+    let wait = |node: &mut Node, cost: u64| {
+        let body = json!({"attributes": {}, "cost": cost}).to_string();
+        node.post("/v1/check?max_wait_ms=30000", body)
+            .unwrap()
+            .is_allowed()
+    };
+    let mut small_jobs = Workers::default();
+    for number in [1, 1, 2, 2] {
+        let mut node = dev.node(number);
+        assert!(wait(&mut node, 500));
+        small_jobs.repeat(move || assert!(wait(&mut node, 500)));
+    }
+    assert!((0..3).all(|_| wait(&mut dev.node(0), 4_000)));
+}
+
 #[test]
 fn a_reset_for_one_tenant_is_refused() {
     let dev = Dev::start(&DevOptions {
@@ -156,6 +355,18 @@ fn mistakes_are_errors_and_poor_settings_warnings() {
         );
     };
     assert_check(good.clone(), "--strict", 0, "valid");
+    assert_check(
+        good.clone() + "meter = true",
+        "--strict",
+        0,
+        "write meter_tenants = true",
+    );
+    assert_check(
+        format!("{BUCKET}{SLOW}meter_tenants = true"),
+        "",
+        2,
+        "meter_tenants: requires fair_by",
+    );
     for (text, words) in [
         (
             format!("[[limit]]\nname = 'a'\nlimit = 100\nwindow = '1m'\n{FAIR}"),
@@ -265,6 +476,31 @@ fn a_backtest_shows_each_tenants_share() {
             "{tenants}"
         );
     }
+}
+
+#[test]
+fn a_backtest_says_what_a_trace_cannot_show() {
+    let folder = tempfile::tempdir().unwrap();
+    fs::write(folder.path().join("log.csv"), "timestamp\n0\n1000\n2000\n").unwrap();
+    fs::write(folder.path().join("p.toml"), policies()).unwrap();
+    let command = "backtest --log log.csv --policies p.toml";
+    let report = assert_exit(
+        folder.path(),
+        command,
+        0,
+        "read as seconds; state their unit with --time-format",
+    );
+    assert!(
+        report.contains("saw only one tenant") && report.contains("1, holds 400"),
+        "{report}"
+    );
+    let report = assert_exit(
+        folder.path(),
+        &format!("{command} --time-format ms"),
+        0,
+        "00:00:02Z",
+    );
+    assert!(!report.contains("read as seconds"), "{report}");
 }
 
 /// One sender waits for each response, so it cannot offer a greedy tenant's load.

@@ -22,6 +22,7 @@ mod limiter;
 mod metrics;
 mod openapi;
 mod operator;
+mod pause;
 mod receipts;
 pub mod redis;
 mod repeated_member;
@@ -30,6 +31,7 @@ mod token;
 
 #[doc(hidden)]
 pub use self::{
+    pause::PauseTarget,
     tap::{Tap, TapQuery, TappedCheck, TappedChecks, TappedLimit},
     token::{Grant, Role, TokenSet},
 };
@@ -45,13 +47,14 @@ pub use self::{
     http::{Http, HttpConfig, HttpOptions, MAX_BODY, MAX_CHECKS, Multiplexed, ServeError, serve},
     limiter::{Acted, Checker},
     operator::{
-        Breaker, ClusterEvents, ClusterRefusals, ClusterView, ClusterWarning, ClusterWarnings,
-        ConnectivityView, CounterError, CounterQuery, CounterView, EventMetrics, FollowerMetrics,
-        ForgetError, HandoffView, Inspector, KeyTraffic, LatencyHistogram, LimitMetrics,
-        LimitTraffic, MemberPolicies, MemberTraffic, MemberView, Metrics, MetricsSnapshot,
-        Operator, OverrideMetrics, OverrideStore, OwnerMetrics, PathView, PeerMetrics,
-        PersistenceView, Readiness, RecentEvent, ReloadMetrics, ReplicaMetrics, ShortTimeout,
-        StoreMetrics, Switch, Switches, TenantReports, TrafficView, UnmatchedChecks, WarningKind,
+        Breaker, BucketBody, ClusterEvents, ClusterRefusals, ClusterView, ClusterWarning,
+        ClusterWarnings, ConnectivityView, CounterError, CounterQuery, CounterView, EventMetrics,
+        FollowerMetrics, ForgetError, HandoffView, Inspector, KeyTraffic, LatencyHistogram,
+        LimitMetrics, LimitTraffic, MemberPolicies, MemberTraffic, MemberView, Metrics,
+        MetricsSnapshot, Operator, OverrideMetrics, OverrideStore, OwnerMetrics, PathView,
+        PausedKey, PeerMetrics, PersistenceView, Readiness, RecentEvent, ReloadMetrics,
+        ReplicaMetrics, ShortTimeout, StoreMetrics, Switch, Switches, TenantBody, TenantReports,
+        TenantsBody, TrafficView, UnmatchedChecks, WarningKind,
     },
     repeated_member::repeated_member,
     token::{Token, TokenError},

@@ -6,13 +6,14 @@ use futures_util::future::BoxFuture;
 use http::StatusCode;
 use tollgate_limit::{
     Action, ActionError, AmendedLimit, CheckError, CheckOptions, Checked, Checking,
-    CounterOperation, CounterState, DecidedCheck, DirectCounter, HashKey, KeyHash, Limit,
-    LimitSpec, Nanos, PauseError, Policies, Question, Receipt, ReceiptTerms,
+    CounterOperation, CounterState, DecidedCheck, DirectCounter, HashKey, Limit, LimitSpec, Nanos,
+    PauseError, Policies, Question, Receipt, ReceiptTerms,
 };
 
 use crate::{
     header_families::HeaderFamilies,
     operator::{CounterError, CounterView, Switches},
+    pause::PauseTarget,
     tap::Tap,
 };
 
@@ -99,7 +100,11 @@ pub trait Checker: Send + Sync + 'static {
 
     /// Refuses a key's checks for at least `length`, and returns the time until its pause ends. The default fails.
     #[doc(hidden)]
-    fn pause(&self, _key: KeyHash, _length: Nanos) -> BoxFuture<'_, Result<Nanos, PauseError>> {
+    fn pause(
+        &self,
+        _target: PauseTarget,
+        _length: Nanos,
+    ) -> BoxFuture<'static, Result<Nanos, PauseError>> {
         Box::pin(async { Err(PauseError::OlderMember) })
     }
 
@@ -215,6 +220,16 @@ pub trait Limiter: Send + Sync + 'static {
     /// The active policies.
     fn policies(&self) -> Arc<Policies>;
 
+    /// Refuses a key's checks for at least `length`, and returns the time until its pause ends. The default fails.
+    #[doc(hidden)]
+    fn pause(
+        &self,
+        _target: PauseTarget,
+        _length: Nanos,
+    ) -> BoxFuture<'static, Result<Nanos, PauseError>> {
+        Box::pin(async { Err(PauseError::OlderMember) })
+    }
+
     /// Rolls back the charges, permits and usage of an admission whose caller has withdrawn it. Returns at once.
     #[doc(hidden)]
     fn withdraw(&self, _decided_at: Nanos, _decision: DecidedCheck) {}
@@ -228,6 +243,14 @@ pub trait Limiter: Send + Sync + 'static {
 
 // A supertrait would be simpler, but would break existing implementations of `Checker`.
 impl<C: Checker> Limiter for C {
+    fn pause(
+        &self,
+        target: PauseTarget,
+        length: Nanos,
+    ) -> BoxFuture<'static, Result<Nanos, PauseError>> {
+        Checker::pause(self, target, length)
+    }
+
     fn now(&self) -> Nanos {
         Checker::now(self)
     }

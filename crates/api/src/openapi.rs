@@ -101,7 +101,7 @@ fn components() -> Components {
         schemas_of::<requests::Release>(),
         schemas_of::<requests::Pause>(),
         schemas_of::<responses::Paused>(),
-        schemas_of::<TenantsBody<'_>>(),
+        schemas_of::<TenantsBody>(),
         schemas_of::<requests::Switch>(),
         schemas_of::<overrides::NewOverrides>(),
         schemas_of::<overrides::SetOverrides>(),

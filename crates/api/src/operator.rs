@@ -33,8 +33,10 @@ pub use self::{
         StoreMetrics, TrafficView,
     },
     overrides::{OverrideMetrics, OverrideStore},
-    tenants::TenantReports,
-    warnings::{ClusterWarning, ClusterWarnings, MemberPolicies, UnmatchedChecks, WarningKind},
+    tenants::{BucketBody, TenantBody, TenantReports, TenantsBody},
+    warnings::{
+        ClusterWarning, ClusterWarnings, MemberPolicies, PausedKey, UnmatchedChecks, WarningKind,
+    },
 };
 
 /// The node as the operator endpoints see it.

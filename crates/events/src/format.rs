@@ -7,7 +7,7 @@ use std::fmt::{self, Display, Write as _};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use tollgate_config::EventType;
-use tollgate_limit::{Attributes, KeyHash, Limit};
+use tollgate_limit::{KeyHash, Limit};
 
 /// The `formatversion` of every event. Adding a type or a field does not change it.
 pub(crate) const VERSION: u64 = 1;
@@ -55,6 +55,7 @@ pub(crate) const fn type_name(kind: EventType) -> &'static str {
         EventType::Threshold => "tollgate.threshold",
         EventType::Cutoff => "tollgate.cutoff",
         EventType::Ban => "tollgate.ban",
+        EventType::Pause => "tollgate.pause",
         EventType::Audit => "tollgate.audit",
         EventType::Usage => USAGE,
     }
@@ -68,11 +69,11 @@ pub(crate) fn subject(text: &str, key: KeyHash) -> String {
     }
 }
 
-/// The members `policy`, `limit` and `attributes`, with credentials masked.
-pub(super) fn label(limit: &Limit, attributes: &Attributes<'_>) -> String {
+/// The members `policy`, `limit` and `attributes`. The credentials in `key` must be masked.
+pub(super) fn label<'a>(limit: &Limit, key: impl Iterator<Item = (&'a str, String)>) -> String {
     let (policy, name) = (json!(limit.policy()), json!(limit.name()));
     let mut label = format!(r#""policy":{policy},"limit":{name},"attributes":{{"#);
-    for (at, (name, mut value)) in limit.display_key(attributes).enumerate() {
+    for (at, (name, mut value)) in key.enumerate() {
         if value.contains('?') {
             value = limit.display_value(name, &value);
         }

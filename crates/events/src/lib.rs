@@ -1,4 +1,4 @@
-//! The events of one node: thresholds, bans, usage and operators' changes.
+//! The events of one node: thresholds, bans, pauses, usage and operators' changes.
 //!
 //! Checks add their usage to the meter. The [`Recorder`] saves it in the journal every second, and turns each interval
 //! into a batch of numbered records. Batches and other events wait in one [`Outbox`] for each destination. The
@@ -85,6 +85,8 @@ pub struct Events {
     /// Whether this process has ever had a metered limit and a destination.
     is_metering: AtomicBool,
     meters_unlimited_tier: AtomicBool,
+    /// Whether this process has ever had a limit that it [`watches`](Self::watches).
+    watches_any: AtomicBool,
     /// Whether a member would reject a receipt that carries usage.
     has_older_member: AtomicBool,
     /// The last Unix second in which that may have been so.
@@ -118,6 +120,7 @@ impl Events {
             members: Mutex::default(),
             is_metering: AtomicBool::new(false),
             meters_unlimited_tier: AtomicBool::new(false),
+            watches_any: AtomicBool::new(false),
             has_older_member: AtomicBool::new(false),
             unrecorded: AtomicU64::new(0),
             unchecked: AtomicU64::new(0),
@@ -142,13 +145,22 @@ impl Events {
         can_ban || limit.is_metered() || !limit.notify_at().is_empty()
     }
 
+    /// Whether any check can cause an event.
+    #[inline]
+    pub fn watches_checks(&self) -> bool {
+        self.watches_any.load(Ordering::Relaxed)
+    }
+
     /// Call this before the policies decide a check.
     pub fn handle_policies(&self, policies: &Policies) {
         let limits = policies.iter().flat_map(|(_, policy)| policy.limits());
-        for limit in limits.filter(|limit| limit.is_metered() && self.has_sink()) {
-            self.is_metering.store(true, Ordering::Relaxed);
-            self.meters_unlimited_tier
-                .fetch_or(limit.meters_unlimited_tier(), Ordering::Relaxed);
+        for limit in limits.filter(|limit| Self::watches(limit)) {
+            self.watches_any.store(true, Ordering::Relaxed);
+            if limit.is_metered() && self.has_sink() {
+                self.is_metering.store(true, Ordering::Relaxed);
+                self.meters_unlimited_tier
+                    .fetch_or(limit.meters_unlimited_tier(), Ordering::Relaxed);
+            }
         }
         self.has_work.notify_one();
     }
@@ -257,7 +269,7 @@ impl Events {
             ..Counts::of_units(usage, signed(usage.cost))
         };
         self.add_usage(Record::Checks, usage, counts, || {
-            format::label(limit, check.attributes)
+            format::label(limit, limit.metered_key(check.attributes))
         });
         let has_older_member = self.has_older_member.load(Ordering::Relaxed);
         if has_older_member && check.is_reservation && !usage.is_counted {
@@ -276,7 +288,7 @@ impl Events {
         used: u64,
     ) {
         self.notices.find(unix_ms, decided, used, |notice| {
-            let label = format::label(&decided.limit, attributes);
+            let label = format::label(&decided.limit, decided.limit.display_key(attributes));
             let data = format::key_data(&label, decided.key, &notice.members).to_string();
             let subject = format::subject(&decided.limit.subject(attributes), decided.key);
             let publish = |kind, id: &str| self.publish(kind, id, unix_ms, &subject, &data);
@@ -289,6 +301,16 @@ impl Events {
                 Some(_) | None => queued,
             }
         });
+    }
+
+    /// Publishes the pause of a key that ends at the Unix millisecond `until`.
+    pub fn pause(&self, limit: &Limit, attributes: &Attributes<'_>, key: KeyHash, until: u64) {
+        let label = format::label(limit, limit.display_key(attributes));
+        let members = format!(r#""until":"{}""#, format::time(until));
+        let data = format::key_data(&label, key, members).to_string();
+        let subject = format::subject(&limit.subject(attributes), key);
+        let id = format!("{}-pause-{}", format::hex(key), until / 1000);
+        self.publish(EventType::Pause, &id, self.unix_ms(), &subject, &data);
     }
 
     /// Takes back the usage of a check whose caller never got the response.

@@ -130,6 +130,8 @@ fn summary(RecentEvent { kind, data, .. }: &RecentEvent) -> String {
         )
     } else if kind == type_name(EventType::Ban) {
         format!("{limit} banned {key} until {}{shadow}", field("until"))
+    } else if kind == type_name(EventType::Pause) {
+        format!("{limit} is paused for {key} until {}", field("until"))
     } else if kind == type_name(EventType::Audit) {
         let target = field(if data["target"].is_null() {
             "id"

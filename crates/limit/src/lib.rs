@@ -107,7 +107,7 @@ pub use self::{
     receipt::{MAX_RECEIPT_TTL, ReceiptTerms, UsageItem},
     space_saving::{SpaceSaving, Tracked},
     store::{MAX_PAUSE, PauseError, Slots},
-    tenant::{Tenant, TenantShare, Tenants, UseCorrection},
+    tenant::{SharedBucket, Tenant, TenantShare, Tenants, UseCorrection},
 };
 
 #[expect(deprecated, reason = "released names stay exported")]

@@ -16,7 +16,7 @@ pub struct Tenant {
 }
 
 impl Tenant {
-    /// Identifies this tenant's part of the bucket `key`, for cached refusals and waiting checks. It names no counter.
+    /// Identifies this tenant's part of the bucket `key`, for refusals, waiting checks and usage. It names no counter.
     #[must_use]
     pub const fn part_of(self, key: KeyHash) -> KeyHash {
         KeyHash::from_halves(key.high() ^ self.id, key.low() ^ self.id)
@@ -44,4 +44,15 @@ pub struct TenantShare {
     pub key: KeyHash,
     pub tenant: Tenant,
     pub millionths: u32,
+}
+
+/// A shared bucket, as its owner sees it.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SharedBucket {
+    pub key: KeyHash,
+    /// The recent use of all its tenants.
+    pub units_per_minute: u64,
+    pub capacity: u64,
+    pub remaining: u64,
 }

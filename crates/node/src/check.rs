@@ -67,7 +67,7 @@ pub(crate) struct Checker {
     pub(crate) switches: Arc<SwitchBoard>,
     /// The operator's run-time overrides of limits.
     state: Arc<OperatorState>,
-    traffic: Arc<Traffic>,
+    pub(crate) traffic: Arc<Traffic>,
     spans: Arc<Spans>,
     clock: TokioClock,
     /// With `next_number`, it makes the id of a check unique.
@@ -151,7 +151,7 @@ impl Checker {
         if options.receipt_ttl.is_some() || applied.iter().any(is_shared) {
             let attributes = question.subject.attributes();
             self.set_terms(attributes, options.receipt_ttl, &mut applied);
-            if sample.is_some() {
+            if sample.is_some() || options.is_reservation {
                 self.traffic.tenant_names.record(now, attributes, &applied);
             }
         }
@@ -277,7 +277,12 @@ impl Checker {
 
     fn notify(&self, observers: Observers, decision: &DecidedCheck) {
         if let Some(sample) = observers.sample {
-            self.traffic.hot.record(self.clock.now(), *sample, decision);
+            self.traffic.hot.record(
+                self.clock.now(),
+                *sample,
+                decision,
+                &self.traffic.closed_keys,
+            );
         }
         if let Some(span) = observers.span {
             self.spans.answered(span, decision);

@@ -1,11 +1,12 @@
-//! Observability: metrics, traffic history, hot keys, memory warnings, trace spans and a throttle for log lines.
+//! Observability: metrics, traffic history, hot and closed keys, memory warnings, trace spans and a throttle for log lines.
 
+pub(crate) mod closed_keys;
 pub(crate) mod hot_keys;
 pub(crate) mod memory_warnings;
 pub(crate) mod metrics;
 mod refusal_history;
 pub(crate) mod spans;
-mod tenant_names;
+pub(crate) mod tenant_names;
 pub(crate) mod traffic;
 
 use tollgate_limit::Nanos;

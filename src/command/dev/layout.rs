@@ -232,6 +232,7 @@ fn node_file(
     };
     text + &format!(
         "\n[persistence]\n\
+         \n[events]\nfile = \"{id}/events.jsonl\"\n\
          \n[http]\nlisten = \"{http}\"\n\
          \n[grpc]\nlisten = \"{grpc}\"\n\
          \n[redis]\nlisten = \"{redis}\"\n\

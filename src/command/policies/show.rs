@@ -40,7 +40,17 @@ pub(in crate::command) fn rule_text(rule: &Value) -> String {
         ""
     };
     match rule["text"].as_str() {
-        Some(text) => format!("{} {}{shadow}", number(&rule["limit"]), printable(text)),
+        Some(text) => {
+            let text = printable(text);
+            let size = text
+                .rsplit_once(' ')
+                .and_then(|(words, last)| Some((words, last.parse().ok()?)));
+            let text = size.map_or_else(
+                || text.clone(),
+                |(words, size)| format!("{words} {}", grouped(size)),
+            );
+            format!("{} {text}{shadow}", number(&rule["limit"]))
+        }
         None => "unlimited".to_owned(),
     }
 }

@@ -6,7 +6,7 @@ use std::fmt;
 
 use tollgate_logs::format::{Table, grouped, printable};
 
-use super::snapshot::{Rates, Snapshot, Traffic, format_rate};
+use super::snapshot::{Rates, Snapshot, TENANT_HEADINGS, Traffic, format_rate};
 use crate::command::api_bodies::ClusterResponse;
 
 /// The most rows in the tables of limits and keys.
@@ -19,6 +19,7 @@ pub(super) struct Frame {
     members: Table,
     limits: Table,
     keys: Table,
+    tenants: Table,
 }
 
 impl Frame {
@@ -37,6 +38,7 @@ impl Frame {
                 format_rate(traffic.per_second.refused)
             ),
         ];
+        summary.extend(snapshot.pauses());
         summary.extend(cluster.notices());
         summary.extend(traffic.exclusions());
         summary.extend(snapshot.unmatched().map(|limit| {
@@ -49,7 +51,13 @@ impl Frame {
         }));
         let warnings = snapshot.warnings().into_iter();
         summary.extend(warnings.map(|it| format!("warning: {it}")));
+        let mut tenants = Table::default();
+        tenants.row(TENANT_HEADINGS);
+        for row in snapshot.tenant_rows() {
+            tenants.row(row.map(|cell| printable(&cell)));
+        }
         Self {
+            tenants,
             summary,
             members: members(cluster, traffic),
             limits: limits(traffic),
@@ -136,7 +144,7 @@ fn policy_or_dash(policy: &str) -> String {
 impl fmt::Display for Frame {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{}\n\n{}", self.summary.join("\n"), self.members)?;
-        for table in [&self.limits, &self.keys] {
+        for table in [&self.limits, &self.keys, &self.tenants] {
             if !table.is_header_only() {
                 writeln!(f, "\n{table}")?;
             }

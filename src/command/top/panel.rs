@@ -11,7 +11,9 @@ use ratatui::{
 };
 use tollgate_logs::format::{grouped, printable};
 
-use super::snapshot::{KeyRates, LimitRates, Rates, Snapshot, Traffic, format_rate};
+use super::snapshot::{
+    KeyRates, LimitRates, Rates, Snapshot, TENANT_HEADINGS, Traffic, format_rate,
+};
 
 /// The colour of refusals and problems.
 pub(super) const ALERT: Style = Style::new().fg(Color::Red);
@@ -121,6 +123,17 @@ impl Panel {
             1,
             first.chain(decided).chain(only_skipped).chain(unmatched),
             "no checks",
+        )
+    }
+
+    pub(super) fn tenants(snapshot: &Snapshot) -> Self {
+        let rows = snapshot.tenant_rows().into_iter();
+        let rows = rows.map(|row| row.iter().map(|text| Cell::new(text)).collect());
+        Self::new(
+            &TENANT_HEADINGS,
+            1,
+            rows,
+            "no tenant has used a shared budget lately",
         )
     }
 

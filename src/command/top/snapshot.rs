@@ -1,9 +1,18 @@
 //! What `tollgate top` knows of the cluster after one refresh.
 
 use serde::Deserialize;
-use tollgate_api::{ClusterWarnings, UnmatchedChecks};
+use tollgate_api::{ClusterWarnings, TenantsBody, UnmatchedChecks};
+use tollgate_logs::format::grouped;
 
-use crate::command::api_bodies::ClusterResponse;
+use crate::command::api_bodies::{ClusterResponse, pause_lines};
+
+pub(super) const TENANT_HEADINGS: [&str; 5] = [
+    "budget and tenant",
+    "weight",
+    "units/min",
+    "refused in 1h",
+    "remaining",
+];
 
 /// The responses of one refresh.
 #[derive(Debug, Deserialize)]
@@ -12,6 +21,7 @@ pub(super) struct Snapshot {
     pub(super) traffic: Traffic,
     /// `None` from a node of release 0.3.0.
     pub(super) warnings: Option<ClusterWarnings>,
+    pub(super) tenants: Option<TenantsBody>,
 }
 
 /// The response to `GET /v1/cluster/traffic`.
@@ -96,6 +106,41 @@ pub(super) struct Totals {
 impl Snapshot {
     pub(super) fn unmatched(&self) -> impl Iterator<Item = &UnmatchedChecks> {
         self.warnings.iter().flat_map(|list| &list.unmatched)
+    }
+
+    pub(super) fn pauses(&self) -> Vec<String> {
+        pause_lines(self.warnings.as_ref())
+    }
+
+    /// A row for each shared bucket, followed by those of its tenants. The names are not escaped.
+    pub(super) fn tenant_rows(&self) -> Vec<[String; 5]> {
+        let number = |value: Option<u64>| value.map_or_else(|| "-".to_owned(), grouped);
+        let mut rows = Vec::new();
+        for bucket in self.tenants.iter().flat_map(|body| &body.buckets) {
+            let name = format!("{}/{} {}", bucket.policy, bucket.limit, bucket.key);
+            let rate = number(bucket.units_per_minute);
+            let remaining = bucket.remaining.zip(bucket.capacity);
+            let remaining =
+                remaining.map(|(left, all)| format!("{} of {}", grouped(left), grouped(all)));
+            rows.push([
+                name,
+                String::new(),
+                rate,
+                String::new(),
+                remaining.unwrap_or_default(),
+            ]);
+            rows.extend(bucket.tenants.iter().map(|tenant| {
+                let name = Some(tenant.tenant.as_str()).filter(|name| !name.is_empty());
+                [
+                    format!("  {}", name.unwrap_or("checks without a tenant")),
+                    grouped(tenant.weight.into()),
+                    number(tenant.units_per_minute),
+                    grouped(tenant.refused),
+                    String::new(),
+                ]
+            }));
+        }
+        rows
     }
 
     /// The problems that the node reports, escaped for a terminal.

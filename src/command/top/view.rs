@@ -41,16 +41,18 @@ enum Tab {
     Refused,
     Busiest,
     Limits,
+    Tenants,
     Members,
     Warnings,
 }
 
 /// Each tab's name begins with the key that selects it.
-const TABS: [(Tab, &str); 6] = [
+const TABS: [(Tab, &str); 7] = [
     (Tab::Overview, "overview"),
     (Tab::Refused, "refused"),
     (Tab::Busiest, "busiest"),
     (Tab::Limits, "limits"),
+    (Tab::Tenants, "tenants"),
     (Tab::Members, "members"),
     (Tab::Warnings, "warnings"),
 ];
@@ -125,9 +127,15 @@ impl View {
             Constraint::Length(1),
         ];
         let [header, mut body, footer] = Layout::vertical(rows).areas(area);
-        let warnings = self.warnings();
-        self.header(warnings.len()).render(header, buffer);
-        self.footer().render(footer, buffer);
+        let (mut warnings, pauses) = (self.warnings(), self.snapshot.pauses());
+        self.header(warnings.len(), pauses.len())
+            .render(header, buffer);
+        warnings.extend(pauses);
+        let keys = self.footer(["[", "]"]);
+        match keys.width() <= usize::from(area.width) + 1 {
+            true => keys.render(footer, buffer),
+            false => self.footer(["", ""]).render(footer, buffer),
+        }
         if let Some(error) = &self.error {
             let text = format!("these numbers are old: {error}; retrying");
             take_lines(&wrap(&text, body.width, ALERT.bold()), &mut body, buffer);
@@ -139,6 +147,7 @@ impl View {
             Tab::Refused => Panel::refused_keys(traffic, period),
             Tab::Busiest => Panel::busiest_keys(traffic),
             Tab::Limits => Panel::limits(&self.snapshot, period),
+            Tab::Tenants => Panel::tenants(&self.snapshot),
             Tab::Members => Panel::members(&self.snapshot),
         };
         self.offset = (self.offset).min(panel.height().saturating_sub(body.height.into()));
@@ -151,6 +160,7 @@ impl View {
             cluster,
             traffic,
             warnings,
+            ..
         } = &self.snapshot;
         let by_fallback = traffic.per_second.by_fallback;
         let fallbacks = (by_fallback > 0.0 && warnings.is_none()).then(|| {
@@ -167,10 +177,14 @@ impl View {
         all.map(|it| printable(&it)).collect()
     }
 
-    fn header(&self, warnings: usize) -> Line<'static> {
+    fn header(&self, warnings: usize, pauses: usize) -> Line<'static> {
         let (status, rates) = (&self.snapshot.cluster, self.snapshot.traffic.per_second);
         let health = match warnings {
             _ if self.error.is_some() => Span::styled("no response", ALERT.bold()),
+            0 if pauses > 0 => Span::styled(
+                format!("{pauses} paused"),
+                Style::new().fg(Color::Yellow).bold(),
+            ),
             0 => Span::styled("healthy", Style::new().fg(Color::Green).bold()),
             1 => Span::styled("1 warning", ALERT.bold()),
             count => Span::styled(format!("{count} warnings"), ALERT.bold()),
@@ -186,9 +200,13 @@ impl View {
         Line::from(vec![health, numbers.into()])
     }
 
-    fn footer(&self) -> Line<'static> {
+    fn footer(&self, [open, close]: [&str; 2]) -> Line<'static> {
         let period = format!("period {}", self.period.as_str());
-        let tabs = TABS.map(|(tab, name)| (name, tab == self.tab));
+        let has_tenants = !self.snapshot.tenant_rows().is_empty();
+        let tabs = TABS
+            .into_iter()
+            .filter(|(tab, _)| *tab != Tab::Tenants || has_tenants);
+        let tabs = tabs.map(|(tab, name)| (name, tab == self.tab));
         let mut spans = Vec::new();
         for (name, is_selected) in [("quit", false)]
             .into_iter()
@@ -201,7 +219,10 @@ impl View {
                 Style::new()
             };
             let (key, rest) = name.split_at(1);
-            spans.push(Span::styled(format!("[{key}]"), style.bold()));
+            spans.push(Span::styled(
+                format!("{open}{key}{close}"),
+                style.bold().underlined(),
+            ));
             spans.push(Span::styled(rest.to_owned(), style));
             spans.push(" ".into());
         }
@@ -386,6 +407,32 @@ mod tests {
         assert_shows(
             &mut view,
             &["healthy", "api/export matched 0 of 762", "[p]eriod 1h"],
+        );
+    }
+
+    #[test]
+    fn a_pause_and_the_tenants_fit_80_by_24() {
+        let mut responses = responses();
+        let pause = json!({"policy": "llm", "limit": "tokens", "key": "", "until_ms": 60_000, "remaining_ms": 29_500});
+        responses["warnings"] = json!({"warnings": [], "members": [], "pauses": [pause]});
+        let tenant = json!({"tenant": "tenant=acme", "weight": 3, "share": 0.75, "units_per_minute": 90_000, "refused": 27});
+        let bucket = json!({"policy": "llm", "limit": "tokens", "key": "", "units_per_minute": 120_000,
+                            "capacity": 60_000, "remaining": 1_500, "tenants": [tenant]});
+        responses["tenants"] = json!({"buckets": [bucket], "missing": {}});
+        let mut view = View::new(from_value(responses).unwrap(), Period::FifteenMinutes);
+        let pause = "llm/tokens is paused until 1970-01-01T00:01:00Z, in 30s";
+        assert_shows(
+            &mut view,
+            &[
+                "1 paused 12 of 12",
+                pause,
+                "tenants members warnings period 15m",
+            ],
+        );
+        view.handle_key(KeyCode::Char('t'));
+        assert_shows(
+            &mut view,
+            &["llm/tokens 120 000 1 500 of 60 000\ntenant=acme 3 90 000 27"],
         );
     }
 

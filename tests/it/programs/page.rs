@@ -98,6 +98,48 @@ fn shows_who_uses_a_shared_budget() {
 
 #[test]
 #[ignore = "needs chromium"]
+fn names_the_refused_tenant_and_the_pause() {
+    let cluster = fair_share::with_refused_tenant();
+    let pause = r#"{"attributes": {}, "for_ms": 600000}"#;
+    assert_eq!(
+        cluster.node(2).post("/v1/pause", pause).unwrap().status,
+        200
+    );
+    let mut page = Page::open(&program("chromium"), &cluster.nodes[0].http);
+    page.until(
+        "the pause",
+        "byId('health').innerText.includes('default/budget is paused until')",
+    );
+    page.until(
+        "it is no failure",
+        "!byId('health').matches('.failing') && !byId('summary').innerText.includes('healthy')",
+    );
+    let refusals = "[...byId('tenants').rows].slice(2).map((row) => row.cells[0].innerText + ' ' + row.cells[4].innerText)";
+    page.until(
+        "the refusals",
+        &format!("{refusals}.join() === 'tenant=acme 3,tenant=globex 0'"),
+    );
+    for (tenant, refused) in [("acme", true), ("globex", false)] {
+        let text = "byId('usage').innerText";
+        let is_shown =
+            format!("location.hash === '#attr.tenant={tenant}' && {text}.includes('Paused for')");
+        page.say(&format!("void lookUp({{}}, '{tenant}')"));
+        page.until(
+            tenant,
+            &format!(
+                "{is_shown} && {text}.includes('Refused 3 checks of this tenant') === {refused}"
+            ),
+        );
+    }
+    fs::write(
+        Path::new(env!("CARGO_TARGET_TMPDIR")).join("pause.png"),
+        page.screenshot(),
+    )
+    .unwrap();
+}
+
+#[test]
+#[ignore = "needs chromium"]
 fn a_key_is_blocked_and_lifted_under_load() {
     on_call::block_and_lift_under_load(3);
 }

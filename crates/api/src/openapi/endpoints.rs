@@ -270,8 +270,8 @@ fn inspection() -> Vec<Endpoint> {
         json("/v1/cluster/events", name::<ClusterEvents>(), events),
         json(
             "/v1/cluster/tenants",
-            name::<TenantsBody<'_>>(),
-            "Returns each tenant's share of the limits with `fair_by`.",
+            name::<TenantsBody>(),
+            "Returns each tenant's use and refusals of the limits with `fair_by`.",
         ),
         Endpoint {
             parameters: &[

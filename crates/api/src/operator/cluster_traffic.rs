@@ -141,7 +141,7 @@ struct RefusedKeyBody<'a> {
     attributes: Option<BTreeMap<&'a str, &'a str>>,
     /// The attribute that selected the tier of a refused check.
     tier: BTreeMap<&'a str, &'a str>,
-    /// What the other limits of one refused check counted by, such as the customer of an API key.
+    /// What other limits counted by in all its sampled refusals, such as the customer of an API key.
     seen_with: BTreeMap<&'a str, &'a str>,
     /// Over the period.
     refused: u64,
@@ -285,12 +285,15 @@ fn refused_keys<'a>(reports: &[&'a TrafficReport]) -> Vec<RefusedKeyBody<'a>> {
     let mut sums = BTreeMap::new();
     let mut add = |key: &'a KeyCounts, idle_ms: u64, seen_with: &'a [(String, String)]| {
         let sum = sums.entry(identity(key));
-        let sum = sum.or_insert_with(|| RefusedKeyBody::new(key));
+        let seen_with = borrowed(seen_with);
+        let sum = sum.or_insert_with(|| RefusedKeyBody {
+            seen_with: seen_with.clone(),
+            ..RefusedKeyBody::new(key)
+        });
         sum.refused = sum.refused.saturating_add(key.refused);
         sum.idle_ms = sum.idle_ms.min(idle_ms);
-        if sum.seen_with.is_empty() {
-            sum.seen_with = borrowed(seen_with);
-        }
+        sum.seen_with
+            .retain(|name, value| seen_with.get(name) == Some(value));
     };
     for report in reports {
         if let Some(period) = &report.period {

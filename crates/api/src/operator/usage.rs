@@ -8,12 +8,13 @@ use std::{
     sync::Arc,
 };
 
-use futures_util::future::join_all;
+use futures_util::future::{OptionFuture, join, join_all};
 use serde::Serialize;
 use thiserror::Error;
 use tollgate_limit::{
-    AppliedLimit, AttributeError, Attributes, Cost, KeyHash, Limit, MismatchCause, NodeId, Outcome,
-    Override, Policy, RefusalCause, Rule, TierNumber, is_mask, parse_network,
+    AppliedLimit, AttributeError, Attributes, Cost, FairShare, KeyHash, Limit, MismatchCause,
+    NodeId, Outcome, Override, Policy, RefusalCause, Rule, Tenant, TierNumber, is_mask,
+    parse_network,
 };
 use tollgate_wire::peer::Inspection;
 use utoipa::ToSchema;
@@ -82,15 +83,24 @@ struct Plan<'p> {
     blocks: Vec<Arc<Override>>,
 }
 
-/// The attributes that a bare value may belong to: those that a limit counts by, and `ip` if it is an address.
+/// The attributes that a bare value may belong to: those that a limit counts or shares by, and `ip` if it is an address.
 pub(crate) fn candidate_attributes<'p>(
     policies: &[(&str, &'p Policy)],
     value: &str,
 ) -> BTreeSet<&'p str> {
     let limits = policies.iter().flat_map(|(_, policy)| policy.limits());
-    let names = limits.flat_map(|it| it.key()).map(String::as_str);
+    let names = limits
+        .flat_map(|limit| identifying_attributes(limit))
+        .map(String::as_str);
     let is_address = value.parse::<std::net::IpAddr>().is_ok() || parse_network(value).is_some();
     names.chain(is_address.then_some("ip")).collect()
+}
+
+fn identifying_attributes(limit: &Limit) -> impl Iterator<Item = &String> {
+    limit
+        .key()
+        .iter()
+        .chain(limit.fair_share().into_iter().flat_map(FairShare::names))
 }
 
 /// Reads each customer's counters in `policies`, and finds the blocks there. `None` if there are too many counters.
@@ -212,7 +222,7 @@ impl<'a> Customer<'a> {
     }
 
     fn is_listed(&self, limit: &Limit) -> bool {
-        let counts_by = |name: &str| limit.key().iter().any(|it| it == name);
+        let counts_by = |name: &str| identifying_attributes(limit).any(|known| known == name);
         !limit.exempts() && self.guessed.is_none_or(counts_by)
     }
 
@@ -394,10 +404,51 @@ struct LimitBody<'a> {
     error: Option<String>,
     /// Whether the error is only that no member has lately seen the masked credential use this limit.
     unknown_mask: bool,
+    /// Set if the limit has `fair_by`, and the query gives all those attributes unmasked.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tenant: Option<TenantUsageBody<'a>>,
+    /// With `tenant`, only that tenant's.
     #[serde(skip_serializing_if = "Option::is_none")]
     refusals: Option<RefusalsBody>,
     #[serde(skip)]
     key: Option<KeyHash>,
+}
+
+impl LimitBody<'_> {
+    fn refusal_key(&self) -> Option<KeyHash> {
+        let key = self.key?;
+        Some(
+            self.tenant
+                .as_ref()
+                .map_or(key, |body| body.tenant.part_of(key)),
+        )
+    }
+}
+
+#[derive(Serialize, ToSchema)]
+#[schema(as = TenantUsage)]
+struct TenantUsageBody<'a> {
+    /// With credentials masked.
+    attributes: BTreeMap<&'a str, String>,
+    /// Whether a member has lately seen this tenant check the limit.
+    seen: bool,
+    #[serde(skip)]
+    tenant: Tenant,
+}
+
+impl<'a> TenantUsageBody<'a> {
+    fn new(limit: &'a Limit, given: &'a Attributes<'_>) -> Option<Self> {
+        let share = limit.fair_share()?;
+        share
+            .names()
+            .iter()
+            .all(|name| is_known(given, name))
+            .then(|| Self {
+                attributes: share.display_tenant(given).collect(),
+                seen: false,
+                tenant: share.identify(given),
+            })
+    }
 }
 
 #[derive(Serialize, ToSchema)]
@@ -472,15 +523,22 @@ impl<'a> UsageBody<'a> {
         body
     }
 
-    /// Asks the members for the recent refusals of the listed counters.
+    /// Asks the members for the recent refusals of the listed counters, and whether they know their tenants.
     pub(crate) async fn add_refusals(&mut self, inspector: &dyn Inspector) {
         let now_ms = inspector.unix_ms();
-        let keys = BTreeSet::from_iter(self.limits.iter().filter_map(|limit| limit.key));
-        let refusals = inspector.cluster_refusals(Vec::from_iter(keys)).await;
+        let keys = BTreeSet::from_iter(self.limits.iter().filter_map(LimitBody::refusal_key));
+        let has_tenant = self.limits.iter().any(|limit| limit.tenant.is_some());
+        let tenants = OptionFuture::from(has_tenant.then(|| inspector.cluster_tenants()));
+        let (refusals, tenants) =
+            join(inspector.cluster_refusals(Vec::from_iter(keys)), tenants).await;
+        let tenants = tenants.unwrap_or_default();
         for limit in &mut self.limits {
             limit.refusals = limit
-                .key
+                .refusal_key()
                 .and_then(|key| RefusalsBody::new(&refusals, key, now_ms));
+            if let Some((body, key)) = limit.tenant.as_mut().zip(limit.key) {
+                body.seen = limit.refusals.is_some() || tenants.has_seen(key, body.tenant);
+            }
         }
         self.refusal_history = RefusalHistoryBody::new(refusals);
     }
@@ -524,6 +582,7 @@ impl<'a> UsageBody<'a> {
                     .err()
                     .filter(|_| found.rule.is_some())
                     .map(ToString::to_string),
+                tenant: TenantUsageBody::new(limit, given),
                 refusals: None,
                 key: found.key,
                 unknown_mask: matches!(view, Err(UsageError::UnknownMask { .. })),

@@ -15,6 +15,8 @@ pub struct ClusterWarnings {
     pub members: Vec<MemberPolicies>,
     #[serde(default)]
     pub unmatched: Vec<UnmatchedChecks>,
+    #[serde(default)]
+    pub pauses: Vec<PausedKey>,
 }
 
 /// The problems of the whole cluster, as far as the caller may see them.
@@ -26,6 +28,8 @@ pub(crate) struct ClusterWarningsBody {
     pub(crate) members: Vec<MemberPolicies>,
     /// The limits that match no check on any member.
     pub(crate) unmatched: Vec<UnmatchedChecks>,
+    /// The paused keys, of which each member lists at most 100. They are not warnings.
+    pub(crate) pauses: Vec<PausedKey>,
     /// The `policies` of the caller's token, if it has any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) scope: Option<BTreeSet<String>>,
@@ -56,6 +60,20 @@ pub struct UnmatchedChecks {
     pub policy: String,
     pub name: String,
     pub checks: u64,
+}
+
+/// A key that a caller has paused.
+#[doc(hidden)]
+#[derive(Clone, Debug, Deserialize, Serialize, ToSchema)]
+pub struct PausedKey {
+    /// Empty for an inline limit.
+    pub policy: String,
+    pub limit: String,
+    /// For display: long values are shortened, and credentials masked. Empty for a limit without `key`.
+    pub key: String,
+    /// The end of the pause, in Unix milliseconds.
+    pub until_ms: u64,
+    pub remaining_ms: u64,
 }
 
 /// The policies that one member runs.
@@ -100,6 +118,7 @@ warning_kinds! {
     TooFewMembers = "too_few_members", public: true;
     MemberUnreachable = "member_unreachable", public: true;
     UncheckedRequests = "unchecked_requests", public: false;
+    Debt = "debt", public: false;
     LimitSkipped = "limit_skipped", public: false;
     LimitUnmatched = "limit_unmatched", public: false;
     RedisCommands = "redis_commands", public: true;

@@ -72,17 +72,20 @@ pub enum EventType {
     Ban,
     #[serde(alias = "tollgate.audit")]
     Audit,
+    #[serde(alias = "tollgate.pause")]
+    Pause,
     /// Includes the checkpoints.
     #[serde(alias = "tollgate.usage")]
     Usage,
 }
 
 impl EventType {
-    pub const ALL: [Self; 5] = [
+    pub const ALL: [Self; 6] = [
         Self::Usage,
         Self::Threshold,
         Self::Cutoff,
         Self::Ban,
+        Self::Pause,
         Self::Audit,
     ];
 }

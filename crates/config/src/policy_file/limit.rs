@@ -53,6 +53,10 @@ pub(super) fn add_limit(
     add_variables(raw, &mut options);
     add_shares(source, raw, &mut options)?;
     options.is_metered = raw.meter.as_ref().is_some_and(|it| *it.get_ref());
+    options.meters_tenants = raw
+        .meter_tenants
+        .as_ref()
+        .is_some_and(|flag| *flag.get_ref());
     options.fair_by = raw.fair_by.clone().map(Spanned::into_inner);
     options.fair_weight = raw
         .fair_weight

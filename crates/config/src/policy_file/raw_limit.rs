@@ -89,6 +89,7 @@ pub(super) struct RawLimit {
     pub(super) tolerance: Option<Spanned<Factor>>,
     pub(super) notify_at: Option<Spanned<Vec<Spanned<Factor>>>>,
     pub(super) meter: Option<Spanned<bool>>,
+    pub(super) meter_tenants: Option<Spanned<bool>>,
     pub(super) fair_by: Option<Spanned<Vec<String>>>,
     pub(super) fair_weight: Option<Spanned<RawNumber>>,
 }
@@ -186,6 +187,7 @@ impl Places {
         places.add("tolerance", raw.tolerance.as_ref());
         places.add("notify_at", raw.notify_at.as_ref());
         places.add("meter", raw.meter.as_ref());
+        places.add("meter_tenants", raw.meter_tenants.as_ref());
         places.add("fair_by", raw.fair_by.as_ref());
         places.add("fair_weight", raw.fair_weight.as_ref());
         places.add_nested(raw);

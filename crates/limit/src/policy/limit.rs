@@ -158,8 +158,7 @@ impl Limit {
         let rules = RuleSelector::compile(&spec, &options)?;
         let refusal_ban_rule = compile_refusal_ban(&rules.tiers, &options)?;
         let fingerprint = fingerprint_of(&spec, &options);
-        let metering = options
-            .is_metered
+        let metering = (options.is_metered || options.meters_tenants)
             .then(|| Metering::compile(&spec, &options));
         let matcher = Matcher::new(&spec, &options);
         let on_missing = match origin {

@@ -43,6 +43,10 @@ pub struct LimitSpec {
 /// Further settings of a configured limit, for [`Limit::with_options`](crate::Limit::with_options).
 #[derive(Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "they are independent settings"
+)]
 pub struct LimitOptions {
     /// Exceptions, each in the form of [`LimitSpec::matches`]. The limit does not apply if one matches.
     pub except: Vec<Vec<(String, Vec<String>)>>,
@@ -77,6 +81,9 @@ pub struct LimitOptions {
     /// Whether events report each key's usage.
     #[doc(hidden)]
     pub is_metered: bool,
+    /// Whether events report each tenant's usage instead. It implies `is_metered`.
+    #[doc(hidden)]
+    pub meters_tenants: bool,
     /// The attributes that identify a tenant, if tenants share the limit fairly.
     #[doc(hidden)]
     pub fair_by: Option<Vec<String>>,
@@ -114,6 +121,7 @@ impl fmt::Debug for LimitOptions {
             Some(&self.notify_at).filter(|it| !it.is_empty()),
         );
         set(out, "meter", self.is_metered.then_some(true));
+        set(out, "meter_tenants", self.meters_tenants.then_some(true));
         set(out, "fair_by", self.fair_by.as_ref());
         set(out, "fair_weight", self.fair_weight.as_ref());
         out.finish()

@@ -22,8 +22,9 @@ pub(super) use self::tables::{ShareBudget, ShareTables};
 use super::{Ask, Store, adjust::NO_PERMIT, atomic_check::LockedShards, shard::Shard, shard_of};
 use crate::{
     counter,
-    tenant::{Tenant, TenantShare, UseCorrection},
-    units::Nanos,
+    key::KeyHash,
+    tenant::{SharedBucket, Tenant, TenantShare, UseCorrection},
+    units::{Cost, Nanos},
     verdict::{Mode, Outcome, Reason, Verdict},
 };
 
@@ -99,6 +100,33 @@ impl Store {
     #[doc(hidden)]
     #[must_use]
     pub fn tenant_shares(&self, now: Nanos, buckets: usize, per_bucket: usize) -> Vec<TenantShare> {
+        let keys = self.most_used_buckets(now, buckets);
+        keys.flat_map(|key| self.lock(shard_of(key)).shares.heaviest(key, per_bucket))
+            .collect()
+    }
+
+    /// The `count` most used shared buckets that this store decides.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn shared_buckets(&self, now: Nanos, count: usize) -> Vec<SharedBucket> {
+        let read = |key| {
+            let mut shard = self.lock(shard_of(key));
+            let (rule, units_per_minute) = shard.shares.rule_and_rate(now, key)?;
+            let cost = Cost::ONE;
+            let verdict = shard.decide(now, &Ask { key, rule, cost }, Mode::Peek, NO_PERMIT);
+            Some(SharedBucket {
+                key,
+                units_per_minute,
+                capacity: rule.capacity(),
+                remaining: verdict.remaining,
+            })
+        };
+        self.most_used_buckets(now, count)
+            .filter_map(read)
+            .collect()
+    }
+
+    fn most_used_buckets(&self, now: Nanos, count: usize) -> impl Iterator<Item = KeyHash> {
         let mut ranked = Vec::new();
         for shard in &self.shards {
             let shard = shard.0.lock();
@@ -110,9 +138,7 @@ impl Store {
             );
         }
         ranked.sort_by(|(_, one), (_, other)| other.total_cmp(one));
-        let keys = ranked.into_iter().take(buckets);
-        keys.flat_map(|(key, _)| self.lock(shard_of(key)).shares.heaviest(key, per_bucket))
-            .collect()
+        ranked.into_iter().take(count).map(|(key, _)| key)
     }
 
     /// The bytes in the tables of tenants. They are not part of the memory budget.

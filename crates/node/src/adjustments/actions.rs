@@ -273,6 +273,15 @@ impl Actions {
             None if update.holder == ChargeHolder::Fallback => None,
             None => self.read(timing.deadline, update.charge).await,
         };
+        if let Some((tenant, reading)) = update.tenant.zip(reading.as_ref())
+            && let Some(Adjustment {
+                ask,
+                change: Change::Charge,
+            }) = &update.adjustment
+        {
+            let closed_keys = &self.checker.traffic.closed_keys;
+            closed_keys.record_settlement(timing.now, ask, tenant, &reading.verdict);
+        }
         update.response(reading)
     }
 

@@ -16,13 +16,15 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use futures_util::future::join_all;
 use thiserror::Error;
 use tokio::time::timeout;
-use tollgate_limit::{KeyHash, Nanos, NodeId};
+use tollgate_limit::{Attributes, KeyHash, Limit, Nanos, NodeId};
 use tollgate_wire::{
     frame,
     identity::Identity,
     peer::{
-        CheckCounts, Hello, Inspection, KeyRefusals, Request, TrafficReport, put_request,
-        sharing::{self, TenantReport},
+        CheckCounts, Hello, Inspection, KeyRefusals, Request, TrafficReport,
+        health::{ClosedKey, KeyLabel},
+        put_request,
+        sharing::{self, BucketReport, TenantReport},
     },
 };
 
@@ -30,7 +32,10 @@ use super::Node;
 use crate::{
     adjustments::CorrectionObserver,
     link::Link,
-    telemetry::traffic::{JsonSource, LimitActivity},
+    telemetry::{
+        closed_keys, tenant_names,
+        traffic::{JsonSource, LimitActivity},
+    },
     transport::frames::{Filled, FrameReader},
 };
 
@@ -119,6 +124,43 @@ impl Node {
         responses
             .map(|(node, response)| (node, response.and_then(report)))
             .collect()
+    }
+
+    /// The reports of shared buckets from the members that have sent one. Returns within 4 s.
+    #[doc(hidden)]
+    pub async fn cluster_buckets(&self) -> Vec<BucketReport> {
+        let responses = self.query_all(&Inspection::ReportBuckets).await.into_iter();
+        let reports = responses.filter_map(|(_, response)| {
+            let Inspection::Buckets(report) = response.ok()? else {
+                return None;
+            };
+            Some(report)
+        });
+        reports.collect()
+    }
+
+    /// Lists a key that this node has paused for `left`. Returns its name, unless the pause is known already.
+    #[doc(hidden)]
+    pub fn list_pause(
+        &self,
+        limit: &Limit,
+        attributes: &Attributes<'_>,
+        key: KeyHash,
+        left: Nanos,
+    ) -> Option<KeyLabel> {
+        let name = closed_keys::label(limit, &tenant_names::display(limit.display_key(attributes)));
+        let end = self.now().saturating_add(left);
+        self.traffic
+            .closed_keys
+            .record_pause(key, name.clone(), end)
+            .then_some(name)
+    }
+
+    /// The paused keys and the shared buckets in debt that this node knows of.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn closed_keys(&self) -> Vec<ClosedKey> {
+        self.traffic.closed_keys.report(self.now())
     }
 
     /// When the tables of tenants last needed more memory than they may have.

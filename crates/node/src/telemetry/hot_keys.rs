@@ -34,6 +34,7 @@ use self::{
     key_name::{AliasedKey, Aliases, KeyName},
     refusals::{Description, Refusals},
 };
+use super::closed_keys::ClosedKeys;
 
 const PERIOD: Nanos = Nanos::from_millis(10_000);
 /// The most keys that a period tracks.
@@ -163,19 +164,29 @@ impl HotKeys {
         is_multiple_of_stride.then_some(stride)
     }
 
-    pub(crate) fn record(&self, now: Nanos, sample: Sample, decision: &DecidedCheck) {
+    pub(crate) fn record(
+        &self,
+        now: Nanos,
+        sample: Sample,
+        decision: &DecidedCheck,
+        closed_keys: &ClosedKeys,
+    ) {
         let Sample { names, weight } = sample;
         let mut periods = self.periods.lock();
         periods.rotate(now, &self.stride);
         for limit in decision.limits.iter().filter(|it| !it.verdict.is_allowed()) {
             if let Some((_, name)) = names.iter().find(|(key, _)| *key == limit.key) {
-                periods
-                    .refusals
-                    .add(now, limit.key, weight, || Description {
-                        limit: Arc::clone(&limit.limit),
-                        name: Arc::clone(name),
-                        seen_with: name.other_attributes(names.iter().map(|(_, other)| &**other)),
-                    });
+                let others = || names.iter().map(|(_, other)| &**other);
+                let describe = || Description {
+                    limit: Arc::clone(&limit.limit),
+                    name: Arc::clone(name),
+                    seen_with: name.other_attributes(others()),
+                };
+                let description = periods.refusals.add(now, limit.key, weight, describe);
+                Description::narrow(description, |pair| {
+                    others().any(|other| other.attributes.contains(pair))
+                });
+                closed_keys.record_refusal(now, limit, &name.text);
             }
         }
         for (key, name) in names {

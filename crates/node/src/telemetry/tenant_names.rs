@@ -1,6 +1,9 @@
 //! Remembers the names of recently sampled tenants, for the report of who uses a shared bucket. Owners have only hashes.
 
-use std::{collections::BTreeMap, mem};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    mem,
+};
 
 use parking_lot::Mutex;
 use tollgate_limit::{Attributes, KeyHash, LimitCheck, Nanos, Store};
@@ -25,7 +28,7 @@ struct Generations {
 }
 
 impl TenantNames {
-    /// Notes the tenants of a sampled check.
+    /// Notes the tenants of a sampled check or a reservation.
     pub(crate) fn record(&self, now: Nanos, attributes: &Attributes<'_>, applied: &[LimitCheck]) {
         for LimitCheck {
             limit, key, tenant, ..
@@ -69,11 +72,26 @@ impl TenantNames {
             names: names.cloned().collect(),
         }
     }
+
+    /// The known tenants' parts of their buckets.
+    pub(super) fn parts(&self) -> BTreeSet<KeyHash> {
+        let names = self.0.lock();
+        names
+            .newer
+            .keys()
+            .chain(names.older.keys())
+            .copied()
+            .collect()
+    }
 }
 
-fn display<'a>(pairs: impl Iterator<Item = (&'a str, String)>) -> String {
+pub(crate) fn display<'a>(pairs: impl Iterator<Item = (&'a str, String)>) -> String {
     let pairs: Vec<_> = pairs
         .map(|(name, value)| (name.to_owned(), value))
         .collect();
-    text_of(&pairs).chars().take(MAX_TEXT_CHARS).collect()
+    shortened(&text_of(&pairs))
+}
+
+pub(super) fn shortened(text: &str) -> String {
+    text.chars().take(MAX_TEXT_CHARS).collect()
 }

@@ -16,11 +16,12 @@ use parking_lot::Mutex;
 use tollgate_limit::{DecidedBy, Decider, Limit, LimitCheck, MatchReport, Nanos, Store, Tally};
 use tollgate_wire::peer::{
     CheckCounts, Inspection, LimitChecks, LimitCounts, PeriodReport, TrafficReport,
+    sharing::{BucketReport, TenantReport},
 };
 
 use super::{
-    hot_keys::HotKeys, metrics::MetricCounter, refusal_history::RefusalHistory,
-    tenant_names::TenantNames,
+    closed_keys::ClosedKeys, hot_keys::HotKeys, metrics::MetricCounter,
+    refusal_history::RefusalHistory, tenant_names::TenantNames,
 };
 
 const CHECKS_INTERVAL: Nanos = Nanos::from_millis(1_000);
@@ -36,6 +37,7 @@ pub(crate) struct Traffic {
     pub(crate) tap: OnceLock<JsonSource>,
     pub(crate) hot: HotKeys,
     pub(crate) tenant_names: TenantNames,
+    pub(crate) closed_keys: ClosedKeys,
     /// One tally for all *inline* limits, which come with a request instead of from a policy and so are unbounded in
     /// number. It is leaked, once per start, because `Node::inline_tally` is `const` and cannot dereference an `Arc`.
     pub(crate) inline_tally: &'static Tally,
@@ -115,6 +117,7 @@ impl Traffic {
             hot: HotKeys::default(),
             refusals: RefusalHistory::new(now),
             tenant_names: TenantNames::default(),
+            closed_keys: ClosedKeys::default(),
             inline_tally: Box::leak(Box::<Tally>::default()),
             admitted: MetricCounter::default(),
             refused: MetricCounter::default(),
@@ -136,6 +139,9 @@ impl Traffic {
             is_refused = true;
             if !refusal.limit.is_inline() {
                 self.refusals.record(now, refusal.key);
+            }
+            if let Some(tenant) = refusal.tenant {
+                self.refusals.record(now, tenant.part_of(refusal.key));
             }
         }
         match is_refused {
@@ -249,6 +255,14 @@ impl Traffic {
     ) -> Option<Inspection> {
         if *request == Inspection::ReportTenants {
             return Some(Inspection::Tenants(self.tenant_names.report(now, store)));
+        }
+        if *request == Inspection::ReportBuckets {
+            let parts = self.tenant_names.parts().into_iter();
+            let refusals = parts.map(|part| (part, self.refusals.read(now, part).count));
+            return Some(Inspection::Buckets(BucketReport {
+                buckets: store.shared_buckets(now, TenantReport::MAX_BUCKETS),
+                refusals: refusals.filter(|(_, count)| *count > 0).collect(),
+            }));
         }
         if *request == Inspection::ReportHealth {
             let json = self.health.get().map(|source| source.0(""));

@@ -41,6 +41,38 @@ pub struct HealthReport {
     pub anonymous_checks: Vec<(u64, Option<u64>)>,
     /// By policy.
     pub addresses: BTreeMap<String, Addresses>,
+    pub closed_keys: Vec<ClosedKey>,
+}
+
+/// A key that refuses all checks for now.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct ClosedKey {
+    pub name: KeyLabel,
+    pub cause: Closure,
+    pub remaining_ms: u64,
+}
+
+/// A key for display: long values are shortened, and credentials masked.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
+pub struct KeyLabel {
+    pub policy: String,
+    pub limit: String,
+    pub key: String,
+}
+
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub enum Closure {
+    Pause,
+    /// A shared bucket is in debt for longer than its window.
+    Debt(Option<Settlement>),
+}
+
+/// The largest settlement that a member has added to a debt.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
+pub struct Settlement {
+    /// By how much it exceeded its estimate.
+    pub excess: u64,
+    pub tenant: String,
 }
 
 #[derive(Debug, Deserialize, Serialize)]

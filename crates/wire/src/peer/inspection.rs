@@ -4,7 +4,7 @@
 
 use tollgate_limit::{KeyHash, MAX_ATTRIBUTES};
 
-use super::sharing::TenantReport;
+use super::sharing::{BucketReport, TenantReport};
 use crate::codec::{self, CodecError};
 
 /// The request number of the report of tenants, which needs peer version 4.
@@ -18,6 +18,8 @@ const LATER_VARIANT: u8 = 14;
 const REFUSALS_VARIANT: u8 = 30;
 /// The request number of a tap's poll, which earlier releases than 0.6.0 answer with a fault.
 const TAP_VARIANT: u8 = 31;
+/// The request number of the report of shared buckets, which those releases answer likewise.
+const BUCKETS_VARIANT: u8 = 32;
 
 /// An operator's question to a peer, or its answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,6 +71,12 @@ pub enum Inspection {
     /// The response to that request, also a JSON object.
     #[doc(hidden)]
     Tapped(String),
+    /// Requests the state of the peer's shared buckets, and its refusals of tenants.
+    #[doc(hidden)]
+    ReportBuckets,
+    /// The response to that request.
+    #[doc(hidden)]
+    Buckets(BucketReport),
 }
 
 /// The recent refusals of one counter, among the checks that one node received.
@@ -125,7 +133,7 @@ pub struct RefusedKey {
     pub key: KeyCounts,
     /// The time since its last sampled refusal.
     pub idle_ms: u64,
-    /// The key attributes of the other limits of one refused check, with credentials masked.
+    /// The key attributes of other limits that all its sampled refusals had, with credentials masked.
     pub seen_with: Vec<(String, String)>,
 }
 
@@ -218,6 +226,11 @@ impl Inspection {
                 body.extend([TENANTS_VARIANT, 1]);
                 report.put(body)?;
             }
+            Self::ReportBuckets => body.extend([BUCKETS_VARIANT, 0]),
+            Self::Buckets(report) => {
+                body.extend([BUCKETS_VARIANT, 1]);
+                report.put(body)?;
+            }
             Self::ReportHealth => body.extend([LATER_VARIANT, 2]),
             Self::Health(json) => codec::put(body, &(LATER_VARIANT, 3_u8, json))?,
             Self::ReportEvents => body.extend([LATER_VARIANT, 4]),
@@ -254,7 +267,8 @@ impl Inspection {
     /// [`CodecError`] if it is malformed.
     pub fn read(body: &[u8]) -> Result<Option<Self>, CodecError> {
         let Some((
-            &variant @ (VARIANT | LATER_VARIANT | REFUSALS_VARIANT | TAP_VARIANT | TENANTS_VARIANT),
+            &variant @ (VARIANT | LATER_VARIANT | REFUSALS_VARIANT | TAP_VARIANT | TENANTS_VARIANT
+            | BUCKETS_VARIANT),
             mut body,
         )) = body.split_first()
         else {
@@ -303,6 +317,8 @@ impl Inspection {
             (TAP_VARIANT, 1) => Self::Tapped(codec::take::<&str>(body)?.to_owned()),
             (TENANTS_VARIANT, 0) => Self::ReportTenants,
             (TENANTS_VARIANT, 1) => Self::Tenants(TenantReport::take(body)?),
+            (BUCKETS_VARIANT, 0) => Self::ReportBuckets,
+            (BUCKETS_VARIANT, 1) => Self::Buckets(BucketReport::take(body)?),
             _ => return Err(CodecError::Malformed),
         };
         codec::end(body)?;

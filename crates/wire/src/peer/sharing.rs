@@ -2,7 +2,7 @@
 
 use std::num::NonZeroU32;
 
-use tollgate_limit::{KeyHash, Nanos, Tenant, TenantShare, Tenants, UseCorrection};
+use tollgate_limit::{KeyHash, Nanos, SharedBucket, Tenant, TenantShare, Tenants, UseCorrection};
 
 use super::MAX_ASKS;
 use crate::codec::{self, CodecError};
@@ -140,6 +140,54 @@ impl TenantReport {
             })
         })?;
         Ok(Self { shares, names })
+    }
+}
+
+/// What release 0.6.0 adds to a [`TenantReport`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct BucketReport {
+    pub buckets: Vec<SharedBucket>,
+    /// The member's refusals in the last hour, by the tenant's [part](Tenant::part_of) of its bucket.
+    pub refusals: Vec<(KeyHash, u64)>,
+}
+
+impl BucketReport {
+    pub(super) fn put(&self, body: &mut Vec<u8>) -> Result<(), CodecError> {
+        codec::put_list(
+            body,
+            TenantReport::MAX_BUCKETS,
+            &self.buckets,
+            |body, bucket| {
+                codec::put(body, &(bucket.key.high(), bucket.key.low()))?;
+                codec::put(
+                    body,
+                    &(bucket.units_per_minute, bucket.capacity, bucket.remaining),
+                )
+            },
+        )?;
+        codec::put_list(
+            body,
+            TenantReport::MAX_NAMES,
+            &self.refusals,
+            |body, (key, count)| codec::put(body, &(key.high(), key.low(), count)),
+        )
+    }
+
+    pub(super) fn take(body: &mut &[u8]) -> Result<Self, CodecError> {
+        let buckets = codec::take_list(body, TenantReport::MAX_BUCKETS, |body| {
+            let (high, low, units_per_minute, capacity, remaining) = codec::take(body)?;
+            Ok(SharedBucket {
+                key: KeyHash::from_halves(high, low),
+                units_per_minute,
+                capacity,
+                remaining,
+            })
+        })?;
+        let refusals = codec::take_list(body, TenantReport::MAX_NAMES, |body| {
+            let (high, low, count) = codec::take(body)?;
+            Ok((KeyHash::from_halves(high, low), count))
+        })?;
+        Ok(Self { buckets, refusals })
     }
 }
 

@@ -27,6 +27,8 @@ enum RawUnits<'a> {
         key: [u64; 2],
         cost: u64,
     },
+    /// As `Counted`, for usage under another key than its counter's. Releases before 0.6.0 reject it.
+    OfTenant { position: usize, key: [u64; 2] },
 }
 
 pub(super) fn put_usage(bytes: &mut Vec<u8>, decision: &DecidedCheck) -> Result<(), CodecError> {
@@ -49,6 +51,10 @@ fn put_item(
     position: Option<usize>,
 ) -> Result<(), CodecError> {
     let units = match position {
+        Some(position) if limit.meters_tenants() => RawUnits::OfTenant {
+            position,
+            key: [usage.key.high(), usage.key.low()],
+        },
         Some(position) => RawUnits::Counted(position),
         None => RawUnits::Uncounted {
             limit: limit.name(),
@@ -85,16 +91,21 @@ pub(super) fn take_usage(body: &mut &[u8], items: &[ReceiptItem]) -> Result<Usag
         cost,
         is_counted,
     };
+    let counted = |position: usize, key: Option<KeyHash>| {
+        let item = items.get(position).ok_or(CodecError::Malformed)?.clone();
+        Ok(UsageItem {
+            usage: usage(key.unwrap_or(item.charge.key), item.charge.cost, true),
+            limit: item.limit,
+            cost_source: item.cost_source,
+            counted: item.counted,
+        })
+    };
     Ok(match units {
-        RawUnits::Counted(position) => {
-            let item = items.get(position).ok_or(CodecError::Malformed)?.clone();
-            UsageItem {
-                usage: usage(item.charge.key, item.charge.cost, true),
-                limit: item.limit,
-                cost_source: item.cost_source,
-                counted: item.counted,
-            }
-        }
+        RawUnits::Counted(position) => counted(position, None)?,
+        RawUnits::OfTenant {
+            position,
+            key: [high, low],
+        } => counted(position, Some(KeyHash::from_halves(high, low)))?,
         RawUnits::Uncounted {
             limit,
             cost_attribute,

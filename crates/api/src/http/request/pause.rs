@@ -1,11 +1,9 @@
-//! Parses the body of a pause, and finds the keys that it names.
+//! Parses the body of a pause.
 
-use std::{borrow::Cow, sync::Arc};
+use std::borrow::Cow;
 
 use serde::de::{DeserializeSeed as _, IgnoredAny, MapAccess};
-use tollgate_limit::{
-    Attributes, CallKind, CheckError, KeyHash, Limit, MAX_PAUSE, Nanos, Policy, Subject,
-};
+use tollgate_limit::{CallKind, CheckError, MAX_PAUSE, Nanos};
 
 use super::{
     check::{CheckBody, CheckRequest},
@@ -13,13 +11,14 @@ use super::{
     inline::InlineBody,
     json::{Members, Object, Value},
 };
-use crate::{fault::Fault, limiter::Checker};
+use crate::{
+    fault::Fault,
+    limiter::Checker,
+    pause::{self, PauseTarget},
+};
 
 const FIELDS: &str = "one of `for_ms`, `policy`, `attributes`, `limit`, `key`, `cost`";
 const MILLIS: &str = "a whole number of milliseconds";
-
-/// Limits, each with the key to pause.
-type Keys = Vec<(Arc<Limit>, KeyHash)>;
 
 #[derive(Debug)]
 pub(crate) struct PauseRequest<'a> {
@@ -42,52 +41,15 @@ impl<'a> PauseRequest<'a> {
         })
     }
 
-    /// The keys that the check would count in, whatever its cost. It is a fault if there is none.
-    pub(crate) fn keys<C: Checker>(self, checker: &C) -> Result<Result<Keys, Fault>, CheckError> {
-        self.check.with_question(
-            (CallKind::Acquire, None),
-            checker,
-            |question| match &question.subject {
-                Subject::Inline { limit, key } => {
-                    let key = limit.key_of(key)?;
-                    Ok(Ok(Keys::from_iter(key.map(|key| (Arc::clone(limit), key)))))
-                }
-                Subject::Policy { name, attributes } => {
-                    let policies = checker.policies();
-                    let unknown = || CheckError::UnknownPolicy {
-                        name: (*name).to_owned(),
-                    };
-                    let policy = policies.policy(name).ok_or_else(unknown)?;
-                    Ok(keys_in(policy, attributes, self.limit_name.as_deref()))
-                }
-            },
-        )
+    pub(crate) fn targets<C: Checker>(
+        self,
+        checker: &C,
+    ) -> Result<Result<Vec<PauseTarget>, Fault>, CheckError> {
+        self.check
+            .with_question((CallKind::Acquire, None), checker, |question| {
+                pause::targets(checker, &question.subject, self.limit_name.as_deref())
+            })
     }
-}
-
-fn keys_in(
-    policy: &Policy,
-    attributes: &Attributes<'_>,
-    only: Option<&str>,
-) -> Result<Keys, Fault> {
-    if only.is_some_and(|name| policy.limit(name).is_none()) {
-        let names: Vec<_> = policy.limits().iter().map(|limit| limit.name()).collect();
-        let expected = format!("one of `{}`", names.join("`, `"));
-        return Err(Fault::new("limit", "not a limit of the policy", expected));
-    }
-    let applying = policy.limits().iter().filter(|limit| {
-        only.is_none_or(|name| name == limit.name())
-            && limit.matches(attributes)
-            && limit.rule_of(attributes).is_some()
-    });
-    let keys: Keys = applying
-        .filter_map(|limit| Some((Arc::clone(limit), limit.find_key(attributes)?)))
-        .collect();
-    if keys.is_empty() || policy.exemption(attributes).is_some() {
-        let expected = "the attributes of a check that the limit counts; `POST /v1/explain` says why it does not";
-        return Err(Fault::new("attributes", "select no key to pause", expected));
-    }
-    Ok(keys)
 }
 
 /// Callers pass on a vendor's `Retry-After`, so no length is an error: zero changes nothing, and a long one is cut.

@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use axum::{Extension, body::Body, extract::State};
 use bytes::BytesMut;
-use futures_util::future::join_all;
 use http::{Request, Response, StatusCode, header};
 use serde_json::json;
 use tollgate_limit::{ActionError, AmendedLimit, PauseError};
@@ -80,17 +79,12 @@ pub(super) async fn pause<C: Checker, O: Operator>(
             .map_err(|error| request::not_json(&body, &error, EXAMPLE))??;
         caller.scope().require(pause.check.policy())?;
         let length = pause.length;
-        let keys = pause.keys(&*shared.checker);
-        let keys = keys.map_err(|error| Problem::of_check(error, &*shared.checker))??;
-        let pausing: Vec<_> = keys
-            .iter()
-            .map(|(_, key)| shared.checker.pause(*key, length))
-            .collect();
-        let mut limits = Vec::new();
-        for (left, (limit, _)) in join_all(pausing).await.into_iter().zip(&keys) {
-            let millis = left.map_err(pause_problem)?.ceil_millis();
-            limits.push(json!({"name": limit.name(), "paused_for_ms": millis}));
-        }
+        let targets = pause.targets(&*shared.checker);
+        let targets = targets.map_err(|error| Problem::of_check(error, &*shared.checker))??;
+        let paused = crate::pause::apply(&*shared.checker, targets, length).await;
+        let limits = Vec::from_iter(paused.map_err(pause_problem)?.into_iter().map(
+            |(limit, left)| json!({"name": limit.name(), "paused_for_ms": left.ceil_millis()}),
+        ));
         Ok(to_json(&json!({"limits": limits})))
     };
     json_response(response.await)

@@ -90,6 +90,7 @@ pub(super) async fn cluster_warnings<C: Checker, O: Operator>(
         found
             .unmatched
             .retain(|limit| scope.contains(&limit.policy));
+        found.pauses.retain(|pause| scope.contains(&pause.policy));
         if !scope.is_all() {
             redact(&mut found.warnings, scope);
         }
@@ -97,6 +98,7 @@ pub(super) async fn cluster_warnings<C: Checker, O: Operator>(
             warnings: found.warnings,
             members: found.members,
             unmatched: found.unmatched,
+            pauses: found.pauses,
             scope: scope.0.cloned(),
         }))
     };
@@ -143,7 +145,7 @@ pub(super) async fn cluster_tenants<C: Checker, O: Operator>(
 ) -> Response {
     let body = async {
         let reports = inspector(&shared)?.cluster_tenants().await;
-        Ok(to_json(&TenantsBody::new(&reports, |policy| {
+        Ok(to_json(&TenantsBody::new(reports, |policy| {
             caller.scope().contains(policy)
         })))
     };

@@ -114,6 +114,15 @@ impl FairShare {
         }
     }
 
+    /// As [`Self::tenant_of`], but not for a check, and without the weight.
+    #[must_use]
+    pub fn identify(&self, attributes: &Attributes<'_>) -> Tenant {
+        Tenant {
+            id: self.names.hash_allowing_missing(attributes).0.low(),
+            weight: self.default_weight,
+        }
+    }
+
     /// The tenant for reports: each attribute that the check has, with credentials masked.
     pub fn display_tenant(
         &self,
@@ -141,6 +150,9 @@ pub(super) fn validate(spec: &LimitSpec, options: &LimitOptions) -> Result<(), S
     let Some(names) = &options.fair_by else {
         return match options.fair_weight {
             Some(_) => Err(SpecError::new("fair_weight", "requires fair_by", EXAMPLE)),
+            None if options.meters_tenants => {
+                Err(SpecError::new("meter_tenants", "requires fair_by", EXAMPLE))
+            }
             None => Ok(()),
         };
     };

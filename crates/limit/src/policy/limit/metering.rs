@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::Limit;
+use super::{FairShare, Limit};
 use crate::{
     Algorithm, Attributes, CallKind, ChargedAt, Cost, CounterSelection, Decider, KeyHash,
     LimitCheck, LimitNumber, LimitOptions, LimitSpec, Nanos, Policy, Rule, TierNumber,
@@ -25,8 +25,9 @@ const MAX_NAME_BYTES: usize = 128;
 #[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Usage {
+    /// The counter's key, or the tenant's part of it with `meter_tenants`.
     pub key: KeyHash,
-    /// See [`Limit::subject`].
+    /// As [`Limit::subject`], for the [metered key](Limit::metered_key).
     pub subject: String,
     pub tier: Option<Arc<str>>,
     /// The start and the exclusive end of the billing period, in Unix milliseconds.
@@ -45,6 +46,7 @@ pub(super) struct Metering {
     tiers: Option<TierMap<usize>>,
     /// Gives the unlimited tiers a billing period, if there are any.
     unlimited_rule: Option<Rule>,
+    is_by_tenant: bool,
 }
 
 impl Metering {
@@ -53,6 +55,7 @@ impl Metering {
             names: Vec::new(),
             tiers: None,
             unlimited_rule: None,
+            is_by_tenant: options.meters_tenants,
         });
         if let LimitNumber::By {
             attribute,
@@ -92,12 +95,33 @@ impl Limit {
     /// The values of the key, joined by commas and with credentials masked. Empty if that is too long.
     #[must_use]
     pub fn subject(&self, attributes: &Attributes<'_>) -> String {
-        let values = self
-            .display_key(attributes)
-            .map(|(name, value)| match value.contains('?') {
-                true => self.display_value(name, &value),
-                false => value,
-            });
+        self.join_values(self.display_key(attributes))
+    }
+
+    /// What usage is reported by: the key, and with `meter_tenants` the tenant. Credentials are masked.
+    pub fn metered_key(&self, attributes: &Attributes<'_>) -> impl Iterator<Item = (&str, String)> {
+        let tenant = self.metered_share().into_iter();
+        let tenant = tenant.flat_map(|share| share.display_tenant(attributes));
+        let is_outside_key = |name: &str| self.key().iter().all(|known| known != name);
+        self.display_key(attributes)
+            .chain(tenant.filter(move |(name, _)| is_outside_key(name)))
+    }
+
+    #[must_use]
+    pub fn meters_tenants(&self) -> bool {
+        self.metered_share().is_some()
+    }
+
+    fn metered_share(&self) -> Option<&FairShare> {
+        let metering = self.shared.metering.as_ref()?;
+        self.fair_share().filter(|_| metering.is_by_tenant)
+    }
+
+    fn join_values<'a>(&self, pairs: impl Iterator<Item = (&'a str, String)>) -> String {
+        let values = pairs.map(|(name, value)| match value.contains('?') {
+            true => self.display_value(name, &value),
+            false => value,
+        });
         let joined = values.reduce(|joined, value| format!("{joined},{value}"));
         joined
             .filter(|text| text.len() <= MAX_NAME_BYTES)
@@ -211,9 +235,16 @@ impl MeteredCheck<'_, '_> {
 
     fn uncounted(&self, limit: &Limit, key: KeyHash, cost: Cost) -> Usage {
         let metering = limit.shared.metering.as_ref();
+        let (key, subject) = match limit.metered_share() {
+            None => (key, limit.subject(self.attributes)),
+            Some(share) => (
+                share.identify(self.attributes).part_of(key),
+                limit.join_values(limit.metered_key(self.attributes)),
+            ),
+        };
         Usage {
             key,
-            subject: limit.subject(self.attributes),
+            subject,
             tier: metering.and_then(|metering| metering.tier(self.attributes)),
             period: None,
             cost,

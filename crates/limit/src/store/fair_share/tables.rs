@@ -21,6 +21,7 @@ use hashbrown::HashTable;
 
 use crate::{
     key::KeyHash,
+    rule::Rule,
     store::Ask,
     tenant::{Tenant, TenantShare, UseCorrection},
     units::Nanos,
@@ -60,6 +61,7 @@ impl ShareTables {
         let Some(table) = self.0.get_mut(&ask.key) else {
             return 0;
         };
+        table.rule = ask.rule;
         let capacity = ask.rule.open_capacity() as f64;
         let cost = ask.cost.units() as f64;
         let largest_cost = table.largest_cost.max(cost);
@@ -90,7 +92,7 @@ impl ShareTables {
             }
             self.remove_idle(budget, now);
         }
-        let mut table = Table::new(now, ask.rule.window().span());
+        let mut table = Table::new(now, ask.rule);
         if budget.try_take(now, table.bytes()) {
             table.add(budget, now, tenant, units);
             self.0.insert(ask.key, table);
@@ -133,6 +135,14 @@ impl ShareTables {
         })
     }
 
+    /// The rule of a bucket's last check, and its recent use in units per minute.
+    pub(super) fn rule_and_rate(&self, now: Nanos, key: KeyHash) -> Option<(Rule, u64)> {
+        let table = self.0.get(&key)?;
+        let memories = table.elapsed + table.factor * table.unfaded_memories(now).exp_m1();
+        let minutes = memories * table.memory.as_nanos() as f64 / 60e9;
+        Some((table.rule, (table.units() / minutes).round() as u64))
+    }
+
     pub(super) fn heaviest(&self, key: KeyHash, count: usize) -> Vec<TenantShare> {
         let Some(table) = self.0.get(&key) else {
             return Vec::new();
@@ -164,6 +174,9 @@ struct Table {
     /// What a unit adds to an entry since `faded_at`.
     factor: f64,
     faded_at: Nanos,
+    /// The time until `faded_at`, in memories, and faded as use is. Dividing use by it gives a rate.
+    elapsed: f64,
+    rule: Rule,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -183,15 +196,17 @@ impl Entry {
 }
 
 impl Table {
-    fn new(now: Nanos, window: Nanos) -> Self {
+    fn new(now: Nanos, rule: Rule) -> Self {
         Self {
             entries: HashTable::with_capacity(FIRST_TENANTS),
             highest: 0.0,
             most_units: 0.0,
             largest_cost: 0.0,
-            memory: Nanos::new(window.as_nanos() / 4).max(MIN_MEMORY),
+            memory: Nanos::new(rule.window().span().as_nanos() / 4).max(MIN_MEMORY),
             factor: 1.0,
             faded_at: now,
+            elapsed: 1.0,
+            rule,
         }
     }
 
@@ -266,13 +281,16 @@ impl Table {
         let usual = self.factor * elapsed.exp();
         let slowest = self.factor * (elapsed / MAX_SLOWDOWN).exp();
         let remembering = self.most_units / (REMEMBERED_CHECKS * self.largest_cost.max(1.0));
-        self.factor = usual.min(remembering).max(slowest);
+        let factor = usual.min(remembering).max(slowest);
+        self.elapsed += elapsed * (factor - self.factor) / (factor / self.factor).ln();
+        self.factor = factor;
         if self.factor > MAX_FACTOR {
             for entry in &mut self.entries {
                 entry.use_per_weight /= self.factor;
             }
             self.highest /= self.factor;
             self.most_units /= self.factor;
+            self.elapsed /= self.factor;
             self.factor = 1.0;
         }
     }

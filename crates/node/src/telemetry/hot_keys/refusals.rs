@@ -44,12 +44,21 @@ struct Entry {
 }
 
 /// A refused key, as its first sampled check in a minute showed it.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Description {
     pub(super) limit: Arc<Limit>,
     pub(super) name: Arc<KeyName>,
-    /// The key attributes of the check's other limits.
+    /// The key attributes of the check's other limits, as far as all later refusals had them too.
     pub(super) seen_with: Vec<(String, String)>,
+}
+
+impl Description {
+    /// Keeps only those of `seen_with` that another refusal `has`, so that a shared key blames no one caller.
+    pub(super) fn narrow(this: &mut Arc<Self>, has: impl Fn(&(String, String)) -> bool) {
+        if !this.seen_with.iter().all(&has) {
+            Arc::make_mut(this).seen_with.retain(has);
+        }
+    }
 }
 
 /// The refusals of one key in a span of time.
@@ -67,7 +76,7 @@ impl Refusals {
         key: KeyHash,
         weight: u64,
         describe: impl FnOnce() -> Description,
-    ) {
+    ) -> &mut Arc<Description> {
         self.expire(now);
         let minute = self.current.get_or_insert_with(|| Minute {
             started_at: now,
@@ -82,6 +91,7 @@ impl Refusals {
         });
         entry.refused = entry.refused.saturating_add(weight);
         entry.last_at = entry.last_at.max(now);
+        &mut entry.description
     }
 
     /// Ends the current minute if it is over, and drops the minutes that no report can cover.
@@ -123,6 +133,9 @@ impl Refusals {
                 description: Arc::clone(&entry.description),
             });
             total.refused = total.refused.saturating_add(entry.refused_since(start));
+            Description::narrow(&mut total.description, |pair| {
+                entry.description.seen_with.contains(pair)
+            });
         }
         let mut totals: Vec<_> = totals.into_values().collect();
         totals.sort_by_key(|it| Reverse(it.refused));

@@ -29,7 +29,7 @@ function lookUpFromUrl() {
 
 /** Puts the look-up in the URL, with each credential masked as the node has masked it. */
 function updateUrl({ attributes, value }, usage) {
-  const shown = [...usage.limits, ...usage.blocks].flatMap((it) => Object.entries(it.attributes));
+  const shown = [...usage.limits, ...usage.blocks].flatMap((it) => Object.entries(ownAttributes(it)));
   const masks = new Map(shown.filter(([, text]) => text.startsWith("***")));
   const isKnown = (name) => shown.some(([known]) => known === name);
   const isHarmless = (text) => text.length < CREDENTIAL_LENGTH || /^\*\*\*|^[\d./]+$|^[\da-f]*:[\da-f:./]+$/i.test(text);
@@ -48,11 +48,16 @@ byId("lookup").onsubmit = (event) => {
 };
 window.onhashchange = lookUpFromUrl;
 
-const isOwn = (limit) => Object.keys(limit.attributes).length > 0;
+/** The attributes of a limit's key, and those of the customer as its tenant. */
+const ownAttributes = (limit) => ({ ...limit.attributes, ...limit.tenant?.attributes });
+const isOwn = (limit) => Object.keys(ownAttributes(limit)).length > 0;
+/** Whether a limit's usage shows that the customer exists. A pause of a shared bucket does not. */
+const identifies = (limit) => (limit.tenant ? limit.tenant.seen : isOwn(limit));
 
 /** Whether a limit has something to tell about this customer. A shared counter does only if it refuses or lately did. */
 function isInUse(limit) {
   const { counter, override, error } = limit;
+  if (limit.tenant) return limit.tenant.seen || Boolean(counter?.reason);
   if (!isOwn(limit)) return Boolean(counter?.reason || limit.refusals);
   return Boolean(counter?.used || limit.refusals || counter?.reason === "banned" || counter?.degraded || override?.attributes || (error && !limit.unknown_mask));
 }
@@ -70,14 +75,14 @@ async function showCustomer() {
   }
   const used = usage.limits.filter(isInUse);
   // A bare value that is in use as only one attribute becomes that attribute.
-  const names = new Set([...used, ...usage.blocks].flatMap((it) => Object.keys(it.attributes)).filter((name) => !(name in asked.attributes)));
+  const names = new Set([...used.filter(identifies), ...usage.blocks].flatMap((it) => Object.keys(ownAttributes(it))).filter((name) => !(name in asked.attributes)));
   if (asked.value !== null && names.size === 1) {
     setLookup({ [[...names][0]]: asked.value, ...asked.attributes });
     return showCustomer();
   }
   updateUrl(asked, usage);
   const card = (limit) => usageCard(limit, asked.attributes, usage.blocks.find((it) => !it.policy || it.policy === limit.policy));
-  const isFound = usage.blocks.length || used.some(isOwn);
+  const isFound = usage.blocks.length || used.some(identifies);
   const others = usage.limits.filter((limit) => !used.includes(limit));
   const unknown = others.filter((limit) => limit.unknown_mask);
   const unused = others.filter((limit) => !limit.unknown_mask);
@@ -108,7 +113,7 @@ function fold([id, summary, items]) {
 
 function noUsageCard({ attributes, value }, usage) {
   const own = usage.limits.filter(isOwn);
-  const names = [...new Set(own.flatMap((limit) => Object.keys(limit.attributes)))];
+  const names = [...new Set(own.flatMap((limit) => Object.keys(ownAttributes(limit))))];
   const [title, advice] = !own.length ? ["No limit counts by this.", "Check the names of the attributes."]
     : own.some((limit) => limit.unknown_mask) ? ["No usage is known for this mask.", "No member has lately seen it. Give the credential itself."]
     : own.some((limit) => !limit.rule) ? ["No usage is counted for this key.", "Some of its limits are unlimited, and count nothing."]
@@ -139,8 +144,8 @@ function refusalHistoryCard({ covered_ms: covered, missing }) {
 }
 
 /** @param {{count: number, last_at_ms: number}} refusals */
-function refusalsText({ count, last_at_ms: last }) {
-  return `Refused ${counted(count, "check")}, last at ${new Date(last).toLocaleTimeString()} (${duration(nodeTime - last).split(" ")[0]} ago).`;
+function refusalsText({ count, last_at_ms: last }, whose) {
+  return `Refused ${counted(count, "check")}${whose}, last at ${new Date(last).toLocaleTimeString()} (${duration(nodeTime - last).split(" ")[0]} ago).`;
 }
 
 function overrideText(override) {
@@ -166,11 +171,11 @@ function usageCard(limit, given, block) {
   const actions = keyActions({ ...limit, block, tier: tier?.value ? { [tier.attribute]: given[tier.attribute] } : {} });
   return withId([limit.policy, limit.name, limit.attributes, tier], element("div",
     element("div.heading", element("b", limitName(limit.policy, limit.name)), actions),
-    element("small", pairsText(limit.attributes) || "All callers share this counter."),
+    element("small", [pairsText(limit.attributes), limit.tenant && "All tenants share this counter."].filter(Boolean).join(". ") || "All callers share this counter."),
     element("p", ruleText(rule), " ", Boolean(rule?.shadow) && element("span.tag", "shadow")),
     counter && meter(counter, isAssumed),
     counter && element("p", ...counterText(counter, isAssumed)),
-    Boolean(limit.refusals) && element("p.refused", refusalsText(limit.refusals)),
+    Boolean(limit.refusals) && element("p.refused", refusalsText(limit.refusals, limit.tenant ? " of this tenant" : "")),
     Boolean(counter?.degraded) && element("p.trouble", "Saved counts may still be missing."),
     limit.error && element(limit.unknown_mask ? "small" : "p.trouble", `Usage is unknown: ${limit.error}.`),
     Boolean(isAssumed) && element("small.refused", `The default tier is assumed. Add ${tier.attribute}=… to see this customer's own limit.`),

@@ -2,7 +2,7 @@
 
 const INTERVAL_MS = 2000;
 const EVENTS_INTERVAL_MS = 10000;
-const SHOWN = { limits: 6, keys: 5, events: 5, tenants: 5, overrides: 100 };
+const SHOWN = { limits: 6, keys: 5, events: 5, tenants: 5, pauses: 5, overrides: 100 };
 const choices = { period: "5m", periodText: "5\u00a0min", ranking: "refused_keys", allLimits: false, allKeys: false, allEvents: false, allTenants: false };
 /** The node's clock at the last refresh. Expiry times are relative to it, because the browser's clock may differ. */
 let nodeTime = 0;
@@ -31,7 +31,8 @@ function problemsOf(warnings, traffic) {
   ];
 }
 
-function healthyText({ members }) {
+function healthyText({ members }, pauses) {
+  if (pauses.length) return `${counted(pauses.length, "paused key")} ${pauses.length === 1 ? "refuses" : "refuse"} all checks`;
   const moving = [...Map.groupBy(members.filter((member) => member.phase !== "active"), (member) => member.phase)];
   const changes = moving.map(([phase, group]) => `; ${phase}: ${listed(group.map((member) => member.id))}`);
   return (members.length === 1 ? "The only member is healthy" : `All ${members.length} members are healthy`) + changes.join("");
@@ -165,26 +166,45 @@ function showKeys(traffic) {
   setText(byId("all-keys"), choices.allKeys ? "Show fewer" : `Show ${keys.length}`);
 }
 
+/** @param {{policy: string, limit: string, key: string}} subject A paused key, or a shared bucket. */
+const keyName = ({ policy, limit, key }) => [limitName(policy, limit), key].filter(Boolean).join(", ");
+
+/** @param {{policy: string, limit: string, key: string, until_ms: number, remaining_ms: number}[]} pauses */
+function showPauses(pauses) {
+  const texts = pauses.slice(0, SHOWN.pauses).map((pause) => `${keyName(pause)} is paused until ${clockText(pause.until_ms, "medium")}, in ${duration(pause.remaining_ms)}.`);
+  if (pauses.length > SHOWN.pauses) texts.push(`“tollgate status” lists ${pauses.length - SHOWN.pauses} more.`);
+  reconcile(byId("pauses"), texts.map((text, index) => withId(index, element("li", text))));
+  byId("pauses").hidden = !pauses.length;
+  byId("health").classList.toggle("paused", pauses.length > 0 && !byId("health").classList.contains("failing"));
+}
+
 /**
- * @typedef {{policy: string, limit: string, key: string, tenants: {tenant: string, weight: number, share: number}[]}} Bucket
+ * @typedef {{tenant: string, weight: ?number, share: number, units_per_minute: ?number, refused: ?number}} Tenant
+ * @typedef {{policy: string, limit: string, key: string, units_per_minute: ?number, capacity: ?number, remaining: ?number, tenants: Tenant[]}} Bucket
  * @param {?{buckets: Bucket[], missing: Object<string, string>}} report Null if no limit has `fair_by`.
  */
 function showTenants(report) {
   byId("tenants-section").hidden = !report;
   if (!report) return;
   const count = choices.allTenants ? Infinity : SHOWN.tenants;
-  fill("tenants", report.buckets.slice(0, count).flatMap(({ policy, limit, key, tenants }) => {
-    const bucket = [limitName(policy, limit), key].filter(Boolean).join(", ");
-    const row = (name, weight, share) => [
-      [bucket, name],
-      element("td", element("span.key", name), element("small", bucket)),
-      element("td.number", weight),
-      element("td.number", percent(share, 1)),
+  const number = (value, style = "td.number") => element(style, value === null ? "" : grouped(value));
+  fill("tenants", report.buckets.slice(0, count).flatMap((bucket) => {
+    const name = keyName(bucket);
+    const row = (/** @type {Tenant} */ tenant) => [
+      [name, tenant.tenant],
+      element("td", element("span.key", tenant.tenant || "checks without a tenant")),
+      number(tenant.weight),
+      number(tenant.units_per_minute),
+      element("td.number", percent(tenant.share, 1)),
+      number(tenant.refused, tenant.refused ? "td.number.refused" : "td.number"),
     ];
-    const shown = tenants.slice(0, count);
+    const mostRefused = bucket.tenants.filter(({ refused }) => refused).toSorted((one, other) => other.refused - one.refused).slice(0, count);
+    const shown = bucket.tenants.filter((tenant, rank) => rank < count || mostRefused.includes(tenant));
     const rest = shown.reduce((left, { share }) => left - share, 1);
-    const rows = shown.map(({ tenant, weight, share }) => row(tenant || "checks without a tenant", grouped(weight), share));
-    return rest < 0.0001 ? rows : [...rows, row("other tenants", "", rest)];
+    const others = { tenant: "other tenants", weight: null, share: rest, units_per_minute: bucket.units_per_minute && bucket.units_per_minute * rest, refused: null };
+    const left = bucket.remaining !== null && element("small", `${grouped(bucket.remaining)} of ${grouped(bucket.capacity)} left`);
+    const total = [name, element("td", element("b", name), left), number(null), number(bucket.units_per_minute), number(null), number(null)];
+    return [total, ...shown.map(row), ...(rest >= 0.0001 && rest < 1 ? [row(others)] : [])];
   }), "No tenant has used a shared budget lately.");
   const missing = Object.keys(report.missing);
   byId("missing-tenants").hidden = !missing.length;
@@ -265,7 +285,7 @@ async function loadEvents() {
 }
 
 async function load() {
-  const [cluster, { warnings, unmatched = [] }, traffic, { protocols }, overrides] = await Promise.all([
+  const [cluster, { warnings, unmatched = [], pauses }, traffic, { protocols }, overrides] = await Promise.all([
     call("/v1/cluster"),
     call("/v1/cluster/warnings"),
     call(`/v1/cluster/traffic?period=${choices.period}`),
@@ -276,18 +296,19 @@ async function load() {
   ]);
   if (policies.fingerprint !== cluster.policies) policies = { ...(await call("/v1/policies")), fingerprint: cluster.policies };
   const tenants = policies.limits.some((limit) => limit.fair_by) ? await call("/v1/cluster/tenants") : null;
-  return { cluster, warnings, unmatched, traffic, protocols, overrides, tenants };
+  return { cluster, warnings, unmatched, pauses, traffic, protocols, overrides, tenants };
 }
 
-function show({ cluster, warnings, unmatched, traffic, protocols, overrides, tenants }) {
+function show({ cluster, warnings, unmatched, pauses, traffic, protocols, overrides, tenants }) {
   nodeTime = traffic.now_ms;
   grant = cluster.token;
   latest = { unmatched, traffic, refused: traffic.refused_keys, hottest: traffic.hottest, overrides: overrides.overrides };
   const problems = problemsOf(warnings, traffic);
-  showHealth(problems.length ? problems : [healthyText(cluster)], problems.length > 0);
+  showHealth(problems.length ? problems : [healthyText(cluster, pauses)], problems.length > 0);
+  showPauses(pauses);
   setText(byId("node"), `${grant?.policies ? `Only ${listed(grant.policies)}` : "The whole cluster"}, through ${cluster.self}${grant ? `, as ${grant.name} (${grant.role})` : ""}`);
   setText(byId("checks-title"), grant?.policies ? "Checks of all policies" : "Checks");
-  const names = [...new Set(policies.limits.flatMap((limit) => [...limit.key, limit.tier_attribute ?? []].flat()))];
+  const names = [...new Set(policies.limits.flatMap((limit) => [...limit.key, limit.fair_by ?? [], limit.tier_attribute ?? []].flat()))];
   setText(byId("query-help"), `A value by itself, or one or more of: ${names.map((name) => `${name}=…`).join(" ")}`);
   byId("query-help").hidden = !names.length;
   showTraffic(traffic);

@@ -1,0 +1,285 @@
+//! Lists the keys that refuse every check: paused keys, and shared buckets in debt. Owners have only hashes.
+//!
+//! A node lists a key when it pauses it or settles it into debt. It also learns of such keys from sampled refusals, so
+//! the list outlives the first node. It then follows each key at its owner, where a reset can open it early.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use tokio::{sync::watch, time::sleep};
+use tollgate_limit::{
+    Ask, KeyHash, Limit, LimitCheck, Nanos, Outcome, Reason, RefusalCause, Rule, Tenant, Verdict,
+};
+use tollgate_wire::peer::{
+    health::{ClosedKey, Closure, KeyLabel, Settlement},
+    sharing::TenantName,
+};
+
+use super::tenant_names::shortened;
+use crate::Node;
+
+/// The most pauses of one node, and the most debts. Further ones are not listed.
+const MAX_KEYS: usize = 100;
+const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
+/// The workers that meet one 429 all extend the pause a little, which is no news.
+const MIN_EXTENSION: Nanos = Nanos::from_millis(1_000);
+
+#[derive(Debug, Default)]
+pub(crate) struct ClosedKeys {
+    pauses: Mutex<BTreeMap<KeyHash, Pause>>,
+    debts: Mutex<BTreeMap<KeyHash, Debt>>,
+    /// Wakes [`follow`].
+    pub(crate) added: watch::Sender<()>,
+}
+
+#[derive(Debug)]
+struct Pause {
+    name: KeyLabel,
+    end: Nanos,
+    /// The end that was last logged.
+    announced_end: Nanos,
+}
+
+#[derive(Debug)]
+struct Debt {
+    name: Option<KeyLabel>,
+    rule: Rule,
+    end: Nanos,
+    /// The largest settlement's excess over its estimate.
+    excess: u64,
+    /// Its tenant, until the members have been asked for the name.
+    unnamed_tenant: Option<Tenant>,
+    tenant_name: Option<String>,
+}
+
+impl ClosedKeys {
+    /// Lists a pause that this node has set. Returns whether it is worth a log line.
+    pub(crate) fn record_pause(&self, key: KeyHash, name: KeyLabel, end: Nanos) -> bool {
+        self.update_pause(
+            key,
+            || name,
+            end,
+            |pause| {
+                pause.end = end;
+                let is_news = end >= pause.announced_end.saturating_add(MIN_EXTENSION);
+                if is_news {
+                    pause.announced_end = end;
+                }
+                is_news
+            },
+        )
+        .unwrap_or(true)
+    }
+
+    /// Lists a bucket that a settlement of `excess` has left with this `verdict`, if it is in debt.
+    pub(crate) fn record_settlement(
+        &self,
+        now: Nanos,
+        excess: &Ask,
+        tenant: Tenant,
+        verdict: &Verdict,
+    ) {
+        if let Some(wait) = debt_of(verdict) {
+            self.update_debt(excess, now.saturating_add(wait), |debt| {
+                if excess.cost.units() > debt.excess {
+                    debt.excess = excess.cost.units();
+                    debt.unnamed_tenant = Some(tenant);
+                    debt.tenant_name = None;
+                }
+            });
+        }
+    }
+
+    /// Lists the key of a sampled refusal, if a pause or a long debt has caused it.
+    pub(super) fn record_refusal(&self, now: Nanos, refusal: &LimitCheck, key_text: &str) {
+        let name = || label(&refusal.limit, key_text);
+        let wait = refusal.verdict.retry_after.unwrap_or(Nanos::ZERO);
+        let end = now.saturating_add(wait);
+        if refusal.refusal_cause() == Some(RefusalCause::Paused) {
+            self.update_pause(refusal.key, name, end, |_| ());
+        } else if refusal.tenant.is_some() && wait > refusal.rule.window().span() {
+            // The wait may be that of a large cost, so the debt is not reported before the bucket has been read.
+            self.update_debt(&refusal.ask(), now, |debt| {
+                debt.name.get_or_insert_with(name);
+            });
+        }
+    }
+
+    pub(crate) fn report(&self, now: Nanos) -> Vec<ClosedKey> {
+        let closed = |name: &KeyLabel, cause, end: Nanos| ClosedKey {
+            name: name.clone(),
+            cause,
+            remaining_ms: end.saturating_sub(now).ceil_millis(),
+        };
+        let mut keys = Vec::new();
+        for pause in self.pauses.lock().values().filter(|pause| pause.end > now) {
+            keys.push(closed(&pause.name, Closure::Pause, pause.end));
+        }
+        for debt in self.debts.lock().values().filter(|debt| debt.is_long(now)) {
+            let settlement = debt.tenant_name.clone().map(|tenant| Settlement {
+                excess: debt.excess,
+                tenant,
+            });
+            let name = debt.name.as_ref();
+            keys.extend(name.map(|name| closed(name, Closure::Debt(settlement), debt.end)));
+        }
+        keys
+    }
+
+    /// `None` if the list is full.
+    fn update_pause<T>(
+        &self,
+        key: KeyHash,
+        name: impl FnOnce() -> KeyLabel,
+        end: Nanos,
+        update: impl FnOnce(&mut Pause) -> T,
+    ) -> Option<T> {
+        let new = || Pause {
+            name: name(),
+            end,
+            announced_end: Nanos::ZERO,
+        };
+        self.entry(&mut self.pauses.lock(), key, new).map(update)
+    }
+
+    fn update_debt(&self, bucket: &Ask, end: Nanos, update: impl FnOnce(&mut Debt)) {
+        let new = || Debt {
+            name: None,
+            rule: bucket.rule,
+            end,
+            excess: 0,
+            unnamed_tenant: None,
+            tenant_name: None,
+        };
+        if let Some(debt) = self.entry(&mut self.debts.lock(), bucket.key, new) {
+            debt.end = debt.end.max(end);
+            update(debt);
+        }
+    }
+
+    fn entry<'a, T>(
+        &self,
+        entries: &'a mut BTreeMap<KeyHash, T>,
+        key: KeyHash,
+        new: impl FnOnce() -> T,
+    ) -> Option<&'a mut T> {
+        if entries.len() < MAX_KEYS && !entries.contains_key(&key) {
+            entries.insert(key, new());
+            self.added.send_replace(());
+        }
+        entries.get_mut(&key)
+    }
+
+    /// Reads each key at its owner, and drops those that are open. Returns whether any is left.
+    async fn refresh(&self, node: &Arc<Node>) -> bool {
+        let paused = Vec::from_iter(
+            self.pauses
+                .lock()
+                .iter()
+                .map(|(key, pause)| (*key, pause.end)),
+        );
+        join_all(paused.into_iter().map(|(key, end)| async move {
+            // A pause that was extended during the read is read again next time.
+            if let Ok(left) = node.pause(key, Nanos::ZERO).await
+                && let Some(pause) = self
+                    .pauses
+                    .lock()
+                    .get_mut(&key)
+                    .filter(|pause| pause.end == end)
+            {
+                pause.end = node.now().saturating_add(left);
+            }
+        }))
+        .await;
+        let indebted = Vec::from_iter(
+            self.debts
+                .lock()
+                .iter()
+                .map(|(key, debt)| (*key, debt.rule, debt.end)),
+        );
+        join_all(indebted.into_iter().map(|(key, rule, end)| async move {
+            // The verdict of a paused key does not show its debt.
+            if let Ok(reading) = node.counter(key, rule).await
+                && reading.verdict.outcome != Outcome::Refuse(Reason::Banned)
+                && let Some(debt) = self
+                    .debts
+                    .lock()
+                    .get_mut(&key)
+                    .filter(|debt| debt.end == end)
+            {
+                debt.end = node
+                    .now()
+                    .saturating_add(debt_of(&reading.verdict).unwrap_or(Nanos::ZERO));
+            }
+        }))
+        .await;
+        let now = node.now();
+        let lacks_name = |debt: &Debt| debt.is_long(now) && debt.unnamed_tenant.is_some();
+        if self.debts.lock().values().any(lacks_name) {
+            let reports = node.cluster_tenants().await.into_iter();
+            let names = reports
+                .filter_map(|(_, report)| report.ok())
+                .flat_map(|report| report.names);
+            self.name_tenants(&Vec::from_iter(names));
+        }
+        let (mut pauses, mut debts) = (self.pauses.lock(), self.debts.lock());
+        pauses.retain(|_, pause| pause.end > now);
+        debts.retain(|_, debt| debt.end > now);
+        !(pauses.is_empty() && debts.is_empty())
+    }
+
+    /// A settlement has only its tenant's hash. The node that made the reservation knows the name.
+    fn name_tenants(&self, names: &[TenantName]) {
+        for (key, debt) in &mut *self.debts.lock() {
+            if let Some(tenant) = debt.unnamed_tenant.take()
+                && let Some(name) = names
+                    .iter()
+                    .find(|name| name.key == *key && name.tenant.id == tenant.id)
+            {
+                debt.tenant_name = Some(name.tenant_text.clone());
+                debt.name = Some(KeyLabel {
+                    policy: name.policy.clone(),
+                    limit: name.limit.clone(),
+                    key: name.key_text.clone(),
+                });
+            }
+        }
+    }
+}
+
+impl Debt {
+    fn is_long(&self, now: Nanos) -> bool {
+        self.end.saturating_sub(now) > self.rule.window().span()
+    }
+}
+
+/// Keeps the list current, until the node is dropped.
+pub(crate) async fn follow(node: Weak<Node>, mut added: watch::Receiver<()>) {
+    while added.changed().await.is_ok() {
+        while let Some(node) = node.upgrade()
+            && node.traffic.closed_keys.refresh(&node).await
+        {
+            drop(node);
+            sleep(REFRESH_INTERVAL).await;
+        }
+    }
+}
+
+pub(crate) fn label(limit: &Limit, key_text: &str) -> KeyLabel {
+    KeyLabel {
+        policy: limit.policy().to_owned(),
+        limit: limit.name().to_owned(),
+        key: shortened(key_text),
+    }
+}
+
+/// The time until a bucket has room for one unit, if it has none now.
+fn debt_of(reading: &Verdict) -> Option<Nanos> {
+    let is_empty = !reading.is_allowed() && reading.outcome != Outcome::Refuse(Reason::Banned);
+    reading.retry_after.filter(|_| is_empty)
+}
