@@ -1,17 +1,13 @@
-//! The `tollgate` program: its arguments and commands, and the assembly of a node.
+//! The `tollgate` program: its arguments and commands.
 //!
-//! Rate limiting is in `tollgate-limit`, the cluster in `tollgate-node` and the protocols in `tollgate-api`.
-//! This crate is a library only so that the program's tests can use it.
+//! Rate limiting is in `tollgate-limit`, the cluster in `tollgate-node`, the protocols in `tollgate-api` and the
+//! assembly of a node in `tollgate-embedded`. This crate is a library only so that the program's tests can use it.
 
-mod adapter;
 pub mod arguments;
 pub mod command;
-mod http3;
 pub mod http_client;
+mod log;
 mod output;
-mod reload;
-mod telemetry;
-mod warnings;
 
 pub use tollgate_config as config;
 pub use tollgate_logs::access_log;

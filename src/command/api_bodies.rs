@@ -8,7 +8,9 @@ use tollgate_limit::Nanos;
 use tollgate_logs::format::format_time;
 
 use super::operator::printable;
-use crate::warnings::{certificate_expiry, policy_difference, rejected_files, switch_warnings};
+use tollgate_embedded::warnings::{
+    certificate_expiry, policy_difference, rejected_files, switch_warnings,
+};
 
 /// The request body of `POST /v1/check`.
 #[derive(Debug, Serialize)]

@@ -11,8 +11,6 @@ use tokio::{
 };
 use tracing::info;
 
-use crate::reload::Watch;
-
 /// A request to stop: SIGINT, SIGTERM or, optionally, the end of standard input.
 #[derive(Debug)]
 pub(super) struct StopSignal {
@@ -82,10 +80,10 @@ impl ReloadSignal {
     }
 
     /// Reloads all watched files on each signal, including one that arrived before this call.
-    pub(super) async fn run(mut self, watches: Vec<Watch>) {
+    pub(super) async fn run(mut self, reload: impl Fn()) {
         while self.0.recv().await.is_some() {
             info!("told to look at policies and certificates at once");
-            watches.iter().for_each(Watch::reload_now);
+            reload();
         }
     }
 }

@@ -355,18 +355,10 @@ fn mistakes_are_errors_and_poor_settings_warnings() {
         );
     };
     assert_check(good.clone(), "--strict", 0, "valid");
-    assert_check(
-        good.clone() + "meter = true",
-        "--strict",
-        0,
-        "write meter_tenants = true",
-    );
-    assert_check(
-        format!("{BUCKET}{SLOW}meter_tenants = true"),
-        "",
-        2,
-        "meter_tenants: requires fair_by",
-    );
+    let metered = good.clone() + "meter = true";
+    assert_check(metered, "--strict", 0, "write meter_tenants = true");
+    let unshared = format!("{BUCKET}{SLOW}meter_tenants = true");
+    assert_check(unshared, "", 2, "meter_tenants: requires fair_by");
     for (text, words) in [
         (
             format!("[[limit]]\nname = 'a'\nlimit = 100\nwindow = '1m'\n{FAIR}"),

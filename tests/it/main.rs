@@ -21,6 +21,7 @@ mod command_line;
 mod configuration;
 mod dev;
 mod disk;
+mod embedded;
 mod envoy;
 mod events;
 mod exact;

@@ -62,7 +62,7 @@ fn no_file_name_lists_topics() {
 }
 
 /// The workspace crates that each crate may depend on.
-const EDGES: [(&str, &[&str]); 16] = [
+const EDGES: [(&str, &[&str]); 17] = [
     ("crates/limit", &[]),
     ("crates/wire", &["limit"]),
     ("crates/cluster", &["limit", "wire"]),
@@ -81,6 +81,22 @@ const EDGES: [(&str, &[&str]); 16] = [
     (
         "crates/events",
         &["limit", "storage", "node", "logs", "api", "config"],
+    ),
+    (
+        "crates/embedded",
+        &[
+            "limit",
+            "wire",
+            "cluster",
+            "node",
+            "storage",
+            "envoy",
+            "logs",
+            "api",
+            "config",
+            "events",
+            "ratelimit",
+        ],
     ),
     ("crates/sim", &["limit", "wire", "cluster", "node"]),
     ("bench", &["wire", "limit", "ratelimit", "envoy"]),

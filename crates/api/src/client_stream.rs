@@ -7,6 +7,8 @@
 //! stops reading, the node stops reading too.
 
 mod input;
+#[doc(hidden)]
+mod local;
 mod output;
 mod request;
 mod response;
@@ -23,6 +25,7 @@ use tollgate_wire::{
     frame::{self, FrameError, MAX_CLIENT_FRAME},
 };
 
+pub use self::local::{Completed, LocalCall, PendingCall};
 use self::{
     input::{Arrival, Input, claimed_id},
     output::Output,

@@ -39,8 +39,8 @@ pub use tollgate_limit::Checked;
 
 pub use self::{
     client_stream::{
-        ClientAccess, MAX_WAITING, StreamError, serve_stream, serve_stream_with,
-        serve_stream_within, serve_withdrawable_stream,
+        ClientAccess, Completed, LocalCall, MAX_WAITING, PendingCall, StreamError, serve_stream,
+        serve_stream_with, serve_stream_within, serve_withdrawable_stream,
     },
     front_end::Reach,
     header_families::{FamiliesCollide, Family, FamilyNameError, HeaderFamilies},

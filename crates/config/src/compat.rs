@@ -79,9 +79,12 @@ impl NodeFile {
         options.zone = settings.zone;
         options.dns_ttl = settings.dns_ttl;
         Ok(convert!(settings => Self {
-            node_id, data_dir, cluster, policies, policies_path, seeds, weight, workers,
-            max_memory_bytes, inline_limits, timeouts, http, quic, persistence, grpc, redis, envoy,
-            front_ends, open_refunds, log, collector; options
+            node_id, cluster, policies, seeds, weight, workers, max_memory_bytes, inline_limits,
+            timeouts, http, quic, persistence, grpc, redis, envoy, front_ends, open_refunds, log,
+            collector;
+            options,
+            data_dir: settings.data_dir.unwrap_or_default(),
+            policies_path: settings.policies_path.unwrap_or_default()
         }))
     }
 }

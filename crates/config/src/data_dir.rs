@@ -102,9 +102,15 @@ impl DataDir {
         if let Some(text) = self.read(NODE_ID)? {
             return NodeId::new(text.trim()).ok_or_else(damaged);
         }
-        let name = NodeId::new(&format!("node-{random:016x}")).ok_or_else(damaged)?;
+        let name = Self::generated_id(random).ok_or_else(damaged)?;
         self.write(NODE_ID, name.as_str())?;
         Ok(name)
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn generated_id(random: u64) -> Option<NodeId> {
+        NodeId::new(&format!("node-{random:016x}"))
     }
 
     /// The node's last saved generation; 0 if there is none.

@@ -44,6 +44,7 @@ pub use self::{
     http_client::{TlsFailure, client_builder, root_cause},
     listener_tls::{Listener, ListenerTls, TlsTexts},
     node_file::{
+        Embedding,
         events::{EventFile, EventSettings, EventType, WebhookSettings},
         own_address,
     },

@@ -45,14 +45,14 @@ const BUILT_IN: &str = "data_dir = 'tollgate-data'\n[persistence]";
 pub struct NodeSettings {
     /// The node's id. If `None`, the node generates one and keeps it in its data directory.
     pub node_id: Option<NodeId>,
-    /// The data directory.
-    pub data_dir: PathBuf,
+    /// The data directory. An embedded node without a `node.toml` has none.
+    pub data_dir: Option<PathBuf>,
     /// `cluster.toml`.
     pub cluster: ClusterFile,
     /// `policies.toml`.
     pub policies: PolicyFile,
-    /// The path of the policy file.
-    pub policies_path: PathBuf,
+    /// The path of the policy file, unless it was given as text.
+    pub policies_path: Option<PathBuf>,
     /// The addresses that the node contacts to join the cluster.
     pub seeds: Vec<Seed>,
     /// The node's share of slots, relative to other members.
@@ -73,6 +73,8 @@ pub struct NodeSettings {
     pub dns_ttl: Option<Duration>,
     /// The HTTP listener.
     pub http: HttpSettings,
+    /// Its TCP address. An embedded node has one only if that is configured.
+    pub http_port: Option<SocketAddr>,
     /// The QUIC port.
     pub quic: QuicSettings,
     /// How counters are saved, if they are.
@@ -93,6 +95,15 @@ pub struct NodeSettings {
     pub log: LogSettings,
     /// The OTLP/HTTP collector for trace spans, if the file names one.
     pub collector: Option<NodeUrl>,
+}
+
+/// What a service gives its embedded node as text instead of as files.
+#[doc(hidden)]
+#[derive(Clone)]
+#[expect(missing_debug_implementations, reason = "it holds the secret")]
+pub struct Embedding {
+    pub policies: Option<String>,
+    pub secret: Option<String>,
 }
 
 /// The QUIC port and the node's TLS identity.
@@ -143,74 +154,143 @@ impl NodeSettings {
         }
     }
 
-    pub(crate) fn parse(source: Source, environment: &NodeOverrides) -> Result<Self, ConfigError> {
+    /// Unlike a node of its own, an embedded node has a data directory, an HTTP port and a pool of workers only if it is
+    /// configured to. Without a cluster's secret, it takes a free UDP port.
+    ///
+    /// # Errors
+    /// A file is unreadable or invalid.
+    pub fn for_embedding(
+        overrides: &NodeOverrides,
+        embedding: &Embedding,
+    ) -> Result<Self, ConfigError> {
+        let source = match &overrides.config {
+            Some(file) => Source::read(file)?,
+            None => Source::new(Path::new(""), ""),
+        };
         let raw: RawNode = source.parse()?;
+        let mut settings = Self::validate(&source, &raw, overrides, Some(embedding))?;
+        if raw.workers.is_none() {
+            settings.workers = 1;
+        }
+        if overrides.http.is_none() && raw.http.listen.is_none() {
+            settings.http_port = None;
+            settings.http.advertise.set_port(0);
+        }
+        let quic = &mut settings.quic;
+        let is_alone =
+            matches!(quic.identity, Identity::Secret { .. }) && !quic.identity.is_shared_secret();
+        if is_alone && overrides.quic.is_none() && raw.quic.get_ref().listen.is_none() {
+            quic.listen.set_port(0);
+            quic.advertise.set_port(0);
+        }
+        Ok(settings)
+    }
+
+    pub(crate) fn parse(source: Source, environment: &NodeOverrides) -> Result<Self, ConfigError> {
+        let raw = source.parse()?;
+        Self::validate(&source, &raw, environment, None)
+    }
+
+    fn validate(
+        source: &Source,
+        raw: &RawNode,
+        environment: &NodeOverrides,
+        embedding: Option<&Embedding>,
+    ) -> Result<Self, ConfigError> {
         let path = |flag: &Option<PathBuf>, written: &Option<String>, default: &str| {
             let in_file = || source.resolve(written.as_deref().unwrap_or(default));
             flag.clone().unwrap_or_else(in_file)
         };
         let data_dir = path(&environment.data_dir, &raw.data_dir, DEFAULTS.data_dir);
+        let data_dir =
+            Some(data_dir).filter(|_| embedding.is_none() || environment.config.is_some());
         let policies_path = path(&environment.policies, &raw.policies, DEFAULTS.policy_file);
+        let policy_text = embedding.and_then(|given| given.policies.as_deref());
+        let secret = embedding.and_then(|given| given.secret.as_deref());
         let node_id = match &environment.node_id {
             Some(name) => Some(name.clone()),
-            None => fields::node_id(&source, raw.node_id.as_ref())?,
+            None => fields::node_id(source, raw.node_id.as_ref())?,
         };
         let seeds = match &environment.join {
             Some(seeds) => fields::joined(seeds)?,
-            None => fields::seeds(&source, &raw.seeds)?,
+            None => fields::seeds(source, &raw.seeds)?,
         };
-        let identity = Identity::load(&source, &raw, environment, node_id.as_ref(), &data_dir)?;
-        let cluster = identity.cluster(&source, &raw)?;
-        let policies = PolicyFile::load_at_startup(&policies_path, &cluster.hash_key, &data_dir)?;
-        let quic = quic_settings(&source, &raw, environment, identity, &seeds)?;
-        let http = front_ends::http(&source, &raw, environment, quic.advertise)?;
-        let grpc = front_ends::grpc(&source, &raw.grpc, quic.advertise)?;
-        let redis = front_ends::redis(&source, &raw.redis)?;
-        let mut log = fields::log_settings(&source, raw.log.as_ref())?;
-        if let Some(level) = &environment.log_level {
-            log.level.clone_from(level);
-        }
-        let zone = parsed(&source, "zone", raw.zone.as_ref(), values::zone);
-        let dns_ttl = parsed(&source, "dns_ttl", raw.dns_ttl.as_ref(), values::dns_ttl);
-        let events = raw.events.as_ref().map(|raw| raw.validate(&source));
+        let identity = Identity::load(
+            source,
+            raw,
+            environment,
+            node_id.as_ref(),
+            data_dir.as_deref(),
+            secret,
+        )?;
+        let cluster = identity.cluster(source, raw)?;
+        let policies = load_policies(policy_text, &policies_path, data_dir.as_deref(), &cluster)?;
+        let quic = quic_settings(source, raw, environment, identity, &seeds)?;
+        let http = front_ends::http(source, raw, environment, quic.advertise)?;
+        let grpc = front_ends::grpc(source, &raw.grpc, quic.advertise)?;
+        let redis = front_ends::redis(source, &raw.redis)?;
+        let log = log_settings(source, raw, environment)?;
+        let persistence = raw.persistence.as_ref().map(|raw| raw.validate(source));
+        let zone = parsed(source, "zone", raw.zone.as_ref(), values::zone);
+        let dns_ttl = parsed(source, "dns_ttl", raw.dns_ttl.as_ref(), values::dns_ttl);
+        let events = raw.events.as_ref().map(|raw| raw.validate(source));
         Ok(Self {
             node_id,
             data_dir,
             cluster,
             policies,
-            policies_path,
+            policies_path: policy_text.is_none().then_some(policies_path),
             seeds,
-            weight: fields::weight(&source, raw.weight.as_ref())?,
-            min_members: fields::min_members(&source, raw.min_members.as_ref())?,
-            workers: fields::workers(&source, raw.workers.as_ref())?,
-            max_memory_bytes: fields::max_memory_bytes(&source, raw.max_memory_mb.as_ref())?,
+            weight: fields::weight(source, raw.weight.as_ref())?,
+            min_members: fields::min_members(source, raw.min_members.as_ref())?,
+            workers: fields::workers(source, raw.workers.as_ref())?,
+            max_memory_bytes: fields::max_memory_bytes(source, raw.max_memory_mb.as_ref())?,
             inline_limits: match raw.inline_limits {
                 Some(false) => InlineLimits::Refuse,
                 Some(true) | None => InlineLimits::Allow,
             },
-            timeouts: timeouts(&source, &raw)?,
+            timeouts: timeouts(source, raw)?,
             zone: environment.zone.clone().or(zone?),
             dns_ttl: environment.dns_ttl.or(dns_ttl?),
             events: events.transpose()?,
-            front_ends: front_ends::options(&source, &raw, environment, &http, &grpc, &redis)?,
+            front_ends: front_ends::options(source, raw, environment, &http, &grpc, &redis)?,
+            http_port: Some(http.listen),
             http,
             grpc,
             redis,
-            envoy: raw
-                .envoy
-                .as_ref()
-                .map(|raw| front_ends::envoy(&source, raw)),
-            persistence: raw
-                .persistence
-                .as_ref()
-                .map(|raw| raw.validate(&source))
-                .transpose()?,
+            envoy: raw.envoy.as_ref().map(|raw| front_ends::envoy(source, raw)),
+            persistence: persistence.transpose()?,
             open_refunds: raw.open_refunds,
             quic,
             log,
-            collector: fields::collector(&source, raw.traces.as_ref())?,
+            collector: fields::collector(source, raw.traces.as_ref())?,
         })
     }
+}
+
+fn load_policies(
+    text: Option<&str>,
+    path: &Path,
+    data_dir: Option<&Path>,
+    cluster: &ClusterFile,
+) -> Result<PolicyFile, ConfigError> {
+    match (text, data_dir) {
+        (Some(text), _) => PolicyFile::parse(Path::new("policies"), text, &cluster.hash_key),
+        (None, Some(data_dir)) => PolicyFile::load_at_startup(path, &cluster.hash_key, data_dir),
+        (None, None) => PolicyFile::load(path, &cluster.hash_key),
+    }
+}
+
+fn log_settings(
+    source: &Source,
+    raw: &RawNode,
+    environment: &NodeOverrides,
+) -> Result<LogSettings, ConfigError> {
+    let mut log = fields::log_settings(source, raw.log.as_ref())?;
+    if let Some(level) = &environment.log_level {
+        log.level.clone_from(level);
+    }
+    Ok(log)
 }
 
 fn quic_settings(

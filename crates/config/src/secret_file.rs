@@ -17,13 +17,16 @@ use super::{ClusterFile, ConfigError, Digest};
 
 const MAX_BYTES: u64 = 16 << 10;
 const MAX_SECRETS: usize = 8;
+const WITHOUT_FILE: &str = "secret";
 const CREATE_ADVICE: &str = "create a secret with `tollgate keygen`";
 const ROTATE_ADVICE: &str = "create the new secret with `tollgate keygen --rotate FILE`";
 
 /// A validated secret file. All of its secrets have the same hash key.
 #[derive(Clone, Debug)]
 pub struct SecretFile {
+    /// Without a file, this only names the secret in messages.
     path: PathBuf,
+    is_file: bool,
     current: ClusterSecret,
     others: Vec<ClusterSecret>,
 }
@@ -45,11 +48,22 @@ impl SecretFile {
         Self::parse(path, &encoding_rs::UTF_8.decode(&bytes).0)
     }
 
-    /// A new secret, which the caller has to save at `path`.
-    pub(super) fn generate(path: PathBuf) -> Result<Self, ConfigError> {
+    pub(super) fn from_text(text: &str) -> Result<Self, ConfigError> {
+        let parsed = Self::parse(Path::new(WITHOUT_FILE), text)?;
+        Ok(Self {
+            is_file: false,
+            ..parsed
+        })
+    }
+
+    /// A new secret, which the caller has to save if there is a `path`.
+    pub(super) fn generate(path: Option<PathBuf>) -> Result<Self, ConfigError> {
+        let is_file = path.is_some();
+        let path = path.unwrap_or_else(|| WITHOUT_FILE.into());
         let current = ClusterSecret::generate().map_err(|error| invalid(&path, error))?;
         Ok(Self {
             path,
+            is_file,
             current,
             others: Vec::new(),
         })
@@ -87,9 +101,14 @@ impl SecretFile {
         }
         Ok(Self {
             path: path.to_owned(),
+            is_file: true,
             current: secrets.remove(0),
             others: secrets,
         })
+    }
+
+    pub const fn is_file(&self) -> bool {
+        self.is_file
     }
 
     pub fn path(&self) -> &Path {

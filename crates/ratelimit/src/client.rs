@@ -1,6 +1,7 @@
 //! The client handle and its calls.
 
 mod permit;
+mod route;
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,15 +18,16 @@ use tollgate_wire::client::{
 };
 
 pub use self::permit::Permit;
+use self::route::Route;
 use crate::{
     backoff::{Backoff, Next, RetryPolicy, Setback, Steps},
     clock,
     config::{ClientConfig, ConfigError},
     error::{CallError, CheckError},
     link::{Dialler, LinkThread},
-    pending,
+    local::LocalNode,
     receipt::{Decision, Receipt, Usage},
-    shared::{Receiver, Shared},
+    shared::Shared,
 };
 
 /// Applications filter logs by the crate's former name.
@@ -44,10 +46,9 @@ const LONGEST_RELEASE_WAIT: Duration = Duration::from_secs(1);
 /// completes or fails within the client's deadline.
 #[derive(Clone, Debug)]
 pub struct Client {
-    shared: Arc<Shared>,
+    route: Route,
     random: Arc<Mutex<StdRng>>,
     runtime: Handle,
-    _link: Arc<LinkThread>,
 }
 
 impl Client {
@@ -70,10 +71,23 @@ impl Client {
         let bind = || Dialler::new(quic, config.servers, name);
         let link = LinkThread::start(Arc::clone(&shared), random.fork(), bind)?;
         Ok(Self {
-            shared,
+            route: Route::Remote {
+                shared,
+                _link: Arc::new(link),
+            },
             random: Arc::new(Mutex::new(random)),
             runtime,
-            _link: Arc::new(link),
+        })
+    }
+
+    /// A client of a node in this process.
+    #[doc(hidden)]
+    pub fn local(node: Arc<dyn LocalNode>) -> Result<Self, ConfigError> {
+        let random = StdRng::try_from_rng(&mut SysRng).map_err(std::io::Error::other)?;
+        Ok(Self {
+            route: Route::Local(node),
+            random: Arc::new(Mutex::new(random)),
+            runtime: Handle::try_current().map_err(|_error| ConfigError::NoRuntime)?,
         })
     }
 
@@ -82,11 +96,7 @@ impl Client {
     /// # Errors
     /// [`CheckError::Disconnected`] with the cause, on a timeout. The client keeps trying to connect.
     pub async fn connected(&self, within: Duration) -> Result<(), CheckError> {
-        let waited = time::timeout(within, self.shared.connected()).await;
-        match (waited, self.shared.cause()) {
-            (Err(_elapsed), Some(cause)) => Err(CheckError::Disconnected { cause }),
-            (Ok(()), _) | (Err(_), None) => Ok(()),
-        }
+        self.route.connected(within).await
     }
 
     /// Checks a request against its limits. Completes within the client's deadline, and fails immediately
@@ -97,8 +107,7 @@ impl Client {
     /// [`CheckError`] if there is no decision. The variant says whether the check may have been counted. A
     /// refusal is not an error.
     pub async fn check(&self, check: &Check<'_>) -> Result<Answer, CheckError> {
-        let receiver = self.shared.send(&Request::Check(check))?;
-        let Response::Answer(answer) = pending::response(&self.shared, receiver).await? else {
+        let Response::Answer(answer) = self.route.call(&Request::Check(check)).await? else {
             return Err(unexpected_response());
         };
         Ok(answer)
@@ -135,8 +144,9 @@ impl Client {
     /// # Errors
     /// [`CallError`] if there is no decision. A refusal is not an error.
     pub async fn check_with_receipt(&self, check: &Check<'_>) -> Result<Decision, CallError> {
-        let receiver = self.shared.send(&Request::CheckWithReceipt(check))?;
-        self.receipted(receiver).await.map(Decision::new)
+        self.receipted(&Request::CheckWithReceipt(check))
+            .await
+            .map(Decision::new)
     }
 
     /// Charges an estimate, which stays charged unless it is [settled](Self::settle) or refunded.
@@ -144,8 +154,38 @@ impl Client {
     /// # Errors
     /// [`CallError`] if there is no decision. A refusal is not an error.
     pub async fn reserve(&self, check: &Check<'_>) -> Result<Decision, CallError> {
-        let receiver = self.shared.send(&Request::Reserve(check))?;
-        self.receipted(receiver).await.map(Decision::new)
+        self.receipted(&Request::Reserve(check))
+            .await
+            .map(Decision::new)
+    }
+
+    /// As [`Self::reserve`], but the receipt lasts at least `ttl`, even if the limits' windows are shorter.
+    ///
+    /// # Errors
+    /// [`CallError`], also if `ttl` is zero or over an hour, or the node is older than 0.6.0.
+    pub async fn reserve_for(
+        &self,
+        check: &Check<'_>,
+        ttl: Duration,
+    ) -> Result<Decision, CallError> {
+        self.receipted(&Request::ReserveFor(check, nanos(ttl)))
+            .await
+            .map(Decision::new)
+    }
+
+    /// Makes all nodes refuse the check's keys for `length`, at most an hour. `limit` names the only limit to pause.
+    ///
+    /// # Errors
+    /// [`CallError`], also if the node is older than 0.6.0. Retrying is safe, because the later end wins.
+    pub async fn pause(
+        &self,
+        check: &Check<'_>,
+        limit: Option<&str>,
+        length: Duration,
+    ) -> Result<(), CallError> {
+        self.adjusted(&Request::Pause(check, limit, nanos(length)))
+            .await
+            .map(drop)
     }
 
     /// Replaces an estimate with the actual cost, even if that exceeds the limit.
@@ -158,14 +198,14 @@ impl Client {
         usage: &Usage,
     ) -> Result<Vec<AdjustedLimit>, CallError> {
         let costs = usage.attributes.iter();
-        let receiver = self.shared.send(&Request::Settle {
+        self.adjusted(&Request::Settle {
             receipt: receipt.as_str(),
             cost: usage.cost,
             attributes: costs
                 .map(|(name, cost)| (name.as_str(), cost.to_string()))
                 .collect(),
-        })?;
-        self.adjusted(receiver).await
+        })
+        .await
     }
 
     /// Removes the charge of a receipt. Permits stay held.
@@ -173,8 +213,7 @@ impl Client {
     /// # Errors
     /// [`CallError`]. Retrying is safe, because a receipt takes effect once.
     pub async fn refund(&self, receipt: &Receipt) -> Result<Vec<AdjustedLimit>, CallError> {
-        let receiver = self.shared.send(&Request::Refund(receipt.as_str()))?;
-        self.adjusted(receiver).await
+        self.adjusted(&Request::Refund(receipt.as_str())).await
     }
 
     /// Subtracts a check's cost from its limits without a receipt, oldest counts first.
@@ -182,8 +221,7 @@ impl Client {
     /// # Errors
     /// [`CallError`]. Retrying after a timeout can refund twice.
     pub async fn refund_cost(&self, check: &Check<'_>) -> Result<Vec<AdjustedLimit>, CallError> {
-        let receiver = self.shared.send(&Request::RefundCost(check))?;
-        self.adjusted(receiver).await
+        self.adjusted(&Request::RefundCost(check)).await
     }
 
     /// Reports an outcome to limits that count failures. A success removes the charge.
@@ -195,11 +233,11 @@ impl Client {
         receipt: &Receipt,
         ending: Ending,
     ) -> Result<Vec<AdjustedLimit>, CallError> {
-        let receiver = self.shared.send(&Request::Report {
+        self.adjusted(&Request::Report {
             receipt: receipt.as_str(),
             failed: ending == Ending::Failure,
-        })?;
-        self.adjusted(receiver).await
+        })
+        .await
     }
 
     /// Checks all limits, including those on concurrency. Returns the permit, or the refusal.
@@ -209,8 +247,7 @@ impl Client {
     /// # Errors
     /// [`CallError`]. Permits whose response is lost expire at their TTL.
     pub async fn acquire(&self, check: &Check<'_>) -> Result<Result<Permit, Answer>, CallError> {
-        let receiver = self.shared.send(&Request::Acquire(check))?;
-        let mut response = self.receipted(receiver).await?;
+        let mut response = self.receipted(&Request::Acquire(check)).await?;
         if !response.answer.is_allowed() {
             return Ok(Err(response.answer));
         }
@@ -223,8 +260,7 @@ impl Client {
     /// # Errors
     /// [`CallError`]. Retrying is safe, because a second release does nothing.
     pub async fn release(&self, permit_id: &Receipt) -> Result<Vec<AdjustedLimit>, CallError> {
-        let receiver = self.shared.send(&Request::Release(permit_id.as_str()))?;
-        self.adjusted(receiver).await
+        self.adjusted(&Request::Release(permit_id.as_str())).await
     }
 
     /// Sends a request that waits while the node is alive, and sends it once more if its connection is lost.
@@ -234,34 +270,21 @@ impl Client {
         request: &Request<'_, &Check<'_>>,
         max_silence: Duration,
     ) -> Result<Response, CheckError> {
-        let max_silence = max_silence.min(self.shared.deadline());
-        let call = || async {
-            let receiver = self.shared.send_with(request, Some(max_silence))?;
-            pending::response(&self.shared, receiver).await
-        };
-        let start = clock::now();
-        match call().await {
-            Err(CheckError::Disconnected { .. } | CheckError::ConnectionLost { .. }) => {
-                self.shared.redialled(max_silence).await;
-                self.shared
-                    .within_max_wait(start, max_silence, call())
-                    .await
-            }
-            result => result,
-        }
+        self.route.call_patiently(request, max_silence).await
     }
 
     /// Queues the release now, ahead of the caller's next request. The task keeps the connection
     /// open until the node has responded.
     pub(crate) fn release_in_background(&self, permit_id: Receipt) {
-        let queued = self.shared.send(&Request::Release(permit_id.as_str()));
+        let queued = self.route.try_start(&Request::Release(permit_id.as_str()));
         let client = self.clone();
         self.runtime.spawn(async move {
             let began = clock::now();
             let mut steps = Steps::new(FIRST_RELEASE_WAIT, LONGEST_RELEASE_WAIT);
             let mut result = match queued {
-                Ok(receiver) => client.adjusted(receiver).await,
-                Err(error) => Err(error.into()),
+                Some(Ok(reply)) => accepted(client.route.response(reply).await).map(drop),
+                Some(Err(error)) => Err(error.into()),
+                None => client.release(&permit_id).await.map(drop),
             };
             while let Err(error) = result {
                 if !error.is_transient() || clock::now().duration_since(began) >= RELEASE_TIMEOUT {
@@ -270,32 +293,42 @@ impl Client {
                 }
                 let random = client.random.lock().next_u64();
                 time::sleep(steps.next(random)).await;
-                result = client.release(&permit_id).await;
+                result = client.release(&permit_id).await.map(drop);
             }
         });
     }
 
-    async fn receipted(&self, receiver: Receiver) -> Result<ReceiptedAnswer, CallError> {
-        let Response::Receipted(answer) = self.accepted(receiver).await? else {
+    async fn receipted(
+        &self,
+        request: &Request<'_, &Check<'_>>,
+    ) -> Result<ReceiptedAnswer, CallError> {
+        let Response::Receipted(answer) = accepted(self.route.call(request).await)? else {
             return Err(unexpected_response().into());
         };
         Ok(answer)
     }
 
-    async fn adjusted(&self, receiver: Receiver) -> Result<Vec<AdjustedLimit>, CallError> {
-        let Response::Adjusted(limits) = self.accepted(receiver).await? else {
+    async fn adjusted(
+        &self,
+        request: &Request<'_, &Check<'_>>,
+    ) -> Result<Vec<AdjustedLimit>, CallError> {
+        let Response::Adjusted(limits) = accepted(self.route.call(request).await)? else {
             return Err(unexpected_response().into());
         };
         Ok(limits)
     }
+}
 
-    async fn accepted(&self, receiver: Receiver) -> Result<Response, CallError> {
-        let response = pending::response(&self.shared, receiver).await?;
-        if let Response::Rejected(rejection, _) = response {
-            return Err(CallError::Rejected(rejection));
-        }
-        Ok(response)
+fn accepted(result: Result<Response, CheckError>) -> Result<Response, CallError> {
+    let response = result?;
+    if let Response::Rejected(rejection, _) = response {
+        return Err(CallError::Rejected(rejection));
     }
+    Ok(response)
+}
+
+fn nanos(duration: Duration) -> u64 {
+    u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
 pub(crate) fn unexpected_response() -> CheckError {

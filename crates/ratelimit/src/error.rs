@@ -63,7 +63,7 @@ impl CheckError {
 #[non_exhaustive]
 pub enum CallError {
     /// The connected node is too old for this call. Nothing was changed.
-    #[error("the node supports only checks (client protocol version 1); upgrade it or use HTTP")]
+    #[error("the node is too old for this call; upgrade it or use HTTP")]
     Unsupported,
     /// The node rejected the certificate or the receipt. Nothing was changed.
     #[error(transparent)]

@@ -47,6 +47,8 @@ mod credentials;
 mod error;
 mod link;
 mod liveness;
+#[doc(hidden)]
+pub mod local;
 mod pending;
 mod receipt;
 mod shared;

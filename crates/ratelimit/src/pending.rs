@@ -2,30 +2,32 @@
 
 use tollgate_wire::client::Response;
 
-use crate::{
-    error::CheckError,
-    shared::{Receiver, Shared},
-};
+use crate::{error::CheckError, shared::Receiver};
 
-/// The response. If the future is dropped while a response is unread, its permits are released.
-pub(crate) async fn response(shared: &Shared, receiver: Receiver) -> Result<Response, CheckError> {
-    let mut pending = Pending { shared, receiver };
+/// The response. If the future is dropped while a response is unread, `release` gets the id of its permits.
+pub(crate) async fn response(
+    receiver: Receiver,
+    release: impl Fn(&str),
+) -> Result<Response, CheckError> {
+    let mut pending = Pending { receiver, release };
     (&mut pending.receiver).await.unwrap_or_else(|_dropped| {
         let cause = "the client has shut down".into();
         Err(CheckError::ConnectionLost { cause })
     })
 }
 
-struct Pending<'a> {
-    shared: &'a Shared,
+struct Pending<F: Fn(&str)> {
     receiver: Receiver,
+    release: F,
 }
 
-impl Drop for Pending<'_> {
+impl<F: Fn(&str)> Drop for Pending<F> {
     fn drop(&mut self) {
         self.receiver.close();
-        if let Ok(Ok(response)) = self.receiver.try_recv() {
-            self.shared.discard(&response);
+        if let Ok(Ok(Response::Receipted(answer))) = self.receiver.try_recv()
+            && let Some(id) = &answer.permit_id
+        {
+            (self.release)(id);
         }
     }
 }

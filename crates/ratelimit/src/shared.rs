@@ -255,7 +255,7 @@ impl Shared {
     }
 
     /// Releases the permits in a response whose caller timed out or was cancelled.
-    pub(crate) fn discard(&self, response: &Response) {
+    fn discard(&self, response: &Response) {
         if let Response::Receipted(answer) = response
             && let Some(id) = &answer.permit_id
         {

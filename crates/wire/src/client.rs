@@ -16,7 +16,7 @@ use serde::Serialize;
 pub use tollgate_limit::{CalendarUnit, Fallback};
 
 pub use self::{
-    answer::{Algorithm, Answer, LimitAnswer, put_decided},
+    answer::{Algorithm, Answer, LimitAnswer, answer_of, put_decided},
     check::{Check, Subject},
     compat::{put_decision, put_receipted},
     fault::{Fault, FaultKind, put_fault},
@@ -36,7 +36,7 @@ use crate::{
     frame::{HEADER_LENGTH, MAX_CLIENT_FRAME},
 };
 
-/// The version that lets a client withdraw checks.
+/// The version that lets a client withdraw checks, pause keys and give a reservation a TTL.
 #[doc(hidden)]
 pub const WITHDRAWAL_VERSION: u8 = 3;
 /// A check can be withdrawn if its request id is at least this.

@@ -5,7 +5,7 @@
 //! `docs/internals/extending.md` explains how to add a version.
 
 /// The protocol between clients and nodes. Version 2 adds receipts, permits and adjustments. Version 3 adds
-/// withdrawal, and no message.
+/// withdrawal, pauses and a reservation's TTL.
 pub const CLIENT: Protocol = Protocol {
     name: "tollgate",
     oldest: 1,

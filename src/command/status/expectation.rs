@@ -7,13 +7,12 @@ use std::{
 
 use tollgate_api::{ClusterWarnings, WarningKind};
 
-use crate::{
-    command::{
-        Failure,
-        api_bodies::{ClusterResponse, Member},
-        policies,
-    },
-    warnings::policy_fingerprints,
+use tollgate_embedded::warnings::policy_fingerprints;
+
+use crate::command::{
+    Failure,
+    api_bodies::{ClusterResponse, Member},
+    policies,
 };
 
 /// The policies that every member should run.

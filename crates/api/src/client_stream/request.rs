@@ -1,9 +1,11 @@
 //! Validates one request and passes it to the limiter.
 
+use std::borrow::Borrow;
+
 use futures_util::FutureExt as _;
 use tollgate_limit::{
     Action, Attributes, CallKind, CheckError, CheckOptions, Checking, Cost, DecidedCheck, Ending,
-    LimitNumber, LimitSpec, Mode, Nanos, Question, Subject,
+    LimitNumber, LimitSpec, MAX_PAUSE, MAX_RECEIPT_TTL, Mode, Nanos, Question, Subject,
 };
 use tollgate_wire::{
     client::{self, Check, FaultKind, InlineAlgorithm, InlineLimit, Pairs, Rejection, Request},
@@ -18,11 +20,10 @@ use super::{
 use crate::{
     fault::{Fault, UNITS},
     limiter::{Acted, Limiter},
-    receipts,
+    pause, receipts,
     tap::Source,
 };
 
-const TAP_CALL: &str = "quic";
 const KEY: &str = "at least one attribute";
 
 /// A request that is complete or waits for a peer.
@@ -38,17 +39,29 @@ pub(super) fn start<L: Limiter>(
     now: Nanos,
     frame: &Frame<'_>,
 ) -> Result<Started, client::Fault> {
-    dispatch(limiter, access, now, frame).inspect_err(|fault| {
-        if let Some(tap) = limiter.tap() {
-            // The message may quote a value.
-            let field = fault.field.as_deref().unwrap_or("request");
-            tap.observe_rejection(TAP_CALL, format_args!("invalid {field}"));
-        }
-    })
+    start_frame(limiter, access, now, frame).inspect_err(|fault| tap_fault(limiter, "quic", fault))
+}
+
+/// Starts a request from the node's own process, which has every right.
+pub(super) fn start_local<L: Limiter>(
+    limiter: &L,
+    request: &Request<'_, &Check<'_>>,
+) -> Result<Started, client::Fault> {
+    const SOURCE: &str = "embedded";
+    dispatch(limiter, (SOURCE, 0), limiter.now(), request)
+        .inspect_err(|fault| tap_fault(limiter, SOURCE, fault))
+}
+
+fn tap_fault<L: Limiter>(limiter: &L, source: &'static str, fault: &client::Fault) {
+    if let Some(tap) = limiter.tap() {
+        // The message may quote a value.
+        let field = fault.field.as_deref().unwrap_or("request");
+        tap.observe_rejection(source, format_args!("invalid {field}"));
+    }
 }
 
 #[inline]
-fn dispatch<L: Limiter>(
+fn start_frame<L: Limiter>(
     limiter: &L,
     access: ClientAccess,
     now: Nanos,
@@ -63,21 +76,43 @@ fn dispatch<L: Limiter>(
     if request.needs_adjust_right() && access != ClientAccess::Adjust {
         return Ok(Started::Now(Response::Rejected(Rejection::Forbidden)));
     }
+    dispatch(limiter, ("quic", frame.id), now, request)
+}
+
+/// `source` names the protocol for a tap.
+#[inline]
+fn dispatch<'a, L: Limiter>(
+    limiter: &L,
+    (source, id): (&'static str, u64),
+    now: Nanos,
+    request: &Request<'_, impl Borrow<Check<'a>>>,
+) -> Result<Started, client::Fault> {
     let mut options = CheckOptions::default();
-    options.is_reservation = matches!(request, Request::Reserve(_));
+    options.is_reservation = matches!(request, Request::Reserve(_) | Request::ReserveFor(..));
+    if let Request::ReserveFor(_, nanos) = request {
+        options.receipt_ttl = Some(ttl_of(*nanos)?);
+    }
     let handler = Handler {
         options,
         limiter,
+        source,
         now,
-        id: frame.id,
+        id,
     };
     match request {
-        Request::Check(check) => handler.decide(check, CallKind::Check, Response::Answer),
-        Request::CheckWithReceipt(check) | Request::Reserve(check) => {
-            handler.decide(check, CallKind::Check, Response::Receipted)
+        Request::Check(check) => handler.decide(check.borrow(), CallKind::Check, Response::Answer),
+        Request::CheckWithReceipt(check)
+        | Request::Reserve(check)
+        | Request::ReserveFor(check, _) => {
+            handler.decide(check.borrow(), CallKind::Check, Response::Receipted)
         }
-        Request::Acquire(check) => handler.decide(check, CallKind::Acquire, Response::Receipted),
-        Request::RefundCost(check) => handler.refund_cost(check),
+        Request::Acquire(check) => {
+            handler.decide(check.borrow(), CallKind::Acquire, Response::Receipted)
+        }
+        Request::RefundCost(check) => handler.refund_cost(check.borrow()),
+        Request::Pause(check, only, nanos) => {
+            handler.pause(check.borrow(), *only, Nanos::new(*nanos))
+        }
         Request::Refund(receipt) => Ok(handler.redeem(receipt, Action::Refund)),
         Request::Release(receipt) => Ok(handler.redeem(receipt, Action::Release)),
         Request::Report { receipt, failed } => {
@@ -124,6 +159,7 @@ fn unsupported_request() -> client::Fault {
 
 struct Handler<'a, L> {
     limiter: &'a L,
+    source: &'static str,
     options: CheckOptions,
     now: Nanos,
     id: u64,
@@ -144,7 +180,7 @@ impl<L: Limiter> Handler<'_, L> {
             match self.limiter.tap() {
                 None => Ok(checking),
                 Some(tap) => tap.observe(
-                    Source::plain(TAP_CALL),
+                    Source::plain(self.source),
                     question,
                     &self.limiter.policies(),
                     Ok(checking),
@@ -168,6 +204,32 @@ impl<L: Limiter> Handler<'_, L> {
             self.limiter.refund(self.now, question)
         })?;
         Ok(self.adjust(adjusting))
+    }
+
+    fn pause(
+        &self,
+        check: &Check<'_>,
+        only: Option<&str>,
+        length: Nanos,
+    ) -> Result<Started, client::Fault> {
+        let targets = self.with_question(check, CallKind::Acquire, |question| {
+            pause::targets(self.limiter, &question.subject, only)
+        })?;
+        let pausing = pause::apply(
+            self.limiter,
+            targets.map_err(bad_request)?,
+            length.min(MAX_PAUSE),
+        );
+        let id = self.id;
+        Ok(Started::Later(Box::pin(async move {
+            let response = match pausing.await {
+                Ok(_) => Response::Adjusted(Vec::new()),
+                Err(error) => {
+                    Response::Fault(fault(FaultKind::Unavailable, None, error.to_string()))
+                }
+            };
+            (id, response)
+        })))
     }
 
     fn redeem(&self, receipt: &str, action: Action) -> Started {
@@ -233,6 +295,17 @@ impl<L: Limiter> Handler<'_, L> {
         })
         .map_err(fault_of_check)
     }
+}
+
+fn ttl_of(nanos: u64) -> Result<Nanos, client::Fault> {
+    let ttl = Some(Nanos::new(nanos)).filter(|ttl| *ttl > Nanos::ZERO && *ttl <= MAX_RECEIPT_TTL);
+    ttl.ok_or_else(|| {
+        bad_request(Fault::new(
+            "ttl",
+            "out of range",
+            "more than zero, and at most one hour",
+        ))
+    })
 }
 
 fn cost_of(units: u64) -> Result<Cost, client::Fault> {

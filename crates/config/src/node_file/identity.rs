@@ -50,7 +50,8 @@ impl Identity {
         raw: &RawNode,
         overrides: &NodeOverrides,
         node_id: Option<&NodeId>,
-        data_dir: &Path,
+        data_dir: Option<&Path>,
+        secret: Option<&str>,
     ) -> Result<Self, ConfigError> {
         let in_file = || raw.secret_file.as_ref().map(|path| source.resolve(path));
         let secret_path = overrides.secret_file.clone().or_else(in_file);
@@ -62,7 +63,7 @@ impl Identity {
             ("cluster", &raw.cluster),
         ];
         if let Some((field, Some(value))) = external.iter().find(|(_, value)| value.is_some()) {
-            if secret_path.is_some() || quic.certificate_lifetime.is_some() {
+            if secret_path.is_some() || secret.is_some() || quic.certificate_lifetime.is_some() {
                 let wrong = "cannot be combined with a secret file or quic.certificate_lifetime";
                 let right = "use either a cluster secret or certificate files";
                 return Err(source.mistake(&value.span(), field, wrong, right));
@@ -71,16 +72,16 @@ impl Identity {
                 .read()
                 .map(Self::Certificates);
         }
-        let stored = DataDir::secret_path(data_dir);
-        let (file, origin) = match secret_path {
-            Some(path) => (read_secret(&path)?, SecretOrigin::Configured),
-            None if overrides.join.is_some() || !raw.seeds.is_empty() => {
+        let (file, origin) = match (secret, secret_path, data_dir.map(DataDir::secret_path)) {
+            (Some(text), ..) => (SecretFile::from_text(text)?, SecretOrigin::Configured),
+            (_, Some(path), _) => (read_secret(&path)?, SecretOrigin::Configured),
+            _ if overrides.join.is_some() || !raw.seeds.is_empty() => {
                 return Err(ConfigError::NoSecret);
             }
-            None if stored.symlink_metadata().is_ok() => {
+            (.., Some(stored)) if stored.symlink_metadata().is_ok() => {
                 (read_secret(&stored)?, SecretOrigin::Stored)
             }
-            None => (SecretFile::generate(stored)?, SecretOrigin::Generated),
+            (.., stored) => (SecretFile::generate(stored)?, SecretOrigin::Generated),
         };
         let lifetime = lifetime(source, raw)?;
         Ok(Self::Secret {

@@ -12,7 +12,6 @@ use std::{
     path::Path,
 };
 
-use clap::ValueEnum;
 use jiff::{ToSpan as _, tz::TimeZone};
 use serde::{Deserialize, de::Error as _};
 use serde_json::{Deserializer, Error, value::RawValue};
@@ -75,12 +74,13 @@ pub struct Query {
     pub is_strict: bool,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
 pub enum Period {
     Day,
     Month,
     /// Each key's billing period
-    #[value(name = "period")]
+    #[cfg_attr(feature = "clap", value(name = "period"))]
     Billing,
 }
 

@@ -1,7 +1,5 @@
 //! Log formats and their detection.
 
-use clap::ValueEnum;
-
 use super::{
     csv::Header,
     fields::Fault,
@@ -9,7 +7,8 @@ use super::{
 };
 
 /// A family of log formats.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
 pub enum Form {
     /// A text access log of a web server, proxy or load balancer
     AccessLog,

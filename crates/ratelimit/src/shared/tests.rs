@@ -181,9 +181,10 @@ async fn permits_that_no_caller_receives_are_released() {
     time::advance(DEADLINE).await;
     shared.expire(clock::now());
     drop(acquire());
-    let mut unread = Box::pin(pending::response(&shared, acquire()));
+    let release = |id: &str| drop(shared.send(&Request::Release(id)));
+    let mut unread = Box::pin(pending::response(acquire(), release));
     assert!(time::timeout(Duration::ZERO, &mut unread).await.is_err());
-    let received = pending::response(&shared, acquire());
+    let received = pending::response(acquire(), release);
     let mut sent = Vec::new();
     shared.take_unsent(&mut sent).await;
 

@@ -263,6 +263,20 @@ pub fn put_decided(body: &mut Vec<u8>, decision: &DecidedCheck) -> Result<(), Co
     limits.try_for_each(|limit| codec::put(body, &RawLimit::from(limit)))
 }
 
+/// What a client reads from [`put_decided`].
+#[doc(hidden)]
+pub fn answer_of(decision: &DecidedCheck) -> Result<Answer, CodecError> {
+    let mut limits = Vec::with_capacity(decision.limits.len());
+    for limit in &decision.limits {
+        limits.push(RawLimit::from(limit).try_into()?);
+    }
+    Ok(Answer {
+        id: decision.id,
+        allowed: decision.is_allowed(),
+        limits,
+    })
+}
+
 pub(super) fn count(limits: usize) -> Result<u8, CodecError> {
     let count = u8::try_from(limits).map_err(|_error| CodecError::TooLarge)?;
     if limits > MAX_LIMITS_PER_POLICY {

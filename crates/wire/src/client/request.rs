@@ -8,7 +8,7 @@ use crate::{
     codec::{self, CodecError},
 };
 
-/// The protocol version that introduced every request except [`Request::Check`], and their responses.
+/// The protocol version that introduced receipts, permits and adjustments.
 pub const ADJUSTMENTS_VERSION: u8 = 2;
 
 /// A request. `C` is a [`Check`] when reading and a reference to one when writing. Only append variants.
@@ -47,10 +47,18 @@ pub enum Request<'a, C> {
     },
     /// Returns the permits of a permit id.
     Release(&'a str),
+    /// As `Reserve`, with a receipt that lasts at least this many nanoseconds.
+    #[doc(hidden)]
+    ReserveFor(C, u64),
+    /// Pauses the keys of a check, or only that of one limit, for this many nanoseconds.
+    #[doc(hidden)]
+    Pause(C, #[serde(borrow)] Option<&'a str>, u64),
 }
 
 /// The number of variants of [`Request`].
-const REQUESTS: u32 = 9;
+const REQUESTS: u32 = 11;
+/// Those of them that [`ADJUSTMENTS_VERSION`] has.
+const ADJUSTMENT_REQUESTS: u32 = 9;
 
 impl<C> Request<'_, C> {
     /// The version byte of its frame.
@@ -58,6 +66,8 @@ impl<C> Request<'_, C> {
     pub const fn version(&self) -> u8 {
         if matches!(self, Self::Check(_)) {
             PROTOCOL_VERSION
+        } else if matches!(self, Self::ReserveFor(..) | Self::Pause(..)) {
+            super::WITHDRAWAL_VERSION
         } else {
             ADJUSTMENTS_VERSION
         }
@@ -99,6 +109,8 @@ pub fn read_request(mut body: &[u8]) -> Result<Request<'_, Check<'_>>, CodecErro
 pub fn is_unknown_request(version: u8, mut body: &[u8]) -> bool {
     let known = if version < ADJUSTMENTS_VERSION {
         1
+    } else if version == ADJUSTMENTS_VERSION {
+        ADJUSTMENT_REQUESTS
     } else {
         REQUESTS
     };

@@ -1,0 +1,471 @@
+//! Adapts a [`Node`] to the traits that the front ends of `tollgate-api` call.
+//!
+//! The two crates do not depend on each other, so this module converts between their types. It also holds what
+//! the API reports and the node does not know: policy settings and the results of reloads. This file has the
+//! check path, and `operator` has the operator endpoints.
+
+mod events;
+mod health;
+mod inspector;
+mod long_limits;
+mod metrics;
+mod operator;
+mod overrides;
+mod reload_state;
+mod tap;
+
+use std::{
+    collections::BTreeMap,
+    fmt,
+    pin::Pin,
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use http::StatusCode;
+use parking_lot::Mutex;
+use tollgate_api::{
+    Acted, Checked, Checker, CounterError, CounterView, HeaderFamilies, PauseTarget, Switches, Tap,
+    front_end::{Counting, DirectLimiter},
+};
+use tollgate_config::{
+    ConfigError, CredentialTexts, Identity, Listener, PolicyFile, PolicyFolder, RejectedFile,
+    Settings,
+};
+use tollgate_events::Events;
+use tollgate_limit::{
+    Action, CheckError, CheckOptions, Checking, Cost, CounterOperation, DecidedBy, DecidedCheck,
+    DirectCounter, HashKey, KeyHash, Limit, LimitDecision, LimitSpec, Nanos, Outcome, PauseError,
+    Policies, Question, Reason, Receipt, ReceiptTerms, Rule,
+};
+use tollgate_node::{
+    Clock as _, InlineLimits, Node, TokioClock,
+    credentials::{Credentials, Holder, Lifetime},
+};
+use tracing::{error, info, warn};
+
+use self::{
+    health::WarningCounts,
+    long_limits::LongLimits,
+    overrides::Pending,
+    reload_state::{ActiveCertificate, ActivePolicies, Reloads},
+};
+use crate::warnings::{RejectedCommands, UncheckedRequests};
+
+const LOG_TARGET: &str = "tollgate::adapter";
+
+/// Returns how many lines the process's log has dropped.
+pub type DroppedLogLines = Box<dyn Fn() -> u64 + Send + Sync>;
+
+struct LogLosses(DroppedLogLines);
+
+impl fmt::Debug for LogLosses {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("LogLosses")
+    }
+}
+
+/// A running node, with the state that the front ends need beside it.
+#[derive(Debug)]
+pub(crate) struct NodeAdapter {
+    node: Arc<Node>,
+    policies: ActivePolicies,
+    certificates: ActiveCertificate,
+    pub(crate) long_limits: LongLimits,
+    pub(crate) envoy_reloads: Reloads,
+    /// Indexed by [`Listener`].
+    pub(crate) tls_reloads: [Reloads; Listener::ALL.len()],
+    pub(crate) listener_certificates: Mutex<BTreeMap<Listener, Lifetime>>,
+    /// The names of the enabled front ends that blocks do not apply to.
+    pub(crate) front_ends_without_policies: Mutex<Vec<&'static str>>,
+    /// Why token files are unusable.
+    pub(crate) token_warnings: Mutex<BTreeMap<Listener, Vec<String>>>,
+    log: LogLosses,
+    leaving: AtomicBool,
+    address_warning: Mutex<Option<String>>,
+    size_warning: Mutex<Option<String>>,
+    /// When a member last left or restarted, and took its record of refusals with it.
+    last_departure: Mutex<Option<Nanos>>,
+    warning_counts: Arc<WarningCounts>,
+    unchecked: Mutex<UncheckedRequests>,
+    rejected_commands: Mutex<RejectedCommands>,
+    withdrawn_admissions: AtomicU64,
+    tap: Arc<Tap>,
+    /// Unset without `[events]`.
+    events: OnceLock<Arc<Events>>,
+}
+
+impl NodeAdapter {
+    pub(crate) fn new(
+        node: Arc<Node>,
+        settings: Settings,
+        certificate: Lifetime,
+        identity: &Identity,
+        dropped_log_lines: DroppedLogLines,
+    ) -> Self {
+        let long_limits = LongLimits::default();
+        long_limits.replace_policies(&node.policies());
+        Self {
+            tap: tap::start(&node),
+            node,
+            long_limits,
+            policies: ActivePolicies::new(settings),
+            certificates: ActiveCertificate::new(certificate, identity),
+            envoy_reloads: Reloads::default(),
+            tls_reloads: Default::default(),
+            listener_certificates: Mutex::default(),
+            front_ends_without_policies: Mutex::default(),
+            token_warnings: Mutex::default(),
+            log: LogLosses(dropped_log_lines),
+            leaving: AtomicBool::new(false),
+            address_warning: Mutex::default(),
+            size_warning: Mutex::default(),
+            last_departure: Mutex::default(),
+            warning_counts: Arc::default(),
+            unchecked: Mutex::default(),
+            rejected_commands: Mutex::default(),
+            withdrawn_admissions: AtomicU64::new(0),
+            events: OnceLock::new(),
+        }
+    }
+
+    /// Makes `/readyz` report that the node is leaving.
+    pub(crate) fn leave(&self) {
+        self.leaving.store(true, Ordering::Relaxed);
+    }
+
+    /// Sets the warning about the advertised address that `status` shows.
+    pub(crate) fn set_address_warning(&self, warning: Option<String>) {
+        *self.address_warning.lock() = warning;
+    }
+
+    pub(crate) fn hash_key(&self) -> &HashKey {
+        &self.node.config().hash_key
+    }
+
+    pub(crate) fn has_policies(&self) -> bool {
+        !self.node.policies().is_empty()
+    }
+
+    /// Activates reloaded policies. Counters and per-limit metrics are kept.
+    pub(crate) fn replace_policies(&self, file: PolicyFile) {
+        let active = self.node.policies();
+        let gone = active.iter().map(|(name, _)| name);
+        let gone: Vec<_> = gone
+            .filter(|name| file.policies.policy(name).is_none())
+            .collect();
+        if !gone.is_empty() {
+            warn!(target: LOG_TARGET,
+                ?gone,
+                "policies are gone: checks that name them are errors now"
+            );
+        }
+        self.long_limits.replace_policies(&file.policies);
+        let old = active.fingerprint();
+        let new = file.policies.fingerprint();
+        self.audit_reload(&file);
+        // Replace the settings first, so that a new policy never responds with stale ones.
+        self.policies.replace(file.settings);
+        self.node.replace_policies(file.policies);
+        let (old, new) = (format!("{old:016x}"), format!("{new:016x}"));
+        info!(target: LOG_TARGET, %old, %new, "new policies are in force");
+        self.log_unreported_limits();
+    }
+
+    /// Includes the Envoy configuration in the policies fingerprint.
+    pub(crate) fn replace_envoy_fingerprint(&self, old: u64, new: u64) {
+        self.node.replace_fingerprint_part(old, new);
+    }
+
+    /// The files of the active policies, if they came from a folder.
+    pub(crate) fn policy_folder(&self) -> Option<PolicyFolder> {
+        self.policies.folder()
+    }
+
+    /// Records a reload, and logs the policy files that it rejected.
+    pub(crate) fn record_policy_reload(&self, rejected: Vec<RejectedFile>) {
+        self.policies.record_reload(rejected);
+    }
+
+    /// The validity period of the active certificate.
+    pub(crate) fn certificate(&self) -> Lifetime {
+        **self.certificates.lifetime.load()
+    }
+
+    /// Validates certificate files for this node at the current time.
+    pub(crate) fn check_credentials(
+        &self,
+        texts: &CredentialTexts,
+    ) -> Result<Credentials, ConfigError> {
+        texts.check(&self.holder())
+    }
+
+    /// This node's identity and the current time, for validating or issuing a certificate.
+    pub(crate) fn holder(&self) -> Holder<'_> {
+        let config = self.node.config();
+        Holder {
+            cluster: &config.cluster,
+            node: &config.node,
+            unix_seconds: TokioClock::system_unix_seconds(),
+        }
+    }
+
+    /// Uses a certificate that this node issued. This is not a reload, so a rejected file stays reported.
+    pub(crate) fn renew_credentials(&self, credentials: &Credentials) {
+        if self.activate(credentials) {
+            info!(target: LOG_TARGET, "renewed this node's certificate");
+        }
+    }
+
+    /// Returns whether the credentials are now in use.
+    fn activate(&self, credentials: &Credentials) -> bool {
+        if let Err(error) = self.node.replace_credentials(credentials) {
+            // The credentials were validated, so this is a bug, but it must not stop the node.
+            error!(target: LOG_TARGET, %error, "cannot activate the validated certificates");
+            return false;
+        }
+        self.certificates
+            .lifetime
+            .store(Arc::new(credentials.lifetime()));
+        true
+    }
+
+    /// Uses reloaded credentials from now on.
+    pub(crate) fn replace_credentials(&self, credentials: &Credentials) {
+        if !self.activate(credentials) {
+            return;
+        }
+        self.certificates.reloads.record_success();
+        let days = self.certificates.remaining().as_secs() / 86_400;
+        info!(target: LOG_TARGET, days, "new certificates are in force");
+    }
+
+    /// Records and logs credentials that failed to reload.
+    pub(crate) fn reject_credentials(&self, error: &ConfigError) {
+        self.certificates.reloads.record_failure(error);
+        error!(target: LOG_TARGET, %error, "the new certificates are wrong: the last good ones stay in force");
+    }
+}
+
+impl Checker for NodeAdapter {
+    fn now(&self) -> Nanos {
+        self.node.now()
+    }
+
+    fn wall_seconds(&self, now: Nanos) -> u64 {
+        self.node.clock().unix_seconds(now)
+    }
+
+    fn check(&self, now: Nanos, question: &Question<'_>) -> Result<Checked, CheckError> {
+        self.start_check(now, question, CheckOptions::default())
+            .map(Into::into)
+    }
+
+    fn start_check(
+        &self,
+        now: Nanos,
+        question: &Question<'_>,
+        options: CheckOptions,
+    ) -> Result<Checking, CheckError> {
+        let checked = self.node.start_check(now, question, options);
+        match self.events.get().filter(|events| events.watches_checks()) {
+            None => checked,
+            Some(events) => Ok(self.observe(events, now, question, options, checked?)),
+        }
+    }
+
+    fn inline_limit(&self, spec: LimitSpec) -> Result<Arc<Limit>, CheckError> {
+        self.node.inline_limit(spec)
+    }
+
+    fn receipt_key(&self) -> &HashKey {
+        &self.node.config().hash_key
+    }
+
+    fn act(&self, now: Nanos, receipt: Receipt, action: Action) -> Acted {
+        self.act_with_terms(now, receipt, ReceiptTerms::default(), action)
+    }
+
+    fn act_with_terms(
+        &self,
+        now: Nanos,
+        receipt: Receipt,
+        terms: ReceiptTerms,
+        action: Action,
+    ) -> Acted {
+        let node = Arc::clone(&self.node);
+        Box::pin(async move { node.act_with_terms(now, receipt, &terms, action).await })
+    }
+
+    fn pause(
+        &self,
+        target: PauseTarget,
+        length: Nanos,
+    ) -> Pending<'static, Result<Nanos, PauseError>> {
+        let (node, events) = (Arc::clone(&self.node), self.events.get().cloned());
+        Box::pin(async move {
+            let left = node.pause(target.key, length).await?;
+            if length > Nanos::ZERO {
+                events::announce_pause(&node, events.as_deref(), &target, left);
+            }
+            Ok(left)
+        })
+    }
+
+    fn confirm_turn<'a>(
+        &'a self,
+        decided_at: Nanos,
+        decision: &'a mut DecidedCheck,
+    ) -> Pending<'a, ()> {
+        Box::pin(self.node.confirm_turn(decided_at, decision))
+    }
+
+    fn abandon(&self, decision: &DecidedCheck) {
+        if let Some(events) = self.events.get() {
+            events.abandon(decision);
+        }
+    }
+
+    fn withdraw(&self, decided_at: Nanos, decision: DecidedCheck) {
+        self.withdrawn_admissions.fetch_add(1, Ordering::Relaxed);
+        let node = Arc::clone(&self.node);
+        tollgate_node::spawn_boxed(async move { node.withdraw(decided_at, &decision).await });
+    }
+
+    #[inline]
+    fn tap(&self) -> Option<&Arc<Tap>> {
+        self.tap.if_in_use()
+    }
+
+    fn refund(&self, now: Nanos, question: &Question<'_>) -> Result<Acted, CheckError> {
+        let refund = Arc::clone(&self.node).refund(now, question)?;
+        Ok(Box::pin(refund))
+    }
+
+    fn policies(&self) -> Arc<Policies> {
+        self.node.policies()
+    }
+
+    fn lacks_policy_files(&self) -> bool {
+        self.policies
+            .rejected
+            .load()
+            .iter()
+            .any(|file| file.is_missing)
+    }
+
+    fn block_attributes(&self) -> Option<Arc<[String]>> {
+        self.node.block_attributes()
+    }
+
+    fn deny_status(&self, policy: &str) -> StatusCode {
+        self.policies.settings_of(policy).deny_status
+    }
+
+    fn undecided_status(&self, policy: &str) -> StatusCode {
+        self.policies.settings_of(policy).undecided_status
+    }
+
+    fn headers(&self, policy: &str) -> HeaderFamilies {
+        self.policies.settings_of(policy).headers
+    }
+}
+
+async fn read_counter(
+    node: &Arc<Node>,
+    limit: Arc<Limit>,
+    key: KeyHash,
+    rule: Rule,
+) -> Result<CounterView, CounterError> {
+    let was_restoring = node.persistence().is_some_and(|it| it.incomplete);
+    let reading = node.counter(key, rule).await;
+    let mut reading = reading.map_err(|_unreachable| CounterError::Unreachable)?;
+    // The verdict of a banned key reports the whole limit as used. A read that ignores the ban has the real usage.
+    if reading.verdict.outcome == Outcome::Refuse(Reason::Banned) {
+        let unbanned = node.counter(key, Rule { ban: None, ..rule }).await;
+        let unbanned = unbanned.map_err(|_unreachable| CounterError::Unreachable)?;
+        reading.verdict.used = unbanned.verdict.used;
+    }
+    Ok(CounterView {
+        state: LimitDecision {
+            limit,
+            key,
+            rule,
+            charged: Cost::ZERO,
+            verdict: reading.verdict,
+            decided_by: DecidedBy::Owner,
+            // The boot id is only needed to adjust a charge, and a read charges nothing.
+            boot: 0,
+            node: reading.owner.clone(),
+            degraded: was_restoring,
+        },
+        owner: Some(reading.owner),
+        standby: reading.standby,
+    })
+}
+
+/// The cluster's switches, as far as this node knows.
+fn switches(node: &Node) -> Switches {
+    Switches {
+        kill: node.is_switched(tollgate_cluster::Switch::Kill),
+        shadow: node.is_switched(tollgate_cluster::Switch::Shadow),
+    }
+}
+
+impl DirectLimiter for NodeAdapter {
+    fn count(&self, operations: &[CounterOperation<'_>], timeout: Option<Duration>) -> Counting {
+        match self.node.count(operations, timeout) {
+            tollgate_node::Counting::Now(states) => Counting::Now(states),
+            tollgate_node::Counting::Later(states) => Counting::Later(states),
+        }
+    }
+
+    fn read_counter(
+        &self,
+        counter: &DirectCounter<'_>,
+    ) -> Pin<Box<dyn Future<Output = Result<CounterView, CounterError>> + Send>> {
+        let (key, rule) = (counter.key(self.hash_key()), counter.rule());
+        let limit = Arc::clone(self.node.direct_limit(counter.space()));
+        let node = Arc::clone(&self.node);
+        Box::pin(async move { read_counter(&node, limit, key, rule).await })
+    }
+
+    fn reset_counter(
+        &self,
+        counter: &DirectCounter<'_>,
+    ) -> Pin<Box<dyn Future<Output = Result<(), CounterError>> + Send>> {
+        let (key, rule) = (counter.key(self.hash_key()), counter.rule());
+        let node = Arc::clone(&self.node);
+        Box::pin(async move {
+            let reset = node.reset(key, rule).await;
+            reset.map_err(|_unreachable| CounterError::Unreachable)
+        })
+    }
+
+    fn switches(&self) -> Switches {
+        switches(&self.node)
+    }
+
+    fn allows_inline_limits(&self) -> bool {
+        matches!(self.node.config().inline_limits, InlineLimits::Allow)
+    }
+
+    fn tap(&self) -> Option<&Arc<Tap>> {
+        self.tap.if_in_use()
+    }
+
+    fn count_rejected_command(&self, name: &'static str) {
+        self.rejected_commands.lock().add(self.node.now(), name);
+    }
+
+    fn monotonic_time(&self) -> Nanos {
+        self.node.now()
+    }
+
+    fn count_withdrawal(&self) {
+        self.withdrawn_admissions.fetch_add(1, Ordering::Relaxed);
+    }
+}

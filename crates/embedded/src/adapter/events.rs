@@ -1,0 +1,280 @@
+//! Connects the node's checks, corrections and policy reloads to its events.
+
+use std::{collections::BTreeSet, io, sync::Arc};
+
+use serde_json::json;
+use tokio::{sync::Semaphore, task::spawn_blocking, time::sleep};
+use tollgate_api::{ClusterEvents, PauseTarget};
+use tollgate_config::PolicyFile;
+use tollgate_events::{CONFIRMATION_DELAY, Events, Process, Sinks, Writer, recent};
+use tollgate_limit::{
+    Attributes, CheckOptions, Checking, Cost, DecidedCheck, LimitCheck, MeteredCheck, Mode, Nanos,
+    Outcome, Question, Reason, Subject,
+};
+use tollgate_logs::format::format_time;
+use tollgate_node::{Clock as _, Node};
+use tollgate_wire::identity::Phase;
+use tracing::{info, warn};
+
+use super::NodeAdapter;
+use crate::warnings::policy_fingerprints;
+
+const LOG_TARGET: &str = "tollgate::adapter::events";
+
+/// The peer protocol version whose nodes read the usage in a receipt.
+const USAGE_RECEIPT_VERSION: u8 = 4;
+/// Bounds the estimates that wait for their owners. A later check of the key makes up for one that finds no room.
+static CONFIRMATIONS: Semaphore = Semaphore::const_new(1_024);
+
+impl NodeAdapter {
+    /// Starts to create events, if the node has `[events]`.
+    pub(crate) fn start_events(&self, sinks: Option<Sinks>) -> io::Result<Option<Writer>> {
+        let writer = sinks.map(|sinks| {
+            let node = &self.node;
+            let process = Process {
+                cluster: node.config().cluster.to_string(),
+                node: node.config().node.to_string(),
+                boot: node.view().identity.boot.0,
+                started: node.clock().unix_millis(node.now()),
+            };
+            let mut events = Events::new(process, node.clock().clone(), sinks.outboxes());
+            events.sends_cutoff_as_threshold = sinks.sends_cutoff_as_threshold;
+            let events = Arc::new(events);
+            events.handle_policies(&node.policies());
+            let listed = Arc::clone(self.events.get_or_init(|| Arc::clone(&events)));
+            node.enable_events(events.clone(), Box::new(move || listed.recent.to_json()));
+            tollgate_node::spawn_boxed(follow_members(Arc::clone(node), Arc::clone(&events)));
+            Writer::start(events, sinks)
+        });
+        self.log_unreported_limits();
+        writer.transpose()
+    }
+
+    /// Passes a check's decision to `events`, as soon as it exists.
+    #[inline]
+    pub(super) fn observe(
+        &self,
+        events: &Arc<Events>,
+        now: Nanos,
+        question: &Question<'_>,
+        options: CheckOptions,
+        mut checked: Checking,
+    ) -> Checking {
+        let Question {
+            subject:
+                Subject::Policy {
+                    name,
+                    ref attributes,
+                },
+            cost,
+            call,
+            ..
+        } = *question
+        else {
+            return checked;
+        };
+        let is_reservation = options.is_reservation;
+        if question.mode == Mode::Peek || (cost == Cost::ZERO && !is_reservation) {
+            return checked;
+        }
+        let unix = Nanos::from_millis(self.node.clock().unix_millis(now));
+        match checked {
+            Checking::Now(ref mut decision) => {
+                let check = MeteredCheck {
+                    attributes,
+                    cost,
+                    call,
+                    is_reservation,
+                    unix,
+                };
+                record(&self.node, events, name, &check, decision);
+                checked
+            }
+            Checking::Later(decision) if self.is_watched(name) => {
+                let node = Arc::clone(&self.node);
+                let events = Arc::clone(events);
+                let policy = name.to_owned();
+                let attributes = attributes.to_static();
+                Checking::Later(Box::pin(async move {
+                    let mut decision = decision.await;
+                    let check = MeteredCheck {
+                        attributes: &attributes,
+                        cost,
+                        call,
+                        is_reservation,
+                        unix,
+                    };
+                    record(&node, &events, &policy, &check, &mut decision);
+                    decision
+                }))
+            }
+            Checking::Later(_) => checked,
+        }
+    }
+
+    fn is_watched(&self, policy: &str) -> bool {
+        let policies = self.node.policies();
+        // A reload may have just removed the policy.
+        let policy = policies.policy(policy);
+        policy.is_none_or(|it| it.limits().iter().any(|limit| Events::watches(limit)))
+    }
+
+    /// Publishes one event for each policy that `file` changes, so that a scoped token sees its own.
+    pub(super) fn audit_reload(&self, file: &PolicyFile) {
+        let Some(events) = self.events.get() else {
+            return;
+        };
+        events.handle_policies(&file.policies);
+        let old = policy_fingerprints(&self.node.policies(), &self.policies.settings());
+        let new = policy_fingerprints(&file.policies, &file.settings);
+        for policy in BTreeSet::from_iter(old.keys().chain(new.keys())) {
+            let [old, new] = [&old, &new].map(|it| it.get(policy).map_or("none", String::as_str));
+            if old != new {
+                events.audit(
+                    &json!({"action": "reload_policy", "policy": policy, "old": old, "new": new}),
+                );
+            }
+        }
+    }
+
+    pub(super) fn event_problems(&self) -> impl Iterator<Item = String> {
+        let own = self.events.get().map(|it| it.status.problems());
+        own.into_iter().flatten().chain(self.unreported_limits())
+    }
+
+    pub(super) fn log_unreported_limits(&self) {
+        if let Some(problem) = self.unreported_limits() {
+            warn!(target: LOG_TARGET, problem, "the events of some limits have no destination");
+        }
+    }
+
+    fn unreported_limits(&self) -> Option<String> {
+        let (events, policies) = (self.events.get(), self.node.policies());
+        if events.is_some_and(|events| events.has_sink()) {
+            return None;
+        }
+        let limits = policies.iter().flat_map(|(_, it)| it.limits());
+        let limits =
+            limits.filter(|it| it.is_metered() || (events.is_none() && !it.notify_at().is_empty()));
+        let names = BTreeSet::from_iter(limits.map(|it| format!("{}/{}", it.policy(), it.name())));
+        let first = names.first()?;
+        let more = match names.len() - 1 {
+            0 => String::new(),
+            count => format!(" and {count} more"),
+        };
+        Some(format!(
+            "`meter` or `notify_at` has no effect on {first}{more}; set `file` or `webhook` under [events] in \
+             node.toml, and keep \"usage\" in any `webhook_types`"
+        ))
+    }
+}
+
+#[inline]
+fn record(
+    node: &Arc<Node>,
+    events: &Arc<Events>,
+    policy: &str,
+    check: &MeteredCheck<'_, '_>,
+    decision: &mut DecidedCheck,
+) {
+    events.observe(check, decision, |estimate| {
+        confirm(
+            Arc::clone(node),
+            Arc::clone(events),
+            check.attributes.to_static(),
+            estimate.clone(),
+        );
+    });
+    if events.meters_unlimited_tier()
+        && let Some(policy) = node.policies().policy(policy)
+    {
+        events.observe_unlimited(check, policy, decision);
+    }
+}
+
+/// Lists, logs and publishes a pause that ends after `left`.
+pub(super) fn announce_pause(
+    node: &Node,
+    events: Option<&Events>,
+    target: &PauseTarget,
+    left: Nanos,
+) {
+    let PauseTarget {
+        limit,
+        key,
+        attributes,
+    } = target;
+    let Some(name) = node.list_pause(limit, attributes, *key, left) else {
+        return;
+    };
+    let end = node.clock().unix_millis(node.now().saturating_add(left));
+    let until = format_time(Nanos::from_millis(end));
+    info!(target: LOG_TARGET,
+        policy = name.policy,
+        limit = name.limit,
+        key = name.key,
+        until,
+        "a caller paused a key"
+    );
+    if let Some(events) = events.filter(|_| !limit.is_inline()) {
+        events.pause(limit, attributes, *key, end);
+    }
+}
+
+/// Reports the thresholds that the owner's counter has reached.
+fn confirm(
+    node: Arc<Node>,
+    events: Arc<Events>,
+    attributes: Attributes<'static>,
+    mut estimate: LimitCheck,
+) {
+    let Ok(permit) = CONFIRMATIONS.try_acquire() else {
+        return;
+    };
+    tollgate_node::spawn_boxed(async move {
+        sleep(CONFIRMATION_DELAY).await;
+        if let Ok(reading) = node.counter(estimate.key, estimate.rule).await {
+            estimate.verdict.reset_after = reading.verdict.reset_after;
+            let unix_ms = node.clock().unix_millis(node.now());
+            // The verdict of a paused key does not show its count.
+            if reading.verdict.outcome != Outcome::Refuse(Reason::Banned) {
+                events.notify(unix_ms, &attributes, &estimate, reading.verdict.used);
+            }
+        }
+        drop(permit);
+    });
+}
+
+async fn follow_members(node: Arc<Node>, events: Arc<Events>) {
+    let mut views = node.view_changes();
+    views.mark_changed();
+    while views.changed().await.is_ok() {
+        let view = node.view();
+        // A leaving node loses sight of members that stay.
+        if view.phase() == Phase::Leaving {
+            return;
+        }
+        let members = view
+            .members
+            .iter()
+            .map(|member| (member.boot.0, member.node.to_string()));
+        events.handle_members(
+            members.collect(),
+            view.cluster_version() < USAGE_RECEIPT_VERSION,
+        );
+    }
+}
+
+/// Asks every member. Returns within about 4 s.
+pub(super) async fn cluster_events(
+    node: &Node,
+    policies: Option<BTreeSet<String>>,
+) -> ClusterEvents {
+    let responses = node.cluster_events().await;
+    // Parsing the lists of a large cluster takes longer than a check may wait.
+    let merged = spawn_blocking(move || recent::merge(responses, policies.as_ref())).await;
+    merged.unwrap_or_else(|error| ClusterEvents {
+        events: Vec::new(),
+        missing: [("any member".to_owned(), error.to_string())].into(),
+    })
+}

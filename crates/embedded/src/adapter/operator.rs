@@ -1,0 +1,341 @@
+//! Implements the operator endpoints: cluster status, traffic, counters, switches and readiness.
+
+use std::{
+    pin::Pin,
+    sync::{Arc, atomic::Ordering},
+};
+
+use tollgate_api::{
+    ClusterView, ConnectivityView, CounterError, CounterQuery, CounterView, ForgetError,
+    HandoffView, Inspector, KeyTraffic, LimitMetrics, LimitTraffic, MemberView, Metrics,
+    MetricsSnapshot, Operator, OverrideStore, PathView, PersistenceView, Readiness, ShortTimeout,
+    Switch, Switches, TrafficView,
+};
+use tollgate_limit::{Attributes, DecidedBy, KeyHash, Limit, NodeId, Rule};
+use tollgate_node::{
+    Connectivity, HotKey, MemberReport, Node, PeerReport, PersistenceReport, TokioClock,
+};
+
+use super::{NodeAdapter, metrics, overrides, read_counter, switches};
+
+impl NodeAdapter {
+    /// The connectivity, with every problem but those of overrides.
+    pub(super) fn node_problems(&self) -> ConnectivityView {
+        let mut view = connectivity_view(self.node.connectivity());
+        view.problems.extend(self.address_warning.lock().clone());
+        view.problems
+            .extend(self.token_warnings.lock().values().flatten().cloned());
+        view.problems
+            .extend(self.long_limits.warning(self.node.now()));
+        view
+    }
+}
+
+impl Operator for NodeAdapter {
+    fn cluster(&self) -> ClusterView {
+        self.node.refresh_placements();
+        let report = self.node.report();
+        ClusterView {
+            this: self.node.config().node.clone(),
+            placement: report.placement,
+            policies: report.policies,
+            policies_error: self.policies.reloads.rejection([&self.envoy_reloads]),
+            certificates_error: self.certificates.reloads.rejection(&self.tls_reloads),
+            certificate_remaining: self.certificates.remaining().into(),
+            switches: switches(&self.node),
+            motion: HandoffView {
+                incoming: metrics::to_u64(report.replicas.incoming_slots),
+                outgoing: metrics::to_u64(report.replicas.outgoing_slots),
+                is_warm: report.replicas.is_warm,
+            },
+            members: report
+                .members
+                .iter()
+                .map(|member| member_view(member, &report.peers))
+                .collect(),
+        }
+    }
+
+    fn connectivity(&self) -> ConnectivityView {
+        let mut view = self.node_problems();
+        view.problems.extend(overrides::warnings(&self.node));
+        view
+    }
+
+    fn overrides(&self) -> Option<&dyn OverrideStore> {
+        Some(self)
+    }
+
+    fn inspector(&self) -> Option<&dyn Inspector> {
+        Some(self)
+    }
+
+    fn forget_member(&self, id: &NodeId) -> Result<(), ForgetError> {
+        self.node.forget_member(id).map_err(|error| {
+            if error == tollgate_node::ForgetError::StillMember {
+                ForgetError::StillMember
+            } else {
+                ForgetError::NotMissing
+            }
+        })
+    }
+
+    fn renews_certificate(&self) -> bool {
+        self.certificates.renews
+    }
+
+    fn persistence(&self) -> Option<PersistenceView> {
+        self.node.persistence().map(persistence_view)
+    }
+
+    fn traffic(&self) -> TrafficView {
+        traffic_view(&self.node)
+    }
+
+    fn counter(
+        &self,
+        query: CounterQuery,
+    ) -> Pin<Box<dyn Future<Output = Result<CounterView, CounterError>> + Send>> {
+        let limit = limit_of(&self.node, &query);
+        let node = Arc::clone(&self.node);
+        Box::pin(async move { counter(&node, limit?, query).await })
+    }
+
+    fn reset(
+        &self,
+        query: CounterQuery,
+    ) -> Pin<Box<dyn Future<Output = Result<(), CounterError>> + Send>> {
+        let limit = limit_of(&self.node, &query);
+        let node = Arc::clone(&self.node);
+        Box::pin(async move {
+            let (_, key, rule) = counter_key(&node, limit?, query)?;
+            let reset = node.reset(key, rule).await;
+            reset.map_err(|_unreachable| CounterError::Unreachable)
+        })
+    }
+
+    fn set_switch(&self, switch: Switch, on: bool) -> Switches {
+        let switch = match switch {
+            Switch::Kill => tollgate_cluster::Switch::Kill,
+            Switch::Shadow => tollgate_cluster::Switch::Shadow,
+        };
+        self.node.set_switch(switch, on);
+        switches(&self.node)
+    }
+
+    fn readiness(&self) -> Readiness {
+        let why = if self.leaving.load(Ordering::Relaxed) {
+            "the node is leaving"
+        } else if !self.node.is_active() {
+            "the node is joining"
+        } else if !self.node.has_operator_state() {
+            "the node is copying overrides and switches"
+        } else if !self.node.is_restored() {
+            "the node is restoring saved counters"
+        } else {
+            return Readiness::Ready;
+        };
+        Readiness::NotReady {
+            why: why.to_owned(),
+        }
+    }
+
+    fn all_metrics(&self) -> Metrics {
+        let unchecked_requests = self.unchecked.lock().total();
+        let now = TokioClock::system_unix_seconds().cast_signed();
+        let certificates = self.listener_certificates.lock().clone().into_iter();
+        let certificates = certificates.map(|(listener, lifetime)| {
+            (
+                listener.table(),
+                seconds(lifetime.until_unix_seconds.cast_signed() - now),
+            )
+        });
+        Metrics {
+            listener_certificates: certificates.collect(),
+            remote_checks: metrics::remote_checks(&self.node),
+            unchecked_requests,
+            withdrawn_admissions: self.withdrawn_admissions.load(Ordering::Relaxed),
+            events: self.events.get().map(|events| events.status.metrics()),
+            ..Metrics::from_released(self)
+        }
+    }
+
+    fn metrics(&self) -> MetricsSnapshot {
+        MetricsSnapshot {
+            policies: self.policies.reloads.metrics([&self.envoy_reloads]),
+            certificates: self.certificates.reloads.metrics(&self.tls_reloads),
+            certificate_remaining_seconds: seconds(self.certificates.remaining_seconds()),
+            dropped_log_lines: self.log.0(),
+            ..metrics::snapshot(&self.node)
+        }
+    }
+}
+
+/// The limit that a query names.
+fn limit_of(node: &Node, query: &CounterQuery) -> Result<Arc<Limit>, CounterError> {
+    let policies = node.policies();
+    let policy = policies
+        .policy(&query.policy)
+        .ok_or_else(|| CounterError::UnknownPolicy {
+            name: query.policy.clone(),
+        })?;
+    let limit = policy
+        .limits()
+        .iter()
+        .find(|limit| limit.name() == query.limit);
+    limit.cloned().ok_or_else(|| CounterError::UnknownLimit {
+        name: query.limit.clone(),
+    })
+}
+
+/// The counter that a query names: its limit under any override, its key and its rule.
+fn counter_key(
+    node: &Node,
+    limit: Arc<Limit>,
+    query: CounterQuery,
+) -> Result<(Arc<Limit>, KeyHash, Rule), CounterError> {
+    let mut attributes = Attributes::new();
+    for (name, value) in query.attributes {
+        attributes.insert(name, value)?;
+    }
+    let absent = limit
+        .key()
+        .iter()
+        .find(|name| attributes.value(name).is_none());
+    if let Some(attribute) = absent {
+        return Err(CounterError::MissingAttribute {
+            attribute: attribute.clone(),
+        });
+    }
+    let overridden = node.override_for(&limit, &attributes).and_then(|by| {
+        let rule = limit.rule_of(&attributes);
+        limit.with_override(
+            &by,
+            rule.as_ref().or_else(|| limit.representative_rule())?,
+            &attributes,
+        )
+    });
+    let limit = overridden.map_or(limit, Arc::new);
+    let unlimited = || CounterError::Unlimited {
+        name: limit.name().to_owned(),
+    };
+    // All key attributes have a value, so there is a key.
+    let key = limit.key_of(&attributes).ok().flatten();
+    let rule = limit.rule_of(&attributes).ok_or_else(unlimited)?;
+    let key = key.ok_or_else(unlimited)?;
+    Ok((limit, key, rule))
+}
+
+async fn counter(
+    node: &Arc<Node>,
+    limit: Arc<Limit>,
+    query: CounterQuery,
+) -> Result<CounterView, CounterError> {
+    let (limit, key, rule) = counter_key(node, limit, query)?;
+    read_counter(node, limit, key, rule).await
+}
+
+fn member_view(member: &MemberReport, peers: &[PeerReport]) -> MemberView {
+    let identity = &member.identity;
+    let peer = peers.iter().find(|peer| peer.node == identity.node);
+    let follower = peer.and_then(|peer| peer.follower);
+    MemberView {
+        id: identity.node.clone(),
+        boot: identity.boot.0,
+        phase: identity.phase,
+        reachable: member.is_reachable,
+        peer: identity.peer,
+        api: identity.api,
+        weight: identity.weight,
+        slots: member.slots,
+        placement: member.placement,
+        policies: member.policies,
+        replication_lag_ms: follower.map(|follower| follower.lag.ceil_millis()),
+    }
+}
+
+#[expect(
+    clippy::cast_precision_loss,
+    reason = "no certificate lives for millions of years"
+)]
+const fn seconds(seconds: i64) -> f64 {
+    seconds as f64
+}
+
+fn traffic_view(node: &Node) -> TrafficView {
+    let hot = node.hot_keys();
+    TrafficView {
+        this: node.config().node.clone(),
+        limits: metrics::limits(node)
+            .into_iter()
+            .map(limit_traffic)
+            .collect(),
+        counted: hot.length,
+        keys: hot.keys.into_iter().map(key_traffic).collect(),
+    }
+}
+
+fn limit_traffic(metrics: LimitMetrics) -> LimitTraffic {
+    let sum = |totals: &[(DecidedBy, u64)]| {
+        let counts = totals.iter().map(|(_, count)| *count);
+        counts.fold(0, u64::saturating_add)
+    };
+    let by_fallback = metrics.allowed.iter().chain(&metrics.refused);
+    let by_fallback = by_fallback.filter(|(by, _)| *by == DecidedBy::Fallback);
+    LimitTraffic {
+        admitted: sum(&metrics.allowed),
+        refused: sum(&metrics.refused),
+        by_fallback: by_fallback.fold(0, |sum, (_, count)| sum.saturating_add(*count)),
+        policy: metrics.policy,
+        limit: metrics.limit,
+    }
+}
+
+fn key_traffic(hot: HotKey) -> KeyTraffic {
+    let policy = if hot.limit.is_inline() {
+        ""
+    } else {
+        hot.limit.policy()
+    };
+    KeyTraffic {
+        policy: policy.to_owned(),
+        limit: hot.limit.name().to_owned(),
+        key: hot.name,
+        checks: hot.checks,
+        refused: hot.refused,
+    }
+}
+
+fn connectivity_view(connectivity: Connectivity) -> ConnectivityView {
+    let mut view = ConnectivityView::default();
+    view.minority = connectivity.minority;
+    view.missing = connectivity.missing;
+    view.is_refused = connectivity.is_refused;
+    view.problems = connectivity.warnings;
+    for (id, member) in connectivity.members {
+        view.versions
+            .extend(member.version.map(|it| (id.clone(), it)));
+        view.zones.extend(member.zone.map(|it| (id, it)));
+    }
+    for peer in connectivity.peers {
+        let mut path = PathView::default();
+        path.round_trip = peer.round_trip;
+        path.relayed_by = peer.relayed_by;
+        path.short_timeout = peer
+            .advice
+            .map(|it| ShortTimeout::new(it.setting, it.current, it.needed));
+        view.peers.insert(peer.id, path);
+    }
+    view
+}
+
+fn persistence_view(report: PersistenceReport) -> PersistenceView {
+    let mut view = PersistenceView::default();
+    view.last_write_age = report.last_write_age;
+    view.error = report.error;
+    view.failures = report.failures;
+    view.bytes = report.bytes;
+    view.damaged = report.damaged;
+    view.incomplete = report.incomplete;
+    view
+}

@@ -1,0 +1,106 @@
+//! Starts the node's listeners and drains them together, whatever their protocol.
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::{
+    sync::{Semaphore, watch},
+    task::JoinHandle,
+    time::sleep,
+};
+use tollgate_api::front_end::{FrontEnd, Listener, serve_within};
+
+use super::sockets::{SocketFile, Sockets};
+use crate::StartError;
+
+/// Delayed responses are released this long after the node begins to leave, even if handoff takes longer.
+const DELAYED_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(crate) struct FrontEnds {
+    front_ends: Vec<Arc<dyn FrontEnd>>,
+    listeners: Vec<JoinHandle<()>>,
+    socket_files: Vec<SocketFile>,
+    draining: watch::Sender<bool>,
+    descriptors: Arc<Semaphore>,
+}
+
+impl FrontEnds {
+    /// The connections of all listeners together may take this many file descriptors.
+    pub(super) fn new(descriptors: usize) -> Self {
+        Self {
+            front_ends: Vec::new(),
+            listeners: Vec::new(),
+            socket_files: Vec::new(),
+            draining: watch::Sender::default(),
+            descriptors: Arc::new(Semaphore::new(descriptors.min(Semaphore::MAX_PERMITS))),
+        }
+    }
+
+    /// Serves `front_end` on its sockets, if it has any.
+    pub(super) fn start(
+        &mut self,
+        front_end: Arc<impl FrontEnd>,
+        sockets: Sockets,
+    ) -> Result<(), StartError> {
+        if sockets.is_empty() {
+            return Ok(());
+        }
+        // The original is dropped here, so that draining its clone closes the port.
+        if let Some(port) = sockets.tcp {
+            self.listen(&front_end, port.listener()?);
+        }
+        if let Some(file) = sockets.unix {
+            self.listen(&front_end, file.listener()?);
+            self.socket_files.push(file);
+        }
+        self.front_ends.push(front_end);
+        Ok(())
+    }
+
+    /// Runs a server that has its own source of connections. It must return once it has drained.
+    pub(crate) fn spawn<F>(&mut self, server: impl FnOnce(watch::Receiver<bool>) -> F)
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        self.listeners.push(tollgate_node::spawn_boxed(server(
+            self.draining.subscribe(),
+        )));
+    }
+
+    fn listen(&mut self, front_end: &Arc<impl FrontEnd>, listener: impl Listener) {
+        let descriptors = Arc::clone(&self.descriptors);
+        let serving = serve_within(
+            listener,
+            Arc::clone(front_end),
+            descriptors,
+            self.shutdown(),
+        );
+        self.listeners.push(tollgate_node::spawn_boxed(serving));
+    }
+
+    /// Completes when the drain begins.
+    fn shutdown(&self) -> impl Future<Output = ()> + Send + use<> {
+        let mut draining = self.draining.subscribe();
+        async move { drop(draining.wait_for(|draining| *draining).await) }
+    }
+
+    /// Steers clients to other nodes while still serving them.
+    pub(super) fn leave(&self) {
+        for front_end in &self.front_ends {
+            let front_end = Arc::clone(front_end);
+            front_end.leave();
+            tollgate_node::spawn_boxed(async move {
+                sleep(DELAYED_RESPONSE_TIMEOUT).await;
+                front_end.end_waits();
+            });
+        }
+    }
+
+    /// Closes the listeners and waits for the requests in flight.
+    pub(super) async fn drain(self) {
+        drop(self.socket_files);
+        self.draining.send_replace(true);
+        for listener in self.listeners {
+            drop(listener.await);
+        }
+    }
+}

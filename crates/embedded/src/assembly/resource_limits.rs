@@ -1,0 +1,133 @@
+//! Adapts the node to the process's limits on memory and open files.
+
+use std::{fs, path::Path};
+
+use rustix::process::{Resource, getrlimit};
+use tracing::warn;
+
+const LOG_TARGET: &str = "tollgate::command::node::resource_limits";
+
+const MIB: u64 = 1 << 20;
+/// Recommended memory for everything but the counters.
+const HEADROOM_BYTES: u64 = 128 * MIB;
+/// File descriptors that clients cannot take: for listeners, saved counters, reloads and DNS.
+const RESERVED_DESCRIPTORS: u64 = 128;
+
+/// Returns the bytes that counters may use, and warns if the configured budget is too large for the cgroup.
+///
+/// The store evicts counters only when it reaches its budget. With a budget above the cgroup's limit, the
+/// kernel would stall or kill the node first.
+pub(super) fn counter_budget(configured: u64) -> u64 {
+    let membership = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let Some(limit) = cgroup_limit(Path::new("/sys/fs/cgroup"), &membership) else {
+        return configured;
+    };
+    let budget = fit(configured, limit);
+    let (max_memory_mb, limit_mb) = (configured / MIB, limit / MIB);
+    if budget < configured {
+        warn!(target: LOG_TARGET,
+            max_memory_mb,
+            limit_mb,
+            budget_mb = budget / MIB,
+            "max_memory_mb does not fit in the cgroup memory limit; using a smaller budget"
+        );
+    } else if limit.saturating_sub(budget) < HEADROOM_BYTES {
+        warn!(target: LOG_TARGET,
+            max_memory_mb,
+            limit_mb, "max_memory_mb is less than 128 MiB below the cgroup memory limit"
+        );
+    }
+    budget
+}
+
+/// Lowers a budget only if it cannot possibly fit. A tight one may be deliberate.
+fn fit(configured: u64, limit: u64) -> u64 {
+    if configured < limit {
+        configured
+    } else {
+        limit.saturating_sub(HEADROOM_BYTES).max(limit / 3)
+    }
+}
+
+/// The lowest limit of the process's cgroup and its ancestors, in cgroup v1 or v2. Above `memory.high`
+/// the kernel throttles the process, so that counts as a limit too.
+///
+/// In a container the mount's root may be the cgroup itself, while `membership` shows the path on
+/// the host. Visiting the ancestors covers that case too.
+fn cgroup_limit(mount: &Path, membership: &str) -> Option<u64> {
+    let limits = membership.lines().filter_map(|line| {
+        let (controllers, group) = line.split_once(':')?.1.split_once(":/")?;
+        let (root, files): (_, &[&str]) = if controllers.is_empty() {
+            (mount.to_owned(), &["memory.max", "memory.high"])
+        } else if controllers.split(',').any(|name| name == "memory") {
+            (mount.join("memory"), &["memory.limit_in_bytes"])
+        } else {
+            return None;
+        };
+        Path::new(group)
+            .ancestors()
+            .flat_map(|group| files.iter().map(move |file| group.join(file)))
+            .filter_map(|file| fs::read_to_string(root.join(file)).ok())
+            .filter_map(|text| text.trim().parse::<u64>().ok())
+            .min()
+    });
+    limits.min()
+}
+
+/// The file descriptors that the connections of all listeners may take together.
+pub(super) fn descriptors_for_clients() -> usize {
+    let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    usize::try_from(limit - RESERVED_DESCRIPTORS.min(limit / 2)).unwrap_or(usize::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lowers_only_a_budget_that_cannot_fit() {
+        for (configured, limit, budget) in [
+            (256, 512, 256),
+            (256, 257, 256),
+            (256, 256, 128),
+            (2048, 512, 384),
+            (256, 48, 16),
+        ] {
+            assert_eq!(fit(configured * MIB, limit * MIB), budget * MIB);
+        }
+    }
+
+    #[test]
+    fn reads_the_lowest_limit_of_either_cgroup_version() {
+        let mount = tempfile::tempdir().unwrap();
+        for (file, text) in [
+            ("pod/memory.max", "500\n"),
+            ("pod/small/memory.max", "300\n"),
+            ("pod/large/memory.max", "900\n"),
+            ("pod/large/memory.high", "max\n"),
+            ("pod/throttled/memory.max", "450\n"),
+            ("pod/throttled/memory.high", "400\n"),
+            ("unlimited/memory.max", "max\n"),
+            ("memory/memory.limit_in_bytes", "700\n"),
+        ] {
+            let path = mount.path().join(file);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, text).unwrap();
+        }
+        for (membership, limit) in [
+            ("0::/pod/small\n", Some(300)),
+            ("0::/pod/large\n", Some(500)),
+            ("0::/pod/throttled\n", Some(400)),
+            ("0::/unlimited\n", None),
+            ("5:cpu:/pod\n4:memory:/docker/abc\n0::/\n", Some(700)),
+            ("", None),
+        ] {
+            assert_eq!(
+                cgroup_limit(mount.path(), membership),
+                limit,
+                "{membership}"
+            );
+        }
+        assert_eq!(cgroup_limit(&mount.path().join("pod"), "0::/\n"), Some(500));
+    }
+}

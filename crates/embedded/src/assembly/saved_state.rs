@@ -1,0 +1,136 @@
+//! Opens the logs of saved counters and operator state in `data_dir`, and gives them to the node as its storage.
+
+use std::{io, path::PathBuf, pin::Pin};
+
+use tollgate_cluster::cluster_fingerprint;
+use tollgate_config::NodeSettings;
+use tollgate_node::{NodeConfig, Persistence, Replay, SavedOperatorState, Storage};
+use tollgate_storage::{Log, OpenError};
+use tollgate_wire::peer::StateEntry;
+use tracing::{error, warn};
+
+use crate::StartError;
+
+const LOG_TARGET: &str = "tollgate::command::node::saved_state";
+
+const DIRECTORY: &str = "state";
+/// The log of overrides and switches, inside [`DIRECTORY`]. Release 0.2.0 ignores it.
+const OPERATOR_DIRECTORY: &str = "operator";
+
+pub(super) fn load(
+    file: &NodeSettings,
+    config: &NodeConfig,
+) -> Result<Option<Persistence>, StartError> {
+    let Some(directory) = file.data_dir.as_ref().map(|path| path.join(DIRECTORY)) else {
+        return Ok(None);
+    };
+    let Some(settings) = file.persistence else {
+        if Log::exists(&directory) {
+            warn!(target: LOG_TARGET, directory = %directory.display(), "ignoring saved counters, because [persistence] is not set");
+        }
+        return Ok(None);
+    };
+    let cluster = cluster_fingerprint(&config.cluster, &config.hash_key);
+    let log = Log::open(&directory, cluster, settings.max_disk_bytes).map_err(refusal)?;
+    if log.has_older_segments() {
+        warn!(target: LOG_TARGET, "found older state files beside newer ones; the newer counts apply");
+    }
+    let (disk, max_bytes) = (Box::new(Disk(log)), config.max_memory_bytes);
+    let mut persistence = match Log::exists(&directory) {
+        true => Persistence::deferred(disk, max_bytes),
+        false => Persistence::new(disk, Replay::new(max_bytes)),
+    };
+    (persistence.interval, persistence.min_window) = (settings.interval, settings.min_window);
+    let operator_directory = directory.join(OPERATOR_DIRECTORY);
+    let log = Log::open(&operator_directory, cluster, settings.max_disk_bytes).map_err(refusal)?;
+    // Unlike the counters, this is read before the node starts. Peers repair what a damaged file has lost.
+    let mut entries = Vec::new();
+    read(&log, &mut |block| {
+        StateEntry::from_block(block)
+            .map(|it| entries.extend(it))
+            .is_ok()
+    })
+    .map_err(refusal)?;
+    persistence.operator_state = Some(SavedOperatorState::new(Box::new(Disk(log)), entries));
+    Ok(Some(persistence))
+}
+
+/// Whether an earlier run has saved counters.
+pub(super) fn exists(file: &NodeSettings) -> bool {
+    file.data_dir
+        .as_ref()
+        .is_some_and(|path| Log::exists(&path.join(DIRECTORY)))
+}
+
+/// Visits the intact blocks of a log. Returns whether all were intact.
+fn read(log: &Log, visit: &mut dyn FnMut(&[u8]) -> bool) -> Result<bool, OpenError> {
+    let damaged = log.replay(visit)?;
+    for damage in &damaged {
+        error!(target: LOG_TARGET, file = %damage.kept_at.display(), error = %damage.cause, salvaged_blocks = damage.salvaged,
+            "set aside a damaged state file");
+    }
+    Ok(damaged.is_empty())
+}
+
+/// Incompatible data exits like a configuration error, because a restart would not fix it.
+fn refusal(error: OpenError) -> StartError {
+    if matches!(error, OpenError::Io(..)) {
+        StartError::system(error)
+    } else {
+        StartError::Invalid(error.to_string())
+    }
+}
+
+/// Blocks the node's disk thread.
+#[derive(Debug)]
+struct Disk(Log);
+
+impl Storage for Disk {
+    fn read<'a>(
+        &'a mut self,
+        replay: &'a mut Replay,
+    ) -> Pin<Box<dyn Future<Output = io::Result<()>> + Send + 'a>> {
+        Box::pin(async move {
+            let is_intact = read(&self.0, &mut |block| replay.apply(block));
+            if !is_intact.map_err(io::Error::other)? {
+                replay.mark_damaged();
+            }
+            Ok(())
+        })
+    }
+
+    fn append(
+        &mut self,
+        blocks: Vec<Vec<u8>>,
+    ) -> Pin<Box<dyn Future<Output = io::Result<()>> + Send + '_>> {
+        Box::pin(std::future::ready(self.0.append(&blocks)))
+    }
+
+    fn rotate(&mut self) {
+        self.0.rotate();
+    }
+
+    fn keep(&mut self) -> io::Result<Option<PathBuf>> {
+        let kept = self.0.keep()?;
+        for directory in kept.deleted {
+            warn!(target: LOG_TARGET, directory = %directory.display(), "deleted a kept copy of saved counters");
+        }
+        Ok(Some(kept.directory))
+    }
+
+    fn trim(&mut self) -> io::Result<()> {
+        self.0.trim()
+    }
+
+    fn bytes(&self) -> u64 {
+        self.0.bytes()
+    }
+
+    fn has_lost_blocks(&self) -> bool {
+        self.0.has_lost_segments()
+    }
+
+    fn damaged_file(&self) -> Option<PathBuf> {
+        self.0.damaged_file()
+    }
+}

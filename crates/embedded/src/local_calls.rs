@@ -1,0 +1,121 @@
+//! The front end for calls from the node's own process.
+//!
+//! A call starts on its caller's thread, which also decides a key that this node owns. A call that needs a peer
+//! finishes on the node's threads, so that a busy application does not make it time out and fall back.
+
+use std::{net::SocketAddr, sync::Arc};
+
+use arc_swap::ArcSwapOption;
+use tokio::{
+    runtime::Handle,
+    sync::{OwnedSemaphorePermit, Semaphore, oneshot},
+};
+use tollgate_api::{LocalCall, Operator as _, Readiness};
+use tollgate_ratelimit::{Check, CheckError, local::Reply};
+use tollgate_wire::client::{Request, Response};
+
+use crate::{adapter::NodeAdapter, assembly::Running};
+
+/// The most calls that wait for peers. Further ones start later, because in a flood their deadlines would pass in the
+/// node's queues.
+const MAX_WAITING: u32 = 256;
+
+#[derive(Debug)]
+pub(crate) struct LocalCalls {
+    pub(crate) address: SocketAddr,
+    /// Emptied when the node drains, so that a client does not keep it and its port alive.
+    adapter: ArcSwapOption<NodeAdapter>,
+    workers: Handle,
+    turns: Arc<Semaphore>,
+}
+
+impl LocalCalls {
+    /// Serves calls until the node drains its front ends.
+    pub(crate) fn serve(running: &mut Running, workers: &Handle) -> Arc<Self> {
+        let calls = Arc::new(Self {
+            address: running.node.config().peer_address,
+            adapter: ArcSwapOption::new(Some(Arc::clone(&running.adapter))),
+            workers: workers.clone(),
+            turns: Arc::new(Semaphore::new(MAX_WAITING as usize)),
+        });
+        let drained = Arc::clone(&calls);
+        running.front_ends.spawn(|mut draining| async move {
+            drop(draining.wait_for(|is_draining| *is_draining).await);
+            // Also if the drain times out, and this task is dropped.
+            let _closed = Closed(&drained);
+            drop(drained.turns.acquire_many(MAX_WAITING).await);
+        });
+        calls
+    }
+
+    pub(crate) fn is_ready(&self) -> bool {
+        let adapter = self.adapter.load();
+        adapter
+            .as_ref()
+            .is_some_and(|adapter| matches!(adapter.readiness(), Readiness::Ready))
+    }
+
+    pub(crate) fn require_running(&self) -> Result<(), CheckError> {
+        self.adapter.load().as_ref().map(drop).ok_or_else(stopped)
+    }
+
+    /// `None` if the call must wait for its turn.
+    pub(crate) fn try_start(
+        &self,
+        request: &Request<'_, &Check<'_>>,
+    ) -> Option<Result<Reply, CheckError>> {
+        (self.turns.available_permits() > 0).then(|| self.start_with(request, None))
+    }
+
+    pub(crate) async fn start(
+        &self,
+        request: &Request<'_, &Check<'_>>,
+    ) -> Result<Reply, CheckError> {
+        let turn = Arc::clone(&self.turns).acquire_owned().await;
+        self.start_with(request, Some(turn.map_err(|_closed| stopped())?))
+    }
+
+    fn start_with(
+        &self,
+        request: &Request<'_, &Check<'_>>,
+        turn: Option<OwnedSemaphorePermit>,
+    ) -> Result<Reply, CheckError> {
+        let adapter = self.adapter.load();
+        let adapter = adapter.as_ref().ok_or_else(stopped)?;
+        // The call's timers and tasks must belong to the node's runtime.
+        let _context = self.workers.enter();
+        let pending = match LocalCall::start(&**adapter, request) {
+            LocalCall::Now(result) => return result.map(Reply::Now).map_err(CheckError::Fault),
+            LocalCall::Later(pending) => pending,
+        };
+        let turn = turn.or_else(|| Arc::clone(&self.turns).try_acquire_owned().ok());
+        let (adapter, (reply, receiver)) = (Arc::clone(adapter), oneshot::channel());
+        tokio::spawn(async move {
+            let unread = reply.send(pending.await.finish(&*adapter).map_err(CheckError::Fault));
+            if let Err(Ok(Response::Receipted(answer))) = unread
+                && let Some(id) = &answer.permit_id
+                && let LocalCall::Later(release) =
+                    LocalCall::start(&*adapter, &Request::Release(id))
+            {
+                release.await;
+            }
+            drop(turn);
+        });
+        Ok(Reply::Later(receiver))
+    }
+}
+
+/// Ends the calls when it is dropped.
+struct Closed<'a>(&'a LocalCalls);
+
+impl Drop for Closed<'_> {
+    fn drop(&mut self) {
+        self.0.adapter.store(None);
+        self.0.turns.close();
+    }
+}
+
+fn stopped() -> CheckError {
+    let cause = "the embedded node has stopped".into();
+    CheckError::Disconnected { cause }
+}

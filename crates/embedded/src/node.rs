@@ -1,0 +1,165 @@
+//! The handle of an embedded node, and the thread that runs the node.
+
+use std::{
+    net::SocketAddr,
+    ops::Deref,
+    pin::Pin,
+    sync::{Arc, Weak},
+    thread::{self, JoinHandle},
+    time::Duration,
+};
+
+use tokio::sync::{oneshot, watch};
+use tollgate_config::NodeSettings;
+use tollgate_ratelimit::{
+    Check, CheckError, Client,
+    local::{LocalNode, Reply},
+};
+use tollgate_wire::client::Request;
+use tracing::error;
+
+use crate::{
+    StartError,
+    assembly::{Runtimes, Startup},
+    local_calls::LocalCalls,
+};
+
+/// How long a stopped node waits for its helper threads, which may hang in a read.
+const THREAD_TIMEOUT: Duration = Duration::from_secs(1);
+const THREAD_POLLS: u32 = 1_000;
+
+/// A running node. It has all the calls of a [`Client`].
+///
+/// The node runs until it [leaves](Self::leave), or until this handle and all its [clients](Self::client) are dropped.
+/// The last drop leaves too, and blocks its thread until that is done.
+#[derive(Debug)]
+#[must_use = "dropping the node stops it"]
+pub struct Node {
+    client: Client,
+    host: Arc<Host>,
+}
+
+impl Node {
+    pub(crate) async fn start(
+        load: impl FnOnce() -> Result<NodeSettings, StartError> + Send + 'static,
+    ) -> Result<Self, StartError> {
+        let (started, starting) = oneshot::channel();
+        let (stop, stopping) = watch::channel(false);
+        let thread = thread::Builder::new().name("tollgate".to_owned());
+        let thread = thread.spawn(move || run(load, started, stopping))?;
+        let thread = NodeThread {
+            stop,
+            thread: Some(thread),
+        };
+        let panicked = |_closed| StartError::system("the node's thread panicked");
+        let calls = starting.await.map_err(panicked)??;
+        let host = Arc::new(Host { calls, thread });
+        let client = Client::local(Arc::clone(&host) as _).map_err(StartError::system)?;
+        Ok(Self { client, host })
+    }
+
+    /// A client of this node, for a tower layer or another task. It has the adjust right.
+    #[must_use]
+    pub fn client(&self) -> Client {
+        self.client.clone()
+    }
+
+    /// The UDP address that peers connect to, and so a seed for other nodes.
+    #[must_use]
+    pub fn address(&self) -> SocketAddr {
+        self.host.calls.address
+    }
+
+    /// Whether the node has joined its cluster and has its counts, as `/readyz` says. Use it for your own readiness
+    /// probe, so that a deploy waits for each handoff.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        self.host.calls.is_ready()
+    }
+
+    /// Hands the node's counters to its peers and stops it, usually within two seconds and always within twelve. Later
+    /// calls fail with [`CheckError::Disconnected`], which a tower layer admits, so stop serving requests first.
+    pub async fn leave(&self) {
+        self.host.thread.stop.send_replace(true);
+        self.host.thread.stop.closed().await;
+    }
+}
+
+impl Deref for Node {
+    type Target = Client;
+
+    fn deref(&self) -> &Client {
+        &self.client
+    }
+}
+
+/// What the handle and its clients share.
+#[derive(Debug)]
+struct Host {
+    calls: Arc<LocalCalls>,
+    thread: NodeThread,
+}
+
+impl LocalNode for Host {
+    fn try_start(&self, request: &Request<'_, &Check<'_>>) -> Option<Result<Reply, CheckError>> {
+        self.calls.try_start(request)
+    }
+
+    fn start<'a>(
+        &'a self,
+        request: &'a Request<'_, &Check<'_>>,
+    ) -> Pin<Box<dyn Future<Output = Result<Reply, CheckError>> + Send + 'a>> {
+        Box::pin(self.calls.start(request))
+    }
+
+    fn require_running(&self) -> Result<(), CheckError> {
+        self.calls.require_running()
+    }
+}
+
+#[derive(Debug)]
+struct NodeThread {
+    /// The thread drops its receiver last.
+    stop: watch::Sender<bool>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Drop for NodeThread {
+    fn drop(&mut self) {
+        self.stop.send_replace(true);
+        // The thread has reported its own panic.
+        drop(self.thread.take().map(JoinHandle::join));
+    }
+}
+
+fn run(
+    load: impl FnOnce() -> Result<NodeSettings, StartError>,
+    started: oneshot::Sender<Result<Arc<LocalCalls>, StartError>>,
+    mut stopping: watch::Receiver<bool>,
+) {
+    let prepared =
+        load().and_then(|settings| Ok((Runtimes::new(settings.workers)?, Startup::new(settings)?)));
+    let (runtimes, startup) = match prepared {
+        Ok(prepared) => prepared,
+        Err(error) => return drop(started.send(Err(error))),
+    };
+    let mut node = Weak::new();
+    runtimes.block_on(async {
+        let mut running = match startup.start(runtimes.workers(), Box::new(|| 0)).await {
+            Ok(running) => running,
+            Err(error) => return drop(started.send(Err(error))),
+        };
+        node = Arc::downgrade(&running.node);
+        drop(started.send(Ok(LocalCalls::serve(&mut running, runtimes.workers()))));
+        let stop = async { drop(stopping.wait_for(|is_stopped| *is_stopped).await) };
+        if let Err(error) = running.serve_until(stop).await {
+            error!(%error, "the embedded node has stopped");
+        }
+    });
+    runtimes.shut_down(THREAD_TIMEOUT);
+    // The threads that watch files hold the node, and with it the UDP port, until they notice the end.
+    #[expect(clippy::disallowed_methods, reason = "the runtime has ended")]
+    for _ in (0..THREAD_POLLS).take_while(|_| node.strong_count() > 0) {
+        thread::sleep(THREAD_TIMEOUT / THREAD_POLLS);
+    }
+}

@@ -1,0 +1,210 @@
+//! Loads and reloads the Envoy rate limit configuration of the gRPC front end.
+
+use std::{collections::BTreeSet, io, path::PathBuf, sync::Arc};
+
+use tollgate_api::{
+    envoy::{Options, RateLimitService},
+    grpc::GrpcConfig,
+};
+use tollgate_config::{
+    ChargeRefused, ConfigError, Digest, EnvoySettings, EnvoyTexts, NodeOverrides, NodeSettings,
+    SkippedFile,
+};
+use tollgate_envoy::{Config, Unit};
+use tracing::{error, info, warn};
+
+use super::{Source, Watch};
+use crate::adapter::NodeAdapter;
+
+const LOG_TARGET: &str = "tollgate::reload::grpc";
+
+/// The validated files, loaded before any port is bound.
+#[derive(Debug, Default)]
+pub(crate) struct GrpcFiles {
+    envoy: Option<(EnvoyFolder, Digest)>,
+}
+
+impl GrpcFiles {
+    pub(crate) fn load(file: &NodeSettings) -> Result<Self, ConfigError> {
+        let mut loaded = Self::default();
+        if let Some(settings) = &file.envoy {
+            let texts = EnvoyTexts::read(&settings.config)?;
+            loaded.envoy = Some((EnvoyFolder::parse(&texts, settings)?, texts.digest()));
+        }
+        Ok(loaded)
+    }
+
+    /// Returns the front end's configuration, and adds the watches that keep it current.
+    pub(crate) fn activate(
+        self,
+        file: &NodeSettings,
+        adapter: &Arc<NodeAdapter>,
+        watches: &mut Vec<Watch>,
+    ) -> io::Result<GrpcConfig> {
+        let mut grpc = GrpcConfig::default();
+        grpc.token.clone_from(&file.grpc.token);
+        grpc.tokens = Some(file.front_ends.grpc_tokens.active.clone());
+        grpc.max_connection_age = Some(file.front_ends.grpc_connection_age);
+        if let (Some(settings), Some((folder, digest))) = (file.envoy.clone(), self.envoy) {
+            let service = service(file, &settings, adapter);
+            let source = EnvoySource::new(settings, service, folder, Arc::clone(adapter));
+            grpc.envoy = Some(Arc::clone(&source.service));
+            watches.push(Watch::start(source, digest)?);
+        }
+        Ok(grpc)
+    }
+}
+
+/// Envoy's service, still without rules.
+fn service(
+    file: &NodeSettings,
+    settings: &EnvoySettings,
+    adapter: &Arc<NodeAdapter>,
+) -> RateLimitService {
+    for (variable, instead) in NodeOverrides::ratelimit_variables() {
+        warn!(target: LOG_TARGET,
+            variable,
+            instead, "ignoring a variable of envoyproxy/ratelimit"
+        );
+    }
+    let mut options = Options::default();
+    options.charge_only_exceeded = settings.charge_refused == ChargeRefused::Exceeded;
+    options.metadata = settings.metadata;
+    options.open_refunds = file.open_refunds;
+    options.shadow_mode = file.front_ends.envoy_shadow_mode;
+    options.near_limit_ratio = file.front_ends.envoy_near_limit_ratio;
+    if options.shadow_mode {
+        warn!(target: LOG_TARGET, "envoy.shadow_mode is on: this node refuses no request of Envoy");
+    }
+    RateLimitService::new(Config::default(), options, adapter.clone())
+        .with_response_headers(file.front_ends.envoy_headers.clone())
+}
+
+/// The parsed folder.
+#[derive(Debug)]
+struct EnvoyFolder {
+    config: Config,
+    loaded: Vec<PathBuf>,
+    skipped: Vec<SkippedFile>,
+}
+
+impl EnvoyFolder {
+    fn parse(texts: &EnvoyTexts, settings: &EnvoySettings) -> Result<Self, ConfigError> {
+        let (config, skipped) = texts.parse_and_report(settings.merge_domains)?;
+        let paths = texts.files().map(|(path, _)| path.to_owned());
+        let loaded = paths.filter(|path| skipped.iter().all(|file| file.path != *path));
+        Ok(Self {
+            config,
+            loaded: loaded.collect(),
+            skipped,
+        })
+    }
+}
+
+#[derive(Debug)]
+struct EnvoySource {
+    service: Arc<RateLimitService>,
+    settings: EnvoySettings,
+    adapter: Arc<NodeAdapter>,
+    fingerprint: u64,
+    domains: usize,
+    /// The files of the active configuration.
+    loaded: Vec<PathBuf>,
+}
+
+impl EnvoySource {
+    /// Gives the service its first configuration.
+    fn new(
+        settings: EnvoySettings,
+        service: RateLimitService,
+        folder: EnvoyFolder,
+        adapter: Arc<NodeAdapter>,
+    ) -> Self {
+        if folder.loaded.is_empty() {
+            warn!(target: LOG_TARGET, folder = %settings.config.display(), "the Envoy configuration folder has no files");
+        }
+        let mut source = Self {
+            service: Arc::new(service),
+            settings,
+            adapter,
+            fingerprint: 0,
+            domains: 0,
+            loaded: Vec::new(),
+        };
+        source.activate(folder);
+        source
+    }
+
+    fn parse(&self, texts: &EnvoyTexts) -> Result<EnvoyFolder, ConfigError> {
+        let folder = EnvoyFolder::parse(texts, &self.settings)?;
+        // Skipping a file that is active would lift its limits.
+        let is_in_force =
+            |file: &&SkippedFile| self.loaded.iter().any(|path| path.starts_with(&file.path));
+        if let Some(file) = folder.skipped.iter().find(is_in_force) {
+            return Err(file.error.clone());
+        }
+        // As with an emptied policy file, assume an accident.
+        if self.domains > 0 && folder.loaded.is_empty() {
+            return Err(ConfigError::Emptied {
+                file: self.settings.config.clone(),
+            });
+        }
+        Ok(folder)
+    }
+
+    fn activate(&mut self, folder: EnvoyFolder) {
+        for SkippedFile { error, .. } in folder.skipped {
+            warn!(target: LOG_TARGET, %error, "skipping an invalid file in a subfolder of the Envoy configuration");
+        }
+        self.loaded = folder.loaded;
+        let config = folder.config;
+        let old = std::mem::replace(&mut self.fingerprint, config.fingerprint());
+        self.domains = config.domains().len();
+        self.adapter
+            .long_limits
+            .replace_envoy_rules(long_rules(&config));
+        self.service.replace_config(config);
+        self.adapter
+            .replace_envoy_fingerprint(old, self.fingerprint);
+    }
+}
+
+/// The rules with a window of an hour or more, as `DOMAIN/PATH per UNIT`. Changing any of these restarts the counters.
+fn long_rules(config: &Config) -> BTreeSet<String> {
+    let rules = config.domains().flat_map(|domain| {
+        domain.rules().iter().filter_map(move |rule| {
+            let unit = rule.rate_limit.as_ref()?.unit?;
+            let is_long = !matches!(unit, Unit::Second | Unit::Minute);
+            is_long.then(|| format!("{}/{} per {}", domain.name(), rule.path, unit.name()))
+        })
+    });
+    rules.collect()
+}
+
+impl Source for EnvoySource {
+    type Text = EnvoyTexts;
+
+    const NAME: &'static str = "envoy";
+
+    fn read(&self) -> Result<EnvoyTexts, ConfigError> {
+        EnvoyTexts::read(&self.settings.config)
+    }
+
+    fn digest(texts: &EnvoyTexts) -> Digest {
+        texts.digest()
+    }
+
+    fn apply(&mut self, read: Result<EnvoyTexts, ConfigError>) {
+        match read.and_then(|texts| self.parse(&texts)) {
+            Ok(folder) => {
+                self.activate(folder);
+                self.adapter.envoy_reloads.record_success();
+                info!(target: LOG_TARGET, domains = self.domains, "reloaded the Envoy configuration");
+            }
+            Err(error) => {
+                self.adapter.envoy_reloads.record_failure(&error);
+                error!(target: LOG_TARGET, %error, "invalid Envoy configuration; keeping the previous one");
+            }
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! Reloads the policy file or folder.
+
+use std::{io, path::PathBuf, sync::Arc};
+
+use tollgate_api::Checker as _;
+use tollgate_config::{
+    ConfigError, DataDir, Digest, FolderTexts, PolicyFile, PolicyFolder, PolicyText, RejectedFile,
+    check_no_pipe,
+};
+
+use super::{Source, Watch};
+use crate::adapter::NodeAdapter;
+
+/// The policy file of a running node.
+#[derive(Debug)]
+pub(crate) struct PolicySource {
+    pub(crate) file: PathBuf,
+    pub(crate) data: Option<Arc<DataDir>>,
+    pub(crate) adapter: Arc<NodeAdapter>,
+}
+
+impl PolicySource {
+    /// Watches the path as the file or the folder that it was at startup.
+    pub(crate) fn watch(self, digest: Digest) -> io::Result<Watch> {
+        match self.adapter.policy_folder() {
+            Some(active) => Watch::start(FolderSource { base: self, active }, digest),
+            None => Watch::start(self, digest),
+        }
+    }
+
+    fn activate(&self, new: PolicyFile) -> Result<(), ConfigError> {
+        // Every check that names a policy would be an error: a truncated file must not be an outage.
+        if new.policies.is_empty() && self.adapter.has_policies() {
+            let file = self.file.clone();
+            return Err(ConfigError::Emptied { file });
+        }
+        self.adapter.replace_policies(new);
+        Ok(())
+    }
+}
+
+impl Source for PolicySource {
+    type Text = PolicyText;
+
+    const NAME: &'static str = "policies";
+
+    fn read(&self) -> Result<PolicyText, ConfigError> {
+        check_no_pipe(&self.file)?;
+        PolicyText::read(&self.file)
+    }
+
+    fn digest(text: &PolicyText) -> Digest {
+        text.digest()
+    }
+
+    fn apply(&mut self, read: Result<PolicyText, ConfigError>) {
+        let result = read.and_then(|text| self.activate(text.compile(self.adapter.hash_key())?));
+        let errors = result
+            .err()
+            .map(|error| RejectedFile::whole(&self.file, error));
+        self.adapter.record_policy_reload(Vec::from_iter(errors));
+    }
+}
+
+/// The policy folder of a running node.
+struct FolderSource {
+    base: PolicySource,
+    active: PolicyFolder,
+}
+
+impl Source for FolderSource {
+    type Text = FolderTexts;
+
+    const NAME: &'static str = PolicySource::NAME;
+
+    fn read(&self) -> Result<FolderTexts, ConfigError> {
+        FolderTexts::read(&self.base.file)
+    }
+
+    fn digest(texts: &FolderTexts) -> Digest {
+        texts.digest()
+    }
+
+    fn apply(&mut self, read: Result<FolderTexts, ConfigError>) {
+        let (base, mut errors) = (&self.base, Vec::new());
+        let result = read.and_then(|texts| {
+            let (next, rejected) = self.active.updated(&texts);
+            errors.extend(rejected);
+            if errors.is_empty() || next != self.active {
+                base.activate(next.compile(&texts, base.adapter.hash_key())?)?;
+                if let Some(data) = &base.data {
+                    next.save(data);
+                }
+                self.active = next;
+            }
+            Ok(())
+        });
+        if let Err(error) = result {
+            let mut folder = RejectedFile::whole(&base.file, error);
+            folder.is_missing = base.adapter.lacks_policy_files();
+            errors.push(folder);
+        }
+        base.adapter.record_policy_reload(errors);
+    }
+}

@@ -1,0 +1,314 @@
+//! Derives the cluster's warnings from a [`HealthReport`] of each member.
+//!
+//! A member states its own problems. Others, such as a limit that applies on no member, show only in the sum of the
+//! reports. Every message names a cause and a remedy.
+
+mod callers;
+mod closed_keys;
+pub(crate) mod cluster_size;
+pub(crate) mod credit;
+pub(crate) mod fair_share;
+pub(crate) mod health_report;
+mod redis_commands;
+#[cfg(test)]
+mod tests;
+mod unchecked;
+
+use std::{cmp::Reverse, collections::BTreeMap};
+
+use tollgate_api::{ClusterWarning, ClusterWarnings, MemberPolicies, Switches, WarningKind};
+use tollgate_limit::Nanos;
+use tollgate_logs::format::{format_time, printable};
+use tollgate_node::credentials::Lifetime;
+use tollgate_wire::peer::health::HealthReport;
+
+pub use self::health_report::policy_fingerprints;
+pub(crate) use self::{redis_commands::RejectedCommands, unchecked::UncheckedRequests};
+
+const MINUTE_MS: u64 = 60_000;
+const HOUR_MS: u64 = 60 * MINUTE_MS;
+/// A certificate that is not renewed automatically causes a warning this long before it expires.
+const EXPIRY_WARNING_MS: u64 = 30 * 24 * HOUR_MS;
+/// How many members a message names; it counts the others.
+const MAX_NAMED: usize = 5;
+
+/// What one node has learned by asking all members.
+#[derive(Debug, Default)]
+pub(crate) struct Survey {
+    /// The node that asked is first.
+    pub(crate) reports: Vec<(String, HealthReport)>,
+    /// The active members that did not report, and why.
+    pub(crate) silent: Vec<(String, String)>,
+    /// The members whose release cannot report, with the fingerprints of their policies.
+    pub(crate) older: Vec<(String, Option<String>)>,
+    /// Whether the node had too many queries in progress to ask the others.
+    pub(crate) is_busy: bool,
+    pub(crate) switches: Switches,
+    /// What the asking node has found in its own policies.
+    pub(crate) of_policies: Vec<ClusterWarning>,
+}
+
+impl Survey {
+    pub(crate) fn into_warnings(self) -> ClusterWarnings {
+        let mut warnings = switch_warnings(self.switches);
+        warnings.extend(self.down_members());
+        warnings.extend(self.missing_reports());
+        warnings.extend(unchecked::sum(&self.reports));
+        warnings.extend(closed_keys::debts(&self.reports));
+        warnings.extend(callers::skipped_limits(&self.reports));
+        let unmatched = callers::unmatched_limits(&self.reports, &mut warnings);
+        warnings.extend(callers::miscased_tiers(&self.reports));
+        warnings.extend(callers::addresses(&self.reports));
+        warnings.extend(self.own_problems());
+        warnings.extend(self.different_policies());
+        warnings.extend(self.wrong_clocks());
+        warnings.extend(self.of_policies);
+        warnings.sort_by_key(|it| WarningKind::from_name(&it.kind));
+        let pauses = closed_keys::pauses(&self.reports);
+        let members = self.reports.into_iter().map(|(id, report)| MemberPolicies {
+            id,
+            policies: report.policies,
+        });
+        let members = members.collect();
+        ClusterWarnings {
+            warnings,
+            members,
+            unmatched,
+            pauses,
+        }
+    }
+
+    fn down_members(&self) -> Vec<ClusterWarning> {
+        let down = self.reports.iter().rev().flat_map(|(_, it)| &it.down);
+        let mut down: BTreeMap<_, _> = down.map(|(id, age_ms)| (id, *age_ms)).collect();
+        for (id, _) in &self.reports {
+            down.remove(id);
+        }
+        if down.len() > MAX_NAMED {
+            let ids: Vec<_> = down.keys().map(|id| id.as_str()).collect();
+            let message = format!(
+                "members {} went down without leaving; restart or replace them, or run \
+                 `tollgate members forget ID` for each that is gone for good",
+                names(&ids)
+            );
+            return vec![warning(WarningKind::MemberDown, &message, &ids)];
+        }
+        let warnings = down.into_iter().map(|(id, age_ms)| {
+            let age = match age_ms / MINUTE_MS {
+                0 => "less than a minute".to_owned(),
+                minutes => format!("{minutes} min"),
+            };
+            let message = format!(
+                "member {id} went down without leaving, {age} ago; restart or replace it, or run \
+                 `tollgate members forget {id}` if it is gone for good"
+            );
+            warning(WarningKind::MemberDown, &message, &[id])
+        });
+        warnings.collect()
+    }
+
+    fn missing_reports(&self) -> Vec<ClusterWarning> {
+        let mut warnings = Vec::new();
+        for (cause, ids) in group(self.silent.iter().map(|(id, cause)| (cause, id.as_str()))) {
+            let message = format!(
+                "no report from {} ({cause}), so other warnings may be missing; check the process, \
+                 and UDP between the nodes",
+                names(&ids)
+            );
+            warnings.push(warning(WarningKind::MemberUnreachable, &message, &ids));
+        }
+        if self.is_busy {
+            let message = "this node is busy with other operator requests and did not ask the members, so other \
+                           warnings may be missing; try again, or ask another node";
+            warnings.push(warning(WarningKind::Node, message, &[]));
+        }
+        let older: Vec<_> = self.older.iter().map(|(id, _)| id.as_str()).collect();
+        if !older.is_empty() {
+            let message = format!(
+                "releases before 0.4.0 do not share their warnings; upgrade {}, or run \
+                 `tollgate status` there",
+                names(&older)
+            );
+            warnings.push(warning(WarningKind::OlderRelease, &message, &older));
+        }
+        warnings
+    }
+
+    /// The problems that members state themselves. One that several members have appears once.
+    fn own_problems(&self) -> impl Iterator<Item = ClusterWarning> {
+        let stated = self
+            .reports
+            .iter()
+            .flat_map(|(id, report)| report.problems.iter().map(|problem| (problem, id.as_str())))
+            .filter(|((kind, _), _)| kind != WarningKind::UncheckedRequests.name());
+        group(stated).into_iter().map(|((kind, text), ids)| {
+            let names = names(&ids);
+            let message = match text.contains(MEMBERS) {
+                true => text.replacen(MEMBERS, &names, 1),
+                false => format!("{text} (reported by {names})"),
+            };
+            let policies = self
+                .reports
+                .iter()
+                .filter_map(|(_, report)| report.file_policies.get(text));
+            ClusterWarning {
+                file_policies: policies.flatten().cloned().collect(),
+                ..named_warning(kind, &message, &ids)
+            }
+        })
+    }
+
+    fn different_policies(&self) -> Option<ClusterWarning> {
+        let reported = (self.reports.iter()).map(|(id, it)| (id.as_str(), it.fingerprint.as_str()));
+        let older = (self.older.iter()).filter_map(|(id, it)| Some((id.as_str(), it.as_deref()?)));
+        let this = &self.reports.first()?.0;
+        // Only the fingerprints of single policies cover their response settings.
+        let with_settings = self
+            .reports
+            .iter()
+            .map(|(id, report)| (id.as_str(), &report.policies));
+        policy_difference(this, reported.chain(older))
+            .or_else(|| policy_difference(this, with_settings))
+    }
+
+    /// Compares each clock with the one that most others agree with. The node that asked wins a tie.
+    fn wrong_clocks(&self) -> Vec<ClusterWarning> {
+        let clocks = || self.reports.iter().map(|(id, it)| (id, it.unix_ms));
+        let far_from = |time: u64| clocks().filter(move |it| it.1.abs_diff(time) >= MINUTE_MS);
+        let Some((reference, time)) = clocks().min_by_key(|it| far_from(it.1).count()) else {
+            return Vec::new();
+        };
+        let warnings = far_from(time).map(|(id, theirs)| {
+            let minutes = theirs.abs_diff(time).saturating_add(MINUTE_MS / 2) / MINUTE_MS;
+            let direction = if theirs > time { "ahead of" } else { "behind" };
+            let message = format!(
+                "the clock of {id} is {minutes} min {direction} that of {reference}, so overrides, \
+                 blocks and fixed windows end at the wrong time; synchronise the clocks with NTP"
+            );
+            warning(WarningKind::Clock, &message, &[id])
+        });
+        warnings.collect()
+    }
+}
+
+/// In the text of a member's own problem, stands for all members that have it.
+pub(crate) const MEMBERS: &str = "{members}";
+
+pub fn switch_warnings(Switches { kill, shadow }: Switches) -> Vec<ClusterWarning> {
+    let switches = [
+        kill.then_some(("kill", "everything is admitted, nothing is counted")),
+        shadow.then_some(("shadow", "nothing is denied")),
+    ];
+    let warnings = switches.into_iter().flatten().map(|(name, effect)| {
+        let message =
+            format!("the {name} switch is ON: {effect}; `tollgate switch {name} off` ends that");
+        warning(WarningKind::SwitchOn, &message, &[])
+    });
+    warnings.collect()
+}
+
+/// The message for `files`, such as "policies", that a node failed to reload.
+pub fn rejected_files(files: &str, node: &str, error: &str) -> String {
+    format!(
+        "the newest {files} of {node} are not in force: {error}; the last valid ones apply until \
+         you fix the file"
+    )
+}
+
+/// The message for a certificate that expires soon. One that the node renews is reported only once it has expired.
+pub fn certificate_expiry(node: &str, remaining_ms: u64, renews: bool) -> Option<String> {
+    let when = match remaining_ms / HOUR_MS {
+        _ if remaining_ms == 0 => "has expired".to_owned(),
+        _ if renews || remaining_ms > EXPIRY_WARNING_MS => return None,
+        hours @ 0..48 => format!("expires within {} h", hours + 1),
+        hours => format!("expires in {} days", hours / 24),
+    };
+    Some(format!("the certificate of {node} {when}; issue a new one"))
+}
+
+/// Why clients refuse a certificate at the Unix second `now`. It completes "the certificate".
+pub(crate) fn certificate_invalidity(lifetime: Lifetime, now: u64) -> Option<String> {
+    let date = |seconds: u64| format_time(Nanos::new(seconds.saturating_mul(1_000_000_000)));
+    if now > lifetime.until_unix_seconds {
+        return Some(format!(
+            "or its issuer expired on {}; issue a new one",
+            date(lifetime.until_unix_seconds)
+        ));
+    }
+    (now < lifetime.from_unix_seconds).then(|| {
+        format!(
+            "is not valid before {}; check the clocks",
+            date(lifetime.from_unix_seconds)
+        )
+    })
+}
+
+/// Warns only in the last quarter of a lifetime, by when automatic renewal has replaced a short-lived certificate.
+pub(crate) fn listener_certificate(listener: &str, lifetime: Lifetime, now: u64) -> Option<String> {
+    let holder = format!("the {listener} listener on {MEMBERS}");
+    if let Some(problem) = certificate_invalidity(lifetime, now) {
+        return Some(format!("the certificate of {holder} {problem}"));
+    }
+    let remaining = lifetime.until_unix_seconds - now;
+    let may_be_renewed = remaining > (lifetime.until_unix_seconds - lifetime.from_unix_seconds) / 4;
+    certificate_expiry(&holder, remaining.saturating_mul(1000), may_be_renewed)
+}
+
+/// Names the members whose fingerprint differs from the most common one. The node `this` wins a tie.
+pub fn policy_difference<'a>(
+    this: &str,
+    fingerprints: impl Iterator<Item = (&'a str, impl Ord)>,
+) -> Option<ClusterWarning> {
+    let groups = group(fingerprints.map(|(id, fingerprint)| (fingerprint, id)));
+    let mut groups: Vec<_> = groups.into_values().collect();
+    groups.sort_by_key(|ids| (Reverse(ids.len()), !ids.contains(&this)));
+    let (common, others) = groups.split_first()?;
+    let others = others.concat();
+    let verb = match others.len() {
+        0 => return None,
+        1 => "does",
+        _ => "do",
+    };
+    let more = match common.len() - 1 {
+        0 => String::new(),
+        count => format!(" and {count} more"),
+    };
+    let message = format!(
+        "the policies differ: {} {verb} not have those of {}{more}; give every node the same files",
+        names(&others),
+        common.first()?
+    );
+    Some(warning(WarningKind::PoliciesDiffer, &message, &others))
+}
+
+fn warning(kind: WarningKind, message: &str, members: &[&str]) -> ClusterWarning {
+    named_warning(kind.name(), message, members)
+}
+
+/// A member of a later release may report a kind that has no variant here.
+fn named_warning(kind: &str, message: &str, members: &[&str]) -> ClusterWarning {
+    ClusterWarning {
+        kind: kind.to_owned(),
+        message: printable(message),
+        members: members.iter().map(|it| (*it).to_owned()).collect(),
+        policy: None,
+        file_policies: Vec::new(),
+    }
+}
+
+fn group<K: Ord, V>(pairs: impl Iterator<Item = (K, V)>) -> BTreeMap<K, Vec<V>> {
+    let mut groups = BTreeMap::<K, Vec<V>>::new();
+    for (key, value) in pairs {
+        groups.entry(key).or_default().push(value);
+    }
+    groups
+}
+
+fn names(ids: &[&str]) -> String {
+    let mut ids = ids.to_vec();
+    ids.sort_unstable_by_key(|id| (id.len(), *id));
+    match ids.split_at(ids.len().min(MAX_NAMED)) {
+        (named, []) => named.join(", "),
+        (named, others) => format!("{} and {} more", named.join(", "), others.len()),
+    }
+}

@@ -1,0 +1,143 @@
+//! Converts between what a node observes and its [`HealthReport`].
+
+use std::{cmp::Reverse, collections::BTreeMap};
+
+use tollgate_api::WarningKind;
+use tollgate_config::{RejectedFile, Settings};
+use tollgate_limit::{HashKey, KeyHasher, Nanos, NodeId, Policies, RecentAddresses};
+use tollgate_node::{Clock as _, DownMembers, LimitActivity, Node};
+use tollgate_wire::peer::health::{Addresses, HealthReport, SkippingLimit, UnmatchedLimit};
+
+use super::{MEMBERS, group, rejected_files};
+
+/// The most limits with each kind of problem in a report, and the most policies with addresses.
+const MAX_ENTRIES: usize = 500;
+const MAX_REJECTED_FILES: usize = 100;
+/// An error can quote a value of any length.
+const MAX_ERROR_CHARS: usize = 1000;
+
+/// The parts of the report that the node observes: its clock, its callers and lost members.
+pub(crate) fn observe(node: &Node) -> HealthReport {
+    let (now, policies, down) = (node.now(), node.policies(), node.down_members());
+    let limits = node.limit_activity().into_iter();
+    let (applied, mut unused): (Vec<_>, Vec<_>) = limits.partition(|it| it.applied > 0);
+    unused.sort_by_key(|it| Reverse(it.skipped));
+    let skipping = unused.iter().filter_map(skipping_limit);
+    let addresses = policies.iter().filter_map(|(name, policy)| {
+        Some((name.to_owned(), addresses(policy.recent_addresses(now)?)))
+    });
+    let ages = down.ages(now);
+    let mut report = HealthReport {
+        unix_ms: node.clock().unix_millis(now),
+        down: ages
+            .map(|(id, age)| (id.to_string(), age.ceil_millis()))
+            .collect(),
+        full_size: down.full_size(),
+        applied: applied.iter().map(|it| it.limit.counters_id()).collect(),
+        skipping: skipping.take(MAX_ENTRIES).collect(),
+        addresses: addresses.take(MAX_ENTRIES).collect(),
+        ..HealthReport::default()
+    };
+    for activity in applied.iter().chain(&unused) {
+        add_matches(&mut report, activity);
+    }
+    report.unmatched.sort_by_key(|limit| Reverse(limit.checks));
+    report.unmatched.truncate(MAX_ENTRIES);
+    report.miscased_tiers.truncate(MAX_ENTRIES);
+    report
+}
+
+fn add_matches(report: &mut HealthReport, LimitActivity { limit, applied, .. }: &LimitActivity) {
+    let matches = limit.match_report();
+    let policy = limit.policy().to_owned();
+    if let Some(tier) = matches.miscased {
+        let text = format!("in limit {policy}/{}, {tier}", limit.name());
+        report.miscased_tiers.push((policy.clone(), text));
+    }
+    match matches.unmatched {
+        None if *applied == 0 => report.only_matched.push(limit.counters_id()),
+        None | Some(0) => {}
+        Some(checks) => report.unmatched.push(UnmatchedLimit {
+            counters_id: limit.counters_id(),
+            policy,
+            name: limit.name().to_owned(),
+            checks,
+            never_sent: matches.never_sent,
+        }),
+    }
+}
+
+pub(crate) fn add_rejected_files(report: &mut HealthReport, files: &[RejectedFile]) {
+    for file in files.iter().take(MAX_REJECTED_FILES) {
+        let error = file.error.to_string();
+        let error = format!(
+            "{:.MAX_ERROR_CHARS$}",
+            error.lines().next().unwrap_or_default()
+        );
+        let text = match file.is_missing {
+            false => rejected_files("policies", MEMBERS, &error),
+            true => format!(
+                "the newest policies of {MEMBERS} are not in force: {error}; there is no last good version, so \
+                 its limits do not apply, and checks of unknown policies get 503 until you fix the file; packages before \
+                 0.5.0 then skip their other limits too, unless you set http.unloaded_policy_status = 404"
+            ),
+        };
+        report
+            .file_policies
+            .insert(text.clone(), file.policies.clone());
+        report
+            .problems
+            .push((WarningKind::PoliciesRejected.name().to_owned(), text));
+    }
+}
+
+pub(crate) fn down_members(report: &HealthReport, now: Nanos) -> DownMembers {
+    let ages = report.down.iter();
+    let ages = ages.filter_map(|(id, ms)| Some((NodeId::new(id)?, Nanos::from_millis(*ms))));
+    DownMembers::new(now, ages, report.full_size)
+}
+
+fn skipping_limit(LimitActivity { limit, skipped, .. }: &LimitActivity) -> Option<SkippingLimit> {
+    let cause = limit.skip_cause().filter(|_| *skipped > 0)?;
+    Some(SkippingLimit {
+        counters_id: limit.counters_id(),
+        policy: limit.policy().to_owned(),
+        name: limit.name().to_owned(),
+        checks: *skipped,
+        attribute: cause.attribute,
+        similar: cause.similar,
+    })
+}
+
+fn addresses(recent: RecentAddresses) -> Addresses {
+    let samples = recent.samples.iter();
+    let mut ages = group(samples.map(|(age, address)| (*address, age.ceil_millis())));
+    // With many members, only the newest few samples of each count.
+    let newest = recent.samples.iter().rev().take(NEWEST_SAMPLES);
+    let candidates = group(newest.filter_map(|(age, address)| Some(((*address)?, age))));
+    let top = candidates.into_iter().max_by_key(|(_, it)| it.len());
+    let top = top.map(|(address, _)| address);
+    Addresses {
+        checks: recent.checks,
+        top,
+        top_ages_ms: top.and_then(|_| ages.remove(&top)).unwrap_or_default(),
+        other_ages_ms: ages.into_values().flatten().collect(),
+        invalid: recent.invalid,
+    }
+}
+
+/// The number of samples from which [`Addresses::top`] is chosen.
+const NEWEST_SAMPLES: usize = 16;
+
+/// The fingerprint of each policy's limits and response settings.
+pub fn policy_fingerprints(policies: &Policies, settings: &Settings) -> BTreeMap<String, String> {
+    let fingerprints = policies.iter().map(|(name, policy)| {
+        let mut hasher = KeyHasher::new(&HashKey::new(*b"one named policy"));
+        for limit in policy.limits() {
+            hasher.part(&limit.fingerprint().to_le_bytes());
+        }
+        hasher.part(format!("{:?}", settings.of(name)).as_bytes());
+        (name.to_owned(), format!("{:016x}", hasher.finish().high()))
+    });
+    fingerprints.collect()
+}
