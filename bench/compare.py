@@ -160,6 +160,18 @@ class Redis(Server):
         return response.startswith(b":")
 
 
+@dataclass
+class Application(Server):
+    """bench/embedded, which is its own load generator."""
+
+    process: subprocess.Popen[str] | None = None
+
+    def saturate(self, seconds: int) -> int:
+        assert self.process and self.process.stdin and self.process.stdout
+        print(seconds, file=self.process.stdin, flush=True)
+        return int(self.process.stdout.readline())
+
+
 Side = Callable[[], AbstractContextManager[Server]]
 
 
@@ -217,6 +229,22 @@ def with_scoped_token(binary: str) -> Iterator[Server]:
             yield first_node(cluster, check({"authorization": f"Bearer {TOKEN}"}))
 
 
+@contextmanager
+def application(program: str, *arguments: str) -> Iterator[Server]:
+    command = servers.pinned(servers.CPUS[:1], program, *arguments)
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+        yield Application([process.pid], 0, "", process=process)
+
+
+@contextmanager
+def with_sidecar(binary: str, program: str, *options: str) -> Iterator[Server]:
+    with servers.with_quota(binary, 1, text=policies()) as cluster:
+        [node] = cluster["nodes"]
+        with application(program, *options, "quic", "dev", node["quic"], cluster["dir"]) as server:
+            server.pids.append(node["pid"])
+            yield server
+
+
 def comparisons(binary: str) -> dict[str, dict[str, tuple[Side, Side]]]:
     """The baseline and the measured side of each row, under the baseline's name."""
     plain = partial(tollgate, binary)
@@ -251,14 +279,39 @@ def comparisons_with_earlier(binary: str, earlier: str) -> dict[str, dict[str, t
     return {"the earlier binary": rows}
 
 
+def comparisons_of_embedded(binary: str, program: str) -> dict[str, dict[str, tuple[Side, Side]]]:
+    """The application's CPU time counts too, except for the load generator of throttlecrab."""
+    secret = servers.load(binary, "keygen").strip()
+
+    def embedded(nodes: int, *options: str, text: str = policies()) -> Side:
+        return partial(application, program, *options, "embedded", str(nodes), text, secret)
+
+    governor = partial(application, program, "governor")
+    bucket = policies(settings='window = "1m"\nalgorithm = "token-bucket"')
+    many = "--in-flight=64"
+    return {
+        "governor": {"Sliding window": (governor, embedded(1)), "Token bucket": (governor, embedded(1, text=bucket))},
+        "the QUIC client and its node": {
+            "One at a time": (partial(with_sidecar, binary, program), embedded(1)),
+            "64 in flight": (partial(with_sidecar, binary, program, many), embedded(1, many)),
+        },
+        "throttlecrab": {"Three nodes, 64 in flight": (throttlecrab, embedded(3, many))},
+    }
+
+
 def report_cpu(options: argparse.Namespace) -> None:
-    tables = comparisons_with_earlier(options.binary, options.earlier) if options.earlier else comparisons(options.binary)
+    if options.earlier:
+        tables = comparisons_with_earlier(options.binary, options.earlier)
+    elif options.embedded:
+        tables = comparisons_of_embedded(options.binary, options.embedded)
+    else:
+        tables = comparisons(options.binary)
     for baseline, rows in tables.items():
         print(f"\n| Check | CPU relative to {baseline} (range of rounds) | Baseline |\n| --- | --- | --- |")
         bars = {baseline: 1.0}
         for name in filter(options.only.search, rows):
             result = paired.compare(*rows[name], Server.nanos_per_check, (2, options.seconds), options.rounds)
-            print(f"| {name} | {result} | {result.baseline_nanos / 1e3:.1f} µs |", flush=True)
+            print(f"| {name} | {result} | {result.baseline_nanos / 1e3:.3g} µs |", flush=True)
             bars[name] = result.ratio
         if options.chart and baseline == "throttlecrab":
             options.chart.write_text(bar_chart("Server CPU per check, relative to throttlecrab (lower is better)", bars))
@@ -285,6 +338,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
     parser.add_argument("binary", help="path of the tollgate binary")
     parser.add_argument("--earlier", help="path of an earlier binary, to compare with in place of the other servers")
+    parser.add_argument("--embedded", help="path of tollgate-embedded-bench, to measure embedded nodes")
     parser.add_argument("--only", type=re.compile, default="", help="a pattern that selects rows, or `latency`")
     parser.add_argument("--rounds", type=int, default=4, help="number of rounds per row")
     parser.add_argument("--seconds", type=int, default=3, help="length of each round, after its warm-up")
@@ -297,7 +351,7 @@ def main() -> None:
     random.seed(1)
     sched_setaffinity(0, servers.CPUS[-1:])
     report_cpu(options)
-    if options.only.search("latency") and not options.earlier:
+    if options.only.search("latency") and not (options.earlier or options.embedded):
         report_latency(options)
 
 

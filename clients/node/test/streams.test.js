@@ -23,7 +23,8 @@ let cluster;
 before(async () => (cluster = await startCluster(POLICIES)));
 after(() => cluster.stop());
 
-const used = async (client, user) => (await client.check({ user, tokens: 1 }, { policy: 'model', peek: true })).limits[0].used;
+const used = async (client, user) =>
+  (await client.check({ user, tokens: 1 }, { policy: 'model', peek: true })).limits[0].used;
 const isFree = (client, user) => client.permit({ user }, { policy: 'jobs' }, () => true).catch(() => false);
 async function until(t, condition) {
   while (!t.signal.aborted && !(await condition())) await nextTurn();
@@ -72,6 +73,8 @@ test('a block that throws settles its latest total', async (t) => {
 
 test('Retry-After is read in every form', () => {
   for (const { headers, ms, capped } of cases.retry_after) {
-    for (const form of [headers, new Headers(headers)]) assert.deepEqual(retryAfter(form), { ms, capped }, JSON.stringify(headers));
+    for (const form of [headers, new globalThis.Headers(headers)]) {
+      assert.deepEqual(retryAfter(form), { ms, capped }, JSON.stringify(headers));
+    }
   }
 });

@@ -9,7 +9,7 @@ import threading
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from pathlib import Path
 
 import openai
@@ -18,7 +18,7 @@ from cluster import PACKAGE, binary, dev_cluster, free_port, is_listening, proce
 from vendor import PROMPT_TOKENS, assert_charge, messages, running_vendor, sdk, slow_policies, stream, used
 
 EXAMPLES = PACKAGE / "examples"
-SUPPORT = '''
+SUPPORT = """
 import gc
 
 from fastapi import Request
@@ -36,18 +36,22 @@ async def authenticate(request: Request, api_key: str):
 @app.get("/reservations")
 async def reservations():
     return sum(type(value) is AsyncReservation for value in gc.get_objects())
-'''
+"""
 
 
 @contextmanager
 def proxies(folder, urls, vendor):
     """One process for each node's URL. Yields their ports."""
     models = ["main", "main", "spare", "busy", "busy", "covered", "covered-busy"]
-    parameters = [{"model": f"openai/{name}", "api_base": vendor.url, "api_key": f"k{at}"} for at, name in enumerate(models)]
+    parameters = [
+        {"model": f"openai/{name}", "api_base": vendor.url, "api_key": f"k{at}"} for at, name in enumerate(models)
+    ]
     for deployment in parameters:
         deployment["model"] = deployment["model"].replace("openai/", "hosted_vllm/")
     config = {
-        "model_list": [{"model_name": name, "litellm_params": own} for name, own in zip(models, parameters, strict=True)],
+        "model_list": [
+            {"model_name": name, "litellm_params": own} for name, own in zip(models, parameters, strict=True)
+        ],
         "litellm_settings": {
             "callbacks": "tollgate_ratelimit.litellm.hook",
             "telemetry": False,
@@ -78,7 +82,11 @@ def proxies(folder, urls, vendor):
 def running(tmp_path_factory):
     folder = tmp_path_factory.mktemp("litellm")
     policies = slow_policies(folder, EXAMPLES)
-    with dev_cluster(policies) as cluster, running_vendor() as vendor, proxies(folder, cluster.urls[:2], vendor) as ports:
+    with (
+        dev_cluster(policies) as cluster,
+        running_vendor() as vendor,
+        proxies(folder, cluster.urls[:2], vendor) as ports,
+    ):
         yield cluster, vendor, ports, policies
 
 
@@ -109,7 +117,7 @@ def use_policies(running, text):
 @pytest.mark.parametrize(("action", "tokens"), [("end", 1000), ("cut", 50), ("cut", 3800), ("break", 3000)])
 def test_a_stream_is_charged_as_the_vendor_bills_it(site, action, tokens):
     cluster, vendor, port, tenant = site
-    with pytest.raises(openai.APIError) if action == "break" else suppress():
+    with pytest.raises(openai.APIError) if action == "break" else nullcontext():
         assert stream(sdk(port, f"sk-{tenant}"), action, tokens, tenant, extra_body={"no-log": True}) == tokens
     assert vendor.billed[tenant, "main"] > tokens
     assert_charge(cluster, vendor, tenant, "main", 0)
@@ -122,7 +130,9 @@ def test_other_calls_are_charged_once_and_cached_ones_not_at_all(site, route, is
     body = {"model": "main", "messages": messages("end", 2000, tenant), "max_tokens": 4000, "stream": is_stream}
     headers = [("Authorization", f"Bearer sk-{tenant}"), ("Content-Type", "application/json")]
     for _ in range(3):
-        status, received, _ = send(port, f"/v1/{route}", headers, "POST", json.dumps({**body, "cache": {"use-cache": True}}))
+        status, received, _ = send(
+            port, f"/v1/{route}", headers, "POST", json.dumps({**body, "cache": {"use-cache": True}})
+        )
         assert status == 200 and "ratelimit" in received
         wait_until(lambda: not reservations(port))
     assert route == "messages" or vendor.calls[tenant] < 3

@@ -3,7 +3,7 @@
 import os
 import re
 import sys
-from contextlib import suppress
+from contextlib import nullcontext
 
 import openai
 import pytest
@@ -18,7 +18,9 @@ GATEWAY = (EXAMPLES / "llm_gateway.py").read_text()
 def site(tmp_path_factory):
     folder, port = tmp_path_factory.mktemp("gateway"), free_port()
     with dev_cluster(slow_policies(folder, EXAMPLES)) as cluster, running_vendor() as vendor:
-        (folder / "llm_gateway.py").write_text(GATEWAY.replace('"http://127.0.0.1:7600"', f"{cluster.urls}, timeout=60"))
+        (folder / "llm_gateway.py").write_text(
+            GATEWAY.replace('"http://127.0.0.1:7600"', f"{cluster.urls}, timeout=60")
+        )
         command = [sys.executable, "-m", "uvicorn", "--port", str(port), "llm_gateway:app"]
         with process(command, cwd=folder, env={**os.environ, "OPENAI_BASE_URL": vendor.url, "OPENAI_API_KEY": "a"}):
             wait_until(lambda: is_listening(port))
@@ -28,7 +30,7 @@ def site(tmp_path_factory):
 @pytest.mark.parametrize(("action", "tokens"), [("end", 1000), ("cut", 0), ("cut", 3800), ("break", 3000)])
 def test_a_stream_is_charged_as_the_vendor_bills_it(site, unique, action, tokens):
     cluster, vendor, port = site
-    with pytest.raises(Exception, match="(?i)connection|peer") if action == "break" else suppress():
+    with pytest.raises(Exception, match="(?i)connection|peer") if action == "break" else nullcontext():
         assert stream(sdk(port, "acme-key"), action, tokens, "acme", model=unique) == tokens
     assert vendor.billed["acme", unique] > tokens
     assert_charge(cluster, vendor, "acme", unique, 0)

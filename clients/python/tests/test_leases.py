@@ -67,7 +67,7 @@ def test_a_task_that_is_cancelled_again_and_again_settles_and_releases(cluster, 
         started = asyncio.Event()
         task = asyncio.create_task(stream(started))
         await started.wait()
-        while task.cancel():
+        while task.cancel():  # noqa: ASYNC110
             await asyncio.sleep(0)
         await asyncio.to_thread(wait_until, lambda: used(client, unique) == 900 and is_free(client, unique))
 

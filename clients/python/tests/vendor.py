@@ -82,7 +82,11 @@ class Handler(BaseHTTPRequestHandler):
     def respond(self, status, body, headers=None):
         encoded = json.dumps(body).encode()
         self.send_response(status)
-        for name, value in {"content-type": "application/json", "content-length": len(encoded), **(headers or {})}.items():
+        for name, value in {
+            "content-type": "application/json",
+            "content-length": len(encoded),
+            **(headers or {}),
+        }.items():
             self.send_header(name, str(value))
         self.end_headers()
         self.wfile.write(encoded)

@@ -119,8 +119,9 @@ class TollgateHook(CustomLogger):  # type: ignore[misc]
     async def async_post_call_response_headers_hook(
         self, data: Any, user_api_key_dict: Any, response: Any, **_: Any
     ) -> dict[str, str] | None:
-        call = self._current.get()
-        return call and (call.failure_headers if response is None else call.headers)
+        if not (call := self._current.get()):
+            return None
+        return call.failure_headers if response is None else call.headers
 
     def _call_of(self, request: Mapping[str, Any] | None) -> _Call | None:
         """LiteLLM's own calls, such as a guardrail's or a health check, have another ID or no call."""
@@ -149,7 +150,7 @@ class TollgateHook(CustomLogger):  # type: ignore[misc]
 
     async def _pause(self, model: str, seconds: float) -> None:
         """Pauses the limits that apply only because of the model, and so spares the other models."""
-        attributes = {"model": model, "tokens": 1}
+        attributes: Attributes = {"model": model, "tokens": 1}
         try:
             own = await self._client.check(attributes, policy=self._policy, peek=True)
             shared = await self._client.check({"tokens": 1}, policy=self._policy, peek=True)
@@ -255,7 +256,9 @@ def _count(model: str, text: str) -> int:
 
 
 def _count_prompt(model: str, request: Mapping[str, Any]) -> int:
-    others = [value if isinstance(value, str) else json.dumps(value) for value in map(request.get, _INPUT_FIELDS) if value]
+    others = [
+        value if isinstance(value, str) else json.dumps(value) for value in map(request.get, _INPUT_FIELDS) if value
+    ]
     tokens, messages = _count(model, "".join(others)), request.get("messages") or []
     # The vendor judges the request. Without the default, LiteLLM would download its images.
     with suppress(Exception):
