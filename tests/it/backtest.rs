@@ -218,7 +218,8 @@ fn the_html_report_is_complete_and_escapes_log_text() {
         "{{\"time\": 5, \"user\": {}}}\n",
         serde_json::to_string(evil).unwrap()
     );
-    let broken = "{\"time\": \"<b>\"}\n";
+    // A histogram needs a second key.
+    let broken = "{\"time\": 5, \"user\": \"u\"}\n{\"time\": \"<b>\"}\n";
     let policies = "[[limit]]\nname = \"p\"\nkey = [\"user\"]\nlimit = 1\nwindow = \"1m\"\n";
     let files = Files::new(&format!("{}{broken}", line.repeat(3)), policies);
     let page = files.folder.path().join("report.html");

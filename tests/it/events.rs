@@ -61,9 +61,15 @@ pub(crate) fn enable(dev: &mut Dev, settings: &str) {
     for number in 0..dev.nodes.len() {
         let path = &dev.nodes[number].config;
         let settings = settings.replace("NODE", &format!("n{}", number + 1));
+        let own_file = format!("n{}/events.jsonl", number + 1);
+        let had_own_file = fs::read_to_string(path).unwrap().contains(&own_file);
         let config = without_events(path);
         fs::write(path, format!("{config}\n[events]\n{settings}")).unwrap();
         dev.stop(number);
+        if had_own_file {
+            // Otherwise reports miss the process that wrote to it.
+            fs::remove_dir_all(dev.folder.join(own_file).with_file_name("usage")).unwrap();
+        }
     }
     // A member without events would be missing from every report.
     (1..dev.nodes.len()).for_each(|number| dev.restart(number));

@@ -265,7 +265,7 @@ fn usage_is_metered_by_tenant() {
     }
     let files = "n1/events.jsonl n2/events.jsonl n3/events.jsonl";
     let report = assert_exit(&dev.folder, &format!("usage --json {files}"), 0, "rows");
-    let report: Value = serde_json::from_str(&report).unwrap();
+    let report: Value = serde_json::from_str(report.lines().next().unwrap()).unwrap();
     let rows = report["rows"].as_array().unwrap().iter();
     let mut rows =
         Vec::from_iter(rows.map(|row| format!("{} {}", row["attributes"], row["units"])));

@@ -89,7 +89,7 @@ fn every_command_works_over_mutual_tls_and_explains_a_failure() {
         ("check ip=a", 0, "per-ip"),
         ("status", 0, "1 active"),
         ("top --count 1", 0, "n1"),
-        ("events", 0, "no events from n1"),
+        ("events", 0, "no recent events"),
         ("tap --for 1ms", 0, "waiting for checks"),
         ("replay --log log", 0, ""),
         ("bench --seconds 1 --rate 5 --clients 5", 0, "answered"),

@@ -126,7 +126,10 @@ async fn check_until(
         for _ in 0..BATCH {
             index = (index + STRIDE) % keys.len();
             let key = keys.get(index).context("no keys")?;
-            ensure!(checker.admits(key).await?, "a check was refused or degraded");
+            ensure!(
+                checker.admits(key).await?,
+                "a check was refused or degraded"
+            );
         }
         checks += BATCH;
         yield_now().await;

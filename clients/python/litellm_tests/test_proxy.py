@@ -87,12 +87,12 @@ def running(tmp_path_factory):
         running_vendor() as vendor,
         proxies(folder, cluster.urls[:2], vendor) as ports,
     ):
-        yield cluster, vendor, ports, policies
+        yield cluster, vendor, ports
 
 
 @pytest.fixture
 def site(running):
-    cluster, vendor, ports, _ = running
+    cluster, vendor, ports = running
     wait_until(lambda: not any(reservations(port) for port in ports))
     for model in ("main", "spare", "covered"):
         assert send(cluster.ports[0], f"/v1/keys?policy=llm&limit=tokens&attr.model={model}", method="DELETE")[0] == 204
@@ -104,13 +104,13 @@ def reservations(port):
 
 
 def use_policies(running, text):
-    cluster, _, _, path = running
+    cluster = running[0]
 
     def fingerprints():
         return {json.loads(send(port, "/v1/cluster")[2])["policies"] for port in cluster.ports}
 
     before = fingerprints()
-    path.write_text(text)
+    Path(cluster.nodes[0]["config"]).with_name("policies.toml").write_text(text)
     wait_until(lambda: not fingerprints() & before)
 
 
@@ -211,7 +211,7 @@ def test_tenants_get_their_shares_through_two_proxies(running, site):
 
 
 def test_two_thousand_streams_leave_nothing_and_are_billed_by_tenant(running, site):
-    cluster, vendor, ports, _ = running
+    cluster, vendor, ports = running
     text = (EXAMPLES / "policies.toml").read_text()
     use_policies(running, text.replace("_000\n", "_000_000\n").replace("limit = 500\n", "limit = 50000\n"))
     clients = [(tenant, sdk(port, f"sk-{tenant}", max_retries=0)) for tenant in ("t1", "t2") for port in ports]

@@ -17,6 +17,8 @@ from cluster import PATIENCE, send, wait_until
 PROMPT_TOKENS = 30
 TOKEN = " the"
 TOKENS_PER_CHUNK = 50
+# An HTTP library discards its buffer when the connection breaks, so a stream breaks only once the caller has it all.
+delivered = threading.Semaphore(0)
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -54,6 +56,8 @@ class Handler(BaseHTTPRequestHandler):
             self.send_delta({"content": TOKEN * TOKENS_PER_CHUNK})
         if action == "cut":
             select.select([self.connection], [], [], PATIENCE)
+        if action == "break":
+            delivered.acquire(timeout=PATIENCE)
         if action in ("cut", "break"):
             self.close_connection = True
             with suppress(OSError):
@@ -135,6 +139,8 @@ def stream(client, action, tokens, tenant, model="main", **options):
             text += "".join(choice.delta.content or "" for choice in chunk.choices)
             if action == "cut" and len(text) >= tokens * len(TOKEN):
                 break
+            if action == "break" and len(text) >= tokens * len(TOKEN):
+                delivered.release()
     return len(text) // len(TOKEN)
 
 
@@ -152,7 +158,8 @@ def assert_charge(cluster, vendor, tenant, model, before):
     """Settlements follow the response, so this waits for one."""
     with suppress(AssertionError):
         wait_until(lambda: is_close(used(cluster, model) - before, vendor.billed[tenant, model]))
-    assert is_close(used(cluster, model) - before, vendor.billed[tenant, model])
+    charged, billed = used(cluster, model) - before, vendor.billed[tenant, model]
+    assert is_close(charged, billed), f"charged {charged} of {billed}"
 
 
 def slow_policies(folder, examples):

@@ -31,7 +31,7 @@ mod token;
 
 #[doc(hidden)]
 pub use self::{
-    pause::PauseTarget,
+    limiter::PauseTarget,
     tap::{Tap, TapQuery, TappedCheck, TappedChecks, TappedLimit},
     token::{Grant, Role, TokenSet},
 };

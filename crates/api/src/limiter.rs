@@ -5,17 +5,25 @@ use std::{fmt, pin::Pin, sync::Arc, time::Duration};
 use futures_util::future::BoxFuture;
 use http::StatusCode;
 use tollgate_limit::{
-    Action, ActionError, AmendedLimit, CheckError, CheckOptions, Checked, Checking,
-    CounterOperation, CounterState, DecidedCheck, DirectCounter, HashKey, Limit, LimitSpec, Nanos,
-    PauseError, Policies, Question, Receipt, ReceiptTerms,
+    Action, ActionError, AmendedLimit, Attributes, CheckError, CheckOptions, Checked, Checking,
+    CounterOperation, CounterState, DecidedCheck, DirectCounter, HashKey, KeyHash, Limit,
+    LimitSpec, Nanos, PauseError, Policies, Question, Receipt, ReceiptTerms,
 };
 
 use crate::{
     header_families::HeaderFamilies,
     operator::{CounterError, CounterView, Switches},
-    pause::PauseTarget,
     tap::Tap,
 };
+
+/// A key to pause, with what names it in reports.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct PauseTarget {
+    pub limit: Arc<Limit>,
+    pub key: KeyHash,
+    pub attributes: Attributes<'static>,
+}
 
 /// The pending result of an adjustment: the new state of each affected limit.
 pub type Acted = Pin<Box<dyn Future<Output = Result<Vec<AmendedLimit>, ActionError>> + Send>>;

@@ -5,16 +5,10 @@ use std::sync::Arc;
 use futures_util::{FutureExt as _, TryFutureExt as _, future::join_all};
 use tollgate_limit::{Attributes, CheckError, KeyHash, Limit, Nanos, PauseError, Policy, Subject};
 
-use crate::{fault::Fault, limiter::Limiter};
-
-/// A key to pause, with what names it in reports.
-#[doc(hidden)]
-#[derive(Debug)]
-pub struct PauseTarget {
-    pub limit: Arc<Limit>,
-    pub key: KeyHash,
-    pub attributes: Attributes<'static>,
-}
+use crate::{
+    fault::Fault,
+    limiter::{Limiter, PauseTarget},
+};
 
 /// The keys that a check would count in, whatever its cost, or `only` that of one limit. It is a fault if there is none.
 pub(crate) fn targets<L: Limiter>(

@@ -185,6 +185,7 @@ impl Startup {
     ) -> Result<Running, StartError> {
         let bound = BoundSockets::bind(&self.file, self.tls.clone())?;
         let mut surroundings = self.bind_quic(workers)?;
+        let socket = Arc::clone(&surroundings.socket);
         let traces = Traces::start(&self.config.node, self.file.collector.as_ref());
         surroundings.spans = traces.as_ref().map(Traces::sender);
         let policies = Arc::new(std::mem::take(&mut self.file.policies.policies));
@@ -243,6 +244,7 @@ impl Startup {
             node,
             adapter,
             front_ends,
+            socket,
             watches: watches.into(),
             traces,
             events,
@@ -285,6 +287,8 @@ pub struct Running {
     pub(crate) node: Arc<Node>,
     pub(crate) adapter: Arc<NodeAdapter>,
     pub(crate) front_ends: FrontEnds,
+    /// The UDP socket, whose port is free once all its references are gone.
+    pub(crate) socket: Arc<dyn fmt::Debug + Send + Sync>,
     watches: Arc<[Watch]>,
     traces: Option<Traces>,
     events: Option<Writer>,

@@ -143,13 +143,14 @@ fn run(
         Ok(prepared) => prepared,
         Err(error) => return drop(started.send(Err(error))),
     };
-    let mut node = Weak::new();
+    let (mut node, mut socket) = (Weak::new(), None);
     runtimes.block_on(async {
         let mut running = match startup.start(runtimes.workers(), Box::new(|| 0)).await {
             Ok(running) => running,
             Err(error) => return drop(started.send(Err(error))),
         };
         node = Arc::downgrade(&running.node);
+        socket = Some(Arc::clone(&running.socket));
         drop(started.send(Ok(LocalCalls::serve(&mut running, runtimes.workers()))));
         let stop = async { drop(stopping.wait_for(|is_stopped| *is_stopped).await) };
         if let Err(error) = running.serve_until(stop).await {
@@ -157,9 +158,12 @@ fn run(
         }
     });
     runtimes.shut_down(THREAD_TIMEOUT);
-    // The threads that watch files hold the node, and with it the UDP port, until they notice the end.
+    // The threads of membership and of the watched files hold the node or its socket until they notice the end.
+    let is_held = |_: &u32| {
+        node.strong_count() > 0 || socket.as_ref().is_some_and(|it| Arc::strong_count(it) > 1)
+    };
     #[expect(clippy::disallowed_methods, reason = "the runtime has ended")]
-    for _ in (0..THREAD_POLLS).take_while(|_| node.strong_count() > 0) {
+    for _ in (0..THREAD_POLLS).take_while(is_held) {
         thread::sleep(THREAD_TIMEOUT / THREAD_POLLS);
     }
 }

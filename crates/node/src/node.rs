@@ -4,6 +4,7 @@
 //! `settled_cluster`, `detour`), report its state (`report`) and that of all members (`inspection`), change the
 //! operator state (`operator_facade`) and stop it (`leave`).
 
+mod closed_keys;
 mod detour;
 mod forget_member;
 mod inspection;

@@ -85,3 +85,21 @@ async fn take_turn() {
     let _turn = TURNS.acquire().await;
     yield_now().await;
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn other_tasks_run_between_the_handshakes_of_a_burst() {
+        let burst = Vec::from_iter((0..50).map(|_| tokio::spawn(take_turn())));
+        let mut started = 0;
+        while started < burst.len() {
+            yield_now().await;
+            let now = burst.iter().filter(|task| task.is_finished()).count();
+            // This task's place within a turn varies, so it may see two turns at once.
+            assert!(now - started <= 2 * HANDSHAKES_PER_TURN, "{started}, {now}");
+            started = now;
+        }
+    }
+}

@@ -283,27 +283,29 @@ fn keys<'a>(reports: &[&'a TrafficReport]) -> Vec<KeyBody<'a>> {
 
 fn refused_keys<'a>(reports: &[&'a TrafficReport]) -> Vec<RefusedKeyBody<'a>> {
     let mut sums = BTreeMap::new();
-    let mut add = |key: &'a KeyCounts, idle_ms: u64, seen_with: &'a [(String, String)]| {
+    let mut add = |key: &'a KeyCounts, idle_ms: u64, seen_with: Option<&'a [(String, String)]>| {
         let sum = sums.entry(identity(key));
-        let seen_with = borrowed(seen_with);
+        let seen_with = seen_with.map(borrowed);
         let sum = sum.or_insert_with(|| RefusedKeyBody {
-            seen_with: seen_with.clone(),
+            seen_with: seen_with.clone().unwrap_or_default(),
             ..RefusedKeyBody::new(key)
         });
         sum.refused = sum.refused.saturating_add(key.refused);
         sum.idle_ms = sum.idle_ms.min(idle_ms);
-        sum.seen_with
-            .retain(|name, value| seen_with.get(name) == Some(value));
+        if let Some(seen_with) = seen_with {
+            sum.seen_with
+                .retain(|name, value| seen_with.get(name) == Some(value));
+        }
     };
-    for report in reports {
-        if let Some(period) = &report.period {
-            for it in &period.refused {
-                add(&it.key, it.idle_ms, &it.seen_with);
-            }
-        } else {
-            for key in report.keys.iter().filter(|it| it.refused > 0) {
-                add(key, report.keys_ms, &[]);
-            }
+    for period in reports.iter().filter_map(|report| report.period.as_ref()) {
+        for it in &period.refused {
+            add(&it.key, it.idle_ms, Some(&it.seen_with));
+        }
+    }
+    // Older members do not say what they have seen a key with.
+    for report in reports.iter().filter(|report| report.period.is_none()) {
+        for key in report.keys.iter().filter(|it| it.refused > 0) {
+            add(key, report.keys_ms, None);
         }
     }
     let mut keys: Vec<_> = sums.into_values().collect();

@@ -3,15 +3,10 @@
 //! A node lists a key when it pauses it or settles it into debt. It also learns of such keys from sampled refusals, so
 //! the list outlives the first node. It then follows each key at its owner, where a reset can open it early.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Weak},
-    time::Duration,
-};
+use std::collections::BTreeMap;
 
-use futures_util::future::join_all;
 use parking_lot::Mutex;
-use tokio::{sync::watch, time::sleep};
+use tokio::sync::watch;
 use tollgate_limit::{
     Ask, KeyHash, Limit, LimitCheck, Nanos, Outcome, Reason, RefusalCause, Rule, Tenant, Verdict,
 };
@@ -21,11 +16,9 @@ use tollgate_wire::peer::{
 };
 
 use super::tenant_names::shortened;
-use crate::Node;
 
 /// The most pauses of one node, and the most debts. Further ones are not listed.
 const MAX_KEYS: usize = 100;
-const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 /// The workers that meet one 429 all extend the pause a little, which is no news.
 const MIN_EXTENSION: Nanos = Nanos::from_millis(1_000);
 
@@ -33,7 +26,7 @@ const MIN_EXTENSION: Nanos = Nanos::from_millis(1_000);
 pub(crate) struct ClosedKeys {
     pauses: Mutex<BTreeMap<KeyHash, Pause>>,
     debts: Mutex<BTreeMap<KeyHash, Debt>>,
-    /// Wakes [`follow`].
+    /// Wakes the task that follows the keys.
     pub(crate) added: watch::Sender<()>,
 }
 
@@ -175,66 +168,61 @@ impl ClosedKeys {
         entries.get_mut(&key)
     }
 
-    /// Reads each key at its owner, and drops those that are open. Returns whether any is left.
-    async fn refresh(&self, node: &Arc<Node>) -> bool {
-        let paused = Vec::from_iter(
-            self.pauses
-                .lock()
-                .iter()
-                .map(|(key, pause)| (*key, pause.end)),
-        );
-        join_all(paused.into_iter().map(|(key, end)| async move {
-            // A pause that was extended during the read is read again next time.
-            if let Ok(left) = node.pause(key, Nanos::ZERO).await
-                && let Some(pause) = self
-                    .pauses
-                    .lock()
-                    .get_mut(&key)
-                    .filter(|pause| pause.end == end)
-            {
-                pause.end = node.now().saturating_add(left);
-            }
-        }))
-        .await;
-        let indebted = Vec::from_iter(
-            self.debts
-                .lock()
-                .iter()
-                .map(|(key, debt)| (*key, debt.rule, debt.end)),
-        );
-        join_all(indebted.into_iter().map(|(key, rule, end)| async move {
-            // The verdict of a paused key does not show its debt.
-            if let Ok(reading) = node.counter(key, rule).await
-                && reading.verdict.outcome != Outcome::Refuse(Reason::Banned)
-                && let Some(debt) = self
-                    .debts
-                    .lock()
-                    .get_mut(&key)
-                    .filter(|debt| debt.end == end)
-            {
-                debt.end = node
-                    .now()
-                    .saturating_add(debt_of(&reading.verdict).unwrap_or(Nanos::ZERO));
-            }
-        }))
-        .await;
-        let now = node.now();
-        let lacks_name = |debt: &Debt| debt.is_long(now) && debt.unnamed_tenant.is_some();
-        if self.debts.lock().values().any(lacks_name) {
-            let reports = node.cluster_tenants().await.into_iter();
-            let names = reports
-                .filter_map(|(_, report)| report.ok())
-                .flat_map(|report| report.names);
-            self.name_tenants(&Vec::from_iter(names));
+    /// The paused keys, with their ends.
+    pub(crate) fn paused(&self) -> Vec<(KeyHash, Nanos)> {
+        let pauses = self.pauses.lock();
+        Vec::from_iter(pauses.iter().map(|(key, pause)| (*key, pause.end)))
+    }
+
+    /// The buckets in debt, with the ends of their debts.
+    pub(crate) fn indebted(&self) -> Vec<(KeyHash, Rule, Nanos)> {
+        let debts = self.debts.lock();
+        Vec::from_iter(debts.iter().map(|(key, debt)| (*key, debt.rule, debt.end)))
+    }
+
+    /// Takes the owner's `end` of a pause, unless the pause has been extended since it ended at `listed_end`.
+    pub(crate) fn correct_pause(&self, key: KeyHash, listed_end: Nanos, end: Nanos) {
+        if let Some(pause) = self.pauses.lock().get_mut(&key)
+            && pause.end == listed_end
+        {
+            pause.end = end;
         }
+    }
+
+    /// As [`Self::correct_pause`], from the owner's reading of a bucket.
+    pub(crate) fn correct_debt(
+        &self,
+        key: KeyHash,
+        listed_end: Nanos,
+        now: Nanos,
+        reading: &Verdict,
+    ) {
+        // The verdict of a paused key does not show its debt.
+        if reading.outcome != Outcome::Refuse(Reason::Banned)
+            && let Some(debt) = self.debts.lock().get_mut(&key)
+            && debt.end == listed_end
+        {
+            debt.end = now.saturating_add(debt_of(reading).unwrap_or(Nanos::ZERO));
+        }
+    }
+
+    /// Drops the keys that are open again. Returns whether any is left.
+    pub(crate) fn drop_open(&self, now: Nanos) -> bool {
         let (mut pauses, mut debts) = (self.pauses.lock(), self.debts.lock());
         pauses.retain(|_, pause| pause.end > now);
         debts.retain(|_, debt| debt.end > now);
         !(pauses.is_empty() && debts.is_empty())
     }
 
+    pub(crate) fn has_unnamed_tenant(&self, now: Nanos) -> bool {
+        let debts = self.debts.lock();
+        debts
+            .values()
+            .any(|debt| debt.is_long(now) && debt.unnamed_tenant.is_some())
+    }
+
     /// A settlement has only its tenant's hash. The node that made the reservation knows the name.
-    fn name_tenants(&self, names: &[TenantName]) {
+    pub(crate) fn name_tenants(&self, names: &[TenantName]) {
         for (key, debt) in &mut *self.debts.lock() {
             if let Some(tenant) = debt.unnamed_tenant.take()
                 && let Some(name) = names
@@ -255,18 +243,6 @@ impl ClosedKeys {
 impl Debt {
     fn is_long(&self, now: Nanos) -> bool {
         self.end.saturating_sub(now) > self.rule.window().span()
-    }
-}
-
-/// Keeps the list current, until the node is dropped.
-pub(crate) async fn follow(node: Weak<Node>, mut added: watch::Receiver<()>) {
-    while added.changed().await.is_ok() {
-        while let Some(node) = node.upgrade()
-            && node.traffic.closed_keys.refresh(&node).await
-        {
-            drop(node);
-            sleep(REFRESH_INTERVAL).await;
-        }
     }
 }
 

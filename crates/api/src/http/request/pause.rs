@@ -11,11 +11,7 @@ use super::{
     inline::InlineBody,
     json::{Members, Object, Value},
 };
-use crate::{
-    fault::Fault,
-    limiter::Checker,
-    pause::{self, PauseTarget},
-};
+use crate::{fault::Fault, limiter::Checker, limiter::PauseTarget, pause};
 
 const FIELDS: &str = "one of `for_ms`, `policy`, `attributes`, `limit`, `key`, `cost`";
 const MILLIS: &str = "a whole number of milliseconds";

@@ -1,4 +1,4 @@
-//! The messages of client protocol version 2.
+//! The messages of client protocol versions 2 and 3.
 
 use tollgate_limit::{AmendedLimit, Nanos, NodeId};
 use tollgate_wire::client::{
@@ -61,6 +61,38 @@ fn requests_of_version_2() {
         assert!((0..body.len()).all(|end| client::read_request(&body[..end]).is_err()));
     }
     assert!(client::is_unknown_request(2, &[9]));
+}
+
+#[test]
+fn requests_of_version_3() {
+    fn requests<C: Clone>(check: C) -> [(Request<'static, C>, &'static str); 3] {
+        [
+            (
+                Request::ReserveFor(check.clone(), 7),
+                "09 00 0170 00 01 00 07",
+            ),
+            (
+                Request::Pause(check.clone(), None, 7),
+                "0a 00 0170 00 01 00 00 07",
+            ),
+            (
+                Request::Pause(check, Some("l"), 7),
+                "0a 00 0170 00 01 00 01 016c 07",
+            ),
+        ]
+    }
+    let check = Check::policy("p");
+    for (request, golden) in requests(&check) {
+        let mut body = Vec::new();
+        client::put_request(&mut body, &request).unwrap();
+        assert_eq!((request.version(), &body), (3, &unhex(golden)));
+        assert!(client::is_unknown_request(2, &body));
+        assert!(!client::is_unknown_request(3, &body));
+    }
+    for (request, golden) in requests(check) {
+        assert_eq!(client::read_request(unhex(golden).leak()), Ok(request));
+    }
+    assert!(client::is_unknown_request(3, &[11]));
 }
 
 #[track_caller]

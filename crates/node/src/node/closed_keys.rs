@@ -1,0 +1,56 @@
+//! Follows the node's list of paused keys and debts at their owners.
+
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use tokio::{sync::watch, time::sleep};
+use tollgate_limit::Nanos;
+
+use super::Node;
+
+const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Keeps the list current, until the node is dropped.
+pub(super) async fn follow(node: Weak<Node>, mut added: watch::Receiver<()>) {
+    while added.changed().await.is_ok() {
+        while let Some(node) = node.upgrade()
+            && refresh(&node).await
+        {
+            drop(node);
+            sleep(REFRESH_INTERVAL).await;
+        }
+    }
+}
+
+/// Returns whether any key is still closed.
+async fn refresh(node: &Arc<Node>) -> bool {
+    let list = &node.traffic.closed_keys;
+    join_all(list.paused().into_iter().map(|(key, end)| async move {
+        if let Ok(left) = node.pause(key, Nanos::ZERO).await {
+            list.correct_pause(key, end, node.now().saturating_add(left));
+        }
+    }))
+    .await;
+    join_all(
+        list.indebted()
+            .into_iter()
+            .map(|(key, rule, end)| async move {
+                if let Ok(reading) = node.counter(key, rule).await {
+                    list.correct_debt(key, end, node.now(), &reading.verdict);
+                }
+            }),
+    )
+    .await;
+    let now = node.now();
+    if list.has_unnamed_tenant(now) {
+        let reports = node.cluster_tenants().await.into_iter();
+        let names = reports
+            .filter_map(|(_, report)| report.ok())
+            .flat_map(|report| report.names);
+        list.name_tenants(&Vec::from_iter(names));
+    }
+    list.drop_open(now)
+}
