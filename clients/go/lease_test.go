@@ -18,7 +18,7 @@ func TestAReservationSettlesItsLatestTotalHoweverItEnds(t *testing.T) {
 	for end, want := range map[string]int64{"close": 3850, "cancel": 3850, "refund": 0} {
 		ctx, cancel := context.WithCancel(context.Background())
 		defer cancel()
-		request := tollgate.Request{Policy: "model", Attributes: tollgate.Attributes{"customer": unique(), "tokens": 550}}
+		request := tollgate.Request{Policy: "model", Attributes: tollgate.Attributes{"customer": unique(), "tokens": "550"}}
 		reservation := must(client.OpenReservation(ctx, request))
 		for _, tokens := range []int64{100, 3850} {
 			reservation.Update(tollgate.Usage{Attributes: map[string]int64{"tokens": tokens}})

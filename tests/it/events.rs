@@ -66,9 +66,10 @@ pub(crate) fn enable(dev: &mut Dev, settings: &str) {
         let config = without_events(path);
         fs::write(path, format!("{config}\n[events]\n{settings}")).unwrap();
         dev.stop(number);
-        if had_own_file {
-            // Otherwise reports miss the process that wrote to it.
-            fs::remove_dir_all(dev.folder.join(own_file).with_file_name("usage")).unwrap();
+        let journal = dev.folder.join(own_file).with_file_name("usage");
+        if had_own_file && journal.exists() {
+            // Otherwise reports miss the process that wrote to that file.
+            fs::remove_dir_all(journal).unwrap();
         }
     }
     // A member without events would be missing from every report.

@@ -73,7 +73,7 @@ test('a block that throws settles its latest total', async (t) => {
 
 test('Retry-After is read in every form', () => {
   for (const { headers, ms, capped } of cases.retry_after) {
-    for (const form of [headers, new globalThis.Headers(headers)]) {
+    for (const form of [headers, new global.Headers(headers)]) {
       assert.deepEqual(retryAfter(form), { ms, capped }, JSON.stringify(headers));
     }
   }

@@ -46,8 +46,9 @@ def test_a_vendors_error_costs_nothing(site, unique, status, statuses, calls):
     if status != 429:
         assert used(cluster, unique) == 0
         return
-    with pytest.raises(openai.RateLimitError, match="paused") as refusal:
+    with pytest.raises(openai.RateLimitError) as refusal:
         stream(sdk(port, "globex-key"), "end", 100, unique, model=unique)
+    assert vendor.calls[unique] == 1
     assert 500 < int(refusal.value.response.headers["retry-after"]) <= 601
     assert stream(client, "end", 100, unique, model=f"other-{unique}") == 100
 

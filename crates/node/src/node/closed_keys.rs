@@ -6,7 +6,7 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use tokio::{sync::watch, time::sleep};
+use tokio::{sync::Notify, time::sleep};
 use tollgate_limit::Nanos;
 
 use super::Node;
@@ -14,8 +14,9 @@ use super::Node;
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Keeps the list current, until the node is dropped.
-pub(super) async fn follow(node: Weak<Node>, mut added: watch::Receiver<()>) {
-    while added.changed().await.is_ok() {
+pub(super) async fn follow(node: Weak<Node>, changed: Arc<Notify>) {
+    while node.strong_count() > 0 {
+        changed.notified().await;
         while let Some(node) = node.upgrade()
             && refresh(&node).await
         {

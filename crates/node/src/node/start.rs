@@ -389,8 +389,8 @@ fn spawn_tasks(node: &Arc<Node>, rng_seed: u64, peers: mpsc::Receiver<NodeConnec
         .workers
         .spawn(accept_peers(Arc::clone(&node.server), relay, peers));
     crate::task::spawn_boxed(Adjuster::run(Arc::downgrade(&node.adjuster)));
-    let added = node.traffic.closed_keys.added.subscribe();
-    crate::task::spawn_boxed(super::closed_keys::follow(Arc::downgrade(node), added));
+    let changed = Arc::clone(&node.traffic.closed_keys.changed);
+    crate::task::spawn_boxed(super::closed_keys::follow(Arc::downgrade(node), changed));
     crate::task::spawn_boxed(maintenance::run(Arc::downgrade(node), rng_seed));
     crate::task::spawn_boxed(ReplicationDriver::run_handoff_timer(Arc::downgrade(
         &node.replication,

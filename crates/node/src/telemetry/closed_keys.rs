@@ -3,10 +3,10 @@
 //! A node lists a key when it pauses it or settles it into debt. It also learns of such keys from sampled refusals, so
 //! the list outlives the first node. It then follows each key at its owner, where a reset can open it early.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::Notify;
 use tollgate_limit::{
     Ask, KeyHash, Limit, LimitCheck, Nanos, Outcome, Reason, RefusalCause, Rule, Tenant, Verdict,
 };
@@ -26,8 +26,8 @@ const MIN_EXTENSION: Nanos = Nanos::from_millis(1_000);
 pub(crate) struct ClosedKeys {
     pauses: Mutex<BTreeMap<KeyHash, Pause>>,
     debts: Mutex<BTreeMap<KeyHash, Debt>>,
-    /// Wakes the task that follows the keys.
-    pub(crate) added: watch::Sender<()>,
+    /// Wakes the task that follows the keys, when one is added or the list is dropped.
+    pub(crate) changed: Arc<Notify>,
 }
 
 #[derive(Debug)]
@@ -163,7 +163,7 @@ impl ClosedKeys {
     ) -> Option<&'a mut T> {
         if entries.len() < MAX_KEYS && !entries.contains_key(&key) {
             entries.insert(key, new());
-            self.added.send_replace(());
+            self.changed.notify_one();
         }
         entries.get_mut(&key)
     }
@@ -237,6 +237,12 @@ impl ClosedKeys {
                 });
             }
         }
+    }
+}
+
+impl Drop for ClosedKeys {
+    fn drop(&mut self) {
+        self.changed.notify_one();
     }
 }
 
