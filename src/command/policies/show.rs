@@ -42,13 +42,14 @@ pub(in crate::command) fn rule_text(rule: &Value) -> String {
     match rule["text"].as_str() {
         Some(text) => {
             let text = printable(text);
-            let size = text
-                .rsplit_once(' ')
-                .and_then(|(words, last)| Some((words, last.parse().ok()?)));
-            let text = size.map_or_else(
-                || text.clone(),
-                |(words, size)| format!("{words} {}", grouped(size)),
-            );
+            let terms = text.split(", ").map(|term| {
+                let size = term.split_once(' ');
+                size.and_then(|(word, size)| {
+                    Some(format!("{word} {}", grouped(size.parse().ok()?)))
+                })
+                .unwrap_or_else(|| term.to_owned())
+            });
+            let text = Vec::from_iter(terms).join(", ");
             format!("{} {text}{shadow}", number(&rule["limit"]))
         }
         None => "unlimited".to_owned(),

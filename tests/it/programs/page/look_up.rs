@@ -39,6 +39,8 @@ fn answers_on_call_questions_with_forty_policies() {
         page.until("only a phone folds the warnings", &is_folded);
         let top = "byId('keys').rows[1].getBoundingClientRect().bottom + scrollY < innerHeight";
         page.until("the most refused key is on the first screen", top);
+        let rates = "byId('refused-rate').getBoundingClientRect().bottom + scrollY < innerHeight";
+        page.until("the rates are on the first screen", rates);
         let name = format!("look-up-{width}.png");
         fs::write(
             Path::new(env!("CARGO_TARGET_TMPDIR")).join(name),
