@@ -11,7 +11,9 @@ use tokio::runtime::{self, Runtime};
 use tollgate_embedded::{Builder, ConfigError, Node, StartError};
 use tollgate_ratelimit::{CallError, Check, Client, Usage};
 
-use crate::harness::{Dev, DevOptions, Host, PATIENT, Ports, Process, hold, until};
+use crate::harness::{
+    Dev, DevOptions, Host, PATIENT, Ports, Process, Signal, hold, send_signal, until,
+};
 
 const WITHIN: Duration = Duration::from_secs(60);
 const LOOPBACK: SocketAddr =
@@ -276,6 +278,29 @@ fn each_mistake_has_a_typed_error_that_names_its_cause() {
             .to_string()
             .contains("is not a host")
     );
+}
+
+#[test]
+fn a_leave_beside_a_stalled_peer_is_not_silent() {
+    let mut dev = Dev::start(&DevOptions {
+        nodes: 2,
+        policies: POLICIES,
+        more: &PATIENT,
+    });
+    for user in 0..20 {
+        let body = format!(r#"{{"attributes": {{"user": "{user}"}}}}"#);
+        assert_eq!(dev.node(0).post("/v1/check", body).unwrap().status, 200);
+    }
+    send_signal(dev.nodes[1].pid, Signal::Stop);
+    dev.stop(0);
+    send_signal(dev.nodes[1].pid, Signal::Kill);
+    // Which one it is depends on when the peer is declared down.
+    let log = dev.log(0);
+    let warnings = [
+        "that no member has taken",
+        "before all slots were handed over",
+    ];
+    assert!(warnings.iter().any(|words| log.contains(words)), "{log}");
 }
 
 #[test]

@@ -42,15 +42,17 @@ async def reservations():
 @contextmanager
 def proxies(folder, urls, vendor):
     """One process for each node's URL. Yields their ports."""
-    models = ["main", "main", "spare", "busy", "busy", "covered", "covered-busy"]
+    models = ["main", "main", "spare", "busy", "busy", "covered", "covered-busy", "half-busy", "half-busy"]
     parameters = [
         {"model": f"openai/{name}", "api_base": vendor.url, "api_key": f"k{at}"} for at, name in enumerate(models)
     ]
     for deployment in parameters:
         deployment["model"] = deployment["model"].replace("openai/", "hosted_vllm/")
+    parameters[-1]["api_key"] = "spare"
     config = {
         "model_list": [
-            {"model_name": name, "litellm_params": own} for name, own in zip(models, parameters, strict=True)
+            {"model_name": name, "litellm_params": parameters[at], "model_info": {"id": f"id-{at}"}}
+            for at, name in enumerate(models)
         ],
         "litellm_settings": {
             "callbacks": "tollgate_ratelimit.litellm.hook",
@@ -114,7 +116,9 @@ def use_policies(running, text):
     wait_until(lambda: not fingerprints() & before)
 
 
-@pytest.mark.parametrize(("action", "tokens"), [("end", 1000), ("cut", 50), ("cut", 3800), ("break", 3000)])
+@pytest.mark.parametrize(
+    ("action", "tokens"), [("end", 1000), ("cut", 50), ("cut", 3800), ("cut-tool", 900), ("break", 3000)]
+)
 def test_a_stream_is_charged_as_the_vendor_bills_it(site, action, tokens):
     cluster, vendor, port, tenant = site
     with pytest.raises(openai.APIError) if action == "break" else nullcontext():
@@ -156,7 +160,7 @@ def test_a_vendors_429_pauses_only_its_model_on_every_proxy(running, site):
         with pytest.raises(openai.RateLimitError) as refusal:
             stream(client, 429, 100, tenant, model="busy")
         assert client.statuses == [429] and 500 < int(refusal.value.response.headers["retry-after"]) <= 601
-    assert vendor.calls[tenant] == 1 and "paused" in str(refusal.value)
+    assert vendor.calls[tenant] == 2 and "paused" in str(refusal.value)
     assert stream(first, "end", 100, tenant) == 100
 
 
@@ -170,13 +174,39 @@ def test_a_fallback_is_charged_to_the_model_that_served_it(running, site, status
     assert vendor.calls[tenant] == 3 if status == 429 else used(cluster, model) == 0
 
 
-def test_a_hopeless_call_is_not_repeated_and_harms_no_other_tenant(site):
+def test_one_deployments_429_spares_the_others(site):
+    _, vendor, port, tenant = site
+    client = sdk(port, f"sk-{tenant}", max_retries=0)
+    wait_until(
+        lambda: stream(client, 429, 100, tenant, model="half-busy") and vendor.calls[tenant] > len(client.statuses)
+    )
+    assert stream(client, 429, 100, tenant, model="half-busy") == 100
+    assert set(client.statuses) == {200}
+
+
+@pytest.mark.parametrize("name", ["id-0", "hosted_vllm/main", "main,main,main"])
+def test_other_names_of_a_model_share_its_budget(site, name):
+    cluster, vendor, port, tenant = site
+    sdk(port, f"sk-{tenant}").chat.completions.with_raw_response.create(
+        model=name, messages=messages("end", 2000, tenant)
+    )
+    assert vendor.calls[tenant] == len(name.split(","))
+    assert_charge(cluster, vendor, tenant, "main", 0)
+
+
+def test_a_stream_from_several_models_is_rejected(site):
+    with pytest.raises(openai.BadRequestError, match="name one model"):
+        stream(sdk(site[2], "sk-other"), "end", 100, "other", model="main,main")
+
+
+@pytest.mark.parametrize("names", [["main"], ["id-0", "id-1"]])
+def test_a_hopeless_call_is_not_repeated_and_harms_no_other_tenant(site, names):
     _, vendor, port, tenant = site
     client = sdk(port, f"sk-{tenant}")
-    for _ in range(5):
+    for name in names * 5:
         with pytest.raises(openai.RateLimitError):
-            client.chat.completions.create(model="main", messages=messages("end", 1, tenant, padding=70_000))
-    assert client.statuses == [429] * 5 and not vendor.calls[tenant]
+            client.chat.completions.create(model=name, messages=messages("end", 1, tenant, padding=70_000))
+    assert client.statuses == [429] * 5 * len(names) and not vendor.calls[tenant]
     assert stream(sdk(port, "sk-other", max_retries=0), "end", 100, "other") == 100
 
 

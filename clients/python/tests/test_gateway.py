@@ -27,7 +27,9 @@ def site(tmp_path_factory):
             yield cluster, vendor, port
 
 
-@pytest.mark.parametrize(("action", "tokens"), [("end", 1000), ("cut", 0), ("cut", 3800), ("break", 3000)])
+@pytest.mark.parametrize(
+    ("action", "tokens"), [("end", 1000), ("cut", 0), ("cut", 3800), ("cut-tool", 900), ("break", 3000)]
+)
 def test_a_stream_is_charged_as_the_vendor_bills_it(site, unique, action, tokens):
     cluster, vendor, port = site
     with pytest.raises(Exception, match="(?i)connection|peer") if action == "break" else nullcontext():

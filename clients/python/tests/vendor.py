@@ -33,7 +33,8 @@ class Handler(BaseHTTPRequestHandler):
         action, tokens, tenant = (content if isinstance(content, str) else content[0]["text"]).split()[:3]
         self.model, self.tenant = request["model"], tenant
         self.server.count("calls", tenant, 1)
-        if action.isdecimal() and self.model != "spare":
+        is_spare = self.model == "spare" or self.headers["authorization"] == "Bearer spare"
+        if action.isdecimal() and not is_spare:
             headers = {"retry-after": "600.5"} if action == "429" else {}
             return self.respond(int(action), {"error": {"message": "refused by the vendor"}}, headers)
         self.bill(PROMPT_TOKENS)
@@ -53,12 +54,14 @@ class Handler(BaseHTTPRequestHandler):
         self.send_delta({"role": "assistant", "content": ""})
         for _ in range(tokens // TOKENS_PER_CHUNK):
             self.bill(TOKENS_PER_CHUNK)
-            self.send_delta({"content": TOKEN * TOKENS_PER_CHUNK})
-        if action == "cut":
+            text = TOKEN * TOKENS_PER_CHUNK
+            call = {"index": 0, "id": "t1", "type": "function", "function": {"name": "f", "arguments": text}}
+            self.send_delta({"tool_calls": [call]} if action == "cut-tool" else {"content": text})
+        if action.startswith("cut"):
             select.select([self.connection], [], [], PATIENCE)
         if action == "break":
             delivered.acquire(timeout=PATIENCE)
-        if action in ("cut", "break"):
+        if action != "end" and not action.isdecimal():
             self.close_connection = True
             with suppress(OSError):
                 self.connection.shutdown(socket.SHUT_RDWR)
@@ -137,7 +140,8 @@ def stream(client, action, tokens, tenant, model="main", **options):
     with client.chat.completions.create(**request) as chunks:
         for chunk in chunks:
             text += "".join(choice.delta.content or "" for choice in chunk.choices)
-            if action == "cut" and len(text) >= tokens * len(TOKEN):
+            text += "".join(call.function.arguments for it in chunk.choices for call in it.delta.tool_calls or [])
+            if str(action).startswith("cut") and len(text) >= tokens * len(TOKEN):
                 break
             if action == "break" and len(text) >= tokens * len(TOKEN):
                 delivered.release()

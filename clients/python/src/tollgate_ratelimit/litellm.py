@@ -60,24 +60,28 @@ class TollgateHook(CustomLogger):  # type: ignore[misc]
         self._endings: set[asyncio.Task[None]] = set()
 
     async def async_pre_call_hook(self, user_api_key_dict: Any, cache: Any, data: Any, call_type: str) -> None:
-        call = _Call(data.get("litellm_call_id"), self._attributes(user_api_key_dict))
-        self._current.set(call)
-        # No hook runs after every kind of end, but the request's task always ends.
-        if task := asyncio.current_task():
-            task.add_done_callback(lambda _: self._end_in_background(call))
+        is_batch = "," in str(data.get("model"))
+        if is_batch and data.get("stream"):
+            raise HTTPException(400, "The rate limiter cannot charge a stream from several models; name one model")
+        self._begin(_Call(data.get("litellm_call_id"), self._attributes(user_api_key_dict), is_batch))
 
     async def async_filter_deployments(
         self, model: str, healthy_deployments: Any, messages: Any, request_kwargs: Any = None, **_: Any
     ) -> Any:
         """A refusal here leads to the model's fallbacks, and puts no deployment in cooldown."""
         if call := self._call_of(request_kwargs):
-            await self._reserve(call, model, {**request_kwargs, "messages": messages})
+            listed = next((deployment.get("model_name") for deployment in healthy_deployments), None)
+            attempt = await self._reserve(call, _model_name(listed, model), {**request_kwargs, "messages": messages})
+            attempt.candidates = {deployment["model_info"]["id"] for deployment in healthy_deployments}
         return healthy_deployments
 
     async def async_pre_call_deployment_hook(self, kwargs: Any, call_type: Any) -> None:
         if call := self._call_of(kwargs):
             # A call that names one deployment skips the filter.
-            attempt = call.attempt or await self._reserve(call, _model_group(kwargs), kwargs)
+            metadata = _metadata(kwargs)
+            model = _model_name(metadata.get("deployment_model_name"), metadata.get("model_group") or kwargs["model"])
+            attempt = call.attempt or await self._reserve(call, model, kwargs)
+            attempt.deployment = (metadata.get("model_info") or {}).get("id")
             attempt.is_sent = True
 
     async def async_post_call_success_deployment_hook(self, request_data: Any, response: Any, call_type: Any) -> None:
@@ -96,7 +100,10 @@ class TollgateHook(CustomLogger):  # type: ignore[misc]
         if status == 429:
             seconds = retry_after(getattr(exception, "litellm_response_headers", None) or {}).seconds
             call.failure_headers = call.failure_headers or _retry_headers(seconds)
-            await self._pause(attempt.model, seconds)
+            call.busy_deployments.add(attempt.deployment)
+            # The router can still use a model's other deployments.
+            if attempt.candidates and attempt.candidates <= call.busy_deployments:
+                await self._pause(attempt.model, seconds)
         await call.end_attempt()
 
     async def async_post_call_success_hook(self, data: Any, user_api_key_dict: Any, response: Any) -> None:
@@ -123,10 +130,23 @@ class TollgateHook(CustomLogger):  # type: ignore[misc]
             return None
         return call.failure_headers if response is None else call.headers
 
+    def _begin(self, call: _Call) -> _Call:
+        self._current.set(call)
+        # No hook runs after every kind of end, but the request's task always ends.
+        if task := asyncio.current_task():
+            task.add_done_callback(lambda _: self._end_in_background(call))
+        return call
+
     def _call_of(self, request: Mapping[str, Any] | None) -> _Call | None:
         """LiteLLM's own calls, such as a guardrail's or a health check, have another ID or no call."""
         call = self._current.get()
-        return call if call and request and request.get("litellm_call_id") == call.id and not call.is_ended else None
+        if not call or not request or request.get("litellm_call_id") != call.id or call.is_ended:
+            return None
+        if call.is_batch:
+            # Each model of the batch has a task, and so a context, of its own.
+            call.has_reserved = True
+            return self._begin(_Call(call.id, call.attributes))
+        return call
 
     async def _reserve(self, call: _Call, model: str, request: Mapping[str, Any]) -> _Attempt:
         if call.attempt and call.attempt.model == model and not call.attempt.is_sent:
@@ -185,7 +205,9 @@ class _Call:
 
     id: str | None
     attributes: Attributes
+    is_batch: bool = False
     attempt: _Attempt | None = None
+    busy_deployments: set[str | None] = field(default_factory=set)
     has_reserved: bool = False
     is_ended: bool = False
     headers: dict[str, str] = field(default_factory=dict)
@@ -205,6 +227,9 @@ class _Attempt:
     prompt_tokens: int
     is_stream: bool
     is_sent: bool = False
+    candidates: set[str] = field(default_factory=set)
+    """The deployments that the router chose from."""
+    deployment: str | None = None
     usage: dict[str, int] = field(default_factory=dict)
     text: list[str] = field(default_factory=list)
     """The output since the vendor last stated its usage."""
@@ -241,9 +266,13 @@ def _retry_headers(seconds: float | None) -> dict[str, str]:
     return {"retry-after": str(math.ceil(seconds)), "retry-after-ms": str(math.ceil(seconds * 1000))}
 
 
-def _model_group(request: Mapping[str, Any]) -> str:
-    metadata = request.get("litellm_metadata") or request.get("metadata") or {}
-    return str(metadata.get("model_group") or request.get("model"))
+def _metadata(request: Mapping[str, Any]) -> Mapping[str, Any]:
+    return request.get("litellm_metadata") or request.get("metadata") or {}
+
+
+def _model_name(listed: str | None, requested: str) -> str:
+    """A caller can also reach a model by a deployment's ID or its vendor's name, which must not have a budget each."""
+    return listed if listed and "*" not in listed else requested
 
 
 def _is_cached(request: Mapping[str, Any]) -> bool:

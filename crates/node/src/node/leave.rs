@@ -60,6 +60,9 @@ impl Node {
         self.control.leave().await;
         self.send_failover_counts_now();
         self.await_handoff(started).await;
+        if !self.has_peers() && self.has_absent_members() && self.has_counters() {
+            warn!("leaving with counters that no member has taken");
+        }
     }
 
     /// Waits while a restore delays adjustments. A node that is leaving no longer restores its counters.

@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::{FutureExt as _, future::join};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use thiserror::Error;
 use tokio::{
@@ -390,8 +391,9 @@ fn spawn_tasks(node: &Arc<Node>, rng_seed: u64, peers: mpsc::Receiver<NodeConnec
         .spawn(accept_peers(Arc::clone(&node.server), relay, peers));
     crate::task::spawn_boxed(Adjuster::run(Arc::downgrade(&node.adjuster)));
     let changed = Arc::clone(&node.traffic.closed_keys.changed);
-    crate::task::spawn_boxed(super::closed_keys::follow(Arc::downgrade(node), changed));
-    crate::task::spawn_boxed(maintenance::run(Arc::downgrade(node), rng_seed));
+    let following = super::closed_keys::follow(Arc::downgrade(node), changed);
+    let maintaining = maintenance::run(Arc::downgrade(node), rng_seed);
+    crate::task::spawn_boxed(join(maintaining, following).map(drop));
     crate::task::spawn_boxed(ReplicationDriver::run_handoff_timer(Arc::downgrade(
         &node.replication,
     )));

@@ -1,6 +1,11 @@
 //! Derives attributes from a request's method, path, host, headers and peer address.
 
-use std::{borrow::Cow, fmt, net::IpAddr, sync::Arc};
+use std::{
+    borrow::Cow,
+    fmt,
+    net::IpAddr,
+    sync::{Arc, Once},
+};
 
 use http::{Extensions, HeaderName, request::Parts};
 use thiserror::Error;
@@ -8,12 +13,16 @@ use tollgate_limit::{
     AttributeError, AttributeRules, Attributes, DEFAULT_POLICY, MAX_ATTRIBUTES, MAX_NAME_LENGTH,
     Repeated, header_text,
 };
+use tracing::warn;
 
 use crate::{Check, Subject};
 
 /// Attributes besides those of headers: method, path, host, ip.
 const OWN_ATTRIBUTES: usize = 4;
 const MAX_HEADERS: usize = MAX_ATTRIBUTES - OWN_ATTRIBUTES;
+const LOG_TARGET: &str = "tollgate_client::tower::question";
+const NO_PEER: &str = "a request has no peer address, so limits by `ip` skip it; \
+    with axum, serve `into_make_service_with_connect_info`";
 const HEADER_PREFIX: &str = "header.";
 
 type Peer = dyn Fn(&Extensions) -> Option<IpAddr> + Send + Sync;
@@ -127,13 +136,21 @@ impl Description {
         Ok(())
     }
 
-    /// Sends the peer's address as `ip`. The closure reads it from the request's extensions.
+    /// Sends the peer's address as `ip`. The closure reads it from the request's extensions. The first time that it
+    /// finds none, a warning is logged.
     #[must_use]
     pub fn with_peer(
         mut self,
         peer: impl Fn(&Extensions) -> Option<IpAddr> + Send + Sync + 'static,
     ) -> Self {
-        self.peer = Some(Arc::new(peer));
+        let warning = Once::new();
+        self.peer = Some(Arc::new(move |extensions| {
+            let address = peer(extensions);
+            if address.is_none() {
+                warning.call_once(|| warn!(target: LOG_TARGET, "{NO_PEER}"));
+            }
+            address
+        }));
         self
     }
 

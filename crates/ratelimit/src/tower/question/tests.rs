@@ -74,6 +74,19 @@ fn the_target_host_overrides_the_host_header() {
 }
 
 #[test]
+fn a_missing_peer_address_is_logged_once() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let subscriber = tracing_subscriber::fmt().with_writer(file.reopen().unwrap());
+    let _default = tracing::subscriber::set_default(subscriber.finish());
+    let question = Question::from(Description::new("api").with_peer(|_| None));
+    for _ in 0..2 {
+        drop(question.check(&head(Request::get("/"))));
+    }
+    let log = std::fs::read_to_string(file).unwrap();
+    assert_eq!(log.matches("no peer address").count(), 1, "{log}");
+}
+
+#[test]
 fn a_description_sends_the_chosen_attributes() {
     let chosen = ["x-api-key", "X-Absent", "x-api-key"].map(|it| it.parse::<HeaderName>().unwrap());
     let question = Question::from(
