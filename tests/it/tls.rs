@@ -294,3 +294,21 @@ fn a_node_with_unusable_tls_settings_does_not_start() {
         }
     }
 }
+
+#[test]
+fn one_http_2_connection_carries_a_proxys_flood() {
+    const MAX_CONCURRENT_STREAMS: [u8; 2] = [0, 3];
+    let cluster = secured("", "");
+    let mut stream = connect(&cluster.folder, &cluster.nodes[0].http);
+    let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+    stream.write_all(preface).unwrap();
+    let mut head = [0; 9];
+    stream.read_exact(&mut head).unwrap();
+    let mut settings = vec![0; head[2].into()];
+    stream.read_exact(&mut settings).unwrap();
+    let expected = [&MAX_CONCURRENT_STREAMS[..], &4096_u32.to_be_bytes()].concat();
+    assert!(
+        settings.chunks(6).any(|setting| setting == expected),
+        "{settings:?}"
+    );
+}

@@ -52,9 +52,12 @@ use crate::{
 
 /// The most requests of one HTTP/2 connection at once.
 const MAX_STREAMS: u32 = 128;
-/// The most HTTP/2 requests that are reset before the node has started them. A proxy resets each check that times out,
-/// so a stall of this node must not look like an attack.
-const MAX_UNSTARTED_RESETS: usize = 1024;
+/// The same under TLS. Past the limit, Go's client dials once for each waiting request, and in a flood those handshakes
+/// would delay health checks until the proxy fails open.
+const MAX_TLS_STREAMS: u32 = 4096;
+/// The HTTP/2 requests that may be reset before the node has started them, for each stream. A proxy resets each check
+/// that times out, so a stall of this node must not look like an attack.
+const UNSTARTED_RESETS_PER_STREAM: usize = 8;
 /// The most bytes of a request's head.
 const MAX_HEAD: u32 = 1 << 16;
 /// The most header lines of an HTTP/1 request. Proxies pass on their clients' headers and add their own,
@@ -183,22 +186,29 @@ async fn serve_requests<C: Checker, O: Operator>(
             }
         }
         Ok(Version::Http2) => {
+            let is_tls = http.shared.options.tls.is_some() && !origin.is_unix_socket;
+            let builder = http2_builder(if is_tls { MAX_TLS_STREAMS } else { MAX_STREAMS });
             let budget = Arc::new(ResponseBudget::new());
             let service = service_fn(move |request: Request<Incoming>| {
                 let (http, activity) = (Arc::clone(&http), Arc::clone(&activity));
                 handle_stream(http, origin, activity, Arc::clone(&budget), request)
             });
-            let mut builder = http2::Builder::new(TokioExecutor::new());
-            builder
-                .max_concurrent_streams(MAX_STREAMS)
-                .max_pending_accept_reset_streams(MAX_UNSTARTED_RESETS)
-                .initial_stream_window_size(HTTP2_STREAM_WINDOW)
-                .max_header_list_size(MAX_HEAD);
             let connection = builder.serve_connection(TokioIo::new(stream), service);
             drive(pin!(connection), signals).await;
         }
         Err(error) => debug!(%error, "HTTP connection failed before its first request"),
     }
+}
+
+fn http2_builder(max_streams: u32) -> http2::Builder<TokioExecutor> {
+    let max_resets = UNSTARTED_RESETS_PER_STREAM.saturating_mul(max_streams as usize);
+    let mut builder = http2::Builder::new(TokioExecutor::new());
+    builder
+        .max_concurrent_streams(max_streams)
+        .max_pending_accept_reset_streams(max_resets)
+        .initial_stream_window_size(HTTP2_STREAM_WINDOW)
+        .max_header_list_size(MAX_HEAD);
+    builder
 }
 
 /// Handles one HTTP/2 request.
