@@ -49,6 +49,7 @@ use self::{
     request::{BodyLimits, IncomingBody, Wait},
     response::{ResponseBody, problem::Problem},
     routes::{
+        batch,
         check::{self, CheckContext},
         check_request, forward_auth, router,
     },
@@ -253,12 +254,7 @@ impl<C: Checker, O: Operator> Http<C, O> {
                 }
                 Dispatch::Other(handling) => handling.await,
             };
-            if let Some(tap) = self.shared.checker.tap()
-                && (endpoint.is_check() || endpoint == Endpoint::EnvoyJson)
-                && let Some(problem) = Problem::describe_untapped(&response)
-            {
-                tap.observe_rejection(endpoint.label(), problem);
-            }
+            self.shared.tap_rejection(endpoint, &response);
             if let Some(status) = unloaded_status {
                 Problem::set_unloaded_policy_status(&mut response, status);
             }
@@ -329,6 +325,9 @@ impl<C: Checker, O: Operator> Http<C, O> {
                 caller,
                 IncomingBody::needing_receipt(request),
             ),
+            (Endpoint::Checks, true) if batch::is_announced(request.headers()) => {
+                Dispatch::boxed(batch::decide(shared, caller, request, on_close))
+            }
             (Endpoint::Checks, true) => Dispatch::boxed(check::decide_batch(
                 &*shared.checker,
                 shared.body_limits(),
@@ -411,6 +410,16 @@ impl<C: Checker, O> Shared<C, O> {
             body_limits: self.body_limits(),
             waiters: &self.waiters,
             on_close,
+        }
+    }
+
+    #[inline]
+    fn tap_rejection(&self, endpoint: Endpoint, response: &Response<ResponseBody>) {
+        if let Some(tap) = self.checker.tap()
+            && (endpoint.is_check() || endpoint == Endpoint::EnvoyJson)
+            && let Some(problem) = Problem::describe_untapped(response)
+        {
+            tap.observe_rejection(endpoint.label(), problem);
         }
     }
 

@@ -2,6 +2,7 @@
 
 mod adjust;
 mod admin;
+pub(super) mod batch;
 pub(super) mod check;
 pub(super) mod check_request;
 mod envoy;

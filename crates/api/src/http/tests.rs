@@ -3,6 +3,7 @@
 mod adjust;
 mod admin;
 mod auth;
+mod batch;
 mod bodies;
 mod budget;
 mod check_request;

@@ -39,6 +39,13 @@ pub(super) fn operation(endpoint: &Endpoint, method: &str) -> Operation {
     if route.is_check() {
         operation = operation.parameter(describe_parameter(Parameter::Withdraw));
     }
+    if route == endpoint::Endpoint::Checks {
+        // A second media type would change the signature of this operation in generated clients.
+        operation = operation.description(Some(
+            "With `Content-Type: application/http`, the body is instead up to 32 HTTP/1.1 requests for \
+             `/v1/check` or `/v1/check-request`, and the response holds their responses in order.",
+        ));
+    }
     if let Some(body) = &endpoint.body {
         let body = RequestBodyBuilder::new()
             .content(JSON, Content::new(Some(Ref::from_schema_name(body))))
@@ -347,6 +354,8 @@ fn problem(status: u16, endpoint: &Endpoint) -> Response {
         409 if endpoint.path == "/v1/overrides" => {
             "The cluster has the maximum number of overrides, or a member of an older release."
         }
+        409 if endpoint.path == "/v1/overrides/remove" => "The key matches several overrides.",
+        409 if endpoint.path == "/v1/pause" => "A member is older than 0.5.0.",
         400 => "The body, a parameter or a field is invalid. Nothing was changed.",
         401 => "The bearer token is missing or invalid, or does not open this endpoint.",
         403 if is_envoy => {

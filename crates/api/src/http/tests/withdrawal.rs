@@ -16,7 +16,10 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::{io::AsyncWriteExt as _, task::yield_now, time::timeout};
 use tollgate_limit::{DecidedBy, Nanos, Verdict};
 
-use super::sockets::{DEADLINE, Server, post, responses, to_end};
+use super::{
+    batch::member,
+    sockets::{DEADLINE, Server, post, responses, to_end},
+};
 use crate::{
     fakes::{ALLOWED, REFUSED},
     http::{HttpConfig, HttpOptions},
@@ -90,6 +93,27 @@ async fn an_admission_is_rolled_back_if_its_caller_goes_before_the_response() {
         assert_eq!(close(stream).await, "", "{path}");
         until(&checker.withdrawn, 1).await;
     }
+}
+
+#[tokio::test]
+async fn a_batch_of_requests_is_withdrawn_as_a_whole() {
+    let server = Server::start(HttpConfig::default()).await;
+    let checker = &server.tester.checker;
+    let body = member("/v1/check", CHECK) + &member("/v1/check-request", DESCRIBED);
+    let headers = format!("{WITHDRAW}Content-Type: application/http\r\n");
+    let batch = request("/v1/checks", &headers, &body);
+    assert!(
+        close(send(&server, &batch))
+            .await
+            .starts_with("HTTP/1.1 499")
+    );
+    assert_eq!(checker.started.load(Ordering::Relaxed), 0);
+
+    let stream = send(&server, &batch);
+    until(&checker.started, 2).await;
+    checker.gate.add_permits(2);
+    assert_eq!(close(stream).await, "");
+    until(&checker.withdrawn, 2).await;
 }
 
 #[tokio::test]
