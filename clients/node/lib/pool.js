@@ -1,9 +1,14 @@
 'use strict';
 // The connections to one node, and the calls that are using them or waiting for one.
+//
+// While a call is in flight, the checks of each turn of the event loop share one attempt. Each check remains a call of
+// its own to the transport, which queues and repeats it.
 
 const net = require('node:net');
 const { performance } = require('node:perf_hooks');
+const { setImmediate } = require('node:timers');
 
+const { MAX_BATCH, batchRequest, splitResponses } = require('./batch');
 const { Connection, TransportError } = require('./connection');
 const { Health, LATE_SHARE, SILENCE_SHARE } = require('./health');
 const { CachingLookup } = require('./lookup');
@@ -19,7 +24,7 @@ const MAX_UNANSWERED_MS = 5000;
 const WITHDRAWS = /\ntollgate-withdraw:/i;
 
 class Pool {
-  /** Whether the node rolls back a check whose connection is closed. */
+  /** Whether the node rolls back a check whose connection is closed. Such a node also takes batches. */
   withdraws = false;
   resolver = new CachingLookup();
 
@@ -30,6 +35,9 @@ class Pool {
   #attempts = new Map();
   // Attempts that a local shortage has left without a connection.
   #parked = [];
+  // Attempts that wait for the end of this turn.
+  #gathered = [];
+  #inFlight = 0;
   #timer = null;
   #olderReleaseAt = -Infinity;
 
@@ -45,10 +53,14 @@ class Pool {
   }
 
   /** Sends the `request` of a transport's `call`, and calls `done` as `Connection.send` does. */
-  send(call, request, done) {
-    // The first tick covers time before the attempt began.
-    const attempt = { call, request, done, ageMs: -this.tickMs, lateAt: 0, answers: 0, error: null };
-    if (!call.needsProbe) return this.#dispatch(attempt);
+  send(call, request, mayShare, done) {
+    const attempt = this.#newAttempt(call, request, done);
+    if (!call.needsProbe) {
+      const shares = this.#inFlight > 0 && mayShare && this.withdraws && call.length <= SMALL_BODY_BYTES;
+      if (!shares) this.#dispatch(attempt);
+      else if (this.#gathered.push(attempt) === 1) setImmediate(() => this.#dispatchGathered());
+      return;
+    }
     // Behind a balancer, only a response shows that a connection does not lead to the same stalled node.
     this.health.probe({ hasCaller: true }).then(({ error }) => {
       if (error && !error.isShortage) this.#lose(attempt, Object.assign(error, { sent: false }));
@@ -82,12 +94,33 @@ class Pool {
     for (const connection of this.#idle.splice(0)) connection.close();
   }
 
+  #newAttempt(call, request, done, members = null) {
+    // The first tick covers time before the attempt began.
+    return { call, request, done, members, ageMs: -this.tickMs, lateAt: 0, answers: 0, error: null };
+  }
+
+  #dispatchGathered() {
+    while (this.#gathered.length > 0) {
+      const members = this.#gathered.splice(0, MAX_BATCH);
+      this.#dispatch(members.length === 1 ? members[0] : this.#newBatch(members));
+    }
+  }
+
+  #newBatch(members) {
+    const calls = members.map(({ call }) => call);
+    const { request, length } = batchRequest(calls, this.headers);
+    const batch = { ...calls[0], length, expiresAt: Math.min(...calls.map(({ expiresAt }) => expiresAt)) };
+    return this.#newAttempt(batch, request, (error) => members.forEach(({ done }) => done(error)), members);
+  }
+
   #dispatch(attempt, connection = this.takeIdle() ?? new Connection(this.address)) {
     this.#timer ??= setInterval(() => this.#tick(), this.tickMs);
     this.#attempts.set(connection, attempt);
+    this.#inFlight += 1;
     connection.send(attempt.request, (error, response) => {
       // The next tick deletes the entry, because a map reallocates whenever it empties.
       this.#attempts.set(connection, null);
+      this.#inFlight -= 1;
       if (attempt.lateAt) this.health.countLate(attempt.lateAt - LATE_SHARE * this.#timeoutMs);
       if (!error) this.#receive(attempt, connection, response);
       else if (!(error instanceof TransportError)) attempt.done(error);
@@ -97,17 +130,31 @@ class Pool {
   }
 
   #receive(attempt, connection, response) {
-    const { status, head, body } = response;
+    // A node whose request budget is exhausted closes the connection unannounced.
+    if (response.status === 503 && attempt.call.length > SMALL_BODY_BYTES) connection.close();
+    else this.putIdle(connection, response);
+    const { members } = attempt;
+    if (!members || response.status !== 200) return this.#deliver(attempt, response);
+    let responses;
+    try {
+      responses = splitResponses(response.body, members.length);
+    } catch (error) {
+      return attempt.done(error);
+    }
+    members.forEach((member, index) => this.#deliver(member, responses[index]));
+  }
+
+  #deliver(attempt, { status, head, body }) {
     const json = parseBody(body);
     const isLarge = attempt.call.length > SMALL_BODY_BYTES;
-    // A node whose request budget is exhausted closes the connection unannounced.
-    if (status === 503 && isLarge) connection.close();
-    else this.putIdle(connection, response);
     // A healthy node declines an adjustment that it cannot deliver, and a body that exceeds its request budget.
     const isDeclined = status === 503 && typeof json?.detail === 'string' && (isLarge || attempt.call.adjustment);
     const lacksPolicy = status === 503 && json?.field === 'policy';
     if (status >= 500 && typeof json?.allowed !== 'boolean' && !isDeclined && !lacksPolicy) {
       this.#lose(attempt, new TransportError(`status ${status}`, true));
+    } else if (attempt.members) {
+      // An older node behind a balancer, or one without room for the batch, has decided nothing.
+      for (const member of attempt.members) this.#dispatch(member);
     } else {
       this.health.answers += 1;
       attempt.done(null, { url: this.url, status, head, body, json, lacksPolicy });

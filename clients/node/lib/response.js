@@ -48,6 +48,15 @@ class UsualBody {
  * Each character of `text` and `body` is a byte. Throws if the bytes are not the start of exactly one response.
  */
 function parseResponse(text) {
+  const response = parseFirstResponse(text);
+  if (response?.isFramed && text.length > response.head.length + response.body.length) {
+    throw new Error('the response is longer than its Content-Length');
+  }
+  return response;
+}
+
+/** As `parseResponse`, but more bytes may follow. */
+function parseFirstResponse(text) {
   if (text.length > 12 && !STATUS_LINE.test(text)) throw new Error('the response is not HTTP');
   if (text.length > MAX_RESPONSE_BYTES) throw new Error('the response is larger than 1 MiB');
   const bodyStart = text.indexOf('\r\n\r\n') + 4;
@@ -56,10 +65,10 @@ function parseResponse(text) {
   const head = text.slice(0, bodyStart);
   const status = Number(head.slice(9, 12));
   const length = Number(CONTENT_LENGTH.exec(head)?.[1]);
-  if (Number.isNaN(length)) return { status, head, body: '', closes: true };
+  if (Number.isNaN(length)) return { status, head, body: '', isFramed: false, closes: true };
   if (text.length < bodyStart + length) return null;
-  if (text.length > bodyStart + length) throw new Error('the response is longer than its Content-Length');
-  return { status, head, body: text.slice(bodyStart), closes: CONNECTION_CLOSE.test(head) };
+  const body = text.slice(bodyStart, bodyStart + length);
+  return { status, head, body, isFramed: true, closes: CONNECTION_CLOSE.test(head) };
 }
 
 /** Returns the value of a JSON body, or null if it is not JSON. */
@@ -85,4 +94,4 @@ function warningOf(head) {
   return WARNING_HEADER.exec(head)?.[1];
 }
 
-module.exports = { UsualBody, parseBody, parseResponse, rateLimitHeaders, warningOf };
+module.exports = { UsualBody, parseBody, parseFirstResponse, parseResponse, rateLimitHeaders, warningOf };

@@ -12,7 +12,7 @@ const { keepSpares } = require('./shortage');
 const { Tally } = require('./tally');
 
 const MAX_BODY_BYTES = 1 << 20;
-// Each active call needs a connection.
+// Each active call may need a connection.
 const MAX_ACTIVE_CALLS = 256;
 // Adjustments are exempt, because a flood must not keep an admitted request from releasing its permit.
 const MAX_QUEUED_CALLS = 10_000;
@@ -140,7 +140,8 @@ class Transport {
     const request =
       `POST ${call.path}${query} HTTP/1.1\r\n${pool.headers}${call.headers}` +
       `${unchecked ? `tollgate-unchecked: ${unchecked}\r\n` : ''}content-length: ${call.length}\r\n\r\n${call.body}`;
-    pool.send(call, request, (error, response) => {
+    const mayShare = call.path.startsWith('/v1/check') && !query && !unchecked && !call.lostAt;
+    pool.send(call, request, mayShare, (error, response) => {
       if (error) this.#unchecked += unchecked;
       if (response?.lacksPolicy) this.#giveUp(call, this.#withoutPolicy);
       else if (!error) call.resolve(response);
