@@ -16,7 +16,8 @@ class Relay(socketserver.ThreadingTCPServer):
 
     "reset", "502" and "503" keep the call from the node. "lose" drops its response, and "hold" delays that until
     `released` is set. With "down", probes get 503, and with "hang" no response. The relay hides the node's support for
-    withdrawal, because it reads each response before its client does.
+    withdrawal, because it reads each response before its client does, unless `withdraws` is set. Batches then take
+    `batch_fault`, which may also be "415".
     """
 
     daemon_threads = True
@@ -26,7 +27,8 @@ class Relay(socketserver.ThreadingTCPServer):
         super().__init__(("127.0.0.1", 0), Handler)
         self.node_port = node_port
         self.url = f"http://127.0.0.1:{self.server_address[1]}"
-        self.fault = None
+        self.fault = self.batch_fault = None
+        self.withdraws = False
         self.faults = []
         self.calls = []
         self.probes = 0
@@ -43,16 +45,19 @@ class Handler(socketserver.StreamRequestHandler):
         relay = self.server
         if request.startswith(b"POST"):
             fault = relay.faults.pop(0) if relay.faults else relay.fault
+            fault = relay.batch_fault if b"application/http" in request else fault
             relay.calls.append(request)
         else:
             fault = {"down": "503", "hang": "hang"}.get(relay.fault)
             relay.probes += 1
         if fault in ("reset", "down"):
             return None
+        if fault == "415":
+            return DECLINED.replace(b"503", b"415")
         if fault in ("502", "503"):
             return DECLINED if fault == "503" else CASES["mocks"]["bad_gateway"]["send"].encode()
         with socket.create_connection(("127.0.0.1", relay.node_port)) as node, node.makefile("rb") as stream:
-            node.sendall(request.replace(b"tollgate-withdraw: if-direct\r\n", b""))
+            node.sendall(request if relay.withdraws else request.replace(b"tollgate-withdraw: if-direct\r\n", b""))
             response = read_message(stream)
         if fault in ("hold", "hang"):
             relay.released.wait()

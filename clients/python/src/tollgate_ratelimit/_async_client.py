@@ -28,7 +28,7 @@ class AsyncClient:
         key_file: Path | None = None,
     ) -> None:
         self._calls = Calls(urls, timeout, fail_closed, token, TlsFiles(ca_file, cert_file, key_file))
-        self._driver = Driver()
+        self._driver = Driver(self._calls)
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self._calls.describe()})"

@@ -159,7 +159,7 @@ class Calls:
                         self.transport.tally.warn(f"Tollgate node {node.url} has rejected a file and lacks the policy")
                         break
                     # End users choose the size of a request, so an exhausted request budget must not fail open.
-                    if status < 500 or (len(request) > SMALL_BODY_BYTES and _is_declined(response)):
+                    if status < 500 or (len(request) > SMALL_BODY_BYTES and is_declined(response)):
                         raise _rejection(node.url, status, body)
                 if not (yield from self.transport.recover(call, node, response)):
                     break
@@ -203,7 +203,7 @@ class Calls:
             response = result[1]
             if not isinstance(response, OSError) and response[0] < 500:
                 return node, response
-            if not isinstance(response, OSError) and _is_declined(response):
+            if not isinstance(response, OSError) and is_declined(response):
                 declined = node, response
             else:
                 uses.add(call.path + call.body)
@@ -318,7 +318,7 @@ def _json_object(body: bytes) -> dict[str, Any]:
     return parsed if isinstance(parsed, dict) else {}
 
 
-def _is_declined(response: Response) -> bool:
+def is_declined(response: Response) -> bool:
     """Whether this is a node's own 503, which changes nothing, and not a proxy's."""
     status, _, body = response
     return status == 503 and "detail" in _json_object(body)

@@ -18,14 +18,20 @@ import socket
 import time
 from collections.abc import Callable, Generator
 from time import monotonic
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from ._descriptors import close_socket, open_socket
 from ._errors import RequestError
 
+if TYPE_CHECKING:
+    from ._transport import Call
+
 T = TypeVar("T")
-Wait = tuple["Connection | None", int, float]
-"""Resume when the connection has this poll event, or else at this monotonic time. Resuming earlier is harmless."""
+Wait = tuple["Connection | Call | None", int, float]
+"""Resume when the connection has this poll event, or else at this monotonic time. Resuming earlier is harmless.
+
+A call resumes when it may use a connection, or has a result from a batch. Its turn lasts until it pauses or ends.
+"""
 Operation = Generator[Wait, None, T]
 Steps = Generator[int, None, T]
 """Work on one connection, which yields the poll events that it waits for. Its caller decides when to give up."""
@@ -36,10 +42,8 @@ Response = tuple[int, bytes, bytes]
 
 READABLE: int = getattr(select, "POLLIN", 1)
 WRITABLE: int = getattr(select, "POLLOUT", 4)
-TURN: Wait = (None, -1, 0)
-"""Resume when the operation may use a connection. The turn lasts until it pauses or ends."""
-PAUSE, POLL = 0, -2
-"""In place of an event: a sleep that ends the operation's turn, and one that does not."""
+TURN, PAUSE, POLL = -1, 0, -2
+"""In place of an event: a call's turn, a sleep that ends the turn, and one that does not."""
 POLL_SECONDS = 0.01
 MAX_RESPONSE_BYTES = 1 << 20
 MAX_IDLE_SECONDS = 60
@@ -170,16 +174,20 @@ class Connection:
         if not separator:
             return None
         lower = head.lower()
-        length = lower.partition(b"\ncontent-length:")[2].partition(b"\r")[0]
-        try:
-            status, missing = int(head[9:12]), int(length or -1) - len(body)
-        except ValueError:
-            raise RequestError(f"the server sent an invalid HTTP response: {head[:80]!r}") from None
-        if missing > 0:
+        status, length = parse_head(head, lower)
+        if length > len(body):
             return None
-        if missing == 0 and b"\nconnection: close" not in lower:
+        if length == len(body) and b"\nconnection: close" not in lower:
             self._reusable_until = monotonic() + MAX_IDLE_SECONDS
-        return status, head, body if length else b""
+        return status, head, body if length >= 0 else b""
+
+
+def parse_head(head: bytes, lower: bytes) -> tuple[int, int]:
+    """Returns the status, and the body's length or -1. `lower` is the head with lower-case header names."""
+    try:
+        return int(head[9:12]), int(lower.partition(b"\ncontent-length:")[2].partition(b"\r")[0] or -1)
+    except ValueError:
+        raise RequestError(f"the server sent an invalid HTTP response: {head[:80]!r}") from None
 
 
 class Deadline:
@@ -252,14 +260,11 @@ def run(operation: Operation[T]) -> T:
     """Runs an operation to its end, blocking the calling thread."""
     try:
         while True:
-            if (wait := next(operation)) is TURN:
-                continue
-            connection, event, until = wait
-            seconds = max(until - monotonic(), 0)
-            if connection is None:
-                time.sleep(seconds)
-            else:
-                connection.block(event, seconds)
+            subject, event, until = next(operation)
+            if isinstance(subject, Connection):
+                subject.block(event, max(until - monotonic(), 0))
+            elif subject is None:
+                time.sleep(max(until - monotonic(), 0))
     except StopIteration as stop:
         result: T = stop.value
         return result

@@ -9,14 +9,20 @@ from collections.abc import Callable, Coroutine
 from time import monotonic
 from typing import Any
 
-from ._connection import PAUSE, READABLE, TURN, Connection, Operation, T
+from ._batch import MAX_BATCH, Batch
+from ._calls import Calls
+from ._connection import PAUSE, READABLE, Connection, Operation, T
 from ._node import MAX_IDLE_CONNECTIONS
 from ._tally import logger
+from ._transport import Call
 
 Job = Callable[[], Coroutine[Any, Any, None]]
 
 _THREAD_WAIT_SECONDS = 0.05
 """The longest time for which a cancelled call occupies a thread, on a loop that cannot watch sockets."""
+
+_MAX_SHARING = 192
+"""The most checks in batches at once. With one more on each connection, the budget for repeats covers them all."""
 
 _background: set[asyncio.Task[None]] = set()
 """A loop keeps only weak references to its tasks."""
@@ -25,34 +31,76 @@ _background: set[asyncio.Task[None]] = set()
 class Driver:
     """Runs one client's operations on the current event loop."""
 
-    def __init__(self) -> None:
+    def __init__(self, calls: Calls) -> None:
+        self._calls = calls
         self._local = threading.local()
 
     async def run(self, operation: Operation[T], is_limited: bool = True) -> T:
         """Limited operations take turns at 64 connections, so that a burst cannot use up the process's files."""
         runtime = self._runtime()
         has_turn = False
+        runtime.operations += 1
         try:
             while True:
-                connection, event, until = wait = next(operation)
-                if connection is not None:
-                    await runtime.wait(connection, event, max(until - monotonic(), 0))
-                elif wait is not TURN:
+                subject, event, until = next(operation)
+                if isinstance(subject, Connection):
+                    await runtime.wait(subject, event, max(until - monotonic(), 0))
+                elif subject is None:
                     if has_turn and event == PAUSE:
                         runtime.slots.release()
                         has_turn = False
                     await runtime.library.sleep(max(until - monotonic(), 0))
                 elif is_limited and not has_turn:
-                    await runtime.slots.acquire()
-                    has_turn = True
+                    if runtime.operations > 1 and subject.may_share() and self._calls.transport.node_for_batches():
+                        await self._share(runtime, subject)
+                    if not subject.result:
+                        await runtime.slots.acquire()
+                        has_turn = True
         except StopIteration as stop:
             result: T = stop.value
             return result
         finally:
             # After a cancellation this closes the connection, so no other call reads its response.
             operation.close()
+            runtime.operations -= 1
             if has_turn:
                 runtime.slots.release()
+
+    async def _share(self, runtime: _Asyncio | _Trio, call: Call) -> None:
+        """Adds the call to this turn's batch, and waits for the end of that."""
+        async with runtime.sharing:
+            batch = runtime.gathering
+            if batch is None or len(batch.members) == MAX_BATCH:
+                batch = runtime.gathering = Batch(self._calls, runtime.library.Event())
+            is_first = not batch.members
+            batch.members.append(call)
+            try:
+                if is_first:
+                    try:
+                        await runtime.library.sleep(0)
+                    finally:
+                        self._start_batch(runtime, batch)
+                await batch.done.wait()
+            except runtime.cancelled:
+                batch.members.remove(call)
+                raise
+
+    def _start_batch(self, runtime: _Asyncio | _Trio, batch: Batch) -> None:
+        """A batch has a task of its own, because any of its callers may be cancelled."""
+
+        async def send() -> None:
+            try:
+                await self.run(batch.send())
+            finally:
+                batch.done.set()
+            await self.run(batch.refund_abandoned())
+
+        if runtime.gathering is batch:
+            runtime.gathering = None
+        if len(batch.members) > 1:
+            runtime.spawn(send, False)
+        else:
+            batch.done.set()
 
     async def run_shielded(
         self, operation: Operation[T], is_limited: bool = True, undo: Callable[[T], Operation[Any]] | None = None
@@ -108,15 +156,24 @@ class Driver:
         return runtime
 
 
-class _Asyncio:
-    """A driver's state on one asyncio loop."""
+class _Runtime:
+    """A driver's state on one event loop."""
 
-    library = asyncio
+    def __init__(self, library: Any) -> None:
+        self.library = library
+        self.slots = library.Semaphore(MAX_IDLE_CONNECTIONS)
+        self.sharing = library.Semaphore(_MAX_SHARING)
+        self.operations = 0
+        self.gathering: Batch | None = None
+        """The batch that still takes checks."""
+
+
+class _Asyncio(_Runtime):
     cancelled = asyncio.CancelledError
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        super().__init__(asyncio)
         self.loop = loop
-        self.slots = asyncio.Semaphore(MAX_IDLE_CONNECTIONS)
 
     async def wait(self, connection: Connection, event: int, seconds: float) -> None:
         loop, descriptor = self.loop, connection.socket.fileno()
@@ -145,14 +202,13 @@ def _wake(ready: asyncio.Future[None]) -> None:
         ready.set_result(None)
 
 
-class _Trio:
-    """A driver's state in one `trio.run`. The application has imported trio, which this package does not require."""
+class _Trio(_Runtime):
+    """For one `trio.run`. The application has imported trio, which this package does not require."""
 
     def __init__(self, token: object) -> None:
+        super().__init__(sys.modules["trio"])
         self.loop = token
-        self.library = sys.modules["trio"]
         self.cancelled: type[BaseException] = self.library.Cancelled
-        self.slots = self.library.Semaphore(MAX_IDLE_CONNECTIONS)
 
     async def wait(self, connection: Connection, event: int, seconds: float) -> None:
         lowlevel = self.library.lowlevel

@@ -66,7 +66,7 @@ class RequestChecker:
                 raise TypeError(f"{name} must be a function, not {type(function).__name__}")
         self.functions: dict[str, Callable[..., Any]] = options
         self._calls = (client if isinstance(client, Client | AsyncClient) else Client(client))._calls
-        self._driver = Driver()
+        self._driver = Driver(self._calls)
         self._warned: set[str] = set()
 
     def check(self, description: dict[str, Any], request: object, decisions: Decisions) -> Decision | None:

@@ -101,6 +101,7 @@ class Node:
             # An HTTP proxy changes this header, which shows the node that a close may not reach it.
             "connection: keep-alive, tollgate\r\n"
         ).encode()
+        self.batch_headers = self.headers.replace(b"content-type: application/json", b"content-type: application/http")
         self.resolve()
         self.reset()
 

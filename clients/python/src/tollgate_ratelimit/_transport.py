@@ -48,6 +48,15 @@ class Call:
     """Until when the node may hold the response."""
     lost_at: Node | None = None
     """The node that lost the call's last attempt."""
+    checks: int = 1
+    """More than one makes it a batch."""
+    result: Result | None = None
+    """From the batch that has carried this call."""
+
+    def may_share(self) -> bool:
+        """Whether a batch may carry this attempt."""
+        is_plain = self.path in (b"/v1/check", b"/v1/check-request") and self.wait_until is None
+        return is_plain and self.lost_at is None and len(self.body) <= SMALL_BODY_BYTES
 
 
 class Transport:
@@ -79,11 +88,18 @@ class Transport:
         """The nodes that are up, best first."""
         return sorted((node for node in self.nodes if not node.is_down), key=lambda it: (it is lost_at, it.is_slow))
 
+    def node_for_batches(self) -> Node | None:
+        """The best node, if it withdraws checks. Such a node also takes batches."""
+        node = self.nodes[0]
+        if node.is_down or node.is_slow:
+            node = next(iter(self.candidates()), node)
+        return node if node.withdraws and not node.is_down else None
+
     def post(self, call: Call, only: Node | None = None, is_patient: bool = True) -> Operation[Result | None]:
         """Makes one attempt. Returns None if the nodes are down, and raises `Overloaded` if nothing could be sent.
 
-        An adjustment goes to `only` one node. It may join a full queue, because it belongs to an admitted check.
-        Unless it `is_patient`, it is lost two timeouts after it was sent, even if the node is alive.
+        An adjustment or a batch goes to `only` one node. It may join a full queue, because its checks have passed that.
+        Unless a call `is_patient`, it is lost two timeouts after it was sent, even if the node is alive.
         """
         # Some servers fork without running Python's fork hooks.
         if self._process != os.getpid():
@@ -93,7 +109,10 @@ class Transport:
             raise Overloaded
         self._queued.add(call)
         try:
-            yield TURN
+            yield call, TURN, 0
+            if result := call.result:
+                call.result = None
+                return result
             node = only or self.nodes[0]
             now = monotonic()
             is_usual = not (node.is_down or node.is_slow or call.lost_at) and now < call.expires_at
@@ -116,14 +135,14 @@ class Transport:
             headers += b"tollgate-unchecked: %d\r\n" % unchecked
         request = b"POST %b HTTP/1.1\r\n%b%bcontent-length: %d\r\n\r\n%b" % (
             path,
-            node.headers,
+            node.headers if call.checks == 1 else node.batch_headers,
             headers,
             len(body),
             body,
         )
         if not hold:
             node.active.add(call)
-        self._repeats += _REPEATS_PER_CALL
+        self._repeats += _REPEATS_PER_CALL * call.checks
         try:
             give_up_at = call.expires_at if is_patient else now
             response = yield from node.exchange(connection, request, hold, give_up_at, call.lost_at is not None)

@@ -1,0 +1,79 @@
+"""Sends the checks of one turn of an event loop in one call, whose body holds their HTTP requests.
+
+A batch is only its checks' first attempt. It leaves a result in each call, which then goes on as a single one would. A
+call without a result was not decided, and is sent by itself.
+"""
+
+from __future__ import annotations
+
+from contextlib import closing, suppress
+from typing import Any
+
+from ._calls import Calls, is_declined
+from ._connection import Operation, Response, parse_head
+from ._decision import Decision
+from ._errors import RequestError
+from ._transport import Call, Overloaded
+
+MAX_BATCH = 32
+"""The most checks that a node takes in one batch."""
+
+
+class Batch:
+    def __init__(self, calls: Calls, done: Any) -> None:
+        self.done = done
+        """The event loop's event, which is set when the calls may go on."""
+        self.members: list[Call] = []
+        """A cancelled caller removes its call."""
+        self._calls = calls
+        self._abandoned: list[Response] = []
+
+    def send(self) -> Operation[None]:
+        """Withdraws the batch once all its callers have been cancelled."""
+        with closing(self._post()) as posting, suppress(StopIteration):
+            # A response that has arrived is read first, because it is too late to withdraw its checks.
+            while (wait := next(posting)) and self.members:
+                yield wait
+
+    def refund_abandoned(self) -> Operation[None]:
+        """Closing the connection would also have withdrawn the other checks, which may have been answered by then."""
+        for status, head, body in self._abandoned:
+            if status == 200:
+                # A token may lack the role for refunds.
+                with suppress(RequestError):
+                    yield from self._calls.refund(Decision(True, status, head, body))
+
+    def _post(self) -> Operation[None]:
+        transport, members = self._calls.transport, list(self.members)
+        if len(members) < 2 or not (node := transport.node_for_batches()):
+            return
+        head = b"POST %b HTTP/1.1\r\n%bcontent-length: %d\r\n\r\n%b"
+        body = b"".join([head % (call.path, call.headers, len(call.body), call.body) for call in members])
+        batch = Call(b"/v1/checks", body, min(call.expires_at for call in members), checks=len(members))
+        try:
+            if not (result := (yield from transport.post(batch, only=node))):
+                return
+        except (Overloaded, RequestError):
+            return
+        response = result[1]
+        if isinstance(response, OSError) or (response[0] >= 500 and not is_declined(response)):
+            for call in members:
+                call.result = result
+        elif response[0] == 200:
+            for call, part in zip(members, _split(response[2], len(members)), strict=True):
+                call.result = node, part
+                if call not in self.members:
+                    self._abandoned.append(part)
+
+
+def _split(body: bytes, count: int) -> list[Response]:
+    """The responses in a batch's body. A malformed one has no body, which its call takes for a mistake."""
+    responses: list[Response] = []
+    start = 0
+    with suppress(RequestError):
+        while start < len(body) and (end := body.find(b"\r\n\r\n", start)) >= 0:
+            head = body[start:end]
+            status, length = parse_head(head, head)
+            start = end + 4 + max(length, 0)
+            responses.append((status, head, body[end + 4 : start]))
+    return responses if len(responses) == count else [(200, b"", b"")] * count
