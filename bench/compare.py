@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Compares the CPU time per check of Tollgate with throttlecrab and Redis, and of each route with a plain check.
+"""Compares the CPU time per check of Tollgate with throttlecrab and Redis, and of some features with a plain check.
 
 Each pair shares one CPU, and the load generators have another. Requires Linux and `.ci/install --benchmarks`.
 """
@@ -29,6 +29,7 @@ from chart import bar_chart
 CONNECTIONS = 32
 KEYS = 100_000
 LIMIT = 10_000_000
+REDIS_8_8 = "redis-server-8.8"
 # Each load generator replaces this with an address of the same length.
 KEY = "10.XXX.XXX.XXX"
 WRK_SCRIPT = """
@@ -97,6 +98,7 @@ class Server:
     request: str
     keys: int = KEYS
     admits: bool = True
+    connections: int = CONNECTIONS
 
     def saturate(self, seconds: int) -> int:
         """Sends as fast as the server responds, and returns the number of checks."""
@@ -104,7 +106,7 @@ class Server:
             script.write(WRK_SCRIPT)
             script.flush()
             output = servers.load(
-                *("wrk", "-t1", f"-c{CONNECTIONS}", f"-d{seconds}", f"-s{script.name}", f"http://127.0.0.1:{self.port}"),
+                *("wrk", "-t1", f"-c{self.connections}", f"-d{seconds}", f"-s{script.name}", f"http://127.0.0.1:{self.port}"),
                 *("--", *self.request.split(KEY), str(self.keys), str(random.getrandbits(30))),
             )
         sample = self.send(0)
@@ -122,7 +124,10 @@ class Server:
     def send(self, key: int) -> bytes:
         with socket.create_connection(("127.0.0.1", self.port)) as connection:
             connection.sendall(self.request_for(key))
-            return connection.recv(4096)
+            return self.receive(connection)
+
+    def receive(self, connection: socket.socket) -> bytes:
+        return connection.recv(4096)
 
     def nanos_per_check(self, seconds: int) -> float:
         before = sum(map(servers.cpu_nanos, self.pids))
@@ -139,7 +144,7 @@ class Server:
                 while time.perf_counter() < due:
                     pass
                 connection.sendall(request)
-                response = connection.recv(4096)
+                response = self.receive(connection)
                 yield (time.perf_counter() - due) * 1e6
                 if not self.is_admission(response):
                     raise SystemExit(f"unexpected response: {response!r}")
@@ -154,7 +159,8 @@ class Redis(Server):
         arguments = [*command.split(), *self.request.replace(KEY, "__rand_int__").split()]
         subprocess.run(servers.pinned(servers.CPUS[-1:], *arguments), capture_output=True, check=False)
         statistics = " ".join(servers.redis_client("redis-cli", self.port, "INFO", "commandstats"))
-        return int(re.findall(r"cmdstat_evalsha:calls=(\d+)\S*failed_calls=0", statistics)[0])
+        name = self.request.split()[0].lower()
+        return int(re.findall(rf"cmdstat_{name}:calls=(\d+)\S*failed_calls=0", statistics)[0])
 
     def is_admission(self, response: bytes) -> bool:
         return response.startswith(b":")
@@ -188,6 +194,23 @@ def redis() -> Iterator[Server]:
     with servers.redis() as (pid, port):
         [script] = servers.redis_client("redis-cli", port, "SCRIPT", "LOAD", REDIS_SCRIPT)
         yield Redis([pid], port, f"EVALSHA {script} 1 {KEY} {LIMIT} 60\r\n")
+
+
+@contextmanager
+def increx(replicas: int = 0) -> Iterator[Server]:
+    """A fixed window, with the command that Redis has for it."""
+    with ExitStack() as stack:
+        pid, port = stack.enter_context(servers.redis(REDIS_8_8, "--repl-diskless-sync-delay", "0"))
+        pids = [pid]
+        for _ in range(replicas):
+            pid, replica = stack.enter_context(servers.redis(REDIS_8_8, "--replicaof", "127.0.0.1", str(port)))
+            servers.wait_until(partial(has_synchronised, replica))
+            pids.append(pid)
+        yield Redis(pids, port, f"INCREX {KEY} BYINT 1 UBOUND {LIMIT} EX 60 ENX\r\n")
+
+
+def has_synchronised(replica: int) -> bool:
+    return "master_link_status:up" in servers.redis_client("redis-cli", replica, "INFO", "replication")
 
 
 def policies(limit: int = LIMIT, settings: str = 'window = "1m"') -> str:
@@ -252,15 +275,19 @@ def comparisons(binary: str) -> dict[str, dict[str, tuple[Side, Side]]]:
     return {
         "throttlecrab": {
             "Tollgate": (throttlecrab, plain),
+            "Tollgate, check-request": (throttlecrab, partial(plain, request=CHECK_REQUEST)),
+            "Tollgate, forward-auth": (throttlecrab, partial(plain, request=FORWARD_AUTH)),
             "Tollgate, minimal response": (throttlecrab, partial(plain, request=check({"prefer": "return=minimal"}))),
             "Tollgate, refused flood": (partial(throttlecrab, **flood), partial(plain, **flood)),
             "Tollgate, three nodes": (throttlecrab, partial(plain, 3)),
             "Tollgate, three with tolerance": (throttlecrab, partial(with_tolerance, binary)),
             "Redis with a script": (throttlecrab, redis),
         },
+        "Redis 8.8's INCREX": {
+            "One node, beside one Redis": (increx, plain),
+            "Three nodes, beside a primary and a replica": (partial(increx, 1), partial(plain, 3)),
+        },
         "a plain check": {
-            "check-request": (plain, partial(plain, request=CHECK_REQUEST)),
-            "forward-auth": (plain, partial(plain, request=FORWARD_AUTH)),
             "A scoped token": (plain, partial(with_scoped_token, binary)),
             "1,000,000 keys": (plain, partial(plain, keys=1_000_000)),
         },
@@ -345,7 +372,7 @@ def main() -> None:
     parser.add_argument("--rate", type=int, default=1000, help="checks per second for the latencies")
     parser.add_argument("--chart", type=Path, help="write the ratios to this SVG file")
     options = parser.parse_args()
-    for program in ("wrk",) if options.earlier else ("throttlecrab-server", "wrk", "redis-server", "redis-benchmark"):
+    for program in ("wrk",) if options.earlier else ("throttlecrab-server", "wrk", "redis-server", REDIS_8_8, "redis-benchmark"):
         if not shutil.which(program):
             parser.error(f"{program} not found; run .ci/install --benchmarks and add ~/.cache/tollgate-tools/bin to PATH")
     random.seed(1)

@@ -142,11 +142,11 @@ def listening(*command: str) -> Iterator[tuple[int, int]]:
 
 
 @contextmanager
-def redis() -> Iterator[tuple[int, int]]:
+def redis(program: str = "redis-server", *options: str) -> Iterator[tuple[int, int]]:
     """Redis without persistence."""
     with (
         tempfile.TemporaryDirectory() as folder,
-        listening("redis-server", "--bind", "127.0.0.1", "--save", "", "--dir", folder, "--port") as server,
+        listening(program, *options, "--bind", "127.0.0.1", "--save", "", "--dir", folder, "--port") as server,
     ):
         yield server
 

@@ -1,5 +1,6 @@
 """Tests `deploy/release --check` on a copy of the files that state the version, and `--native` with fake tools."""
 
+import gzip
 import os
 import shutil
 import subprocess
@@ -58,29 +59,50 @@ class Check(unittest.TestCase):
 
 
 class Native(unittest.TestCase):
-    def release(self, system: str, processor: str) -> list[str]:
+    def release(self, system: str, processor: str, llvm: str = "22.1.0") -> list[str]:
         """Returns the files that a host's release has checksums for."""
-        work = Path(self.enterContext(tempfile.TemporaryDirectory()))
-        folder = work / ("release" if system == "Darwin" else f"{processor}-unknown-linux-gnu/release")
+        work = self.work = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        host = "host" if system == "Darwin" else f"{processor}-unknown-linux-gnu"
         (work / "bin").mkdir()
         for name, script in {
             "uname": f'[ "$1" = -s ] && echo {system} || echo {processor}',
-            "cargo": f"install -D {work}/bin/tollgate {folder}/tollgate",
+            "rustc": '[ "$1" = --version ] && echo "LLVM version: 22.1.2" || echo host',
+            "cargo": f"""case "$* $CARGO_ENCODED_RUSTFLAGS" in
+                *tollgate-train*) install -D {work}/bin/train {work}/debug/tollgate-train; exit ;;
+                *profile-generate*) folder=instrumented ;;
+                *profile-use={work}/tollgate.profdata*) folder=profiled ;;
+                esac
+                install -D {work}/bin/tollgate {work}/$folder/{host}/release/tollgate""",
+            "train": 'echo "$1" >"$(dirname "$LLVM_PROFILE_FILE")/1.profraw"',
+            "llvm-profdata": f'[ "$2" = --version ] && echo "LLVM version {llvm}" || cp "$4" "$3"',
             "docker": "true",
             "tollgate": f"echo tollgate {VERSION}",
         }.items():
             (work / "bin" / name).write_text(f"#!/bin/sh\n{script}\n")
             (work / "bin" / name).chmod(0o755)
-        environment = os.environ | {"TOLLGATE_TOOLS": str(work), "CARGO_TARGET_DIR": str(work), "TOLLGATE_PREBUILT": ""}
-        subprocess.run([ROOT / "deploy/release", "--native"], env=environment, stdout=subprocess.DEVNULL, check=True)
+        environment = os.environ | {"TOLLGATE_TOOLS": str(work), "CARGO_TARGET_DIR": str(work)}
+        environment |= {"TOLLGATE_PREBUILT": "", "TOLLGATE_PROFILE": ""}
+        subprocess.run([ROOT / "deploy/release", "--native"], env=environment, capture_output=True, text=True, check=True)
         names = (work / "dist/SHA256SUMS").read_text().split()[1::2]
-        return [name.removeprefix(f"tollgate-{VERSION}-") for name in names]
+        return sorted(name.removeprefix(f"tollgate-{VERSION}-") for name in names)
 
     def test_macos_gets_an_archive(self) -> None:
-        self.assertEqual(self.release("Darwin", "arm64"), ["arm64-macos.tar.gz"])
+        self.assertEqual(self.release("Darwin", "arm64"), ["arm64-macos.profdata.gz", "arm64-macos.tar.gz"])
 
     def test_arm_linux_gets_an_archive_and_an_image(self) -> None:
-        self.assertEqual(self.release("Linux", "aarch64"), ["aarch64-image.tar.gz", "aarch64-linux.tar.gz"])
+        names = ["aarch64-image.tar.gz", "aarch64-linux.profdata.gz", "aarch64-linux.tar.gz"]
+        self.assertEqual(self.release("Linux", "aarch64"), names)
+
+    def test_the_release_keeps_the_profile_of_its_instrumented_binary(self) -> None:
+        self.release("Linux", "x86_64")
+        profile = gzip.decompress((self.work / f"dist/tollgate-{VERSION}-x86_64-linux.profdata.gz").read_bytes())
+        self.assertIn(b"/instrumented/", profile)
+
+    def test_a_tool_of_another_llvm_is_named_before_anything_is_built(self) -> None:
+        with self.assertRaises(subprocess.CalledProcessError) as failure:
+            self.release("Linux", "x86_64", llvm="14.0.6")
+        self.assertIn("llvm-profdata of LLVM 22 is missing", failure.exception.stderr)
+        self.assertFalse((self.work / "instrumented").exists())
 
 
 if __name__ == "__main__":

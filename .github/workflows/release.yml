@@ -13,7 +13,7 @@ jobs:
 
   build:
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 180
     steps:
       - uses: actions/checkout@v6
         with:
@@ -30,12 +30,12 @@ jobs:
 
   arm:
     runs-on: ubuntu-24.04-arm
-    timeout-minutes: 60
+    timeout-minutes: 120
     steps:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
-      - run: .ci/hosted bash -c 'deploy/release --native && .ci/packages archive image'
+      - run: .ci/hosted bash -c 'rustup component add llvm-tools && deploy/release --native && .ci/packages archive image'
       - uses: actions/upload-artifact@v6
         with:
           name: dist-arm
@@ -44,14 +44,14 @@ jobs:
 
   macos:
     runs-on: macos-15
-    timeout-minutes: 60
+    timeout-minutes: 120
     env:
       RUSTUP_TOOLCHAIN: "1.95"
     steps:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
-      - run: rustup toolchain install --profile minimal --no-self-update "$RUSTUP_TOOLCHAIN"
+      - run: rustup toolchain install --profile minimal --component llvm-tools --no-self-update "$RUSTUP_TOOLCHAIN"
       - name: Install the GNU tools that the scripts need
         run: |
           brew install bash coreutils gnu-tar
