@@ -126,7 +126,7 @@ class Client {
   }
 
   /** Decides the described HTTP request. Also returns the node's response, which is null if there was none. */
-  async [checkRequest]({ reading, ...fields }) {
+  async [checkRequest](fields, reading) {
     // Older nodes reject an unknown field, but ignore an unknown header.
     const headers = reading ? `tollgate-reading: ${reading}\r\n` : '';
     const response = await this.#transport.post('/v1/check-request', JSON.stringify(fields), { headers });

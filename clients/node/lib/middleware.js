@@ -108,18 +108,22 @@ class Limiter {
       const problem = `X-Forwarded-For from ${peer} is ignored, so all end users behind that proxy count as one address`;
       this.#warnOnce(`${problem}; if it is your proxy, add it to trustedProxies`, 'proxy');
     }
+    // Spreading and rest properties take a slow path in V8.
+    const { method, target, headers, reading } = describe(request);
     const description = {
       policy,
       limit: limitFields(limit),
       peer,
-      ...describe(request),
+      method,
+      target,
+      headers,
       trusted_proxies: trustedProxies,
       attributes: attributes && wellFormed(presentAttributes((await attributes(request)) ?? {})),
       cost: typeof cost === 'function' ? validCost(await cost(request)) : cost,
     };
     let result;
     try {
-      result = await this.#client[checkRequest](description);
+      result = await this.#client[checkRequest](description, reading);
     } catch (error) {
       if (!(error instanceof RequestError)) throw error;
       if (error.status === 413) return null;

@@ -44,7 +44,7 @@ async function startRelay(t, { onBatch, edit = (text) => text } = {}) {
 async function warmClient(t, relay, options) {
   const client = newClient(t, relay.url, options);
   await client.check();
-  relay.paths.length = 0;
+  relay.paths.splice(0);
   return client;
 }
 

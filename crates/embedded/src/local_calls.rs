@@ -8,9 +8,9 @@ use std::{net::SocketAddr, sync::Arc};
 use arc_swap::ArcSwapOption;
 use tokio::{
     runtime::Handle,
-    sync::{OwnedSemaphorePermit, Semaphore, oneshot},
+    sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot},
 };
-use tollgate_api::{LocalCall, Operator as _, Readiness};
+use tollgate_api::{LocalCall, Operator as _, PendingCall, Readiness};
 use tollgate_ratelimit::{Check, CheckError, local::Reply};
 use tollgate_wire::client::{Request, Response};
 
@@ -27,12 +27,30 @@ pub(crate) struct LocalCalls {
     adapter: ArcSwapOption<NodeAdapter>,
     workers: Handle,
     turns: Arc<Semaphore>,
+    /// Each spawn from another thread costs a system call, and a send only if the receiver sleeps. `turns` is the bound.
+    waiting: mpsc::UnboundedSender<WaitingCall>,
+}
+
+/// A call that needs a peer.
+#[derive(Debug)]
+struct WaitingCall {
+    pending: PendingCall,
+    adapter: Arc<NodeAdapter>,
+    reply: oneshot::Sender<Result<Response, CheckError>>,
+    _turn: Option<OwnedSemaphorePermit>,
 }
 
 impl LocalCalls {
     /// Serves calls until the node drains its front ends.
     pub(crate) fn serve(running: &mut Running, workers: &Handle) -> Arc<Self> {
+        let (waiting, mut receiver) = mpsc::unbounded_channel::<WaitingCall>();
+        workers.spawn(async move {
+            while let Some(call) = receiver.recv().await {
+                tokio::spawn(call.finish());
+            }
+        });
         let calls = Arc::new(Self {
+            waiting,
             address: running.node.config().peer_address,
             adapter: ArcSwapOption::new(Some(Arc::clone(&running.adapter))),
             workers: workers.clone(),
@@ -89,19 +107,29 @@ impl LocalCalls {
             LocalCall::Later(pending) => pending,
         };
         let turn = turn.or_else(|| Arc::clone(&self.turns).try_acquire_owned().ok());
-        let (adapter, (reply, receiver)) = (Arc::clone(adapter), oneshot::channel());
-        tokio::spawn(async move {
-            let unread = reply.send(pending.await.finish(&*adapter).map_err(CheckError::Fault));
-            if let Err(Ok(Response::Receipted(answer))) = unread
-                && let Some(id) = &answer.permit_id
-                && let LocalCall::Later(release) =
-                    LocalCall::start(&*adapter, &Request::Release(id))
-            {
-                release.await;
-            }
-            drop(turn);
-        });
+        let (reply, receiver) = oneshot::channel();
+        let call = WaitingCall {
+            pending,
+            adapter: Arc::clone(adapter),
+            reply,
+            _turn: turn,
+        };
+        self.waiting.send(call).map_err(|_unsent| stopped())?;
         Ok(Reply::Later(receiver))
+    }
+}
+
+impl WaitingCall {
+    async fn finish(self) {
+        let adapter = &*self.adapter;
+        let result = self.pending.await.finish(adapter);
+        if let Err(Ok(Response::Receipted(unread))) =
+            self.reply.send(result.map_err(CheckError::Fault))
+            && let Some(id) = &unread.permit_id
+            && let LocalCall::Later(release) = LocalCall::start(adapter, &Request::Release(id))
+        {
+            release.await;
+        }
     }
 }
 

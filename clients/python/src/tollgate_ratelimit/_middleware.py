@@ -90,7 +90,8 @@ class RequestChecker:
                 return None
         decision = await self._driver.run(self._decide(description, values.get("attributes"), values.get("cost")))
         decisions.add(decision)
-        await self.call_async("on_decision", request, decision)
+        if "on_decision" in self.functions:
+            await self.call_async("on_decision", request, decision)
         return decision
 
     def call(self, name: str, *arguments: object) -> Any:
