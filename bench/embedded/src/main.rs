@@ -79,7 +79,8 @@ impl Checker {
     }
 }
 
-#[tokio::main(flavor = "current_thread")]
+// The runtime of a usual service. A current-thread runtime costs a system call for each wake-up from another thread.
+#[tokio::main]
 async fn main() -> Result<()> {
     let arguments = Arguments::parse();
     let mut cluster = Vec::new();
