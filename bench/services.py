@@ -1,13 +1,14 @@
 #!/usr/bin/env python3
-"""Compares the CPU time per request of Express and FastAPI services, with their limiter's server, on Tollgate and Redis.
+"""Compares the CPU time per request of services in Express, FastAPI and Go, on Tollgate and on Redis.
 
-Each pair shares one CPU, and wrk has another. Requires Linux and `.ci/install --benchmarks`.
+The limiter's server counts too. Each pair shares one CPU, and wrk has another. Requires Linux and `.ci/install --benchmarks`.
 """
 
 import argparse
 import os
 import re
 import socket
+import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -20,9 +21,11 @@ from compare import BROWSER_HEADERS, KEY, TARGET, Server, first_node, message, p
 
 CHECKOUT = Path(__file__).resolve().parents[1]
 REQUEST = message(f"GET {TARGET}", BROWSER_HEADERS | {"x-forwarded-for": KEY})
+GO_SERVICE = CHECKOUT / "target/go-service"
 # The command of each service, and the folder of its package.
 SERVICES = {
     "Express": (("node", f"{CHECKOUT}/bench/services/express.js"), "clients/node"),
+    "Go": ((str(GO_SERVICE),), "clients/go"),
     "FastAPI": (("frameworks-python", "-B", f"{CHECKOUT}/bench/services/fastapi_app.py"), "clients/python/src"),
 }
 WARM_UP_SECONDS = 6
@@ -72,7 +75,7 @@ def latency_ratio(baseline: Server, measured: Server) -> float:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
     parser.add_argument("binary", help="path of the tollgate binary")
-    parser.add_argument("--earlier", type=Path, help="a checkout whose packages replace Redis as the baseline")
+    parser.add_argument("--earlier", type=Path, help="a checkout whose Node and Python packages replace Redis as the baseline")
     parser.add_argument("--connections", type=int, default=64, help="with 1, latencies are compared too")
     parser.add_argument("--only", type=re.compile, default="", help="a pattern that selects services")
     parser.add_argument("--rounds", type=int, default=4, help="number of rounds per row")
@@ -82,6 +85,10 @@ def main() -> None:
     os.sched_setaffinity(0, servers.CPUS[-1:])
     print("| Service | Relative CPU (range of rounds) | Baseline |\n| --- | --- | --- |")
     for name in filter(options.only.search, SERVICES):
+        if name == "Go":
+            if options.earlier:
+                continue
+            subprocess.run(["go", "build", "-C", CHECKOUT / "bench/services/go", "-o", GO_SERVICE], check=True)
         measured = partial(on_tollgate, name, options.connections, options.binary)
         baseline = partial(measured, options.earlier) if options.earlier else partial(on_redis, name, options.connections)
         runs = (WARM_UP_SECONDS, options.seconds)

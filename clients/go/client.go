@@ -51,6 +51,8 @@ func New(config Config) (*Client, error) {
 		return nil, fmt.Errorf("tollgate: %w", err)
 	}
 	adjuster := &adjuster{transport: transport, unconfirmed: map[string]string{}}
+	// This fails if the token lacks the role for refunds.
+	transport.refund = func(id string) { adjuster.adjust(context.Background(), "refund", adjustment{ID: id}) }
 	return &Client{transport: transport, adjuster: adjuster, failClosed: config.FailClosed}, nil
 }
 

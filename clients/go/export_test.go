@@ -7,3 +7,6 @@ func (c *Client) Queued() int64 { return c.transport.queued.Load() }
 
 // RemoveOvertime spares a test 8 seconds.
 func (c *Client) RemoveOvertime() { c.transport.overtime = 0 }
+
+// TakeSlot stands for a call in flight.
+func (c *Client) TakeSlot() { c.transport.active <- struct{}{} }

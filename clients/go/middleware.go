@@ -91,7 +91,7 @@ func newLimiter(options Options) (*limiter, error) {
 		}
 	}
 	header := options.Client.transport.header.Clone()
-	header.Set("Tollgate-Reading", serveMuxReading)
+	header.Set(readingHeader, serveMuxReading)
 	return &limiter{Options: options, subject: subject, header: header}, nil
 }
 

@@ -29,6 +29,9 @@ type node struct {
 	header http.Header
 	tick   time.Duration
 	health health
+
+	gatheringMu sync.Mutex
+	gathering   *batch // still takes checks
 }
 
 func newNode(endpoint endpoint, header http.Header, timeout time.Duration, log *clientLog, isAlone bool) *node {

@@ -37,6 +37,7 @@ type transport struct {
 	overtime  time.Duration
 	header    http.Header
 	log       *clientLog
+	refund    func(id string) // for a check that was decided in a batch after its caller had left
 	active    chan struct{}
 	attempts  sync.Pool
 	queued    atomic.Int64
@@ -255,7 +256,7 @@ func (t *transport) send(caller context.Context, call *call, body []byte) (*resp
 		if time.Until(call.expiresAt) <= 0 {
 			return nil, errOverloaded
 		}
-		response, isSent, err := t.try(caller, call, node, body)
+		response, isSent, err := t.tryTogether(caller, call, node, body)
 		switch {
 		case err == nil:
 			return response, nil
@@ -323,7 +324,7 @@ func (t *transport) try(ctx context.Context, call *call, node *node, body []byte
 		}
 	}
 	// A caller's trace hooks are in its context, so such an attempt is not shared.
-	isTraced := httptrace.ContextClientTrace(ctx) != nil
+	isTraced := isTraced(ctx)
 	var a *attempt
 	if isTraced {
 		a = newAttempt(ctx)
@@ -348,6 +349,8 @@ func (t *transport) try(ctx context.Context, call *call, node *node, body []byte
 	}
 	return response, isSent, err
 }
+
+func isTraced(ctx context.Context) bool { return httptrace.ContextClientTrace(ctx) != nil }
 
 func (t *transport) takeUnchecked() int64 {
 	for {

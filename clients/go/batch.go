@@ -1,0 +1,139 @@
+package tollgate
+
+import (
+	"bufio"
+	"context"
+	"fmt"
+	"io"
+	"net/http"
+	"runtime"
+	"strings"
+	"sync/atomic"
+)
+
+const (
+	maxBatch      = 32 // the most checks that a node takes in one batch
+	readingHeader = "Tollgate-Reading"
+)
+
+// A batch is the first attempt of concurrent checks. Its body holds their HTTP requests, and its response's body their
+// responses. Each check keeps its own slot, and is repeated by itself.
+type batch struct {
+	call    call
+	body    []byte
+	size    int
+	waiting atomic.Int32 // the callers that have not left
+	ctx     context.Context
+	cancel  context.CancelFunc // withdraws the batch
+
+	done      chan struct{} // closed when the fields below are set
+	responses []*response   // nil, without an error, if the node has decided nothing
+	isSent    bool
+	err       error
+}
+
+func (c *call) mayShare(body []byte) bool {
+	return strings.HasPrefix(c.path, "/v1/check") && !c.waits && !c.needsProbe && len(body) <= smallBodyBytes
+}
+
+// tryTogether is try, in a batch if other goroutines are about to check too.
+func (t *transport) tryTogether(ctx context.Context, call *call, node *node, body []byte) (*response, bool, error) {
+	// A node that withdraws checks also takes batches. A caller's trace hooks need an attempt of its own.
+	if len(t.active) < 2 || !call.mayShare(body) || !node.health.withdraws.Load() || isTraced(ctx) {
+		return t.try(ctx, call, node, body)
+	}
+	b, index := node.join(call, body)
+	if index == 0 {
+		// The goroutines that are ready to run get to join.
+		runtime.Gosched()
+		if node.seal(b) == 1 {
+			b.cancel()
+			return t.try(ctx, call, node, body)
+		}
+		go t.sendBatch(b, node)
+	}
+	select {
+	case <-b.done:
+	case <-ctx.Done():
+		go t.leave(b, index)
+		return nil, true, ctx.Err()
+	}
+	switch {
+	case b.err != nil:
+		return nil, b.isSent, b.err
+	case b.responses == nil:
+		return t.try(ctx, call, node, body)
+	}
+	return b.responses[index], true, nil
+}
+
+// leave withdraws a batch that has lost its last caller. An earlier one is refunded instead, because closing the
+// connection would also withdraw the other checks, which may have been answered by then.
+func (t *transport) leave(b *batch, index int) {
+	if b.waiting.Add(-1) == 0 {
+		b.cancel()
+	}
+	if <-b.done; b.responses != nil && b.responses[index].status == http.StatusOK {
+		t.refund(b.responses[index].ID)
+	}
+}
+
+func (t *transport) sendBatch(b *batch, node *node) {
+	defer close(b.done)
+	defer b.cancel()
+	b.call.header = t.header.Clone()
+	b.call.header.Set("Content-Type", "application/http")
+	var whole *response
+	// Another status is from an older node behind a balancer, or from one without room for the batch.
+	if whole, b.isSent, b.err = t.try(b.ctx, &b.call, node, b.body); b.err == nil && whole.status == http.StatusOK {
+		b.responses = splitResponses(whole, b.size)
+	}
+}
+
+// join adds a check to the batch that is gathering, and returns its position.
+func (n *node) join(check *call, body []byte) (*batch, int) {
+	n.gatheringMu.Lock()
+	defer n.gatheringMu.Unlock()
+	b := n.gathering
+	if b == nil || b.size == maxBatch {
+		b = &batch{call: call{path: "/v1/checks", expiresAt: check.expiresAt}, done: make(chan struct{})}
+		b.ctx, b.cancel = context.WithCancel(context.Background())
+		n.gathering = b
+	}
+	if check.expiresAt.Before(b.call.expiresAt) {
+		b.call.expiresAt = check.expiresAt
+	}
+	b.body = fmt.Appendf(b.body, "POST %s HTTP/1.1\r\nContent-Length: %d\r\n", check.path, len(body))
+	if reading := check.header.Get(readingHeader); reading != "" {
+		b.body = fmt.Appendf(b.body, "%s: %s\r\n", readingHeader, reading)
+	}
+	b.body = append(append(b.body, "\r\n"...), body...)
+	b.waiting.Add(1)
+	b.size++
+	return b, b.size - 1
+}
+
+// seal ends a batch's gathering, and returns its size.
+func (n *node) seal(b *batch) int {
+	n.gatheringMu.Lock()
+	defer n.gatheringMu.Unlock()
+	if n.gathering == b {
+		n.gathering = nil
+	}
+	return b.size
+}
+
+// splitResponses returns count responses. One that is missing has no body, which its call takes for a mistake.
+func splitResponses(whole *response, count int) []*response {
+	reader := bufio.NewReader(strings.NewReader(whole.text))
+	responses := make([]*response, count)
+	for i := range responses {
+		responses[i] = &response{node: whole.node, status: whole.status}
+		if part, err := http.ReadResponse(reader, nil); err == nil {
+			body, _ := io.ReadAll(part.Body) // A truncated body is not JSON.
+			text := string(body)
+			responses[i] = &response{whole.node, part.StatusCode, part.Header, text, parseBody(text)}
+		}
+	}
+	return responses
+}
