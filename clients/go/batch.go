@@ -3,6 +3,7 @@ package tollgate
 import (
 	"bufio"
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"net/http"
@@ -39,7 +40,7 @@ func (c *call) mayShare(body []byte) bool {
 // tryTogether is try, in a batch if other goroutines are about to check too.
 func (t *transport) tryTogether(ctx context.Context, call *call, node *node, body []byte) (*response, bool, error) {
 	// A node that withdraws checks also takes batches. A caller's trace hooks need an attempt of its own.
-	if len(t.active) < 2 || !call.mayShare(body) || !node.health.withdraws.Load() || isTraced(ctx) {
+	if len(t.active) < 2 || t.hasNoBatches.Load() || !call.mayShare(body) || !node.health.withdraws.Load() || isTraced(ctx) {
 		return t.try(ctx, call, node, body)
 	}
 	b, index := node.join(call, body)
@@ -74,7 +75,10 @@ func (t *transport) leave(b *batch, index int) {
 		b.cancel()
 	}
 	if <-b.done; b.responses != nil && b.responses[index].status == http.StatusOK {
-		t.refund(b.responses[index].ID)
+		err := t.refund(b.responses[index].ID)
+		if errors.As(err, new(*RequestError)) && t.hasNoBatches.CompareAndSwap(false, true) {
+			t.log.get().Warn("tollgate: cannot refund the cancelled checks of a batch, so no more batches are sent", "error", err)
+		}
 	}
 }
 

@@ -4,12 +4,14 @@ package tollgate_test
 
 import (
 	"context"
+	"fmt"
 	"io"
 	"net/http"
 	"net/http/httptest"
 	"net/http/httputil"
 	"net/url"
 	"runtime"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -20,7 +22,10 @@ import (
 // A batchRelay passes calls on to a real node, and counts the batches.
 type batchRelay struct {
 	*testClient
-	batches atomic.Int64
+	url            string
+	batches        atomic.Int64
+	forbidsRefunds atomic.Bool
+	onCheck        atomic.Pointer[func(http.ResponseWriter, *http.Request) bool] // as onBatch, also for single checks
 }
 
 // newBatchRelay returns a client that knows whether its node takes batches. If onBatch returns true, it has responded.
@@ -29,17 +34,25 @@ func newBatchRelay(t *testing.T, withdraws bool, onBatch func(http.ResponseWrite
 	threads := runtime.GOMAXPROCS(1)
 	t.Cleanup(func() { runtime.GOMAXPROCS(threads) })
 	relay, proxy := &batchRelay{}, httputil.NewSingleHostReverseProxy(must(url.Parse(shared.urls()[0])))
-	relay.testClient = connect(t, serve(t, func(w http.ResponseWriter, r *http.Request) {
+	relay.url = serve(t, func(w http.ResponseWriter, r *http.Request) {
+		if r.URL.Path == "/v1/refund" && relay.forbidsRefunds.Load() {
+			http.Error(w, `{"detail":"forbidden"}`, http.StatusForbidden)
+			return
+		}
 		if r.Header.Get("Content-Type") == "application/http" {
 			if relay.batches.Add(1); onBatch != nil && onBatch(w, r) {
 				return
 			}
 		}
+		if onCheck := relay.onCheck.Load(); onCheck != nil && strings.HasPrefix(r.URL.Path, "/v1/check") && (*onCheck)(w, r) {
+			return
+		}
 		if withdraws {
 			w.Header().Set("Tollgate-Withdraw", "on-close")
 		}
 		proxy.ServeHTTP(w, r)
-	}))
+	})
+	relay.testClient = connect(t, relay.url)
 	must(relay.Check(ctx, hourly(1)))
 	return relay
 }
@@ -110,37 +123,70 @@ func TestTheChecksOfAFailedBatchCountOnce(t *testing.T) {
 	}
 }
 
-func TestACheckWhoseCallerLeavesItsBatchIsNotCharged(t *testing.T) {
-	for _, staying := range []int{0, 2} {
-		leaving, leave := context.WithCancel(ctx)
-		defer leave()
-		var left atomic.Int64
-		var isWithdrawn atomic.Bool
-		relay := newBatchRelay(t, true, func(w http.ResponseWriter, r *http.Request) bool {
+// leaveDuringAStall makes 20 checks, and holds them until all callers but those that stay have left.
+func (relay *batchRelay) leaveDuringAStall(t *testing.T, request tollgate.Request, stays func(index int) bool) {
+	const count = 20
+	leaving, leave := context.WithCancel(ctx)
+	defer leave()
+	var arrived, toLeave, held atomic.Int64
+	hold := func(_ http.ResponseWriter, r *http.Request) bool {
+		held.Add(1)
+		defer held.Add(-1)
+		body := string(must(io.ReadAll(r.Body)))
+		r.Body = io.NopCloser(strings.NewReader(body))
+		if arrived.Add(int64(strings.Count(body, `"ada"`))) == count {
 			leave()
-			if staying > 0 {
-				return !eventually(func() bool { return left.Load() > 0 })
-			}
-			hang(w, r)
-			isWithdrawn.Store(true)
+		}
+		if !strings.Contains(body, `"cost"`) {
+			<-r.Context().Done()
 			return true
-		})
-		// Otherwise the first check would go alone.
-		relay.TakeSlot()
-		request := hourly(50)
-		outcomes := together(8, func(index int) string {
-			if index >= 8-staying {
-				return relay.outcome(request)
-			}
-			defer left.Add(1)
-			if _, err := relay.Check(leaving, request); err != nil {
-				return "left"
-			}
-			return "allowed"
-		})
-		equal(t, "some have left", outcomes["left"] > 0, true)
-		waitFor(t, "the withdrawal or the refunds", func() bool {
-			return (staying > 0 || isWithdrawn.Load()) && relay.peek(request).Used == int64(outcomes["allowed"])
-		})
+		}
+		<-leaving.Done()
+		return !eventually(func() bool { return toLeave.Load() == 0 })
 	}
+	relay.onCheck.Store(&hold)
+	// Otherwise the first check would go alone.
+	relay.TakeSlot()
+	together(count, func(index int) string {
+		if stays(index) {
+			marked := request
+			marked.Cost = tollgate.Units(1)
+			return relay.outcome(marked)
+		}
+		toLeave.Add(1)
+		defer toLeave.Add(-1)
+		_, err := relay.Check(leaving, request)
+		return fmt.Sprint(err)
+	})
+	waitFor(t, "the calls without a caller to be withdrawn", func() bool { return held.Load() == 0 })
+	relay.onCheck.Store(nil)
+}
+
+func isEven(index int) bool { return index%2 == 0 }
+
+func TestACheckWhoseCallerLeavesItsBatchIsNotCharged(t *testing.T) {
+	for staying, stays := range map[int64]func(int) bool{0: func(int) bool { return false }, 10: isEven} {
+		relay, request := newBatchRelay(t, true, nil), hourly(50)
+		relay.leaveDuringAStall(t, request, stays)
+		equal(t, "has batches", relay.batches.Load() > 0, true)
+		waitFor(t, "the refunds", func() bool { return relay.peek(request).Used == staying })
+	}
+}
+
+func TestAClientThatMayNotRefundWarnsAndStopsBatching(t *testing.T) {
+	relay, request := newBatchRelay(t, true, nil), hourly(50)
+	relay.forbidsRefunds.Store(true)
+	relay.leaveDuringAStall(t, request, isEven)
+	waitFor(t, "the warning", func() bool { return relay.logged("cannot refund the cancelled checks") == 1 })
+	before := relay.batches.Load()
+	together(30, func(int) string { return relay.outcome(request) })
+	equal(t, "batches", relay.batches.Load(), before)
+}
+
+func TestBatchesCanBeTurnedOff(t *testing.T) {
+	relay, request := newBatchRelay(t, true, nil), hourly(50)
+	client := configure(t, tollgate.Config{Nodes: []string{relay.url}, DisableBatches: true})
+	equal(t, "first outcome", client.outcome(request), "allowed")
+	together(30, func(int) string { return client.outcome(request) })
+	equal(t, "batches", relay.batches.Load(), 0)
 }

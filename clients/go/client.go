@@ -34,6 +34,8 @@ type Config struct {
 	TLSConfig *tls.Config
 	// Logger receives warnings. If nil, [slog.Default] does.
 	Logger *slog.Logger
+	// DisableBatches gives each check a call of its own, so that none waits for another's distant owner.
+	DisableBatches bool
 }
 
 // A Client calls a Tollgate cluster. It is safe for concurrent use and keeps connections open, so create one with
@@ -51,8 +53,7 @@ func New(config Config) (*Client, error) {
 		return nil, fmt.Errorf("tollgate: %w", err)
 	}
 	adjuster := &adjuster{transport: transport, unconfirmed: map[string]string{}}
-	// This fails if the token lacks the role for refunds.
-	transport.refund = func(id string) { adjuster.adjust(context.Background(), "refund", adjustment{ID: id}) }
+	transport.refund = func(id string) error { return adjuster.adjust(context.Background(), "refund", adjustment{ID: id}) }
 	return &Client{transport: transport, adjuster: adjuster, failClosed: config.FailClosed}, nil
 }
 

@@ -37,13 +37,15 @@ type transport struct {
 	overtime  time.Duration
 	header    http.Header
 	log       *clientLog
-	refund    func(id string) // for a check that was decided in a batch after its caller had left
+	refund    func(id string) error // for a check that was decided in a batch after its caller had left
 	active    chan struct{}
 	attempts  sync.Pool
 	queued    atomic.Int64
 	unchecked atomic.Int64 // checks that were admitted without a decision, and that no node knows of yet
 	owed      atomic.Int64 // the calls that have yet to pay for repeats
 	closed    atomic.Bool
+
+	hasNoBatches atomic.Bool
 }
 
 type call struct {
@@ -88,6 +90,7 @@ func newTransport(config Config) (*transport, error) {
 		log:      newClientLog(config.Logger, config.FailClosed),
 		active:   make(chan struct{}, maxActiveCalls),
 	}
+	t.hasNoBatches.Store(config.DisableBatches)
 	usesTLS := false
 	for _, url := range config.Nodes {
 		endpoint, err := parseEndpoint(url, config.TLSConfig)

@@ -9,6 +9,8 @@ export interface ClientOptions {
   timeoutMs?: number;
   /** Refuse instead of admitting when no node responds. Default: false. */
   failClosed?: boolean;
+  /** Whether concurrent checks share a call, and so wait for the slowest owner. Default: true. */
+  batch?: boolean;
   /** The token for reserve, permits and adjustments. */
   token?: string;
   /** Where warnings go. Default: `console`. */

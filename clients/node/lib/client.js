@@ -26,17 +26,18 @@ class Client {
   #logger;
 
   constructor(urls = 'http://127.0.0.1:7600', options = {}) {
-    checkOptions(options, ['timeoutMs', 'failClosed', 'token', 'logger', ...TLS_OPTIONS]);
-    const { timeoutMs = 500, failClosed = false, token, logger = console } = options;
+    checkOptions(options, ['timeoutMs', 'failClosed', 'token', 'logger', 'batch', ...TLS_OPTIONS]);
+    const { timeoutMs = 500, failClosed = false, token, logger = console, batch = true } = options;
     const list = Array.isArray(urls) ? urls : [urls];
     if (list.length === 0) throw new TypeError('a Tollgate client needs at least one URL');
     checkMilliseconds('timeoutMs', timeoutMs, 1);
     if (typeof failClosed !== 'boolean') throw new TypeError('failClosed must be true or false');
+    if (typeof batch !== 'boolean') throw new TypeError('batch must be true or false');
     if (typeof logger?.warn !== 'function') throw new TypeError('logger must have a warn method');
     const usesTls = list.some((url) => /^\s*https:/i.test(url));
     const unused = !usesTls && TLS_OPTIONS.find((name) => options[name] !== undefined);
     if (unused) throw new TypeError(`${unused} needs an https:// URL`);
-    const settings = { timeoutMs, failClosed, token: parseToken(token), logger };
+    const settings = { timeoutMs, failClosed, token: parseToken(token), logger, batch };
     this.#transport = new Transport(list, { ...settings, secureContext: usesTls ? secureContext(options) : undefined });
     this.#adjuster = new Adjuster(this.#transport, settings);
     this.#failClosed = failClosed;

@@ -27,6 +27,7 @@ const isUp = (pool) => !pool.health.down;
 class Transport {
   #timeoutMs;
   #failClosed;
+  #batches;
   #overloaded;
   #withoutPolicy;
   #active = 0;
@@ -38,7 +39,7 @@ class Transport {
   // Checks that were admitted without a decision, and that no node knows of yet.
   #unchecked = 0;
 
-  constructor(urls, { timeoutMs, token, logger, failClosed, secureContext }) {
+  constructor(urls, { timeoutMs, token, logger, failClosed, secureContext, batch }) {
     // If the network is gone, probing all nodes at once finds that out within one timeout.
     const onSlowConnect = () => this.pools.forEach((pool) => pool.health.suspect());
     // An HTTP proxy changes `connection`, which shows the node that a close may not reach it.
@@ -49,6 +50,7 @@ class Transport {
     this.pools = urls.map((url) => new Pool(url, settings));
     this.#timeoutMs = timeoutMs;
     this.#failClosed = failClosed;
+    this.#batches = batch;
     const action = failClosed ? 'failing closed' : 'failing open';
     this.unavailable = new Tally((calls) => logger.warn(`tollgate: no node responded to ${calls}; ${action}`));
     this.#overloaded = new Tally((calls) => logger.warn(`tollgate: overloaded: refused ${calls}`));
@@ -140,7 +142,7 @@ class Transport {
     const request =
       `POST ${call.path}${query} HTTP/1.1\r\n${pool.headers}${call.headers}` +
       `${unchecked ? `tollgate-unchecked: ${unchecked}\r\n` : ''}content-length: ${call.length}\r\n\r\n${call.body}`;
-    const mayShare = call.path.startsWith('/v1/check') && !query && !unchecked && !call.lostAt;
+    const mayShare = this.#batches && call.path.startsWith('/v1/check') && !query && !unchecked && !call.lostAt;
     pool.send(call, request, mayShare, (error, response) => {
       if (error) this.#unchecked += unchecked;
       if (response?.lacksPolicy) this.#giveUp(call, this.#withoutPolicy);

@@ -100,6 +100,13 @@ test('an older node gets single calls', async (t) => {
   assert.deepEqual(relay.paths, times(10, () => '/v1/check'));
 });
 
+test('batches can be turned off', async (t) => {
+  const relay = await startRelay(t);
+  const client = await warmClient(t, relay, { batch: false });
+  await Promise.all(times(10, () => client.check()));
+  assert.deepEqual(relay.paths, times(10, () => '/v1/check'));
+});
+
 for (const [fault, onBatch] of Object.entries({
   'an older node behind a balancer rejects': (socket) => socket.write(jsonResponse(415, { detail: 'send JSON' })),
   'finds the request budget exhausted': (socket) => socket.end(jsonResponse(503, { detail: 'exhausted' })),

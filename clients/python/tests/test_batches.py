@@ -9,7 +9,7 @@ import anyio
 import pytest
 from cluster import PATIENCE, free_port, send, single_node, wait_until
 
-from tollgate_ratelimit import AsyncClient, Client, RequestError
+from tollgate_ratelimit import AsyncClient, Client, RequestError, _batch
 from tollgate_ratelimit.asgi import TollgateMiddleware
 
 FIFTY = '[[limit]]\nname = "fifty"\nkey = ["user"]\nlimit = 50\nwindow = "1h"\n'
@@ -150,20 +150,69 @@ def test_a_batch_for_a_stalled_node_is_withdrawn_and_repeated_at_the_next(node, 
     assert [used(url, unique, limit=LIMIT) for url in (node.url, cluster.urls[0])] == [0, 20]
 
 
+async def cancel_during_a_stall(client, node, count):
+    """Cancels `count` checks of a batch of ten."""
+    pause(node)
+    first = asyncio.create_task(client.check())
+    tasks = [asyncio.create_task(client.check({"user": "u"})) for _ in range(10)]
+    await asyncio.to_thread(wait_until, lambda: len(client._calls.transport.nodes[0].active) == 2)
+    for task in tasks[:count]:
+        task.cancel()
+    await asyncio.wait(tasks[:count])
+    node.send_signal(signal.SIGCONT)
+    assert all(await asyncio.gather(first, *tasks[count:]))
+    await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})
+
+
 @pytest.mark.parametrize("cancelled", [3, 10])
 def test_a_cancelled_check_is_not_charged_and_leaves_the_others_alone(node, cancelled):
     async def main():
-        client = await warm_client(node.url)
-        pause(node)
-        first = asyncio.create_task(client.check())
-        tasks = [asyncio.create_task(client.check({"user": "u"})) for _ in range(10)]
-        await asyncio.to_thread(wait_until, lambda: len(client._calls.transport.nodes[0].active) == 2)
-        for task in tasks[:cancelled]:
-            task.cancel()
-        await asyncio.wait(tasks[:cancelled])
-        node.send_signal(signal.SIGCONT)
-        assert all(await asyncio.gather(first, *tasks[cancelled:]))
-        await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})
+        await cancel_during_a_stall(await warm_client(node.url), node, cancelled)
 
     asyncio.run(main())
     assert used(node.url, "u") == 10 - cancelled
+
+
+def test_a_check_that_is_cancelled_just_after_its_response_is_not_charged(node, monkeypatch):
+    tasks, split = [], _batch._split
+
+    def cancel_and_split(*arguments):
+        for task in tasks[:5]:
+            asyncio.get_running_loop().call_soon(task.cancel)
+        return split(*arguments)
+
+    async def main():
+        client = await warm_client(node.url)
+        first = asyncio.create_task(client.check())
+        tasks.extend(asyncio.create_task(client.check({"user": "u"})) for _ in range(10))
+        await asyncio.wait([first, *tasks])
+        await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})
+
+    monkeypatch.setattr(_batch, "_split", cancel_and_split)
+    asyncio.run(main())
+    assert sum(task.cancelled() for task in tasks) == used(node.url, "u") == 5
+
+
+def test_a_client_that_may_not_refund_warns_and_stops_batching(tmp_path, caplog):
+    (tmp_path / "token").write_text(token := "t" * 32)
+    tokens = 'require_token = true\ntoken = [{ name = "shop", file = "token", role = "check" }]'
+    port = free_port()
+
+    async def main():
+        client = await warm_client(f"http://127.0.0.1:{port}", token=token)
+        await cancel_during_a_stall(client, node, 3)
+        await together(*(client.check() for _ in range(10)))
+
+    with single_node(tmp_path, port, tokens, FIFTY) as node:
+        asyncio.run(main())
+        assert batches(port) == 1
+    assert caplog.text.count("cannot refund the cancelled checks") == 1
+
+
+def test_batches_can_be_turned_off(node):
+    async def main():
+        client = await warm_client(node.url, batch=False)
+        await together(*(client.check() for _ in range(10)))
+
+    asyncio.run(main())
+    assert batches(node.port) == 0

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 
-from ._calls import DEFAULT_TIMEOUT, DEFAULT_URL, Attributes, Calls, InlineLimit, check_body, with_ttl
+from ._calls import DEFAULT_TIMEOUT, DEFAULT_URL, Attributes, Calls, InlineLimit, check_body, parse_flag, with_ttl
 from ._decision import Decision
 from ._driver import Driver
 from ._errors import RateLimited
@@ -14,7 +14,10 @@ from ._tls import Path, TlsFiles
 
 
 class AsyncClient:
-    """`Client` for asyncio and trio. It is safe with cancellation, and belongs to no event loop."""
+    """`Client` for asyncio and trio. It is safe with cancellation, and belongs to no event loop.
+
+    Unless `batch` is false, concurrent checks share a call.
+    """
 
     def __init__(
         self,
@@ -26,8 +29,10 @@ class AsyncClient:
         ca_file: Path | None = None,
         cert_file: Path | None = None,
         key_file: Path | None = None,
+        batch: bool = True,
     ) -> None:
         self._calls = Calls(urls, timeout, fail_closed, token, TlsFiles(ca_file, cert_file, key_file))
+        self._calls.transport.batches = parse_flag("batch", batch)
         self._driver = Driver(self._calls)
 
     def __repr__(self) -> str:

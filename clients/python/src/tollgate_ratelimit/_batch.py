@@ -13,6 +13,7 @@ from ._calls import Calls, is_declined
 from ._connection import Operation, Response, parse_head
 from ._decision import Decision
 from ._errors import RequestError
+from ._tally import logger
 from ._transport import Call, Overloaded
 
 MAX_BATCH = 32
@@ -26,7 +27,6 @@ class Batch:
         self.members: list[Call] = []
         """A cancelled caller removes its call."""
         self._calls = calls
-        self._abandoned: list[Response] = []
 
     def send(self) -> Operation[None]:
         """Withdraws the batch once all its callers have been cancelled."""
@@ -35,13 +35,17 @@ class Batch:
             while (wait := next(posting)) and self.members:
                 yield wait
 
-    def refund_abandoned(self) -> Operation[None]:
-        """Closing the connection would also have withdrawn the other checks, which may have been answered by then."""
-        for status, head, body in self._abandoned:
-            if status == 200:
-                # A token may lack the role for refunds.
-                with suppress(RequestError):
-                    yield from self._calls.refund(Decision(True, status, head, body))
+    def refund(self, call: Call) -> Operation[None]:
+        """For a cancelled call. A close would also have withdrawn the others, which may have been answered by then."""
+        if not call.result or isinstance(response := call.result[1], OSError) or response[0] != 200:
+            return
+        try:
+            yield from self._calls.refund(Decision(True, *response))
+        except RequestError as error:
+            transport = self._calls.transport
+            if transport.batches:
+                transport.batches = False
+                logger.warning("Tollgate cannot refund the cancelled checks of a batch, and sends no more: %s", error)
 
     def _post(self) -> Operation[None]:
         transport, members = self._calls.transport, list(self.members)
@@ -62,8 +66,6 @@ class Batch:
         elif response[0] == 200:
             for call, part in zip(members, _split(response[2], len(members)), strict=True):
                 call.result = node, part
-                if call not in self.members:
-                    self._abandoned.append(part)
 
 
 def _split(body: bytes, count: int) -> list[Response]:

@@ -6,6 +6,7 @@ import asyncio
 import sys
 import threading
 from collections.abc import Callable, Coroutine
+from functools import partial
 from time import monotonic
 from typing import Any
 
@@ -83,6 +84,7 @@ class Driver:
                 await batch.done.wait()
             except runtime.cancelled:
                 batch.members.remove(call)
+                runtime.spawn(partial(self._refund, batch, call), False)
                 raise
 
     def _start_batch(self, runtime: _Asyncio | _Trio, batch: Batch) -> None:
@@ -93,7 +95,6 @@ class Driver:
                 await self.run(batch.send())
             finally:
                 batch.done.set()
-            await self.run(batch.refund_abandoned())
 
         if runtime.gathering is batch:
             runtime.gathering = None
@@ -101,6 +102,10 @@ class Driver:
             runtime.spawn(send, False)
         else:
             batch.done.set()
+
+    async def _refund(self, batch: Batch, call: Call) -> None:
+        await batch.done.wait()
+        await self.run(batch.refund(call))
 
     async def run_shielded(
         self, operation: Operation[T], is_limited: bool = True, undo: Callable[[T], Operation[Any]] | None = None

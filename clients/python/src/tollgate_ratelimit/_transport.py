@@ -76,6 +76,7 @@ class Transport:
             raise ValueError("a client needs at least one node URL")
         if files and not tls:
             raise ValueError("ca_file, cert_file and key_file need a node with an https URL")
+        self.batches = True
         self._timeout = timeout
         self._repeats: float = _MAX_REPEATS
         self._start_process()
@@ -93,7 +94,7 @@ class Transport:
         node = self.nodes[0]
         if node.is_down or node.is_slow:
             node = next(iter(self.candidates()), node)
-        return node if node.withdraws and not node.is_down else None
+        return node if self.batches and node.withdraws and not node.is_down else None
 
     def post(self, call: Call, only: Node | None = None, is_patient: bool = True) -> Operation[Result | None]:
         """Makes one attempt. Returns None if the nodes are down, and raises `Overloaded` if nothing could be sent.
