@@ -107,7 +107,7 @@ def fails_open(trial, fault, connections):
         resumed = time.monotonic() - returned
     assert not ledger.audit(), "a request was counted although it passed unchecked"
     return (
-        f"first request {first:.2f} s, then {later:.3f} s; limited after {resumed:.1f} s; flood {dict(flood.statuses)}"
+        f"{usual:.2f} s before, first request {first:.2f} s, then {later:.3f} s; limited after {resumed:.1f} s; flood {dict(flood.statuses)}"
     )
 
 

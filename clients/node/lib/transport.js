@@ -7,6 +7,7 @@ const { version } = require('../package.json');
 const { TransportError } = require('./connection');
 const { OVERLOADED } = require('./decision');
 const { RequestError } = require('./errors');
+const { Pacer } = require('./pacer');
 const { Pool } = require('./pool');
 const { keepSpares } = require('./shortage');
 const { Tally } = require('./tally');
@@ -30,6 +31,7 @@ class Transport {
   #batches;
   #overloaded;
   #withoutPolicy;
+  #pacer = new Pacer();
   #active = 0;
   #queued = 0;
   #repeats = MAX_REPEATS;
@@ -179,7 +181,7 @@ class Transport {
   }
 
   #giveUp(call, tally = this.unavailable) {
-    call.resolve(null);
+    this.#pacer.run(() => call.resolve(null));
     if (call.adjustment) return;
     if (!call.peek && !this.#failClosed) this.#unchecked += 1;
     tally.add();

@@ -25,6 +25,9 @@ _THREAD_WAIT_SECONDS = 0.05
 _MAX_SHARING = 192
 """The most checks in batches at once. With one more on each connection, the budget for repeats covers them all."""
 
+_FAILURES_PER_TURN = 8
+"""While all nodes are down. A flood would otherwise make each turn long, and a new connection takes several."""
+
 _background: set[asyncio.Task[None]] = set()
 """A loop keeps only weak references to its tasks."""
 
@@ -52,8 +55,12 @@ class Driver:
                         has_turn = False
                     await runtime.library.sleep(max(until - monotonic(), 0))
                 elif is_limited and not has_turn:
-                    if runtime.operations > 1 and subject.may_share() and self._calls.transport.node_for_batches():
+                    transport = self._calls.transport
+                    if runtime.operations > 1 and subject.may_share() and transport.node_for_batches():
                         await self._share(runtime, subject)
+                    elif transport.nodes[0].is_down and not transport.candidates():
+                        async with runtime.failing:
+                            await runtime.library.sleep(0)
                     if not subject.result:
                         await runtime.slots.acquire()
                         has_turn = True
@@ -168,6 +175,7 @@ class _Runtime:
         self.library = library
         self.slots = library.Semaphore(MAX_IDLE_CONNECTIONS)
         self.sharing = library.Semaphore(_MAX_SHARING)
+        self.failing = library.Semaphore(_FAILURES_PER_TURN)
         self.operations = 0
         self.gathering: Batch | None = None
         """The batch that still takes checks."""
