@@ -63,6 +63,9 @@ pub(super) struct DeferredCheck {
     pub(super) history: Arc<CallerHistory>,
     /// When the sender stops waiting.
     pub(super) deadline: Nanos,
+    /// Whether the check may have waited through a pause so long that its sender has declared this node down. The
+    /// sender could then not roll back a late charge.
+    pub(super) has_outlived_link: bool,
     pub(super) span: Option<OpenSpan>,
 }
 
@@ -130,6 +133,10 @@ impl DeferredCheck {
     /// Works out the answer. Returns `None` if there is nothing to send, because the deadline has passed or `NoAnswer`
     /// was the last word.
     async fn resolve(&self, mut send_no_answer: impl FnMut()) -> Option<Answer> {
+        // The new owner would take a relayed check for a fresh one, and a handoff can outlast this node's own lateness.
+        if self.has_outlived_link {
+            return self.earlier_answer().or_else(|| Some(self.reject()));
+        }
         loop {
             let now = self.server.local.clock.now();
             if now >= self.deadline {
@@ -211,6 +218,14 @@ impl DeferredCheck {
             // Whether this node's replica has all of that owner's counts.
             has_copy: self.server.local.is_replica_exact(&routes, &self.asks),
         })
+    }
+
+    fn reject(&self) -> Answer {
+        let local = &self.server.local;
+        self.history
+            .checks
+            .reject(local, local.clock.now(), self.origin.number);
+        Answer::Failed(Reply::TooLate)
     }
 
     fn not_owner(&self) -> Answer {

@@ -419,6 +419,18 @@ async fn inv_one_owner_an_adjustment_of_a_foreign_key_is_rejected_each_time() {
 }
 
 #[tokio::test]
+async fn inv_late_counts_nothing_a_check_that_waited_through_a_long_pause_is_not_relayed() {
+    let cluster = Cluster::start(2, vec![limit("user", 5, Fallback::LocalFull)]).await;
+    let paused = &cluster.nodes[1];
+    let foreign_key = key(paused, false);
+    let resumed_at = paused.now().saturating_add(Nanos::from_millis(10_000));
+    paused.local.pause.heartbeat(resumed_at);
+    let replies = send_on_link(&cluster, 99, &[numbered_check(1, foreign_key)], 1).await;
+    assert_eq!(reply(&replies[0]), Reply::TooLate);
+    assert_eq!(used(&cluster.nodes[0], foreign_key), 0);
+}
+
+#[tokio::test]
 async fn inv_late_counts_nothing_requests_that_waited_through_a_pause_are_rejected() {
     let cluster = Cluster::start(2, vec![limit("user", 5, Fallback::LocalFull)]).await;
     let owner = &cluster.nodes[1];
