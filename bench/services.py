@@ -93,7 +93,7 @@ def main() -> None:
         baseline = partial(measured, options.earlier) if options.earlier else partial(on_redis, name, options.connections)
         runs = (WARM_UP_SECONDS, options.seconds)
         result = paired.compare(baseline, measured, Server.nanos_per_check, runs, options.rounds)
-        print(f"| {name} | {result} | {result.baseline_nanos / 1e3:.3g} µs |", flush=True)
+        print(f"| {name} | {result} | {result.baseline_nanos / 1e3:,.0f} µs |", flush=True)
         if options.connections == 1:
             with baseline() as before, measured() as after:
                 print(f"| {name}, median latency | {latency_ratio(before, after):.2f} | |", flush=True)
