@@ -69,6 +69,8 @@ mod tests {
     fn the_counts_are_exact_even_if_the_runtime_shuts_down() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let subscriber = tracing_subscriber::fmt().with_writer(file.reopen().unwrap());
+        // With only one dispatcher, tracing asks the first thread that logs a line, and may disable it for all threads.
+        let _second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
         let _default = tracing::subscriber::set_default(subscriber.finish());
         let warning = CountedWarning::new("refused");
         let runtime = Builder::new_current_thread()

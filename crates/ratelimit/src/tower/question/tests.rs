@@ -77,6 +77,8 @@ fn the_target_host_overrides_the_host_header() {
 fn a_missing_peer_address_is_logged_once() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let subscriber = tracing_subscriber::fmt().with_writer(file.reopen().unwrap());
+    // With only one dispatcher, tracing asks the first thread that logs a line, and may disable it for all threads.
+    let _second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
     let _default = tracing::subscriber::set_default(subscriber.finish());
     let question = Question::from(Description::new("api").with_peer(|_| None));
     for _ in 0..2 {
