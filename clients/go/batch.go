@@ -74,11 +74,15 @@ func (t *transport) leave(b *batch, index int) {
 	if b.waiting.Add(-1) == 0 {
 		b.cancel()
 	}
-	if <-b.done; b.responses != nil && b.responses[index].status == http.StatusOK {
-		err := t.refund(b.responses[index].ID)
-		if errors.As(err, new(*RequestError)) && t.hasNoBatches.CompareAndSwap(false, true) {
-			t.log.get().Warn("tollgate: cannot refund the cancelled checks of a batch, so no more batches are sent", "error", err)
-		}
+	if <-b.done; b.responses == nil || b.responses[index].status != http.StatusOK {
+		return
+	}
+	err := t.refund(b.responses[index].ID)
+	if err != nil {
+		t.log.unrefunded.add()
+	}
+	if errors.As(err, new(*RequestError)) && t.hasNoBatches.CompareAndSwap(false, true) {
+		t.log.get().Warn("tollgate: cannot refund the cancelled checks of a batch, so no more batches are sent", "error", err)
 	}
 }
 

@@ -22,10 +22,10 @@ import (
 // A batchRelay passes calls on to a real node, and counts the batches.
 type batchRelay struct {
 	*testClient
-	url            string
-	batches        atomic.Int64
-	forbidsRefunds atomic.Bool
-	onCheck        atomic.Pointer[func(http.ResponseWriter, *http.Request) bool] // as onBatch, also for single checks
+	url          string
+	batches      atomic.Int64
+	refundStatus atomic.Int32                                                  // if set, refunds fail with it
+	onCheck      atomic.Pointer[func(http.ResponseWriter, *http.Request) bool] // as onBatch, also for single checks
 }
 
 // newBatchRelay returns a client that knows whether its node takes batches. If onBatch returns true, it has responded.
@@ -35,8 +35,8 @@ func newBatchRelay(t *testing.T, withdraws bool, onBatch func(http.ResponseWrite
 	t.Cleanup(func() { runtime.GOMAXPROCS(threads) })
 	relay, proxy := &batchRelay{}, httputil.NewSingleHostReverseProxy(must(url.Parse(shared.urls()[0])))
 	relay.url = serve(t, func(w http.ResponseWriter, r *http.Request) {
-		if r.URL.Path == "/v1/refund" && relay.forbidsRefunds.Load() {
-			http.Error(w, `{"detail":"forbidden"}`, http.StatusForbidden)
+		if status := relay.refundStatus.Load(); r.URL.Path == "/v1/refund" && status != 0 {
+			http.Error(w, `{"detail":"no"}`, int(status))
 			return
 		}
 		if r.Header.Get("Content-Type") == "application/http" {
@@ -175,12 +175,22 @@ func TestACheckWhoseCallerLeavesItsBatchIsNotCharged(t *testing.T) {
 
 func TestAClientThatMayNotRefundWarnsAndStopsBatching(t *testing.T) {
 	relay, request := newBatchRelay(t, true, nil), hourly(50)
-	relay.forbidsRefunds.Store(true)
+	relay.refundStatus.Store(http.StatusForbidden)
 	relay.leaveDuringAStall(t, request, isEven)
 	waitFor(t, "the warning", func() bool { return relay.logged("cannot refund the cancelled checks") == 1 })
 	before := relay.batches.Load()
 	together(30, func(int) string { return relay.outcome(request) })
 	equal(t, "batches", relay.batches.Load(), before)
+}
+
+func TestACancelledCheckThatStaysChargedIsLogged(t *testing.T) {
+	for _, status := range []int32{http.StatusNotFound, http.StatusServiceUnavailable} {
+		relay := newBatchRelay(t, true, nil)
+		relay.refundStatus.Store(status)
+		relay.leaveDuringAStall(t, hourly(50), isEven)
+		waitFor(t, "the warning", func() bool { return relay.logged("cancelled checks may stay charged") > 0 })
+		equal(t, "warnings that batches end", relay.logged("no more batches"), 0)
+	}
 }
 
 func TestBatchesCanBeTurnedOff(t *testing.T) {

@@ -8,8 +8,8 @@ import (
 
 // A clientLog is a client's logger.
 type clientLog struct {
-	logger                                 *slog.Logger
-	unavailable, overloaded, withoutPolicy tally
+	logger                                             *slog.Logger
+	unavailable, overloaded, withoutPolicy, unrefunded tally
 }
 
 func newClientLog(logger *slog.Logger, failClosed bool) *clientLog {
@@ -21,6 +21,7 @@ func newClientLog(logger *slog.Logger, failClosed bool) *clientLog {
 	l.withoutPolicy.warn = func(calls int) {
 		l.get().Warn("tollgate: the node has rejected a file and lacks the policy", "calls", calls, "fail_closed", failClosed)
 	}
+	l.unrefunded.warn = func(calls int) { l.get().Warn("tollgate: cancelled checks may stay charged", "calls", calls) }
 	return l
 }
 

@@ -135,6 +135,7 @@ func (t *transport) close() {
 	t.log.unavailable.flush()
 	t.log.overloaded.flush()
 	t.log.withoutPolicy.flush()
+	t.log.unrefunded.flush()
 }
 
 // post fails with ErrUnavailable, errOverloaded, ErrClosed, a *RequestError or the error of ctx.
