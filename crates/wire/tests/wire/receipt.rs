@@ -107,6 +107,37 @@ fn only_a_receipt_with_terms_has_version_2() {
 }
 
 #[test]
+fn metered_usage_keeps_its_bytes() {
+    let mut decision = charged(&[rule()]);
+    decision.limits[0].key = KeyHash::from_halves(1, 2);
+    let plain = URL_SAFE_NO_PAD
+        .decode(sealed(&decision, Contents::All))
+        .unwrap();
+    // No lifetime and no tenants; then the subject, the tier and the period.
+    let terms = b"\0\0\x03ada\x01\x03pro\x01\x0a\x14";
+    let counted = (&b"\0\0"[..], "l0", (1, 2), 7, true);
+    let uncounted = (&b"\x01\x01u\0\0\x03\x04\x09"[..], "u", (3, 4), 9, false);
+    let of_tenant = (&b"\x02\0\x05\x06"[..], "l0", (5, 6), 7, true);
+    for (units, limit, (high, low), cost, is_counted) in [counted, uncounted, of_tenant] {
+        let text = forged(&[&[2], &plain[1..plain.len() - 8], terms, units].concat());
+        let (_, terms) = open_with_terms(&text, &KEY).unwrap();
+        let [item] = terms.usage.as_slice() else {
+            panic!("one item")
+        };
+        let usage = &item.usage;
+        assert_eq!(
+            (usage.subject.as_str(), usage.tier.as_deref(), usage.period),
+            ("ada", Some("pro"), Some([10, 20]))
+        );
+        assert_eq!(usage.key, KeyHash::from_halves(high, low));
+        assert_eq!(
+            (item.limit.as_str(), usage.cost.units(), usage.is_counted),
+            (limit, cost, is_counted)
+        );
+    }
+}
+
+#[test]
 fn costs_of_attributes_and_failures_are_kept() {
     let mut decision = charged(&[rule(), rule()]);
     decision.limits[1].limit = failures("logins", "tokens");
