@@ -388,7 +388,7 @@ mod upgrade {
             // 0.1.0 rejects the tables that later releases added.
             let path = &dev.nodes[node].config;
             let mut config: toml::Table = fs::read_to_string(path).unwrap().parse().unwrap();
-            config.retain(|name, _| !["grpc", "redis", "persistence"].contains(&name));
+            config.retain(|name, _| !["grpc", "redis", "persistence", "events"].contains(&name));
             fs::write(path, config.to_string()).unwrap();
         }
         (0..2).for_each(|node| dev.restart(node));
