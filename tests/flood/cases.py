@@ -4,7 +4,7 @@ import statistics
 import time
 from collections import Counter
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -111,6 +111,26 @@ def fails_open(trial, fault, connections):
     )
 
 
+def queue_fails_open(trial, connections=2000):
+    """The node dies while a request waits behind the checks of a flood."""
+    client = trial.exhausted_client()
+    with ThreadPoolExecutor(1) as pool, flooding(client, connections) as flood:
+        expect(f"the flood gets {connections} responses", lambda: flood.statuses.copy().total() >= connections)
+        usual = max(timed(client)[1] for _ in range(3))
+        with trial.node.paused():
+            call = pool.submit(client.send)
+            # A proxy does not show when a check has reached its queue.
+            assert not wait([call], timeout=min(usual, 1)).done, "the request did not wait for the node"
+            with trial.node.stopped():
+                killed = time.monotonic()
+                status = call.result()
+                delay = time.monotonic() - killed
+        figures = f"{usual:.2f} s before; the waiting request got {status} {delay:.2f} s after the kill"
+        assert status == 200 and delay < AT_ONCE + 2 * usual, figures
+        stalls.wait_until_limited(trial.site, client)
+    return figures
+
+
 @dataclass
 class Case:
     row: int
@@ -128,6 +148,7 @@ CASES = {
     "worker-connections": Case(2, partial(limit_holds, has_room=False), Conditions(nginx_events="")),
     "kill": Case(3, partial(fails_open, fault=Node.stopped, connections=0)),
     "kill-flood": Case(3, partial(fails_open, fault=Node.stopped, connections=256)),
+    "kill-queue": Case(3, queue_fails_open),
     "pause": Case(3, partial(fails_open, fault=Node.paused, connections=0)),
     "pause-flood": Case(3, partial(fails_open, fault=Node.paused, connections=256)),
     **{

@@ -25,6 +25,7 @@ CLIENTS = Path(os.environ["TOLLGATE_CLIENTS"])
 OUTAGES = ("kill", "kill-flood", "pause", "pause-flood")
 STALLS = ("stall-3", "stall-7", "disconnect")
 ALL = ("64", "256", "2000", "descriptors", *OUTAGES, *STALLS)
+PROXY = (*ALL, "kill-queue")
 FAILOVERS = (
     "balanced-pause",
     "balanced-drop",
@@ -188,7 +189,7 @@ def build_go(folder):
     return folder / "go-app"
 
 
-def proxy(recipe, cases=ALL, **options):
+def proxy(recipe, cases=PROXY, **options):
     return Integration(partial(start_proxy, recipe), cases, hang_seconds=5, **options)
 
 
@@ -206,7 +207,7 @@ PACKAGE = (*ALL, "work", *FAILOVERS, *CLIENT_CALLS)
 VARIANT = ("2000", "disconnect")
 TLS_VARIANT = ("2000", "descriptors", "kill", "pause-flood", "stall-3")
 INTEGRATIONS = {
-    "nginx": proxy(recipes.nginx, (*ALL, "worker-connections")),
+    "nginx": proxy(recipes.nginx, (*PROXY, "worker-connections")),
     "caddy": proxy(recipes.caddy),
     "traefik": proxy(recipes.traefik),
     "haproxy": proxy(recipes.haproxy),

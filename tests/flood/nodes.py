@@ -3,7 +3,7 @@
 import json
 import os
 import re
-import select
+import selectors
 import signal
 import ssl
 import subprocess
@@ -80,9 +80,10 @@ class Node:
 
     @contextmanager
     def stopped(self, number=signal.SIGKILL):
-        with open(os.pidfd_open(self.pid)) as exit_event:
+        with open(os.pidfd_open(self.pid)) as exit_event, selectors.DefaultSelector() as selector:
+            selector.register(exit_event, selectors.EVENT_READ)
             self.send_signal(number)
-            assert select.select([exit_event], [], [], PATIENCE)[0], "the node did not exit"
+            assert selector.select(PATIENCE), "the node did not exit"
         try:
             yield
         finally:
