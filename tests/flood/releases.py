@@ -22,7 +22,7 @@ def survey(integration, **environment):
 
 
 def main():
-    checkout, binary = map(Path, sys.argv[1:])
+    checkout, binary = (Path(argument).resolve() for argument in sys.argv[1:])
     clients = checkout / "clients"
     for package, integration in PACKAGES.items():
         # Middleware needs nodes of 0.3.0, which also has the first packages.
