@@ -20,6 +20,8 @@ use crate::harness::until;
 
 /// Allows for a busy host.
 pub(super) const SOON: Duration = Duration::from_secs(90);
+/// The error code of an evaluation whose document is gone or does not exist yet.
+const SERVER_ERROR: i32 = -32000;
 
 /// The base command for a browser with its profile in this directory.
 fn command(program: &Path, profile: &Path) -> Command {
@@ -100,10 +102,15 @@ impl Page {
         page
     }
 
-    /// Evaluates an expression in the page; `None` if it throws.
+    /// Evaluates an expression in the page; `None` if it throws or a navigation interrupts it.
     pub(crate) fn say(&mut self, expression: &str) -> Option<Value> {
         let said = json!({ "expression": expression, "returnByValue": true });
-        let said = self.order("Runtime.evaluate", &said);
+        let response = self.exchange("Runtime.evaluate", &said);
+        if let Some(error) = response.get("error") {
+            assert_eq!(error["code"], SERVER_ERROR, "{expression}: {error}");
+            return None;
+        }
+        let said = &response["result"];
         let failed = said.get("exceptionDetails").is_some();
         (!failed).then(|| said["result"]["value"].clone())
     }
@@ -161,12 +168,18 @@ impl Page {
     }
 
     fn order(&mut self, method: &str, params: &Value) -> Value {
+        let response = self.exchange(method, params);
+        assert!(response.get("error").is_none(), "{method}: {response}");
+        response["result"].clone()
+    }
+
+    /// Sends a command and returns its response, which may be an error.
+    fn exchange(&mut self, method: &str, params: &Value) -> Value {
         let number = self.send(method, params);
         loop {
             let message = self.answers.recv_timeout(SOON).unwrap();
             if message["id"] == number {
-                assert!(message.get("error").is_none(), "{method}: {message}");
-                return message["result"].clone();
+                return message;
             }
         }
     }
@@ -188,4 +201,18 @@ impl Drop for Page {
         drop(self.browser.kill());
         drop(self.browser.wait());
     }
+}
+
+#[test]
+#[ignore = "needs chromium"]
+fn a_wait_outlasts_reloads() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("reloads.html");
+    let script = "if (++window.name < 50) location.reload()";
+    fs::write(&file, format!("<script>{script}</script>")).unwrap();
+    let url = format!("file://{}", file.display());
+    let mut page = Page::open(&crate::programs::program("chromium"), &url);
+    // A slow expression is still pending when a reload starts.
+    let is_done = "{ for (let turn = 0; turn < 1e7; turn++); window.name === '50' }";
+    page.until("the reloads have ended", is_done);
 }
