@@ -17,7 +17,7 @@ http:
         trustForwardHeader: false
         maxResponseBodySize: 1048576
     withdraw:
-      headers: { customRequestHeaders: { Tollgate-Withdraw: on-close } }
+      headers: { customRequestHeaders: { Tollgate-Withdraw: on-close, Tollgate-Body: always } }
     retry:
       retry: { attempts: 8, initialInterval: 100ms, status: ["502", "504"], disableRetryOnNetworkError: true }
   services:

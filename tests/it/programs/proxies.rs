@@ -123,6 +123,16 @@ fn dot_segments_lift_no_limit_behind_nginx() {
     client.expect(200, "GET /health", &[]);
 }
 
+/// Otherwise, an end user who disconnects can make Traefik fail another's admitted request with 499.
+#[test]
+#[ignore = "needs traefik"]
+fn an_admitted_check_has_a_body_behind_traefik() {
+    let site = Site::start(Recipe::Traefik, &PATIENT);
+    let proxy = site.proxy(0, Timeouts::Long);
+    let admitted = Client::new(2, proxy.private).expect(200, "GET /v1/forward-auth/api", &[]);
+    assert_eq!(admitted.body, "admitted\n");
+}
+
 fn enforces_limits(recipe: Recipe) {
     let site = Site::start(recipe, &PATIENT);
     let proxies = [0, 1, 2].map(|node| site.proxy(node, Timeouts::Long));
@@ -185,7 +195,10 @@ fn enforces_limits(recipe: Recipe) {
 fn leaves_the_site_unchanged(recipe: Recipe) {
     let site = Site::start(recipe, &PATIENT);
     let proxy = site.proxy(0, Timeouts::Long);
-    assert_site_works(&site, &proxy.client(2));
+    let client = proxy.client(2);
+    assert_site_works(&site, &client);
+    let admitted = client.expect(200, "GET /a", &["Tollgate-Body: always"]);
+    assert_eq!(admitted.body, "GET /a []");
 }
 
 fn holds_against_forged_and_malformed_requests(recipe: Recipe) {

@@ -18,7 +18,7 @@ use serde::Serialize;
 pub(super) const JSON: HeaderValue = HeaderValue::from_static("application/json");
 /// The response header with advice for which the body has no place.
 pub(super) const WARNING: HeaderName = HeaderName::from_static("tollgate-warning");
-const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
+pub(super) const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 /// The largest chunk that a body yields. hyper copies each chunk into the connection's write
 /// buffer, so that head and body leave together. This bounds how far a large response grows that
 /// buffer.

@@ -80,6 +80,8 @@ pub(super) enum Parameter {
     Unchecked,
     /// The header that asks for withdrawal.
     Withdraw,
+    /// The header that asks forward-auth for a body in every response.
+    Body,
     /// The policy in the path.
     PolicyInPath,
     /// The status of a refusal.
@@ -168,6 +170,7 @@ fn decisions() -> Vec<Endpoint> {
                 Parameter::PolicyInPath,
                 Parameter::DenyStatus,
                 Parameter::UndecidedStatus,
+                Parameter::Body,
             ],
             ..get("/v1/forward-auth/{policy}", ResponseKind::Proxy, proxy)
         },

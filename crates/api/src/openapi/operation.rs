@@ -130,6 +130,8 @@ fn describe_parameter(parameter: Parameter) -> path::Parameter {
             query("Tollgate-Unchecked", count).parameter_in(ParameterIn::Header)
         }
         Parameter::Withdraw => text("Tollgate-Withdraw").parameter_in(ParameterIn::Header),
+        // Declaring this body would change the result type of the operation in generated clients.
+        Parameter::Body => text("Tollgate-Body").parameter_in(ParameterIn::Header),
         Parameter::PolicyInPath => in_path("policy"),
         Parameter::NodeInPath | Parameter::OverrideInPath => in_path("id"),
         Parameter::After => text("after"),
@@ -170,6 +172,9 @@ const fn description_of(parameter: Parameter) -> &'static str {
         }
         Parameter::Withdraw => {
             "With `on-close` or `if-direct`, closing the connection before the response withdraws the check."
+        }
+        Parameter::Body => {
+            "With `always`, a response with status 200 has a line of text as its body."
         }
         Parameter::PolicyInPath => "The policy.",
         Parameter::NodeInPath => "The node's id.",

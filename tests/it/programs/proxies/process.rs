@@ -25,6 +25,8 @@ pub(super) enum Timeouts {
 pub(super) struct Proxy {
     child: Child,
     pub(super) address: SocketAddr,
+    /// The listener through which some recipes send their checks.
+    pub(super) private: SocketAddr,
     directory: TempDir,
 }
 
@@ -79,6 +81,7 @@ impl Proxy {
         let mut proxy = Self {
             child,
             address,
+            private,
             directory,
         };
         until("the proxy serves its site", DEADLINE, || {

@@ -8,7 +8,9 @@ use std::{borrow::Cow, net::IpAddr};
 
 use axum::extract::Query;
 use bytes::Bytes;
-use http::{HeaderValue, Method, Request, Response, StatusCode, Uri, header, request::Parts};
+use http::{
+    HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, header, request::Parts,
+};
 use hyper::body::Body;
 use ipnet::IpNet;
 use tollgate_limit::{
@@ -24,7 +26,7 @@ use crate::{
         auth::{PROXY_TOKEN, authorize_proxy},
         request::{self, trace_of},
         response::{
-            ResponseBody,
+            ResponseBody, TEXT,
             decision::{RefusalStatus, respond_to_proxy},
             problem::Problem,
         },
@@ -34,6 +36,10 @@ use crate::{
     tap::Source,
     token::TokenSet,
 };
+
+/// With the value `always`, an admitted request's response has a body too. Go's HTTP client pools a connection before
+/// it delivers a response without a body, so the next request on it can cancel a check that was already charged.
+static BODY: HeaderName = HeaderName::from_static("tollgate-body");
 
 /// Handles a proxy's request, which must present one of `tokens` if they are given. Its body is read and dropped
 /// after the decision.
@@ -100,7 +106,13 @@ async fn decide<C: Checker>(
             ));
         }
     };
-    let response = respond_to_proxy(&decision, families, checker, now, statuses);
+    let mut response = respond_to_proxy(&decision, families, checker, now, statuses);
+    let headers = &proxied.head.headers;
+    if decision.is_allowed() && headers.get(&BODY).is_some_and(|it| it == "always") {
+        // Not the decision: it has a receipt, and most proxies pass this header on from the end user.
+        *response.body_mut() = ResponseBody::new(Bytes::from_static(b"admitted\n"));
+        response.headers_mut().insert(header::CONTENT_TYPE, TEXT);
+    }
     on_close.keep(started_at, decision);
     Ok(response)
 }

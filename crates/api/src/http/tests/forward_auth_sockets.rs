@@ -111,3 +111,31 @@ async fn a_response_to_head_has_no_body() {
         );
     }
 }
+
+#[tokio::test]
+async fn an_admission_has_a_body_only_on_request() {
+    let server = Server::start(HttpConfig::default()).await;
+    let exchange = async |method: &str, value: &str| {
+        let mut stream = server.connect().await;
+        let request = format!(
+            "{method} {POLICY} HTTP/1.1\r\nHost: a\r\nTollgate-Body: {value}\r\nConnection: close\r\n\r\n"
+        );
+        stream.write_all(request.as_bytes()).await.unwrap();
+        let mut response = String::new();
+        let read = timeout(DEADLINE, stream.read_to_string(&mut response));
+        read.await.unwrap().unwrap();
+        response
+    };
+    let admitted = exchange("GET", "always").await;
+    assert!(admitted.contains("content-length: 9\r\n"), "{admitted}");
+    assert!(admitted.ends_with("\r\n\r\nadmitted\n"), "{admitted}");
+    assert_eq!(remaining(&admitted), "99");
+    assert!(exchange("GET", "never").await.ends_with("\r\n\r\n"));
+    assert!(exchange("HEAD", "always").await.ends_with("\r\n\r\n"));
+    for _ in 0..97 {
+        exchange("GET", "always").await;
+    }
+    let refused = exchange("GET", "always").await;
+    assert!(refused.starts_with("HTTP/1.1 429"), "{refused}");
+    assert!(refused.contains("\"allowed\":false"), "{refused}");
+}
