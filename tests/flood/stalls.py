@@ -98,7 +98,8 @@ class Traffic:
 def wait_until_limited(site, exhausted):
     def is_limited():
         handled = site.handled()
-        return all(exhausted.send() == 429 for _ in range(5)) and site.handled() == handled
+        # Behind a flood each request takes seconds, so a failed attempt must end early.
+        return all(exhausted.send() == 429 and site.handled() == handled for _ in range(5))
 
     expect("limits resume", is_limited, 15)
 
