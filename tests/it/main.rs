@@ -51,6 +51,7 @@ mod refusals;
 mod reload;
 mod request_budget;
 mod setup;
+mod small_nodes;
 mod survival;
 mod tap;
 mod tidy;

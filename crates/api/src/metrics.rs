@@ -120,6 +120,7 @@ impl Collector for Scrape {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         self.encode_limits(&mut encoder)?;
         self.encode_store(&mut encoder)?;
+        self.encode_memory(&mut encoder)?;
         self.encode_cluster(&mut encoder)?;
         self.encode_reloads(&mut encoder)?;
         self.encode_owner(&mut encoder)?;
@@ -260,6 +261,29 @@ impl Scrape {
         evictions.value(&[("kind", "expired")], store.expired)?;
         evictions.value(&[("kind", "live")], store.evicted_live)?;
         evictions.value(&[("kind", "at_limit")], store.evicted_at_limit)
+    }
+
+    fn encode_memory(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
+        let help = "Memory of the counters, by policy and limit";
+        let mut bytes = Family::gauge(encoder, "tollgate_limit_memory_bytes", help)?;
+        for ((policy, limit), memory) in &self.node.limit_memory {
+            bytes.value(&[("policy", policy), ("limit", limit)], memory.bytes as u64)?;
+        }
+        let help = "Live counters evicted, by policy and limit";
+        let mut evictions = Family::counter(encoder, "tollgate_limit_evictions", help)?;
+        for ((policy, limit), memory) in &self.node.limit_memory {
+            evictions.value(&[("policy", policy), ("limit", limit)], memory.evicted)?;
+        }
+        let receipts = self.node.receipt_memory;
+        let help = "Memory of the used receipts";
+        Family::gauge(encoder, "tollgate_receipts_used_bytes", help)?
+            .value(&[], receipts.bytes as u64)?;
+        let help = "Memory budget for used receipts";
+        Family::gauge(encoder, "tollgate_receipts_limit_bytes", help)?
+            .value(&[], receipts.max_bytes as u64)?;
+        let help = "Used receipts forgotten for lack of memory; ids of that age are rejected";
+        Family::counter(encoder, "tollgate_receipts_forgotten", help)?
+            .value(&[], receipts.forgotten)
     }
 
     fn encode_cluster(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {

@@ -5,7 +5,7 @@
 //! The key is a hash of the protocol, the window and those bytes, so changing only the limit keeps the counts.
 
 use crate::{
-    key::{HashKey, KeyHash, KeyHasher},
+    key::{HashKey, KeyHash, KeyHasher, LimitId},
     policy::{
         Limit,
         spec::{AlgorithmSpec, LimitNumber, LimitSpec, SpecError},
@@ -122,7 +122,10 @@ impl<'a> DirectCounter<'a> {
             }
             CounterName::Redis { key } => hasher.part(key),
         }
-        hasher.finish()
+        hasher.finish().with_limit(match self.space() {
+            KeySpace::Envoy => LimitId::ENVOY,
+            KeySpace::Redis => LimitId::REDIS,
+        })
     }
 
     /// A short, printable name for reports. `limit` is the protocol's [placeholder](KeySpace::limit), which masks text

@@ -3,7 +3,11 @@
 //! The hash is SipHash-1-3-128 under the cluster's secret, so a client cannot target one node. Parts are
 //! length-prefixed, so different lists of parts never produce the same input.
 
-use std::hash::Hasher as _;
+use std::{
+    cmp::Ordering,
+    fmt,
+    hash::{Hash, Hasher},
+};
 
 use siphasher::sip128::{Hasher128 as _, SipHasher13};
 
@@ -22,24 +26,40 @@ impl HashKey {
     }
 }
 
-impl std::fmt::Debug for HashKey {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+impl fmt::Debug for HashKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("HashKey(secret)")
     }
 }
 
 /// The 128-bit key of a counter. The high half selects the slot and shard, and the low half the hash table position.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy)]
 pub struct KeyHash {
     high: u64,
     low: u64,
+    /// Not part of the key's identity: the same key lacks it when it comes from a receipt or an older release.
+    limit: LimitId,
 }
 
 impl KeyHash {
     /// The key with these halves.
     #[must_use]
     pub const fn from_halves(high: u64, low: u64) -> Self {
-        Self { high, low }
+        let limit = LimitId::UNKNOWN;
+        Self { high, low, limit }
+    }
+
+    /// The same key, labelled with the limit that its counter belongs to.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn with_limit(self, limit: LimitId) -> Self {
+        Self { limit, ..self }
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn limit(self) -> LimitId {
+        self.limit
     }
 
     /// The half that selects the slot and the shard.
@@ -59,6 +79,69 @@ impl KeyHash {
     pub const fn slot(self) -> SlotId {
         let [first, second, ..] = self.high.to_be_bytes();
         SlotId(u16::from_be_bytes([first, second]))
+    }
+}
+
+impl PartialEq for KeyHash {
+    #[inline]
+    fn eq(&self, other: &Self) -> bool {
+        (self.high, self.low) == (other.high, other.low)
+    }
+}
+
+impl Eq for KeyHash {}
+
+impl PartialOrd for KeyHash {
+    #[inline]
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl Ord for KeyHash {
+    #[inline]
+    fn cmp(&self, other: &Self) -> Ordering {
+        (self.high, self.low).cmp(&(other.high, other.low))
+    }
+}
+
+impl Hash for KeyHash {
+    #[inline]
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        (self.high, self.low).hash(state);
+    }
+}
+
+impl fmt::Debug for KeyHash {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("KeyHash")
+            .field("high", &self.high)
+            .field("low", &self.low)
+            .finish()
+    }
+}
+
+/// The limit that a counter's memory counts against. The number is sent to peers and saved.
+///
+/// Callers choose the names of inline, Envoy and Redis limits, so all limits of each of those kinds have one id.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct LimitId(pub u32);
+
+impl LimitId {
+    pub const UNKNOWN: Self = Self(0);
+    pub const USED_RECEIPTS: Self = Self(1);
+    pub const INLINE: Self = Self(2);
+    pub const ENVOY: Self = Self(3);
+    pub const REDIS: Self = Self(4);
+
+    /// The id of a limit in a policy file: a hash of the names, with the top bit set.
+    #[must_use]
+    pub fn configured(policy: &str, limit: &str) -> Self {
+        let mut hasher = KeyHasher::new(&HashKey::new(*b"a limit's memory"));
+        hasher.part(policy.as_bytes());
+        hasher.part(limit.as_bytes());
+        Self(u32::try_from(hasher.finish().low() >> 32).unwrap_or(0) | 1 << 31)
     }
 }
 

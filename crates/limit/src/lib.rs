@@ -100,13 +100,17 @@ pub use self::{
 pub use self::{
     decided_check::{Checking, DecidedCheck, UnlimitedUsage},
     header_rules::{MAX_HEADER_INTEGER, header_window},
+    key::LimitId,
     policy::{
         AlgorithmFields, Decider, FairShare, LimitCheck, MeteredCheck, Overridden, RefusalCause,
         Usage, cost_terms::MissingCost, share::Share,
     },
     receipt::{MAX_RECEIPT_TTL, ReceiptTerms, UsageItem},
     space_saving::{SpaceSaving, Tracked},
-    store::{MAX_PAUSE, PauseError, Slots},
+    store::{
+        LimitMemory, MAX_PAUSE, PauseError, RECEIPT_CLOCK_SKEW, RECEIPT_LIFETIMES, ReceiptMemory,
+        Slots,
+    },
     tenant::{SharedBucket, Tenant, TenantShare, Tenants, UseCorrection},
 };
 

@@ -14,9 +14,9 @@ pub use self::usage_item::UsageItem;
 use crate::{
     decided_check::DecidedCheck,
     ids::{CheckId, NodeId},
-    key::KeyHash,
+    key::{KeyHash, LimitId},
     policy::{
-        ChargedAt, LimitCheck,
+        ChargedAt, LimitCheck, Policies,
         spec::{CostSource, Counted},
     },
     rule::{Algorithm, Rule},
@@ -109,6 +109,30 @@ impl Receipt {
             id: decision.id,
             made,
             items: items.collect(),
+        }
+    }
+
+    /// Gives a limit id to each key whose estimate was zero, because its settlement may create the counter.
+    ///
+    /// A receipt does not name its policy. If several have a limit of that name and window, the counter gets its id
+    /// from the key's next check.
+    #[doc(hidden)]
+    pub fn find_limits(&mut self, policies: &Policies) {
+        for item in self
+            .items
+            .iter_mut()
+            .filter(|item| item.charge.cost == Cost::ZERO)
+        {
+            let window = Some(item.charge.rule.window());
+            let limits = policies.iter().flat_map(|(_, policy)| policy.limits());
+            let mut limits = limits.filter(|limit| {
+                limit.name() == item.limit
+                    && limit.representative_rule().map(Rule::window) == window
+            });
+            if let (Some(limit), None) = (limits.next(), limits.next()) {
+                let id = LimitId::configured(limit.policy(), limit.name());
+                item.charge.key = item.charge.key.with_limit(id);
+            }
         }
     }
 
@@ -261,8 +285,11 @@ pub enum ActionError {
     /// The receipt has already been used. The caller's fault.
     #[error("the id has already been used")]
     Used,
-    /// The receipt has expired, or the node that held its counters has restarted.
-    #[error("the id is unknown, or older than one hour or the window of its limits")]
+    /// The receipt has expired, is older than the used receipts that fit in memory, or the node that held its counters
+    /// has restarted.
+    #[error(
+        "the id is unknown, or older than one hour or the window of its limits, or older than the used ids that fit in the nodes' memory"
+    )]
     Unknown,
     /// A counter may be on a node that is down, this node is stopping, or the queue for unreachable owners is full. The
     /// receipt is still valid; retry later.

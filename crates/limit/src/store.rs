@@ -21,13 +21,15 @@
 //! | `replication` | Exporting, merging, combining and deleting series |
 //! | `compaction` | Background work that frees surplus series, and the cluster states that allow it |
 //! | `shard` | The state behind one lock, and insertion within the budget |
-//! | `memory_budget` | The memory that all shards share, and which of them evicts next |
+//! | `memory_budget`, `accounts` | The memory that all shards share, and which shard and limit evict next |
+//! | `used_receipts` | The compact form and the budget of used receipts |
 //! | `eviction`, `clock_steps` | Which counters to drop; fixed windows after a clock correction |
 //! | `ban`, `pause` | When a key is banned or paused, for how long, and what its checks get |
 //! | `fair_share` | How tenants share one bucket |
 //! | `table`, `hash_index`, `arena` | A shard's hash table, its index and its memory |
 //! | `cell` | The stored form of a total, a foreign series or a tombstone |
 
+mod accounts;
 mod adjust;
 mod arena;
 mod atomic_check;
@@ -46,22 +48,28 @@ mod replication;
 mod shard;
 mod slot_mask;
 mod table;
+mod used_receipts;
 mod write;
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU64, AtomicUsize, Ordering},
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, AtomicUsize, Ordering},
+    },
 };
 
 use parking_lot::{Mutex, MutexGuard};
 
 pub use self::{
+    accounts::LimitMemory,
     adjust::Change,
     atomic_check::Ask,
     compaction::ClusterState,
     open_slots::Slots,
     pause::{MAX_PAUSE, PauseError},
     replication::urgency::{MIN_REPLICATED_WINDOW, SEND_AFTER},
+    used_receipts::{RECEIPT_CLOCK_SKEW, RECEIPT_LIFETIMES, ReceiptMemory},
 };
 use self::{
     adjust::NO_PERMIT,
@@ -75,7 +83,7 @@ use self::{
     slot_mask::SlotMask,
 };
 use crate::{
-    key::{KeyHash, SLOT_COUNT},
+    key::{KeyHash, LimitId, SLOT_COUNT},
     rule::{Algorithm, Rule},
     units::Nanos,
     verdict::Verdict,
@@ -263,6 +271,7 @@ impl Store {
         for step in 0..shards {
             let mut shard = self.lock(first.wrapping_add(step) % SHARD_COUNT);
             dropped = dropped.saturating_add(shard.remove_expired(now));
+            used_receipts::sweep(&mut shard, now);
             shard.shares.remove_idle(&self.share_budget, now);
         }
         dropped
@@ -331,6 +340,13 @@ impl Store {
         u64::try_from(self.budget.used()).unwrap_or(u64::MAX)
     }
 
+    /// The limits that hold memory or have lost counters.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn memory_by_limit(&self) -> BTreeMap<LimitId, LimitMemory> {
+        self.budget.accounts.snapshot()
+    }
+
     /// Locks a key's shard for an operation that may allocate.
     #[inline]
     fn lock_to_write(&self, now: Nanos, key: KeyHash) -> MutexGuard<'_, Shard> {
@@ -342,7 +358,7 @@ impl Store {
     #[inline]
     fn reclaim(&self, now: Nanos) {
         if self.budget.needs_reclaim() {
-            self.budget.reclaim(|number, victims| {
+            self.budget.reclaim(|number, limit, victims| {
                 let mut shard = self.lock(number);
                 // Adding up the series of a counter loses no counts, so try that before evicting.
                 if compaction::continue_to_free_memory(&mut shard, now) {
@@ -350,7 +366,7 @@ impl Store {
                     // tried, so that is still unknown.
                     return ReclaimOutcome::Inconclusive;
                 }
-                room::reclaim(&mut shard, now, victims)
+                room::reclaim(&mut shard, now, limit, victims)
             });
         }
     }

@@ -51,7 +51,7 @@ pub(crate) use self::{
     late_replies::HandledCharges,
     requests::{AskGroup, PeerCheck, RequestId, Response, SentRequest},
     send_adjustments::AdjustmentRejected,
-    send_queue::MAX_SHAPES,
+    send_queue::{MAX_SHAPES, Shape},
     session::open_stream,
 };
 use crate::{

@@ -27,8 +27,12 @@ use tokio::time::sleep_until;
 use tollgate_cluster::{Report, ReportScheduler, ReportTo, SlotState};
 use tollgate_limit::{Nanos, NodeId, Series, SlotId};
 use tollgate_wire::{
-    identity::Phase,
-    replica::{BATCH_BYTES, MAX_BATCH, Order, size_of},
+    PROTOCOL_VERSION, limit_ids,
+    version::Protocol,
+    {
+        identity::Phase,
+        replica::{BATCH_BYTES, MAX_BATCH, Order, size_of},
+    },
 };
 
 pub(crate) use self::source_task::serve_follower;
@@ -246,4 +250,16 @@ fn split_into_frames(series: Vec<Series>) -> Vec<Vec<Series>> {
         frames.push(frame);
     }
     frames
+}
+
+/// Prepares a batch or a report for a peer. Returns the version of its frame, and the bytes that precede the message.
+fn prepare_series(protocol: Protocol, series: &mut Vec<Series>) -> (u8, Vec<u8>) {
+    let mut ids = Vec::new();
+    if !protocol.supports(limit_ids::VERSION) {
+        // The peer would report them as lost counts.
+        series.retain(|series| !series.is_packed_receipts());
+        return (PROTOCOL_VERSION, ids);
+    }
+    limit_ids::put(&mut ids, series.iter().map(|series| series.key.limit()));
+    (limit_ids::VERSION, ids)
 }

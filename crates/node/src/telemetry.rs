@@ -2,6 +2,7 @@
 
 pub(crate) mod closed_keys;
 pub(crate) mod hot_keys;
+pub(crate) mod limit_memory;
 pub(crate) mod memory_warnings;
 pub(crate) mod metrics;
 mod refusal_history;

@@ -14,6 +14,8 @@ pub mod client;
 mod codec;
 pub mod frame;
 pub mod identity;
+#[doc(hidden)]
+pub mod limit_ids;
 pub mod name;
 pub mod peer;
 pub mod receipt;

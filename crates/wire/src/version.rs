@@ -16,11 +16,12 @@ pub const CLIENT: Protocol = Protocol {
 /// "unsupported" response and leaves the connection open. Version 3 adds zones, billing periods, the
 /// [`MemberStatus`](crate::peer::MemberStatus), [interim responses](crate::peer::put_pending), the
 /// [operator state](crate::peer::StateMessage), [traffic reports](crate::peer::Inspection) and
-/// [exclusive slots](crate::replica::put_exclusive). Version 4 adds tenants and pauses.
+/// [exclusive slots](crate::replica::put_exclusive). Version 4 adds tenants and pauses. Version 5 adds the limit of
+/// each key, and packed receipts.
 pub const PEER: Protocol = Protocol {
     name: "tollgate-peer",
     oldest: 1,
-    newest: 4,
+    newest: 5,
 };
 
 /// A protocol and the range of its versions that this build supports.

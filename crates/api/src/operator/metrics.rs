@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use serde::Serialize;
-use tollgate_limit::{DecidedBy, Nanos, NodeId, Reason, Tally};
+use tollgate_limit::{DecidedBy, LimitMemory, Nanos, NodeId, Reason, ReceiptMemory, Tally};
 use utoipa::ToSchema;
 
 use super::{ConnectivityView, EventMetrics, OverrideMetrics, PersistenceView, Switches};
@@ -32,6 +32,9 @@ pub struct Metrics {
     pub renews_certificate: bool,
     /// The seconds until the certificate of each listener with TLS expires.
     pub listener_certificates: Vec<(String, f64)>,
+    /// By policy and limit.
+    pub limit_memory: BTreeMap<(String, String), LimitMemory>,
+    pub receipt_memory: ReceiptMemory,
     /// The checks that another node decided, by policy and limit.
     pub remote_checks: BTreeMap<(String, String), u64>,
     /// The requests that clients admitted without a check.

@@ -125,6 +125,7 @@ warning_kinds! {
     TierCase = "tier_case", public: false;
     ProbableProxy = "probable_proxy", public: false;
     InvalidIp = "invalid_ip", public: false;
+    Evictions = "evictions", public: false;
     Node = "node", public: false;
     Fallback = "fallback", public: true;
     Overrides = "overrides", public: false;

@@ -133,6 +133,11 @@ impl NodeAdapter {
         add(&mut report, WarningKind::RedisCommands, rejected_commands);
         let connectivity = self.node_problems();
         add(&mut report, WarningKind::Node, connectivity.warnings());
+        add(
+            &mut report,
+            WarningKind::Evictions,
+            node.eviction_warnings(),
+        );
         let texts = overrides::warnings(node);
         add(&mut report, WarningKind::Overrides, texts);
         add(&mut report, WarningKind::Events, self.event_problems());

@@ -151,6 +151,8 @@ impl Operator for NodeAdapter {
             )
         });
         Metrics {
+            limit_memory: self.node.limit_memory(),
+            receipt_memory: self.node.receipt_memory(),
             listener_certificates: certificates.collect(),
             remote_checks: metrics::remote_checks(&self.node),
             unchecked_requests,

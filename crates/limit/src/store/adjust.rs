@@ -22,7 +22,7 @@ use super::{
     shard::{Shard, insert},
     slot_mask::SlotMask,
     table::Lookup,
-    write,
+    used_receipts, write,
 };
 use crate::{
     counter::{self, ClockReading, merge},
@@ -81,6 +81,8 @@ pub enum Change {
 /// gives the number `permit` to the permit that it grants.
 pub(super) fn apply(shard: &mut Shard, now: Nanos, ask: &Ask, change: Change, permit: u64) -> bool {
     let clock = shard.clock(now);
+    let key = shard.table.share_limit(ask.key);
+    let ask = &Ask { key, ..*ask };
     // If the key was handed to another node, that node now writes the counts that this store had. This call makes them
     // read-only here. The adjustment then goes into a new total on top of them.
     retirement::run_if_pending(shard, now, SlotMask::of(ask.key));
@@ -126,7 +128,8 @@ pub(super) fn refund_if_charged(shard: &mut Shard, now: Nanos, ask: &Ask, refund
         _ => 0,
     };
     let used = shard.read(now, ask.key, &ask.rule).map_or(0, |it| it.used);
-    let is_charged = drained.saturating_add(used.into()) >= ask.cost.units().into();
+    let is_charged = drained.saturating_add(used.into()) >= ask.cost.units().into()
+        || used_receipts::roll_back(shard, now, ask);
     if is_charged {
         apply(shard, now, ask, refund, NO_PERMIT);
     }
@@ -213,6 +216,7 @@ fn refund(
     sum::materialize(shard, clock, id, rule);
     shard.last_refund_at = clock.now;
     let mut has_subtracted = false;
+    let was_packed = used_receipts::roll_back(shard, clock.now, ask);
     write::update_total(shard, clock.now, id, rule, |state, total_clock| {
         has_subtracted = match position {
             Some(position) => {
@@ -226,7 +230,7 @@ fn refund(
             Written::Nothing
         }
     });
-    has_subtracted
+    has_subtracted || was_packed
 }
 
 /// Charges units without checking the limit.

@@ -19,7 +19,7 @@ use smallvec::SmallVec;
 use super::{
     Slots, Store, ban,
     cell::{
-        CounterId, Identity, Part, length,
+        self, CounterId, Identity, Part, length,
         total::{self, Written},
     },
     replication::{retirement, sum, urgency::Urgency},
@@ -27,7 +27,7 @@ use super::{
     shard_of,
     slot_mask::SlotMask,
     table::Lookup,
-    write,
+    used_receipts, write,
 };
 use crate::{
     counter::{self, ClockReading, CounterRef},
@@ -217,6 +217,16 @@ impl Shard {
     /// `permit` to the permit that it grants.
     #[inline]
     pub(super) fn decide(&mut self, now: Nanos, ask: &Ask, mode: Mode, permit: u64) -> Verdict {
+        if used_receipts::is_claim_of(ask.key, &ask.rule.algorithm) {
+            return used_receipts::claim(self, now, ask, |shard, ask| {
+                shard.decide_on_counter(now, ask, mode, permit)
+            });
+        }
+        self.decide_on_counter(now, ask, mode, permit)
+    }
+
+    #[inline]
+    fn decide_on_counter(&mut self, now: Nanos, ask: &Ask, mode: Mode, permit: u64) -> Verdict {
         // `at` is `now` together with the offset to Unix time, which fixed windows need.
         let at = self.clock(now);
         if let Some(refusal) = ban::refusal(self, at, ask, NOTHING_PENDING) {
@@ -227,13 +237,21 @@ impl Shard {
         retirement::run_if_pending(self, now, SlotMask::of(ask.key));
 
         // A key may also have counters for failures and for a ban. A check uses the counter of charges.
-        let id = CounterId::new(ask.key, &ask.rule, Part::Charges);
-        if let Lookup::Total(handle) = self.prepare_total(at, id, ask, mode)
+        let mut id = CounterId::new(ask.key, &ask.rule, Part::Charges);
+        let found = self.table.look_up(id);
+        if !matches!(found, Lookup::Total(_)) || length::uses_ring(&ask.rule) {
+            // The check may add or replace a cell.
+            id.key = self.table.share_limit(id.key);
+        }
+        if let Lookup::Total(handle) = self.prepare_total(at, id, found, ask, mode)
             && let Some(cell) = self.table.cell_mut(handle)
         {
             let (verdict, urgency) = decide_on_total(cell, at, ask, mode, permit);
+            if cell::limit_of(cell) != id.key.limit() {
+                id.key = self.table.share_limit(id.key);
+            }
             if counter::should_charge(verdict.outcome, ask.cost, mode) {
-                write::notify_evictor_and_replicas(self, now, ask.key, urgency);
+                write::notify_evictor_and_replicas(self, now, id.key, urgency);
             }
             return verdict;
         }
@@ -245,15 +263,21 @@ impl Shard {
         }
         let cell = write::create_counter(self, now, id, &ask.rule);
         let (verdict, urgency) = decide_on_total(cell, at, ask, mode, permit);
-        write::notify_evictor_and_replicas(self, now, ask.key, urgency);
+        write::notify_evictor_and_replicas(self, now, id.key, urgency);
         verdict
     }
 
-    /// Looks up a counter, and makes its total ready for the check. Each step may move the total, and so repeats the
+    /// Makes the total that a lookup has `found` ready for the check. Each step may move the total, and so repeats the
     /// lookup. Most checks need none of them.
     #[inline]
-    fn prepare_total(&mut self, at: ClockReading, id: CounterId, ask: &Ask, mode: Mode) -> Lookup {
-        let mut found = self.table.look_up(id);
+    fn prepare_total(
+        &mut self,
+        at: ClockReading,
+        id: CounterId,
+        mut found: Lookup,
+        ask: &Ask,
+        mode: Mode,
+    ) -> Lookup {
         // If this store has only received counts for the key, it has no total yet. Add them up to create the total.
         if found == Lookup::ForeignOnly && mode == Mode::Consume {
             sum::materialize(self, at, id, &ask.rule);

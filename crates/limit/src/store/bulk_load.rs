@@ -9,6 +9,8 @@
 //! Almost every saved counter has one series, and a key that the live store does not know. Merging that series would
 //! only copy it. So the live shard takes over the saved shard's whole table, and adds the few cells that it had itself.
 
+use std::sync::Arc;
+
 use super::{
     Store,
     cell::{self, Role, foreign},
@@ -20,6 +22,7 @@ use super::{
     shard_of,
     slot_mask::SlotMask,
     table::Table,
+    used_receipts,
 };
 use crate::{key::KeyHash, series::Series, slot_set::SlotSet, units::Nanos};
 
@@ -82,7 +85,8 @@ impl Store {
 }
 
 /// Inserts a saved series without a merge, which takes fewer lookups. Returns false, and does nothing, unless these are
-/// another process's valid counts of an unknown key, in a slot where this store does not write.
+/// another process's valid counts of an unknown key, in a slot where this store does not write. Used receipts
+/// always need a merge.
 fn insert_if_new(shard: &mut Shard, now: Nanos, series: &Series, may_reserve: bool) -> bool {
     let key = series.key;
     if !shard.slots.is_fully_closed(key)
@@ -100,6 +104,9 @@ fn insert_if_new(shard: &mut Shard, now: Nanos, series: &Series, may_reserve: bo
     else {
         return false;
     };
+    if rule.is_some_and(|rule| used_receipts::is_claim(&rule.algorithm)) {
+        return false;
+    }
     let cell_len = foreign::cell_len(id, &header, rule.as_ref(), counts.len());
     if may_reserve {
         shard.table.reserve_chunk(cell_len);
@@ -119,7 +126,8 @@ fn is_within(table: &Table, slots: SlotMask) -> bool {
 /// Makes the saved table the live shard's table. Returns the number of saved cells that have moved. `ahead` is as in
 /// [`Store::restore_from`].
 fn take_table(live: &mut Shard, saved: &mut Shard, ahead: Nanos) -> usize {
-    let mut table = std::mem::take(&mut saved.table);
+    let empty = Table::new(Arc::clone(saved.table.accounts()));
+    let mut table = std::mem::replace(&mut saved.table, empty);
     // Leave behind in `saved` the keys that need a real merge.
     let known = live.table.cells().filter_map(|(_, it)| cell::key_of(it));
     for key in keys_to_merge(&mut table).into_iter().chain(known) {

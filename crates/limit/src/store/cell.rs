@@ -17,11 +17,11 @@
 //! one, for the offset of its writer's clock. A total has one if it must store a writer id, because it is not sent
 //! under this store's usual id. That gives three layouts. The window and the capacity are those of the counter's rule.
 //!
-//! | Layout | Words 0, 1 | 2 | 3 | 4 | 5 | 6 | From 7 |
-//! | --- | --- | --- | --- | --- | --- | --- | --- |
-//! | *Plain* | key | meta | window | capacity | time | role word | body |
-//! | *Packed* | key | meta | window, capacity | extra field | time | role word | body |
-//! | *Wide* | key | meta | window | capacity | time | role word | extra field, body |
+//! | Layout | Words 0, 1 | 2 | 3 | 4 | 5 | 6 | 7 | From 8 |
+//! | --- | --- | --- | --- | --- | --- | --- | --- | --- |
+//! | *Plain* | key | meta | window | capacity | time | role word | limit id | body |
+//! | *Packed* | key | meta | window, capacity | extra field | time | role word | limit id | body |
+//! | *Wide* | key | meta | window | capacity | time | role word | limit id | extra field, body |
 //!
 //! A cell with an extra field is normally packed. It is then no longer than a plain cell, so counters that fitted in
 //! one store's memory also fit in another's. It is wide only if the window and the capacity do not fit into one word.
@@ -43,13 +43,13 @@ pub(super) use self::{
     counter_id::{CounterId, Identity, Part, rule_of},
 };
 use crate::{
-    key::KeyHash,
+    key::{KeyHash, LimitId},
     rule::{Algorithm, OldestSlice},
     series::FINAL_VERSION,
     units::Nanos,
 };
 
-const HEADER_WORDS: usize = 7;
+const HEADER_WORDS: usize = 8;
 
 // Positions in the header.
 const KEY_LOW: usize = 1;
@@ -59,6 +59,7 @@ const RECORDED_CAPACITY: usize = 4;
 const PACKED_EXTRA_FIELD: usize = 4;
 const TIME: usize = 5;
 const ROLE_WORD: usize = 6;
+const LIMIT_ID: usize = 7;
 
 // The fields of the `meta` word that mean the same in every role.
 /// The number of slices of a sliding window.
@@ -112,7 +113,17 @@ pub(super) fn role(cell: &[u64]) -> Role {
 
 pub(super) fn key_of(cell: &[u64]) -> Option<KeyHash> {
     let [high, low, ..] = cell else { return None };
-    Some(KeyHash::from_halves(*high, *low))
+    Some(KeyHash::from_halves(*high, *low).with_limit(limit_of(cell)))
+}
+
+#[inline]
+pub(super) fn limit_of(cell: &[u64]) -> LimitId {
+    LimitId(u32::try_from(word(cell, LIMIT_ID)).unwrap_or(0))
+}
+
+/// Only the table may call this, because it accounts for each limit's memory.
+pub(super) fn set_limit(cell: &mut [u64], limit: LimitId) {
+    set_word(cell, LIMIT_ID, limit.0.into());
 }
 
 /// The cell's hash in the index: the low half of its key.
@@ -255,6 +266,7 @@ impl Header {
             self.recorded_capacity,
             self.time.as_nanos(),
             self.role_word,
+            key.limit().0.into(),
         ]
     }
 }

@@ -1,7 +1,8 @@
 //! Decides which counters a shard drops when its memory is full.
 //!
 //! Evicting a counter lets its key start again from zero. A client at its limit must not get a fresh start by flooding
-//! the store with new keys. So eviction starts where the least is lost.
+//! the store with new keys. So eviction starts where the least is lost. It takes live counters of only one limit, which
+//! the caller chooses, and empty ones of any.
 //!
 //! The unit of eviction is the cell. A key can have several cells, such as one for its charges and one for its ban.
 //! [`EvictionClass`] puts each cell into one of three groups, which are evicted in this order:
@@ -14,7 +15,7 @@
 //! Foreign series belong to no group while their counter's total needs them, and are removed together with it.
 //!
 //! Ranking needs a scan of the shard, so one scan evicts a *batch*: all of group 1, and then cells of group 2 until the
-//! batch is 1/16 of the shard.
+//! batch is 1/16 of the shard, or a quarter of the limit's cells there.
 //!
 //! # The victim cache
 //!
@@ -34,7 +35,7 @@ pub(super) mod victim_cache;
 use std::cmp::Ordering;
 
 use self::{
-    class::EvictionClass,
+    class::{EvictionClass, is_unexpired_total},
     victim_cache::{KeyState, VictimCache},
 };
 use super::{
@@ -42,9 +43,14 @@ use super::{
     cell::{self, CounterId, Role, total},
     table::Table,
 };
-use crate::{counter::ClockReading, key::KeyHash, units::Nanos};
+use crate::{
+    counter::ClockReading,
+    key::{KeyHash, LimitId},
+    units::Nanos,
+};
 
 const BATCH_DIVISOR: usize = 16;
+const LIMIT_BATCH_DIVISOR: usize = 4;
 
 /// How many cells a shard has dropped, by reason.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -59,29 +65,29 @@ pub(super) struct DropCounts {
 /// Evicts cells at one instant, using borrowed parts of a shard.
 pub(super) struct Evictor<'a> {
     pub(super) at: ClockReading,
+    /// The limit whose live counters may be evicted.
+    pub(super) limit: LimitId,
     pub(super) table: &'a mut Table,
-    /// The ranking of group 3, if there is a valid one.
+    /// The ranking of group 3, if there is a valid one. It may be that of another limit.
     pub(super) cache: &'a mut Option<Box<VictimCache>>,
     pub(super) dropped: &'a mut DropCounts,
 }
 
 impl Evictor<'_> {
-    /// Evicts at least one cell, unless the table is empty.
-    pub(super) fn evict(&mut self) {
+    /// Evicts at least one cell. Returns false if the table has none that may be evicted.
+    pub(super) fn evict(&mut self) -> bool {
         self.refresh_or_drop_cache();
-        if self.evict_from_dirty_keys() || self.evict_first_to_recover() {
-            return;
+        if self.has_cache() && (self.evict_from_dirty_keys() || self.evict_first_to_recover()) {
+            return true;
         }
-        if self.scan_and_evict_batch() == 0 {
-            // Every cell is at its limit, so the scan has built a new cache.
-            self.evict_first_to_recover();
-        }
+        // If the scan finds only cells at their limit, it builds a new cache.
+        self.scan_and_evict_batch() > 0 || (self.has_cache() && self.evict_first_to_recover())
     }
 
     /// Evicts only from groups 1 and 2. Returns false if both are empty.
     pub(super) fn evict_below_limit(&mut self) -> bool {
         self.refresh_or_drop_cache();
-        if self.cache.is_some() {
+        if self.has_cache() {
             self.evict_from_dirty_keys()
         } else {
             self.scan_and_evict_batch() > 0
@@ -109,8 +115,11 @@ impl Evictor<'_> {
             disposable,
             mut below_limit,
             at_limit,
+            cells_of_limit,
         } = self.scan();
-        let batch = (self.table.len() / BATCH_DIVISOR).max(1);
+        let batch = (self.table.len() / BATCH_DIVISOR)
+            .min(cells_of_limit / LIMIT_BATCH_DIVISOR)
+            .max(1);
         let spared = select_victims(&mut below_limit, batch.saturating_sub(disposable.len()));
         let evicted = below_limit.len();
         let removed = disposable.len().saturating_add(evicted);
@@ -118,6 +127,7 @@ impl Evictor<'_> {
         add(&mut self.dropped.evicted, evicted);
 
         let handles = below_limit.iter().map(|candidate| candidate.handle);
+        self.record_evictions(handles.clone());
         // A handle is a cell's location, and a removal moves other cells.
         // So the counters with foreign series are looked up first.
         let with_foreign: Vec<_> = handles
@@ -130,13 +140,26 @@ impl Evictor<'_> {
             self.table.remove_foreign(id);
         }
         let only_group_3_is_left = spared == 0 && !at_limit.is_empty();
-        *self.cache = only_group_3_is_left.then(|| Box::new(VictimCache::new(at_limit, batch)));
+        self.cache.take_if(|cache| cache.limit == self.limit);
+        if only_group_3_is_left {
+            *self.cache = Some(Box::new(VictimCache::new(self.limit, at_limit, batch)));
+        }
         removed
     }
 
     fn scan(&self) -> Scan {
         let mut scan = Scan::default();
         for (handle, cell) in self.table.cells() {
+            if cell::limit_of(cell) != self.limit {
+                // The sweep knows how long an empty total must stay to override a replica that has missed its refund.
+                if EvictionClass::is_empty(self.table, cell, self.at)
+                    && !is_unexpired_total(cell, self.at)
+                {
+                    scan.disposable.push(handle);
+                }
+                continue;
+            }
+            scan.cells_of_limit = scan.cells_of_limit.saturating_add(1);
             // A foreign series that is evicted with its total has no class of its own.
             let Some(class) = EvictionClass::of(self.table, cell, self.at) else {
                 continue;
@@ -158,9 +181,16 @@ impl Evictor<'_> {
 
     // Evicting from the cache.
 
+    fn has_cache(&self) -> bool {
+        self.cache
+            .as_ref()
+            .is_some_and(|cache| cache.limit == self.limit)
+    }
+
     /// Marks a key as dirty in the victim cache, because a write may have taken it below its limit.
     pub(super) fn mark_dirty(&mut self, key: KeyHash) {
-        let Some(cache) = self.cache.as_deref_mut() else {
+        let cache = self.cache.as_deref_mut();
+        let Some(cache) = cache.filter(|cache| cache.limit == key.limit()) else {
             return;
         };
         if cache.is_dirty_list_full() {
@@ -203,13 +233,14 @@ impl Evictor<'_> {
             add(&mut self.dropped.expired, 1);
         } else {
             add(&mut self.dropped.evicted, 1);
+            self.record_evictions([victim.handle]);
         }
         self.remove_with_foreign(victim.handle);
         true
     }
 
     /// Evicts the first cell of group 3. Returns false if there is no cache, or if the cache has no victim left.
-    fn evict_first_to_recover(&mut self) -> bool {
+    pub(super) fn evict_first_to_recover(&mut self) -> bool {
         let Some(cache) = self.cache.as_deref_mut() else {
             return false;
         };
@@ -218,6 +249,7 @@ impl Evictor<'_> {
             return false;
         };
         add(&mut self.dropped.evicted_at_limit, 1);
+        self.record_evictions([victim]);
         self.remove_with_foreign(victim);
         // The key's other cells may have no entry in the cache. If the key is dirty, the next refresh ranks it again.
         if self.table.any_handle_of_key(key).is_some() {
@@ -227,6 +259,18 @@ impl Evictor<'_> {
     }
 
     // Removal.
+
+    fn record_evictions(&self, victims: impl IntoIterator<Item = Handle>) {
+        self.table.accounts().update(self.limit, |memory| {
+            for cell in victims
+                .into_iter()
+                .filter_map(|victim| self.table.cell(victim))
+            {
+                add(&mut memory.evicted, 1);
+                memory.evicted_bytes = memory.evicted_bytes.saturating_add(size_of_val(cell));
+            }
+        });
+    }
 
     /// Removes a cell. If the cell is a total, this also removes the foreign series that the total includes.
     fn remove_with_foreign(&mut self, handle: Handle) {
@@ -299,7 +343,7 @@ fn least_used_cell(table: &Table, at: ClockReading, key: KeyHash) -> Option<Cand
     least
 }
 
-/// Visits each cell of a key that can be evicted on its own.
+/// Visits each cell of a key that can be evicted on its own, unless the key has since passed to another limit.
 fn visit_classes(
     table: &Table,
     at: ClockReading,
@@ -307,7 +351,9 @@ fn visit_classes(
     mut visit: impl FnMut(Handle, EvictionClass),
 ) {
     table.visit_key(key, |handle, cell| {
-        if let Some(class) = EvictionClass::of(table, cell, at) {
+        if cell::limit_of(cell) == key.limit()
+            && let Some(class) = EvictionClass::of(table, cell, at)
+        {
             visit(handle, class);
         }
     });
@@ -320,6 +366,7 @@ struct Scan {
     below_limit: Vec<Candidate>,
     /// The time of recovery and the key.
     at_limit: Vec<(Nanos, KeyHash)>,
+    cells_of_limit: usize,
 }
 
 /// A cell that is not at its limit.

@@ -2,14 +2,19 @@
 //!
 //! Any shard may use any free memory, and records its size here after it allocates or frees. The last 1/64 of the
 //! budget is *headroom*. Once that is in use, the next write first *reclaims* it: it visits the shards in rotation, and
-//! each evicts its least used counters. The write itself then allocates from the headroom, under one lock.
+//! each evicts the least used counters of the limit that holds the most memory. The write itself then allocates from
+//! the headroom, under one lock.
 //!
-//! Evicting a counter at its rate limit unblocks its key. Such counters are spared until the store is *saturated*:
-//! [`SATURATED_AFTER`] shards in a row held nothing else. Keys spread evenly, so those shards are a fair sample.
+//! Evicting a counter at its rate limit unblocks its key. Such counters are spared until their limit is *saturated*:
+//! [`SATURATED_AFTER`] shards in a row held no others of it. Keys spread evenly, so those shards are a fair sample.
 
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
+};
 
-use super::SHARD_COUNT;
+use super::{SHARD_COUNT, accounts::Accounts, used_receipts::ReceiptBudget};
+use crate::key::LimitId;
 
 const HEADROOM_DIVISOR: usize = 64;
 const SATURATED_AFTER: usize = 64;
@@ -21,8 +26,10 @@ pub(super) struct Budget {
     reclaim_above: usize,
     used: AtomicUsize,
     next_shard: AtomicUsize,
-    /// How many of the latest visits in a row found only counters at their limit.
-    all_at_limit_streak: AtomicUsize,
+    /// Whether the limit of the latest eviction is saturated.
+    is_saturated: AtomicBool,
+    pub(super) accounts: Arc<Accounts>,
+    pub(super) receipts: ReceiptBudget,
 }
 
 /// Which counters an eviction may take.
@@ -37,7 +44,7 @@ pub(super) enum Victims {
 /// What a visit to a shard says about saturation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ReclaimOutcome {
-    /// The shard was empty, or freed memory without evicting.
+    /// The shard had no counters of the limit, or freed memory without evicting.
     Inconclusive,
     EvictedBelowLimit,
     /// The shard had only counters at their limit.
@@ -54,14 +61,20 @@ pub(super) enum Priority {
 }
 
 impl Budget {
-    pub(super) const fn new(max: usize) -> Self {
+    pub(super) fn new(max: usize) -> Self {
         Self {
             max,
             reclaim_above: max.saturating_sub(max / HEADROOM_DIVISOR),
             used: AtomicUsize::new(0),
             next_shard: AtomicUsize::new(0),
-            all_at_limit_streak: AtomicUsize::new(0),
+            is_saturated: AtomicBool::new(false),
+            accounts: Arc::default(),
+            receipts: ReceiptBudget::default(),
         }
+    }
+
+    pub(super) const fn max_bytes(&self) -> usize {
+        self.max
     }
 
     pub(super) fn used(&self) -> usize {
@@ -107,20 +120,22 @@ impl Budget {
 
     /// Calls `evict` with the next shards until the headroom is free, for at most one rotation.
     #[cold]
-    pub(super) fn reclaim(&self, mut evict: impl FnMut(usize, Victims) -> ReclaimOutcome) {
+    pub(super) fn reclaim(&self, mut evict: impl FnMut(usize, LimitId, Victims) -> ReclaimOutcome) {
         for _ in (0..SHARD_COUNT).take_while(|_| self.needs_reclaim()) {
             let shard = self.next_shard.fetch_add(1, Relaxed) % SHARD_COUNT;
-            if self.is_saturated() {
-                if evict(shard, Victims::Any) == ReclaimOutcome::EvictedBelowLimit {
-                    self.reset_saturation();
-                }
-                continue;
-            }
-            match evict(shard, Victims::BelowLimit) {
-                ReclaimOutcome::Inconclusive => {}
-                ReclaimOutcome::EvictedBelowLimit => self.reset_saturation(),
-                ReclaimOutcome::AllAtLimit => _ = self.all_at_limit_streak.fetch_add(1, Relaxed),
-            }
+            let (limit, memory) = self.accounts.largest();
+            let victims = match memory.all_at_limit_streak {
+                ..SATURATED_AFTER => Victims::BelowLimit,
+                _ => Victims::Any,
+            };
+            let streak = match evict(shard, limit, victims) {
+                ReclaimOutcome::Inconclusive => continue,
+                ReclaimOutcome::EvictedBelowLimit => 0,
+                ReclaimOutcome::AllAtLimit => memory.all_at_limit_streak.saturating_add(1),
+            };
+            self.accounts
+                .update(limit, |memory| memory.all_at_limit_streak = streak);
+            self.is_saturated.store(streak >= SATURATED_AFTER, Relaxed);
         }
     }
 
@@ -129,11 +144,12 @@ impl Budget {
     }
 
     fn reset_saturation(&self) {
-        self.all_at_limit_streak.store(0, Relaxed);
+        self.is_saturated.store(false, Relaxed);
+        self.accounts.reset_streaks();
     }
 
     fn is_saturated(&self) -> bool {
-        self.all_at_limit_streak.load(Relaxed) >= SATURATED_AFTER
+        self.is_saturated.load(Relaxed)
     }
 }
 

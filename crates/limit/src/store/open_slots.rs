@@ -19,6 +19,7 @@ use super::{
     Ask, Change, Store, adjust,
     replication::export::{self, CounterFilter, Scope},
     slot_mask::SlotMask,
+    used_receipts,
 };
 use crate::{counter::merge::finalize, series::Series, slot_set::SlotSet, units::Nanos};
 
@@ -94,6 +95,9 @@ impl Store {
             let shard = self.lock(number);
             let closed = mask.without(shard.slots.open_slots());
             export::export_slots(&shard, now, closed, filter, Scope::AllWriters, out);
+            if all {
+                used_receipts::export(&shard, number, now, closed, out);
+            }
             exported.set_shard(number, closed.bits());
         }
         exported

@@ -46,7 +46,9 @@ impl Store {
         let left = remaining(&shard.table, now, key);
         if length > left {
             retirement::run_if_pending(&mut shard, now, SlotMask::of(key));
-            ban::write(&mut shard, now, key_of(key), &ANY_RULE, |words| {
+            let key = shard.table.share_limit(key);
+            let pause_key = shard.table.share_limit(key_of(key));
+            ban::write(&mut shard, now, pause_key, &ANY_RULE, |words| {
                 ban::extend(words, now, length);
             });
         }
@@ -68,5 +70,5 @@ pub(super) fn remaining(table: &Table, now: Nanos, key: KeyHash) -> Nanos {
 
 /// The key under which the pause of `key` is stored.
 pub(super) const fn key_of(key: KeyHash) -> KeyHash {
-    KeyHash::from_halves(key.high(), !key.low())
+    KeyHash::from_halves(key.high(), !key.low()).with_limit(key.limit())
 }

@@ -37,7 +37,7 @@ pub(super) mod urgency;
 use std::sync::atomic::Ordering;
 
 use self::export::{CounterFilter, Scope};
-use super::{Store, slot_mask::SlotMask};
+use super::{Store, slot_mask::SlotMask, used_receipts};
 use crate::{
     series::{MergeOutcome, Series},
     slot_set::SlotSet,
@@ -59,6 +59,9 @@ impl Store {
         for (number, mask) in SlotMask::per_shard(slots) {
             let shard = self.lock(number);
             export::export_slots(&shard, now, mask, CounterFilter::All, scope, out);
+            if scope == Scope::AllWriters {
+                used_receipts::export(&shard, number, now, mask, out);
+            }
         }
     }
 

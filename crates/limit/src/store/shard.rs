@@ -45,8 +45,13 @@ use super::{
     },
     slot_mask::SlotMask,
     table::Table,
+    used_receipts::{self, Fingerprints},
 };
-use crate::{counter::ClockReading, key::KeyHash, units::Nanos};
+use crate::{
+    counter::ClockReading,
+    key::{KeyHash, LimitId},
+    units::Nanos,
+};
 
 /// The table's index cannot address the cells of a larger shard.
 const MAX_SHARD_BYTES: usize = 64 << 20;
@@ -69,7 +74,7 @@ pub(super) struct Shard {
     /// Whether removed cells have left unused capacity. If so, background maintenance calls [`trim`](Self::trim).
     pub(super) needs_trim: bool,
     pub(super) outbox: Outbox,
-    budget: Arc<Budget>,
+    pub(super) budget: Arc<Budget>,
     /// The size that the budget has on record for this shard.
     bytes_in_budget: usize,
     pub(super) dropped: DropCounts,
@@ -86,6 +91,8 @@ pub(super) struct Shard {
     pub(super) refused_series: u64,
     /// The recent use of each tenant of the buckets with `fair_by`.
     pub(super) shares: ShareTables,
+    /// One list for each lifetime that has packed claims.
+    pub(super) used_receipts: Vec<Fingerprints>,
 }
 
 impl Shard {
@@ -100,7 +107,7 @@ impl Shard {
         Self {
             unix_origin,
             victim_cache: None,
-            table: Table::default(),
+            table: Table::new(Arc::clone(&budget.accounts)),
             slots: Slots::all_open(),
             needs_trim: false,
             outbox,
@@ -115,6 +122,7 @@ impl Shard {
             compactions: 0,
             refused_series: 0,
             shares: ShareTables::default(),
+            used_receipts: Vec::new(),
         }
     }
 
@@ -176,6 +184,7 @@ impl Shard {
 
     /// Removes all cells of `slots`, and gives new writer ids to the slots that had any. Returns the number removed.
     pub(super) fn forget(&mut self, slots: SlotMask) -> usize {
+        used_receipts::remove_slots(self, slots);
         let mut handles = Vec::new();
         let mut occupied_slots = SlotMask::NONE;
         for (handle, cell) in self.table.cells() {
@@ -197,6 +206,7 @@ impl Shard {
 
     /// Removes all cells, and changes the writer id of every slot.
     pub(super) fn clear(&mut self) {
+        used_receipts::remove_slots(self, SlotMask::ALL);
         self.table.clear();
         self.victim_cache = None;
         self.outbox.clear();
@@ -216,7 +226,7 @@ impl Shard {
         };
         let clock = self.clock(now);
         let must_stay = |cell: &[u64]| may_replica_lag && is_unexpired_total(cell, clock);
-        let removed = self.evictor(now).remove_empty(must_stay);
+        let removed = self.evictor(now, LimitId::UNKNOWN).remove_empty(must_stay);
         if removed > 0 {
             self.trim();
         }
@@ -226,14 +236,17 @@ impl Shard {
     }
 
     /// Installs a table that was restored from saved counters. The caller has copied the current cells into it.
-    pub(super) fn replace_table(&mut self, table: Table) {
+    pub(super) fn replace_table(&mut self, mut table: Table) {
+        self.table.clear();
+        table.move_to(Arc::clone(&self.budget.accounts));
         self.table = table;
         self.victim_cache = None;
         self.trim();
     }
 
-    const fn evictor(&mut self, now: Nanos) -> Evictor<'_> {
+    const fn evictor(&mut self, now: Nanos, limit: LimitId) -> Evictor<'_> {
         Evictor {
+            limit,
             at: self.clock(now),
             table: &mut self.table,
             cache: &mut self.victim_cache,
@@ -247,7 +260,7 @@ impl Shard {
     #[inline]
     pub(super) fn notify_evictor(&mut self, now: Nanos, key: KeyHash) {
         if self.victim_cache.is_some() {
-            self.evictor(now).mark_dirty(key);
+            self.evictor(now, key.limit()).mark_dirty(key);
         }
     }
 

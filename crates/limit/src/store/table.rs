@@ -5,9 +5,12 @@
 //!
 //! Invariant: every cell has exactly one handle in the index, and every handle leads to a cell.
 
+use std::sync::Arc;
+
 use smallvec::SmallVec;
 
 use super::{
+    accounts::Accounts,
     arena::{Arena, Handle},
     cell::{
         self, CounterId, Identity, Role,
@@ -16,13 +19,18 @@ use super::{
     hash_index::Index,
     slot_mask::SlotMask,
 };
-use crate::{key::KeyHash, rule::Rule, series::SeriesRef, units::Nanos};
+use crate::{
+    key::{KeyHash, LimitId},
+    rule::Rule,
+    series::SeriesRef,
+    units::Nanos,
+};
 
 /// Lists of a counter's cells hold this many without allocating.
 pub(super) const INLINE_CELLS: usize = 8;
 
 /// A hash table of cells. The fields that a lookup reads come first.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 #[repr(C)]
 pub(super) struct Table {
     index: Index,
@@ -36,6 +44,9 @@ pub(super) struct Table {
     /// counts, so this store must never reuse a version.
     version_floor: u64,
     tracked: TrackedCounters,
+    accounts: Arc<Accounts>,
+    /// The bytes of the cells that record used receipts.
+    receipt_bytes: usize,
 }
 
 /// The number of counters in some of the shard's slots, which each insertion and removal updates. It lets the store
@@ -66,6 +77,20 @@ pub(super) enum Lookup {
 }
 
 impl Table {
+    pub(super) fn new(accounts: Arc<Accounts>) -> Self {
+        Self {
+            index: Index::default(),
+            ban_count: 0,
+            arenas: SmallVec::new(),
+            foreign_count: 0,
+            tombstone_count: 0,
+            version_floor: 0,
+            tracked: TrackedCounters::default(),
+            accounts,
+            receipt_bytes: 0,
+        }
+    }
+
     /// The number of cells, in all roles.
     pub(super) const fn len(&self) -> usize {
         self.index.len()
@@ -380,6 +405,7 @@ impl Table {
             }
         }
         let handle = Handle::new(number, index);
+        self.account_for(handle, 1);
         if self.is_sole_tracked_cell(handle) {
             self.tracked.count = self.tracked.count.saturating_add(1);
         }
@@ -396,6 +422,7 @@ impl Table {
         };
         let (hash, role, version) = (cell::hash_of(cell), cell::role(cell), cell::version(cell));
         self.ban_count = self.ban_count.saturating_sub(is_ban(cell).into());
+        self.account_for(handle, -1);
         let arenas = &self.arenas;
         self.index
             .remove(hash, handle, |other| hash_at(arenas, other));
@@ -472,14 +499,79 @@ impl Table {
 
     /// Removes all cells and frees their memory.
     pub(super) fn clear(&mut self) {
+        self.add_to(&self.accounts, -1);
         *self = Self {
             version_floor: self.version_floor,
             tracked: TrackedCounters {
                 slots: self.tracked.slots,
                 count: 0,
             },
-            ..Self::default()
+            ..Self::new(Arc::clone(&self.accounts))
         };
+    }
+
+    // Limits.
+
+    /// Gives `key` and all its cells the same limit, and returns the key. Call it before writing a key's cells.
+    ///
+    /// A key from a receipt or an older release takes the limit of its cells. Any other key gives its limit to them.
+    pub(super) fn share_limit(&mut self, key: KeyHash) -> KeyHash {
+        while let Some(handle) = self.index.find(key.low(), |handle| {
+            self.cell(handle)
+                .is_some_and(|cell| cell::has_key(cell, key) && cell::limit_of(cell) != key.limit())
+        }) {
+            if key.limit() == LimitId::UNKNOWN {
+                return self.cell(handle).and_then(cell::key_of).unwrap_or(key);
+            }
+            self.account_for(handle, -1);
+            cell::set_limit(self.cell_mut(handle).unwrap_or_default(), key.limit());
+            self.account_for(handle, 1);
+        }
+        key
+    }
+
+    /// The counters that record used receipts. One with several cells is listed several times.
+    pub(super) fn claims(&self) -> Vec<CounterId> {
+        if self.receipt_bytes == 0 {
+            return Vec::new();
+        }
+        let cells = self.cells().map(|(_, cell)| cell);
+        let claims = cells.filter(|cell| cell::limit_of(cell) == LimitId::USED_RECEIPTS);
+        claims.filter_map(CounterId::of_cell).collect()
+    }
+
+    pub(super) const fn accounts(&self) -> &Arc<Accounts> {
+        &self.accounts
+    }
+
+    /// Prepares the table for a move to the store that has these accounts.
+    pub(super) fn move_to(&mut self, accounts: Arc<Accounts>) {
+        self.add_to(&self.accounts, -1);
+        self.accounts = accounts;
+        self.add_to(&self.accounts, 1);
+    }
+
+    /// Adds a cell to its limit's account if `sign` is 1, and subtracts it if `sign` is -1.
+    fn account_for(&mut self, handle: Handle, sign: isize) {
+        let (limit, change) = account_entry(self.cell(handle).unwrap_or_default(), sign);
+        self.accounts.record(limit, change);
+        if limit == LimitId::USED_RECEIPTS {
+            self.receipt_bytes = self.receipt_bytes.saturating_add_signed(change);
+        }
+    }
+
+    /// Adds or subtracts all cells. It sums each run of one limit's cells first, which spares the accounts' lock.
+    pub(super) fn add_to(&self, accounts: &Accounts, sign: isize) {
+        let mut entries = self
+            .cells()
+            .map(|(_, cell)| account_entry(cell, sign))
+            .peekable();
+        while let Some((limit, mut change)) = entries.next() {
+            while let Some((_, more)) = entries.next_if(|(next, _)| *next == limit) {
+                change = change.saturating_add(more);
+            }
+            accounts.record(limit, change);
+        }
     }
 
     // Memory.
@@ -499,12 +591,13 @@ impl Table {
         self.index.trim(|handle| hash_at(arenas, handle));
     }
 
-    /// The bytes allocated on the heap.
+    /// The bytes allocated on the heap, without the cells of used receipts, which have a budget of their own.
     pub(super) fn bytes(&self) -> usize {
         let cells = self.arenas.iter().map(Arena::bytes);
         cells
             .fold(self.arena_list_bytes(), usize::saturating_add)
             .saturating_add(self.index.bytes())
+            .saturating_sub(self.receipt_bytes)
     }
 
     /// The additional bytes that inserting a cell of `length` words needs.
@@ -574,6 +667,11 @@ impl Table {
         let ids: std::collections::BTreeSet<_> = ids.collect();
         assert_eq!(self.tracked.count, ids.len());
     }
+}
+
+fn account_entry(cell: &[u64], sign: isize) -> (LimitId, isize) {
+    let bytes = size_of_val(cell).cast_signed();
+    (cell::limit_of(cell), bytes.saturating_mul(sign))
 }
 
 /// Whether a cell holds counts, as a total or a foreign series does.

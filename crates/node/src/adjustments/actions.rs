@@ -84,10 +84,13 @@ impl Actions {
     pub(crate) async fn act(
         self: &Arc<Self>,
         now: Nanos,
-        receipt: Receipt,
+        mut receipt: Receipt,
         terms: &ReceiptTerms,
         action: Action,
     ) -> Result<Vec<AmendedLimit>, ActionError> {
+        if matches!(action, Action::Settle(_)) {
+            receipt.find_limits(&self.checker.policies.load());
+        }
         let corrections = self.corrections(&receipt, terms, &action)?;
         let updates = match updates_for(&receipt, terms, &action, self.adjuster.local.boot) {
             // The operator's kill switch disables all counting.

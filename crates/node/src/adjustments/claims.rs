@@ -2,12 +2,9 @@
 //!
 //! Each use makes a *claim*: a check against a limit of one, keyed by the receipt's id. The first claim wins.
 //!
-//! An ordinary counter records the claim. Its window is the receipt's lifetime, rounded up, plus [`CLOCK_SKEW`].
-//! The counter expires one to two windows after the use, so it outlives the receipt. For a receipt of one hour, the
-//! window is 61 minutes and the counter lasts at most 122.
-//!
-//! This costs memory. Such a counter is at its limit, and a full store evicts counters at their limit last. Millions of
-//! used receipts can therefore displace other counters.
+//! The claim's window is the receipt's lifetime, rounded up, plus [`RECEIPT_CLOCK_SKEW`], so it outlives the receipt.
+//! The store keeps claims within a budget of their own. If it has had to forget old ones, its verdict says how far back
+//! it remembers, and an older receipt is rejected.
 //!
 //! Only the key's owner decides a claim. A claim never fails over, because a slow owner and its replica would each
 //! accept one use. Without the owner it stays undecided: the client is told that its action is *pending*, and this node
@@ -21,8 +18,8 @@ use std::{
 use tollgate_cluster::{Adjustment, sabotage::NodeMutant};
 use tollgate_limit::{
     ActionError, AlgorithmSpec, AmendedLimit, Attributes, CallKind, Cost, DecidedCheck, Decider,
-    Fallback, HashKey, Limit, LimitCheck, LimitNumber, LimitSpec, Mode, Nanos, Question, Receipt,
-    SpecError, Subject,
+    Fallback, HashKey, Limit, LimitCheck, LimitNumber, LimitSpec, Mode, Nanos, Question,
+    RECEIPT_CLOCK_SKEW, RECEIPT_LIFETIMES, Receipt, SpecError, Subject,
 };
 use tollgate_wire::identity::BootId;
 use tracing::{debug, warn};
@@ -35,14 +32,8 @@ use super::{
 };
 use crate::{adjustment_backlog::BacklogRoom, check::Checker, clock::Clock as _};
 
-/// A receipt's lifetime is rounded up to one of these, so that three limits cover all receipts.
-const LIFETIMES: [Nanos; 3] = [
-    Nanos::from_millis(60_000),
-    Nanos::from_millis(600_000),
-    Nanos::from_millis(3_600_000),
-];
-/// Added to each window, to allow for clock skew between nodes.
-const CLOCK_SKEW: Nanos = Nanos::from_millis(60_000);
+/// A receipt records whole seconds, so its age can exceed the lower bound by this much.
+const AGE_ERROR: Nanos = Nanos::from_millis(2_000);
 /// The interval between attempts to claim a receipt. An attempt that timed out may still have marked the receipt as
 /// used, and the interval leaves time for the link to undo that mark when the owner's late reply arrives.
 const CLAIM_RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -60,12 +51,12 @@ enum Claim {
     Undecided,
 }
 
-/// The limits that record used receipts, one for each of [`LIFETIMES`].
+/// The limits that record used receipts, one for each of [`RECEIPT_LIFETIMES`].
 #[derive(Debug)]
 pub(super) struct Claims {
     checker: Arc<Checker>,
     adjuster: Arc<Adjuster>,
-    limits: [Arc<Limit>; LIFETIMES.len()],
+    limits: [Arc<Limit>; RECEIPT_LIFETIMES.len()],
 }
 
 impl Claims {
@@ -74,7 +65,7 @@ impl Claims {
         adjuster: Arc<Adjuster>,
         hash_key: &HashKey,
     ) -> Result<Self, SpecError> {
-        let [short, middle, long] = LIFETIMES;
+        let [short, middle, long] = RECEIPT_LIFETIMES;
         let limits = [
             limit(short, hash_key)?,
             limit(middle, hash_key)?,
@@ -93,17 +84,19 @@ impl Claims {
     }
 
     fn limit_for(&self, lifetime: Nanos) -> &Arc<Limit> {
-        let index = LIFETIMES.partition_point(|it| *it < lifetime);
-        &self.limits[index.min(LIFETIMES.len() - 1)]
+        let index = RECEIPT_LIFETIMES.partition_point(|it| *it < lifetime);
+        &self.limits[index.min(RECEIPT_LIFETIMES.len() - 1)]
     }
 
-    /// Marks a receipt as used. Fails with [`ActionError::Used`] if it already was.
+    /// Marks a receipt as used. Fails with [`ActionError::Used`] if it already was, and with
+    /// [`ActionError::Unknown`] if the owner may have forgotten that.
     async fn claim(
         &self,
-        now: Nanos,
+        timing: Timing,
         receipt: &Receipt,
         lifetime: Nanos,
     ) -> Result<Claim, ActionError> {
+        let now = timing.now;
         let mut key = Attributes::new();
         key.insert(ID, receipt.id.to_string())
             .map_err(|_never| ActionError::Unknown)?;
@@ -123,6 +116,12 @@ impl Claims {
             .map_err(|_never| ActionError::Unknown)?;
         let decision = checked.decision().await;
         let is_fallback = |limit: &LimitCheck| limit.decider == Decider::Fallback;
+        let waited = self.adjuster.local.clock.now().saturating_sub(now);
+        let max_age = timing
+            .min_charge_age
+            .saturating_add(AGE_ERROR)
+            .saturating_add(waited);
+        let is_too_old = |limit: &LimitCheck| limit.verdict.reset_after <= max_age;
         // The simulator injects the bug `ReceiptReusable` to test its checker.
         let is_used = !decision.is_allowed() && !NodeMutant::ReceiptReusable.is_active();
         if decision.limits.iter().any(is_fallback) {
@@ -133,6 +132,9 @@ impl Claims {
             // Degraded: the owner may have missed an earlier use. Roll this one back, so that a retry can succeed.
             self.roll_back(now, &decision);
             Ok(Claim::Undecided)
+        } else if decision.limits.iter().any(is_too_old) {
+            self.roll_back(now, &decision);
+            Err(ActionError::Unknown)
         } else {
             Ok(Claim::First)
         }
@@ -174,7 +176,7 @@ impl UnclaimedAction {
     ) -> Result<Vec<AmendedLimit>, ActionError> {
         match actions
             .claims
-            .claim(self.timing.now, &self.receipt, self.lifetime)
+            .claim(self.timing, &self.receipt, self.lifetime)
             .await?
         {
             Claim::First => {
@@ -225,7 +227,7 @@ impl UnclaimedAction {
             }
             match actions
                 .claims
-                .claim(now, &self.receipt, self.lifetime)
+                .claim(timing, &self.receipt, self.lifetime)
                 .await
             {
                 Ok(Claim::First) => {
@@ -242,8 +244,10 @@ impl UnclaimedAction {
                     warn!(check = %self.receipt.id, "dropped a pending action: its receipt is marked as used");
                     return;
                 }
-                // The other errors mean that the claim's own request is malformed, which cannot happen.
-                Err(_never) => return,
+                Err(_too_old) => {
+                    warn!(check = %self.receipt.id, "dropped a pending action: memory for used receipts is full");
+                    return;
+                }
             }
         }
     }
@@ -251,7 +255,7 @@ impl UnclaimedAction {
 
 fn limit(lifetime: Nanos, hash_key: &HashKey) -> Result<Arc<Limit>, SpecError> {
     let algorithm = AlgorithmSpec::SlidingWindow {
-        window: lifetime.saturating_add(CLOCK_SKEW),
+        window: lifetime.saturating_add(RECEIPT_CLOCK_SKEW),
         slices: 1,
         hard: false,
     };

@@ -19,9 +19,9 @@ use std::{
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tokio::sync::Notify;
-use tollgate_limit::{Ask, Nanos, Rule};
+use tollgate_limit::{Ask, LimitId, Nanos, Rule};
 use tollgate_wire::{
-    CodecError, frame,
+    CodecError, frame, limit_ids,
     peer::{PeerAsk, Request, put_request},
 };
 
@@ -43,6 +43,7 @@ pub(super) struct SendQueue {
 struct Queue {
     frames: Frames,
     rules: RuleTable,
+    has_limit_ids: bool,
     /// The stream that the frames are for.
     stream: Arc<StreamHandle>,
 }
@@ -101,6 +102,7 @@ impl SendQueue {
         let stream = Arc::<StreamHandle>::default();
         let empty = Queue {
             stream: Arc::clone(&stream),
+            has_limit_ids: version >= limit_ids::VERSION,
             ..Queue::default()
         };
         let previous = std::mem::replace(&mut *self.queue.lock(), empty);
@@ -154,23 +156,30 @@ pub(super) struct FrameWriter<'a> {
 impl FrameWriter<'_> {
     /// Converts one limit of a check to its wire form, which has a number in place of the rule.
     pub(super) fn peer_ask(&mut self, ask: &Ask) -> Result<PeerAsk, CodecError> {
-        let number = self.rule_number(&ask.rule)?;
+        let number = self.rule_number(&Shape {
+            rule: ask.rule,
+            limit: ask.key.limit(),
+        })?;
         Ok(PeerAsk::new(number, ask.key, ask.cost))
     }
 
     /// Returns the number of a rule on this stream. If the rule is new, first queues the frame that defines the number.
-    fn rule_number(&mut self, rule: &Rule) -> Result<u16, CodecError> {
-        let assigned = self.queue.rules.find_or_assign(rule, &self.in_use);
+    fn rule_number(&mut self, shape: &Shape) -> Result<u16, CodecError> {
+        let assigned = self.queue.rules.find_or_assign(shape, &self.in_use);
         let (RuleNumber::Known(number) | RuleNumber::New(number)) = assigned;
         self.in_use.push(number);
         if assigned == RuleNumber::New(number) {
-            let rule = *rule;
+            let Shape { rule, limit } = *shape;
+            let request = Request::Shape { number, rule };
             // The definition never expires, because later frames rely on it.
-            self.request(
-                FrameId::NO_REPLY,
-                Nanos::MAX,
-                &Request::Shape { number, rule },
-            )?;
+            if self.queue.has_limit_ids {
+                self.versioned_frame(limit_ids::VERSION, FrameId::NO_REPLY, Nanos::MAX, |body| {
+                    limit_ids::put(body, [limit].into_iter());
+                    put_request(body, &request)
+                })?;
+            } else {
+                self.request(FrameId::NO_REPLY, Nanos::MAX, &request)?;
+            }
         }
         Ok(number)
     }
@@ -231,6 +240,13 @@ impl Frames {
     }
 }
 
+/// A rule, and the limit of the keys that use it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Shape {
+    pub(crate) rule: Rule,
+    pub(crate) limit: LimitId,
+}
+
 /// Numbers the rate-limit rules on one stream to a peer, so that each rule is sent in full only once.
 ///
 /// On the wire, a rule is called a *shape*. A `Shape` frame defines a number, and later frames use the number. When all
@@ -238,13 +254,13 @@ impl Frames {
 /// the frame being written because its numbers are skipped.
 #[derive(Debug, Default)]
 struct RuleTable {
-    numbers: HashMap<Rule, u16, BuildHasherDefault<DefaultHasher>>,
+    numbers: HashMap<Shape, u16, BuildHasherDefault<DefaultHasher>>,
     /// Indexed by number.
-    rules: Vec<Rule>,
+    rules: Vec<Shape>,
     /// The number to redefine next.
     oldest: u16,
     /// Caches the most recent lookup. Most checks on a stream use the same few rules.
-    last_used: Option<(Rule, u16)>,
+    last_used: Option<(Shape, u16)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -258,7 +274,7 @@ enum RuleNumber {
 impl RuleTable {
     /// Returns the rule's number, and assigns one if necessary. `in_use` has the numbers in the frame being written,
     /// which are never redefined. There must be fewer than [`MAX_SHAPES`] of them.
-    fn find_or_assign(&mut self, rule: &Rule, in_use: &[u16]) -> RuleNumber {
+    fn find_or_assign(&mut self, rule: &Shape, in_use: &[u16]) -> RuleNumber {
         if let Some((last_rule, number)) = &self.last_used
             && last_rule == rule
         {
@@ -280,7 +296,7 @@ impl RuleTable {
         RuleNumber::New(number)
     }
 
-    fn replace_oldest(&mut self, rule: &Rule, in_use: &[u16]) -> u16 {
+    fn replace_oldest(&mut self, rule: &Shape, in_use: &[u16]) -> u16 {
         let mut number = self.oldest;
         while in_use.contains(&number) {
             number = (number + 1) % MAX_SHAPES;
@@ -403,15 +419,19 @@ pub(super) mod tests {
         assert_eq!(put_rules(&send_queue, &[0, 99_999]), [0, 1]);
     }
 
-    fn rule(limit: u64) -> Rule {
+    fn rule(limit: u64) -> Shape {
         let window = Window::new(Nanos::from_millis(1000)).unwrap();
         let oldest = OldestSlice::Weighted;
-        Rule::new(Algorithm::SlidingWindow(SlidingWindow {
+        let rule = Rule::new(Algorithm::SlidingWindow(SlidingWindow {
             limit,
             window,
             slices: 10,
             oldest,
-        }))
+        }));
+        Shape {
+            rule,
+            limit: LimitId::UNKNOWN,
+        }
     }
 
     fn full_table() -> RuleTable {

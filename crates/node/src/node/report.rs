@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::atomic::Ordering, time::Duration};
 
-use tollgate_limit::{NodeId, StoreStats};
+use tollgate_limit::{LimitMemory, NodeId, ReceiptMemory, StoreStats};
 use tollgate_wire::{identity::Identity, peer::MemberStatus};
 
 use super::Node;
@@ -12,7 +12,7 @@ use crate::{
     link::Link,
     owner::{FollowerReport, ReplicaReport},
     persistence::Persister,
-    telemetry::metrics::LatencyReading,
+    telemetry::{limit_memory::memory_by_name, metrics::LatencyReading},
     view::View,
 };
 
@@ -285,6 +285,26 @@ impl Node {
             given_back: metrics.given_back.value(),
             degraded_admissions: metrics.degraded_admissions.value(),
         }
+    }
+
+    /// The memory of each limit's counters, by policy and limit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn limit_memory(&self) -> BTreeMap<(String, String), LimitMemory> {
+        memory_by_name(&self.local.store, &self.policies())
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn receipt_memory(&self) -> ReceiptMemory {
+        self.local.store.receipt_memory()
+    }
+
+    /// Names the limits that have lost live counters in the last hour.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn eviction_warnings(&self) -> Vec<String> {
+        self.local.memory.lock().limit_warnings(self.now())
     }
 
     fn store_stats(&self) -> StoreStats {

@@ -28,6 +28,7 @@ use std::sync::Arc;
 use tollgate_limit::{ClusterState, Nanos};
 use tollgate_wire::{
     identity::{Identity, Phase},
+    limit_ids,
     peer::Absence,
     replica::EXCLUSIVE_VERSION,
 };
@@ -83,6 +84,9 @@ impl ClusterStateTracker {
             self.state = state;
             local.store.set_cluster_state(now, state);
         }
+        // A node that is still joining has yet to meet the older members.
+        let is_understood = view.cluster_version() >= limit_ids::VERSION && view.own.is_some();
+        local.store.set_peers_read_packed_receipts(is_understood);
         // A conflict is a series that two nodes did write at once, which causes a warning of lost counts.
         let conflicts = local.store.take_conflicts();
         node.statuses.absences.record_conflicts(now, conflicts);

@@ -119,9 +119,11 @@ impl Replicator {
         // The store tracks changes only in *open* slots, whose checks this node decides. `publish_due` will publish
         // those. If any slot is not open, publish all the series here, since a duplicate is harmless.
         let has_closed_slots = || store.open_subset(slots).len() < slots.len();
-        if !series.is_empty() && has_closed_slots() {
-            self.publish(&followers, now, &series);
+        if !series.is_empty() && !has_closed_slots() {
+            // The store never tracks these.
+            series.retain(Series::is_packed_receipts);
         }
+        self.publish(&followers, now, &series);
     }
 
     /// Merges series into the store, and removes those from the list that did not change it.

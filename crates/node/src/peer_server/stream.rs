@@ -6,10 +6,11 @@
 use std::sync::{Arc, atomic::Ordering};
 
 use tollgate_cluster::{Adjustment, SlotState};
-use tollgate_limit::{Ask, Nanos, NodeId, Rule, Tenant};
+use tollgate_limit::{Ask, LimitId, Nanos, NodeId, Tenant};
 use tollgate_wire::{
     CodecError, frame,
     frame::Frame,
+    limit_ids,
     peer::{
         Amend, CheckHead, Hello, Inspection, MemberStatus, PeerAsk, Reply, Request, StateMessage,
         is_unknown_request, put_reply, read_ask, read_request, shape_number,
@@ -24,7 +25,7 @@ use super::{
     checks::{CheckHandler, IncomingCheck},
 };
 use crate::{
-    link::MAX_SHAPES,
+    link::{MAX_SHAPES, Shape},
     transport::frames::{FrameReader, FramesError, StreamError},
 };
 
@@ -117,8 +118,14 @@ impl Stream {
             now,
             is_late: server.local.pause.was_recently_paused(now),
         };
-        while let Some(frame) = frames.next().map_err(FramesError::from)? {
-            match self.handle_frame(batch, frame, out) {
+        while let Some(mut frame) = frames.next().map_err(FramesError::from)? {
+            let mut limit = LimitId::UNKNOWN;
+            if frame.version == limit_ids::VERSION && self.protocol.supports(frame.version) {
+                limit = limit_ids::take(frame.version, &mut frame.body)?
+                    .pop()
+                    .unwrap_or(limit);
+            }
+            match self.handle_frame(batch, frame, limit, out) {
                 Ok(StreamKind::Requests) => {}
                 Ok(kind @ (StreamKind::Replication | StreamKind::Pull(_))) => return Ok(kind),
                 Err(RequestError::Fatal(error)) => return Err(error),
@@ -139,6 +146,7 @@ impl Stream {
         &mut self,
         batch: Batch<'_>,
         frame: Frame<'_>,
+        limit: LimitId,
         out: &mut Vec<u8>,
     ) -> Result<StreamKind, RequestError> {
         let (Frame { id, mut body, .. }, server) = (frame, batch.server);
@@ -166,7 +174,9 @@ impl Stream {
             Request::Check(head) => {
                 self.handle_check(batch, Frame { body, ..frame }, &head, &[], out)?;
             }
-            Request::Shape { number, rule } => self.shapes.define(number, Some(rule))?,
+            Request::Shape { number, rule } => {
+                self.shapes.define(number, Some(Shape { rule, limit }))?;
+            }
             Request::Amend(amend) => {
                 let reply = self.handle_adjustment(batch, &amend)?;
                 write_reply(out, id, &reply)?;
@@ -314,12 +324,12 @@ impl Stream {
 #[derive(Debug, Default)]
 struct Shapes {
     /// Indexed by number; `None` for a rule that this node does not support.
-    rules: Vec<Option<Rule>>,
+    rules: Vec<Option<Shape>>,
 }
 
 impl Shapes {
     /// The number must be the next unused one, or replace an earlier shape.
-    fn define(&mut self, number: u16, rule: Option<Rule>) -> Result<(), StreamError> {
+    fn define(&mut self, number: u16, rule: Option<Shape>) -> Result<(), StreamError> {
         let index = usize::from(number);
         if index == self.rules.len() && number < MAX_SHAPES {
             self.rules.push(rule);
@@ -336,9 +346,10 @@ impl Shapes {
         let rule = self.rules.get(usize::from(ask.shape));
         let rule =
             *rule.ok_or_else(|| StreamError::Malformed(format!("no shape {}", ask.shape)))?;
+        let Shape { rule, limit } = rule.ok_or(RequestError::Unsupported("rule"))?;
         Ok(Ask {
-            key: ask.key(),
-            rule: rule.ok_or(RequestError::Unsupported("rule"))?,
+            key: ask.key().with_limit(limit),
+            rule,
             cost: ask.cost()?,
         })
     }

@@ -107,11 +107,12 @@ impl Replay {
         self.is_damaged = true;
     }
 
-    /// The number of series that were read, including tombstones.
+    /// The number of series that were read, including tombstones. Used receipts count by their size.
     pub(super) fn series_count(&self) -> usize {
         // This store has counted nothing itself, so all its series are `foreign`, and its tombstones are `voids`.
         let stats = self.store.stats();
-        usize::try_from(stats.foreign + stats.voids).unwrap_or(usize::MAX)
+        let receipts = (self.store.receipt_memory().bytes as u64).div_ceil(BYTES_PER_SERIES);
+        usize::try_from(stats.foreign + stats.voids + receipts).unwrap_or(usize::MAX)
     }
 
     /// Ages the counters by the time since the last record. Returns how far log time is ahead of `now`, which is this

@@ -113,13 +113,15 @@ impl Journal {
             CounterKind::Ban => true,
         };
         for chunk in series.chunks(SERIES_PER_RECORD) {
-            let selected = if chunk.iter().all(is_selected) {
-                Cow::Borrowed(chunk)
-            } else {
-                chunk.iter().filter(|it| is_selected(it)).cloned().collect()
-            };
-            if !selected.is_empty() {
-                self.push(now, &Record::Series(selected));
+            // A record has the series of one limit. The sort is stable, which keeps those of a counter in order.
+            let limit = |series: &Series| series.key.limit();
+            let mut selected = Cow::Borrowed(chunk);
+            if !chunk.iter().all(is_selected) || !chunk.is_sorted_by_key(limit) {
+                selected = chunk.iter().filter(|it| is_selected(it)).cloned().collect();
+                selected.to_mut().sort_by_key(limit);
+            }
+            for of_limit in selected.chunk_by(|one, next| limit(one) == limit(next)) {
+                self.push(now, &Record::Series(of_limit.into()));
             }
         }
     }

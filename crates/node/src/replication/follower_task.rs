@@ -18,22 +18,27 @@ use quinn::{Connection, RecvStream, SendStream};
 use tokio::sync::watch;
 use tollgate_limit::{NodeId, SlotSet};
 use tollgate_wire::{
-    CodecError, frame,
+    CodecError, PROTOCOL_VERSION, frame,
     identity::{BootId, Identity},
+    limit_ids,
     peer::{Hello, Request},
     replica::{
-        Delivery, EXCLUSIVE_VERSION, put_order, read_delivery, read_exclusive,
+        Delivery, EXCLUSIVE_VERSION, Order, put_order, read_delivery, read_exclusive,
         saved::{Progress, STATUS_VERSION, Status},
     },
+    version::Protocol,
 };
 use tracing::{debug, warn};
 
-use super::{OnDrop, UNNUMBERED};
+use super::{OnDrop, UNNUMBERED, prepare_series};
 use crate::{
     clock::Clock as _,
     link::{Replicate, open_stream},
     owner::{LocalNode, OrderQueue},
-    transport::frames::{Filled, FrameReader},
+    transport::{
+        frames::{Filled, FrameReader},
+        peer_protocol,
+    },
 };
 
 impl Replicate for LocalNode {
@@ -56,6 +61,9 @@ async fn follow(
     mut identity: watch::Receiver<Identity>,
 ) {
     let requests = [Request::Hello(hello), Request::Follow];
+    let Some(protocol) = peer_protocol(&connection) else {
+        return;
+    };
     loop {
         let Identity { node, boot, .. } = identity.borrow_and_update().clone();
         let Some((send, receive)) = open_stream(&connection, &requests).await else {
@@ -63,7 +71,7 @@ async fn follow(
         };
         tokio::select! {
             biased;
-            () = run_stream(&local, send, receive, &node, boot) => return,
+            () = run_stream(&local, send, receive, &node, boot, protocol) => return,
             () = await_restart(&mut identity, boot) => {}
         }
     }
@@ -84,6 +92,7 @@ async fn run_stream(
     receive: RecvStream,
     source: &NodeId,
     boot: BootId,
+    protocol: Protocol,
 ) {
     let orders = Arc::<OrderQueue>::default();
     let has_replaced = local.replicator.add_source(source, &orders);
@@ -110,18 +119,33 @@ async fn run_stream(
     };
     tokio::select! {
         biased;
-        () = write_orders(local, &orders, send, local.boot.0 ^ boot.0) => {}
+        () = write_orders(local, &orders, send, protocol, local.boot.0 ^ boot.0) => {}
         () = read_frames(receiver, receive) => {}
     }
 }
 
 /// Sends the queued orders. The queue delays unsubscriptions by an amount that depends on `jitter`, because a join
 /// would otherwise make all members send theirs at once.
-async fn write_orders(local: &LocalNode, orders: &OrderQueue, mut send: SendStream, jitter: u64) {
+async fn write_orders(
+    local: &LocalNode,
+    orders: &OrderQueue,
+    mut send: SendStream,
+    protocol: Protocol,
+    jitter: u64,
+) {
     let mut bytes = Vec::new();
-    while let Some(order) = orders.next(jitter, &local.activity).await {
+    while let Some(mut order) = orders.next(jitter, &local.activity).await {
         bytes.clear();
-        if let Err(error) = frame::put(&mut bytes, UNNUMBERED, |body| put_order(body, &order)) {
+        let (version, ids) = if let Order::Report { series, .. } = &mut order {
+            prepare_series(protocol, series)
+        } else {
+            (PROTOCOL_VERSION, Vec::new())
+        };
+        let encoded = frame::put_versioned(&mut bytes, version, UNNUMBERED, |body| {
+            body.extend(ids);
+            put_order(body, &order)
+        });
+        if let Err(error) = encoded {
             warn!(%error, "cannot encode an order");
             return;
         }
@@ -167,7 +191,7 @@ struct Receiver<'a> {
 impl Receiver<'_> {
     /// Besides deliveries, there are two newer kinds of frame. A frame has no type tag. Its `version`, the protocol
     /// version that introduced its kind, serves as one.
-    async fn handle_frame(&mut self, version: u8, body: &[u8]) -> Result<(), CodecError> {
+    async fn handle_frame(&mut self, version: u8, mut body: &[u8]) -> Result<(), CodecError> {
         match version {
             STATUS_VERSION => self.handle_status(Status::read(body)?),
             EXCLUSIVE_VERSION => self.exclusive = read_exclusive(body)?,
@@ -175,7 +199,12 @@ impl Receiver<'_> {
                 if !self.is_status_known {
                     self.handle_status(status_without_persistence(self.boot));
                 }
-                self.handle_delivery(read_delivery(body)?).await;
+                let ids = limit_ids::take(version, &mut body)?;
+                let mut delivery = read_delivery(body)?;
+                if let Delivery::Batch(series) = &mut delivery {
+                    limit_ids::apply(series, ids);
+                }
+                self.handle_delivery(delivery).await;
             }
         }
         Ok(())

@@ -22,8 +22,9 @@ use quinn::SendStream;
 use tokio::sync::watch;
 use tollgate_limit::{NodeId, SlotSet};
 use tollgate_wire::{
-    frame,
+    PROTOCOL_VERSION, frame,
     identity::BootId,
+    limit_ids,
     replica::{
         Delivery, EXCLUSIVE_VERSION, Order, put_delivery, put_exclusive, read_order,
         saved::{STATUS_VERSION, Status},
@@ -31,7 +32,7 @@ use tollgate_wire::{
     version::Protocol,
 };
 
-use super::{OnDrop, UNNUMBERED};
+use super::{OnDrop, UNNUMBERED, prepare_series};
 use crate::{
     clock::Clock as _,
     owner::{FollowerStream, LocalNode},
@@ -89,7 +90,7 @@ async fn write_deliveries(
         }
         let now = local.clock.now();
         let delivery = stream.sender.lock().poll_delivery(now, &local.store);
-        if let Some(delivery) = delivery {
+        if let Some(mut delivery) = delivery {
             bytes.clear();
             let totals = &local.replicator.totals;
             match &delivery {
@@ -100,7 +101,15 @@ async fn write_deliveries(
                 }
                 Delivery::Copied(_) | Delivery::Reported(_) => {}
             }
-            frame::put(&mut bytes, UNNUMBERED, |body| put_delivery(body, &delivery))?;
+            let (version, ids) = if let Delivery::Batch(series) = &mut delivery {
+                prepare_series(protocol, series)
+            } else {
+                (PROTOCOL_VERSION, Vec::new())
+            };
+            frame::put_versioned(&mut bytes, version, UNNUMBERED, |body| {
+                body.extend(ids);
+                put_delivery(body, &delivery)
+            })?;
             send.write_all(&bytes).await.map_err(ended)?;
             if let Delivery::Batch(series) = &delivery {
                 local.handoff.turns.wait_if_large(series.len()).await;
@@ -181,8 +190,12 @@ async fn read_orders(
 ) -> Result<(), StreamError> {
     loop {
         // Orders that arrived together with the `Follow` request are already buffered.
-        while let Some(frame) = frames.next().map_err(FramesError::from)? {
-            let order = read_order(frame.body)?;
+        while let Some(mut frame) = frames.next().map_err(FramesError::from)? {
+            let ids = limit_ids::take(frame.version, &mut frame.body)?;
+            let mut order = read_order(frame.body)?;
+            if let Order::Report { series, .. } = &mut order {
+                limit_ids::apply(series, ids);
+            }
             handle_order(local, peer, stream, order);
         }
         match frames.fill().await? {

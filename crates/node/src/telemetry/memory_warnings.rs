@@ -4,10 +4,13 @@
 //! keeps two thirds of the keys. While one node restarts, the other two keep all keys: a usage of 70% becomes 105%.
 
 use tollgate_cluster::{MemberIndex, Placement};
-use tollgate_limit::{Nanos, StoreStats};
+use tollgate_limit::{Nanos, Policies, Store, StoreStats};
 use tracing::warn;
 
-use super::LogThrottle;
+use super::{
+    LogThrottle,
+    limit_memory::{EvictedLimits, memory_by_name},
+};
 
 const WARN_AT_PERCENT: u64 = 80;
 /// The warning ends below this, so that usage which hovers around [`WARN_AT_PERCENT`] is logged once.
@@ -20,6 +23,8 @@ const FORECAST_CLEAR_BELOW_PERCENT: u64 = 85;
 const FORECAST_DELAY: Nanos = Nanos::from_millis(30_000);
 /// A node that uses less skips the work of a forecast.
 const FORECAST_FROM_PERCENT: u64 = 5;
+/// Without evictions, the baseline for the growth of the limits is renewed this often.
+const GROWTH_INTERVAL: Nanos = Nanos::from_millis(60_000);
 /// How long the status shows an eviction.
 const EVICTION_SHOWN_FOR: Nanos = Nanos::from_millis(3_600_000);
 
@@ -35,6 +40,14 @@ pub(crate) struct MemoryWatch {
     logged: u64,
     last_eviction: Option<Nanos>,
     throttle: LogThrottle,
+    limits: EvictedLimits,
+    limits_observed_at: Nanos,
+    /// The last observation before the evictions that have not been logged.
+    unlogged_since: Option<Nanos>,
+    /// The used receipts that were forgotten since the start, and when that last happened.
+    forgotten: u64,
+    last_forgotten: Option<Nanos>,
+    forgotten_throttle: LogThrottle,
 }
 
 /// Predicts this node's usage with one member gone, from the number of slots that it keeps.
@@ -47,6 +60,45 @@ struct Forecaster {
 }
 
 impl MemoryWatch {
+    /// Follows the limits' memory and the used receipts. Call it before [`observe`](Self::observe).
+    pub(crate) fn observe_store(
+        &mut self,
+        now: Nanos,
+        store: &Store,
+        stats: &StoreStats,
+        policies: &Policies,
+    ) {
+        let has_evicted = live_evictions(stats) > self.evicted;
+        if has_evicted {
+            self.unlogged_since.get_or_insert(self.limits_observed_at);
+        }
+        if has_evicted || now >= self.limits_observed_at.saturating_add(GROWTH_INTERVAL) {
+            self.limits_observed_at = now;
+            self.limits.observe(now, memory_by_name(store, policies));
+        }
+        let forgotten = store.receipt_memory().forgotten;
+        if forgotten > self.forgotten {
+            self.forgotten = forgotten;
+            self.last_forgotten = Some(now);
+            if self.forgotten_throttle.try_acquire(now) {
+                let max_memory_mb = stats.max_bytes >> 20;
+                warn!(forgotten, max_memory_mb, "memory for used receipts is full");
+            }
+        }
+    }
+
+    /// The warnings that name limits, which not every caller may read.
+    pub(crate) fn limit_warnings(&self, now: Nanos) -> Vec<String> {
+        let evictions = self.limits.since(now.saturating_sub(EVICTION_SHOWN_FOR));
+        let texts = evictions.map(|(evicted, grown)| {
+            format!(
+                "live counters of {evicted}, which held the most memory, were evicted while {grown} grew; \
+                 raise max_memory_mb, add nodes, or count by fewer keys or over a shorter window"
+            )
+        });
+        texts.collect()
+    }
+
     pub(crate) fn observe(&mut self, now: Nanos, stats: &StoreStats) {
         let (percent, max_memory_mb) = (percent_used(stats), stats.max_bytes >> 20);
         let threshold = match self.high_usage {
@@ -101,7 +153,15 @@ impl MemoryWatch {
         if evicted > self.logged {
             let counters = evicted - self.logged;
             self.logged = evicted;
-            warn!(counters, max_memory_mb, "evicted live counters");
+            let since = self.unlogged_since.take().unwrap_or_default();
+            let (limits, grown): (Vec<_>, Vec<_>) = self.limits.since(since).unzip();
+            warn!(
+                counters,
+                max_memory_mb,
+                limits = limits.join(", "),
+                grown = grown.join(", "),
+                "evicted live counters"
+            );
         }
     }
 
@@ -127,7 +187,17 @@ impl MemoryWatch {
                 age.ceil_millis() / 1000
             )
         });
-        usage.into_iter().chain(forecast).chain(evictions)
+        let is_recent = |at: &Nanos| now.saturating_sub(*at) < EVICTION_SHOWN_FOR;
+        let receipts = self.last_forgotten.filter(is_recent).map(|_| {
+            "memory for used receipts is full, so refunds, settlements and reports of the oldest ids \
+             are rejected; raise max_memory_mb or add nodes"
+                .to_owned()
+        });
+        usage
+            .into_iter()
+            .chain(forecast)
+            .chain(evictions)
+            .chain(receipts)
     }
 }
 

@@ -37,6 +37,7 @@ mod persistence;
 mod rejoin;
 mod restarts;
 mod runs;
+mod small_nodes;
 mod standby_refunds;
 mod survival;
 mod tokens;

@@ -5,7 +5,7 @@
 use std::borrow::Cow;
 
 use serde::{Deserialize, Serialize};
-use tollgate_limit::{Nanos, NodeId, Series, SlotSet};
+use tollgate_limit::{LimitId, Nanos, NodeId, Series, SlotSet};
 
 use super::{
     batch::{put_batch, read_batch},
@@ -14,6 +14,7 @@ use super::{
 use crate::{
     codec::{self, CodecError, take_list},
     identity::BootId,
+    limit_ids,
 };
 
 /// The version byte of a frame that holds a [`Status`] instead of a delivery.
@@ -123,7 +124,8 @@ impl Record<'_> {
         match self {
             Self::Series(series) => {
                 codec::put(out, &Kind::Series)?;
-                put_batch(out, series)
+                put_batch(out, series)?;
+                put_limit(out, series)
             }
             Self::Forget(slots) => {
                 codec::put(out, &Kind::Forget)?;
@@ -155,7 +157,13 @@ impl Record<'_> {
             unix: Nanos::new(codec::take(block)?),
         };
         let record = match codec::take(block)? {
-            Kind::Series => Self::Series(read_batch(block)?.into()),
+            Kind::Series => {
+                let mut series = read_batch(block)?;
+                if let Some(limit) = take_limit(block) {
+                    limit_ids::apply(&mut series, std::iter::repeat(limit));
+                }
+                Self::Series(series.into())
+            }
             Kind::Forget => Self::Forget(Cow::Owned(read_slots(block)?)),
             Kind::Manifest => Self::Manifest(Cow::Owned(Manifest {
                 boot: codec::take(block)?,
@@ -168,6 +176,29 @@ impl Record<'_> {
         };
         Ok((at, record))
     }
+}
+
+/// Appends the limit of a batch, if all its series have the same. Releases before 0.7.0 read these bytes as an empty
+/// batch from before their last record, and ignore it. A new kind of record would cost a rollback the whole block.
+fn put_limit(out: &mut Vec<u8>, batch: &[Series]) -> Result<(), CodecError> {
+    let mut limits = batch.iter().map(|series| series.key.limit());
+    match limits.next() {
+        Some(limit) if limit != LimitId::UNKNOWN && limits.all(|other| other == limit) => {
+            codec::put(out, &(0_u64, limit.0, Kind::Series, 0_usize))
+        }
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// Takes what [`put_limit`] wrote, if it comes next.
+fn take_limit(block: &mut &[u8]) -> Option<LimitId> {
+    let mut rest = *block;
+    let Ok((0_u64, limit @ 1.., Kind::Series, 0_usize)) = codec::take::<(_, u32, _, _)>(&mut rest)
+    else {
+        return None;
+    };
+    *block = rest;
+    Some(LimitId(limit))
 }
 
 impl Status {

@@ -2,9 +2,12 @@
 
 use std::borrow::Cow;
 
-use tollgate_limit::{Nanos, NodeId, SlotSet};
+use tollgate_limit::{
+    Ask, Cost, CounterKind, KeyHash, LimitId, Mode, Nanos, NodeId, SlotSet, Store, StoreConfig,
+};
 use tollgate_wire::{
     identity::BootId,
+    limit_ids,
     replica::saved::{Departure, Manifest, Progress, Record, SavedMember, Status, Timestamp},
 };
 
@@ -65,4 +68,70 @@ fn records_have_fixed_bytes() {
         assert_eq!(bytes, expected);
         assert_eq!(Record::take(&mut &*bytes), Ok((at, record)));
     }
+}
+
+#[test]
+fn a_limit_id_follows_its_batch_as_an_empty_batch() {
+    let bytes = [20, 30, 0, 1, 0, 2, 3, 4, 5, 6, 7, 0, 0, 77, 0, 0];
+    for (bytes, limit) in [(&bytes[..], 77), (&bytes[..12], 0)] {
+        let (at, record) = Record::take(&mut &*bytes).unwrap();
+        assert!(matches!(&record, Record::Series(batch) if batch[0].key.limit() == LimitId(limit)));
+        let mut encoded = Vec::new();
+        record.put(&mut encoded, at).unwrap();
+        assert_eq!(encoded, bytes);
+    }
+    let (_, as_older_releases_read_it) = Record::take(&mut &bytes[12..]).unwrap();
+    assert_eq!(
+        as_older_releases_read_it,
+        Record::Series(Cow::Borrowed(&[]))
+    );
+}
+
+#[test]
+fn limit_ids_have_fixed_numbers_and_bytes() {
+    assert_eq!(LimitId::configured("api", "per-key"), LimitId(0));
+    let ids = [
+        LimitId::INLINE,
+        LimitId::INLINE,
+        LimitId::ENVOY,
+        LimitId::REDIS,
+        LimitId::USED_RECEIPTS,
+    ];
+    let mut bytes = Vec::new();
+    limit_ids::put(&mut bytes, ids.into_iter());
+    assert_eq!(bytes, [5, 2, 0, 1, 7, 5]);
+    assert_eq!(limit_ids::take(5, &mut &*bytes).unwrap(), ids);
+    assert!(limit_ids::take(5, &mut &bytes[..5]).is_err());
+}
+
+/// The record has one receipt of slot 0, whose fingerprint is 3, and which expires in ten ticks.
+#[test]
+fn packed_receipts_stay_readable() {
+    let rule = [0, 0, 1, 253, 0, 176, 142, 240, 27, 0, 0, 0, 1, 0];
+    let series = [
+        &[0, 0, 253][..],
+        &[255; 8],
+        &[0, 0, 1, 1, 0, 1, 251, 10, 12],
+    ]
+    .concat();
+    let bytes = [&[0, 30, 0, 1, 0][..], &rule, &series].concat();
+    let Ok((_, Record::Series(batch))) = Record::take(&mut &*bytes) else {
+        panic!("not a batch");
+    };
+    let CounterKind::Charges(algorithm) = batch[0].counter else {
+        panic!("not a claim");
+    };
+    let store = Store::new(&StoreConfig::default());
+    store.merge(Nanos::ZERO, &batch[0]);
+    let claim = Ask {
+        key: KeyHash::from_halves(9, 3 << 24),
+        rule: algorithm.into(),
+        cost: Cost::ONE,
+    };
+    let is_unused = |millis| {
+        store
+            .decide(Nanos::from_millis(millis), &claim, Mode::Peek)
+            .is_allowed()
+    };
+    assert_eq!([39_999, 40_000].map(is_unused), [false, true]);
 }

@@ -13,7 +13,7 @@
 use std::{borrow::Cow, sync::Arc};
 
 use crate::{
-    key::{HashKey, KeyHash, KeyHasher},
+    key::{HashKey, KeyHash, KeyHasher, LimitId},
     policy::{
         attribute_reader::{AttributeReader, ValueKind},
         route::Routes,
@@ -62,7 +62,13 @@ impl KeyBuilder {
         settings: KeySettings<'_>,
         hash_key: &HashKey,
     ) -> Self {
-        Self::seeded(identity.hash(hash_key), settings, hash_key)
+        let mut builder = Self::seeded(identity.hash(hash_key), settings, hash_key);
+        builder.common_part.limit = match identity.origin {
+            Origin::Configured => LimitId::configured(identity.policy, identity.name),
+            Origin::InlineOrInternal if identity.policy.is_empty() => LimitId::INLINE,
+            Origin::InlineOrInternal => LimitId::UNKNOWN,
+        };
+        builder
     }
 
     /// A builder that reads other attributes in the same way.
@@ -247,6 +253,7 @@ pub(in crate::policy) struct PartialKey {
     /// True until an attribute is added or skipped. The first attribute's name is hashed in advance, by `new`, which
     /// saves each check that work.
     is_at_first_attribute: bool,
+    limit: LimitId,
 }
 
 impl PartialKey {
@@ -257,6 +264,7 @@ impl PartialKey {
         Self {
             hasher,
             is_at_first_attribute: true,
+            limit: LimitId::UNKNOWN,
         }
     }
 
@@ -288,7 +296,7 @@ impl PartialKey {
 
     #[inline]
     pub(in crate::policy) fn finish(&self) -> KeyHash {
-        self.hasher.finish()
+        self.hasher.finish().with_limit(self.limit)
     }
 }
 

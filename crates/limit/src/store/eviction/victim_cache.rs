@@ -1,4 +1,4 @@
-//! Caches the next eviction victims of a shard in which every counter is at its limit.
+//! Caches the next eviction victims of a shard in which every counter of one limit is exhausted.
 //!
 //! Such counters are evicted one at a time, starting with the first to *recover*: to have room for one more unit.
 //! Without the cache, each insert would scan the shard. The cache has two bounded lists: a *queue* of the keys that
@@ -10,12 +10,17 @@
 //! Invariant: a key that is not dirty stays at its limit until its time in the queue. If it is not queued, it stays at
 //! its limit at least until the horizon.
 
-use crate::{key::KeyHash, units::Nanos};
+use crate::{
+    key::{KeyHash, LimitId},
+    units::Nanos,
+};
 
 const MIN_CAPACITY: usize = 4;
 
 #[derive(Debug)]
 pub(in crate::store) struct VictimCache {
+    /// The limit of all keys in the cache.
+    pub(in crate::store) limit: LimitId,
     /// May contain duplicates.
     dirty: Vec<KeyHash>,
     /// Recovery times and keys in descending order: the horizon first, the next victim last.
@@ -34,7 +39,11 @@ pub(super) enum KeyState {
 
 impl VictimCache {
     /// Queues the `capacity` keys that recover first, out of the recovery times and keys that a scan has found.
-    pub(super) fn new(mut at_limit: Vec<(Nanos, KeyHash)>, capacity: usize) -> Self {
+    pub(super) fn new(
+        limit: LimitId,
+        mut at_limit: Vec<(Nanos, KeyHash)>,
+        capacity: usize,
+    ) -> Self {
         let capacity = capacity.max(MIN_CAPACITY);
         if capacity < at_limit.len() {
             at_limit.select_nth_unstable(capacity);
@@ -44,6 +53,7 @@ impl VictimCache {
         let mut queue = Vec::with_capacity(capacity);
         queue.extend(at_limit);
         Self {
+            limit,
             dirty: Vec::with_capacity(capacity),
             queue,
             capacity,

@@ -18,6 +18,7 @@ use smallvec::SmallVec;
 use super::{conflict, series_cap, tombstones, urgency::Urgency};
 use crate::{
     counter::{ClockReading, merge},
+    key::LimitId,
     rule::{Algorithm, MAX_SLICES, Rule},
     series::{
         BASELINE_WRITER, Body, CounterKind, FINAL_VERSION, MergeOutcome, OwnedBucketWriters,
@@ -33,6 +34,7 @@ use crate::{
             total,
         },
         shard::{Shard, insert, writer_ids::is_holder_series},
+        used_receipts,
     },
     units::Nanos,
 };
@@ -44,9 +46,23 @@ pub(in crate::store) fn merge_series(
     series: &Series,
     conflicts: &AtomicU64,
 ) -> MergeOutcome {
-    let Some(incoming) = Incoming::validate(now, series) else {
+    if series.is_packed_receipts() {
+        return used_receipts::merge(shard, now, series);
+    }
+    let Some(mut incoming) = Incoming::validate(now, series) else {
         return refuse(shard);
     };
+    let mut key = shard.table.share_limit(series.key);
+    if incoming
+        .rule
+        .is_some_and(|rule| used_receipts::is_claim_of(key, &rule.algorithm))
+    {
+        used_receipts::pack_if_full(shard, now);
+        key = shard
+            .table
+            .share_limit(key.with_limit(LimitId::USED_RECEIPTS));
+    }
+    incoming.id.key = key;
     let (id, at) = (incoming.id, shard.clock(now));
     // A series with this store's own writer id follows other rules.
     if let Some(outcome) = conflict::resolve(shard, at, &incoming, conflicts) {

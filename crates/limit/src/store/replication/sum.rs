@@ -107,7 +107,11 @@ fn sum_with_room(
         if room::fits(shard, cell_len, Priority::Required) {
             return Some(sum);
         }
+        let cells_before = shard.table.len();
         room::make(shard, at.now, cell_len);
+        if shard.table.len() == cells_before {
+            return Some(sum);
+        }
         if shard.table.look_up(id) != Lookup::ForeignOnly {
             return None;
         }

@@ -11,7 +11,7 @@ use super::{Shard, room};
 use crate::{
     algorithm::log,
     counter::{ClockReading, CounterRef, merge},
-    key::KeyHash,
+    key::{KeyHash, LimitId},
     rule::Rule,
     series::{BASELINE_WRITER, BucketWriters, SeriesUpdate},
     store::{
@@ -215,7 +215,11 @@ fn add_to_table(
     init: impl FnOnce(&mut [u64]),
 ) -> Handle {
     let max_shard_bytes = shard.max_bytes(Priority::Required);
-    let max_table_bytes = max_shard_bytes.saturating_sub(shard.bytes_outside_table());
+    let max_table_bytes = match key.limit() {
+        // Spare capacity would come out of the counters' budget.
+        LimitId::USED_RECEIPTS => 0,
+        _ => max_shard_bytes.saturating_sub(shard.bytes_outside_table()),
+    };
     let handle = shard.table.insert(key, cell_len, max_table_bytes, init);
     shard.record_size();
     handle
