@@ -302,6 +302,30 @@ fn a_token_file_is_read_as_people_save_it_and_reloads_for_redis() {
 }
 
 #[test]
+fn a_token_is_found_among_other_secrets_as_in_release_0_5_0() {
+    let mut dev = cluster(1);
+    for form in [
+        r#"{"access_token":"@","refresh_token":"!"}"#,
+        r#"{"refresh_token": "!", "id_token": "!", "access_token": "@", "expires_in": 3600}"#,
+        "{\r\n \"accessToken\": \"@\",\r\n \"refreshToken\": \"!\"\r\n}",
+        r#"{"API_TOKEN":"@","DB_PASSWORD":"!"}"#,
+        r#"{"api_key":"@","api_secret":"!"}"#,
+        r#"{"token":"@","webhook_secret":"!"}"#,
+        r#"{"api_token":"@","token":"@","user_token":""}"#,
+    ] {
+        let text = form
+            .replace('@', &value("right"))
+            .replace('!', &value("other"));
+        fs::write(dev.folder.join("token"), text).unwrap();
+        restart_with(&mut dev, "http.token_file = 'token'");
+        call(&dev, "right", "GET /v1/cluster", 200);
+        call(&dev, "other", "GET /v1/cluster", 401);
+        let status = format!("status --to {} --token-file token", dev.urls());
+        assert_exit(&dev.folder, &status, 0, "n1");
+    }
+}
+
+#[test]
 fn a_node_and_a_command_reject_an_ambiguous_token_file() {
     let host = Host::new();
     for (form, cause) in [
@@ -310,6 +334,8 @@ fn a_node_and_a_command_reject_an_ambiguous_token_file() {
             "{\n \"refresh_token\": \"r@\",\n \"token\": \"@\"\n}",
             "but has 2",
         ),
+        (r#"{"admin_token":"a@","read_token":"@"}"#, "but has 2"),
+        (r#"{"client_secret":"s@","token":"@"}"#, "but has 2"),
         (r#"{"value":"@"}"#, "but has 0"),
     ] {
         fs::write(host.path("token"), form.replace('@', TOKEN)).unwrap();

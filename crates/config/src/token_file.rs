@@ -179,17 +179,38 @@ fn names_a_secret(name: &str) -> bool {
             .any(|end| name.ends_with(end))
 }
 
+/// How clearly a secret's name marks the token that callers send. Lower is clearer.
+fn rank(name: &str) -> u8 {
+    match name.to_ascii_lowercase().replace('_', "").as_str() {
+        name if name.ends_with("accesstoken") => 0,
+        name if name.ends_with("refreshtoken") || name == "idtoken" => 4,
+        name if name.ends_with("token") => 1,
+        name if name.ends_with("apikey") => 2,
+        _ => 3,
+    }
+}
+
+/// Release 0.5.0 takes the first secret in the order of names. All nodes must agree, so this takes no other, and fails
+/// unless that one is clearly the token.
+fn token_member(object: &Map<String, Value>) -> Result<&str, EntryError> {
+    let named = object.iter().filter(|(name, _)| names_a_secret(name));
+    let secrets = Vec::from_iter(named.filter_map(|(name, value)| Some((name, value.as_str()?))));
+    let &(first, token) = secrets.iter().min().ok_or(EntryError::Ambiguous(0))?;
+    let mut others = secrets
+        .iter()
+        .filter(|(_, value)| *value != token && !value.is_empty());
+    match others.all(|(name, _)| rank(first) < rank(name)) {
+        true => Ok(token),
+        false => Err(EntryError::Ambiguous(secrets.len())),
+    }
+}
+
 /// A token without what is often copied with it: quotes, `Authorization: Bearer`, a variable's name, or a JSON object.
 fn unwrapped(text: &str) -> Result<String, EntryError> {
     let mut token = text.trim();
     let object = json_object(token);
     if let Some(object) = &object {
-        let secrets = object.iter().filter(|(name, _)| names_a_secret(name));
-        let values: Vec<_> = secrets.filter_map(|(_, value)| value.as_str()).collect();
-        let [value] = values[..] else {
-            return Err(EntryError::Ambiguous(values.len()));
-        };
-        token = value;
+        token = token_member(object)?;
     } else if let Some((name, value)) = token.split_once('=')
         && names_a_secret(name.trim_start_matches("export "))
     {

@@ -274,6 +274,8 @@ fn single_events_carry_a_token_until_the_receiver_is_gone() {
     cause(&dev, 0..3);
     until_warning(&dev, "posts no more until it restarts");
     dev.stop(0);
+    let saved_response = r#"{"access_token":"om_0123456789abcdef","refresh_token":"private"}"#;
+    fs::write(&token, saved_response).unwrap();
     receiver.respond(Some(OK));
     restart(&mut dev, 0);
     let requests = until("the events arrive", WITHIN, || {

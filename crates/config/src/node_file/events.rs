@@ -209,6 +209,9 @@ fn read_authorities(file: &Path) -> Result<Vec<Certificate>, ConfigError> {
 
 fn read_authorization(file: &Path) -> Result<HeaderValue, ConfigError> {
     let token = TokenFile::first_token(file)?;
+    // A JSON object may hold further secrets, which the webhook must not get.
+    let member = TokenFile::inner_token(&token).filter(|_| token.starts_with('{'));
+    let token = member.unwrap_or(token);
     let value = HeaderValue::try_from(format!("Bearer {token}")).ok();
     let mut value = value
         .filter(|_| !token.is_empty())
