@@ -3,6 +3,7 @@ package tollgate
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"net/http"
 	"slices"
@@ -21,6 +22,7 @@ type adjustment struct {
 	ID       string `json:"id,omitempty"`
 	PermitID string `json:"permit_id,omitempty"`
 	Outcome  string `json:"outcome,omitempty"`
+	Withdraw bool   `json:"withdraw,omitempty"`
 	Usage
 }
 
@@ -50,6 +52,16 @@ func (a *adjuster) adjust(ctx context.Context, name string, body adjustment) err
 		return fmt.Errorf("%w: %s", ErrUnknownID, response.Detail)
 	}
 	return response.requestError()
+}
+
+// withdraw is a refund that lets a leaky bucket's turn pass. Nodes before 0.7.0 reject the field, and can only refund.
+func (a *adjuster) withdraw(id string) error {
+	err := a.adjust(context.Background(), "refund", adjustment{ID: id, Withdraw: true})
+	var rejection *RequestError
+	if errors.As(err, &rejection) && rejection.Status == http.StatusBadRequest {
+		return a.adjust(context.Background(), "refund", adjustment{ID: id})
+	}
+	return err
 }
 
 // deliver repeats an adjustment at each node in turn.

@@ -68,7 +68,7 @@ func (t *transport) tryTogether(ctx context.Context, call *call, node *node, bod
 	return b.responses[index], true, nil
 }
 
-// leave withdraws a batch that has lost its last caller. An earlier one is refunded instead, because closing the
+// leave withdraws a batch that has lost its last caller. An earlier one is withdrawn by its ID, because closing the
 // connection would also withdraw the other checks, which may have been answered by then.
 func (t *transport) leave(b *batch, index int) {
 	if b.waiting.Add(-1) == 0 {
@@ -77,7 +77,7 @@ func (t *transport) leave(b *batch, index int) {
 	if <-b.done; b.responses == nil || b.responses[index].status != http.StatusOK {
 		return
 	}
-	err := t.refund(b.responses[index].ID)
+	err := t.withdraw(b.responses[index].ID)
 	if err != nil {
 		t.log.unrefunded.add()
 	}

@@ -15,6 +15,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"tollgate"
 )
@@ -25,6 +26,8 @@ type batchRelay struct {
 	url          string
 	batches      atomic.Int64
 	refundStatus atomic.Int32                                                  // if set, refunds fail with it
+	refunds      atomic.Int64                                                  // those that the node has responded to
+	isOlder      atomic.Bool                                                   // if set, the node does not know the field "withdraw"
 	onCheck      atomic.Pointer[func(http.ResponseWriter, *http.Request) bool] // as onBatch, also for single checks
 }
 
@@ -38,6 +41,12 @@ func newBatchRelay(t *testing.T, withdraws bool, onBatch func(http.ResponseWrite
 		if status := relay.refundStatus.Load(); r.URL.Path == "/v1/refund" && status != 0 {
 			http.Error(w, `{"detail":"no"}`, int(status))
 			return
+		}
+		if r.URL.Path == "/v1/refund" {
+			defer relay.refunds.Add(1)
+			if relay.isOlder.Load() {
+				r.Body = io.NopCloser(strings.NewReader(strings.Replace(string(must(io.ReadAll(r.Body))), `"withdraw"`, `"unknown_"`, 1)))
+			}
 		}
 		if r.Header.Get("Content-Type") == "application/http" {
 			if relay.batches.Add(1); onBatch != nil && onBatch(w, r) {
@@ -124,11 +133,12 @@ func TestTheChecksOfAFailedBatchCountOnce(t *testing.T) {
 }
 
 // leaveDuringAStall makes 20 checks, and holds them until all callers but those that stay have left.
-func (relay *batchRelay) leaveDuringAStall(t *testing.T, request tollgate.Request, stays func(index int) bool) {
+// It returns how many reached the node.
+func (relay *batchRelay) leaveDuringAStall(t *testing.T, request tollgate.Request, stays func(index int) bool) int64 {
 	const count = 20
 	leaving, leave := context.WithCancel(ctx)
 	defer leave()
-	var arrived, toLeave, held atomic.Int64
+	var arrived, toLeave, held, decided atomic.Int64
 	hold := func(_ http.ResponseWriter, r *http.Request) bool {
 		held.Add(1)
 		defer held.Add(-1)
@@ -141,6 +151,7 @@ func (relay *batchRelay) leaveDuringAStall(t *testing.T, request tollgate.Reques
 			<-r.Context().Done()
 			return true
 		}
+		decided.Add(int64(strings.Count(body, `"ada"`)))
 		<-leaving.Done()
 		return !eventually(func() bool { return toLeave.Load() == 0 })
 	}
@@ -160,6 +171,7 @@ func (relay *batchRelay) leaveDuringAStall(t *testing.T, request tollgate.Reques
 	})
 	waitFor(t, "the calls without a caller to be withdrawn", func() bool { return held.Load() == 0 })
 	relay.onCheck.Store(nil)
+	return decided.Load()
 }
 
 func isEven(index int) bool { return index%2 == 0 }
@@ -171,6 +183,23 @@ func TestACheckWhoseCallerLeavesItsBatchIsNotCharged(t *testing.T) {
 		equal(t, "has batches", relay.batches.Load() > 0, true)
 		waitFor(t, "the refunds", func() bool { return relay.peek(request).Used == staying })
 	}
+}
+
+func TestACheckWhoseCallerLeavesItsBatchGivesNoTurnOutTwice(t *testing.T) {
+	relay, request := newBatchRelay(t, true, nil), hourly(1)
+	request.Limit.Algorithm, request.Limit.Queue = "leaky-bucket", tollgate.Units(50)
+	decided := relay.leaveDuringAStall(t, request, isEven)
+	equal(t, "has cancelled checks with a turn", decided > 10, true)
+	waitFor(t, "the withdrawals", func() bool { return relay.refunds.Load() >= decided-10 })
+	equal(t, "next turn", must(relay.Check(ctx, request)).Delay.Round(time.Hour), time.Duration(decided)*time.Hour)
+}
+
+func TestAnOlderNodeRefundsACheckWhoseCallerLeavesItsBatch(t *testing.T) {
+	relay, request := newBatchRelay(t, true, nil), hourly(50)
+	relay.isOlder.Store(true)
+	relay.leaveDuringAStall(t, request, isEven)
+	waitFor(t, "the refunds", func() bool { return relay.peek(request).Used == 10 })
+	equal(t, "warnings that batches end", relay.logged("no more batches"), 0)
 }
 
 func TestAClientThatMayNotRefundWarnsAndStopsBatching(t *testing.T) {

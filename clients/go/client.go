@@ -53,7 +53,7 @@ func New(config Config) (*Client, error) {
 		return nil, fmt.Errorf("tollgate: %w", err)
 	}
 	adjuster := &adjuster{transport: transport, unconfirmed: map[string]string{}}
-	transport.refund = func(id string) error { return adjuster.adjust(context.Background(), "refund", adjustment{ID: id}) }
+	transport.withdraw = adjuster.withdraw
 	return &Client{transport: transport, adjuster: adjuster, failClosed: config.FailClosed}, nil
 }
 

@@ -37,7 +37,7 @@ type transport struct {
 	overtime  time.Duration
 	header    http.Header
 	log       *clientLog
-	refund    func(id string) error // for a check that was decided in a batch after its caller had left
+	withdraw  func(id string) error // for a check that was decided in a batch after its caller had left
 	active    chan struct{}
 	attempts  sync.Pool
 	queued    atomic.Int64

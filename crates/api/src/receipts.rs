@@ -70,6 +70,17 @@ pub(crate) fn redeem<L: Limiter>(
     Ok(Ok(limiter.act_with_terms(now, receipt, terms, action)))
 }
 
+/// Verifies a receipt and withdraws its check, whose request will not run.
+pub(crate) fn withdraw<L: Limiter>(
+    limiter: &L,
+    now: Nanos,
+    id: &str,
+) -> Result<Acted, NotAReceipt> {
+    let (mut receipt, mut terms) = receipt::open_with_terms(id, limiter.receipt_key())?;
+    receipt.forfeit_turns(&mut terms);
+    Ok(limiter.act_with_terms(now, receipt, terms, Action::Refund))
+}
+
 /// Names the first term that a settle request leaves out of a sum.
 fn incomplete_sum(
     receipt: &Receipt,

@@ -136,6 +136,15 @@ impl Receipt {
         }
     }
 
+    /// Leaves out the charges that a withdrawal does not return: those of leaky buckets. The queued checks keep their
+    /// turns, so a refund would give one out twice. `terms` keeps the receipt valid for as long as before.
+    #[doc(hidden)]
+    pub fn forfeit_turns(&mut self, terms: &mut ReceiptTerms) {
+        terms.ttl = Some(terms.lifetime_of(self));
+        self.items
+            .retain(|item| !matches!(item.charge.rule.algorithm, Algorithm::LeakyBucket(_)));
+    }
+
     /// How long the receipt is valid: as long as any charge may still count, up to one hour. A charge counts
     /// for its window, its permit's TTL, or the time that a full bucket takes to drain if that is longer.
     #[must_use]

@@ -35,12 +35,12 @@ class Batch:
             while (wait := next(posting)) and self.members:
                 yield wait
 
-    def refund(self, call: Call) -> Operation[None]:
+    def withdraw(self, call: Call) -> Operation[None]:
         """For a cancelled call. A close would also have withdrawn the others, which may have been answered by then."""
         if not call.result or isinstance(response := call.result[1], OSError) or response[0] != 200:
             return
         try:
-            yield from self._calls.refund(Decision(True, *response))
+            yield from self._calls.withdraw(Decision(True, *response))
         except RequestError as error:
             transport = self._calls.transport
             if transport.batches:

@@ -88,6 +88,15 @@ class Calls:
     def refund(self, decision: Decision) -> Operation[bool]:
         return self._adjust_by_id(b"/v1/refund", decision, {})
 
+    def withdraw(self, decision: Decision) -> Operation[bool]:
+        """A refund that lets a leaky bucket's turn pass. Nodes before 0.7.0 reject the field, and can only refund."""
+        try:
+            return (yield from self._adjust_by_id(b"/v1/refund", decision, {"withdraw": True}))
+        except RequestError as error:
+            if error.status != 400:
+                raise
+        return (yield from self.refund(decision))
+
     def report(self, decision: Decision, success: bool) -> Operation[bool]:
         return self._adjust_by_id(b"/v1/report", decision, {"outcome": "success" if success else "failure"})
 

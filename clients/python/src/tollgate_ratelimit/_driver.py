@@ -91,7 +91,7 @@ class Driver:
                 await batch.done.wait()
             except runtime.cancelled:
                 batch.members.remove(call)
-                runtime.spawn(partial(self._refund, batch, call), False)
+                runtime.spawn(partial(self._withdraw, batch, call), False)
                 raise
 
     def _start_batch(self, runtime: _Asyncio | _Trio, batch: Batch) -> None:
@@ -110,9 +110,9 @@ class Driver:
         else:
             batch.done.set()
 
-    async def _refund(self, batch: Batch, call: Call) -> None:
+    async def _withdraw(self, batch: Batch, call: Call) -> None:
         await batch.done.wait()
-        await self.run(batch.refund(call))
+        await self.run(batch.withdraw(call))
 
     async def run_shielded(
         self, operation: Operation[T], is_limited: bool = True, undo: Callable[[T], Operation[Any]] | None = None

@@ -198,6 +198,9 @@ enum Share {
 pub(super) struct RefundById {
     /// The `id` from the check's response.
     id: String,
+    /// Let a leaky bucket's turn pass unused, so that no other check gets the same turn.
+    #[schema(required = false, default = false)]
+    withdraw: bool,
 }
 
 /// The actual cost of a reservation: `cost`, `attributes` or both.

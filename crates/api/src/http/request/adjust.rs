@@ -8,7 +8,9 @@ use tollgate_limit::{Action, Cost, Ending};
 use super::{
     attributes::AttributesBody,
     check::CheckRequest,
-    field::{cost, keep_first_fault, not_an_object, one_of, set_once, text, unknown_field},
+    field::{
+        boolean, cost, keep_first_fault, not_an_object, one_of, set_once, text, unknown_field,
+    },
     json::{Members, Object},
 };
 use crate::{fault::Fault, receipts::settling};
@@ -56,7 +58,7 @@ impl Adjustment {
     const fn fields(self) -> &'static str {
         match self {
             Self::Settle => "one of `id`, `cost`, `attributes`",
-            Self::Refund => "either only `id`, or the fields of a check",
+            Self::Refund => "either `id` and optionally `withdraw`, or the fields of a check",
             Self::Report => "`id` or `outcome`",
             Self::Release => "only `permit_id`",
         }
@@ -67,7 +69,12 @@ impl Adjustment {
 #[derive(Debug)]
 pub(crate) enum AdjustRequest<'a> {
     /// Applies `action` to the charge in a receipt.
-    Receipt { id: Cow<'a, str>, action: Action },
+    Receipt {
+        id: Cow<'a, str>,
+        action: Action,
+        /// Whether a refund withdraws its check.
+        withdraws: bool,
+    },
     /// Refunds the cost of this check, without a receipt.
     Check(CheckRequest<'a>),
 }
@@ -127,6 +134,7 @@ struct AdjustBody<'a> {
     cost: Option<Cost>,
     attributes: Option<AttributesBody<'a>>,
     outcome: Option<Ending>,
+    withdraw: Option<bool>,
     fault: Option<Box<Fault>>,
 }
 
@@ -138,6 +146,7 @@ impl<'a> AdjustBody<'a> {
             cost: None,
             attributes: None,
             outcome: None,
+            withdraw: None,
             fault: None,
         }
     }
@@ -167,7 +176,11 @@ impl<'a> AdjustBody<'a> {
                 Action::Settle(settling(self.cost, &attributes)?)
             }
         };
-        Ok(AdjustRequest::Receipt { id, action })
+        Ok(AdjustRequest::Receipt {
+            id,
+            action,
+            withdraws: self.withdraw == Some(true),
+        })
     }
 }
 
@@ -193,6 +206,10 @@ impl<'a> Members<'a> for AdjustBody<'a> {
             "outcome" if adjustment == Adjustment::Report => {
                 let outcome = one_of("outcome", &map.next_value()?, &OUTCOMES, OUTCOME);
                 set_once(&mut self.outcome, "outcome", outcome)
+            }
+            "withdraw" if adjustment == Adjustment::Refund => {
+                let withdraw = boolean("withdraw", &map.next_value()?);
+                set_once(&mut self.withdraw, "withdraw", withdraw)
             }
             other => {
                 map.next_value::<IgnoredAny>()?;

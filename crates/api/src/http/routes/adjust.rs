@@ -125,8 +125,15 @@ async fn apply<C: Checker>(
         parsed.map_err(|error| request::not_json(&body, &error, adjustment.example()))??;
     let now = checker.now();
     match parsed {
-        AdjustRequest::Receipt { id, action } => {
-            let redeemed = receipts::redeem(checker, now, &id, action);
+        AdjustRequest::Receipt {
+            id,
+            action,
+            withdraws,
+        } => {
+            let redeemed = match withdraws {
+                true => receipts::withdraw(checker, now, &id).map(Ok),
+                false => receipts::redeem(checker, now, &id, action),
+            };
             let result = redeemed
                 .map_err(|error| unknown_receipt(adjustment, error.to_string()))??
                 .await;
