@@ -40,6 +40,9 @@ pub(crate) struct UsageArguments {
     /// Sum the whole periods that end after --from and by --to, as for an invoice
     #[arg(long, requires = "end")]
     pub(crate) whole: bool,
+    /// Date or time at which metering began, so that a first invoice needs no earlier records
+    #[arg(long, value_name = "TIME", requires = "from")]
+    pub(crate) metering_began: Option<String>,
     /// Exit with 1 after a warning, such as of a gap, a crash or a missing node
     #[arg(long)]
     pub(crate) strict: bool,

@@ -1,13 +1,23 @@
 //! `tollgate usage`: prints each key's usage by period, and says what the files lack.
 
-use std::io::{self, BufWriter, Write as _};
+use std::{
+    io::{self, BufWriter, Write as _},
+    ops::Range,
+};
 
-use jiff::{Timestamp, civil::DateTime, tz::TimeZone};
+use jiff::{
+    Timestamp,
+    civil::{Date, DateTime},
+    tz::TimeZone,
+};
 use tollgate_events::usage::{Ledger, Query};
 use tollgate_logs::format::printable;
 
 use super::{Exit, Failure};
 use crate::{arguments::UsageArguments, output};
+
+/// How far the first record may be from the time in `--metering-began`.
+const BEGINNING_MARGIN_MS: i64 = 60_000;
 
 pub(super) fn run(arguments: &UsageArguments) -> Result<Exit, Failure> {
     let zone = &arguments.time_zone;
@@ -33,6 +43,9 @@ pub(super) fn run(arguments: &UsageArguments) -> Result<Exit, Failure> {
         over: arguments.over,
         is_strict: arguments.strict,
     });
+    if let Some(text) = &arguments.metering_began {
+        ledger.set_metering_began(beginning(text, zone)?);
+    }
     for file in &arguments.files {
         if !file.exists() && file.to_string_lossy().contains('=') {
             let advice = "no such file; for a customer's current usage, run `tollgate keys show`";
@@ -63,6 +76,16 @@ pub(super) fn run(arguments: &UsageArguments) -> Result<Exit, Failure> {
     match arguments.strict && !report.warnings.is_empty() {
         true => Ok(Exit::Refused),
         false => Ok(Exit::Done),
+    }
+}
+
+/// The time within which the records must begin. A date stands for its whole day.
+fn beginning(text: &str, zone: &TimeZone) -> Result<Range<i64>, Failure> {
+    let parse = |text: &str| unix_ms("--metering-began", text, zone);
+    let time = parse(text)?;
+    match text.parse().and_then(Date::tomorrow) {
+        Ok(next_day) if !text.contains(['T', 't', ' ']) => Ok(time..parse(&next_day.to_string())?),
+        Ok(_) | Err(_) => Ok(time - BEGINNING_MARGIN_MS..time + BEGINNING_MARGIN_MS),
     }
 }
 

@@ -11,7 +11,11 @@ use tokio::{net::TcpStream, runtime::Runtime};
 use tollgate_node::TokioClock;
 
 use super::{
-    FILE, FIXTURES, QUOTA, WITHIN, charge, files, metering::trace, restart, start, written,
+    FILE, FIXTURES, QUOTA, WITHIN, charge, files,
+    metering::trace,
+    restart, start,
+    world::{HOUR, World},
+    written,
 };
 use crate::{
     harness::{Dev, Node, assert_exit, tollgate, until},
@@ -185,6 +189,11 @@ fn invoices_are_exact_through_an_upgrade_a_renewal_and_a_crash() {
                 .starts_with("n1 crashed between 2"),
         "{warnings:?}"
     );
+    assert!(
+        warnings[0]
+            .to_string()
+            .contains("its estimate stays on the bill")
+    );
     assert_eq!(billed(&report, &renewed_at), expected);
     for (is_renewed, plan) in [(false, "free"), (true, "free"), (true, "pro")] {
         assert!(expected.contains_key(&("1000".to_owned(), is_renewed, plan.to_owned())));
@@ -195,6 +204,71 @@ fn invoices_are_exact_through_an_upgrade_a_renewal_and_a_crash() {
         1,
         "n3 was a member at 2",
     );
+}
+
+#[test]
+fn a_first_report_is_strict_once_it_states_when_metering_began() {
+    let mut dev = start(1, QUOTA, FILE);
+    charge(&mut dev.node(0), ["42"], 7);
+    dev.stop(0);
+    let usage = |flags: &str, code, words| {
+        let command = format!("usage --strict --csv --from 2020-01-01 events/n1.jsonl{flags}");
+        assert_exit(&dev.folder, &command, code, words)
+    };
+    let printed = usage("", 1, "pass that time to --metering-began");
+    let (_, warning) = printed.split_once("the records begin at ").unwrap();
+    let (time, _) = warning.split_once(',').unwrap();
+    for began in [
+        time,
+        &time[.."2026-11-01T10:00".len()],
+        &time[.."2026-11-01".len()],
+    ] {
+        usage(&format!(" --metering-began {began}"), 0, ",'42,7");
+    }
+    usage(
+        " --metering-began soon",
+        2,
+        "--metering-began: expected a date",
+    );
+}
+
+#[tokio::test]
+async fn the_first_invoice_passes_only_with_the_true_beginning_and_all_files() {
+    // Metering begins on 31 October, within the period of the first invoice.
+    let mut world = World::new(1, 2);
+    world.reserve(0, ["ada", "pro"], 7);
+    world.pass(5 * HOUR);
+    let usage = |files: &[String], began: &str, code, words| {
+        fs::write(world.folder.path().join("all"), files.concat()).unwrap();
+        let command = format!(
+            "usage --strict --by period --whole --from 2026-10-01 --to 2026-12-01 --csv all --metering-began {began}"
+        );
+        assert_exit(world.folder.path(), &command, code, words);
+    };
+    let files = &world.disk.files;
+    usage(files, "2026-10-31", 0, ",ada,7");
+    for wrong in ["2026-10-30", "2026-11-01", "2026-10-31T00:02"] {
+        usage(files, wrong, 1, "the records begin at 2026-10-31T00:00:00Z");
+    }
+    usage(&files[1..], "2026-10-31", 1, "are missing");
+}
+
+#[test]
+fn a_check_that_is_withdrawn_by_its_id_is_not_billed_and_its_turn_passes() {
+    let paced = "[[limit]]\nname = 'paced'\nkey = ['customer']\nalgorithm = 'leaky-bucket'\n\
+        limit = 1\nwindow = '1h'\nqueue = 9\nmeter = true\n";
+    let mut dev = start(1, paced, FILE);
+    let mut node = dev.node(0);
+    let checks = charge(&mut node, ["ada"; 3], 1);
+    let statuses = [json!("yes"), json!(true), json!(true), json!(false)].map(|withdraw| {
+        let body = json!({"id": checks[1]["id"], "withdraw": withdraw});
+        node.post("/v1/refund", body.to_string()).unwrap().status
+    });
+    assert_eq!(statuses, [400, 200, 409, 409]);
+    let delay = charge(&mut node, ["ada"], 1)[0]["delay_ms"].as_u64();
+    assert_eq!(delay.unwrap().div_ceil(HOUR), 3);
+    dev.stop(0);
+    assert_eq!(totals(&report(&dev)), json!({"ada": [3, 3]}));
 }
 
 fn await_whole_second() {

@@ -25,6 +25,8 @@ const RESTART_MS: i64 = 60_000;
 const REPORTING_MS: i64 = 300_000;
 /// The most gaps of one process that are named.
 const MAX_GAPS: usize = 100;
+/// Lost records can make a sum too high as well as too low.
+const OVERCHARGE: &str = "If a settlement or refund is missing, its estimate stays on the bill";
 
 /// The processes, by boot.
 #[derive(Debug, Default)]
@@ -121,14 +123,16 @@ impl Checkpoint {
         if self.state == State::Crashed {
             let text = format!(
                 "{node} crashed {}; what it had not saved, normally its last second, is missing. If its data \
-                 directory was restored or cloned instead, everything since the copy is missing: collect its files",
+                 directory was restored or cloned instead, everything since the copy is missing: collect its files. {OVERCHARGE}",
                 between(until, time)
             );
             losses.push((text, until..time));
         }
         if let count @ 1.. = self.unrecorded {
             let when = between(since, until);
-            let text = format!("{node} could not record {count} checks or corrections {when}");
+            let text = format!(
+                "{node} could not record {count} checks or corrections {when}. {OVERCHARGE}"
+            );
             losses.push((text, since..until));
         }
         if let Some(count @ 1..) = self.unchecked {
@@ -415,7 +419,8 @@ impl Process {
             None => return None,
         };
         let text = format!(
-            "the records of {node} end at {} without a stop, but {evidence}; it crashed, or its later records are missing",
+            "the records of {node} end at {} without a stop, but {evidence}; it crashed, or its later records are missing. \
+             {OVERCHARGE}",
             show_time(until)
         );
         Some((text, until..end))

@@ -39,6 +39,7 @@ const RECEIPT_MARGIN_MS: i64 = 60_000;
 #[derive(Debug)]
 pub struct Ledger {
     query: Query,
+    metering_began: Option<Range<i64>>,
     completeness: Completeness,
     replays: Replays<Dated>,
     /// The ids of unnumbered records. Those of 0.4.0 end in a number, and are kept by the hash of the rest.
@@ -204,6 +205,7 @@ impl Ledger {
     pub fn new(query: Query) -> Self {
         Self {
             query,
+            metering_began: None,
             completeness: Completeness::default(),
             replays: Replays::new(),
             sequential_ids: HashMap::new(),
@@ -218,6 +220,11 @@ impl Ledger {
             straddling: None,
             skipped: Vec::new(),
         }
+    }
+
+    /// States that metering began within these Unix milliseconds. Records that begin then lack nothing earlier.
+    pub const fn set_metering_began(&mut self, time: Range<i64>) {
+        self.metering_began = Some(time);
     }
 
     /// Adds a file. It may also have log lines, as a container's output does, and lines that a crash has cut off.
@@ -505,13 +512,17 @@ impl Ledger {
         if let Some((beginning, from)) = beginning.zip(query.from)
             && range.start < beginning
             && self.unnumbered == 0
+            && !self
+                .metering_began
+                .as_ref()
+                .is_some_and(|time| time.contains(&beginning))
         {
             let start = match from < beginning {
                 true => "--from".to_owned(),
                 false => format!("the period that starts at {}", show_time(range.start)),
             };
             warnings.push(format!(
-                "the records begin at {}, after {start}",
+                "the records begin at {}, after {start}; if nothing was metered earlier, pass that time to --metering-began",
                 show_time(beginning)
             ));
         }
@@ -601,7 +612,7 @@ fn row_warnings(rows: &[Row<'_>]) -> Vec<String> {
     if let count @ 1.. = BTreeSet::from_iter(unknown.map(|row| row.hash)).len() {
         warnings.push(format!(
             "keys with corrections but no checks: {count}; a node's file may be missing, or a limit without \
-             `meter` has the name of a metered one"
+             `meter` has the name of a metered one, or a crash lost the checks"
         ));
     }
     let uncounted = rows.iter().filter(|row| row.sum.checks_without_units > 0);
