@@ -1,5 +1,8 @@
 //! Unfinished requests and unauthenticated connections cannot exhaust a real node, on any protocol.
 
+mod headroom;
+mod heads;
+
 use std::{
     convert::Infallible,
     fs,

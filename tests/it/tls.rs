@@ -39,7 +39,7 @@ pub(crate) fn restart_secured(cluster: &mut Dev, settings: &str, flags: &str) {
 }
 
 /// One node with TLS on both listeners, and these further settings.
-fn secured(http: &str, redis: &str) -> Dev {
+pub(crate) fn secured(http: &str, redis: &str) -> Dev {
     let mut cluster = cluster(1);
     assert_exit(&cluster.folder, "certs issue --node localhost", 0, "");
     let settings = format!("[http]\n{SERVER}\n{http}\n[redis]\n{SERVER}\n{redis}");
@@ -55,7 +55,7 @@ fn url(cluster: &Dev) -> String {
 }
 
 /// Connects with the CA of `folder`, and with its client certificate if the server asks for one.
-fn connect(folder: &Path, address: &str) -> StreamOwned<ClientConnection, TcpStream> {
+pub(crate) fn connect(folder: &Path, address: &str) -> StreamOwned<ClientConnection, TcpStream> {
     let certificate = |name| CertificateDer::from_pem_file(folder.join(name)).unwrap();
     let mut roots = RootCertStore::empty();
     roots.add(certificate("authority.pem")).unwrap();

@@ -46,7 +46,7 @@ use tracing::warn;
 pub(crate) use self::response::decision::write_limit_members;
 use self::{
     auth::Caller,
-    request::{BodyLimits, IncomingBody, Wait},
+    request::{BodyLimits, IncomingBody, Wait, head},
     response::{ResponseBody, problem::Problem},
     routes::{
         batch,
@@ -289,6 +289,10 @@ impl<C: Checker, O: Operator> Http<C, O> {
         B::Error: Into<Box<dyn Error + Send + Sync>>,
     {
         let shared = &*self.shared;
+        if head::is_refused(&request) {
+            let refusing = head::refuse(request, shared.config.body_timeout);
+            return Ok(Dispatch::Other(Box::pin(refusing)));
+        }
         // A route that the access table lacks is not served.
         if endpoint == Endpoint::Unknown {
             return Err(routes::unknown_path());

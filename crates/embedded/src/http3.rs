@@ -158,8 +158,9 @@ async fn serve_request(
     quic: Connection,
 ) -> Result<(), BoxError> {
     let config = handler.config();
-    let (request, mut stream) =
+    let (mut request, mut stream) =
         timeout(config.header_timeout, resolver.resolve_request()).await??;
+    handler.reserve_head(&mut request);
     let reading = read_body(&mut stream, request.headers().get(CONTENT_LENGTH));
     let body = timeout(config.body_timeout, reading).await;
     let body = body.unwrap_or_else(|elapsed| Err(elapsed.into()));

@@ -47,6 +47,14 @@ impl RequestBudget {
         }
     }
 
+    /// Reserves memory for a request's head. End users choose the heads that a proxy sends, so heads leave half of the
+    /// budget to bodies and messages, whose refusal could make a caller fail open.
+    pub(crate) fn reserve_head(&self, bytes: usize) -> Result<Reservation, BudgetExhausted> {
+        let mut reservation = self.reservation();
+        reservation.resize_within(bytes, self.0.capacity / 2)?;
+        Ok(reservation)
+    }
+
     pub(crate) fn used_bytes(&self) -> usize {
         self.0.used.load(Relaxed)
     }
@@ -81,12 +89,16 @@ impl Reservation {
     /// # Errors
     /// [`BudgetExhausted`], which leaves the reservation unchanged.
     pub fn resize(&mut self, bytes: usize) -> Result<(), BudgetExhausted> {
+        self.resize_within(bytes, self.account.capacity)
+    }
+
+    fn resize_within(&mut self, bytes: usize, capacity: usize) -> Result<(), BudgetExhausted> {
         if bytes <= self.bytes.max(FREE_BYTES) {
             self.overdraw(bytes);
             return Ok(());
         }
         let (account, more) = (&self.account, bytes - self.bytes);
-        let grow = |used: usize| used.checked_add(more).filter(|it| *it <= account.capacity);
+        let grow = |used: usize| used.checked_add(more).filter(|it| *it <= capacity);
         if account.used.fetch_update(Relaxed, Relaxed, grow).is_ok() {
             self.bytes = bytes;
             return Ok(());

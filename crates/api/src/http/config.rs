@@ -80,7 +80,7 @@ pub struct HttpOptions {
     /// Reloadable values, which replace that of `grpc_token` if it is set.
     #[doc(hidden)]
     pub grpc_tokens: Option<TokenSet>,
-    /// The memory for request bodies.
+    /// The memory for request bodies and large heads.
     pub budget: RequestBudget,
     /// TLS for TCP connections. A replacement applies to new connections. Default none.
     #[doc(hidden)]

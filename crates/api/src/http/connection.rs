@@ -14,9 +14,10 @@ use std::{
 };
 
 use futures_util::{FutureExt as _, future::Either};
+use http_body_util::Full;
 use hyper::{
     Request, Response,
-    body::Incoming,
+    body::{Body as _, Incoming},
     header::{self, HeaderValue},
     server::conn::{http1, http2},
     service::service_fn,
@@ -25,7 +26,10 @@ use hyper_util::{
     rt::{TokioExecutor, TokioIo},
     server::graceful::GracefulConnection,
 };
-use tokio::{sync::watch, time::timeout};
+use tokio::{
+    sync::{OwnedSemaphorePermit, watch},
+    time::timeout,
+};
 use tracing::debug;
 
 use self::{
@@ -37,14 +41,15 @@ use self::{
 };
 use super::{
     Http,
-    request::MAX_DRAINED,
-    response::ResponseBody,
+    request::{MAX_DRAINED, head, read_to_keep},
+    response::{ResponseBody, problem::Problem},
     withdrawal::{self, OnClose, Withdrawal, respond_unless_reset},
 };
 use crate::{
     endpoint::Endpoint,
     front_end::{
-        Authentication, ByteStream, HTTP2_STREAM_WINDOW, Origin, Stage, close_in_stages, tls,
+        Authentication, ByteStream, FREE_BYTES, HTTP2_STREAM_WINDOW, Origin, Stage,
+        close_in_stages, tls,
     },
     limiter::Checker,
     operator::Operator,
@@ -217,21 +222,71 @@ fn handle_stream<C: Checker, O: Operator>(
     origin: Origin,
     activity: Arc<Activity>,
     budget: Arc<ResponseBudget>,
-    request: Request<Incoming>,
+    mut request: Request<Incoming>,
 ) -> impl Future<Output = Result<Response<ResponseBody>, Infallible>> {
+    head::reserve(&http.shared.options.budget, &mut request);
+    // Each request in progress has a clone. While they are few, so are the buffers that their URIs keep alive.
+    if Arc::strong_count(&budget) > MAX_STREAMS as usize {
+        head::copy_uri(&mut request);
+    }
     let withdrawal = withdrawal::is_requested(request.headers())
         .then(|| Arc::new(Withdrawal::new(Arc::clone(&http.shared.checker) as _)));
     let shared = withdrawal.clone();
     let handler = async move {
         let _in_flight = activity.start_request();
-        let reservation = budget.reserve(&request).await;
         let on_close = shared.as_deref().map(OnClose::withdraw).unwrap_or_default();
-        let response = http.handle(origin, request, on_close).await;
+        let (response, reservation) = match budget.reserve(&request).now_or_never() {
+            Some(reservation) => (http.handle(origin, request, on_close).await, reservation),
+            // Boxed, so that the future of every other request stays small.
+            None => {
+                Box::pin(handle_waiting_batch(
+                    &http, origin, &budget, request, on_close,
+                ))
+                .await
+            }
+        };
         Ok(response.map(|body| track_until_sent(reservation, &activity, body)))
     };
     match withdrawal {
         Some(withdrawal) => Either::Left(respond_unless_reset(withdrawal, Box::pin(handler))),
         None => Either::Right(handler),
+    }
+}
+
+/// Handles a batch that must wait for memory for its response.
+///
+/// Flow control holds back long bodies. Any other is read first, because thousands could arrive meanwhile, each with
+/// trailers as large as a head.
+async fn handle_waiting_batch<C: Checker, O: Operator>(
+    http: &Http<C, O>,
+    origin: Origin,
+    budget: &ResponseBudget,
+    request: Request<Incoming>,
+    on_close: OnClose<'_>,
+) -> (Response<ResponseBody>, Option<OwnedSemaphorePermit>) {
+    if request.body().size_hint().lower() > FREE_BYTES as u64 {
+        let reservation = budget.reserve(&request).await;
+        return (
+            Box::pin(http.handle(origin, request, on_close)).await,
+            reservation,
+        );
+    }
+    let (head, body) = request.into_parts();
+    match read_to_keep(body, http.shared.body_limits()).await {
+        Ok(body) => {
+            let request = Request::from_parts(head, Full::new(body));
+            let reservation = budget.reserve(&request).await;
+            (
+                Box::pin(http.handle(origin, request, on_close)).await,
+                reservation,
+            )
+        }
+        Err(error) => {
+            let response = Problem::from(error).into_response();
+            http.shared
+                .count(Endpoint::Checks, head.version, response.status());
+            (response, None)
+        }
     }
 }
 

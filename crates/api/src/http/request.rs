@@ -1,5 +1,5 @@
 //! Reads a request: its body, within bounds on size, time and memory, and the headers that affect a check.
-//! The submodules parse the JSON.
+//! `head` bounds the memory of heads, and the other submodules parse the JSON.
 //!
 //! A body that arrives in one chunk is neither copied nor reserved, and one that has already arrived needs no timer.
 
@@ -7,6 +7,7 @@ pub(super) mod adjust;
 pub(super) mod attributes;
 pub(super) mod check;
 pub(super) mod field;
+pub(super) mod head;
 pub(super) mod inline;
 pub(super) mod json;
 pub(super) mod pause;
@@ -190,6 +191,18 @@ impl<B: Body<Data = Bytes>> IncomingBody<B> {
         }
         Ok(body)
     }
+}
+
+/// Reads a body that will be kept for long, into a reserved buffer of its own.
+pub(super) async fn read_to_keep<B: Body<Data = Bytes>>(
+    body: B,
+    limits: BodyLimits<'_>,
+) -> Result<Bytes, BodyError> {
+    let reading = tokio::time::timeout(limits.timeout, read(body, limits.budget));
+    let bytes = reading.await.unwrap_or(Err(BodyError::TooSlow))?;
+    let mut buffer = Buffer::with_capacity(limits.budget, bytes.len())?;
+    buffer.push(&bytes)?;
+    Ok(buffer.freeze())
 }
 
 /// Reads and drops a body, so that the connection can be reused. Errors are ignored: the rest of an

@@ -19,7 +19,7 @@ use tokio::{
 use super::{
     Http, HttpConfig,
     connection::{self, budget::ResponseBudget},
-    request::BodyError,
+    request::{BodyError, head},
     response::{ResponseBody, problem::Problem},
     withdrawal::OnClose,
 };
@@ -109,6 +109,13 @@ impl<C: Checker, O: Operator> Multiplexed<C, O> {
     #[must_use]
     pub fn request_budget(&self) -> &RequestBudget {
         &self.http.shared.options.budget
+    }
+
+    /// Counts a request's head against the budget. Call it before reading the body. If the head does not fit,
+    /// [`respond`](Self::respond) refuses the request.
+    #[doc(hidden)]
+    pub fn reserve_head(&self, request: &mut Request<()>) {
+        head::reserve(self.request_budget(), request);
     }
 
     /// Answers a request, given the result of reading its body. Reading may stop once the body exceeds

@@ -14,7 +14,7 @@ use hyper::{
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::timeouts::{Activity, UnsentGuard};
-use crate::http::response::ResponseBody;
+use crate::http::{request::head, response::ResponseBody};
 
 /// The only endpoint with long responses.
 const BATCH_PATH: &str = "/v1/checks";
@@ -39,7 +39,7 @@ impl ResponseBudget {
         &self,
         request: &Request<B>,
     ) -> Option<OwnedSemaphorePermit> {
-        if request.uri().path() != BATCH_PATH {
+        if request.uri().path() != BATCH_PATH || head::is_refused(request) {
             return None;
         }
         let bytes = estimate(&request.body().size_hint());

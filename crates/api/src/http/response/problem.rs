@@ -22,6 +22,8 @@ pub(crate) const PROBLEM_JSON: HeaderValue = HeaderValue::from_static("applicati
 
 /// The most names that a problem lists as valid values.
 const MAX_LISTED: usize = 64;
+/// The most bytes of a text that may quote the request. Otherwise unread responses could hold as much as their heads did.
+const MAX_TEXT_BYTES: usize = 2048;
 
 /// An error response.
 #[derive(Clone, Debug)]
@@ -52,7 +54,7 @@ impl Problem {
     pub(crate) fn new(status: StatusCode, detail: impl Into<String>) -> Self {
         Self {
             status,
-            detail: detail.into(),
+            detail: shortened(detail.into()),
             field: None,
             expected: None,
             is_tapped: false,
@@ -61,13 +63,15 @@ impl Problem {
 
     /// A problem with one field.
     pub(crate) fn of(status: StatusCode, fault: Fault) -> Self {
+        let field = shortened(fault.field);
         Self {
             status,
             detail: format!(
-                "{}: {}; expected: {}",
-                fault.field, fault.problem, fault.expected
+                "{field}: {}; expected: {}",
+                shortened(fault.problem),
+                fault.expected
             ),
-            field: Some(fault.field),
+            field: Some(field),
             expected: Some(fault.expected),
             is_tapped: false,
         }
@@ -242,6 +246,16 @@ impl From<CounterError> for Problem {
             CounterError::Attribute(error) => Fault::attribute("attr", &error).into(),
             CounterError::Unreachable => Self::new(StatusCode::SERVICE_UNAVAILABLE, problem),
         }
+    }
+}
+
+fn shortened(text: String) -> String {
+    match text
+        .char_indices()
+        .find(|(index, _)| *index >= MAX_TEXT_BYTES)
+    {
+        Some((end, _)) => format!("{}...", &text[..end]),
+        None => text,
     }
 }
 
