@@ -52,7 +52,7 @@ class Node:
         counter = json.loads(self.get(f"/v1/keys?policy=api&limit=per-ip&attr.ip={address}"))
         return counter["owner"] == self.announcement["id"]
 
-    def is_settled(self):
+    def is_settled(self, size=3):
         try:
             self.get("/readyz")
             members = json.loads(self.get("/v1/cluster"))["members"]
@@ -61,7 +61,7 @@ class Node:
         # A node reports what its fallback admitted after a delay.
         return (
             not self.metric("replica_owed_slots")
-            and sum(member["phase"] == "active" and not member["replication_lag_ms"] for member in members) == 3
+            and sum(member["phase"] == "active" and not member["replication_lag_ms"] for member in members) == size
         )
 
     def send_signal(self, number):
@@ -78,12 +78,15 @@ class Node:
         finally:
             self.send_signal(signal.SIGCONT)
 
-    @contextmanager
-    def stopped(self, number=signal.SIGKILL):
+    def stop(self, number):
         with open(os.pidfd_open(self.pid)) as exit_event, selectors.DefaultSelector() as selector:
             selector.register(exit_event, selectors.EVENT_READ)
             self.send_signal(number)
             assert selector.select(PATIENCE), "the node did not exit"
+
+    @contextmanager
+    def stopped(self, number=signal.SIGKILL):
+        self.stop(number)
         try:
             yield
         finally:
@@ -99,7 +102,7 @@ class Nodes:
         self.plain = members[0]
 
     def wait_until_settled(self):
-        wait_until(lambda: all(node.is_settled() for node in self.members))
+        wait_until(lambda: all(node.is_settled(len(self.members)) for node in self.members))
 
     def start_metering(self):
         for node in self.members:
@@ -138,7 +141,7 @@ class Nodes:
 
 
 @contextmanager
-def start_nodes(folder, is_patient, is_metered=True):
+def start_nodes(folder, is_patient, is_metered=True, size=3):
     """Starts `tollgate dev` with the manual's limits, lowered to LIMIT."""
     policies = edit(code_block("Common setup"), {"100": str(LIMIT), "1m": "1d"})
     (folder / "policies.toml").write_text(policies + "meter = true\n" * is_metered)
@@ -146,6 +149,7 @@ def start_nodes(folder, is_patient, is_metered=True):
     rules = edit(code_block("From envoyproxy/ratelimit", 1), {"1000": str(LIMIT), "minute": "year"})
     (folder / "envoy/site.yaml").write_text(rules)
     command = [binary(), "dev", "--base-port=0", "--json", "--policies=policies.toml", "--envoy-config=envoy"]
+    command.append(f"--nodes={size}")
     if is_patient:
         command += ["--forward-timeout=20s", "--check-deadline=40s"]
     with ExitStack() as cleanup, (folder / "dev.log").open("w") as log:

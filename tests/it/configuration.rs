@@ -188,7 +188,7 @@ fn an_error_in_node_toml_names_the_line_field_and_valid_form() {
         ("weight = 1", "wieght = 1", "unknown field `wieght`"),
         ("max_memory_mb = 256", "max_memory_mb = 0", "from 1 to"),
         (
-            "check_deadline_ms = 50",
+            "# check_deadline_ms = 50",
             "check_deadline_ms = 10\nforward_timeout_ms = 20",
             "check_deadline_ms",
         ),

@@ -72,10 +72,13 @@ async fn layer() -> Result<TollgateLayer, Box<dyn Error>> {
     client.connected(Duration::from_secs(30)).await?;
     let description =
         Description::new("api").with_peer(|extensions| extensions.get::<IpAddr>().copied());
-    let config = LayerConfig {
+    let mut config = LayerConfig {
         question: description.into(),
         ..LayerConfig::default()
     };
+    if let Ok(millis) = env::var("DEADLINE_MS") {
+        config.deadline = Duration::from_millis(millis.parse()?);
+    }
     Ok(TollgateLayer::new(client, config)?)
 }
 

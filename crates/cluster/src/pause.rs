@@ -14,7 +14,7 @@
 //! still owns its keys, and keeps deciding those checks.
 //!
 //! INV-LATE-COUNTS-NOTHING: if [`PauseWatch::was_recently_paused`] is true for a batch of peers' requests, the node
-//! responds "too late" and changes no counter. Every batch calls it, so it must be cheap: three atomic loads.
+//! responds "too late" and changes no counter. Every batch calls it, so it must be cheap: four atomic loads.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -38,7 +38,8 @@ pub struct Pause {
 /// The heartbeat of one process or thread. One task calls `heartbeat`, and any thread may query it.
 #[derive(Debug)]
 pub struct PauseWatch {
-    pause_threshold: u64,
+    pause_threshold: AtomicU64,
+    /// The configured check deadline.
     drain_time: Nanos,
     last_beat: AtomicU64,
     /// The end of an announced sleep, or zero: see [`expect_sleep_until`](Self::expect_sleep_until).
@@ -55,7 +56,7 @@ impl PauseWatch {
     #[must_use]
     pub const fn new(now: Nanos, check_deadline: Nanos) -> Self {
         Self {
-            pause_threshold: check_deadline.as_nanos(),
+            pause_threshold: AtomicU64::new(check_deadline.as_nanos()),
             drain_time: check_deadline,
             last_beat: AtomicU64::new(now.as_nanos()),
             idle_until: AtomicU64::new(0),
@@ -67,7 +68,7 @@ impl PauseWatch {
     /// Records a heartbeat and returns the pause that preceded it, if any. Call it every [`HEARTBEAT`] from one task.
     pub fn heartbeat(&self, now: Nanos) -> Option<Pause> {
         let length = self.gap(now);
-        let paused = length > self.pause_threshold;
+        let paused = length > self.pause_threshold();
         if paused {
             // Store this first, so that a reader that sees the new beat also sees `late_until`.
             let late_until = now.saturating_add(self.drain_time).as_nanos();
@@ -97,7 +98,7 @@ impl PauseWatch {
             return false;
         }
         // `gap` must load `last_beat` before this loads `late_until`: see `heartbeat`.
-        self.gap(now) > self.pause_threshold
+        self.gap(now) > self.pause_threshold()
             || now.as_nanos() < self.late_until.load(Ordering::Acquire)
     }
 
@@ -111,9 +112,20 @@ impl PauseWatch {
             || now.as_nanos() < self.may_be_replaced_until.load(Ordering::Acquire)
     }
 
+    /// Sets how much longer than the configured deadline peers now wait. A gap within that time is no pause.
+    #[doc(hidden)]
+    pub fn set_deadline_extension(&self, extension: Nanos) {
+        let threshold = self.drain_time.saturating_add(extension).as_nanos();
+        self.pause_threshold.store(threshold, Ordering::Relaxed);
+    }
+
+    fn pause_threshold(&self) -> u64 {
+        self.pause_threshold.load(Ordering::Relaxed)
+    }
+
     /// Never below the pause threshold, which a long check deadline can raise above [`REPLACED_AFTER`].
     fn replacement_threshold(&self) -> u64 {
-        self.pause_threshold.max(REPLACED_AFTER.as_nanos())
+        self.pause_threshold().max(REPLACED_AFTER.as_nanos())
     }
 
     fn gap(&self, now: Nanos) -> u64 {
@@ -176,6 +188,16 @@ mod tests {
         let _long = watch.heartbeat(at(2_001));
         assert!(watch.may_be_replaced(at(2_050)));
         assert!(!watch.may_be_replaced(at(2_051)));
+    }
+
+    #[test]
+    fn a_gap_within_an_extended_deadline_is_not_a_pause() {
+        let watch = PauseWatch::new(at(0), DEADLINE);
+        watch.set_deadline_extension(at(350));
+        assert_eq!(watch.heartbeat(at(400)), None);
+        assert!(watch.was_recently_paused(at(801)));
+        watch.set_deadline_extension(Nanos::ZERO);
+        assert!(watch.was_recently_paused(at(451)));
     }
 
     #[test]

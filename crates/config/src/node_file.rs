@@ -67,6 +67,8 @@ pub struct NodeSettings {
     pub inline_limits: InlineLimits,
     /// The check deadline and the other timeouts.
     pub timeouts: Timeouts,
+    /// Whether the file sets `check_deadline_ms`, which throttling then does not extend.
+    pub is_deadline_explicit: bool,
     /// The failure domain.
     pub zone: Option<Zone>,
     /// How old a cached DNS answer for the seeds may be.
@@ -250,6 +252,7 @@ impl NodeSettings {
                 Some(true) | None => InlineLimits::Allow,
             },
             timeouts: timeouts(source, raw)?,
+            is_deadline_explicit: raw.check_deadline_ms.is_some(),
             zone: environment.zone.clone().or(zone?),
             dns_ttl: environment.dns_ttl.or(dns_ttl?),
             events: events.transpose()?,

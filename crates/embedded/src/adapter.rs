@@ -53,7 +53,11 @@ use self::{
     overrides::Pending,
     reload_state::{ActiveCertificate, ActivePolicies, Reloads},
 };
-use crate::warnings::{RejectedCommands, UncheckedRequests};
+use crate::{
+    cgroup,
+    cpu_limit::CgroupCpu,
+    warnings::{RejectedCommands, UncheckedRequests},
+};
 
 const LOG_TARGET: &str = "tollgate::adapter";
 
@@ -87,6 +91,7 @@ pub(crate) struct NodeAdapter {
     leaving: AtomicBool,
     address_warning: Mutex<Option<String>>,
     size_warning: Mutex<Option<String>>,
+    pub(crate) cpu_limit: Arc<CgroupCpu>,
     /// When a member last left or restarted, and took its record of refusals with it.
     last_departure: Mutex<Option<Nanos>>,
     warning_counts: Arc<WarningCounts>,
@@ -123,6 +128,7 @@ impl NodeAdapter {
             leaving: AtomicBool::new(false),
             address_warning: Mutex::default(),
             size_warning: Mutex::default(),
+            cpu_limit: Arc::new(CgroupCpu::new(cgroup::own_directories("cpu"))),
             last_departure: Mutex::default(),
             warning_counts: Arc::default(),
             unchecked: Mutex::default(),

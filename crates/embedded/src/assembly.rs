@@ -214,6 +214,7 @@ impl Startup {
             &file.quic.identity,
             dropped_log_lines,
         ));
+        node.watch_cpu_limit(adapter.cpu_limit.clone(), file.is_deadline_explicit);
         let events = adapter.start_events(self.sinks)?;
         let mut watches = watch_files(file, &self.tls, &adapter, data.as_ref())?;
         let grpc = self.grpc.activate(file, &adapter, &mut watches)?;

@@ -22,6 +22,8 @@ mod adapter;
 #[doc(hidden)]
 pub mod assembly;
 mod builder;
+mod cgroup;
+mod cpu_limit;
 mod error;
 mod http3;
 mod local_calls;

@@ -71,7 +71,7 @@ pub use self::{
             LimitOptions, LimitSpec, NumberSource, SetAsideSpec, SpecError, TierNumber,
         },
     },
-    question::{CheckOptions, Question, Subject, TraceContext},
+    question::{CallerTimeout, CheckOptions, Question, Subject, TraceContext},
     receipt::{
         Action, ActionError, ActualCosts, AmendedLimit, Charge, Ending, Receipt, ReceiptItem,
         ReceiptItems,

@@ -44,6 +44,20 @@ pub struct CheckOptions {
     /// The least time for which the check's receipt stays valid, up to an hour.
     #[doc(hidden)]
     pub receipt_ttl: Option<Nanos>,
+    /// How the caller decides to stop waiting.
+    #[doc(hidden)]
+    pub caller_timeout: CallerTimeout,
+}
+
+/// Whether a caller can wait for a throttled owner.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum CallerTimeout {
+    /// The caller's timeout is long, or it waits while the node responds to probes.
+    #[default]
+    Patient,
+    /// The caller's timeout may cover only the configured check deadline.
+    Short,
 }
 
 /// The limits that a check is decided against.

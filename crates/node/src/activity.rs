@@ -13,7 +13,10 @@ use tokio::{
 };
 use tollgate_limit::Nanos;
 
-use crate::congestion::{Congestion, CongestionGauge, SEVERE_ABOVE};
+use crate::{
+    congestion::{Congestion, CongestionGauge, SEVERE_ABOVE},
+    throttling::Throttling,
+};
 
 /// The slack allows for one delay on each hop of an indirect probe: from this node to a helper, on to the target, back
 /// to the helper, and back to this node.
@@ -29,6 +32,7 @@ pub(crate) struct Activity {
     leaving_members: watch::Sender<usize>,
     slack_ns: AtomicU64,
     congestion: Mutex<CongestionGauge>,
+    pub(crate) throttling: Throttling,
 }
 
 impl Activity {

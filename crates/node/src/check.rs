@@ -34,8 +34,8 @@ use std::sync::{
 use arc_swap::ArcSwap;
 use tollgate_cluster::SwitchBoard;
 use tollgate_limit::{
-    CheckError, CheckId, CheckOptions, Checking, Cost, DecidedCheck, DelayCap, DirectCounter,
-    Enforcement, LimitCheck, Mode, Nanos, Policies, Question,
+    CallerTimeout, CheckError, CheckId, CheckOptions, Checking, Cost, DecidedCheck, DelayCap,
+    DirectCounter, Enforcement, LimitCheck, Mode, Nanos, Policies, Question,
 };
 use tollgate_wire::identity::BootId;
 
@@ -72,7 +72,7 @@ pub(crate) struct Checker {
     clock: TokioClock,
     /// With `next_number`, it makes the id of a check unique.
     boot: BootId,
-    /// The time from the start of a check to its deadline.
+    /// The time from the start of a check to its deadline, while no member is throttled.
     longest_wait: Nanos,
     next_number: AtomicU64,
 }
@@ -129,6 +129,26 @@ impl Checker {
         &self.pipeline.fallback_counters
     }
 
+    /// The deadline of a check or an adjustment that starts now.
+    #[inline]
+    pub(crate) fn deadline(&self, now: Nanos) -> Nanos {
+        self.deadline_for(now, CallerTimeout::Patient)
+    }
+
+    #[inline]
+    pub(crate) fn deadline_for(&self, now: Nanos, timeout: CallerTimeout) -> Nanos {
+        let deadline = now.saturating_add(self.longest_wait);
+        match timeout {
+            CallerTimeout::Patient => self
+                .pipeline
+                .local
+                .activity
+                .throttling
+                .extend(now, deadline),
+            CallerTimeout::Short => deadline,
+        }
+    }
+
     /// Decides a client's check of the limits that [`select`](Self::select) found.
     #[inline]
     pub(crate) fn start(
@@ -141,10 +161,13 @@ impl Checker {
         let span = question
             .trace
             .and_then(|trace| self.spans.begin(trace, now));
+        let deadline = self.deadline_for(now, options.caller_timeout);
         let params = CheckParams {
+            may_extend_deadline: options.caller_timeout == CallerTimeout::Patient
+                && deadline == now.saturating_add(self.longest_wait),
             trace: span.map(|span| span.context),
             may_use_credit: !options.is_reservation && options.max_delay.is_none(),
-            ..self.new_params(now, mode_of(question, options), Purpose::Client)
+            ..self.new_params(now, deadline, mode_of(question, options), Purpose::Client)
         };
         let sample = (self.traffic.hot).sample(params.id.number, question, &applied);
         let is_shared = |applied: &LimitCheck| applied.limit.fair_share().is_some();
@@ -201,7 +224,7 @@ impl Checker {
         question: &Question<'_>,
     ) -> Result<Checking, CheckError> {
         let mut applied = self.select(now, question, Intent::Check)?;
-        let params = self.new_params(now, Mode::Consume, Purpose::Claim);
+        let params = self.new_params(now, self.deadline(now), Mode::Consume, Purpose::Claim);
         // Under either switch, a second use of a receipt would otherwise be admitted.
         for claim in &mut applied {
             claim.rule.enforcement = Enforcement::Enforced;
@@ -235,6 +258,7 @@ impl Checker {
             id: check.id,
             now,
             deadline,
+            may_extend_deadline: false,
             mode: match check.applied.cost {
                 Cost::ZERO => Mode::Peek,
                 _ => Mode::Consume,
@@ -254,11 +278,12 @@ impl Checker {
     }
 
     #[inline]
-    fn new_params(&self, now: Nanos, mode: Mode, purpose: Purpose) -> CheckParams {
+    fn new_params(&self, now: Nanos, deadline: Nanos, mode: Mode, purpose: Purpose) -> CheckParams {
         CheckParams {
             id: self.next_id(),
             now,
-            deadline: now.saturating_add(self.longest_wait),
+            deadline,
+            may_extend_deadline: false,
             mode,
             purpose,
             may_await_handoff: true,

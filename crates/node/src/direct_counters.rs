@@ -53,8 +53,6 @@ impl fmt::Debug for Counting {
 pub(crate) struct DirectCounters {
     checker: Arc<Checker>,
     adjuster: Arc<Adjuster>,
-    /// The most time that one operation may take.
-    longest_wait: Nanos,
     hash_key: HashKey,
     /// The limit under which each protocol's counters are reported, in the order of [`KeySpace::ALL`].
     limits: Vec<Arc<Limit>>,
@@ -70,7 +68,6 @@ impl DirectCounters {
         Ok(Self {
             checker: Arc::clone(checker),
             adjuster: Arc::clone(adjuster),
-            longest_wait: config.timeouts.longest_wait(),
             hash_key: config.hash_key,
             limits: KeySpace::ALL.iter().map(limit).collect::<Result<_, _>>()?,
         })
@@ -139,7 +136,7 @@ impl DirectCounters {
 
     fn start(self: &Arc<Self>, now: Nanos, batch_deadline: Nanos, operation: Operation) -> Started {
         let (index, check) = (operation.index, operation.check);
-        let deadline = batch_deadline.min(now.saturating_add(self.longest_wait));
+        let deadline = batch_deadline.min(self.checker.deadline(now));
         if !operation.is_refund {
             return self.start_check(now, deadline, index, check);
         }

@@ -52,6 +52,7 @@ pub mod seeds;
 mod status;
 mod task;
 mod telemetry;
+mod throttling;
 pub mod transport;
 mod view;
 
@@ -81,6 +82,7 @@ pub use self::{
         spans::{MAX_SPANS, Span, SpanOperation},
         traffic::LimitActivity,
     },
+    throttling::CpuLimit,
     transport::{
         client_queues::{AuthorizedStream, ClientStream},
         tls_config::TlsError,

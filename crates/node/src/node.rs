@@ -62,6 +62,7 @@ use crate::{
     routes::RouteTable,
     status::StatusBoard,
     telemetry::{hot_keys::HotReport, traffic::Traffic},
+    throttling::CpuLimit,
     transport::{
         Http3Connection, Transport,
         client_queues::{AuthorizedStream, ClientStream},
@@ -127,7 +128,7 @@ impl Node {
         if !may_ban {
             return Ok(checked);
         }
-        let deadline = now.saturating_add(self.config.timeouts.longest_wait());
+        let deadline = self.checker.deadline_for(now, options.caller_timeout);
         Ok(count_refusals(
             checked,
             &self.adjuster,
@@ -238,8 +239,7 @@ impl Node {
         key: KeyHash,
         rule: Rule,
     ) -> Result<CounterReading, CounterUnreachable> {
-        let wait = self.config.timeouts.longest_wait();
-        let deadline = self.now().saturating_add(wait);
+        let deadline = self.checker.deadline(self.now());
         let (routes, cost) = (self.routes.load_full(), Cost::ONE);
         let ask = Ask { key, rule, cost };
         self.adjuster.read_counter(&routes, deadline, ask).await
@@ -248,6 +248,13 @@ impl Node {
 
 /// The node's state and settings.
 impl Node {
+    /// Makes the node tell its peers when `limit` throttles it, and wait for throttled members.
+    #[doc(hidden)]
+    pub fn watch_cpu_limit(&self, limit: Arc<dyn CpuLimit>, is_deadline_explicit: bool) {
+        let throttling = &self.local.activity.throttling;
+        throttling.enable(limit, &self.config.timeouts, is_deadline_explicit);
+    }
+
     /// The keys checked most often through this node in the last 10 to 20 seconds, including those of other owners.
     #[must_use]
     pub fn hot_keys(&self) -> HotReport {

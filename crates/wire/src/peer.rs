@@ -19,6 +19,8 @@ mod request;
 pub mod sharing;
 mod status;
 mod switches;
+#[doc(hidden)]
+pub mod throttled;
 
 pub use self::{
     check::{CheckHead, MAX_ASKS, PeerAsk, Route},

@@ -10,3 +10,5 @@ tollgate:
     # The scheduler reserves only the request. The rest is for a flood of large requests.
     limits:
       memory: 160Mi
+      # For a namespace that demands CPU limits:
+      # cpu: 250m

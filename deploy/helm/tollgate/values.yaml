@@ -116,7 +116,8 @@ http3: true
 # volume tollgate-sockets. Any container that mounts the volume can connect.
 unixSockets: false
 
-# There is no CPU limit, because peers may declare a throttled node down. For sidecars, see small-sidecar.yaml.
+# There is no CPU limit, because checks wait for a throttled node. If the namespace demands one, set limits.cpu, which
+# also applies to the init container. For sidecars, see small-sidecar.yaml.
 resources:
   requests:
     cpu: 250m

@@ -4,8 +4,9 @@ use std::borrow::Borrow;
 
 use futures_util::FutureExt as _;
 use tollgate_limit::{
-    Action, Attributes, CallKind, CheckError, CheckOptions, Checking, Cost, DecidedCheck, Ending,
-    LimitNumber, LimitSpec, MAX_PAUSE, MAX_RECEIPT_TTL, Mode, Nanos, Question, Subject,
+    Action, Attributes, CallKind, CallerTimeout, CheckError, CheckOptions, Checking, Cost,
+    DecidedCheck, Ending, LimitNumber, LimitSpec, MAX_PAUSE, MAX_RECEIPT_TTL, Mode, Nanos,
+    Question, Subject,
 };
 use tollgate_wire::{
     client::{self, Check, FaultKind, InlineAlgorithm, InlineLimit, Pairs, Rejection, Request},
@@ -48,8 +49,14 @@ pub(super) fn start_local<L: Limiter>(
     request: &Request<'_, &Check<'_>>,
 ) -> Result<Started, client::Fault> {
     const SOURCE: &str = "embedded";
-    dispatch(limiter, (SOURCE, 0), limiter.now(), request)
-        .inspect_err(|fault| tap_fault(limiter, SOURCE, fault))
+    dispatch(
+        limiter,
+        (SOURCE, 0),
+        CallerTimeout::Patient,
+        limiter.now(),
+        request,
+    )
+    .inspect_err(|fault| tap_fault(limiter, SOURCE, fault))
 }
 
 fn tap_fault<L: Limiter>(limiter: &L, source: &'static str, fault: &client::Fault) {
@@ -76,7 +83,12 @@ fn start_frame<L: Limiter>(
     if request.needs_adjust_right() && access != ClientAccess::Adjust {
         return Ok(Started::Now(Response::Rejected(Rejection::Forbidden)));
     }
-    dispatch(limiter, ("quic", frame.id), now, request)
+    // Only the tower layer's checks can be withdrawn. The Rust client's other calls fail after 100 ms by default.
+    let timeout = match frame.id & client::WITHDRAWABLE_ID {
+        0 => CallerTimeout::Short,
+        _ => CallerTimeout::Patient,
+    };
+    dispatch(limiter, ("quic", frame.id), timeout, now, request)
 }
 
 /// `source` names the protocol for a tap.
@@ -84,10 +96,12 @@ fn start_frame<L: Limiter>(
 fn dispatch<'a, L: Limiter>(
     limiter: &L,
     (source, id): (&'static str, u64),
+    timeout: CallerTimeout,
     now: Nanos,
     request: &Request<'_, impl Borrow<Check<'a>>>,
 ) -> Result<Started, client::Fault> {
     let mut options = CheckOptions::default();
+    options.caller_timeout = timeout;
     options.is_reservation = matches!(request, Request::Reserve(_) | Request::ReserveFor(..));
     if let Request::ReserveFor(_, nanos) = request {
         options.receipt_ttl = Some(ttl_of(*nanos)?);

@@ -127,6 +127,7 @@ warning_kinds! {
     InvalidIp = "invalid_ip", public: false;
     Evictions = "evictions", public: false;
     Node = "node", public: false;
+    CpuLimit = "cpu_limit", public: true;
     Fallback = "fallback", public: true;
     Overrides = "overrides", public: false;
     Persistence = "persistence", public: false;

@@ -50,6 +50,12 @@ impl DedupRing {
         }
     }
 
+    /// Changes for how long verdicts are kept.
+    #[doc(hidden)]
+    pub const fn set_retention(&mut self, retention: Nanos) {
+        self.retention = retention;
+    }
+
     /// The verdicts recorded for this request, if they are still kept.
     #[must_use]
     pub fn verdicts(&self, number: u64) -> Option<&[Verdict]> {

@@ -168,6 +168,8 @@ impl NodeAdapter {
         add(&mut report, WarningKind::NoCredit, texts);
         let texts = fair_share::full_tables(node);
         add(&mut report, WarningKind::FairShare, texts);
+        let throttled = self.cpu_limit.warning(node.now());
+        add(&mut report, WarningKind::CpuLimit, throttled);
         if node.recent_checks().by_fallback > 0 {
             let text = format!(
                 "fallbacks decided checks on {MEMBERS} in the last 10 s, so counts are not exact; \

@@ -1,9 +1,11 @@
 //! Adapts the node to the process's limits on memory and open files.
 
-use std::{fs, path::Path};
+use std::{fs, path::PathBuf};
 
 use rustix::process::{Resource, getrlimit};
 use tracing::warn;
+
+use crate::cgroup;
 
 const LOG_TARGET: &str = "tollgate::command::node::resource_limits";
 
@@ -18,8 +20,7 @@ const RESERVED_DESCRIPTORS: u64 = 128;
 /// The store evicts counters only when it reaches its budget. With a budget above the cgroup's limit, the
 /// kernel would stall or kill the node first.
 pub(super) fn counter_budget(configured: u64) -> u64 {
-    let membership = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let Some(limit) = cgroup_limit(Path::new("/sys/fs/cgroup"), &membership) else {
+    let Some(limit) = memory_limit(&cgroup::own_directories("memory")) else {
         return configured;
     };
     let budget = fit(configured, limit);
@@ -51,27 +52,14 @@ fn fit(configured: u64, limit: u64) -> u64 {
 
 /// The lowest limit of the process's cgroup and its ancestors, in cgroup v1 or v2. Above `memory.high`
 /// the kernel throttles the process, so that counts as a limit too.
-///
-/// In a container the mount's root may be the cgroup itself, while `membership` shows the path on
-/// the host. Visiting the ancestors covers that case too.
-fn cgroup_limit(mount: &Path, membership: &str) -> Option<u64> {
-    let limits = membership.lines().filter_map(|line| {
-        let (controllers, group) = line.split_once(':')?.1.split_once(":/")?;
-        let (root, files): (_, &[&str]) = if controllers.is_empty() {
-            (mount.to_owned(), &["memory.max", "memory.high"])
-        } else if controllers.split(',').any(|name| name == "memory") {
-            (mount.join("memory"), &["memory.limit_in_bytes"])
-        } else {
-            return None;
-        };
-        Path::new(group)
-            .ancestors()
-            .flat_map(|group| files.iter().map(move |file| group.join(file)))
-            .filter_map(|file| fs::read_to_string(root.join(file)).ok())
-            .filter_map(|text| text.trim().parse::<u64>().ok())
-            .min()
-    });
-    limits.min()
+fn memory_limit(directories: &[PathBuf]) -> Option<u64> {
+    let files = ["memory.max", "memory.high", "memory.limit_in_bytes"];
+    directories
+        .iter()
+        .flat_map(|directory| files.map(|file| directory.join(file)))
+        .filter_map(|file| fs::read_to_string(file).ok())
+        .filter_map(|text| text.trim().parse::<u64>().ok())
+        .min()
 }
 
 /// The file descriptors that the connections of all listeners may take together.
@@ -82,7 +70,13 @@ pub(super) fn descriptors_for_clients() -> usize {
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     use super::*;
+
+    fn cgroup_limit(mount: &Path, membership: &str) -> Option<u64> {
+        memory_limit(&cgroup::directories(mount, membership, "memory"))
+    }
 
     #[test]
     fn lowers_only_a_budget_that_cannot_fit() {

@@ -51,8 +51,6 @@ pub(crate) struct Actions {
     pub(super) claims: Claims,
     pub(super) clock: TokioClock,
     pub(crate) observer: OnceLock<Arc<dyn CorrectionObserver>>,
-    /// How long a client waits for its response at most.
-    pub(super) longest_wait: Nanos,
 }
 
 /// When an action was requested, and when its response is due.
@@ -76,7 +74,6 @@ impl Actions {
             claims: Claims::new(Arc::clone(checker), Arc::clone(adjuster), &config.hash_key)?,
             clock: adjuster.local.clock.clone(),
             observer: OnceLock::new(),
-            longest_wait: config.timeouts.longest_wait(),
         })
     }
 
@@ -354,7 +351,7 @@ impl Actions {
     }
 
     fn timing(&self, now: Nanos) -> Timing {
-        let deadline = now.saturating_add(self.longest_wait);
+        let deadline = self.checker.deadline(now);
         Timing {
             now,
             deadline,

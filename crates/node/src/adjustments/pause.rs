@@ -23,7 +23,7 @@ impl Actions {
         if self.adjuster.routes.load().cluster_version < sharing::VERSION {
             return Err(PauseError::OlderMember);
         }
-        let deadline = self.clock.now().saturating_add(self.longest_wait);
+        let deadline = self.checker.deadline(self.clock.now());
         while self.clock.now() < deadline {
             if let Some(verdict) = self.pause_at_owner(deadline, key, length).await {
                 // A cached refusal would state too short a wait.
@@ -41,7 +41,7 @@ impl Actions {
         if self.checker.switches.is_killed() || self.checker.switches.is_shadow() {
             return;
         }
-        let deadline = self.clock.now().saturating_add(self.longest_wait);
+        let deadline = self.checker.deadline(self.clock.now());
         let readings = decision
             .limits
             .iter()

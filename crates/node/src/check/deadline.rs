@@ -2,6 +2,7 @@
 //!
 //! A fixed 20 ms would always give up on a peer that is 30 ms away. An *adaptive* timeout grows with the round trip
 //! instead. For fixed timeouts, a [`TimeoutAdvice`] tells the operator which setting to raise.
+//! Adaptive timeouts also grow while a member is [throttled](throttling).
 
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use super::{
     forward::{Forward, Forwarder},
     running_check::{Asks, CheckParams},
 };
-use crate::{config::Timeouts, owner::LocalNode};
+use crate::{config::Timeouts, owner::LocalNode, throttling};
 
 /// The part of a check's deadline that is reserved for responding, since a timer can fire a millisecond late.
 const RESPONSE_RESERVE: Duration = Duration::from_millis(2);
@@ -30,16 +31,34 @@ const OWNER_FLOOR: Duration = Duration::from_millis(20);
 /// The least adaptive timeout for the standby: the default 50 ms deadline, less [`RESPONSE_RESERVE`] and
 /// [`OWNER_FLOOR`].
 const STANDBY_FLOOR: Duration = Duration::from_millis(28);
+/// The least adaptive timeout while a member is throttled. It exceeds [`throttling::MAX_SILENCE`], and leaves the
+/// standby more than one period of [`throttling::DEADLINE`].
+const THROTTLED_FLOOR: Duration = Duration::from_millis(250);
 
 /// How long one request to an owner or a standby waits for its response.
-pub(super) fn attempt_timeout(forwarder: &Forwarder, forward: &Forward) -> Nanos {
+pub(super) fn attempt_timeout(forwarder: &Forwarder, forward: &Forward, now: Nanos) -> Nanos {
     let budget = forward.params.deadline.saturating_sub(forward.params.now);
     // An overloaded node waits longer for a response, because failovers would multiply its work.
     let scheduling_delay = forwarder.local.activity.hop_delay();
     let round_trip = forward.link.round_trip().max(scheduling_delay);
+    let is_throttled = forwarder.local.activity.throttling.extension(now).is_some();
     forwarder
         .timeouts
-        .for_route(forward.route, round_trip, budget)
+        .for_route(forward.route, round_trip, budget, is_throttled)
+}
+
+/// Extends the deadline of a check that began before this node knew of throttling. Returns whether it did.
+pub(super) fn extend_if_throttled(
+    forwarder: &Forwarder,
+    params: &mut CheckParams,
+    now: Nanos,
+) -> bool {
+    throttling::detect(&forwarder.local, &forwarder.routes, now);
+    let before = params.deadline;
+    if std::mem::take(&mut params.may_extend_deadline) {
+        params.deadline = forwarder.local.activity.throttling.extend(now, before);
+    }
+    params.deadline > before
 }
 
 /// Whether overload makes it pointless to ask a remote standby after `failure`.
@@ -83,7 +102,13 @@ impl Timeouts {
 
     /// How long to wait for the owner or the standby, as `route` says. `budget` is the time for the whole check:
     /// normally [`Self::longest_wait`], but less if the caller set a shorter deadline.
-    fn for_route(&self, route: Route, round_trip: Nanos, budget: Nanos) -> Nanos {
+    fn for_route(
+        &self,
+        route: Route,
+        round_trip: Nanos,
+        budget: Nanos,
+        is_throttled: bool,
+    ) -> Nanos {
         let (configured, floor, round_trips) = match route {
             // A relayed check is one that another node passes on to the owner.
             Route::Owner | Route::Relayed { .. } => (self.forward, OWNER_FLOOR, OWNER_ROUND_TRIPS),
@@ -96,7 +121,11 @@ impl Timeouts {
         // With a 48 ms budget, round trips of 1, 15 and 30 ms give the owner 20 (the floor), 34 and 46 (the ceiling).
         let wanted = Duration::from(round_trip) * round_trips + MARGIN;
         let ceiling = budget.saturating_sub(LOCAL_DECISION_RESERVE);
-        let floor = shrink_to_budget(floor, OWNER_FLOOR + STANDBY_FLOOR, budget);
+        let usual_budget = OWNER_FLOOR + STANDBY_FLOOR;
+        let floor = match is_throttled && budget > usual_budget {
+            true => shrink_to_budget(THROTTLED_FLOOR, throttling::DEADLINE, budget),
+            false => shrink_to_budget(floor, usual_budget, budget),
+        };
         // If the two bounds conflict, the floor wins.
         wanted.min(ceiling).max(floor).into()
     }
@@ -166,7 +195,7 @@ mod tests {
     fn wait(timeouts: Timeouts, round_trip: u64, budget: u64) -> u64 {
         let ms = Nanos::from_millis;
         timeouts
-            .for_route(Route::Owner, ms(round_trip), ms(budget))
+            .for_route(Route::Owner, ms(round_trip), ms(budget), false)
             .ceil_millis()
     }
 

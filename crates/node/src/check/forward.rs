@@ -111,7 +111,7 @@ impl Forwarder {
         }
         let check_deadline = forward.params.deadline;
         let deadline = now
-            .saturating_add(attempt_timeout(self, forward))
+            .saturating_add(attempt_timeout(self, forward, now))
             .min(check_deadline);
         // The link extends the wait if the owner says that it is working on the check. That must leave time to decide
         // on this node.

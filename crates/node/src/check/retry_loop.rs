@@ -3,7 +3,7 @@
 //! That peer is normally the owner of their keys. [`Retry`] is a loop that takes one step in each round, until a node
 //! has decided the group. [`next_step`] chooses the step from the last failure, and never repeats a step:
 //!
-//! - After a lost connection, ask the same peer again.
+//! - After a lost connection, ask the same peer again. Do so too after a timeout, if throttling has begun meanwhile.
 //! - After the reply `NotOwner`, look for the keys: ask their new owner, ask for each limit apart, or pull the peer's
 //!   member list.
 //! - After any other failure, or if those steps do not help, ask the standby.
@@ -34,7 +34,7 @@ use tollgate_limit::{Mode, Nanos};
 use tollgate_wire::{identity::BootId, peer::Route};
 
 use super::{
-    deadline::{attempt_timeout, skips_standby},
+    deadline::{attempt_timeout, extend_if_throttled, skips_standby},
     forward::{Forward, Forwarder, PEER_UNAVAILABLE},
     own_counters::{Replica, decide_as_owner, decide_as_standby},
     running_check::{Asks, Finality, GroupOutcome, Purpose},
@@ -135,9 +135,15 @@ impl<'a> Retry<'a> {
     }
 
     async fn take_next_step(&mut self, now: Nanos, routes: &Routes) -> Option<GroupOutcome> {
+        if self.last_failure == Failure::Timeout
+            && self.forward.route == Route::Owner
+            && extend_if_throttled(self.forwarder, &mut self.forward.params, now)
+        {
+            return self.send(Some(self.last_number)).await;
+        }
         let time_left = self.forward.params.deadline.saturating_sub(now);
         // A wait for a connection or a member list takes at most half the time left; the rest is for the standby.
-        let max_wait = Duration::from(attempt_timeout(self.forwarder, self.forward))
+        let max_wait = Duration::from(attempt_timeout(self.forwarder, self.forward, now))
             .min(Duration::from(time_left) / 2);
         let owner = self.current_decider(routes);
         let newest_owner = match owner {

@@ -112,6 +112,7 @@ async fn the_local_shortcut_decides_as_the_full_pipeline_does() {
 
 fn params(now: Nanos, mode: Mode) -> CheckParams {
     CheckParams {
+        may_extend_deadline: false,
         id: CheckId { boot: 0, number: 1 },
         now,
         deadline: Nanos::MAX,

@@ -1,8 +1,9 @@
-//! Tells one peer two things about this node that gossip does not carry.
+//! Tells one peer three things about this node that gossip does not carry.
 //!
 //! - Its *status*: its release, zone and similar facts.
 //! - Its operator state. Only a digest is sent, and a peer with another digest fetches the state. A peer with an older
 //!   protocol version is sent the switches in full instead.
+//! - That its CPU limit has [throttled](crate::throttling) it.
 //!
 //! An announcement that does not fit into the send queue is delayed: the link's next tick sends the then current value.
 
@@ -15,7 +16,7 @@ use tollgate_cluster::SwitchBoard;
 use tollgate_limit::Nanos;
 use tollgate_wire::{
     CodecError,
-    peer::{MemberStatus, Request, StateMessage},
+    peer::{MemberStatus, Request, StateMessage, throttled},
 };
 use tracing::debug;
 
@@ -43,10 +44,10 @@ impl Announcer {
 }
 
 impl Link {
-    /// Sends both announcements, as a new connection requires.
+    /// Sends all announcements, as a new connection requires.
     pub(super) fn send_announcements(&self, now: Nanos) {
         self.send_operator_state();
-        self.send_status(&self.announcer.statuses.full_status(now));
+        self.send_full_status(now);
     }
 
     pub(super) fn send_delayed_announcements(&self, now: Nanos) {
@@ -55,7 +56,31 @@ impl Link {
             self.send_operator_state();
         }
         if take(&self.announcer.is_status_delayed) {
-            self.send_status(&self.announcer.statuses.full_status(now));
+            self.send_full_status(now);
+        }
+    }
+
+    fn send_full_status(&self, now: Nanos) {
+        self.send_status(&self.announcer.statuses.full_status(now));
+        if self.activity.throttling.has_announced(now) {
+            self.send_throttled();
+        }
+    }
+
+    pub(crate) fn send_throttled(&self) {
+        if !self.send_queue.peer_supports(throttled::VERSION) {
+            return;
+        }
+        let queued = self.send_queue.put(|writer| {
+            writer.versioned_frame(throttled::VERSION, FrameId::THROTTLED, Nanos::MAX, |body| {
+                body.extend(throttled::BODY);
+                Ok(())
+            })
+        });
+        if queued.is_err() {
+            self.announcer
+                .is_status_delayed
+                .store(true, Ordering::Relaxed);
         }
     }
 

@@ -90,9 +90,12 @@ pub(super) struct UnusedReply {
 }
 
 impl LateReplies {
-    /// Starts to track request `number`.
+    /// Starts to track request `number`. A repeat that times out too keeps the reply to its first attempt.
     pub(super) fn handle_timeout(&mut self, now: Nanos, number: u64, sent_at: Nanos) {
         self.make_room(now);
+        if self.entries.contains_key(&number) {
+            return;
+        }
         let at = now.saturating_add(RETENTION);
         self.expiries.push_back(Expiry { at, number });
         self.insert(number, sent_at, Progress::AwaitingBoth);

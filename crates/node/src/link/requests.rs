@@ -27,7 +27,7 @@ use tollgate_wire::{
 };
 
 use super::{Link, State, late_replies::LateReply, send_queue::FrameWriter, session::FrameId};
-use crate::clock::Clock as _;
+use crate::{clock::Clock as _, throttling};
 
 /// A timeout that this node notices later than this is its own fault, and is not held against the peer.
 const OWN_LATENESS: Nanos = Nanos::from_millis(10);
@@ -327,8 +327,10 @@ fn expire(link: &Link, now: Nanos) -> Option<Nanos> {
     let last_heard = state.health.last_heard.unwrap_or_default();
     // An overloaded node hears late even from healthy peers. Its *slack*, normally zero, is the extra time that it
     // allows them. Timeouts count towards opening the breaker only once the peer has been silent for half the slack.
-    let overload_explains_silence =
-        state.health.silence(now).as_nanos() < link.activity.slack().as_nanos() / 2;
+    // Nor may a caller with a short timeout open the breaker of a throttled peer for all others.
+    let silence = state.health.silence(now);
+    let overload_explains_silence = silence.as_nanos() < link.activity.slack().as_nanos() / 2
+        || (silence < throttling::MAX_SILENCE && link.activity.throttling.extension(now).is_some());
     let mut transitions = Vec::new();
     state.requests.in_flight.expire(now, |number, request| {
         link.counters.timeouts.increment();

@@ -13,6 +13,7 @@
 //! | 0 | One that gets no reply | |
 //! | The request number, from 1 | A check, or the read of a counter | `Verdicts`, `Counter`, or a failure |
 //! | 2^62 + the send time | A ping | `Pong` |
+//! | 2^63 - 4 | An announcement that this node is throttled | `Fault` from an older release |
 //! | 2^63 - 3 | An announcement of this node's status | |
 //! | 2^63 - 2 | An announcement of the operator state (overrides and switches) | |
 //! | 2^63 + the sequence number | An adjustment of a counter, such as a refund | `Done`, `NotOwner`, `TooLate` |
@@ -263,6 +264,7 @@ fn handle_reply(link: &Link, now: Nanos, id: FrameId, mut body: &[u8]) -> Result
             Some(sequence) => link.handle_adjustment_too_late(now, sequence),
             None => complete(Response::Failed(Failure::TooLate)),
         },
+        Reply::Fault(_) if id == FrameId::THROTTLED => {}
         // The peer does not support the frame's version, type or algorithm. This is logged once per connection.
         Reply::Fault(problem) => {
             let was_logged = std::mem::replace(&mut link.state.lock().logged_unsupported, true);
@@ -317,6 +319,7 @@ pub(super) struct FrameId(u64);
 
 impl FrameId {
     pub(super) const NO_REPLY: Self = Self(0);
+    pub(super) const THROTTLED: Self = Self(ADJUSTMENT_BIT - 4);
     pub(super) const STATUS: Self = Self(ADJUSTMENT_BIT - 3);
     pub(super) const OPERATOR_STATE: Self = Self(ADJUSTMENT_BIT - 2);
 
@@ -376,7 +379,7 @@ mod tests {
 
     #[test]
     fn an_announcement_is_neither_a_request_nor_an_adjustment() {
-        for id in [FrameId::STATUS, FrameId::OPERATOR_STATE] {
+        for id in [FrameId::THROTTLED, FrameId::STATUS, FrameId::OPERATOR_STATE] {
             assert_eq!(id.request_number(), None);
             assert_eq!(id.adjustment_sequence(), None);
         }

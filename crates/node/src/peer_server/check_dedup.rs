@@ -50,6 +50,8 @@ pub(super) enum Undecided {
 #[derive(Debug)]
 pub(super) struct CheckHistory {
     ring: Mutex<DedupRing>,
+    /// How long verdicts are kept while no member is throttled.
+    retention: Nanos,
 }
 
 /// How a check got its verdicts.
@@ -128,6 +130,7 @@ impl CheckHistory {
     ) -> Result<Decided, Undecided> {
         let (now, number) = (arrival.now, arrival.number);
         let mut ring = self.ring.lock();
+        ring.set_retention(local.activity.throttling.extend(now, self.retention));
         if let Some(earlier) = copy_earlier_verdicts(&ring, number, verdicts) {
             return Ok(earlier);
         }
@@ -261,6 +264,7 @@ impl Callers {
             Arc::new(CallerHistory {
                 checks: CheckHistory {
                     ring: Mutex::new(DedupRing::new(self.retention)),
+                    retention: self.retention,
                 },
                 adjustments: Arc::clone(&entry.adjustments),
             })

@@ -15,6 +15,7 @@ use tollgate_wire::{
         Amend, CheckHead, Hello, Inspection, MemberStatus, PeerAsk, Reply, Request, StateMessage,
         is_unknown_request, put_reply, read_ask, read_request, shape_number,
         sharing::{self, SharingRequest},
+        throttled,
     },
     version::Protocol,
 };
@@ -26,6 +27,7 @@ use super::{
 };
 use crate::{
     link::{MAX_SHAPES, Shape},
+    throttling,
     transport::frames::{FrameReader, FramesError, StreamError},
 };
 
@@ -113,10 +115,15 @@ impl Stream {
         frames: &mut FrameReader,
         out: &mut Vec<u8>,
     ) -> Result<StreamKind, StreamError> {
+        let mut is_late = server.local.pause.was_recently_paused(now);
+        if is_late {
+            throttling::detect(&server.local, &server.routes, now);
+            is_late = server.local.pause.was_recently_paused(now);
+        }
         let batch = Batch {
             server,
             now,
-            is_late: server.local.pause.was_recently_paused(now),
+            is_late,
         };
         while let Some(mut frame) = frames.next().map_err(FramesError::from)? {
             let mut limit = LimitId::UNKNOWN;
@@ -264,6 +271,10 @@ impl Stream {
         Frame { id, body, .. }: Frame<'_>,
         out: &mut Vec<u8>,
     ) -> Result<Option<StreamKind>, StreamError> {
+        if body == throttled::BODY {
+            server.local.activity.throttling.handle_throttled(now);
+            return Ok(Some(StreamKind::Requests));
+        }
         if let Some(message) = Inspection::read(body)? {
             // An `Inspection` is an operator's query or the response to one. Only queries belong on this stream.
             let unexpected = || StreamError::Malformed("a response to no question".to_owned());

@@ -4,8 +4,8 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use tokio::time::{sleep, timeout};
 use tollgate_limit::{
-    AlgorithmSpec, Attributes, CallKind, Cost, Decision, Fallback, LimitNumber, LimitSpec, Mode,
-    Nanos, Question, Subject,
+    AlgorithmSpec, Attributes, CallKind, CheckOptions, Cost, Decision, Fallback, LimitNumber,
+    LimitSpec, Mode, Nanos, Question, Subject,
 };
 use tollgate_node::{CounterReading, Node, Timeouts};
 use tollgate_sim::{
@@ -114,6 +114,11 @@ impl Cluster {
 
 /// Sends a check of one unit.
 pub(crate) async fn check(node: &Arc<Node>, key: &str) -> Decision {
+    check_with(node, key, CheckOptions::default()).await
+}
+
+/// Like `check`, with these options.
+pub(crate) async fn check_with(node: &Arc<Node>, key: &str, options: CheckOptions) -> Decision {
     let question = Question {
         subject: Subject::Policy {
             name: POLICY,
@@ -124,7 +129,10 @@ pub(crate) async fn check(node: &Arc<Node>, key: &str) -> Decision {
         call: CallKind::Check,
         trace: None,
     };
-    node.check(node.now(), &question).unwrap().decision().await
+    node.check_with(node.now(), &question, options)
+        .unwrap()
+        .decision()
+        .await
 }
 
 /// Waits in virtual time until a condition holds.

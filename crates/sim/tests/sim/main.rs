@@ -40,6 +40,7 @@ mod runs;
 mod small_nodes;
 mod standby_refunds;
 mod survival;
+mod throttling;
 mod tokens;
 mod tolerance;
 mod traces;

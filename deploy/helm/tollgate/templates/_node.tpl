@@ -77,6 +77,9 @@ seccompProfile:
       cpu: 10m
       memory: 32Mi
     limits:
+      {{- with ((.Values.resources).limits).cpu }}
+      cpu: {{ . }}
+      {{- end }}
       memory: 32Mi
   volumeMounts:
     - name: tollgate-authority

@@ -54,6 +54,9 @@ spec:
               cpu: 50m
               memory: 64Mi
             limits:
+              {{- if ((.Values.resources).limits).cpu }}
+              cpu: 250m
+              {{- end }}
               memory: 64Mi
           volumeMounts:
             - name: tmp

@@ -1,0 +1,189 @@
+//! Reads whether a cgroup's CPU limit throttles this process, and warns if it keeps doing so.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use parking_lot::Mutex;
+use tollgate_limit::Nanos;
+use tollgate_node::CpuLimit;
+
+use crate::warnings::MEMBERS;
+
+/// How often the limits are read. They can change while the process runs.
+const RELOAD_INTERVAL: Nanos = Nanos::from_millis(5_000);
+const WARNING_WINDOW: Nanos = Nanos::from_millis(10_000);
+/// A warning takes this many throttled samples in its window, so that a start or a scrape causes none.
+const WARNING_SAMPLES: usize = 3;
+
+#[derive(Debug)]
+pub(crate) struct CgroupCpu(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    groups: Vec<Group>,
+    next_reload: Nanos,
+    /// The latest samples that showed throttling, newest first.
+    throttled: [Option<(Nanos, Quota)>; WARNING_SAMPLES],
+}
+
+#[derive(Debug)]
+struct Group {
+    directory: PathBuf,
+    quota: Option<Quota>,
+    throttled_periods: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Quota {
+    millicores: u64,
+    period_ms: u64,
+}
+
+impl CgroupCpu {
+    pub(crate) fn new(directories: Vec<PathBuf>) -> Self {
+        let groups = directories.into_iter().map(|directory| Group {
+            quota: None,
+            throttled_periods: throttled_periods(&directory).unwrap_or(0),
+            directory,
+        });
+        Self(Mutex::new(State {
+            groups: groups.collect(),
+            ..State::default()
+        }))
+    }
+
+    pub(crate) fn warning(&self, now: Nanos) -> Option<String> {
+        let [newest, .., oldest] = self.0.lock().throttled;
+        oldest.filter(|(at, _)| now.saturating_sub(*at) < WARNING_WINDOW)?;
+        let (
+            _,
+            Quota {
+                millicores,
+                period_ms,
+            },
+        ) = newest?;
+        Some(format!(
+            "a CPU limit of {millicores} millicores throttled {MEMBERS} in the last 10 s, for up to \
+             {period_ms} ms at a time, so checks wait or fail over; raise or remove the limit"
+        ))
+    }
+}
+
+impl CpuLimit for CgroupCpu {
+    fn was_throttled(&self, now: Nanos) -> bool {
+        let state = &mut *self.0.lock();
+        if now >= state.next_reload {
+            state.next_reload = now.saturating_add(RELOAD_INTERVAL);
+            for group in &mut state.groups {
+                group.quota = quota(&group.directory);
+            }
+        }
+        let exhausted = state.groups.iter_mut().filter_map(Group::sample);
+        let Some(quota) = exhausted.min_by_key(|quota| quota.millicores) else {
+            return false;
+        };
+        state.throttled.rotate_right(1);
+        state.throttled[0] = Some((now, quota));
+        true
+    }
+}
+
+impl Group {
+    /// The quota, if it has run out since the previous call.
+    fn sample(&mut self) -> Option<Quota> {
+        let quota = self.quota?;
+        let periods = throttled_periods(&self.directory)?;
+        (std::mem::replace(&mut self.throttled_periods, periods) < periods).then_some(quota)
+    }
+}
+
+/// A group without a limit has the quota `max` in v2, and -1 in v1.
+fn quota(directory: &Path) -> Option<Quota> {
+    let read = |file| fs::read_to_string(directory.join(file)).ok();
+    let v1 = || Some([read("cpu.cfs_quota_us")?, read("cpu.cfs_period_us")?].join(" "));
+    let text = read("cpu.max").or_else(v1)?;
+    let mut micros = text.split_whitespace().map(str::parse::<u64>);
+    let quota = micros.next()?.ok()?;
+    let period = micros.next()?.ok()?;
+    Some(Quota {
+        millicores: quota.saturating_mul(1000).checked_div(period)?,
+        period_ms: period / 1000,
+    })
+}
+
+fn throttled_periods(directory: &Path) -> Option<u64> {
+    let text = fs::read_to_string(directory.join("cpu.stat")).ok()?;
+    let count = text
+        .lines()
+        .find_map(|line| line.strip_prefix("nr_throttled "));
+    count?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use tempfile::TempDir;
+
+    use super::*;
+    use crate::cgroup;
+
+    fn write(mount: &TempDir, file: &str, text: &str) {
+        let path = mount.path().join(file);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, text).unwrap();
+    }
+
+    fn throttle(mount: &TempDir, group: &str, periods: u64) {
+        let text = format!("nr_periods 900\nnr_throttled {periods}\nnr_bursts 0\n");
+        write(mount, &format!("{group}/cpu.stat"), &text);
+    }
+
+    fn at(seconds: u64) -> Nanos {
+        Nanos::from_millis(seconds * 1000)
+    }
+
+    #[test]
+    fn lasting_throttling_names_the_limit_in_either_cgroup_version() {
+        for (membership, group, limit) in [
+            ("0::/pod/small\n", "pod/small", "100 millicores"),
+            ("0::/pod/unlimited\n", "pod", "2000 millicores"),
+            (
+                "3:cpuset:/\n2:cpu,cpuacct:/docker/abc\n0::/\n",
+                "cpu",
+                "250 millicores",
+            ),
+        ] {
+            let mount = tempfile::tempdir().unwrap();
+            write(&mount, "pod/cpu.max", "100000 50000\n");
+            write(&mount, "pod/small/cpu.max", "10000 100000\n");
+            write(&mount, "pod/unlimited/cpu.max", "max 100000\n");
+            write(&mount, "cpu/cpu.cfs_quota_us", "25000\n");
+            write(&mount, "cpu/cpu.cfs_period_us", "100000\n");
+            throttle(&mount, group, 7);
+            let cpu = CgroupCpu::new(cgroup::directories(mount.path(), membership, "cpu"));
+            assert!(!cpu.was_throttled(at(0)), "that was before the start");
+            for second in 1..=3 {
+                assert_eq!(cpu.warning(at(second)), None);
+                throttle(&mount, group, 7 + second);
+                assert!(cpu.was_throttled(at(second)), "{membership}");
+                assert!(!cpu.was_throttled(at(second)));
+            }
+            assert!(cpu.warning(at(10)).unwrap().contains(limit));
+            assert_eq!(cpu.warning(at(11)), None);
+        }
+    }
+
+    #[test]
+    fn a_limit_that_is_set_later_is_found() {
+        for no_limit in ["max 100000\n", "-1 100000\n", "1 0\n", ""] {
+            let mount = tempfile::tempdir().unwrap();
+            write(&mount, "cpu.max", no_limit);
+            let cpu = CgroupCpu::new(vec![mount.path().to_owned()]);
+            throttle(&mount, ".", 1);
+            assert!(!cpu.was_throttled(at(0)));
+            write(&mount, "cpu.max", "10000 100000\n");
+            assert!(cpu.was_throttled(RELOAD_INTERVAL));
+        }
+    }
+}

@@ -1,0 +1,93 @@
+"""Five nodes in containers with a CPU limit, on the host's loopback interface, and the load that throttles them."""
+
+import os
+import signal
+import subprocess
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+from cluster import process
+from load import expect
+from nodes import Node, Nodes, start_nodes
+
+SIZE = 5
+EMPTY_TAR = bytes(1024)
+FLOOD_SCRIPT = """
+local count = 0
+function request()
+  count = count + %d
+  local body = '{"policy": "api", "attributes": {"ip": "10.%d.' .. math.floor(count / 256) %% 256 .. '.' .. count %% 256 .. '"}}'
+  return wrk.format("POST", "/v1/check", {["Content-Type"] = "application/json"}, body)
+end
+"""
+
+
+def docker(*arguments: str, stdin: bytes = b"") -> str:
+    return (
+        subprocess.run(["docker", *arguments], input=stdin, stdout=subprocess.PIPE, check=True).stdout.decode().strip()
+    )
+
+
+@contextmanager
+def start_containers(folder: Path, binary: Path) -> Iterator[tuple[Nodes, list[str]]]:
+    """Moves the nodes of `tollgate dev` into containers, as yet without a limit. Also yields the containers' ids."""
+    folder.mkdir()
+    with start_nodes(folder, is_patient=False, is_metered=False, size=SIZE) as nodes, ExitStack() as cleanup:
+        image = docker("import", "-", stdin=EMPTY_TAR)
+        cleanup.callback(docker, "rmi", image)
+        # The libraries let a binary run that is not static.
+        volumes = [f"{path}:{path}:ro" for path in (binary, Path("/lib"), Path("/lib64")) if path.exists()]
+        options = [f"--volume={volume}" for volume in (*volumes, f"{folder}:{folder}")]
+        options += ["--detach", "--network=host", f"--user={os.getuid()}"]
+        containers = []
+        for node in nodes.members:
+            node.stop(signal.SIGTERM)
+            config = Path(node.announcement["config"])
+            # A node that starts with a small limit chooses this by itself.
+            config.write_text("workers = 1\n" + config.read_text().replace("workers = 1\n", ""))
+            containers.append(docker("run", *options, image, str(binary), "node", f"--config={config}"))
+            cleanup.callback(docker, "rm", "--force", containers[-1])
+            cleanup.callback(save_log, containers[-1], folder / f"{config.stem}.log")
+            node.pid = int(docker("inspect", "--format={{.State.Pid}}", containers[-1]))
+            nodes.wait_until_settled()
+        yield nodes, containers
+
+
+def read_log(container: str) -> bytes:
+    return subprocess.check_output(["docker", "logs", container], stderr=subprocess.STDOUT)
+
+
+def save_log(container: str, file: Path) -> None:
+    file.write_bytes(read_log(container))
+
+
+@contextmanager
+def flooding(targets: list[Node], has_new_keys: bool) -> Iterator[None]:
+    """Sends checks on 32 connections to each target."""
+    with ExitStack() as cleanup:
+        for number, node in enumerate(targets):
+            script = node.folder / f"flood-{number}.lua"
+            script.write_text(FLOOD_SCRIPT % ((1, number) if has_new_keys else (0, 0)))
+            command = ["wrk", "--threads=1", "--connections=32", "--duration=120s", f"--script={script}", node.url]
+            cleanup.enter_context(process(command, stdout=subprocess.DEVNULL))
+        yield
+
+
+def removals(containers: list[str]) -> int:
+    """How often the nodes have logged that a member was removed."""
+    logs = b"".join(map(read_log, containers))
+    return logs.count(b"a member is gone") + logs.count(b"comes back under a new identity")
+
+
+def expect_warning(binary: Path, node: Node, cpus: float) -> None:
+    text = f"a CPU limit of {cpus * 1000:.0f} millicores throttled"
+    command = [str(binary), "status", f"--to={node.url}"]
+
+    def is_shown() -> bool:
+        return (
+            text.encode()
+            in subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False).stdout
+        )
+
+    expect("status names the CPU limit", is_shown, 10)

@@ -1,0 +1,172 @@
+"""Floods five containers that have a CPU limit (guarantees P1, P3 and P13). Requires Docker and wrk.
+
+TOLLGATE_PREVIOUS names an earlier release's binary, with which the default tower layer's unchecked requests are compared.
+"""
+
+import argparse
+import json
+import os
+import random
+import shutil
+import signal
+import sys
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple, TypeVar
+
+from cases import timed
+from containers import SIZE, docker, expect_warning, flooding, removals, start_containers
+from integrations import INTEGRATIONS, Conditions, application, start_site, tower_app
+from load import ADDRESSES
+from nodes import LIMIT, Node, Nodes
+
+T = TypeVar("T")
+BINARY = Path(os.environ["TOLLGATE_BINARY"])
+KEYS = 40
+DEADLINE = 0.4
+PERIOD = 0.1
+SITES = {
+    name: INTEGRATIONS[name] for name in ("nginx", "envoy", "envoy-ratelimit", "asgi", "wsgi", "express", "go", "tower")
+}
+SITES["tower-500ms"] = application(lambda site: ["env", "DEADLINE_MS=500", *tower_app(site)])
+
+
+class Result(NamedTuple):
+    is_allowed: bool
+    is_degraded: bool
+    seconds: float
+
+
+def check(node: Node, address: str, cost: int = 1) -> Result:
+    start = time.monotonic()
+    decision = json.loads(node.post("/v1/check", {"policy": "api", "attributes": {"ip": address}, "cost": cost}))
+    return Result(decision["allowed"], decision["degraded"], time.monotonic() - start)
+
+
+def spread(calls: Sequence[Callable[[], T]], seconds: float) -> list[T]:
+    """Starts the calls at even intervals, however long each takes."""
+    start = time.monotonic()
+    with ThreadPoolExecutor(200) as pool:
+        futures = []
+        for number, call in enumerate(calls):
+            time.sleep(max(0, start + seconds * number / len(calls) - time.monotonic()))
+            futures.append(pool.submit(call))
+    return [future.result() for future in futures]
+
+
+def measure(nodes: Nodes, keys: int, seconds: float) -> str:
+    """Checks each key twice as often as its limit allows, through random nodes."""
+    addresses = [next(ADDRESSES) for _ in range(keys)] * 2 * LIMIT
+    choose = random.Random(1).choice
+    results = spread([partial(check, choose(nodes.members), address) for address in addresses], seconds)
+    admitted = sum(result.is_allowed for result in results) / (keys * LIMIT)
+    degraded = sum(result.is_degraded for result in results) / len(results)
+    p99 = sorted(result.seconds for result in results)[len(results) * 99 // 100]
+    figures = f"{admitted:.3f} of the limit, {degraded:.1%} degraded, p99 {p99 * 1000:.0f} ms"
+    assert 0.995 <= admitted <= 1.005 and degraded <= 0.01, figures
+    return figures
+
+
+def counts_hold(flooded: int, has_new_keys: bool, folder: Path, cpus: float, _sites: list[str]) -> str:
+    """The limit is set after the start, which would throttle the nodes. The flood thus finds them unprepared."""
+    with start_containers(folder, BINARY) as (nodes, containers):
+        removed = removals(containers)
+        docker("update", f"--cpus={cpus}", *containers)
+        quiet = measure(nodes, keys=4, seconds=6)
+        with flooding(nodes.members[:flooded], has_new_keys):
+            busy = measure(nodes, KEYS, seconds=15)
+            expect_warning(BINARY, nodes.members[-1], cpus)
+        assert removals(containers) == removed, "a member was removed"
+    return f"{busy}; before the flood {quiet}"
+
+
+def survey(
+    binary: Path, first: int, folder: Path, cpus: float, names: list[str]
+) -> tuple[dict[str, Counter[int]], float]:
+    """Sends requests of exhausted clients through each site, from the start of a flood until after a kill.
+
+    The sites call node 0, and nodes from `first` on are throttled. Returns the statuses and the slowest direct check.
+    """
+    with start_containers(folder, binary) as (nodes, containers), ExitStack() as cleanup:
+        entry = nodes.plain
+        sites = {
+            name: cleanup.enter_context(start_site(SITES[name], Conditions(), entry, nodes, folder / name))
+            for name in names
+        }
+        clients = [(name, site.client("/flood")) for _ in range(20) for name, site in sites.items()]
+        for name, client in clients:
+            if SITES[name].is_billed:
+                check(entry, client.address, LIMIT)
+            assert any(client.send() == 429 for _ in range(2 * LIMIT)), f"{name} refuses nothing"
+        docker("update", f"--cpus={cpus}", *containers[first:])
+        # A client returns every 2 s, when its cached refusal has expired.
+        requests = [partial(timed, client) for _, client in clients] * 3
+        responses = spread(requests, 6)
+        with flooding(nodes.members[first:-1], has_new_keys=True), ThreadPoolExecutor(1) as pool:
+            with flooding(nodes.members[-1:], has_new_keys=True):
+                responses += spread(requests, 6)
+                nodes.members[-1].send_signal(signal.SIGKILL)
+            direct = pool.submit(spread, [partial(check, entry, next(ADDRESSES)) for _ in range(300)], 6)
+            responses += spread(requests, 6)
+    statuses = {
+        name: Counter(status for status, _ in responses[index :: len(names)]) for index, name in enumerate(names)
+    }
+    return statuses, max(result.seconds for result in direct.result())
+
+
+def sites_hold(first: int, folder: Path, cpus: float, names: list[str]) -> str:
+    statuses, slowest = survey(BINARY, first, folder, cpus, names)
+    figures = ", ".join(f"{name} {dict(counts)}" for name, counts in statuses.items())
+    figures += f"; the slowest check after the kill took {slowest * 1000:.0f} ms"
+    # By default, the tower layer takes its own node for down within one period.
+    if first == 0 and (tower := statuses.pop("tower", None)) and (previous := os.environ.get("TOLLGATE_PREVIOUS")):
+        before = survey(Path(previous).resolve(), first, folder / "previous", cpus, names)[0]["tower"]
+        figures += f"; tower with the earlier nodes {dict(before)}"
+        noise = tower.total() / 10
+        assert tower[200] <= before[200] + noise, figures
+    assert all(set(counts) == {429} for counts in statuses.values()), figures
+    # A throttled entry node can be stopped before it accepts, reads and answers a request.
+    assert slowest <= DEADLINE + (3 if first == 0 else 1) * PERIOD, figures
+    return figures
+
+
+CASES = {
+    "one-node": partial(counts_hold, 1, False),
+    "all-nodes": partial(counts_hold, SIZE, False),
+    "new-keys": partial(counts_hold, SIZE, True),
+    "sites": partial(sites_hold, 0),
+    "sites-free-entry": partial(sites_hold, 1),
+}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="tests/flood/run --throttled", description=__doc__)
+    parser.add_argument("--cpus", type=float, action="append", help="each container's limit (default: 0.1 and 0.25)")
+    parser.add_argument("--case", action="append", choices=CASES)
+    parser.add_argument("--without", action="append", choices=SITES, default=[], help="leaves out an integration")
+    arguments = parser.parse_args()
+    sites = [name for name in SITES if name not in arguments.without]
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    folder = Path(tempfile.mkdtemp(prefix="tollgate-throttled-"))
+    failures = 0
+    for cpus in arguments.cpus or (0.1, 0.25):
+        for name in arguments.case or CASES:
+            try:
+                result = "passed  " + CASES[name](folder / f"{name}-{cpus}", cpus, sites)
+            except AssertionError as error:
+                result = f"FAILED  {error}"
+                failures += 1
+            print(f"{cpus:<6}{name:18}{result}", flush=True)
+    if failures:
+        sys.exit(f"{failures} cases failed; their logs are in {folder}")
+    shutil.rmtree(folder)
+
+
+if __name__ == "__main__":
+    main()
