@@ -6,6 +6,7 @@ mod hot_key;
 mod join;
 mod kill;
 mod last_node;
+mod ledger;
 mod mass_leave;
 mod rapid_restarts;
 mod rolling_restart;

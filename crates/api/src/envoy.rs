@@ -10,6 +10,7 @@ mod rule_set;
 use std::{fmt, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
+use smallvec::SmallVec;
 use thiserror::Error;
 use tollgate_envoy::{
     Config, Unit,
@@ -59,6 +60,14 @@ pub(crate) struct Caller {
     pub(crate) timeout: Option<Duration>,
 }
 
+/// A response, and what it takes to withdraw its request.
+#[derive(Clone, Debug)]
+pub(crate) struct Decision {
+    pub(crate) response: Response,
+    /// The window in which each counted descriptor was charged.
+    windows: SmallVec<[Option<u64>; 2]>,
+}
+
 /// A rejected request. Nothing was counted.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub(crate) enum RequestError {
@@ -105,21 +114,22 @@ impl RateLimitService {
         &self,
         request: &Request,
         caller: Caller,
-    ) -> Result<Response, RequestError> {
-        let response = self.decide(request, caller).await?;
+    ) -> Result<Decision, RequestError> {
+        let decision = self.decide(request, caller).await?;
         if let Some(tap) = self.limiter.tap() {
-            tap.observe_envoy(request, &response);
+            tap.observe_envoy(request, &decision.response);
         }
-        Ok(response)
+        Ok(decision)
     }
 
-    async fn decide(&self, request: &Request, caller: Caller) -> Result<Response, RequestError> {
+    async fn decide(&self, request: &Request, caller: Caller) -> Result<Decision, RequestError> {
         validate(request).map_err(RequestError::Invalid)?;
         self.authorize(request, caller)
             .map_err(RequestError::Forbidden)?;
         let (rules, switches) = (self.rules.load(), self.limiter.switches());
         if switches.kill {
-            return Ok(response::without_limits(request));
+            let (response, windows) = (response::without_limits(request), SmallVec::new());
+            return Ok(Decision { response, windows });
         }
         let mut plan = Plan::new(&rules, request);
         self.count(&mut plan, caller.timeout).await;
@@ -134,11 +144,13 @@ impl RateLimitService {
         if self.options.metadata {
             response.dynamic_metadata = Some(response::build_metadata(request, &plan));
         }
-        Ok(response)
+        let windows = plan.counted().map(|it| it.charged_window).collect();
+        Ok(Decision { response, windows })
     }
 
     /// Refunds the hits of an admitted request whose response did not reach its caller.
-    pub(crate) async fn withdraw(&self, request: &Request, response: &Response) {
+    pub(crate) async fn withdraw(&self, request: &Request, decision: &Decision) {
+        let Decision { response, windows } = decision;
         let is_over = response
             .statuses
             .iter()
@@ -150,6 +162,10 @@ impl RateLimitService {
         self.limiter.count_withdrawal();
         let rules = self.rules.load_full();
         let mut plan = Plan::new(&rules, request);
+        let counted = plan.items.iter_mut().flat_map(|item| &mut item.counted);
+        for (counted, window) in counted.zip(windows) {
+            counted.charged_window = *window;
+        }
         for (item, status) in plan.items.iter_mut().zip(&response.statuses) {
             if status.current_limit.is_none() || status.code() != Code::Ok {
                 item.counted = None;

@@ -170,7 +170,10 @@ impl Session {
         let _in_progress = self.server.pacer.start().await;
         let result = match received_at {
             Some(time) => withdrawal::decide_unless_reset(envoy, request, caller, time).await,
-            None => envoy.should_rate_limit(&request, caller).await,
+            None => envoy
+                .should_rate_limit(&request, caller)
+                .await
+                .map(|it| it.response),
         };
         match result {
             Ok(response) => self.budget.respond(response),

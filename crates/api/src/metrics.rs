@@ -228,6 +228,9 @@ impl Scrape {
         let help = "Admissions that were rolled back because the caller withdrew the check";
         Family::counter(encoder, "tollgate_withdrawn_admissions", help)?
             .value(&[], self.node.withdrawn_admissions)?;
+        let help = "Adjustments that this node dropped, or applied without acknowledging them";
+        Family::counter(encoder, "tollgate_lost_adjustments", help)?
+            .value(&[], self.node.lost_adjustments)?;
         let help = "Memory reserved for buffered requests, on all listeners";
         Family::gauge(encoder, "tollgate_request_budget_used_bytes", help)?
             .value(&[], self.budget.used_bytes() as u64)?;

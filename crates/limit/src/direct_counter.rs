@@ -79,6 +79,7 @@ impl<'a> DirectCounter<'a> {
             counter: self,
             cost: Cost::new(units.min(MAX_UNITS)).unwrap_or(Cost::ZERO),
             is_refund: false,
+            charged_window: None,
         }
     }
 
@@ -236,6 +237,9 @@ pub struct CounterOperation<'a> {
     pub cost: Cost,
     /// Whether the units are refunded.
     pub is_refund: bool,
+    /// Confines a refund to the window of the charge that it undoes.
+    #[doc(hidden)]
+    pub charged_window: Option<u64>,
 }
 
 /// A counter after a [`CounterOperation`].
@@ -258,6 +262,9 @@ pub struct CounterState {
     pub decided_by: DecidedBy,
     /// Whether counts may be missing.
     pub degraded: bool,
+    /// Identifies the window in which an Envoy counter was charged.
+    #[doc(hidden)]
+    pub charged_window: Option<u64>,
 }
 
 impl CounterState {
@@ -282,6 +289,8 @@ impl CounterState {
             reset_after,
             decided_by: DecidedBy::Owner,
             degraded: false,
+            charged_window: Some(verdict.charged_slice)
+                .filter(|start| ask.rule.has_overdraft() && *start > 0),
         }
     }
 }

@@ -5,7 +5,7 @@
 //!
 //! The backlog has [`MAX_WAITING`] places, and a [`BacklogRoom`] is a reservation of such places. A caller that must
 //! not lose its adjustment reserves a place in advance. The adjustment keeps its place even while it is being sent, so
-//! it can always come back. An adjustment without a reservation takes a free place, or is dropped if there is none.
+//! it can always come back. An adjustment without a reservation takes a free place, or is dropped and [counted](Losses).
 
 use std::{
     collections::VecDeque,
@@ -14,15 +14,15 @@ use std::{
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
-use tollgate_cluster::{Adjustment, AdjustmentEnvelope};
+use tollgate_cluster::AdjustmentEnvelope;
 use tollgate_limit::{Ask, Nanos, NodeId};
-use tollgate_wire::identity::BootId;
 use tracing::warn;
 
 /// The number of places, whether they are occupied or only reserved.
 pub(crate) const MAX_WAITING: usize = 4_096;
 /// How often undelivered adjustments are retried.
 pub(crate) const RETRY_INTERVAL: Nanos = Nanos::from_millis(100);
+const LOG_INTERVAL: Nanos = Nanos::from_millis(1_000);
 
 #[derive(Debug)]
 pub(crate) struct AdjustmentBacklog {
@@ -30,6 +30,14 @@ pub(crate) struct AdjustmentBacklog {
     capacity: Arc<Semaphore>,
     arrived: Notify,
     pub(crate) late_rollbacks: RollbackObserver,
+    pub(crate) losses: Mutex<Losses>,
+}
+
+/// The adjustments that were dropped, or may have been applied twice.
+#[derive(Debug, Default)]
+pub(crate) struct Losses {
+    pub(crate) count: u64,
+    pub(crate) logged_at: Option<Nanos>,
 }
 
 /// One or more reserved places, which are freed on drop.
@@ -82,6 +90,7 @@ impl Default for AdjustmentBacklog {
             capacity: Arc::new(Semaphore::new(MAX_WAITING)),
             arrived: Notify::new(),
             late_rollbacks: RollbackObserver::default(),
+            losses: Mutex::default(),
         }
     }
 }
@@ -94,8 +103,11 @@ impl AdjustmentBacklog {
         permits.ok().map(BacklogRoom::new)
     }
 
-    /// Queues an adjustment that cannot be delivered now.
-    pub(crate) fn put(&self, now: Nanos, room: BacklogRoom, envelope: AdjustmentEnvelope) {
+    /// Queues an adjustment that cannot be delivered now. Those without `room` leave half of the places to clients.
+    pub(crate) fn put(&self, now: Nanos, room: Option<BacklogRoom>, envelope: AdjustmentEnvelope) {
+        let Some(room) = room.or_else(|| self.reserve(1).filter(|_| !self.is_half_full())) else {
+            return self.record_loss(now, "a charge stays: too much is outstanding");
+        };
         self.add([QueuedAdjustment {
             envelope,
             queued_at: now,
@@ -104,22 +116,17 @@ impl AdjustmentBacklog {
         }]);
     }
 
-    /// Queues a *rollback*, an adjustment that undoes a charge. The process `charged_by` made that charge at most `age`
-    /// ago. If the backlog is full, the charge stays, which can only over-count.
-    pub(crate) fn queue_rollback(
-        &self,
-        now: Nanos,
-        age: Nanos,
-        rollback: Adjustment,
-        charged_by: BootId,
-    ) {
-        let Some(room) = self.reserve(1) else {
-            warn!("a charge stays: {MAX_WAITING} changes wait for an owner");
-            return;
-        };
-        let expires = now.saturating_add(rollback.life_left(age));
-        let envelope = AdjustmentEnvelope::new(rollback, expires, Some(charged_by));
-        self.put(now, room, envelope);
+    /// Counts an adjustment for the metric and the warning of wrong counts. Logs at most once per [`LOG_INTERVAL`].
+    pub(crate) fn record_loss(&self, now: Nanos, message: &str) {
+        let mut losses = self.losses.lock();
+        losses.count += 1;
+        if losses
+            .logged_at
+            .is_none_or(|at| now.saturating_sub(at) >= LOG_INTERVAL)
+        {
+            losses.logged_at = Some(now);
+            warn!(total = losses.count, "{message}");
+        }
     }
 
     /// Queues adjustments that `peer` has not applied. That peer is not tried again for [`RETRY_INTERVAL`].
@@ -132,7 +139,10 @@ impl AdjustmentBacklog {
         let not_before = now.saturating_add(RETRY_INTERVAL);
         self.add(rejected.into_iter().filter_map(|(envelope, room)| {
             let Some(room) = room.or_else(|| self.reserve(1)) else {
-                warn!(%peer, "a change of a counter is lost: {MAX_WAITING} wait for an owner");
+                self.record_loss(
+                    now,
+                    "a change of a counter is lost: too many wait for an owner",
+                );
                 return None;
             };
             Some(QueuedAdjustment {

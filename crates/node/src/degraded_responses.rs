@@ -17,12 +17,16 @@ use std::sync::{
 };
 
 use tollgate_cluster::{Adjustment, MINORITY_TIMEOUT, SlotStates};
-use tollgate_limit::{Ask, Change, Nanos, Rule};
+use tollgate_limit::{Algorithm, Ask, Change, Nanos, Rule};
 
 use crate::{lost_slots::LostSlots, persistence_state::PersistenceState};
 
 /// How long responses stay marked as degraded after the cluster was last found to refuse this node.
 const DEGRADED_AFTER_REFUSAL: Nanos = Nanos::from_millis(1_500);
+/// How long after a failure a refund that names no charge waits for its units, which may never have been charged.
+const UNNAMED_REFUND_WAIT: Nanos = Nanos::from_millis(30_000);
+/// The time in which peers report what they have counted during a pause of this node.
+const REPORT_WAIT: Nanos = Nanos::from_millis(3_000);
 
 #[derive(Debug, Default)]
 pub(crate) struct Degradation {
@@ -32,6 +36,8 @@ pub(crate) struct Degradation {
     contested_until: AtomicU64,
     /// When a member last went down without leaving.
     last_failure_at: AtomicU64,
+    /// When this process last resumed from a pause in which peers could fail over.
+    last_pause_at: AtomicU64,
     /// The slots that have lost all copies of their counters.
     pub(crate) lost: Arc<LostSlots>,
     /// The rules by which [receipt counters](Self::is_receipt_rule) are recognised.
@@ -81,19 +87,28 @@ impl Degradation {
     /// Whether the key's owner may lack the charge that an adjustment undoes, and a restore or a returning node would
     /// bring it back.
     pub(crate) fn may_regain_charge(&self, now: Nanos, adjustment: &Adjustment) -> bool {
-        self.awaits_saved_counts(&adjustment.ask.rule)
-            || self.awaits_missing_node(now, &adjustment.ask)
-            || self.may_be_unreplicated(now, adjustment.change)
+        let ask = &adjustment.ask;
+        let is_missing = self.awaits_saved_counts(&ask.rule) || self.awaits_missing_node(now, ask);
+        (is_missing && adjustment.suits_any_owner()) || self.may_be_unreplicated(now, adjustment)
     }
 
-    /// Whether the charge preceded a recent failure. A member that has only stalled returns with the charges that it
-    /// had not replicated. Its return does not end this, because its counters arrive later.
-    fn may_be_unreplicated(&self, now: Nanos, change: Change) -> bool {
-        let (Change::GiveBack { age, .. } | Change::RefundOf { age }) = change else {
-            return false;
+    /// Whether a recent stall may have kept counts from the owner. A stalled member returns with the charges that it
+    /// had not replicated, and lacks those made in its place. The refund of such a charge takes other units meanwhile,
+    /// so the refund of a later charge can find too few as well.
+    fn may_be_unreplicated(&self, now: Nanos, Adjustment { ask, change }: &Adjustment) -> bool {
+        let since = |at: &AtomicU64| now.saturating_sub(Nanos::new(at.load(Ordering::Relaxed)));
+        let longest_wait = match (change, ask.rule.algorithm) {
+            // A permit has a number, so only one from before the failure can be missing.
+            (Change::GiveBack { age, .. }, Algorithm::Concurrency(_)) => MINORITY_TIMEOUT.min(*age),
+            (Change::GiveBack { .. } | Change::RefundOf { .. }, _) => MINORITY_TIMEOUT,
+            (Change::Refund, _) => UNNAMED_REFUND_WAIT,
+            (Change::Charge | Change::Failure | Change::Reset, _) => return false,
         };
-        let failed_at = Nanos::new(self.last_failure_at.load(Ordering::Relaxed));
-        now.saturating_sub(age) <= failed_at && now < failed_at.saturating_add(MINORITY_TIMEOUT)
+        since(&self.last_failure_at) < longest_wait || since(&self.last_pause_at) < REPORT_WAIT
+    }
+
+    pub(crate) fn record_pause(&self, now: Nanos) {
+        self.last_pause_at.store(now.as_nanos(), Ordering::Relaxed);
     }
 
     pub(crate) fn record_failure(&self, now: Nanos) {

@@ -25,11 +25,11 @@ use tollgate_limit::{
 };
 
 use crate::{
+    adjustment_router::ChargeHolder,
     adjustments::Adjuster,
     check::{Checker, DirectCheck, empty_verdict},
     clock::Clock as _,
     config::NodeConfig,
-    routes::Target,
 };
 
 /// The result of [`Node::count`](crate::Node::count): one state per operation, in order.
@@ -127,22 +127,28 @@ impl DirectCounters {
             selection,
             &self.adjuster.local.node,
         );
+        let age = Nanos::ZERO;
+        let rollback = operation
+            .charged_window
+            .map(|slice| Change::GiveBack { slice, age });
         Operation {
             index,
             check: self.checker.prepare_direct(counter, applied),
-            is_refund: operation.is_refund,
+            refund: operation
+                .is_refund
+                .then_some(rollback.unwrap_or(Change::Refund)),
         }
     }
 
     fn start(self: &Arc<Self>, now: Nanos, batch_deadline: Nanos, operation: Operation) -> Started {
         let (index, check) = (operation.index, operation.check);
         let deadline = batch_deadline.min(self.checker.deadline(now));
-        if !operation.is_refund {
+        let Some(change) = operation.refund else {
             return self.start_check(now, deadline, index, check);
-        }
+        };
         let this = Arc::clone(self);
         Started::Exclusive(Box::pin(async move {
-            let state = this.refund(deadline, check).await;
+            let state = this.refund(deadline, check, change).await;
             Finished { index, state }
         }))
     }
@@ -189,13 +195,13 @@ impl DirectCounters {
         self.checker.negative_cache().refusals.forget_inexact(ask);
     }
 
-    async fn refund(&self, deadline: Nanos, check: DirectCheck) -> CounterState {
+    async fn refund(&self, deadline: Nanos, check: DirectCheck, change: Change) -> CounterState {
         let ask = check.applied.ask();
         // The operator's kill switch disables all counting.
         let has_effect = ask.cost > Cost::ZERO && !self.checker.switches.is_killed();
         let mut confirmed = None;
         if has_effect {
-            confirmed = self.deliver_refund(deadline, ask).await;
+            confirmed = self.deliver_refund(deadline, ask, change).await;
             self.checker.negative_cache().forget(ask.key);
         }
         let mut state = match confirmed {
@@ -214,56 +220,22 @@ impl DirectCounters {
     }
 
     /// Returns the counter's new state if the key's owner confirms the refund.
-    ///
-    /// A refund that cannot be delivered now is queued for later, or dropped if the queue is full.
-    async fn deliver_refund(&self, deadline: Nanos, ask: Ask) -> Option<Verdict> {
+    async fn deliver_refund(&self, deadline: Nanos, ask: Ask, change: Change) -> Option<Verdict> {
         let now = self.now();
-        let change = Change::Refund;
         let refund = Adjustment { ask, change };
-        if self.try_refund_on_fallback_counter(now, &refund) {
-            return None;
-        }
         // A late refund must not reduce the next window's count.
         let window_left = ask.rule.window_left(self.unix_time(now));
         let expires = now.saturating_add(window_left.unwrap_or_else(|| refund.lifetime()));
         let envelope = AdjustmentEnvelope::for_any_owner(refund, expires);
-        // Reserve a place in the queue of retries. If that queue is full, the refund gets only one attempt.
-        let room = self.adjuster.backlog.reserve(1);
-        let has_room = room.is_some();
-        let mut reading = None;
-        if now < deadline {
-            let delivery = self
-                .adjuster
-                .deliver_and_read(now, deadline, envelope, room, ask.rule);
-            reading = delivery.await.ok();
-        } else if let Some(room) = room {
-            self.adjuster.backlog.put(now, room, envelope);
+        let (adjuster, holder) = (&self.adjuster, ChargeHolder::Fallback);
+        let room = adjuster.backlog.reserve(1);
+        if now >= deadline {
+            let routes = adjuster.routes.load();
+            adjuster.router.submit(now, &routes, holder, envelope, room);
+            return None;
         }
-        if reading.is_none() && !has_room {
-            tracing::warn!("a charge stays: a refund cannot reach the owner");
-        }
-        reading.map(|reading| reading.verdict)
-    }
-
-    /// While a key's owner is unreachable, this node charges a *fallback counter* of its own, which then takes the
-    /// refund too. Returns whether that happened.
-    fn try_refund_on_fallback_counter(&self, now: Nanos, refund: &Adjustment) -> bool {
-        let (local, slot) = (&self.adjuster.local, refund.ask.key.slot());
-        let is_owner_reachable = match local.target(&self.adjuster.routes.load(), slot) {
-            Target::Local => true,
-            Target::Peer(link) => link.is_usable(),
-            Target::Unavailable => false,
-        };
-        // An owner that has just become reachable lacks those charges, and would find nothing to subtract.
-        if is_owner_reachable && !local.unreported.has_recent_fallback_charges(slot) {
-            return false;
-        }
-        let is_refunded = self.checker.fallback_counters().adjust(now, refund);
-        if is_refunded {
-            // The changed counter must be reported to the owner later.
-            local.unreported.record_fallback_charge(slot);
-        }
-        is_refunded
+        let reading = adjuster.deliver_and_read(deadline, holder, envelope, room, ask.rule);
+        Some(reading.await.ok()?.verdict)
     }
 
     /// Turns the owner's verdict into the counter's state, and remembers its count for a later fallback.
@@ -310,7 +282,7 @@ struct Operation {
     /// Its position in the batch.
     index: usize,
     check: DirectCheck,
-    is_refund: bool,
+    refund: Option<Change>,
 }
 
 /// The result of the operation at `index` in the batch.
@@ -340,7 +312,7 @@ struct KeyQueue {
 
 impl KeyQueue {
     fn can_start(&self, operation: &Operation) -> bool {
-        let must_wait = self.is_last_exclusive || operation.is_refund;
+        let must_wait = self.is_last_exclusive || operation.refund.is_some();
         self.running.is_empty() || !must_wait
     }
 

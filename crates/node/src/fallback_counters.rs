@@ -73,17 +73,22 @@ impl FallbackCounters {
         self.counters.remove(key);
     }
 
-    /// Applies a later change to a counter, such as a refund. Returns `false` if there was no charge to subtract from,
-    /// for example because the counter has been reported to the owner.
-    pub(crate) fn adjust(&self, now: Nanos, adjustment: &Adjustment) -> bool {
-        let ask = &adjustment.ask;
-        if self.counters.adjust(now, ask, adjustment.change) {
-            return true;
+    /// Applies a later change to a counter, and returns what the owner must get. That is the part of a refund whose
+    /// charge has been reported, or a failure, because only the owner imposes bans.
+    pub(crate) fn adjust(&self, now: Nanos, mut adjustment: Adjustment) -> Option<Adjustment> {
+        let Adjustment { ask, change } = &mut adjustment;
+        // An `Allow` limit is charged even when its counter refuses, and a refusal gives its charge no position.
+        if let Change::GiveBack { slice: 0, age } = *change {
+            *change = Change::RefundOf { age };
         }
-        // A *rollback* looks for one particular charge, at the position in the counter that the charge's verdict gave.
-        // An `Allow` limit is charged even when its counter refuses, and a refusal gives no position. To undo such a
-        // charge, use a plain `Refund`, which subtracts the cost without looking for the charge.
-        adjustment.is_rollback() && self.counters.adjust(now, ask, Change::Refund)
+        if matches!(change, Change::Charge | Change::Failure) {
+            self.counters.adjust(now, ask, *change);
+            return (*change == Change::Failure).then_some(adjustment);
+        }
+        if self.in_use.load(Ordering::Relaxed) {
+            ask.cost = self.counters.refund_local(now, ask, *change);
+        }
+        (ask.cost.units() > 0).then_some(adjustment)
     }
 
     /// Takes the counters in `slots` out of the store, so that the caller can report them to their owner or save them.

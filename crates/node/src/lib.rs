@@ -14,7 +14,7 @@
 //! 2. `direct_counters`
 //! 3. `adjustments`, `peer_server`
 //! 4. `check`, then `operator_state`, then `persistence` and `replication`
-//! 5. `owner`, then `degraded_responses`
+//! 5. `adjustment_router`, then `owner`, then `degraded_responses`
 //! 6. `routes`
 //! 7. `gossip`, `link`
 //! 8. `transport`
@@ -25,6 +25,7 @@
 mod absences;
 mod activity;
 mod adjustment_backlog;
+mod adjustment_router;
 mod adjustments;
 pub mod certificates;
 mod check;

@@ -418,6 +418,13 @@ impl Node {
         self.local.slot_states.holds(slot)
     }
 
+    /// How many adjustments this node has dropped or failed to acknowledge, and about when it last did.
+    #[doc(hidden)]
+    pub fn lost_adjustments(&self) -> (u64, Option<Nanos>) {
+        let losses = self.adjuster.backlog.losses.lock();
+        (losses.count, losses.logged_at)
+    }
+
     /// Calls `callback` whenever this node rolls back a charge whose reply came too late to be used. The simulator
     /// records these, since no response reveals them. Only the first callback is kept, and it must not block.
     pub fn observe_late_rollbacks(&self, callback: impl Fn(&Ask) + Send + Sync + 'static) {

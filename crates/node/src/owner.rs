@@ -275,29 +275,32 @@ impl LocalNode {
     /// the slot is closed, or the charge to undo is not here and may still arrive.
     pub(crate) fn try_adjust(&self, now: Nanos, view: &View, adjustment: &Adjustment) -> bool {
         let Adjustment { ask, change } = adjustment;
-        let may_undo_other_charge = match change {
-            // A rollback that is tied to one process is sent only to the process that made the charge.
-            Change::GiveBack { .. } => adjustment.suits_any_owner(),
-            Change::Refund | Change::RefundOf { .. } => true,
-            Change::Charge | Change::Failure | Change::Reset => false,
-        };
+        let is_refund = !matches!(change, Change::Charge | Change::Failure | Change::Reset);
         // Just after a partition, this node still decides slots whose owners have had the counters all along.
         let owner = view.placement.owner(ask.key.slot());
         let has_other_owner = owner.is_some() && owner != view.own;
-        if may_undo_other_charge
-            && (has_other_owner || self.degradation.may_regain_charge(now, adjustment))
-        {
-            self.store.refund_if_charged(now, ask, *change)
-        } else {
-            self.store.adjust_if_open(now, ask, *change)
-        }
+        // A rollback that is tied to one process is sent only to the process that made the charge.
+        let may_lack_charge = (has_other_owner && adjustment.suits_any_owner())
+            || (self.pause.was_recently_paused(now) && !view.members.is_empty())
+            || self.degradation.may_regain_charge(now, adjustment);
+        let is_applied = match is_refund && may_lack_charge {
+            true => self.store.refund_if_charged(now, ask, *change, Slots::Open),
+            false => self.store.adjust_if_open(now, ask, *change),
+        };
+        self.activity.mark_counter_changed();
+        is_applied
     }
 
-    /// Adjusts a charge that this node made on its replica. The change is reported to the owner at once.
-    pub(crate) fn adjust_replica(&self, now: Nanos, Adjustment { ask, change }: &Adjustment) {
-        self.store.adjust(now, ask, *change);
-        self.unreported.record_replica_rollback(ask.key.slot());
-        self.activity.mark_counter_changed();
+    /// Rolls back a charge on this node's replica, and reports that to the owner at once. Returns false, with nothing
+    /// changed, if the replica lacks the charge.
+    pub(crate) fn try_adjust_replica(&self, now: Nanos, rollback: &Adjustment) -> bool {
+        let Adjustment { ask, change } = rollback;
+        let is_applied = self.store.refund_if_charged(now, ask, *change, Slots::Any);
+        if is_applied {
+            self.unreported.record_replica_rollback(ask.key.slot());
+            self.activity.mark_counter_changed();
+        }
+        is_applied
     }
 
     /// Whether this node's replica has all counts of these keys, so that a failover to it is not degraded.

@@ -24,7 +24,7 @@ use std::sync::{Arc, atomic::AtomicU64};
 use arc_swap::ArcSwap;
 use quinn::{Connection, RecvStream, SendStream};
 use tokio::runtime::Handle;
-use tollgate_cluster::ClusterName;
+use tollgate_cluster::{ClusterName, REPLACED_AFTER};
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::{
     peer::{Hello, MemberStatus, Reply, Request, read_request},
@@ -34,6 +34,7 @@ use tollgate_wire::{
 pub(crate) use self::check_dedup::Callers;
 use self::stream::{Stream, StreamKind};
 use crate::{
+    adjustment_backlog::AdjustmentBacklog,
     clock::Clock as _,
     gossip::{ConnectionKind, Introductions},
     operator_state::OperatorState,
@@ -51,6 +52,7 @@ use crate::{
 
 #[derive(Debug)]
 pub(crate) struct PeerServer {
+    pub(crate) backlog: Arc<AdjustmentBacklog>,
     pub(crate) local: Arc<LocalNode>,
     pub(crate) cluster: ClusterName,
     pub(crate) cluster_fingerprint: u64,
@@ -161,10 +163,18 @@ async fn serve_stream(
         let Some(stream) = &mut stream else { continue };
         out.clear();
         let kind = stream.handle_batch(server, now, &mut frames, &mut out)?;
-        if !out.is_empty() {
-            send.write_all(&out)
-                .await
-                .map_err(|_closed| StreamError::Ended)?;
+        let is_written = out.is_empty() || send.write_all(&out).await.is_ok();
+        if std::mem::take(&mut stream.has_adjusted) {
+            // The connection's task sends the acknowledgement meanwhile. Without it, the peer turns to the next owner.
+            tokio::task::yield_now().await;
+            let sent_at = server.local.clock.now();
+            if !is_written || sent_at.saturating_sub(now) > REPLACED_AFTER {
+                let message = "an adjustment may be applied twice: its acknowledgement is late";
+                server.backlog.record_loss(sent_at, message);
+            }
+        }
+        if !is_written {
+            return Err(StreamError::Ended);
         }
         match kind {
             StreamKind::Requests => {}

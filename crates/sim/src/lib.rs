@@ -11,6 +11,7 @@ mod checker;
 pub mod history;
 pub mod load;
 mod network;
+mod process;
 mod report;
 pub mod rig;
 pub mod seeds;
@@ -22,6 +23,7 @@ pub use self::{
     network::{
         BindError, Datagram, Difference, Fate, LinkConditions, Network, Record, SimSocket, Trace,
     },
+    process::Process,
     report::Report,
     simulation::{Finished, MAX_VIRTUAL_TIME, RunError, Simulation},
 };

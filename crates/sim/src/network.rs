@@ -19,6 +19,7 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::{
+    runtime::Handle,
     sync::Notify,
     time::{Instant, sleep_until},
 };
@@ -38,6 +39,8 @@ pub struct Network {
 
 #[derive(Debug)]
 struct Shared {
+    /// The runtime whose clock the network uses, also if a [`Process`](crate::Process) calls it.
+    runtime: Handle,
     origin: Instant,
     fabric: Mutex<Fabric>,
     /// Notified when the head of the queue may have changed.
@@ -79,6 +82,7 @@ impl Network {
     pub(crate) fn new(seed: u64) -> Self {
         Self {
             shared: Arc::new(Shared {
+                runtime: Handle::current(),
                 origin: Instant::now(),
                 fabric: Mutex::new(Fabric::new(seed)),
                 queued: Notify::new(),
@@ -90,6 +94,7 @@ impl Network {
     #[must_use]
     #[expect(clippy::disallowed_methods, reason = "this is the simulation's clock")]
     pub fn now(&self) -> Duration {
+        let _context = self.shared.runtime.enter();
         Instant::now().saturating_duration_since(self.shared.origin)
     }
 

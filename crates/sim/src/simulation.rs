@@ -1,12 +1,18 @@
 //! Runs one scenario on this thread, with a paused runtime and a seeded network.
 
-use std::{hash::Hasher, io, time::Duration};
+use std::{hash::Hasher, io, pin::pin, time::Duration};
 
 use siphasher::sip::SipHasher13;
 use thiserror::Error;
-use tokio::{runtime::Builder, time::timeout};
+use tokio::{
+    runtime::{Builder, Runtime},
+    time::timeout,
+};
 
-use crate::network::{Network, Trace};
+use crate::{
+    network::{Network, Trace},
+    process::{Process, STEP},
+};
 
 /// The default timeout of a scenario, in virtual time.
 pub const MAX_VIRTUAL_TIME: Duration = Duration::from_secs(600);
@@ -65,20 +71,43 @@ impl Simulation {
         longest: Duration,
         scenario: impl AsyncFnOnce(&Self) -> T,
     ) -> Result<Finished<T>, RunError> {
-        let mut builder = Builder::new_current_thread();
-        let runtime = builder.enable_time().start_paused(true).build();
-        let runtime = runtime.map_err(RunError::Runtime)?;
-        runtime.block_on(async {
-            let simulation = Self {
-                seed,
-                network: Network::new(seed),
-            };
-            tokio::spawn(simulation.network.clone().deliver());
-            let output = timeout(longest, scenario(&simulation)).await;
-            Ok(Finished {
-                output: output.map_err(|_elapsed| RunError::Stuck { seed, longest })?,
-                trace: simulation.network.trace(),
-            })
+        paused_runtime()?.block_on(Self::play(seed, longest, scenario))
+    }
+
+    /// Like [`run`](Self::run), with a process that the scenario can stall.
+    ///
+    /// # Errors
+    /// [`RunError`].
+    pub fn run_with_process<T>(
+        seed: u64,
+        scenario: impl AsyncFnOnce(&Self, &Process) -> T,
+    ) -> Result<Finished<T>, RunError> {
+        let runtime = paused_runtime()?;
+        let process = Process::new(paused_runtime()?);
+        let scenario = async |simulation: &Self| scenario(simulation, &process).await;
+        let mut playing = pin!(Self::play(seed, MAX_VIRTUAL_TIME, scenario));
+        loop {
+            match runtime.block_on(async { timeout(STEP, &mut playing).await }) {
+                Ok(finished) => return finished,
+                Err(_elapsed) => process.step(),
+            }
+        }
+    }
+
+    async fn play<T>(
+        seed: u64,
+        longest: Duration,
+        scenario: impl AsyncFnOnce(&Self) -> T,
+    ) -> Result<Finished<T>, RunError> {
+        let simulation = Self {
+            seed,
+            network: Network::new(seed),
+        };
+        tokio::spawn(simulation.network.clone().deliver());
+        let output = timeout(longest, scenario(&simulation)).await;
+        Ok(Finished {
+            output: output.map_err(|_elapsed| RunError::Stuck { seed, longest })?,
+            trace: simulation.network.trace(),
         })
     }
 
@@ -99,6 +128,12 @@ impl Simulation {
     pub fn seed_of_part(&self, part: u64) -> u64 {
         part_seed(self.seed, part)
     }
+}
+
+fn paused_runtime() -> Result<Runtime, RunError> {
+    let mut builder = Builder::new_current_thread();
+    let runtime = builder.enable_time().start_paused(true).build();
+    runtime.map_err(RunError::Runtime)
 }
 
 /// [`Simulation::seed_of_part`] for callers that cannot borrow the simulation.

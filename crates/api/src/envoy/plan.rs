@@ -36,6 +36,7 @@ pub(super) struct Counted<'a> {
     pub(super) is_refund: bool,
     /// Set by [`Plan::charge`].
     pub(super) state: Option<CounterState>,
+    pub(super) charged_window: Option<u64>,
 }
 
 impl<'a> Plan<'a> {
@@ -76,6 +77,7 @@ impl<'a> Plan<'a> {
             .zip(states)
         {
             counted.state = Some(state);
+            counted.charged_window = state.charged_window;
         }
     }
 
@@ -93,7 +95,11 @@ impl<'a> Plan<'a> {
         passed.retain(|counted| counted.cost > 0 && !counted.is_refund && !counted.is_over());
         let refunds: Vec<_> = passed
             .iter()
-            .map(|counted| counted.counter().refund(counted.cost))
+            .map(|counted| {
+                let mut refund = counted.counter().refund(counted.cost);
+                refund.charged_window = counted.charged_window;
+                refund
+            })
             .collect();
         let states = limiter.count(&refunds, timeout).states().await;
         for (counted, mut state) in passed.into_iter().zip(states) {
@@ -142,6 +148,7 @@ impl<'a> Item<'a> {
                 .unwrap_or_else(|| request.hits_addend.max(1).into()),
             is_refund: descriptor.is_negative_hits,
             state: None,
+            charged_window: None,
         };
         if let Some(limit) = &descriptor.limit {
             let counted = Unit::try_from(limit.unit)

@@ -26,7 +26,9 @@ use tokio::{
     time::{sleep, timeout},
 };
 use tollgate_envoy::{Config, json::parse_request, messages::SHOULD_RATE_LIMIT};
-use tollgate_limit::{CounterOperation, DirectCounter};
+use tollgate_limit::{
+    Ask, CounterOperation, CounterState, DirectCounter, HashKey, Nanos, Outcome, Verdict,
+};
 use tonic::{Code, Status, body::Body};
 
 use super::{
@@ -330,14 +332,40 @@ async fn connections_end_at_different_times_before_the_maximum_age_and_finish_th
 #[derive(Default)]
 struct Timeouts(Mutex<Vec<Option<Duration>>>, Mutex<Vec<bool>>, Mutex<usize>);
 
+/// Admits an operation, and asserts that a refund names the window of its charge.
+fn charge_in_window(operation: &CounterOperation<'_>) -> CounterState {
+    const WINDOW: u64 = 86_400;
+    assert_eq!(
+        operation.charged_window,
+        operation.is_refund.then_some(WINDOW)
+    );
+    let ask = Ask {
+        key: operation.counter.key(&HashKey::new([7; 16])),
+        rule: operation.counter.rule(),
+        cost: operation.cost,
+    };
+    let verdict = Verdict {
+        outcome: Outcome::Allow,
+        used: 1,
+        remaining: 4,
+        retry_after: None,
+        more_after: Nanos::ZERO,
+        reset_after: Nanos::ZERO,
+        delay: Nanos::ZERO,
+        charged_slice: WINDOW,
+    };
+    CounterState::new(&ask, &verdict, Nanos::ZERO)
+}
+
 impl DirectLimiter for Timeouts {
     fn count(&self, operations: &[CounterOperation<'_>], timeout: Option<Duration>) -> Counting {
         self.0.lock().unwrap().push(timeout);
         let refunds = operations.iter().map(|operation| operation.is_refund);
         self.1.lock().unwrap().extend(refunds);
+        let states = operations.iter().map(charge_in_window).collect();
         Counting::Later(Box::pin(async {
             sleep(Duration::from_millis(5)).await;
-            Vec::new()
+            states
         }))
     }
 
@@ -385,10 +413,10 @@ async fn a_withdrawn_refusal_in_shadow_mode_is_refunded_once() {
             is_trusted: false,
             timeout: None,
         };
-        let mut response = service.should_rate_limit(&request, caller).await.unwrap();
-        response.statuses[1].set_code(tollgate_envoy::messages::Code::OverLimit);
+        let mut decision = service.should_rate_limit(&request, caller).await.unwrap();
+        decision.response.statuses[1].set_code(tollgate_envoy::messages::Code::OverLimit);
         limiter.1.lock().unwrap().clear();
-        service.withdraw(&request, &response).await;
+        service.withdraw(&request, &decision).await;
         assert_eq!(*limiter.1.lock().unwrap(), refunds);
     }
 }

@@ -11,7 +11,7 @@ use tollgate_envoy::messages::{Request, Response};
 use tollgate_limit::Nanos;
 
 use crate::{
-    envoy::{Caller, RateLimitService, RequestError},
+    envoy::{Caller, Decision, RateLimitService, RequestError},
     http::withdrawal::{let_hyper_see_reset, read_resets_if_stale},
 };
 
@@ -38,14 +38,14 @@ pub(super) async fn decide_unless_reset(
     read_resets_if_stale(unsent.service.now().saturating_sub(received_at)).await;
     let_hyper_see_reset().await;
     unsent.pending = None;
-    result
+    Ok(result?.response)
 }
 
 /// When dropped, finishes the decision in a task of its own, because a cancelled one would lose its charges.
 struct UnsentDecision<'a> {
     service: &'a Arc<RateLimitService>,
     request: Arc<Request>,
-    pending: Option<Shared<BoxFuture<'static, Result<Response, RequestError>>>>,
+    pending: Option<Shared<BoxFuture<'static, Result<Decision, RequestError>>>>,
 }
 
 impl Drop for UnsentDecision<'_> {
@@ -58,8 +58,8 @@ impl Drop for UnsentDecision<'_> {
             let service = Arc::clone(self.service);
             let request = Arc::clone(&self.request);
             runtime.spawn(async move {
-                if let Ok(response) = decision.await {
-                    service.withdraw(&request, &response).await;
+                if let Ok(decision) = decision.await {
+                    service.withdraw(&request, &decision).await;
                 }
             });
         }

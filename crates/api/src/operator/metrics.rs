@@ -41,6 +41,8 @@ pub struct Metrics {
     pub unchecked_requests: u64,
     /// The admissions that were rolled back because the caller withdrew the check.
     pub withdrawn_admissions: u64,
+    /// The adjustments that were dropped, or may have been applied twice.
+    pub lost_adjustments: u64,
     /// `None` if events are off.
     pub events: Option<EventMetrics>,
 }

@@ -129,6 +129,7 @@ warning_kinds! {
     Node = "node", public: false;
     CpuLimit = "cpu_limit", public: true;
     Fallback = "fallback", public: true;
+    LostAdjustments = "lost_adjustments", public: true;
     Overrides = "overrides", public: false;
     Persistence = "persistence", public: false;
     Events = "events", public: false;

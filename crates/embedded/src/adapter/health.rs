@@ -170,6 +170,15 @@ impl NodeAdapter {
         add(&mut report, WarningKind::FairShare, texts);
         let throttled = self.cpu_limit.warning(node.now());
         add(&mut report, WarningKind::CpuLimit, throttled);
+        if let (_, Some(at)) = node.lost_adjustments()
+            && node.now().saturating_sub(at).ceil_seconds() <= 600
+        {
+            let text = format!(
+                "refunds, settlements or releases were lost or repeated on {MEMBERS} in the last ten minutes, so \
+                 some counts may be wrong; see the log, and check the members' CPU and network"
+            );
+            add(&mut report, WarningKind::LostAdjustments, [text]);
+        }
         if node.recent_checks().by_fallback > 0 {
             let text = format!(
                 "fallbacks decided checks on {MEMBERS} in the last 10 s, so counts are not exact; \

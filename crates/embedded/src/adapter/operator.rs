@@ -156,6 +156,7 @@ impl Operator for NodeAdapter {
             listener_certificates: certificates.collect(),
             remote_checks: metrics::remote_checks(&self.node),
             unchecked_requests,
+            lost_adjustments: self.node.lost_adjustments().0,
             withdrawn_admissions: self.withdrawn_admissions.load(Ordering::Relaxed),
             events: self.events.get().map(|events| events.status.metrics()),
             ..Metrics::from_released(self)

@@ -183,6 +183,14 @@ pub(crate) fn refund_oldest(
     remaining < cost.units()
 }
 
+/// Removes the negative entries, and returns their units.
+pub(crate) fn take_unmatched_refunds(words: &mut [u64]) -> u64 {
+    let (refunds, charges): (Vec<_>, _) = Ring::new(words).entries().partition(|it| it.cost < 0);
+    overwrite(words, charges.into_iter());
+    let units = refunds.iter().map(|refund| refund.cost.unsigned_abs());
+    units.fold(0, u64::saturating_add)
+}
+
 /// Copies a log's entries into the larger allocation `longer`, when the ring grows.
 pub(crate) fn copy_to(words: &[u64], longer: &mut [u64]) {
     overwrite(longer, Ring::new(words).entries());

@@ -20,7 +20,7 @@ use self::oldest_slice::{time_until_weight_fits, weight};
 use super::{
     CounterMut,
     admission::{Admission, Usage},
-    grid::{Cursor, Grid, LiveCounts, units_at},
+    grid::{Cursor, Grid, LiveCounts, units_at, update_count},
     to_u64, units_in,
 };
 use crate::{
@@ -100,6 +100,23 @@ pub(crate) fn refund_oldest(
 ) -> bool {
     let cursor = grid_of(params).cursor(*counter.updated_at, now);
     cursor.take_oldest_first(counter.words, cursor.oldest_slice(), cost.units()) > 0
+}
+
+/// Zeroes the negative counts in the window, and returns their units.
+pub(crate) fn take_unmatched_refunds(
+    params: &SlidingWindow,
+    counter: CounterMut<'_>,
+    now: Nanos,
+) -> u64 {
+    let cursor = grid_of(params).cursor(*counter.updated_at, now);
+    let mut units = 0_u64;
+    for slice in cursor.oldest_slice()..=cursor.last_charged_slice {
+        update_count(counter.words, slice, |count| {
+            units = units.saturating_add(count.min(0).unsigned_abs());
+            count.max(0)
+        });
+    }
+    units
 }
 
 fn grid_of(params: &SlidingWindow) -> Grid {

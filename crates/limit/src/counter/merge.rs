@@ -26,7 +26,7 @@
 //! - A negative count is one writer's refund of another's charge. It counts as zero until that charge arrives.
 //! - A series is encoded as `u64` *words*. A peer's are untrusted: malformed ones count for little and never panic.
 
-use super::{ClockReading, CounterMut, CounterRef, word_count};
+use super::{ClockReading, CounterMut, CounterRef, refund_without_position, word_count};
 use crate::{
     algorithm::{
         bucket, fixed_window,
@@ -38,7 +38,7 @@ use crate::{
         Body, BucketWriters, CounterKind, FINAL_VERSION, Series, SeriesRef, SeriesUpdate,
         SeriesWords, last_update,
     },
-    units::{Nanos, Window},
+    units::{Cost, Nanos, Window},
 };
 
 /// The module that implements an algorithm, with the parameters that its merge needs.
@@ -180,6 +180,20 @@ pub(crate) fn inherit_charges<'a>(
     if let Family::Bucket(_) = family(&rule.algorithm) {
         bucket::merge::writer_change::inherit_charges(words, now, continued, inherited);
     }
+}
+
+/// Takes the refunds that have met no charge from the oldest counts of a total to which no charge is still on its way.
+/// They remain if two nodes have each taken a refund from the same slice or entry.
+pub(crate) fn apply_unmatched_refunds(rule: &Rule, mut total: CounterMut<'_>, clock: ClockReading) {
+    let units = match family(&rule.algorithm) {
+        Family::Sliding(params) => {
+            sliding_window::take_unmatched_refunds(params, total.reborrow(), clock.now)
+        }
+        Family::Log(EntryKind::Charges(_)) => log::take_unmatched_refunds(total.words),
+        Family::Log(EntryKind::Permits(_)) | Family::Fixed(_) | Family::Bucket(_) => return,
+    };
+    let cost = Cost::new(units).unwrap_or(Cost::ZERO);
+    refund_without_position(rule, total, clock, (cost, Nanos::ZERO));
 }
 
 /// Gives a series the highest version, so that no later delivery replaces it. A node does so when it hands its counts

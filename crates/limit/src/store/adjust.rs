@@ -28,8 +28,8 @@ use crate::{
     counter::{self, ClockReading, merge},
     key::KeyHash,
     rule::{Algorithm, Rule},
-    series::{BASELINE_WRITER, SeriesWords},
-    units::Nanos,
+    series::{BASELINE_WRITER, SeriesRef, SeriesWords},
+    units::{Cost, Nanos},
 };
 
 /// The permit number of a charge that grants no permit of a concurrency limit.
@@ -118,7 +118,10 @@ pub(super) fn apply(shard: &mut Shard, now: Nanos, ask: &Ask, change: Change, pe
 pub(super) fn refund_if_charged(shard: &mut Shard, now: Nanos, ask: &Ask, refund: Change) -> bool {
     let drained = match (ask.rule.algorithm, refund) {
         (Algorithm::Concurrency(_), _) => return apply(shard, now, ask, refund, NO_PERMIT),
-        (Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_), Change::RefundOf { age }) => {
+        (
+            Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_),
+            Change::RefundOf { age } | Change::GiveBack { age, .. },
+        ) => {
             let rate = u128::from(ask.rule.algorithm.units_per_window());
             let window = u128::from(ask.rule.window().span().as_nanos());
             rate.saturating_mul(age.as_nanos().into())
@@ -134,6 +137,25 @@ pub(super) fn refund_if_charged(shard: &mut Shard, now: Nanos, ask: &Ask, refund
         apply(shard, now, ask, refund, NO_PERMIT);
     }
     is_charged
+}
+
+/// Applies a refund to this store's own counts, and never to a baseline. Returns the units that it did not find.
+pub(super) fn refund_local(shard: &mut Shard, now: Nanos, ask: &Ask, refund: Change) -> Cost {
+    let id = CounterId::new(ask.key, &ask.rule, Part::Charges);
+    // A bucket has all of a charge or none. It refunds less only because the rest has drained.
+    if id.identity.is_bucket() && matches!(refund, Change::GiveBack { .. }) {
+        let is_found = apply(shard, now, ask, refund, NO_PERMIT);
+        return if is_found { Cost::ZERO } else { ask.cost };
+    }
+    let before = sum::local_usage(shard, shard.clock(now), id, &ask.rule);
+    let cost = Cost::new(before).map_or(ask.cost, |local| local.min(ask.cost));
+    apply(shard, now, &Ask { cost, ..*ask }, refund, NO_PERMIT);
+    let after = sum::local_usage(shard, shard.clock(now), id, &ask.rule);
+    rest_of(ask.cost, before.saturating_sub(after))
+}
+
+fn rest_of(cost: Cost, refunded: u64) -> Cost {
+    Cost::new(cost.units().saturating_sub(refunded)).unwrap_or(Cost::ZERO)
 }
 
 /// Starts a missing counter at `used` units, for a node that must decide without the key's owner.
@@ -215,10 +237,34 @@ fn refund(
     let id = CounterId::new(ask.key, rule, Part::Charges);
     sum::materialize(shard, clock, id, rule);
     shard.last_refund_at = clock.now;
+    // The refund of another writer's charge comes from the oldest counts, and so may have taken this charge's units.
+    let may_be_taken = matches!(
+        rule.algorithm,
+        Algorithm::SlidingWindow(_) | Algorithm::SlidingLog(_)
+    ) && age < rule.window().span()
+        && shard
+            .table
+            .foreign_series(id)
+            .iter()
+            .any(|it| it.writer != BASELINE_WRITER);
+    let units_in =
+        |words: &[u64]| merge::charged_units(rule, SeriesRef::from_total(clock.now, words));
     let mut has_subtracted = false;
     let was_packed = used_receipts::roll_back(shard, clock.now, ask);
-    write::update_total(shard, clock.now, id, rule, |state, total_clock| {
+    write::update_total(shard, clock.now, id, rule, |mut state, total_clock| {
         has_subtracted = match position {
+            Some(position) if may_be_taken => {
+                let before = units_in(state.words);
+                counter::refund_by_position(
+                    rule,
+                    state.reborrow(),
+                    total_clock,
+                    (position, age, cost),
+                );
+                let rest = rest_of(cost, before.saturating_sub(units_in(state.words)));
+                counter::refund_without_position(rule, state, total_clock, (rest, age))
+                    || rest < cost
+            }
             Some(position) => {
                 counter::refund_by_position(rule, state, total_clock, (position, age, cost))
             }

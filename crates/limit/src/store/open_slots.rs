@@ -21,7 +21,12 @@ use super::{
     slot_mask::SlotMask,
     used_receipts,
 };
-use crate::{counter::merge::finalize, series::Series, slot_set::SlotSet, units::Nanos};
+use crate::{
+    counter::merge::finalize,
+    series::Series,
+    slot_set::SlotSet,
+    units::{Cost, Nanos},
+};
 
 /// The slots in which a check may be decided.
 #[doc(hidden)]
@@ -45,12 +50,19 @@ impl Store {
         is_open
     }
 
-    /// As [`adjust_if_open`](Self::adjust_if_open), for a store that may lack counts. It also changes nothing and
-    /// returns false if the counter lacks the units to refund or the permit to release.
+    /// Applies a refund in a store that may lack counts. Changes nothing and returns false if the key is not in
+    /// `slots`, or if the counter lacks the units to refund or the permit to release.
     #[doc(hidden)]
-    pub fn refund_if_charged(&self, now: Nanos, ask: &Ask, refund: Change) -> bool {
+    pub fn refund_if_charged(&self, now: Nanos, ask: &Ask, refund: Change, slots: Slots) -> bool {
         let mut shard = self.lock_to_write(now, ask.key);
-        shard.slots.is_open(ask.key) && adjust::refund_if_charged(&mut shard, now, ask, refund)
+        (slots == Slots::Any || shard.slots.is_open(ask.key))
+            && adjust::refund_if_charged(&mut shard, now, ask, refund)
+    }
+
+    /// Refunds what [`drain_local_series`](Self::drain_local_series) has yet to pass on, and returns the rest.
+    #[doc(hidden)]
+    pub fn refund_local(&self, now: Nanos, ask: &Ask, refund: Change) -> Cost {
+        adjust::refund_local(&mut self.lock_to_write(now, ask.key), now, ask, refund)
     }
 
     /// Opens slots for the `_if_open` calls. All slots of a new store are open.

@@ -15,10 +15,7 @@
 //! The client gets its response within the deadline of a check. An adjustment that is undelivered by then is retried
 //! until it expires. A release, a refund without a receipt and a reset need no claim.
 
-use std::{
-    iter,
-    sync::{Arc, OnceLock},
-};
+use std::sync::{Arc, OnceLock};
 
 use futures_util::future::join_all;
 use tollgate_cluster::{Adjustment, AdjustmentEnvelope};
@@ -26,19 +23,16 @@ use tollgate_limit::{
     Action, ActionError, Algorithm, AmendedLimit, Ask, Change, CheckError, Cost, DecidedCheck,
     KeyHash, Nanos, Question, Receipt, ReceiptTerms, Rule, SpecError,
 };
-use tracing::warn;
 
 use super::{
     Adjuster, CounterReading, CounterUnreachable,
-    charge_holder::{
-        ChargeHolder, adjust_fallback_counter, is_charge_still_at_standby, release_at_standby,
-    },
     claims::{Claims, UnclaimedAction},
     corrections::{CorrectionObserver, Corrections},
     counter_update::{CounterUpdate, Updates, updates_for, updates_without_receipt},
 };
 use crate::{
     adjustment_backlog::BacklogRoom,
+    adjustment_router::ChargeHolder,
     check::{Checker, Intent},
     clock::{Clock as _, TokioClock},
     config::NodeConfig,
@@ -193,10 +187,7 @@ impl Actions {
         if let Ok(corrections) = self.corrections(&receipt, &terms, &Action::Refund) {
             corrections.record();
         }
-        let Ok(room) = self.reserve_room(&others) else {
-            warn!(check = %receipt.id, "a charge stays: a withdrawal cannot reach the owner");
-            return;
-        };
+        let room = self.adjuster.backlog.reserve(others.len());
         let timing = self.receipt_timing(self.clock.now(), &receipt);
         self.apply_all(timing, others, room).await;
     }
@@ -206,16 +197,16 @@ impl Actions {
         // This node may have its own count for the key, and a cached refusal.
         self.checker.fallback_counters().reset(key);
         self.checker.negative_cache().forget(key);
-        let Timing { now, deadline, .. } = self.timing(self.clock.now());
+        let deadline = self.timing(self.clock.now()).deadline;
         let cost = Cost::ZERO;
         let reset = Adjustment {
             ask: Ask { key, rule, cost },
             change: Change::Reset,
         };
         let envelope = AdjustmentEnvelope::for_any_owner(reset, deadline);
-        let delivery = self
-            .adjuster
-            .deliver_and_read(now, deadline, envelope, None, rule);
+        let delivery =
+            self.adjuster
+                .deliver_and_read(deadline, ChargeHolder::Owner, envelope, None, rule);
         let reading = self.after_credit(reset.ask, delivery).await;
         // A refusal that was in flight may have been cached meanwhile.
         self.checker.negative_cache().forget(key);
@@ -231,16 +222,18 @@ impl Actions {
         room.ok_or(ActionError::Unreachable)
     }
 
-    /// Sends all updates concurrently. `room` has one place for each.
+    /// Sends all updates concurrently. `room`, if any, has one place for each.
     pub(super) async fn apply_all(
         &self,
         timing: Timing,
         updates: Updates,
-        mut room: BacklogRoom,
+        room: impl Into<Option<BacklogRoom>>,
     ) -> Vec<AmendedLimit> {
-        let places = iter::from_fn(|| room.split());
-        let applying =
-            iter::zip(updates, places).map(|(update, place)| self.apply_one(timing, update, place));
+        let mut room = room.into();
+        let mut place = || room.as_mut()?.split();
+        let applying = updates
+            .into_iter()
+            .map(|update| self.apply_one(timing, update, place()));
         join_all(applying.collect::<Vec<_>>()).await
     }
 
@@ -265,7 +258,7 @@ impl Actions {
         &self,
         timing: Timing,
         update: CounterUpdate,
-        room: BacklogRoom,
+        room: Option<BacklogRoom>,
     ) -> AmendedLimit {
         let reading = match update.adjustment {
             Some(adjustment) => self.adjust(timing, &update, adjustment, room).await,
@@ -291,7 +284,7 @@ impl Actions {
         timing: Timing,
         update: &CounterUpdate,
         adjustment: Adjustment,
-        room: BacklogRoom,
+        room: Option<BacklogRoom>,
     ) -> Option<CounterReading> {
         let (adjuster, Timing { now, deadline, .. }) = (&self.adjuster, timing);
         // A refusal that this node has cached may no longer be true.
@@ -306,32 +299,12 @@ impl Actions {
                 .correct_use(now, &adjuster.routes.load(), tenant, &adjustment);
         }
         let envelope = AdjustmentEnvelope::new(adjustment, expires, update.charged_by);
-        let for_owner = match update.holder {
-            ChargeHolder::Standby if is_charge_still_at_standby(adjuster, &envelope) => {
-                // The task that retries the backlog knows how to deliver to a standby.
-                adjuster.backlog.put(now, room, envelope);
-                return None;
-            }
-            ChargeHolder::Owner | ChargeHolder::Standby => envelope,
-            // This returns early if the owner needs nothing.
-            ChargeHolder::Fallback => {
-                let for_owner =
-                    adjust_fallback_counter(self.checker.fallback_counters(), now, envelope);
-                // The check's own charge may have been reported already, so a further one needs another report.
-                if adjustment.change == Change::Charge {
-                    let slot = envelope.slot();
-                    adjuster.local.unreported.record_fallback_charge(slot);
-                }
-                for_owner?
-            }
-            // A permit has the same number on every node, so the standby and the owner can release it independently.
-            ChargeHolder::Permit { granted_by } => {
-                release_at_standby(adjuster, now, granted_by, adjustment);
-                envelope
-            }
-        };
+        // This fills in the age of the charge.
+        let envelope = update
+            .charged_by
+            .map_or(envelope, |boot| envelope.for_owner(now, boot));
         let reading =
-            adjuster.deliver_and_read(now, deadline, for_owner, Some(room), update.charge.rule);
+            adjuster.deliver_and_read(deadline, update.holder, envelope, room, update.charge.rule);
         self.after_credit(update.charge, reading).await.ok()
     }
 

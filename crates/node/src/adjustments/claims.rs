@@ -15,13 +15,12 @@ use std::{
     time::Duration,
 };
 
-use tollgate_cluster::{Adjustment, sabotage::NodeMutant};
+use tollgate_cluster::sabotage::NodeMutant;
 use tollgate_limit::{
     ActionError, AlgorithmSpec, AmendedLimit, Attributes, CallKind, Cost, DecidedCheck, Decider,
     Fallback, HashKey, Limit, LimitCheck, LimitNumber, LimitSpec, Mode, Nanos, Question,
     RECEIPT_CLOCK_SKEW, RECEIPT_LIFETIMES, Receipt, SpecError, Subject,
 };
-use tollgate_wire::identity::BootId;
 use tracing::{debug, warn};
 
 use super::{
@@ -30,7 +29,10 @@ use super::{
     corrections::Corrections,
     counter_update::Updates,
 };
-use crate::{adjustment_backlog::BacklogRoom, check::Checker, clock::Clock as _};
+use crate::{
+    adjustment_backlog::BacklogRoom, adjustment_router::ChargeHolder, check::Checker,
+    clock::Clock as _,
+};
 
 /// A receipt records whole seconds, so its age can exceed the lower bound by this much.
 const AGE_ERROR: Nanos = Nanos::from_millis(2_000);
@@ -144,14 +146,9 @@ impl Claims {
     fn roll_back(&self, now: Nanos, decision: &DecidedCheck) {
         // `Receipt::of` only serves to list the decision's charges here, so its time does not matter.
         let (charges, age) = (Receipt::of_check(decision, 0).items, Nanos::ZERO);
-        for (item, limit) in charges.iter().zip(&decision.limits) {
-            let rollback = Adjustment::rollback_of(&item.charge, age);
-            let boot = BootId(item.charge.boot);
-            let (routes, backlog) = (self.adjuster.routes.load(), &self.adjuster.backlog);
-            match routes.link_to(&limit.node) {
-                Some(link) => link.roll_back(now, age, rollback, Some(boot)),
-                None => backlog.queue_rollback(now, age, rollback, boot),
-            }
+        let (router, routes) = (&self.adjuster.router, self.adjuster.routes.load());
+        for item in &charges {
+            router.roll_back(now, &routes, ChargeHolder::Decider, &item.charge, age);
         }
     }
 }

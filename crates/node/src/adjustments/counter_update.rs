@@ -15,15 +15,13 @@ use std::{cmp::Ordering, sync::Arc};
 use smallvec::SmallVec;
 use tollgate_cluster::Adjustment;
 use tollgate_limit::{
-    Action, ActionError, AmendedLimit, Ask, Change, Cost, Counted, Ending, LimitCheck, Nanos,
-    Receipt, ReceiptItem, ReceiptTerms, Tenant,
+    Action, ActionError, AmendedLimit, Ask, Change, ChargedAt, Cost, Counted, Ending, LimitCheck,
+    Nanos, Receipt, ReceiptItem, ReceiptTerms, Tenant,
 };
 use tollgate_wire::identity::BootId;
 
-use super::{
-    CounterReading,
-    charge_holder::{ChargeHolder, holder_of},
-};
+use super::CounterReading;
+use crate::adjustment_router::ChargeHolder;
 
 /// A placeholder for the age that a rollback states. The real age of the charge is filled in on delivery.
 const UNKNOWN_AGE: Nanos = Nanos::MAX;
@@ -45,7 +43,7 @@ pub(super) struct CounterUpdate {
 }
 
 impl CounterUpdate {
-    /// The refund of a cost for which the client has no receipt. It subtracts the cost from the owner's counter.
+    /// The refund of a cost for which the client has no receipt. It subtracts the cost from the oldest counts.
     fn refund_without_receipt(applied: &LimitCheck) -> Self {
         let (ask, change) = (applied.ask(), Change::Refund);
         Self {
@@ -121,6 +119,22 @@ pub(super) fn updates_without_receipt(applied: &[LimitCheck]) -> Updates {
     refundable
         .map(CounterUpdate::refund_without_receipt)
         .collect()
+}
+
+/// Finds the counter that an action must change. `None` if this node cannot reach it: only the process that issued a
+/// receipt can refund a charge, or release a permit, that its fallback counters granted.
+fn holder_of(item: &ReceiptItem, action: &Action, is_own_receipt: bool) -> Option<ChargeHolder> {
+    // Another process's fallback counter is out of reach. A report of a failed request does not need that counter,
+    // because the owner imposes the bans. Such a report is treated as if the owner had the charge.
+    let skips_fallback = !is_own_receipt && *action == Action::Report(Ending::Failure);
+    match item.at {
+        ChargedAt::Local if !skips_fallback => is_own_receipt.then_some(ChargeHolder::Fallback),
+        ChargedAt::Owner | ChargedAt::Standby | ChargedAt::Local if item.is_permit() => {
+            Some(ChargeHolder::Permit)
+        }
+        ChargedAt::Standby => Some(ChargeHolder::Decider),
+        ChargedAt::Owner | ChargedAt::Local => Some(ChargeHolder::Owner),
+    }
 }
 
 fn affects(action: &Action, item: &ReceiptItem) -> bool {

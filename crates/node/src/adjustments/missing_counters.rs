@@ -10,10 +10,9 @@ use tollgate_wire::identity::Phase;
 
 use super::{
     Adjuster,
-    charge_holder::ChargeHolder,
     counter_update::{CounterUpdate, Updates},
 };
-use crate::routes::Target;
+use crate::{adjustment_router::ChargeHolder, routes::Target};
 
 impl Adjuster {
     /// Whether an update undoes a charge that may exist only on a node that is down.

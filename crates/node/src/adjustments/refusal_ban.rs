@@ -15,7 +15,7 @@ use tollgate_limit::{
 };
 
 use super::Adjuster;
-use crate::{check::Checker, clock::Clock as _};
+use crate::{adjustment_router::ChargeHolder, check::Checker, clock::Clock as _};
 
 /// Reports the refusals of a check once it is decided.
 pub(crate) fn count_refusals(
@@ -66,7 +66,8 @@ async fn report(adjuster: &Adjuster, limit: &LimitCheck, deadline: Nanos) -> Opt
     let envelope = AdjustmentEnvelope::for_any_owner(adjustment, expires);
     // Reserve no room in the retry queue, so that a flood of refusals cannot displace refunds.
     let no_room = None;
-    let reading = adjuster.deliver_and_read(now, deadline, envelope, no_room, limit.rule);
+    let reading =
+        adjuster.deliver_and_read(deadline, ChargeHolder::Owner, envelope, no_room, limit.rule);
     let verdict = reading.await.ok()?.verdict;
     (verdict.outcome == Outcome::Refuse(Reason::Banned)).then_some(verdict)
 }

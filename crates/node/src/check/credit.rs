@@ -277,7 +277,7 @@ impl Credit {
             },
             None => room,
         };
-        self.backlog.put(now, room, envelope);
+        self.backlog.put(now, Some(room), envelope);
         None
     }
 

@@ -7,8 +7,7 @@
 use std::sync::Arc;
 
 use tollgate_cluster::{Adjustment, ChargeSource};
-use tollgate_limit::{Charge, DecidedCheck, Decider, LimitCheck, Mode, Nanos, NodeId};
-use tollgate_wire::identity::BootId;
+use tollgate_limit::{Charge, DecidedCheck, Decider, LimitCheck, Mode, Nanos};
 
 use super::{
     credit::Credit,
@@ -16,8 +15,7 @@ use super::{
     running_check::{CheckParams, Purpose, RunningCheck},
 };
 use crate::{
-    adjustment_backlog::AdjustmentBacklog,
-    fallback_counters::{FALLBACK_BOOT, FallbackCounters},
+    adjustment_router::{AdjustmentRouter, ChargeHolder},
     owner::LocalNode,
     routes::RouteTable,
     telemetry::traffic::Traffic,
@@ -27,12 +25,9 @@ use crate::{
 pub(super) struct Finisher {
     pub(super) local: Arc<LocalNode>,
     pub(super) routes: Arc<RouteTable>,
-    /// Queues the rollbacks that must wait for their key's owner.
-    pub(super) backlog: Arc<AdjustmentBacklog>,
+    pub(super) router: Arc<AdjustmentRouter>,
     pub(super) credit: Arc<Credit>,
     pub(super) cache: Arc<SharedNegativeCache>,
-    /// The counters that this node charges while a key's owner is unreachable.
-    pub(super) fallback_counters: Arc<FallbackCounters>,
     pub(super) traffic: Arc<Traffic>,
 }
 
@@ -45,6 +40,10 @@ impl Finisher {
             combiner,
         } = check;
         let age = now.saturating_sub(params.now);
+        let roll_back = |holder, charge| {
+            self.router
+                .roll_back(now, &self.routes.load(), holder, &charge, age)
+        };
         let on_charge = |source, limit: &LimitCheck, charge: Charge| match (source, is_refused) {
             (ChargeSource::Credit, false) => self.credit.commit(now, charge.key, charge.cost),
             (ChargeSource::Credit, true) => self.credit.accounts.release(charge.key, charge.cost),
@@ -52,9 +51,11 @@ impl Finisher {
                 self.roll_back_in_store(now, age, &charge);
                 self.roll_back_use(now, limit, &charge);
             }
-            (ChargeSource::Fallback, true) => self.roll_back_on_fallback(now, age, &charge),
+            (ChargeSource::Fallback, true) => roll_back(ChargeHolder::Fallback, charge),
             (ChargeSource::Peer, true) => {
-                self.roll_back_at_peer(now, age, &charge, &limit.node);
+                // The rollback frees capacity, so a cached refusal of the key may no longer be true.
+                self.cache.forget(charge.key);
+                roll_back(ChargeHolder::Decider, charge);
                 self.roll_back_use(now, limit, &charge);
             }
             (ChargeSource::Nowhere, true) | (_, false) => {}
@@ -83,26 +84,6 @@ impl Finisher {
             let rollback = Adjustment::rollback_of(charge, Nanos::ZERO);
             self.local
                 .correct_use(now, &self.routes.load(), tenant, &rollback);
-        }
-    }
-
-    fn roll_back_on_fallback(&self, now: Nanos, age: Nanos, charge: &Charge) {
-        let rollback = Adjustment::rollback_of(charge, age);
-        let is_undone = self.fallback_counters.adjust(now, &rollback);
-        if !is_undone {
-            // The charge is no longer on the fallback counter: it has been reported to the key's owner meanwhile.
-            self.backlog
-                .queue_rollback(now, age, rollback, FALLBACK_BOOT);
-        }
-    }
-
-    fn roll_back_at_peer(&self, now: Nanos, age: Nanos, charge: &Charge, peer: &NodeId) {
-        // The rollback frees capacity, so a cached refusal of the key may no longer be true.
-        self.cache.forget(charge.key);
-        // Without a link the peer has left the cluster, and the charge is not rolled back.
-        if let Some(link) = self.routes.load().link_to(peer) {
-            let rollback = Adjustment::rollback_of(charge, age);
-            link.roll_back(now, age, rollback, Some(BootId(charge.boot)));
         }
     }
 

@@ -31,7 +31,7 @@ use super::{
     running_check::{CheckParams, Finality, RunningCheck},
 };
 use crate::{
-    adjustment_backlog::AdjustmentBacklog, clock::Clock as _, fallback_counters::FallbackCounters,
+    adjustment_router::AdjustmentRouter, clock::Clock as _, fallback_counters::FallbackCounters,
     owner::LocalNode, routes::RouteTable, telemetry::traffic::Traffic,
 };
 
@@ -59,7 +59,7 @@ enum Wait {
 impl Pipeline {
     pub(crate) fn new(
         forwarder: Forwarder,
-        backlog: Arc<AdjustmentBacklog>,
+        router: Arc<AdjustmentRouter>,
         traffic: Arc<Traffic>,
     ) -> Self {
         let fallback = FallbackDecider {
@@ -70,10 +70,9 @@ impl Pipeline {
         let finisher = Finisher {
             local: Arc::clone(&forwarder.local),
             routes: Arc::clone(&forwarder.routes),
-            backlog,
+            router,
             credit: Arc::clone(&forwarder.credit),
             cache: Arc::clone(&forwarder.cache),
-            fallback_counters: Arc::clone(&forwarder.fallback_counters),
             traffic,
         };
         Self {

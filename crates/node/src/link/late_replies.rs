@@ -23,7 +23,7 @@ use std::{
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tokio::{sync::oneshot, time::timeout};
-use tollgate_cluster::Adjustment;
+use tollgate_cluster::{Adjustment, AdjustmentEnvelope};
 use tollgate_limit::{Ask, Change, Cost, Nanos, Verdict};
 use tollgate_wire::{identity::BootId, peer::Decider};
 
@@ -204,13 +204,14 @@ impl Link {
         let age = now.saturating_sub(unused.sent_at);
         for rollback in rollbacks(&charges.asks, age, &verdicts) {
             self.backlog.late_rollbacks.notify(&rollback.ask);
-            match &decider {
-                // The peer relayed the check. The node-wide backlog routes the rollback to the node that charged.
-                Some(decider) if decider.node != self.peer.as_str() => {
-                    self.backlog.queue_rollback(now, age, rollback, charged_by);
-                }
-                Some(_) => self.roll_back(now, age, rollback, Some(charged_by)),
-                None => self.roll_back(now, age, rollback, None),
+            let expires = now.saturating_add(rollback.life_left(age));
+            let envelope = AdjustmentEnvelope::new(rollback, expires, Some(charged_by));
+            // If the peer relayed the check, the node-wide backlog routes the rollback to the node that charged.
+            let was_relayed = decider
+                .as_ref()
+                .is_some_and(|it| it.node != self.peer.as_str());
+            if was_relayed || self.queue_adjustment(now, envelope, None).is_err() {
+                self.backlog.put(now, None, envelope);
             }
         }
     }

@@ -16,12 +16,10 @@ use tollgate_wire::{
     identity::BootId,
     peer::{Amend, Request},
 };
-use tracing::{debug, warn};
+use tracing::debug;
 
 use super::{Link, session::FrameId};
 use crate::{adjustment_backlog::BacklogRoom, clock::Clock as _};
-
-const WARNING_INTERVAL: Nanos = Nanos::from_millis(1_000);
 
 /// The adjustments that one peer has not acknowledged yet.
 #[derive(Debug)]
@@ -32,8 +30,6 @@ pub(super) struct Adjustments {
     rejected: BTreeSet<u64>,
     /// Once the peer has left the cluster, new adjustments are rejected.
     has_peer_left: bool,
-    /// Suppresses the warning about dropped rollbacks until this time.
-    next_warning_at: Nanos,
 }
 
 impl Adjustments {
@@ -42,7 +38,6 @@ impl Adjustments {
             unacked: AdjustmentQueue::new(peer_boot),
             rejected: BTreeSet::new(),
             has_peer_left: false,
-            next_warning_at: Nanos::ZERO,
         }
     }
 
@@ -93,32 +88,6 @@ impl Link {
         // The task that ticks the link resends the adjustment.
         self.activity.wake();
         Ok(sequence)
-    }
-
-    /// Queues the rollback of a charge that the peer made at most `age` ago. If the queue is full, the charge stays as
-    /// an over-count.
-    ///
-    /// Most rollbacks identify their charge by a timestamp. That timestamp means something only to the boot that made
-    /// the charge, `charged_by`. If the peer has restarted since, the rollback becomes a refund, which finds the charge
-    /// by its age. With `None`, the rollback goes to the current boot unchanged.
-    pub(crate) fn roll_back(
-        &self,
-        now: Nanos,
-        age: Nanos,
-        rollback: Adjustment,
-        charged_by: Option<BootId>,
-    ) {
-        // Any owner can roll back a fixed window or a concurrency permit.
-        let required_boot = charged_by.filter(|_| !rollback.suits_any_owner());
-        let expires = now.saturating_add(rollback.life_left(age));
-        let envelope = AdjustmentEnvelope::new(rollback, expires, required_boot);
-        if self.queue_adjustment(now, envelope, None).is_err() {
-            let mut state = self.state.lock();
-            if now >= state.adjustments.next_warning_at {
-                state.adjustments.next_warning_at = now.saturating_add(WARNING_INTERVAL);
-                warn!(peer = %self.peer, "a charge stays: too much is outstanding");
-            }
-        }
     }
 
     /// Whether this adjustment was acknowledged, expired or moved to the backlog.

@@ -34,7 +34,11 @@ impl PauseTracker {
         let is_starved =
             pause_began_at.saturating_sub(self.last_pause_ended_at) < STARVATION_WINDOW;
         // `members` excludes this node. Without peers, no other node can decide its keys.
-        if is_starved && !node.view().members.is_empty() {
+        let has_peers = !node.view().members.is_empty();
+        if has_peers {
+            node.local.degradation.record_pause(now);
+        }
+        if is_starved && has_peers {
             let until = now.saturating_add(STARVATION_WINDOW);
             node.local.degradation.extend_contested(until);
         }

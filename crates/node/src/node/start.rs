@@ -25,6 +25,7 @@ use super::{
     router::Router,
 };
 use crate::{
+    adjustment_router::AdjustmentRouter,
     adjustments::{Actions, Adjuster},
     check::{Checker, Credit, Forwarder, Pipeline},
     clock::{Clock as _, TokioClock},
@@ -198,8 +199,8 @@ impl NodeSetup {
     ) -> Result<Node, SpecError> {
         let config = &self.config;
         let shared = self.build_shared_state(boot, &policies, &network)?;
-        let server = Arc::new(shared.peer_server(config, &policies));
         let adjuster = Arc::new(shared.adjuster());
+        let server = Arc::new(shared.peer_server(config, &policies, &adjuster));
         let replication = Arc::new(shared.replication_driver());
         let checker = Arc::new(shared.checker(config, policies, &adjuster));
         Ok(Node {
@@ -270,8 +271,14 @@ impl NodeSetup {
 }
 
 impl SharedState {
-    fn peer_server(&self, config: &NodeConfig, policies: &Policies) -> PeerServer {
+    fn peer_server(
+        &self,
+        config: &NodeConfig,
+        policies: &Policies,
+        adjuster: &Adjuster,
+    ) -> PeerServer {
         PeerServer {
+            backlog: Arc::clone(&adjuster.backlog),
             statuses: Arc::clone(&self.statuses),
             introductions: self.control.introductions(),
             local: Arc::clone(&self.local),
@@ -289,11 +296,17 @@ impl SharedState {
     }
 
     fn adjuster(&self) -> Adjuster {
-        Adjuster {
+        let router = AdjustmentRouter {
             backlog: Arc::default(),
             local: Arc::clone(&self.local),
-            routes: Arc::clone(&self.routes),
+            fallback_counters: Arc::clone(&self.fallback),
             control: self.control.clone(),
+        };
+        Adjuster {
+            backlog: Arc::clone(&router.backlog),
+            local: Arc::clone(&self.local),
+            routes: Arc::clone(&self.routes),
+            router: Arc::new(router),
         }
     }
 
@@ -323,9 +336,9 @@ impl SharedState {
             credit: Arc::new(credit),
             fallback_counters: Arc::clone(&self.fallback),
         };
-        let backlog = Arc::clone(&adjuster.backlog);
+        let router = Arc::clone(&adjuster.router);
         Checker::new(
-            Pipeline::new(forwarder, backlog, Arc::clone(&self.traffic)),
+            Pipeline::new(forwarder, router, Arc::clone(&self.traffic)),
             policies,
             Arc::clone(&self.operator_state),
             Arc::clone(&self.spans),

@@ -89,12 +89,6 @@ impl Unreported {
         self.slots.lock().this_period.insert(slot);
     }
 
-    /// Whether a fallback counter of this slot has charges that are not due for a report yet.
-    pub(crate) fn has_recent_fallback_charges(&self, slot: SlotId) -> bool {
-        let slots = self.slots.lock();
-        slots.this_period.contains(slot) || slots.last_period.contains(slot)
-    }
-
     /// Records the charge of a fallback counter that must keep counting while this node is in a minority.
     pub(crate) fn record_minority_charge(&self, slot: SlotId) {
         self.slots.lock().in_minority.insert(slot);

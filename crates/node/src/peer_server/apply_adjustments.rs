@@ -53,14 +53,15 @@ impl AdjustmentHistory {
             Acceptance::Refused if is_late => return Reply::TooLate,
             Acceptance::Refused => return server.not_owner(),
         }
-        if destination == Destination::Replica {
-            local.adjust_replica(now, adjustment);
-        } else if !local.try_adjust(now, &server.view.load(), adjustment) {
+        let is_applied = match destination == Destination::Replica {
+            true => local.try_adjust_replica(now, adjustment),
+            false => local.try_adjust(now, &server.view.load(), adjustment),
+        };
+        if !is_applied {
             // The key has just begun to move or its charge is missing, so record the number as refused after all.
             outcomes.mark_refused(number);
             return server.not_owner();
         }
-        local.activity.mark_counter_changed();
         if adjustment.is_rollback() {
             local.metrics.given_back.increment();
         }

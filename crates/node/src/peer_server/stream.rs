@@ -40,6 +40,8 @@ pub(super) struct Stream {
     /// The link at the other end of this stream.
     pub(super) caller: Caller,
     pub(super) checks: CheckHandler,
+    /// Whether the last batch has acknowledged an adjustment.
+    pub(super) has_adjusted: bool,
     protocol: Protocol,
     shapes: Shapes,
     /// The limits of the current check. The buffer is reused.
@@ -102,6 +104,7 @@ impl Stream {
             caller,
             checks: CheckHandler::new(peer, protocol, caller, server.callers.history(caller)),
             protocol,
+            has_adjusted: false,
             shapes: Shapes::default(),
             asks: Vec::new(),
         }
@@ -186,6 +189,7 @@ impl Stream {
             }
             Request::Amend(amend) => {
                 let reply = self.handle_adjustment(batch, &amend)?;
+                self.has_adjusted |= matches!(reply, Reply::Done);
                 write_reply(out, id, &reply)?;
             }
             Request::Read(ask) => {

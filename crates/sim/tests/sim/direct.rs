@@ -298,6 +298,34 @@ fn a_refund_finds_a_fallback_charge_that_the_owner_still_lacks() {
 }
 
 #[test]
+fn the_owner_gets_the_part_of_a_refund_that_the_fallback_lacks() {
+    for counter in [window(20, HOUR), bucket(20, 1)] {
+        run(counter, async |cluster, Roles { owner, entry, .. }| {
+            one(&entry, counter.charge(1)).await;
+            one(&owner, counter.charge(9)).await;
+            cluster.rig.suspend(seat(&entry));
+            batch(&entry, &[counter.charge(2), counter.refund(7)]).await;
+            cluster.rig.resume(seat(&entry));
+            sleep(5 * SECOND).await;
+            assert_eq!(one(&owner, counter.charge(0)).await.used, 5);
+        });
+    }
+}
+
+#[test]
+fn a_refund_that_names_its_window_spares_the_next_one() {
+    let counter = window(9, Nanos::from_millis(5000));
+    run(counter, async |_, Roles { entry, .. }| {
+        let mut refund = counter.refund(2);
+        refund.charged_window = one(&entry, counter.charge(4)).await.charged_window;
+        assert_eq!(one(&entry, refund).await.used, 2);
+        sleep(5 * SECOND).await;
+        one(&entry, counter.charge(3)).await;
+        assert_eq!(one(&entry, refund).await.used, 3);
+    });
+}
+
+#[test]
 fn the_fallback_does_not_inherit_the_previous_windows_count() {
     let counter = window(5, Nanos::from_millis(5000));
     run(counter, async |cluster, Roles { entry, .. }| {

@@ -25,6 +25,7 @@ mod features;
 mod fleet;
 mod host_pause;
 mod late_replies;
+mod ledger;
 mod mass_failure;
 mod mesh;
 mod mutants;

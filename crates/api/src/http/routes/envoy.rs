@@ -63,7 +63,7 @@ async fn decide<C: Checker, O: Operator>(
     }
     let request =
         json::parse_request(&body).map_err(|error| RequestError::Invalid(error.to_string()))?;
-    let response = service.should_rate_limit(&request, caller).await?;
+    let response = service.should_rate_limit(&request, caller).await?.response;
     let status = if response.overall_code() == Code::Ok {
         StatusCode::OK
     } else {

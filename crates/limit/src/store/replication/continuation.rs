@@ -23,7 +23,7 @@
 //! | The total | 18, under B's id | 18, under A's id |
 //! | The copies | 7, 4 and 5 | 5 |
 //!
-//! Invariant: a continuation does not change a counter's usage, or make any of it expire earlier.
+//! Invariant: a continuation makes no usage expire earlier, and lowers it only by refunds that have met no charge.
 
 use std::cmp::Reverse;
 

@@ -13,10 +13,11 @@ use smallvec::SmallVec;
 
 use super::{
     continuation::{self, Plan},
+    export,
     series_cap::{self, COMPACT_THRESHOLD},
 };
 use crate::{
-    algorithm::{bucket, log},
+    algorithm::{admission::Usage as _, bucket, log},
     counter::{self, ClockReading, CounterMut, CounterRef, merge},
     key::KeyHash,
     rule::Rule,
@@ -60,6 +61,19 @@ pub(in crate::store) fn with_total<T>(
             read(Some(sum.as_counter()), at)
         }
     }
+}
+
+/// The part of a counter's usage that this store would export as its own.
+pub(in crate::store) fn local_usage(
+    shard: &Shard,
+    at: ClockReading,
+    id: CounterId,
+    rule: &Rule,
+) -> u64 {
+    export::local_series(shard, at.now, id).map_or(0, |local| {
+        let sum = Sum::of(&shard.table, at, id, rule, &[local.borrowed()]);
+        counter::CounterUsage::at(rule, sum.as_counter(), at).used()
+    })
 }
 
 /// Stores a total for a counter that has only foreign series; does nothing for any other.
@@ -182,6 +196,14 @@ impl Sum {
 
         let mut sum = Self::of(table, at.ahead_by(lead.as_nanos()), id, rule, &all);
         sum.clock_lead = lead;
+        if plan.kept.is_empty() {
+            let total = CounterMut {
+                recorded_capacity: sum.recorded_capacity,
+                updated_at: &mut sum.updated_at,
+                words: &mut sum.words,
+            };
+            merge::apply_unmatched_refunds(rule, total, at.ahead_by(lead.as_nanos()));
+        }
         // A bucket records which writer made each charge. The series that the plan combines now have one writer.
         let combined = plan.combined.iter().map(OwnedSeries::borrowed);
         merge::inherit_charges(rule, &mut sum.words, at.now, base, combined);

@@ -9,12 +9,13 @@ use tollgate_cluster::{Adjustment, AdjustmentEnvelope};
 use tollgate_limit::{
     Action, ActionError, ActualCosts, AlgorithmSpec, AmendedLimit, Ask, BanSpec, CallKind, Change,
     Cost, Counted, DecidedBy, Decision, Ending, Fallback, LimitSpec, Nanos, Outcome, Question,
-    Reason, Receipt,
+    Reason, Receipt, SlotSet,
 };
 
 use super::cluster::{Cluster, await_that, key_of, limit};
 use crate::{
     adjustment_backlog::MAX_WAITING,
+    adjustment_router::ChargeHolder,
     clock::Clock as _,
     gossip::tests::{capture_log, log_lines},
     node::Node,
@@ -61,14 +62,41 @@ fn used_in(done: &ActionResult) -> u64 {
 }
 
 #[tokio::test]
-async fn a_withdrawal_that_cannot_be_delivered_is_logged() {
+async fn a_withdrawal_that_cannot_be_delivered_is_logged_and_counted() {
     capture_log();
     let cluster = Cluster::start(1, vec![user(100)]).await;
     let node = &cluster.nodes[0];
-    let (decision, _) = ask(node, "a", 30).await;
+    let (first, _) = ask(node, "a", 30).await;
+    let (second, _) = ask(node, "a", 20).await;
     let _full = node.adjuster.backlog.reserve(MAX_WAITING).unwrap();
-    node.withdraw(node.now(), &(&decision).into()).await;
+    node.withdraw(node.now(), &(&first).into()).await;
+    assert_eq!(cluster.used(0, "user", "a"), 20, "it needed no queue");
+    node.local.store.close(&SlotSet::all());
+    node.withdraw(node.now(), &(&second).into()).await;
     assert_eq!(log_lines(&["WARN", "a charge stays"]).len(), 1);
+    assert_eq!(node.lost_adjustments().0, 1);
+}
+
+#[tokio::test]
+async fn the_rollback_for_a_peer_that_has_left_goes_to_the_next_owner() {
+    let cluster = Cluster::start(2, vec![user(100)]).await;
+    let (entry, value) = (&cluster.nodes[0], cluster.owned_by(1, "user", 0));
+    ask(entry, &value, 5).await;
+    let charge = ask(entry, &value, 30).await.1.items[0].charge;
+    cluster.nodes[1].leave().await;
+    await_that("the peer is gone", || {
+        entry.routes.load().view.members.is_empty()
+    })
+    .await;
+    let (router, routes) = (&entry.adjuster.router, entry.routes.load_full());
+    router.roll_back(
+        entry.now(),
+        &routes,
+        ChargeHolder::Decider,
+        &charge,
+        Nanos::ZERO,
+    );
+    await_that("the rollback", || cluster.used(0, "user", &value) == 5).await;
 }
 
 #[tokio::test]

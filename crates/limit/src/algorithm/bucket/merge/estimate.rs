@@ -96,6 +96,8 @@ pub(super) struct Missing {
     charged: Parts,
     /// The most of `charged` that can still be in the bucket. The rest has drained or was refunded.
     pub(super) remaining: Parts,
+    /// What is left of `remaining` if the level's own refunds, unknown to the other writers, have cancelled it.
+    uncancelled: Parts,
     refunded: Parts,
 }
 
@@ -108,7 +110,7 @@ impl Missing {
         let at_most = level.saturating_add(self.remaining);
         // A refund may cancel an older charge that has already drained from `level`. It must not erase the missed
         // charges instead.
-        let at_least = self.remaining;
+        let at_least = self.uncancelled;
         corrected.min(at_most).max(at_least)
     }
 }
@@ -154,6 +156,7 @@ impl<'a> Estimates<'a> {
     /// counted once, with the highest of their levels, so that the result errs on the high side.
     pub(super) fn missing_from(&self, mut counted: VersionVector) -> Missing {
         let mut missing = Missing::default();
+        let included = counted.clone();
         // Progress has its own scale for refunds. Converting only their sum avoids rounding each.
         let mut scaled_refunds = 0_u128;
         for estimate in &self.highest_first {
@@ -162,6 +165,11 @@ impl<'a> Estimates<'a> {
             let remaining = charged.min(estimate.level);
             missing.charged = missing.charged.saturating_add(charged);
             missing.remaining = missing.remaining.saturating_add(remaining);
+            let unseen = estimate.included().merge_and_measure(included.iter());
+            let unseen_refunds =
+                layout::scaled_refunds_to_parts(unseen.refunded.into(), self.window);
+            let uncancelled = charged.min(estimate.level.saturating_sub(unseen_refunds));
+            missing.uncancelled = missing.uncancelled.saturating_add(uncancelled);
             scaled_refunds = scaled_refunds.saturating_add(uncounted.refunded.into());
         }
         missing.refunded = layout::scaled_refunds_to_parts(scaled_refunds, self.window);

@@ -31,12 +31,10 @@ pub(super) struct Growth {
 }
 
 impl Growth {
-    /// Of progress that is entirely new, only the charges count. Subtracting the refunds could under-count, because the
-    /// charges that they cancel may have drained already.
     const fn from_nothing(new: Progress) -> Self {
         Self {
             charged: new.charged,
-            refunded: 0,
+            refunded: new.refunded,
         }
     }
 

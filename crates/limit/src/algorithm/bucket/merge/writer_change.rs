@@ -32,7 +32,7 @@ use crate::{
 
 /// Prepares the last series that a writer sends, `elapsed` after its last charge.
 ///
-/// A receiver that has never heard of this writer takes all its charges for new, and ignores its refunds. So the
+/// A receiver that has never heard of this writer takes all its charges for new, even drained ones. So the
 /// progress is cut down to what is still in the bucket. If the writer charged 100, of which 90 have drained and 7 were
 /// refunded, it reports 3 as charged. A receiver that already saw 100 ignores the lower number.
 pub(crate) fn finalize(window: Window, words: &mut [u64], elapsed: Nanos) {

@@ -388,6 +388,19 @@ fn concurrent_refunds_both_apply() {
     }
 }
 
+#[test]
+fn concurrent_refunds_apply_if_their_writers_have_never_met() {
+    let [mut first, mut one, mut other] = nodes(token_bucket());
+    first.charge(START, 20, 0);
+    for node in [&mut one, &mut other] {
+        merge_all(node, START, &first);
+        node.charge(START, 10, 0);
+        node.refund(START, 18, Nanos::ZERO);
+    }
+    merge_all(&mut one, START, &other);
+    assert_eq!(one.used(START), 4);
+}
+
 /// A store with too many series compacts two, and other nodes decide on the result.
 #[test]
 fn compaction_keeps_the_level() {

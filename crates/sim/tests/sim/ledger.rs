@@ -1,0 +1,250 @@
+//! Compares every counter with a ledger of the acknowledged calls, after overlapping jobs around one stall (P11).
+//!
+//! A job reserves units or takes a permit at one node. Later it settles, refunds or releases at another. The stalled
+//! node takes calls too, which wait for it.
+
+use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
+
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
+use tokio::{
+    runtime::Handle,
+    task::JoinSet,
+    time::{sleep, timeout},
+};
+use tollgate_limit::{Action, ActionError, AlgorithmSpec, LimitSpec, Nanos};
+use tollgate_node::{Node, Timeouts};
+use tollgate_sim::{
+    Process, Simulation,
+    rig::{Rig, Seat, Settings},
+};
+
+use crate::asking::{HOUR, acquire, act, ask, limit, permits, receipt, settling};
+
+const JOBS: usize = 600;
+const KEYS_PER_LIMIT: u32 = 8;
+const STALL_AT_MS: u64 = 2_000;
+/// A call waits for the stall at most.
+const PATIENCE: Duration = Duration::from_secs(16);
+/// Long enough for the cluster to compact the series of the failover.
+const RECOVERY: Duration = Duration::from_secs(35);
+
+#[test]
+fn a_stall_leaves_every_counter_exact() {
+    assert_ledgers(0..3);
+}
+
+/// `LEDGER_SEEDS=17..18` repeats one seed.
+#[test]
+#[ignore = "long tier"]
+fn five_hundred_stalls_leave_no_counter_wrong_in_silence() {
+    let seeds = std::env::var("LEDGER_SEEDS").unwrap_or_else(|_| "0..500".to_owned());
+    let (first, end) = seeds.split_once("..").unwrap();
+    assert_ledgers(first.parse().unwrap()..end.parse().unwrap());
+}
+
+#[expect(clippy::print_stdout, reason = "the long tier shows its figures")]
+fn assert_ledgers(seeds: Range<u64>) {
+    let (mut inexact, mut silent, mut warned) = (0, 0, 0);
+    for seed in seeds.clone() {
+        let audit = Simulation::run_with_process(seed, run).unwrap().output;
+        warned += u64::from(audit.has_warned);
+        if !audit.wrong.is_empty() {
+            println!("seed {seed}, stall of {:?}: {:?}", audit.stall, audit.wrong);
+            inexact += 1;
+            silent += u64::from(!audit.has_warned);
+        }
+    }
+    println!("seeds {seeds:?}: {inexact} inexact, {silent} of them silently; {warned} warned");
+    assert_eq!(silent, 0);
+    assert!(inexact * 100 <= seeds.end - seeds.start);
+}
+
+struct Audit {
+    stall: Duration,
+    wrong: Vec<String>,
+    has_warned: bool,
+}
+
+async fn run(simulation: &Simulation, process: &Process) -> Audit {
+    let mut random = StdRng::seed_from_u64(simulation.seed_of_part(0));
+    let size = if random.random_ratio(1, 4) { 5 } else { 3 };
+    let stalled = random.random_range(1..=size);
+    let (rig, entries) = start(simulation, process, size, stalled).await;
+    // Half of the stalls end around the time at which the node is declared down.
+    let longest = if random.random() { 4_000 } else { 15_000 };
+    let stall_ms = random.random_range(100..=longest);
+    let limits = &rig.settings().limits;
+    let jobs = (0..JOBS).map(|_| Job::draw(&mut random, limits, &entries, stall_ms).run());
+    let jobs: JoinSet<_> = jobs.collect();
+
+    sleep(Duration::from_millis(STALL_AT_MS)).await;
+    let stall = Duration::from_millis(stall_ms);
+    process.stall(stall).await;
+    let mut ledger = BTreeMap::<_, u64>::new();
+    for (counter, units) in jobs.join_all().await {
+        *ledger.entry(counter).or_default() += units;
+    }
+    sleep(RECOVERY).await;
+
+    let reader = Seat(stalled % size + 1);
+    let mut wrong = Vec::new();
+    for (Counter { limit, value }, expected) in ledger {
+        let used = rig.read(reader, &limit, &value).await.unwrap().used;
+        // A bucket keeps the fraction of a unit that may have drained before a refund, and a reading rounds it up.
+        let rounding = u64::from(matches!(&*limit, "token" | "leaky"));
+        if !(expected..=expected + rounding).contains(&used) {
+            wrong.push(format!("{limit}/{value} has {used}, not {expected}"));
+        }
+    }
+    let has_warned = entries.iter().any(|it| it.node.lost_adjustments().0 > 0);
+    Audit {
+        stall,
+        wrong,
+        has_warned,
+    }
+}
+
+async fn start(
+    simulation: &Simulation,
+    process: &Process,
+    size: u8,
+    stalled: u8,
+) -> (Rig, Vec<Entry>) {
+    let settings = Settings {
+        limits: limits(),
+        timeouts: Timeouts::default(),
+        spans: None,
+    };
+    let rig = Rig::new(simulation, settings).unwrap();
+    let entries = Vec::from_iter((1..=size).map(|number| {
+        let runtime = match number == stalled {
+            true => process.handle().clone(),
+            false => Handle::current(),
+        };
+        let _context = runtime.enter();
+        Entry {
+            node: rig.start(Seat(number)).unwrap(),
+            runtime: runtime.clone(),
+        }
+    }));
+    sleep(Duration::from_secs(8)).await;
+    for Entry { node, .. } in &entries {
+        assert!(node.is_settled() && node.view().placement.members().len() == entries.len());
+    }
+    (rig, entries)
+}
+
+/// No key reaches its limit, nothing expires, and a bucket drains far less than one unit.
+fn limits() -> Vec<LimitSpec> {
+    const UNITS: u64 = 10_000;
+    let day = Nanos::from_millis(86_400_000);
+    let sliding = AlgorithmSpec::SlidingWindow {
+        window: Nanos::from_millis(150_000),
+        slices: 30,
+        hard: false,
+    };
+    let token = AlgorithmSpec::TokenBucket {
+        window: day,
+        burst: Some(UNITS),
+    };
+    let leaky = AlgorithmSpec::LeakyBucket {
+        window: day,
+        queue: Some(UNITS),
+    };
+    vec![
+        limit("sliding", UNITS, sliding),
+        limit("log", UNITS, AlgorithmSpec::SlidingLog { window: HOUR }),
+        limit("fixed", UNITS, AlgorithmSpec::FixedWindow { window: HOUR }),
+        limit("token", 10, token),
+        limit("leaky", 10, leaky),
+        limit("permit", 1_000, permits(HOUR)),
+    ]
+}
+
+/// A node, and the runtime of its process.
+#[derive(Clone)]
+struct Entry {
+    node: Arc<Node>,
+    runtime: Handle,
+}
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Counter {
+    limit: String,
+    value: String,
+}
+
+struct Job {
+    counter: Counter,
+    starts_after: Duration,
+    lasts: Duration,
+    charged_at: Entry,
+    adjusted_at: Entry,
+    reserved: u64,
+    actual: u64,
+}
+
+impl Job {
+    fn draw(random: &mut StdRng, limits: &[LimitSpec], entries: &[Entry], stall_ms: u64) -> Self {
+        let limit = limits[random.random_range(..limits.len())].name.clone();
+        let value = format!("k{}", random.random_range(..KEYS_PER_LIMIT));
+        let resumes_at = STALL_AT_MS + stall_ms;
+        let start_ms = match random.random_range(0..4) {
+            0 => STALL_AT_MS - 500..STALL_AT_MS + 500,
+            1 => resumes_at - 500..resumes_at + 1_000,
+            _ => 0..resumes_at + 4_000,
+        };
+        let longest_ms = [50, 1_000, 8_000][random.random_range(..3_usize)];
+        let (reserved, actual) = match random.random_range(0..6) {
+            kind if limit == "permit" => (1, u64::from(kind == 0)),
+            0 => (40, 40),
+            1 => (40, 0),
+            2 => (40, random.random_range(43..60)),
+            _ => (random.random_range(20..60), random.random_range(3..10)),
+        };
+        Self {
+            counter: Counter { limit, value },
+            starts_after: Duration::from_millis(random.random_range(start_ms)),
+            lasts: Duration::from_millis(random.random_range(0..longest_ms)),
+            charged_at: entries[random.random_range(..entries.len())].clone(),
+            adjusted_at: entries[random.random_range(..entries.len())].clone(),
+            reserved,
+            actual,
+        }
+    }
+
+    /// Returns the units that the acknowledged calls have left in the counter.
+    async fn run(self) -> (Counter, u64) {
+        sleep(self.starts_after).await;
+        let is_permit = self.counter.limit == "permit";
+        let Counter { limit, value } = self.counter.clone();
+        let Entry { node, runtime } = self.charged_at.clone();
+        let charging = runtime.spawn(async move {
+            let decision = match is_permit {
+                true => acquire(&node, &[(&limit, &value)]).await,
+                false => ask(&node, &[(&limit, &value)], self.reserved).await,
+            };
+            assert!(decision.is_allowed(), "{decision:?}");
+            receipt(&node, &decision)
+        });
+        let receipt = timeout(PATIENCE, charging).await.unwrap().unwrap();
+        let action = match self.actual {
+            actual if actual == self.reserved => return (self.counter, actual),
+            0 if is_permit => Action::Release,
+            0 => Action::Refund,
+            actual => settling(actual),
+        };
+        sleep(self.lasts).await;
+        // Only the node that issued a fallback's receipt accepts it.
+        for Entry { node, runtime } in [self.adjusted_at, self.charged_at] {
+            let (receipt, action) = (receipt.clone(), action.clone());
+            let acting = runtime.spawn(async move { act(&node, &receipt, action).await });
+            match timeout(PATIENCE, acting).await.unwrap().unwrap() {
+                Ok(_) => return (self.counter, self.actual),
+                Err(ActionError::Unknown | ActionError::Unreachable) => {}
+                Err(error) => panic!("{error}"),
+            }
+        }
+        (self.counter, self.reserved)
+    }
+}
