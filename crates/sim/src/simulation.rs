@@ -6,7 +6,7 @@ use siphasher::sip::SipHasher13;
 use thiserror::Error;
 use tokio::{
     runtime::{Builder, Runtime},
-    time::timeout,
+    time::{sleep, timeout},
 };
 
 use crate::{
@@ -87,9 +87,17 @@ impl Simulation {
         let scenario = async |simulation: &Self| scenario(simulation, &process).await;
         let mut playing = pin!(Self::play(seed, MAX_VIRTUAL_TIME, scenario));
         loop {
-            match runtime.block_on(async { timeout(STEP, &mut playing).await }) {
-                Ok(finished) => return finished,
-                Err(_elapsed) => process.step(),
+            // The step must end without a poll of the scenario, because `block_on` drops the wakers that it defers.
+            let step = async {
+                tokio::select! {
+                    biased;
+                    () = sleep(STEP) => None,
+                    finished = &mut playing => Some(finished),
+                }
+            };
+            match runtime.block_on(step) {
+                Some(finished) => return finished,
+                None => process.step(),
             }
         }
     }

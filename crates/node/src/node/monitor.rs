@@ -113,7 +113,8 @@ impl Monitor {
         let mut has_link_work = false;
         let mut peers = Vec::with_capacity(routes.view.members.len());
         for (member, link) in routes.peers() {
-            has_link_work |= link.tick(now, slack);
+            // A tick would take this node's stall for the peer's silence, and close a connection with unread replies.
+            has_link_work |= node.local.pause.may_be_replaced(now) || link.tick(now, slack);
             peers.push(Peer::new(member, link, socket, now, slack));
         }
         // Least recently pinged first. Ties are random, since neighbouring names often share a side of a partition.
