@@ -180,9 +180,8 @@ impl AdjustmentEnvelope {
     /// Adapts the adjustment to the key's current owner and updates its age.
     #[must_use]
     pub fn for_owner(mut self, now: Nanos, owner: BootId) -> Self {
-        if self.boot.is_none_or(|boot| boot == owner) {
-            self.amendment = self.amendment.with_current_age(now, self.expires);
-        } else {
+        self.amendment = self.amendment.with_current_age(now, self.expires);
+        if self.boot.is_some_and(|boot| boot != owner) {
             let age = self.amendment.max_charge_age(now, self.expires);
             self.amendment = self.amendment.for_another_owner(age);
             self.boot = None;
