@@ -237,19 +237,22 @@ fn refund(
     let id = CounterId::new(ask.key, rule, Part::Charges);
     sum::materialize(shard, clock, id, rule);
     shard.last_refund_at = clock.now;
-    // The refund of another writer's charge comes from the oldest counts, and so may have taken this charge's units.
+    // A refund without a position, here or by another writer, may have taken this charge's units as the oldest.
+    let has_other_writer = || {
+        let foreign = shard.table.foreign_series(id);
+        foreign
+            .iter()
+            .any(|series| series.writer != BASELINE_WRITER)
+    };
     let may_be_taken = matches!(
         rule.algorithm,
         Algorithm::SlidingWindow(_) | Algorithm::SlidingLog(_)
     ) && age < rule.window().span()
-        && shard
-            .table
-            .foreign_series(id)
-            .iter()
-            .any(|it| it.writer != BASELINE_WRITER);
+        && (clock.now.saturating_sub(age) < shard.last_unplaced_refund_at || has_other_writer());
     let units_in =
         |words: &[u64]| merge::charged_units(rule, SeriesRef::from_total(clock.now, words));
     let mut has_subtracted = false;
+    let mut is_unplaced = position.is_none();
     let was_packed = used_receipts::roll_back(shard, clock.now, ask);
     write::update_total(shard, clock.now, id, rule, |mut state, total_clock| {
         has_subtracted = match position {
@@ -262,6 +265,7 @@ fn refund(
                     (position, age, cost),
                 );
                 let rest = rest_of(cost, before.saturating_sub(units_in(state.words)));
+                is_unplaced = rest > Cost::ZERO;
                 counter::refund_without_position(rule, state, total_clock, (rest, age))
                     || rest < cost
             }
@@ -276,6 +280,9 @@ fn refund(
             Written::Nothing
         }
     });
+    if is_unplaced {
+        shard.last_unplaced_refund_at = clock.now;
+    }
     has_subtracted || was_packed
 }
 

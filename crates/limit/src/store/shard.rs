@@ -85,6 +85,8 @@ pub(super) struct Shard {
     first_counted_at: Option<Nanos>,
     pub(super) cluster_state: ClusterState,
     pub(super) last_refund_at: Nanos,
+    /// When a refund last took the oldest counts, because it lacked the position of its charge.
+    pub(super) last_unplaced_refund_at: Nanos,
     /// How often the counts of two writer ids were merged under one. For statistics only.
     pub(super) compactions: u64,
     /// How often counts from another store were rejected. For statistics only.
@@ -119,6 +121,7 @@ impl Shard {
             first_counted_at: None,
             cluster_state: ClusterState::default(),
             last_refund_at: Nanos::ZERO,
+            last_unplaced_refund_at: Nanos::ZERO,
             compactions: 0,
             refused_series: 0,
             shares: ShareTables::default(),
