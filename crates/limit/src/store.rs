@@ -360,8 +360,12 @@ impl Store {
         if self.budget.needs_reclaim() {
             self.budget.reclaim(|number, limit, victims| {
                 let mut shard = self.lock(number);
-                // Adding up the series of a counter loses no counts, so try that before evicting.
-                if compaction::continue_to_free_memory(&mut shard, now) {
+                // Packing claims and adding up the series of a counter lose no counts, so try both before evicting.
+                let bytes_before = shard.bytes();
+                used_receipts::pack_if_full(&mut shard, now);
+                if shard.bytes() < bytes_before
+                    || compaction::continue_to_free_memory(&mut shard, now)
+                {
                     // The outcome tells the budget whether a shard has only counters at their limit. No eviction was
                     // tried, so that is still unknown.
                     return ReclaimOutcome::Inconclusive;

@@ -14,7 +14,6 @@ use super::{
 use crate::{
     codec::{self, CodecError, take_list},
     identity::BootId,
-    limit_ids,
 };
 
 /// The version byte of a frame that holds a [`Status`] instead of a delivery.
@@ -160,7 +159,9 @@ impl Record<'_> {
             Kind::Series => {
                 let mut series = read_batch(block)?;
                 if let Some(limit) = take_limit(block) {
-                    limit_ids::apply(&mut series, std::iter::repeat(limit));
+                    for series in &mut series {
+                        series.key = series.key.with_limit(limit);
+                    }
                 }
                 Self::Series(series.into())
             }

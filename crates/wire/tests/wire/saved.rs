@@ -89,7 +89,10 @@ fn a_limit_id_follows_its_batch_as_an_empty_batch() {
 
 #[test]
 fn limit_ids_have_fixed_numbers_and_bytes() {
-    assert_eq!(LimitId::configured("api", "per-key"), LimitId(0));
+    assert_eq!(
+        LimitId::configured("api", "per-key"),
+        LimitId(3_860_363_373)
+    );
     let ids = [
         LimitId::INLINE,
         LimitId::INLINE,

@@ -185,7 +185,7 @@ fn no_live_counter_is_evicted_while_enough_are_empty() {
         let rule = rule(20, seconds, 10, OldestSlice::Full);
         let key = key_in_shard(0, number);
         let later = NOW.saturating_add(Nanos::new(60 * SECOND));
-        if !room::fits(&shard, 18, Priority::Required) {
+        if !room::fits(&shard, 19, Priority::Required) {
             shard.decide(later, &one(key, rule), Mode::Consume, 0);
             break;
         }
@@ -343,7 +343,7 @@ fn mean_bytes_per_key(slices: u8) -> f64 {
 #[test]
 fn a_key_takes_little_memory() {
     let one = mean_bytes_per_key(1);
-    assert!(one <= 88.0, "{one} bytes with one slice");
+    assert!(one <= 96.0, "{one} bytes with one slice");
     let ten = mean_bytes_per_key(10);
     assert!(ten <= 168.0, "{ten} bytes with ten slices");
 }

@@ -1,8 +1,10 @@
+//! Used receipts fit their budget, and none works twice.
+
 use crate::{
     rule::OldestSlice,
     series::MergeOutcome,
     slot_set::SlotSet,
-    store::{Ask, Change, SHARD_COUNT, Store, tests::*},
+    store::{Ask, Change, SHARD_COUNT, Slots, Store, tests::*},
     units::Nanos,
     verdict::Mode,
 };
@@ -92,7 +94,7 @@ fn packed_claims_can_be_rolled_back_merged_again_and_dropped_with_their_slots() 
         "it is packed"
     );
     assert!(store.adjust(now, &claim(0), Change::Refund));
-    assert!(store.refund_if_charged(now, &claim(1), Change::Refund));
+    assert!(store.refund_if_charged(now, &claim(1), Change::Refund, Slots::Open));
     assert_eq!(
         [0, 1, 2].map(|number| is_used(&store, now, number)),
         [false, false, true]
