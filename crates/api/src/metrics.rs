@@ -228,7 +228,7 @@ impl Scrape {
         let help = "Admissions that were rolled back because the caller withdrew the check";
         Family::counter(encoder, "tollgate_withdrawn_admissions", help)?
             .value(&[], self.node.withdrawn_admissions)?;
-        let help = "Adjustments that this node dropped, or applied without acknowledging them";
+        let help = "Adjustments that this node dropped, and stalls between counting and responding";
         Family::counter(encoder, "tollgate_lost_adjustments", help)?
             .value(&[], self.node.lost_adjustments)?;
         let help = "Memory reserved for buffered requests, on all listeners";

@@ -21,6 +21,7 @@
 //! 9. `config`, `status`
 //! 10. `absences`, `lost_slots`, `persistence_state`, `telemetry`
 //! 11. `activity`, `adjustment_backlog`, `certificates`, `clock`, `credentials`, `fallback_counters`, `seeds`, `view`
+//! 12. `throttling`
 
 mod absences;
 mod activity;

@@ -251,8 +251,11 @@ impl Node {
     /// Makes the node tell its peers when `limit` throttles it, and wait for throttled members.
     #[doc(hidden)]
     pub fn watch_cpu_limit(&self, limit: Arc<dyn CpuLimit>, is_deadline_explicit: bool) {
-        let throttling = &self.local.activity.throttling;
-        throttling.enable(limit, &self.config.timeouts, is_deadline_explicit);
+        let extension = self
+            .config
+            .timeouts
+            .throttled_extension(is_deadline_explicit);
+        self.local.activity.throttling.enable(limit, extension);
     }
 
     /// The keys checked most often through this node in the last 10 to 20 seconds, including those of other owners.

@@ -45,7 +45,7 @@ use crate::{
     config::NodeConfig,
     degraded_responses::Degradation,
     link::AskGroup,
-    routes::{Routes, Target},
+    routes::{RouteTable, Routes, Target},
     telemetry::{memory_warnings::MemoryWatch, metrics::NodeMetrics},
     view::View,
 };
@@ -301,6 +301,19 @@ impl LocalNode {
             self.activity.mark_counter_changed();
         }
         is_applied
+    }
+
+    /// Finds out whether this node was throttled, and acts on it. Any task may be the first to run after a stop, so each
+    /// calls this before it takes a delay for a fault.
+    pub(crate) fn detect_throttling(&self, now: Nanos, routes: &RouteTable) {
+        let throttling = &self.activity.throttling;
+        if throttling.sample(now) {
+            for link in routes.load().links() {
+                link.send_throttled();
+            }
+        }
+        let extension = throttling.extension(now).unwrap_or_default();
+        self.pause.set_deadline_extension(extension);
     }
 
     /// Whether this node's replica has all counts of these keys, so that a failover to it is not degraded.

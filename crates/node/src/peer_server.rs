@@ -163,18 +163,19 @@ async fn serve_stream(
         let Some(stream) = &mut stream else { continue };
         out.clear();
         let kind = stream.handle_batch(server, now, &mut frames, &mut out)?;
-        let is_written = out.is_empty() || send.write_all(&out).await.is_ok();
-        if std::mem::take(&mut stream.has_adjusted) {
-            // The connection's task sends the acknowledgement meanwhile. Without it, the peer turns to the next owner.
+        if !out.is_empty() {
+            send.write_all(&out)
+                .await
+                .map_err(|_closed| StreamError::Ended)?;
+        }
+        if std::mem::take(&mut stream.has_counted) {
+            // The connection's task sends the replies meanwhile. Without them, the peer turns to another node.
             tokio::task::yield_now().await;
             let sent_at = server.local.clock.now();
-            if !is_written || sent_at.saturating_sub(now) > REPLACED_AFTER {
-                let message = "an adjustment may be applied twice: its acknowledgement is late";
+            if sent_at.saturating_sub(now) > REPLACED_AFTER {
+                let message = "a check or an adjustment may count twice: its response is late";
                 server.backlog.record_loss(sent_at, message);
             }
-        }
-        if !is_written {
-            return Err(StreamError::Ended);
         }
         match kind {
             StreamKind::Requests => {}

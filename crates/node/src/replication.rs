@@ -27,12 +27,11 @@ use tokio::time::sleep_until;
 use tollgate_cluster::{Report, ReportScheduler, ReportTo, SlotState};
 use tollgate_limit::{Nanos, NodeId, Series, SlotId};
 use tollgate_wire::{
-    PROTOCOL_VERSION, limit_ids,
+    PROTOCOL_VERSION,
+    identity::Phase,
+    limit_ids,
+    replica::{BATCH_BYTES, MAX_BATCH, Order, size_of},
     version::Protocol,
-    {
-        identity::Phase,
-        replica::{BATCH_BYTES, MAX_BATCH, Order, size_of},
-    },
 };
 
 pub(crate) use self::source_task::serve_follower;

@@ -17,8 +17,6 @@ use std::{
 use parking_lot::Mutex;
 use tollgate_limit::Nanos;
 
-use crate::{config::Timeouts, owner::LocalNode, routes::RouteTable};
-
 /// The default check deadline while a member is throttled. The client packages time out after 500 ms.
 pub(crate) const DEADLINE: Duration = Duration::from_millis(400);
 /// The silence that throttling can explain: one period at each end of a link.
@@ -60,20 +58,7 @@ struct Schedule {
 }
 
 impl Throttling {
-    pub(crate) fn enable(
-        &self,
-        limit: Arc<dyn CpuLimit>,
-        timeouts: &Timeouts,
-        is_deadline_explicit: bool,
-    ) {
-        let deadline = timeouts.check_deadline;
-        let extension = if timeouts.forward != Timeouts::ADAPTIVE {
-            None
-        } else if is_deadline_explicit {
-            (deadline > Timeouts::default().check_deadline).then_some(Nanos::ZERO)
-        } else {
-            Some(DEADLINE.saturating_sub(deadline).into())
-        };
+    pub(crate) fn enable(&self, limit: Arc<dyn CpuLimit>, extension: Option<Nanos>) {
         self.settings.get_or_init(|| Settings { limit, extension });
     }
 
@@ -104,7 +89,7 @@ impl Throttling {
     }
 
     /// Asks the kernel if that is due. Returns whether to tell the peers.
-    fn sample(&self, now: Nanos) -> bool {
+    pub(crate) fn sample(&self, now: Nanos) -> bool {
         let mut schedule = self.schedule.lock();
         let Some(settings) = self.settings.get().filter(|_| now >= schedule.next_sample) else {
             return false;
@@ -121,17 +106,4 @@ impl Throttling {
         }
         is_due
     }
-}
-
-/// Finds out whether this node was throttled, and acts on it. Any task may be the first to run after a stop, so each
-/// calls this before it takes a delay for a fault.
-pub(crate) fn detect(local: &LocalNode, routes: &RouteTable, now: Nanos) {
-    let throttling = &local.activity.throttling;
-    if throttling.sample(now) {
-        for link in routes.load().links() {
-            link.send_throttled();
-        }
-    }
-    let extension = throttling.extension(now).unwrap_or_default();
-    local.pause.set_deadline_extension(extension);
 }

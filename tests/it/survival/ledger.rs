@@ -5,10 +5,7 @@ mod cases;
 use std::{
     collections::BTreeMap,
     hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
-    sync::{
-        RwLock,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::atomic::{AtomicBool, Ordering},
     thread,
     time::Duration,
 };
@@ -94,7 +91,6 @@ fn stall_under_load(cluster: &Dev, round: usize) -> Ledger {
     let load = &Jobs {
         round,
         is_over: AtomicBool::new(false),
-        checks: RwLock::new(()),
     };
     let pid = cluster.nodes[round % NODES.len()].pid;
     let mut ledger = Ledger::new();
@@ -104,9 +100,7 @@ fn stall_under_load(cluster: &Dev, round: usize) -> Ledger {
             scope.spawn(move || load.run(client, node))
         }));
         hold(SECOND);
-        let no_checks = load.checks.write().unwrap();
         send_signal(pid, Signal::Stop);
-        drop(no_checks);
         hold(Duration::from_millis(STALLS_MS[round % STALLS_MS.len()]));
         send_signal(pid, Signal::Continue);
         hold(3 * SECOND);
@@ -122,8 +116,6 @@ fn stall_under_load(cluster: &Dev, round: usize) -> Ledger {
 struct Jobs {
     round: usize,
     is_over: AtomicBool,
-    /// Keeps a stall from beginning between a check's decision and its response, which P14 allows to count twice.
-    checks: RwLock<()>,
 }
 
 impl Jobs {
@@ -141,7 +133,6 @@ impl Jobs {
             if !is_over {
                 let key = format!("{}-{}", self.round, random(8));
                 let counter = Counter::new(NAMES[random(NAMES.len())], key);
-                let _checking = self.checks.read().unwrap();
                 open.push((counter.reserve(&mut node, 40), counter));
             } else if open.is_empty() {
                 return ended;

@@ -53,7 +53,7 @@ pub(super) fn extend_if_throttled(
     params: &mut CheckParams,
     now: Nanos,
 ) -> bool {
-    throttling::detect(&forwarder.local, &forwarder.routes, now);
+    forwarder.local.detect_throttling(now, &forwarder.routes);
     let before = params.deadline;
     if std::mem::take(&mut params.may_extend_deadline) {
         params.deadline = forwarder.local.activity.throttling.extend(now, before);
@@ -98,6 +98,21 @@ impl Timeouts {
     pub(crate) fn longest_wait(&self) -> Nanos {
         let reserve = RESPONSE_RESERVE.min(self.check_deadline / 4);
         self.check_deadline.saturating_sub(reserve).into()
+    }
+
+    /// What throttling adds to the deadline; `None` if explicit timeouts leave no time to wait longer.
+    pub(crate) fn throttled_extension(&self, is_deadline_explicit: bool) -> Option<Nanos> {
+        if self.forward != Self::ADAPTIVE {
+            None
+        } else if is_deadline_explicit {
+            (self.check_deadline > Self::default().check_deadline).then_some(Nanos::ZERO)
+        } else {
+            Some(
+                throttling::DEADLINE
+                    .saturating_sub(self.check_deadline)
+                    .into(),
+            )
+        }
     }
 
     /// How long to wait for the owner or the standby, as `route` says. `budget` is the time for the whole check:

@@ -18,7 +18,7 @@ use super::{
     schedule::{IDLE_FULL_RUN_INTERVAL, Schedule, WakeWindow, sleep},
     settled_cluster::ClusterStateTracker,
 };
-use crate::{clock::Clock as _, telemetry::memory_warnings::CLEAR_BELOW_PERCENT, throttling};
+use crate::{clock::Clock as _, telemetry::memory_warnings::CLEAR_BELOW_PERCENT};
 
 /// While the owner of a key is unreachable, this node counts in its place. It tries this often to report those counts.
 const REPORT_INTERVAL: Nanos = Nanos::from_millis(1_000);
@@ -72,7 +72,7 @@ impl Maintenance {
     fn run_once(&mut self, node: &Node) -> WakeWindow {
         let now = node.clock.now();
         self.slack.handle_delay(now, self.schedule.lateness(now));
-        throttling::detect(&node.local, &node.routes, now);
+        node.local.detect_throttling(now, &node.routes);
         self.pauses.heartbeat(node, now);
         let next_send = self.send_counters(node, now);
 

@@ -27,7 +27,6 @@ use super::{
 };
 use crate::{
     link::{MAX_SHAPES, Shape},
-    throttling,
     transport::frames::{FrameReader, FramesError, StreamError},
 };
 
@@ -40,8 +39,8 @@ pub(super) struct Stream {
     /// The link at the other end of this stream.
     pub(super) caller: Caller,
     pub(super) checks: CheckHandler,
-    /// Whether the last batch has acknowledged an adjustment.
-    pub(super) has_adjusted: bool,
+    /// Whether the last batch may have changed a counter.
+    pub(super) has_counted: bool,
     protocol: Protocol,
     shapes: Shapes,
     /// The limits of the current check. The buffer is reused.
@@ -104,7 +103,7 @@ impl Stream {
             caller,
             checks: CheckHandler::new(peer, protocol, caller, server.callers.history(caller)),
             protocol,
-            has_adjusted: false,
+            has_counted: false,
             shapes: Shapes::default(),
             asks: Vec::new(),
         }
@@ -120,7 +119,7 @@ impl Stream {
     ) -> Result<StreamKind, StreamError> {
         let mut is_late = server.local.pause.was_recently_paused(now);
         if is_late {
-            throttling::detect(&server.local, &server.routes, now);
+            server.local.detect_throttling(now, &server.routes);
             is_late = server.local.pause.was_recently_paused(now);
         }
         let batch = Batch {
@@ -189,7 +188,7 @@ impl Stream {
             }
             Request::Amend(amend) => {
                 let reply = self.handle_adjustment(batch, &amend)?;
-                self.has_adjusted |= matches!(reply, Reply::Done);
+                self.has_counted |= matches!(reply, Reply::Done);
                 write_reply(out, id, &reply)?;
             }
             Request::Read(ask) => {
@@ -222,6 +221,7 @@ impl Stream {
         tenants: &[Option<Tenant>],
         out: &mut Vec<u8>,
     ) -> Result<(), RequestError> {
+        self.has_counted |= !batch.is_late;
         self.read_asks(head.asks, frame.body)?;
         let check = IncomingCheck {
             frame_id: frame.id,

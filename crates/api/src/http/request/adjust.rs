@@ -58,7 +58,7 @@ impl Adjustment {
     const fn fields(self) -> &'static str {
         match self {
             Self::Settle => "one of `id`, `cost`, `attributes`",
-            Self::Refund => "either `id` and optionally `withdraw`, or the fields of a check",
+            Self::Refund => "either only `id` and `withdraw`, or the fields of a check",
             Self::Report => "`id` or `outcome`",
             Self::Release => "only `permit_id`",
         }
