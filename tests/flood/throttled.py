@@ -21,7 +21,14 @@ from pathlib import Path
 from typing import NamedTuple, TypeVar
 
 from cases import timed
-from containers import SIZE, docker, expect_warning, flooding, removals, start_containers
+from containers import (
+    SIZE,
+    docker,
+    expect_warning,
+    flooding,
+    removals,
+    start_containers,
+)
 from integrations import INTEGRATIONS, Conditions, application, start_site, tower_app
 from load import ADDRESSES
 from nodes import LIMIT, Node, Nodes

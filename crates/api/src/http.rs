@@ -299,14 +299,10 @@ impl<C: Checker, O: Operator> Http<C, O> {
         }
         if endpoint == Endpoint::ForwardAuth {
             let tokens = shared.options.require_token.then_some(&shared.tokens);
-            let handling = forward_auth::handle(
-                &*shared.checker,
-                &shared.config,
-                tokens,
-                origin.peer,
-                request,
-                on_close,
-            );
+            let checker = &*shared.checker;
+            let config = &shared.config;
+            let handling =
+                forward_auth::handle(checker, config, tokens, origin.peer, request, on_close);
             return Ok(Dispatch::Other(Box::pin(handling)));
         }
         let caller = auth::authorize(shared, endpoint, origin, &request)?;

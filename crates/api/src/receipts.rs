@@ -4,7 +4,8 @@
 //! `[A-Za-z0-9_-]` and needs no escaping.
 
 use tollgate_limit::{
-    Action, ActualCosts, Attributes, Cost, DecidedCheck, HashKey, Nanos, Receipt, ReceiptTerms,
+    Action, ActualCosts, Attributes, CallerTimeout, Cost, DecidedCheck, HashKey, Nanos, Receipt,
+    ReceiptTerms,
 };
 use tollgate_wire::receipt::{self, Contents, NotAReceipt};
 
@@ -60,8 +61,10 @@ pub(crate) fn redeem<L: Limiter>(
     now: Nanos,
     id: &str,
     action: Action,
+    timeout: CallerTimeout,
 ) -> Result<Result<Acted, Fault>, NotAReceipt> {
-    let (receipt, terms) = receipt::open_with_terms(id, limiter.receipt_key())?;
+    let (receipt, mut terms) = receipt::open_with_terms(id, limiter.receipt_key())?;
+    terms.caller_timeout = timeout;
     if let Action::Settle(settling) = &action
         && let Some(fault) = incomplete_sum(&receipt, &terms, settling)
     {

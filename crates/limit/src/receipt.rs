@@ -19,6 +19,7 @@ use crate::{
         ChargedAt, LimitCheck, Policies,
         spec::{CostSource, Counted},
     },
+    question::CallerTimeout,
     rule::{Algorithm, Rule},
     tenant::Tenant,
     units::{Cost, Nanos},
@@ -167,6 +168,8 @@ pub struct ReceiptTerms {
     pub tenants: SmallVec<[(KeyHash, Tenant); 1]>,
     /// What the check used of metered limits. [`Self::of`] omits it, because sealing needs no copy.
     pub usage: Vec<UsageItem>,
+    /// Not sealed: the front end sets it for the caller that redeems the receipt.
+    pub caller_timeout: CallerTimeout,
 }
 
 impl ReceiptTerms {

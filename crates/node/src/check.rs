@@ -221,10 +221,11 @@ impl Checker {
     pub(crate) fn claim(
         self: &Arc<Self>,
         now: Nanos,
+        deadline: Nanos,
         question: &Question<'_>,
     ) -> Result<Checking, CheckError> {
         let mut applied = self.select(now, question, Intent::Check)?;
-        let params = self.new_params(now, self.deadline(now), Mode::Consume, Purpose::Claim);
+        let params = self.new_params(now, deadline, Mode::Consume, Purpose::Claim);
         // Under either switch, a second use of a receipt would otherwise be admitted.
         for claim in &mut applied {
             claim.rule.enforcement = Enforcement::Enforced;

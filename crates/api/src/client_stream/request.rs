@@ -247,7 +247,8 @@ impl<L: Limiter> Handler<'_, L> {
     }
 
     fn redeem(&self, receipt: &str, action: Action) -> Started {
-        match receipts::redeem(self.limiter, self.now, receipt, action) {
+        let timeout = self.options.caller_timeout;
+        match receipts::redeem(self.limiter, self.now, receipt, action, timeout) {
             Ok(Ok(adjusting)) => self.adjust(adjusting),
             Ok(Err(invalid)) => Started::Now(Response::Fault(bad_request(invalid))),
             Err(_invalid) => Started::Now(Response::Rejected(Rejection::UnknownReceipt)),

@@ -20,8 +20,8 @@ use std::sync::{Arc, OnceLock};
 use futures_util::future::join_all;
 use tollgate_cluster::{Adjustment, AdjustmentEnvelope};
 use tollgate_limit::{
-    Action, ActionError, Algorithm, AmendedLimit, Ask, Change, CheckError, Cost, DecidedCheck,
-    KeyHash, Nanos, Question, Receipt, ReceiptTerms, Rule, SpecError,
+    Action, ActionError, Algorithm, AmendedLimit, Ask, CallerTimeout, Change, CheckError, Cost,
+    DecidedCheck, KeyHash, Nanos, Question, Receipt, ReceiptTerms, Rule, SpecError,
 };
 
 use super::{
@@ -51,7 +51,7 @@ pub(crate) struct Actions {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Timing {
     pub(super) now: Nanos,
-    deadline: Nanos,
+    pub(super) deadline: Nanos,
     /// A lower bound on the age of the charge.
     pub(super) min_charge_age: Nanos,
 }
@@ -101,7 +101,10 @@ impl Actions {
                 .ok_or(ActionError::Unreachable)?,
             false => self.reserve_room(&updates)?,
         };
-        let timing = self.receipt_timing(now, &receipt);
+        let timing = Timing {
+            deadline: self.checker.deadline_for(now, terms.caller_timeout),
+            ..self.receipt_timing(now, &receipt)
+        };
         let lifetime = terms.lifetime_of(&receipt);
         // An expired receipt gets the same error as one that is not recognised. This age is in whole seconds, and a
         // receipt is still accepted in the second in which it equals the lifetime.
@@ -153,7 +156,11 @@ impl Actions {
         );
         Ok(async move {
             let room = self.reserve_room(&updates)?;
-            let timing = self.timing(now);
+            // Without a claim, nothing is gained by waiting for a throttled owner.
+            let timing = Timing {
+                deadline: self.checker.deadline_for(now, CallerTimeout::Short),
+                ..self.timing(now)
+            };
             if self
                 .adjuster
                 .may_lack_units(now, timing.deadline, &updates)

@@ -114,7 +114,7 @@ impl Claims {
         };
         let checked = self
             .checker
-            .claim(now, &question)
+            .claim(now, timing.deadline, &question)
             .map_err(|_never| ActionError::Unknown)?;
         let decision = checked.decision().await;
         let is_fallback = |limit: &LimitCheck| limit.decider == Decider::Fallback;

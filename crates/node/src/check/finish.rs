@@ -42,7 +42,7 @@ impl Finisher {
         let age = now.saturating_sub(params.now);
         let roll_back = |holder, charge| {
             self.router
-                .roll_back(now, &self.routes.load(), holder, &charge, age)
+                .roll_back(now, &self.routes.load(), holder, &charge, age);
         };
         let on_charge = |source, limit: &LimitCheck, charge: Charge| match (source, is_refused) {
             (ChargeSource::Credit, false) => self.credit.commit(now, charge.key, charge.cost),

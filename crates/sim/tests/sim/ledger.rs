@@ -30,12 +30,16 @@ const RECOVERY: Duration = Duration::from_secs(35);
 
 #[test]
 fn a_stall_leaves_every_counter_exact() {
-    assert_ledgers(0..3);
+    // The last three have a refund whose units were taken, a release that waits long, and unread replies.
+    for seed in [0, 32, 53, 109] {
+        assert_ledgers(seed..seed + 1);
+    }
 }
 
 /// `LEDGER_SEEDS=17..18` repeats one seed.
 #[test]
 #[ignore = "long tier"]
+#[expect(clippy::disallowed_methods, reason = "it only selects the seeds")]
 fn five_hundred_stalls_leave_no_counter_wrong_in_silence() {
     let seeds = std::env::var("LEDGER_SEEDS").unwrap_or_else(|_| "0..500".to_owned());
     let (first, end) = seeds.split_once("..").unwrap();

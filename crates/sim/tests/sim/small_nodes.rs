@@ -4,7 +4,7 @@ use std::{ops::Range, sync::Arc, time::Duration};
 
 use tokio::{
     task::JoinSet,
-    time::{Instant, sleep, sleep_until},
+    time::{interval, sleep},
 };
 use tollgate_limit::{ActionError, AlgorithmSpec, Nanos, Receipt};
 use tollgate_node::{Node, Timeouts};
@@ -227,17 +227,18 @@ fn past_the_budget_the_oldest_receipts_are_rejected_with_a_warning() {
 
 #[test]
 #[ignore = "long tier"]
+#[expect(clippy::print_stdout, reason = "the long tier shows its figures")]
 fn a_day_of_settlements_and_hourly_floods_is_exact_in_level_memory() {
     Simulation::run_for(3, Duration::from_secs(25 * 3600), async |simulation| {
         let mut cluster = SmallCluster::start(simulation, 3, 32, false).await;
         let mut receipt_bytes = Vec::new();
-        let start = Instant::now();
+        let mut seconds = interval(Duration::from_secs(1));
         for hour in 0..24 {
             cluster
                 .flood("large", hour * 100_000..(hour + 1) * 100_000)
                 .await;
-            for second in hour * 3600..(hour + 1) * 3600 {
-                sleep_until(start + Duration::from_secs(second)).await;
+            for _ in 0..3600 {
+                seconds.tick().await;
                 cluster.settle_every_quota().await;
             }
             cluster.assert_exact(&format!("hour {hour}")).await;

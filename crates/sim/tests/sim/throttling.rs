@@ -8,12 +8,17 @@ use std::{
     time::Duration,
 };
 
-use tokio::time::{advance, sleep};
-use tollgate_limit::{CallerTimeout, CheckOptions, DecidedBy, Decision, Nanos};
+use tokio::time::{advance, sleep, timeout};
+use tollgate_limit::{
+    Action, CallerTimeout, CheckOptions, DecidedBy, Decision, Nanos, ReceiptTerms,
+};
 use tollgate_node::{CpuLimit, Timeouts};
 use tollgate_sim::{Simulation, rig::Seat};
 
-use crate::cluster::{Cluster, check, check_with};
+use crate::{
+    asking::receipt,
+    cluster::{Cluster, check, check_with},
+};
 
 const ENTRY: usize = 0;
 const OWNER: usize = 1;
@@ -175,6 +180,27 @@ fn a_caller_with_a_short_timeout_fails_over_alone() {
             assert!(is_exact(&decision));
         };
         limited.during_a_stop(checks).await;
+    });
+}
+
+#[test]
+fn a_refund_waits_for_a_throttled_owner_only_if_its_caller_can() {
+    Limited::run(Timeouts::adaptive(), false, async |limited| {
+        limited.throttle_owner().await;
+        let entry = &limited.cluster.nodes[ENTRY];
+        for caller_timeout in [CallerTimeout::Short, CallerTimeout::Patient] {
+            let receipt = receipt(entry, &check(entry, &limited.key).await);
+            let terms = ReceiptTerms {
+                caller_timeout,
+                ..ReceiptTerms::default()
+            };
+            let refund = entry.act_with_terms(entry.now(), receipt, &terms, Action::Refund);
+            let response = limited.during_a_stop(timeout(USUAL_DEADLINE, refund)).await;
+            assert_eq!(response.is_ok(), caller_timeout == CallerTimeout::Short);
+            sleep(3 * DETECTION).await;
+            let counter = limited.cluster.counter(OWNER, &limited.key).await;
+            assert_eq!(counter.verdict.used, 0);
+        }
     });
 }
 

@@ -9,7 +9,7 @@ use axum::{Extension, body::Body, extract::State};
 use bytes::BytesMut;
 use http::{Request, Response, StatusCode, header};
 use serde_json::json;
-use tollgate_limit::{ActionError, AmendedLimit, PauseError};
+use tollgate_limit::{ActionError, AmendedLimit, CallerTimeout, PauseError};
 
 use super::overrides::json_response;
 use crate::{
@@ -132,7 +132,7 @@ async fn apply<C: Checker>(
         } => {
             let redeemed = match withdraws {
                 true => receipts::withdraw(checker, now, &id).map(Ok),
-                false => receipts::redeem(checker, now, &id, action),
+                false => receipts::redeem(checker, now, &id, action, CallerTimeout::Patient),
             };
             let result = redeemed
                 .map_err(|error| unknown_receipt(adjustment, error.to_string()))??
