@@ -90,6 +90,10 @@ fn changes_to_the_billing_recipe_that_lose_usage_cause_a_warning() {
         ("workers=1", None),
         ("mode=daemonset", Some("vanishes with its pod")),
         (
+            "mode=daemonset,policies=meter_tenants = true",
+            Some("vanishes with its pod"),
+        ),
+        (
             "mode=daemonset,events=null,settings=[events]\nfile = 'a'",
             Some("vanishes with its pod"),
         ),

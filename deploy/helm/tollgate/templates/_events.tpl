@@ -7,7 +7,7 @@
 {{- end }}
 {{- $hasWebhook := regexMatch `(?m)^\s*webhook\s*=` $events }}
 {{- $hasFile := regexMatch `(?m)^\s*file\s*=` $events }}
-{{- $mayMeter := or .Values.policyConfigMaps (regexMatch `(?m)^\s*meter\s*=\s*true` (.Values.policies | default "")) }}
+{{- $mayMeter := or .Values.policyConfigMaps (regexMatch `(?m)^\s*meter(_tenants)?\s*=\s*true` (.Values.policies | default "")) }}
 {{- if and (or $hasWebhook $hasFile) $mayMeter (ne .Values.mode "statefulset") }}
 WARNING: in {{ .Values.mode }} mode, undelivered usage vanishes with its pod. For billing, set mode=statefulset.
 {{- end }}
