@@ -23,7 +23,7 @@ async def chat(body: dict, authorization: str = Header()) -> StreamingResponse:
         raise HTTPException(error.decision.status, str(error), error.decision.headers | hopeless) from None
     except openai.APIError as error:
         await reservation.settle({"tokens": 0})
-        if isinstance(error, openai.RateLimitError):
+        if isinstance(error, openai.RateLimitError) and "Request too large" not in error.message:
             await limiter.pause(call, policy="llm", limit="tokens", seconds=retry_after(error.response.headers).seconds)
         raise HTTPException(getattr(error, "status_code", 502), error.message) from None
     reservation.update({"tokens": prompt})

@@ -55,6 +55,13 @@ def test_a_vendors_error_costs_nothing(site, unique, status, statuses, calls):
     assert stream(client, "end", 100, unique, model=f"other-{unique}") == 100
 
 
+def test_a_request_too_large_for_the_vendor_pauses_nobody(site, unique):
+    with pytest.raises(openai.RateLimitError) as refusal:
+        stream(sdk(site[2], "acme-key", max_retries=0), "oversized", 100, unique, model=unique)
+    assert "Request too large" in refusal.value.body["detail"]
+    assert stream(sdk(site[2], "globex-key", max_retries=0), "end", 100, unique, model=unique) == 100
+
+
 def test_the_sdk_does_not_repeat_a_prompt_that_can_never_fit(site, unique):
     client = sdk(site[2], "acme-key")
     with pytest.raises(openai.RateLimitError):

@@ -34,6 +34,8 @@ class Handler(BaseHTTPRequestHandler):
         self.model, self.tenant = request["model"], tenant
         self.server.count("calls", tenant, 1)
         is_spare = self.model == "spare" or self.headers["authorization"] == "Bearer spare"
+        if action == "oversized":
+            return self.respond(429, {"error": {"message": f"Request too large for {self.model}"}})
         if action.isdecimal() and not is_spare:
             headers = {"retry-after": "600.5"} if action == "429" else {}
             return self.respond(int(action), {"error": {"message": "refused by the vendor"}}, headers)
@@ -102,8 +104,8 @@ class Handler(BaseHTTPRequestHandler):
 class Vendor(ThreadingHTTPServer):
     request_queue_size = 256
 
-    def __init__(self):
-        super().__init__(("127.0.0.1", 0), Handler)
+    def __init__(self, handler):
+        super().__init__(("127.0.0.1", 0), handler)
         self.url = f"http://127.0.0.1:{self.server_port}/v1"
         self.calls, self.billed, self.lock = Counter(), Counter(), threading.Lock()
 
@@ -113,8 +115,11 @@ class Vendor(ThreadingHTTPServer):
 
 
 @contextmanager
-def running_vendor():
-    with Vendor() as vendor:
+def running_vendor(handler=Handler, tls=None):
+    with Vendor(handler) as vendor:
+        if tls:
+            vendor.socket = tls.wrap_socket(vendor.socket, server_side=True)
+            vendor.url = vendor.url.replace("http:", "https:")
         threading.Thread(target=vendor.serve_forever, daemon=True).start()
         yield vendor
         vendor.shutdown()
