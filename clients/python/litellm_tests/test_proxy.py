@@ -4,7 +4,6 @@ import json
 import os
 import signal
 import subprocess
-import sys
 import threading
 import time
 from collections import Counter
@@ -14,29 +13,11 @@ from pathlib import Path
 
 import openai
 import pytest
-from cluster import PACKAGE, binary, dev_cluster, free_port, is_listening, process, send, wait_until
+from cluster import PACKAGE, binary, dev_cluster, send, wait_until
+from proxy import proxy, reservations, wait_for_proxies
 from vendor import PROMPT_TOKENS, assert_charge, messages, running_vendor, sdk, slow_policies, stream, used
 
 EXAMPLES = PACKAGE / "examples"
-SUPPORT = """
-import gc
-
-from fastapi import Request
-from litellm.proxy._types import UserAPIKeyAuth
-from litellm.proxy.proxy_server import app
-
-from tollgate_ratelimit import AsyncReservation
-
-
-async def authenticate(request: Request, api_key: str):
-    team = api_key.removeprefix("sk-")
-    return UserAPIKeyAuth(api_key=api_key, team_id=team, team_metadata={"plan": "pro" if team == "acme" else "free"})
-
-
-@app.get("/reservations")
-async def reservations():
-    return sum(type(value) is AsyncReservation for value in gc.get_objects())
-"""
 
 
 @contextmanager
@@ -56,27 +37,14 @@ def proxies(folder, urls, vendor):
         ],
         "litellm_settings": {
             "callbacks": "tollgate_ratelimit.litellm.hook",
-            "telemetry": False,
             "cache": True,
             "cache_params": {"type": "local", "mode": "default_off"},
         },
         "router_settings": {"fallbacks": [{"covered": ["spare"]}, {"covered-busy": ["spare"]}]},
-        "general_settings": {"custom_auth": "support.authenticate", "master_key": "sk-" + os.urandom(16).hex()},
     }
-    (folder / "support.py").write_text(SUPPORT)
-    (folder / "config.yaml").write_text(json.dumps(config))
-    ports = [free_port() for _ in urls]
     with ExitStack() as stack:
-        for url, port in zip(urls, ports, strict=True):
-            command = [Path(sys.executable).with_name("litellm"), "--config", "config.yaml", "--telemetry", "False"]
-            environment = {**os.environ, "TOLLGATE_URL": url, "LITELLM_LOCAL_MODEL_COST_MAP": "True"}
-            log = stack.enter_context(open(folder / f"litellm-{port}.log", "w"))
-            command += ["--host", "127.0.0.1", "--port", str(port)]
-            stack.enter_context(process(command, cwd=folder, env=environment, stdout=log, stderr=log))
-        for port in ports:
-            with suppress(AssertionError):
-                wait_until(lambda port=port: is_listening(port))
-            wait_until(lambda port=port: is_listening(port))
+        ports = [stack.enter_context(proxy(folder, config, url, vendor)) for url in urls]
+        wait_for_proxies(ports)
         yield ports
 
 
@@ -99,10 +67,6 @@ def site(running):
     for model in ("main", "spare", "covered"):
         assert send(cluster.ports[0], f"/v1/keys?policy=llm&limit=tokens&attr.model={model}", method="DELETE")[0] == 204
     return cluster, vendor, ports[0], os.urandom(4).hex()
-
-
-def reservations(port):
-    return int(send(port, "/reservations")[2])
 
 
 def use_policies(running, text):
