@@ -1,38 +1,49 @@
 """Limits the calls of LiteLLM's proxy: `litellm_settings: {callbacks: tollgate_ratelimit.litellm.hook}`.
 
-Each attempt at a model has its own reservation, so a fallback is charged to the model that served it. The hook uses no
-logging callback, because a caller can turn those off with `no-log`.
+Each model that a call tries has its own reservation, so a fallback is charged to the model that served it.
 """
 
 from __future__ import annotations
 
 import asyncio
-import json
 import math
 import os
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+import re
+import sys
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
-from dataclasses import dataclass, field
+from functools import cache
 from typing import Any
+from uuid import uuid4
+from weakref import WeakValueDictionary
 
 import litellm
 from fastapi import HTTPException
 from litellm.integrations.custom_logger import CustomLogger
+from litellm.llms.base_llm.chat.transformation import BaseLLMException
 
-from ._async_client import AsyncClient, AsyncReservation
+from ._async_client import AsyncClient
 from ._calls import DEFAULT_URL, Attributes
 from ._errors import RateLimited, RequestError
+from ._litellm_call import NO_USAGE, Attempt, Call
+from ._litellm_tokens import count_prompt, estimate_output, read, stated_total, vendor_chunks
 from ._retry_after import retry_after
 from ._tally import logger
 
 __all__ = ["TollgateHook", "caller_attributes", "hook"]
 
-_OUTPUT_LIMITS = ("max_completion_tokens", "max_tokens", "max_output_tokens")
-_TEXT_FIELDS = ("content", "reasoning_content", "text", "thinking", "arguments", "partial_json", "delta")
-_INPUT_FIELDS = ("system", "instructions", "input", "prompt", "tools")
-_USAGE_FIELDS = ("input_tokens", "cache_creation_input_tokens", "cache_read_input_tokens", "output_tokens")
+_PROXY_MODULE = "litellm.proxy.proxy_server"
+_SOCKET = "_aresponses_websocket"
+_INPUT_ONLY_TYPES = re.compile(r"a?(embedding|rerank|moderation)")
+_CHARGED_TYPES = re.compile(
+    r"a?((text_)?completion|(compact_)?responses|anthropic_messages|generate_content(_stream)?|image_(generation|edit)"
+    rf"|transcription|speech)|_arealtime|{_SOCKET}|{_INPUT_ONLY_TYPES.pattern}"
+)
+_FREE_TYPES = re.compile(r"(a|.*_)?(get|list|retrieve|status|update|delete|cancel|file|video_content)(_.*)?")
 _TTL_SECONDS = 3600
+_DRAIN_SECONDS = 600
+_MAX_OPEN_TURNS = 64
 
 
 def caller_attributes(auth: Any) -> Attributes:
@@ -56,38 +67,107 @@ class TollgateHook(CustomLogger):  # type: ignore[misc]
         super().__init__()
         self._client, self._policy, self._attributes = client, policy, attributes
         self._output_estimate = output_estimate
-        self._current: ContextVar[_Call | None] = ContextVar("tollgate_call", default=None)
-        self._endings: set[asyncio.Task[None]] = set()
+        self._warn = client._calls.transport.tally.warn
+        self._current: ContextVar[Call | None] = ContextVar("tollgate_call", default=None)
+        self._tagged: WeakValueDictionary[tuple[str, str] | int, Call] = WeakValueDictionary()
+        # Of the hooks whose class and public attributes are equal, LiteLLM reports to only one.
+        self.tag_name = f"tollgate_{uuid4().hex}"
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        """LiteLLM ignores these hooks if they are inherited."""
+        super().__init_subclass__(**options)
+        for name in ("pre_call", "post_call_streaming_iterator", "post_call_response_headers"):
+            setattr(cls, f"async_{name}_hook", getattr(cls, f"async_{name}_hook"))
 
     async def async_pre_call_hook(self, user_api_key_dict: Any, cache: Any, data: Any, call_type: str) -> None:
+        _warn_if_unsupported(call_type)
+        if read(sys.modules, _PROXY_MODULE, "llm_router", "assistants_config"):
+            # The Assistants API calls no hook, so another call must give its warning.
+            _warn_if_unsupported("arun_thread")
+        if _FREE_TYPES.fullmatch(call_type):
+            return
         is_batch = "," in str(data.get("model"))
         if is_batch and data.get("stream"):
             raise HTTPException(400, "The rate limiter cannot charge a stream from several models; name one model")
-        self._begin(_Call(data.get("litellm_call_id"), self._attributes(user_api_key_dict), is_batch))
+        call = self._begin(Call(call_type, data, self._attributes(user_api_key_dict), self._warn, is_batch=is_batch))
+        if not is_batch:
+            self._tag(call, data)
+            # After a failure, LiteLLM removes the tagged object from the body.
+            self._tagged[id(data)] = call
 
     async def async_filter_deployments(
         self, model: str, healthy_deployments: Any, messages: Any, request_kwargs: Any = None, **_: Any
     ) -> Any:
         """A refusal here leads to the model's fallbacks, and puts no deployment in cooldown."""
-        if call := self._call_of(request_kwargs):
+        if call := self._routed_call(request_kwargs):
+            if call.attempt and call.attempt.awaits_first_chunk:
+                # The router chooses again, so the stream has failed to open.
+                call.attempt.is_sent = False
             listed = next((deployment.get("model_name") for deployment in healthy_deployments), None)
             attempt = await self._reserve(call, _model_name(listed, model), {**request_kwargs, "messages": messages})
             attempt.candidates = {deployment["model_info"]["id"] for deployment in healthy_deployments}
         return healthy_deployments
 
-    async def async_pre_call_deployment_hook(self, kwargs: Any, call_type: Any) -> None:
-        if call := self._call_of(kwargs):
-            # A call that names one deployment skips the filter.
-            metadata = _metadata(kwargs)
-            model = _model_name(metadata.get("deployment_model_name"), metadata.get("model_group") or kwargs["model"])
-            attempt = call.attempt or await self._reserve(call, model, kwargs)
-            attempt.deployment = (metadata.get("model_info") or {}).get("id")
+    async def async_pre_call_deployment_hook(self, kwargs: Any, call_type: Any) -> Any:
+        if call_type:
+            _warn_if_unsupported(call_type.value)
+        metadata = kwargs.get("litellm_metadata") or kwargs.get("metadata")
+        deployment = read(metadata, "model_info", "id")
+        call = self._current.get()
+        if call and call.type == "agenerate_content_stream" and deployment and call.deployment == deployment:
+            # For other vendors than Google, LiteLLM makes a chat call with a new ID.
+            self._tag(call, kwargs)
+        requested = read(metadata, "model_group") or kwargs.get("model")
+        if not requested or not (call := self._routed_call(kwargs)):
+            return None
+        # A call that names one deployment skips the filter.
+        model = _model_name(read(metadata, "deployment_model_name"), requested)
+        attempt = call.attempt or await self._reserve(call, model, kwargs)
+        call.deployment = deployment or call.deployment
+        attempt.is_sent = call.type != _SOCKET
+        attempt.is_stream = bool(call.body.get("stream"))
+        if call.type in ("acompletion", "atext_completion") and _must_ask_for_usage(kwargs):
+            call.hides_usage = not read(call.body, "stream_options", "include_usage")
+            return {**kwargs, "stream_options": {**(kwargs.get("stream_options") or {}), "include_usage": True}}
+        return None
+
+    async def enforce_project_io_token_quota_for_frame(self, estimated_input_tokens: int, **_: Any) -> None:
+        """LiteLLM calls this before each turn of a Responses WebSocket."""
+        if (call := self._current.get()) and call.model:
+            try:
+                attempt = await self._reserve(call, call.model, {}, estimated_input_tokens)
+            except _Refusal as refusal:
+                raise litellm.RateLimitError(refusal.detail, "tollgate", call.model) from None
             attempt.is_sent = True
 
     async def async_post_call_success_deployment_hook(self, request_data: Any, response: Any, call_type: Any) -> None:
-        if (call := self._call_of(request_data)) and call.attempt:
-            call.attempt.read_usage(_as_dict(response, "usage"))
-            self._end_attempt_in_background(call)
+        """Settles an unstreamed response now, because LiteLLM reports none that a guardrail rejects."""
+        if (call := self._call_of(request_data)) and call.attempt and (total := stated_total(response)):
+            call.is_answered = True
+            call.settle({"total_tokens": total})
+
+    async def async_logging_hook(self, kwargs: Any, result: Any, call_type: str) -> tuple[Any, Any]:
+        """Gets the final usage as `async_log_success_event` does, but a caller cannot turn it off with `no-log`."""
+        report = kwargs.get("standard_logging_object")
+        if read(report, "status") == "success" and (call := self._call_of(kwargs) or self._socket_of(report)):
+            if call.attempt and (kwargs.get("stream") or not call.is_answered):
+                if read(result, "type") == "response.completed":
+                    # LiteLLM has read the stream to its end, even if the caller has left.
+                    call.attempts[0].is_cut = False
+                call.attempts[0].is_sent = not call.is_cached and not report.get("cache_hit")
+                # If a fallback has continued a broken stream, the report still has the broken stream's usage.
+                own = kwargs.get("combined_usage_object") and read(kwargs, "async_complete_streaming_response", "usage")
+                call.settle(own or report)
+            elif call.type == _SOCKET:
+                self._warn("A turn of a LiteLLM WebSocket had no reservation, so it is not charged")
+        return kwargs, result
+
+    async def async_log_failure_event(self, kwargs: Any, response_obj: Any, start_time: Any, end_time: Any) -> None:
+        """Settles a WebSocket's failed turn, which reaches no other hook."""
+        report = kwargs.get("standard_logging_object")
+        if not self._call_of(kwargs) and (call := self._socket_of(report)) and call.attempt:
+            call.attempts[0].is_sent = bool(report.get("total_tokens"))
+            call.settle(report)
 
     async def async_post_call_failure_deployment_hook(
         self, request_data: Any, exception: Exception, call_type: Any, **_: Any
@@ -97,64 +177,116 @@ class TollgateHook(CustomLogger):  # type: ignore[misc]
         status = getattr(exception, "status_code", None)
         # After a timeout the vendor may still do the work.
         attempt.is_sent = status == 408
-        if status == 429:
-            seconds = retry_after(getattr(exception, "litellm_response_headers", None) or {}).seconds
+        headers = read(exception, "litellm_response_headers") or read(exception, "headers")
+        headers = headers or read(exception, "response", "headers") or {}
+        if attempt.is_sent:
+            await call.settle()
+        elif status == 429 and _is_oversized(attempt.prompt_tokens, str(exception), headers):
+            call.failure_headers = call.failure_headers or _retry_headers(None)
+        elif status == 429:
+            seconds = retry_after(headers).seconds
             call.failure_headers = call.failure_headers or _retry_headers(seconds)
-            call.busy_deployments.add(attempt.deployment)
+            call.busy_deployments.add(call.deployment)
             # The router can still use a model's other deployments.
             if attempt.candidates and attempt.candidates <= call.busy_deployments:
-                await self._pause(attempt.model, seconds)
-        await call.end_attempt()
+                await asyncio.gather(self._pause(attempt.model, seconds), call.settle())
+
+    async def async_post_call_failure_hook(
+        self, request_data: Any, original_exception: Exception, *_: Any, **__: Any
+    ) -> None:
+        if not (call := self._call_of(request_data)):
+            return
+        if call.attempt and _failed_to_open(call.attempt, original_exception):
+            # LiteLLM opens Gemini's streams only after the deployment's hooks.
+            await self.async_post_call_failure_deployment_hook(request_data, original_exception, None)
+        usage = request_data.get("combined_usage_object")
+        # LiteLLM recovers a broken stream's usage. One without output is only its guess.
+        is_recovered = isinstance(usage, litellm.Usage) and usage.completion_tokens
+        if call.attempts and (is_recovered or not call.attempts[0].is_sent):
+            await call.settle(usage if is_recovered else None)
 
     async def async_post_call_success_hook(self, data: Any, user_api_key_dict: Any, response: Any) -> None:
-        if (call := self._current.get()) and call.attempt:
-            # Only a cached response skips the deployment's hook.
-            call.attempt.is_sent = not _is_cached(data)
-        elif call and not call.has_reserved:
-            self._client._calls.transport.tally.warn("LiteLLM served a call without its router, which is not limited")
+        if (call := self._call_of(data)) and not (call.model or call.is_batch) and _CHARGED_TYPES.fullmatch(call.type):
+            self._warn("LiteLLM served a call without its router, which is not limited")
 
     async def async_post_call_streaming_iterator_hook(
         self, user_api_key_dict: Any, response: Any, request_data: Any
     ) -> AsyncIterator[Any]:
-        call = self._current.get()
-        async for chunk in response:
-            if call and call.attempt:
-                call.attempt.is_sent = not _is_cached(request_data)
-                call.attempt.read_chunk(chunk)
-            yield chunk
+        call = self._call_of(request_data) or Call("", {}, {}, self._warn)
+        # With keep-alive pings, the stream outlives the task that began the call.
+        call.hold(stream := object())
+        received = None
+        try:
+            async for chunk in response:
+                if received is None:
+                    received = vendor_chunks(response)
+                if call.attempt:
+                    call.attempt.chunks.append(chunk)
+                if call.hides_usage and _is_only_usage(chunk):
+                    continue
+                if call.hides_usage and isinstance(chunk, litellm.TextCompletionResponse):
+                    # Without `include_usage`, LiteLLM puts zeros here.
+                    chunk.usage = litellm.Usage()
+                yield chunk
+            if call.model and not call.is_cached and received and not any(map(stated_total, reversed(received))):
+                self._warn(NO_USAGE.format(call.type))
+        except BaseException as error:
+            if call.attempt:
+                call.attempt.is_stream = call.attempt.is_cut = True
+            if not isinstance(error, Exception) and call.type in ("aresponses", "anthropic_messages"):
+                # On these routes, LiteLLM may read on for the vendor's usage after the caller has left.
+                call.report_wait_seconds += _DRAIN_SECONDS
+            raise
+        finally:
+            call.release(stream)
 
     async def async_post_call_response_headers_hook(
         self, data: Any, user_api_key_dict: Any, response: Any, **_: Any
     ) -> dict[str, str] | None:
-        if not (call := self._current.get()):
+        if not (call := self._call_of(data)):
             return None
         return call.failure_headers if response is None else call.headers
 
-    def _begin(self, call: _Call) -> _Call:
+    def _begin(self, call: Call) -> Call:
+        call.hold(asyncio.current_task())
         self._current.set(call)
-        # No hook runs after every kind of end, but the request's task always ends.
-        if task := asyncio.current_task():
-            task.add_done_callback(lambda _: self._end_in_background(call))
         return call
 
-    def _call_of(self, request: Mapping[str, Any] | None) -> _Call | None:
+    def _tag(self, call: Call, request: Any) -> None:
+        """With keep-alive pings, a stream continues in another context. A caller can choose its ID, but not a tag."""
+        if details := read(request, "litellm_logging_obj", "model_call_details"):
+            tag = details.setdefault(self.tag_name, uuid4().hex)
+            self._tagged[tag, request.get("litellm_call_id")] = call
+
+    def _call_of(self, request: Any) -> Call | None:
         """LiteLLM's own calls, such as a guardrail's or a health check, have another ID or no call."""
+        details = read(request, "litellm_logging_obj", "model_call_details") or request
+        call_id = read(request, "litellm_call_id")
+        if call := self._tagged.get((read(details, self.tag_name), call_id)) or self._tagged.get(id(request)):
+            return call
         call = self._current.get()
-        if not call or not request or request.get("litellm_call_id") != call.id or call.is_ended:
-            return None
-        if call.is_batch:
-            # Each model of the batch has a task, and so a context, of its own.
-            call.has_reserved = True
-            return self._begin(_Call(call.id, call.attributes))
-        return call
+        return call if call and request and call.body.get("litellm_call_id") == call_id else None
 
-    async def _reserve(self, call: _Call, model: str, request: Mapping[str, Any]) -> _Attempt:
+    def _routed_call(self, request: Any) -> Call | None:
+        """Each model of a batch has a task, and so a context and a call, of its own."""
+        call = self._call_of(request)
+        return self._begin(Call(call.type, call.body, call.attributes, self._warn)) if call and call.is_batch else call
+
+    def _socket_of(self, report: Any) -> Call | None:
+        """Each turn of a WebSocket has an ID of its own."""
+        call = self._current.get()
+        return call if call and call.type == _SOCKET and "responses" in str(read(report, "call_type")) else None
+
+    async def _reserve(self, call: Call, model: str, request: Mapping[str, Any], prompt: int | None = None) -> Attempt:
+        call.hold(asyncio.current_task())
         if call.attempt and call.attempt.model == model and not call.attempt.is_sent:
             return call.attempt
-        await call.end_attempt()
-        prompt = await asyncio.to_thread(_count_prompt, model, request)
-        limits = [limit for name in _OUTPUT_LIMITS if isinstance(limit := request.get(name), int) and limit > 0]
-        attributes = {**call.attributes, "model": model, "tokens": prompt + min([self._output_estimate, *limits])}
+        if len(call.attempts) >= (1 if prompt is None else _MAX_OPEN_TURNS):
+            await call.settle()
+        if prompt is None:
+            prompt = await call.count(count_prompt, model, call.body, request)
+        typical = 0 if _INPUT_ONLY_TYPES.fullmatch(call.type) else self._output_estimate
+        attributes = {**call.attributes, "model": model, "tokens": prompt + estimate_output(request, typical)}
         try:
             reservation = await self._client.open_reservation(attributes, policy=self._policy, ttl=_TTL_SECONDS)
         except RateLimited as error:
@@ -164,9 +296,9 @@ class TollgateHook(CustomLogger):  # type: ignore[misc]
         except RequestError as error:
             logger.error("Tollgate rejected a reservation: %s", error)
             raise _Refusal(500, "The rate limiter is misconfigured", _retry_headers(None)) from error
-        call.attempt = _Attempt(reservation, model, prompt, is_stream=bool(request.get("stream")))
-        call.headers, call.has_reserved = reservation.decision.headers, True
-        return call.attempt
+        call.attempts.append(Attempt(reservation, model, prompt))
+        call.headers, call.model = reservation.decision.headers, model
+        return call.attempts[-1]
 
     async def _pause(self, model: str, seconds: float) -> None:
         """Pauses the limits that apply only because of the model, and so spares the other models."""
@@ -182,82 +314,16 @@ class TollgateHook(CustomLogger):  # type: ignore[misc]
         except RequestError as error:
             logger.error("A vendor's 429 paused nothing: %s", error)
 
-    def _end_in_background(self, call: _Call) -> None:
-        call.is_ended = True
-        self._end_attempt_in_background(call)
-
-    def _end_attempt_in_background(self, call: _Call) -> None:
-        attempt, call.attempt = call.attempt, None
-        if attempt:
-            task = asyncio.create_task(attempt.end())
-            self._endings.add(task)
-            task.add_done_callback(self._endings.discard)
-
 
 class _Refusal(HTTPException):
     num_retries = 0
     """Otherwise the router holds the caller while it retries."""
 
 
-@dataclass
-class _Call:
-    """One request to the proxy."""
-
-    id: str | None
-    attributes: Attributes
-    is_batch: bool = False
-    attempt: _Attempt | None = None
-    busy_deployments: set[str | None] = field(default_factory=set)
-    has_reserved: bool = False
-    is_ended: bool = False
-    headers: dict[str, str] = field(default_factory=dict)
-    failure_headers: dict[str, str] = field(default_factory=dict)
-    """Those of the first failure, which is the one that the router reports."""
-
-    async def end_attempt(self) -> None:
-        attempt, self.attempt = self.attempt, None
-        if attempt:
-            await attempt.end()
-
-
-@dataclass
-class _Attempt:
-    reservation: AsyncReservation
-    model: str
-    prompt_tokens: int
-    is_stream: bool
-    is_sent: bool = False
-    candidates: set[str] = field(default_factory=set)
-    """The deployments that the router chose from."""
-    deployment: str | None = None
-    usage: dict[str, int] = field(default_factory=dict)
-    text: list[str] = field(default_factory=list)
-    """The output since the vendor last stated its usage."""
-
-    def read_chunk(self, chunk: Any) -> None:
-        for event in _events(chunk):
-            choices = event.get("choices") or ()
-            deltas = [event.get("delta"), *(choice.get("delta") or choice.get("text") for choice in choices)]
-            self.text.extend(_texts(deltas))
-            self.read_usage(event.get("message") or event.get("response") or event)
-
-    def read_usage(self, body: Any) -> None:
-        usage = body.get("usage") if isinstance(body, Mapping) else None
-        counts = {name: value for name, value in (usage or {}).items() if isinstance(value, int) and value > 0}
-        if counts:
-            self.usage.update(counts)
-            self.text.clear()
-
-    async def end(self) -> None:
-        try:
-            if not self.is_sent:
-                await self.reservation.settle({"tokens": 0})
-            elif self.usage or self.is_stream:
-                stated = self.usage.get("total_tokens") or sum(self.usage.get(name, 0) for name in _USAGE_FIELDS)
-                output = await asyncio.to_thread(_count, self.model, "".join(self.text)) if self.text else 0
-                await self.reservation.settle({"tokens": (stated or self.prompt_tokens) + output})
-        except RequestError as error:
-            logger.error("Tollgate rejected a settlement: %s", error)
+@cache
+def _warn_if_unsupported(call_type: str) -> None:
+    if not _CHARGED_TYPES.fullmatch(call_type) and not _FREE_TYPES.fullmatch(call_type):
+        logger.warning("LiteLLM's call type %s is unsupported, so its calls may not be limited or charged", call_type)
 
 
 def _retry_headers(seconds: float | None) -> dict[str, str]:
@@ -266,60 +332,42 @@ def _retry_headers(seconds: float | None) -> dict[str, str]:
     return {"retry-after": str(math.ceil(seconds)), "retry-after-ms": str(math.ceil(seconds * 1000))}
 
 
-def _metadata(request: Mapping[str, Any]) -> Mapping[str, Any]:
-    return request.get("litellm_metadata") or request.get("metadata") or {}
-
-
 def _model_name(listed: str | None, requested: str) -> str:
     """A caller can also reach a model by a deployment's ID or its vendor's name, which must not have a budget each."""
     return listed if listed and "*" not in listed else requested
 
 
-def _is_cached(request: Mapping[str, Any]) -> bool:
-    details = getattr(request.get("litellm_logging_obj"), "caching_details", None)
-    return bool(details and details.get("cache_hit"))
+def _failed_to_open(attempt: Attempt, error: Exception) -> bool:
+    """Whether the vendor rejected a stream. On Messages, LiteLLM sends a chunk of its own before it knows that."""
+    is_from_vendor = isinstance(error, BaseLLMException) or read(error, "llm_provider")
+    return bool((is_from_vendor and attempt.awaits_first_chunk) or read(error, "__cause__", "is_pre_first_chunk"))
 
 
-def _count(model: str, text: str) -> int:
-    return int(litellm.token_counter(model=model, text=text))
+def _is_oversized(prompt_tokens: int, message: str, headers: Mapping[str, str]) -> bool:
+    """Whether a 429 is about one request that exceeds the whole quota. Only OpenAI says so; others state the quota."""
+    quotas = [headers.get(name, "") for name in ("x-ratelimit-limit-tokens", "anthropic-ratelimit-input-tokens-limit")]
+    quotas += re.findall(r"input_token_count, limit: (\d+)", message)
+    return "Request too large" in message or any(
+        0 < int(quota) < prompt_tokens for quota in quotas if quota.isdecimal()
+    )
 
 
-def _count_prompt(model: str, request: Mapping[str, Any]) -> int:
-    others = [
-        value if isinstance(value, str) else json.dumps(value) for value in map(request.get, _INPUT_FIELDS) if value
-    ]
-    tokens, messages = _count(model, "".join(others)), request.get("messages") or []
-    # The vendor judges the request. Without the default, LiteLLM would download its images.
+def _must_ask_for_usage(request: Mapping[str, Any]) -> bool:
+    """LiteLLM itself asks only in chat, and only if all of a model's deployments have the option."""
+    setting = read(sys.modules, _PROXY_MODULE, "general_settings", "always_include_stream_usage")
     with suppress(Exception):
-        return tokens + int(litellm.token_counter(model=model, messages=messages, use_default_image_token_count=True))
-    return tokens + _count(model, "".join(_texts(messages)))
+        options = request.get("stream_options") or {}
+        if request.get("stream") and setting is not False and not options.get("include_usage"):
+            model, provider, *_ = litellm.get_llm_provider(request["model"], request.get("custom_llm_provider"))
+            return "stream_options" in litellm.get_supported_openai_params(model, provider)
+    return False
 
 
-def _as_dict(value: Any, *fields: str) -> Any:
-    return value.model_dump(include=set(fields), warnings=False) if hasattr(value, "model_dump") else value
-
-
-def _events(chunk: Any) -> Iterator[Mapping[str, Any]]:
-    """The chunks of Anthropic's route are server-sent events as text."""
-    if isinstance(chunk, bytes | str):
-        text = chunk.decode(errors="replace") if isinstance(chunk, bytes) else chunk
-        for line in text.split("\n"):
-            if line.startswith("data:"):
-                with suppress(ValueError):
-                    yield from _events(json.loads(line[5:]))
-    elif isinstance(event := _as_dict(chunk, "choices", "delta", "response", "usage"), Mapping):
-        yield event
-
-
-def _texts(value: Any) -> Iterator[str]:
-    if isinstance(value, str):
-        yield value
-    elif isinstance(value, list):
-        for item in value:
-            yield from _texts(item)
-    elif isinstance(value, Mapping):
-        for name in (*_TEXT_FIELDS, "tool_calls", "function"):
-            yield from _texts(value.get(name))
+def _is_only_usage(chunk: Any) -> bool:
+    choices = read(chunk, "choices")
+    paths = (["text"], ["finish_reason"], ["delta", "content"], ["delta", "tool_calls"])
+    has_output = any(read(choice, *path) for choice in choices or () for path in paths)
+    return choices == [] or (bool(read(chunk, "usage")) and not has_output)
 
 
 hook = TollgateHook(
