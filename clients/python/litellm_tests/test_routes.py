@@ -24,6 +24,7 @@ MODELS = {
     "gemini": "gemini/gemini-2.5-flash",
     "busy-plain": "gemini/gemini-2.5-pro",
     "busy-keepalive": "gemini/gemini-2.5-pro",
+    "busy-fallback": "openai/gpt-4o",
     "bridge": "openai/responses/gpt-4o",
     "instruct": "text-completion-openai/gpt-3.5-turbo-instruct",
     "vllm": "hosted_vllm/any",
@@ -417,6 +418,36 @@ def test_a_websocket_that_closes_during_a_turn_is_charged_or_logged(site, model)
 def test_a_request_too_large_for_the_vendor_pauses_nobody(site, route, model, stream):
     site.call(*request(route, model, "oversized", stream), status=429)
     replace(site, tenant="other").call(*request(route, model))
+    site.assert_charge(model, TOTAL)
+
+
+@pytest.mark.parametrize("stream", [False, True])
+@pytest.mark.parametrize("route", ROUTES)
+def test_a_400_that_litellm_takes_for_a_429_pauses_nobody(site, route, stream):
+    with site.open(*request(route, "openai", "invalid", stream)) as response:
+        assert b"get_rate_limit" in response.read()
+    replace(site, tenant="other").call(*request(route, "openai"))
+    site.assert_charge("openai", TOTAL)
+
+
+def test_a_fallbacks_429_after_a_400_pauses_the_fallback(site):
+    _, fallback = request("chat/completions", "busy-fallback", "busy")
+    site.call(*request("chat/completions", "openai", "invalid", fallbacks=[fallback]), status=429)
+    assert "paused" in site.call(*request("chat/completions", "busy-fallback"), status=429)
+
+
+@pytest.mark.parametrize(
+    ("model", "fields"),
+    [
+        ("vllm", {"api_key": "own"}),
+        ("vllm", {"extra_headers": {"Authorization": "Bearer own"}}),
+        ("gemini", {"headers": {"x-goog-api-key": "own"}}),
+        ("anthropic", {"provider_specific_header": [{"extra_headers": {"authorization": "Bearer own"}}]}),
+    ],
+)
+def test_a_429_for_the_callers_own_vendor_key_pauses_nobody(site, model, fields):
+    site.call(*request("chat/completions", model, "busy", **fields), status=429)
+    replace(site, tenant="other").call(*request("chat/completions", model))
     site.assert_charge(model, TOTAL)
 
 

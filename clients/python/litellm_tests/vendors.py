@@ -139,6 +139,9 @@ class Vendors(Handler):
             return self.respond(500, {"error": {"message": "failed"}})
         if action == "busy":
             return self.respond(429, {"error": {"message": "Quota exceeded"}}, {"retry-after": 600})
+        if action == "invalid":
+            error = {"message": "Invalid schema for function 'get_rate_limit'"}
+            return self.respond(400, {"error": error}, {"retry-after": 600})
         if action == "oversized":
             message, headers = OVERSIZED[api]
             return self.respond(429, {"error": {"message": message}}, headers)

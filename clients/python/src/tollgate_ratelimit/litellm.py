@@ -41,6 +41,7 @@ _CHARGED_TYPES = re.compile(
     rf"|transcription|speech)|_arealtime|{_SOCKET}|{_INPUT_ONLY_TYPES.pattern}"
 )
 _FREE_TYPES = re.compile(r"(a|.*_)?(get|list|retrieve|status|update|delete|cancel|file|video_content)(_.*)?")
+_KEY_HEADER = re.compile(r"authorization|.*api-key", re.IGNORECASE)
 _TTL_SECONDS = 3600
 _DRAIN_SECONDS = 600
 _MAX_OPEN_TURNS = 64
@@ -174,7 +175,7 @@ class TollgateHook(CustomLogger):  # type: ignore[misc]
     ) -> None:
         if not (call := self._call_of(request_data)) or not (attempt := call.attempt):
             return
-        status = getattr(exception, "status_code", None)
+        status = _vendor_status(exception)
         # After a timeout the vendor may still do the work.
         attempt.is_sent = status == 408
         headers = read(exception, "litellm_response_headers") or read(exception, "headers")
@@ -188,7 +189,7 @@ class TollgateHook(CustomLogger):  # type: ignore[misc]
             call.failure_headers = call.failure_headers or _retry_headers(seconds)
             call.busy_deployments.add(call.deployment)
             # The router can still use a model's other deployments.
-            if attempt.candidates and attempt.candidates <= call.busy_deployments:
+            if attempt.candidates and attempt.candidates <= call.busy_deployments and not _has_own_key(call.body):
                 await asyncio.gather(self._pause(attempt.model, seconds), call.settle())
 
     async def async_post_call_failure_hook(
@@ -341,6 +342,22 @@ def _failed_to_open(attempt: Attempt, error: Exception) -> bool:
     """Whether the vendor rejected a stream. On Messages, LiteLLM sends a chunk of its own before it knows that."""
     is_from_vendor = isinstance(error, BaseLLMException) or read(error, "llm_provider")
     return bool((is_from_vendor and attempt.awaits_first_chunk) or read(error, "__cause__", "is_pre_first_chunk"))
+
+
+def _vendor_status(error: BaseException) -> Any:
+    """LiteLLM turns any error that mentions a rate limit into a 429, even a 400 that only quotes the request."""
+    cause: BaseException | None = error
+    while isinstance(cause, litellm.RateLimitError):
+        cause = cause.__context__
+    return read(cause if read(cause, "status_code") in (400, 404, 422) else error, "status_code")
+
+
+def _has_own_key(body: Mapping[str, Any]) -> bool:
+    """Whether the caller sends the vendor a key in a header, and so uses a quota of its own."""
+    scoped = body.get("provider_specific_header")
+    sources = [body, *scoped] if isinstance(scoped, list) else [body, scoped]
+    groups = [read(source, field) for source in sources for field in ("headers", "extra_headers")]
+    return any(_KEY_HEADER.fullmatch(name) for group in groups if isinstance(group, Mapping) for name in group)
 
 
 def _is_oversized(prompt_tokens: int, message: str, headers: Mapping[str, str]) -> bool:
