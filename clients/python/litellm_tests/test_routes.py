@@ -222,6 +222,13 @@ def test_an_answer_is_unchanged_and_charged_as_billed(site, route, model, mode):
     assert site.requests() == 2 and site.logged(NO_USAGE) == warnings
 
 
+@pytest.mark.parametrize("model", ["openai", "chat-only"])
+@pytest.mark.parametrize("route", ROUTES)
+def test_a_stream_requested_in_extra_body_is_charged(site, route, model):
+    site.call(*request(route, model, extra_body={"stream": True}))
+    site.assert_charge(model, TOTAL)
+
+
 @pytest.mark.parametrize("route", ["chat/completions", "responses", "messages"])
 def test_a_stream_that_starts_after_a_ping_is_charged(site, route):
     with site.open(*request(route, "anthropic", "late", stream=True), "keepalive") as response:

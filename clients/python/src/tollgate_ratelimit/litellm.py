@@ -127,6 +127,9 @@ class TollgateHook(CustomLogger):  # type: ignore[misc]
         call.deployment = deployment or call.deployment
         attempt.is_sent = call.type != _SOCKET
         attempt.is_stream = bool(call.body.get("stream"))
+        if read(kwargs, "extra_body", "stream") and not kwargs.get("stream") and call_type != "aresponses":
+            # LiteLLM would fail to parse the stream, and quote the whole answer in an error, which is free.
+            kwargs["extra_body"] = {**kwargs["extra_body"], "stream": False}
         if call.type in ("acompletion", "atext_completion") and _must_ask_for_usage(kwargs):
             call.hides_usage = not read(call.body, "stream_options", "include_usage")
             return {**kwargs, "stream_options": {**(kwargs.get("stream_options") or {}), "include_usage": True}}
