@@ -15,12 +15,15 @@ import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from functools import partial
+from http.client import HTTPConnection
 from pathlib import Path
 from typing import NamedTuple, TypeVar
+from urllib.parse import urlsplit
 
 from cases import timed
+from cluster import PATIENCE
 from containers import (
     SIZE,
     docker,
@@ -52,8 +55,11 @@ class Result(NamedTuple):
 
 def check(node: Node, address: str, cost: int = 1) -> Result:
     start = time.monotonic()
-    decision = json.loads(node.post("/v1/check", {"policy": "api", "attributes": {"ip": address}, "cost": cost}))
-    return Result(decision["allowed"], decision["degraded"], time.monotonic() - start)
+    with closing(HTTPConnection(urlsplit(node.url).netloc, timeout=PATIENCE)) as connection:
+        body = json.dumps({"policy": "api", "attributes": {"ip": address}, "cost": cost})
+        connection.request("POST", "/v1/check", body, {"Content-Type": "application/json"})
+        decision = json.load(connection.getresponse())
+    return Result(decision["allowed"], decision["limits"][0]["degraded"], time.monotonic() - start)
 
 
 def spread(calls: Sequence[Callable[[], T]], seconds: float) -> list[T]:
@@ -103,7 +109,7 @@ def survey(
     with start_containers(folder, binary) as (nodes, containers), ExitStack() as cleanup:
         entry = nodes.plain
         sites = {
-            name: cleanup.enter_context(start_site(SITES[name], Conditions(), entry, nodes, folder / name))
+            name: cleanup.enter_context(start_site(SITES[name], Conditions(), entry, nodes, folder / f"site-{name}"))
             for name in names
         }
         clients = [(name, site.client("/flood")) for _ in range(20) for name, site in sites.items()]
