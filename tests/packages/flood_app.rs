@@ -68,6 +68,9 @@ async fn layer() -> Result<TollgateLayer, Box<dyn Error>> {
         &read("client.pem")?,
         &read("client.key")?,
     )?);
+    let deadline = env::var("DEADLINE_MS").ok().map(|millis| millis.parse());
+    let deadline = deadline.transpose()?.map(Duration::from_millis);
+    config.deadline = deadline.unwrap_or(config.deadline);
     let client = Client::start(config)?;
     client.connected(Duration::from_secs(30)).await?;
     let description =
@@ -76,9 +79,7 @@ async fn layer() -> Result<TollgateLayer, Box<dyn Error>> {
         question: description.into(),
         ..LayerConfig::default()
     };
-    if let Ok(millis) = env::var("DEADLINE_MS") {
-        config.deadline = Duration::from_millis(millis.parse()?);
-    }
+    config.deadline = deadline.unwrap_or(config.deadline);
     Ok(TollgateLayer::new(client, config)?)
 }
 
