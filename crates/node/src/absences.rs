@@ -260,7 +260,7 @@ impl WrongPresumptions {
         (age < WARNING_SHOWN_FOR).then(|| {
             format!(
                 "{} members came back after they were taken for stopped, and {} counters had two \
-                 writers, the last {} s ago, so some charges from the partition may be lost; repair \
+                 writers, the last {} s ago, so some charges from a stall or partition may be lost; repair \
                  partitions within an hour, and keep counter memory under 80%",
                 self.returned_members,
                 self.conflicts,

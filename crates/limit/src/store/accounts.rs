@@ -64,6 +64,20 @@ impl Accounts {
             .unwrap_or_default()
     }
 
+    /// Whether the store makes room at another limit's cost: it has begun to evict, and `limit` is below an equal share.
+    pub(super) fn is_spared(&self, limit: LimitId) -> bool {
+        let limits = self.limits.lock();
+        let sizes = || {
+            limits
+                .values()
+                .map(|memory| memory.bytes)
+                .filter(|bytes| *bytes > 0)
+        };
+        let own = limits.get(&limit).map_or(0, |memory| memory.bytes);
+        own.saturating_mul(sizes().count()) < sizes().sum()
+            && limits.values().any(|memory| memory.evicted > 0)
+    }
+
     pub(super) fn reset_streaks(&self) {
         for memory in self.limits.lock().values_mut() {
             memory.all_at_limit_streak = 0;

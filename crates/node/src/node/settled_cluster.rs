@@ -110,12 +110,12 @@ impl ClusterStateTracker {
             && !Arc::ptr_eq(&before, view)
         {
             self.changed_at = now;
+            absences.record(now, gone_without_leaving(&before, view));
             // A nearly full store has presumed that the nodes absent so far have stopped. `absences.update` must know
             // that, so that it can warn of lost counts if one of those nodes is back in this view.
             if node.local.store.take_forced_continuation() {
                 absences.set_presumed_stopped();
             }
-            absences.record(now, gone_without_leaving(&before, view));
         }
         let still_absent = absences.update(now, view);
         if !is_minority {

@@ -72,6 +72,11 @@ pub(in crate::store) fn continue_counter(
     id: CounterId,
     rule: &Rule,
 ) -> bool {
+    // Only a counter that could be evicted is worth that risk.
+    if !shard.slots.is_exclusive(id.key) && shard.budget.accounts.is_spared(id.key.limit()) {
+        return false;
+    }
+
     // 1. Choose the base, and the series to absorb. If no series can be the base, this store's own id takes its place.
     let Some(plan) = Plan::new(shard, at, id, rule) else {
         return false;

@@ -3,7 +3,10 @@
 use std::collections::BTreeMap;
 
 use super::*;
-use crate::{key::LimitId, store::cell};
+use crate::{
+    key::LimitId,
+    store::{ClusterState, cell},
+};
 
 const QUOTA: LimitId = LimitId(10);
 const FLOOD: LimitId = LimitId(11);
@@ -116,4 +119,18 @@ fn a_counter_keeps_its_limit_id_once_a_check_has_named_it() {
             assert_accounts(store);
         }
     }
+}
+
+#[test]
+fn a_flood_does_not_cost_a_small_limit_the_last_charges_of_a_stalled_owner() {
+    let stalled = store_of(1);
+    let next = sized_store_of(2, 0);
+    next.set_cluster_state(NOW, ClusterState::Unsettled);
+    charge(&stalled, quotas(large(100)));
+    merge_all(&next, NOW, &exported(&stalled, NOW, &SlotSet::all()));
+    charge(&stalled, quotas(large(100)));
+    charge(&next, flood(FLOOD, large(3), 1).chain(quotas(large(100))));
+    next.compact(NOW, SHARD_COUNT, ClusterState::Unsettled);
+    merge_all(&next, NOW, &exported(&stalled, NOW, &SlotSet::all()));
+    assert!(quotas(large(100)).all(|ask| used(&next, &ask) == 3));
 }
