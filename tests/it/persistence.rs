@@ -370,6 +370,11 @@ fn a_lowered_budget_reports_what_it_drops_and_keeps_the_old_file() {
     let live = "tollgate_store_evictions_total{kind=\"live\"} ";
     let dropped = dev.node(0).metric(live);
     assert_eq!(keys(&dev) + dropped, 40_000);
+    let metrics = dev.node(0).get("/metrics").unwrap().text;
+    let mut by_limit = metrics
+        .lines()
+        .filter(|line| line.starts_with("tollgate_limit_evictions_total"));
+    assert!(by_limit.any(|line| line.ends_with(&format!(" {dropped}"))));
     assert!(status(&dev).contains(&format!("warning: {dropped} saved counters did not fit")));
     dev.stop(0);
 

@@ -242,7 +242,8 @@ impl UnclaimedAction {
                     return;
                 }
                 Err(_too_old) => {
-                    warn!(check = %self.receipt.id, "dropped a pending action: memory for used receipts is full");
+                    let message = "dropped a pending action: memory for used receipts is full";
+                    actions.adjuster.backlog.record_loss(now, message);
                     return;
                 }
             }

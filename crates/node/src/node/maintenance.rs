@@ -212,7 +212,7 @@ fn is_memory_usage_high(node: &Node) -> bool {
 fn update_memory_warning(node: &Node, now: Nanos) {
     let (stats, view) = (node.local.store.stats(), node.view());
     let mut memory = node.local.memory.lock();
-    memory.observe_store(now, &node.local.store, &stats, &node.policies());
+    memory.observe_store(now, &node.local.store, &stats, || node.limit_memory());
     memory.observe(now, &stats);
     if let Some(own_index) = view.own {
         memory.forecast(now, &stats, &view.placement, own_index);

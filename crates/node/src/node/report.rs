@@ -287,11 +287,23 @@ impl Node {
         }
     }
 
-    /// The memory of each limit's counters, by policy and limit.
+    /// The memory of each limit's counters, by policy and limit. Evictions include saved counters that did not fit.
     #[doc(hidden)]
     #[must_use]
     pub fn limit_memory(&self) -> BTreeMap<(String, String), LimitMemory> {
-        memory_by_name(&self.local.store, &self.policies())
+        let mut by_id = self.local.store.memory_by_limit();
+        for (limit, saved) in self
+            .persister
+            .iter()
+            .flat_map(|persister| persister.replayed_limits())
+        {
+            if saved.evicted > 0 {
+                let memory = by_id.entry(limit).or_default();
+                memory.evicted += saved.evicted;
+                memory.evicted_bytes += saved.evicted_bytes;
+            }
+        }
+        memory_by_name(by_id, &self.policies())
     }
 
     #[doc(hidden)]

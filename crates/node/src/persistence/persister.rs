@@ -20,11 +20,11 @@
 //! - The *roster* is the member list that each node saves. B's roster tells B that A had copies of its counters.
 //! - A *departure* is a notice that A saves when B vanishes, and sends when B returns. It says that A kept counting.
 
-use std::{io, sync::Arc};
+use std::{collections::BTreeMap, io, sync::Arc};
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tollgate_limit::{Nanos, SlotSet, StoreStats};
+use tollgate_limit::{LimitId, LimitMemory, Nanos, SlotSet, StoreStats};
 use tollgate_wire::{identity::Phase, peer::Absence, replica::saved::Progress};
 
 use super::{
@@ -341,6 +341,11 @@ impl Persister {
     /// The statistics of the temporary store into which the old log was read.
     pub(crate) fn replay_stats(&self) -> StoreStats {
         self.writer_state.lock().replayed.stats
+    }
+
+    /// What each limit held and lost in that store.
+    pub(crate) fn replayed_limits(&self) -> BTreeMap<LimitId, LimitMemory> {
+        self.writer_state.lock().replayed_limits.clone()
     }
 
     /// A warning for the node's status, if the saved counters did not fit in memory.

@@ -240,12 +240,14 @@ impl Loader {
             stats: replay.store.stats(),
             is_damaged: replay.is_damaged,
         };
+        let limits = replay.store.memory_by_limit();
         // The counters may be stale, so checks must not use them yet. They wait in `staging`, a separate store, until
         // `recovery` sends or discards them.
         self.persistence.staging.fill(replay.store, clock_offset);
 
         let mut writer_state = self.writer_state.lock();
         writer_state.replayed = summary;
+        writer_state.replayed_limits = limits;
         writer_state.new_recovery = Some(recovery);
         // The member list that the previous run saved last.
         writer_state.roster = replay.rosters.latest;

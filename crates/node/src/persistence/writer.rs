@@ -18,13 +18,16 @@
 //! still never deletes an old log that is `Needed`.
 
 use std::{
+    collections::BTreeMap,
     io,
     sync::{Arc, Weak},
 };
 
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout_at};
-use tollgate_limit::{Nanos, SEND_AFTER, SHARD_COUNT, Series, SlotSet, Store, StoreStats};
+use tollgate_limit::{
+    LimitId, LimitMemory, Nanos, SEND_AFTER, SHARD_COUNT, Series, SlotSet, Store, StoreStats,
+};
 use tracing::error;
 
 use super::{
@@ -313,6 +316,7 @@ impl Writer {
 pub(super) struct WriterState {
     /// What the old log contained; all zero until it has been read.
     pub(super) replayed: ReplaySummary,
+    pub(super) replayed_limits: BTreeMap<LimitId, LimitMemory>,
     /// The state machine that sends the old log's counters to their owners. The writer creates it after reading that
     /// log. The node takes it from here and runs it.
     pub(super) new_recovery: Option<Recovery>,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use tollgate_limit::{LimitId, LimitMemory, Nanos, Policies, Store};
+use tollgate_limit::{LimitId, LimitMemory, Nanos, Policies};
 
 /// A warning or a log line lists this many evicted limits.
 const MAX_LISTED: usize = 5;
@@ -11,10 +11,9 @@ const UNKNOWN: (&str, &str) = ("", "unknown");
 
 /// The memory of each limit, by its `policy` and `limit` in the metrics.
 pub(crate) fn memory_by_name(
-    store: &Store,
+    mut by_id: BTreeMap<LimitId, LimitMemory>,
     policies: &Policies,
 ) -> BTreeMap<(String, String), LimitMemory> {
-    let mut by_id = store.memory_by_limit();
     let mut by_name = BTreeMap::<_, LimitMemory>::new();
     let mut add = |(policy, limit): (&str, &str), memory: LimitMemory| {
         let sum = by_name
@@ -51,13 +50,12 @@ pub(super) struct EvictedLimits {
 impl EvictedLimits {
     pub(super) fn observe(&mut self, now: Nanos, limits: BTreeMap<(String, String), LimitMemory>) {
         let previous = |name| self.previous.get(name).copied().unwrap_or_default();
-        // A flooded limit keeps its size in a full store, so growth includes what was evicted.
-        let added = |memory: &LimitMemory| memory.bytes + memory.evicted_bytes;
         let grown = limits.iter().max_by_key(|(name, memory)| {
-            (
-                added(memory).saturating_sub(added(&previous(*name))),
-                memory.bytes,
-            )
+            let before = previous(*name);
+            // A flooded limit keeps its size, so it is the cause unless another has taken most of what it lost.
+            let lost = memory.evicted_bytes.saturating_sub(before.evicted_bytes);
+            let growth = memory.bytes.saturating_sub(before.bytes);
+            (growth + lost / 2, memory.bytes)
         });
         let grown = grown.map(|(name, _)| display(name)).unwrap_or_default();
         for (name, memory) in &limits {
@@ -84,5 +82,36 @@ fn display((policy, limit): &(String, String)) -> String {
     match policy.as_str() {
         "" => format!("the {limit} limits"),
         _ => format!("{policy}/{limit}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_small_change_of_another_limit_is_not_blamed() {
+        let memory = |limit: &str, bytes, evicted_bytes| {
+            let mut memory = LimitMemory::default();
+            memory.bytes = bytes;
+            memory.evicted_bytes = evicted_bytes;
+            memory.evicted = evicted_bytes as u64;
+            (("site".to_owned(), limit.to_owned()), memory)
+        };
+        for (quota_bytes, grown) in [(2, "site/ip"), (100, "site/quota")] {
+            let mut limits = EvictedLimits::default();
+            limits.observe(
+                Nanos::ZERO,
+                [memory("ip", 900, 0), memory("quota", 1, 0)].into(),
+            );
+            limits.observe(
+                Nanos::ZERO,
+                [memory("ip", 700, 100), memory("quota", quota_bytes, 0)].into(),
+            );
+            assert_eq!(
+                Vec::from_iter(limits.since(Nanos::ZERO)),
+                [("site/ip", grown)]
+            );
+        }
     }
 }

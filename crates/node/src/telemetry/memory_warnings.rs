@@ -3,14 +3,13 @@
 //! It also warns if the memory would not suffice with one member gone. Every key has two copies, so each of three nodes
 //! keeps two thirds of the keys. While one node restarts, the other two keep all keys: a usage of 70% becomes 105%.
 
+use std::collections::BTreeMap;
+
 use tollgate_cluster::{MemberIndex, Placement};
-use tollgate_limit::{Nanos, Policies, Store, StoreStats};
+use tollgate_limit::{LimitMemory, Nanos, Store, StoreStats};
 use tracing::warn;
 
-use super::{
-    LogThrottle,
-    limit_memory::{EvictedLimits, memory_by_name},
-};
+use super::{LogThrottle, limit_memory::EvictedLimits};
 
 const WARN_AT_PERCENT: u64 = 80;
 /// The warning ends below this, so that usage which hovers around [`WARN_AT_PERCENT`] is logged once.
@@ -66,7 +65,7 @@ impl MemoryWatch {
         now: Nanos,
         store: &Store,
         stats: &StoreStats,
-        policies: &Policies,
+        limits: impl FnOnce() -> BTreeMap<(String, String), LimitMemory>,
     ) {
         let has_evicted = live_evictions(stats) > self.evicted;
         if has_evicted {
@@ -74,7 +73,7 @@ impl MemoryWatch {
         }
         if has_evicted || now >= self.limits_observed_at.saturating_add(GROWTH_INTERVAL) {
             self.limits_observed_at = now;
-            self.limits.observe(now, memory_by_name(store, policies));
+            self.limits.observe(now, limits());
         }
         let forgotten = store.receipt_memory().forgotten;
         if forgotten > self.forgotten {
