@@ -336,6 +336,7 @@ fn a_node_and_a_command_reject_an_ambiguous_token_file() {
         ),
         (r#"{"admin_token":"a@","read_token":"@"}"#, "but has 2"),
         (r#"{"client_secret":"s@","token":"@"}"#, "but has 2"),
+        (r#"{"access_token":"","refresh_token":"@"}"#, "but has 2"),
         (r#"{"value":"@"}"#, "but has 0"),
     ] {
         fs::write(host.path("token"), form.replace('@', TOKEN)).unwrap();

@@ -123,7 +123,7 @@ pub(crate) enum EntryError {
     #[error(transparent)]
     Token(#[from] TokenError),
     #[error(
-        "the JSON object must have exactly one text member named like `token`, but has {0}; save only the token"
+        "the JSON object must have one secret that is clearly the token, but has {0} secrets; save only the token"
     )]
     Ambiguous(usize),
 }
@@ -199,7 +199,7 @@ fn token_member(object: &Map<String, Value>) -> Result<&str, EntryError> {
     let mut others = secrets
         .iter()
         .filter(|(_, value)| *value != token && !value.is_empty());
-    match others.all(|(name, _)| rank(first) < rank(name)) {
+    match others.all(|(name, _)| !token.is_empty() && rank(first) < rank(name)) {
         true => Ok(token),
         false => Err(EntryError::Ambiguous(secrets.len())),
     }
