@@ -44,7 +44,7 @@ impl ClockReading {
         }
     }
 
-    const fn to_unix(self, time: Nanos) -> Nanos {
+    pub(crate) const fn to_unix(self, time: Nanos) -> Nanos {
         self.unix_origin.saturating_add(time)
     }
 }

@@ -23,8 +23,8 @@ use crate::{lost_slots::LostSlots, persistence_state::PersistenceState};
 
 /// How long responses stay marked as degraded after the cluster was last found to refuse this node.
 const DEGRADED_AFTER_REFUSAL: Nanos = Nanos::from_millis(1_500);
-/// How long after a failure a refund that names no charge waits for its units, which may never have been charged.
-const UNNAMED_REFUND_WAIT: Nanos = Nanos::from_millis(30_000);
+/// How long after a failure a refund waits for its units, unless its charge is known to precede the failure.
+const SHORT_REFUND_WAIT: Nanos = Nanos::from_millis(30_000);
 /// The time in which peers report what they have counted during a pause of this node.
 const REPORT_WAIT: Nanos = Nanos::from_millis(3_000);
 
@@ -100,8 +100,11 @@ impl Degradation {
         let longest_wait = match (change, ask.rule.algorithm) {
             // A permit has a number, so only one from before the failure can be missing.
             (Change::GiveBack { age, .. }, Algorithm::Concurrency(_)) => MINORITY_TIMEOUT.min(*age),
-            (Change::GiveBack { .. } | Change::RefundOf { .. }, _) => MINORITY_TIMEOUT,
-            (Change::Refund, _) => UNNAMED_REFUND_WAIT,
+            (Change::GiveBack { age, .. } | Change::RefundOf { age }, _) => {
+                (*age).clamp(SHORT_REFUND_WAIT, MINORITY_TIMEOUT)
+            }
+            (Change::Refund, _) if often_exceeds_usage(ask) => return false,
+            (Change::Refund, _) => SHORT_REFUND_WAIT,
             (Change::Charge | Change::Failure | Change::Reset, _) => return false,
         };
         since(&self.last_failure_at) < longest_wait || since(&self.last_pause_at) < REPORT_WAIT
@@ -204,4 +207,17 @@ impl Degradation {
         self.contested_until
             .fetch_max(until.as_nanos(), Ordering::Relaxed);
     }
+}
+
+/// Whether a refund without a receipt finds too few units even in a healthy cluster: it resets its key, or a bucket
+/// drains its cost within the wait. If it waited, it would take later charges.
+fn often_exceeds_usage(Ask { rule, cost, .. }: &Ask) -> bool {
+    let is_bucket = matches!(
+        rule.algorithm,
+        Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_)
+    );
+    let drains_soon = u128::from(rule.algorithm.refill_time().as_nanos())
+        * u128::from(cost.units())
+        <= u128::from(SHORT_REFUND_WAIT.as_nanos()) * u128::from(rule.capacity());
+    cost.units() >= rule.open_capacity() || (is_bucket && drains_soon)
 }

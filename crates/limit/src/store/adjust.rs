@@ -118,6 +118,12 @@ pub(super) fn apply(shard: &mut Shard, now: Nanos, ask: &Ask, change: Change, pe
 pub(super) fn refund_if_charged(shard: &mut Shard, now: Nanos, ask: &Ask, refund: Change) -> bool {
     let drained = match (ask.rule.algorithm, refund) {
         (Algorithm::Concurrency(_), _) => return apply(shard, now, ask, refund, NO_PERMIT),
+        // The position is the start of the charge's window, which has ended.
+        (Algorithm::FixedWindow(params), Change::GiveBack { slice, .. })
+            if slice < params.window_at(shard.clock(now).to_unix(now)).0.as_nanos() =>
+        {
+            u128::MAX
+        }
         (
             Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_),
             Change::RefundOf { age } | Change::GiveBack { age, .. },

@@ -225,8 +225,14 @@ impl Actions {
         if self.adjuster.lacks_owner(updates) {
             return Err(ActionError::Unreachable);
         }
-        let room = self.adjuster.backlog.reserve(updates.len());
-        room.ok_or(ActionError::Unreachable)
+        let backlog = &self.adjuster.backlog;
+        backlog.reserve(updates.len()).ok_or_else(|| {
+            backlog.record_loss(
+                self.clock.now(),
+                "refused an adjustment: too many are pending",
+            );
+            ActionError::Unreachable
+        })
     }
 
     /// Sends all updates concurrently. `room`, if any, has one place for each.

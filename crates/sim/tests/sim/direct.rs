@@ -312,6 +312,27 @@ fn the_owner_gets_the_part_of_a_refund_that_the_fallback_lacks() {
     }
 }
 
+/// A reset, the refund of a drained charge, and that of an ended window.
+#[test]
+fn after_a_failure_no_refund_waits_for_units_that_cannot_arrive() {
+    let short_window = window(100, Nanos::from_millis(5000));
+    for (counter, units) in [
+        (bucket(100, 1), 100),
+        (bucket(100, 3600), 4),
+        (short_window, 4),
+    ] {
+        run(counter, async |cluster, Roles { standby, entry, .. }| {
+            cluster.rig.crash(seat(&standby));
+            sleep(8 * SECOND).await;
+            let mut refund = counter.refund(units);
+            refund.charged_window = one(&entry, counter.charge(4)).await.charged_window;
+            sleep(5 * SECOND).await;
+            let state = one(&entry, refund).await;
+            assert_eq!((state.used, state.degraded), (0, false), "{counter:?}");
+        });
+    }
+}
+
 #[test]
 fn a_refund_that_names_its_window_spares_the_next_one() {
     let counter = window(9, Nanos::from_millis(5000));

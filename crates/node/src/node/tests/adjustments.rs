@@ -67,7 +67,7 @@ async fn a_withdrawal_that_cannot_be_delivered_is_logged_and_counted() {
     let cluster = Cluster::start(1, vec![user(100)]).await;
     let node = &cluster.nodes[0];
     let (first, _) = ask(node, "a", 30).await;
-    let (second, _) = ask(node, "a", 20).await;
+    let (second, receipt) = ask(node, "a", 20).await;
     let _full = node.adjuster.backlog.reserve(MAX_WAITING).unwrap();
     node.withdraw(node.now(), &(&first).into()).await;
     assert_eq!(cluster.used(0, "user", "a"), 20, "it needed no queue");
@@ -75,6 +75,9 @@ async fn a_withdrawal_that_cannot_be_delivered_is_logged_and_counted() {
     node.withdraw(node.now(), &(&second).into()).await;
     assert_eq!(log_lines(&["WARN", "a charge stays"]).len(), 1);
     assert_eq!(node.lost_adjustments().0, 1);
+    let refused = node.act(node.now(), receipt, Action::Refund).await;
+    assert_eq!(refused, Err(ActionError::Unreachable));
+    assert_eq!(node.lost_adjustments().0, 2);
 }
 
 #[tokio::test]
