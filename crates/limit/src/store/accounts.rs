@@ -5,6 +5,7 @@
 
 use std::{
     collections::BTreeMap,
+    panic::RefUnwindSafe,
     sync::atomic::{AtomicUsize, Ordering::Relaxed},
 };
 
@@ -33,6 +34,9 @@ pub(super) struct Accounts {
     limits: Mutex<BTreeMap<LimitId, LimitMemory>>,
     receipt_cell_bytes: AtomicUsize,
 }
+
+// Keeps `Store` unwind safe. Nothing panics while it holds the lock.
+impl RefUnwindSafe for Accounts {}
 
 impl Accounts {
     /// Adds to a limit's bytes, or subtracts if `change` is negative.
