@@ -22,6 +22,7 @@ use tracing::warn;
 pub(crate) const MAX_WAITING: usize = 4_096;
 /// How often undelivered adjustments are retried.
 pub(crate) const RETRY_INTERVAL: Nanos = Nanos::from_millis(100);
+const WAITING_REFUND_INTERVAL: Nanos = Nanos::from_millis(30_000);
 const LOG_INTERVAL: Nanos = Nanos::from_millis(1_000);
 
 #[derive(Debug)]
@@ -126,6 +127,17 @@ impl AdjustmentBacklog {
         {
             losses.logged_at = Some(now);
             warn!(total = losses.count, "{message}");
+        }
+    }
+
+    /// Raises the warning for a refund that may take later charges. Its retries do not count again.
+    pub(crate) fn record_waiting_refund(&self, now: Nanos) {
+        let logged_at = self.losses.lock().logged_at;
+        if logged_at.is_none_or(|at| now.saturating_sub(at) >= WAITING_REFUND_INTERVAL) {
+            self.record_loss(
+                now,
+                "a refund without an id exceeds its counter, and may take later charges",
+            );
         }
     }
 

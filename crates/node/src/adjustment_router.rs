@@ -18,7 +18,7 @@ use tollgate_wire::identity::{BootId, Phase};
 use tracing::debug;
 
 use crate::{
-    adjustment_backlog::{AdjustmentBacklog, BacklogRoom, QueuedAdjustment, Rejection},
+    adjustment_backlog::{BacklogRoom, QueuedAdjustment, Rejection},
     fallback_counters::{FALLBACK_BOOT, FallbackCounters},
     gossip::Control,
     link::{AdjustmentRejected, Link},
@@ -36,7 +36,6 @@ const MISSING_CHARGE_BACKOFF: Nanos = Nanos::from_millis(1_000);
 
 #[derive(Debug)]
 pub(crate) struct AdjustmentRouter {
-    pub(crate) backlog: Arc<AdjustmentBacklog>,
     pub(crate) local: Arc<LocalNode>,
     pub(crate) fallback_counters: Arc<FallbackCounters>,
     pub(crate) control: Control,
@@ -99,7 +98,7 @@ impl AdjustmentRouter {
                 if let Err(AdjustmentRejected(room)) =
                     self.try_standby(now, standby, envelope, room)
                 {
-                    self.backlog.put(now, room, envelope);
+                    self.local.backlog.put(now, room, envelope);
                 }
                 return Delivery::Pending;
             }
@@ -117,7 +116,7 @@ impl AdjustmentRouter {
                 Delivery::Pending
             }
             Err(AdjustmentRejected(room)) => {
-                self.backlog.put(now, room, envelope);
+                self.local.backlog.put(now, room, envelope);
                 Delivery::Pending
             }
         }

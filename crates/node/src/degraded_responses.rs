@@ -95,7 +95,11 @@ impl Degradation {
     /// Whether a recent stall may have kept counts from the owner. A stalled member returns with the charges that it
     /// had not replicated, and lacks those made in its place. The refund of such a charge takes other units meanwhile,
     /// so the refund of a later charge can find too few as well.
-    fn may_be_unreplicated(&self, now: Nanos, Adjustment { ask, change }: &Adjustment) -> bool {
+    pub(crate) fn may_be_unreplicated(
+        &self,
+        now: Nanos,
+        Adjustment { ask, change }: &Adjustment,
+    ) -> bool {
         let since = |at: &AtomicU64| now.saturating_sub(Nanos::new(at.load(Ordering::Relaxed)));
         let longest_wait = match (change, ask.rule.algorithm) {
             // A permit has a number, so only one from before the failure can be missing.

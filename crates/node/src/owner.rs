@@ -41,6 +41,7 @@ use self::{handoff_driver::HandoffDriver, replicator::Replicator, unreported::Un
 pub(crate) use self::{order_queue::OrderQueue, replicator::FollowerStream};
 use crate::{
     activity::Activity,
+    adjustment_backlog::AdjustmentBacklog,
     clock::{Clock as _, TokioClock},
     config::NodeConfig,
     degraded_responses::Degradation,
@@ -63,6 +64,7 @@ use crate::{
 /// 4. A shard of `store`, the journal of changes, or the sets of slots in `unreported`.
 #[derive(Debug)]
 pub(crate) struct LocalNode {
+    pub(crate) backlog: Arc<AdjustmentBacklog>,
     pub(crate) node: NodeId,
     pub(crate) boot: BootId,
     pub(crate) clock: TokioClock,
@@ -112,6 +114,7 @@ impl LocalNode {
             unreported,
             pause: PauseWatch::new(clock.now(), config.timeouts.check_deadline.into()),
             activity,
+            backlog: Arc::default(),
             degradation: Degradation::default(),
             metrics: NodeMetrics::default(),
             memory: Mutex::default(),
@@ -287,6 +290,14 @@ impl LocalNode {
             true => self.store.refund_if_charged(now, ask, *change, Slots::Open),
             false => self.store.adjust_if_open(now, ask, *change),
         };
+        // Without a receipt, missing units look the same as units that were never charged.
+        if !is_applied
+            && *change == Change::Refund
+            && self.slot_states.holds(ask.key.slot())
+            && self.degradation.may_be_unreplicated(now, adjustment)
+        {
+            self.backlog.record_waiting_refund(now);
+        }
         self.activity.mark_counter_changed();
         is_applied
     }

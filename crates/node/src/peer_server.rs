@@ -34,7 +34,6 @@ use tollgate_wire::{
 pub(crate) use self::check_dedup::Callers;
 use self::stream::{Stream, StreamKind};
 use crate::{
-    adjustment_backlog::AdjustmentBacklog,
     clock::Clock as _,
     gossip::{ConnectionKind, Introductions},
     operator_state::OperatorState,
@@ -52,7 +51,6 @@ use crate::{
 
 #[derive(Debug)]
 pub(crate) struct PeerServer {
-    pub(crate) backlog: Arc<AdjustmentBacklog>,
     pub(crate) local: Arc<LocalNode>,
     pub(crate) cluster: ClusterName,
     pub(crate) cluster_fingerprint: u64,
@@ -174,7 +172,7 @@ async fn serve_stream(
             let sent_at = server.local.clock.now();
             if sent_at.saturating_sub(now) > REPLACED_AFTER {
                 let message = "a check or an adjustment may count twice: its response is late";
-                server.backlog.record_loss(sent_at, message);
+                server.local.backlog.record_loss(sent_at, message);
             }
         }
         match kind {

@@ -174,8 +174,8 @@ impl NodeAdapter {
             && node.now().saturating_sub(at).ceil_seconds() <= 600
         {
             let text = format!(
-                "adjustments or responses to peers were lost on {MEMBERS} in the last ten minutes, so some counts may be \
-                 wrong; see the log, and check the members' CPU and network"
+                "adjustments or responses to peers may have been lost on {MEMBERS} in the last ten minutes, so some \
+                 counts may be wrong; see the log, and check the members' CPU and network"
             );
             add(&mut report, WarningKind::LostAdjustments, [text]);
         }

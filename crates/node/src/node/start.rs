@@ -200,7 +200,7 @@ impl NodeSetup {
         let config = &self.config;
         let shared = self.build_shared_state(boot, &policies, &network)?;
         let adjuster = Arc::new(shared.adjuster());
-        let server = Arc::new(shared.peer_server(config, &policies, &adjuster));
+        let server = Arc::new(shared.peer_server(config, &policies));
         let replication = Arc::new(shared.replication_driver());
         let checker = Arc::new(shared.checker(config, policies, &adjuster));
         Ok(Node {
@@ -271,14 +271,8 @@ impl NodeSetup {
 }
 
 impl SharedState {
-    fn peer_server(
-        &self,
-        config: &NodeConfig,
-        policies: &Policies,
-        adjuster: &Adjuster,
-    ) -> PeerServer {
+    fn peer_server(&self, config: &NodeConfig, policies: &Policies) -> PeerServer {
         PeerServer {
-            backlog: Arc::clone(&adjuster.backlog),
             statuses: Arc::clone(&self.statuses),
             introductions: self.control.introductions(),
             local: Arc::clone(&self.local),
@@ -297,13 +291,12 @@ impl SharedState {
 
     fn adjuster(&self) -> Adjuster {
         let router = AdjustmentRouter {
-            backlog: Arc::default(),
             local: Arc::clone(&self.local),
             fallback_counters: Arc::clone(&self.fallback),
             control: self.control.clone(),
         };
         Adjuster {
-            backlog: Arc::clone(&router.backlog),
+            backlog: Arc::clone(&self.local.backlog),
             local: Arc::clone(&self.local),
             routes: Arc::clone(&self.routes),
             router: Arc::new(router),

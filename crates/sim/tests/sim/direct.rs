@@ -334,6 +334,18 @@ fn after_a_failure_no_refund_waits_for_units_that_cannot_arrive() {
 }
 
 #[test]
+fn a_refund_that_may_take_later_charges_raises_one_warning() {
+    let counter = window(100, HOUR);
+    run(counter, async |cluster, roles| {
+        cluster.rig.crash(seat(&roles.standby));
+        sleep(8 * SECOND).await;
+        one(&roles.entry, counter.refund(4)).await;
+        sleep(5 * SECOND).await;
+        assert_eq!(roles.owner.lost_adjustments().0, 1);
+    });
+}
+
+#[test]
 fn a_refund_that_names_its_window_spares_the_next_one() {
     let counter = window(9, Nanos::from_millis(5000));
     run(counter, async |_, Roles { entry, .. }| {

@@ -174,5 +174,5 @@ fn dropped_refunds_are_counted_logged_and_warned_of() {
         (log.contains("a charge stays") || log.contains("a change of a counter is lost"))
             .then_some(())
     });
-    crate::warnings::until_warned(&cluster, "lost_adjustments", &["were lost on n1"]);
+    crate::warnings::until_warned(&cluster, "lost_adjustments", &["may have been lost on"]);
 }
