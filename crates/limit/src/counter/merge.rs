@@ -182,7 +182,7 @@ pub(crate) fn inherit_charges<'a>(
     }
 }
 
-/// Takes the refunds that have met no charge from the oldest counts of a total to which no charge is still on its way.
+/// Takes the refunds that have met no charge from the oldest counts of a total whose earlier holders have stopped.
 /// They remain if two nodes have each taken a refund from the same slice or entry.
 pub(crate) fn apply_unmatched_refunds(rule: &Rule, mut total: CounterMut<'_>, clock: ClockReading) {
     let units = match family(&rule.algorithm) {

@@ -196,14 +196,13 @@ impl Sum {
 
         let mut sum = Self::of(table, at.ahead_by(lead.as_nanos()), id, rule, &all);
         sum.clock_lead = lead;
-        if plan.kept.is_empty() {
-            let total = CounterMut {
-                recorded_capacity: sum.recorded_capacity,
-                updated_at: &mut sum.updated_at,
-                words: &mut sum.words,
-            };
-            merge::apply_unmatched_refunds(rule, total, at.ahead_by(lead.as_nanos()));
-        }
+        // A kept series can stay for an hour, so do not wait for the continuation that absorbs it.
+        let total = CounterMut {
+            recorded_capacity: sum.recorded_capacity,
+            updated_at: &mut sum.updated_at,
+            words: &mut sum.words,
+        };
+        merge::apply_unmatched_refunds(rule, total, at.ahead_by(lead.as_nanos()));
         // A bucket records which writer made each charge. The series that the plan combines now have one writer.
         let combined = plan.combined.iter().map(OwnedSeries::borrowed);
         merge::inherit_charges(rule, &mut sum.words, at.now, base, combined);

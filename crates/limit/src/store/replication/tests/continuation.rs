@@ -342,6 +342,28 @@ fn a_replica_that_was_ahead_at_a_crash_follows_the_next_holder() {
     }
 }
 
+#[test]
+fn two_refunds_of_one_entry_both_apply_beside_a_standby_that_never_retires() {
+    let all = SlotSet::all();
+    let mut algorithms = every_algorithm(100, 3_600_000).into_iter();
+    let log = algorithms.find(|algorithm| algorithm.name() == "sliding-log");
+    let ask = ask(key(1), log.unwrap().into(), 5);
+    let stalled = store_of(1);
+    (0..3).for_each(|second| _ = charge(&stalled, later(second), &ask));
+    let next = fail_over(&stalled, 2, later(3), &all);
+    let standby = store_of(3);
+    standby.close(&all);
+    standby.adjust(later(3), &ask, Change::Charge);
+    for holder in [&stalled, &next] {
+        holder.adjust(later(3), &ask, Change::Refund);
+    }
+    for other in [&stalled, &standby] {
+        merge_all(&next, later(3), &exported(other, later(3), &all));
+    }
+    settle(&next, later(10));
+    assert_eq!(used_at(&next, later(10), &ask), 10);
+}
+
 /// The keys fill a third of the budget, and no holder is known to have stopped.
 #[test]
 fn a_full_store_compacts_before_it_evicts() {
