@@ -3,6 +3,9 @@
 //! Free ports come from below the ephemeral range, so a restarted node finds its port unused. A cluster
 //! keeps other clusters off a node's four ports by binding the UDP port with the number of the first, which the node
 //! does not use. Any other program may still take one, so the start is retried.
+//!
+//! That claim ends when the last node exits. A caller that restarts the nodes afterwards can keep their ports by binding
+//! the TCP port with the number of the second, which is also unused.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 
@@ -101,7 +104,8 @@ impl Reservation {
             })
             .filter_map(|http| consecutive(http).zip(UdpSocket::bind(loopback(http)).ok()))
             .find(|(ports, _)| {
-                are_required_free(ports) && is_free(ports.grpc) && is_free(ports.redis)
+                let others = [ports.quic, ports.grpc, ports.redis];
+                are_required_free(ports) && others.into_iter().all(is_free)
             })
             .ok_or_else(|| Failure::Runtime("no free ports were found".to_owned()))?;
         self.claims.push(claim);

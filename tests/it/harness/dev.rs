@@ -3,6 +3,7 @@
 use std::{
     fs,
     io::{BufRead as _, BufReader},
+    net::TcpListener,
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
     sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, mpsc},
@@ -46,6 +47,8 @@ pub(crate) struct Dev {
     restarted: Vec<Process>,
     /// The binary that nodes are restarted with.
     pub(crate) program: PathBuf,
+    /// Keeps other clusters off the ports after `dev` has exited with its last node.
+    _claims: Vec<TcpListener>,
     _policies: TempDir,
     _machine: Machine,
 }
@@ -122,7 +125,10 @@ impl Dev {
         let announced: Announcement = serde_json::from_str(&line).unwrap();
         assert!(announced.dir.is_dir());
         assert_eq!(announced.nodes.len(), usize::from(options.nodes));
+        let claims = announced.nodes.iter();
+        let claims = claims.filter_map(|node| TcpListener::bind(&node.quic).ok());
         Self {
+            _claims: claims.collect(),
             child,
             folder: announced.dir,
             nodes: announced.nodes,

@@ -21,6 +21,7 @@ impl Ports {
             let [tcp, udp] = [first, first + 1].map(|port| (Ipv4Addr::LOCALHOST, port).into());
             if let Ok(claim) = UdpSocket::bind(tcp)
                 && TcpListener::bind(tcp).is_ok()
+                && TcpListener::bind(udp).is_ok()
                 && UdpSocket::bind(udp).is_ok()
             {
                 return Self {
