@@ -11,6 +11,15 @@ pub fn exclusion(policy: &Policy, limit: &Limit, attributes: &Attributes<'_>) ->
         attribute, cause, ..
     }) = limit.explain_mismatch(attributes)
     {
+        let others = match cause {
+            MismatchCause::Match | MismatchCause::Ambiguous if limit.description().matches_any => {
+                "; no other table of `match` applies"
+            }
+            MismatchCause::Match
+            | MismatchCause::Ambiguous
+            | MismatchCause::Except
+            | MismatchCause::Absent => "",
+        };
         let cause = match cause {
             MismatchCause::Match => "does not match",
             MismatchCause::Ambiguous => "is ambiguous, so it cannot be exempt",
@@ -20,12 +29,12 @@ pub fn exclusion(policy: &Policy, limit: &Limit, attributes: &Attributes<'_>) ->
         return Some(match attributes.value(attribute) {
             Some(value) => {
                 let value = limit.display_value(attribute, value);
-                format!("{attribute}={} {cause}", value.escape_debug())
+                format!("{attribute}={} {cause}{others}", value.escape_debug())
             }
             None if limit.has_attribute(attribute, attributes) => {
-                format!("the path's {attribute} {cause}")
+                format!("the path's {attribute} {cause}{others}")
             }
-            None => format!("{attribute} is absent, so it does not match"),
+            None => format!("{attribute} is absent, so it does not match{others}"),
         });
     }
     if limit.exempts() {
@@ -41,9 +50,10 @@ pub fn exclusion(policy: &Policy, limit: &Limit, attributes: &Attributes<'_>) ->
 /// Names an attribute that the limit needs for its key or cost and that the check lacks.
 #[must_use]
 pub fn missing_attribute(limit: &Limit, attributes: &Attributes<'_>) -> Option<String> {
-    let is_absent = |name: &&String| !limit.has_attribute(name, attributes);
-    if let Some(name) = limit.key().iter().find(is_absent) {
-        return Some(format!("key attribute {name} is absent"));
+    match limit.missing_key_part(attributes) {
+        Some([name]) => return Some(format!("key attribute {name} is absent")),
+        Some(names) => return Some(format!("key attributes {} are absent", names.join(" and "))),
+        None => {}
     }
     let names: Vec<_> = limit.cost_attributes().collect();
     let lacks_cost = !names.is_empty() && !limit.has_estimate(attributes);

@@ -5,7 +5,7 @@
 
 use std::{cmp::Reverse, fmt, pin::Pin, sync::Arc};
 
-use crate::{CheckId, Cost, Limit, LimitCheck, Nanos, Usage};
+use crate::{CheckId, Cost, Counted, Duty, Limit, LimitCheck, Nanos, Usage};
 
 /// A check whose limits have their verdicts.
 #[doc(hidden)]
@@ -73,6 +73,19 @@ impl DecidedCheck {
             let cost_nothing = limit.charged == Cost::ZERO && limit.verdict.is_allowed();
             if cost_nothing && !limit.limit.is_concurrency() {
                 limit.verdict.mark_cost_pending();
+            }
+        }
+    }
+
+    /// Records, for the cluster's warnings, that the caller only admits or refuses: it neither waits nor reports.
+    #[inline]
+    pub fn record_no_follow_up(&self) {
+        for check in &self.limits {
+            if check.limit.counted() == Counted::Failures {
+                check.limit.duty(Duty::Refund).record_miss();
+            }
+            if check.verdict.delay > Nanos::ZERO && check.rule.is_enforced() && self.is_allowed() {
+                check.limit.duty(Duty::Wait).record_miss();
             }
         }
     }

@@ -103,7 +103,10 @@ pub use self::{
     key::LimitId,
     policy::{
         AlgorithmFields, Decider, FairShare, LimitCheck, MeteredCheck, Overridden, RefusalCause,
-        Usage, cost_terms::MissingCost, share::Share,
+        Usage,
+        cost_terms::MissingCost,
+        duties::{Duty, DutyRecord},
+        share::Share,
     },
     receipt::{MAX_RECEIPT_TTL, ReceiptTerms, UsageItem},
     space_saving::{SpaceSaving, Tracked},

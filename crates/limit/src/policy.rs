@@ -8,6 +8,7 @@ mod algorithm_fields;
 mod attribute_reader;
 mod condition;
 pub(crate) mod cost_terms;
+pub(crate) mod duties;
 mod limit;
 mod limit_check;
 mod match_recorder;
@@ -25,7 +26,7 @@ mod validation;
 
 use std::{
     borrow::Cow,
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, OnceLock},
 };
 
@@ -112,6 +113,8 @@ pub struct Policies {
     policies: BTreeMap<String, Policy>,
     /// Caches the names of [`Self::with_distinct_rules`].
     distinct: OnceLock<Vec<String>>,
+    /// The names of [`Self::with_key_alternatives`], which spare each imported block a walk over all policies.
+    with_key_alternatives: BTreeSet<String>,
 }
 
 impl Policies {
@@ -127,6 +130,9 @@ impl Policies {
     /// [`PolicyError`] if the policy is full or the name is taken. The limit is not added.
     pub fn add(&mut self, policy: &str, limit: Limit) -> Result<(), PolicyError> {
         self.distinct.take();
+        if limit.key_parts().any(|part| part.len() > 1) {
+            self.with_key_alternatives.insert(policy.to_owned());
+        }
         let policy = self.policies.entry(policy.to_owned()).or_default();
         validate_new_limit(policy, limit.name())?;
         for name in limit.attributes() {
@@ -195,6 +201,12 @@ impl Policies {
             distinct.iter().map(|it| it.0.to_owned()).collect()
         });
         names.iter().filter_map(|name| self.policy(name))
+    }
+
+    /// The policies in which a limit's key has alternatives.
+    fn with_key_alternatives(&self) -> impl Iterator<Item = (&str, &Policy)> {
+        let names = self.with_key_alternatives.iter();
+        names.filter_map(|name| Some((name.as_str(), self.policy(name)?)))
     }
 
     /// Whether there are no policies.

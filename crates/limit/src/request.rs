@@ -280,6 +280,27 @@ impl AttributeRules {
             && is_listed(&self.trim, attribute) == is_listed(&other.trim, attribute)
     }
 
+    /// Extends `mask`, `ignore_case` and `trim` from one of a key's alternatives to the others, because they carry the
+    /// same values. Addresses are left out. Returns whether anything changed.
+    #[doc(hidden)]
+    pub fn share_settings(&mut self, alternatives: &[String]) -> bool {
+        let names = Vec::from_iter(alternatives.iter().filter(|name| !self.is_address(name)));
+        let masked = names.iter().filter(|name| self.is_masked(name)).count();
+        let listed = |list: &[String]| names.iter().filter(|name| is_listed(list, name)).count();
+        let mut has_changed = false;
+        for (count, list) in [
+            (masked, &mut self.mask),
+            (listed(&self.ignore_case), &mut self.ignore_case),
+            (listed(&self.trim), &mut self.trim),
+        ] {
+            if (1..names.len()).contains(&count) {
+                list.extend(names.iter().copied().cloned());
+                has_changed = true;
+            }
+        }
+        has_changed
+    }
+
     fn path_of_target<'t>(&self, target: &'t str) -> Cow<'t, str> {
         if self.raw_path {
             return Cow::Borrowed(path::Target::split(target).path);

@@ -22,6 +22,16 @@ pub(super) struct LoadedLimit {
     policy: String,
     name: String,
     key: Vec<String>,
+    #[serde(default)]
+    key_alternatives: Vec<Vec<String>>,
+}
+
+impl LoadedLimit {
+    /// For each part of the key, the attributes that can supply its value.
+    fn key_parts(&self) -> impl Iterator<Item = &[String]> {
+        let plain = self.key.chunks(1).skip(self.key_alternatives.len());
+        self.key_alternatives.iter().map(Vec::as_slice).chain(plain)
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -144,7 +154,11 @@ fn report_row(
     for (column, cell) in columns.iter_mut().zip(&cells) {
         if let Column::Attribute(name) = column
             && cell.is_empty()
-            && limit.is_some_and(|limit| !limit.key.contains(name))
+            && limit.is_some_and(|limit| {
+                !limit
+                    .key_parts()
+                    .any(|part| part == std::slice::from_ref(&*name))
+            })
         {
             *column = Column::Ignored;
         }
@@ -178,7 +192,7 @@ impl Column {
     fn of(name: &str, limits: &[LoadedLimit], defaults: &ImportDefaults) -> Self {
         let name = name.trim();
         let folded = name.to_lowercase().replace([' ', '-'], "_");
-        let mut keys = limits.iter().flat_map(|it| &it.key);
+        let mut keys = limits.iter().flat_map(LoadedLimit::key_parts).flatten();
         if defaults
             .ignore
             .iter()
@@ -248,7 +262,9 @@ fn only_limit<'l>(
     let fits = |it: &&LoadedLimit| {
         policy.is_none_or(|policy| policy == it.policy)
             && it.key.len() == count
-            && it.key.iter().all(|name| !row["attributes"][name].is_null())
+            && it
+                .key_parts()
+                .all(|part| part.iter().any(|name| !row["attributes"][name].is_null()))
     };
     match *limits.iter().filter(fits).collect::<Vec<_>>() {
         [only] => Ok(only),

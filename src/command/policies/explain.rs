@@ -92,6 +92,9 @@ fn describe_cost(limit: &Limit, cost: Cost) -> String {
     match limit.cost_source() {
         CostSource::Request => "from the check (default 1)".to_owned(),
         CostSource::Attribute(_) if cost == Cost::ZERO => "0: admitted, not counted".to_owned(),
+        CostSource::Attribute(_) if let Some(name) = limit.cost_tier_attribute() => {
+            format!("{} for this {name}", cost.units())
+        }
         CostSource::Attribute(_) if limit.cost_attributes().next().is_none() => {
             format!("{}, fixed", cost.units())
         }

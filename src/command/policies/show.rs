@@ -62,7 +62,12 @@ fn describe(limit: &Value) -> Vec<String> {
     let mut lines = vec![if limit["exempts"] == true {
         format!("{name}: exempts from the whole policy")
     } else {
-        let key: Vec<_> = list(&limit["key"]).iter().map(text).collect();
+        let part = |part: &Value| match part.as_array() {
+            Some(names) => Vec::from_iter(names.iter().map(text)).join(" or "),
+            None => text(part).to_owned(),
+        };
+        let parts = limit.get("key_alternatives").or_else(|| limit.get("key"));
+        let key = Vec::from_iter(parts.into_iter().flat_map(list).map(part));
         let scope = match key.as_slice() {
             [] => "for all callers together".to_owned(),
             key => format!("for each {}", key.join(", ")),

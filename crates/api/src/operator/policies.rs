@@ -27,6 +27,10 @@ struct LimitBody<'a> {
     name: &'a str,
     /// The attributes that it counts by.
     key: &'a [String],
+    /// For each name in `key`, the attributes of which the first that is present counts. Only if one has alternatives.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    key_alternatives: Option<Vec<Vec<String>>>,
     /// The attributes that identify a tenant, if tenants share it fairly.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
@@ -98,6 +102,10 @@ impl<'a> LimitBody<'a> {
             policy: limit.policy(),
             name: limit.name(),
             key: limit.key(),
+            key_alternatives: limit
+                .key_parts()
+                .any(|part| part.len() > 1)
+                .then(|| limit.key_parts().map(<[String]>::to_vec).collect()),
             fair_by: limit.fair_share().map(FairShare::names),
             conditions: &description.conditions,
             exempts: limit.exempts(),
@@ -115,9 +123,10 @@ impl RuleBody {
         let unit = match (limit.counted(), limit.cost_source()) {
             (Counted::Failures, _) => "failures ".to_owned(),
             (Counted::Requests, CostSource::Attribute(name)) => {
-                match limit.cost_attributes().next() {
-                    Some(_) => format!("{name} "),
-                    None => format!("units ({name} for each check) "),
+                match (limit.cost_attributes().next(), &limit.description().costs) {
+                    (Some(_), _) => format!("{name} "),
+                    (None, Some(costs)) => format!("units ({costs}) "),
+                    (None, None) => format!("units ({name} for each check) "),
                 }
             }
             (Counted::Requests, CostSource::Request) => String::new(),

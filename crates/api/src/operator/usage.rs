@@ -98,8 +98,8 @@ pub(crate) fn candidate_attributes<'p>(
 
 fn identifying_attributes(limit: &Limit) -> impl Iterator<Item = &String> {
     limit
-        .key()
-        .iter()
+        .key_parts()
+        .flatten()
         .chain(limit.fair_share().into_iter().flat_map(FairShare::names))
 }
 
@@ -175,8 +175,8 @@ impl<'a> Customer<'a> {
 
     /// The customer's counter of one limit. If an override lifts the limit, the counter has the policy's rule.
     pub(crate) async fn counter(&self, limit: &Arc<Limit>) -> Result<AppliedLimit, UsageError> {
-        if let Some(attribute) = self.missing_key(limit) {
-            let attribute = attribute.to_owned();
+        if let Some([attribute, ..]) = self.missing_key(limit) {
+            let attribute = attribute.clone();
             return Err(CounterError::MissingAttribute { attribute }.into());
         }
         let mut found = self.find(limit);
@@ -264,13 +264,17 @@ impl<'a> Customer<'a> {
         attributes
     }
 
-    fn missing_key<'l>(&self, limit: &'l Limit) -> Option<&'l str> {
-        let mut names = limit.key().iter().map(String::as_str);
-        names.find(|name| self.attributes.value(name).is_none())
+    /// The first part of the key for which no attribute is given.
+    fn missing_key<'l>(&self, limit: &'l Limit) -> Option<&'l [String]> {
+        limit.key_parts().find(|part| {
+            part.iter()
+                .all(|name| self.attributes.value(name).is_none())
+        })
     }
 
     fn why_skipped(&self, policy: &Policy, limit: &Limit) -> Option<String> {
-        if let Some(name) = self.missing_key(limit) {
+        if let Some(part) = self.missing_key(limit) {
+            let name = part.join(" or ");
             return Some(format!("it counts by {name}, which is not given"));
         }
         let caller = self.as_one_caller(policy);
@@ -573,7 +577,7 @@ impl<'a> UsageBody<'a> {
                 tier: tier.map(|attribute| TierBody {
                     attribute,
                     value: given.value(attribute).filter(|_| !limit.masks(attribute)),
-                    assumed: !is_known(given, attribute),
+                    assumed: !limit.has_attribute(attribute, given) || given.is_mask(attribute),
                 }),
                 by: found.by.as_ref().map(|it| OverrideBody::new(it, store)),
                 counter: view.as_ref().ok().map(CounterBody::new),
@@ -588,7 +592,16 @@ impl<'a> UsageBody<'a> {
                 unknown_mask: matches!(view, Err(UsageError::UnknownMask { .. })),
             }
         });
-        self.limits.extend(limits);
+        for (body, (found, _)) in limits.zip(&usage.limits) {
+            // A bare value is tried as each of a key's alternatives, which share their counter.
+            let is_repeated = found.limit.key_parts().any(|part| part.len() > 1)
+                && self.limits.iter().any(|other| {
+                    (other.policy, other.name, other.key) == (body.policy, body.name, body.key)
+                });
+            if !is_repeated {
+                self.limits.push(body);
+            }
+        }
     }
 }
 

@@ -47,7 +47,6 @@ impl Condition {
     /// As [`new`](Self::new), without regard to a router's reading of case.
     fn case_sensitive(name: &str, values: &[String], rules: &AttributeRules) -> Self {
         let mut condition = Self::literal(name, values, rules);
-        condition.routes = Routes::new(name, values, rules);
         let kind = condition.reader.kind;
         let patterns = &mut condition.patterns;
         // `literal` took every value as exact. Move those with a wildcard to the patterns.
@@ -66,7 +65,7 @@ impl Condition {
         condition
     }
 
-    /// A condition in which `*` is an ordinary character.
+    /// A condition in which `*` is an ordinary character, except in a route template.
     pub(super) fn literal(name: &str, values: &[String], rules: &AttributeRules) -> Self {
         let reader = AttributeReader::new(name, rules);
         let spellings = values.iter().map(|value| reader.spellings(value));
@@ -81,7 +80,7 @@ impl Condition {
             reader,
             exact,
             patterns: Vec::new(),
-            routes: None,
+            routes: Routes::new(name, values, rules),
             lowercase: None,
         }
     }
@@ -230,7 +229,13 @@ impl Pattern {
         let Some((last, middle)) = rest.split_last() else {
             return first == value;
         };
-        let Some(mut unmatched) = value.strip_prefix(first.as_str()) else {
+        // An empty `String` has a dangling pointer, on which `memcmp` takes 100 ns on some processors.
+        let after_first = if first.is_empty() {
+            Some(value)
+        } else {
+            value.strip_prefix(first.as_str())
+        };
+        let Some(mut unmatched) = after_first else {
             return false;
         };
         for part in middle {
@@ -239,7 +244,7 @@ impl Pattern {
             };
             unmatched = after;
         }
-        unmatched.ends_with(last.as_str())
+        last.is_empty() || unmatched.ends_with(last.as_str())
     }
 }
 

@@ -1,9 +1,13 @@
 //! Computes the cost that a limit states itself: a fixed number, an attribute, or a sum of these.
 //!
 //! [`CostSource::Attribute`] holds the text of all three, such as `"3"`, `"tokens"` or `"read+written+1"`.
+//! [`CostTiers`] replaces a fixed number with one that an attribute selects.
 
 use crate::{
-    policy::spec::CostSource,
+    policy::{
+        spec::{CostSource, LimitNumber, LimitOptions, SpecError, TierNumber},
+        tiers::{TierMap, validate_tiers},
+    },
     request::Attributes,
     units::{Cost, MAX_UNITS},
 };
@@ -116,6 +120,57 @@ impl CostTerms {
             cost,
             first_missing,
         })
+    }
+}
+
+/// A fixed cost for each value of an attribute: `{ by = "method", values = { POST = 5 }, default = 1 }`.
+#[derive(Debug)]
+pub(super) struct CostTiers {
+    pub(super) listed: TierMap<u64>,
+    default: u64,
+    /// The least cost above zero.
+    pub(super) smallest: u64,
+}
+
+impl CostTiers {
+    pub(super) fn compile(options: &LimitOptions) -> Result<Option<Box<Self>>, SpecError> {
+        let Some(LimitNumber::By {
+            attribute,
+            values,
+            default,
+        }) = &options.cost_tiers
+        else {
+            return Ok(None);
+        };
+        validate_tiers("cost", attribute, values)?;
+        let units = |field: &str, number: TierNumber| match number {
+            TierNumber::Units(units) => Ok(units),
+            TierNumber::Unlimited => Err(SpecError::new(
+                field,
+                "is not a cost",
+                "write 0 to count nothing",
+            )),
+        };
+        let default = units("cost.default", *default)?;
+        let mut listed = Vec::new();
+        for (value, number) in values {
+            listed.push((
+                value.clone(),
+                units(&format!("cost.values.{value}"), *number)?,
+            ));
+        }
+        let costs = listed.iter().map(|(_, cost)| *cost).chain([default]);
+        Ok(Some(Box::new(Self {
+            smallest: costs.filter(|cost| *cost > 0).min().unwrap_or(1),
+            listed: TierMap::new(attribute, &options.rules, listed),
+            default,
+        })))
+    }
+
+    /// The cost of a check. An ambiguous path gets the highest that it might have.
+    pub(super) fn select(&self, attributes: &Attributes<'_>) -> Option<Cost> {
+        let candidates = self.listed.candidates(attributes, &self.default);
+        Cost::new(*candidates.into_iter().max()?).ok()
     }
 }
 

@@ -40,13 +40,14 @@ use crate::{
     key::{HashKey, KeyHash, KeyHasher},
     policy::{
         CheckError, LimitCheck, Tally,
-        cost_terms::{CostTerms, MissingCost},
+        cost_terms::{CostTerms, CostTiers, MissingCost},
         matcher::{Matcher, Mismatch},
         per_check_rule::{InvalidValue, PerCheckRule},
+        route::ROUTE,
         set_aside::{SetAside, SetAsideShare},
         share::{self, Share},
         spec::{CostSource, Counted, Fallback, LimitOptions, LimitSpec, SpecError},
-        tiers::{TierRules, Tiers, compile_tiers},
+        tiers::{TierRules, Tiers, compile_tiers, lists_templates},
         validation::{validate_key, validate_name},
     },
     request::{AttributeRules, Attributes},
@@ -80,6 +81,9 @@ struct Shared {
     key_builder: KeyBuilder,
     /// `None` if the limit charges the check's own cost.
     cost_terms: Option<CostTerms>,
+    cost_tiers: Option<Box<CostTiers>>,
+    /// Whether a setting with `by = "route"` compares the path with templates.
+    lists_templates: bool,
     /// Set if repeated refusals ban a key. The refusals are counted in a second counter, which has this rule.
     refusal_ban_rule: Option<Rule>,
     /// A hash of all settings, by which nodes notice that their policy files differ.
@@ -153,6 +157,7 @@ impl Limit {
     ) -> Result<Self, SpecError> {
         validate_name("name", &spec.name)?;
         validate_key(&spec.key)?;
+        validate_key(&options.key_alternatives.concat())?;
         fair_share::validate(&spec, &options)?;
         share::validate(&spec, &options)?;
         let rules = RuleSelector::compile(&spec, &options)?;
@@ -161,11 +166,8 @@ impl Limit {
         let metering = (options.is_metered || options.meters_tenants)
             .then(|| Metering::compile(&spec, &options));
         let matcher = Matcher::new(&spec, &options);
-        let on_missing = match origin {
-            Origin::Configured if spec.required => OnMissing::RejectAsRequired,
-            Origin::Configured => OnMissing::Skip,
-            Origin::InlineOrInternal => OnMissing::RejectAsEmptyKey,
-        };
+        let lists_templates = lists_templates(&spec, &options);
+        let on_missing = OnMissing::of(origin, &spec);
         let description = match origin {
             Origin::Configured => LimitDescription::new(&spec, &options, hash_key),
             Origin::InlineOrInternal => LimitDescription::default(),
@@ -179,6 +181,7 @@ impl Limit {
         };
         let key_settings = KeySettings {
             names: spec.key,
+            alternatives: &options.key_alternatives,
             routes: matcher.routes(),
             ipv4_prefix: options.ipv4_prefix.unwrap_or(32),
             ipv6_prefix: spec.ipv6_prefix,
@@ -193,6 +196,8 @@ impl Limit {
             matcher,
             key_builder,
             cost_terms: CostTerms::of(&spec.cost),
+            cost_tiers: CostTiers::compile(&options)?,
+            lists_templates,
             refusal_ban_rule,
             fingerprint,
             description,
@@ -219,6 +224,7 @@ impl Limit {
         self.tally.skips.invalidate();
         if self.fingerprint() != other.fingerprint() {
             self.tally.matches.reset();
+            self.reset_duties();
         }
     }
 }
@@ -249,10 +255,23 @@ impl Limit {
         matches!(self.rules.tiers, Tiers::Exempt)
     }
 
-    /// The names of the attributes that it counts by, such as `user`.
+    /// The names of the attributes that it counts by, such as `user`. Of a list of alternatives, this has the first.
     #[must_use]
     pub fn key(&self) -> &[String] {
         self.shared.key_builder.names()
+    }
+
+    /// For each name in [`key`](Self::key), the attributes that can supply its value. The first that is present counts.
+    #[doc(hidden)]
+    pub fn key_parts(&self) -> impl Iterator<Item = &[String]> {
+        self.shared.key_builder.parts()
+    }
+
+    /// The attribute that selects a fixed cost, such as `method`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn cost_tier_attribute(&self) -> Option<&str> {
+        Some(self.shared.cost_tiers.as_ref()?.listed.attribute())
     }
 
     /// The attributes that it uses, in arbitrary order and possibly repeated.
@@ -261,7 +280,9 @@ impl Limit {
         matched
             .chain(self.rules.attributes())
             .chain(self.cost_attributes())
-            .chain(self.key().iter().map(String::as_str))
+            .chain(self.cost_tier_attribute())
+            .chain(self.shared.lists_templates.then_some("path"))
+            .chain(self.key_parts().flatten().map(String::as_str))
             .chain(
                 self.fair_share()
                     .into_iter()
@@ -340,6 +361,9 @@ impl Limit {
     #[doc(hidden)]
     #[must_use]
     pub fn smallest_cost(&self) -> u64 {
+        if let Some(tiers) = &self.shared.cost_tiers {
+            return tiers.smallest;
+        }
         let terms = self.shared.cost_terms.as_ref();
         terms.map_or(1, |it| it.fixed.max(1))
     }
@@ -431,7 +455,9 @@ impl Limit {
     /// Whether a check has an attribute, or the limit can derive it from the path.
     #[must_use]
     pub fn has_attribute(&self, name: &str, attributes: &Attributes<'_>) -> bool {
-        attributes.value(name).is_some() || self.shared.matcher.can_derive(name, attributes)
+        attributes.value(name).is_some()
+            || self.shared.matcher.can_derive(name, attributes)
+            || (name == ROUTE && self.shared.lists_templates && attributes.value("path").is_some())
     }
 
     /// Whether the check gives an estimate of its cost on this limit, which the client may correct afterwards.

@@ -20,7 +20,7 @@ const MISCASED_TICKS: u8 = 2;
 pub struct MatchReport {
     /// The checks since the limit was loaded or its last match was forgotten; `None` if one has matched.
     pub unmatched: Option<u64>,
-    /// The attributes of `match` that none of those checks had.
+    /// The attributes of `match` that none of those checks had. Empty if one of several tables can do without them.
     pub never_sent: Vec<String>,
     pub miscased: Option<MiscasedTier>,
 }
@@ -120,6 +120,7 @@ impl Limit {
     /// Lets one [`MatchReport::TICK`] pass.
     #[doc(hidden)]
     pub fn age_matches(&self) {
+        self.age_duties();
         let recorder = &self.tally().matches;
         if recorder.match_ticks.load(Relaxed) == 1 {
             recorder.reset();
@@ -135,10 +136,14 @@ impl Limit {
     pub fn match_report(&self) -> MatchReport {
         let recorder = &self.tally().matches;
         let miscased = recorder.miscased.lock().clone();
+        let mut never_sent = Vec::from_iter(self.never_sent().map(|(_, name)| name.to_owned()));
+        if self.matcher().has_table_without(&never_sent) {
+            never_sent.clear();
+        }
         MatchReport {
             unmatched: (recorder.match_ticks.load(Relaxed) == 0)
                 .then(|| recorder.mismatches.load(Relaxed)),
-            never_sent: self.never_sent().map(|(_, name)| name.to_owned()).collect(),
+            never_sent,
             miscased: miscased.filter(|_| recorder.miscased_ticks.load(Relaxed) > 0),
         }
     }

@@ -5,7 +5,7 @@
 //! conditions in its policy file:
 //!
 //! ```toml
-//! match = { path = "/api/*" }         # every condition must hold
+//! match = { path = "/api/*" }         # every condition must hold; of a list of tables, one must match
 //! except = [{ path = "/api/help/*" }] # an entry excludes a check if all its conditions hold
 //! absent = ["header.authorization"]   # each attribute must be missing
 //! ```
@@ -30,7 +30,7 @@ use super::{
 };
 use crate::{
     policy::spec::{LimitNumber, LimitOptions, LimitSpec},
-    request::Attributes,
+    request::{Attributes, is_listed},
     units::Cost,
 };
 
@@ -68,9 +68,11 @@ impl Policy {
             .filter(|limit| limit.matches_check(attributes))
         {
             if call == CallKind::Check && limit.is_concurrency() {
+                limit.record_skipped_permit(attributes);
                 skipped_concurrency = true;
                 continue;
             }
+            limit.record_tier(attributes);
             if let Some(selection) = limit.apply_with(attributes, cost, missing_cost)? {
                 has_selected = true;
                 on_selected(limit, selection);
@@ -125,6 +127,10 @@ pub enum MismatchCause {
 #[derive(Debug)]
 pub(super) struct Matcher {
     matches: Vec<Condition>,
+    /// Replaces `matches` if `match` is a list of tables.
+    match_any: Vec<Vec<Condition>>,
+    /// The templates of all tables in `match_any`.
+    routes_of_any: Option<Box<Routes>>,
     except: Vec<Vec<Condition>>,
     absent: Vec<AttributeReader>,
     effect: Effect,
@@ -147,8 +153,18 @@ impl Matcher {
                 .collect()
         };
         let absent = options.absent.iter();
+        let routes = options
+            .match_any
+            .iter()
+            .flatten()
+            .filter(|(name, _)| name == ROUTE);
+        let templates = Vec::from_iter(routes.flat_map(|(_, values)| values).cloned());
         Self {
             matches: compile_table(&spec.matches),
+            match_any: options.match_any.iter().map(compile_table).collect(),
+            routes_of_any: templates
+                .first()
+                .and_then(|_| Routes::new(ROUTE, &templates, rules).map(Box::new)),
             except: options.except.iter().map(compile_table).collect(),
             absent: absent
                 .map(|name| AttributeReader::new(name, rules))
@@ -163,13 +179,15 @@ impl Matcher {
     /// The first attribute that keeps the limit from applying, or `None` if the limit applies.
     #[inline]
     pub(super) fn mismatch(&self, attributes: &Attributes<'_>) -> Option<Mismatch<'_>> {
-        for condition in &self.matches {
-            if !self.holds_in_match(condition, attributes) {
-                return Some(Mismatch {
-                    attribute: condition.attribute(),
-                    cause: self.cause_of_failure(condition, attributes),
-                });
-            }
+        let failed = match self.match_any.is_empty() {
+            true => self.first_failed(&self.matches, attributes),
+            false => self.failure_of_every_table(attributes),
+        };
+        if let Some(condition) = failed {
+            return Some(Mismatch {
+                attribute: condition.attribute(),
+                cause: self.cause_of_failure(condition, attributes),
+            });
         }
         for table in &self.except {
             if table.iter().all(|it| self.holds_in_except(it, attributes)) {
@@ -191,6 +209,46 @@ impl Matcher {
             }
         }
         None
+    }
+
+    #[inline]
+    fn first_failed<'t>(
+        &self,
+        table: &'t [Condition],
+        attributes: &Attributes<'_>,
+    ) -> Option<&'t Condition> {
+        table
+            .iter()
+            .find(|condition| !self.holds_in_match(condition, attributes))
+    }
+
+    /// A failed condition, unless a table of `match_any` matches. It prefers one whose attribute is unknown, which tells
+    /// an operator's lookup that the limit may still apply to the customer.
+    #[inline(never)]
+    fn failure_of_every_table(&self, attributes: &Attributes<'_>) -> Option<&Condition> {
+        let is_known = |name: &str| attributes.value(name).is_some() && !attributes.is_mask(name);
+        let mut reported: Option<&Condition> = None;
+        for table in &self.match_any {
+            let failed = self.first_failed(table, attributes)?;
+            if reported.is_none_or(|earlier| is_known(earlier.attribute())) {
+                reported = Some(failed);
+            }
+        }
+        reported
+    }
+
+    /// Whether a table of `except` matches some reading of the request.
+    pub(super) fn may_be_excepted(&self, attributes: &Attributes<'_>) -> bool {
+        let may_hold = |condition: &Condition| condition.may_hold(attributes);
+        self.except.iter().any(|table| table.iter().all(may_hold))
+    }
+
+    /// Whether `match` is a list with a table that needs none of these attributes.
+    pub(super) fn has_table_without(&self, names: &[String]) -> bool {
+        let needs_one = |condition: &Condition| is_listed(names, condition.attribute());
+        self.match_any
+            .iter()
+            .any(|table| !table.iter().any(needs_one))
     }
 
     #[inline]
@@ -233,22 +291,27 @@ impl Matcher {
 
     /// The attributes that `match` names.
     pub(super) fn required_attributes(&self) -> impl Iterator<Item = &str> {
-        self.matches.iter().map(Condition::attribute)
+        self.match_conditions().map(Condition::attribute)
+    }
+
+    fn match_conditions(&self) -> impl Iterator<Item = &Condition> {
+        self.matches.iter().chain(self.match_any.iter().flatten())
     }
 
     fn conditions(&self) -> impl Iterator<Item = &Condition> {
-        self.matches.iter().chain(self.except.iter().flatten())
+        self.match_conditions().chain(self.except.iter().flatten())
     }
 
-    /// The templates, such as `/users/{id}`, of the first condition on `route` in `match`.
+    /// The templates, such as `/users/{id}`, of `route` in `match`.
     pub(super) fn routes(&self) -> Option<&Routes> {
-        self.matches.iter().find_map(Condition::routes)
+        self.routes_of_any
+            .as_deref()
+            .or_else(|| self.matches.iter().find_map(Condition::routes))
     }
 
     /// The text of all route templates in `match`, possibly repeated.
     pub(super) fn route_templates(&self) -> impl Iterator<Item = &str> {
-        self.matches
-            .iter()
+        self.match_conditions()
             .filter_map(Condition::routes)
             .flat_map(Routes::texts)
     }

@@ -165,6 +165,21 @@ impl Override {
         self.attributes.iter().find(|it| it.name == name)
     }
 
+    /// Its attribute for each part of a limit's key that it names, in the order of the key.
+    fn key_attributes(&self, limit: &Limit) -> Vec<&OverrideAttribute> {
+        let of_part = |(own, part): (&String, &[String])| {
+            std::iter::once(own)
+                .chain(part)
+                .find_map(|name| self.attribute(name))
+        };
+        limit
+            .key()
+            .iter()
+            .zip(limit.key_parts())
+            .filter_map(of_part)
+            .collect()
+    }
+
     fn attribute_names(&self) -> impl Iterator<Item = &String> {
         self.attributes.iter().map(|it| &it.name)
     }

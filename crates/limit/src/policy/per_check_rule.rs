@@ -6,7 +6,6 @@
 //! [`PerCheckRule::compile`] validates these settings once. [`PerCheckRule::resolve`] then builds each check's rule.
 
 use super::{
-    attribute_reader::AttributeReader,
     tiers::{TierMap, validate_tiers},
     validation::{
         compile_algorithm, compile_token_bucket, compile_zone, validate_attribute_name,
@@ -310,8 +309,7 @@ impl Bursts {
             self.largest = self.largest.max(burst);
             listed.push((value.clone(), burst));
         }
-        let reader = AttributeReader::new(&tiers.attribute, rules);
-        self.tiers = Some(TierMap::new(reader, listed));
+        self.tiers = Some(TierMap::new(&tiers.attribute, rules, listed));
         Ok(())
     }
 }

@@ -125,6 +125,30 @@ impl Routes {
         self.templates.iter().map(|it| it.text.as_str())
     }
 
+    /// Orders the templates as routers do: at the first segment in which two differ, the narrower one comes first.
+    pub(super) fn most_specific_first(mut self) -> Self {
+        // There are few templates, and each instantiation of `sort` adds kilobytes to the binary.
+        let mut ordered: Vec<Template> = Vec::new();
+        for template in self.templates {
+            let position =
+                ordered.partition_point(|other| other.breadths().le(template.breadths()));
+            ordered.insert(position, template);
+        }
+        self.templates = ordered;
+        self
+    }
+
+    /// The templates that match any reading of a check's path, in order.
+    pub(super) fn matching(&self, attributes: &Attributes<'_>) -> impl Iterator<Item = &str> {
+        let case = Case::of(&self.path, attributes);
+        let canonical = self.path.canonical_value(attributes).into_iter();
+        let paths = Vec::from_iter(canonical.chain(self.path.other_readings(attributes)));
+        let templates = self.templates.iter();
+        templates
+            .filter(move |template| paths.iter().any(|path| template.matches(path, case)))
+            .map(|template| template.text.as_str())
+    }
+
     pub(super) fn accepts(&self, path: &str, case: Case) -> bool {
         self.templates.iter().any(|it| it.matches(path, case))
     }
@@ -203,6 +227,24 @@ impl Template {
         }
         let text = text.to_owned();
         Self { text, segments }
+    }
+
+    /// For each segment, a number that is higher if it matches more.
+    fn breadths(&self) -> impl Iterator<Item = u8> {
+        self.segments.iter().map(|segment| match segment {
+            Segment::Literal(_) => 0,
+            Segment::Parameter { prefix, suffix, .. }
+                if !prefix.is_empty() || !suffix.is_empty() =>
+            {
+                1
+            }
+            Segment::Parameter {
+                kind: Kind::Integer,
+                ..
+            } => 2,
+            Segment::Parameter { .. } => 3,
+            Segment::Rest => 4,
+        })
     }
 
     fn matches(&self, path: &str, case: Case) -> bool {

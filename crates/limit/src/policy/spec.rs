@@ -90,6 +90,16 @@ pub struct LimitOptions {
     /// The tenants' weights. Only [`LimitNumber::By`] is valid.
     #[doc(hidden)]
     pub fair_weight: Option<LimitNumber>,
+    /// Replaces [`LimitSpec::matches`] with several tables, of which one must match.
+    #[doc(hidden)]
+    pub match_any: Vec<Vec<(String, Vec<String>)>>,
+    /// For each name in [`LimitSpec::key`], the attributes that can supply its value, including itself. The first that
+    /// is present counts. Empty if no name has an alternative.
+    #[doc(hidden)]
+    pub key_alternatives: Vec<Vec<String>>,
+    /// Selects a fixed cost by an attribute. Only [`LimitNumber::By`] is valid, and [`LimitSpec::cost`] is its default.
+    #[doc(hidden)]
+    pub cost_tiers: Option<LimitNumber>,
 }
 
 // Nodes compare their policies by a hash of this output. The options that 0.2.0 lacks appear only
@@ -124,6 +134,13 @@ impl fmt::Debug for LimitOptions {
         set(out, "meter_tenants", self.meters_tenants.then_some(true));
         set(out, "fair_by", self.fair_by.as_ref());
         set(out, "fair_weight", self.fair_weight.as_ref());
+        if !self.match_any.is_empty() {
+            out.field("match_any", &self.match_any);
+        }
+        if !self.key_alternatives.is_empty() {
+            out.field("key_alternatives", &self.key_alternatives);
+        }
+        set(out, "cost_tiers", self.cost_tiers.as_ref());
         out.finish()
     }
 }

@@ -4,7 +4,11 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::{match_recorder::MatchRecorder, skip_cause::SkipRecorder};
+use super::{
+    duties::{Duty, DutyRecord},
+    match_recorder::MatchRecorder,
+    skip_cause::SkipRecorder,
+};
 use crate::verdict::{DecidedBy, Outcome, Reason, Verdict};
 
 /// The outcome counts of one limit.
@@ -13,20 +17,33 @@ pub struct Tally {
     /// By who decided, as numbered by `decider_index`.
     allowed: [AtomicU64; 5],
     refused: [AtomicU64; 5],
+    /// The refusals that were not enforced. They are not in `refused`.
+    shadow_refused: [AtomicU64; 5],
     reasons: [AtomicU64; Reason::ALL.len()],
     skipped: AtomicU64,
     remote: AtomicU64,
     pub(super) skips: SkipRecorder,
     pub(super) matches: MatchRecorder,
+    pub(super) duties: [DutyRecord; Duty::ALL.len()],
 }
 
 impl Tally {
     /// Counts one verdict.
     pub fn count(&self, verdict: &Verdict, decided_by: DecidedBy) {
+        self.count_as(verdict, decided_by, true);
+    }
+
+    /// Counts one verdict of a limit that may be in shadow mode.
+    #[doc(hidden)]
+    pub fn count_as(&self, verdict: &Verdict, decided_by: DecidedBy, is_enforced: bool) {
         match verdict.outcome {
             Outcome::Allow => increment(&self.allowed, decider_index(decided_by)),
             Outcome::Refuse(reason) => {
-                increment(&self.refused, decider_index(decided_by));
+                let refused = match is_enforced {
+                    true => &self.refused,
+                    false => &self.shadow_refused,
+                };
+                increment(refused, decider_index(decided_by));
                 increment(&self.reasons, reason_index(reason));
             }
         }
@@ -56,10 +73,25 @@ impl Tally {
         read(&self.allowed, decider_index(decided_by))
     }
 
-    /// The number of checks that `decided_by` refused.
+    /// The number of checks that `decided_by` refused, also in shadow mode.
     #[must_use]
     pub fn refused(&self, decided_by: DecidedBy) -> u64 {
-        read(&self.refused, decider_index(decided_by))
+        let index = decider_index(decided_by);
+        read(&self.refused, index).saturating_add(read(&self.shadow_refused, index))
+    }
+
+    /// The number of refusals outside shadow mode.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn enforced_refusals(&self) -> u64 {
+        sum(&self.refused)
+    }
+
+    /// The number of refusals in shadow mode.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn shadow_refusals(&self) -> u64 {
+        sum(&self.shadow_refused)
     }
 
     /// The number of checks refused for `reason`.
@@ -85,6 +117,13 @@ fn read(counters: &[AtomicU64], index: usize) -> u64 {
     counters
         .get(index)
         .map_or(0, |counter| counter.load(Ordering::Relaxed))
+}
+
+fn sum(counters: &[AtomicU64]) -> u64 {
+    counters
+        .iter()
+        .map(|counter| counter.load(Ordering::Relaxed))
+        .sum()
 }
 
 const fn decider_index(decided_by: DecidedBy) -> usize {

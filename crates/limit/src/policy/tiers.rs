@@ -4,6 +4,8 @@
 //! check whose value is missing or not listed gets the default tier.
 //!
 //! - An IP address selects the tier with the longest network prefix that contains it.
+//! - Without a `route` attribute, the path selects the most specific of the listed route templates. If the path is
+//!   ambiguous, the check gets the smallest of the default tier and those that it might select.
 //! - Any other value selects the tier with an equal value.
 //! - A path is *ambiguous* if servers disagree about it: `/a%2Fb` is one segment to some, and `/a/b` to others. Either
 //!   reading can select a tier. If that tier is unlimited, the check gets the default tier instead.
@@ -13,16 +15,18 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use ipnet::IpNet;
+use smallvec::{SmallVec, smallvec};
 
 use crate::{
     policy::{
         attribute_reader::{AttributeReader, ValueKind},
         parse_network,
+        route::{ROUTE, Routes},
         set_aside::SetAsideShare,
         spec::{AlgorithmSpec, LimitNumber, LimitOptions, LimitSpec, SpecError, TierNumber},
         validation::{compile_algorithm, compile_ban, validate_attribute_name, validate_options},
     },
-    request::{Attributes, ascii_lowercase, parse_address},
+    request::{AttributeRules, Attributes, ascii_lowercase, parse_address},
     rule::{Ban, Enforcement, Rule, bucket_ceiling},
 };
 
@@ -45,9 +49,10 @@ pub(super) enum Tiers {
 }
 
 impl Tiers {
-    /// Builds the tiers that the attribute of `reader` selects.
+    /// Builds the tiers that `attribute` selects.
     fn by_attribute(
-        reader: AttributeReader,
+        attribute: &str,
+        attribute_rules: &AttributeRules,
         mut listed: Vec<(String, Tier)>,
         mut default: Tier,
     ) -> Self {
@@ -69,7 +74,7 @@ impl Tiers {
         let largest = limited.max_by_key(|rules| size(&rules.full));
         let largest = largest.copied().map(Box::new);
         Self::ByAttribute {
-            listed: Box::new(TierMap::new(reader, listed)),
+            listed: Box::new(TierMap::new(attribute, attribute_rules, listed)),
             default,
             largest,
             smallest_capacity,
@@ -101,6 +106,13 @@ impl Tiers {
     ) -> Option<&TierRules> {
         match self {
             Self::One(rules) => Some(rules),
+            Self::ByAttribute {
+                listed, default, ..
+            } if listed.routes_for(attributes).is_some() => {
+                let candidates = listed.candidates(attributes, default).into_iter();
+                let limited = candidates.filter_map(Tier::rules);
+                limited.min_by_key(|rules| rules.full.algorithm.units_per_window())
+            }
             Self::ByAttribute {
                 listed, default, ..
             } => match listed.find(attributes) {
@@ -172,12 +184,29 @@ pub(super) fn compile_tiers(spec: &LimitSpec, options: &LimitOptions) -> Result<
                 tiers.push((value.clone(), tier));
             }
             Ok(Tiers::by_attribute(
-                AttributeReader::new(attribute, &options.rules),
+                attribute,
+                &options.rules,
                 tiers,
                 compiler.tier(*default, "limit.default")?,
             ))
         }
     }
+}
+
+/// Whether a setting of the limit has `by = "route"` and lists a template.
+pub(super) fn lists_templates(spec: &LimitSpec, options: &LimitOptions) -> bool {
+    let is_template = |by: &str, value: &str| by == ROUTE && value.starts_with('/');
+    let has_template = |by: &str, values: &[(String, TierNumber)]| {
+        values.iter().any(|(value, _)| is_template(by, value))
+    };
+    let mut numbers = options
+        .cost_tiers
+        .iter()
+        .chain(&options.fair_weight)
+        .chain([&spec.limit]);
+    numbers.any(|number| matches!(number, LimitNumber::By { attribute, values, .. } if has_template(attribute, values)))
+        || options.burst_tiers.iter().any(|tiers| has_template(&tiers.attribute, &tiers.values))
+        || spec.set_aside.iter().any(|share| share.values.iter().any(|value| is_template(&share.attribute, value)))
 }
 
 pub(super) fn validate_tiers(
@@ -284,6 +313,8 @@ pub(super) struct TierMap<T> {
     texts: Vec<String>,
     /// The values that are networks, longest prefix first.
     by_network: Vec<NetworksOfLength<T>>,
+    /// For `route`: the values that are templates, most specific first.
+    routes: Option<Box<Routes>>,
 }
 
 #[derive(Debug)]
@@ -293,7 +324,8 @@ struct NetworksOfLength<T> {
 }
 
 impl<T: Copy> TierMap<T> {
-    pub(super) fn new(reader: AttributeReader, listed: Vec<(String, T)>) -> Self {
+    pub(super) fn new(attribute: &str, rules: &AttributeRules, listed: Vec<(String, T)>) -> Self {
+        let reader = AttributeReader::new(attribute, rules);
         let (mut by_value, mut by_lowercase) = (HashMap::new(), HashMap::new());
         let mut by_length: BTreeMap<u8, HashMap<IpNet, T>> = BTreeMap::new();
         let texts = listed.iter().filter(|_| reader.kind == ValueKind::Text);
@@ -320,7 +352,9 @@ impl<T: Copy> TierMap<T> {
             prefix_length,
             tiers,
         });
+        let routes = Routes::new(attribute, &texts, rules);
         Self {
+            routes: routes.map(Routes::most_specific_first).map(Box::new),
             reader,
             by_value,
             by_lowercase,
@@ -336,7 +370,9 @@ impl<T: Copy> TierMap<T> {
     /// The entry for the check's value; `None` if that value is missing or not listed.
     #[inline]
     pub(super) fn find(&self, attributes: &Attributes<'_>) -> Option<&T> {
-        let value = self.reader.canonical_value(attributes)?;
+        let Some(value) = self.reader.canonical_value(attributes) else {
+            return self.entry_of_template(self.routes.as_ref()?.matching(attributes).next()?);
+        };
         if !self.by_network.is_empty()
             && let Some(address) = parse_address(value.trim())
         {
@@ -346,15 +382,58 @@ impl<T: Copy> TierMap<T> {
             });
         }
         self.by_value.get(&*value).or_else(|| {
-            let ignores_case = self.reader.router_ignores_case(attributes);
             let mut readings = std::iter::once(value).chain(self.reader.other_readings(attributes));
-            readings.find_map(|it| {
-                if ignores_case {
-                    return self.by_lowercase.get(&*ascii_lowercase(&it));
-                }
-                self.by_value.get(&*it)
-            })
+            readings.find_map(|reading| self.entry_of_reading(&reading, attributes))
         })
+    }
+
+    #[inline]
+    fn entry_of_reading(&self, reading: &str, attributes: &Attributes<'_>) -> Option<&T> {
+        if self.reader.router_ignores_case(attributes) {
+            return self.by_lowercase.get(&*ascii_lowercase(reading));
+        }
+        self.by_value.get(reading)
+    }
+
+    fn entry_of_template(&self, template: &str) -> Option<&T> {
+        self.by_value.get(&*self.reader.canonicalize(template))
+    }
+
+    /// The templates, if the check's path selects the entry because the check has no `route`.
+    #[inline]
+    fn routes_for(&self, attributes: &Attributes<'_>) -> Option<&Routes> {
+        let routes = self.routes.as_deref();
+        routes.filter(|_| attributes.value(ROUTE).is_none())
+    }
+
+    /// The check's entry, or else `default`. If servers disagree about the path that selects the entry, this returns
+    /// `default` and every entry that might apply, so that the caller can take the strictest.
+    pub(super) fn candidates<'a>(
+        &'a self,
+        attributes: &Attributes<'_>,
+        default: &'a T,
+    ) -> SmallVec<[&'a T; 1]> {
+        let mut entries: SmallVec<[&T; 1]> = smallvec![self.find(attributes).unwrap_or(default)];
+        // `/login;.css` matches `/{name}.css`, but a servlet container serves `/login`.
+        let has_parameters = || {
+            attributes
+                .value("path")
+                .is_some_and(|path| path.contains(';'))
+        };
+        if let Some(routes) = self.routes_for(attributes)
+            && (routes.path.is_ambiguous_path(attributes) || has_parameters())
+        {
+            entries.push(default);
+            for template in routes.matching(attributes) {
+                entries.extend(self.entry_of_template(template));
+            }
+        } else if self.reader.is_ambiguous_path(attributes) {
+            entries.push(default);
+            for reading in self.reader.other_readings(attributes) {
+                entries.extend(self.entry_of_reading(&reading, attributes));
+            }
+        }
+        entries
     }
 
     /// The check's value, and a listed one that equals it without regard to ASCII case.

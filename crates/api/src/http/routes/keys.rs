@@ -182,7 +182,8 @@ impl Target<'_> {
                 .names()
                 .iter()
                 .filter(|name| {
-                    !limit.key().contains(name) && limit.tier_attribute() != Some(name.as_str())
+                    !limit.key_parts().any(|part| part.contains(name))
+                        && limit.tier_attribute() != Some(name.as_str())
                 })
                 .map(|name| format!("attr.{name}"))
                 .find(|parameter| query.iter().any(|(given, _)| given == parameter))
@@ -411,7 +412,11 @@ fn counter_response(
             .refusal_cause()
             .filter(|_| ruling.is_none())
             .map(RefusalCause::as_str),
-        assumed_tier: view.state.limit.tier_attribute().filter(|it| !is_given(it)),
+        assumed_tier: view
+            .state
+            .limit
+            .tier_attribute()
+            .filter(|it| !(is_given(it) || (*it == "route" && is_given("path")))),
         blocked_by,
         unlimited_by,
     });

@@ -8,7 +8,6 @@ use std::{
 use super::KeyBuilder;
 use crate::{
     policy::{
-        attribute_reader::AttributeReader,
         spec::{AlgorithmSpec, LimitNumber, LimitOptions, LimitSpec, SpecError, TierNumber},
         tiers::{TierMap, validate_tiers},
         validation::validate_key,
@@ -61,8 +60,7 @@ impl FairShare {
                         weight(&format!("fair_weight.values.{value}"), *number)?,
                     ));
                 }
-                let reader = AttributeReader::new(attribute, &options.rules);
-                share.weights = Some(TierMap::new(reader, listed));
+                share.weights = Some(TierMap::new(attribute, &options.rules, listed));
                 share.default_weight = weight("fair_weight.default", *default)?;
             }
             Some(LimitNumber::One(_) | LimitNumber::Unlimited) => {

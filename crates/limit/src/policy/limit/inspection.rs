@@ -11,10 +11,11 @@ use crate::{
     key::{HashKey, KeyHash},
     policy::{
         parse_network,
+        route::ROUTE,
         share::Share,
         spec::{LimitNumber, LimitOptions, LimitSpec, TierNumber},
     },
-    request::{Attributes, credential_masks::Mask},
+    request::{AMBIGUOUS_PATH, Attributes, credential_masks::Mask},
 };
 
 /// The most values that a condition lists.
@@ -31,6 +32,12 @@ pub struct LimitDescription {
     /// Such as `20% set aside for priority = critical`.
     #[doc(hidden)]
     pub set_aside: Option<String>,
+    /// Such as `by method: POST 5; otherwise 1`, if an attribute selects the cost.
+    #[doc(hidden)]
+    pub costs: Option<String>,
+    /// Whether `match` is a list of tables.
+    #[doc(hidden)]
+    pub matches_any: bool,
     /// The networks that it matches, if it is an exemption. They are sorted and disjoint.
     pub(crate) exempt_networks: Vec<IpNet>,
 }
@@ -49,14 +56,26 @@ impl LimitDescription {
                 more => format!("{name} = {} and {more} more", listed.join(", ")),
             }
         };
-        let exceptions = options.except.iter().map(|table| {
-            let all: Vec<_> = table.iter().map(condition).collect();
-            format!("except {}", all.join(" and "))
-        });
+        let all_of = |table: &Vec<(String, Vec<String>)>| {
+            Vec::from_iter(table.iter().map(condition)).join(" and ")
+        };
+        let exceptions = options
+            .except
+            .iter()
+            .map(|table| format!("except {}", all_of(table)));
+        let matches_any = !options.match_any.is_empty();
+        let any = Vec::from_iter(options.match_any.iter().map(all_of)).join(", or ");
         let absent = options.absent.iter().map(|name| format!("no {name}"));
-        let matches = spec.matches.iter().map(condition);
+        let matches = spec
+            .matches
+            .iter()
+            .map(condition)
+            .chain(matches_any.then_some(any));
         let exempts = matches!(spec.limit, LimitNumber::Unlimited);
-        let addresses = spec.matches.iter();
+        let addresses = spec
+            .matches
+            .iter()
+            .chain(options.match_any.iter().flatten());
         let addresses = addresses.filter(|(name, _)| exempts && options.rules.is_address(name));
         let values = addresses.flat_map(|(_, values)| values);
         let networks = values.filter_map(|it| parse_network(it)).collect();
@@ -68,6 +87,8 @@ impl LimitDescription {
                     Share::new(set_aside.share)?
                 ))
             }),
+            costs: describe_costs(options, &shown),
+            matches_any,
             exempt_networks: IpNet::aggregate(&networks),
             conditions: matches.chain(exceptions).chain(absent).collect(),
             tiers: match &spec.limit {
@@ -83,7 +104,44 @@ impl LimitDescription {
     }
 }
 
+fn describe_costs(options: &LimitOptions, shown: &dyn Fn(&str, &str) -> String) -> Option<String> {
+    let Some(LimitNumber::By {
+        attribute,
+        values,
+        default: TierNumber::Units(default),
+    }) = &options.cost_tiers
+    else {
+        return None;
+    };
+    let mut listed = String::new();
+    for (value, cost) in values.iter().take(MAX_LISTED) {
+        if let TierNumber::Units(cost) = cost {
+            listed.push_str(&format!("{} {cost}; ", shown(attribute, value)));
+        }
+    }
+    let more = if values.len() > MAX_LISTED {
+        "…; "
+    } else {
+        ""
+    };
+    Some(format!("by {attribute}: {listed}{more}otherwise {default}"))
+}
+
 impl Limit {
+    /// What a check that the limit applies to loses because its path is ambiguous, as the rest of a sentence.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn effect_of_ambiguity(&self, attributes: &Attributes<'_>) -> Option<&'static str> {
+        if self.shared.matcher.may_be_excepted(attributes) {
+            return Some("`except` does not exclude it");
+        }
+        attributes.value(AMBIGUOUS_PATH)?;
+        let mut selectors = self.rules.attributes().chain(self.cost_tier_attribute());
+        selectors
+            .any(|name| name == "path" || name == ROUTE)
+            .then_some("it may not get the tier, cost or reserved share that is listed for it")
+    }
+
     /// Its conditions and tiers. Empty unless the limit is from the policy file.
     #[must_use]
     pub fn description(&self) -> &LimitDescription {
@@ -122,8 +180,13 @@ impl Limit {
     /// The first key attribute that an operator gave as a mask. See [`Attributes::accept_masks`].
     #[must_use]
     pub fn masked_attribute(&self, attributes: &Attributes<'_>) -> Option<&str> {
-        let mut names = self.key().iter().map(String::as_str);
-        names.find(|name| self.masks(name) && attributes.is_mask(name))
+        let is_given = |name: &&String| attributes.value(name).is_some();
+        let given = self
+            .key_parts()
+            .filter_map(|part| part.iter().find(is_given));
+        given
+            .map(String::as_str)
+            .find(|name| self.masks(name) && attributes.is_mask(name))
     }
 
     /// The alias of the counter for these attributes; `None` if its key has no credential.

@@ -7,6 +7,10 @@
 //! The identity does not include how much the limit allows. Raising 100 a minute to 200 a minute therefore keeps the
 //! counters, while changing it to 100 an hour starts new ones.
 //!
+//! A part of the key may have *alternatives*, as in `[["header.apikey", "query.apikey"]]`. The first that is present
+//! supplies the value, which is hashed and reported under the list's first name. Addresses keep a name of their own:
+//! under `[["user", "ip"]]`, a user called `192.0.2.1` must not get that address's counter or override.
+//!
 //! Reports show only the mask of a credential. An operator may paste a mask into a query, but the key cannot be
 //! computed from it. So such a counter also has an [alias](KeyBuilder::alias).
 
@@ -18,7 +22,7 @@ use crate::{
         attribute_reader::{AttributeReader, ValueKind},
         route::Routes,
     },
-    request::{AttributeRules, Attributes, address, credential_masks::Mask, map_cow},
+    request::{AttributeRules, Attributes, address, credential_masks::Mask, is_listed, map_cow},
     rule::{Algorithm, Alignment},
 };
 
@@ -30,7 +34,9 @@ pub(in crate::policy) struct KeyBuilder {
     names: Vec<String>,
     /// For each of `names`, the reader that finds its value in a check and makes it canonical.
     readers: Vec<AttributeReader>,
-    /// Those of `names` that hold credentials, which reports must mask.
+    /// For each of `names`, the attributes that can supply its value. Empty if none of them has an alternative.
+    alternatives: Vec<Alternatives>,
+    /// The key attributes and alternatives that hold credentials, which reports must mask.
     credentials: Vec<String>,
     /// The limit's route templates, such as `/users/{id}`, which derive `route` and `route.id` from the path.
     routes: Option<Box<Routes>>,
@@ -42,9 +48,16 @@ pub(in crate::policy) struct KeyBuilder {
     hash_key: HashKey,
 }
 
+#[derive(Debug)]
+struct Alternatives {
+    names: Vec<String>,
+    readers: Vec<AttributeReader>,
+}
+
 /// What a limit counts by. [`KeyBuilder`] describes the fields.
 pub(super) struct KeySettings<'a> {
     pub(super) names: Vec<String>,
+    pub(super) alternatives: &'a [Vec<String>],
     pub(super) routes: Option<&'a Routes>,
     pub(super) ipv4_prefix: u8,
     pub(super) ipv6_prefix: u8,
@@ -75,6 +88,7 @@ impl KeyBuilder {
     pub(super) fn for_attributes(&self, names: &[String]) -> Self {
         let settings = KeySettings {
             names: names.to_vec(),
+            alternatives: &[],
             routes: self.routes.as_deref(),
             ipv4_prefix: self.ipv4_prefix,
             ipv6_prefix: self.ipv6_prefix,
@@ -89,13 +103,25 @@ impl KeyBuilder {
             attribute_rules,
             ..
         } = settings;
-        let readers = names
-            .iter()
-            .map(|name| AttributeReader::new(name, &attribute_rules));
-        let credentials = names.iter().filter(|name| attribute_rules.is_masked(name));
+        let readers_of = |names: &[String]| {
+            Vec::from_iter(
+                names
+                    .iter()
+                    .map(|name| AttributeReader::new(name, &attribute_rules)),
+            )
+        };
+        let alternatives = settings.alternatives.iter().map(|names| Alternatives {
+            names: names.clone(),
+            readers: readers_of(names),
+        });
+        let all_names = names.iter().chain(settings.alternatives.iter().flatten());
+        let credentials = all_names.filter(|name| attribute_rules.is_masked(name));
+        // With alternatives, the first name depends on the check.
+        let first_name = names.first().filter(|_| settings.alternatives.is_empty());
         Self {
-            common_part: PartialKey::new(hasher, names.first()),
-            readers: readers.collect(),
+            common_part: PartialKey::new(hasher, first_name),
+            readers: readers_of(&names),
+            alternatives: alternatives.collect(),
             credentials: credentials.cloned().collect(),
             names,
             routes: settings.routes.cloned().map(Box::new),
@@ -110,6 +136,50 @@ impl KeyBuilder {
         &self.names
     }
 
+    /// For each key attribute, the attributes that can supply its value.
+    pub(super) fn parts(&self) -> impl Iterator<Item = &[String]> {
+        let plain = self.names.chunks(1).skip(self.alternatives.len());
+        self.alternatives
+            .iter()
+            .map(|part| part.names.as_slice())
+            .chain(plain)
+    }
+
+    /// The name under which an attribute's value is hashed and reported.
+    pub(in crate::policy) fn counted_name<'a>(&'a self, name: &'a str) -> &'a str {
+        self.counting_reader(name)
+            .map_or(name, |reader| &reader.name)
+    }
+
+    /// The reader of an alternative's [counted name](Self::counted_name); `None` for any other attribute.
+    fn counting_reader(&self, name: &str) -> Option<&AttributeReader> {
+        let mut parts = self.readers.iter().zip(&self.alternatives);
+        let (own, part) = parts.find(|(_, part)| is_listed(&part.names, name))?;
+        let is_address = self.attribute_rules.is_address(name);
+        let mut readers = std::iter::once(own).chain(&part.readers);
+        readers.find(|reader| (reader.kind == ValueKind::Address) == is_address)
+    }
+
+    /// The mask that an operator gave for a [counted name](Self::counted_name), in any of its alternatives.
+    pub(in crate::policy) fn pasted_mask<'a>(
+        &self,
+        name: &str,
+        attributes: &'a Attributes<'_>,
+    ) -> Option<Mask<'a>> {
+        let Some(part) = self
+            .alternatives
+            .iter()
+            .find(|part| is_listed(&part.names, name))
+        else {
+            return attributes.mask(name);
+        };
+        attributes.mask(
+            part.names
+                .iter()
+                .find(|name| attributes.value(name).is_some())?,
+        )
+    }
+
     pub(super) const fn attribute_rules(&self) -> &Arc<AttributeRules> {
         &self.attribute_rules
     }
@@ -120,12 +190,12 @@ impl KeyBuilder {
         attributes: &Attributes<'_>,
     ) -> Result<KeyHash, MissingAttribute<'_>> {
         let mut key = self.start_key();
-        for reader in &self.readers {
-            let name = &reader.name;
-            let value = self
-                .find_value(reader, attributes)
-                .ok_or(MissingAttribute { name })?;
-            key.add_value(name, &self.canonicalize_with(reader, &value));
+        for (position, reader) in self.readers.iter().enumerate() {
+            let missing = MissingAttribute { name: &reader.name };
+            let (reader, value) = self
+                .find_part(position, reader, attributes)
+                .ok_or(missing)?;
+            key.add_value(&reader.name, &self.canonicalize_with(reader, &value));
         }
         Ok(key.finish())
     }
@@ -153,8 +223,9 @@ impl KeyBuilder {
         &self,
         attributes: &Attributes<'_>,
     ) -> impl Iterator<Item = (&str, String)> {
-        self.readers.iter().map(|reader| {
-            let found = self.find_value(reader, attributes).unwrap_or_default();
+        self.readers.iter().enumerate().map(|(position, reader)| {
+            let found = self.find_part(position, reader, attributes);
+            let (reader, found) = found.unwrap_or((reader, Cow::Borrowed("")));
             let canonical = map_cow(found, |value| self.canonicalize_with(reader, value));
             (reader.name.as_str(), canonical.into_owned())
         })
@@ -173,6 +244,32 @@ impl KeyBuilder {
             }
             ValueKind::Path | ValueKind::Text => reader.canonicalize(value),
         }
+    }
+
+    /// The value of one part of the key, not yet canonical, and the reader of its counted name.
+    #[inline]
+    fn find_part<'s, 'a>(
+        &'s self,
+        position: usize,
+        own: &'s AttributeReader,
+        attributes: &'a Attributes<'_>,
+    ) -> Option<(&'s AttributeReader, Cow<'a, str>)> {
+        match self.alternatives.get(position) {
+            None => Some((own, self.find_value(own, attributes)?)),
+            Some(part) => self.find_alternative(part, attributes),
+        }
+    }
+
+    #[inline(never)]
+    fn find_alternative<'a>(
+        &self,
+        part: &Alternatives,
+        attributes: &'a Attributes<'_>,
+    ) -> Option<(&AttributeReader, Cow<'a, str>)> {
+        part.readers.iter().find_map(|reader| {
+            let value = self.find_value(reader, attributes)?;
+            Some((self.counting_reader(&reader.name)?, value))
+        })
     }
 
     /// The value of a key attribute, not yet canonical. If the check lacks the attribute, a route template may take
@@ -211,11 +308,16 @@ impl KeyBuilder {
     ) -> impl Iterator<Item = (&str, String)> {
         self.canonical_values(attributes).map(|(name, value)| {
             let is_credential = self.credentials.iter().any(|it| it == name);
-            if is_credential {
-                (name, self.mask(&value))
-            } else {
-                (name, value)
+            if !is_credential {
+                return (name, value);
             }
+            let pasted = self
+                .pasted_mask(name, attributes)
+                .filter(|_| !self.alternatives.is_empty());
+            (
+                name,
+                pasted.map_or_else(|| self.mask(&value), |mask| mask.to_string()),
+            )
         })
     }
 
@@ -231,7 +333,7 @@ impl KeyBuilder {
             hasher.part(name.as_bytes());
             if self.attribute_rules.is_masked(name) {
                 // In an operator's query, the value may be a mask already.
-                let pasted_mask = attributes.mask(name);
+                let pasted_mask = self.pasted_mask(name, attributes);
                 let mask = pasted_mask.unwrap_or_else(|| Mask::of(&value, &self.hash_key));
                 // Reports shorten a mask's hash, so a query may have only the short form.
                 mask.short().write_to(&mut hasher);
@@ -251,7 +353,7 @@ impl KeyBuilder {
 pub(in crate::policy) struct PartialKey {
     hasher: KeyHasher,
     /// True until an attribute is added or skipped. The first attribute's name is hashed in advance, by `new`, which
-    /// saves each check that work.
+    /// saves each check that work. Always false for a key with alternatives.
     is_at_first_attribute: bool,
     limit: LimitId,
 }
@@ -263,7 +365,7 @@ impl PartialKey {
         }
         Self {
             hasher,
-            is_at_first_attribute: true,
+            is_at_first_attribute: first_name.is_some(),
             limit: LimitId::UNKNOWN,
         }
     }

@@ -7,7 +7,6 @@ use crate::{
     Algorithm, Attributes, CallKind, ChargedAt, Cost, CounterSelection, Decider, KeyHash,
     LimitCheck, LimitNumber, LimitOptions, LimitSpec, Nanos, Policy, Rule, TierNumber,
     policy::{
-        attribute_reader::AttributeReader,
         cost_terms::MissingCost,
         tiers::{TierMap, TierRules},
         validation::compile_algorithm,
@@ -64,9 +63,8 @@ impl Metering {
         } = &spec.limit
         {
             let names = values.iter().map(|(name, _)| name.as_str());
-            let reader = AttributeReader::new(attribute, &options.rules);
             let positions = names.clone().map(str::to_owned).zip(0..).collect();
-            metering.tiers = Some(TierMap::new(reader, positions));
+            metering.tiers = Some(TierMap::new(attribute, &options.rules, positions));
             let is_credential = options.rules.is_masked(attribute);
             let shown = names.map(|name| match is_credential {
                 true => "***",
@@ -102,7 +100,8 @@ impl Limit {
     pub fn metered_key(&self, attributes: &Attributes<'_>) -> impl Iterator<Item = (&str, String)> {
         let tenant = self.metered_share().into_iter();
         let tenant = tenant.flat_map(|share| share.display_tenant(attributes));
-        let is_outside_key = |name: &str| self.key().iter().all(|known| known != name);
+        let is_outside_key =
+            |name: &str| self.counted_key(attributes).all(|(known, _)| known != name);
         self.display_key(attributes)
             .chain(tenant.filter(move |(name, _)| is_outside_key(name)))
     }

@@ -12,12 +12,13 @@
 //!
 //! A skipped limit neither counts nor refuses the check. The skip is recorded in the limit's metrics, its `Tally`.
 
-use super::{CounterSelection, Limit};
+use super::{CounterSelection, Limit, key_builder::Origin};
 use crate::{
     key::KeyHash,
     policy::{
         CheckError,
         cost_terms::{CostTerms, MissingCost},
+        spec::LimitSpec,
         tiers::TierRules,
     },
     request::Attributes,
@@ -32,6 +33,16 @@ pub(super) enum OnMissing {
     RejectAsRequired,
     /// The check is invalid, because the limit is inline or internal.
     RejectAsEmptyKey,
+}
+
+impl OnMissing {
+    pub(super) const fn of(origin: Origin, spec: &LimitSpec) -> Self {
+        match origin {
+            Origin::Configured if spec.required => Self::RejectAsRequired,
+            Origin::Configured => Self::Skip,
+            Origin::InlineOrInternal => Self::RejectAsEmptyKey,
+        }
+    }
 }
 
 impl Limit {
@@ -53,6 +64,15 @@ impl Limit {
         self.shared.key_builder.hash(attributes).ok()
     }
 
+    /// The first part of the key for which a check has no value, as the attributes that could supply one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn missing_key_part(&self, attributes: &Attributes<'_>) -> Option<&[String]> {
+        let missing = self.shared.key_builder.hash(attributes).err()?;
+        self.key_parts()
+            .find(|part| part.iter().any(|name| name == missing.name))
+    }
+
     /// Adds up the terms of the cost, as the table at the top of this file says. `None` if the limit is skipped.
     pub(super) fn cost_of(
         &self,
@@ -60,12 +80,26 @@ impl Limit {
         attributes: &Attributes<'_>,
         missing_cost: MissingCost,
     ) -> Result<Option<Cost>, CheckError> {
+        if let Some(tiers) = &self.shared.cost_tiers {
+            if let Some((sent, listed)) = tiers.listed.find_in_other_case(attributes)
+                && sent != listed
+                && tiers.listed.find(attributes).is_none()
+            {
+                self.record_miscased_tier(tiers.listed.attribute(), sent, listed);
+            }
+            return Ok(tiers.select(attributes));
+        }
         let sum = terms
             .read(attributes)
             .map_err(|invalid| CheckError::NoCost {
                 limit: self.shared.name.clone(),
                 attribute: invalid.attribute.to_owned(),
             })?;
+        // A reservation's estimate may well be zero.
+        if !terms.attributes.is_empty() && matches!(missing_cost, MissingCost::SkipLimit) {
+            let units = sum.cost.map(|cost| cost.units().abs_diff(terms.fixed));
+            self.record_cost(units, attributes);
+        }
         // `sum.cost` adds up the terms that have a value. It is `None` if no term has one.
         let cost = match missing_cost {
             MissingCost::SkipLimit => sum.cost,

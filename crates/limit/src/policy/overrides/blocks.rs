@@ -28,6 +28,7 @@ use crate::{
         CounterSelection, Limit, Policies, Policy,
         route::{self, ROUTE},
         spec::{AlgorithmSpec, LimitNumber, LimitOptions, LimitSpec, SpecError},
+        validation::validate_key,
     },
     request::{AttributeRules, Attributes},
     units::{Cost, Nanos},
@@ -69,6 +70,8 @@ struct Scope {
     attribute_rules: Arc<AttributeRules>,
     /// A route template such as `/users/{id}`, by which the table derives `route.id` from a check's path.
     template: Option<String>,
+    /// For each of the block's attributes, the alternatives in a limit's key that carry the same values. May be empty.
+    alternatives: Vec<Vec<String>>,
 }
 
 impl Blocks {
@@ -174,6 +177,7 @@ impl Blocks {
         }
         let options = LimitOptions {
             rules: Arc::clone(&scope.attribute_rules),
+            key_alternatives: scope.alternatives.clone(),
             ..LimitOptions::default()
         };
         // The policy's name stays empty here. Each refusal fills in that of its check.
@@ -213,7 +217,29 @@ impl Scope {
                 policy: block.policy.clone(),
                 attribute_rules: Arc::clone(&policy.attribute_rules),
                 template: None,
+                alternatives: Vec::new(),
             });
+        }
+        // A client must not escape a block by moving its key from the header to the query.
+        for (name, policy) in policies
+            .with_key_alternatives()
+            .filter(|(name, _)| block.covers(name))
+        {
+            for alternatives in policy
+                .limits()
+                .iter()
+                .filter_map(|limit| alternatives_for(block, limit))
+            {
+                let scope = Self {
+                    policy: Some(name.to_owned()),
+                    attribute_rules: Arc::clone(&policy.attribute_rules),
+                    template: None,
+                    alternatives,
+                };
+                if !scopes.contains(&scope) {
+                    scopes.push(scope);
+                }
+            }
         }
         if !block
             .attribute_names()
@@ -229,6 +255,7 @@ impl Scope {
                     policy: Some(name.to_owned()),
                     attribute_rules: Arc::clone(&policy.attribute_rules),
                     template: Some(template.to_owned()),
+                    alternatives: Vec::new(),
                 });
             }
         }
@@ -241,6 +268,24 @@ impl Scope {
             .map(|it| Column::for_block(it, &self.attribute_rules))
             .collect()
     }
+}
+
+/// For each attribute of a block, those that share its counters under `limit`. `None` if that adds none, or if the block
+/// names two alternatives of one list.
+fn alternatives_for(block: &Override, limit: &Limit) -> Option<Vec<Vec<String>>> {
+    limit.key_parts().find(|part| part.len() > 1)?;
+    let key = limit.key_builder();
+    let of_name = |name: &String| {
+        let mut shared = Vec::from_iter(limit.key_parts().flatten().cloned());
+        shared.retain(|other| key.counted_name(other) == key.counted_name(name));
+        if shared.is_empty() || limit.attribute_rules().is_address(name) {
+            return vec![name.clone()];
+        }
+        shared
+    };
+    let parts = Vec::from_iter(block.attribute_names().map(of_name));
+    let names = parts.concat();
+    (names.len() > parts.len() && validate_key(&names).is_ok()).then_some(parts)
 }
 
 /// The policy's templates that supply all of a block's route attributes.

@@ -132,7 +132,15 @@ impl OverrideIndex {
     #[must_use]
     pub fn has_attributes(&self, entry: &Override, given: &[(String, String)]) -> bool {
         let is_given = |stored: &OverrideAttribute| {
-            let typed = given.iter().find(|(name, _)| same_name(name, &stored.name));
+            let typed = given
+                .iter()
+                .find(|(name, _)| match self.limit_of_key(entry) {
+                    Some(limit) => {
+                        let key = limit.key_builder();
+                        same_name(key.counted_name(name), key.counted_name(&stored.name))
+                    }
+                    None => same_name(name, &stored.name),
+                });
             typed.is_some_and(|(_, typed)| {
                 let fits = |target| is_spelling_of(typed, stored, target, &self.hash_key);
                 *typed == stored.value
@@ -284,7 +292,7 @@ impl OverrideIndex {
             return self.blocks.edit_tables_of(entry, &self.policies, change);
         }
         let limit = entry.find_limit(&self.policies)?;
-        let key_attributes = limit.key().iter().filter_map(|name| entry.attribute(name));
+        let key_attributes = entry.key_attributes(limit).into_iter();
         let columns: Vec<_> = key_attributes.map(Column::for_key).collect();
         let tables = self
             .limit_tables

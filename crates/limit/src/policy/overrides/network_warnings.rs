@@ -80,7 +80,7 @@ fn network_of<'b>(
 
 /// Warns if a limit counts a larger network than the blocked one as one caller.
 fn too_narrow(name: &str, network: IpNet, limit: &Limit) -> Option<String> {
-    if !is_listed(limit.key(), name) {
+    if !limit.key_parts().any(|part| is_listed(part, name)) {
         return None;
     }
     let counted = parse_network(&limit.counted_value(name, &network.addr().to_string()))?;

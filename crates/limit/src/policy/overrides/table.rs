@@ -260,8 +260,9 @@ impl OverrideTable {
             return NO_VALUES;
         }
         let mut key = self.limit.key_builder().start_key();
-        for (name, column) in self.limit.key().iter().zip(&self.columns) {
-            let stored = entry.attribute(name).map_or("", |it| &it.value);
+        for (attribute, column) in entry.key_attributes(&self.limit).iter().zip(&self.columns) {
+            let name = self.limit.key_builder().counted_name(&attribute.name);
+            let stored = attribute.value.as_str();
             match column {
                 Column::Text => {
                     let value = lookup_form(name, stored, spelling, &self.limit);
@@ -306,7 +307,7 @@ impl OverrideTable {
                 Column::Text => add_text(&mut key, name, &value, case),
                 Column::Mask(length) => {
                     // A real check has the credential. An operator who inspects a key may pass its mask instead.
-                    let given = attributes.mask(name);
+                    let given = builder.pasted_mask(name, attributes);
                     let mask = given.unwrap_or_else(|| Mask::of(&value, &self.hash_key));
                     match length {
                         MaskLength::Short => key.add_mask(name, mask.short()),

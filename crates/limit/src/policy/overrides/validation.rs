@@ -142,16 +142,29 @@ fn key_attributes(
 ) -> Result<Vec<OverrideAttribute>, SpecError> {
     let expected = match limit.key() {
         [] => "no attributes, because the limit has one counter".to_owned(),
-        key => format!("the limit's key attributes: {}", key.join(", ")),
+        _ => expected_key(limit),
     };
     let mut attributes = Vec::new();
-    for name in limit.key() {
-        let missing = || SpecError::in_attribute(name, "key attribute is missing", &expected);
-        let value = given.value(name).ok_or_else(missing)?;
+    for (first, part) in limit.key().iter().zip(limit.key_parts()) {
+        let missing = || SpecError::in_attribute(first, "key attribute is missing", &expected);
+        let mut values = part
+            .iter()
+            .filter_map(|name| Some((name, given.value(name)?)));
+        let (name, value) = values.next().ok_or_else(missing)?;
+        if let Some((second, _)) = values.next() {
+            let problem = format!("is an alternative to {name}, so give only one of them");
+            return Err(SpecError::in_attribute(second, problem, &expected));
+        }
         check_value(name, value, limit.attribute_rules())?;
-        attributes.push(stored_form(name, value, Target::Key(limit), hash_key));
+        let mut stored = stored_form(name, value, Target::Key(limit), hash_key);
+        limit
+            .key_builder()
+            .counted_name(name)
+            .clone_into(&mut stored.name);
+        attributes.push(stored);
     }
-    if let Some((name, _)) = given.iter().find(|(name, _)| !is_listed(limit.key(), name)) {
+    let is_in_key = |name: &str| limit.key_parts().any(|part| is_listed(part, name));
+    if let Some((name, _)) = given.iter().find(|(name, _)| !is_in_key(name)) {
         let problem = match limit.tier_attribute() {
             Some(tier) if same_name(tier, name) => {
                 "is not a key attribute, and an override replaces the number of every tier, so leave it out"
@@ -161,6 +174,11 @@ fn key_attributes(
         return Err(SpecError::in_attribute(name, problem, &expected));
     }
     Ok(attributes)
+}
+
+fn expected_key(limit: &Limit) -> String {
+    let parts = Vec::from_iter(limit.key_parts().map(|part| part.join(" or ")));
+    format!("the limit's key attributes: {}", parts.join(", "))
 }
 
 /// The attributes of a block. A block that names no policy applies in all of them, but stores each value only once. So
@@ -265,13 +283,11 @@ fn validate_number(number: TierNumber, limit: &Limit) -> Result<(), SpecError> {
 /// that, so this fails only if the limit has been edited since.
 fn validate_key(entry: &Override, limit: &Limit) -> Result<(), SpecError> {
     let is_whole_key = entry.attributes.len() == limit.key().len()
-        && entry
-            .attribute_names()
-            .all(|name| limit.key().contains(name));
+        && entry.key_attributes(limit).len() == limit.key().len();
     if entry.attributes.is_empty() || is_whole_key {
         return Ok(());
     }
-    let expected = format!("the limit's key attributes: {}", limit.key().join(", "));
+    let expected = expected_key(limit);
     Err(SpecError::new(
         "attributes",
         "the limit's key has changed",

@@ -15,12 +15,18 @@ const ZEROS: [u32; 77] = [
 
 /// The shortest decimal form of a percent-encoded integer of any size; `None` if the text is not one.
 ///
-/// `042`, `+42`, `4_2`, `42.0`, `%2042`, `٤٢`, `0x2a` and `4.2e1` are all 42.
+/// `042`, `+42`, `4_2`, `42.0`, `4%202`, `٤٢`, `0x2a`, `%232a` and `4.2e1` are all 42.
 pub(super) fn canonical(encoded: &str) -> Option<String> {
     let decoded = percent_decode_str(encoded).decode_utf8().ok()?;
-    let text =
-        decoded.trim_matches(|it: char| it.is_whitespace() || it.is_control() || it == '\u{feff}');
-    as_python_reads(text).or_else(|| as_javascript_reads(text))
+    // Most frameworks trim white space, and Spring removes it anywhere.
+    let is_blank = |it: char| it.is_whitespace() || it.is_control() || it == '\u{feff}';
+    let text = match decoded.contains(is_blank) {
+        true => decoded.replace(is_blank, "").into(),
+        false => decoded,
+    };
+    as_python_reads(&text)
+        .or_else(|| as_javascript_reads(&text))
+        .or_else(|| as_spring_reads(&text))
 }
 
 /// What `int` and pydantic accept.
@@ -57,6 +63,20 @@ fn as_javascript_reads(text: &str) -> Option<String> {
     Some(u64::from_str_radix(text.get(2..)?, radix).ok()?.to_string())
 }
 
+/// What else Spring accepts: hexadecimal after `#` or a minus sign, also with Unicode digits and full-width letters.
+fn as_spring_reads(text: &str) -> Option<String> {
+    const FULL_WIDTH_OFFSET: u32 = 0xFEE0;
+    let (sign, unsigned) = text.split_at(usize::from(text.starts_with('-')));
+    let mut prefixes = ["#", "0x", "0X"].into_iter();
+    let digits = prefixes.find_map(|prefix| unsigned.strip_prefix(prefix))?;
+    let ascii = digits.chars().map(|digit| match digit {
+        'Ａ'..='ｆ' => char::from_u32(u32::from(digit).saturating_sub(FULL_WIDTH_OFFSET)),
+        _ => ascii_digit(digit).or(Some(digit)),
+    });
+    let magnitude = u64::from_str_radix(&ascii.collect::<Option<String>>()?, 16).ok()?;
+    as_python_reads(&format!("{sign}{magnitude}"))
+}
+
 fn ascii_digit(character: char) -> Option<char> {
     let code = u32::from(character);
     let zero = ZEROS.iter().take_while(|zero| **zero <= code).last()?;
@@ -79,6 +99,10 @@ mod tests {
             "%D9%A4%D9%A2",
             "4２",
             "0x2A",
+            "%232a",
+            "4%202",
+            "0%09x2%20A",
+            "%23٢Ａ",
             "0o52",
             "0b101010",
             "4.2e1",
@@ -88,9 +112,11 @@ mod tests {
             assert_eq!(canonical(text).as_deref(), Some("42"), "{text}");
         }
         assert_eq!(canonical("-007").as_deref(), Some("-7"));
+        assert_eq!(canonical("-%232a").as_deref(), Some("-42"));
         assert_eq!(canonical("-0").as_deref(), Some("0"));
         for text in [
-            "", "me", "2fa", "4.2", "_", "+", "1e99", "inf", "NaN", "0x", "%FF", "²", "4:",
+            "", "me", "2fa", "4.2", "_", "+", "1e99", "inf", "NaN", "0x", "%FF", "²", "4:", "%23",
+            "%23g",
         ] {
             assert_eq!(canonical(text), None, "{text}");
         }
