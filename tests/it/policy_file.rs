@@ -1,7 +1,9 @@
 //! Each field of `policies.toml`: a valid value is accepted, and an invalid one gets an exact one-line error.
 
+mod alternatives;
 mod fingerprint;
 mod forms;
+mod notation;
 mod random;
 mod semantics;
 mod warnings;
@@ -207,7 +209,7 @@ const EXAMPLES: &[Example] = &[
     Example {
         right: "limit = 5\nwindow = \"1m\"\ncost = \"bytes\"",
         wrong: "limit = 5\nwindow = \"1m\"\ncost = 1.5",
-        error_line: "p.toml:5:8: cost: invalid type: floating point `1.5`, expected a whole number from 0 to 2^53, an attribute, or a sum such as \"read+written\"",
+        error_line: "p.toml:5:8: cost: invalid type: floating point `1.5`, expected a whole number from 0 to 2^53, an attribute, or a sum such as \"read+written\", or { by = \"method\", values = { POST = 5 }, default = 1 }",
     },
     Example {
         right: "limit = 5\nwindow = \"1m\"\nshadow = true",

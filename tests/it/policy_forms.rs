@@ -1,5 +1,6 @@
 //! Costs, routes, numbers from the request, billing periods and bans decide alike through every interface.
 
+mod alternatives;
 mod overrides;
 mod reservations;
 
@@ -47,6 +48,43 @@ const SCRIPTS: &[(&str, &[(&str, &str)])] = &[
             ("path=/users/2/orders", OK),
             ("path=/users/1/x/orders", OK),
             ("path=/users/1/x/orders", OK),
+        ],
+    ),
+    (
+        "route-tiers",
+        &[
+            ("path=/rooms/1/messages", OK),
+            ("path=/rooms/1/messages", FULL),
+            ("path=/rooms/1", OK),
+        ],
+    ),
+    (
+        "any",
+        &[
+            ("x-a=1", OK),
+            ("x-b=1", OK),
+            ("x-b=1 x-c=1", FULL),
+            ("x-a=2", FULL),
+        ],
+    ),
+    (
+        "cost-tiers",
+        &[
+            ("path=/reports/1", OK),
+            ("path=/reports/2", FULL),
+            ("path=/", OK),
+            ("path=/", FULL),
+            ("path=/health", OK),
+        ],
+    ),
+    (
+        "either-key",
+        &[
+            ("x-a=1", OK),
+            ("x-b=1", FULL),
+            ("x-a=2 x-b=1", OK),
+            ("x-b=2", FULL),
+            ("", "attributes.header.x-a"),
         ],
     ),
     (

@@ -24,7 +24,7 @@ use tollgate_limit::{AttributeRules, HashKey, Policies};
 pub use self::folder::{FolderTexts, PolicyFolder, RejectedFile};
 pub use self::settings::{PolicySettings, Settings};
 use self::{
-    limit::add_limit,
+    limit::{add_limit, share_settings},
     lint::Linter,
     raw_limit::{RawFile, RawLimit},
 };
@@ -96,6 +96,18 @@ impl PolicyText {
             let rules = policy.attributes.clone().over((*shared).clone());
             overrides.insert(policy.name.get_ref().as_str(), Arc::new(rules));
         }
+        let mut alternatives: BTreeMap<&str, Vec<&Vec<String>>> = BTreeMap::new();
+        for limit in raw.limit.iter().map(toml::Spanned::get_ref) {
+            for part in limit.key_parts().filter(|part| part.len() > 1) {
+                alternatives.entry(limit.policy()).or_default().push(part);
+            }
+        }
+        for (policy, parts) in &alternatives {
+            let rules = overrides
+                .entry(*policy)
+                .or_insert_with(|| Arc::clone(&shared));
+            share_settings(parts, Arc::make_mut(rules));
+        }
         let rules_of = |policy| overrides.get(policy).unwrap_or(&shared);
         let mut by_policy: BTreeMap<&str, Vec<&RawLimit>> = BTreeMap::new();
         for limit in &raw.limit {
@@ -105,7 +117,7 @@ impl PolicyText {
             earlier.push(limit.get_ref());
         }
         for (&policy, limits) in &by_policy {
-            linter.check_limits(limits, rules_of(policy));
+            linter.check_limits(limits, rules_of(policy), raw.caller_attributes(policy));
             linter.check_availability(limits, raw.caller_attributes(policy));
         }
         let own = by_policy.keys().filter_map(|name| policies.policy(name));
@@ -115,6 +127,7 @@ impl PolicyText {
         }
         let mut settings = Settings::compile(source, raw.policy, policies)?;
         settings.warnings = linter.warnings;
+        settings.notes = linter.notes;
         Ok(settings)
     }
 }

@@ -4,8 +4,8 @@ use std::{ops::Range, sync::Arc};
 
 use tollgate_limit::{
     AttributeRules, BanSpec, BurstTiers, CostSource, Counted, DEFAULT_IPV6_PREFIX, Fallback,
-    HashKey, Limit, LimitNumber, LimitOptions, LimitSpec, NumberSource, Policies, PolicyError,
-    SetAsideSpec, Share,
+    HashKey, Limit, LimitNumber, LimitOptions, LimitSpec, MAX_LIMITS_PER_POLICY, NumberSource,
+    Policies, PolicyError, SetAsideSpec, Share,
 };
 use toml::Spanned;
 
@@ -79,8 +79,28 @@ pub(super) fn add_limit(
     })
 }
 
+/// Gives the alternatives in each key of a policy the same attribute settings.
+pub(super) fn share_settings(parts: &[&Vec<String>], rules: &mut AttributeRules) {
+    // A key has at most eight lists, and a larger policy is rejected later.
+    let parts = parts.iter().take(MAX_LIMITS_PER_POLICY * 8);
+    // Lists that share an attribute pass a setting on to each other.
+    while parts
+        .clone()
+        .filter(|part| rules.share_settings(part))
+        .count()
+        > 0
+    {}
+}
+
 /// Adds the settings that depend on a check's attributes, other than the tiers of `limit`.
 fn add_variables(raw: &RawLimit, options: &mut LimitOptions) {
+    if raw.matches.0.len() > 1 {
+        options.match_any = raw.matches.0.iter().map(Conditions::to_spec).collect();
+    }
+    if raw.key_parts().any(|part| part.len() > 1) {
+        options.key_alternatives = raw.key_parts().cloned().collect();
+    }
+    options.cost_tiers = raw.cost_tiers().map(RawNumber::to_spec);
     let source_of =
         |it: &RawSource| NumberSource::new(it.from.get_ref().clone(), *it.max.get_ref());
     if let Some(RawNumber::From(from)) = raw.limit.as_ref().map(Spanned::get_ref) {
@@ -148,8 +168,14 @@ fn spec_of(source: &Source, places: &Places, raw: &RawLimit) -> Result<LimitSpec
             .map(|share| set_aside_of(share.get_ref())),
         limit,
         name: raw.name.get_ref().clone(),
-        matches: raw.matches.to_spec(),
-        key: raw.key.clone().map(Spanned::into_inner).unwrap_or_default(),
+        matches: match raw.matches.0.as_slice() {
+            [only] => only.to_spec(),
+            _ => Vec::new(),
+        },
+        key: raw
+            .key_parts()
+            .filter_map(|part| part.first().cloned())
+            .collect(),
         required: raw.required,
         shadow: raw.shadow,
     })
@@ -195,10 +221,9 @@ fn prefix_of(
     let mistake =
         |wrong: String, right: &str| Err(source.mistake(&prefix.span(), field, wrong, right));
     let mut names = raw
-        .key
-        .iter()
-        .chain(&raw.fair_by)
-        .flat_map(Spanned::get_ref);
+        .key_parts()
+        .chain(raw.fair_by.as_ref().map(Spanned::get_ref))
+        .flatten();
     if !names.any(|name| name == ADDRESS) {
         let wrong = format!("requires the key attribute {ADDRESS:?}");
         return mistake(wrong, "set key = [\"ip\"], or remove it");

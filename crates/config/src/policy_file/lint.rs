@@ -1,9 +1,12 @@
 //! Warns of limits that are valid but cannot do what their author meant.
 //!
-//! These are not errors, because a caller of `/v1/check` may pass any name and any value.
+//! These are not errors, because a caller of `/v1/check` may pass any name and any value. A *note* is advice on a
+//! limit that may well work, so `policies check --strict` accepts it.
 
 mod amounts;
 mod fair_share;
+mod head;
+mod notation;
 mod routes;
 
 use std::{collections::BTreeSet, ops::Range};
@@ -29,6 +32,7 @@ const MAX_COMPARISONS: usize = 4096;
 pub(super) struct Linter<'a> {
     source: &'a Source,
     pub(super) warnings: Vec<ConfigError>,
+    pub(super) notes: Vec<ConfigError>,
 }
 
 impl<'a> Linter<'a> {
@@ -36,6 +40,7 @@ impl<'a> Linter<'a> {
         Self {
             source,
             warnings: Vec::new(),
+            notes: Vec::new(),
         }
     }
 
@@ -66,9 +71,17 @@ impl<'a> Linter<'a> {
     }
 
     /// Checks the limits of one policy.
-    pub(super) fn check_limits(&mut self, limits: &[&RawLimit], rules: &AttributeRules) {
+    pub(super) fn check_limits(
+        &mut self,
+        limits: &[&RawLimit],
+        rules: &AttributeRules,
+        from_caller: &[String],
+    ) {
         for limit in limits {
-            self.check_spelling(limit, rules);
+            self.check_spelling(limit, rules, from_caller);
+            for (span, field, text) in head::notes(limit) {
+                self.report(&span, field, Some(Finding::Note(text)));
+            }
             self.warn(&limit.name.span(), "name", unreachable_limit(limit, limits));
             self.warn(&limit.name.span(), "name", ineffective_raise(limit, limits));
         }
@@ -93,22 +106,37 @@ impl<'a> Linter<'a> {
         }
     }
 
-    fn check_spelling(&mut self, limit: &RawLimit, rules: &AttributeRules) {
+    fn check_spelling(&mut self, limit: &RawLimit, rules: &AttributeRules, from_caller: &[String]) {
         for (field, span, name) in named_attributes(limit) {
-            self.warn(&span, field, misspelled_name(name));
+            let foreign =
+                notation::foreign_name(field, name).filter(|_| !from_caller.contains(name));
+            let finding = match (foreign, misspelled_name(name)) {
+                (None | Some(Finding::Note(_)), Some(text)) => Some(Finding::Warning(text)),
+                (foreign, _) => foreign,
+            };
+            self.report(&span, field, finding);
         }
         for (field, name, values) in conditions(limit) {
             for value in &values.get_ref().0 {
-                self.warn(&values.span(), field, impossible_value(name, value, rules));
+                let foreign =
+                    || notation::foreign_value(name, value).filter(|_| !from_caller.contains(name));
+                let impossible = impossible_value(name, value, rules).map(Finding::Warning);
+                self.report(&values.span(), field, impossible.or_else(foreign));
             }
         }
         for (field, number) in limit.numbers() {
             if let RawNumber::By(tiers) = number {
-                self.check_literals(field, &tiers.by, tiers.values.keys(), rules);
+                self.check_literals(field, &tiers.by, tiers.values.keys(), rules, from_caller);
             }
         }
         if let Some(share) = limit.set_aside.as_ref().map(Spanned::get_ref) {
-            self.check_literals("set_aside", &share.by, &share.values.get_ref().0, rules);
+            self.check_literals(
+                "set_aside",
+                &share.by,
+                &share.values.get_ref().0,
+                rules,
+                from_caller,
+            );
         }
     }
 
@@ -118,25 +146,51 @@ impl<'a> Linter<'a> {
         by: &Spanned<String>,
         values: impl IntoIterator<Item = &'v String>,
         rules: &AttributeRules,
+        from_caller: &[String],
     ) {
         for value in values {
-            let warning = if value.contains('*') {
+            let is_template = by.get_ref() == "route" && value.contains('/');
+            let problem = match is_template {
+                true => routes::template_problem(value),
+                false => notation::foreign_value(by.get_ref(), value)
+                    .map(|_| format!("{value:?} is compared as text; list each value")),
+            };
+            let warning = if value.contains('*') && (!is_template || problem.is_some()) {
                 Some(format!(
                     "the * in {value:?} is not a wildcard here; use a separate limit with match"
                 ))
             } else {
                 impossible_value(by.get_ref(), value, rules)
             };
-            self.warn(&by.span(), field, warning);
+            // A caller may pass this very text, such as its own router's template.
+            let note = problem
+                .filter(|_| !from_caller.contains(by.get_ref()))
+                .map(Finding::Note);
+            self.report(&by.span(), field, warning.map(Finding::Warning).or(note));
         }
     }
 
     fn warn(&mut self, span: &Range<usize>, field: &str, text: Option<String>) {
-        if let Some(text) = text.filter(|_| self.warnings.len() < MAX_WARNINGS) {
-            self.warnings
-                .push(self.source.mistake(span, field, text, ""));
+        self.report(span, field, text.map(Finding::Warning));
+    }
+
+    fn report(&mut self, span: &Range<usize>, field: &str, finding: Option<Finding>) {
+        let (list, text) = match finding {
+            Some(Finding::Warning(text)) => (&mut self.warnings, text),
+            Some(Finding::Note(text)) => (&mut self.notes, text),
+            None => return,
+        };
+        if list.len() < MAX_WARNINGS {
+            list.push(self.source.mistake(span, field, text, ""));
         }
     }
+}
+
+enum Finding {
+    /// The limit cannot work as written.
+    Warning(String),
+    /// The limit works for some callers.
+    Note(String),
 }
 
 /// A warning's position, field and text.
@@ -145,7 +199,12 @@ type Warning = (Range<usize>, &'static str, String);
 /// The field, attribute and values of each condition in `match` and `except`.
 fn conditions(limit: &RawLimit) -> impl Iterator<Item = (&'static str, &String, &Spanned<Texts>)> {
     let exceptions = limit.except.0.iter().map(|table| ("except", table));
-    let tables = [("match", &limit.matches)].into_iter().chain(exceptions);
+    let tables = limit
+        .matches
+        .0
+        .iter()
+        .map(|table| ("match", table))
+        .chain(exceptions);
     tables.flat_map(|(field, table)| table.0.iter().map(move |(name, it)| (field, name, it)))
 }
 
@@ -154,7 +213,10 @@ fn named_attributes(limit: &RawLimit) -> Vec<(&'static str, Range<usize>, &Strin
     let mut named: Vec<_> = conditions(limit)
         .map(|(field, name, values)| (field, values.span(), name))
         .collect();
-    let key = limit.key.iter().map(|it| ("key", it.span(), it.get_ref()));
+    let key = limit
+        .key
+        .iter()
+        .flat_map(|key| limit.key_parts().map(move |part| ("key", key.span(), part)));
     let absent = limit
         .absent
         .iter()
@@ -335,23 +397,24 @@ const NO_REGEX: &str = "is not read as a regular expression or a route template;
 /// Detects a limit that contradicts itself, or that an exemption always overrides.
 fn unreachable_limit(limit: &RawLimit, policy: &[&RawLimit]) -> Option<String> {
     let is_absent = |name: &&String| limit.absent.iter().any(|it| it.get_ref().0.contains(name));
-    let key = limit.key.iter().flat_map(Spanned::get_ref);
-    let cost = limit.cost.iter().flat_map(|it| &it.get_ref().attributes);
-    let cause = if let Some(name) = limit
+    let in_match: Option<Vec<_>> = limit
         .matches
         .0
-        .keys()
-        .chain(key)
-        .chain(cost)
-        .find(is_absent)
-    {
-        format!("it needs {name:?} and also lists it in absent; remove one of the two")
-    } else if limit
-        .except
-        .0
         .iter()
-        .any(|table| covers(table, &limit.matches))
-    {
+        .map(|table| table.0.keys().find(is_absent))
+        .collect();
+    let in_key = limit
+        .key_parts()
+        .filter(|part| part.iter().all(|name| is_absent(&name)));
+    let cost = limit.cost.iter().flat_map(|it| &it.get_ref().attributes);
+    let mut needed = in_match
+        .into_iter()
+        .flatten()
+        .chain(in_key.flatten())
+        .chain(cost);
+    let cause = if let Some(name) = needed.find(is_absent) {
+        format!("it needs {name:?} and also lists it in absent; remove one of the two")
+    } else if covers(&limit.except.0, &limit.matches.0) {
         "except covers everything in match; narrow except".to_owned()
     } else {
         let exemption = policy.iter().find(|other| {
@@ -359,7 +422,7 @@ fn unreachable_limit(limit: &RawLimit, policy: &[&RawLimit]) -> Option<String> {
             !limit.is_unlimited()
                 && other.is_unlimited()
                 && is_plain
-                && covers(&other.matches, &limit.matches)
+                && covers(&other.matches.0, &limit.matches.0)
         })?;
         format!(
             "{:?} exempts everything that it matches; add except to the exemption",
@@ -377,7 +440,8 @@ fn ineffective_raise(limit: &RawLimit, policy: &[&RawLimit]) -> Option<String> {
     let Some(RawNumber::One(raised)) = limit.limit.as_ref().map(Spanned::get_ref) else {
         return None;
     };
-    if limit.matches.0.is_empty() || limit.shadow || limit.ban.is_some() {
+    if limit.matches.0.iter().all(|table| table.0.is_empty()) || limit.shadow || limit.ban.is_some()
+    {
         return None;
     }
     let lower = policy.iter().find(|other| {
@@ -386,7 +450,7 @@ fn ineffective_raise(limit: &RawLimit, policy: &[&RawLimit]) -> Option<String> {
             && highest_number(other).is_some_and(|number| number < *raised)
             && has_same_measure(limit, other)
             && shares_counter(limit, other)
-            && covers(&other.matches, &limit.matches)
+            && covers(&other.matches.0, &limit.matches.0)
     })?;
     let (name, lower) = (limit.name.get_ref(), lower.name.get_ref());
     Some(format!(
@@ -429,20 +493,25 @@ fn has_same_measure(one: &RawLimit, other: &RawLimit) -> bool {
 
 /// Whether all checks of one counter of `limit` also go to one counter of `other`.
 fn shares_counter(limit: &RawLimit, other: &RawLimit) -> bool {
-    let is_fixed = |name: &String| {
-        let values = limit
-            .matches
-            .0
-            .get(name)
-            .map(|it| it.get_ref().0.as_slice());
+    let is_fixed = |part: &Vec<String>| {
+        let values = match (limit.matches.0.as_slice(), part.first()) {
+            ([table], Some(name)) => table.0.get(name).map(|it| it.get_ref().0.as_slice()),
+            _ => None,
+        };
         matches!(values, Some([value]) if !value.contains(['*', '/']))
-            || limit.key.iter().any(|key| key.get_ref().contains(name))
+            || limit.key_parts().any(|own| own == part)
     };
-    other.key.iter().flat_map(Spanned::get_ref).all(is_fixed)
+    other.key_parts().all(is_fixed)
 }
 
-/// Whether everything that satisfies `inner` is known to satisfy `outer`.
-fn covers(outer: &Conditions, inner: &Conditions) -> bool {
+/// Whether everything that satisfies a table of `inner` is known to satisfy one of `outer`.
+fn covers(outer: &[Conditions], inner: &[Conditions]) -> bool {
+    inner
+        .iter()
+        .all(|narrow| outer.iter().any(|wide| table_covers(wide, narrow)))
+}
+
+fn table_covers(outer: &Conditions, inner: &Conditions) -> bool {
     outer.0.iter().all(|(name, wide)| {
         let Some(narrow) = inner.0.get(name) else {
             return false;

@@ -155,42 +155,68 @@ impl Visitor<'_> for TierVisitor {
     }
 }
 
-/// `cost`: a number, an attribute, or a sum written with `+` or as a list.
+/// `cost`: a number, an attribute, a sum written with `+` or as a list, or a number for each tier.
 #[derive(Debug, PartialEq)]
 pub(super) struct RawCost {
     pub(super) source: CostSource,
     pub(super) attributes: Vec<String>,
+    /// With tiers, `source` is their default.
+    pub(super) tiers: Option<RawNumber>,
 }
 
 impl<'de> Deserialize<'de> for RawCost {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let source = CostSource::Attribute(deserializer.deserialize_any(CostVisitor)?);
-        let attributes = source.attributes();
-        Ok(Self { source, attributes })
+        deserializer.deserialize_any(CostVisitor)
     }
 }
 
 struct CostVisitor;
 
 impl<'de> Visitor<'de> for CostVisitor {
-    type Value = String;
+    type Value = RawCost;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(
-            "a whole number from 0 to 2^53, an attribute, or a sum such as \"read+written\"",
+            "a whole number from 0 to 2^53, an attribute, or a sum such as \"read+written\", \
+             or { by = \"method\", values = { POST = 5 }, default = 1 }",
         )
     }
 
-    fn visit_i64<E: Error>(self, value: i64) -> Result<String, E> {
-        Whole::from_signed(value, &self).map(|Whole(number)| number.to_string())
+    fn visit_i64<E: Error>(self, value: i64) -> Result<RawCost, E> {
+        let Whole(number) = Whole::from_signed::<E>(value, &self)?;
+        self.visit_str(&number.to_string())
     }
 
-    fn visit_str<E: Error>(self, text: &str) -> Result<String, E> {
-        Ok(text.to_owned())
+    fn visit_str<E: Error>(self, text: &str) -> Result<RawCost, E> {
+        let source = CostSource::Attribute(text.to_owned());
+        Ok(RawCost {
+            attributes: source.attributes(),
+            source,
+            tiers: None,
+        })
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, list: A) -> Result<String, A::Error> {
-        Texts::deserialize(SeqAccessDeserializer::new(list)).map(|terms| terms.0.join("+"))
+    fn visit_seq<A: SeqAccess<'de>>(self, list: A) -> Result<RawCost, A::Error> {
+        self.visit_str(
+            &Texts::deserialize(SeqAccessDeserializer::new(list))?
+                .0
+                .join("+"),
+        )
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<RawCost, A::Error> {
+        let table = NumberTable::deserialize(MapAccessDeserializer::new(map))?;
+        let default = table.default.as_ref().map(|tier| tier.get_ref().0);
+        let (None, None, Some(TierNumber::Units(default))) = (&table.from, &table.max, default)
+        else {
+            return Err(A::Error::custom(
+                "a table needs `by`, `values` and a whole number in `default`; to charge an attribute, write cost = \"tokens\"",
+            ));
+        };
+        Ok(RawCost {
+            tiers: Some(table.into_number::<A::Error>()?),
+            ..self.visit_str::<A::Error>(&default.to_string())?
+        })
     }
 }
 

@@ -46,6 +46,9 @@ pub(super) struct RawPolicy {
     pub(super) headers: Option<Vec<Spanned<String>>>,
     pub(super) deny_status: Option<Spanned<Whole>>,
     pub(super) undecided_status: Option<Spanned<Whole>>,
+    pub(super) refusal_message: Option<Spanned<String>>,
+    #[serde(default)]
+    pub(super) refusal_page: bool,
     #[serde(default)]
     pub(super) attributes: RawAttributes,
 }
@@ -56,11 +59,11 @@ pub(super) struct RawLimit {
     pub(super) policy: Option<Spanned<String>>,
     pub(super) name: Spanned<String>,
     #[serde(rename = "match", default)]
-    pub(super) matches: Conditions,
+    pub(super) matches: Matches,
     #[serde(default)]
     pub(super) except: Exceptions,
     pub(super) absent: Option<Spanned<Names>>,
-    pub(super) key: Option<Spanned<Vec<String>>>,
+    pub(super) key: Option<Spanned<Vec<KeyPart>>>,
     pub(super) ipv6_prefix: Option<Spanned<Whole>>,
     pub(super) algorithm: Option<Spanned<String>>,
     pub(super) limit: Option<Spanned<RawNumber>>,
@@ -101,7 +104,20 @@ impl RawLimit {
             .map_or(DEFAULT_POLICY, |name| name.get_ref())
     }
 
-    /// `limit`, `burst` and `fair_weight`, each with its name, if present.
+    /// For each part of the key, the attributes that can supply its value.
+    pub(super) fn key_parts(&self) -> impl Iterator<Item = &Vec<String>> {
+        self.key
+            .iter()
+            .flat_map(Spanned::get_ref)
+            .map(|part| &part.0)
+    }
+
+    /// `cost`, if it is a table.
+    pub(super) fn cost_tiers(&self) -> Option<&RawNumber> {
+        self.cost.as_ref()?.get_ref().tiers.as_ref()
+    }
+
+    /// `limit`, `burst`, `fair_weight` and a table in `cost`, each with its name, if present.
     pub(super) fn numbers(&self) -> impl Iterator<Item = (&'static str, &RawNumber)> {
         let numbers = [
             ("limit", &self.limit),
@@ -109,7 +125,9 @@ impl RawLimit {
             ("fair_weight", &self.fair_weight),
         ]
         .into_iter();
-        numbers.filter_map(|(field, number)| Some((field, number.as_ref()?.get_ref())))
+        numbers
+            .filter_map(|(field, number)| Some((field, number.as_ref()?.get_ref())))
+            .chain(self.cost_tiers().map(|tiers| ("cost", tiers)))
     }
 
     /// The attributes that `limit`, `burst` and `starts` are taken from, each with the field's name.
@@ -252,8 +270,40 @@ impl Places {
     }
 }
 
-/// The most tables in `except`.
-const MAX_EXCEPTIONS: usize = 64;
+/// An entry of `key`: one attribute, or a list of which the first that is present counts.
+#[derive(Debug)]
+pub(super) struct KeyPart(Vec<String>);
+
+impl<'de> Deserialize<'de> for KeyPart {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(KeyPartVisitor).map(Self)
+    }
+}
+
+struct KeyPartVisitor;
+
+impl<'de> Visitor<'de> for KeyPartVisitor {
+    type Value = Vec<String>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an attribute, or a list of 1 to 16 alternatives such as [\"header.apikey\", \"query.apikey\"]")
+    }
+
+    fn visit_str<E: serde::de::Error>(self, name: &str) -> Result<Self::Value, E> {
+        Ok(vec![name.to_owned()])
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, list: A) -> Result<Self::Value, A::Error> {
+        let names = Vec::<String>::deserialize(SeqAccessDeserializer::new(list))?;
+        match names.len() {
+            1..=16 => Ok(names),
+            length => Err(A::Error::invalid_length(length, &self)),
+        }
+    }
+}
+
+/// The most tables in `match` or `except`.
+const MAX_TABLES: usize = 64;
 
 /// Attributes and the values that each may have.
 #[derive(Debug, Default, Deserialize)]
@@ -269,25 +319,48 @@ impl Conditions {
     }
 }
 
+/// `match`: at least one table. An only table may be empty, and then matches every check.
+#[derive(Debug)]
+pub(super) struct Matches(pub(super) Vec<Conditions>);
+
+impl Default for Matches {
+    fn default() -> Self {
+        Self(vec![Conditions::default()])
+    }
+}
+
+impl<'de> Deserialize<'de> for Matches {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let tables = deserializer.deserialize_any(TablesVisitor)?;
+        match tables.len() {
+            1 => Ok(Self(tables)),
+            2..=MAX_TABLES if tables.iter().all(|table| !table.0.is_empty()) => Ok(Self(tables)),
+            _ => Err(D::Error::custom(format!(
+                "expected 1 to {MAX_TABLES} tables, each with at least one attribute"
+            ))),
+        }
+    }
+}
+
 /// `except`: one table, or a list of tables.
 #[derive(Debug, Default)]
 pub(super) struct Exceptions(pub(super) Vec<Conditions>);
 
 impl<'de> Deserialize<'de> for Exceptions {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let tables = deserializer.deserialize_any(ExceptionsVisitor)?;
-        if tables.len() > MAX_EXCEPTIONS || tables.iter().any(|table| table.0.is_empty()) {
+        let tables = deserializer.deserialize_any(TablesVisitor)?;
+        if tables.len() > MAX_TABLES || tables.iter().any(|table| table.0.is_empty()) {
             return Err(D::Error::custom(format!(
-                "expected up to {MAX_EXCEPTIONS} tables, each with at least one attribute"
+                "expected up to {MAX_TABLES} tables, each with at least one attribute"
             )));
         }
         Ok(Self(tables))
     }
 }
 
-struct ExceptionsVisitor;
+struct TablesVisitor;
 
-impl<'de> Visitor<'de> for ExceptionsVisitor {
+impl<'de> Visitor<'de> for TablesVisitor {
     type Value = Vec<Conditions>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -49,7 +49,7 @@ pub(super) fn warnings(
     warnings
 }
 
-fn is_set_by_end_user(name: &str) -> bool {
+pub(super) fn is_set_by_end_user(name: &str) -> bool {
     let kind = name.split('.').next().unwrap_or(name);
     [
         "header", "query", "cookie", "route", "path", "host", "method",

@@ -16,27 +16,21 @@ pub(super) fn warnings(limit: &RawLimit, from_caller: &[String]) -> Vec<Warning>
     for (field, _, values) in routes {
         // Other values are names of routes.
         for value in values.get_ref().0.iter().filter(|it| it.contains('/')) {
-            let problem = match (
-                as_template(value).filter(|it| it != value),
-                route_parameters(value),
-            ) {
-                (Some(right), _) if has_router_syntax(&right) => PLAIN_TEXT.to_owned(),
-                (Some(right), _) => format!("is not a route template; write {right:?}"),
-                (None, Err(problem)) => format!("{problem}, so it matches no path"),
-                (None, Ok(_)) if value.contains('?') => {
-                    "has a query, which is no part of the path; match \"query.NAME\"".to_owned()
-                }
-                (None, Ok(_)) if has_router_syntax(value) => PLAIN_TEXT.to_owned(),
-                (None, Ok(_)) => continue,
-            };
-            warnings.push((values.span(), field, format!("{value:?} {problem}")));
+            warnings.extend(template_problem(value).map(|text| (values.span(), field, text)));
         }
     }
-    let templates = limit.matches.0.get("route").map(|it| &it.get_ref().0);
+    let templates = limit
+        .matches
+        .0
+        .iter()
+        .map(|table| table.0.get("route").map(|it| &it.get_ref().0));
     for (field, span, name) in named_attributes(limit) {
         if matches!(field, "key" | "fair_by")
             && !from_caller.contains(name)
-            && templates.is_some_and(|all| is_bare_parameter(name, all))
+            && templates
+                .clone()
+                .flatten()
+                .any(|all| is_bare_parameter(name, all))
         {
             let text = format!(
                 "{name:?} is not the route's parameter; write \"route.{name}\". If your service passes it to \
@@ -52,13 +46,23 @@ pub(super) fn warnings(limit: &RawLimit, from_caller: &[String]) -> Vec<Warning>
             continue;
         };
         let has_it = |it: &String| route_parameters(it).is_ok_and(|all| all.contains(&parameter));
+        let has_alternative = field == "key"
+            && limit
+                .key_parts()
+                .any(|part| part.len() > 1 && part.contains(name));
+        let is_supplied = match has_alternative {
+            true => templates.clone().flatten().flatten().any(has_it),
+            false => templates
+                .clone()
+                .all(|table| table.is_some_and(|all| all.iter().all(has_it))),
+        };
         if !matches!(field, "key" | "fair_by") {
             warnings.push((
                 span,
                 field,
                 format!("{name:?} is taken from the path only in key"),
             ));
-        } else if !templates.is_some_and(|all| all.iter().all(has_it)) {
+        } else if !is_supplied {
             let text = format!(
                 "{name:?} needs {{{parameter}}} in every template of match = {{ route = ... }}"
             );
@@ -66,6 +70,24 @@ pub(super) fn warnings(limit: &RawLimit, from_caller: &[String]) -> Vec<Warning>
         }
     }
     warnings
+}
+
+/// Why a value of `route` does not match the paths that its author meant.
+pub(super) fn template_problem(value: &str) -> Option<String> {
+    let problem = match (
+        as_template(value).filter(|it| it != value),
+        route_parameters(value),
+    ) {
+        (Some(right), _) if has_router_syntax(&right) => PLAIN_TEXT.to_owned(),
+        (Some(right), _) => format!("is not a route template; write {right:?}"),
+        (None, Err(problem)) => format!("{problem}, so it matches no path"),
+        (None, Ok(_)) if value.contains('?') => {
+            "has a query, which is no part of the path; match \"query.NAME\"".to_owned()
+        }
+        (None, Ok(_)) if has_router_syntax(value) => PLAIN_TEXT.to_owned(),
+        (None, Ok(_)) => return None,
+    };
+    Some(format!("{value:?} {problem}"))
 }
 
 /// Whether a template has optional parts, alternatives or foreign parameters. `/Products({id})`, `/$batch` and

@@ -1,0 +1,153 @@
+//! Recognises the variables and regular expressions of other rate limiters, and translates them.
+
+use super::{Finding, amounts::is_set_by_end_user};
+
+/// The prefixes of variables in nginx, `HAProxy`, Caddy, Envoy and Cloudflare, by the kind of attribute that they stand for.
+const PREFIXES: [(&str, &str); 3] = [
+    (
+        "header",
+        "http_ hdr( req.hdr( req.fhdr( req( http.request.header. http.request.headers[ request.headers[",
+    ),
+    (
+        "query",
+        "arg_ urlp( url_param( http.request.uri.query. http.request.uri.args[",
+    ),
+    (
+        "cookie",
+        "cookie_ cook( req.cook( http.request.cookie. http.request.cookies[",
+    ),
+];
+
+/// Detects another limiter's variable, or several attributes in one name.
+pub(super) fn foreign_name(field: &str, name: &str) -> Option<Finding> {
+    let separator = ["||", "|", "??", " or "]
+        .into_iter()
+        .find(|separator| name.contains(separator));
+    let pieces = match separator {
+        Some(separator) => Vec::from_iter(name.split(separator).map(str::trim)),
+        None => Vec::from_iter(name.split([',', '+']).map(str::trim)),
+    };
+    let (right, is_certain) = if pieces.len() > 1 {
+        let right = match (field, separator) {
+            ("key", Some(_)) => format!("key = [{pieces:?}] to count by the first that is present"),
+            ("match" | "except", Some(_)) => {
+                format!("a table for each: {field} = [{{ ... }}, {{ ... }}]")
+            }
+            ("key" | "fair_by", None) | ("absent", _) => format!("{field} = {pieces:?}"),
+            _ => return None,
+        };
+        (
+            right,
+            pieces
+                .iter()
+                .skip(1)
+                .any(|piece| *piece == "ip" || is_set_by_end_user(piece)),
+        )
+    } else {
+        // A caller may well pass `cookie_id` or `arg_count`.
+        let is_variable = name.contains(['$', '{', '(', '[']) || name.starts_with("http_x_");
+        (format!("{:?}", attribute_of_variable(name)?), is_variable)
+    };
+    let text = format!(
+        "no proxied request has {name:?}; write {right}. If your service passes it to /v1/check, \
+         write from_caller = [{name:?}] in [attributes]"
+    );
+    Some(finding(is_certain, text))
+}
+
+fn attribute_of_variable(name: &str) -> Option<String> {
+    let bare = name.trim_matches(['$', '%', '{', '}']);
+    let lower = bare.to_ascii_lowercase();
+    let fixed = match lower.as_str() {
+        "ip.src" | "remote_host" | "http.request.remote.host" | "http_x_forwarded_for" => "ip",
+        "http_host" | "http.request.host" | "server_name" => "host",
+        "http_method" | "http.request.method" | "request_method" => "method",
+        "http_path" | "http.request.uri.path" => "path",
+        "http_route" | "http_status" => return None,
+        _ => {
+            return PREFIXES.iter().find_map(|(kind, prefixes)| {
+                let prefix = prefixes
+                    .split(' ')
+                    .find(|prefix| lower.starts_with(prefix))?;
+                let rest = bare
+                    .get(prefix.len()..)?
+                    .split([')', ']'])
+                    .next()?
+                    .trim_matches(['"', '\'']);
+                Some(match *kind {
+                    "header" => format!("header.{}", rest.to_ascii_lowercase().replace('_', "-")),
+                    _ => format!("{kind}.{rest}"),
+                })
+            });
+        }
+    };
+    Some(fixed.to_owned())
+}
+
+/// Detects a regular expression among the values of a condition.
+pub(super) fn foreign_value(name: &str, value: &str) -> Option<Finding> {
+    const MARKERS: [&str; 10] = [
+        "(?", "[^", "0-9]", "1-9]", "a-z]", "A-Z]", "a-f]", "\\d+", "\\w+", "\\.",
+    ];
+    // `auth0|123`, `~ada`, `1.*` and `items[0]` are real values.
+    let is_certain = MARKERS.iter().any(|marker| value.contains(marker))
+        || (value.contains('|')
+            && (value.contains('(') || name.eq_ignore_ascii_case("header.user-agent")))
+        || (value.len() > 4 && value.starts_with(".*") && value.ends_with(".*"))
+        || (value.len() > 2 && value.starts_with("~*"));
+    let is_possible = value.contains('|')
+        || value.starts_with('~')
+        || value.ends_with('$')
+        || (name == "path" && value.contains('['));
+    if name == "route" || !(is_certain || (is_possible && is_set_by_end_user(name))) {
+        return None;
+    }
+    let patterns = patterns_of(value, name != "path");
+    let mut text = format!(
+        "{value:?} is not read as a regular expression; write patterns with *, such as {patterns:?}"
+    );
+    if value.starts_with("~*") || value.contains("(?i)") {
+        text.push_str(&format!(", and ignore_case = [{name:?}] in [attributes]"));
+    }
+    Some(finding(is_certain, text))
+}
+
+/// Patterns that match about what a regular expression does. A search may match anywhere in a value.
+fn patterns_of(regex: &str, is_search: bool) -> Vec<String> {
+    const MAX_PATTERNS: usize = 16;
+    let regex = regex
+        .trim_start_matches(['~', '*', ' '])
+        .replace("(?i)", "")
+        .replace("(?:", "(");
+    let (before, rest) = regex.split_once('(').unwrap_or(("", &regex));
+    let (group, after) = rest.split_once(')').unwrap_or((rest, ""));
+    let edge = if is_search { "*" } else { "" };
+    let pattern = |choice: &str| {
+        let text = [edge, before, choice, after, edge]
+            .concat()
+            .replace("*^", "")
+            .replace("$*", "");
+        let mut characters = text.chars();
+        let mut pattern = String::new();
+        while let Some(character) = characters.next() {
+            let literal = match character {
+                '\\' => characters.next().filter(|escaped| !escaped.is_alphabetic()),
+                '[' | '{' | '(' => characters.find(|end| "]})".contains(*end)).and(None),
+                '.' if characters.as_str().starts_with(['*', '+']) => None,
+                '*' | '+' | '?' => None,
+                literal => Some(literal),
+            };
+            let star = (!pattern.ends_with('*')).then_some('*');
+            pattern.extend(literal.or(star));
+        }
+        pattern
+    };
+    group.split('|').take(MAX_PATTERNS).map(pattern).collect()
+}
+
+const fn finding(is_certain: bool, text: String) -> Finding {
+    match is_certain {
+        true => Finding::Warning(text),
+        false => Finding::Note(text),
+    }
+}

@@ -1,0 +1,142 @@
+//! Other limiters' notation gets a warning with the right form. Advice on a limit that may work is only a note.
+
+use super::{HEAD, accepted};
+use crate::harness::{run, text};
+
+fn file(lines: &str) -> String {
+    format!("{HEAD}limit = 9\nwindow = '1m'\n{lines}\n")
+}
+
+#[test]
+fn another_limiters_notation_gets_the_right_form() {
+    for (lines, right) in [
+        (
+            "match.'header.user-agent' = '~*(abot|bbot)'",
+            r#"["*abot*", "*bbot*"], and ignore_case"#,
+        ),
+        (
+            "match.'header.user-agent' = 'abot|bbot'",
+            r#"["*abot*", "*bbot*"]"#,
+        ),
+        ("except.'header.referer' = '.*spam.*'", r#"["*spam*"]"#),
+        (
+            r"match.host = '~^api\d+\.example\.org$'",
+            r#"["api*.example.org"]"#,
+        ),
+        ("match.path = '/api/v[0-9]/media'", r#"["/api/v*/media"]"#),
+        (
+            "key = ['http_x_device_id']",
+            r#"write "header.x-device-id""#,
+        ),
+        ("key = ['$arg_Token']", r#"write "query.Token""#),
+        ("key = ['$cookie_sid']", r#"write "cookie.sid""#),
+        ("key = ['req.hdr(X-Id)']", r#"write "header.x-id""#),
+        ("key = ['%REQ(X-Id)%']", r#"write "header.x-id""#),
+        ("key = ['{remote_host}']", r#"write "ip""#),
+        (
+            "key = ['header.apikey|query.apikey']",
+            r#"key = [["header.apikey", "query.apikey"]]"#,
+        ),
+        ("key = ['user or ip']", r#"key = [["user", "ip"]]"#),
+        ("key = ['ip+path']", r#"key = ["ip", "path"]"#),
+        ("match.'query.a|query.b' = '*'", "match = [{"),
+    ] {
+        let settings = accepted(&file(lines)).settings;
+        assert!(
+            matches!(settings.warnings(), [only] if only.to_string().contains(right)),
+            "{lines}: {settings:?}"
+        );
+    }
+}
+
+#[test]
+fn a_limit_that_may_work_gets_at_most_a_note() {
+    for (lines, advice) in [
+        ("match.method = 'GET'", Some(r#"["GET", "HEAD"]"#)),
+        (
+            "match = [{ a = 1 }, { method = ['get', 'post'] }]",
+            Some("HEAD passes"),
+        ),
+        (
+            "cost = { by = 'method', values = { GET = 5 }, default = 1 }",
+            Some("list HEAD"),
+        ),
+        (
+            "cost = { by = 'route', values = { '/a/:id' = 5 }, default = 1 }",
+            Some("/a/{id}"),
+        ),
+        ("key = ['cookie_id']", Some("cookie.id")),
+        (
+            "match.'header.x-plan' = 'free|pro'",
+            Some("regular expression"),
+        ),
+        ("match.method = ['GET', 'HEAD']", None),
+        ("match.method = 'GET'\nexcept.method = 'HEAD'", None),
+        ("except.method = 'GET'", None),
+        (
+            "key = ['http_x_id']\n[attributes]\nfrom_caller = ['http_x_id']",
+            None,
+        ),
+        (
+            r"match.user = ['auth0|1', '~ada', 'CORP\dave', '1.*']",
+            None,
+        ),
+        (
+            "match = { 'query.ids[]' = 'a[0]', path = '/~ada/*', 'header.user-agent' = 'M/5.0 (X11)*' }",
+            None,
+        ),
+    ] {
+        let settings = accepted(&file(lines)).settings;
+        assert_eq!(settings.warnings(), [], "{lines}");
+        assert_eq!(
+            settings.notes.len(),
+            usize::from(advice.is_some()),
+            "{lines}"
+        );
+        assert!(
+            advice.is_none_or(|advice| settings.notes[0].to_string().contains(advice)),
+            "{settings:?}"
+        );
+    }
+}
+
+#[test]
+fn a_strict_check_prints_notes_and_what_an_ambiguous_path_loses() {
+    let except = "except.route = '/p/{id}/files/*'";
+    let policies = tempfile::NamedTempFile::new().unwrap();
+    for (lines, request, expected) in [
+        ("match.method = 'GET'", "method=HEAD", "HEAD passes"),
+        (
+            except,
+            "path=/p/1/files/src%2Fmain.c",
+            "ambiguous, so `except`",
+        ),
+        (except, "path=/p/1/files/main.c", ""),
+        (except, "path=/other%2Fa", ""),
+        (
+            "except.path = '*.css'",
+            "path=/login;.css",
+            "ambiguous, so `except`",
+        ),
+        (
+            "set_aside = { by = 'route', values = ['/a/*'], share = 0.5 }",
+            "path=/a/b%2Fc",
+            "reserved share",
+        ),
+    ] {
+        std::fs::write(&policies, file(lines)).unwrap();
+        let output = run(&[
+            "policies",
+            "check",
+            "--strict",
+            policies.path().to_str().unwrap(),
+            request,
+        ]);
+        let notes = text(&output.stderr);
+        assert!(
+            output.status.success() && notes.contains(expected),
+            "{output:?}"
+        );
+        assert_eq!(notes.is_empty(), expected.is_empty(), "{notes}");
+    }
+}
