@@ -6,7 +6,7 @@
 
 use bytes::{Bytes, BytesMut};
 use futures_util::future::join_all;
-use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, Version, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, Uri, Version, header};
 use http_body_util::Full;
 use httparse::{EMPTY_HEADER, Status};
 use hyper::body::Body;
@@ -34,6 +34,7 @@ const MAX_HEADERS: usize = 16;
 const RESPONSE_LENGTH: usize = 768;
 const REQUESTS: &str =
     "up to 32 HTTP/1.1 requests, each with `Content-Length` and at most 16 headers";
+const NO_LENGTH: &str = "`Content-Length` is missing or invalid";
 
 /// One request of a batch.
 struct Member {
@@ -126,7 +127,7 @@ fn take_member(body: &mut Bytes) -> Result<Member, String> {
         return Err("the head is incomplete".to_owned());
     };
     let endpoint = match (head.method, head.path) {
-        (Some("POST"), Some(path)) => Endpoint::of(path),
+        (Some("POST"), Some(target)) => endpoint_of(target),
         _ => Endpoint::Unknown,
     };
     let mut headers = HeaderMap::new();
@@ -136,17 +137,36 @@ fn take_member(body: &mut Bytes) -> Result<Member, String> {
             HeaderName::from_bytes(line.name.as_bytes()).map_err(|error| error.to_string())?;
         let value = HeaderValue::from_bytes(line.value).map_err(|error| error.to_string())?;
         if name == header::CONTENT_LENGTH {
-            length = value.to_str().ok().and_then(|text| text.parse().ok());
+            // `parse` alone would accept a sign.
+            let digits = value.to_str().ok().filter(|text| !text.starts_with('+'));
+            let stated: usize = digits.and_then(|text| text.parse().ok()).ok_or(NO_LENGTH)?;
+            if *length.get_or_insert(stated) != stated {
+                return Err("the `Content-Length` lines differ".to_owned());
+            }
+        } else if name == header::TRANSFER_ENCODING {
+            return Err("`Transfer-Encoding` is not supported in a batch".to_owned());
         } else {
             headers.append(name, value);
         }
     }
-    let length: usize = length.ok_or("`Content-Length` is missing or invalid")?;
+    let length: usize = length.ok_or(NO_LENGTH)?;
     let end = start.checked_add(length).filter(|end| *end <= body.len());
     let end = end.ok_or("the body is incomplete")?;
     let mut request = Request::new(Full::new(body.split_to(end).split_off(start)));
     *request.headers_mut() = headers;
     Ok(Member { endpoint, request })
+}
+
+/// A target may be an absolute URL (RFC 9112, 3.2.2), whose host is ignored.
+fn endpoint_of(target: &str) -> Endpoint {
+    if target.starts_with('/') {
+        return Endpoint::of(target);
+    }
+    let url = target
+        .parse::<Uri>()
+        .ok()
+        .filter(|url| url.query().is_none());
+    url.map_or(Endpoint::Unknown, |url| Endpoint::of(url.path()))
 }
 
 fn write_response(out: &mut BytesMut, response: Response<ResponseBody>) {

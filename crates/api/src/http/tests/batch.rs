@@ -104,6 +104,8 @@ async fn a_request_that_could_wait_or_needs_another_role_fails_alone() {
     let tester = Tester::new();
     let paths = [
         "/v1/check?max_wait_ms=9",
+        "http://node/v1/check?max_wait_ms=9",
+        "http://node/v1/refund",
         "/v1/reserve",
         "/v1/refund",
         "/v1/checks",
@@ -118,9 +120,18 @@ async fn a_request_that_could_wait_or_needs_another_role_fails_alone() {
 }
 
 #[tokio::test]
+async fn a_request_may_have_an_absolute_target_and_repeat_its_length() {
+    let request = member("http://node:7600/v1/check", CHECK);
+    let request = request.replacen("\r\n", "\r\nContent-Length: 25\r\n", 1);
+    let (_, text) = send(&Tester::new(), request).await;
+    assert_eq!(split(&text)[0].status, 200);
+}
+
+#[tokio::test]
 async fn a_malformed_or_long_batch_decides_nothing() {
     let tester = Tester::new();
     let valid = member("/v1/check", CHECK);
+    let with_line = |line: &str| valid.replacen("\r\n", &format!("\r\n{line}\r\n"), 1);
     for (rest, cause) in [
         (
             "POST /v1/check HTTP/1.1\r\n",
@@ -134,6 +145,13 @@ async fn a_malformed_or_long_batch_decides_nothing() {
         (
             &valid.replace("25", &usize::MAX.to_string()),
             "the body is incomplete",
+        ),
+        (&with_line("Content-Length: 2"), "lines differ"),
+        (&with_line("Content-Length: x"), "missing or invalid"),
+        (&valid.replace("25", "+25"), "missing or invalid"),
+        (
+            &with_line("Transfer-Encoding: chunked"),
+            "`Transfer-Encoding`",
         ),
         (CHECK, "request 2: invalid token"),
         (&valid.repeat(32), "request 33: too many requests"),
