@@ -49,6 +49,8 @@ struct Session<'a> {
     tls: &'a ClientTls,
     path: String,
     is_open: bool,
+    /// Whether any check has arrived, even one that did not pass the filters.
+    has_traffic: bool,
     /// The members that the last poll missed, each with the reason.
     missing: BTreeMap<String, String>,
 }
@@ -73,6 +75,7 @@ impl<'a> Session<'a> {
             tls,
             path: format!("/v1/cluster/tap?{}", query.finish()),
             is_open: false,
+            has_traffic: false,
             missing: BTreeMap::new(),
         };
         session.poll().await?;
@@ -98,6 +101,15 @@ impl<'a> Session<'a> {
             let warning = format!("warning: the checks of {node} until now are missing");
             output::note(printable(&warning));
         }
+        for warning in tapped.warnings.iter().filter(|_| !self.is_open) {
+            output::note(printable(&format!("warning: {warning}")));
+        }
+        if !self.has_traffic && tapped.checks.is_empty() && tapped.filtered_out > 0 {
+            output::note(
+                "checks arrive, but none has passed the filters yet; leave those out to see the attributes",
+            );
+        }
+        self.has_traffic |= !tapped.checks.is_empty() || tapped.filtered_out > 0;
         if tapped.left_out > 0 {
             let count = grouped(tapped.left_out);
             output::note(format_args!(

@@ -1,7 +1,8 @@
 //! `tollgate tap` against real nodes. `programs::proxies::sites` tests `--request` on real sites.
 
 use std::{
-    io::{BufRead as _, BufReader},
+    io::{BufRead as _, BufReader, Write as _},
+    net::TcpListener,
     process::Stdio,
     time::Duration,
 };
@@ -219,6 +220,122 @@ fn the_wiring_test_finds_its_requests_amid_others() {
         1,
         "no check: the site responded with 200, 200, 200",
     );
+}
+
+#[test]
+fn the_wiring_test_names_a_header_that_does_not_arrive() {
+    let dev = Dev::start(&DevOptions {
+        nodes: 1,
+        policies: "attributes.client_ip_header = 'cf-connecting-ip'\nlimit = [
+            { name = 'a', key = ['ip'], limit = { by = 'header.X-Plan', values.pro = 900, default = 800 }, window = '1h' },
+            { name = 'b', key = ['cookie.sid'], limit = 900, window = '1h' },
+        ]",
+        more: &PATIENT,
+    });
+    let node = &dev.nodes[0].http;
+    let cases = [
+        ("x-plan:pro", 1, "missing header: the policy reads header."),
+        (
+            "CF-Connecting-IP:203.0.113.7",
+            1,
+            "reads header.cf-connecting-ip, which",
+        ),
+        ("cookie:a=1;sid=2", 1, "reads cookie.sid, which"),
+        ("cookie:a=1 --header x-unread:1", 0, "ok: "),
+    ];
+    let site = site_that_drops_headers(&dev, 3 * cases.len());
+    let path = "/v1/forward-auth/default";
+    let mut direct =
+        format!("tap --to {node} --request {node}{path} --header x-forwarded-uri:{path}");
+    for (header, code, words) in cases {
+        let command = format!("tap --to {node} --request {site} --header {header}");
+        assert_exit(&dev.folder, &command, code, words);
+        direct = format!("{direct} --header {header}");
+    }
+    assert_exit(&dev.folder, &direct, 0, "ok: ");
+}
+
+/// Serves this many requests, and checks each with only its `User-Agent`. Returns the site's URL.
+fn site_that_drops_headers(dev: &Dev, requests: usize) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}/", listener.local_addr().unwrap());
+    let mut node = dev.node(0);
+    std::thread::spawn(move || {
+        for stream in listener.incoming().take(requests) {
+            let mut stream = stream.unwrap();
+            let lines = BufReader::new(&stream).lines().map(Result::unwrap);
+            let head = Vec::from_iter(lines.take_while(|line| !line.is_empty()));
+            let agent = head
+                .iter()
+                .find_map(|line| line.strip_prefix("user-agent: "));
+            let request = json!({"peer": "127.0.0.1", "method": "GET", "target": "/", "headers": ["user-agent", agent]});
+            node.post("/v1/check-request", request.to_string()).unwrap();
+            stream
+                .write_all(b"HTTP/1.1 204 No Content\r\n\r\n")
+                .unwrap();
+        }
+    });
+    url
+}
+
+#[test]
+fn a_filter_gets_a_match_or_a_message() {
+    let dev = Dev::start(&DevOptions {
+        nodes: 1,
+        policies: POLICIES,
+        more: &PATIENT,
+    });
+    let wanted = json!({"api_key": SECRET, "ip": "192.0.2.7", "method": "GET"});
+    let send = || {
+        check(
+            &dev,
+            0,
+            &json!({"api_key": "192.0.2.7", "ip": "2001:db8::1", "method": "PUT"}),
+        );
+        check(&dev, 0, &wanted);
+    };
+    let first = |filter: &str| {
+        let printed = tap(&dev, &format!("--json {filter}"), 1, send);
+        serde_json::from_str::<Value>(&printed).unwrap()["attributes"].take()
+    };
+    let seen = first("ip=192.0.2.0/24");
+    assert_eq!(seen["ip"], wanted["ip"]);
+    assert_eq!(
+        first(&format!("api_key={}", seen["api_key"].as_str().unwrap())),
+        seen
+    );
+    assert_eq!(first("method=get"), seen);
+    assert_eq!(first("2001:DB8:0::/64")["method"], "PUT");
+
+    let command = format!("tap --for 1ms --to {}", dev.nodes[0].http);
+    let filters = "policy=defualt header.x-plan=pro path=/api/* route=/a";
+    assert_has(
+        &assert_exit(&dev.folder, &format!("{command} {filters}"), 0, ""),
+        &[
+            "`defualt` is not configured",
+            "no limit reads header.x-plan",
+            "path must be a whole value",
+            "filter by path",
+        ],
+    );
+
+    // A network would reveal a masked value bit by bit, so it does not match one.
+    let arguments = format!(
+        "tap --for 1m --to {} api_key=192.0.2.0/24",
+        dev.nodes[0].http
+    );
+    let mut child = tollgate()
+        .args(arguments.split(' '))
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut notes = BufReader::new(child.stderr.take().unwrap()).lines();
+    assert_eq!(notes.next().unwrap().unwrap(), "waiting for checks");
+    send();
+    let note = notes.next().unwrap().unwrap();
+    child.kill().unwrap();
+    child.wait().unwrap();
+    assert_has(&note, &["none has passed the filters"]);
 }
 
 #[test]

@@ -6,6 +6,7 @@
 //! Without a session, a check costs one relaxed load. With one, only a sampled check is described.
 
 mod describe;
+mod filter;
 #[cfg(test)]
 mod tests;
 
@@ -59,6 +60,12 @@ pub struct TappedChecks {
     pub checks: Vec<TappedCheck>,
     /// The matching checks that sampling has left out.
     pub left_out: u64,
+    /// The checks that did not pass the filters.
+    #[serde(default)]
+    pub filtered_out: u64,
+    /// Why a filter is unlikely to match, for people.
+    #[serde(default)]
+    pub warnings: Vec<String>,
     /// The members on which this poll has opened the session, so that their earlier checks are missing.
     pub opened: Vec<String>,
     /// The members whose checks are missing, each with the reason.
@@ -79,6 +86,9 @@ pub struct TappedCheck {
     pub attributes: BTreeMap<String, String>,
     /// The names of the other attributes.
     pub unused_attributes: Vec<String>,
+    /// What the policy reads of the request's headers, and did not arrive: `header.NAME` or `cookie.NAME`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub absent_attributes: Vec<String>,
     /// The sender of forwarding headers that were ignored because it is not a trusted proxy.
     pub untrusted_proxy: Option<String>,
     /// Absent if the call was rejected.
@@ -124,7 +134,7 @@ struct Session {
 struct Candidate<'a> {
     /// `None` for a check that only unscoped callers may see.
     policy: Option<&'a str>,
-    /// Whether an attribute has a value.
+    /// Whether an attribute passes a filter.
     has: &'a dyn Fn(&str, &str) -> bool,
     /// `None` if the check does not come with its request's headers.
     user_agent: Option<&'a [u8]>,
@@ -208,7 +218,12 @@ impl Tap {
         }
         let mut sampling = SmallVec::new();
         for session in &mut *sessions {
-            if session.query.selects(candidate) && session.take_quota(now) {
+            if !session.query.covers(candidate) {
+                continue;
+            }
+            if !session.query.passes_filters(candidate) {
+                session.unread.filtered_out += 1;
+            } else if session.take_quota(now) {
                 sampling.push(Arc::clone(&session.query));
             }
         }
@@ -227,21 +242,25 @@ impl fmt::Debug for Tap {
 }
 
 impl TapQuery {
-    fn selects(&self, candidate: &Candidate<'_>) -> bool {
+    /// Whether the caller may see the check and, in a wiring test, has caused it.
+    fn covers(&self, candidate: &Candidate<'_>) -> bool {
         let Candidate { policy, has, .. } = *candidate;
         let is_in_scope = |scope: &BTreeSet<String>| policy.is_some_and(|it| scope.contains(it));
         let is_wanted_request = |wanted: &String| match candidate.user_agent {
             Some(user_agent) => user_agent == wanted.as_bytes(),
             None => self.path.as_ref().is_some_and(|path| has("path", path)),
         };
-        // Only whole values match, because a prefix would let a reader guess a masked credential piece by piece.
-        let passes = |(name, value): &(String, String)| match name.as_str() {
-            "policy" => policy == Some(value),
-            _ => has(name, value),
-        };
         self.scope.as_ref().is_none_or(is_in_scope)
             && self.user_agent.as_ref().is_none_or(is_wanted_request)
-            && self.filters.iter().all(passes)
+    }
+
+    fn passes_filters(&self, candidate: &Candidate<'_>) -> bool {
+        self.filters
+            .iter()
+            .all(|(name, value)| match name.as_str() {
+                "policy" => candidate.policy == Some(value),
+                _ => (candidate.has)(name, value),
+            })
     }
 }
 

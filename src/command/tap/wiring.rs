@@ -2,13 +2,13 @@
 //!
 //! The requests have a random `User-Agent`, which every recipe and middleware passes on, and which no rewrite changes.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, slice};
 
 use http::{HeaderMap, StatusCode, header};
 use reqwest::Url;
 use tokio::time::sleep;
 use tollgate_api::TappedCheck;
-use tollgate_limit::AttributeRules;
+use tollgate_limit::{AttributeRules, header_text};
 use tollgate_logs::format::printable;
 
 use super::{Exit, Failure, POLL_INTERVAL, Session, print, random_id};
@@ -47,7 +47,7 @@ pub(super) async fn test(
     for check in &checks {
         print(check, arguments.json)?;
     }
-    let Some(problem) = diagnose(&path, &statuses, &checks) else {
+    let Some(problem) = diagnose(&path, &headers, &statuses, &checks) else {
         if let Some(warning) = untrusted_proxy(&checks) {
             output::note(printable(&format!("warning: {warning}")));
         }
@@ -85,7 +85,16 @@ fn normalised(target: &str) -> String {
 }
 
 /// The likely cause, unless a limit applied once to each request.
-fn diagnose(path: &str, statuses: &[StatusCode], checks: &[TappedCheck]) -> Option<String> {
+fn diagnose(
+    path: &str,
+    headers: &HeaderMap,
+    statuses: &[StatusCode],
+    checks: &[TappedCheck],
+) -> Option<String> {
+    // This comes first, because it also causes rejected checks and limits that do not apply.
+    if let Some(problem) = missing_headers(headers, checks) {
+        return Some(problem);
+    }
     if let Some(error) = checks.iter().find_map(|check| check.error.as_ref()) {
         return Some(format!("rejected check: {error}"));
     }
@@ -127,6 +136,30 @@ fn diagnose(path: &str, statuses: &[StatusCode], checks: &[TappedCheck]) -> Opti
     let is_limited = |check: &TappedCheck| check.limits.iter().any(|limit| limit.applies);
     let problem = "no limit applied: the checks arrived, and the lines under each say why.";
     (!checks.iter().all(is_limited)).then(|| problem.to_owned())
+}
+
+/// Names the headers and cookies that were sent, that the policy reads, and that did not arrive.
+fn missing_headers(sent: &HeaderMap, checks: &[TappedCheck]) -> Option<String> {
+    let mut missing = BTreeSet::new();
+    for name in checks.iter().flat_map(|check| &check.absent_attributes) {
+        let attributes = AttributeRules::default().extract(slice::from_ref(name), |field| {
+            let lines = field.strip_prefix("header.").map(|name| sent.get_all(name));
+            lines
+                .into_iter()
+                .flatten()
+                .map(|line| header_text(line.as_bytes()))
+        });
+        if attributes.value(name).is_some() {
+            missing.insert(name.clone());
+        }
+    }
+    (!missing.is_empty()).then(|| {
+        format!(
+            "missing header: the policy reads {}, which the requests had and the checks lacked. Make the proxy or \
+             the application pass it on with the check, as the current recipes and middleware do.",
+            Vec::from_iter(missing).join(", ")
+        )
+    })
 }
 
 fn no_check(statuses: &[StatusCode]) -> String {

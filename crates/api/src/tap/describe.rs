@@ -8,7 +8,7 @@ use tollgate_limit::{
     Decider, Limit, LimitCheck, Outcome, Policies, Policy, Question, RefusalCause, Subject,
 };
 
-use super::{Candidate, Tap, TappedCheck, TappedLimit};
+use super::{Candidate, Tap, TappedCheck, TappedLimit, filter::passes};
 use crate::explain::why_unapplied;
 
 /// The attributes that are shown even if no limit reads them.
@@ -45,26 +45,46 @@ impl Tap {
         policies: &Policies,
         checking: Result<Checking, CheckError>,
     ) -> Result<Checking, CheckError> {
+        self.observe_request(source, &|_| true, question, policies, checking)
+    }
+
+    /// As [`Self::observe`], for a check whose address the node has read from the request's headers.
+    #[cold]
+    pub(crate) fn observe_request(
+        self: &Arc<Self>,
+        source: Source<'_>,
+        has_header: &dyn Fn(&str) -> bool,
+        question: &Question<'_>,
+        policies: &Policies,
+        checking: Result<Checking, CheckError>,
+    ) -> Result<Checking, CheckError> {
         let (name, attributes) = match &question.subject {
             Subject::Policy { name, attributes } => (Some(*name), attributes),
             Subject::Inline { key, .. } => (None, key),
         };
+        let policy = name.and_then(|name| policies.policy(name));
+        let limits = policy.map_or(&[][..], Policy::limits);
+        let masks = limits.first().unwrap_or(&self.default_masks);
         let Some(sample) = self.sample(&Candidate {
             policy: name,
-            has: &|name, value| attributes.value(name) == Some(value),
+            has: &|name, value| {
+                attributes
+                    .iter()
+                    .any(|attribute| passes(masks, attribute, (name, value)))
+            },
             user_agent: source.user_agent,
         }) else {
             return checking;
         };
-        let policy = name.and_then(|name| policies.policy(name));
         let mut check = TappedCheck {
             call: source.call.to_owned(),
             policy: name.map(shorten),
             untrusted_proxy: source.untrusted_proxy.map(|address| address.to_string()),
             ..TappedCheck::default()
         };
-        let limits = policy.map_or(&[][..], Policy::limits);
-        let masks = limits.first().unwrap_or(&self.default_masks);
+        if let Some(policy) = policy {
+            check.absent_attributes = absent_attributes(policy, attributes, has_header);
+        }
         let read = policy.map_or(&[][..], Policy::attributes);
         for (attribute, value) in attributes.iter() {
             let is_read = name.is_none() || read.iter().any(|read| read == attribute);
@@ -109,7 +129,11 @@ impl Tap {
         let has = |name: &str, value: &str| {
             let mut entries = request.descriptors.iter().flat_map(|it| &it.entries);
             (name == "domain" && request.domain == value)
-                || entries.any(|entry| entry.key == name && entry.value == value)
+                || entries.any(|entry| {
+                    let [key, sent] =
+                        [&entry.key, &entry.value].map(|text| String::from_utf8_lossy(text));
+                    passes(&self.default_masks, (&key, &sent), (name, value))
+                })
         };
         let mut candidate = Candidate::OPAQUE;
         candidate.has = &has;
@@ -167,6 +191,27 @@ impl Tap {
             });
         }
     }
+}
+
+fn absent_attributes(
+    policy: &Policy,
+    attributes: &Attributes<'_>,
+    has_header: &dyn Fn(&str) -> bool,
+) -> Vec<String> {
+    let address_header = policy.attribute_rules().client_ip_header.as_ref();
+    let absent = policy
+        .attributes()
+        .iter()
+        .filter_map(|name| match name.split_once('.') {
+            Some(("header" | "cookie", _)) if attributes.value(name).is_none() => {
+                Some(name.clone())
+            }
+            None if name == "ip" => address_header
+                .filter(|header| !has_header(header))
+                .map(|header| format!("header.{header}")),
+            Some(_) | None => None,
+        });
+    absent.collect()
 }
 
 /// Every limit of the policy, before any has its verdict.

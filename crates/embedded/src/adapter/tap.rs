@@ -29,14 +29,15 @@ pub(super) fn start(node: &Node) -> Arc<Tap> {
 
 /// Polls every member. Returns within about 4 s.
 pub(super) async fn poll_cluster(node: &Node, query: &TapQuery) -> TappedChecks {
-    let query = serde_json::to_string(query).unwrap_or_default();
-    let responses = node.cluster_tap(query).await;
+    let json = serde_json::to_string(query).unwrap_or_default();
+    let responses = node.cluster_tap(json).await;
     // Parsing the checks of a large cluster takes longer than a check may wait.
     let merged = spawn_blocking(|| merge(responses)).await;
     let mut tapped = merged.unwrap_or_else(|error| TappedChecks {
         missing: [("any member".to_owned(), error.to_string())].into(),
         ..TappedChecks::default()
     });
+    tapped.warnings = query.warnings(&node.policies());
     // The proxies and applications of such a node may be failing open.
     for (member, _) in node.down_members().ages(node.now()) {
         let reason = "it is down".to_owned();
@@ -52,6 +53,7 @@ fn merge(responses: Vec<(NodeId, Result<String, InspectionError>)>) -> TappedChe
             Ok(Ok(theirs)) => {
                 all.checks.extend(theirs.checks);
                 all.left_out = all.left_out.saturating_add(theirs.left_out);
+                all.filtered_out = all.filtered_out.saturating_add(theirs.filtered_out);
                 all.opened.extend(theirs.opened);
                 all.missing.extend(theirs.missing);
                 continue;
