@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, io::IsTerminal as _, time::Duration};
 use http::StatusCode;
 use serde::{Deserialize, de::DeserializeOwned};
 use tokio::time::{sleep, timeout};
-use tollgate_api::ClusterWarnings;
+use tollgate_api::{ClusterWarnings, WarningKind};
 use tollgate_logs::format::Table;
 
 use self::expectation::Expectation;
@@ -39,7 +39,7 @@ pub(super) async fn run(
         .transpose()?;
     let mut node = Connection::with_tls(arguments.to, tls);
     let holds =
-        |it: &Status| it.differences.is_empty() && (!options.strict || it.warnings.is_empty());
+        |it: &Status| it.differences.is_empty() && (!options.strict || it.has_only_advice());
     let mut deadline = std::pin::pin!(sleep(options.wait.unwrap_or_default()));
     let mut is_last = options.wait.is_none();
     let status = loop {
@@ -82,6 +82,17 @@ struct Status {
 }
 
 impl Status {
+    fn has_only_advice(&self) -> bool {
+        let Some(list) = &self.list else {
+            return self.warnings.is_empty();
+        };
+        let mut kinds = list
+            .warnings
+            .iter()
+            .map(|warning| WarningKind::from_name(&warning.kind));
+        kinds.all(|kind| kind.is_some_and(WarningKind::is_advice))
+    }
+
     /// The error is a message for the user.
     async fn fetch(
         node: &mut Connection,

@@ -1,6 +1,7 @@
 //! The cluster's warnings. Each cause arises on the first two of three nodes, and the third is asked.
 
 mod alerts;
+mod duties;
 pub(crate) mod unchecked;
 
 use std::{fs, time::Duration};
@@ -235,6 +236,18 @@ fn a_proxy_address_and_an_invalid_ip_cause_warnings() {
     until_warned(&dev, "invalid_ip", &["`/127.0.0.1`"]);
     from(1002, "203.0.113.7:443");
     until_no_warning(&dev);
+
+    reload(
+        &dev,
+        &format!("{POLICIES}[attributes]\nclient_ip_header = 'cf-connecting-ip'"),
+        1,
+    );
+    send(&dev, "/v1/forward-auth/default/", 500, |_| json!({}));
+    until_warned(
+        &dev,
+        "probable_proxy",
+        &["`cf-connecting-ip`, so the proxy must pass"],
+    );
 }
 
 #[test]

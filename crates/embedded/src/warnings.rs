@@ -7,6 +7,7 @@ mod callers;
 mod closed_keys;
 pub(crate) mod cluster_size;
 pub(crate) mod credit;
+pub(crate) mod duties;
 pub(crate) mod fair_share;
 pub(crate) mod health_report;
 mod redis_commands;
@@ -57,6 +58,7 @@ impl Survey {
         warnings.extend(closed_keys::debts(&self.reports));
         warnings.extend(callers::skipped_limits(&self.reports));
         let unmatched = callers::unmatched_limits(&self.reports, &mut warnings);
+        warnings.extend(duties::unmet(&self));
         warnings.extend(callers::miscased_tiers(&self.reports));
         warnings.extend(callers::addresses(&self.reports));
         warnings.extend(self.own_problems());

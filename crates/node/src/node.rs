@@ -123,6 +123,11 @@ impl Node {
             false => Intent::Check,
         };
         let applied = self.checker.select(now, question, intent)?;
+        if question.mode == Mode::Consume {
+            for check in &applied {
+                check.limit.record_call(question.call);
+            }
+        }
         let may_ban = may_refusal_ban(&applied, question, options);
         let checked = self.checker.start(now, question, applied, options);
         if !may_ban {

@@ -121,6 +121,7 @@ warning_kinds! {
     Debt = "debt", public: false;
     LimitSkipped = "limit_skipped", public: false;
     LimitUnmatched = "limit_unmatched", public: false;
+    DelaysIgnored = "delays_ignored", public: false;
     RedisCommands = "redis_commands", public: true;
     TierCase = "tier_case", public: false;
     ProbableProxy = "probable_proxy", public: false;
@@ -140,4 +141,23 @@ warning_kinds! {
     FairShare = "fair_share", public: false;
     NoCredit = "no_credit", public: false;
     OlderRelease = "older_release", public: true;
+    PermitsNotTaken = "permits_not_taken", public: false;
+    FailuresNotReported = "failures_not_reported", public: false;
+    CostMissing = "cost_missing", public: false;
+    TierMissing = "tier_missing", public: false;
+    SettingsIgnored = "settings_ignored", public: false;
+}
+
+impl WarningKind {
+    /// Whether the limit may work all the same, for example because the call that it lacks is merely rare.
+    pub const fn is_advice(self) -> bool {
+        matches!(
+            self,
+            Self::PermitsNotTaken
+                | Self::FailuresNotReported
+                | Self::CostMissing
+                | Self::TierMissing
+                | Self::SettingsIgnored
+        )
+    }
 }

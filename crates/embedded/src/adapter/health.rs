@@ -11,7 +11,7 @@ use tollgate_wire::{frame::MAX_PEER_FRAME, identity::Phase, peer::health::Health
 
 use super::{NodeAdapter, metrics::to_u64, overrides, switches};
 use crate::warnings::{
-    MEMBERS, Survey, certificate_expiry, cluster_size, credit, fair_share, health_report,
+    MEMBERS, Survey, certificate_expiry, cluster_size, credit, duties, fair_share, health_report,
     listener_certificate, policy_fingerprints, rejected_files,
 };
 
@@ -84,7 +84,7 @@ impl NodeAdapter {
     }
 
     /// A leaving member may be the only one on which a limit has applied. This node then drops its skipped checks of
-    /// that limit, which alone would cause a false warning.
+    /// that limit, which alone would cause a false warning. The same holds for the duties that its callers have fulfilled.
     async fn follow_departures(self: Arc<Self>) {
         let (mut views, mut asked) = (self.node.view_changes(), BTreeSet::new());
         let mut known =
@@ -103,12 +103,14 @@ impl NodeAdapter {
                     .unmatched
                     .iter()
                     .any(|limit| !limit.never_sent.is_empty());
-                if (lacks_attribute || !own.skipping.is_empty())
+                let policies = self.node.policies();
+                if (lacks_attribute || !own.skipping.is_empty() || duties::has_unmet(&policies))
                     && let Some(json) = self.node.peer_health(member).await
                     && let Ok(theirs) = serde_json::from_str(&json)
                 {
                     let ids: Vec<_> = self.health_report().applied_on(&theirs).collect();
                     self.node.forget_skips(&ids);
+                    duties::adopt(&policies, &theirs);
                 }
             }
             asked = leaving().map(|it| it.boot).collect();
@@ -121,6 +123,7 @@ impl NodeAdapter {
         report.fingerprint = format!("{:016x}", cluster.policies);
         report.policies = policy_fingerprints(&node.policies(), &self.policies.settings());
         report.anonymous_checks = fair_share::anonymous_checks(&node.policies());
+        duties::add_to_report(&node.policies(), &self.policies.settings(), &mut report);
         report.closed_keys = node.closed_keys();
         self.unchecked.lock().add_to_report(node.now(), &mut report);
         // A leaving node outlives its connections, and would report their loss.

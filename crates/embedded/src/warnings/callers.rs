@@ -4,10 +4,10 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use tollgate_api::{ClusterWarning, UnmatchedChecks, WarningKind};
-use tollgate_limit::RecentAddresses;
+use tollgate_limit::{Duty, RecentAddresses};
 use tollgate_wire::peer::health::{Addresses, HealthReport};
 
-use super::{group, warning};
+use super::{duties::BODY_SIZE_REMEDY, group, warning};
 
 /// A limit that has applied to no check causes a warning once it has skipped this many, or not matched them.
 const MIN_SKIPPED: u64 = 100;
@@ -29,6 +29,7 @@ pub(super) fn skipped_limits(reports: &[(String, HealthReport)]) -> Vec<ClusterW
             .max_by_key(|it| (it.similar.is_some(), it.checks))?;
         let attribute = &example.attribute;
         let remedy = match &example.similar {
+            _ if attribute.eq_ignore_ascii_case(Duty::BODY_SIZE) => BODY_SIZE_REMEDY.to_owned(),
             Some(similar) => format!(
                 "callers send `{similar}`, so use that name in the policy, or send `{attribute}`"
             ),
@@ -101,11 +102,20 @@ pub(super) fn addresses(reports: &[(String, HealthReport)]) -> Vec<ClusterWarnin
     let mut warnings = Vec::new();
     for (policy, parts) in group(reports.iter().flat_map(|(_, it)| &it.addresses)) {
         if let Some(address) = probable_proxy(&parts) {
+            let remedy = match parts.iter().find_map(|part| part.header.as_ref()) {
+                Some(header) => format!(
+                    "the policy takes the address from the header `{header}`, so the proxy must pass that on to \
+                     Tollgate, and be trusted; `tollgate tap --request URL --header '{header}: 203.0.113.7'` \
+                     tests both"
+                ),
+                None => "add it to the trusted proxies of the middleware (for forward-auth, http.trusted_proxies), \
+                         or send the client's address; if it is trusted already, make it send X-Forwarded-For and \
+                         make the proxies behind it keep that header, or name its header in client_ip_header"
+                    .to_owned(),
+            };
             let message = format!(
                 "nearly all recent checks of policy {policy} have the private ip {address}, \
-                 probably a proxy, so its clients count as one; add it to the trusted proxies of \
-                 the middleware (for forward-auth, http.trusted_proxies), or send the client's address; \
-                 if it is trusted already, make it send X-Forwarded-For, or name its header in client_ip_header"
+                 probably a proxy, so its clients count as one; {remedy}"
             );
             warnings.push(policy_warning(WarningKind::ProbableProxy, policy, &message));
         }

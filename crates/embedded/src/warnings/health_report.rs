@@ -11,7 +11,7 @@ use tollgate_wire::peer::health::{Addresses, HealthReport, SkippingLimit, Unmatc
 use super::{MEMBERS, group, rejected_files};
 
 /// The most limits with each kind of problem in a report, and the most policies with addresses.
-const MAX_ENTRIES: usize = 500;
+pub(super) const MAX_ENTRIES: usize = 500;
 const MAX_REJECTED_FILES: usize = 100;
 /// An error can quote a value of any length.
 const MAX_ERROR_CHARS: usize = 1000;
@@ -24,7 +24,11 @@ pub(crate) fn observe(node: &Node) -> HealthReport {
     unused.sort_by_key(|it| Reverse(it.skipped));
     let skipping = unused.iter().filter_map(skipping_limit);
     let addresses = policies.iter().filter_map(|(name, policy)| {
-        Some((name.to_owned(), addresses(policy.recent_addresses(now)?)))
+        let header = policy.attribute_rules().client_ip_header.clone();
+        Some((
+            name.to_owned(),
+            addresses(policy.recent_addresses(now)?, header),
+        ))
     });
     let ages = down.ages(now);
     let mut report = HealthReport {
@@ -109,7 +113,7 @@ fn skipping_limit(LimitActivity { limit, skipped, .. }: &LimitActivity) -> Optio
     })
 }
 
-fn addresses(recent: RecentAddresses) -> Addresses {
+fn addresses(recent: RecentAddresses, header: Option<String>) -> Addresses {
     let samples = recent.samples.iter();
     let mut ages = group(samples.map(|(age, address)| (*address, age.ceil_millis())));
     // With many members, only the newest few samples of each count.
@@ -123,6 +127,7 @@ fn addresses(recent: RecentAddresses) -> Addresses {
         top_ages_ms: top.and_then(|_| ages.remove(&top)).unwrap_or_default(),
         other_ages_ms: ages.into_values().flatten().collect(),
         invalid: recent.invalid,
+        header,
     }
 }
 
@@ -137,6 +142,10 @@ pub fn policy_fingerprints(policies: &Policies, settings: &Settings) -> BTreeMap
             hasher.part(&limit.fingerprint().to_le_bytes());
         }
         hasher.part(format!("{:?}", settings.of(name)).as_bytes());
+        if let Some(style) = settings.refusal_style(name) {
+            hasher.part(style.message.as_deref().unwrap_or_default().as_bytes());
+            hasher.part(&[u8::from(style.has_page)]);
+        }
         (name.to_owned(), format!("{:016x}", hasher.finish().high()))
     });
     fingerprints.collect()

@@ -37,6 +37,21 @@ fn skips_add_up_and_one_applied_check_on_any_member_ends_the_warning() {
 }
 
 #[test]
+fn advice_needs_every_member_to_report_duties_and_an_ignored_delay_does_not() {
+    let missed = |kind| json!({"met_duties": [], "missed_duties": [{"id": 7, "checks": 5, "policy": "p", "warning": [kind, "m"]}]});
+    for (kind, other, count) in [
+        ("permits_not_taken", json!({"met_duties": [8]}), 1),
+        ("permits_not_taken", missed("permits_not_taken"), 1),
+        ("permits_not_taken", json!({"met_duties": [7]}), 0),
+        // A report of release 0.6.0.
+        ("failures_not_reported", json!({"applied": []}), 0),
+        ("delays_ignored", json!({"applied": []}), 1),
+    ] {
+        assert_eq!(messages(&[missed(kind), other]).len(), count, "{kind}");
+    }
+}
+
+#[test]
 fn only_the_newest_checks_of_the_cluster_can_suggest_a_proxy() {
     let part = |top: usize, others: usize, age: u64| {
         json!({"addresses": {"p": {"checks": (top + others) * 4, "top": "10.0.0.1",

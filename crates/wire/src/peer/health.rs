@@ -42,6 +42,20 @@ pub struct HealthReport {
     /// By policy.
     pub addresses: BTreeMap<String, Addresses>,
     pub closed_keys: Vec<ClosedKey>,
+    pub missed_duties: Vec<MissedDuty>,
+    /// The id of each duty that a caller has fulfilled; `None` before release 0.7.0.
+    pub met_duties: Option<Vec<u64>>,
+}
+
+/// Something that a limit needs its callers to do, and that no caller of this member does.
+#[derive(Debug, Deserialize, Serialize)]
+pub struct MissedDuty {
+    /// Identifies the limit and the duty.
+    pub id: u64,
+    pub checks: u64,
+    pub policy: String,
+    /// The kind and the text of its warning.
+    pub warning: (String, String),
 }
 
 /// A key that refuses all checks for now.
@@ -107,6 +121,8 @@ pub struct Addresses {
     pub other_ages_ms: Vec<u64>,
     /// A value that is not an address.
     pub invalid: Option<String>,
+    /// The policy's `client_ip_header`.
+    pub header: Option<String>,
 }
 
 impl HealthReport {

@@ -1,0 +1,246 @@
+//! Warns of limits whose callers do not do their part: see [`Duty`].
+//!
+//! Each member reports what its own callers have missed and fulfilled. One fulfilment on any member ends a warning.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use tollgate_api::{ClusterWarning, WarningKind};
+use tollgate_config::{PolicySettings, Settings};
+use tollgate_limit::{
+    Action, Counted, Duty, Limit, Policies, Question, Receipt, Repeated, Rule, Subject,
+};
+use tollgate_node::Node;
+use tollgate_wire::peer::health::{HealthReport, MissedDuty};
+
+use super::{Survey, health_report::MAX_ENTRIES, named_warning};
+
+/// The checks that must miss a duty, on all members together.
+const MIN_MISSES: u64 = 5;
+/// Why a limit on the size of uploads gets no cost, and what to do.
+pub(super) const BODY_SIZE_REMEDY: &str = "a proxy's check has no body, so its Content-Length is absent or 0: \
+    take the current recipe, which sends X-Forwarded-Content-Length, or use middleware, as Traefik requires";
+
+/// Records a report, a refund or a settlement.
+pub(crate) fn record_action(node: &Node, receipt: &Receipt, action: &Action) {
+    for item in &receipt.items {
+        let duty = match action {
+            Action::Report(_) | Action::Refund if item.counted == Counted::Failures => Duty::Report,
+            Action::Settle(costs) if !costs.attributes.is_empty() => Duty::SendCost,
+            Action::Report(_) | Action::Refund | Action::Settle(_) | Action::Release => continue,
+        };
+        // A receipt does not name its policy.
+        for limit in limits(&node.policies()) {
+            if limit.name() == item.limit
+                && limit.representative_rule().map(Rule::window) == Some(item.charge.rule.window())
+            {
+                limit.duty(duty).record_met();
+            }
+        }
+    }
+}
+
+/// Records a refund without a receipt, with which an application behind a proxy can take back a success.
+pub(crate) fn record_refund(node: &Node, question: &Question<'_>) {
+    if let Subject::Policy { name, attributes } = &question.subject
+        && let Some(policy) = node.policies().policy(name)
+    {
+        for limit in policy.limits() {
+            if limit.counted() == Counted::Failures && limit.matches(attributes) {
+                limit.duty(Duty::Report).record_met();
+                limit.duty(Duty::Refund).record_met();
+            }
+        }
+    }
+}
+
+pub(crate) fn add_to_report(policies: &Policies, settings: &Settings, report: &mut HealthReport) {
+    let met = report.met_duties.get_or_insert_default();
+    for limit in limits(policies) {
+        for duty in Duty::ALL {
+            let record = limit.duty(duty);
+            if record.is_met() {
+                met.push(id(limit, duty));
+            } else if record.misses() > 0
+                && report.missed_duties.len() < MAX_ENTRIES
+                && let Some((kind, message)) = describe(limit, duty, policies, settings)
+            {
+                report.missed_duties.push(MissedDuty {
+                    id: id(limit, duty),
+                    checks: record.misses().into(),
+                    policy: limit.policy().to_owned(),
+                    warning: (kind.name().to_owned(), message),
+                });
+            }
+        }
+    }
+}
+
+/// Whether a limit has a duty that this node has not seen fulfilled.
+pub(crate) fn has_unmet(policies: &Policies) -> bool {
+    limits(policies).any(|limit| {
+        let is_unmet = |duty| !limit.duty(duty).is_met();
+        (limit.is_concurrency() && is_unmet(Duty::Acquire))
+            || (limit.counted() == Counted::Failures && is_unmet(Duty::Refund))
+            || (limit.cost_attributes().next().is_some() && is_unmet(Duty::SendCost))
+            || (limit.selecting_attribute().is_some() && is_unmet(Duty::SendTier))
+    })
+}
+
+/// Takes over what a leaving member has seen fulfilled.
+pub(crate) fn adopt(policies: &Policies, leaver: &HealthReport) {
+    let met = leaver.met_duties.as_deref().unwrap_or_default();
+    for limit in limits(policies) {
+        for duty in Duty::ALL {
+            if met.contains(&id(limit, duty)) {
+                limit.duty(duty).record_met();
+            }
+        }
+    }
+}
+
+pub(super) fn unmet(survey: &Survey) -> Vec<ClusterWarning> {
+    let reports = || survey.reports.iter().map(|(_, report)| report);
+    let has_all_reports = !survey.is_busy
+        && survey.silent.is_empty()
+        && survey.older.is_empty()
+        && reports().all(|report| report.met_duties.is_some());
+    let mut met = BTreeSet::<u64>::new();
+    let mut checks = BTreeMap::<u64, u64>::new();
+    for report in reports() {
+        met.extend(report.met_duties.iter().flatten());
+    }
+    let mut warned = BTreeSet::new();
+    let mut warnings = Vec::new();
+    for missed in reports().flat_map(|report| &report.missed_duties) {
+        let (name, message) = &missed.warning;
+        let total = checks.entry(missed.id).or_default();
+        *total = total.saturating_add(missed.checks);
+        let needed = match WarningKind::from_name(name) {
+            Some(WarningKind::DelaysIgnored | WarningKind::SettingsIgnored) => 1,
+            // The member whose report is missing may be the one through which the duty is fulfilled.
+            _ if !has_all_reports || met.contains(&missed.id) => continue,
+            // Many checks have no tier, such as anonymous ones.
+            Some(WarningKind::TierMissing) => Duty::MAX_MISSES.into(),
+            Some(_) | None => MIN_MISSES,
+        };
+        if *total >= needed && warned.insert(message) {
+            warnings.push(ClusterWarning {
+                policy: Some(missed.policy.clone()),
+                ..named_warning(name, message, &[])
+            });
+        }
+    }
+    warnings
+}
+
+/// `None` if missing the duty does no harm.
+fn describe(
+    limit: &Limit,
+    duty: Duty,
+    policies: &Policies,
+    settings: &Settings,
+) -> Option<(WarningKind, String)> {
+    let (kind, problem) = match duty {
+        Duty::FollowSettings => {
+            let message = ignored_settings(limit.policy(), policies, settings)?;
+            return Some((WarningKind::SettingsIgnored, message));
+        }
+        Duty::UseStatuses => {
+            let message = overridden_status(limit.policy(), settings)?;
+            return Some((WarningKind::SettingsIgnored, message));
+        }
+        Duty::Acquire => (
+            WarningKind::PermitsNotTaken,
+            "limits concurrency, but nobody takes its permits, so the checks that match it pass; proxies and \
+             middleware cannot take any, so call `permit` or /v1/acquire in the application, or narrow the \
+             limit's `match` to the requests that do"
+                .to_owned(),
+        ),
+        Duty::Report | Duty::Refund => (
+            WarningKind::FailuresNotReported,
+            "counts failures, but nobody reports how its requests end, so successes count too; a proxy cannot \
+             report, so check these requests in the application, with the middleware's `failure_statuses` or \
+             with /v1/report"
+                .to_owned(),
+        ),
+        Duty::SendCost => {
+            let names = Vec::from_iter(limit.cost_attributes()).join("+");
+            let remedy = match limit.charges_body_size() {
+                true => BODY_SIZE_REMEDY,
+                false => "send the cost, settle it later, or change the limit's `cost`",
+            };
+            let text = format!("charges nothing for `{names}`, which is 0 or absent in every check; {remedy}");
+            (WarningKind::CostMissing, text)
+        }
+        Duty::Wait => (
+            WarningKind::DelaysIgnored,
+            "paces requests, but a proxy or TollgateLayer ignores its delays, so a whole queue passes at once; \
+             use middleware (in Rust, RateLimitLayer), or a `token-bucket` with the burst that the service can take"
+                .to_owned(),
+        ),
+        Duty::SendTier => {
+            let text = format!(
+                "gives every check its default, because none has `{}`; send that attribute, or change the \
+                 limit (a proxy sends only the request's headers, cookies and query)",
+                limit.selecting_attribute().unwrap_or_default()
+            );
+            (WarningKind::TierMissing, text)
+        }
+    };
+    Some((
+        kind,
+        format!("limit {}/{} {problem}", limit.policy(), limit.name()),
+    ))
+}
+
+fn ignored_settings(policy: &str, policies: &Policies, settings: &Settings) -> Option<String> {
+    let rules = policies.policy(policy)?.attribute_rules();
+    let own = settings.of(policy);
+    let default = PolicySettings::default();
+    let style = settings.refusal_style(policy);
+    let names = [
+        (own.headers != default.headers).then_some("headers"),
+        (own.deny_status != default.deny_status).then_some("deny_status"),
+        (own.undecided_status != default.undecided_status).then_some("undecided_status"),
+        style.and_then(|style| style.message.as_ref().and(Some("refusal_message"))),
+        style.and_then(|style| style.has_page.then_some("refusal_page")),
+        rules.raw_path.then_some("raw_path"),
+        (rules.repeated != Repeated::First).then_some("repeated"),
+        rules
+            .client_ip_header
+            .as_ref()
+            .and(Some("client_ip_header")),
+    ];
+    let names = Vec::from_iter(names.into_iter().flatten()).join(", ");
+    (!names.is_empty()).then(|| {
+        format!(
+            "policy {policy} sets {names}, but a TollgateLayer that checks it follows only its own LayerConfig; \
+             use the middleware RateLimitLayer, which follows the policy"
+        )
+    })
+}
+
+fn overridden_status(policy: &str, settings: &Settings) -> Option<String> {
+    let own = settings.of(policy);
+    let name = match (own.deny_status.as_u16(), own.undecided_status.as_u16()) {
+        (429, 429 | 503) => return None,
+        (429, _) => "undecided_status",
+        _ => "deny_status",
+    };
+    Some(format!(
+        "policy {policy} sets {name}, but a proxy's URL overrides it; with nginx, set the status in the recipe's \
+         `return 429` instead, or use middleware"
+    ))
+}
+
+/// Equal on all members.
+fn id(limit: &Limit, duty: Duty) -> u64 {
+    limit.counters_id().wrapping_add(duty as u64)
+}
+
+fn limits(policies: &Policies) -> impl Iterator<Item = &Arc<Limit>> {
+    policies.iter().flat_map(|(_, policy)| policy.limits())
+}
