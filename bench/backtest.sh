@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Checks that `tollgate backtest` scales linearly: compares its CPU time on gzipped logs of LINES and
 # 10 x LINES lines (best of three), with `gzip -t` as a baseline. Fails if the ratio exceeds 15.
+# Also fails if `tollgate policies suggest` takes over three times as long as the backtest, which has one limit.
 # Usage: bench/backtest.sh [PROGRAM [LINES]]
 set -euo pipefail
 export LC_ALL=C
@@ -40,6 +41,7 @@ cpu_seconds() {
 }
 
 seconds=()
+status=0
 for lines in "$small" "$((small * 10))"; do
     generate "$lines" >"$work/log.gz"
     baseline=$(cpu_seconds gzip -t "$work/log.gz")
@@ -48,10 +50,16 @@ for lines in "$small" "$((small * 10))"; do
         echo "backtest did not read all $lines lines" >&2
         exit 1
     }
-    echo "$lines lines: backtest $took s, gzip -t $baseline s"
+    suggested=$(cpu_seconds "$program" policies suggest --log "$work/log.gz")
+    echo "$lines lines: backtest $took s, suggest $suggested s, gzip -t $baseline s"
+    awk -v suggest="$suggested" -v backtest="$took" 'BEGIN {
+        printf "suggest took %.1f times the CPU time of the backtest\n", suggest / backtest
+        exit (suggest / backtest > 3)
+    }' || status=1
     seconds+=("$took")
 done
 awk -v small="${seconds[0]}" -v large="${seconds[1]}" 'BEGIN {
     printf "10 times the lines took %.1f times the CPU time\n", large / small
     exit (large / small > 15)
 }'
+exit "$status"

@@ -30,6 +30,7 @@ pub use self::{
 };
 pub(crate) use self::{
     events::{EventsArguments, UsageArguments},
+    logs::SuggestArguments,
     overrides::pair_or_address,
     policies::PoliciesAction,
     tap::TapArguments,
@@ -126,8 +127,15 @@ pub(crate) enum Action {
         #[arg(id = "token-file", long = "token-file", value_name = "FILE")]
         token: Option<PathBuf>,
     },
-    /// Evaluate a policy file against logs, without a cluster, and suggest limits
-    Backtest(BacktestArguments),
+    /// Evaluate a policy file against logs, without a cluster
+    Backtest {
+        #[command(flatten)]
+        arguments: BacktestArguments,
+        /// Exit with 1 unless each row gets the decision in this column: admitted, refused, refused by LIMIT or
+        /// invalid [default column: expect]
+        #[arg(long, value_name = "COLUMN", num_args = 0..=1, default_missing_value = "expect")]
+        expect: Option<String>,
+    },
     /// Show the cluster's members and warnings
     Status {
         #[command(flatten)]
@@ -174,7 +182,7 @@ pub(crate) enum Action {
     /// Create a cluster's CA and issue certificates
     #[command(subcommand)]
     Certs(CertsCommand),
-    /// Validate a policy file, or show a node's policies
+    /// Suggest or validate a policy file, or show a node's policies
     #[command(subcommand)]
     Policies(PoliciesAction),
     /// Print a shell completion script
@@ -314,7 +322,7 @@ pub struct StatusArguments {
 // The flags that `tollgate status` gained after `StatusArguments` was released as an exhaustive struct.
 #[derive(Debug, Default, Args)]
 pub(crate) struct StatusOptions {
-    /// Exit with 1 if the cluster has any warning
+    /// Exit with 1 if the cluster has a warning, other than advice about what no caller has done yet
     #[arg(long)]
     pub(crate) strict: bool,
     /// Exit with 1 unless every member runs exactly the policies of this file or folder

@@ -16,6 +16,7 @@ mod policies;
 mod replay;
 mod signals;
 mod status;
+mod suggest;
 mod tap;
 mod top;
 mod usage;
@@ -37,7 +38,7 @@ use crate::{
 pub enum Exit {
     /// 0: the command succeeded, the check was admitted or the node is ready.
     Done,
-    /// 1: the check was refused, a backtest exceeded its threshold, the node is not ready or `status` found a problem.
+    /// 1: the check was refused, a backtest failed, the node is not ready or `status` found a problem.
     Refused,
     /// 2: the arguments or the configuration are invalid, or a check got no decision.
     Usage,
@@ -129,7 +130,7 @@ pub fn execute(CommandLine { action, tls }: CommandLine) -> Result<Exit, Failure
             json,
         } => on_runtime(check::run(arguments, token, json, &tls)),
         Action::Replay { arguments, token } => on_runtime(replay::run(arguments, token, &tls)),
-        Action::Backtest(arguments) => backtest::run(&arguments),
+        Action::Backtest { arguments, expect } => backtest::run(&arguments, expect),
         Action::Bench { arguments, token } => on_runtime(bench::run(arguments, token, &tls)),
         Action::Status { arguments, options } => on_runtime(status::run(arguments, &options, &tls)),
         Action::Top { arguments, options } => on_runtime(top::run(arguments, &options, &tls)),
@@ -138,6 +139,7 @@ pub fn execute(CommandLine { action, tls }: CommandLine) -> Result<Exit, Failure
         Action::Certs(CertsCommand::Issue(arguments)) => certs::issue(&arguments),
         Action::Policies(PoliciesAction::Check(arguments)) => policies::check(&arguments),
         Action::Policies(PoliciesAction::Show(show)) => on_runtime(policies::show(show, &tls)),
+        Action::Policies(PoliciesAction::Suggest(arguments)) => suggest::run(&arguments),
         Action::Events(arguments) => on_runtime(events::run(arguments, &tls)),
         Action::Tap(arguments) => on_runtime(tap::run(arguments, &tls)),
         Action::Usage(arguments) => usage::run(&arguments),

@@ -124,7 +124,10 @@ impl From<Command> for CommandLine {
             Command::Dev(arguments) => Action::Dev(arguments),
             Command::Node(arguments) => Action::Node(arguments),
             Command::Keygen(arguments) => Action::Keygen(arguments),
-            Command::Backtest(arguments) => Action::Backtest(arguments),
+            Command::Backtest(arguments) => Action::Backtest {
+                arguments,
+                expect: None,
+            },
             Command::Top(arguments) => Action::Top {
                 arguments,
                 options: TopOptions::default(),

@@ -1,4 +1,4 @@
-//! The options that `backtest` and `replay` share for reading logs.
+//! The options that `backtest`, `replay` and `policies suggest` share for reading logs.
 
 use std::path::{Path, PathBuf};
 
@@ -8,6 +8,7 @@ use tollgate_limit::parse_address;
 use tollgate_logs::{
     LogOptions,
     access_log::{Form, TimeFormat},
+    backtest::Options,
 };
 
 use crate::http_client::NodeUrl;
@@ -113,6 +114,43 @@ impl BacktestArguments {
             &self.mapping,
             &self.cost,
         )
+    }
+}
+
+/// Arguments of `tollgate policies suggest`.
+#[derive(Debug, Args)]
+pub(crate) struct SuggestArguments {
+    #[command(flatten)]
+    more_logs: MoreLogs,
+    /// Logs to read: access logs, JSON lines or CSV, plain or gzipped; `-` is standard input
+    #[arg(long, value_name = "FILE", num_args = 1.., action = clap::ArgAction::Append)]
+    log: PathBuf,
+    /// Write the policy to this new file instead of standard output
+    #[arg(long, value_name = "FILE")]
+    pub(crate) out: Option<PathBuf>,
+    /// Name of the policy; the proxy recipes check `api`, and middleware checks `default`
+    #[arg(long, value_name = "NAME", default_value = "api")]
+    pub(crate) policy: String,
+    /// Log format [default: detected for each file]
+    #[arg(long)]
+    format: Option<Form>,
+    #[command(flatten)]
+    mapping: LogMapping,
+    /// Field that holds the request time [default: time, timestamp, ts or a similar name]
+    #[arg(long, value_name = "FIELD")]
+    time: Option<String>,
+    /// Time format: s, ms, us, ns, spreadsheet or a strftime pattern [default: detected]
+    #[arg(long, value_name = "FORMAT")]
+    time_format: Option<TimeFormat>,
+}
+
+impl SuggestArguments {
+    pub(crate) fn options(&self) -> Options {
+        let mut options = Options::default();
+        options.logs = log_options(&self.log, &self.more_logs, self.format, &self.mapping, &[]);
+        options.time.clone_from(&self.time);
+        options.time_format.clone_from(&self.time_format);
+        options
     }
 }
 

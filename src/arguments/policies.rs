@@ -7,13 +7,15 @@ use std::{ffi::OsStr, path::PathBuf};
 
 use clap::{ArgMatches, Args, Command, Error, FromArgMatches, Subcommand, error::ErrorKind};
 
-use super::{OperatorTarget, pair};
+use super::{OperatorTarget, SuggestArguments, pair};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum PoliciesAction {
     /// Validate a policy file and show which limits apply to a request
     Check(PoliciesCheckArguments),
     Show(PoliciesShowArguments),
+    /// Write a commented policy in shadow mode, with limits that fit an access log
+    Suggest(SuggestArguments),
 }
 
 /// Print the limits that a running node has loaded

@@ -8,8 +8,8 @@ use tollgate_logs::backtest::{Backtest, Options, Report, SortBounds};
 use super::{Exit, Failure};
 use crate::{arguments::BacktestArguments, config::PolicyFile, output};
 
-pub(super) fn run(arguments: &BacktestArguments) -> Result<Exit, Failure> {
-    let mut report = backtest(arguments, SortBounds::default())?;
+pub(super) fn run(arguments: &BacktestArguments, expect: Option<String>) -> Result<Exit, Failure> {
+    let mut report = backtest(arguments, expect, SortBounds::default())?;
     if let Some(path) = &arguments.html {
         fs::write(path, report.html()).map_err(|error| file_error(path, &error))?;
     }
@@ -31,14 +31,18 @@ pub(super) fn run(arguments: &BacktestArguments) -> Result<Exit, Failure> {
             report.fields_hint()
         )));
     }
-    Ok(if report.is_exceeded() {
+    Ok(if report.is_exceeded() || report.has_mismatch() {
         Exit::Refused
     } else {
         Exit::Done
     })
 }
 
-fn backtest(arguments: &BacktestArguments, sort: SortBounds) -> Result<Report, Failure> {
+fn backtest(
+    arguments: &BacktestArguments,
+    expect: Option<String>,
+    sort: SortBounds,
+) -> Result<Report, Failure> {
     // The hash key does not affect decisions, and a fixed one makes reports reproducible.
     let file = PolicyFile::load(&arguments.policies, &HashKey::new([0; 16]))?;
     super::policies::print_warnings(&file);
@@ -50,6 +54,7 @@ fn backtest(arguments: &BacktestArguments, sort: SortBounds) -> Result<Report, F
     options.time_format.clone_from(&arguments.time_format);
     options.max_refused_share = arguments.max_refused_share;
     options.sort = sort;
+    options.expect = expect;
     Ok(backtest.run(&options, &output::spinner("reading"))?)
 }
 
@@ -88,7 +93,7 @@ mod tests {
         let Command::Backtest(arguments) = Arguments::parse_from(line).command else {
             panic!("not a backtest");
         };
-        serde_json::to_value(backtest(&arguments, bounds).unwrap()).unwrap()
+        serde_json::to_value(backtest(&arguments, None, bounds).unwrap()).unwrap()
     }
 
     fn counts(section: &Value) -> [u64; 2] {

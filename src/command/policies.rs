@@ -52,15 +52,7 @@ pub(super) fn check(arguments: &PoliciesCheckArguments) -> Result<Exit, Failure>
         "{path}: valid; limits: {limits}, policies: {}",
         policies.len()
     ))?;
-    for limit in policies.iter().flat_map(|(_, policy)| policy.limits()) {
-        if limit.is_metered() && limit.fair_share().is_some() && !limit.meters_tenants() {
-            output::note(format_args!(
-                "note: {}/{} reports the usage of all its tenants together; to bill each, write meter_tenants = true",
-                limit.policy(),
-                limit.name()
-            ));
-        }
-    }
+    print_notes(&file);
     if arguments.attributes.is_empty() {
         return Ok(Exit::Done);
     }
@@ -73,12 +65,36 @@ pub(super) fn check(arguments: &PoliciesCheckArguments) -> Result<Exit, Failure>
         for limit in policy.limits() {
             let explanation = Explanation::of(policy, limit, &attributes);
             output::line(format_args!("{name}/{}: {explanation}", limit.name()))?;
+            if matches!(explanation, Explanation::Applies { .. })
+                && let Some(effect) = limit.effect_of_ambiguity(&attributes)
+            {
+                output::note(format_args!(
+                    "note: {name}/{}: the path is ambiguous, so {effect}; servers differ in how they read %2F, .. and ;",
+                    limit.name()
+                ));
+            }
             if let Some(tier) = limit.match_report().miscased {
                 output::note(format_args!("warning: {tier}"));
             }
         }
     }
     Ok(Exit::Done)
+}
+
+/// Writes advice on limits that may well work as intended to standard error.
+fn print_notes(file: &PolicyFile) {
+    for note in &file.settings.notes {
+        output::note(format_args!("note: {note}"));
+    }
+    for limit in file.policies.iter().flat_map(|(_, policy)| policy.limits()) {
+        if limit.is_metered() && limit.fair_share().is_some() && !limit.meters_tenants() {
+            output::note(format_args!(
+                "note: {}/{} reports the usage of all its tenants together; to bill each, write meter_tenants = true",
+                limit.policy(),
+                limit.name()
+            ));
+        }
+    }
 }
 
 /// Loads a file or folder and prints its warnings. Fails with the errors of all files that a node would reject.

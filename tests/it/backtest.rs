@@ -1,8 +1,13 @@
 //! The output, reports and exit codes of `tollgate backtest`.
 
 mod billing_periods;
+mod expectations;
 mod formats;
+mod guide;
 mod inputs;
+mod refusals;
+mod suggestions;
+mod traffic;
 
 use std::{
     fs,

@@ -30,7 +30,7 @@ mod tokens;
 pub(crate) use self::{
     client::ClientResolver,
     fields::{TimeReader, field_value},
-    log_set::LogSet,
+    log_set::{Location, LogSet},
     record::Record,
     request::{pack, repeated_values},
     text::{attributes_as_given, fit_value},

@@ -5,15 +5,26 @@
 
 mod alternatives;
 mod engine;
+mod expectation;
 mod input;
 mod plan;
 mod report;
+mod request_class;
+mod suggestion;
 mod tally;
 
 use indicatif::ProgressBar;
 use tollgate_limit::Policies;
 
-use self::{engine::Engine, plan::Plans};
+#[doc(hidden)]
+pub use self::suggestion::Suggestion;
+use self::{
+    engine::Engine,
+    expectation::Expectations,
+    input::{Details, Ordered},
+    plan::Plans,
+    tally::PolicyTally,
+};
 pub use self::{plan::PlanError, report::Report};
 pub use crate::sort::SortBounds;
 use crate::{LogError, LogOptions, access_log::TimeFormat, format::restart_as_bar};
@@ -40,6 +51,9 @@ pub struct Options {
     pub max_refused_share: Option<f64>,
     /// The resources for sorting the requests by time.
     pub sort: SortBounds,
+    /// The field in which each row says what decision it expects.
+    #[doc(hidden)]
+    pub expect: Option<String>,
 }
 
 impl Backtest {
@@ -58,33 +72,65 @@ impl Backtest {
     /// A log is unreadable or does not fit the options, or the sort cannot use its temporary files.
     pub fn run(self, options: &Options, progress: &ProgressBar) -> Result<Report, LogError> {
         let Self { policies, plans } = self;
-        let ordered = input::read(options, &plans, progress)?;
-        restart_as_bar(progress, ordered.summary.requests);
-        progress.set_message("evaluating");
+        let mut ordered = input::read(options, &plans, progress)?;
+        let mut expectations = match options.expect {
+            Some(_) => Some(Expectations::new(&plans.plans, &ordered.summary)?),
+            None => None,
+        };
         let mut engine = Engine::new(policies);
         engine.as_given = options.logs.as_given;
-        let mut tallies = tally::new(&plans.plans, ordered.first, ordered.last);
-        let mut outcomes = Vec::new();
-        for request in progress.wrap_iter(ordered.requests) {
-            let request = request.map_err(input::sort_error)?;
-            let values: Vec<&str> = request.values().collect();
-            for (plan, tally) in plans.plans.iter().zip(&mut tallies) {
-                outcomes.clear();
-                match engine.check(plan, request.time, (&values, request.cost), &mut outcomes) {
-                    Ok(attributes) => tally.count(plan, request.time, &attributes, &outcomes),
-                    Err(error) => {
-                        tally.observe(plan, &engine.attributes(plan, &values));
-                        tally.count_fault(&error);
-                    }
-                }
-            }
-        }
-        let report = Report::new(
+        let tallies = evaluate(
+            &engine,
+            &plans,
+            &mut ordered,
+            expectations.as_mut(),
+            progress,
+        )?;
+        let mut report = Report::new(
             ordered.summary,
             (&plans.plans, &tallies),
             &engine.stats(),
             options.max_refused_share,
         );
+        report.expectations = expectations.map(Expectations::finish).transpose()?;
         Ok(report.with_alternatives(&engine.alternative_stats()))
     }
+}
+
+/// Checks every request against every policy, and returns the totals of each policy.
+fn evaluate(
+    engine: &Engine,
+    plans: &Plans,
+    ordered: &mut Ordered,
+    mut expectations: Option<&mut Expectations>,
+    progress: &ProgressBar,
+) -> Result<Vec<PolicyTally>, LogError> {
+    restart_as_bar(progress, ordered.summary.requests);
+    progress.set_message("evaluating");
+    let mut tallies = tally::new(&plans.plans, ordered.first, ordered.last);
+    let mut outcomes = Vec::new();
+    for request in progress.wrap_iter(&mut ordered.requests) {
+        let request = request.map_err(input::sort_error)?;
+        let values: Vec<&str> = request.values().collect();
+        let details = Details::new(&values);
+        for (plan, tally) in plans.plans.iter().zip(&mut tallies) {
+            outcomes.clear();
+            let checked = engine.check(plan, request.time, (&values, request.cost), &mut outcomes);
+            if let Some(expectations) = &mut expectations {
+                expectations.test(
+                    plan,
+                    &details,
+                    checked.as_ref().map(|_| outcomes.as_slice()),
+                )?;
+            }
+            match checked {
+                Ok(attributes) => tally.count(plan, request.time, &attributes, &details, &outcomes),
+                Err(error) => {
+                    tally.observe(plan, &engine.attributes(plan, &values));
+                    tally.count_fault(&error);
+                }
+            }
+        }
+    }
+    Ok(tallies)
 }

@@ -88,7 +88,8 @@ impl CheckReader {
         &mut self,
         sink: impl FnMut(Check) -> Result<(), LogError>,
     ) -> Result<(), LogError> {
-        self.logs.read(|record| self.converter.check(record), sink)
+        self.logs
+            .read(|record, _| self.converter.check(record), sink)
     }
 
     /// The problems found so far, also after [`Self::read`] has failed.

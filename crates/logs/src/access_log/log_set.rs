@@ -90,6 +90,19 @@ pub(crate) struct ReadSummary {
     pub(crate) visitors: VisitorFilter,
 }
 
+/// The file and line of a record.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Location<'a> {
+    path: &'a Path,
+    line: u64,
+}
+
+impl fmt::Display for Location<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&located(self.path, format_args!("line {}", self.line)))
+    }
+}
+
 /// Reading had to stop.
 #[derive(Debug, Error)]
 #[non_exhaustive]
@@ -155,7 +168,7 @@ impl LogSet {
     /// as unreadable.
     pub(crate) fn read<T>(
         &mut self,
-        mut convert: impl FnMut(&Record<'_>) -> Result<T, Fault>,
+        mut convert: impl FnMut(&Record<'_>, Location<'_>) -> Result<T, Fault>,
         mut sink: impl FnMut(T) -> Result<(), LogError>,
     ) -> Result<(), LogError> {
         for path in self.paths.clone() {
@@ -194,7 +207,7 @@ impl LogSet {
         &mut self,
         path: &Path,
         mut log: Log,
-        convert: &mut impl FnMut(&Record<'_>) -> Result<T, Fault>,
+        convert: &mut impl FnMut(&Record<'_>, Location<'_>) -> Result<T, Fault>,
         sink: &mut impl FnMut(T) -> Result<(), LogError>,
     ) -> Result<(), LogError> {
         let form = log.form().as_str();
@@ -221,7 +234,13 @@ impl LogSet {
                 if requests + unreadable < SAMPLED_RECORDS {
                     summary.add_fields(&record);
                 }
-                convert(&record)
+                convert(
+                    &record,
+                    Location {
+                        path,
+                        line: row.line,
+                    },
+                )
             });
             match converted {
                 Ok(request) => {

@@ -103,7 +103,7 @@ impl<'a> Record<'a> {
     }
 
     /// Whether the record has a field for `attribute`, even an empty one.
-    pub(super) fn has(&self, attribute: &str) -> bool {
+    pub(crate) fn has(&self, attribute: &str) -> bool {
         self.find(self.source_of(attribute)).is_some() || self.value(attribute).is_some()
     }
 

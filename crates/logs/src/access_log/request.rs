@@ -56,11 +56,12 @@ pub(crate) fn pack(
             if index > 0 {
                 text.push(VALUE_SEPARATOR);
             }
-            text.push_str(
-                &value
-                    .as_ref()
-                    .replace([FIELD_SEPARATOR, VALUE_SEPARATOR], "?"),
-            );
+            let value = value.as_ref();
+            if value.contains(FIELD_SEPARATOR) || value.contains(VALUE_SEPARATOR) {
+                text.push_str(&value.replace([FIELD_SEPARATOR, VALUE_SEPARATOR], "?"));
+            } else {
+                text.push_str(value);
+            }
         }
         text.push(FIELD_SEPARATOR);
     }

@@ -27,6 +27,8 @@ pub(super) struct Engine {
     alternatives: Store,
     /// Whether logged values are used without normalisation.
     pub(super) as_given: bool,
+    /// Whether half and twice each limit are left out.
+    pub(super) skips_alternatives: bool,
 }
 
 /// One limit's decision on one check.
@@ -61,6 +63,7 @@ impl Engine {
             store: Store::new(&config),
             alternatives: Store::new(&config),
             as_given: false,
+            skips_alternatives: false,
         }
     }
 
@@ -117,7 +120,9 @@ impl Engine {
                 });
             }
         }
-        if let Some(outcomes) = outcomes.get_mut(first..).filter(|it| !it.is_empty()) {
+        if !self.skips_alternatives
+            && let Some(outcomes) = outcomes.get_mut(first..).filter(|it| !it.is_empty())
+        {
             self.check_alternatives(
                 policy,
                 now,

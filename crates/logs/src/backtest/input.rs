@@ -1,4 +1,4 @@
-//! Reads the logs and sorts their requests by time, keeping only the fields that the policies need.
+//! Reads the logs and sorts their requests by time, keeping only the fields that the policies and the report need.
 
 use std::{borrow::Cow, io};
 
@@ -9,7 +9,9 @@ use tollgate_limit::{Cost, Nanos};
 use super::{Options, plan::Plans};
 use crate::{
     LogError,
-    access_log::{ClientResolver, Fault, Fields, LogSet, Record, Request, TimeReader, pack},
+    access_log::{
+        ClientResolver, Fault, Fields, Location, LogSet, Record, Request, TimeReader, pack,
+    },
     format::format_time,
     sort::{Merged, Sorter},
 };
@@ -42,6 +44,34 @@ pub(super) struct Ordered {
     pub(super) requests: Merged,
 }
 
+/// What the report needs of a request, whatever the policies use. An absent value is empty.
+#[derive(Debug)]
+pub(crate) struct Details<'a> {
+    pub(super) method: &'a str,
+    /// The request target, without its query.
+    pub(super) path: &'a str,
+    pub(super) status: &'a str,
+    /// In a policy test, the expected decision.
+    pub(super) expected: &'a str,
+    /// In a policy test, the file and line.
+    pub(super) location: &'a str,
+}
+
+impl<'a> Details<'a> {
+    /// Reads the values that follow a request's wanted fields.
+    pub(super) fn new(values: &[&'a str]) -> Self {
+        let [method, path, status, expected, location] =
+            values.last_chunk().copied().unwrap_or([""; 5]);
+        Self {
+            method,
+            path,
+            status,
+            expected,
+            location,
+        }
+    }
+}
+
 /// Reads all logs. Fails if most of any log is unreadable, since a report on the rest would mislead.
 pub(super) fn read(
     options: &Options,
@@ -53,7 +83,7 @@ pub(super) fn read(
     let mut sorter = Sorter::new(options.sort);
     let (mut first, mut last, mut has_costs) = (Nanos::MAX, Nanos::ZERO, false);
     let result = logs.read(
-        |record| converter.request(record),
+        |record, location| converter.request(record, location),
         |request| {
             first = first.min(request.time);
             last = last.max(request.time);
@@ -116,6 +146,8 @@ struct Converter<'a> {
     clients: Vec<Option<ClientResolver>>,
     /// Orders requests with equal times across files.
     sequence: u64,
+    /// The field with the expected decision.
+    expect: Option<&'a str>,
 }
 
 impl<'a> Converter<'a> {
@@ -133,10 +165,11 @@ impl<'a> Converter<'a> {
             times: TimeReader::new(options.time.as_deref(), options.time_format.as_ref()),
             clients: clients.collect(),
             sequence: 0,
+            expect: options.expect.as_deref(),
         }
     }
 
-    fn request(&mut self, record: &Record<'_>) -> Result<Request, Fault> {
+    fn request(&mut self, record: &Record<'_>, location: Location<'_>) -> Result<Request, Fault> {
         let cost = self.fields.cost_of(record)?;
         let time = self.times.read(record)?;
         let mut values: Vec<Vec<Cow<'_, str>>> = Vec::new();
@@ -146,12 +179,23 @@ impl<'a> Converter<'a> {
                 None => record.values(name).map(Cow::Borrowed).collect(),
             });
         }
+        if let Some(name) = self.expect.filter(|name| !record.has(name)) {
+            return Err(Fault::Absent {
+                name: name.to_owned(),
+            });
+        }
+        let location = self.expect.map(|_| location.to_string());
+        let details = [
+            record.value("method"),
+            record.value("path").and_then(|path| path.split('?').next()),
+            record.value("status"),
+            self.expect.and_then(|name| record.value(name)),
+            location.as_deref(),
+        ];
+        let details = details.map(|value| value.map(Cow::Borrowed));
+        let fields = values.iter().map(Vec::as_slice);
+        let packed = pack(fields.chain(details.iter().map(Option::as_slice)));
         self.sequence += 1;
-        Ok(Request::new(
-            time,
-            self.sequence,
-            cost,
-            pack(values.into_iter()),
-        ))
+        Ok(Request::new(time, self.sequence, cost, packed))
     }
 }

@@ -32,6 +32,8 @@ pub(super) struct Plan {
     limits: Vec<Arc<Limit>>,
     /// The fields that it needs, each with its index in [`Plans::wanted`].
     fields: Vec<(String, usize)>,
+    /// Whether a policy of the file masks the path or a part of it.
+    pub(super) hides_paths: bool,
 }
 
 /// The selected policies cannot be evaluated.
@@ -74,6 +76,11 @@ impl Plans {
         if chosen.is_empty() {
             return Err(PlanError::NoLimit);
         }
+        let mut limits = policies.iter().flat_map(|(_, policy)| policy.limits());
+        let hides_paths = limits.any(|limit| {
+            let is_masked_part = |name: &str| name.starts_with("route.") && limit.masks(name);
+            limit.masks("path") || limit.attributes().any(is_masked_part)
+        });
         let mut indices = HashMap::new();
         let mut plans = Vec::new();
         for (name, policy) in chosen {
@@ -94,6 +101,7 @@ impl Plans {
                 policy: name.to_owned(),
                 limits: policy.limits().to_vec(),
                 fields: fields.collect(),
+                hides_paths,
             });
         }
         if indices.len() > MAX_WANTED {

@@ -8,20 +8,20 @@ use tollgate_limit::{CostSource, Counted, Limit, Nanos, Rule, StoreStats};
 
 use super::{
     alternatives::{Scale, units_per_window},
+    expectation::Expectations,
     input::LogSummary,
     plan::Plan,
     tally::{
         LimitTally, PolicyTally,
         coverage::Coverage,
         peaks::{Bucket, Peaks},
+        request_groups::RequestGroups,
         tenants::TenantSum,
         timeline::Timeline,
     },
 };
 use crate::format::{format_time, grouped, per_period, percent, requests};
 
-/// The column headings of [`LimitReport::sizes`].
-const SIZE_HEADINGS: [&str; 4] = ["size", "limit", "refused", "share"];
 /// The number of most refused keys that are listed for each limit.
 const SHOWN_KEYS: usize = 10;
 /// The column headings of [`LimitReport::tenant_rows`].
@@ -53,6 +53,9 @@ pub struct Report {
     /// Whether the notes may list the log's fields.
     #[serde(skip)]
     lists_fields: bool,
+    /// The results of a policy test.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) expectations: Option<Expectations>,
 }
 
 /// The size of the counter store, and its evictions.
@@ -72,6 +75,8 @@ struct PolicyReport {
     name: String,
     admitted: u64,
     refused: u64,
+    /// The admitted requests that a limit in shadow mode would refuse.
+    would_refuse: u64,
     faulty: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     fault: Option<String>,
@@ -91,6 +96,8 @@ struct LimitReport {
     window: Nanos,
     admitted: u64,
     refused: u64,
+    /// The part of `refused` that is not enforced, because the limit is in shadow mode.
+    would_refuse: u64,
     admitted_units: u64,
     refused_units: u64,
     refused_share: f64,
@@ -104,6 +111,8 @@ struct LimitReport {
     /// The attributes that it counts by.
     key: Vec<String>,
     most_refused: Vec<KeyReport>,
+    /// What each key in `most_refused` asked for.
+    most_refused_requests: Vec<RequestGroups>,
     most_refused_exact: bool,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     tenants: Vec<TenantSum>,
@@ -207,6 +216,7 @@ impl Report {
                 alternatives_evicted: 0,
             },
             exceeded,
+            expectations: None,
         }
     }
 
@@ -219,6 +229,14 @@ impl Report {
     /// Whether a limit refused more than the allowed share of its requests.
     pub const fn is_exceeded(&self) -> bool {
         !self.exceeded.is_empty()
+    }
+
+    /// Whether a row of a policy test got another decision than it expects.
+    #[doc(hidden)]
+    pub fn has_mismatch(&self) -> bool {
+        self.expectations
+            .as_ref()
+            .is_some_and(|rows| rows.failed > 0)
     }
 
     /// One warning for each limit that uses attributes that no request has.
@@ -244,6 +262,10 @@ impl Report {
         )
     }
 
+    fn has_shadow(&self) -> bool {
+        self.limits().any(LimitReport::is_in_shadow)
+    }
+
     fn limits(&self) -> impl Iterator<Item = &LimitReport> {
         self.policies.iter().flat_map(|policy| &policy.limits)
     }
@@ -266,6 +288,7 @@ impl PolicyReport {
             name: plan.policy().to_owned(),
             admitted: tally.admitted,
             refused: tally.refused,
+            would_refuse: tally.would_refuse,
             faulty: tally.faulty,
             fault: tally.fault.clone(),
             limits,
@@ -283,22 +306,61 @@ impl PolicyReport {
         if self.limits.iter().all(LimitReport::is_unused) {
             return format!("Policy {name} limits no request in the log.{invalid}");
         }
-        format!(
-            "Policy {name} would refuse {}: {} of {}.{invalid}",
-            percent(share(self.refused, self.admitted)),
-            grouped(self.refused),
-            requests(self.admitted.saturating_add(self.refused)),
-        )
+        let total = self.admitted.saturating_add(self.refused);
+        let [enforced, shadow] = [self.refused, self.would_refuse].map(|count| {
+            let percent = percent(share(count, total - count));
+            format!("{percent}: {} of {}", grouped(count), requests(total))
+        });
+        if self.limits.iter().all(LimitReport::is_in_shadow) {
+            format!("Policy {name} is in shadow mode, and would refuse {shadow}.{invalid}")
+        } else if self.limits.iter().any(LimitReport::is_in_shadow) {
+            format!(
+                "Policy {name} refuses {enforced}. Its shadow limits would refuse another {shadow}.{invalid}"
+            )
+        } else {
+            format!("Policy {name} would refuse {enforced}.{invalid}")
+        }
     }
 }
 
 impl LimitReport {
+    fn is_in_shadow(&self) -> bool {
+        self.caveats.contains(&Caveat::InShadow)
+    }
+
+    /// The heading of a column of its refusals.
+    fn refused_heading(&self) -> &'static str {
+        if self.is_in_shadow() {
+            "would refuse"
+        } else {
+            "refused"
+        }
+    }
+
+    /// The column headings of [`Self::sizes`].
+    fn size_headings(&self) -> [&'static str; 4] {
+        ["size", "limit", self.refused_heading(), "share"]
+    }
+
+    /// What each most refused key asked for. Empty if the log has no paths.
+    fn asked_for(&self) -> Vec<String> {
+        let keys = self.most_refused.iter().zip(&self.most_refused_requests);
+        let texts = Vec::from_iter(
+            keys.map(|(key, groups)| groups.describe(key.refused - key.too_high_by)),
+        );
+        if texts.iter().all(String::is_empty) {
+            Vec::new()
+        } else {
+            texts
+        }
+    }
+
     const fn is_unused(&self) -> bool {
         self.admitted == 0 && self.refused == 0
     }
 
     fn new(limit: &Limit, tally: &LimitTally, coverage: &Coverage) -> Self {
-        let most_refused = tally.most_refused.top(SHOWN_KEYS).into_iter();
+        let most_refused = tally.most_refused.top(SHOWN_KEYS);
         let (admitted, refused) = (tally.admitted, tally.refused);
         Self {
             name: limit.name().to_owned(),
@@ -308,6 +370,11 @@ impl LimitReport {
             window: tally.rule.window().span(),
             admitted: admitted.requests,
             refused: refused.requests,
+            would_refuse: if tally.rule.is_enforced() {
+                0
+            } else {
+                refused.requests
+            },
             admitted_units: admitted.units,
             refused_units: refused.units,
             refused_share: share(refused.requests, admitted.requests),
@@ -315,7 +382,11 @@ impl LimitReport {
             units_per_window: units_per_window(&tally.rule),
             is_shared: limit.fair_share().is_some(),
             key: limit.key().to_vec(),
+            most_refused_requests: Vec::from_iter(
+                most_refused.iter().map(|key| key.requests.clone()),
+            ),
             most_refused: most_refused
+                .into_iter()
                 .map(|key| KeyReport {
                     values: key.values,
                     refused: key.refused,
@@ -486,7 +557,10 @@ impl PeakReport {
 /// Whether any limit takes its cost from an attribute.
 fn has_own_cost(plan: &Plan) -> bool {
     let mut limits = plan.limits().iter();
-    limits.any(|limit| matches!(limit.cost_source(), CostSource::Attribute(_)))
+    limits.any(|limit| {
+        matches!(limit.cost_source(), CostSource::Attribute(_))
+            || limit.cost_tier_attribute().is_some()
+    })
 }
 
 /// `part / (part + rest)`, or 0 if both are 0.

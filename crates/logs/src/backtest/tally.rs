@@ -5,6 +5,7 @@
 pub(super) mod coverage;
 pub(super) mod most_refused;
 pub(super) mod peaks;
+pub(super) mod request_groups;
 pub(super) mod tenants;
 pub(super) mod timeline;
 
@@ -16,6 +17,7 @@ use self::{
 };
 use super::{
     engine::{Outcome, counted_rule},
+    input::Details,
     plan::Plan,
 };
 
@@ -32,6 +34,8 @@ pub(super) struct PolicyTally {
     pub(super) admitted: u64,
     /// Checks that a limit refused.
     pub(super) refused: u64,
+    /// The admitted checks that a limit in shadow mode would refuse.
+    pub(super) would_refuse: u64,
     /// Requests that are invalid for the policy, for example because a required attribute is missing.
     pub(super) faulty: u64,
     /// The error of the first invalid request.
@@ -101,6 +105,7 @@ pub(super) fn new(plans: &[Plan], first: Nanos, last: Nanos) -> Vec<PolicyTally>
     let tallies = plans.iter().map(|plan| PolicyTally {
         admitted: 0,
         refused: 0,
+        would_refuse: 0,
         faulty: 0,
         fault: None,
         coverage: plan
@@ -145,6 +150,7 @@ impl PolicyTally {
         plan: &Plan,
         now: Nanos,
         attributes: &Attributes<'_>,
+        details: &Details<'_>,
         outcomes: &[Outcome],
     ) {
         self.observe(plan, attributes);
@@ -153,6 +159,7 @@ impl PolicyTally {
             self.refused += 1;
         } else {
             self.admitted += 1;
+            self.would_refuse += u64::from(outcomes.iter().any(|outcome| !outcome.is_admitted));
         }
         for outcome in outcomes {
             if let Some(Some(tally)) = self.limits.get_mut(outcome.limit)
@@ -167,7 +174,8 @@ impl PolicyTally {
                 );
                 if !outcome.is_admitted {
                     let values = limit.display_key(attributes).map(|(_, value)| value);
-                    tally.most_refused.count(outcome.key, values);
+                    let requests = tally.most_refused.count(outcome.key, values);
+                    requests.count(details, plan.hides_paths);
                 }
             }
         }

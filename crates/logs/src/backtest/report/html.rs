@@ -6,7 +6,7 @@ mod chart;
 
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
-use super::{LimitReport, PeakReport, PolicyReport, Report, SIZE_HEADINGS, TENANT_HEADINGS};
+use super::{LimitReport, PeakReport, PolicyReport, Report, TENANT_HEADINGS};
 use crate::format::{format_duration, grouped, per_period, percent, printable, requests};
 
 const STYLE: &str = concat!(
@@ -56,11 +56,14 @@ impl Report {
     }
 
     fn table(&self) -> Markup {
+        let has_shadow = self.has_shadow();
         html! {
             table.limits {
                 tr {
                     th { "limit" } th { "algorithm" } th.n { "size" } th.n { "window" }
-                    th.n { "admitted" } th.n { "refused" } th.n { "share" }
+                    th.n { "admitted" } th.n { "refused" }
+                    @if has_shadow { th.n { "would refuse" } }
+                    th.n { "share" }
                     @if self.has_costs { th.n { "admitted units" } th.n { "refused units" } }
                 }
                 @for policy in &self.policies {
@@ -70,7 +73,8 @@ impl Report {
                             (number("size", &limit.size()))
                             (number("window", &format_duration(limit.window)))
                             (number("admitted", &grouped(limit.admitted)))
-                            (number("refused", &grouped(limit.refused)))
+                            (number("refused", &grouped(limit.refused - limit.would_refuse)))
+                            @if has_shadow { (number("would refuse", &grouped(limit.would_refuse))) }
                             (number("share", &percent(limit.refused_share)))
                             @if self.has_costs {
                                 (number("admitted units", &grouped(limit.admitted_units)))
@@ -97,7 +101,7 @@ impl LimitReport {
                         figure {
                             figcaption {
                                 "Requests " (per_period(self.timeline.step())) ": "
-                                span.admitted { "admitted" } " and " span.refused { "refused" }
+                                span.admitted { "admitted" } " and " span.refused { (self.refused_heading()) }
                                 ". Times are in UTC."
                             }
                             (chart::timeline(&self.timeline))
@@ -114,7 +118,7 @@ impl LimitReport {
     fn size_table(&self) -> Markup {
         html! {
             table.sizes {
-                tr { @for heading in SIZE_HEADINGS { th.n { (heading) } } }
+                tr { @for heading in self.size_headings() { th.n { (heading) } } }
                 @for row in self.sizes() {
                     tr { @for cell in row { td.n { (cell) } } }
                 }
@@ -140,12 +144,19 @@ impl LimitReport {
     }
 
     fn refused_keys(&self) -> Markup {
+        let asked_for = self.asked_for();
         html! {
             @if !self.most_refused.is_empty() {
-                table {
-                    tr { th { "most refused" } th.n { (self.refused_title()) } }
-                    @for key in &self.most_refused {
-                        tr { td { (printable(&key.name())) } td.n { (key.count()) } }
+                table.keys {
+                    tr {
+                        th { "most refused" } th.n { (self.refused_title()) }
+                        @if !asked_for.is_empty() { th { "asked for" } }
+                    }
+                    @for (index, key) in self.most_refused.iter().enumerate() {
+                        tr {
+                            td { (printable(&key.name())) } td.n { (key.count()) }
+                            @if let Some(text) = asked_for.get(index) { td { (text) } }
+                        }
                     }
                 }
             }

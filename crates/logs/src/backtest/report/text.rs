@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::{Caveat, LimitReport, PolicyReport, Report, SIZE_HEADINGS, TENANT_HEADINGS};
+use super::{Caveat, LimitReport, PolicyReport, Report, TENANT_HEADINGS};
 use crate::format::{Table, format_duration, grouped, percent, requests};
 
 impl fmt::Display for Report {
@@ -49,8 +49,10 @@ impl Report {
             "window",
             "admitted",
             "refused",
-            "share",
         ];
+        let has_shadow = self.has_shadow();
+        head.extend(has_shadow.then_some("would refuse"));
+        head.push("share");
         if self.has_costs {
             head.extend(["admitted units", "refused units"]);
         }
@@ -63,9 +65,10 @@ impl Report {
                     limit.size(),
                     format_duration(limit.window),
                     grouped(limit.admitted),
-                    grouped(limit.refused),
-                    percent(limit.refused_share),
+                    grouped(limit.refused - limit.would_refuse),
                 ];
+                row.extend(has_shadow.then(|| grouped(limit.would_refuse)));
+                row.push(percent(limit.refused_share));
                 if self.has_costs {
                     row.extend([grouped(limit.admitted_units), grouped(limit.refused_units)]);
                 }
@@ -75,6 +78,7 @@ impl Report {
                 let mut row = vec![format!("{}, all limits", policy.name)];
                 row.extend([(); 3].map(|()| String::new()));
                 row.extend([grouped(policy.admitted), grouped(policy.refused)]);
+                row.extend(has_shadow.then(|| grouped(policy.would_refuse)));
                 table.row(row);
             }
         }
@@ -144,6 +148,20 @@ impl Report {
                     .to_owned(),
             );
         }
+        notes.extend(self.verdicts());
+        notes
+    }
+
+    /// The results of `--expect` and `--max-refused-share`.
+    fn verdicts(&self) -> Vec<String> {
+        let mut fields = self.log.fields.iter();
+        let mut notes = match &self.expectations {
+            Some(expectations) => expectations.lines(),
+            None if fields.any(|name| name.eq_ignore_ascii_case("expect")) => {
+                vec!["The column `expect` was not tested; pass --expect to test it.".to_owned()]
+            }
+            None => Vec::new(),
+        };
         if !self.exceeded.is_empty() {
             notes.push(format!(
                 "These limits exceed --max-refused-share: {}.",
@@ -162,7 +180,7 @@ impl LimitReport {
             return lines.join("\n");
         };
         let mut sizes = Table::default();
-        let headings = SIZE_HEADINGS.map(str::to_owned);
+        let headings = self.size_headings().map(str::to_owned);
         for [name, limit, refused, share] in [headings].into_iter().chain(self.sizes()) {
             sizes.row([format!("  {name}"), limit, refused, share]);
         }
@@ -187,11 +205,19 @@ impl LimitReport {
         }
         if !self.most_refused.is_empty() {
             let mut table = Table::default();
-            table.row(["  most refused".to_owned(), self.refused_title().to_owned()]);
+            table.row(["  most refused".to_owned(), self.refused_title()]);
             for key in &self.most_refused {
                 table.row([format!("  {}", key.name()), key.count()]);
             }
-            lines.push(table.to_string());
+            // A table would align this column to the right.
+            let mut asked_for = self.asked_for();
+            if !asked_for.is_empty() {
+                asked_for.insert(0, "asked for".to_owned());
+            }
+            for (index, row) in table.to_string().lines().enumerate() {
+                let text = asked_for.get(index).map_or("", String::as_str);
+                lines.push(format!("{row}  {text}").trim_end().to_owned());
+            }
         }
         lines.join("\n")
     }
@@ -202,12 +228,13 @@ impl LimitReport {
     }
 
     /// The heading of the column of refusals per key.
-    pub(super) const fn refused_title(&self) -> &'static str {
-        if self.most_refused_exact {
-            "refused"
+    pub(super) fn refused_title(&self) -> String {
+        let remark = if self.most_refused_exact {
+            ""
         } else {
-            "refused (estimated)"
-        }
+            " (estimated)"
+        };
+        [self.refused_heading(), remark].concat()
     }
 }
 

@@ -32,10 +32,7 @@ impl Coverage {
             .retain(|name| !limit.has_attribute(name, attributes));
         if !self.has_key && limit.matches(attributes) {
             self.has_match = true;
-            self.has_key = limit
-                .key()
-                .iter()
-                .all(|name| limit.has_attribute(name, attributes));
+            self.has_key = limit.missing_key_part(attributes).is_none();
         }
     }
 
@@ -54,7 +51,8 @@ impl Coverage {
         if self.has_key {
             "matching requests are exempt, unlimited, invalid or without a cost".to_owned()
         } else if self.has_match {
-            format!("no matching request has {}", limit.key().join(" and "))
+            let parts = Vec::from_iter(limit.key_parts().map(|part| part.join(" or ")));
+            format!("no matching request has {}", parts.join(" and "))
         } else if let Some(names) = self.missing_names() {
             format!("none matches; the log has no {names}")
         } else {

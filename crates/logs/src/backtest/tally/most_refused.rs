@@ -4,23 +4,25 @@ use std::cmp::Reverse;
 
 use tollgate_limit::{KeyHash, SpaceSaving};
 
+use super::request_groups::RequestGroups;
 use crate::format::printable;
 
 /// Longer attribute values are truncated, which bounds the memory per key.
 const MAX_SHOWN: usize = 64;
 
-/// The refusals of each key, with the values of its attributes.
+/// The refusals of each key, with the values of its attributes and what it asked for.
 #[derive(Debug)]
-pub(crate) struct MostRefused(SpaceSaving<Vec<String>>);
+pub(crate) struct MostRefused(SpaceSaving<(Vec<String>, RequestGroups)>);
 
 /// A key and how often it was refused.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RefusedKey {
     /// The values of the key's attributes.
     pub(crate) values: Vec<String>,
     pub(crate) refused: u64,
     /// The largest possible overcount in `refused`.
     pub(crate) too_high_by: u64,
+    pub(crate) requests: RequestGroups,
 }
 
 impl MostRefused {
@@ -33,18 +35,26 @@ impl MostRefused {
         self.0.iter().all(|key| key.inherited == 0)
     }
 
-    /// Counts a refusal. `values` are the key's attribute values, for display.
-    pub(crate) fn count(&mut self, key: KeyHash, values: impl Iterator<Item = impl AsRef<str>>) {
+    /// Counts a refusal, and returns the key's requests. `values` are the key's attribute values, for display.
+    pub(crate) fn count(
+        &mut self,
+        key: KeyHash,
+        values: impl Iterator<Item = impl AsRef<str>>,
+    ) -> &mut RequestGroups {
         let shown = values.map(|value| printable(&truncate(value.as_ref())));
-        self.0.add(key, 1, || shown.collect());
+        let (_, requests) = self
+            .0
+            .add(key, 1, || (shown.collect(), RequestGroups::default()));
+        requests
     }
 
     /// The `wanted` most refused keys, in descending order. Ties are ordered by their values.
     pub(crate) fn top(&self, wanted: usize) -> Vec<RefusedKey> {
         let mut all: Vec<_> = self.0.iter().collect();
-        all.sort_by_key(|key| (Reverse(key.count), &key.value));
+        all.sort_by_key(|key| (Reverse(key.count), &key.value.0));
         let first = all.into_iter().take(wanted).map(|key| RefusedKey {
-            values: key.value.clone(),
+            values: key.value.0.clone(),
+            requests: key.value.1.clone(),
             refused: key.count,
             too_high_by: key.inherited,
         });

@@ -68,6 +68,17 @@ impl Peaks {
         self.period
     }
 
+    /// The number of keys; an estimate if they are sampled.
+    pub(crate) fn keys(&self) -> u64 {
+        let kept = self.keys.len() as u64;
+        kept.checked_shl(self.sample_bits).unwrap_or(u64::MAX)
+    }
+
+    /// The sampled keys with their peaks, in any order.
+    pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = (KeyHash, u64)> {
+        self.keys.iter().map(|(key, peak)| (*key, peak.most))
+    }
+
     /// Adds to a key's demand. `now` must not decrease.
     pub(crate) fn count(&mut self, now: Nanos, key: KeyHash, units: u64) {
         if !is_sampled(key, self.sample_bits) {
@@ -92,10 +103,9 @@ impl Peaks {
         let mut peaks: Vec<u64> = self.keys.values().map(|peak| peak.most).collect();
         peaks.sort_unstable();
         let most = *peaks.last()?;
-        let kept = peaks.len() as u64;
         Some(PeakSummary {
             period: self.period,
-            keys: kept.checked_shl(self.sample_bits).unwrap_or(u64::MAX),
+            keys: self.keys(),
             exact: self.sample_bits == 0,
             p90: quantile(&peaks, 900),
             p99: quantile(&peaks, 990),

@@ -1,0 +1,43 @@
+//! The classes of requests that need different limits, and the conditions that select them in a policy file.
+
+/// The methods that change nothing.
+const READS: &str = r#"["GET", "HEAD", "OPTIONS"]"#;
+/// The endings of the paths that a browser loads as parts of a page. JSON and XML are missing, because APIs use them.
+const STATIC_ENDINGS: &str = ".css .js .mjs .map .wasm .png .jpg .jpeg .gif .webp .avif .svg .ico \
+                              .woff .woff2 .ttf .otf .eot .mp4 .webm .m4s .ts /_next/image";
+/// The usual paths to which a password is sent.
+const LOGIN_PATHS: &str = r#"[
+  "*login*", "*signin*", "*sign-in*", "*sign_in*", "*password*", "*/auth", "*/authenticate",
+  "*/session", "*/sessions", "*/token", "*/token/", "*/xmlrpc.php",
+]"#;
+
+/// A class of requests. A login is also a write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RequestClass {
+    Static,
+    Page,
+    Write,
+    Login,
+}
+
+impl RequestClass {
+    /// The `match` and `except` lines of a limit on this class.
+    pub(super) fn conditions(self) -> String {
+        let patterns = Vec::from_iter(STATIC_ENDINGS.split(' ').map(|end| format!("\"*{end}\",")));
+        let lines = Vec::from_iter(patterns.chunks(12).map(|line| line.join(" ")));
+        let files = format!("[\n  {}\n]", lines.join("\n  "));
+        match self {
+            Self::Static => format!("match.method = {READS}\nmatch.path = {files}"),
+            Self::Page => format!("match.method = {READS}\nexcept.path = {files}"),
+            // A malformed request is logged without a method, and is no write.
+            Self::Write => format!("match.method = \"*\"\nexcept.method = {READS}"),
+            Self::Login => format!("match.method = \"POST\"\nmatch.path = {LOGIN_PATHS}"),
+        }
+    }
+}
+
+/// Whether a path, without its query, is that of a static file.
+pub(super) fn is_static(path: &str) -> bool {
+    let path = path.to_ascii_lowercase();
+    STATIC_ENDINGS.split(' ').any(|end| path.ends_with(end))
+}
