@@ -161,6 +161,11 @@ CASES = {
     "http-balancer": Case(
         4, partial(stalls.only_node_stalls, seconds=3), Conditions(has_http_balancer=True, mode="reserve")
     ),
+    "http-balancer-pause": Case(
+        4,
+        partial(stalls.another_node_decides, fault=Node.paused, max_seconds=stalls.MAX_SECONDS),
+        Conditions(has_http_balancer=True, is_round_robin=True),
+    ),
     "hidden-close": Case(
         4, stalls.nothing_is_repeated, Conditions(has_http_balancer=True, passes_close=False, has_second_node=True)
     ),

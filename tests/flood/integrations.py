@@ -1,6 +1,9 @@
 """The documented integrations, and how each is started.
 
-Every site serves /other and /flood. The handler of /flood writes one byte to its standard output.
+Every site serves any path. The handler of /flood writes one byte to its standard output.
+
+For the contract test, an application responds with the status in the header X-Status. If POLICY is set, it also reads
+DEADLINE_MS, TRUSTED_PROXIES and FAILURE_STATUSES, and takes the attribute `user` from the header X-Attribute-User.
 """
 
 import os
@@ -9,7 +12,7 @@ import shutil
 import subprocess
 from collections.abc import Callable
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache, partial
 from pathlib import Path
 
@@ -22,6 +25,7 @@ from nodes import TOKEN
 
 APPS = Path(__file__).parent / "apps"
 CLIENTS = Path(os.environ["TOLLGATE_CLIENTS"])
+PASSES_CLOSE = "[http]\nproxy_passes_close = true\n"
 OUTAGES = ("kill", "kill-flood", "pause", "pause-flood")
 STALLS = ("stall-3", "stall-7", "disconnect")
 ALL = ("64", "256", "2000", "descriptors", *OUTAGES, *STALLS)
@@ -35,7 +39,7 @@ FAILOVERS = (
     "probes-only",
     "probes-only-old",
 )
-CLIENT_CALLS = ("reserve-stall-3", "reserve-stall-7", "http-balancer", "hidden-close", "waiting")
+CLIENT_CALLS = ("reserve-stall-3", "reserve-stall-7", "http-balancer", "http-balancer-pause", "hidden-close", "waiting")
 
 
 @dataclass(frozen=True)
@@ -49,9 +53,12 @@ class Conditions:
     has_http_balancer: bool = False
     passes_close: bool = True
     """Whether the HTTP balancer ends a request when its client closes."""
+    is_round_robin: bool = False
+    """Whether the HTTP balancer alternates between two nodes, which have `proxy_passes_close`."""
     has_second_node: bool = False
     mode: str = ""
     """In place of middleware, the handler calls the client: "reserve" fails closed, and "wait" has a `max_wait`."""
+    environment: dict[str, str] = field(default_factory=dict)
 
 
 @dataclass
@@ -156,6 +163,12 @@ def start_application(command, site, node):
     if site.conditions.has_http_balancer:
         port = site.reserve_port()
         balancer = recipes.http_balancer(site.conditions.passes_close)
+        if site.conditions.is_round_robin:
+            second = site.nodes.members[2]
+            balancer.insert_before("server node", f"balance roundrobin\nserver second 127.0.0.1:{second.port}")
+            for member in (node, second):
+                site.nodes.reconfigure(member, {"[http]\n": PASSES_CLOSE})
+                site.cleanup.callback(site.nodes.reconfigure, member, {PASSES_CLOSE: "[http]\n"})
         site.spawn(balancer.write(site.folder, {8000: port, 7600: node.port}), "log", 20000)
         expect("the balancer listens", lambda: is_listening(port))
         urls[0] = f"http://127.0.0.1:{port}"
@@ -169,6 +182,7 @@ def start_application(command, site, node):
         NODE=",".join(urls),
         NODE_QUIC=",".join(member.announcement["quic"] for member in members),
         NODE_DIR=str(node.folder),
+        **site.conditions.environment,
     )
 
 
@@ -200,6 +214,10 @@ def application(command, cases=(*ALL, "work"), **options):
 def tower_app(site):
     site.unchecked_line = r"admitted unchecked.*?count\S*?=(?:\x1b\[0m)?(?P<count>\d+)"
     return [os.environ["TOLLGATE_TOWER_APP"]]
+
+
+def axum_app(_site: Site) -> list[str]:
+    return ["env", "MIDDLEWARE=sidecar", os.environ["TOLLGATE_TOWER_APP"]]
 
 
 # A variant shares its handling of failures with another entry, so it runs only the cases in which it could differ.
@@ -234,4 +252,5 @@ INTEGRATIONS = {
     "express": application(lambda _: ["node", APPS / "app.js"], PACKAGE),
     "go": application(lambda site: [build_go(site.folder.parent)], PACKAGE),
     "tower": application(tower_app, (*ALL, "work", "failover", "starved")),
+    "axum": application(axum_app, (*ALL, "work", "failover", "starved")),
 }

@@ -104,6 +104,13 @@ class Nodes:
     def wait_until_settled(self):
         wait_until(lambda: all(node.is_settled(len(self.members)) for node in self.members))
 
+    def reconfigure(self, node: Node, replacements: dict[str, str]) -> None:
+        """Restarts a node with an edited configuration."""
+        config = Path(node.announcement["config"])
+        with node.stopped(signal.SIGTERM):
+            config.write_text(edit(config.read_text(), replacements))
+        self.wait_until_settled()
+
     def start_metering(self):
         for node in self.members:
             config = Path(node.announcement["config"])

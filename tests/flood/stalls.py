@@ -113,7 +113,7 @@ def killed_with_calls(node):
             yield
 
 
-def another_node_decides(trial, fault):
+def another_node_decides(trial, fault, max_seconds=2):
     """The pooled connections lead to the node with the fault, and new ones to any of two."""
     site, node = trial.site, trial.node
     is_killed = fault is killed_with_calls
@@ -123,7 +123,7 @@ def another_node_decides(trial, fault):
             site.balancer.ports.append(trial.nodes.members[2].port)
         with fault(node) if fault else site.balancer.dropping(node):
             time.sleep(3)
-    assert traffic.slowest() < 2, traffic.figures()
+    assert traffic.slowest() < max_seconds, traffic.figures()
     # A crash loses the usage of the node's last second.
     traffic.assert_exact(is_billed=not is_killed)
     return traffic.figures()

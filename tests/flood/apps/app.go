@@ -1,13 +1,16 @@
-// App is the flood test's Go application.
+// App is the Go application of the flood test and the contract test.
 package main
 
 import (
+	"encoding/json"
 	"errors"
 	"fmt"
 	"log"
 	"net"
 	"net/http"
+	"net/netip"
 	"os"
+	"strconv"
 	"strings"
 	"time"
 
@@ -20,23 +23,50 @@ func main() {
 		log.Fatal(err)
 	}
 	mode := os.Getenv("MODE")
-	client, err := tollgate.New(tollgate.Config{Nodes: strings.Split(os.Getenv("NODE"), ","), FailClosed: mode == "reserve"})
+	config := tollgate.Config{Nodes: strings.Split(os.Getenv("NODE"), ","), FailClosed: mode == "reserve"}
+	options := tollgate.Options{Policy: "api"}
+	if os.Getenv("POLICY") != "" {
+		if err := configureContract(&config, &options); err != nil {
+			log.Fatal(err)
+		}
+	}
+	client, err := tollgate.New(config)
 	if err != nil {
 		log.Fatal(err)
 	}
 	routes := http.NewServeMux()
 	routes.HandleFunc("/flood", func(http.ResponseWriter, *http.Request) { fmt.Println() })
-	routes.HandleFunc("/other", func(http.ResponseWriter, *http.Request) {})
-	limited := tollgate.Middleware(tollgate.Options{Client: client, Policy: "api"})(routes)
+	routes.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
+		if status, err := strconv.Atoi(r.Header.Get("X-Status")); err == nil {
+			w.WriteHeader(status)
+		}
+	})
+	options.Client = client
+	limited := tollgate.Middleware(options)(routes)
 	if mode != "" {
 		limited = reserving(client, mode == "wait", routes)
 	}
-	http.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
+	busy := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		for start := time.Now(); time.Since(start) < work; {
 		}
 		limited.ServeHTTP(w, r)
 	})
-	log.Fatal(http.ListenAndServe("127.0.0.1:"+os.Getenv("PORT"), nil))
+	log.Fatal(http.ListenAndServe("127.0.0.1:"+os.Getenv("PORT"), busy))
+}
+
+func configureContract(config *tollgate.Config, options *tollgate.Options) (err error) {
+	if config.Timeout, err = time.ParseDuration(os.Getenv("DEADLINE_MS") + "ms"); err != nil {
+		return err
+	}
+	options.Policy = os.Getenv("POLICY")
+	for _, network := range strings.Split(os.Getenv("TRUSTED_PROXIES"), ",") {
+		options.TrustedProxies = append(options.TrustedProxies, netip.MustParsePrefix(network))
+	}
+	options.Attributes = func(r *http.Request) tollgate.Attributes {
+		return tollgate.Attributes{"user": r.Header.Get("X-Attribute-User")}
+	}
+	// This file must also compile with released modules, which lack the field.
+	return json.Unmarshal([]byte(`{"FailureStatuses": [`+os.Getenv("FAILURE_STATUSES")+`]}`), options)
 }
 
 func reserving(client *tollgate.Client, waits bool, next http.Handler) http.Handler {

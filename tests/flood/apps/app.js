@@ -1,4 +1,4 @@
-// The flood test's Express application.
+// The Express application of the flood test and the contract test.
 const { writeSync } = require('node:fs');
 const express = require('express');
 const { Client, RateLimited, rateLimit } = require(`${process.env.TOLLGATE_CLIENTS}/node`);
@@ -11,16 +11,24 @@ app.use((request, response, next) => {
   next();
 });
 const mode = process.env.MODE;
-const client = new Client(process.env.NODE.split(','), { failClosed: mode === 'reserve' });
+const policy = process.env.POLICY;
+const patience = policy && { timeoutMs: Number(process.env.DEADLINE_MS) };
+const contract = policy && {
+  policy,
+  trustedProxies: process.env.TRUSTED_PROXIES.split(','),
+  failureStatuses: process.env.FAILURE_STATUSES.split(',').map(Number),
+  attributes: (request) => ({ user: request.get('x-attribute-user') }),
+};
+const client = new Client(process.env.NODE.split(','), { failClosed: mode === 'reserve', ...patience });
 const options = { policy: 'api', maxWaitMs: mode === 'wait' ? 30_000 : undefined };
 const reserve = (request, response, next) =>
   client.reserve({ ip: request.ip }, options, () => next()).catch((error) => {
     if (!(error instanceof RateLimited)) throw error;
     response.sendStatus(error.decision.reason === 'limit_exceeded' ? 429 : 503);
   });
-app.use(mode ? reserve : rateLimit({ client, policy: 'api' }));
-app.get('/:name', (request, response) => {
-  if (request.params.name === 'flood') writeSync(1, '\n');
-  response.send('ok');
+app.use(mode ? reserve : rateLimit({ client, policy: 'api', ...contract }));
+app.use((request, response) => {
+  if (request.path === '/flood') writeSync(1, '\n');
+  response.status(Number(request.get('x-status') ?? 200)).send('ok');
 });
 app.listen(Number(process.env.PORT), '127.0.0.1', 4096);

@@ -1,7 +1,8 @@
-"""The flood test's Python applications, with default settings. Each imports only its own framework."""
+"""The Python applications of the flood test and the contract test. Each imports only its own framework."""
 
 import os
 import time
+from typing import Any
 
 NODE = os.environ["NODE"]
 MODE = os.environ["MODE"]
@@ -10,7 +11,35 @@ RESERVATION = {"policy": "api", "max_wait": 30 if MODE == "wait" else None}
 STORAGE = NODE.replace("http", "tollgate")
 STORAGE_LIMIT = "30/year"
 WORK_SECONDS = int(os.environ["WORK_MS"]) / 1000
+METHODS = ["GET", "HEAD", "POST"]
 urlpatterns = []
+
+
+def user_of(request: Any) -> dict[str, str | None]:
+    """`request` is a framework's request, an ASGI scope or a WSGI environ."""
+    if not isinstance(request, dict):
+        return {"user": request.headers.get("x-attribute-user")}
+    if "headers" in request:
+        return {"user": dict(request["headers"]).get(b"x-attribute-user", b"").decode("latin-1")}
+    return {"user": request.get("HTTP_X_ATTRIBUTE_USER")}
+
+
+if "POLICY" in os.environ:
+    import tollgate_ratelimit
+
+    OPTIONS = {
+        "client": tollgate_ratelimit.Client(NODE, timeout=int(os.environ["DEADLINE_MS"]) / 1000),
+        "policy": os.environ["POLICY"],
+        "trusted_proxies": os.environ["TRUSTED_PROXIES"].split(","),
+        "failure_statuses": [int(status) for status in os.environ["FAILURE_STATUSES"].split(",")],
+        "attributes": user_of,
+    }
+# Django's views take these two from the settings.
+VIEW_OPTIONS = {name: value for name, value in OPTIONS.items() if name not in ("client", "trusted_proxies")}
+
+
+def requested_status(request: Any) -> int:
+    return int(request.headers.get("x-status", 200))
 
 
 def handle(name):
@@ -42,13 +71,15 @@ def busy_wsgi(app):
 
 
 def fastapi_with(decorator=lambda view: view, dependencies=()):
-    from fastapi import Depends, FastAPI, Request
+    from fastapi import Depends, FastAPI, HTTPException, Request
 
     app = FastAPI(dependencies=[Depends(dependency) for dependency in dependencies])
 
-    @app.get("/{name}")
+    @app.api_route("/{name:path}", methods=METHODS)
     @decorator
     async def view(request: Request, name: str):
+        if (status := requested_status(request)) != 200:
+            raise HTTPException(status)
         return handle(name)
 
     return app
@@ -103,7 +134,12 @@ def reserving_wsgi():
 def fastapi_view_app():
     from tollgate_ratelimit.fastapi import RateLimit
 
-    return busy_asgi(fastapi_with(dependencies=[RateLimit(**OPTIONS)]))
+    app = fastapi_with(dependencies=[RateLimit(**OPTIONS)])
+    if "failure_statuses" in OPTIONS:
+        from tollgate_ratelimit.fastapi import ReportMiddleware
+
+        app.add_middleware(ReportMiddleware)
+    return busy_asgi(app)
 
 
 def slowapi_app():
@@ -128,11 +164,18 @@ def limits_aio_app():
     return busy_asgi(fastapi_with(dependencies=[hit]))
 
 
+def flask_view(name: str) -> tuple[str, int]:
+    from flask import request
+
+    return handle(name), requested_status(request)
+
+
 def flask_with(view):
     from flask import Flask
 
     app = Flask(__name__)
-    app.get("/<name>")(view)
+    app.route("/", methods=METHODS, defaults={"name": ""})(view)
+    app.route("/<path:name>", methods=METHODS)(view)
     return app
 
 
@@ -141,13 +184,13 @@ def wsgi_app():
 
     if MODE:
         return reserving_wsgi()
-    return busy_wsgi(TollgateMiddleware(flask_with(handle), **OPTIONS))
+    return busy_wsgi(TollgateMiddleware(flask_with(flask_view), **OPTIONS))
 
 
 def flask_view_app():
     from tollgate_ratelimit.flask import RateLimit
 
-    return busy_wsgi(flask_with(RateLimit(**OPTIONS)(handle)))
+    return busy_wsgi(flask_with(RateLimit(**OPTIONS)(flask_view)))
 
 
 def flask_limiter_app():
@@ -155,7 +198,7 @@ def flask_limiter_app():
     from flask_limiter import Limiter
     from flask_limiter.util import get_remote_address
 
-    app = flask_with(handle)
+    app = flask_with(flask_view)
     Limiter(get_remote_address, app=app, storage_uri=STORAGE, default_limits=[STORAGE_LIMIT])
     return busy_wsgi(app)
 
@@ -165,10 +208,10 @@ def django_with(decorator=None):
     from django.conf import settings
     from django.core.wsgi import get_wsgi_application
     from django.http import HttpResponse
-    from django.urls import path
+    from django.urls import re_path
 
     def view(request, name):
-        return HttpResponse(handle(name))
+        return HttpResponse(handle(name), status=requested_status(request))
 
     settings.configure(
         ALLOWED_HOSTS=["*"],
@@ -178,7 +221,7 @@ def django_with(decorator=None):
         TOLLGATE=OPTIONS,
     )
     app = get_wsgi_application()
-    urlpatterns.append(path("<name>", decorator(view) if decorator else view))
+    urlpatterns.append(re_path("(?P<name>.*)", decorator(view) if decorator else view))
     return app
 
 
@@ -196,7 +239,7 @@ def django_asgi_app():
 def django_view_app():
     from tollgate_ratelimit.django import RateLimit
 
-    return busy_wsgi(django_with(lambda view: RateLimit(policy="api")(view)))
+    return busy_wsgi(django_with(lambda view: RateLimit(**VIEW_OPTIONS)(view)))
 
 
 def rest_framework_app():
@@ -204,6 +247,6 @@ def rest_framework_app():
         from rest_framework.decorators import api_view, throttle_classes
         from tollgate_ratelimit.rest_framework import throttle
 
-        return api_view()(throttle_classes([throttle(policy="api")])(view))
+        return api_view(METHODS)(throttle_classes([throttle(**VIEW_OPTIONS)])(view))
 
     return busy_wsgi(django_with(throttled))
