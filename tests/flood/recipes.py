@@ -1,4 +1,4 @@
-"""Turns the manual's proxy recipes into files and commands. They listen on loopback, and contact no other host."""
+"""Turns the proxy recipes into files and commands. They listen on loopback, and contact no other host."""
 
 import re
 import socket
@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
+RECIPES = ROOT / "deploy/proxies"
 PAGES = ("guide/proxies", "reference/proxy-recipes", "guide/migrate")
 
 
@@ -17,7 +18,7 @@ def code_block(heading, index=0):
     return section.split("```")[2 * index + 1].partition("\n")[2]
 
 
-NGINX_EVENTS = code_block("nginx", 1)
+NGINX_EVENTS = (RECIPES / "nginx/events.conf").read_text()
 
 
 def edit(text, replacements):
@@ -78,31 +79,36 @@ def counting_service(is_http2):
             listen 127.0.0.1:8080 backlog=4096 {"http2" if is_http2 else ""};
             keepalive_requests 1000000;
             location /flood {{ access_log /dev/stdout empty; return 200 ok; }}
-            location /other {{ return 200 ok; }}
+            location / {{ return 200 ok; }}
         }}"""
     return nginx_with(site, "service")
 
 
-def nginx():
-    return nginx_with(edit(code_block("nginx"), {"listen 8000": "listen 127.0.0.1:8000"}))
+def nginx(folder: Path = RECIPES) -> Setup:
+    return nginx_with(edit((folder / "nginx/tollgate.conf").read_text(), {"listen 8000": "listen 127.0.0.1:8000"}))
 
 
-def caddy():
+def with_older_headers(setup: Setup) -> Setup:
+    """Makes nginx pass on every family of rate limit headers."""
+    return setup.insert_before("add_header Retry-After", (RECIPES / "nginx/older-headers.conf").read_text())
+
+
+def caddy(folder: Path = RECIPES) -> Setup:
     local = {"servers {": "admin off\nauto_https off\nservers {", "example.com {": "http://:8000 {\nbind 127.0.0.1"}
-    return Setup("caddy run --config Caddyfile", {"Caddyfile": edit(code_block("Caddy"), local)})
+    return Setup("caddy run --config Caddyfile", {"Caddyfile": edit((folder / "caddy/Caddyfile").read_text(), local)})
 
 
-def traefik():
-    static = edit(code_block("Traefik"), {":8000": "127.0.0.1:8000"})
+def traefik(folder: Path = RECIPES) -> Setup:
+    static = edit((folder / "traefik/traefik.yaml").read_text(), {":8000": "127.0.0.1:8000"})
     static += "global: { checkNewVersion: false, sendAnonymousUsage: false }\nlog: { level: WARN }\n"
-    return Setup(
-        "traefik --configFile=traefik.yaml", {"traefik.yaml": static, "dynamic.yaml": code_block("Traefik", 1)}
-    )
+    dynamic = (folder / "traefik/dynamic.yaml").read_text()
+    return Setup("traefik --configFile=traefik.yaml", {"traefik.yaml": static, "dynamic.yaml": dynamic})
 
 
-def haproxy():
-    config = edit(code_block("HAProxy"), {":8000": "127.0.0.1:8000"})
-    return Setup("haproxy -db -f haproxy.cfg", {"haproxy.cfg": config, "tollgate.lua": code_block("HAProxy", 1)})
+def haproxy(folder: Path = RECIPES) -> Setup:
+    config = edit((folder / "haproxy/haproxy.cfg").read_text(), {":8000": "127.0.0.1:8000"})
+    script = (folder / "haproxy/tollgate.lua").read_text()
+    return Setup("haproxy -db -f haproxy.cfg", {"haproxy.cfg": config, "tollgate.lua": script})
 
 
 def http_balancer(passes_close):
@@ -120,13 +126,32 @@ def http_balancer(passes_close):
     return Setup("haproxy -db -f balancer.cfg", {"balancer.cfg": config.rstrip() + "\n"})
 
 
-def envoy(heading="Envoy", index=0):
-    config = edit(code_block(heading, index), {"0.0.0.0": "127.0.0.1"})
+def envoy_with(config: str) -> Setup:
+    config = edit(config, {"0.0.0.0": "127.0.0.1"})
     return Setup("envoy --concurrency 2 --disable-hot-restart --log-level warn -c envoy.yaml", {"envoy.yaml": config})
 
 
+def envoy(folder: Path = RECIPES) -> Setup:
+    return envoy_with((folder / "envoy/envoy.yaml").read_text())
+
+
 def envoy_ratelimit():
-    return envoy("From envoyproxy/ratelimit", 2)
+    return envoy_with(code_block("From envoyproxy/ratelimit", 2))
+
+
+def behind_proxy(setup: Setup, address: str = "127.0.0.1") -> Setup:
+    """Makes the manual's changes for an outer proxy that connects from `address`."""
+    heading = "Behind a CDN or balancer"
+    match setup.command.split()[0]:
+        case "traefik":
+            entry_point = textwrap.indent(edit(code_block(heading, 2), {"198.51.100.0/24": address}), "    ")
+            setup.replace("    http:\n      maxHeaderBytes: 16384\n      middlewares: [tollgate@file]\n", entry_point)
+            setup.replace("trustForwardHeader: false", "trustForwardHeader: true")
+        case "envoy":
+            setup.insert_before("use_remote_address", code_block(heading, 3))
+            if address == "127.0.0.1":
+                setup.insert_before("use_remote_address", code_block(heading, 4))
+    return setup
 
 
 def log_unchecked(setup):

@@ -22,14 +22,18 @@ static_resources:
                     typed_config:
                       "@type": type.googleapis.com/envoy.extensions.filters.http.ext_authz.v3.ExtAuthz
                       status_on_error: { code: ServiceUnavailable }
+                      encode_raw_headers: true
                       allowed_headers:
                         patterns:
-                          - exact: x-forwarded-for
-                          # List every request header that your policy reads.
-                          - exact: cookie
-                          - exact: sec-websocket-version
-                          - exact: user-agent
-                          - exact: x-api-key
+                          - safe_regex: { regex: "[^:].*" }
+                      disallowed_headers:
+                        patterns:
+                          # With these, a client could describe another request, or control the node or the check's retries.
+                          - safe_regex: { regex: "x-forwarded-(method|uri|host)|x-original-(method|uri|url)" }
+                          - prefix: tollgate-
+                          - prefix: x-envoy-
+                          # These describe the client's connection or body.
+                          - safe_regex: { regex: "connection|expect|te|transfer-encoding|upgrade" }
                       http_service:
                         server_uri: { uri: "http://127.0.0.1:7600", cluster: tollgate, timeout: 30s }
                         retry_policy:
@@ -40,10 +44,15 @@ static_resources:
                           headers_to_add:
                             - { key: x-envoy-upstream-rq-per-try-timeout-ms, value: "4000" }
                             - { key: tollgate-withdraw, value: on-close }
+                            # Keep the leading spaces, which the node ignores. Without them, Envoy would not overwrite a
+                            # forged length with an empty one, and would turn the failed check of a gRPC call into 200.
+                            - { key: x-forwarded-content-length, value: " %REQ(content-length)%" }
+                            - { key: content-type, value: " %REQ(content-type)%" }
                         path_prefix: /v1/forward-auth/api
                         authorization_response:
                           allowed_client_headers:
                             patterns:
+                              - exact: cache-control
                               - exact: content-type
                               - exact: retry-after
                               - prefix: ratelimit

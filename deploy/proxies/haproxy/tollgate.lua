@@ -1,27 +1,45 @@
--- List every request header that your policy reads.
-local POLICY_HEADERS = { "authorization", "cookie", "sec-websocket-version", "user-agent", "x-api-key" }
+-- HAProxy's client has room for tune.http.maxhdr lines (default: 101), including those that it and this script add.
+local MAX_HEADER_LINES = 90
+
+-- These describe the client's connection or body, and would break the check.
+local HOP_HEADERS = {
+    ["connection"] = true, ["content-length"] = true, ["expect"] = true, ["host"] = true, ["http2-settings"] = true,
+    ["keep-alive"] = true, ["proxy-connection"] = true, ["te"] = true, ["transfer-encoding"] = true, ["upgrade"] = true,
+}
+
+-- Returns the headers of the check, or nil if the client sent too many.
+local function check_headers(txn)
+    local received = txn.http:req_get_headers() -- the lines of each are indexed from 0
+    -- HAProxy's client would invent these two. The node reads an empty value as absent.
+    local headers = { ["accept"] = { "" }, ["user-agent"] = { "" } }
+    local count = 0
+    for name, lines in pairs(received) do
+        if not (HOP_HEADERS[name] or name:find("^tollgate%-")) then
+            headers[name] = { table.unpack(lines, 0, #lines) }
+            count = count + #lines + 1
+        end
+    end
+    -- The node trusts these five, so none may keep the client's value.
+    local hops = headers["x-forwarded-for"]
+    headers["x-forwarded-for"] = { (hops and table.concat(hops, ", ") .. ", " or "") .. txn.sf:src() }
+    headers["x-forwarded-method"] = { txn.sf:method() }
+    headers["x-forwarded-uri"] = { txn.sf:url() }
+    headers["x-forwarded-host"] = { txn.sf:req_fhdr("host") }
+    headers["x-forwarded-content-length"] = { txn.sf:req_fhdr("content-length") }
+    return count <= MAX_HEADER_LINES and headers or nil
+end
 
 core.register_action("tollgate", { "http-req" }, function(txn)
-    local received = txn.http:req_get_headers()
-    local function joined(name)
-        local lines = received[name] -- indexed from 0
-        return lines and table.concat(lines, name == "cookie" and "; " or ", ", 0, #lines)
-    end
-
-    local hops = joined("x-forwarded-for")
-    local headers = {
-        ["x-forwarded-for"] = { (hops and hops .. ", " or "") .. txn.sf:src() },
-        ["x-forwarded-method"] = { txn.sf:method() },
-        ["x-forwarded-uri"] = { txn.sf:url() },
-        ["x-forwarded-host"] = { joined("host") },
-    }
-    for _, name in ipairs(POLICY_HEADERS) do
-        headers[name] = { joined(name) }
+    local headers = check_headers(txn)
+    if not headers then
+        return txn:done(txn:reply({ status = 431, body = "too many request headers\n" }))
     end
 
     local response
     for _ = 1, 5 do
-        if txn.f:nbsrv("tollgate") == 0 then
+        -- A process that drains has closed the private listener. After a reload, its successor responds there.
+        local is_closed = response and response.status == 503 and txn.sf:stopping() == "1"
+        if is_closed or txn.f:nbsrv("tollgate") == 0 then
             txn:set_var("txn.tollgate_unchecked", true)
             txn:set_var("txn.tollgate_admitted", true)
             return
@@ -41,7 +59,7 @@ core.register_action("tollgate", { "http-req" }, function(txn)
     elseif response.status >= 400 then
         local reply = txn:reply({ status = response.status, body = response.body })
         for name, lines in pairs(response.headers) do
-            if name == "content-type" or name == "retry-after" or name:find("ratelimit") then
+            if name == "content-type" or name == "cache-control" or name == "retry-after" or name:find("ratelimit") then
                 reply:add_header(name, lines[0])
             end
         end

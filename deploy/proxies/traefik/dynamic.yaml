@@ -16,8 +16,15 @@ http:
         address: http://127.0.0.1:7699/v1/forward-auth/api
         trustForwardHeader: false
         maxResponseBodySize: 1048576
+    # For use behind a CDN or balancer, which may pass these headers on from the client.
+    outer-proxy:
+      headers: { customRequestHeaders: { X-Forwarded-Method: "", X-Forwarded-Uri: "", X-Forwarded-Host: "" } }
     withdraw:
-      headers: { customRequestHeaders: { Tollgate-Withdraw: on-close, Tollgate-Body: always } }
+      headers:
+        customRequestHeaders: { Tollgate-Withdraw: on-close, Tollgate-Body: always, X-Forwarded-Content-Length: "" }
+    # Responds with 200 to everything, because no request has this source.
+    admit:
+      ipAllowList: { sourceRange: [255.255.255.255], rejectStatusCode: 200 }
     retry:
       retry: { attempts: 8, initialInterval: 100ms, status: ["502", "504"], disableRetryOnNetworkError: true }
   services:
@@ -25,7 +32,10 @@ http:
       loadBalancer:
         servers: [{ url: "http://127.0.0.1:8080" }]
     tollgate:
-      failover: { service: node, fallback: ping@internal }
+      failover: { service: node, fallback: unchecked }
+    unchecked:
+      middlewares: [admit]
+      weighted: { services: [{ name: noop@internal }] }
     node:
       loadBalancer:
         servers: [{ url: "http://127.0.0.1:07600" }]

@@ -8,8 +8,10 @@ entryPoints:
     address: "127.0.0.1:7699"
     forwardedHeaders:
       trustedIPs: ["127.0.0.1"]
-ping:
-  manualRouting: true
+    transport:
+      lifeCycle:
+        # Keep this a second longer than that of any other entry point, or requests get 500 while Traefik drains.
+        requestAcceptGraceTimeout: 1s
 providers:
   file:
     filename: dynamic.yaml

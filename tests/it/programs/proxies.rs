@@ -1,9 +1,13 @@
-//! Runs the same scenarios on each recipe of `docs/guide/proxies.md`, with a real proxy and three nodes.
+//! Runs the same scenarios on each recipe of `deploy/proxies`, with a real proxy and three nodes.
 
 mod additions;
 mod client;
+mod headers;
+mod lifecycle;
+mod outer_proxy;
 mod process;
 mod recipe;
+mod refusals;
 mod service;
 mod sites;
 
@@ -12,7 +16,7 @@ use std::{fs, net::SocketAddr, time::Duration};
 use self::{
     client::Client,
     process::{Proxy, Timeouts},
-    recipe::{CREDENTIALS, Recipe, code_block, edit},
+    recipe::{CREDENTIALS, Recipe, Setup, code_block, edit},
     service::Service,
 };
 use crate::harness::{Dev, DevOptions, PATIENT, Signal, is_node, send_signal, until};
@@ -218,6 +222,8 @@ fn holds_against_forged_and_malformed_requests(recipe: Recipe) {
         "X-Original-URI: /other",
         "X-Original-URL: http://other.test/other",
         "X-Real-IP: 192.0.2.1",
+        "Tollgate-Withdraw: if-direct\r\nTollgate-Token: wrong",
+        "X-Envoy-Upstream-Rq-Timeout-Ms: 1\r\nX-Envoy-Upstream-Rq-Timeout-Alt-Response: 1",
         "Forwarded: for=192.0.2.1",
     ] {
         client.expect(429, LOGIN, &[forged]);
@@ -230,12 +236,22 @@ fn holds_against_forged_and_malformed_requests(recipe: Recipe) {
         "Connection: Upgrade\r\nUpgrade: websocket".to_owned(),
         "Connection: Upgrade\r\nUpgrade: timeout".to_owned(),
         "Expect: nothing".to_owned(),
+        "Content-Type: application/http".to_owned(),
     ];
     malformed.extend([95, 150, 900, 5000].map(|count| vec!["a:"; count].join("\r\n")));
     malformed.extend(
         [7000, 15_000, 15_150, 27_000, 70_000, 900_000]
             .map(|size| format!("X-Api-Key: {}", "k".repeat(size))),
     );
+    // Around these counts and sizes, a request fits HAProxy's or Envoy's limits, but its check may not.
+    let distinct = |count| {
+        (0..count)
+            .map(|name| format!("h{name}: a"))
+            .collect::<Vec<_>>()
+    };
+    malformed.extend((88..102).map(|count| distinct(count).join("\r\n")));
+    let sizes = (14_900..15_400).step_by(50).chain([48_900]);
+    malformed.extend(sizes.map(|size| format!("Content-Type: {}", "t".repeat(size))));
     for header in malformed {
         let outcome = client.send(LOGIN, &[&header], "");
         let label = format!("{header:.70} ({} bytes): {outcome:?}", header.len());
@@ -370,6 +386,20 @@ fn policies() -> String {
         ("limit = 100", "limit = 1000000"),
     ];
     edit(code_block("Common setup", 0), &replacements) + include_str!("proxies/limits.toml")
+}
+
+/// The options of a single node.
+fn options(policies: &str) -> DevOptions<'_> {
+    DevOptions {
+        nodes: 1,
+        policies,
+        more: &PATIENT,
+    }
+}
+
+/// Starts a proxy that calls the cluster's first node.
+fn start(setup: Setup, cluster: &Dev, service: SocketAddr) -> Proxy {
+    Proxy::start(setup, address_of(cluster, 0), service, Timeouts::Long)
 }
 
 fn address_of(cluster: &Dev, node: usize) -> SocketAddr {

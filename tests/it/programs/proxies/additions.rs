@@ -10,13 +10,14 @@ use std::{
 use serde_json::{Value, json};
 
 use super::{
-    DEADLINE, address_of, policies,
-    process::{Proxy, Timeouts, reserve_port},
+    DEADLINE, options, policies,
+    process::{Proxy, reserve_port},
     recipe::{ENVOY_CHECK, ENVOY_ROUTES, Recipe, Setup, code_block},
     service::Service,
+    start,
 };
 use crate::{
-    harness::{Dev, DevOptions, PATIENT, text},
+    harness::{Dev, text},
     programs::{page::browser::Page, program},
 };
 
@@ -26,18 +27,6 @@ const NGINX_SERVICE: &str = "proxy_pass http://127.0.0.1:8080;\n    }\n\n";
 fn policies_with(section: &str) -> String {
     let limit = code_block(section, 0).replace("limit = 10\n", "limit = 2\n");
     policies() + &limit.replace("\"1m\"", "\"1h\"")
-}
-
-fn options(policies: &str) -> DevOptions<'_> {
-    DevOptions {
-        nodes: 1,
-        policies,
-        more: &PATIENT,
-    }
-}
-
-fn start(setup: Setup, cluster: &Dev, service: SocketAddr) -> Proxy {
-    Proxy::start(setup, address_of(cluster, 0), service, Timeouts::Long)
 }
 
 #[test]
@@ -172,13 +161,17 @@ fn grpc_callers_get_resource_exhausted() {
         .replace(":8000;", ":8000 http2;")
         .replace(NGINX_SERVICE, &format!("{}}}\n", block(1)))
         .replace("return 429;", &block(2));
-    let envoy = Recipe::Envoy
-        .setup()
-        .insert_before("load_assignment:\n        cluster_name: service", &block(3))
-        .insert_before(ENVOY_CHECK, &block(4));
-    for mut setup in [nginx, envoy] {
+    let envoy = || {
+        Recipe::Envoy
+            .setup()
+            .insert_before("load_assignment:\n        cluster_name: service", &block(3))
+            .insert_before(ENVOY_CHECK, &block(4))
+    };
+    for (mut setup, setting) in [(nginx, ""), (envoy(), ""), (envoy(), "refusal_page = true")] {
         setup.is_http2 = true;
-        let cluster = Dev::start(&options(&policies_with("gRPC")));
+        let policies =
+            policies_with("gRPC").replace("[[policy]]", &format!("[[policy]]\n{setting}"));
+        let cluster = Dev::start(&options(&policies));
         let port = reserve_port();
         let service = port.local_addr().unwrap().as_socket().unwrap();
         let proxy = start(setup, &cluster, service);
@@ -204,7 +197,6 @@ fn a_verified_claim_is_the_key_and_cannot_be_forged() {
     let envoy = Recipe::Envoy
         .setup()
         .insert_before(ENVOY_CHECK, &block(1).replace("/etc/envoy/", "./"))
-        .insert_before("- exact: x-api-key", "- exact: x-jwt-sub")
         .with_file("jwks.json", &fixture["jwks"].to_string());
     let haproxy = Recipe::Haproxy
         .setup()
@@ -212,7 +204,6 @@ fn a_verified_claim_is_the_key_and_cannot_be_forged() {
             "http-request lua.tollgate",
             &block(2).replace("/etc/haproxy/", "./"),
         )
-        .replace("\"x-api-key\"", "\"x-api-key\", \"x-jwt-sub\"")
         .with_file("issuer.pem", fixture["pem"].as_str().unwrap());
     let service = Service::start();
     for setup in [envoy, haproxy] {

@@ -45,17 +45,21 @@ impl Client {
     }
 
     pub(super) fn send(&self, request: &str, headers: &[&str], body: &str) -> io::Result<Response> {
-        let mut socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
-        socket.bind(&self.source.into())?;
-        socket.connect(&self.proxy.into())?;
-        socket.set_read_timeout(Some(self.timeout))?;
-        socket.set_write_timeout(Some(self.timeout))?;
         let headers: String = headers.iter().flat_map(|line| [*line, "\r\n"]).collect();
         let message = format!(
             "{request} HTTP/1.1\r\nHost: site.test\r\nConnection: close\r\n\
              Content-Length: {}\r\n{headers}\r\n{body}",
             body.len()
         );
+        self.send_raw(&message)
+    }
+
+    pub(super) fn send_raw(&self, message: &str) -> io::Result<Response> {
+        let mut socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+        socket.bind(&self.source.into())?;
+        socket.connect(&self.proxy.into())?;
+        socket.set_read_timeout(Some(self.timeout))?;
+        socket.set_write_timeout(Some(self.timeout))?;
         // A proxy that rejects a request early may reset the connection after its response.
         let written = socket.write_all(message.as_bytes());
         let mut bytes = Vec::new();

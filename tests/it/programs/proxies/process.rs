@@ -3,7 +3,7 @@
 use std::{
     fs::{self, File},
     net::{SocketAddr, TcpStream},
-    process::Child,
+    process::{Child, Command},
     thread,
 };
 
@@ -11,7 +11,7 @@ use socket2::{Domain, Socket, Type};
 use tempfile::TempDir;
 
 use super::{DEADLINE, client::Client, recipe::Setup};
-use crate::harness::until;
+use crate::harness::{Signal, send_signal, until};
 
 /// How long the proxy waits for its node.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -23,11 +23,13 @@ pub(super) enum Timeouts {
 
 /// Killed when dropped.
 pub(super) struct Proxy {
+    command: Command,
     child: Child,
     pub(super) address: SocketAddr,
     /// The listener through which some recipes send their checks.
     pub(super) private: SocketAddr,
     directory: TempDir,
+    _reserved: [Socket; 2],
 }
 
 impl Proxy {
@@ -79,10 +81,12 @@ impl Proxy {
         command.stdout(log.try_clone().unwrap()).stderr(log);
         let child = command.spawn().unwrap();
         let mut proxy = Self {
+            command,
             child,
             address,
             private,
             directory,
+            _reserved: reserved,
         };
         until("the proxy serves its site", DEADLINE, || {
             assert_eq!(proxy.child.try_wait().unwrap(), None, "the proxy exited");
@@ -101,6 +105,21 @@ impl Proxy {
     /// A client with the source address 127.0.0.`host`.
     pub(super) fn client(&self, host: u8) -> Client {
         Client::new(host, self.address)
+    }
+
+    pub(super) fn signal(&self, signal: Signal) {
+        send_signal(self.child.id(), signal);
+    }
+
+    /// Kills the proxy, and starts it among the files that it left.
+    pub(super) fn crash_and_restart(&mut self) {
+        self.child.kill().unwrap();
+        self.child.wait().unwrap();
+        self.child = self.command.spawn().unwrap();
+        until("the proxy responds again", DEADLINE, || {
+            assert_eq!(self.child.try_wait().unwrap(), None, "the proxy exited");
+            self.client(250).send("GET /private", &[], "").ok()
+        });
     }
 
     pub(super) fn log(&self) -> String {

@@ -1,4 +1,4 @@
-//! Turns the code blocks of `docs/guide/proxies.md` and `docs/reference/proxy-recipes.md` into configuration files and a command.
+//! Turns the files of `deploy/proxies` and the manual's code blocks into configuration files and a command.
 //!
 //! Each recipe gains the proxy's own access rules: `/private` needs a password, and `/forbidden` is
 //! denied. Admin endpoints, ACME, version checks and telemetry are off.
@@ -45,6 +45,11 @@ impl Recipe {
         Self::Haproxy,
         Self::Envoy,
     ];
+
+    /// One recipe for each installed release of a proxy.
+    pub(super) fn releases() -> impl Iterator<Item = Self> {
+        Self::ALL.into_iter().chain([Self::OldestCaddy])
+    }
 
     pub(super) fn setup(self) -> Setup {
         match self {
@@ -117,6 +122,15 @@ impl Setup {
     }
 }
 
+/// A file of `deploy/proxies`.
+pub(super) fn shipped(file: &str) -> String {
+    fs::read_to_string(format!(
+        "{}/deploy/proxies/{file}",
+        env!("CARGO_MANIFEST_DIR")
+    ))
+    .unwrap()
+}
+
 /// The code block with this index in a section of the pages.
 pub(super) fn code_block(heading: &str, index: usize) -> String {
     let read = |name| fs::read_to_string(format!("{}/docs/{name}.md", env!("CARGO_MANIFEST_DIR")));
@@ -148,7 +162,7 @@ fn nginx(variation: &[(&str, &str)]) -> Setup {
             proxy_pass http://127.0.0.1:8080;
         }";
     let site = edit(
-        edit(code_block("nginx", 0), variation),
+        edit(shipped("nginx/tollgate.conf"), variation),
         &[
             ("listen 8000", "listen 127.0.0.1:8000"),
             ("location / {", rules),
@@ -178,7 +192,7 @@ fn caddy(program: &str, basic_auth: &str) -> Setup {
             }}"
     );
     let config = edit(
-        code_block("Caddy", 0),
+        shipped("caddy/Caddyfile"),
         &[
             ("servers {", "admin off\nauto_https off\nservers {"),
             ("example.com {", &site),
@@ -192,8 +206,10 @@ fn caddy(program: &str, basic_auth: &str) -> Setup {
 }
 
 fn traefik() -> Setup {
-    let config = edit(code_block("Traefik", 0), &[(":8000", "127.0.0.1:8000")])
-        + "global: { checkNewVersion: false, sendAnonymousUsage: false }\nlog: { level: WARN }\n";
+    let config = edit(
+        shipped("traefik/traefik.yaml"),
+        &[(":8000", "127.0.0.1:8000")],
+    ) + "global: { checkNewVersion: false, sendAnonymousUsage: false }\nlog: { level: WARN }\n";
     let router = |name| {
         format!(
             "    {name}: {{ entryPoints: [web], rule: 'PathPrefix(`/{name}`)', \
@@ -206,7 +222,10 @@ fn traefik() -> Setup {
     private: {{ basicAuth: {{ users: ['user:{PASSWORD_BCRYPT}'] }} }}
     forbidden: {{ ipAllowList: {{ sourceRange: [127.0.0.254] }} }}\n"
         );
-    let dynamic = edit(code_block("Traefik", 1), &[("  middlewares:\n", &rules)]);
+    let dynamic = edit(
+        shipped("traefik/dynamic.yaml"),
+        &[("  middlewares:\n", &rules)],
+    );
     let files = vec![("traefik.yaml", config), ("dynamic.yaml", dynamic)];
     Setup::new("traefik", "--configFile=traefik.yaml", files)
 }
@@ -216,7 +235,7 @@ fn haproxy() -> Setup {
         http-request auth if { path /private } !{ http_auth(users) }
         server service";
     let config = edit(
-        code_block("HAProxy", 0),
+        shipped("haproxy/haproxy.cfg"),
         &[
             ("/etc/haproxy/", "./"),
             (":8000", "127.0.0.1:8000"),
@@ -225,7 +244,7 @@ fn haproxy() -> Setup {
     ) + "userlist users\n    user user insecure-password secret\n";
     let files = vec![
         ("haproxy.cfg", config),
-        ("tollgate.lua", code_block("HAProxy", 1)),
+        ("tollgate.lua", shipped("haproxy/tollgate.lua")),
     ];
     Setup::new("haproxy", "-db -n 100 -f haproxy.cfg", files)
 }
@@ -235,7 +254,7 @@ fn envoy() -> Setup {
   direct_response: { status: 403 }
 - match: { path: /private, headers: [{ name: authorization, present_match: false }] }
   direct_response: { status: 401 }";
-    let config = edit(code_block("Envoy", 0), &[("0.0.0.0", "127.0.0.1")]);
+    let config = edit(shipped("envoy/envoy.yaml"), &[("0.0.0.0", "127.0.0.1")]);
     let arguments = "--concurrency 1 --disable-hot-restart --log-level warn -c envoy.yaml";
     Setup::new("envoy", arguments, vec![("envoy.yaml", config)])
         .insert_before(ENVOY_SITE_ROUTE, rules)

@@ -1,4 +1,4 @@
-//! The service behind the proxy. It echoes each request, allows any origin, and has a few paths that fail.
+//! The service behind the proxy. It echoes each request, allows any origin, and has a gallery and a few paths that fail.
 
 use std::{
     io,
@@ -18,6 +18,9 @@ use tokio::{
     net::TcpListener,
     runtime::{self, Runtime},
 };
+
+/// The number of images on the page `/gallery`.
+pub(super) const IMAGES: usize = 48;
 
 pub(super) struct Service {
     pub(super) address: SocketAddr,
@@ -69,6 +72,10 @@ async fn serve(listener: TcpListener, requests: Arc<AtomicUsize>) {
 
 async fn respond(request: Request<Incoming>) -> io::Result<Response<Full<Bytes>>> {
     let (head, body) = request.into_parts();
+    if let Some((content_type, file)) = gallery_file(head.uri.path()) {
+        let response = Response::builder().header("content-type", content_type);
+        return Ok(response.body(file.into()).unwrap());
+    }
     let status = match head.uri.path() {
         path if path.starts_with("/session") && !head.headers.contains_key("cookie") => 401,
         "/status/401" => 401,
@@ -88,6 +95,9 @@ async fn respond(request: Request<Incoming>) -> io::Result<Response<Full<Bytes>>
     if head.uri.path() == "/site/cached" {
         response = response.header("cache-control", "public, max-age=3600");
     }
+    if let Some(scheme) = head.headers.get("x-forwarded-proto") {
+        response = response.header("seen-scheme", scheme);
+    }
     if let Some(origin) = head.headers.get("origin") {
         response = response
             .header("access-control-allow-origin", origin)
@@ -95,4 +105,15 @@ async fn respond(request: Request<Incoming>) -> io::Result<Response<Full<Bytes>>
             .header("access-control-max-age", "0");
     }
     Ok(response.body(echo.into()).unwrap())
+}
+
+/// The type and content of the gallery or one of its images.
+fn gallery_file(path: &str) -> Option<(&'static str, String)> {
+    if path == "/gallery" {
+        let images = (0..IMAGES).map(|number| format!("<img src='/images/{number}.svg'>"));
+        return Some(("text/html", images.collect::<Vec<_>>().join("\n")));
+    }
+    let image = "<svg xmlns='http://www.w3.org/2000/svg' width='8' height='8'/>";
+    path.starts_with("/images/")
+        .then(|| ("image/svg+xml", image.to_owned()))
 }

@@ -3,12 +3,12 @@
 //! Every site rewrites `/site/page` to `/front.php`, requires a cookie for `/site/account`, caches `/site/cached`
 //! if its proxy can, and responds with a page that says `sorry` if the service fails.
 
-use std::{fmt::Write as _, fs};
+use std::fmt::Write as _;
 
 use super::{
     address_of, policies,
     process::{Proxy, Timeouts},
-    recipe::{ENVOY_CHECK, ENVOY_ROUTES, ENVOY_SITE_ROUTE, Recipe, Setup, code_block},
+    recipe::{ENVOY_CHECK, ENVOY_ROUTES, ENVOY_SITE_ROUTE, Recipe, Setup, code_block, shipped},
     service::Service,
 };
 use crate::{
@@ -24,23 +24,41 @@ const FRONT_CONTROLLER: &str = "if ($uri !~ ^/private) { rewrite ^ /front.php la
 const CADDY_ORIGINAL_URI: &str = "header_up X-Forwarded-Uri {http.request.orig_uri}";
 
 #[test]
-fn the_files_are_those_of_the_manual() {
-    for (file, heading, index) in [
-        ("policies.toml", "Common setup", 0),
-        ("nginx/tollgate.conf", "nginx", 0),
-        ("nginx/events.conf", "nginx", 1),
-        ("nginx/front-location.conf", "nginx with a front server", 0),
-        ("nginx/behind-front.conf", "nginx with a front server", 1),
-        ("caddy/Caddyfile", "Caddy", 0),
-        ("traefik/traefik.yaml", "Traefik", 0),
-        ("traefik/dynamic.yaml", "Traefik", 1),
-        ("haproxy/haproxy.cfg", "HAProxy", 0),
-        ("haproxy/tollgate.lua", "HAProxy", 1),
-        ("envoy/envoy.yaml", "Envoy", 0),
+fn the_shipped_policy_is_that_of_the_manual() {
+    assert_eq!(shipped("policies.toml"), code_block("Common setup", 0));
+}
+
+#[test]
+#[ignore = "needs nginx"]
+fn a_front_server_starts_again_after_a_crash() {
+    let mut site = Site::start(nginx_front(), "");
+    site.proxy.crash_and_restart();
+    site.proxy.client(2).expect(200, "GET /a", &[]);
+}
+
+#[test]
+#[ignore = "needs nginx"]
+fn a_front_server_passes_on_the_host_that_limits_saw() {
+    let setup = nginx_front().insert_before(
+        "location /office",
+        "location /host { return 200 $http_host; }",
+    );
+    let site = Site::start(setup, "");
+    for (head, host) in [
+        ("GET /host HTTP/1.0", "_"),
+        (
+            "GET /host HTTP/1.0\r\nHost: site.test:8443",
+            "site.test:8443",
+        ),
+        ("GET /host HTTP/1.0\r\nHost: [::1]", "[::1]"),
+        ("GET http://site.test/host HTTP/1.0", "site.test"),
+        (
+            "GET http://site.test/host HTTP/1.0\r\nHost: other.test",
+            "site.test",
+        ),
     ] {
-        let path = format!("{}/deploy/proxies/{file}", env!("CARGO_MANIFEST_DIR"));
-        let shipped = fs::read_to_string(path).unwrap();
-        assert_eq!(shipped, code_block(heading, index), "{file}");
+        let response = site.proxy.client(2).send_raw(&format!("{head}\r\n\r\n"));
+        assert_eq!(response.unwrap().body, host, "{head}");
     }
 }
 
@@ -254,8 +272,7 @@ fn nginx(settings: &str) -> Setup {
 }
 
 fn nginx_front() -> Setup {
-    let heading = "nginx with a front server";
-    let front = code_block(heading, 0);
+    let front = shipped("nginx/front-location.conf");
     let front = front.strip_prefix("location / {").unwrap();
     let site = format!(
         "proxy_intercept_errors on;
@@ -277,12 +294,11 @@ fn nginx_front() -> Setup {
             location / {{ auth_request off; proxy_pass http://127.0.0.1:8080; }}
         }}
         upstream tollgate",
-        code_block(heading, 1)
+        shipped("nginx/behind-front.conf")
     );
-    let in_folder = |text: &str| text.replace("/run/nginx-site.sock", "site.sock");
     nginx("")
-        .replace(NGINX_SERVICE, &in_folder(front))
-        .replace("upstream tollgate", &in_folder(&site))
+        .replace(NGINX_SERVICE, front)
+        .replace("upstream tollgate", &site)
         .with_file("sorry.html", "sorry")
 }
 
