@@ -1,0 +1,123 @@
+#!/usr/bin/env python3
+"""Serves the mock nodes of the `failures` in cases.json, for the tests of a client in any language.
+
+It prints the cases as one line of JSON, and runs until its standard input ends. The file's `about` gives the steps.
+"""
+
+import json
+import re
+import socket
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+Responder = Callable[[socket.socket, bytes, bytes], bool]
+"""Takes a connection and its request's head and body, and returns whether to keep the connection."""
+
+CASES = json.loads(Path(__file__).with_name("cases.json").read_text())
+PATIENCE_SECONDS = 30
+
+
+def main() -> None:
+    with ExitStack() as stack:
+        print(json.dumps([start_case(case, stack) for case in CASES["failures"]]), flush=True)
+        sys.stdin.read()
+
+
+def start_case(case: dict[str, Any], stack: ExitStack) -> dict[str, Any]:
+    """Returns the case with its `urls`, `timeout_ms` and `verdict`."""
+    behaviours = [CASES["mocks"][name] for name in case["nodes"]]
+    urls, calls = zip(*(stack.enter_context(mock_node(behaviour)) for behaviour in behaviours), strict=True)
+
+    def send_verdict(connection: socket.socket, *_: bytes) -> bool:
+        # A client may give up on a check before a busy mock has read it.
+        deadline = time.monotonic() + PATIENCE_SECONDS
+        while sum(map(len, calls)) < sum(case["received"]) and time.monotonic() < deadline:
+            time.sleep(0.02)
+        seen = {
+            "received": [len(heads) for heads in calls],
+            "unchecked": [sum(number(b"tollgate-unchecked", head) for head in heads) for heads in calls],
+        }
+        faults = [f"{name} is {got}, not {case[name]}" for name, got in seen.items() if got != case.get(name, got)]
+        connection.sendall(response(200, "connection: close\r\n", "; ".join(faults) or "ok"))
+        return False
+
+    timeout_ms = min(behaviour.get("timeout_ms", PATIENCE_SECONDS * 1000) for behaviour in behaviours)
+    return {**case, "urls": urls, "timeout_ms": timeout_ms, "verdict": stack.enter_context(serving(send_verdict))}
+
+
+@contextmanager
+def mock_node(behaviour: dict[str, Any]) -> Iterator[tuple[str, list[bytes]]]:
+    """Yields the mock's URL and the head of each call that counts as received."""
+    received: list[bytes] = []
+
+    def respond(connection: socket.socket, head: bytes, body: bytes) -> bool:
+        # A test that imports this module may change the behaviour as soon as it has the response.
+        current = dict(behaviour)
+        if head.startswith(b"GET"):
+            backlog = current.get("backlog")
+            headers = "" if backlog is None else f"tollgate-withdraw: on-close\r\ntollgate-backlog: {backlog}\r\n"
+            if "ready" in current:
+                connection.sendall(response(current["ready"], headers))
+            return True
+        if not head.startswith(b"POST /v1/checks") and b'"meanwhile"' not in body:
+            received.append(head)
+            if len(received) <= current.get("loses", 0):
+                return True
+        time.sleep(current.get("delay_ms", 0) / 1000)
+        connection.sendall(current.get("send", "").encode("latin-1"))
+        if current.get("drop_next"):
+            connection.recv(1)
+        return not (current.get("close") or current.get("drop_next"))
+
+    with serving(respond if behaviour.get("listen", True) else None) as url:
+        yield url, received
+
+
+@contextmanager
+def serving(respond: Responder | None) -> Iterator[str]:
+    """Yields the URL of a port on loopback. Without `respond`, it refuses connections."""
+
+    def accept() -> None:
+        with suppress(OSError):
+            while True:
+                threading.Thread(target=read_requests, args=(listener.accept()[0], respond), daemon=True).start()
+
+    with socket.socket() as listener:
+        listener.bind(("127.0.0.1", 0))
+        if respond:
+            listener.listen()
+            threading.Thread(target=accept, daemon=True).start()
+        try:
+            yield f"http://127.0.0.1:{listener.getsockname()[1]}"
+        finally:
+            # A close alone would leave `accept` waiting.
+            with suppress(OSError):
+                listener.shutdown(socket.SHUT_RDWR)
+
+
+def read_requests(connection: socket.socket, respond: Responder) -> None:
+    with suppress(OSError), connection, connection.makefile("rb") as stream:
+        head = b""
+        for line in stream:
+            head += line
+            if line == b"\r\n":
+                if not respond(connection, head, stream.read(number(b"content-length", head))):
+                    return
+                head = b""
+
+
+def number(header: bytes, head: bytes) -> int:
+    return sum(map(int, re.findall(rb"(?i)\n%b: *(\d+)" % header, head)))
+
+
+def response(status: int, headers: str, body: str = "") -> bytes:
+    return f"HTTP/1.1 {status} Status\r\n{headers}content-length: {len(body)}\r\n\r\n{body}".encode()
+
+
+if __name__ == "__main__":
+    main()
