@@ -1,69 +1,37 @@
 """Failover and failing open: the shared cases against mocks, and real nodes that are killed, paused and restarted."""
 
 import asyncio
-import re
 import signal
 import socket
-import socketserver
-import threading
+import subprocess
+import sys
 import time
-from contextlib import ExitStack, contextmanager
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import ExitStack
 
 import pytest
-from cluster import CASES, ONCE_PER_USER, binary, dev_cluster, free_port, is_listening, process, single_node, wait_until
+from cluster import (
+    CASES,
+    ONCE_PER_USER,
+    PACKAGE,
+    PATIENCE,
+    binary,
+    dev_cluster,
+    free_port,
+    is_listening,
+    process,
+    send,
+    single_node,
+    wait_until,
+)
+from mock_node import mock_node, start_case
 
-from tollgate_ratelimit import AsyncClient, Client, RateLimited, RequestError, __version__, _transport
-
-TIMEOUTS = {"hang": 0.5, "drop": 0.5, "truncate": 0.5, "bad_gateway": 0.5, "ready_but_slow": 1, "joining_and_slow": 1}
-TIMEOUTS |= {"only_probes": 1, "withdraws_but_loses": 1, "withdraws_but_busy": 1, "withdraws_but_slow": 1}
-"""For the mocks that make a client wait."""
-
-
-@contextmanager
-def mock_node(behaviour):
-    """Yields the mock's URL and the head of each check that it has read."""
-    received = []
-
-    class Handler(socketserver.StreamRequestHandler):
-        def handle(self):
-            while line := self.rfile.readline():
-                head = b"".join(iter(self.rfile.readline, b"\r\n"))
-                if line.startswith(b"POST"):
-                    self.rfile.read(int(re.search(rb"content-length: (\d+)", head)[1]))
-                    if b"/v1/checks" not in line:
-                        received.append(head)
-                    # The test may change the behaviour as soon as it has the response.
-                    current = dict(behaviour)
-                    time.sleep(current.get("delay_ms", 0) / 1000)
-                    self.wfile.write(current.get("send", "").encode())
-                    if current.get("drop_next"):
-                        self.rfile.readline()
-                        return
-                    if current.get("close"):
-                        return
-                elif "ready" in behaviour:
-                    backlog = behaviour.get("backlog")
-                    more = "" if backlog is None else f"tollgate-withdraw: on-close\r\ntollgate-backlog: {backlog}\r\n"
-                    status = behaviour["ready"]
-                    self.wfile.write(f"HTTP/1.1 {status} Probed\r\n{more}content-length: 0\r\n\r\n".encode())
-
-    if not behaviour.get("listen", True):
-        with socket.socket() as closed:
-            closed.bind(("127.0.0.1", 0))
-            yield f"http://127.0.0.1:{closed.getsockname()[1]}", received
-        return
-    with socketserver.ThreadingTCPServer(("127.0.0.1", 0), Handler) as server:
-        server.daemon_threads = True
-        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
-        try:
-            yield f"http://127.0.0.1:{server.server_address[1]}", received
-        finally:
-            server.shutdown()
+from tollgate_ratelimit import AsyncClient, Client, RateLimited, RequestError, __version__, _connection, _transport
 
 
-def outcome(client):
+def outcome(client, **options):
     try:
-        decision = client.check({"user": "u"})
+        decision = client.check({"user": "u"}, **options)
     except RequestError:
         return "error"
     if decision.unavailable:
@@ -76,16 +44,47 @@ def outcome(client):
 
 @pytest.mark.parametrize("case", CASES["failures"], ids=lambda case: case["name"])
 def test_shared_case(case, new_client, caplog):
-    with ExitStack() as stack:
-        mocks = [stack.enter_context(mock_node(CASES["mocks"][name])) for name in case["nodes"]]
-        timeout = min(TIMEOUTS.get(name, 30) for name in case["nodes"])
-        client = new_client([url for url, _ in mocks], timeout, fail_closed=case.get("fail_closed", False))
-        assert [outcome(client) for _ in case["outcomes"]] == case["outcomes"]
-        wait_until(lambda: sum(len(received) for _, received in mocks) >= sum(case["received"]))
-        assert [len(received) for _, received in mocks] == case["received"]
-        reports = [sum(map(int, re.findall(rb"tollgate-unchecked: (\d+)", b"".join(heads)))) for _, heads in mocks]
-        assert reports == case.get("unchecked", reports)
+    with ExitStack() as stack, ThreadPoolExecutor(1) as pool:
+        case = start_case(case, stack)
+        client = new_client(case["urls"], case["timeout_ms"] / 1000, fail_closed=case.get("fail_closed", False))
+        # An event loop cannot run in two threads, so other checks use a blocking client with the same state.
+        twin = Client()
+        twin._calls = client._calls
+        for expected in case["outcomes"]:
+            check = pool.submit(outcome, client, max_wait=case.get("max_wait_ms", 0) / 1000 or None)
+            while case.get("meanwhile") and wait([check], 0.05).not_done:
+                twin.check(policy="meanwhile")
+            assert check.result() == expected
+        assert send(int(case["verdict"].rpartition(":")[2]))[2] == b"ok"
         assert ("is unavailable" in caplog.text) == any(it.startswith("failed") for it in case["outcomes"])
+
+
+def test_a_frozen_clock_hangs_no_call():
+    with mock_node(CASES["mocks"]["dead"]) as (url, _):
+        subprocess.run([sys.executable, PACKAGE / "tests/frozen_clock.py", url], check=True, timeout=PATIENCE)
+
+
+@pytest.mark.parametrize(("urls", "addresses"), [(200, 1), (1, 200)])
+def test_each_node_has_the_whole_timeout_for_its_handshake(urls, addresses, monkeypatch, caplog):
+    def slow_handshake(connection):
+        while time.monotonic() < connection.sent_at + 0.3:
+            yield _connection.WRITABLE
+
+    monkeypatch.setattr(_connection.Connection, "handshake", slow_handshake)
+    monkeypatch.setattr(
+        socket, "getaddrinfo", lambda *host, find=socket.getaddrinfo, **kind: find(*host, **kind) * addresses
+    )
+    with mock_node({**CASES["mocks"]["refuse"], "ready": 200}) as (url, _):
+        assert outcome(Client([url] * urls, timeout=30)) == "refused" and not caplog.text
+
+
+def test_unreachable_nodes_are_probed_together(new_client, monkeypatch):
+    """One after another, they would outlast the check, which would then be refused."""
+    monkeypatch.setattr(_connection.Connection, "handshake", lambda _: (_connection.READABLE for _ in iter(int, 1)))
+    with mock_node(CASES["mocks"]["hang"]) as (url, _):
+        client = new_client([url] * 12, timeout=1)
+        assert outcome(client) == "failed_open"
+        client._calls.transport.close()
 
 
 def test_a_call_names_the_package_and_asks_for_withdrawal(new_client):

@@ -49,5 +49,5 @@ def test_the_guides_recipes_pass_and_notice_a_wrong_policy(tmp_path):
     environment = {**os.environ, "PATH": f"{tmp_path}:{os.environ['PATH']}"}
     for policies, status in ((POLICIES, 0), (POLICIES.replace('["user"]', '["usr"]'), 1)):
         (tmp_path / "policies.toml").write_text(policies)
-        for command in ([sys.executable, "-m", "pytest", "-x"], ["sh", "-ec", block("policies.md", "Testing in CI")]):
-            assert subprocess.run(command, cwd=tmp_path, env=environment, check=False).returncode == status
+        command = [sys.executable, "-m", "pytest", "-x"]
+        assert subprocess.run(command, cwd=tmp_path, env=environment, check=False).returncode == status

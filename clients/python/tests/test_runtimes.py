@@ -8,8 +8,8 @@ from contextlib import contextmanager
 import pytest
 import trio
 from cluster import PACKAGE, PATIENCE, free_port, is_listening, process, send, single_node, wait_until
+from mock_node import mock_node
 from test_client import ONE_PERMIT, hourly
-from test_failures import mock_node
 from test_tutorial import code_blocks
 from tls_proxy import client_files, tls_proxy
 

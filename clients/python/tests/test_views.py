@@ -1,5 +1,6 @@
 """The options and warnings of every limiter, and the limits on one view, under real servers."""
 
+import asyncio
 import base64
 import json
 import os
@@ -11,11 +12,12 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 from itertools import product
 
 import pytest
-from cluster import PACKAGE, PATIENCE, free_port, is_listening, process, send, wait_until
+from cluster import CASES, PACKAGE, PATIENCE, free_port, is_listening, process, send, wait_until
+from fastapi import Request, Response
 from websockets.exceptions import InvalidStatus
 from websockets.sync.client import connect
 
-from tollgate_ratelimit import Client, RequestError, asgi, wsgi
+from tollgate_ratelimit import Client, RequestError, asgi, fastapi, wsgi
 
 UVICORN = "uvicorn --factory --lifespan off --log-level warning --port {port} views:"
 COMMANDS = {
@@ -90,6 +92,58 @@ def test_stacked_limiters_report_the_strictest(servers, kind):
     for stack in ("strict-inside", "strict-outside"):
         assert servers[kind].outcomes(f"/{kind}/{stack}", 4) == [(200, 2), (200, 1), (200, 0), (429, 0)]
     assert servers[kind].outcomes(f"/{kind}/costly", 2) == [(200, 1), (429, 5)]
+
+
+def login_state(cluster, user):
+    return Client(cluster.urls, timeout=PATIENCE).check({"user": user}, policy="guesses", peek=True).reason or "allowed"
+
+
+@pytest.mark.parametrize("kind", [*SERVER_OF, "django-async", "django-api"])
+@pytest.mark.parametrize("case", CASES["logins"], ids=lambda case: case["name"])
+def test_shared_logins(servers, cluster, kind, case, unique):
+    for status in case["statuses"]:
+        assert servers[kind.partition("-")[0]].get(f"/{kind}/login", x_user=unique, x_status=status)[0] == status
+    assert login_state(cluster, unique) == case["then"]
+
+
+@every_limiter
+def test_a_rejected_report_is_logged_once(servers, kind, unique):
+    server, warning = servers[kind], "a report for failure_statuses was rejected"
+    before = server.logged(warning)
+    for status in (401, 200):
+        assert server.get(f"/{kind}/no-login", x_case=unique, x_status=status)[0] == status
+    assert server.logged(warning) - before == 1
+
+
+@pytest.mark.parametrize("message", [{"type": "http.response.start", "status": 403}, {"type": "websocket.close"}])
+def test_a_failure_is_reported_although_its_request_is_cancelled(cluster, unique, message):
+    async def login(_, receive, send):
+        asyncio.current_task().cancel()
+        await send(message)
+
+    async def scenario():
+        options = {"policy": "guesses", "failure_statuses": [403], "attributes": lambda _: {"user": unique}}
+        app = asgi.TollgateMiddleware(login, Client(cluster.urls, timeout=PATIENCE), **options)
+        scope = {"type": message["type"].partition(".")[0], "path": "/", "headers": []}
+        await asyncio.wait([asyncio.create_task(app(dict(scope), None, None)) for _ in range(2)])
+        await asyncio.to_thread(wait_until, lambda: login_state(cluster, unique) == "banned")
+
+    asyncio.run(scenario())
+
+
+def test_a_dependency_that_cannot_see_the_status_says_so(cluster):
+    limiter = fastapi.RateLimit(cluster.urls, failure_statuses=[401])
+    with pytest.raises(RuntimeError, match="ReportMiddleware"):
+        asyncio.run(limiter(Request({"type": "http", "path": "/", "headers": []}), Response()))
+
+
+@every_limiter
+def test_a_browser_gets_the_refusal_page(servers, kind):
+    status, headers, body = servers[kind].get(f"/{kind}/page", accept="text/html,application/json")
+    assert (status, headers["content-type"], headers["cache-control"]) == (429, "text/html; charset=utf-8", "no-store")
+    assert b"&lt;b&gt;" in body
+    assert "<b>Trop tôt…" in json.loads(servers[kind].get(f"/{kind}/page")[2]).values()
+    assert servers[kind].get(f"/{kind}/own-page", accept="text/html,application/json")[0] == 418
 
 
 @every_limiter
@@ -202,6 +256,8 @@ def test_a_mistake_in_add_middleware_stops_uvicorn(tmp_path, option, message):
         ({"limit": {"name": "a", "limit": 1}, "policy": "a"}, "either policy or limit"),
         ({"limit": {"name": "a", "limit": 1, "window": "1 day"}}, "limit needs a window"),
         ({"limit": {"name": "a", "limit": 1, "windw": "1d"}}, "limit needs a window"),
+        *(({"failure_statuses": wrong}, "must list statuses") for wrong in (401, "401", ["401"], [4010])),
+        ({"failure_statuses": [401], "limit": {"name": "a", "limit": 1, "window": "1d"}}, "needs a policy"),
         ({"cost": 0.5}, "cost must be"),
         ({"skip": True}, "skip must be a function"),
     ],

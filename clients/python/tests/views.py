@@ -1,6 +1,7 @@
 """Applications with every kind of limiter, for real servers to load. `/KIND/STACK` has the limiters of `stacks()`.
 
-Views respond with "ok". The hook for decisions and all warnings write to the server's log.
+Views respond with "ok" and the status in `X-Status`, and raise a 403 where they can. The hook for decisions and all
+warnings write to the server's log.
 """
 
 import logging
@@ -29,6 +30,10 @@ def header(request, name):
     return request.get("HTTP_" + name.upper().replace("-", "_"))
 
 
+def status_for(request):
+    return int(header(request, "x-status") or 200)
+
+
 def stacks(kind, on_refusal):
     """The options of each stack's limiters, the innermost first."""
 
@@ -38,6 +43,9 @@ def stacks(kind, on_refusal):
 
     def log(request, decision):
         logging.getLogger("views").warning("decided %s %s", header(request, "x-user"), decision.allowed)
+
+    def named(policy, **options):
+        return {**hourly("", 0, **options), "limit": None, "policy": policy}
 
     hooks = {"skip": lambda it: header(it, "x-skip"), "on_decision": log, "on_refusal": on_refusal}
     return {
@@ -50,6 +58,10 @@ def stacks(kind, on_refusal):
         "costly": [hourly("e", 15, cost=10), hourly("f", 2)],
         "proxied": [hourly("proxied", 1, attributes=None, trusted_proxies=["127.0.0.1"])],
         "unproxied": [hourly("unproxied", 1, attributes=None)],
+        "login": [named("guesses", failure_statuses=[401, 403])],
+        "no-login": [named("thousand", failure_statuses=[401])],
+        "page": [named("page")],
+        "own-page": [named("page", on_refusal=on_refusal)],
     }.items()
 
 
@@ -58,13 +70,14 @@ def inline(name, limit):
 
 
 def fastapi_app():
-    from fastapi import APIRouter, Depends, FastAPI, Header, HTTPException, WebSocket
+    from fastapi import APIRouter, Depends, FastAPI, Header, HTTPException, Request, Response, WebSocket
     from fastapi.middleware.cors import CORSMiddleware
     from fastapi.responses import PlainTextResponse
 
-    from tollgate_ratelimit.fastapi import RateLimit
+    from tollgate_ratelimit.fastapi import RateLimit, ReportMiddleware
 
     app, missing = FastAPI(), HTTPException(404)
+    app.add_middleware(ReportMiddleware)
 
     async def sorry(_, decision):
         return PlainTextResponse("sorry", 418)
@@ -72,8 +85,13 @@ def fastapi_app():
     async def raise_sorry(_, decision):
         raise HTTPException(418, "sorry")
 
-    def ok():
-        return "ok"
+    def ok(request: Request):
+        if (status := status_for(request)) == 403:
+            raise HTTPException(403)
+        return "ok" if status == 200 else Response("ok", status)
+
+    async def plain(scope, receive, send):
+        await PlainTextResponse("ok", status_for(scope))(scope, receive, send)
 
     def fail():
         raise missing
@@ -93,7 +111,7 @@ def fastapi_app():
         return user == "staff"
 
     for name, stack in stacks("asgi", sorry):
-        limited = reduce(lambda inner, it: asgi.TollgateMiddleware(inner, **it), stack, PlainTextResponse("ok"))
+        limited = reduce(lambda inner, it: asgi.TollgateMiddleware(inner, **it), stack, plain)
         app.router.add_route(f"/asgi/{name}", limited)
     for name, stack in stacks("fastapi", raise_sorry):
         app.add_api_route(f"/fastapi/{name}", ok, dependencies=[Depends(RateLimit(**it)) for it in reversed(stack)])
@@ -125,6 +143,12 @@ def flask_app():
     def once(name):
         return RateLimit(**inline(f"flask.{name}", 1), attributes=lambda _: {"user": g.user})
 
+    def ok():
+        return abort(403) if status_for(request) == 403 else ("ok", status_for(request))
+
+    def plain(environ, start_response):
+        return Response("ok", status_for(environ))(environ, start_response)
+
     async def asynchronous():
         return "ok"
 
@@ -144,10 +168,10 @@ def flask_app():
         return "ok"
 
     for name, stack in stacks("wsgi", lambda *_: Response("sorry", 418)):
-        limited = reduce(lambda inner, it: wsgi.TollgateMiddleware(inner, **it), stack, Response("ok"))
+        limited = reduce(lambda inner, it: wsgi.TollgateMiddleware(inner, **it), stack, plain)
         app.add_url_rule(f"/wsgi/{name}", f"wsgi-{name}", lambda limited=limited: limited)
     for name, stack in stacks("flask", lambda *_: ("sorry", 418)):
-        app.add_url_rule(f"/flask/{name}", name, reduce(lambda view, it: RateLimit(**it)(view), stack, lambda: "ok"))
+        app.add_url_rule(f"/flask/{name}", name, reduce(lambda view, it: RateLimit(**it)(view), stack, ok))
     app.add_url_rule("/async", view_func=once("async")(asynchronous))
     app.add_url_rule("/class", view_func=Whole.as_view("class"))
     app.add_url_rule("/method", view_func=Method.as_view("method"))
@@ -197,6 +221,7 @@ def django_app(is_asgi=True):
 def add_django_views():
     from django.contrib.auth.mixins import LoginRequiredMixin
     from django.contrib.auth.models import User
+    from django.core.exceptions import PermissionDenied
     from django.core.management import call_command
     from django.http import HttpResponse
     from django.urls import path
@@ -223,11 +248,13 @@ def add_django_views():
 
         return RateLimit(limit={"name": f"django.{name}", "limit": 1, "window": "1h"}, attributes=attributes)
 
-    def ok(_):
-        return HttpResponse("ok")
+    def ok(request):
+        if status_for(request) == 403:
+            raise PermissionDenied
+        return HttpResponse("ok", status=status_for(request))
 
-    async def asynchronous(_):
-        return HttpResponse("ok")
+    async def asynchronous(request):
+        return ok(request)
 
     async def sorry(_, decision):
         return HttpResponse("sorry", status=418)
@@ -239,8 +266,8 @@ def add_django_views():
         raise Sorry
 
     class Api(APIView):
-        def get(self, _):
-            return Response("ok")
+        def get(self, request):
+            return Response("ok", ok(request).status_code)
 
     @once("class")
     class Whole(View):
@@ -289,6 +316,9 @@ def add_django_views():
     }
     for name, stack in stacks("django", sorry):
         views[f"django/{name}"] = reduce(lambda view, it: RateLimit(**it)(view), stack, ok)
+    login = RateLimit(**dict(stacks("django", sorry))["login"][0])
+    views["django-async/login"] = login(asynchronous)
+    views["django-api/login"] = login(type("Login", (Api,), {"throttle_classes": ()})).as_view()
     for name, stack in stacks("throttle", raise_sorry):
         views[f"throttle/{name}"] = Api.as_view(throttle_classes=[throttle(**it) for it in reversed(stack)])
     urlpatterns.extend(path(route, view) for route, view in views.items())

@@ -94,24 +94,27 @@ class Connection:
             poller.register(self.socket, event)
         return bool(poller.poll(seconds * 1000))
 
-    def open(self, target: Any) -> Steps[None]:
+    def open(self, target: Any, connect_seconds: float, handshake_seconds: float) -> Operation[None]:
         """Connects, or closes the socket."""
-        sock = self.socket
         try:
-            sock.setblocking(False)
-            if sock.family in (socket.AF_INET, socket.AF_INET6):
-                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            code = sock.connect_ex(target)
-            self.sent_at = monotonic()
-            while code in _CONNECTING:
-                yield WRITABLE
-                code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) or sock.connect_ex(target)
-            if code not in (0, errno.EISCONN):
-                raise OSError(code, os.strerror(code))
-            yield from self.handshake()
+            yield from self.within(connect_seconds, self._connect(target))
+            yield from self.within(handshake_seconds, self.handshake())
         except BaseException:
             self.close()
             raise
+
+    def _connect(self, target: Any) -> Steps[None]:
+        sock = self.socket
+        sock.setblocking(False)
+        if sock.family in (socket.AF_INET, socket.AF_INET6):
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        code = sock.connect_ex(target)
+        self.sent_at = monotonic()
+        while code in _CONNECTING:
+            yield WRITABLE
+            code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) or sock.connect_ex(target)
+        if code not in (0, errno.EISCONN):
+            raise OSError(code, os.strerror(code))
 
     def within(self, seconds: float, steps: Steps[T]) -> Operation[T]:
         """Gives the node this long to respond to each message."""
@@ -218,7 +221,7 @@ def connect(
         share = seconds / (len(addresses) - index)
         try:
             connection = wrap(open_socket(family, is_probe))
-            yield from connection.within(share, connection.open(target))
+            yield from connection.open(target, share, seconds)
             return connection
         except TimeoutError as error:
             seconds -= share

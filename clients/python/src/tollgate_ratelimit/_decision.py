@@ -135,6 +135,10 @@ class Decision:
         match = _WARNING_HEADER.search(self._head)
         return match[1].decode() if match else None
 
+    def _page(self) -> str | None:
+        """The refusal as HTML, if the policy has `refusal_page` and the end user accepts HTML."""
+        return self._fields().get("page")
+
     def _clear_delay(self) -> None:
         self._fields()["delay_ms"] = 0
 

@@ -8,17 +8,20 @@ from typing import Any
 
 from asgiref.sync import async_to_sync, iscoroutinefunction
 from django.conf import settings
-from django.http import HttpRequest
+from django.core.exceptions import BadRequest, PermissionDenied, SuspiciousOperation
+from django.http import Http404, HttpRequest, HttpResponse
 
 from ._async_client import AsyncClient
 from ._calls import DEFAULT_URL
 from ._client import Client
 from ._decision import Decision
 from ._describe import describe_django
-from ._middleware import ClientOrUrls, Decisions, RequestChecker
+from ._middleware import ClientOrUrls, Decisions, RequestChecker, refusal
 
 THROTTLED = "tollgate.throttled"
 """A key of `request.META`, set once a limiter has checked the request after REST framework's authentication."""
+
+_ERROR_STATUSES = {BadRequest: 400, SuspiciousOperation: 400, PermissionDenied: 403, Http404: 404}
 
 _shared_client = lru_cache(maxsize=16)(Client)
 
@@ -32,13 +35,31 @@ class DjangoChecker(RequestChecker):
         return super().call(name, *arguments)
 
     def check_request(self, request: HttpRequest) -> Decision | None:
-        # Only REST framework's request has this, and it has been authenticated by now.
-        if hasattr(type(request), "auth"):
-            request.META[THROTTLED] = True
         decisions = decisions_of(request)
         decision = self.check(describe_django(request), request, decisions)
         request.tollgate = decisions.latest
+        if _is_of_rest_framework(request):
+            request.META[THROTTLED] = True
+            if self.failure_statuses:
+                self._report_when_finalized(request.parser_context["view"], decision)
         return decision
+
+    def report_result(self, request: HttpRequest, decision: Decision | None, result: object) -> None:
+        """`result` is what the view has returned or raised."""
+        if self.failure_statuses and not _is_of_rest_framework(request):
+            raised = next((status for kind, status in _ERROR_STATUSES.items() if isinstance(result, kind)), 500)
+            self.report(decision, getattr(result, "status_code", raised))
+
+    def _report_when_finalized(self, view: Any, decision: Decision | None) -> None:
+        """REST framework makes a view for each request, and passes it the response, also that to an exception."""
+        finalize = view.finalize_response
+
+        def finalize_and_report(*arguments: Any, **keywords: Any) -> Any:
+            response = finalize(*arguments, **keywords)
+            self.report(decision, response.status_code)
+            return response
+
+        view.finalize_response = finalize_and_report
 
     def warn_of_late_user(self, request: HttpRequest, user_at_check: object) -> None:
         """Call this after the view. REST framework authenticates inside it, and then sets `user` and `auth`."""
@@ -68,3 +89,13 @@ def view_checker(client: ClientOrUrls | None, options: Mapping[str, Any]) -> Dja
 
 def decisions_of(request: HttpRequest) -> Decisions:
     return Decisions.of(getattr(request, "scope", request.META))
+
+
+def default_refusal(decision: Decision) -> HttpResponse:
+    headers, body = refusal(decision)
+    return HttpResponse(body, status=decision.status, headers=headers)
+
+
+def _is_of_rest_framework(request: HttpRequest) -> bool:
+    """Such a request has been authenticated by the time that a limiter sees it."""
+    return hasattr(type(request), "auth")

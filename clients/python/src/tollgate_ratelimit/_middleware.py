@@ -6,7 +6,7 @@ import inspect
 import json
 import math
 import re
-from collections.abc import Awaitable, Callable, Mapping, MutableMapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, MutableMapping, Sequence
 from datetime import timedelta
 from typing import Any, TypedDict
 
@@ -40,6 +40,7 @@ class Options(TypedDict, total=False):
     skip: Callable[[Any], object] | None
     on_refusal: Callable[[Any, Decision], Any] | None
     on_decision: Callable[[Any, Decision], object] | None
+    failure_statuses: Collection[int] | None
 
 
 class RequestChecker:
@@ -59,6 +60,9 @@ class RequestChecker:
             self._fields["limit"] = _with_valid_period(dict(limit))
         else:
             raise TypeError('limit must be a mapping such as {"name": "search", "limit": 60, "window": "1m"}')
+        self.failure_statuses = _valid_statuses(options.pop("failure_statuses", ()))
+        if self.failure_statuses and "limit" in self._fields:
+            raise ValueError('failure_statuses needs a policy with count = "failures", not an inline limit')
         if "cost" in options and not callable(options["cost"]):
             self._fields["cost"] = _valid_cost(options.pop("cost"))
         for name, function in options.items():
@@ -94,6 +98,16 @@ class RequestChecker:
             await self.call_async("on_decision", request, decision)
         return decision
 
+    def report(self, decision: Decision | None, status: int) -> None:
+        """Reports the outcome that the response's status stands for, if any. It logs an error instead of raising it."""
+        if self.failure_statuses and decision:
+            run(self._report(decision, status))
+
+    async def report_async(self, decision: Decision | None, status: int) -> None:
+        """An end user cannot cancel the report by disconnecting."""
+        if self.failure_statuses and decision:
+            await self._driver.run_shielded(self._report(decision, status))
+
     def call(self, name: str, *arguments: object) -> Any:
         """Calls the function that an option names, if it is set."""
         result = self.functions[name](*arguments) if name in self.functions else None
@@ -115,6 +129,17 @@ class RequestChecker:
         logger.warning("Tollgate: %s", text)
         if len(self._warned) == MAX_WARNINGS:
             logger.warning("Tollgate: this limiter has logged %d different warnings, and logs no more", MAX_WARNINGS)
+
+    def _report(self, decision: Decision, status: int) -> Operation[None]:
+        is_failure = status in self.failure_statuses
+        # A guesser may be able to provoke any other error, so that request stays charged.
+        if not decision.limits or (status >= 400 and not is_failure):
+            return
+        try:
+            yield from self._calls.report(decision, not is_failure)
+        except RequestError as error:
+            advice = '; use the option only where a limit with count = "failures" applies' * (error.status == 400)
+            self.warn_once(f"a report for failure_statuses was rejected: {error}{advice}", f"report {error.status}")
 
     def _decide(self, description: dict[str, Any], attributes: object, cost: object) -> Operation[Decision]:
         if description["peer"] == GONE:
@@ -184,8 +209,13 @@ class Decisions:
 
 def refusal(decision: Decision) -> tuple[dict[str, str], bytes]:
     """The headers and body of the response to a refused request."""
-    body = json.dumps({"error": decision.error, "message": decision.message}, separators=(",", ":")).encode()
-    return {**decision.headers, "content-type": "application/json", "content-length": str(len(body))}, body
+    if page := decision._page():
+        headers = {"content-type": "text/html; charset=utf-8", "cache-control": "no-store"}
+        body = page.encode()
+    else:
+        headers = {"content-type": "application/json"}
+        body = json.dumps({"error": decision.error, "message": decision.message}, separators=(",", ":")).encode()
+    return {**decision.headers, **headers, "content-length": str(len(body))}, body
 
 
 def _leniency(decision: Decision) -> tuple[bool, float, float]:
@@ -200,6 +230,12 @@ def _with_valid_period(limit: dict[str, Any]) -> dict[str, Any]:
     if not is_duration and (period is not None or "calendar" not in limit):
         raise ValueError(f'limit needs a window such as "10s", "1m" or "1d", not {period!r}')
     return limit
+
+
+def _valid_statuses(statuses: object) -> frozenset[int]:
+    if not isinstance(statuses, Collection) or not all(status in range(200, 600) for status in statuses):
+        raise ValueError(f"failure_statuses must list statuses from 200 to 599, such as [401, 403], not {statuses!r}")
+    return frozenset(statuses)
 
 
 def _valid_cost(cost: object) -> int:

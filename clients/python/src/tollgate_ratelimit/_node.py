@@ -69,6 +69,10 @@ class InvalidUrl(ValueError):
         return cls(f"invalid node URL {shown!r}; expected http://HOST:PORT, https://HOST:PORT or unix:///PATH")
 
 
+class Overtaken(TimeoutError):
+    """A call is lost while its URL answers others, as when a balancer has sent it to a stalled node."""
+
+
 class Node:
     """Safe to share between threads and event loops."""
 
@@ -118,6 +122,10 @@ class Node:
         self._lock = threading.Lock()
         self._probing = threading.Lock()
 
+    def may_withdraw(self) -> bool:
+        """Unlike `withdraws`, this also holds before the node's first response."""
+        return self.withdraws or self._older_release_at == -math.inf
+
     def resolve(self) -> None:
         """Looks up the host name. Keeps the previous addresses if that fails."""
         if self._host_and_port:
@@ -157,16 +165,17 @@ class Node:
         self._answered_at = self._hear(response)
         return response
 
-    def examine(self, since: float, seconds: float, must_be_ready: bool) -> Operation[None]:
+    def examine(self, since: float, must_be_ready: bool) -> Operation[None]:
         """Waits for a probe that began after `since`, and marks the node down if it fails. One call probes for all."""
         lock = self._probing
         while not self.is_down and self._examined_at < since:
             if not lock.acquire(blocking=False):
-                yield None, POLL, monotonic() + POLL_SECONDS
+                # On a clock that a test has frozen, an event loop ends only a sleep of zero.
+                yield None, POLL, monotonic() + (POLL_SECONDS if monotonic() > since else 0)
                 continue
             start = self._probed_at = monotonic()
             try:
-                status, head, _ = yield from self.probe(seconds * PROBE_PATIENCE, PROBE_CONNECTIONS)
+                status, head, _ = yield from self.probe(self._timeout * PROBE_PATIENCE, PROBE_CONNECTIONS)
                 self._is_ready = status < 500
                 self._clear_probes.extend([start] if _NO_BACKLOG.search(head) else [0.0] * _CLEAR_PROBES)
             except OSError as error:
@@ -211,6 +220,14 @@ class Node:
                             start_at = 0.0
                 yield connection, event, min(monotonic() + POLL_SECONDS, start_at if connections else math.inf)
 
+    def skip_turn(self) -> Operation[None]:
+        """Spends one turn of a round-robin balancer. Of two nodes, the stalled one is next after each good probe."""
+        proven = self.take_idle(monotonic())
+        with suppress(OSError):
+            yield from self.probe(_PROBE_STAGGER_SECONDS, 1)
+        if proven:
+            self.idle.append(proven)
+
     def _ask(self, request: bytes, seconds: float) -> Operation[Response]:
         connection = self.take_idle(monotonic()) or (yield from connect(self.addresses, self.wrap, seconds, True))
         response = yield from connection.within(seconds, connection.exchange(request))
@@ -244,14 +261,15 @@ class Node:
                 now = monotonic()
                 event = next(steps)
                 _, _, until = next(probes)
-                is_lost = self.withdraws and not is_repeat and due_at < self._clear_probes[0]
+                is_overtaken = self._answered_at > due_at + self._timeout * LATE
+                is_lost = self.withdraws and (is_overtaken or not is_repeat) and due_at < self._clear_probes[0]
                 if self._answered_at < due_at and now > due_at + 2 * self._timeout:
                     self._mark_slow()
                 if self._answered_at < due_at and unanswered.has_passed(due_at, now):
                     self._avoid("is marked down: it answers only probes", is_down=True, is_slow=True)
                 # A node that is leaving is marked down, but still answers the calls that it has.
                 if now >= give_up_at or (overdue.has_passed(due_at, now) and (self.is_down or is_lost)):
-                    raise TimeoutError("timed out")
+                    raise (Overtaken if is_lost and is_overtaken else TimeoutError)("timed out")
                 yield connection, event, min(until, overdue.end if now < overdue.end else give_up_at)
         except StopIteration as stop:
             response: Response = stop.value
@@ -265,7 +283,7 @@ class Node:
         while True:
             since = max(due_at, self._probed_at) + self._timeout * SILENCE_BEFORE_PROBE
             yield from pause(since - monotonic())
-            yield from self.examine(since, self._timeout, must_be_ready=False)
+            yield from self.examine(since, must_be_ready=False)
             yield None, POLL, monotonic() + POLL_SECONDS
 
     def _count_if_late(self, due_at: float) -> None:

@@ -14,9 +14,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from time import monotonic
 
-from ._connection import POLL, TURN, Connection, Operation, Response, Shortage, connect
+from ._connection import POLL, POLL_SECONDS, TURN, Connection, Operation, Response, Shortage, connect
 from ._descriptors import refill_spares
-from ._node import PROBE_CONNECTIONS, PROBE_PATIENCE, SILENCE_BEFORE_PROBE, Node
+from ._node import PROBE_CONNECTIONS, PROBE_PATIENCE, SILENCE_BEFORE_PROBE, Node, Overtaken
 from ._tally import Tally
 from ._tls import TlsFiles
 
@@ -124,7 +124,7 @@ class Transport:
                 if not (nodes := [it for it in self.candidates(call.lost_at) if only in (None, it)]):
                     return None
                 node = nodes[0]
-                connection = yield from self._connect(call, node, self._timeout / len(nodes))
+                connection = yield from self._connect(call, node)
         finally:
             self._queued.discard(call)
 
@@ -165,11 +165,16 @@ class Transport:
     def recover(self, call: Call, node: Node, cause: Response | OSError) -> Operation[bool]:
         """Returns whether to repeat a check that failed. If not, and its node is alive, raises `Overloaded`."""
         if not isinstance(cause, TimeoutError):
-            yield from node.examine(monotonic(), self._timeout, must_be_ready=True)
+            yield from node.examine(monotonic(), must_be_ready=True)
         now, is_repeat, call.lost_at = monotonic(), call.lost_at is not None, node
         self._repeats = min(self._repeats, _MAX_REPEATS)
         if node.is_down:
-            return node.withdraws and now < call.expires_at and (not is_repeat or now < (call.wait_until or 0))
+            if now < (call.wait_until or 0):
+                return node.may_withdraw()
+            return node.withdraws and now < call.expires_at and not is_repeat
+        # This needs no budget: it happens once in a timeout, and only while the nodes that answer have no backlog.
+        if isinstance(cause, Overtaken):
+            return True
         if not node.withdraws or is_repeat or self._repeats < 1:
             raise Overloaded
         self._repeats -= 1
@@ -187,15 +192,17 @@ class Transport:
         self._polling: set[Call] = set()
         refill_spares()
 
-    def _connect(self, call: Call, node: Node, seconds: float) -> Operation[Connection | None]:
+    def _connect(self, call: Call, node: Node) -> Operation[Connection | None]:
         """Opens a connection, or waits for another call's if that fails on a live node. None if the node is down."""
         if call.lost_at and monotonic() < call.expires_at:
             # Behind a balancer, only a response shows that a connection does not lead to the same stalled node.
             try:
-                yield from node.probe(seconds * PROBE_PATIENCE, PROBE_CONNECTIONS)
+                yield from node.probe(self._timeout * PROBE_PATIENCE, PROBE_CONNECTIONS)
+                if call.lost_at is node:
+                    yield from node.skip_turn()
             except OSError:
-                yield from node.examine(monotonic(), seconds, must_be_ready=False)
-        patience = seconds * SILENCE_BEFORE_PROBE
+                yield from node.examine(monotonic(), must_be_ready=False)
+        patience = self._timeout * SILENCE_BEFORE_PROBE
         while not node.is_down:
             if (start := monotonic()) > call.expires_at:
                 raise Overloaded
@@ -204,11 +211,16 @@ class Transport:
                 return node.take_idle(start) or (yield from connect(node.addresses, node.wrap, patience))
             except OSError as error:
                 is_shortage, patience = isinstance(error, Shortage), self._timeout
+                is_silent = isinstance(error, TimeoutError)
             finally:
                 node.active.discard(call)
-            if not (is_shortage and (node.idle or node.active or node.responded_at > start - seconds)):
-                yield from node.examine(start, seconds, must_be_ready=True)
-                if is_shortage and not node.is_down:
+            if is_silent:
+                yield from self._examine_all(node, start)
+            if not (is_shortage and (node.idle or node.active or node.responded_at > start - self._timeout)):
+                yield from node.examine(start, must_be_ready=True)
+                if node.is_down:
+                    break
+                if is_shortage:
                     raise Overloaded
             self._polling.add(call)
             try:
@@ -216,6 +228,18 @@ class Transport:
             finally:
                 self._polling.discard(call)
         return None
+
+    def _examine_all(self, suspect: Node, since: float) -> Operation[None]:
+        """If the network is gone, this finds that out within one timeout. It ends early if `suspect` is alive."""
+        probes = {node: node.examine(since, must_be_ready=False) for node in self.nodes}
+        try:
+            while pending := [node for node, probe in probes.items() if next(probe, None)]:
+                if suspect not in pending and not suspect.is_down:
+                    return
+                yield None, POLL, monotonic() + POLL_SECONDS
+        finally:
+            for probe in probes.values():
+                probe.close()
 
 
 def _has_counted(response: Response) -> bool:

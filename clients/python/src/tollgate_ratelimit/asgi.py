@@ -22,6 +22,7 @@ Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
 
 _RESPONSE_STARTS = ("http.response.start", "websocket.accept", "websocket.http.response.start")
+_HANDSHAKE_STATUSES = {"websocket.accept": 101, "websocket.close": 403}
 
 
 class TollgateMiddleware:
@@ -70,6 +71,9 @@ class TollgateMiddleware:
             if app is None:
                 return await _refuse(decision, scope, send)
 
+        if self._checker.failure_statuses:
+            send = _reporting(send, [(self._checker, decision)])
+
         async def send_with_headers(message: Message) -> None:
             if message["type"] in _RESPONSE_STARTS:
                 headers = list(message.get("headers", ()))
@@ -79,6 +83,18 @@ class TollgateMiddleware:
             await send(message)
 
         await app(scope, receive, send_with_headers)
+
+
+def _reporting(send: Send, unreported: list[tuple[RequestChecker, Decision | None]]) -> Send:
+    """Wraps `send`, so that the start of the response empties `unreported`."""
+
+    async def report_and_send(message: Message) -> None:
+        while unreported and (status := message.get("status") or _HANDSHAKE_STATUSES.get(message["type"])):
+            checker, decision = unreported.pop()
+            await checker.report_async(decision, status)
+        await send(message)
+
+    return report_and_send
 
 
 async def _refuse(decision: Decision, scope: Message, send: Send) -> None:

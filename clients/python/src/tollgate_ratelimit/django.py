@@ -11,8 +11,9 @@ from asgiref.sync import iscoroutinefunction, sync_to_async
 from django.conf import settings
 from django.http import HttpRequest, HttpResponse
 
-from ._django import DjangoChecker, decisions_of, view_checker
-from ._middleware import ClientOrUrls, Options, refusal
+from ._decision import Decision
+from ._django import DjangoChecker, decisions_of, default_refusal, view_checker
+from ._middleware import ClientOrUrls, Options
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -53,8 +54,18 @@ class RateLimit:
         async def limited_async(*arguments: Any, **keywords: Any) -> HttpResponse:
             request = _request_among(arguments)
             # In a thread, the options' functions can read `request.user`, which queries the database.
-            response = await sync_to_async(_refusal)(self._checker, request)
-            return _with_headers(request, await view(*arguments, **keywords) if response is None else response)
+            decision, result = await sync_to_async(_check)(self._checker, request)
+            try:
+                if result is None:
+                    result = await view(*arguments, **keywords)
+                return _with_headers(request, result)
+            except Exception as error:
+                result = error
+                raise
+            finally:
+                if self._checker.failure_statuses:
+                    # Django cancels the view when its end user disconnects.
+                    await asyncio.shield(sync_to_async(self._checker.report_result)(request, decision, result))
 
         @wraps(view)
         def limited(*arguments: Any, **keywords: Any) -> Any:
@@ -84,22 +95,26 @@ class RateLimit:
 
 
 def _respond(checker: DjangoChecker, request: HttpRequest, get_response: Callable[[], HttpResponse]) -> HttpResponse:
-    response = _refusal(checker, request)
+    decision, response = _check(checker, request)
     if response is None:
         user = getattr(request, "user", None)
-        response = get_response()
+        try:
+            response = get_response()
+        except Exception as error:
+            checker.report_result(request, decision, error)
+            raise
+        checker.report_result(request, decision, response)
         checker.warn_of_late_user(request, user)
     return _with_headers(request, response)
 
 
-def _refusal(checker: DjangoChecker, request: HttpRequest) -> HttpResponse | None:
+def _check(checker: DjangoChecker, request: HttpRequest) -> tuple[Decision | None, HttpResponse | None]:
+    """Returns the decision, and the response if that is a refusal."""
     decision = checker.check_request(request)
     if decision is None or decision.allowed:
-        return None
-    if (response := checker.call("on_refusal", request, decision)) is not None:
-        return response
-    headers, body = refusal(decision)
-    return HttpResponse(body, status=decision.status, headers=headers)
+        return decision, None
+    response = checker.call("on_refusal", request, decision)
+    return decision, default_refusal(decision) if response is None else response
 
 
 def _with_headers(request: HttpRequest, response: HttpResponse) -> HttpResponse:

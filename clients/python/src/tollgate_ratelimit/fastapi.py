@@ -13,13 +13,17 @@ from starlette.datastructures import MutableHeaders
 from starlette.exceptions import HTTPException as StarletteHTTPException
 from starlette.requests import HTTPConnection
 from starlette.responses import JSONResponse
+from starlette.types import ASGIApp, Receive, Scope, Send
 
 from ._calls import DEFAULT_URL
 from ._decision import Decision
 from ._describe import describe_scope
 from ._middleware import ClientOrUrls, Decisions, RequestChecker, refusal
+from .asgi import _reporting
 
-__all__ = ["RateLimit", "Refusal", "refusal_response"]
+__all__ = ["RateLimit", "Refusal", "ReportMiddleware", "refusal_response"]
+
+_UNREPORTED = "tollgate.unreported"
 
 
 async def _add_headers_to_errors(connection: HTTPConnection) -> AsyncIterator[None]:
@@ -46,6 +50,7 @@ class RateLimit:
     It takes the middleware's options. Their functions take the `Request` or `WebSocket`, and may be coroutine
     functions. `attributes`, `cost` and `skip` may also be `Depends(function)`, which can depend on the current user.
     A refusal raises `Refusal`, unless `on_refusal` raises another exception.
+    With `failure_statuses`, the application needs `ReportMiddleware`.
     """
 
     def __init__(self, client: ClientOrUrls = DEFAULT_URL, **options: Any) -> None:
@@ -65,6 +70,10 @@ class RateLimit:
         """Returns None only if `skip` applies."""
         scope, decisions = request.scope, Decisions.of(request.scope)
         decision = await self._checker.check_async(describe_scope(scope), request, decisions, _values)
+        if self._checker.failure_statuses:
+            if _UNREPORTED not in scope:
+                raise RuntimeError("failure_statuses in a dependency needs app.add_middleware(ReportMiddleware)")
+            scope[_UNREPORTED].append((self._checker, decision))
         request.state.tollgate = decisions.latest
         decisions.mirror(response.headers)
         if decision is None or decision.allowed:
@@ -75,6 +84,16 @@ class RateLimit:
             raise WebSocketException(1013)
         _add_default_handler(scope.get("starlette.exception_handlers"))
         raise Refusal(decision)
+
+
+class ReportMiddleware:
+    """Passes the response's status to each `RateLimit` with `failure_statuses`. FastAPI hides it from dependencies."""
+
+    def __init__(self, app: ASGIApp) -> None:
+        self.app = app
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        await self.app(scope, receive, _reporting(send, scope.setdefault(_UNREPORTED, [])))
 
 
 class Refusal(HTTPException):
@@ -105,6 +124,8 @@ def _add_default_handler(tables: object) -> None:
 async def _respond(inherited: Callable[..., Any], connection: HTTPConnection, error: Refusal) -> Any:
     """An application's own handler for `HTTPException` makes the response, and cannot lose `Retry-After`."""
     if inherited is http_exception_handler:
+        if error.decision._page():
+            return await refusal_response(connection, error)
         body = {"error": error.decision.error, "message": error.decision.message, "detail": error.detail}
         return JSONResponse(body, error.status_code, error.headers)
     handle = partial(inherited, connection, error)

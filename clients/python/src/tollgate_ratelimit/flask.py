@@ -57,7 +57,8 @@ class RateLimit:
         request.environ["tollgate"] = decisions.latest
 
         @after_this_request
-        def add_headers(response: Response) -> Response:
+        def finish(response: Response) -> Response:
+            self._checker.report(decision, response.status_code)
             for name, value in decisions.headers.items():
                 response.headers.setdefault(name, value)
             return response

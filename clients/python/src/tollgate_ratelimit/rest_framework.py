@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from rest_framework.exceptions import Throttled
 from rest_framework.throttling import BaseThrottle
 
-from ._django import decisions_of, view_checker
+from ._django import decisions_of, default_refusal, view_checker
 from ._middleware import ClientOrUrls, Options
 
 if TYPE_CHECKING:
@@ -33,6 +33,8 @@ def throttle(client: ClientOrUrls | None = None, **options: Unpack[Options]) -> 
                 return True
             if checker.call("on_refusal", request, decision) is not None:
                 checker.warn_once("a throttle cannot send the result of on_refusal; raise an APIException instead")
+            if decision._page() and not _has_own_handler(view):
+                view.handle_exception = lambda _: default_refusal(decision)
             # After a result of False, the remaining throttles would be charged and the status would always be 429.
             error = Throttled(detail=decision.message)
             error.status_code = decision.status
@@ -40,6 +42,12 @@ def throttle(client: ClientOrUrls | None = None, **options: Unpack[Options]) -> 
             raise error
 
     return TollgateThrottle
+
+
+def _has_own_handler(view: Any) -> bool:
+    # Importing that module here would be circular, because it loads the default throttles.
+    handlers = view.handle_exception, view.get_exception_handler()
+    return any(getattr(handler, "__module__", None) != "rest_framework.views" for handler in handlers)
 
 
 def _user(request: Any) -> dict[str, Any]:
