@@ -226,6 +226,11 @@ export interface MiddlewareOptions<Request = IncomingMessage, Response = ServerR
   skip?: (request: Request) => boolean | undefined | Promise<boolean | undefined>;
   /** Responds to a refused request, or throws. The status and the rate limit headers are already set. */
   onRefusal?: (request: Request, response: Response, decision: Decision) => unknown;
+  /**
+   * The statuses of a failed login, such as `[401, 403]`, for limits with `count = "failures"`. Any other status below
+   * 400 is reported as a success. Other errors stay charged.
+   */
+  failureStatuses?: readonly number[];
   /** Sees each decision, before the handler or `onRefusal`. */
   onDecision?: (request: Request, decision: Decision) => unknown;
 }

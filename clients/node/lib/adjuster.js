@@ -3,9 +3,9 @@
 // through whichever node, and the other two are idempotent.
 
 const { performance } = require('node:perf_hooks');
-const { setTimeout: sleep } = require('node:timers/promises');
 
 const { toRequestError } = require('./decision');
+const { sleep } = require('./timers');
 
 const BACKOFFS_MS = [20, 40, 80, 160];
 const MAX_RETURN_WAIT_MS = 2000;

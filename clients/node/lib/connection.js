@@ -16,6 +16,8 @@ const READ_BUFFER = Buffer.allocUnsafe(64 * 1024);
 class TransportError extends Error {
   /** Whether a probe has found the node down. */
   isDown = false;
+  /** The call was lost while its URL answered others, as when a balancer has sent it to a stalled node. */
+  isOvertaken = false;
 
   constructor(message, sent, socketError) {
     super(message);
@@ -66,9 +68,9 @@ class Connection {
   }
 
   /** Closes the connection, and fails its request with `cause`. */
-  close(cause) {
+  close(cause, isOvertaken = false) {
     this.#destroy();
-    if (this.#done) this.#finish(new TransportError(cause, this.connected));
+    if (this.#done) this.#finish(Object.assign(new TransportError(cause, this.connected), { isOvertaken }));
   }
 
   #fail(error) {

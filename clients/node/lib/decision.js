@@ -1,11 +1,11 @@
 'use strict';
 // Turns a node's response, or the lack of one, into a decision.
 
-const { setTimeout: sleep } = require('node:timers/promises');
 const { inspect } = require('node:util');
 
 const { RequestError } = require('./errors');
 const { UsualBody, rateLimitHeaders } = require('./response');
+const { sleep } = require('./timers');
 const { MAX_TIMER_MS } = require('./validate');
 
 const RETRY_IN_A_SECOND = '\r\nretry-after: 1\r\n';

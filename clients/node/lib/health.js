@@ -6,10 +6,10 @@
 // a probe one tick, and an overloaded application does not mistake its own delay for an outage.
 
 const { performance } = require('node:perf_hooks');
-const { setTimeout: sleep } = require('node:timers/promises');
 
 const { Connection, TransportError } = require('./connection');
 const { keepSpares, releaseSpare } = require('./shortage');
+const { sleep } = require('./timers');
 
 const PROBE_INTERVAL_MS = 100;
 // Parts of the timeout: a call is late, its node is probed, and that probe has failed.
@@ -93,6 +93,23 @@ class Health {
     this.#run();
   }
 
+  /**
+   * Spends one turn of a round-robin balancer. Of two nodes, the stalled one is next after each good probe.
+   * @param {() => void} done
+   */
+  skipTurn(done) {
+    const pool = this.#pool;
+    const proven = pool.takeIdle();
+    const connection = pool.takeIdle() ?? new Connection(pool.address);
+    const timer = setTimeout(() => connection.close(), pool.tickMs);
+    connection.send(READINESS(pool.headers), () => {
+      clearTimeout(timer);
+      connection.close();
+      if (proven) pool.putIdle(proven);
+      done();
+    });
+  }
+
   /** Forgets that the node was down, and stops probing once no call waits for the result. */
   reset() {
     this.down = this.slow = false;
@@ -113,7 +130,7 @@ class Health {
       for (const done of this.#waiters.splice(0, isDown ? Infinity : waiting)) done(isDown);
       // Without jitter, the probes could keep pace with a CPU quota.
       const pauseMs = PROBE_INTERVAL_MS * (0.5 + Math.random());
-      if ((this.down || this.slow) && !this.hasWaiters) await sleep(pauseMs, null, { ref: false });
+      if ((this.down || this.slow) && !this.hasWaiters) await sleep(pauseMs, { ref: false });
     } while (this.down || this.slow || this.hasWaiters);
     this.#isProbing = false;
   }

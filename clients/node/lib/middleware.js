@@ -14,6 +14,9 @@ const MAX_WARNINGS = 64;
 // Node.js keeps this many header lines unless the server sets `maxHeadersCount`.
 const DEFAULT_MAX_HEADERS = 1000;
 
+const JSON_HEADERS = { 'content-type': 'application/json' };
+const PAGE_HEADERS = { 'content-type': 'text/html; charset=utf-8', 'cache-control': 'no-store' };
+
 const TOO_LARGE = { status: 431, error: 'request_too_large', message: 'The request is too large' };
 const UNDECIDED = { status: 503, error: 'temporarily_undecided', message: 'Temporarily unavailable, retry in 1 second' };
 const FAILED = { status: 500, error: 'internal_error', message: 'Internal server error' };
@@ -49,11 +52,12 @@ class Limiter {
   #options;
   #client;
   #proxies;
+  #failureStatuses;
   #warned = new Set();
 
   constructor(options = {}) {
-    checkOptions(options, ['client', 'policy', 'limit', 'cost', 'trustedProxies', ...FUNCTION_OPTIONS]);
-    const { client, policy, limit, cost, trustedProxies } = options;
+    checkOptions(options, ['client', 'policy', 'limit', 'cost', 'trustedProxies', 'failureStatuses', ...FUNCTION_OPTIONS]);
+    const { client, policy, limit, cost, trustedProxies, failureStatuses = [] } = options;
     if (policy !== undefined && typeof policy !== 'string') throw new TypeError('policy must be a string');
     if (limit !== undefined && (limit?.name === undefined || limit.limit === undefined)) {
       throw new TypeError("limit must be an object such as { name: 'search', limit: 60, window: '1m' }");
@@ -61,6 +65,10 @@ class Limiter {
     if (limit !== undefined && policy !== undefined) throw new TypeError('give either policy or limit, not both');
     if (limit !== undefined) checkPeriod(limit);
     if (typeof cost !== 'function') validCost(cost);
+    this.#failureStatuses = validStatuses(failureStatuses);
+    if (limit !== undefined && failureStatuses.length > 0) {
+      throw new TypeError('failureStatuses needs a policy with count = "failures", not an inline limit');
+    }
     // Options are read by name, because they may be inherited, as the methods of a class are.
     this.#options = { policy, limit, trustedProxies, cost: typeof cost === 'function' ? cost.bind(options) : cost };
     for (const name of FUNCTION_OPTIONS) {
@@ -90,6 +98,7 @@ class Limiter {
     if (response.headersSent) return false;
     setHeadersIfStrictest(response, decision);
     if (decision.allowed) {
+      if (this.#failureStatuses.size > 0) onStatus(response, (status) => this.#report(decision, status));
       if (decision.delayMs === 0) return true;
       await waitOutDelay(decision);
       return !response.headersSent && !request.socket.destroyed && !response.stream?.destroyed;
@@ -135,6 +144,21 @@ class Limiter {
     return result;
   }
 
+  /**
+   * Reports the outcome that the response's status stands for, if any. The response does not wait for that.
+   * @param {import('..').Decision} decision
+   * @param {number} status
+   */
+  #report(decision, status) {
+    const isFailure = this.#failureStatuses.has(status);
+    // A guesser may be able to provoke any other error, so that request stays charged.
+    if (decision.limits.length === 0 || (status >= 400 && !isFailure)) return;
+    this.#client.report(decision, !isFailure).catch((error) => {
+      const advice = error.status === 400 ? '; use the option only where a limit with count = "failures" applies' : '';
+      this.#warnOnce(`a report for failureStatuses was rejected: ${error.message}${advice}`, `report ${error.status}`);
+    });
+  }
+
   #warnOnce(text, key = text) {
     if (this.#warned.has(key) || this.#warned.size === MAX_WARNINGS) return;
     this.#warned.add(key);
@@ -157,10 +181,31 @@ function setHeadersIfStrictest(response, decision) {
   for (const name in decision.headers) response.setHeader(name, decision.headers[name]);
 }
 
-function refuse(response, { status, error, message }) {
+/**
+ * Calls `listener` once, when the handler responds. Events would not do: after an end user has disconnected, Node.js
+ * emits none, and may skip `writeHead`.
+ * @param {import('node:http').ServerResponse} response
+ * @param {(status: number) => void} listener
+ */
+function onStatus(response, listener) {
+  let isKnown = false;
+  for (const name of ['writeHead', 'write', 'end']) {
+    const original = response[name];
+    response[name] = function (...values) {
+      const result = original.apply(this, values);
+      // On a closed HTTP/2 stream, `writeHead` leaves `statusCode` as it is.
+      if (!isKnown) listener(Number(name === 'writeHead' ? values[0] : response.statusCode));
+      isKnown = true;
+      return result;
+    };
+  }
+}
+
+function refuse(response, { status, error, message, page }) {
   if (response.headersSent) return false;
-  const body = JSON.stringify({ error, message });
-  response.writeHead(status, { 'content-type': 'application/json', 'content-length': Buffer.byteLength(body) });
+  // The node's body was parsed byte by byte, and a policy's message can hold more than ASCII.
+  const body = page ?? Buffer.from(JSON.stringify({ error, message }), 'latin1').toString();
+  response.writeHead(status, { ...(page ? PAGE_HEADERS : JSON_HEADERS), 'content-length': Buffer.byteLength(body) });
   response.end(body);
   return false;
 }
@@ -193,6 +238,13 @@ function checkPeriod({ window, ttl, calendar }) {
   const period = window ?? ttl;
   if (period === undefined ? calendar !== undefined : /^(\d+(ms|[smhdw]))+$/.test(period)) return;
   throw new TypeError(`limit needs a window such as '10s', '1m' or '1d', not ${JSON.stringify(period)}`);
+}
+
+/** @type {(statuses: unknown) => Set<number>} */
+function validStatuses(statuses) {
+  const isValid = (status) => Number.isInteger(status) && status >= 200 && status <= 599;
+  if (Array.isArray(statuses) && statuses.every(isValid)) return new Set(statuses);
+  throw new TypeError('failureStatuses must list statuses from 200 to 599, such as [401, 403]');
 }
 
 /** JSON would turn NaN into null, which the node would not charge as intended. */

@@ -4,7 +4,7 @@
 // While all nodes are down, every request of a flood would run its handler in the turn that reads it. Node.js accepts
 // one connection in each turn, so other end users would wait for many long turns.
 
-const { setImmediate } = require('node:timers');
+const { afterTurn } = require('./timers');
 
 const PER_TURN = 32;
 // A longer queue is run in this many turns, so that it cannot grow without bound.
@@ -16,7 +16,7 @@ class Pacer {
 
   /** Runs `callback` now, unless this turn has had its share. */
   run(callback) {
-    if (this.#left === PER_TURN) setImmediate(() => this.#nextTurn());
+    if (this.#left === PER_TURN) afterTurn(() => this.#nextTurn());
     if (this.#left === 0) return void this.#queue.push(callback);
     this.#left -= 1;
     callback();
@@ -25,7 +25,7 @@ class Pacer {
   #nextTurn() {
     const due = this.#queue.splice(0, Math.max(PER_TURN, this.#queue.length / MAX_TURNS));
     this.#left = due.length > 0 ? 0 : PER_TURN;
-    if (due.length > 0) setImmediate(() => this.#nextTurn());
+    if (due.length > 0) afterTurn(() => this.#nextTurn());
     for (const callback of due) callback();
   }
 }

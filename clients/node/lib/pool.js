@@ -6,13 +6,13 @@
 
 const net = require('node:net');
 const { performance } = require('node:perf_hooks');
-const { setImmediate } = require('node:timers');
 
 const { MAX_BATCH, batchRequest, splitResponses } = require('./batch');
 const { Connection, TransportError } = require('./connection');
 const { Health, LATE_SHARE, SILENCE_SHARE } = require('./health');
 const { CachingLookup } = require('./lookup');
 const { parseBody } = require('./response');
+const { afterTurn } = require('./timers');
 
 const MAX_IDLE_CONNECTIONS = 64;
 // The node closes a connection after 75 seconds without a request.
@@ -52,18 +52,24 @@ class Pool {
     this.#onSlowConnect = onSlowConnect;
   }
 
+  /** Unlike `withdraws`, this also holds before the node's first response. */
+  get mayWithdraw() {
+    return this.withdraws || this.#olderReleaseAt === -Infinity;
+  }
+
   /** Sends the `request` of a transport's `call`, and calls `done` as `Connection.send` does. */
   send(call, request, mayShare, done) {
     const attempt = this.#newAttempt(call, request, done);
     if (!call.needsProbe) {
       const shares = this.#inFlight > 0 && mayShare && this.withdraws && call.length <= SMALL_BODY_BYTES;
       if (!shares) this.#dispatch(attempt);
-      else if (this.#gathered.push(attempt) === 1) setImmediate(() => this.#dispatchGathered());
+      else if (this.#gathered.push(attempt) === 1) afterTurn(() => this.#dispatchGathered());
       return;
     }
     // Behind a balancer, only a response shows that a connection does not lead to the same stalled node.
     this.health.probe({ hasCaller: true }).then(({ error }) => {
       if (error && !error.isShortage) this.#lose(attempt, Object.assign(error, { sent: false }));
+      else if (call.lostAt === this) this.health.skipTurn(() => this.#dispatch(attempt));
       else this.#dispatch(attempt);
     });
   }
@@ -201,14 +207,15 @@ class Pool {
     else if (!attempt.lateAt) Object.assign(attempt, { lateAt: now, answers: health.answers });
     // A node that is leaving is marked down, but still answers the calls that it has.
     const isOverdue = lateMs >= this.#timeoutMs;
-    const isLost = isOverdue && this.withdraws && !call.lostAt && health.isLost(attempt.lateAt);
+    const isOvertaken = attempt.answers !== health.answers;
+    const isLost = isOverdue && this.withdraws && (isOvertaken || !call.lostAt) && health.isLost(attempt.lateAt);
     const isUseless = lateMs >= this.#timeoutMs + MAX_UNANSWERED_MS;
-    const isUnanswered = connection.connected && attempt.answers === health.answers;
+    const isUnanswered = connection.connected && !isOvertaken;
     if (isUseless && isUnanswered) health.markSlow(new Error('it answers only probes'));
     else if (isUnanswered && lateMs >= 2 * this.#timeoutMs) health.markSlow();
     const isOver = connection.connected ? isOverdue && (health.down || call.adjustment?.isFirst) : health.down;
     if (isOver || isLost || now > call.expiresAt) {
-      connection.close('the request timed out');
+      connection.close('the request timed out', isLost && isOvertaken);
     } else if (lateMs >= SILENCE_SHARE * this.#timeoutMs) {
       if (connection.connected) health.suspect();
       else this.#onSlowConnect();

@@ -157,24 +157,28 @@ class Transport {
   }
 
   /** Sends a failed call again and returns true, or ends it. */
-  #recover(call, pool, { sent, isDown, isShortage }) {
+  #recover(call, pool, error) {
+    const { sent, isDown, isShortage } = error;
     // A call expires as long after the end of its wait as a new call does after now.
     call.waitMs = call.maxWaitMs ? Math.max(Math.ceil(call.expiresAt - this.expiry()), 0) : 0;
     call.needsProbe = sent || !isDown;
     if (sent) call.adjustment?.onLost();
     const hasTime = performance.now() < call.expiresAt;
-    const mayRetry = sent ? hasTime && !call.adjustment && this.#takeRepeat(call, pool, isDown) : hasTime && !isShortage;
+    const mayRetry = sent ? hasTime && !call.adjustment && this.#takeRepeat(call, pool, error) : hasTime && !isShortage;
     if (mayRetry || (isDown && !sent)) return this.#attempt(call);
     if (isDown) this.#giveUp(call);
     else this.#refuse(call);
     return false;
   }
 
-  /** A check is repeated once, but a waiting one after each node that goes down. */
-  #takeRepeat(call, pool, isDown) {
+  /** A check is repeated once, but a waiting one after each node that goes down, and an overtaken one each time. */
+  #takeRepeat(call, pool, { isDown, isOvertaken }) {
     const isFirst = !call.lostAt;
     call.lostAt = pool;
-    if (!pool.withdraws || isDown) return pool.withdraws && (isFirst || call.waitMs > 0);
+    if (isDown && call.waitMs > 0) return pool.mayWithdraw;
+    if (!pool.withdraws || isDown) return pool.withdraws && isFirst;
+    // This needs no budget: it happens once in a timeout, and only while the nodes that answer have no backlog.
+    if (isOvertaken) return true;
     if (!isFirst || this.#repeats < 1) return false;
     this.#repeats = Math.min(this.#repeats, MAX_REPEATS) - 1;
     return true;

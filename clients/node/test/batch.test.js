@@ -2,14 +2,16 @@
 // The checks of one turn share a call, and each is still decided as if it had gone alone.
 
 const assert = require('node:assert/strict');
+const { execFile } = require('node:child_process');
 const http = require('node:http');
 const net = require('node:net');
 const { after, before, test } = require('node:test');
+const { promisify } = require('node:util');
 
 const { withRateLimit } = require('tollgate-ratelimit');
 
 const { startCluster, until } = require('./support/cluster');
-const { jsonResponse, listen, newClient, send } = require('./support/servers');
+const { deadUrl, jsonResponse, listen, newClient, send } = require('./support/servers');
 
 const POLICIES = `limit = [
   { name = "per-user", key = ["user"], limit = 50, window = "1h" },
@@ -136,4 +138,19 @@ test('a batch for a stalled node is withdrawn, and repeated at the next', async 
   assert.equal(await used(newClient(t, cluster.urls[0]), 'stalled'), 20);
   await until(() => client.warnings.some((line) => line.includes('is back')));
   assert.equal(await used(newClient(t, single.urls[0]), 'stalled'), 0);
+});
+
+test('fake timers that start before the package loads hang no call, with or without a node', async (t) => {
+  const script = `const keepAlive = setInterval(() => {}, 1000);
+    require('node:test').mock.timers.enable();
+    const client = new (require('tollgate-ratelimit').Client)(process.argv[1]);
+    client.check().then(async () => {
+      const decisions = await Promise.all(Array.from({ length: 100 }, () => client.check()));
+      await client.pause({ user: 'paused' }, { forMs: 1 });
+      console.log(decisions.filter((decision) => decision.unavailable).length);
+      keepAlive.unref();
+    });`;
+  const run = (url) => promisify(execFile)(process.execPath, ['--eval', script, url], { cwd: __dirname, timeout: 60_000 });
+  assert.equal((await run(cluster.urls[0])).stdout, '0\n');
+  assert.equal((await run(await deadUrl(t))).stdout, '100\n');
 });

@@ -2,27 +2,27 @@
 // Failures, waiting and framing, against mock nodes.
 
 const assert = require('node:assert/strict');
-const { execFile } = require('node:child_process');
+const { execFile, spawn } = require('node:child_process');
 const dns = require('node:dns');
 const { once } = require('node:events');
 const http = require('node:http');
 const { test } = require('node:test');
-const { setImmediate: nextTurn } = require('node:timers/promises');
+const { setImmediate: nextTurn, setTimeout: sleep } = require('node:timers/promises');
 const { promisify } = require('node:util');
 
 const { Client, RateLimited, RequestError } = require('tollgate-ratelimit');
 
 const cases = require('../../cases.json');
-const { until } = require('./support/cluster');
+const { firstLine, until } = require('./support/cluster');
 const { deadUrl, jsonResponse, listen, newClient, startMock } = require('./support/servers');
 
 const ADMITTED = { id: 'a', allowed: true, limits: [] };
 const admit = (socket) => socket.write(jsonResponse(200, ADMITTED));
 const hang = () => {};
 
-async function outcome(client) {
+async function outcome(client, options) {
   try {
-    const { allowed, unavailable, reason } = await client.check({ user: 1 });
+    const { allowed, unavailable, reason } = await client.check({ user: 1 }, options);
     if (unavailable) return allowed ? 'failed_open' : 'failed_closed';
     if (reason === 'overloaded' && !allowed) return reason;
     return allowed ? 'allowed' : 'refused';
@@ -33,19 +33,18 @@ async function outcome(client) {
 }
 
 test('the shared failure cases', { concurrency: true }, async (suite) => {
-  const run = async (t, { nodes, fail_closed: failClosed, outcomes, received, unchecked }) => {
-    const start = async ({ listen: listens = true, send = '', close, ready, backlog, delay_ms: delayMs }) => {
-      const respond = (socket) => setTimeout(() => socket[close ? 'end' : 'write'](send, 'latin1'), delayMs);
-      return listens ? startMock(t, respond, ready, backlog) : { url: await deadUrl(t), requests: [] };
-    };
-    const mocks = await Promise.all(nodes.map((name) => start(cases.mocks[name])));
-    const client = newClient(t, mocks.map((mock) => mock.url), { failClosed, timeoutMs: 500 });
-    for (const expected of outcomes) assert.equal(await outcome(client), expected);
-    assert.deepEqual(mocks.map((mock) => mock.requests.length), received);
-    const reported = mocks.map((mock) => mock.requests.reduce((sum, request) => sum + request.unchecked, 0));
-    if (unchecked) assert.deepEqual(reported, unchecked);
+  const mocks = spawn('python3', [require.resolve('../../mock_node.py')]);
+  suite.after(() => mocks.stdin.end());
+  const run = async (t, each) => {
+    const client = newClient(t, each.urls, { failClosed: each.fail_closed, timeoutMs: each.timeout_ms });
+    for (const expected of each.outcomes) {
+      const check = outcome(client, { maxWaitMs: each.max_wait_ms });
+      while (each.meanwhile && !(await Promise.race([check, sleep(50)]))) await client.check({}, { policy: 'meanwhile' });
+      assert.equal(await check, expected);
+    }
+    assert.equal(await (await fetch(each.verdict)).text(), 'ok');
   };
-  await Promise.all(cases.failures.map((each) => suite.test(each.name, (t) => run(t, each))));
+  await Promise.all(JSON.parse(await firstLine(mocks)).map((each) => suite.test(each.name, (t) => run(t, each))));
 });
 
 test('a call names the package and asks for withdrawal', async (t) => {

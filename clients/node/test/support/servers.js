@@ -21,7 +21,7 @@ async function listen(t, server, socketPath) {
 }
 
 /**
- * Starts a mock node that calls `respond(socket, { target, body, unchecked })` for each POST request.
+ * Starts a mock node that calls `respond(socket, { target, body, text })` for each POST request.
  * It responds to a probe only while `ready` holds a status. With a `backlog`, it supports withdrawal.
  */
 async function startMock(t, respond, ready, backlog) {
@@ -38,8 +38,7 @@ async function startMock(t, respond, ready, backlog) {
       }
       const [, target, length, body] = /^POST (\S+).*?content-length: (\d+)\r\n\r\n(.*)$/s.exec(text) ?? [];
       if (body?.length !== Number(length)) return;
-      const unchecked = Number(/\ntollgate-unchecked: (\d+)/.exec(text)?.[1] ?? 0);
-      const request = { target, unchecked, text, body: JSON.parse(Buffer.from(body, 'latin1')) };
+      const request = { target, text, body: JSON.parse(Buffer.from(body, 'latin1')) };
       text = '';
       if (target !== '/v1/checks') mock.requests.push(request);
       respond(socket, request);
