@@ -20,6 +20,8 @@ type attempt struct {
 	conn   net.Conn
 	sent   atomic.Bool // the request has a connection, so the node may have counted it
 
+	overtaken atomic.Bool // watch has ended the attempt, whose error is errOvertaken
+
 	timer  *time.Timer // starts watch
 	call   call
 	target *node
@@ -71,7 +73,9 @@ func (a *attempt) watch(call *call, target *node, all []*node) {
 			defer health.countLate(dueAt)
 		}
 		overdue := clock() - dueAt - ticksPerTimeout*target.tick
-		isLost := overdue > 0 && call.lostAt == nil && health.withdraws.Load() && health.lostBefore.after(dueAt+lateTicks*target.tick)
+		lateAt := dueAt + lateTicks*target.tick
+		isOvertaken := health.answeredAt.after(lateAt)
+		isLost := overdue > 0 && (isOvertaken || call.lostAt == nil) && health.withdraws.Load() && health.lostBefore.after(lateAt)
 		switch {
 		case !isSent, health.answeredAt.after(dueAt):
 		case overdue > maxUnanswered:
@@ -81,6 +85,7 @@ func (a *attempt) watch(call *call, target *node, all []*node) {
 		}
 		switch isDown := health.down.Load(); {
 		case isLost, !isSent && isDown:
+			a.overtaken.Store(isLost && isOvertaken)
 			return
 		case isSent && (isDown || call.isFirstTry) && overdue > 0:
 			// Not earlier, because a node that is leaving is marked down but still answers the calls that it has.

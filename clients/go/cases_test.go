@@ -5,15 +5,10 @@ package tollgate_test
 import (
 	"cmp"
 	"encoding/json"
-	"fmt"
-	"io"
-	"net/http"
 	"net/netip"
 	"os"
-	"slices"
-	"strconv"
+	"os/exec"
 	"strings"
-	"sync/atomic"
 	"testing"
 	"time"
 
@@ -29,12 +24,9 @@ type caseTable struct {
 		First, Second       rawRequest
 		Status              int
 	}
-	Mocks    map[string]mock
-	Failures []struct {
-		Name                string
-		Nodes, Outcomes     []string
-		FailClosed          bool `json:"fail_closed"`
-		Received, Unchecked []int64
+	Logins []struct {
+		Name, Then string
+		Statuses   []int
 	}
 	RetryAfter []struct {
 		Headers map[string]string
@@ -73,73 +65,33 @@ func TestSharedRequests(t *testing.T) {
 
 func TestSharedFailures(t *testing.T) {
 	forbidLeaks(t)
-	for _, c := range cases.Failures {
+	var failures []struct {
+		Name, Verdict  string
+		URLs, Outcomes []string
+		Meanwhile      bool
+		FailClosed     bool          `json:"fail_closed"`
+		TimeoutMS      time.Duration `json:"timeout_ms"`
+		MaxWaitMS      time.Duration `json:"max_wait_ms"`
+	}
+	mocks := exec.Command("python3", "../mock_node.py")
+	must(mocks.StdinPipe())
+	output := must(mocks.StdoutPipe())
+	start(t, mocks)
+	check(json.NewDecoder(output).Decode(&failures))
+	for _, c := range failures {
 		t.Run(c.Name, func(t *testing.T) {
 			t.Parallel()
-			config := tollgate.Config{FailClosed: c.FailClosed}
-			if slices.ContainsFunc(c.Nodes, func(name string) bool { return cases.Mocks[name].DelayMs > 0 }) ||
-				slices.Contains(c.Outcomes, "failed_open") || slices.Contains(c.Nodes, "withdraws_but_loses") {
-				config.Timeout = brief
-			}
-			received := make([]atomic.Int64, len(c.Nodes))
-			unchecked := make([]atomic.Int64, len(c.Nodes))
-			for i, name := range c.Nodes {
-				config.Nodes = append(config.Nodes, cases.Mocks[name].start(t, &received[i], &unchecked[i]))
-			}
-			client := configure(t, config)
+			client := configure(t, tollgate.Config{Nodes: c.URLs, FailClosed: c.FailClosed, Timeout: c.TimeoutMS * time.Millisecond})
 			for _, want := range c.Outcomes {
-				equal(t, "outcome", client.outcome(hourly(1)), want)
+				got := make(chan string, 1)
+				go func() { got <- client.outcome(tollgate.Request{MaxWait: c.MaxWaitMS * time.Millisecond}) }()
+				for c.Meanwhile && len(got) == 0 {
+					time.Sleep(50 * time.Millisecond)
+					client.outcome(tollgate.Request{Policy: "meanwhile"})
+				}
+				equal(t, "outcome", <-got, want)
 			}
-			for i, want := range c.Unchecked {
-				equal(t, "unchecked requests reported to "+c.Nodes[i], unchecked[i].Load(), want)
-			}
-			for i, want := range c.Received {
-				equal(t, "checks received by "+c.Nodes[i], received[i].Load(), want)
-			}
+			equal(t, "verdict", send(c.Verdict, rawRequest{}).text, "ok")
 		})
 	}
-}
-
-type mock struct {
-	Listen  *bool
-	Send    string
-	Close   bool
-	Ready   int
-	Backlog *int
-	DelayMs int `json:"delay_ms"`
-}
-
-func (m mock) start(t *testing.T, received, unchecked *atomic.Int64) string {
-	if m.Listen != nil && !*m.Listen {
-		return deadURL(t)
-	}
-	return serve(t, func(w http.ResponseWriter, r *http.Request) {
-		io.Copy(io.Discard, r.Body)
-		conn, buffer, err := http.NewResponseController(w).Hijack()
-		check(err)
-		defer conn.Close()
-		for {
-			if r.Method == http.MethodPost {
-				if r.URL.Path == "/v1/check" {
-					received.Add(1)
-				}
-				unchecked.Add(must(strconv.ParseInt(cmp.Or(r.Header.Get("Tollgate-Unchecked"), "0"), 10, 64)))
-				time.Sleep(time.Duration(m.DelayMs) * time.Millisecond)
-				io.WriteString(conn, m.Send)
-				if m.Close {
-					return
-				}
-			} else if m.Ready != 0 {
-				more := ""
-				if m.Backlog != nil {
-					more = fmt.Sprintf("tollgate-withdraw: on-close\r\ntollgate-backlog: %d\r\n", *m.Backlog)
-				}
-				fmt.Fprintf(conn, "HTTP/1.1 %d Status\r\n%scontent-length: 0\r\n\r\n", m.Ready, more)
-			}
-			if r, err = http.ReadRequest(buffer.Reader); err != nil {
-				return
-			}
-			io.Copy(io.Discard, r.Body)
-		}
-	})
 }

@@ -134,11 +134,14 @@ func (c *Client) Refund(ctx context.Context, decision *Decision) error {
 
 // Report gives the outcome of a request to the limits that count failures. It fails as [Client.Settle] does.
 func (c *Client) Report(ctx context.Context, decision *Decision, success bool) error {
-	outcome := "failure"
+	return c.adjust(ctx, "report", decision, adjustment{Outcome: outcome(success)})
+}
+
+func outcome(success bool) string {
 	if success {
-		outcome = "success"
+		return "success"
 	}
-	return c.adjust(ctx, "report", decision, adjustment{Outcome: outcome})
+	return "failure"
 }
 
 func (c *Client) admit(ctx context.Context, call call, request Request) (*Decision, error) {

@@ -31,6 +31,7 @@ type Decision struct {
 	permitID string
 	warning  string
 	refusal  refusal
+	page     string // the refusal as HTML, if the policy has refusal_page and the end user accepts HTML
 }
 
 // A LimitState is one limit's part in a [Decision], whose fields of the same name have the same meaning.

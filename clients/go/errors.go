@@ -16,6 +16,9 @@ var (
 
 	// errOverloaded means that a call got no response although its node is not known to be down.
 	errOverloaded = errors.New("tollgate: overloaded")
+	// errOvertaken means that a call was lost while its URL answered others, as when a balancer has sent it to a
+	// stalled node.
+	errOvertaken = errors.New("tollgate: overtaken")
 )
 
 // A RequestError reports a mistake in the program or its configuration, such as an unknown policy, a wrong token or

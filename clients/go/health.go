@@ -67,6 +67,9 @@ func (h *health) hear(status int, header http.Header) int64 {
 	return int64(now)
 }
 
+// mayWithdraw, unlike withdraws, also holds before the node's first response.
+func (h *health) mayWithdraw() bool { return h.withdraws.Load() || !h.olderReleaseAt.after(0) }
+
 // suspect probes the node, unless that is under way or has just been done.
 func (h *health) suspect() {
 	h.mu.Lock()

@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"maps"
 	"net/http"
 	"net/netip"
@@ -38,6 +39,9 @@ type Options struct {
 	OnDecision func(*http.Request, *Decision)
 	// OnRefusal writes the response to a refusal, and must write the decision's Status. The rate limit headers are set.
 	OnRefusal func(http.ResponseWriter, *http.Request, *Decision)
+	// FailureStatuses lists the statuses of a failed login, such as 401 and 403, for limits with count = "failures".
+	// Any other status below 400 is reported as a success. Other errors stay charged.
+	FailureStatuses []int
 }
 
 // Middleware returns a function that wraps handlers, so that they run only for admitted requests. It reads a request
@@ -85,6 +89,12 @@ func newLimiter(options Options) (*limiter, error) {
 	if len(options.TrustedProxies) > maxTrustedProxies || slices.ContainsFunc(options.TrustedProxies, isInvalid) {
 		return nil, fmt.Errorf("TrustedProxies must hold at most %d networks, all valid", maxTrustedProxies)
 	}
+	if slices.ContainsFunc(options.FailureStatuses, func(status int) bool { return status < 200 || status > 599 }) {
+		return nil, errors.New("FailureStatuses must list statuses from 200 to 599, such as 401 and 403")
+	}
+	if len(options.FailureStatuses) > 0 && options.Limit != nil {
+		return nil, errors.New(`FailureStatuses needs a policy with count = "failures", not an inline Limit`)
+	}
 	if options.Client == nil {
 		if options.Client, err = New(Config{}); err != nil {
 			return nil, err
@@ -120,11 +130,49 @@ func (l *limiter) serve(w http.ResponseWriter, r *http.Request, next http.Handle
 			l.fail(w, r, err)
 			return
 		}
-		next.ServeHTTP(w, r)
+		l.serveAdmitted(w, r, next, decision)
 	case l.OnRefusal != nil:
 		l.OnRefusal(w, r, decision)
+	case decision.page != "":
+		w.Header().Set("Content-Type", "text/html; charset=utf-8")
+		w.Header().Set("Cache-Control", "no-store")
+		w.WriteHeader(decision.Status)
+		io.WriteString(w, decision.page)
 	default:
 		refuse(w, decision.Status, decision.refusal)
+	}
+}
+
+func (l *limiter) serveAdmitted(w http.ResponseWriter, r *http.Request, next http.Handler, decision *Decision) {
+	if len(l.FailureStatuses) == 0 || len(decision.Limits) == 0 {
+		next.ServeHTTP(w, r)
+		return
+	}
+	writer := &statusWriter{w, func(status int) { l.report(context.WithoutCancel(r.Context()), decision, status) }}
+	next.ServeHTTP(writer, r)
+	// A handler that writes nothing responds with 200, unless it has given up because its end user has left.
+	if r.Context().Err() == nil {
+		writer.start(http.StatusOK)
+	}
+}
+
+// report sends the outcome that the response's status stands for, if any.
+func (l *limiter) report(ctx context.Context, decision *Decision, status int) {
+	isFailure := slices.Contains(l.FailureStatuses, status)
+	// A guesser may be able to provoke any other error, so that request stays charged.
+	if status >= http.StatusBadRequest && !isFailure {
+		return
+	}
+	err := l.Client.adjuster.adjust(ctx, "report", adjustment{ID: decision.ID, Outcome: outcome(!isFailure)})
+	var rejected *RequestError
+	if errors.As(err, &rejected) {
+		warning := "a report for FailureStatuses was rejected: " + rejected.Detail
+		if rejected.Status == http.StatusBadRequest {
+			warning += `; use the option only where a limit with count = "failures" applies`
+		}
+		l.warnOnce(warning)
+	} else if err != nil {
+		l.Client.transport.log.get().WarnContext(ctx, "tollgate: adjustment failed", "call", "report", "error", err)
 	}
 }
 

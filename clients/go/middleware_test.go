@@ -184,11 +184,25 @@ func TestWarningsFromNodesAreLoggedOnce(t *testing.T) {
 	equal(t, "first, all and last", []int{client.logged("=/0"), client.logged("=/"), client.logged("no more")}, []int{1, 64, 1})
 }
 
+func TestABrowserGetsTheRefusalPage(t *testing.T) {
+	options := tollgate.Options{Client: connect(t, shared.urls()...).Client, Policy: "page"}
+	app, browser := serveLimited(t, options), rawRequest{}.with("Accept", "text/html")
+	page := send(app, browser)
+	equal(t, "head", []string{page.Status, page.Header.Get("Content-Type"), page.Header.Get("Cache-Control")},
+		[]string{"429 Too Many Requests", "text/html; charset=utf-8", "no-store"})
+	equal(t, "the page has the message", strings.Contains(page.text, "&lt;b&gt;"), true)
+	equal(t, "the JSON has the message", strings.Contains(send(app, rawRequest{}).text, "Trop tôt…"), true)
+	options.OnRefusal = func(w http.ResponseWriter, _ *http.Request, _ *tollgate.Decision) { w.WriteHeader(418) }
+	equal(t, "the application's own status", send(serveLimited(t, options), browser).StatusCode, 418)
+}
+
 func TestInvalidOptionsPanic(t *testing.T) {
 	for want, options := range map[string]tollgate.Options{
 		"not both":       {Policy: "api", Limit: hourly(1).Limit},
 		"Window is 60ns": {Limit: &tollgate.Limit{Name: "a", Window: 60}},
 		"needs a Name":   {Limit: &tollgate.Limit{Window: time.Hour}},
+		"list statuses":  {FailureStatuses: []int{4010}},
+		"needs a policy": {FailureStatuses: []int{401}, Limit: hourly(1).Limit},
 		"TrustedProxies": {TrustedProxies: []netip.Prefix{{}}},
 	} {
 		t.Run(want, func(t *testing.T) {

@@ -92,6 +92,13 @@ func (n *node) ping(ctx context.Context, question question) bool {
 	return true
 }
 
+// skipTurn spends one turn of a round-robin balancer. Of two nodes, the stalled one is next after each good probe.
+func (n *node) skipTurn() {
+	ctx, cancel := context.WithTimeout(context.Background(), n.pollInterval())
+	defer cancel()
+	n.ping(ctx, readiness)
+}
+
 // poolOf returns a pool that has only conn, for one call.
 func (n *node) poolOf(conn net.Conn) *http.Transport {
 	pool := n.pool.Clone()

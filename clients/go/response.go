@@ -36,6 +36,7 @@ type responseBody struct {
 	Limits     []stateBody   `json:"limits"`
 	Detail     string        `json:"detail"`
 	Field      string        `json:"field"`
+	Page       string        `json:"page"`
 	refusal
 }
 
@@ -81,7 +82,7 @@ func (r *response) decision() *Decision {
 		Remaining: r.Remaining, ResetAfter: r.ResetAfter.duration(), Delay: r.Delay.duration(),
 		Retryable: r.RetryAfter != nil, RetryAfter: r.RetryAfter.duration(),
 		Status: r.status, Header: r.header, ID: r.ID,
-		permitID: r.PermitID, warning: r.header.Get("Tollgate-Warning"), refusal: r.refusal,
+		permitID: r.PermitID, warning: r.header.Get("Tollgate-Warning"), refusal: r.refusal, page: r.Page,
 	}
 	if r.Limit != nil {
 		d.Enforced, d.Limit = true, *r.Limit

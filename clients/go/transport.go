@@ -287,7 +287,7 @@ func (t *transport) send(caller context.Context, call *call, body []byte) (*resp
 				call.maxWait = max(call.expiresAt.Sub(t.expiry()), 0)
 			}
 			switch {
-			case isSent && t.takeRepeat(call, node, isDown), !isSent && (isDown || !isShortage(err)):
+			case isSent && t.takeRepeat(call, node, isDown, err), !isSent && (isDown || !isShortage(err)):
 			case isDown:
 				return nil, ErrUnavailable
 			default:
@@ -297,15 +297,23 @@ func (t *transport) send(caller context.Context, call *call, body []byte) (*resp
 	}
 }
 
-// takeRepeat reports whether to repeat a check: once, but a waiting one after each node that goes down.
-func (t *transport) takeRepeat(call *call, node *node, isDown bool) bool {
+// takeRepeat reports whether to repeat a check: once, but a waiting one after each node that goes down, and an
+// overtaken one each time.
+func (t *transport) takeRepeat(call *call, node *node, isDown bool, cause error) bool {
 	isFirst := call.lostAt == nil
 	call.lostAt = node
+	if isDown && call.maxWait > 0 {
+		return node.health.mayWithdraw()
+	}
 	if !node.health.withdraws.Load() || time.Now().After(call.expiresAt) {
 		return false
 	}
 	if isDown {
-		return isFirst || call.maxWait > 0
+		return isFirst
+	}
+	// This needs no budget: it happens once in a timeout, and only while the nodes that answer have no backlog.
+	if cause == errOvertaken {
+		return true
 	}
 	if !isFirst || t.owed.Load() >= maxSavedRepeats*callsPerRepeat {
 		return false
@@ -326,6 +334,9 @@ func (t *transport) try(ctx context.Context, call *call, node *node, body []byte
 		} else if reply.conn != nil {
 			pool = node.poolOf(reply.conn)
 		}
+		if call.lostAt == node {
+			node.skipTurn()
+		}
 	}
 	// A caller's trace hooks are in its context, so such an attempt is not shared.
 	isTraced := isTraced(ctx)
@@ -344,6 +355,9 @@ func (t *transport) try(ctx context.Context, call *call, node *node, body []byte
 	response, err := node.post(pool, a, call, body, unchecked)
 	if err != nil {
 		t.unchecked.Add(unchecked)
+		if a.overtaken.Load() {
+			err = errOvertaken
+		}
 	}
 	isSent = a.sent.Load()
 	if wasPrompt := a.timer.Stop(); detach() && wasPrompt && err == nil && !isTraced {

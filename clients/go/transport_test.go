@@ -76,8 +76,14 @@ func TestACallNamesThePackageAndAsksForWithdrawal(t *testing.T) {
 
 func TestRepeatsHaveABudget(t *testing.T) {
 	t.Parallel()
-	var received, unchecked atomic.Int64
-	client := connect(t, cases.Mocks["withdraws_but_drops"].start(t, &received, &unchecked))
+	var received atomic.Int64
+	client := connect(t, serve(t, func(w http.ResponseWriter, r *http.Request) {
+		if r.URL.Path == "/v1/check" {
+			received.Add(1)
+			panic(http.ErrAbortHandler)
+		}
+		w.Header().Set("Tollgate-Withdraw", "on-close")
+	}))
 	for range 400 {
 		equal(t, "outcome", client.outcome(hourly(1)), "overloaded")
 	}
