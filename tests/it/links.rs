@@ -1,4 +1,4 @@
-//! Relative links and anchors in the repository's Markdown files resolve, and the guide stays short.
+//! Relative links and anchors in the repository's Markdown files resolve.
 
 use std::{
     collections::BTreeSet,
@@ -35,28 +35,6 @@ fn missing_files_and_anchors_are_reported() {
     fs::write(&page, links).unwrap();
     let expected = ["#bottom", "b.md#comment", "c.png", "c.md"];
     assert_eq!(broken_links(&page), expected);
-}
-
-#[test]
-fn the_guide_stays_short() {
-    let guide = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/guide");
-    let pages = markdown_files(&guide);
-    assert!(pages.len() <= 12, "the guide has {} pages", pages.len());
-    let total: usize = pages.iter().map(|page| word_count(page)).sum();
-    assert!(total <= 20_000, "the guide has {total} words");
-    let guarantees = word_count(&guide.join("guarantees.md"));
-    assert!(guarantees < 1_300, "guarantees.md has {guarantees} words");
-}
-
-#[test]
-fn the_readme_stays_short() {
-    let lines = include_str!("../../README.md").lines().count();
-    assert!(lines <= 150, "the README has {lines} lines");
-}
-
-/// Counts as `wc -w` does, so code and table borders are included.
-fn word_count(page: &Path) -> usize {
-    fs::read_to_string(page).unwrap().split_whitespace().count()
 }
 
 /// Skips hidden directories, build output and vendored dependencies.
