@@ -7,6 +7,7 @@ mod answer;
 mod check;
 mod compat;
 mod fault;
+mod http_request;
 mod inline;
 mod pairs;
 mod request;
@@ -20,6 +21,10 @@ pub use self::{
     check::{Check, Subject},
     compat::{put_decision, put_receipted},
     fault::{Fault, FaultKind, put_fault},
+    http_request::{
+        HTTP_REQUEST_VERSION, HttpAnswer, HttpRequest, HttpResponse, header_pairs,
+        put_http_response,
+    },
     inline::{InlineAlgorithm, InlineLimit},
     pairs::Pairs,
     request::{

@@ -5,11 +5,11 @@
 //! `docs/internals/extending.md` explains how to add a version.
 
 /// The protocol between clients and nodes. Version 2 adds receipts, permits and adjustments. Version 3 adds
-/// withdrawal, pauses and a reservation's TTL.
+/// withdrawal, pauses and a reservation's TTL. Version 4 adds the check of an HTTP request.
 pub const CLIENT: Protocol = Protocol {
     name: "tollgate",
     oldest: 1,
-    newest: 3,
+    newest: 4,
 };
 
 /// The protocol between nodes. Since version 2, an unknown request or algorithm gets an

@@ -162,6 +162,13 @@ pub(super) enum RawReply<'a> {
     },
     /// Followed by its limits.
     Adjusted { limits: u8 },
+    /// Followed by a whole `Receipted` response, or by nothing.
+    Http {
+        status: u16,
+        headers: &'a str,
+        refusal: &'a str,
+        counts_failures: bool,
+    },
 }
 
 /// The wire form of a [`LimitAnswer`].

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Check, Pairs};
+use super::{Check, HttpRequest, Pairs};
 use crate::{
     PROTOCOL_VERSION,
     codec::{self, CodecError},
@@ -53,10 +53,15 @@ pub enum Request<'a, C> {
     /// Pauses the keys of a check, or only that of one limit, for this many nanoseconds.
     #[doc(hidden)]
     Pause(C, #[serde(borrow)] Option<&'a str>, u64),
+    /// Decides an HTTP request. The check's attributes replace those that the node derives.
+    #[doc(hidden)]
+    CheckHttp(C, #[serde(borrow)] Box<HttpRequest<'a>>),
 }
 
 /// The number of variants of [`Request`].
-const REQUESTS: u32 = 11;
+const REQUESTS: u32 = 12;
+/// Those of them that version 3 has.
+const WITHDRAWAL_REQUESTS: u32 = 11;
 /// Those of them that [`ADJUSTMENTS_VERSION`] has.
 const ADJUSTMENT_REQUESTS: u32 = 9;
 
@@ -68,6 +73,8 @@ impl<C> Request<'_, C> {
             PROTOCOL_VERSION
         } else if matches!(self, Self::ReserveFor(..) | Self::Pause(..)) {
             super::WITHDRAWAL_VERSION
+        } else if matches!(self, Self::CheckHttp(..)) {
+            super::HTTP_REQUEST_VERSION
         } else {
             ADJUSTMENTS_VERSION
         }
@@ -76,7 +83,10 @@ impl<C> Request<'_, C> {
     /// Whether the client's certificate must have the adjust right.
     #[must_use]
     pub const fn needs_adjust_right(&self) -> bool {
-        !matches!(self, Self::Check(_) | Self::CheckWithReceipt(_))
+        !matches!(
+            self,
+            Self::Check(_) | Self::CheckWithReceipt(_) | Self::CheckHttp(..)
+        )
     }
 }
 
@@ -111,6 +121,8 @@ pub fn is_unknown_request(version: u8, mut body: &[u8]) -> bool {
         1
     } else if version == ADJUSTMENTS_VERSION {
         ADJUSTMENT_REQUESTS
+    } else if version == super::WITHDRAWAL_VERSION {
+        WITHDRAWAL_REQUESTS
     } else {
         REQUESTS
     };

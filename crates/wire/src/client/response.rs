@@ -7,7 +7,7 @@ use tollgate_limit::{
 };
 
 use super::{
-    Algorithm, Answer, Fault, FaultKind,
+    Algorithm, Answer, Fault, FaultKind, HttpAnswer, HttpResponse,
     answer::{RawReply, count, read_limits},
     put_decided,
 };
@@ -28,6 +28,9 @@ pub enum Response {
     Adjusted(Vec<AdjustedLimit>),
     /// A fault of a kind that [`FaultKind`] reports as `Other`.
     Rejected(Rejection, Fault),
+    /// The decision on an HTTP request.
+    #[doc(hidden)]
+    Http(Box<HttpAnswer>),
 }
 
 /// A decision and its receipt.
@@ -171,19 +174,24 @@ pub fn read_response(mut body: &[u8]) -> Result<Result<Response, Fault>, CodecEr
                 None => Err(fault),
             }
         }
-        RawReply::Receipted { receipt, permit_id } => {
-            let head: RawReply<'_> = codec::take(body)?;
-            let answer = take_answer(&head, body)?;
-            let times = answer
-                .limits
-                .iter()
-                .map(|_| codec::take(body).map(Nanos::new));
-            Ok(Response::Receipted(ReceiptedAnswer {
-                refill_times: times.collect::<Result<_, _>>()?,
-                answer,
-                receipt: receipt.to_owned(),
-                permit_id: permit_id.map(str::to_owned),
-            }))
+        head @ RawReply::Receipted { .. } => Ok(Response::Receipted(take_receipted(&head, body)?)),
+        RawReply::Http {
+            status,
+            headers,
+            refusal,
+            counts_failures,
+        } => {
+            let response = HttpResponse {
+                status,
+                headers: headers.to_owned(),
+                refusal: refusal.to_owned(),
+                counts_failures,
+            };
+            let decision = match body.is_empty() {
+                true => None,
+                false => Some(take_receipted(&codec::take(body)?, body)?),
+            };
+            Ok(Response::Http(Box::new(HttpAnswer { response, decision })))
         }
         RawReply::Adjusted { limits } => {
             if usize::from(limits) > MAX_LIMITS_PER_POLICY {
@@ -205,8 +213,27 @@ pub fn read_answer(body: &[u8]) -> Result<Result<Answer, Fault>, CodecError> {
     match read_response(body)? {
         Ok(Response::Answer(answer)) => Ok(Ok(answer)),
         Ok(Response::Rejected(_, fault)) | Err(fault) => Ok(Err(fault)),
-        Ok(Response::Receipted(_) | Response::Adjusted(_)) => Err(CodecError::Malformed),
+        Ok(Response::Receipted(_) | Response::Adjusted(_) | Response::Http(_)) => {
+            Err(CodecError::Malformed)
+        }
     }
+}
+
+fn take_receipted(head: &RawReply<'_>, body: &mut &[u8]) -> Result<ReceiptedAnswer, CodecError> {
+    let &RawReply::Receipted { receipt, permit_id } = head else {
+        return Err(CodecError::Malformed);
+    };
+    let answer = take_answer(&codec::take(body)?, body)?;
+    let times = answer
+        .limits
+        .iter()
+        .map(|_| codec::take(body).map(Nanos::new));
+    Ok(ReceiptedAnswer {
+        refill_times: times.collect::<Result<_, _>>()?,
+        answer,
+        receipt: receipt.to_owned(),
+        permit_id: permit_id.map(str::to_owned),
+    })
 }
 
 fn take_answer(head: &RawReply<'_>, body: &mut &[u8]) -> Result<Answer, CodecError> {

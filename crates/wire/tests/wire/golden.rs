@@ -3,6 +3,7 @@
 
 mod adjustments;
 mod clients;
+mod http_request;
 mod replica;
 
 use std::num::NonZeroU64;

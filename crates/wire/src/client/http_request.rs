@@ -1,0 +1,70 @@
+//! An end user's HTTP request as middleware describes it, and the response that the node chooses for it.
+//!
+//! A list is one string in which a line feed ends each item, so that decoding allocates nothing for it.
+
+use serde::{Deserialize, Serialize};
+
+use super::{ReceiptedAnswer, answer::RawReply};
+use crate::codec::{self, CodecError};
+
+/// The version that lets a client describe an HTTP request.
+#[doc(hidden)]
+pub const HTTP_REQUEST_VERSION: u8 = 4;
+
+/// The fields of `POST /v1/check-request` that a [`Check`](super::Check) lacks.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HttpRequest<'a> {
+    pub peer: &'a str,
+    pub method: &'a str,
+    pub target: &'a str,
+    /// A list of names and values in turn.
+    pub headers: &'a str,
+    /// A list of addresses and networks.
+    pub trusted_proxies: &'a str,
+    /// As the header `Tollgate-Reading`.
+    pub reading: &'a str,
+    /// As the header `Tollgate-Unchecked`.
+    pub unchecked: u32,
+}
+
+/// What `POST /v1/check-request` would respond.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HttpResponse {
+    pub status: u16,
+    /// A list of names and values in turn.
+    pub headers: String,
+    /// The JSON of a refusal; empty for an admission.
+    pub refusal: String,
+    /// Whether a limit of the check counts failures, and so needs a report.
+    pub counts_failures: bool,
+}
+
+/// The response to an [`HttpRequest`].
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HttpAnswer {
+    pub response: HttpResponse,
+    /// `None` if the request was refused for an invalid attribute.
+    pub decision: Option<ReceiptedAnswer>,
+}
+
+/// Appends the start of an [`HttpAnswer`] to a body. Its decision, if it has one, must follow.
+#[doc(hidden)]
+pub fn put_http_response(body: &mut Vec<u8>, response: &HttpResponse) -> Result<(), CodecError> {
+    let head = RawReply::Http {
+        status: response.status,
+        headers: &response.headers,
+        refusal: &response.refusal,
+        counts_failures: response.counts_failures,
+    };
+    codec::put(body, &head)
+}
+
+/// Reads a list of header names and values.
+#[doc(hidden)]
+pub fn header_pairs(list: &str) -> impl Iterator<Item = (&str, &str)> {
+    let mut items = list.split_terminator('\n');
+    std::iter::from_fn(move || items.next().zip(items.next()))
+}

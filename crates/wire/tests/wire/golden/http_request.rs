@@ -1,0 +1,64 @@
+//! The messages of client protocol version 4.
+
+use tollgate_wire::client::{self, Check, HttpRequest, HttpResponse, Request, Response};
+
+use crate::samples::unhex;
+
+const REQUEST: &str = "0b 00 0170 01 016b 0176 03 00 \
+    033a3a31 03474554 012f 04610a620a 043a3a320a 08686561643d676574 07";
+const RESPONSE: &str = "04 fbad01 04610a620a 027b7d 01";
+/// The receipt `id`, and an admission without limits.
+const DECISION: &str = "02 026964 00 00 01 02 01 00";
+
+#[test]
+fn the_request_of_version_4() {
+    let check = Check::policy("p").attribute("k", "v").cost(3);
+    let http = Box::new(HttpRequest {
+        peer: "::1",
+        method: "GET",
+        target: "/",
+        headers: "a\nb\n",
+        trusted_proxies: "::2\n",
+        reading: "head=get",
+        unchecked: 7,
+    });
+    let request = Request::CheckHttp(&check, http.clone());
+    let mut body = Vec::new();
+    client::put_request(&mut body, &request).unwrap();
+    assert_eq!((request.version(), &body), (4, &unhex(REQUEST)));
+    assert!(!request.needs_adjust_right());
+    assert!(client::is_unknown_request(3, &body));
+    assert!(!client::is_unknown_request(4, &body));
+    assert!(client::is_unknown_request(4, &[12]));
+    let body: &[u8] = body.leak();
+    assert_eq!(
+        client::read_request(body),
+        Ok(Request::CheckHttp(check, http))
+    );
+    assert!((0..body.len()).all(|end| client::read_request(&body[..end]).is_err()));
+}
+
+#[test]
+fn the_response_of_version_4() {
+    let response = HttpResponse {
+        status: 429,
+        headers: "a\nb\n".to_owned(),
+        refusal: "{}".to_owned(),
+        counts_failures: true,
+    };
+    let mut body = Vec::new();
+    client::put_http_response(&mut body, &response).unwrap();
+    assert_eq!(body, unhex(RESPONSE));
+    for (decision, receipt) in [("", None), (DECISION, Some("id"))] {
+        let body = unhex(&format!("{RESPONSE} {decision}"));
+        let Ok(Ok(Response::Http(answer))) = client::read_response(&body) else {
+            panic!("not an HTTP answer");
+        };
+        assert_eq!(answer.response, response);
+        assert_eq!(
+            answer.decision.map(|decision| decision.receipt).as_deref(),
+            receipt
+        );
+    }
+    assert!(client::read_response(&body.repeat(2)).is_err());
+}
