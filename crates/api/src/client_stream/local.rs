@@ -35,8 +35,8 @@ pub struct Completed(Response);
 
 impl LocalCall {
     #[inline]
-    pub fn start<L: Limiter>(limiter: &L, request: &Request<'_, &Check<'_>>) -> Self {
-        match start_local(limiter, request) {
+    pub fn start<L: Limiter>(limiter: &L, id: u64, request: &Request<'_, &Check<'_>>) -> Self {
+        match start_local(limiter, id, request) {
             Ok(Started::Now(response)) => Self::Now(Completed(response).finish(limiter)),
             Ok(Started::Later(pending)) => Self::Later(PendingCall(pending)),
             Err(fault) => Self::Now(Err(fault)),

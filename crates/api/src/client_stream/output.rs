@@ -46,7 +46,7 @@ impl Output {
     pub(super) fn push<L: Limiter>(&mut self, limiter: &L, id: u64, response: Response) {
         response.write(limiter, id, &mut self.bytes);
         if id >= WITHDRAWABLE_ID
-            && let Response::Answer(decision) | Response::Receipted(decision) = response
+            && let Some(decision) = response.into_decision()
             && decision.is_allowed()
         {
             if self.admissions.len() == MAX_WITHDRAWABLE {

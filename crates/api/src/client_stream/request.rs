@@ -5,23 +5,26 @@ use std::borrow::Borrow;
 use futures_util::FutureExt as _;
 use tollgate_limit::{
     Action, Attributes, CallKind, CallerTimeout, CheckError, CheckOptions, Checking, Cost,
-    DecidedCheck, Ending, LimitNumber, LimitSpec, MAX_PAUSE, MAX_RECEIPT_TTL, Mode, Nanos,
+    DecidedCheck, Duty, Ending, LimitNumber, LimitSpec, MAX_PAUSE, MAX_RECEIPT_TTL, Mode, Nanos,
     Question, Subject,
 };
 use tollgate_wire::{
-    client::{self, Check, FaultKind, InlineAlgorithm, InlineLimit, Pairs, Rejection, Request},
+    client::{
+        self, Check, FaultKind, HttpRequest, InlineAlgorithm, InlineLimit, Pairs, Rejection,
+        Request,
+    },
     frame::Frame,
     version::CLIENT,
 };
 
 use super::{
     ClientAccess, PendingResponse,
-    response::{Response, bad_request, fault, fault_of_check},
+    response::{HttpOutcome, Response, bad_request, fault, fault_of_check},
 };
 use crate::{
     fault::{Fault, UNITS},
     limiter::{Acted, Limiter},
-    pause, receipts,
+    pause, receipts, refusal,
     tap::Source,
 };
 
@@ -46,12 +49,13 @@ pub(super) fn start<L: Limiter>(
 /// Starts a request from the node's own process, which has every right.
 pub(super) fn start_local<L: Limiter>(
     limiter: &L,
+    id: u64,
     request: &Request<'_, &Check<'_>>,
 ) -> Result<Started, client::Fault> {
     const SOURCE: &str = "embedded";
     dispatch(
         limiter,
-        (SOURCE, 0),
+        (SOURCE, id),
         CallerTimeout::Patient,
         limiter.now(),
         request,
@@ -115,6 +119,16 @@ fn dispatch<'a, L: Limiter>(
     };
     match request {
         Request::Check(check) => handler.decide(check.borrow(), CallKind::Check, Response::Answer),
+        // This is `TollgateLayer`, which ignores delays and the policy's settings, and reports no outcome.
+        Request::CheckWithReceipt(check) if id >= client::WITHDRAWABLE_ID => {
+            handler.decide(check.borrow(), CallKind::Check, |decision| {
+                decision.record_no_follow_up();
+                if let Some(check) = decision.limits.first() {
+                    check.limit.duty(Duty::FollowSettings).record_miss();
+                }
+                Response::Receipted(decision)
+            })
+        }
         Request::CheckWithReceipt(check)
         | Request::Reserve(check)
         | Request::ReserveFor(check, _) => {
@@ -123,6 +137,7 @@ fn dispatch<'a, L: Limiter>(
         Request::Acquire(check) => {
             handler.decide(check.borrow(), CallKind::Acquire, Response::Receipted)
         }
+        Request::CheckHttp(check, http) => handler.decide_http(check.borrow(), http),
         Request::RefundCost(check) => handler.refund_cost(check.borrow()),
         Request::Pause(check, only, nanos) => {
             handler.pause(check.borrow(), *only, Nanos::new(*nanos))
@@ -208,6 +223,55 @@ impl<L: Limiter> Handler<'_, L> {
                 Started::Later(Box::pin(async move { (id, respond(decision.await)) }))
             }
         })
+    }
+
+    #[inline(never)]
+    fn decide_http(
+        &self,
+        check: &Check<'_>,
+        http: &HttpRequest<'_>,
+    ) -> Result<Started, client::Fault> {
+        let checker = self
+            .limiter
+            .request_checker()
+            .ok_or_else(unsupported_request)?;
+        if check.peek {
+            return Err(bad_request(Fault::new("peek", "true", "a cost of 0")));
+        }
+        let (policy, inline) = match &check.subject {
+            client::Subject::Policy { name, .. } => (name.to_string(), None),
+            client::Subject::Inline { limit, key } => {
+                let mut key: Pairs<'_> =
+                    key.iter().filter(|(_, value)| !value.is_empty()).collect();
+                if key.is_empty() {
+                    key.push("ip", "");
+                }
+                let limit = self.limiter.inline_limit(spec_of(limit, &key)?);
+                (String::new(), Some(limit.map_err(fault_of_check)?))
+            }
+        };
+        let accepts_html = client::header_pairs(http.headers).any(|(name, value)| {
+            name.eq_ignore_ascii_case("accept") && refusal::accepts_html(value)
+        });
+        let respond = move |outcome| {
+            Response::Http(Box::new(HttpOutcome {
+                outcome,
+                policy,
+                accepts_html,
+            }))
+        };
+        let id = self.id;
+        match checker.start_request(self.now, &check.subject, inline, cost_of(check.cost)?, http)? {
+            Ok(Checking::Now(decision)) => Ok(Started::Now(respond(Ok(decision)))),
+            Ok(Checking::Later(decision)) => Ok(Started::Later(Box::pin(async move {
+                (id, respond(Ok(decision.await)))
+            }))),
+            Err(error) => match error.faulty_attribute() {
+                Some(attribute) => Ok(Started::Now(respond(Err(attribute.to_owned())))),
+                // Not an `Err`, because the tap has seen this check.
+                None => Ok(Started::Now(Response::Fault(fault_of_check(error)))),
+            },
+        }
     }
 
     fn refund_cost(&self, check: &Check<'_>) -> Result<Started, client::Fault> {

@@ -3,7 +3,7 @@
 use tollgate_limit::{ActionError, AmendedLimit, CheckError, DecidedCheck};
 use tollgate_wire::{
     CodecError,
-    client::{self, ADJUSTMENTS_VERSION, FaultKind, Rejection},
+    client::{self, ADJUSTMENTS_VERSION, FaultKind, HTTP_REQUEST_VERSION, Rejection},
     frame::{self, FrameError},
 };
 
@@ -20,9 +20,26 @@ pub(super) enum Response {
     Adjusted(Vec<AmendedLimit>),
     Rejected(Rejection),
     Fault(client::Fault),
+    Http(Box<HttpOutcome>),
+}
+
+/// What the response to a described HTTP request depends on.
+pub(super) struct HttpOutcome {
+    /// The decision, or else the name of an invalid attribute.
+    pub(super) outcome: Result<DecidedCheck, String>,
+    pub(super) policy: String,
+    pub(super) accepts_html: bool,
 }
 
 impl Response {
+    pub(super) fn into_decision(self) -> Option<DecidedCheck> {
+        match self {
+            Self::Answer(decision) | Self::Receipted(decision) => Some(decision),
+            Self::Http(http) => http.outcome.ok(),
+            Self::Adjusted(_) | Self::Rejected(_) | Self::Fault(_) => None,
+        }
+    }
+
     pub(super) fn of_adjustment(result: Result<Vec<AmendedLimit>, ActionError>) -> Self {
         match result {
             Ok(limits) => Self::Adjusted(limits),
@@ -68,21 +85,32 @@ impl Response {
                 })
             }
             Self::Receipted(decision) => {
-                let sealer = ReceiptSealer::at(limiter.now(), limiter);
-                let (mut receipt, mut permit_id) = (String::new(), None);
-                sealer.id(decision, |text| receipt.push_str(text));
-                sealer.permit_id(decision, |text| permit_id = Some(text.to_owned()));
                 frame::put_versioned(output, ADJUSTMENTS_VERSION, id, |body| {
-                    client::put_decided_with_receipts(
-                        body,
-                        decision,
-                        &receipt,
-                        permit_id.as_deref(),
-                    )
+                    put_receipted(limiter, decision, body)
                 })
             }
+            Self::Http(http) => frame::put_versioned(output, HTTP_REQUEST_VERSION, id, |body| {
+                // The request started, so the limiter has a request checker.
+                let checker = limiter.request_checker().ok_or(CodecError::Malformed)?;
+                let outcome = http.outcome.as_ref().map_err(String::as_str);
+                let response = checker.render_response(outcome, &http.policy, http.accepts_html);
+                client::put_http_response(body, &response)?;
+                outcome.map_or(Ok(()), |decision| put_receipted(limiter, decision, body))
+            }),
         }
     }
+}
+
+fn put_receipted<L: Limiter>(
+    limiter: &L,
+    decision: &DecidedCheck,
+    body: &mut Vec<u8>,
+) -> Result<(), CodecError> {
+    let sealer = ReceiptSealer::at(limiter.now(), limiter);
+    let (mut receipt, mut permit_id) = (String::new(), None);
+    sealer.id(decision, |text| receipt.push_str(text));
+    sealer.permit_id(decision, |text| permit_id = Some(text.to_owned()));
+    client::put_decided_with_receipts(body, decision, &receipt, permit_id.as_deref())
 }
 
 /// The most bytes of each text in a fault. Faults quote client input and must fit in a frame.

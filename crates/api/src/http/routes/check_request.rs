@@ -5,11 +5,14 @@
 //!
 //! Invariant: no value that the end user chooses can cause an error response.
 
+mod client_protocol;
+
 use std::{
     borrow::Cow,
     collections::BTreeMap,
     net::{IpAddr, Ipv4Addr},
     ops::Deref,
+    sync::Arc,
 };
 
 use bytes::Bytes;
@@ -20,9 +23,9 @@ use serde::Deserialize;
 use serde_json::{json, value::RawValue};
 use smallvec::SmallVec;
 use tollgate_limit::{
-    AttributeRules, Attributes, CallKind, CheckError, CheckOptions, Checking, Cost, MAX_ATTRIBUTES,
-    Mode, Nanos, Policy, Question, Reading, Subject, TraceContext, client_address, header_text,
-    parse_address,
+    AttributeRules, Attributes, CallKind, CheckError, CheckOptions, Checking, Cost, DecidedCheck,
+    Limit, MAX_ATTRIBUTES, Mode, Nanos, Policy, Question, Reading, Subject, TraceContext,
+    client_address, header_text, parse_address,
 };
 
 use crate::{
@@ -43,6 +46,7 @@ use crate::{
         withdrawal::OnClose,
     },
     limiter::Checker,
+    refusal::{Grounds, Notice, accepts_html},
     tap::Source,
 };
 
@@ -76,27 +80,19 @@ pub(in crate::http) async fn decide<C: Checker, O, B: Body<Data = Bytes>>(
     on_close.require_caller()?;
     let mut now = checker.now();
     let started_at = now;
-    let mut warning = None;
-    let checked = if let Some(limit) = request.fields.limit {
+    let (checked, warning) = if let Some(limit) = request.fields.limit {
         let key = request.inline_key();
         let spec = inline::parse(limit, key.iter().map(|(name, _)| name.to_owned()).collect())?;
-        let limit = checker.inline_limit(spec)?;
-        let question = request.question(Subject::Inline { limit, key }, trace);
-        request
-            .submit(checker, now, &question)
-            .map_err(blame_algorithm)
+        let checked = request.start_inline(checker, now, checker.inline_limit(spec)?, trace);
+        (checked.map_err(blame_algorithm), None)
     } else {
-        let policies = checker.policies();
-        let policy = policies.policy(name);
-        let wanted = policy.map(|it| super::forward_auth::wanted_attributes(checker, it));
-        let wanted = wanted.unwrap_or_default();
-        let attributes = policy.map(|it| request.attributes(it, reading, &wanted));
-        let attributes = attributes.unwrap_or_default();
-        if let Some((policy, reading)) = policy.zip(reading) {
-            warning = unfolded_key_warning(policy, reading, &attributes);
-        }
-        let question = request.question(Subject::Policy { name, attributes }, trace);
-        request.submit(checker, now, &question)
+        request.start(checker, now, reading, trace)
+    };
+    let is_browser = || {
+        request
+            .lines("accept")
+            .iter()
+            .any(|line| accepts_html(line))
     };
     let decision = match checked {
         Ok(Checking::Now(decision)) => decision,
@@ -107,17 +103,45 @@ pub(in crate::http) async fn decide<C: Checker, O, B: Body<Data = Bytes>>(
         }
         Err(error) => {
             return match error.faulty_attribute() {
-                Some(attribute) => Ok(refuse(attribute, checker.deny_status(name))),
+                Some(attribute) => Ok(respond(
+                    checker,
+                    Err(attribute),
+                    name,
+                    &is_browser,
+                    now,
+                    on_close,
+                )),
                 None => Err(Problem::of_check(error, checker)),
             };
         }
     };
-    let mut response = respond_to_middleware(&decision, name, checker, now, on_close);
+    let mut response = respond(checker, Ok(&decision), name, &is_browser, now, on_close);
     on_close.keep(started_at, decision);
     if let Some(warning) = warning {
         response.headers_mut().insert(WARNING, warning);
     }
     Ok(response)
+}
+
+/// The response for a decision, or else for the name of an invalid attribute.
+#[inline]
+fn respond<C: Checker>(
+    checker: &C,
+    outcome: Result<&DecidedCheck, &str>,
+    policy: &str,
+    is_browser: &dyn Fn() -> bool,
+    now: Nanos,
+    on_close: OnClose<'_>,
+) -> Response<ResponseBody> {
+    let grounds = outcome.map_or_else(|attribute| Some(Grounds::Invalid(attribute)), Grounds::of);
+    let notice = grounds
+        .and_then(|grounds| Some(checker.refusal_style(policy)?.notice(grounds, is_browser())));
+    match outcome {
+        Ok(decision) => {
+            respond_to_middleware(decision, policy, checker, now, on_close, notice.as_ref())
+        }
+        Err(attribute) => refuse(attribute, checker.deny_status(policy), notice),
+    }
 }
 
 /// Warns if a limit counts by the path as sent, although the framework's router treats several spellings alike.
@@ -130,7 +154,7 @@ fn unfolded_key_warning(
     let mut by_path = policy
         .limits()
         .iter()
-        .filter(|it| it.key().iter().any(|name| name == "path"));
+        .filter(|it| it.key_parts().flatten().any(|name| name == "path"));
     let limit = by_path.find(|it| it.matches(attributes))?;
     let text = format!(
         "limit `{}/{}` counts by `path`, so each spelling that your router accepts gets its own counter; \
@@ -142,14 +166,20 @@ fn unfolded_key_warning(
 }
 
 /// Refuses a request for an attribute that the end user omitted or malformed. An error would blame the application.
-fn refuse(attribute: &str, status: StatusCode) -> Response<ResponseBody> {
-    let body = json!({
+fn refuse(attribute: &str, status: StatusCode, notice: Option<Notice>) -> Response<ResponseBody> {
+    let mut body = json!({
         "allowed": false,
         "reason": "invalid_request",
         "error": "invalid_request",
         "message": format!("The request lacks a valid {attribute}"),
         "limits": [],
     });
+    if let Some(notice) = notice {
+        body["message"] = notice.message.into();
+        if let Some(page) = notice.page {
+            body["page"] = page.into();
+        }
+    }
     let mut response = Response::new(ResponseBody::new(body.to_string().into()));
     *response.status_mut() = status;
     response
@@ -208,31 +238,40 @@ impl<'a> DescribedRequest<'a> {
             Ok(text) => serde_json::from_str(text),
             Err(_) => serde_json::from_slice(body),
         };
-        let mut fields: Fields<'a> = parsed.map_err(|error| {
+        let fields: Fields<'a> = parsed.map_err(|error| {
             if !error.is_data() {
                 return not_json(body, &error, EXAMPLE);
             }
             let problem: String = error.to_string().chars().take(256).collect();
             Fault::new("body", problem, EXAMPLE).into()
         })?;
+        Ok(Self::validate(fields)?)
+    }
+
+    #[inline]
+    fn validate(mut fields: Fields<'a>) -> Result<Self, Fault> {
         for (field, value) in [("peer", &fields.peer), ("method", &fields.method)] {
             if value.is_empty() {
-                return Err(Fault::new(field, "empty", "a non-empty string").into());
+                return Err(Fault::new(field, "empty", "a non-empty string"));
             }
         }
         if !fields.headers.len().is_multiple_of(2) {
             let expected = "names and values in turn";
-            return Err(Fault::new("headers", "a name has no value", expected).into());
+            return Err(Fault::new("headers", "a name has no value", expected));
         }
         if fields.trusted_proxies.len() > MAX_TRUSTED_PROXIES {
-            return Err(Fault::new("trusted_proxies", "too many networks", NETWORKS).into());
+            return Err(Fault::new("trusted_proxies", "too many networks", NETWORKS));
         }
         if fields.attributes.len() > MAX_ATTRIBUTES {
-            return Err(Fault::new("attributes", "too many", "at most 64 attributes").into());
+            return Err(Fault::new(
+                "attributes",
+                "too many",
+                "at most 64 attributes",
+            ));
         }
         if fields.policy.is_some() && fields.limit.is_some() {
             let problem = "cannot be combined with `limit`";
-            return Err(Fault::new("policy", problem, "either `policy` or `limit`").into());
+            return Err(Fault::new("policy", problem, "either `policy` or `limit`"));
         }
         let cost = fields.cost.as_ref().map_or(Ok(Cost::ONE), field::cost)?;
         let trusted = fields.trusted_proxies.iter().map(|it| network(it));
@@ -261,6 +300,44 @@ impl<'a> DescribedRequest<'a> {
         }
     }
 
+    /// Starts the check of a policy. Also returns the warning for the middleware, if there is one.
+    #[inline]
+    fn start(
+        &self,
+        checker: &impl Checker,
+        now: Nanos,
+        reading: Option<Reading>,
+        trace: Option<TraceContext>,
+    ) -> (Result<Checking, CheckError>, Option<HeaderValue>) {
+        let name = self.policy();
+        let policies = checker.policies();
+        let policy = policies.policy(name);
+        let wanted = policy.map(|it| super::forward_auth::wanted_attributes(checker, it));
+        let wanted = wanted.unwrap_or_default();
+        let attributes = policy.map(|it| self.attributes(it, reading, &wanted));
+        let attributes = attributes.unwrap_or_default();
+        let warning = policy
+            .zip(reading)
+            .and_then(|(policy, reading)| unfolded_key_warning(policy, reading, &attributes));
+        let question = self.question(Subject::Policy { name, attributes }, trace);
+        (self.submit(checker, now, &question), warning)
+    }
+
+    fn start_inline(
+        &self,
+        checker: &impl Checker,
+        now: Nanos,
+        limit: Arc<Limit>,
+        trace: Option<TraceContext>,
+    ) -> Result<Checking, CheckError> {
+        let key = self.inline_key();
+        self.submit(
+            checker,
+            now,
+            &self.question(Subject::Inline { limit, key }, trace),
+        )
+    }
+
     /// A cost of 0 peeks at a cost of 1, as in a check.
     fn question<'q>(&self, subject: Subject<'q>, trace: Option<TraceContext>) -> Question<'q> {
         let (cost, mode) = match self.cost {
@@ -286,7 +363,13 @@ impl<'a> DescribedRequest<'a> {
         let checking = checker.start_check(now, question, CheckOptions::default());
         match checker.tap() {
             None => checking,
-            Some(tap) => tap.observe(self.source(), question, &checker.policies(), checking),
+            Some(tap) => tap.observe_request(
+                self.source(),
+                &|name| !self.lines(name).is_empty(),
+                question,
+                &checker.policies(),
+                checking,
+            ),
         }
     }
 

@@ -1,0 +1,131 @@
+//! The same call over the client protocol, which the Rust middleware uses.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use http::header;
+use tollgate_limit::{CheckError, Checking, Cost, Counted, DecidedCheck, Limit, Nanos, Reading};
+use tollgate_wire::client::{Fault, FaultKind, HttpRequest, HttpResponse, Subject};
+
+use super::{DescribedRequest, Fields, Text, respond};
+use crate::{
+    endpoint::MAX_UNCHECKED, http::withdrawal::OnClose, limiter::Checker, operator::Operator,
+    request_checker::RequestChecker,
+};
+
+impl<N: Checker + Operator> RequestChecker for N {
+    fn start_request(
+        &self,
+        now: Nanos,
+        subject: &Subject<'_>,
+        inline: Option<Arc<Limit>>,
+        cost: Cost,
+        http: &HttpRequest<'_>,
+    ) -> Result<Result<Checking, CheckError>, Fault> {
+        let request = describe(subject, cost, http)?;
+        let checked = match inline {
+            Some(limit) => request.start_inline(self, now, limit, None),
+            None => {
+                request
+                    .start(self, now, Some(Reading::parse(http.reading)), None)
+                    .0
+            }
+        };
+        match &checked {
+            Err(CheckError::UnknownPolicy { name }) if self.lacks_policy_files() => {
+                return Err(Fault {
+                    kind: FaultKind::Unavailable,
+                    field: Some("policy".to_owned()),
+                    message: format!(
+                        "`{name:.64}` is not loaded, and may be in a file that this node rejected"
+                    ),
+                });
+            }
+            // After a fault, the client reports its count again.
+            Err(error) if error.faulty_attribute().is_none() => {}
+            Ok(_) | Err(_) => {
+                if http.unchecked > 0
+                    && let Some(inspector) = self.inspector()
+                {
+                    inspector.count_unchecked(http.unchecked.min(MAX_UNCHECKED));
+                }
+            }
+        }
+        Ok(checked)
+    }
+
+    fn render_response(
+        &self,
+        outcome: Result<&DecidedCheck, &str>,
+        policy: &str,
+        accepts_html: bool,
+    ) -> HttpResponse {
+        let now = Checker::now(self);
+        let response = respond(
+            self,
+            outcome,
+            policy,
+            &|| accepts_html,
+            now,
+            OnClose::default(),
+        );
+        let (head, body) = response.into_parts();
+        let mut headers = String::new();
+        for (name, value) in &head.headers {
+            if name != header::CONTENT_TYPE {
+                headers.extend([
+                    name.as_str(),
+                    "\n",
+                    value.to_str().unwrap_or_default(),
+                    "\n",
+                ]);
+            }
+        }
+        let mut limits = outcome.iter().flat_map(|decision| &decision.limits);
+        HttpResponse {
+            status: head.status.as_u16(),
+            headers,
+            refusal: match head.status.is_success() {
+                true => String::new(),
+                false => String::from_utf8_lossy(&body.into_bytes()).into_owned(),
+            },
+            counts_failures: limits.any(|check| check.limit.counted() != Counted::Requests),
+        }
+    }
+}
+
+fn describe<'a>(
+    subject: &'a Subject<'_>,
+    cost: Cost,
+    http: &HttpRequest<'a>,
+) -> Result<DescribedRequest<'a>, Fault> {
+    let text = |text: &'a str| Text(text.into());
+    let list = |list: &'a str| list.split_terminator('\n').map(text).collect();
+    let (policy, given) = match subject {
+        Subject::Policy { name, attributes } => (name.as_ref(), attributes),
+        Subject::Inline { key, .. } => ("", key),
+    };
+    let fields = Fields {
+        policy: Some(text(policy)),
+        limit: None,
+        cost: None,
+        peer: text(http.peer),
+        method: text(http.method),
+        target: text(http.target),
+        headers: list(http.headers),
+        trusted_proxies: list(http.trusted_proxies),
+        attributes: BTreeMap::new(),
+    };
+    let request = DescribedRequest::validate(fields).map_err(|invalid| Fault {
+        kind: FaultKind::BadRequest,
+        message: format!("{}; expected: {}", invalid.problem, invalid.expected),
+        field: Some(invalid.field),
+    })?;
+    let given = given
+        .iter()
+        .map(|(name, value)| (name.into(), value.into()));
+    Ok(DescribedRequest {
+        cost,
+        given: given.collect(),
+        ..request
+    })
+}
