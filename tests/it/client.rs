@@ -1,5 +1,6 @@
 //! The Rust client against real clusters.
 
+mod middleware;
 mod parity;
 mod permits;
 

@@ -1,4 +1,7 @@
-//! The flood test's tower application, with default settings. Prints a line for each `/flood` that passes.
+//! The tower application of the flood and contract tests. Prints a line for each `/flood` that passes.
+//!
+//! `MIDDLEWARE=sidecar` or `embedded` selects `RateLimitLayer` in place of `TollgateLayer`. A request chooses its
+//! status with `X-Status`, its cost with `X-Cost`, and the application's attributes with `X-Attribute-NAME`.
 #![expect(
     clippy::disallowed_methods,
     clippy::print_stdout,
@@ -6,37 +9,34 @@
 )]
 
 use std::{
-    convert::Infallible,
     env,
     error::Error,
     fs,
-    future::{Ready, ready},
-    net::IpAddr,
+    net::SocketAddr,
     path::PathBuf,
-    task::{Context, Poll},
     time::{Duration, Instant},
 };
 
-use bytes::Bytes;
-use http::{Request, Response};
-use http_body_util::Full;
+use axum::{Router, extract::ConnectInfo};
+use http::{HeaderName, Request, StatusCode, request::Parts};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use tokio::{net::TcpSocket, time::sleep};
+use tollgate_embedded::Builder;
+use tollgate_limit::header_text;
 use tollgate_ratelimit::{
     Client, ClientConfig, Credentials, Trust,
-    tower::{Description, LayerConfig, TollgateLayer},
+    tower::{Description, LayerConfig, RateLimitLayer, TollgateLayer},
 };
-use tower_layer::Layer as _;
-use tower_service::Service;
+use tower_service::Service as _;
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     tracing_subscriber::fmt()
         .with_writer(std::io::stderr)
         .init();
-    let work = Duration::from_millis(env::var("WORK_MS")?.parse()?);
-    let layer = layer().await?;
+    let work = duration("WORK_MS")?.unwrap_or_default();
+    let router = router().await?;
     let socket = TcpSocket::new_v4()?;
     socket.set_reuseaddr(true)?;
     socket.bind(([127, 0, 0, 1], env::var("PORT")?.parse()?).into())?;
@@ -46,59 +46,113 @@ async fn main() -> Result<(), Box<dyn Error>> {
             sleep(Duration::from_millis(10)).await;
             continue;
         };
-        let layer = layer.clone();
+        let router = router.clone();
         let service = service_fn(move |mut request: Request<Incoming>| {
             let start = Instant::now();
             while start.elapsed() < work {}
-            request.extensions_mut().insert(peer.ip());
-            layer.layer(Handler).call(request)
+            request.extensions_mut().insert(ConnectInfo(peer));
+            router.clone().call(request)
         });
         tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
     }
 }
 
-async fn layer() -> Result<TollgateLayer, Box<dyn Error>> {
+async fn router() -> Result<Router, Box<dyn Error>> {
+    let policy = env::var("POLICY").unwrap_or_else(|_| "api".to_owned());
+    let router = Router::new().fallback(async |request: Parts| {
+        if request.uri.path() == "/flood" {
+            println!();
+        }
+        let status =
+            number(&request, "x-status").and_then(|status| StatusCode::from_u16(status).ok());
+        status.unwrap_or_default()
+    });
+    let router = match env::var("MIDDLEWARE").as_deref() {
+        Ok("embedded") => router.layer(middleware(embedded().await?, policy)?),
+        Ok(_) => router.layer(middleware(sidecar().await?, policy)?),
+        Err(_) => router.layer(layer(sidecar().await?, policy)?),
+    };
+    let router = match env::var("NEST") {
+        Ok(prefix) => router.clone().nest(&prefix, router),
+        Err(_) => router,
+    };
+    Ok(router.with_state(()))
+}
+
+async fn sidecar() -> Result<Client, Box<dyn Error>> {
     let folder = PathBuf::from(env::var("NODE_DIR")?);
-    let read = |name| fs::read(folder.join(name));
-    let trust = Trust::from_pem(&read("authority.pem")?)?;
+    let trust = Trust::from_pem(&fs::read(folder.join("authority.pem"))?)?;
     let servers = env::var("NODE_QUIC")?;
     let servers = servers.split(',').map(str::parse);
     let mut config = ClientConfig::new("dev", servers.collect::<Result<_, _>>()?, trust);
-    config.credentials = Some(Credentials::from_pem(
-        &read("client.pem")?,
-        &read("client.key")?,
-    )?);
-    let deadline = env::var("DEADLINE_MS").ok().map(|millis| millis.parse());
-    let deadline = deadline.transpose()?.map(Duration::from_millis);
-    config.deadline = deadline.unwrap_or(config.deadline);
+    let name = env::var("CLIENT_NAME").unwrap_or_else(|_| "client".to_owned());
+    let read = |extension| fs::read(folder.join(&name).with_extension(extension));
+    config.credentials = Some(Credentials::from_pem(&read("pem")?, &read("key")?)?);
+    config.deadline = duration("DEADLINE_MS")?.unwrap_or(config.deadline);
     let client = Client::start(config)?;
     client.connected(Duration::from_secs(30)).await?;
-    let description =
-        Description::new("api").with_peer(|extensions| extensions.get::<IpAddr>().copied());
+    Ok(client)
+}
+
+async fn embedded() -> Result<Client, Box<dyn Error>> {
+    let mut builder = Builder::from_file(env::var("POLICIES")?).seeds(list("SEEDS"));
+    if let Ok(address) = env::var("NODE_HTTP") {
+        builder = builder.http(address.parse()?);
+    }
+    if let Ok(path) = env::var("SECRET_FILE") {
+        builder = builder.secret_file(path);
+    }
+    Ok(builder
+        .listen(([127, 0, 0, 1], 0).into())
+        .start()
+        .await?
+        .client())
+}
+
+fn middleware(client: Client, policy: String) -> Result<RateLimitLayer, Box<dyn Error>> {
+    let statuses: Result<Vec<u16>, _> = list("FAILURE_STATUSES")
+        .iter()
+        .map(|status| status.parse())
+        .collect();
+    Ok(RateLimitLayer::new(client, policy)
+        .trusted_proxies(list("TRUSTED_PROXIES"))?
+        .failure_statuses(statuses?)?
+        .fail_closed(env::var("FAIL_CLOSED").is_ok())
+        .cost(|request| number(request, "x-cost").map_or(1, u64::from))
+        .attributes(|request| {
+            Vec::from_iter(request.headers.iter().filter_map(|(name, value)| {
+                let name = name.as_str().strip_prefix("x-attribute-")?;
+                Some((name.to_owned(), header_text(value.as_bytes()).into_owned()))
+            }))
+        }))
+}
+
+fn layer(client: Client, policy: String) -> Result<TollgateLayer, Box<dyn Error>> {
+    let headers: Result<Vec<HeaderName>, _> =
+        list("HEADERS").iter().map(|name| name.parse()).collect();
+    let description = Description::new(policy)
+        .with_headers(headers?)?
+        .with_query(list("QUERY").iter().map(String::as_str))?
+        .with_cookies(list("COOKIES").iter().map(String::as_str))?
+        .with_peer(|extensions| Some(extensions.get::<ConnectInfo<SocketAddr>>()?.0.ip()));
     let mut config = LayerConfig {
         question: description.into(),
         ..LayerConfig::default()
     };
-    config.deadline = deadline.unwrap_or(config.deadline);
+    config.deadline = duration("DEADLINE_MS")?.unwrap_or(config.deadline);
     Ok(TollgateLayer::new(client, config)?)
 }
 
-#[derive(Clone)]
-struct Handler;
+fn number(request: &Parts, header: &str) -> Option<u16> {
+    request.headers.get(header)?.to_str().ok()?.parse().ok()
+}
 
-impl Service<Request<Incoming>> for Handler {
-    type Response = Response<Full<Bytes>>;
-    type Error = Infallible;
-    type Future = Ready<Result<Self::Response, Infallible>>;
+fn list(variable: &str) -> Vec<String> {
+    let list = env::var(variable).unwrap_or_default();
+    list.split_terminator(',').map(str::to_owned).collect()
+}
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: Request<Incoming>) -> Self::Future {
-        if request.uri().path() == "/flood" {
-            println!();
-        }
-        ready(Ok(Response::default()))
-    }
+fn duration(variable: &str) -> Result<Option<Duration>, Box<dyn Error>> {
+    let millis = env::var(variable).ok().map(|millis| millis.parse());
+    Ok(millis.transpose()?.map(Duration::from_millis))
 }

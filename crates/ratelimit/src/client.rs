@@ -3,7 +3,10 @@
 mod permit;
 mod route;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, Once},
+    time::Duration,
+};
 
 use parking_lot::Mutex;
 use rand::{
@@ -33,6 +36,9 @@ use crate::{
 /// Applications filter logs by the crate's former name.
 const LOG_TARGET: &str = "tollgate_client::client";
 
+const INVALID_CHECK: &str = "a check was invalid, so nothing was counted; pass end users' values through `fit_value`, \
+    and fail open only if the error `is_unanswered`";
+
 /// Used if the cluster's name is not a valid DNS name.
 const DEFAULT_SERVER_NAME: &str = "tollgate";
 /// How long the release of a dropped permit is retried, and the bounds of the backoff.
@@ -49,6 +55,7 @@ pub struct Client {
     route: Route,
     random: Arc<Mutex<StdRng>>,
     runtime: Handle,
+    invalid_check_warning: Arc<Once>,
 }
 
 impl Client {
@@ -76,6 +83,7 @@ impl Client {
                 _link: Arc::new(link),
             },
             random: Arc::new(Mutex::new(random)),
+            invalid_check_warning: Arc::new(Once::new()),
             runtime,
         })
     }
@@ -87,6 +95,7 @@ impl Client {
         Ok(Self {
             route: Route::Local(node),
             random: Arc::new(Mutex::new(random)),
+            invalid_check_warning: Arc::new(Once::new()),
             runtime: Handle::try_current().map_err(|_error| ConfigError::NoRuntime)?,
         })
     }
@@ -105,9 +114,14 @@ impl Client {
     ///
     /// # Errors
     /// [`CheckError`] if there is no decision. The variant says whether the check may have been counted. A
-    /// refusal is not an error.
+    /// refusal is not an error, but an invalid value is: see [`fit_value`](crate::fit_value).
     pub async fn check(&self, check: &Check<'_>) -> Result<Answer, CheckError> {
-        let Response::Answer(answer) = self.route.call(&Request::Check(check)).await? else {
+        let Response::Answer(answer) = self
+            .route
+            .call(&Request::Check(check))
+            .await
+            .inspect_err(|error| self.warn_if_invalid(error))?
+        else {
             return Err(unexpected_response());
         };
         Ok(answer)
@@ -298,11 +312,32 @@ impl Client {
         });
     }
 
+    /// Logs the first invalid check, because a caller that fails open on every error would not notice it.
+    #[cold]
+    fn warn_if_invalid(&self, error: &CheckError) {
+        // A fault's message may quote a value.
+        let field = if let CheckError::Fault(fault) = error {
+            fault.field.as_deref()
+        } else {
+            None
+        };
+        if field.is_some() || matches!(error, CheckError::Unsendable(_)) {
+            self.invalid_check_warning
+                .call_once(|| tracing::warn!(target: LOG_TARGET, field, "{INVALID_CHECK}"));
+        }
+    }
+
     async fn receipted(
         &self,
         request: &Request<'_, &Check<'_>>,
     ) -> Result<ReceiptedAnswer, CallError> {
-        let Response::Receipted(answer) = accepted(self.route.call(request).await)? else {
+        let Response::Receipted(answer) = accepted(
+            self.route
+                .call(request)
+                .await
+                .inspect_err(|error| self.warn_if_invalid(error)),
+        )?
+        else {
             return Err(unexpected_response().into());
         };
         Ok(answer)

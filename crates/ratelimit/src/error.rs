@@ -44,6 +44,24 @@ pub enum CheckError {
 }
 
 impl CheckError {
+    /// Whether no node responded. Fail open only then, because an end user can cause the other errors.
+    #[must_use]
+    pub const fn is_unanswered(&self) -> bool {
+        matches!(
+            self,
+            Self::Disconnected { .. } | Self::ConnectionLost { .. } | Self::DeadlineExceeded { .. }
+        )
+    }
+
+    /// The name of the attribute that the node found invalid or missing.
+    #[cfg(feature = "tower")]
+    pub(crate) fn faulty_attribute(&self) -> Option<&str> {
+        let Self::Fault(fault) = self else {
+            return None;
+        };
+        fault.field.as_deref()?.strip_prefix("attributes.")
+    }
+
     /// Whether retrying the same check may succeed.
     #[must_use]
     pub const fn is_transient(&self) -> bool {

@@ -14,8 +14,9 @@
 //! client.connected(std::time::Duration::from_secs(2)).await?;
 //! let check = Check::policy("default").attribute("ip", "203.0.113.7");
 //! match client.check(&check).await {
-//!     Ok(answer) if !answer.is_allowed() => { /* refuse */ }
-//!     Ok(_) | Err(_) => { /* serve: fail open on an error */ }
+//!     Ok(answer) if answer.is_allowed() => { /* serve */ }
+//!     Err(error) if error.is_unanswered() => { /* serve: fail open */ }
+//!     Ok(_) | Err(_) => { /* refuse: an end user can cause the other errors */ }
 //! }
 //! # Ok(())
 //! # }
@@ -36,9 +37,10 @@
 //! # }
 //! ```
 //!
-//! The `tower` feature adds a rate limit layer and a load shedder.
+//! The `tower` feature adds middleware for axum and a load shedder.
 
 mod backoff;
+mod bounds;
 mod calls;
 mod client;
 mod clock;
@@ -66,6 +68,7 @@ pub use tollgate_wire::client::{
 
 pub use self::{
     backoff::{Backoff, Next, RetryPolicy, Setback},
+    bounds::fit_value,
     client::{Client, Permit},
     config::{ClientConfig, ConfigError},
     credentials::{Credentials, PemError, Trust},

@@ -8,12 +8,17 @@ use tollgate_wire::client::{Check, Request, Response};
 use crate::CheckError;
 
 pub trait LocalNode: Debug + Send + Sync {
-    /// Starts a call, or returns `None` if it must wait for its turn.
-    fn try_start(&self, request: &Request<'_, &Check<'_>>) -> Option<Result<Reply, CheckError>>;
+    /// Starts a call, or returns `None` if it must wait for its turn. As on a stream, `id` marks a layer's call.
+    fn try_start(
+        &self,
+        id: u64,
+        request: &Request<'_, &Check<'_>>,
+    ) -> Option<Result<Reply, CheckError>>;
 
     /// Starts a call at its turn.
     fn start<'a>(
         &'a self,
+        id: u64,
         request: &'a Request<'_, &Check<'_>>,
     ) -> Pin<Box<dyn Future<Output = Result<Reply, CheckError>> + Send + 'a>>;
 

@@ -1,5 +1,8 @@
 //! Tower layers: rate limiting through a node, and local load shedding with [`ShedLayer`].
 //!
+//! Use [`RateLimitLayer`], which lets the node read each request, so that all of a policy's settings apply. The rest
+//! of this page describes the layer that builds its own checks.
+//!
 //! [`TollgateLayer`] wraps any service of `http` requests, and builds a check from each request's head with a
 //! [`Question`]. An admitted request reaches the service, and its response gets rate limit headers. A refused
 //! request does not: the layer responds with 429, or with 503 if the limit refused because no node could
@@ -40,6 +43,7 @@ mod config;
 mod counted_warning;
 mod gate;
 mod header_families;
+mod middleware;
 mod question;
 mod rate_headers;
 mod refusal;
@@ -60,6 +64,7 @@ pub use self::{
     clock::WallClock,
     config::{LayerConfig, LayerError},
     header_families::HeaderFamilies,
+    middleware::{OptionError, RateLimitLayer, RateLimitService, RequestDecision},
     question::{Description, DescriptionError, Question},
     service::TollgateService,
     shed::{

@@ -35,15 +35,23 @@ impl Route {
         }
     }
 
-    pub(super) async fn call(
+    pub(super) fn call(
         &self,
+        request: &Request<'_, &Check<'_>>,
+    ) -> impl Future<Output = Result<Response, CheckError>> {
+        self.call_as(0, request)
+    }
+
+    async fn call_as(
+        &self,
+        local_id: u64,
         request: &Request<'_, &Check<'_>>,
     ) -> Result<Response, CheckError> {
         let reply = match self {
             Self::Remote { shared, .. } => Reply::Later(shared.send(request)?),
-            Self::Local(node) => match node.try_start(request) {
+            Self::Local(node) => match node.try_start(local_id, request) {
                 Some(reply) => reply?,
-                None => node.start(request).await?,
+                None => node.start(local_id, request).await?,
             },
         };
         self.response(reply).await
@@ -56,7 +64,7 @@ impl Route {
     ) -> Option<Result<Reply, CheckError>> {
         match self {
             Self::Remote { shared, .. } => Some(shared.send(request).map(Reply::Later)),
-            Self::Local(node) => node.try_start(request),
+            Self::Local(node) => node.try_start(0, request),
         }
     }
 
@@ -78,7 +86,9 @@ impl Route {
         max_silence: Duration,
     ) -> Result<Response, CheckError> {
         let Self::Remote { shared, .. } = self else {
-            return self.call(request).await;
+            return self
+                .call_as(tollgate_wire::client::WITHDRAWABLE_ID, request)
+                .await;
         };
         let max_silence = max_silence.min(shared.deadline());
         let call = || async {

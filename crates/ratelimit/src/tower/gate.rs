@@ -1,5 +1,7 @@
 //! Checks one request, and decides whether it reaches the service.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use http::{Response, request::Parts};
 use tollgate_wire::client::{self as wire, Request};
@@ -73,15 +75,7 @@ impl Gate {
 
     /// The answer and the refill times of its limits, which a node of protocol version 1 does not send.
     async fn check(&self, check: &Check<'_>) -> Result<(Answer, Vec<Nanos>), CheckError> {
-        let deadline = self.config.deadline;
-        let request = Request::CheckWithReceipt(check);
-        let mut result = self.client.call_patiently(&request, deadline).await;
-        if matches!(&result, Err(CheckError::Fault(fault)) if fault.kind == FaultKind::UnsupportedVersion)
-        {
-            let request = Request::Check(check);
-            result = self.client.call_patiently(&request, deadline).await;
-        }
-        match result {
+        match check_patiently(&self.client, check, self.config.deadline).await {
             Ok(wire::Response::Receipted(response)) => Ok((response.answer, response.refill_times)),
             Ok(wire::Response::Answer(answer)) => Ok((answer, Vec::new())),
             Ok(_) => Err(unexpected_response()),
@@ -126,6 +120,24 @@ impl Gate {
         self.unchecked.count(error);
         Admission::Pass(RateHeaders::default())
     }
+}
+
+/// Sends a check, and asks for its receipt if the node can give one.
+pub(super) async fn check_patiently(
+    client: &Client,
+    check: &Check<'_>,
+    max_silence: Duration,
+) -> Result<wire::Response, CheckError> {
+    let result = client
+        .call_patiently(&Request::CheckWithReceipt(check), max_silence)
+        .await;
+    if matches!(&result, Err(CheckError::Fault(fault)) if fault.kind == FaultKind::UnsupportedVersion)
+    {
+        return client
+            .call_patiently(&Request::Check(check), max_silence)
+            .await;
+    }
+    result
 }
 
 /// Whether the fault is an invalid attribute, or a missing required one.

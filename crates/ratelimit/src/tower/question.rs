@@ -1,6 +1,5 @@
 //! Builds the check for an HTTP request, from a description or a closure.
 
-mod bounds;
 mod description;
 #[cfg(test)]
 mod tests;
@@ -8,9 +7,10 @@ mod tests;
 use std::{fmt, sync::Arc};
 
 use http::request::Parts;
+use tollgate_limit::MAX_UNITS;
 
 pub use self::description::{Description, DescriptionError};
-use crate::Check;
+use crate::{Check, Subject, fit_value};
 
 type CheckFn = dyn for<'a> Fn(&'a Parts) -> Check<'a> + Send + Sync;
 
@@ -38,7 +38,16 @@ impl Question {
             Source::Described(description) => description.check(request),
             Source::Closure(ask) => ask(request),
         };
-        bounds::fit(&mut check);
+        // The layer fails open on an invalid check, so an oversized value could otherwise bypass every limit.
+        check.cost = check.cost.min(MAX_UNITS);
+        let (Subject::Policy {
+            attributes: pairs, ..
+        }
+        | Subject::Inline { key: pairs, .. }) = &mut check.subject;
+        let given = std::mem::take(pairs).into_iter();
+        *pairs = given
+            .map(|(name, value)| (name, fit_value(value)))
+            .collect();
         check
     }
 }

@@ -1,10 +1,12 @@
 //! The client against a node that supports only protocol version 1.
 
+use std::sync::atomic::AtomicUsize;
+
 use axum::{Router, body::Body};
 use tollgate_limit::{AlgorithmSpec, HashKey, Limit, LimitNumber, LimitSpec};
 use tollgate_ratelimit::{
-    CallError, Nanos, Outcome, Verdict,
-    tower::{LayerConfig, TollgateLayer},
+    CallError, Fault, FaultKind, Nanos, Outcome, Verdict,
+    tower::{LayerConfig, RateLimitLayer, TollgateLayer},
 };
 use tower_service::Service as _;
 
@@ -25,6 +27,27 @@ async fn new_calls_are_unsupported_and_checks_still_work() {
         Err(CallError::Unsupported)
     );
     assert!(client.check(&check(1)).await.unwrap().is_allowed());
+}
+
+#[tokio::test]
+async fn the_middleware_falls_back_to_plain_checks() {
+    let overloaded = Fault {
+        kind: FaultKind::Unavailable,
+        field: None,
+        message: String::new(),
+    };
+    let authority = Authority::new();
+    for (behaviour, status) in [
+        (Behaviour::Admit, 404),
+        (Behaviour::Refuse(AtomicUsize::new(1), None), 429),
+        (Behaviour::Fault(overloaded), 503),
+    ] {
+        let node = Node::start(authority.node(), behaviour);
+        let client = connected(config(&authority, &[&node])).await;
+        let mut router: Router = Router::new().layer(RateLimitLayer::new(client, "api"));
+        let response = router.call(http::Request::new(Body::empty())).await;
+        assert_eq!(response.unwrap().status(), status);
+    }
 }
 
 #[tokio::test]

@@ -7,7 +7,8 @@ use std::{
     sync::{Arc, Once},
 };
 
-use http::{Extensions, HeaderName, request::Parts};
+use axum::extract::OriginalUri;
+use http::{Extensions, HeaderName, Method, request::Parts};
 use thiserror::Error;
 use tollgate_limit::{
     AttributeError, AttributeRules, Attributes, DEFAULT_POLICY, MAX_ATTRIBUTES, MAX_NAME_LENGTH,
@@ -23,6 +24,10 @@ const MAX_HEADERS: usize = MAX_ATTRIBUTES - OWN_ATTRIBUTES;
 const LOG_TARGET: &str = "tollgate_client::tower::question";
 const NO_PEER: &str = "a request has no peer address, so limits by `ip` skip it; \
     with axum, serve `into_make_service_with_connect_info`";
+const NESTED: &str = "`TollgateLayer` is inside `nest`, so limits see the path without its prefix; \
+    use `RateLimitLayer`, which sends the whole path";
+const HEAD: &str = "axum serves HEAD with a GET handler, but limits on `method = \"GET\"` skip it under `TollgateLayer`; \
+    match both methods, or use `RateLimitLayer`";
 const HEADER_PREFIX: &str = "header.";
 
 type Peer = dyn Fn(&Extensions) -> Option<IpAddr> + Send + Sync;
@@ -163,6 +168,7 @@ impl Description {
     }
 
     pub(super) fn check<'a>(&'a self, request: &'a Parts) -> Check<'a> {
+        warn_of_routing(request);
         let attributes = self.rules.extract(&self.chosen, |field| {
             let single: Option<Cow<'a, str>> = match field {
                 "ip" => {
@@ -200,6 +206,21 @@ impl Description {
             cost: self.cost.as_ref().map_or(1, |cost| cost(request)),
             peek: false,
         }
+    }
+}
+
+/// Warns, once in each process, if axum routes a request differently from its description.
+fn warn_of_routing(request: &Parts) {
+    static NESTED_WARNING: Once = Once::new();
+    static HEAD_WARNING: Once = Once::new();
+    let Some(original) = request.extensions.get::<OriginalUri>() else {
+        return;
+    };
+    if original.path() != request.uri.path() {
+        NESTED_WARNING.call_once(|| warn!(target: LOG_TARGET, "{NESTED}"));
+    }
+    if request.method == Method::HEAD {
+        HEAD_WARNING.call_once(|| warn!(target: LOG_TARGET, "{HEAD}"));
     }
 }
 

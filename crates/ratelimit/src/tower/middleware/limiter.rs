@@ -1,0 +1,336 @@
+//! The middleware's calls to its node: a request's check, and the report of its outcome.
+//!
+//! Invariant: a request passes without a decision only if the node is down or has not loaded the policy.
+
+use std::{
+    net::IpAddr,
+    sync::{
+        Arc, Once,
+        atomic::{AtomicU32, Ordering},
+    },
+    time::Duration,
+};
+
+use bytes::Bytes;
+use http::{Response, StatusCode, request::Parts};
+use ipnet::IpNet;
+use tokio::time;
+use tollgate_limit::{MAX_ATTRIBUTES, MAX_UNITS, client_address};
+use tollgate_wire::client::{self as wire, HttpRequest, Request};
+use tracing::warn;
+
+use super::{RequestDecision, description};
+use crate::{
+    Check, CheckError, Client, Fault, FaultKind, Pairs, Receipt, Rejection, Subject,
+    client::unexpected_response,
+    tower::{
+        Statistics, counted_warning::CountedWarning, gate::check_patiently, statistics::Counters,
+    },
+};
+
+const LOG_TARGET: &str = "tollgate_client::tower::middleware";
+const NO_PEER: &str = "a request has no peer address, so all such requests count as the `ip` \"unknown\"; \
+    serve `into_make_service_with_connect_info::<SocketAddr>()`, or set the layer's `peer`";
+const UNLISTED_PROXY: &str = "X-Forwarded-For is ignored, so all end users behind this peer count as one address; \
+    if it is your proxy, add it to `trusted_proxies`";
+const OLDER_NODE: &str = "the node is older than 0.7.0, so limits see only a request's first 64 attributes, \
+    and the policy's settings for requests and responses do not apply; upgrade the node";
+const FORWARDED_FOR: &str = "x-forwarded-for";
+/// The client's deadline caps this, and so applies instead.
+const MAX_SILENCE: Duration = Duration::MAX;
+/// The waits before the repeats of a report.
+const REPORT_BACKOFF_MS: [u64; 4] = [50, 200, 800, 3200];
+/// How long a response waits for its report, which then continues in the background.
+const MAX_REPORT_WAIT: Duration = Duration::from_millis(500);
+
+type RequestFn<T> = dyn Fn(&Parts) -> T + Send + Sync;
+type DecisionFn<T> = dyn Fn(&Parts, &RequestDecision) -> T + Send + Sync;
+
+#[derive(Clone)]
+pub(super) struct Limiter {
+    client: Client,
+    /// The policy or inline limit, without attributes.
+    pub(super) check: Check<'static>,
+    pub(super) trusted: Vec<IpNet>,
+    /// `trusted` as the node reads it.
+    pub(super) trusted_list: String,
+    pub(super) failure_statuses: Vec<u16>,
+    pub(super) fails_closed: bool,
+    pub(super) callbacks: Callbacks,
+    telemetry: Arc<Telemetry>,
+}
+
+#[derive(Clone, Default)]
+pub(super) struct Callbacks {
+    pub(super) attributes: Option<Arc<RequestFn<Pairs<'static>>>>,
+    pub(super) cost: Option<Arc<RequestFn<u64>>>,
+    pub(super) skip: Option<Arc<RequestFn<bool>>>,
+    pub(super) peer: Option<Arc<RequestFn<Option<IpAddr>>>>,
+    pub(super) on_decision: Option<Arc<DecisionFn<()>>>,
+    pub(super) on_refusal: Option<Arc<DecisionFn<Response<Bytes>>>>,
+}
+
+struct Telemetry {
+    counters: Counters,
+    /// The unchecked requests that the cluster has yet to learn of.
+    unreported: AtomicU32,
+    unchecked: CountedWarning,
+    unavailable: CountedWarning,
+    overloaded: CountedWarning,
+    rejected: CountedWarning,
+    lost_reports: CountedWarning,
+    no_peer: Once,
+    unlisted_proxy: Once,
+    older_node: Once,
+}
+
+impl Limiter {
+    pub(super) fn new(client: Client, check: Check<'static>) -> Self {
+        let telemetry = Telemetry {
+            counters: Counters::default(),
+            unreported: AtomicU32::new(0),
+            unchecked: CountedWarning::new("requests were admitted unchecked"),
+            unavailable: CountedWarning::new("requests were refused as unavailable"),
+            overloaded: CountedWarning::new("requests were refused as overloaded"),
+            rejected: CountedWarning::new("requests got 500 because their check is invalid"),
+            lost_reports: CountedWarning::new("reports for `failure_statuses` failed"),
+            no_peer: Once::new(),
+            unlisted_proxy: Once::new(),
+            older_node: Once::new(),
+        };
+        Self {
+            client,
+            check,
+            trusted: Vec::new(),
+            trusted_list: String::new(),
+            failure_statuses: Vec::new(),
+            fails_closed: false,
+            callbacks: Callbacks::default(),
+            telemetry: Arc::new(telemetry),
+        }
+    }
+
+    pub(super) fn statistics(&self) -> Statistics {
+        self.telemetry.counters.read()
+    }
+
+    /// An error is one of the check itself, for [`reject`](Self::reject).
+    pub(super) async fn decide(&self, request: &Parts) -> Result<RequestDecision, CheckError> {
+        let telemetry = &*self.telemetry;
+        let decision = match self.ask(request).await {
+            Ok(decision) => decision,
+            Err(error) if error.is_unanswered() || is_unloaded_policy(&error) => {
+                if !self.fails_closed {
+                    telemetry.counters.passed_unanswered.count();
+                    telemetry.unreported.fetch_add(1, Ordering::Relaxed);
+                    telemetry.unchecked.count(error);
+                    return Ok(RequestDecision::admitted());
+                }
+                telemetry.unavailable.count(error);
+                RequestDecision::undecided()
+            }
+            Err(error) if error.is_transient() => {
+                telemetry.overloaded.count(error);
+                RequestDecision::overloaded()
+            }
+            Err(error) => return Err(error),
+        };
+        match decision.is_allowed() {
+            true => telemetry.counters.allowed.count(),
+            false => telemetry.counters.refused.count(),
+        }
+        Ok(decision)
+    }
+
+    /// The response to a request whose check is invalid. Admitting it would turn the limit off for good.
+    pub(super) fn reject(&self, error: CheckError) -> Response<Bytes> {
+        self.telemetry.counters.faults.count();
+        if matches!(error, CheckError::Unsendable(_)) {
+            let status = StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE;
+            return RequestDecision::new(status, "request_too_large", "The request is too large")
+                .response();
+        }
+        self.telemetry.rejected.count(error);
+        let status = StatusCode::INTERNAL_SERVER_ERROR;
+        RequestDecision::new(status, "internal_error", "Internal server error").response()
+    }
+
+    /// Reports the outcome that a response's status stands for, if any.
+    pub(super) async fn report(self: Arc<Self>, receipt: Receipt, status: u16) {
+        let failed = self.failure_statuses.contains(&status);
+        // A guesser may be able to provoke any other error, so that request stays charged.
+        if !failed && status >= 400 {
+            return;
+        }
+        // A task, so that the end user cannot cancel the report by disconnecting.
+        let reporting = tokio::spawn(async move {
+            let request = Request::Report {
+                receipt: receipt.as_str(),
+                failed,
+            };
+            let mut waits = REPORT_BACKOFF_MS.into_iter();
+            let error = loop {
+                match (
+                    self.client.call_patiently(&request, MAX_SILENCE).await,
+                    waits.next(),
+                ) {
+                    (Err(error), Some(wait)) if error.is_transient() => {
+                        time::sleep(Duration::from_millis(wait)).await
+                    }
+                    (Ok(wire::Response::Rejected(rejection, fault)), _)
+                        if rejection != Rejection::ReceiptUsed =>
+                    {
+                        break CheckError::Fault(fault);
+                    }
+                    // No limit of the request counts failures, which an older node does not say beforehand.
+                    (Err(CheckError::Fault(fault)), _) if fault.kind == FaultKind::BadRequest => {
+                        return;
+                    }
+                    (Err(error), _) => break error,
+                    (Ok(_), _) => return,
+                }
+            };
+            self.telemetry.lost_reports.count(error);
+        });
+        drop(time::timeout(MAX_REPORT_WAIT, reporting).await);
+    }
+
+    async fn ask(&self, request: &Parts) -> Result<RequestDecision, CheckError> {
+        let check = self.check_of(request)?;
+        let address = self.peer(request);
+        let peer = address.map_or_else(|| "unknown".to_owned(), |address| address.to_string());
+        let target = description::target(request);
+        let headers = description::headers(request);
+        let unchecked = self.telemetry.unreported.swap(0, Ordering::Relaxed);
+        let http = HttpRequest {
+            peer: &peer,
+            method: request.method.as_str(),
+            target: &target,
+            headers: &headers,
+            trusted_proxies: &self.trusted_list,
+            reading: description::READING,
+            unchecked,
+        };
+        let result = self
+            .client
+            .call_patiently(&Request::CheckHttp(&check, Box::new(http)), MAX_SILENCE)
+            .await;
+        if result.is_err() {
+            self.telemetry
+                .unreported
+                .fetch_add(unchecked, Ordering::Relaxed);
+        }
+        match result {
+            Ok(wire::Response::Http(answer)) => {
+                RequestDecision::of_node(*answer).ok_or_else(unexpected_response)
+            }
+            Ok(_) => Err(unexpected_response()),
+            Err(CheckError::Fault(fault)) if fault.kind == FaultKind::UnsupportedVersion => {
+                let proxy = address.filter(|address| self.is_trusted(*address));
+                let lines = description::values(request, FORWARDED_FOR);
+                let ip = proxy
+                    .and_then(|_| client_address(FORWARDED_FOR, lines, |hop| self.is_trusted(hop)));
+                // Boxed, so that the future of every other request stays small.
+                Box::pin(self.ask_older_node(check, request, ip.as_ref().unwrap_or(&peer))).await
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn ask_older_node(
+        &self,
+        mut check: Check<'static>,
+        request: &Parts,
+        ip: &str,
+    ) -> Result<RequestDecision, CheckError> {
+        self.telemetry
+            .older_node
+            .call_once(|| warn!(target: LOG_TARGET, "{OLDER_NODE}"));
+        description::derive_attributes(&mut check, request, ip);
+        match check_patiently(&self.client, &check, MAX_SILENCE).await {
+            Ok(wire::Response::Answer(answer)) => Ok(answer.into()),
+            Ok(wire::Response::Receipted(response)) => {
+                let mut decision = RequestDecision::from(response.answer);
+                decision.receipt = Some(response.receipt.into());
+                decision.counts_failures = true;
+                Ok(decision)
+            }
+            Ok(_) => Err(unexpected_response()),
+            Err(error) => {
+                let Some(attribute) = error.faulty_attribute() else {
+                    return Err(error);
+                };
+                let message = format!("The request lacks a valid {attribute}");
+                Ok(RequestDecision::new(
+                    StatusCode::TOO_MANY_REQUESTS,
+                    "invalid_request",
+                    &message,
+                ))
+            }
+        }
+    }
+
+    /// The check with the application's attributes and cost.
+    fn check_of(&self, request: &Parts) -> Result<Check<'static>, CheckError> {
+        let mut check = self.check.clone();
+        if let Some(cost) = &self.callbacks.cost {
+            check.cost = cost(request).min(MAX_UNITS);
+        }
+        let (Subject::Policy {
+            attributes: pairs, ..
+        }
+        | Subject::Inline { key: pairs, .. }) = &mut check.subject;
+        if let Some(attributes) = &self.callbacks.attributes {
+            *pairs = attributes(request);
+        }
+        if pairs.len() > MAX_ATTRIBUTES {
+            return Err(CheckError::Fault(Fault {
+                kind: FaultKind::BadRequest,
+                field: Some("attributes".to_owned()),
+                message: format!("too many; expected: at most {MAX_ATTRIBUTES}"),
+            }));
+        }
+        Ok(check)
+    }
+
+    /// Finds the peer's address, and warns if end users will share one.
+    fn peer(&self, request: &Parts) -> Option<IpAddr> {
+        let peer = match &self.callbacks.peer {
+            Some(peer) => peer(request),
+            None => description::axum_peer(request),
+        };
+        let Some(peer) = peer.map(|peer| peer.to_canonical()) else {
+            self.telemetry
+                .no_peer
+                .call_once(|| warn!(target: LOG_TARGET, "{NO_PEER}"));
+            return None;
+        };
+        if is_private(peer) && !self.is_trusted(peer) && request.headers.contains_key(FORWARDED_FOR)
+        {
+            self.telemetry
+                .unlisted_proxy
+                .call_once(|| warn!(target: LOG_TARGET, %peer, "{UNLISTED_PROXY}"));
+        }
+        Some(peer)
+    }
+
+    fn is_trusted(&self, address: IpAddr) -> bool {
+        self.trusted
+            .iter()
+            .any(|network| network.contains(&address))
+    }
+}
+
+fn is_unloaded_policy(error: &CheckError) -> bool {
+    matches!(error, CheckError::Fault(fault) if fault.kind == FaultKind::Unavailable && fault.field.as_deref() == Some("policy"))
+}
+
+const fn is_private(address: IpAddr) -> bool {
+    address.is_loopback()
+        || match address {
+            IpAddr::V4(v4) => {
+                v4.is_private() || v4.is_link_local() || matches!(v4.octets(), [100, 64..128, ..])
+            }
+            IpAddr::V6(v6) => v6.is_unique_local() || v6.is_unicast_link_local(),
+        }
+}

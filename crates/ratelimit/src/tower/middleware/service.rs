@@ -1,0 +1,120 @@
+//! The service that runs an inner service only for admitted requests.
+
+use std::{
+    mem,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+};
+
+use bytes::Bytes;
+use http::{HeaderMap, HeaderName, Request, Response, StatusCode, request::Parts};
+use tower_service::Service;
+
+use super::{RateLimitLayer, RequestDecision, limiter::Limiter};
+use crate::Answer;
+
+/// Checks each request before calling the inner service. Created by [`RateLimitLayer`].
+///
+/// It is ready when the inner service is. The response body must be convertible from [`Bytes`], as axum's is.
+#[derive(Clone, Debug)]
+pub struct RateLimitService<S> {
+    pub(super) inner: S,
+    pub(super) layer: RateLimitLayer,
+}
+
+impl<S, ReqBody, ResBody> Service<Request<ReqBody>> for RateLimitService<S>
+where
+    S: Service<Request<ReqBody>, Response = Response<ResBody>> + Clone + Send + 'static,
+    S::Future: Send,
+    ReqBody: Send + 'static,
+    ResBody: From<Bytes> + Send,
+{
+    type Response = Response<ResBody>;
+    type Error = S::Error;
+    type Future = Pin<Box<dyn Future<Output = Result<Response<ResBody>, S::Error>> + Send>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
+        self.inner.poll_ready(context)
+    }
+
+    fn call(&mut self, request: Request<ReqBody>) -> Self::Future {
+        // Call the instance that was polled, because its clone may not be ready.
+        let clone = self.inner.clone();
+        let mut ready = mem::replace(&mut self.inner, clone);
+        let limiter = Arc::clone(&self.layer.0);
+        Box::pin(async move {
+            let (mut head, body) = request.into_parts();
+            let callbacks = &limiter.callbacks;
+            if callbacks.skip.as_ref().is_some_and(|skip| skip(&head)) {
+                return ready.call(Request::from_parts(head, body)).await;
+            }
+            let decision = match limiter.decide(&head).await {
+                Ok(decision) => decision,
+                Err(error) => return Ok(limiter.reject(error).map(ResBody::from)),
+            };
+            if let Some(observe) = &callbacks.on_decision {
+                observe(&head, &decision);
+            }
+            if !decision.is_allowed() {
+                return Ok(refuse(&limiter, &head, &decision).map(ResBody::from));
+            }
+            let delay = decision.answer.as_ref().map(Answer::delay);
+            if let Some(delay) = delay.filter(|delay| !delay.is_zero()) {
+                tokio::time::sleep(delay).await;
+            }
+            head.extensions.insert(decision.clone());
+            let mut response = ready.call(Request::from_parts(head, body)).await?;
+            add_headers(&mut response, &decision.headers, decision.remaining());
+            if decision.counts_failures
+                && !limiter.failure_statuses.is_empty()
+                && let Some(receipt) = decision.receipt
+            {
+                let status = response.status().as_u16();
+                limiter.report(receipt, status).await;
+            }
+            Ok(response)
+        })
+    }
+}
+
+fn refuse(limiter: &Limiter, request: &Parts, decision: &RequestDecision) -> Response<Bytes> {
+    let mut response = match &limiter.callbacks.on_refusal {
+        Some(respond) => respond(request, decision),
+        None => decision.response(),
+    };
+    if response.status() == StatusCode::OK {
+        *response.status_mut() = decision.status;
+    }
+    add_headers(&mut response, &decision.headers, 0);
+    response
+}
+
+/// The headers that a layer has added to a response, and the units that they leave.
+#[derive(Clone)]
+struct AddedHeaders {
+    names: Vec<HeaderName>,
+    remaining: u64,
+}
+
+/// Of stacked layers, the strictest supplies the headers. The application's own headers stay.
+fn add_headers<B>(response: &mut Response<B>, headers: &HeaderMap, remaining: u64) {
+    let inner = response.extensions().get::<AddedHeaders>();
+    if inner.is_some_and(|inner| inner.remaining <= remaining) {
+        return;
+    }
+    let looser = response.extensions_mut().remove::<AddedHeaders>();
+    for name in looser.into_iter().flat_map(|looser| looser.names) {
+        response.headers_mut().remove(name);
+    }
+    let mut names = Vec::with_capacity(headers.len());
+    for (name, value) in headers {
+        if !response.headers().contains_key(name) {
+            response.headers_mut().insert(name, value.clone());
+            names.push(name.clone());
+        }
+    }
+    response
+        .extensions_mut()
+        .insert(AddedHeaders { names, remaining });
+}
