@@ -30,6 +30,7 @@ mod local_calls;
 mod node;
 mod reload;
 mod traces;
+mod warning_log;
 #[doc(hidden)]
 pub mod warnings;
 

@@ -80,21 +80,24 @@ impl LocalCalls {
     /// `None` if the call must wait for its turn.
     pub(crate) fn try_start(
         &self,
+        id: u64,
         request: &Request<'_, &Check<'_>>,
     ) -> Option<Result<Reply, CheckError>> {
-        (self.turns.available_permits() > 0).then(|| self.start_with(request, None))
+        (self.turns.available_permits() > 0).then(|| self.start_with(id, request, None))
     }
 
     pub(crate) async fn start(
         &self,
+        id: u64,
         request: &Request<'_, &Check<'_>>,
     ) -> Result<Reply, CheckError> {
         let turn = Arc::clone(&self.turns).acquire_owned().await;
-        self.start_with(request, Some(turn.map_err(|_closed| stopped())?))
+        self.start_with(id, request, Some(turn.map_err(|_closed| stopped())?))
     }
 
     fn start_with(
         &self,
+        id: u64,
         request: &Request<'_, &Check<'_>>,
         turn: Option<OwnedSemaphorePermit>,
     ) -> Result<Reply, CheckError> {
@@ -102,7 +105,7 @@ impl LocalCalls {
         let adapter = adapter.as_ref().ok_or_else(stopped)?;
         // The call's timers and tasks must belong to the node's runtime.
         let _context = self.workers.enter();
-        let pending = match LocalCall::start(&**adapter, request) {
+        let pending = match LocalCall::start(&**adapter, id, request) {
             LocalCall::Now(result) => return result.map(Reply::Now).map_err(CheckError::Fault),
             LocalCall::Later(pending) => pending,
         };
@@ -126,7 +129,7 @@ impl WaitingCall {
         if let Err(Ok(Response::Receipted(unread))) =
             self.reply.send(result.map_err(CheckError::Fault))
             && let Some(id) = &unread.permit_id
-            && let LocalCall::Later(release) = LocalCall::start(adapter, &Request::Release(id))
+            && let LocalCall::Later(release) = LocalCall::start(adapter, 0, &Request::Release(id))
         {
             release.await;
         }

@@ -22,6 +22,7 @@ use crate::{
     StartError,
     assembly::{Runtimes, Startup},
     local_calls::LocalCalls,
+    warning_log::log_warnings,
 };
 
 /// How long a stopped node waits for its helper threads, which may hang in a read.
@@ -101,15 +102,20 @@ struct Host {
 }
 
 impl LocalNode for Host {
-    fn try_start(&self, request: &Request<'_, &Check<'_>>) -> Option<Result<Reply, CheckError>> {
-        self.calls.try_start(request)
+    fn try_start(
+        &self,
+        id: u64,
+        request: &Request<'_, &Check<'_>>,
+    ) -> Option<Result<Reply, CheckError>> {
+        self.calls.try_start(id, request)
     }
 
     fn start<'a>(
         &'a self,
+        id: u64,
         request: &'a Request<'_, &Check<'_>>,
     ) -> Pin<Box<dyn Future<Output = Result<Reply, CheckError>> + Send + 'a>> {
-        Box::pin(self.calls.start(request))
+        Box::pin(self.calls.start(id, request))
     }
 
     fn require_running(&self) -> Result<(), CheckError> {
@@ -152,7 +158,13 @@ fn run(
         node = Arc::downgrade(&running.node);
         socket = Some(Arc::clone(&running.socket));
         drop(started.send(Ok(LocalCalls::serve(&mut running, runtimes.workers()))));
-        let stop = async { drop(stopping.wait_for(|is_stopped| *is_stopped).await) };
+        let adapter = Arc::clone(&running.adapter);
+        let stop = async {
+            tokio::select! {
+                _ = stopping.wait_for(|is_stopped| *is_stopped) => {}
+                () = log_warnings(&*adapter) => {}
+            }
+        };
         if let Err(error) = running.serve_until(stop).await {
             error!(%error, "the embedded node has stopped");
         }

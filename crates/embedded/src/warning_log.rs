@@ -1,0 +1,45 @@
+//! Logs the cluster's warnings, because an embedded node often has no HTTP port for `tollgate status`.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use tollgate_api::{ClusterWarning, Inspector};
+use tracing::warn;
+
+const LOG_TARGET: &str = "tollgate::warnings";
+/// Each survey asks every member. The interval grows with the cluster, so that a member's load does not.
+const INTERVAL_PER_MEMBER: Duration = Duration::from_secs(5);
+
+/// Logs each warning when it appears. Runs until it is dropped.
+pub(crate) async fn log_warnings(inspector: &dyn Inspector) {
+    let mut logged = BTreeSet::new();
+    let mut members = 1;
+    loop {
+        tokio::time::sleep(INTERVAL_PER_MEMBER * members).await;
+        let survey = inspector.cluster_warnings().await;
+        for warning in &survey.warnings {
+            if !logged.contains(&identity(warning)) {
+                warn!(
+                    target: LOG_TARGET,
+                    kind = warning.kind,
+                    warning = warning.message,
+                    members = ?warning.members,
+                    "the cluster has a warning"
+                );
+            }
+        }
+        logged = survey.warnings.iter().map(identity).collect();
+        members = u32::try_from(survey.members.len())
+            .unwrap_or(u32::MAX)
+            .max(1);
+    }
+}
+
+/// A warning's text without its counts and times, which change while it lasts.
+fn identity(warning: &ClusterWarning) -> String {
+    let is_number = |word: &str| word.trim_start_matches('(').starts_with(char::is_numeric);
+    warning
+        .message
+        .split(' ')
+        .filter(|word| !is_number(word))
+        .collect()
+}
