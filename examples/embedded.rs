@@ -5,10 +5,9 @@
 )]
 
 use axum::{Router, routing::get};
-use std::env::var;
+use std::{env::var, net::SocketAddr};
 use tokio::signal::unix::{SignalKind, signal};
-use tollgate_embedded::Builder;
-use tollgate_embedded::client::tower::{LayerConfig, TollgateLayer};
+use tollgate_embedded::{Builder, client::tower::RateLimitLayer};
 
 #[rustfmt::skip]
 #[tokio::main]
@@ -17,8 +16,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut terminate = signal(SignalKind::terminate())?;
     let builder = Builder::from_file("policies.toml").secret_file("cluster.secret");
     let node = builder.listen(var("UDP")?.parse()?).seeds(var("SEEDS")?.split(',')).start().await?;
-    let layer = TollgateLayer::new(node.client(), LayerConfig::default())?;
-    let app = Router::new().route("/", get(async || "served\n")).layer(layer);
+    let app = Router::new().route("/", get(async || "served\n")).layer(RateLimitLayer::new(node.client(), "default"));
+    let app = app.into_make_service_with_connect_info::<SocketAddr>();
     let server = axum::serve(tokio::net::TcpListener::bind(var("HTTP")?).await?, app);
     server.with_graceful_shutdown(async move { _ = terminate.recv().await }).await?;
     node.leave().await;
