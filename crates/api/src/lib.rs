@@ -25,13 +25,17 @@ mod operator;
 mod pause;
 mod receipts;
 pub mod redis;
+mod refusal;
 mod repeated_member;
+mod request_checker;
 mod tap;
 mod token;
 
 #[doc(hidden)]
 pub use self::{
     limiter::PauseTarget,
+    refusal::RefusalStyle,
+    request_checker::RequestChecker,
     tap::{Tap, TapQuery, TappedCheck, TappedChecks, TappedLimit},
     token::{Grant, Role, TokenSet},
 };

@@ -13,6 +13,8 @@ use tollgate_limit::{
 use crate::{
     header_families::HeaderFamilies,
     operator::{CounterError, CounterView, Switches},
+    refusal::RefusalStyle,
+    request_checker::RequestChecker,
     tap::Tap,
 };
 
@@ -153,6 +155,18 @@ pub trait Checker: Send + Sync + 'static {
         StatusCode::SERVICE_UNAVAILABLE
     }
 
+    /// How the policy's refusals are shown to end users, if it has a message or a page.
+    #[doc(hidden)]
+    fn refusal_style(&self, _policy: &str) -> Option<Arc<RefusalStyle>> {
+        None
+    }
+
+    /// What decides the HTTP requests that the Rust middleware describes, if this limiter can.
+    #[doc(hidden)]
+    fn request_checker(&self) -> Option<&dyn RequestChecker> {
+        None
+    }
+
     /// The header families of a policy's responses. The empty name selects those of inline limits.
     fn headers(&self, policy: &str) -> HeaderFamilies;
 }
@@ -247,6 +261,12 @@ pub trait Limiter: Send + Sync + 'static {
     fn tap(&self) -> Option<&Arc<Tap>> {
         None
     }
+
+    /// What decides the HTTP requests that the Rust middleware describes, if this limiter can.
+    #[doc(hidden)]
+    fn request_checker(&self) -> Option<&dyn RequestChecker> {
+        None
+    }
 }
 
 // A supertrait would be simpler, but would break existing implementations of `Checker`.
@@ -325,6 +345,10 @@ impl<C: Checker> Limiter for C {
 
     fn tap(&self) -> Option<&Arc<Tap>> {
         Checker::tap(self)
+    }
+
+    fn request_checker(&self) -> Option<&dyn RequestChecker> {
+        Checker::request_checker(self)
     }
 }
 

@@ -114,6 +114,7 @@ fn components() -> Components {
         schemas_of::<responses::Counter>(),
         schemas_of::<responses::Amended>(),
         schemas_of::<responses::ProxyRefusal>(),
+        schemas_of::<responses::ShortRefusal>(),
         schemas_of::<responses::InvalidRequest>(),
         schemas_of::<responses::MiddlewareRefusal>(),
         schemas_of::<ClusterBody<'_>>(),

@@ -28,7 +28,8 @@ use std::{
 use http::StatusCode;
 use parking_lot::Mutex;
 use tollgate_api::{
-    Acted, Checked, Checker, CounterError, CounterView, HeaderFamilies, PauseTarget, Switches, Tap,
+    Acted, Checked, Checker, CounterError, CounterView, HeaderFamilies, PauseTarget, RefusalStyle,
+    RequestChecker, Switches, Tap,
     front_end::{Counting, DirectLimiter},
 };
 use tollgate_config::{
@@ -56,7 +57,7 @@ use self::{
 use crate::{
     cgroup,
     cpu_limit::CgroupCpu,
-    warnings::{RejectedCommands, UncheckedRequests},
+    warnings::{RejectedCommands, UncheckedRequests, duties},
 };
 
 const LOG_TARGET: &str = "tollgate::adapter";
@@ -302,6 +303,7 @@ impl Checker for NodeAdapter {
         terms: ReceiptTerms,
         action: Action,
     ) -> Acted {
+        duties::record_action(&self.node, &receipt, &action);
         let node = Arc::clone(&self.node);
         Box::pin(async move { node.act_with_terms(now, receipt, &terms, action).await })
     }
@@ -348,6 +350,7 @@ impl Checker for NodeAdapter {
 
     fn refund(&self, now: Nanos, question: &Question<'_>) -> Result<Acted, CheckError> {
         let refund = Arc::clone(&self.node).refund(now, question)?;
+        duties::record_refund(&self.node, question);
         Ok(Box::pin(refund))
     }
 
@@ -373,6 +376,14 @@ impl Checker for NodeAdapter {
 
     fn undecided_status(&self, policy: &str) -> StatusCode {
         self.policies.settings_of(policy).undecided_status
+    }
+
+    fn refusal_style(&self, policy: &str) -> Option<Arc<RefusalStyle>> {
+        self.policies.refusal_style(policy)
+    }
+
+    fn request_checker(&self) -> Option<&dyn RequestChecker> {
+        Some(self)
     }
 
     fn headers(&self, policy: &str) -> HeaderFamilies {

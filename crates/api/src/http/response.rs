@@ -1,6 +1,7 @@
 //! The in-memory response body, and helpers that build responses.
 
 pub(super) mod decision;
+pub(super) mod notice;
 pub(super) mod problem;
 
 use std::{
@@ -10,7 +11,7 @@ use std::{
 };
 
 use axum::body::Body;
-use bytes::{Bytes, BytesMut};
+use bytes::{BufMut as _, Bytes, BytesMut};
 use http::{HeaderName, HeaderValue, Response, StatusCode, header};
 use hyper::body::{Frame, SizeHint};
 use serde::Serialize;
@@ -101,6 +102,12 @@ pub(super) fn number(out: &mut BytesMut, number: u64) {
 #[inline]
 pub(super) fn text(out: &mut BytesMut, text: &str) {
     out.extend_from_slice(text.as_bytes());
+}
+
+/// Appends a JSON string.
+fn string(out: &mut BytesMut, text: &str) {
+    let written = serde_json::to_writer(out.writer(), text);
+    debug_assert!(written.is_ok(), "strings always serialize");
 }
 
 #[inline]

@@ -224,6 +224,7 @@ fn responses_of(response: &ResponseKind) -> Vec<(&'static str, Response)> {
                      Or the node has no memory for a large body now, or could not load the policy, \
                      and responds with a plain problem.";
     let not_passed = "Refused (`deny_status`), undecided (`undecided_status`), or an invalid URL.";
+    let not_passed = || described(not_passed).content("text/html", text());
     match response {
         ResponseKind::Decision => vec![
             (
@@ -245,11 +246,11 @@ fn responses_of(response: &ResponseKind) -> Vec<(&'static str, Response)> {
             ("200", with_rate_limit_headers(described(admitted))),
             (
                 "4XX",
-                decision::<responses::ProxyRefusal>(described(not_passed), PROBLEM),
+                decision::<responses::ProxyRefusal>(not_passed(), PROBLEM),
             ),
             (
                 "5XX",
-                decision::<responses::ProxyRefusal>(described(not_passed), PROBLEM),
+                decision::<responses::ProxyRefusal>(not_passed(), PROBLEM),
             ),
         ],
         ResponseKind::Middleware => middleware_responses(),

@@ -51,6 +51,9 @@ pub(super) struct Decision {
     /// A human-readable explanation of the refusal.
     #[schema(required = false)]
     message: String,
+    /// From `POST /v1/check-request`, the HTML for a browser, if the policy sets `refusal_page`.
+    #[schema(required = false)]
+    page: String,
     #[schema(required = false, rename = "type", format = "uri-reference")]
     kind: String,
     #[schema(required = false)]
@@ -235,6 +238,16 @@ pub(crate) struct AmendedLimit {
     pending: bool,
 }
 
+/// What a proxy's end user gets if the policy sets `refusal_message` or `refusal_page`.
+#[derive(ToSchema)]
+pub(super) struct ShortRefusal {
+    /// Always `false`.
+    allowed: bool,
+    /// As in a decision, or `invalid_request`.
+    error: String,
+    message: String,
+}
+
 /// A refusal, or an error in the proxy's configuration.
 pub(super) struct ProxyRefusal;
 
@@ -243,6 +256,7 @@ impl PartialSchema for ProxyRefusal {
         AnyOfBuilder::new()
             .item(Ref::from_schema_name(Decision::name()))
             .item(Ref::from_schema_name(Problem::name()))
+            .item(Ref::from_schema_name(ShortRefusal::name()))
             .into()
     }
 }
@@ -260,6 +274,9 @@ pub(super) struct InvalidRequest {
     error: String,
     /// A sentence that names the attribute.
     message: String,
+    /// From `POST /v1/check-request`, the HTML for a browser, if the policy sets `refusal_page`.
+    #[schema(required = false)]
+    page: String,
     /// Always empty.
     limits: Vec<LimitState>,
 }

@@ -1,9 +1,9 @@
-//! The `[[policy]]` tables: response headers and statuses for each policy.
+//! The `[[policy]]` tables: response headers, statuses and refusal texts for each policy.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use http::StatusCode;
-use tollgate_api::HeaderFamilies;
+use tollgate_api::{HeaderFamilies, RefusalStyle};
 use tollgate_limit::Policies;
 use toml::Spanned;
 
@@ -35,7 +35,11 @@ impl Default for PolicySettings {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
     by_policy: BTreeMap<String, PolicySettings>,
+    refusal_styles: BTreeMap<String, Arc<RefusalStyle>>,
     pub(super) warnings: Vec<ConfigError>,
+    /// Advice on limits that may well work as intended, which `--strict` accepts; at most 100.
+    #[doc(hidden)]
+    pub notes: Vec<ConfigError>,
     /// The files that the policies came from, if that was a folder.
     #[doc(hidden)]
     pub folder: Option<PolicyFolder>,
@@ -50,6 +54,13 @@ impl Settings {
         self.by_policy.get(policy).copied().unwrap_or_default()
     }
 
+    /// `None` unless the policy sets `refusal_message` or `refusal_page`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn refusal_style(&self, policy: &str) -> Option<&Arc<RefusalStyle>> {
+        self.refusal_styles.get(policy)
+    }
+
     /// The parts of the file that are valid but probably do not work as intended; at most 100.
     #[must_use]
     pub fn warnings(&self) -> &[ConfigError] {
@@ -59,8 +70,11 @@ impl Settings {
     /// Adds the settings of another file.
     pub(super) fn extend(&mut self, other: Self) {
         self.by_policy.extend(other.by_policy);
+        self.refusal_styles.extend(other.refusal_styles);
         self.warnings.extend(other.warnings);
         self.warnings.truncate(MAX_WARNINGS);
+        self.notes.extend(other.notes);
+        self.notes.truncate(MAX_WARNINGS);
     }
 
     pub(super) fn compile(
@@ -69,12 +83,20 @@ impl Settings {
         policies: &Policies,
     ) -> Result<Self, ConfigError> {
         let mut by_policy = BTreeMap::new();
+        let mut refusal_styles = BTreeMap::new();
         for policy in raw {
             let (name, span) = (policy.name.get_ref().clone(), policy.name.span());
             if policies.policy(&name).is_none() {
                 let right = "give it a [[limit]] in this file, or remove it";
                 let wrong = format!("policy {name:?} has no limit");
                 return Err(source.mistake(&span, "name", wrong, right));
+            }
+            let style = RefusalStyle {
+                message: message_of(source, policy.refusal_message)?,
+                has_page: policy.refusal_page,
+            };
+            if style.has_page || style.message.is_some() {
+                refusal_styles.insert(name.clone(), Arc::new(style));
             }
             let default = PolicySettings::default();
             let settings = PolicySettings {
@@ -100,6 +122,7 @@ impl Settings {
         }
         Ok(Self {
             by_policy,
+            refusal_styles,
             ..Self::default()
         })
     }
@@ -125,6 +148,26 @@ fn families_of(
         })?;
     }
     Ok(families)
+}
+
+fn message_of(
+    source: &Source,
+    raw: Option<Spanned<String>>,
+) -> Result<Option<String>, ConfigError> {
+    let Some(raw) = raw else {
+        return Ok(None);
+    };
+    let message = raw.get_ref().trim();
+    let length = message.chars().count();
+    let wrong = if message.contains(char::is_control) {
+        "the message has a line break or another control character".to_owned()
+    } else if (1..=RefusalStyle::MAX_MESSAGE_CHARS).contains(&length) {
+        return Ok(Some(message.to_owned()));
+    } else {
+        format!("the message has {length} characters")
+    };
+    let right = "write one line of 1 to 300 characters";
+    Err(source.mistake(&raw.span(), "refusal_message", wrong, right))
 }
 
 fn status_of(

@@ -9,7 +9,7 @@ use std::{
 };
 
 use arc_swap::{ArcSwap, ArcSwapOption};
-use tollgate_api::ReloadMetrics;
+use tollgate_api::{RefusalStyle, ReloadMetrics};
 use tollgate_config::{Identity, PolicyFolder, PolicySettings, RejectedFile, Settings};
 use tollgate_node::{TokioClock, credentials::Lifetime};
 
@@ -120,6 +120,10 @@ impl ActivePolicies {
         self.settings.load().of(policy)
     }
 
+    pub(super) fn refusal_style(&self, policy: &str) -> Option<Arc<RefusalStyle>> {
+        self.settings.load().refusal_style(policy).cloned()
+    }
+
     pub(super) fn folder(&self) -> Option<PolicyFolder> {
         self.settings.load().folder.clone()
     }
@@ -133,6 +137,9 @@ impl ActivePolicies {
 fn log_warnings(settings: &Settings) {
     for warning in settings.warnings() {
         tracing::warn!(target: LOG_TARGET, %warning, "policy may not work as intended");
+    }
+    for note in &settings.notes {
+        tracing::info!(target: LOG_TARGET, %note, "advice on a policy");
     }
 }
 

@@ -1,6 +1,6 @@
 //! Renders a decision as a response: status, JSON body and headers.
 //!
-//! The JSON is written by hand for speed. Nothing needs escaping: names of limits and nodes match
+//! The JSON is written by hand for speed. Only a notice needs escaping: names of limits and nodes match
 //! `[A-Za-z0-9._-]{1,64}`, and receipts consist of `[A-Za-z0-9_-]`.
 
 mod headers;
@@ -10,15 +10,16 @@ use http::{HeaderName, HeaderValue, Response, StatusCode, header};
 use tollgate_limit::{CallKind, DecidedCheck, LimitCheck, Nanos, Outcome, Reason, RefusalCause};
 
 pub(crate) use self::headers::HeaderLayout;
-use super::{ResponseBody, boolean, number, problem::PROBLEM_JSON, text};
+use super::{ResponseBody, boolean, number, problem::PROBLEM_JSON, string, text};
 use crate::{
     header_families::{Draft, Family, HeaderFamilies},
     http::withdrawal::OnClose,
     limiter::Checker,
     receipts::ReceiptSealer,
+    refusal::Notice,
 };
 
-const DEGRADED: HeaderName = HeaderName::from_static("tollgate-degraded");
+pub(super) const DEGRADED: HeaderName = HeaderName::from_static("tollgate-degraded");
 
 /// Why a limit refuses, and for how long.
 #[derive(Clone, Copy)]
@@ -41,15 +42,15 @@ impl<'a> Refusal<'a> {
         })
     }
 
-    const fn status(&self, statuses: RefusalStatus) -> StatusCode {
+    const fn status(&self, form: RefusalForm<'_>) -> StatusCode {
         match self.reason {
-            Reason::Undecided => statuses.undecided,
+            Reason::Undecided => form.undecided,
             Reason::LimitExceeded
             | Reason::CostExceedsLimit
             | Reason::LimitIsZero
             | Reason::QueueFull
             | Reason::SetAside
-            | Reason::Banned => statuses.decided,
+            | Reason::Banned => form.decided,
         }
     }
 
@@ -59,19 +60,22 @@ impl<'a> Refusal<'a> {
     }
 }
 
-/// The status codes of refusals.
+/// The status codes and texts of refusals.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct RefusalStatus {
+pub(crate) struct RefusalForm<'a> {
     /// A limit refused the check.
     pub(crate) decided: StatusCode,
     /// No owner was reachable, and the fallback is `deny`.
     pub(crate) undecided: StatusCode,
+    /// Replaces the field `message`, and may add `page`.
+    pub(crate) notice: Option<&'a Notice>,
 }
 
 /// The statuses of refusals, unless forward-auth overrides them.
-const DEFAULT_STATUSES: RefusalStatus = RefusalStatus {
+const DEFAULT_FORM: RefusalForm<'static> = RefusalForm {
     decided: StatusCode::TOO_MANY_REQUESTS,
     undecided: StatusCode::SERVICE_UNAVAILABLE,
+    notice: None,
 };
 
 const BLOCKED: &str = "Blocked by the operator";
@@ -95,24 +99,24 @@ pub(crate) fn respond<C: Checker>(
         layout,
         checker,
         now,
-        DEFAULT_STATUSES,
+        DEFAULT_FORM,
     )
 }
 
-/// The response to a forward-auth request. Only a refusal has a body.
+/// The response to a forward-auth request. Only a refusal has a body, and the caller adds that of a notice.
 pub(crate) fn respond_to_proxy<C: Checker>(
     decision: &DecidedCheck,
     families: HeaderFamilies,
     checker: &C,
     now: Nanos,
-    statuses: RefusalStatus,
+    form: RefusalForm<'_>,
 ) -> Response<ResponseBody> {
-    let body = (!decision.is_allowed()).then_some(CallKind::Check);
+    let body = (!decision.is_allowed() && form.notice.is_none()).then_some(CallKind::Check);
     let layout = HeaderLayout {
         families,
         confirms_withdrawal: false,
     };
-    render(decision, body, layout, checker, now, statuses)
+    render(decision, body, layout, checker, now, form)
 }
 
 /// The response to `POST /v1/check-request`: that of a check, with the policy's statuses.
@@ -122,26 +126,21 @@ pub(crate) fn respond_to_middleware<C: Checker>(
     checker: &C,
     now: Nanos,
     on_close: OnClose<'_>,
+    notice: Option<&Notice>,
 ) -> Response<ResponseBody> {
-    let statuses = match decision.is_allowed() {
-        true => DEFAULT_STATUSES,
-        false => RefusalStatus {
+    let form = match decision.is_allowed() {
+        true => DEFAULT_FORM,
+        false => RefusalForm {
             decided: checker.deny_status(policy),
             undecided: checker.undecided_status(policy),
+            notice,
         },
     };
     let layout = HeaderLayout {
         families: checker.headers(policy),
         confirms_withdrawal: on_close.is_requested(),
     };
-    render(
-        decision,
-        Some(CallKind::Check),
-        layout,
-        checker,
-        now,
-        statuses,
-    )
+    render(decision, Some(CallKind::Check), layout, checker, now, form)
 }
 
 /// Writes a body if `body_of` is set. It selects the form for a check or an acquire.
@@ -151,7 +150,7 @@ fn render<C: Checker>(
     layout: HeaderLayout,
     checker: &C,
     now: Nanos,
-    statuses: RefusalStatus,
+    form: RefusalForm<'_>,
 ) -> Response<ResponseBody> {
     let headline = decision.headline();
     let refusal = headline.and_then(Refusal::of);
@@ -159,7 +158,7 @@ fn render<C: Checker>(
     let (body, mut headers) = headers::assemble(HeaderLayout { families, ..layout }, |segments| {
         if let Some(call) = body_of {
             let sealer = ReceiptSealer::at(now, checker);
-            write_body(&mut segments.buffer, decision, call, sealer, statuses);
+            write_body(&mut segments.buffer, decision, call, sealer, form);
         }
         segments.end_segment();
         let Some(headline) = headline else { return };
@@ -190,7 +189,7 @@ fn render<C: Checker>(
         headers.insert(DEGRADED, HeaderValue::from_static("fallback"));
     }
     let mut response = Response::new(ResponseBody::new(body));
-    *response.status_mut() = refusal.map_or(StatusCode::OK, |refusal| refusal.status(statuses));
+    *response.status_mut() = refusal.map_or(StatusCode::OK, |refusal| refusal.status(form));
     *response.headers_mut() = headers;
     response
 }
@@ -202,7 +201,7 @@ pub(crate) fn write_decision(
     call: CallKind,
     sealer: ReceiptSealer<'_>,
 ) {
-    write_body(out, decision, call, sealer, DEFAULT_STATUSES);
+    write_body(out, decision, call, sealer, DEFAULT_FORM);
 }
 
 /// Appends a decision's JSON.
@@ -211,7 +210,7 @@ fn write_body(
     decision: &DecidedCheck,
     call: CallKind,
     sealer: ReceiptSealer<'_>,
-    statuses: RefusalStatus,
+    form: RefusalForm<'_>,
 ) {
     let headline = decision.headline();
     let refusal = headline.and_then(Refusal::of);
@@ -256,7 +255,7 @@ fn write_body(
     }
     text(out, "]");
     if let Some(refusal) = &refusal {
-        write_problem(out, decision, refusal, statuses);
+        write_problem(out, decision, refusal, form);
     }
     text(out, "}");
 }
@@ -310,7 +309,7 @@ fn write_problem(
     out: &mut BytesMut,
     decision: &DecidedCheck,
     refusal: &Refusal<'_>,
-    statuses: RefusalStatus,
+    form: RefusalForm<'_>,
 ) {
     let (error, kind, title) = match refusal.reason {
         Reason::Undecided => (
@@ -337,17 +336,27 @@ fn write_problem(
     };
     text(out, ",\"error\":\"");
     text(out, error);
-    text(out, "\",\"message\":\"");
-    write_message(out, refusal);
+    text(out, "\",\"message\":");
+    if let Some(notice) = form.notice {
+        string(out, &notice.message);
+        if let Some(page) = &notice.page {
+            text(out, ",\"page\":");
+            string(out, page);
+        }
+    } else {
+        text(out, "\"");
+        write_message(out, refusal);
+        text(out, "\"");
+    }
     text(
         out,
-        "\",\"type\":\"https://iana.org/assignments/http-problem-types#",
+        ",\"type\":\"https://iana.org/assignments/http-problem-types#",
     );
     text(out, kind);
     text(out, "\",\"title\":\"");
     text(out, title);
     text(out, "\",\"status\":");
-    number(out, u64::from(refusal.status(statuses).as_u16()));
+    number(out, u64::from(refusal.status(form).as_u16()));
     text(out, ",\"detail\":\"Limit ");
     text(out, refusal.headline.limit.name());
     text(out, ": ");

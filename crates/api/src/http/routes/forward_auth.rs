@@ -14,8 +14,8 @@ use http::{
 use hyper::body::Body;
 use ipnet::IpNet;
 use tollgate_limit::{
-    Attributes, CallKind, CheckError, CheckOptions, Checking, Cost, MAX_ATTRIBUTES, Mode, Nanos,
-    Policy, Question, Subject, client_address, header_text,
+    Attributes, CallKind, CheckError, CheckOptions, Checking, Cost, Duty, MAX_ATTRIBUTES, Mode,
+    Nanos, Policy, Question, Subject, client_address, header_text,
 };
 
 use crate::{
@@ -27,12 +27,14 @@ use crate::{
         request::{self, trace_of},
         response::{
             ResponseBody, TEXT,
-            decision::{RefusalStatus, respond_to_proxy},
+            decision::{RefusalForm, respond_to_proxy},
+            notice::show_notice,
             problem::Problem,
         },
         withdrawal::OnClose,
     },
     limiter::Checker,
+    refusal::{Grounds, accepts_html},
     tap::Source,
     token::TokenSet,
 };
@@ -82,21 +84,37 @@ async fn decide<C: Checker>(
     on_close: OnClose<'_>,
 ) -> Result<Response<ResponseBody>, Problem> {
     on_close.require_caller()?;
-    let statuses = RefusalStatus {
+    let statuses = RefusalForm {
         decided: url
             .deny_status
             .unwrap_or_else(|| checker.deny_status(url.policy)),
         undecided: url
             .undecided_status
             .unwrap_or_else(|| checker.undecided_status(url.policy)),
+        notice: None,
     };
     let families = checker.headers(url.policy);
+    let notice_for = |grounds: Grounds<'_>| {
+        let style = checker.refusal_style(url.policy)?;
+        Some(style.notice(
+            grounds,
+            proxied.lines("accept").any(|line| accepts_html(&line)),
+        ))
+    };
     let started_at = checker.now();
     let (decision, now) = match submit(checker, started_at, url, proxied) {
         Ok(Checking::Now(decision)) => (decision, started_at),
         Ok(Checking::Later(decision)) => (decision.await, checker.now()),
         Err(error) if error.faulty_attribute().is_some() => {
-            return Ok(refuse(error, statuses.decided));
+            let notice = error
+                .faulty_attribute()
+                .map(Grounds::Invalid)
+                .and_then(notice_for);
+            let mut response = refuse(error, statuses.decided);
+            if let Some(notice) = notice {
+                show_notice(&mut response, notice, &proxied.head.method);
+            }
+            return Ok(response);
         }
         Err(error) => {
             return Err(Problem::of_proxied_check(
@@ -106,7 +124,21 @@ async fn decide<C: Checker>(
             ));
         }
     };
-    let mut response = respond_to_proxy(&decision, families, checker, now, statuses);
+    decision.record_no_follow_up();
+    if url.deny_status.and(url.undecided_status).is_some()
+        && let Some(check) = decision.limits.first()
+    {
+        check.limit.duty(Duty::UseStatuses).record_miss();
+    }
+    let notice = Grounds::of(&decision).and_then(notice_for);
+    let form = RefusalForm {
+        notice: notice.as_ref(),
+        ..statuses
+    };
+    let mut response = respond_to_proxy(&decision, families, checker, now, form);
+    if let Some(notice) = notice {
+        show_notice(&mut response, notice, &proxied.head.method);
+    }
     let headers = &proxied.head.headers;
     if decision.is_allowed() && headers.get(&BODY).is_some_and(|it| it == "always") {
         // Not the decision: it has a receipt, and most proxies pass this header on from the end user.
@@ -142,7 +174,17 @@ fn submit<C: Checker>(
     let checking = checker.start_check(now, &question, CheckOptions::default());
     match checker.tap() {
         None => checking,
-        Some(tap) => tap.observe(proxied.source(), &question, &policies, checking),
+        Some(tap) => {
+            let has_header =
+                |name: &str| proxied.head.headers.contains_key(proxied.carrier_of(name));
+            tap.observe_request(
+                proxied.source(),
+                &has_header,
+                &question,
+                &policies,
+                checking,
+            )
+        }
     }
 }
 
@@ -281,9 +323,25 @@ impl<'r> ProxiedRequest<'r> {
                     .or_else(|| self.lines("host").next_back()),
                 _ => None,
             };
-            let header = field.strip_prefix("header.").map(|name| self.lines(name));
+            let header = field
+                .strip_prefix("header.")
+                .map(|name| self.lines(self.carrier_of(name)));
             single.into_iter().chain(header.into_iter().flatten())
         })
+    }
+
+    /// The header that carries a client's header. A check's own `Host` and `Content-Length` are not the client's.
+    fn carrier_of<'n>(&self, name: &'n str) -> &'n str {
+        let carrier = if name.eq_ignore_ascii_case("content-length") {
+            "x-forwarded-content-length"
+        } else if name.eq_ignore_ascii_case("host") {
+            "x-forwarded-host"
+        } else {
+            return name;
+        };
+        let is_forwarded = self.head.headers.contains_key(carrier)
+            && self.peer.is_some_and(|peer| self.is_trusted(peer));
+        if is_forwarded { carrier } else { name }
     }
 
     fn source(&self) -> Source<'r> {
