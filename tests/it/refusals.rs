@@ -1,4 +1,7 @@
-//! A customer's recent refusals in the look-up.
+//! How refusals are shown. This file has a customer's recent refusals in the look-up.
+
+mod notices;
+pub(crate) mod shadow;
 
 use std::{fs, time::Duration};
 
@@ -120,6 +123,21 @@ fn assert_found_among_noisier_keys(hundreds: usize) {
         "",
     );
     run("keys show ada", "shop/burst: refused 2 checks");
+}
+
+#[test]
+fn a_limit_without_its_policy_gets_the_right_form() {
+    let cluster = Dev::start(&DevOptions {
+        nodes: 1,
+        ..OPTIONS
+    });
+    for command in ["keys show", "keys reset", "overrides set --value 5"] {
+        let command = format!(
+            "{command} --limit burst user=ada --to {}",
+            cluster.nodes[0].http
+        );
+        assert_exit(&cluster.folder, &command, 2, "--limit POLICY/burst");
+    }
 }
 
 #[test]

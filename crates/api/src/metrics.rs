@@ -197,16 +197,24 @@ impl Scrape {
         for limit in &self.node.base.limits {
             skipped.value(&labels_of(limit), limit.skipped)?;
         }
-        let mut remote = Family::counter(
-            encoder,
-            "tollgate_limit_remote_checks",
-            "Limit decisions that another node made; the others were local",
-        )?;
-        for limit in &self.node.base.limits {
-            let labels @ [(_, policy), (_, name)] = labels_of(limit);
-            let key = (policy.to_owned(), name.to_owned());
-            let checks = self.node.remote_checks.get(&key);
-            remote.value(&labels, checks.copied().unwrap_or(0))?;
+        for (family, help, counts) in [
+            (
+                "tollgate_limit_remote_checks",
+                "Limit decisions that another node made; the others were local",
+                &self.node.remote_checks,
+            ),
+            (
+                "tollgate_limit_shadow_refusals",
+                "Checks that a limit would have refused, had it not been in shadow mode",
+                &self.node.shadow_refusals,
+            ),
+        ] {
+            let mut family = Family::counter(encoder, family, help)?;
+            for limit in &self.node.base.limits {
+                let labels @ [(_, policy), (_, name)] = labels_of(limit);
+                let count = counts.get(&(policy.to_owned(), name.to_owned()));
+                family.value(&labels, count.copied().unwrap_or(0))?;
+            }
         }
         Ok(())
     }

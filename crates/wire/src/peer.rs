@@ -26,7 +26,7 @@ pub use self::{
     check::{CheckHead, MAX_ASKS, PeerAsk, Route},
     inspection::{
         CheckCounts, Inspection, KeyCounts, KeyRefusals, LimitChecks, LimitCounts, PeriodReport,
-        RefusedKey, TrafficReport,
+        RefusedKey, ShadowReport, TrafficReport,
     },
     operator_state::{StateEntry, StateMessage, StateValue, StateVersion},
     reply::{

@@ -6,7 +6,9 @@ use std::fmt;
 
 use tollgate_logs::format::{Table, grouped, printable};
 
-use super::snapshot::{Rates, Snapshot, TENANT_HEADINGS, Traffic, format_rate};
+use super::snapshot::{
+    Rates, Snapshot, TENANT_HEADINGS, Traffic, WOULD_REFUSE_HEADING, WouldRefuse, format_rate,
+};
 use crate::command::api_bodies::ClusterResponse;
 
 /// The most rows in the tables of limits and keys.
@@ -20,6 +22,7 @@ pub(super) struct Frame {
     limits: Table,
     keys: Table,
     tenants: Table,
+    shadow: [Table; 2],
 }
 
 impl Frame {
@@ -38,6 +41,7 @@ impl Frame {
                 format_rate(traffic.per_second.refused)
             ),
         ];
+        summary.extend(traffic.would_refuse.summary());
         summary.extend(snapshot.pauses());
         summary.extend(cluster.notices());
         summary.extend(traffic.exclusions());
@@ -62,6 +66,7 @@ impl Frame {
             members: members(cluster, traffic),
             limits: limits(traffic),
             keys: keys(traffic),
+            shadow: shadow(&traffic.would_refuse),
         }
     }
 }
@@ -137,6 +142,35 @@ fn keys(traffic: &Traffic) -> Table {
     table
 }
 
+fn shadow(would_refuse: &WouldRefuse) -> [Table; 2] {
+    let mut limits = Table::default();
+    limits.row([
+        "shadow limit",
+        "policy",
+        "would refuse/s",
+        WOULD_REFUSE_HEADING,
+    ]);
+    for limit in would_refuse.limits.iter().take(MAX_ROWS) {
+        limits.row([
+            printable(&limit.name),
+            policy_or_dash(&limit.policy),
+            format_rate(limit.per_second.refused),
+            limit.total.refused.to_string(),
+        ]);
+    }
+    let mut keys = Table::default();
+    keys.row(["shadow key", "limit", "policy", WOULD_REFUSE_HEADING]);
+    for key in would_refuse.keys.iter().take(MAX_ROWS) {
+        keys.row([
+            printable(&key.key),
+            printable(&key.limit),
+            policy_or_dash(&key.policy),
+            key.refused.to_string(),
+        ]);
+    }
+    [limits, keys]
+}
+
 fn policy_or_dash(policy: &str) -> String {
     printable(if policy.is_empty() { "-" } else { policy })
 }
@@ -144,7 +178,10 @@ fn policy_or_dash(policy: &str) -> String {
 impl fmt::Display for Frame {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{}\n\n{}", self.summary.join("\n"), self.members)?;
-        for table in [&self.limits, &self.keys, &self.tenants] {
+        for table in [&self.limits, &self.keys, &self.tenants]
+            .into_iter()
+            .chain(&self.shadow)
+        {
             if !table.is_header_only() {
                 writeln!(f, "\n{table}")?;
             }

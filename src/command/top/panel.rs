@@ -12,7 +12,8 @@ use ratatui::{
 use tollgate_logs::format::{grouped, printable};
 
 use super::snapshot::{
-    KeyRates, LimitRates, Rates, Snapshot, TENANT_HEADINGS, Traffic, format_rate,
+    KeyRates, LimitRates, Rates, RefusedKey, Snapshot, TENANT_HEADINGS, Traffic,
+    WOULD_REFUSE_HEADING, WouldRefuse, format_rate,
 };
 
 /// The colour of refusals and problems.
@@ -44,20 +45,23 @@ impl Panel {
         let Some(keys) = &traffic.refused_keys else {
             return Self::key_rates("most refused, last 10 to 20 s", &traffic.most_refused, NONE);
         };
-        let rows = keys.iter().map(|it| {
-            vec![
-                Cell::key(&it.key),
-                Cell::limit(&it.policy, &it.limit),
-                Cell::new(&grouped(it.refused)).alert_if(true),
-                Cell::new(&match it.idle_ms / 1_000 {
-                    0..10 => "now".to_owned(),
-                    seconds @ 10..60 => format!("{seconds}s ago"),
-                    seconds => format!("{}m ago", seconds / 60),
-                }),
-            ]
-        });
+        let rows = keys.iter().map(|it| refused_key_row(it, true));
         let title = format!("most refused in {period}");
         Self::new(&[&title, "limit", "refused", "last"], 2, rows, NONE)
+    }
+
+    /// What each limit in shadow mode would refuse, followed by the keys.
+    pub(super) fn would_refuse(WouldRefuse { limits, keys, .. }: &WouldRefuse) -> Self {
+        let limits = limits.iter().map(|limit| {
+            vec![
+                Cell::new("all keys"),
+                Cell::limit(&limit.policy, &limit.name),
+                Cell::new(&grouped(limit.total.refused)),
+            ]
+        });
+        let rows = limits.chain(keys.iter().map(|key| refused_key_row(key, false)));
+        let headings = ["in shadow mode", "limit", WOULD_REFUSE_HEADING, "last"];
+        Self::new(&headings, 2, rows, "no key would have been refused")
     }
 
     pub(super) fn busiest_keys(traffic: &Traffic) -> Self {
@@ -273,6 +277,20 @@ impl Cell {
         }
         self
     }
+}
+
+fn refused_key_row(key: &RefusedKey, is_enforced: bool) -> Vec<Cell> {
+    vec![
+        Cell::key(&key.key),
+        Cell::limit(&key.policy, &key.limit),
+        Cell::new(&grouped(key.refused)).alert_if(is_enforced),
+        Cell::new(&match key.idle_ms / 1_000 {
+            0..10 => "now".to_owned(),
+            seconds @ 10..60 => format!("{seconds}s ago"),
+            seconds @ 7_200.. => format!("{}h ago", seconds / 3_600),
+            seconds => format!("{}m ago", seconds / 60),
+        }),
+    ]
 }
 
 /// The number of terminal cells that the text takes.

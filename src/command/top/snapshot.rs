@@ -2,10 +2,11 @@
 
 use serde::Deserialize;
 use tollgate_api::{ClusterWarnings, TenantsBody, UnmatchedChecks};
-use tollgate_logs::format::grouped;
+use tollgate_logs::format::{grouped, printable};
 
 use crate::command::api_bodies::{ClusterResponse, pause_lines};
 
+pub(super) const WOULD_REFUSE_HEADING: &str = "would refuse in 24h";
 pub(super) const TENANT_HEADINGS: [&str; 5] = [
     "budget and tenant",
     "weight",
@@ -40,6 +41,19 @@ pub(super) struct Traffic {
     pub(super) skipped: Vec<SkippedChecks>,
     #[serde(default)]
     pub(super) partial: Vec<String>,
+    /// Empty from a node before release 0.7.0.
+    #[serde(default)]
+    pub(super) would_refuse: WouldRefuse,
+}
+
+/// The refusals in shadow mode of the last 24 hours.
+#[derive(Debug, Default, Deserialize)]
+pub(super) struct WouldRefuse {
+    per_second: f64,
+    total: u64,
+    pub(super) limits: Vec<LimitRates>,
+    pub(super) keys: Vec<RefusedKey>,
+    inferred: Vec<String>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -157,6 +171,22 @@ impl Traffic {
             .map(|it| format!("{} ({})", it.id, it.reason))
             .collect();
         (!missing.is_empty()).then(|| format!("excluded from the totals: {}", missing.join(", ")))
+    }
+}
+
+impl WouldRefuse {
+    /// One line for a terminal; `None` if there were no such refusals.
+    pub(super) fn summary(&self) -> Option<String> {
+        let rate = format_rate(self.per_second);
+        let total = grouped(self.total);
+        let mut line = format!("shadow mode would refuse {rate}/s, {total} in 24h");
+        if !self.inferred.is_empty() {
+            let members = printable(&self.inferred.join(", "));
+            line = format!(
+                "{line}; on {members}, only recent refusals count, by each limit's current mode"
+            );
+        }
+        (self.total > 0 || !self.limits.is_empty()).then_some(line)
     }
 }
 

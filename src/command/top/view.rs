@@ -39,6 +39,7 @@ pub(super) struct View {
 enum Tab {
     Overview,
     Refused,
+    Shadow,
     Busiest,
     Limits,
     Tenants,
@@ -47,9 +48,10 @@ enum Tab {
 }
 
 /// Each tab's name begins with the key that selects it.
-const TABS: [(Tab, &str); 7] = [
+const TABS: [(Tab, &str); 8] = [
     (Tab::Overview, "overview"),
     (Tab::Refused, "refused"),
+    (Tab::Shadow, "shadow"),
     (Tab::Busiest, "busiest"),
     (Tab::Limits, "limits"),
     (Tab::Tenants, "tenants"),
@@ -141,10 +143,14 @@ impl View {
             take_lines(&wrap(&text, body.width, ALERT.bold()), &mut body, buffer);
         }
         let (traffic, period) = (&self.snapshot.traffic, self.shown_period.as_str());
+        if let Some(summary) = traffic.would_refuse.summary() {
+            take_lines(&wrap(&summary, body.width, Style::new()), &mut body, buffer);
+        }
         let panel = match self.tab {
             Tab::Overview => return self.render_overview(&warnings, body, buffer),
             Tab::Warnings => return self.render_warnings(&warnings, body, buffer),
             Tab::Refused => Panel::refused_keys(traffic, period),
+            Tab::Shadow => Panel::would_refuse(&traffic.would_refuse),
             Tab::Busiest => Panel::busiest_keys(traffic),
             Tab::Limits => Panel::limits(&self.snapshot, period),
             Tab::Tenants => Panel::tenants(&self.snapshot),
@@ -203,9 +209,11 @@ impl View {
     fn footer(&self, [open, close]: [&str; 2]) -> Line<'static> {
         let period = format!("period {}", self.period.as_str());
         let has_tenants = !self.snapshot.tenant_rows().is_empty();
+        let has_shadow = self.snapshot.traffic.would_refuse.summary().is_some();
         let tabs = TABS
             .into_iter()
-            .filter(|(tab, _)| *tab != Tab::Tenants || has_tenants);
+            .filter(|(tab, _)| *tab != Tab::Tenants || has_tenants)
+            .filter(|(tab, _)| *tab != Tab::Shadow || has_shadow);
         let tabs = tabs.map(|(tab, name)| (name, tab == self.tab));
         let mut spans = Vec::new();
         for (name, is_selected) in [("quit", false)]
@@ -394,6 +402,28 @@ mod tests {
         assert_shows(
             &mut view,
             &["1 warning", "90% full", "most refused, last 10 to 20 s"],
+        );
+    }
+
+    #[test]
+    fn shadow_refusals_have_a_line_and_a_tab() {
+        let mut responses = responses();
+        let limit = responses["traffic"]["limits"][6].clone();
+        let key = json!({"policy": "p7", "limit": "per-ip", "key": "ip=a", "refused": 5, "idle_ms": 36_000_000});
+        responses["traffic"]["would_refuse"] = json!({"per_second": 2, "total": 7, "limits": [limit], "keys": [key], "inferred": ["n2"]});
+        let mut view = View::new(from_value(responses).unwrap(), Period::default());
+        assert_shows(
+            &mut view,
+            &[
+                "would refuse 2.0/s, 7 in 24h; on n2",
+                "refused shadow busiest",
+                "period 5m",
+            ],
+        );
+        view.handle_key(KeyCode::Char('s'));
+        assert_shows(
+            &mut view,
+            &["all keys p7/per-ip 7\nip=a p7/per-ip 5 10h ago"],
         );
     }
 

@@ -14,6 +14,7 @@ use crate::{
     fair_share,
     harness::{Dev, Signal, is_node, run, send_signal, until},
     listeners::redis,
+    refusals::shadow,
     tokens,
     watching::cluster_with_traffic,
 };
@@ -59,6 +60,46 @@ fn shows_members_and_traffic() {
     send_signal(cluster.nodes[2].pid, Signal::Kill);
     let names_it = "byId('summary').textContent.includes('n3 went down without leaving')";
     page.until("the crash is named", names_it);
+}
+
+#[test]
+#[ignore = "needs chromium"]
+fn keeps_shadow_refusals_apart_after_going_live() {
+    let cluster = Dev::start_alone(&shadow::TRIAL);
+    shadow::exceed(&cluster, 1, 7);
+    shadow::go_live(&cluster);
+    shadow::exceed(&cluster, 0, 2);
+    let mut page = Page::open(&program("chromium"), &cluster.nodes[0].http);
+    page.until(
+        "the figure",
+        "byId('would-refuse').checkVisibility() && byId('would-refuse-total').innerText === '7'",
+    );
+    let cell =
+        |table: &str, column: u8| format!("byId('{table}').rows[1].cells[{column}].innerText");
+    page.until(
+        "real refusals",
+        &format!(
+            "{} === '2' && {} === '2'",
+            cell("keys", 1),
+            cell("limits", 3)
+        ),
+    );
+    page.until(
+        "the limit's trial",
+        &format!("{}.includes('Would refuse 7')", cell("limits", 0)),
+    );
+    page.click("#shadow-ranking");
+    page.until("the key's trial", &format!("{} === '7'", cell("keys", 1)));
+    page.emulate(360, 800, "light");
+    page.until(
+        "it fits a phone",
+        "document.documentElement.scrollWidth <= 360",
+    );
+    fs::write(
+        Path::new(env!("CARGO_TARGET_TMPDIR")).join("shadow.png"),
+        page.screenshot(),
+    )
+    .unwrap();
 }
 
 #[test]

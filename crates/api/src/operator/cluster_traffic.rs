@@ -1,11 +1,14 @@
 //! Adds the members' traffic reports up into the body of `GET /v1/cluster/traffic`.
 
+mod shadow;
+
 use std::{cmp::Reverse, collections::BTreeMap};
 
 use serde::Serialize;
 use tollgate_wire::peer::{CheckCounts, KeyCounts, TrafficReport};
 use utoipa::ToSchema;
 
+use self::shadow::{EnforcedBody, WouldRefuseBody};
 use super::MemberTraffic;
 
 /// The most keys in each list.
@@ -41,6 +44,8 @@ pub(crate) struct ClusterTrafficBody<'a> {
     local: Vec<LocalBody<'a>>,
     /// The members of release 0.3.0. They add nothing to `skipped` and `local`, and only their last 10 to 20 seconds to `refused_keys`.
     partial: Vec<&'a str>,
+    would_refuse: WouldRefuseBody<'a>,
+    enforced: EnforcedBody<'a>,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -109,7 +114,7 @@ struct LimitBody<'a> {
     total: TotalsBody,
 }
 
-#[derive(Clone, Serialize, ToSchema)]
+#[derive(Serialize, ToSchema)]
 #[schema(as = ClusterKeyTraffic)]
 struct KeyBody<'a> {
     policy: &'a str,
@@ -171,13 +176,24 @@ struct LocalBody<'a> {
 
 impl<'a> ClusterTrafficBody<'a> {
     /// Sums reports that were requested at `now_ms`, with steps that end on multiples of `step_ms`.
-    pub(crate) fn new(gathered: &'a [MemberTraffic], now_ms: u64, step_ms: u64) -> Self {
+    /// `is_shadow` tells whether a policy's limit is in shadow mode now.
+    pub(crate) fn new(
+        gathered: &'a mut [MemberTraffic],
+        now_ms: u64,
+        step_ms: u64,
+        is_shadow: &dyn Fn(&str, &str) -> bool,
+    ) -> Self {
+        let mut inferred = Vec::new();
         let (mut members, mut missing, mut reports) = (Vec::new(), Vec::new(), Vec::new());
         let (mut checks, mut partial) = (Sums::default(), Vec::new());
         for (node, report) in gathered {
             let id = node.as_str();
             match report {
                 Ok(report) => {
+                    if report.shadow.is_none() {
+                        report.shadow = Some(Box::new(shadow::infer(report, is_shadow)));
+                        inferred.push(id);
+                    }
                     let steps = report.history.iter();
                     let total = steps.fold(CheckCounts::default(), |sum, it| {
                         sum.zip(*it, u64::saturating_add)
@@ -192,17 +208,14 @@ impl<'a> ClusterTrafficBody<'a> {
                         total: own.total,
                     });
                     partial.extend(report.period.is_none().then_some(id));
-                    reports.push(report);
+                    reports.push(&*report);
                 }
                 Err(reason) => missing.push(MissingBody { id, reason }),
             }
         }
-        let mut hottest = keys(&reports);
-        let mut most_refused = hottest.clone();
-        hottest.sort_by(|a, b| b.checks_per_second.total_cmp(&a.checks_per_second));
+        let mut most_refused = keys(&reports);
         most_refused.retain(|it| it.refused_per_second > 0.0);
         most_refused.sort_by(|a, b| b.refused_per_second.total_cmp(&a.refused_per_second));
-        hottest.truncate(MAX_KEYS);
         most_refused.truncate(MAX_KEYS);
         Self {
             now_ms,
@@ -217,12 +230,14 @@ impl<'a> ClusterTrafficBody<'a> {
                 refused: series(&reports, |it| it.refused),
             },
             limits: limits(&reports),
-            hottest,
+            hottest: hottest(&reports),
             most_refused,
             refused_keys: refused_keys(&reports),
             skipped: skipped(&reports),
             local: local(&reports),
             partial,
+            would_refuse: WouldRefuseBody::new(&reports, inferred),
+            enforced: EnforcedBody::new(&reports),
         }
     }
 }
@@ -265,6 +280,13 @@ fn limits<'a>(reports: &[&'a TrafficReport]) -> Vec<LimitBody<'a>> {
     let mut limits: Vec<_> = limits.collect();
     limits.sort_by_key(|it| Reverse(it.total.admitted.saturating_add(it.total.refused)));
     limits
+}
+
+fn hottest<'a>(reports: &[&'a TrafficReport]) -> Vec<KeyBody<'a>> {
+    let mut keys = keys(reports);
+    keys.sort_by(|a, b| b.checks_per_second.total_cmp(&a.checks_per_second));
+    keys.truncate(MAX_KEYS);
+    keys
 }
 
 fn keys<'a>(reports: &[&'a TrafficReport]) -> Vec<KeyBody<'a>> {

@@ -37,6 +37,8 @@ pub struct Metrics {
     pub receipt_memory: ReceiptMemory,
     /// The checks that another node decided, by policy and limit.
     pub remote_checks: BTreeMap<(String, String), u64>,
+    /// The refusals in shadow mode, by policy and limit.
+    pub shadow_refusals: BTreeMap<(String, String), u64>,
     /// The requests that clients admitted without a check.
     pub unchecked_requests: u64,
     /// The admissions that were rolled back because the caller withdrew the check.

@@ -6,7 +6,7 @@ use tollgate_api::{
     Breaker, FollowerMetrics, LatencyHistogram, LimitMetrics, MetricsSnapshot, OwnerMetrics,
     PeerMetrics, ReloadMetrics, ReplicaMetrics, StoreMetrics,
 };
-use tollgate_limit::{KeySpace, StoreStats};
+use tollgate_limit::{KeySpace, StoreStats, Tally};
 use tollgate_node::{
     FollowerReport, LATENCY_BOUNDS_MICROS, LatencyReading, MemberReport, Node, PeerReport,
     ReplicaReport,
@@ -78,13 +78,13 @@ pub(super) fn limits(node: &Node) -> Vec<LimitMetrics> {
     limits
 }
 
-pub(super) fn remote_checks(node: &Node) -> BTreeMap<(String, String), u64> {
+pub(super) fn by_limit(node: &Node, count: fn(&Tally) -> u64) -> BTreeMap<(String, String), u64> {
     let limits = node.limit_activity();
     let limits = limits
         .iter()
         .map(|it| (it.limit.policy(), it.limit.name(), it.limit.tally()));
     let all = limits.chain([("", "inline", node.inline_tally())]);
-    all.map(|(policy, name, tally)| ((policy.to_owned(), name.to_owned()), tally.remote()))
+    all.map(|(policy, name, tally)| ((policy.to_owned(), name.to_owned()), count(tally)))
         .collect()
 }
 

@@ -11,7 +11,7 @@ use tollgate_api::{
     MetricsSnapshot, Operator, OverrideStore, PathView, PersistenceView, Readiness, ShortTimeout,
     Switch, Switches, TrafficView,
 };
-use tollgate_limit::{Attributes, DecidedBy, KeyHash, Limit, NodeId, Rule};
+use tollgate_limit::{Attributes, DecidedBy, KeyHash, Limit, NodeId, Rule, Tally};
 use tollgate_node::{
     Connectivity, HotKey, MemberReport, Node, PeerReport, PersistenceReport, TokioClock,
 };
@@ -154,7 +154,8 @@ impl Operator for NodeAdapter {
             limit_memory: self.node.limit_memory(),
             receipt_memory: self.node.receipt_memory(),
             listener_certificates: certificates.collect(),
-            remote_checks: metrics::remote_checks(&self.node),
+            remote_checks: metrics::by_limit(&self.node, Tally::remote),
+            shadow_refusals: metrics::by_limit(&self.node, Tally::shadow_refusals),
             unchecked_requests,
             lost_adjustments: self.node.lost_adjustments().0,
             withdrawn_admissions: self.withdrawn_admissions.load(Ordering::Relaxed),
@@ -202,10 +203,9 @@ fn counter_key(
         attributes.insert(name, value)?;
     }
     let absent = limit
-        .key()
-        .iter()
-        .find(|name| attributes.value(name).is_none());
-    if let Some(attribute) = absent {
+        .key_parts()
+        .find(|part| part.iter().all(|name| attributes.value(name).is_none()));
+    if let Some([attribute, ..]) = absent {
         return Err(CounterError::MissingAttribute {
             attribute: attribute.clone(),
         });

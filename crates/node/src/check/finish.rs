@@ -105,7 +105,11 @@ impl Finisher {
                 true => self.traffic.inline_tally,
                 false => limit.limit.tally(),
             };
-            tally.count(&limit.verdict, limit.decider.reported());
+            tally.count_as(
+                &limit.verdict,
+                limit.decider.reported(),
+                limit.rule.is_enforced(),
+            );
             if limit.boot != self.local.boot.0 && limit.decider != Decider::Credit {
                 tally.count_remote();
             }

@@ -216,10 +216,21 @@ impl Checker {
                 limit.boot = checker.boot.0;
                 // The metrics ignore a check that only reads.
                 if params.mode == Mode::Consume {
-                    limit
-                        .limit
-                        .tally()
-                        .count(&limit.verdict, limit.decider.reported());
+                    limit.limit.tally().count_as(
+                        &limit.verdict,
+                        limit.decider.reported(),
+                        limit.rule.is_enforced(),
+                    );
+                    // `run` has already counted a check that one of its limits would refuse.
+                    if limit.is_block()
+                        && !limit.rule.is_enforced()
+                        && decision
+                            .limits
+                            .iter()
+                            .all(|other| other.verdict.is_allowed())
+                    {
+                        checker.traffic.would_refuse.increment();
+                    }
                 }
                 decision.limits.push(limit);
             }

@@ -80,7 +80,7 @@ impl Node {
             };
             Ok(*report)
         };
-        let request = Inspection::ReportPeriod { step_ms, lag_ms };
+        let request = Inspection::ReportShadow { step_ms, lag_ms };
         let responses = self.query_all(&request).await.into_iter();
         responses
             .map(|(node, response)| (node, response.and_then(report)))
@@ -330,15 +330,17 @@ impl Node {
         let link = link.ok_or(InspectionError::Unreachable)?;
         let exchange = async {
             let _permit = link.inspections.acquire().await;
-            let response = self.exchange(link, request).await;
-            // Release 0.3.0 responds to this request with a fault.
-            if let (
-                Err(InspectionError::OlderRelease),
-                &Inspection::ReportPeriod { step_ms, lag_ms },
-            ) = (&response, request)
-            {
-                let older = Inspection::ReportTraffic { step_ms, lag_ms };
-                return self.exchange(link, &older).await;
+            let mut response = self.exchange(link, request).await;
+            // An older release responds with a fault, and gets the request of 0.4.0 and then that of 0.3.0.
+            if let Inspection::ReportShadow { step_ms, lag_ms } = *request {
+                for older in [
+                    Inspection::ReportPeriod { step_ms, lag_ms },
+                    Inspection::ReportTraffic { step_ms, lag_ms },
+                ] {
+                    if matches!(response, Err(InspectionError::OlderRelease)) {
+                        response = self.exchange(link, &older).await;
+                    }
+                }
             }
             response
         };

@@ -7,8 +7,8 @@
 //! count of 100,000, the stride is 100,000 / 4,096 = 24, rounded up to a power of two: 32. The load may also rise
 //! within a period, so the stride doubles after every [`SAMPLES_PER_PERIOD`] samples.
 //!
-//! A report covers the current and the previous period; the [`refusals`] are kept for an hour. It shows only the mask
-//! of a credential. An operator may later ask for the counter of a masked key, so the node remembers its alias.
+//! A report covers the current and the previous period; the [`refusals`] are kept for an hour, and those in shadow mode for a day.
+//! It shows only the mask of a credential. An operator may later ask for the counter of a masked key, so the node remembers its alias.
 
 mod key_name;
 mod refusals;
@@ -32,7 +32,7 @@ use tollgate_wire::peer::{KeyCounts, PeriodReport, RefusedKey, TrafficReport};
 pub(super) use self::key_name::text_of;
 use self::{
     key_name::{AliasedKey, Aliases, KeyName},
-    refusals::{Description, Refusals},
+    refusals::{Description, LAST_DAY, LAST_HOUR, Refusals},
 };
 use super::closed_keys::ClosedKeys;
 
@@ -52,14 +52,25 @@ pub(crate) struct HotKeys {
     reported_aliases: Mutex<Aliases>,
 }
 
-#[derive(Debug, Default)]
+/// The refusals that a report counts.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum RefusalKind {
+    Enforced,
+    Shadow,
+    Both,
+}
+
+#[derive(Debug)]
 struct Periods {
     current: Period,
     previous: Period,
     /// The samples since the current period began or the stride last grew.
     samples: u64,
-    /// Shares the lock of the periods, so that a sample takes only one.
-    refusals: Refusals,
+    /// The refusals share the lock of the periods, so that a sample takes only one.
+    enforced: Refusals,
+    /// A separate record, so that a trial cannot crowd out the keys that are really refused.
+    shadow: Refusals,
+    shadow_day: Refusals,
 }
 
 #[derive(Debug)]
@@ -109,7 +120,14 @@ impl Default for HotKeys {
     fn default() -> Self {
         Self {
             stride: AtomicU64::new(1),
-            periods: Mutex::default(),
+            periods: Mutex::new(Periods {
+                current: Period::default(),
+                previous: Period::default(),
+                samples: 0,
+                enforced: Refusals::new(LAST_HOUR),
+                shadow: Refusals::new(LAST_HOUR),
+                shadow_day: Refusals::new(LAST_DAY),
+            }),
             reported_aliases: Mutex::default(),
         }
     }
@@ -182,10 +200,18 @@ impl HotKeys {
                     name: Arc::clone(name),
                     seen_with: name.other_attributes(others()),
                 };
-                let description = periods.refusals.add(now, limit.key, weight, describe);
-                Description::narrow(description, |pair| {
-                    others().any(|other| other.attributes.contains(pair))
-                });
+                let add = |refusals: &mut Refusals| {
+                    let description = refusals.add(now, limit.key, weight, describe);
+                    Description::narrow(description, |pair| {
+                        others().any(|other| other.attributes.contains(pair))
+                    });
+                };
+                if limit.rule.is_enforced() {
+                    add(&mut periods.enforced);
+                } else {
+                    add(&mut periods.shadow);
+                    add(&mut periods.shadow_day);
+                }
                 closed_keys.record_refusal(now, limit, &name.text);
             }
         }
@@ -201,6 +227,7 @@ impl HotKeys {
                     limit: Arc::clone(&limit.limit),
                     name,
                     checks: weight,
+                    enforced: if limit.refuses() { weight } else { 0 },
                     refused: if limit.verdict.is_allowed() {
                         0
                     } else {
@@ -237,8 +264,15 @@ impl HotKeys {
 
     /// As many of those keys as a [`TrafficReport`] takes, and the time that they cover. Half are the most frequent,
     /// and half the most refused of the rest.
-    pub(super) fn busiest(&self, now: Nanos) -> (Nanos, Vec<KeyCounts>) {
+    pub(super) fn busiest(&self, now: Nanos, kind: RefusalKind) -> (Nanos, Vec<KeyCounts>) {
         let Ranking { length, mut keys } = self.rank(now);
+        for key in &mut keys {
+            key.refused = match kind {
+                RefusalKind::Enforced => key.enforced,
+                RefusalKind::Shadow => key.refused.saturating_sub(key.enforced),
+                RefusalKind::Both => key.refused,
+            };
+        }
         if let Some(rest) = keys.get_mut(TrafficReport::MAX_KEYS / 2..) {
             rest.sort_by_key(|it| Reverse(it.refused));
         }
@@ -253,8 +287,20 @@ impl HotKeys {
     }
 
     /// The most refused keys of the last `span`, as many as a [`PeriodReport`] takes.
-    pub(super) fn most_refused(&self, now: Nanos, span: Nanos) -> Vec<RefusedKey> {
-        let mut totals = self.periods.lock().refusals.since(now.saturating_sub(span));
+    pub(super) fn most_refused(
+        &self,
+        now: Nanos,
+        span: Nanos,
+        kind: RefusalKind,
+    ) -> Vec<RefusedKey> {
+        let periods = self.periods.lock();
+        let start = now.saturating_sub(span);
+        let mut totals = match kind {
+            RefusalKind::Enforced => Refusals::since(&[&periods.enforced], start),
+            RefusalKind::Shadow => Refusals::since(&[&periods.shadow_day], start),
+            RefusalKind::Both => Refusals::since(&[&periods.enforced, &periods.shadow], start),
+        };
+        drop(periods);
         totals.truncate(PeriodReport::MAX_KEYS);
         self.remember_aliases(totals.iter().map(|total| &*total.description.name));
         let keys = totals.iter().map(|total| {
@@ -272,9 +318,12 @@ impl HotKeys {
         keys.collect()
     }
 
-    /// Forgets the names of keys that were refused over an hour ago.
+    /// Forgets the names of refused keys that no report can cover.
     pub(super) fn expire(&self, now: Nanos) {
-        self.periods.lock().refusals.expire(now);
+        let mut periods = self.periods.lock();
+        periods.enforced.expire(now);
+        periods.shadow.expire(now);
+        periods.shadow_day.expire(now);
     }
 
     /// Those of the aliases that this node has reported or recently sampled, each with its counter's key.
@@ -384,6 +433,8 @@ struct KeyCount {
     checks: u64,
     /// Never overcounted: unlike `checks`, it is not inherited from an evicted key.
     refused: u64,
+    /// Those of `refused` that were not in shadow mode.
+    enforced: u64,
 }
 
 impl KeyCount {
@@ -398,9 +449,11 @@ impl KeyCount {
 fn add_to(sketch: &mut SpaceSaving<KeyCount>, key: KeyHash, added: KeyCount) {
     let known = sketch.add(key, added.checks, || KeyCount {
         refused: 0,
+        enforced: 0,
         ..added.clone()
     });
     known.refused = known.refused.saturating_add(added.refused);
+    known.enforced = known.enforced.saturating_add(added.enforced);
     known.name = added.name;
 }
 
@@ -410,7 +463,7 @@ mod tests {
 
     use tollgate_limit::{Fallback, Nanos};
 
-    use super::{PERIOD, SAMPLES_PER_PERIOD};
+    use super::{PERIOD, RefusalKind, SAMPLES_PER_PERIOD};
     use crate::node::{
         Node,
         tests::cluster::{Cluster, limit, question},
@@ -456,7 +509,11 @@ mod tests {
         assert!(reported(after(1)).len() == 2 && reported(after(3)).is_empty());
         // Their refusals are still known after ten minutes.
         let minutes = |count: u64| Nanos::from_millis(count * 60_000);
-        let most_refused = |span| node.traffic.hot.most_refused(after(60), minutes(span));
+        let most_refused = |span| {
+            node.traffic
+                .hot
+                .most_refused(after(60), minutes(span), RefusalKind::Both)
+        };
         let refused = &most_refused(15)[0].key;
         assert_eq!(refused.name, "user=often");
         assert!(close(refused.refused, many - 700), "{refused:?}");

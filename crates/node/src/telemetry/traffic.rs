@@ -3,7 +3,9 @@
 //! A check costs one atomic addition to a running total. Each limit has its own totals, called its *tally*. The
 //! maintenance task copies the totals into a [`History`], which covers the last hour. The history of all checks has a
 //! sample every second (128 KiB for the hour), and that of each limit has one every ten seconds (16 KiB, and 8 KiB
-//! each for its skipped and its forwarded checks).
+//! each for its skipped and its forwarded checks). [`shadow`] keeps the refusals in shadow mode for a day.
+
+mod shadow;
 
 use std::{
     cmp::Reverse,
@@ -19,9 +21,13 @@ use tollgate_wire::peer::{
     sharing::{BucketReport, TenantReport},
 };
 
+use self::shadow::{RefusalsByMode, ShadowHistory};
 use super::{
-    closed_keys::ClosedKeys, hot_keys::HotKeys, metrics::MetricCounter,
-    refusal_history::RefusalHistory, tenant_names::TenantNames,
+    closed_keys::ClosedKeys,
+    hot_keys::{HotKeys, RefusalKind},
+    metrics::MetricCounter,
+    refusal_history::RefusalHistory,
+    tenant_names::TenantNames,
 };
 
 const CHECKS_INTERVAL: Nanos = Nanos::from_millis(1_000);
@@ -45,6 +51,8 @@ pub(crate) struct Traffic {
     admitted: MetricCounter,
     refused: MetricCounter,
     by_fallback: MetricCounter,
+    /// The admitted checks that a limit in shadow mode would have refused.
+    pub(crate) would_refuse: MetricCounter,
     started: Nanos,
     histories: Mutex<Histories>,
 }
@@ -71,6 +79,8 @@ pub struct LimitActivity {
 struct Histories {
     checks: History,
     inline: History,
+    would_refuse: ShadowHistory,
+    inline_refusals: RefusalsByMode,
     matches_aged_at: Nanos,
     /// By policy and name.
     limits: BTreeMap<(String, String), (Arc<Limit>, LimitHistory)>,
@@ -81,6 +91,7 @@ struct LimitHistory {
     decided: History,
     skipped: History<u64>,
     remote: History<u64>,
+    refusals: RefusalsByMode,
     /// The totals when the limit's current definition was loaded.
     decided_at_load: CheckCounts,
     skipped_at_load: u64,
@@ -110,6 +121,7 @@ impl Traffic {
             at: now,
             totals: CheckCounts::default(),
         };
+        let inline_tally: &'static Tally = Box::leak(Box::<Tally>::default());
         Self {
             health: OnceLock::new(),
             events: OnceLock::new(),
@@ -118,14 +130,17 @@ impl Traffic {
             refusals: RefusalHistory::new(now),
             tenant_names: TenantNames::default(),
             closed_keys: ClosedKeys::default(),
-            inline_tally: Box::leak(Box::<Tally>::default()),
+            inline_tally,
             admitted: MetricCounter::default(),
             refused: MetricCounter::default(),
             by_fallback: MetricCounter::default(),
+            would_refuse: MetricCounter::default(),
             started: now,
             histories: Mutex::new(Histories {
                 checks: History::new(CHECKS_INTERVAL, zero),
                 inline: History::new(LIMIT_INTERVAL, zero),
+                would_refuse: ShadowHistory::new(CHECKS_INTERVAL, now, 0),
+                inline_refusals: RefusalsByMode::new(now, inline_tally),
                 matches_aged_at: now,
                 limits: BTreeMap::new(),
             }),
@@ -135,7 +150,12 @@ impl Traffic {
     /// Counts one check, given the decisions of all its limits.
     pub(crate) fn count(&self, now: Nanos, limits: &[LimitCheck]) {
         let mut is_refused = false;
-        for refusal in limits.iter().filter(|decision| decision.refuses()) {
+        let mut would_refuse = false;
+        for refusal in limits.iter().filter(|limit| !limit.verdict.is_allowed()) {
+            if !refusal.rule.is_enforced() {
+                would_refuse = true;
+                continue;
+            }
             is_refused = true;
             if !refusal.limit.is_inline() {
                 self.refusals.record(now, refusal.key);
@@ -147,6 +167,9 @@ impl Traffic {
         match is_refused {
             true => self.refused.increment(),
             false => self.admitted.increment(),
+        }
+        if would_refuse && !is_refused {
+            self.would_refuse.increment();
         }
         if limits.iter().any(|it| it.decider == Decider::Fallback) {
             self.by_fallback.increment();
@@ -181,6 +204,7 @@ impl Traffic {
                     let totals = limit.tally().remote();
                     LimitHistory {
                         remote: History::new(LIMIT_INTERVAL, Sample { at, totals }),
+                        refusals: RefusalsByMode::new(at, limit.tally()),
                         decided,
                         skipped,
                         decided_at_load,
@@ -206,7 +230,12 @@ impl Traffic {
         histories
             .inline
             .record(now, || totals_of(self.inline_tally));
+        histories
+            .would_refuse
+            .record(now, &|| self.would_refuse.value());
+        histories.inline_refusals.record(now, self.inline_tally);
         for (limit, history) in histories.limits.values_mut() {
+            history.refusals.record(now, limit.tally());
             history.decided.record(now, || totals_of(limit.tally()));
             history.skipped.record(now, || limit.tally().skipped());
             history.remote.record(now, || limit.tally().remote());
@@ -287,7 +316,8 @@ impl Traffic {
             return Some(Inspection::Aliases(self.hot.resolve(aliases)));
         }
         let (Inspection::ReportTraffic { step_ms, lag_ms }
-        | Inspection::ReportPeriod { step_ms, lag_ms }) = *request
+        | Inspection::ReportPeriod { step_ms, lag_ms }
+        | Inspection::ReportShadow { step_ms, lag_ms }) = *request
         else {
             return None;
         };
@@ -297,10 +327,13 @@ impl Traffic {
             current_ms: lag_ms.into(),
         };
         let mut report = self.report(now, steps);
-        if matches!(request, Inspection::ReportPeriod { .. }) {
-            let span = steps.start_age(TrafficReport::STEPS);
+        let span = steps.start_age(TrafficReport::STEPS);
+        if matches!(request, Inspection::ReportShadow { .. }) {
+            report.shadow = Some(Box::new(shadow::report(self, now, span, &report)));
+        }
+        if !matches!(request, Inspection::ReportTraffic { .. }) {
             report.period = Some(PeriodReport {
-                refused: self.hot.most_refused(now, span),
+                refused: self.hot.most_refused(now, span, RefusalKind::Both),
                 skipped: self.checks_by_limit(now, span, Tally::skipped, |it| &it.skipped),
                 remote: self.checks_by_limit(now, span, Tally::remote, |it| &it.remote),
             });
@@ -311,7 +344,7 @@ impl Traffic {
     /// Reports the busiest keys, the checks over time, and the busiest limits.
     fn report(&self, at: Nanos, steps: Steps) -> TrafficReport {
         let uptime = at.saturating_sub(self.started);
-        let (keys_span, keys) = self.hot.busiest(at);
+        let (keys_span, keys) = self.hot.busiest(at, RefusalKind::Both);
         let mut report = TrafficReport::default();
         report.uptime_ms = uptime.ceil_millis();
         report.recent_ms = uptime.min(RECENT).ceil_millis();
@@ -346,8 +379,7 @@ impl Traffic {
                 busiest.push(counts);
             }
         }
-        busiest.sort_by_key(|it| Reverse(it.total.admitted.saturating_add(it.total.refused)));
-        busiest.truncate(TrafficReport::MAX_LIMITS);
+        keep_busiest(&mut busiest);
         busiest
     }
 
@@ -383,6 +415,11 @@ impl Traffic {
     }
 }
 
+fn keep_busiest(limits: &mut Vec<LimitCounts>) {
+    limits.sort_by_key(|it| Reverse(it.total.admitted.saturating_add(it.total.refused)));
+    limits.truncate(TrafficReport::MAX_LIMITS);
+}
+
 /// The checks in each step, oldest first. The last entry is the current, incomplete step.
 fn checks_per_step(history: &History, current: Sample, steps: Steps) -> Vec<CheckCounts> {
     let since_start_of = |step| history.counts_in_last(steps.start_age(step), current);
@@ -408,12 +445,16 @@ fn totals_of(tally: &Tally) -> CheckCounts {
 
 /// An hour plus a minute, because the longest report has 60 complete minutes and the current one.
 pub(super) const RETENTION: Nanos = Nanos::from_millis(3_660_000);
+/// How long the refusals in shadow mode are kept, so that a trial can run overnight.
+pub(super) const DAY: Nanos = Nanos::from_millis(86_400_000);
 
-/// An hour of running totals, from which the number of checks in any recent span can be read. A sample takes 32 bytes.
+/// Running totals, from which the number of checks in any recent span can be read. A sample takes 32 bytes.
 #[derive(Debug)]
 struct History<T = CheckCounts> {
     /// The least time between two samples, which bounds their number.
     interval: Nanos,
+    /// The longest span that can be read.
+    retention: Nanos,
     /// Never empty, oldest first.
     samples: VecDeque<Sample<T>>,
 }
@@ -446,6 +487,7 @@ impl<T: Counts> History<T> {
     fn new(interval: Nanos, first: Sample<T>) -> Self {
         Self {
             interval,
+            retention: RETENTION,
             samples: VecDeque::from([first]),
         }
     }
@@ -463,7 +505,7 @@ impl<T: Counts> History<T> {
             self.samples.pop_back();
         }
         self.samples.push_back(Sample { at, totals });
-        let is_old = |it: &Sample<T>| at.saturating_sub(it.at) > RETENTION;
+        let is_old = |it: &Sample<T>| at.saturating_sub(it.at) > self.retention;
         // Keep one sample that is too old, because the longest span starts between it and the next sample.
         while self.samples.get(1).is_some_and(is_old) {
             self.samples.pop_front();

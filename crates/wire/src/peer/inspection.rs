@@ -20,6 +20,8 @@ const REFUSALS_VARIANT: u8 = 30;
 const TAP_VARIANT: u8 = 31;
 /// The request number of the report of shared buckets, which those releases answer likewise.
 const BUCKETS_VARIANT: u8 = 32;
+/// The request number of a traffic report with a [`ShadowReport`], which earlier releases than 0.7.0 answer with a fault.
+const SHADOW_VARIANT: u8 = 33;
 
 /// An operator's question to a peer, or its answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,7 +37,7 @@ pub enum Inspection {
     /// Like [`ReportTraffic`](Self::ReportTraffic), and also requests [`TrafficReport::period`].
     #[doc(hidden)]
     ReportPeriod { step_ms: u32, lag_ms: u32 },
-    /// The response to either request.
+    /// The response to any request for traffic.
     Traffic(Box<TrafficReport>),
     /// Requests the counters that have these [aliases](tollgate_limit::Limit::alias_of).
     ResolveAliases(Vec<KeyHash>),
@@ -77,6 +79,9 @@ pub enum Inspection {
     /// The response to that request.
     #[doc(hidden)]
     Buckets(BucketReport),
+    /// Like [`ReportPeriod`](Self::ReportPeriod), and also requests [`TrafficReport::shadow`].
+    #[doc(hidden)]
+    ReportShadow { step_ms: u32, lag_ms: u32 },
 }
 
 /// The recent refusals of one counter, among the checks that one node received.
@@ -111,6 +116,19 @@ pub struct TrafficReport {
     /// `None` unless it was requested from a node of release 0.4.0 or later.
     #[doc(hidden)]
     pub period: Option<PeriodReport>,
+    /// `None` unless it was requested from a node of release 0.7.0 or later, and fitted in the frame.
+    #[doc(hidden)]
+    pub shadow: Option<Box<ShadowReport>>,
+}
+
+/// Separates the refusals in shadow mode from the enforced ones. The limits and keys of a [`TrafficReport`] have their sum.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ShadowReport {
+    /// Only the refusals in shadow mode. Its history is one step of a day.
+    pub would_refuse: TrafficReport,
+    /// The limits and keys with only their enforced refusals; `None` if there were no others.
+    pub enforced: Option<TrafficReport>,
 }
 
 /// The refused keys and the skipped limits during the history of a [`TrafficReport`].
@@ -219,7 +237,13 @@ impl Inspection {
                 report.put(body)?;
                 if let Some(period) = &report.period {
                     period.put(body)?;
+                    if let Some(shadow) = &report.shadow {
+                        shadow.extend_message(body, start)?;
+                    }
                 }
+            }
+            Self::ReportShadow { step_ms, lag_ms } => {
+                codec::put(body, &(SHADOW_VARIANT, 0_u8, step_ms, lag_ms))?;
             }
             Self::ReportTenants => body.extend([TENANTS_VARIANT, 0]),
             Self::Tenants(report) => {
@@ -268,7 +292,7 @@ impl Inspection {
     pub fn read(body: &[u8]) -> Result<Option<Self>, CodecError> {
         let Some((
             &variant @ (VARIANT | LATER_VARIANT | REFUSALS_VARIANT | TAP_VARIANT | TENANTS_VARIANT
-            | BUCKETS_VARIANT),
+            | BUCKETS_VARIANT | SHADOW_VARIANT),
             mut body,
         )) = body.split_first()
         else {
@@ -285,9 +309,14 @@ impl Inspection {
                 Self::ReportPeriod { step_ms, lag_ms }
             }
             (VARIANT, 1) => Self::Traffic(Box::new(TrafficReport::take(body)?)),
-            (LATER_VARIANT, 1) => {
-                let mut report = TrafficReport::take(body)?;
-                report.period = Some(PeriodReport::take(body)?);
+            (LATER_VARIANT, 1) => Self::Traffic(Box::new(TrafficReport::take_with_period(body)?)),
+            (SHADOW_VARIANT, 0) => {
+                let (step_ms, lag_ms) = codec::take(body)?;
+                Self::ReportShadow { step_ms, lag_ms }
+            }
+            (SHADOW_VARIANT, 1) => {
+                let mut report = TrafficReport::take_with_period(body)?;
+                report.shadow = Some(Box::new(ShadowReport::take(body)?));
                 Self::Traffic(Box::new(report))
             }
             (LATER_VARIANT, 2) => Self::ReportHealth,
@@ -367,6 +396,43 @@ impl TrafficReport {
             })?,
             keys: codec::take_list(body, Self::MAX_KEYS, take_key)?,
             period: None,
+            shadow: None,
+        })
+    }
+
+    fn put_with_period(&self, body: &mut Vec<u8>) -> Result<(), CodecError> {
+        self.put(body)?;
+        let empty = PeriodReport::default();
+        self.period.as_ref().unwrap_or(&empty).put(body)
+    }
+
+    fn take_with_period(body: &mut &[u8]) -> Result<Self, CodecError> {
+        let mut report = Self::take(body)?;
+        report.period = Some(PeriodReport::take(body)?);
+        Ok(report)
+    }
+}
+
+impl ShadowReport {
+    /// Adds this to the traffic message at `start`, unless very long keys would make that too large.
+    fn extend_message(&self, body: &mut Vec<u8>, start: usize) -> Result<(), CodecError> {
+        let end = body.len();
+        self.would_refuse.put_with_period(body)?;
+        codec::put_list(body, 1, self.enforced.as_slice(), |body, report| {
+            report.put_with_period(body)
+        })?;
+        if codec::fits(body.len().saturating_sub(start)).is_err() {
+            body.truncate(end);
+        } else if let Some(variant) = body.get_mut(start) {
+            *variant = SHADOW_VARIANT;
+        }
+        Ok(())
+    }
+
+    fn take(body: &mut &[u8]) -> Result<Self, CodecError> {
+        Ok(Self {
+            would_refuse: TrafficReport::take_with_period(body)?,
+            enforced: codec::take_list(body, 1, TrafficReport::take_with_period)?.pop(),
         })
     }
 }
@@ -489,7 +555,7 @@ mod tests {
 
     use super::{
         CheckCounts, Inspection, KeyCounts, KeyRefusals, LimitChecks, LimitCounts, PeriodReport,
-        RefusedKey, TrafficReport,
+        RefusedKey, ShadowReport, TrafficReport,
     };
 
     fn report() -> TrafficReport {
@@ -516,6 +582,7 @@ mod tests {
                 refused: 8,
             }],
             period: None,
+            shadow: None,
         }
     }
 
@@ -540,6 +607,23 @@ mod tests {
         }
     }
 
+    fn with_shadow(report: TrafficReport) -> Inspection {
+        let shadow = Some(Box::new(ShadowReport {
+            would_refuse: report.clone(),
+            enforced: Some(report.clone()),
+        }));
+        Inspection::Traffic(Box::new(TrafficReport { shadow, ..report }))
+    }
+
+    #[test]
+    fn a_shadow_report_that_does_not_fit_is_left_out() {
+        let mut report = report_with_period();
+        report.keys[0].name = "n".repeat(400_000);
+        let mut body = Vec::new();
+        with_shadow(report.clone()).put(&mut body).unwrap();
+        assert!(Inspection::read(&body) == Ok(Some(Inspection::Traffic(Box::new(report)))));
+    }
+
     #[test]
     fn messages_keep_their_bytes_and_reject_any_other_length() {
         let (one, other) = (KeyHash::from_halves(1, 2), KeyHash::from_halves(3, 4));
@@ -553,7 +637,11 @@ mod tests {
             idle_ms: Some(3),
             covered_ms: 4,
         };
-        let cases: [(Inspection, &[u8]); 12] = [
+        let part = &with_period[2..];
+        let shadow = [&[33, 1], part, part, &[1], part].concat();
+        let cases: [(Inspection, &[u8]); 14] = [
+            (Inspection::ReportShadow { step_ms, lag_ms }, &[33, 0, 5, 6]),
+            (with_shadow(report_with_period()), &shadow),
             (Inspection::ReportRefusals(vec![one]), &[30, 0, 1, 1, 2]),
             (
                 Inspection::Refusals(vec![refusals]),

@@ -1,7 +1,7 @@
 //! The operator endpoints that only read: the cluster's traffic, warnings, events and tap, one customer's usage, and
 //! the loaded policies.
 
-use std::sync::Arc;
+use std::{cell::LazyCell, sync::Arc};
 
 use axum::{
     Extension,
@@ -54,10 +54,19 @@ pub(super) async fn cluster_traffic<C: Checker, O: Operator>(
         for report in gathered.iter_mut().filter_map(|(_, it)| it.as_mut().ok()) {
             restrict(report, scope);
         }
+        let policies = shared.checker.policies();
+        let is_switch_on = LazyCell::new(|| shared.operator.cluster().switches.shadow);
+        let is_shadow = |policy: &str, name: &str| {
+            let mut limits = policies.policy(policy).into_iter().flat_map(Policy::limits);
+            let limit = limits.find(|limit| limit.name() == name);
+            let rule = limit.and_then(|limit| limit.representative_rule());
+            *is_switch_on || rule.is_some_and(|rule| !rule.is_enforced())
+        };
         Ok(to_json(&ClusterTrafficBody::new(
-            &gathered,
+            &mut gathered,
             now_ms,
             step_ms.into(),
+            &is_shadow,
         )))
     };
     json_response(body.await)
@@ -67,6 +76,11 @@ pub(super) async fn cluster_traffic<C: Checker, O: Operator>(
 fn restrict(report: &mut TrafficReport, scope: Scope<'_>) {
     report.limits.retain(|it| scope.contains(&it.policy));
     report.keys.retain(|it| scope.contains(&it.policy));
+    if let Some(shadow) = &mut report.shadow {
+        for part in shadow.enforced.iter_mut().chain([&mut shadow.would_refuse]) {
+            restrict(part, scope);
+        }
+    }
     if let Some(period) = &mut report.period {
         period.refused.retain(|it| scope.contains(&it.key.policy));
         period.remote.retain(|it| scope.contains(&it.policy));

@@ -1,7 +1,7 @@
-//! Finds the most refused keys of the last hour, in bounded memory.
+//! Finds the most refused keys of the last hour or day, in bounded memory.
 //!
 //! The sketch of the most frequent keys cannot supply them: under load it evicts a key that is always refused but has
-//! a small share of all checks. So each minute has a Space-Saving summary of the sampled refusals alone.
+//! a small share of all checks. So each slice of time has a Space-Saving summary of the sampled refusals alone.
 
 use std::{
     cmp::Reverse,
@@ -12,24 +12,44 @@ use std::{
 use tollgate_limit::{KeyHash, Limit, Nanos, SpaceSaving};
 
 use super::key_name::KeyName;
-use crate::telemetry::traffic::RETENTION;
+use crate::telemetry::traffic::{DAY, RETENTION};
 
-const MINUTE: Nanos = Nanos::from_millis(60_000);
-/// The most keys of the current minute. A key with more than one in this many refusals is certain to be among them.
-const CAPACITY: usize = 64;
-/// The most keys that are kept of a minute that has ended.
-const KEPT: usize = 24;
+/// How a record divides its time into slices.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Slicing {
+    length: Nanos,
+    retention: Nanos,
+    /// The most keys of the current slice. A key with more than one in this many refusals is certain to be among them.
+    capacity: usize,
+    /// The most keys that are kept of a slice that has ended.
+    kept: usize,
+}
 
-#[derive(Debug, Default)]
+pub(super) const LAST_HOUR: Slicing = Slicing {
+    length: Nanos::from_millis(60_000),
+    retention: RETENTION,
+    capacity: 64,
+    kept: 24,
+};
+pub(super) const LAST_DAY: Slicing = Slicing {
+    length: Nanos::from_millis(3_600_000),
+    retention: DAY,
+    capacity: 256,
+    kept: 64,
+};
+
+#[derive(Debug)]
 pub(super) struct Refusals {
-    /// A minute begins with a refusal, so idle time takes no memory.
-    current: Option<Minute<SpaceSaving<Entry>>>,
+    slicing: Slicing,
+
+    /// A slice begins with a refusal, so idle time takes no memory.
+    current: Option<Slice<SpaceSaving<Entry>>>,
     /// Oldest first.
-    ended: VecDeque<Minute<Vec<Entry>>>,
+    ended: VecDeque<Slice<Vec<Entry>>>,
 }
 
 #[derive(Debug)]
-struct Minute<T> {
+struct Slice<T> {
     started_at: Nanos,
     entries: T,
 }
@@ -43,7 +63,7 @@ struct Entry {
     description: Arc<Description>,
 }
 
-/// A refused key, as its first sampled check in a minute showed it.
+/// A refused key, as its first sampled check in a slice showed it.
 #[derive(Clone, Debug)]
 pub(super) struct Description {
     pub(super) limit: Arc<Limit>,
@@ -69,7 +89,15 @@ pub(super) struct Total {
 }
 
 impl Refusals {
-    /// Counts `weight` refusals of a key. Calls `describe` only if the current minute lacks the key.
+    pub(super) const fn new(slicing: Slicing) -> Self {
+        Self {
+            slicing,
+            current: None,
+            ended: VecDeque::new(),
+        }
+    }
+
+    /// Counts `weight` refusals of a key. Calls `describe` only if the current slice lacks the key.
     pub(super) fn add(
         &mut self,
         now: Nanos,
@@ -78,11 +106,11 @@ impl Refusals {
         describe: impl FnOnce() -> Description,
     ) -> &mut Arc<Description> {
         self.expire(now);
-        let minute = self.current.get_or_insert_with(|| Minute {
+        let slice = self.current.get_or_insert_with(|| Slice {
             started_at: now,
-            entries: SpaceSaving::new(CAPACITY),
+            entries: SpaceSaving::new(self.slicing.capacity),
         });
-        let entry = minute.entries.add(key, weight, || Entry {
+        let entry = slice.entries.add(key, weight, || Entry {
             key,
             refused: 0,
             first_at: now,
@@ -94,44 +122,49 @@ impl Refusals {
         &mut entry.description
     }
 
-    /// Ends the current minute if it is over, and drops the minutes that no report can cover.
+    /// Ends the current slice if it is over, and drops the slices that no report can cover.
     pub(super) fn expire(&mut self, now: Nanos) {
-        if let Some(Minute {
+        if let Some(Slice {
             started_at,
             entries,
         }) = self
             .current
-            .take_if(|minute| now.saturating_sub(minute.started_at) >= MINUTE)
+            .take_if(|slice| now.saturating_sub(slice.started_at) >= self.slicing.length)
         {
             let mut entries: Vec<_> = entries.iter().map(|key| key.value.clone()).collect();
             entries.sort_by_key(|entry| Reverse(entry.refused));
-            entries.truncate(KEPT);
+            entries.truncate(self.slicing.kept);
             entries.shrink_to_fit();
-            self.ended.push_back(Minute {
+            self.ended.push_back(Slice {
                 started_at,
                 entries,
             });
         }
-        let max_age = RETENTION.saturating_add(MINUTE);
+        let max_age = self.slicing.retention.saturating_add(self.slicing.length);
         while self
             .ended
-            .pop_front_if(|minute| now.saturating_sub(minute.started_at) > max_age)
+            .pop_front_if(|slice| now.saturating_sub(slice.started_at) > max_age)
             .is_some()
         {}
     }
 
-    /// The keys that were refused since `start`, most refused first.
-    pub(super) fn since(&self, start: Nanos) -> Vec<Total> {
+    fn newest_first(&self) -> impl Iterator<Item = &Entry> {
+        let current = self.current.iter().flat_map(|slice| slice.entries.iter());
+        let ended = self.ended.iter().rev().flat_map(|slice| &slice.entries);
+        current.map(|key| &key.value).chain(ended)
+    }
+
+    /// The keys that these records have since `start`, most refused first.
+    pub(super) fn since(records: &[&Self], start: Nanos) -> Vec<Total> {
         let mut totals = BTreeMap::<KeyHash, Total>::new();
-        let current = self.current.iter().flat_map(|minute| minute.entries.iter());
-        let ended = self.ended.iter().rev().flat_map(|minute| &minute.entries);
-        let newest_first = current.map(|key| &key.value).chain(ended);
-        for entry in newest_first.filter(|it| it.last_at >= start) {
+        let entries = records.iter().flat_map(|record| record.newest_first());
+        for entry in entries.filter(|it| it.last_at >= start) {
             let total = totals.entry(entry.key).or_insert_with(|| Total {
                 refused: 0,
                 last_at: entry.last_at,
                 description: Arc::clone(&entry.description),
             });
+            total.last_at = total.last_at.max(entry.last_at);
             total.refused = total.refused.saturating_add(entry.refused_since(start));
             Description::narrow(&mut total.description, |pair| {
                 entry.description.seen_with.contains(pair)
@@ -162,7 +195,7 @@ mod tests {
 
     use tollgate_limit::{Fallback, HashKey, KeyHash, Limit, Nanos};
 
-    use super::{Description, KEPT, KeyName, Refusals};
+    use super::{Description, KeyName, LAST_DAY, LAST_HOUR, Refusals};
     use crate::node::tests::cluster::limit;
 
     fn seconds(seconds: u64) -> Nanos {
@@ -185,15 +218,26 @@ mod tests {
     }
 
     fn since(refusals: &Refusals, second: u64) -> Vec<(u64, u64)> {
-        let totals = refusals.since(seconds(second)).into_iter();
+        let totals = Refusals::since(&[refusals], seconds(second)).into_iter();
         totals
             .map(|it| (it.description.name.text.parse().unwrap(), it.refused))
             .collect()
     }
 
     #[test]
+    fn a_burst_is_known_for_a_day_among_other_keys() {
+        let mut refusals = Refusals::new(LAST_DAY);
+        (0..50).for_each(|_| refuse(&mut refusals, 0, 0));
+        (1..8_640).for_each(|key| refuse(&mut refusals, key * 10, key));
+        assert_eq!(since(&refusals, 0)[0], (0, 50));
+        assert!(refusals.newest_first().count() <= 25 * LAST_DAY.kept + LAST_DAY.capacity);
+        refusals.expire(seconds(90_001));
+        assert_eq!(since(&refusals, 0)[0].1, 1);
+    }
+
+    #[test]
     fn a_span_has_the_refusals_within_it() {
-        let mut refusals = Refusals::default();
+        let mut refusals = Refusals::new(LAST_HOUR);
         (0..600).for_each(|second| refuse(&mut refusals, second, 1));
         (0..7).for_each(|_| refuse(&mut refusals, 1_200, 2));
         assert_eq!(since(&refusals, 0), [(1, 600), (2, 7)]);
@@ -204,14 +248,14 @@ mod tests {
 
     #[test]
     fn a_steady_key_stands_out_of_a_flood_of_others_in_bounded_memory() {
-        let mut refusals = Refusals::default();
+        let mut refusals = Refusals::new(LAST_HOUR);
         for second in 0..7_200 {
             refuse(&mut refusals, second, 0);
             (1..4).for_each(|other| refuse(&mut refusals, second, second * 4 + other));
         }
         assert_eq!(since(&refusals, 3_600)[0], (0, 3_600));
         let entries: usize = refusals.ended.iter().map(|it| it.entries.len()).sum();
-        assert!(entries <= 62 * KEPT, "{entries}");
+        assert!(entries <= 62 * LAST_HOUR.kept, "{entries}");
         refusals.expire(seconds(11_000));
         assert!(refusals.ended.is_empty() && refusals.current.is_none());
     }

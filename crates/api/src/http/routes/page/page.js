@@ -64,10 +64,25 @@ function showTraffic({ per_second: now, total, history, members }) {
   drawChart();
 }
 
+/**
+ * @param {{per_second: number, total: number, limits: Object[], inferred: string[]}} wouldRefuse
+ * @param {boolean} isSwitchOn Whether the shadow switch is on.
+ */
+function showWouldRefuse({ per_second: now, total, limits, inferred }, isSwitchOn) {
+  const isInUse = isSwitchOn || total > 0 || limits.length > 0 || policies.limits.some((limit) => limit.rule?.shadow);
+  byId("would-refuse").hidden = !isInUse;
+  byId("shadow-ranking").hidden = !isInUse && choices.ranking !== "would_refuse";
+  setText(byId("would-refuse-rate"), rate(now));
+  setText(byId("would-refuse-total"), grouped(total));
+  byId("inferred").hidden = !isInUse || !inferred.length;
+  setText(byId("inferred"), `The refusals on ${listed(inferred)} count by each limit's current mode, and cover only ${choices.periodText}. Releases before 0.7.0 do not record shadow mode.`);
+}
+
 function limitRule(limit) {
   const conditions = limit.conditions.length ? `; ${limit.conditions.join("; ")}` : "";
   if (limit.exempts) return `Exempt from the policy${conditions}`;
-  const scope = limit.key.length ? `Each ${limit.key.join(" and ")}` : "All callers together";
+  const key = limit.key_alternatives?.map((names) => names.join(" or ")) ?? limit.key;
+  const scope = key.length ? `Each ${key.join(" and ")}` : "All callers together";
   if (!limit.tiers.length) return `${scope}: ${ruleText(limit.rule)}${conditions}`;
   if (limit.tiers.length === 1) return `${scope}: ${ruleText(limit.rule)}, unless ${limit.tier_attribute} changes it${conditions}`;
   const number = (tier) => (tier.limit === null ? "unlimited" : grouped(tier.limit));
@@ -88,10 +103,12 @@ function showLimits(traffic, overrides, unmatched) {
   }
   const localShares = new Map(traffic.local.map((it) => [idOf(it), percent(it.share, 1)]));
   const mismatches = new Map(unmatched.map((limit) => [idOf(limit), limit.checks]));
+  const shadowCounts = new Map(traffic.would_refuse.limits.map((limit) => [idOf(limit), limit.total.refused]));
+  const wouldRefuse = (limit) => shadowCounts.get(idOf(limit)) ?? 0;
   const skipsAll = (limit) => limit.skipped === 1;
   const filter = byId("limit-filter").value.trim().toLowerCase();
-  const matching = [...limits.values()].filter((limit) => `${idOf(limit)} ${limit.key ?? ""}`.toLowerCase().includes(filter));
-  const sorted = matching.sort((one, other) => skipsAll(other) - skipsAll(one) || other.total.refused - one.total.refused || mismatches.has(idOf(other)) - mismatches.has(idOf(one)) || other.total.admitted - one.total.admitted);
+  const matching = [...limits.values()].filter((limit) => `${idOf(limit)} ${limit.key_alternatives ?? limit.key ?? ""}`.toLowerCase().includes(filter));
+  const sorted = matching.sort((one, other) => skipsAll(other) - skipsAll(one) || other.total.refused - one.total.refused || wouldRefuse(other) - wouldRefuse(one) || mismatches.has(idOf(other)) - mismatches.has(idOf(one)) || other.total.admitted - one.total.admitted);
   const refused = (count, text) => element(count ? "td.number.refused" : "td.number", text);
   const unlisted = (limit) => ({ "": "Each check brings its own rule", "(overrides)": "Checks that a block refused" })[limit.policy] ?? "Not in this node's policy file";
   fill("limits", sorted.slice(0, choices.allLimits ? Infinity : SHOWN.limits).map((limit) => {
@@ -103,6 +120,7 @@ function showLimits(traffic, overrides, unmatched) {
         Boolean(limit.rule?.shadow) && element("span.tag", "shadow"),
         mismatches.has(idOf(limit)) && element("span.tag", `matched 0 of ${grouped(mismatches.get(idOf(limit)))}`),
         Boolean(override) && element("span.tag.refused", `overridden: ${overrideValue(override)}`),
+        wouldRefuse(limit) > 0 && element("small", element("b", `Would refuse ${grouped(wouldRefuse(limit))} in\u00a024\u00a0hours`)),
         element("small", limit.key ? limitRule(limit) : unlisted(limit))),
       element("td.number", rate(limit.per_second.admitted)),
       refused(limit.per_second.refused, rate(limit.per_second.refused)),
@@ -133,9 +151,11 @@ function blockOf({ policy, attributes }) {
 const isSameValue = (stored, reported) => stored === reported || (reported?.startsWith("***") && stored.startsWith(reported));
 
 function showKeys(traffic) {
-  const isByRefusals = choices.ranking === "refused_keys";
-  const keys = traffic[choices.ranking];
-  setText(byId("key-count"), isByRefusals ? `Refused in\u00a0${choices.periodText}` : "Checks/s");
+  const isByRefusals = choices.ranking !== "hottest";
+  const isShadow = choices.ranking === "would_refuse";
+  const keys = isShadow ? traffic.would_refuse.keys : traffic[choices.ranking];
+  const period = isShadow ? "24\u00a0hours" : choices.periodText;
+  setText(byId("key-count"), isByRefusals ? `${isShadow ? "Would refuse" : "Refused"} in\u00a0${period}` : "Checks/s");
   setText(byId("key-detail"), isByRefusals ? "Last" : "Refused/s");
   fill("keys", keys.slice(0, choices.allKeys ? Infinity : SHOWN.keys).map((key) => {
     const limit = !key.blocked && loadedLimit(key.policy, key.limit);
@@ -145,7 +165,7 @@ function showKeys(traffic) {
     const block = blockOf(key);
     const seenWith = pairsText(key.seen_with ?? {});
     const numbers = isByRefusals
-      ? [element("td.number.refused", grouped(key.refused)), element("td.number", key.idle_ms < 10000 ? "now" : `${duration(key.idle_ms).split(" ")[0]} ago`)]
+      ? [element(isShadow ? "td.number" : "td.number.refused", grouped(key.refused)), element("td.number", key.idle_ms < 10000 ? "now" : `${duration(key.idle_ms).split(" ")[0]} ago`)]
       : [element("td.number", rate(key.checks_per_second)), element(key.refused_per_second ? "td.number.refused" : "td.number", rate(key.refused_per_second))];
     return [
       [key.policy, key.limit, key.blocked, key.key, key.attributes, key.tier],
@@ -159,7 +179,7 @@ function showKeys(traffic) {
         Boolean(key.blocked && block) && element("div.actions", removeButton(block)),
         Boolean(limit && attributes) && keyActions({ ...limit, attributes, tier: key.tier, block })),
     ];
-  }), isByRefusals ? `No key was refused in the last ${choices.periodText}.` : "There were no checks.");
+  }), isByRefusals ? `No key ${isShadow ? "would have been" : "was"} refused in the last ${period}.` : "There were no checks.");
   const partial = traffic.partial.length ? ` Only 10 to 20 seconds are known of ${listed(traffic.partial)} (release 0.3.0).` : "";
   setText(byId("keys-help"), isByRefusals ? `Estimated. Select a key to look it up.${partial}` : "Estimated over the last 10 to 20 seconds.");
   byId("all-keys").hidden = keys.length <= SHOWN.keys;
@@ -288,7 +308,8 @@ async function load() {
   const [cluster, { warnings, unmatched = [], pauses }, traffic, { protocols }, overrides] = await Promise.all([
     call("/v1/cluster"),
     call("/v1/cluster/warnings"),
-    call(`/v1/cluster/traffic?period=${choices.period}`),
+    // Behind a balancer, the response may come from an older node, which lacks `enforced` and `would_refuse`.
+    call(`/v1/cluster/traffic?period=${choices.period}`).then((body) => ({ would_refuse: { per_second: 0, total: 0, limits: [], keys: [], inferred: [] }, ...body, ...body.enforced })),
     call("/v1/traffic"),
     // A joining node has no overrides yet, but can show everything else.
     call(`/v1/overrides?page_size=${SHOWN.overrides}`).catch((error) => ({ overrides: [], error: `Unknown: ${error.message}.` })),
@@ -302,16 +323,17 @@ async function load() {
 function show({ cluster, warnings, unmatched, pauses, traffic, protocols, overrides, tenants }) {
   nodeTime = traffic.now_ms;
   grant = cluster.token;
-  latest = { unmatched, traffic, refused: traffic.refused_keys, hottest: traffic.hottest, overrides: overrides.overrides };
+  latest = { unmatched, traffic, refused: [...traffic.refused_keys, ...traffic.would_refuse.keys], hottest: traffic.hottest, overrides: overrides.overrides };
   const problems = problemsOf(warnings, traffic);
   showHealth(problems.length ? problems : [healthyText(cluster, pauses)], problems.length > 0);
   showPauses(pauses);
   setText(byId("node"), `${grant?.policies ? `Only ${listed(grant.policies)}` : "The whole cluster"}, through ${cluster.self}${grant ? `, as ${grant.name} (${grant.role})` : ""}`);
   setText(byId("checks-title"), grant?.policies ? "Checks of all policies" : "Checks");
-  const names = [...new Set(policies.limits.flatMap((limit) => [...limit.key, limit.fair_by ?? [], limit.tier_attribute ?? []].flat()))];
+  const names = [...new Set(policies.limits.flatMap((limit) => [...(limit.key_alternatives ?? limit.key), limit.fair_by ?? [], limit.tier_attribute ?? []].flat()))];
   setText(byId("query-help"), `A value by itself, or one or more of: ${names.map((name) => `${name}=…`).join(" ")}`);
   byId("query-help").hidden = !names.length;
   showTraffic(traffic);
+  showWouldRefuse(traffic.would_refuse, cluster.switches.shadow);
   showLimits(traffic, overrides.overrides, unmatched);
   showKeys(traffic);
   showTenants(tenants);
