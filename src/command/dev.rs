@@ -227,6 +227,7 @@ fn text(announcement: &Announcement<'_>, layout: &Layout) -> String {
         "{table}\n\nThe cluster is ready. Send a check:\n\n  \
          curl -i {first}/v1/check -H 'content-type: application/json' \
          -d '{first_check}'\n\n\
+         The status page is at {first}/\n\
          Edit {dir}/{policies} to change the limits; nodes reload it within two seconds.\n\
          {envoy}Logs are in {dir}/*.log. Press Ctrl-C to stop all nodes.",
         first_check = layout.first_check,

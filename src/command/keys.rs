@@ -10,7 +10,7 @@ use tollgate_logs::format::{Table, format_time, grouped, printable};
 
 use super::{
     Exit, Failure,
-    operator::{note_missing_policies, parse, send},
+    operator::{note_missing_policies, parse, send, with_policy_advice},
     policies::rule_text,
 };
 use crate::{
@@ -50,7 +50,10 @@ const NO_USAGE: &str = "this key has no usage, override or block; check its spel
 pub(super) async fn run(command: KeysCommand, tls: &ClientTls) -> Result<Exit, Failure> {
     match command {
         KeysCommand::Show { key, json } => {
-            let body: Value = parse(&send(&key.target, Call::read(&path(&key)?), tls).await?)?;
+            let response = send(&key.target, Call::read(&path(&key)?), tls)
+                .await
+                .map_err(|failure| with_policy_advice(failure, key.limit.as_deref()))?;
+            let body: Value = parse(&response)?;
             note_missing_policies(&body);
             if json {
                 output::json(&body)?;
@@ -150,7 +153,9 @@ async fn reset(key: &KeyArguments, tls: &ClientTls) -> Result<(), Failure> {
         method: Method::DELETE,
         ..Call::read(&path)
     };
-    send(&key.target, call, tls).await?;
+    send(&key.target, call, tls)
+        .await
+        .map_err(|failure| with_policy_advice(failure, key.limit.as_deref()))?;
     output::line("reset")?;
     let before = before.unwrap_or_default();
     if let Some(id) = before["blocked_by"].as_str().map(printable) {

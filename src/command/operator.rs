@@ -107,6 +107,20 @@ pub(super) fn require_success(response: Answer) -> Result<Answer, Failure> {
     })
 }
 
+/// Shows how `--limit` names a policy, if the node has not found `limit`.
+pub(super) fn with_policy_advice(mut failure: Failure, limit: Option<&str>) -> Failure {
+    if let Failure::Usage(message) = &mut failure
+        && (message.contains("`default` is not configured") || message.contains("has no limit `"))
+        && let Some(limit) = limit.filter(|limit| !limit.contains('/'))
+    {
+        message.extend([
+            "; for a limit of another policy, write --limit POLICY/",
+            &printable(limit),
+        ]);
+    }
+    failure
+}
+
 /// Reads the token of `--token-file`.
 pub(super) fn read_token(file: Option<&Path>) -> Result<Option<String>, Failure> {
     Ok(file.map(TokenFile::first_token).transpose()?)

@@ -15,7 +15,7 @@ use tollgate_node::TokioClock;
 
 use super::{
     Exit, Failure,
-    operator::{exchange, parse, printable, require_success, send},
+    operator::{exchange, parse, printable, require_success, send, with_policy_advice},
 };
 use crate::{
     arguments::{
@@ -49,7 +49,9 @@ pub(super) async fn run(command: OverridesCommand, tls: &ClientTls) -> Result<Ex
         } => {
             let (policy, limit) = split_limit(&limit, policy.as_deref());
             let body = json!({"policy": policy, "limit": limit, "value": value_json(value)});
-            set(body, attributes, &options, tls).await?;
+            set(body, attributes, &options, tls)
+                .await
+                .map_err(|failure| with_policy_advice(failure, Some(limit)))?;
         }
         OverridesCommand::Block {
             policy,

@@ -157,7 +157,7 @@ fn any_node_lists_the_events_of_all_once_they_are_enabled() {
         &dev.folder,
         &command,
         0,
-        "no events from n2: node.toml has no [events]",
+        "no events from n2: events are off; [events] in a configuration file (--config) turns them on",
     );
 
     enable(&mut dev, FILE);

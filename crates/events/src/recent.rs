@@ -58,7 +58,10 @@ pub fn merge(
                 keep_newest(&mut events);
                 continue;
             }
-            Ok(Ok(None)) => "node.toml has no [events]".to_owned(),
+            Ok(Ok(None)) => {
+                "events are off; [events] in a configuration file (--config) turns them on"
+                    .to_owned()
+            }
             Ok(Err(_)) => "invalid response".to_owned(),
             Err(InspectionError::OlderRelease) => "runs a release before 0.4.0".to_owned(),
             Err(error) => error.to_string(),
