@@ -155,7 +155,10 @@ impl Pool {
                 if let Some(peer) = self.peers.get_mut(node) {
                     peer.end_dial();
                     peer.no_dial_before = now.saturating_add(REDIAL_PAUSE);
-                    let is_expected = self.expects_refusals || error.may_heal();
+                    // A node without a data directory restarts on its old address under a new id.
+                    let is_replaced =
+                        matches!(error, DialError::OtherNode { .. } | DialError::Itself);
+                    let is_expected = self.expects_refusals || is_replaced || error.may_heal();
                     peer.log_failure(node, is_expected, &error);
                 }
             }

@@ -270,7 +270,8 @@ pub(super) async fn identify_dialled(
         return Err(classify_own_id(&connection).await);
     }
     if expected.is_some_and(|expected| *expected != node) {
-        CloseCode::Refused.close(&connection);
+        // That node is authorized, and `Refused` would make it warn.
+        CloseCode::NORMAL.close(&connection);
         return Err(DialError::OtherNode { found: node });
     }
     Ok(NodeConnection { connection, node })
