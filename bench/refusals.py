@@ -16,7 +16,16 @@ from dataclasses import astuple, dataclass
 from pathlib import Path
 from urllib.error import HTTPError
 
-from servers import CPUS, Cluster, cpu_nanos, get, metric, running, wait_until, with_quota
+from servers import (
+    CPUS,
+    Cluster,
+    cpu_nanos,
+    get,
+    metric,
+    running,
+    wait_until,
+    with_quota,
+)
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "tests/flood"))
 import recipes
