@@ -396,6 +396,15 @@ impl Checker for FakeChecker {
         }
     }
 
+    fn refusal_style(&self, policy: &str) -> Option<Arc<crate::RefusalStyle>> {
+        (policy == "site").then(|| {
+            Arc::new(crate::RefusalStyle {
+                message: None,
+                has_page: true,
+            })
+        })
+    }
+
     fn headers(&self, _policy: &str) -> HeaderFamilies {
         self.families
     }

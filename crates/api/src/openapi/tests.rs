@@ -332,6 +332,17 @@ fn all(instances: &[&Value]) -> BTreeSet<String> {
     instances.iter().flat_map(|it| names(it)).collect()
 }
 
+async fn refusal_with_page() -> Value {
+    let checker = crate::fakes::FakeChecker::new()
+        .and("site", crate::fakes::spec("closed", 0, 60_000, &["ip"]));
+    let tester = Tester::with(crate::HttpConfig::default(), checker);
+    let request = json!({"policy": "site", "peer": "192.0.2.1", "method": "GET", "target": "/", "headers": ["accept", "text/html"]});
+    tester
+        .post("/v1/check-request", request.to_string())
+        .await
+        .json()
+}
+
 #[tokio::test]
 async fn every_documented_response_field_is_written() {
     let tester = Tester::new();
@@ -364,7 +375,8 @@ async fn every_documented_response_field_is_written() {
         .collect();
     let permits = "{\"policy\": \"permits\", \"attributes\": {\"ip\": 1}}";
     let permits = tester.post("/v1/acquire", permits).await.json();
-    let decisions: Vec<_> = responses.iter().chain([&permits]).collect();
+    let page = refusal_with_page().await;
+    let decisions: Vec<_> = responses.iter().chain([&permits, &page]).collect();
     assert_eq!(all(&decisions), properties("Decision"));
     let limits = responses.iter().map(|response| &response["limits"][0]);
     let blocked = crate::fakes::overrides::blocked_limit_state();

@@ -91,6 +91,25 @@ async fn peers_reach_each_other_and_learn_their_names() {
 }
 
 #[tokio::test]
+async fn a_new_node_on_an_old_address_is_not_told_that_it_is_refused() {
+    let ca = TestCa::new("prod");
+    let (new, mut accepted) = start(&ca.credentials("new"), Clients::Off, any_port());
+    let (n2, _accepted) = start(&ca.credentials("n2"), Clients::Off, any_port());
+    let dialled = n2
+        .connect_gossip(new.local_address().unwrap(), None)
+        .await
+        .unwrap();
+    let incoming = accepted.gossip.recv().await.unwrap();
+    let old = NodeId::new("old").unwrap();
+    let result =
+        super::authentication::identify_dialled(dialled.connection, &incoming.node, Some(&old))
+            .await;
+    assert!(matches!(result, Err(DialError::OtherNode { .. })));
+    let end = incoming.connection.closed().await;
+    assert_eq!(CloseCode::of(&end), Some(CloseCode::NORMAL), "{end}");
+}
+
+#[tokio::test]
 async fn a_dial_fails_if_the_node_id_is_not_the_expected_one() {
     let ca = TestCa::new("prod");
     let (n1, _accepted) = start(&ca.credentials("n1"), Clients::Off, any_port());

@@ -87,21 +87,6 @@ fn a_node_with_another_ca_is_refused() {
 }
 
 #[test]
-fn a_restart_on_the_old_address_under_a_new_id_is_no_refusal() {
-    simulate(async |cluster| {
-        let stays = cluster.start("replica-a", host(1), &[]);
-        let old = cluster.start("replica-b", host(2), &[stays.address]);
-        wait_for_agreement(&[&stays, &old], 2, Duration::from_secs(10)).await;
-        old.kill();
-        let new = cluster.start("replica-c", host(2), &[stays.address]);
-        wait_for_line(&["replica-b", "answered"]).await;
-        wait_for_agreement(&[&stays, &new], 2, Duration::from_secs(30)).await;
-        let warnings = log_lines(&["takes no gossip", "replica-"]);
-        assert!(warnings.is_empty(), "{warnings:#?}");
-    });
-}
-
-#[test]
 fn a_client_is_refused_on_the_peer_protocol() {
     simulate(async |cluster| {
         let [n1, n2] = two(cluster).await;
