@@ -53,7 +53,7 @@ pub(super) struct WouldRefuse {
     total: u64,
     pub(super) limits: Vec<LimitRates>,
     pub(super) keys: Vec<RefusedKey>,
-    inferred: Vec<String>,
+    unseparated: Vec<String>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -180,11 +180,9 @@ impl WouldRefuse {
         let rate = format_rate(self.per_second);
         let total = grouped(self.total);
         let mut line = format!("shadow mode would refuse {rate}/s, {total} in 24h");
-        if !self.inferred.is_empty() {
-            let members = printable(&self.inferred.join(", "));
-            line = format!(
-                "{line}; on {members}, only recent refusals count, by each limit's current mode"
-            );
+        if !self.unseparated.is_empty() {
+            let members = printable(&self.unseparated.join(", "));
+            line = format!("{line}; on {members}, they are listed as refused");
         }
         (self.total > 0 || !self.limits.is_empty()).then_some(line)
     }

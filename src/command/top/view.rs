@@ -410,7 +410,7 @@ mod tests {
         let mut responses = responses();
         let limit = responses["traffic"]["limits"][6].clone();
         let key = json!({"policy": "p7", "limit": "per-ip", "key": "ip=a", "refused": 5, "idle_ms": 36_000_000});
-        responses["traffic"]["would_refuse"] = json!({"per_second": 2, "total": 7, "limits": [limit], "keys": [key], "inferred": ["n2"]});
+        responses["traffic"]["would_refuse"] = json!({"per_second": 2, "total": 7, "limits": [limit], "keys": [key], "unseparated": ["n2"]});
         let mut view = View::new(from_value(responses).unwrap(), Period::default());
         assert_shows(
             &mut view,

@@ -150,26 +150,26 @@ mod upgrade {
 
     #[test]
     #[ignore = "long tier"]
-    fn the_shadow_refusals_of_an_older_member_are_not_shown_as_real() {
+    fn an_older_member_is_named_and_keeps_its_refusals_in_the_lists() {
         let mut cluster = Dev::start_program(previous_release().as_ref(), &TRIAL);
         cluster.program = tollgate().get_program().into();
         restart_with(&mut cluster, "");
         exceed(&cluster, 0, 3);
         exceed(&cluster, 1, 4);
         // Earlier releases report no traffic.
-        let total = if previous_is_at_least("0.3.0") { 7 } else { 3 };
+        let older_members = usize::from(previous_is_at_least("0.3.0"));
         let traffic = until("every member is counted", DEADLINE, || {
             let body = cluster
                 .node(0)
                 .get("/v1/cluster/traffic?period=1h")
                 .ok()?
                 .body;
-            (body["would_refuse"]["total"] == total).then_some(body)
+            (body["would_refuse"]["unseparated"].as_array()?.len() == older_members).then_some(body)
         });
-        assert_eq!(traffic["enforced"]["limits"][0]["total"]["refused"], 0);
-        assert!(
-            traffic["enforced"]["refused_keys"][0].is_null(),
-            "{traffic}"
+        assert_eq!(traffic["would_refuse"]["total"], 3);
+        assert_eq!(
+            traffic["enforced"]["limits"][0]["total"]["refused"],
+            4 * older_members
         );
         assert!(!cluster.log(1).contains("closing peer connection"));
     }

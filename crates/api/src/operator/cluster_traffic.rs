@@ -176,24 +176,14 @@ struct LocalBody<'a> {
 
 impl<'a> ClusterTrafficBody<'a> {
     /// Sums reports that were requested at `now_ms`, with steps that end on multiples of `step_ms`.
-    /// `is_shadow` tells whether a policy's limit is in shadow mode now.
-    pub(crate) fn new(
-        gathered: &'a mut [MemberTraffic],
-        now_ms: u64,
-        step_ms: u64,
-        is_shadow: &dyn Fn(&str, &str) -> bool,
-    ) -> Self {
-        let mut inferred = Vec::new();
+    pub(crate) fn new(gathered: &'a [MemberTraffic], now_ms: u64, step_ms: u64) -> Self {
+        let mut unseparated = Vec::new();
         let (mut members, mut missing, mut reports) = (Vec::new(), Vec::new(), Vec::new());
         let (mut checks, mut partial) = (Sums::default(), Vec::new());
         for (node, report) in gathered {
             let id = node.as_str();
             match report {
                 Ok(report) => {
-                    if report.shadow.is_none() {
-                        report.shadow = Some(Box::new(shadow::infer(report, is_shadow)));
-                        inferred.push(id);
-                    }
                     let steps = report.history.iter();
                     let total = steps.fold(CheckCounts::default(), |sum, it| {
                         sum.zip(*it, u64::saturating_add)
@@ -208,7 +198,8 @@ impl<'a> ClusterTrafficBody<'a> {
                         total: own.total,
                     });
                     partial.extend(report.period.is_none().then_some(id));
-                    reports.push(&*report);
+                    unseparated.extend(report.shadow.is_none().then_some(id));
+                    reports.push(report);
                 }
                 Err(reason) => missing.push(MissingBody { id, reason }),
             }
@@ -236,7 +227,7 @@ impl<'a> ClusterTrafficBody<'a> {
             skipped: skipped(&reports),
             local: local(&reports),
             partial,
-            would_refuse: WouldRefuseBody::new(&reports, inferred),
+            would_refuse: WouldRefuseBody::new(&reports, unseparated),
             enforced: EnforcedBody::new(&reports),
         }
     }

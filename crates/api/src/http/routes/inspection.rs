@@ -1,7 +1,7 @@
 //! The operator endpoints that only read: the cluster's traffic, warnings, events and tap, one customer's usage, and
 //! the loaded policies.
 
-use std::{cell::LazyCell, sync::Arc};
+use std::sync::Arc;
 
 use axum::{
     Extension,
@@ -54,19 +54,10 @@ pub(super) async fn cluster_traffic<C: Checker, O: Operator>(
         for report in gathered.iter_mut().filter_map(|(_, it)| it.as_mut().ok()) {
             restrict(report, scope);
         }
-        let policies = shared.checker.policies();
-        let is_switch_on = LazyCell::new(|| shared.operator.cluster().switches.shadow);
-        let is_shadow = |policy: &str, name: &str| {
-            let mut limits = policies.policy(policy).into_iter().flat_map(Policy::limits);
-            let limit = limits.find(|limit| limit.name() == name);
-            let rule = limit.and_then(|limit| limit.representative_rule());
-            *is_switch_on || rule.is_some_and(|rule| !rule.is_enforced())
-        };
         Ok(to_json(&ClusterTrafficBody::new(
-            &mut gathered,
+            &gathered,
             now_ms,
             step_ms.into(),
-            &is_shadow,
         )))
     };
     json_response(body.await)

@@ -1,9 +1,7 @@
 //! The parts of `GET /v1/cluster/traffic` that tell refusals in shadow mode from enforced ones.
 
-use std::mem::take;
-
 use serde::Serialize;
-use tollgate_wire::peer::{CheckCounts, PeriodReport, ShadowReport, TrafficReport};
+use tollgate_wire::peer::TrafficReport;
 use utoipa::ToSchema;
 
 use super::{KeyBody, LimitBody, RefusedKeyBody, Sums, hottest, limits, refused_keys};
@@ -20,9 +18,9 @@ pub(super) struct WouldRefuseBody<'a> {
     limits: Vec<LimitBody<'a>>,
     /// The keys that would have been refused most, estimated.
     keys: Vec<RefusedKeyBody<'a>>,
-    /// The members that did not separate their refusals, such as those before release 0.7.0. Theirs count by each
-    /// limit's current mode, and cover only the requested period.
-    inferred: Vec<&'a str>,
+    /// The members that did not separate their refusals, such as those before release 0.7.0. All of theirs are in
+    /// `enforced`.
+    unseparated: Vec<&'a str>,
 }
 
 /// The lists of the same names, without the refusals in shadow mode.
@@ -35,7 +33,7 @@ pub(super) struct EnforcedBody<'a> {
 }
 
 impl<'a> WouldRefuseBody<'a> {
-    pub(super) fn new(reports: &[&'a TrafficReport], inferred: Vec<&'a str>) -> Self {
+    pub(super) fn new(reports: &[&'a TrafficReport], unseparated: Vec<&'a str>) -> Self {
         let shadows = reports.iter().filter_map(|report| report.shadow.as_ref());
         let reports: Vec<_> = shadows.map(|shadow| &shadow.would_refuse).collect();
         let mut checks = Sums::default();
@@ -48,7 +46,7 @@ impl<'a> WouldRefuseBody<'a> {
             total: checks.total.refused,
             limits: limits(&reports),
             keys: refused_keys(&reports),
-            inferred,
+            unseparated,
         }
     }
 }
@@ -66,44 +64,6 @@ impl<'a> EnforcedBody<'a> {
     }
 }
 
-/// Separates an older member's refusals by the current mode of their limits.
-pub(super) fn infer(both: &TrafficReport, is_shadow: &dyn Fn(&str, &str) -> bool) -> ShadowReport {
-    let mut enforced = both.clone();
-    let mut would_refuse = TrafficReport::default();
-    let mut total = CheckCounts::default();
-    for limit in &mut enforced.limits {
-        if limit.total.refused > 0 && is_shadow(&limit.policy, &limit.name) {
-            let mut moved = limit.clone();
-            moved.recent = CheckCounts::new(0, take(&mut limit.recent.refused), 0);
-            moved.total = CheckCounts::new(0, take(&mut limit.total.refused), 0);
-            // A sum would count a check once for each of its limits.
-            would_refuse.recent = would_refuse.recent.zip(moved.recent, u64::max);
-            total = total.zip(moved.total, u64::max);
-            would_refuse.limits.push(moved);
-        }
-    }
-    for key in &mut enforced.keys {
-        if is_shadow(&key.policy, &key.limit) {
-            key.refused = 0;
-        }
-    }
-    would_refuse.recent_ms = both.recent_ms;
-    would_refuse.history = vec![total];
-    would_refuse.period = enforced.period.as_mut().map(|period| {
-        let keys = period.refused.extract_if(.., |refused| {
-            is_shadow(&refused.key.policy, &refused.key.limit)
-        });
-        PeriodReport {
-            refused: keys.collect(),
-            ..PeriodReport::default()
-        }
-    });
-    ShadowReport {
-        would_refuse,
-        enforced: Some(enforced),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -115,7 +75,7 @@ mod tests {
     use crate::operator::cluster_traffic::ClusterTrafficBody;
 
     #[test]
-    fn the_refusals_of_an_older_member_count_by_the_current_mode() {
+    fn an_older_member_is_named_and_none_of_its_refusals_is_hidden() {
         let mut report = TrafficReport::default();
         let mut period = PeriodReport::default();
         for (name, refused) in [("trial", 7), ("live", 2)] {
@@ -132,22 +92,17 @@ mod tests {
             });
         }
         report.period = Some(period);
-        let mut gathered = [(NodeId::new("n2").unwrap(), Ok(report))];
-        let body = json!(ClusterTrafficBody::new(
-            &mut gathered,
-            0,
-            5_000,
-            &|_, name| name == "trial"
-        ));
+        let gathered = [(NodeId::new("n2").unwrap(), Ok(report))];
+        let body = json!(ClusterTrafficBody::new(&gathered, 0, 5_000));
         for (pointer, expected) in [
             ("/refused_keys/0/refused", 7),
-            ("/would_refuse/total", 7),
-            ("/would_refuse/keys/0/refused", 7),
-            ("/enforced/refused_keys/0/refused", 2),
-            ("/enforced/limits/1/total/refused", 0),
+            ("/would_refuse/total", 0),
+            ("/enforced/refused_keys/0/refused", 7),
+            ("/enforced/refused_keys/1/refused", 2),
+            ("/enforced/limits/0/total/refused", 7),
         ] {
             assert_eq!(body.pointer(pointer), Some(&json!(expected)), "{pointer}");
         }
-        assert_eq!(body["would_refuse"]["inferred"], json!(["n2"]));
+        assert_eq!(body["would_refuse"]["unseparated"], json!(["n2"]));
     }
 }

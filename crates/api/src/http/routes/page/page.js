@@ -65,17 +65,17 @@ function showTraffic({ per_second: now, total, history, members }) {
 }
 
 /**
- * @param {{per_second: number, total: number, limits: Object[], inferred: string[]}} wouldRefuse
+ * @param {{per_second: number, total: number, limits: Object[], unseparated: string[]}} wouldRefuse
  * @param {boolean} isSwitchOn Whether the shadow switch is on.
  */
-function showWouldRefuse({ per_second: now, total, limits, inferred }, isSwitchOn) {
+function showWouldRefuse({ per_second: now, total, limits, unseparated }, isSwitchOn) {
   const isInUse = isSwitchOn || total > 0 || limits.length > 0 || policies.limits.some((limit) => limit.rule?.shadow);
   byId("would-refuse").hidden = !isInUse;
   byId("shadow-ranking").hidden = !isInUse && choices.ranking !== "would_refuse";
   setText(byId("would-refuse-rate"), rate(now));
   setText(byId("would-refuse-total"), grouped(total));
-  byId("inferred").hidden = !isInUse || !inferred.length;
-  setText(byId("inferred"), `The refusals on ${listed(inferred)} count by each limit's current mode, and cover only ${choices.periodText}. Releases before 0.7.0 do not record shadow mode.`);
+  byId("unseparated").hidden = !isInUse || !unseparated.length;
+  setText(byId("unseparated"), `The lists show the shadow refusals on ${listed(unseparated)} as refused. Releases before 0.7.0 do not record the mode.`);
 }
 
 function limitRule(limit) {
@@ -309,7 +309,7 @@ async function load() {
     call("/v1/cluster"),
     call("/v1/cluster/warnings"),
     // Behind a balancer, the response may come from an older node, which lacks `enforced` and `would_refuse`.
-    call(`/v1/cluster/traffic?period=${choices.period}`).then((body) => ({ would_refuse: { per_second: 0, total: 0, limits: [], keys: [], inferred: [] }, ...body, ...body.enforced })),
+    call(`/v1/cluster/traffic?period=${choices.period}`).then((body) => ({ would_refuse: { per_second: 0, total: 0, limits: [], keys: [], unseparated: [] }, ...body, ...body.enforced })),
     call("/v1/traffic"),
     // A joining node has no overrides yet, but can show everything else.
     call(`/v1/overrides?page_size=${SHOWN.overrides}`).catch((error) => ({ overrides: [], error: `Unknown: ${error.message}.` })),
