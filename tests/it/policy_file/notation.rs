@@ -12,18 +12,24 @@ fn another_limiters_notation_gets_the_right_form() {
     for (lines, right) in [
         (
             "match.'header.user-agent' = '~*(abot|bbot)'",
-            r#"["*abot*", "*bbot*"], and ignore_case"#,
+            r#"["*bot*", "curl/*"], and ignore_case"#,
         ),
         (
             "match.'header.user-agent' = 'abot|bbot'",
-            r#"["*abot*", "*bbot*"]"#,
+            r#"["*bot*", "curl/*"]"#,
         ),
-        ("except.'header.referer' = '.*spam.*'", r#"["*spam*"]"#),
+        (
+            "except.'header.referer' = '.*spam.*'",
+            r#"["*bot*", "curl/*"]"#,
+        ),
         (
             r"match.host = '~^api\d+\.example\.org$'",
-            r#"["api*.example.org"]"#,
+            r#"["example.org", "*.example.org"]"#,
         ),
-        ("match.path = '/api/v[0-9]/media'", r#"["/api/v*/media"]"#),
+        (
+            "match.path = '/api/v[0-9]/media'",
+            r#"["/api/v*/media", "/files/*"]"#,
+        ),
         (
             "key = ['http_x_device_id']",
             r#"write "header.x-device-id""#,

@@ -1,4 +1,4 @@
-//! Recognises the variables and regular expressions of other rate limiters, and translates them.
+//! Recognises the variables and regular expressions of other rate limiters, and shows the form that works here.
 
 use super::{Finding, amounts::is_set_by_end_user};
 
@@ -36,13 +36,8 @@ pub(super) fn foreign_name(field: &str, name: &str) -> Option<Finding> {
             ("key" | "fair_by", None) | ("absent", _) => format!("{field} = {pieces:?}"),
             _ => return None,
         };
-        (
-            right,
-            pieces
-                .iter()
-                .skip(1)
-                .any(|piece| *piece == "ip" || is_set_by_end_user(piece)),
-        )
+        let is_of_request = |piece: &&str| *piece == "ip" || is_set_by_end_user(piece);
+        (right, pieces.iter().skip(1).any(is_of_request))
     } else {
         // A caller may well pass `cookie_id` or `arg_count`.
         let is_variable = name.contains(['$', '{', '(', '[']) || name.starts_with("http_x_");
@@ -102,47 +97,18 @@ pub(super) fn foreign_value(name: &str, value: &str) -> Option<Finding> {
     if name == "route" || !(is_certain || (is_possible && is_set_by_end_user(name))) {
         return None;
     }
-    let patterns = patterns_of(value, name != "path");
+    let example = match name {
+        "path" => r#"["/api/v*/media", "/files/*"]"#,
+        "host" => r#"["example.org", "*.example.org"]"#,
+        _ => r#"["*bot*", "curl/*"]"#,
+    };
     let mut text = format!(
-        "{value:?} is not read as a regular expression; write patterns with *, such as {patterns:?}"
+        "{value:?} is not read as a regular expression; write patterns with *, such as {example}"
     );
     if value.starts_with("~*") || value.contains("(?i)") {
         text.push_str(&format!(", and ignore_case = [{name:?}] in [attributes]"));
     }
     Some(finding(is_certain, text))
-}
-
-/// Patterns that match about what a regular expression does. A search may match anywhere in a value.
-fn patterns_of(regex: &str, is_search: bool) -> Vec<String> {
-    const MAX_PATTERNS: usize = 16;
-    let regex = regex
-        .trim_start_matches(['~', '*', ' '])
-        .replace("(?i)", "")
-        .replace("(?:", "(");
-    let (before, rest) = regex.split_once('(').unwrap_or(("", &regex));
-    let (group, after) = rest.split_once(')').unwrap_or((rest, ""));
-    let edge = if is_search { "*" } else { "" };
-    let pattern = |choice: &str| {
-        let text = [edge, before, choice, after, edge]
-            .concat()
-            .replace("*^", "")
-            .replace("$*", "");
-        let mut characters = text.chars();
-        let mut pattern = String::new();
-        while let Some(character) = characters.next() {
-            let literal = match character {
-                '\\' => characters.next().filter(|escaped| !escaped.is_alphabetic()),
-                '[' | '{' | '(' => characters.find(|end| "]})".contains(*end)).and(None),
-                '.' if characters.as_str().starts_with(['*', '+']) => None,
-                '*' | '+' | '?' => None,
-                literal => Some(literal),
-            };
-            let star = (!pattern.ends_with('*')).then_some('*');
-            pattern.extend(literal.or(star));
-        }
-        pattern
-    };
-    group.split('|').take(MAX_PATTERNS).map(pattern).collect()
 }
 
 const fn finding(is_certain: bool, text: String) -> Finding {
