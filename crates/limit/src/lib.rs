@@ -106,6 +106,7 @@ pub use self::{
         Usage,
         cost_terms::MissingCost,
         duties::{Duty, DutyRecord},
+        is_private,
         share::Share,
     },
     receipt::{MAX_RECEIPT_TTL, ReceiptTerms, UsageItem},

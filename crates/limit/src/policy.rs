@@ -40,6 +40,7 @@ pub use self::{
     limit_check::{ChargedAt, Decider, LimitCheck, Overridden, RefusalCause},
     match_recorder::{MatchReport, MiscasedTier},
     matcher::{CallKind, Mismatch, MismatchCause},
+    overrides::network_warnings::is_private,
     route::route_parameters,
     skip_cause::SkipCause,
     tally::Tally,

@@ -116,12 +116,9 @@ impl Client {
     /// [`CheckError`] if there is no decision. The variant says whether the check may have been counted. A
     /// refusal is not an error, but an invalid value is: see [`fit_value`](crate::fit_value).
     pub async fn check(&self, check: &Check<'_>) -> Result<Answer, CheckError> {
-        let Response::Answer(answer) = self
-            .route
-            .call(&Request::Check(check))
-            .await
-            .inspect_err(|error| self.warn_if_invalid(error))?
-        else {
+        let result = self.route.call(&Request::Check(check)).await;
+        let result = result.inspect_err(|error| self.warn_if_invalid(error));
+        let Response::Answer(answer) = result? else {
             return Err(unexpected_response());
         };
         Ok(answer)
@@ -331,13 +328,9 @@ impl Client {
         &self,
         request: &Request<'_, &Check<'_>>,
     ) -> Result<ReceiptedAnswer, CallError> {
-        let Response::Receipted(answer) = accepted(
-            self.route
-                .call(request)
-                .await
-                .inspect_err(|error| self.warn_if_invalid(error)),
-        )?
-        else {
+        let result = self.route.call(request).await;
+        let result = result.inspect_err(|error| self.warn_if_invalid(error));
+        let Response::Receipted(answer) = accepted(result)? else {
             return Err(unexpected_response().into());
         };
         Ok(answer)

@@ -53,15 +53,6 @@ impl CheckError {
         )
     }
 
-    /// The name of the attribute that the node found invalid or missing.
-    #[cfg(feature = "tower")]
-    pub(crate) fn faulty_attribute(&self) -> Option<&str> {
-        let Self::Fault(fault) = self else {
-            return None;
-        };
-        fault.field.as_deref()?.strip_prefix("attributes.")
-    }
-
     /// Whether retrying the same check may succeed.
     #[must_use]
     pub const fn is_transient(&self) -> bool {

@@ -14,7 +14,8 @@ use super::{
     statistics::{Counters, Statistics},
 };
 use crate::{
-    Answer, Check, CheckError, Client, Fault, FaultKind, Nanos, client::unexpected_response,
+    Answer, Check, CheckError, Client, Fault, FaultKind, Nanos, Receipt,
+    client::unexpected_response,
 };
 
 /// Applications filter logs by the crate's former name.
@@ -54,8 +55,8 @@ impl Gate {
 
     pub(super) async fn ask(&self, request: &Parts) -> Admission {
         let check = self.config.question.check(request);
-        match self.check(&check).await {
-            Ok((mut answer, refill_times)) => {
+        match check_patiently(&self.client, &check, self.config.deadline).await {
+            Ok((mut answer, refill_times, _)) => {
                 // Shadow limits are visible to operators only.
                 let times = answer.limits.iter().zip(refill_times);
                 let times: Vec<_> = times
@@ -65,21 +66,11 @@ impl Gate {
                 self.answered(&answer, &times)
             }
             // Failing open here would let a sender bypass its limits with an invalid attribute.
-            Err(CheckError::Fault(fault)) if is_attribute_fault(&fault) => {
+            Err(CheckError::Fault(fault)) if faulty_attribute(&fault).is_some() => {
                 self.counters.faults.count();
                 Admission::Refuse(refusal::faulty(&fault))
             }
             Err(error) => self.unanswered(error),
-        }
-    }
-
-    /// The answer and the refill times of its limits, which a node of protocol version 1 does not send.
-    async fn check(&self, check: &Check<'_>) -> Result<(Answer, Vec<Nanos>), CheckError> {
-        match check_patiently(&self.client, check, self.config.deadline).await {
-            Ok(wire::Response::Receipted(response)) => Ok((response.answer, response.refill_times)),
-            Ok(wire::Response::Answer(answer)) => Ok((answer, Vec::new())),
-            Ok(_) => Err(unexpected_response()),
-            Err(error) => Err(error),
         }
     }
 
@@ -122,26 +113,31 @@ impl Gate {
     }
 }
 
-/// Sends a check, and asks for its receipt if the node can give one.
+/// The answer, with its limits' refill times and its receipt. A node of protocol version 1 sends neither.
 pub(super) async fn check_patiently(
     client: &Client,
     check: &Check<'_>,
     max_silence: Duration,
-) -> Result<wire::Response, CheckError> {
-    let result = client
-        .call_patiently(&Request::CheckWithReceipt(check), max_silence)
-        .await;
+) -> Result<(Answer, Vec<Nanos>, Option<Receipt>), CheckError> {
+    let request = Request::CheckWithReceipt(check);
+    let mut result = client.call_patiently(&request, max_silence).await;
     if matches!(&result, Err(CheckError::Fault(fault)) if fault.kind == FaultKind::UnsupportedVersion)
     {
-        return client
-            .call_patiently(&Request::Check(check), max_silence)
-            .await;
+        let request = Request::Check(check);
+        result = client.call_patiently(&request, max_silence).await;
     }
-    result
+    match result {
+        Ok(wire::Response::Receipted(response)) => {
+            let receipt = Some(response.receipt.into());
+            Ok((response.answer, response.refill_times, receipt))
+        }
+        Ok(wire::Response::Answer(answer)) => Ok((answer, Vec::new(), None)),
+        Ok(_) => Err(unexpected_response()),
+        Err(error) => Err(error),
+    }
 }
 
-/// Whether the fault is an invalid attribute, or a missing required one.
-fn is_attribute_fault(fault: &Fault) -> bool {
-    let field = fault.field.as_deref();
-    field.is_some_and(|field| field.starts_with("attributes."))
+/// The name of the attribute that the node found invalid or missing.
+pub(super) fn faulty_attribute(fault: &Fault) -> Option<&str> {
+    fault.field.as_deref()?.strip_prefix("attributes.")
 }

@@ -10,7 +10,7 @@ use http::request::Parts;
 use tollgate_limit::MAX_UNITS;
 
 pub use self::description::{Description, DescriptionError};
-use crate::{Check, Subject, fit_value};
+use crate::{Check, Pairs, Subject, fit_value};
 
 type CheckFn = dyn for<'a> Fn(&'a Parts) -> Check<'a> + Send + Sync;
 
@@ -40,10 +40,7 @@ impl Question {
         };
         // The layer fails open on an invalid check, so an oversized value could otherwise bypass every limit.
         check.cost = check.cost.min(MAX_UNITS);
-        let (Subject::Policy {
-            attributes: pairs, ..
-        }
-        | Subject::Inline { key: pairs, .. }) = &mut check.subject;
+        let pairs = pairs_of(&mut check);
         let given = std::mem::take(pairs).into_iter();
         *pairs = given
             .map(|(name, value)| (name, fit_value(value)))
@@ -70,5 +67,13 @@ impl fmt::Debug for Question {
             Source::Described(description) => description.fmt(f),
             Source::Closure(_) => f.debug_struct("Question").finish_non_exhaustive(),
         }
+    }
+}
+
+/// The attributes of a policy's check, or the key of an inline limit.
+pub(super) const fn pairs_of<'c, 'a>(check: &'c mut Check<'a>) -> &'c mut Pairs<'a> {
+    match &mut check.subject {
+        Subject::Policy { attributes, .. } => attributes,
+        Subject::Inline { key, .. } => key,
     }
 }

@@ -26,7 +26,9 @@ const PRIVATE: [IpNet; 9] = [
     ipv6(0xfe80, 10),
 ];
 
-pub(in crate::policy) fn is_private(address: IpAddr) -> bool {
+/// Whether an address is private, shared (carrier-grade NAT), loopback or link-local.
+#[must_use]
+pub fn is_private(address: IpAddr) -> bool {
     overlap(&PRIVATE, address.into()).is_some()
 }
 

@@ -9,7 +9,7 @@ use axum::extract::{ConnectInfo, OriginalUri, connect_info::MockConnectInfo};
 use http::{Method, Uri, header, request::Parts};
 use tollgate_limit::{AttributeRules, Attributes, MAX_ATTRIBUTES, Reading, header_text};
 
-use crate::{Check, Subject, fit_value};
+use crate::{Check, Subject, fit_value, tower::question::pairs_of};
 
 /// How axum reads requests: its router, `Query` of a map, and the `CookieJar` of axum-extra.
 pub(super) const READING: &str = "head=get, query=last, cookie=last";
@@ -48,10 +48,7 @@ pub(super) fn values<'a>(request: &'a Parts, header: &str) -> Vec<Cow<'a, str>> 
 /// Adds the attributes that a node before 0.7.0 cannot derive. The policy is unknown here, so they are the first that fit.
 pub(super) fn derive_attributes(check: &mut Check<'_>, request: &Parts, ip: &str) {
     let is_inline = matches!(check.subject, Subject::Inline { .. });
-    let (Subject::Policy {
-        attributes: pairs, ..
-    }
-    | Subject::Inline { key: pairs, .. }) = &mut check.subject;
+    let pairs = pairs_of(check);
     let given = pairs
         .iter()
         .filter(|(_, value)| !is_inline || !value.is_empty());

@@ -15,16 +15,20 @@ use bytes::Bytes;
 use http::{Response, StatusCode, request::Parts};
 use ipnet::IpNet;
 use tokio::time;
-use tollgate_limit::{MAX_ATTRIBUTES, MAX_UNITS, client_address};
+use tollgate_limit::{MAX_ATTRIBUTES, MAX_UNITS, client_address, is_private};
 use tollgate_wire::client::{self as wire, HttpRequest, Request};
 use tracing::warn;
 
 use super::{RequestDecision, description};
 use crate::{
-    Check, CheckError, Client, Fault, FaultKind, Pairs, Receipt, Rejection, Subject,
+    Check, CheckError, Client, Fault, FaultKind, Pairs, Receipt, Rejection,
     client::unexpected_response,
     tower::{
-        Statistics, counted_warning::CountedWarning, gate::check_patiently, statistics::Counters,
+        Statistics,
+        counted_warning::CountedWarning,
+        gate::{check_patiently, faulty_attribute},
+        question::pairs_of,
+        statistics::Counters,
     },
 };
 
@@ -114,10 +118,10 @@ impl Limiter {
         self.telemetry.counters.read()
     }
 
-    /// An error is one of the check itself, for [`reject`](Self::reject).
+    /// Fails only if the check is invalid. Pass that error to [`reject`](Self::reject).
     pub(super) async fn decide(&self, request: &Parts) -> Result<RequestDecision, CheckError> {
         let telemetry = &*self.telemetry;
-        let decision = match self.ask(request).await {
+        let decision = match self.send_check(request).await {
             Ok(decision) => decision,
             Err(error) if error.is_unanswered() || is_unloaded_policy(&error) => {
                 if !self.fails_closed {
@@ -170,12 +174,10 @@ impl Limiter {
             };
             let mut waits = REPORT_BACKOFF_MS.into_iter();
             let error = loop {
-                match (
-                    self.client.call_patiently(&request, MAX_SILENCE).await,
-                    waits.next(),
-                ) {
+                let result = self.client.call_patiently(&request, MAX_SILENCE).await;
+                match (result, waits.next()) {
                     (Err(error), Some(wait)) if error.is_transient() => {
-                        time::sleep(Duration::from_millis(wait)).await
+                        time::sleep(Duration::from_millis(wait)).await;
                     }
                     (Ok(wire::Response::Rejected(rejection, fault)), _)
                         if rejection != Rejection::ReceiptUsed =>
@@ -195,7 +197,7 @@ impl Limiter {
         drop(time::timeout(MAX_REPORT_WAIT, reporting).await);
     }
 
-    async fn ask(&self, request: &Parts) -> Result<RequestDecision, CheckError> {
+    async fn send_check(&self, request: &Parts) -> Result<RequestDecision, CheckError> {
         let check = self.check_of(request)?;
         let address = self.peer(request);
         let peer = address.map_or_else(|| "unknown".to_owned(), |address| address.to_string());
@@ -231,13 +233,14 @@ impl Limiter {
                 let ip = proxy
                     .and_then(|_| client_address(FORWARDED_FOR, lines, |hop| self.is_trusted(hop)));
                 // Boxed, so that the future of every other request stays small.
-                Box::pin(self.ask_older_node(check, request, ip.as_ref().unwrap_or(&peer))).await
+                Box::pin(self.send_to_older_node(check, request, ip.as_ref().unwrap_or(&peer)))
+                    .await
             }
             Err(error) => Err(error),
         }
     }
 
-    async fn ask_older_node(
+    async fn send_to_older_node(
         &self,
         mut check: Check<'static>,
         request: &Parts,
@@ -248,25 +251,22 @@ impl Limiter {
             .call_once(|| warn!(target: LOG_TARGET, "{OLDER_NODE}"));
         description::derive_attributes(&mut check, request, ip);
         match check_patiently(&self.client, &check, MAX_SILENCE).await {
-            Ok(wire::Response::Answer(answer)) => Ok(answer.into()),
-            Ok(wire::Response::Receipted(response)) => {
-                let mut decision = RequestDecision::from(response.answer);
-                decision.receipt = Some(response.receipt.into());
+            Ok((answer, _, receipt)) => {
+                let mut decision = RequestDecision::from(answer);
+                decision.receipt = receipt;
+                // An older node does not say whether a limit counts failures.
                 decision.counts_failures = true;
                 Ok(decision)
             }
-            Ok(_) => Err(unexpected_response()),
-            Err(error) => {
-                let Some(attribute) = error.faulty_attribute() else {
-                    return Err(error);
+            Err(CheckError::Fault(fault)) => {
+                let Some(attribute) = faulty_attribute(&fault) else {
+                    return Err(CheckError::Fault(fault));
                 };
                 let message = format!("The request lacks a valid {attribute}");
-                Ok(RequestDecision::new(
-                    StatusCode::TOO_MANY_REQUESTS,
-                    "invalid_request",
-                    &message,
-                ))
+                let status = StatusCode::TOO_MANY_REQUESTS;
+                Ok(RequestDecision::new(status, "invalid_request", &message))
             }
+            Err(error) => Err(error),
         }
     }
 
@@ -276,10 +276,7 @@ impl Limiter {
         if let Some(cost) = &self.callbacks.cost {
             check.cost = cost(request).min(MAX_UNITS);
         }
-        let (Subject::Policy {
-            attributes: pairs, ..
-        }
-        | Subject::Inline { key: pairs, .. }) = &mut check.subject;
+        let pairs = pairs_of(&mut check);
         if let Some(attributes) = &self.callbacks.attributes {
             *pairs = attributes(request);
         }
@@ -323,14 +320,4 @@ impl Limiter {
 
 fn is_unloaded_policy(error: &CheckError) -> bool {
     matches!(error, CheckError::Fault(fault) if fault.kind == FaultKind::Unavailable && fault.field.as_deref() == Some("policy"))
-}
-
-const fn is_private(address: IpAddr) -> bool {
-    address.is_loopback()
-        || match address {
-            IpAddr::V4(v4) => {
-                v4.is_private() || v4.is_link_local() || matches!(v4.octets(), [100, 64..128, ..])
-            }
-            IpAddr::V6(v6) => v6.is_unique_local() || v6.is_unicast_link_local(),
-        }
 }
