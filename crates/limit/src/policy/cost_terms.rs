@@ -6,7 +6,7 @@
 use crate::{
     policy::{
         spec::{CostSource, LimitNumber, LimitOptions, SpecError, TierNumber},
-        tiers::{TierMap, validate_tiers},
+        tiers::{TierMap, compile_listed},
     },
     request::Attributes,
     units::{Cost, MAX_UNITS},
@@ -142,7 +142,6 @@ impl CostTiers {
         else {
             return Ok(None);
         };
-        validate_tiers("cost", attribute, values)?;
         let units = |field: &str, number: TierNumber| match number {
             TierNumber::Units(units) => Ok(units),
             TierNumber::Unlimited => Err(SpecError::new(
@@ -152,13 +151,7 @@ impl CostTiers {
             )),
         };
         let default = units("cost.default", *default)?;
-        let mut listed = Vec::new();
-        for (value, number) in values {
-            listed.push((
-                value.clone(),
-                units(&format!("cost.values.{value}"), *number)?,
-            ));
-        }
+        let listed = compile_listed("cost", attribute, values, units)?;
         let costs = listed.iter().map(|(_, cost)| *cost).chain([default]);
         Ok(Some(Box::new(Self {
             smallest: costs.filter(|cost| *cost > 0).min().unwrap_or(1),

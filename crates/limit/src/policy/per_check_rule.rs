@@ -6,7 +6,7 @@
 //! [`PerCheckRule::compile`] validates these settings once. [`PerCheckRule::resolve`] then builds each check's rule.
 
 use super::{
-    tiers::{TierMap, validate_tiers},
+    tiers::{TierMap, compile_listed},
     validation::{
         compile_algorithm, compile_token_bucket, compile_zone, validate_attribute_name,
         validate_units,
@@ -297,18 +297,15 @@ impl Bursts {
         window: Nanos,
         rules: &AttributeRules,
     ) -> Result<(), SpecError> {
-        validate_tiers("burst", &tiers.attribute, &tiers.values)?;
-        let mut listed = Vec::new();
-        for (value, number) in &tiers.values {
-            let TierNumber::Units(burst @ 1..) = *number else {
-                let field = format!("burst.values.{value}");
+        let listed = compile_listed("burst", &tiers.attribute, &tiers.values, |field, number| {
+            let TierNumber::Units(burst @ 1..) = number else {
                 let expected = "a whole number from 1 to 2^53";
-                return Err(SpecError::new(&field, "is not a burst", expected));
+                return Err(SpecError::new(field, "is not a burst", expected));
             };
             validate_burst(window, burst)?;
             self.largest = self.largest.max(burst);
-            listed.push((value.clone(), burst));
-        }
+            Ok(burst)
+        })?;
         self.tiers = Some(TierMap::new(&tiers.attribute, rules, listed));
         Ok(())
     }

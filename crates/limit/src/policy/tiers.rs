@@ -177,12 +177,9 @@ pub(super) fn compile_tiers(spec: &LimitSpec, options: &LimitOptions) -> Result<
             values,
             default,
         } => {
-            validate_tiers("limit", attribute, values)?;
-            let mut tiers = Vec::with_capacity(values.len());
-            for (value, number) in values {
-                let tier = compiler.tier(*number, &format!("limit.values.{value}"))?;
-                tiers.push((value.clone(), tier));
-            }
+            let tiers = compile_listed("limit", attribute, values, |field, number| {
+                compiler.tier(number, field)
+            })?;
             Ok(Tiers::by_attribute(
                 attribute,
                 &options.rules,
@@ -209,7 +206,23 @@ pub(super) fn lists_templates(spec: &LimitSpec, options: &LimitOptions) -> bool 
         || spec.set_aside.iter().any(|share| share.values.iter().any(|value| is_template(&share.attribute, value)))
 }
 
-pub(super) fn validate_tiers(
+/// Validates a setting's table of tiers. `compile` converts each number, and gets the name of its field for errors.
+pub(super) fn compile_listed<T>(
+    setting: &str,
+    attribute: &str,
+    values: &[(String, TierNumber)],
+    mut compile: impl FnMut(&str, TierNumber) -> Result<T, SpecError>,
+) -> Result<Vec<(String, T)>, SpecError> {
+    validate_tiers(setting, attribute, values)?;
+    let mut listed = Vec::with_capacity(values.len());
+    for (value, number) in values {
+        let field = format!("{setting}.values.{value}");
+        listed.push((value.clone(), compile(&field, *number)?));
+    }
+    Ok(listed)
+}
+
+fn validate_tiers(
     field: &str,
     attribute: &str,
     values: &[(String, TierNumber)],

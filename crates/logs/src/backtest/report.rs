@@ -557,10 +557,7 @@ impl PeakReport {
 /// Whether any limit takes its cost from an attribute.
 fn has_own_cost(plan: &Plan) -> bool {
     let mut limits = plan.limits().iter();
-    limits.any(|limit| {
-        matches!(limit.cost_source(), CostSource::Attribute(_))
-            || limit.cost_tier_attribute().is_some()
-    })
+    limits.any(|limit| matches!(limit.cost_source(), CostSource::Attribute(_)))
 }
 
 /// `part / (part + rest)`, or 0 if both are 0.

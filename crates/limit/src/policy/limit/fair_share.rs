@@ -9,7 +9,7 @@ use super::KeyBuilder;
 use crate::{
     policy::{
         spec::{AlgorithmSpec, LimitNumber, LimitOptions, LimitSpec, SpecError, TierNumber},
-        tiers::{TierMap, validate_tiers},
+        tiers::{TierMap, compile_listed},
         validation::validate_key,
     },
     request::Attributes,
@@ -52,14 +52,7 @@ impl FairShare {
                 values,
                 default,
             }) => {
-                validate_tiers("fair_weight", attribute, values)?;
-                let mut listed = Vec::with_capacity(values.len());
-                for (value, number) in values {
-                    listed.push((
-                        value.clone(),
-                        weight(&format!("fair_weight.values.{value}"), *number)?,
-                    ));
-                }
+                let listed = compile_listed("fair_weight", attribute, values, weight)?;
                 share.weights = Some(TierMap::new(attribute, &options.rules, listed));
                 share.default_weight = weight("fair_weight.default", *default)?;
             }
