@@ -1,11 +1,15 @@
-"""A node that has rejected a policy file, and the guide's recipes for tests."""
+"""A node that has rejected a policy file, and the guide's recipes for tests and adjustments."""
 
 import os
 import re
 import subprocess
 import sys
+from unittest.mock import Mock
 
-from cluster import ONCE_PER_USER, PACKAGE, binary, dev_cluster, send, wait_until
+import pytest
+from cluster import ONCE_PER_USER, PACKAGE, PATIENCE, binary, dev_cluster, send, wait_until
+
+from tollgate_ratelimit import RateLimited
 
 GUIDE = PACKAGE.parents[1] / "docs/guide"
 APPLICATION = """
@@ -51,3 +55,35 @@ def test_the_guides_recipes_pass_and_notice_a_wrong_policy(tmp_path):
         (tmp_path / "policies.toml").write_text(policies)
         command = [sys.executable, "-m", "pytest", "-x"]
         assert subprocess.run(command, cwd=tmp_path, env=environment, check=False).returncode == status
+
+
+def test_the_guides_adjustments_have_the_stated_effects(tmp_path):
+    def blocks(language):
+        return "".join(re.findall(rf"```{language}\n(.*?)```", (GUIDE / "adjustments.md").read_text(), re.DOTALL))
+
+    (tmp_path / "policies.toml").write_text(blocks("toml"))
+    page = {
+        "call_model": lambda _: Mock(total_tokens=1372),
+        "call_translator": Mock(side_effect=ConnectionError),
+        "password_matches": lambda _, password: password == "right",
+        "write_export": Mock(side_effect=lambda customer: page["export"](customer)),
+    }
+    with dev_cluster(tmp_path / "policies.toml") as cluster:
+        source = blocks("python").replace('"http://127.0.0.1:7600"', f"{cluster.urls}, timeout={PATIENCE}")
+        exec(source, page)  # noqa: S102
+        with page["limiter"] as limiter:
+            page["complete"]("acme", "Hello")
+            with pytest.raises(ConnectionError):
+                page["translate"]("acme", "Hello")
+            assert limiter.check({"customer": "acme", "tokens": 1}, policy="model").remaining == 8628 - 1
+
+            assert all(page["log_in"]("ada", "right") for _ in range(6))
+            assert not any(page["log_in"](" Ada", "wrong") for _ in range(5))
+            with pytest.raises(RateLimited) as refusal:
+                page["log_in"]("ada", "right")
+            assert refusal.value.decision.reason == "banned"
+
+            # Each export starts another, until the permits run out.
+            with pytest.raises(RateLimited):
+                page["export"]("acme")
+            assert page["write_export"].call_count == 2
