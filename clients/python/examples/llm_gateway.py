@@ -1,39 +1,89 @@
+"""A gateway that streams chat completions, and charges each tenant for its tokens."""
+
+from collections.abc import AsyncIterator
+from typing import Any, Literal
+
 import openai
 from fastapi import FastAPI, Header, HTTPException
 from fastapi.responses import StreamingResponse
+from openai.types.chat import ChatCompletionChunk
+from pydantic import BaseModel
 
-from tollgate_ratelimit import AsyncClient, RateLimited, retry_after
+from tollgate_ratelimit import AsyncClient, AsyncReservation, RateLimited, retry_after
 
-TENANTS = {"Bearer acme-key": {"tenant": "acme", "plan": "pro"}, "Bearer globex-key": {"tenant": "globex"}}
-USAGE = {"stream_options": {"include_usage": True}}
-app, limiter, vendor = FastAPI(), AsyncClient("http://127.0.0.1:7600"), openai.AsyncOpenAI(max_retries=0)
+CHARACTERS_PER_TOKEN = 4
+TYPICAL_OUTPUT_TOKENS = 500
+LONGEST_STREAM_SECONDS = 600
+# Replace this table with your own authentication.
+TENANTS = {
+    "Bearer acme-key": {"tenant": "acme", "plan": "pro"},
+    "Bearer globex-key": {"tenant": "globex"},
+}
+
+app = FastAPI()
+limiter = AsyncClient("http://127.0.0.1:7600")
+vendor = openai.AsyncOpenAI(max_retries=0)  # The SDK's retries would bypass the limits.
+
+
+class ChatRequest(BaseModel, extra="allow"):
+    model: str
+    messages: list[Any]
+    stream: Literal[True]
 
 
 @app.post("/v1/chat/completions")
-async def chat(body: dict, authorization: str = Header()) -> StreamingResponse:
-    if authorization not in TENANTS or not body.get("stream"):
-        raise HTTPException(400 if authorization in TENANTS else 401, "Send a known key and stream=true")
-    prompt = len(str(body.get("messages"))) // 4
-    call = {**TENANTS[authorization], "model": str(body.get("model")), "tokens": prompt + 500}
+async def chat(request: ChatRequest, authorization: str = Header()) -> StreamingResponse:
+    tenant = TENANTS.get(authorization)
+    if tenant is None:
+        raise HTTPException(401, "Unknown API key")
+
+    prompt_tokens = len(str(request.messages)) // CHARACTERS_PER_TOKEN
+    attributes = {**tenant, "model": request.model, "tokens": prompt_tokens + TYPICAL_OUTPUT_TOKENS}
     try:
-        reservation = await limiter.open_reservation(call, policy="llm", ttl=600)
-        stream = await vendor.chat.completions.create(model="", messages=[], stream=True, extra_body=body | USAGE)
+        reservation = await limiter.open_reservation(attributes, policy="llm", ttl=LONGEST_STREAM_SECONDS)
     except RateLimited as error:
-        hopeless = {} if error.decision.retry_after else {"x-should-retry": "false"}
-        raise HTTPException(error.decision.status, str(error), error.decision.headers | hopeless) from None
+        headers = dict(error.decision.headers)
+        if error.decision.retry_after is None:
+            headers["x-should-retry"] = "false"  # Tells OpenAI's SDKs that waiting will not help.
+        raise HTTPException(error.decision.status, str(error), headers) from None
+
+    options = {**(request.model_extra or {}), "stream_options": {"include_usage": True}}
+    try:
+        stream = await vendor.chat.completions.create(
+            model=request.model, messages=request.messages, stream=True, extra_body=options
+        )
     except openai.APIError as error:
         await reservation.settle({"tokens": 0})
         if isinstance(error, openai.RateLimitError) and "Request too large" not in error.message:
-            await limiter.pause(call, policy="llm", limit="tokens", seconds=retry_after(error.response.headers).seconds)
-        raise HTTPException(getattr(error, "status_code", 502), error.message) from None
-    reservation.update({"tokens": prompt})
+            wait = retry_after(error.response.headers)
+            await limiter.pause(attributes, policy="llm", limit="tokens", seconds=wait.seconds)
+        status = error.status_code if isinstance(error, openai.APIStatusError) else 502
+        raise HTTPException(status, error.message) from None
 
-    async def relay(text: str = ""):
-        async with reservation, stream:
-            async for chunk in stream:
-                for new in (choice.delta for choice in chunk.choices):
-                    text += (new.content or "") + "".join(use.function.arguments or "" for use in new.tool_calls or [])
-                reservation.update({"tokens": chunk.usage.total_tokens if chunk.usage else prompt + len(text) // 4})
-                yield f"data: {chunk.to_json(indent=None)}\n\n"
+    reservation.update({"tokens": prompt_tokens})
+    events = relay(stream, reservation, prompt_tokens)
+    return StreamingResponse(events, media_type="text/event-stream", headers=reservation.decision.headers)
 
-    return StreamingResponse(relay(), media_type="text/event-stream", headers=reservation.decision.headers)
+
+async def relay(
+    stream: openai.AsyncStream[ChatCompletionChunk], reservation: AsyncReservation, prompt_tokens: int
+) -> AsyncIterator[str]:
+    """Passes the stream on. However it ends, leaving the block settles the latest total."""
+    characters = 0
+    async with reservation, stream:
+        async for chunk in stream:
+            characters += output_length(chunk)
+            estimate = prompt_tokens + characters // CHARACTERS_PER_TOKEN
+            reservation.update({"tokens": chunk.usage.total_tokens if chunk.usage else estimate})
+            yield f"data: {chunk.to_json(indent=None)}\n\n"
+
+
+def output_length(chunk: ChatCompletionChunk) -> int:
+    """Counts the characters of a chunk's text and tool calls."""
+    length = 0
+    for choice in chunk.choices:
+        length += len(choice.delta.content or "")
+        for call in choice.delta.tool_calls or []:
+            if call.function:
+                length += len(call.function.arguments or "")
+    return length

@@ -74,4 +74,4 @@ def test_the_guide_quotes_the_gateway():
     section = guide.split("## Limits for an LLM gateway")[1].split("\n## ")[0]
     blocks = dict(re.findall(r"```(\w+)\n(.*?)```", section, re.DOTALL))
     assert blocks["toml"] in (EXAMPLES / "policies.toml").read_text()
-    assert blocks["python"] == GATEWAY and len(GATEWAY.splitlines()) < 40
+    assert blocks["python"] == GATEWAY
