@@ -4,22 +4,40 @@
     reason = "the example is configured by variables"
 )]
 
+use std::{env, error::Error, net::SocketAddr};
+
 use axum::{Router, routing::get};
-use std::{env::var, net::SocketAddr};
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::{
+    net::TcpListener,
+    signal::unix::{SignalKind, signal},
+};
 use tollgate_embedded::{Builder, client::tower::RateLimitLayer};
 
-#[rustfmt::skip]
 #[tokio::main]
-async fn main() -> Result<(), Box<dyn std::error::Error>> {
+async fn main() -> Result<(), Box<dyn Error>> {
     tracing_subscriber::fmt().init();
     let mut terminate = signal(SignalKind::terminate())?;
-    let builder = Builder::from_file("policies.toml").secret_file("cluster.secret");
-    let node = builder.listen(var("UDP")?.parse()?).seeds(var("SEEDS")?.split(',')).start().await?;
-    let app = Router::new().route("/", get(async || "served\n")).layer(RateLimitLayer::new(node.client(), "default"));
-    let app = app.into_make_service_with_connect_info::<SocketAddr>();
-    let server = axum::serve(tokio::net::TcpListener::bind(var("HTTP")?).await?, app);
-    server.with_graceful_shutdown(async move { _ = terminate.recv().await }).await?;
+
+    let node = Builder::from_file("policies.toml")
+        .secret_file("cluster.secret")
+        .listen(env::var("UDP")?.parse()?)
+        .seeds(env::var("SEEDS")?.split(','))
+        .start()
+        .await?;
+
+    let app = Router::new()
+        .route("/", get(async || "served\n"))
+        .layer(RateLimitLayer::new(node.client(), "default"))
+        .into_make_service_with_connect_info::<SocketAddr>();
+
+    let listener = TcpListener::bind(env::var("HTTP")?).await?;
+    axum::serve(listener, app)
+        .with_graceful_shutdown(async move {
+            terminate.recv().await;
+        })
+        .await?;
+
+    // The last request has ended, so hand this node's counters to its peers.
     node.leave().await;
     Ok(())
 }

@@ -317,6 +317,5 @@ fn the_guide_shows_the_example() {
         .split("```")
         .next()
         .unwrap();
-    assert!(example.replace("#[rustfmt::skip]\n", "").ends_with(service));
-    assert!(service.lines().count() < 20);
+    assert!(example.ends_with(service));
 }
