@@ -21,7 +21,7 @@ use super::{Survey, health_report::MAX_ENTRIES, named_warning};
 const MIN_MISSES: u64 = 5;
 /// Why a limit on the size of uploads gets no cost, and what to do.
 pub(super) const BODY_SIZE_REMEDY: &str = "a proxy's check has no body, so its Content-Length is absent or 0: \
-    take the current recipe, which sends X-Forwarded-Content-Length, or use middleware, as Traefik requires";
+    take the current recipe and write cost = \"header.x-forwarded-content-length\", or use middleware, as Traefik requires";
 
 /// Records a report, a refund or a settlement.
 pub(crate) fn record_action(node: &Node, receipt: &Receipt, action: &Action) {

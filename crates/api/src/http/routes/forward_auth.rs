@@ -175,8 +175,7 @@ fn submit<C: Checker>(
     match checker.tap() {
         None => checking,
         Some(tap) => {
-            let has_header =
-                |name: &str| proxied.head.headers.contains_key(proxied.carrier_of(name));
+            let has_header = |name: &str| proxied.head.headers.contains_key(name);
             tap.observe_request(
                 proxied.source(),
                 &has_header,
@@ -323,25 +322,9 @@ impl<'r> ProxiedRequest<'r> {
                     .or_else(|| self.lines("host").next_back()),
                 _ => None,
             };
-            let header = field
-                .strip_prefix("header.")
-                .map(|name| self.lines(self.carrier_of(name)));
+            let header = field.strip_prefix("header.").map(|name| self.lines(name));
             single.into_iter().chain(header.into_iter().flatten())
         })
-    }
-
-    /// The header that carries a client's header. A check's own `Host` and `Content-Length` are not the client's.
-    fn carrier_of<'n>(&self, name: &'n str) -> &'n str {
-        let carrier = if name.eq_ignore_ascii_case("content-length") {
-            "x-forwarded-content-length"
-        } else if name.eq_ignore_ascii_case("host") {
-            "x-forwarded-host"
-        } else {
-            return name;
-        };
-        let is_forwarded = self.head.headers.contains_key(carrier)
-            && self.peer.is_some_and(|peer| self.is_trusted(peer));
-        if is_forwarded { carrier } else { name }
     }
 
     fn source(&self) -> Source<'r> {
