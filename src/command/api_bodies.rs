@@ -88,6 +88,14 @@ pub(super) struct ClusterResponse {
     pub(super) members: Vec<Member>,
 }
 
+/// One line for each piece of advice, escaped for a terminal.
+pub(super) fn advice_lines(list: Option<&ClusterWarnings>) -> Vec<String> {
+    let advice = list.into_iter().flat_map(|list| &list.advice);
+    advice
+        .map(|finding| format!("advice: {}", printable(&finding.message)))
+        .collect()
+}
+
 /// One line for each paused key, escaped for a terminal.
 pub(super) fn pause_lines(list: Option<&ClusterWarnings>) -> Vec<String> {
     let pauses = list.into_iter().flat_map(|list| &list.pauses);

@@ -7,13 +7,13 @@ use std::{collections::BTreeSet, io::IsTerminal as _, time::Duration};
 use http::StatusCode;
 use serde::{Deserialize, de::DeserializeOwned};
 use tokio::time::{sleep, timeout};
-use tollgate_api::{ClusterWarnings, WarningKind};
+use tollgate_api::ClusterWarnings;
 use tollgate_logs::format::Table;
 
 use self::expectation::Expectation;
 use super::{
     Exit, Failure,
-    api_bodies::{ClusterResponse, Member, PersistenceStatus, pause_lines},
+    api_bodies::{ClusterResponse, Member, PersistenceStatus, advice_lines, pause_lines},
     operator::{describe_error, printable, read_token},
 };
 use crate::{
@@ -39,7 +39,7 @@ pub(super) async fn run(
         .transpose()?;
     let mut node = Connection::with_tls(arguments.to, tls);
     let holds =
-        |it: &Status| it.differences.is_empty() && (!options.strict || it.has_only_advice());
+        |it: &Status| it.differences.is_empty() && (!options.strict || it.warnings.is_empty());
     let mut deadline = std::pin::pin!(sleep(options.wait.unwrap_or_default()));
     let mut is_last = options.wait.is_none();
     let status = loop {
@@ -82,17 +82,6 @@ struct Status {
 }
 
 impl Status {
-    fn has_only_advice(&self) -> bool {
-        let Some(list) = &self.list else {
-            return self.warnings.is_empty();
-        };
-        let mut kinds = list
-            .warnings
-            .iter()
-            .map(|warning| WarningKind::from_name(&warning.kind));
-        kinds.all(|kind| kind.is_some_and(WarningKind::is_advice))
-    }
-
     /// The error is a message for the user.
     async fn fetch(
         node: &mut Connection,
@@ -144,14 +133,15 @@ pub(super) async fn fetch_warnings<T: DeserializeOwned>(
     }
 }
 
-/// Appends `cluster_warnings` and `pauses` to the node's JSON object, whose members keep their order.
+/// Appends `cluster_warnings`, `pauses` and `advice` to the node's JSON object, whose members keep their order.
 fn with_warnings(object: &str, list: Option<&ClusterWarnings>) -> String {
     match object.strip_suffix('}').zip(list) {
         Some((open, list)) => {
             format!(
-                "{open},\"cluster_warnings\":{},\"pauses\":{}}}",
+                "{open},\"cluster_warnings\":{},\"pauses\":{},\"advice\":{}}}",
                 serde_json::json!(list.warnings),
-                serde_json::json!(list.pauses)
+                serde_json::json!(list.pauses),
+                serde_json::json!(list.advice)
             )
         }
         None => object.to_owned(),
@@ -182,6 +172,7 @@ fn print(status: &Status) -> Result<(), Failure> {
     for line in pause_lines(list.as_ref())
         .into_iter()
         .chain(cluster.notices())
+        .chain(advice_lines(list.as_ref()))
     {
         output::line(format_args!("\n{line}"))?;
     }

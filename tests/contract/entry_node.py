@@ -67,7 +67,8 @@ class EntryNode:
         raise AssertionError("the node did not become a minority")
 
     def warnings(self) -> list[dict[str, Any]]:
-        return list(json.loads(self.node.get("/v1/cluster/warnings"))["warnings"])
+        body = json.loads(self.node.get("/v1/cluster/warnings"))
+        return [*body["warnings"], *body["advice"]]
 
     def counter(self, policy: str) -> tuple[int, str | None]:
         """The state of a limit without a key."""

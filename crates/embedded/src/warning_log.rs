@@ -2,32 +2,34 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use tollgate_api::{ClusterWarning, Inspector};
+use tollgate_api::{ClusterWarning, Inspector, WarningKind};
 use tracing::warn;
 
 const LOG_TARGET: &str = "tollgate::warnings";
 /// Each survey asks every member. The interval grows with the cluster, so that a member's load does not.
 const INTERVAL_PER_MEMBER: Duration = Duration::from_secs(5);
 
-/// Logs each warning when it appears. Runs until it is dropped.
+/// Logs each warning and piece of advice when it appears. Runs until it is dropped.
 pub(crate) async fn log_warnings(inspector: &dyn Inspector) {
     let mut logged = BTreeSet::new();
     let mut members = 1;
     loop {
         tokio::time::sleep(INTERVAL_PER_MEMBER * members).await;
         let survey = inspector.cluster_warnings().await;
-        for warning in &survey.warnings {
+        let findings = || survey.warnings.iter().chain(&survey.advice);
+        for warning in findings() {
             if !logged.contains(&identity(warning)) {
                 warn!(
                     target: LOG_TARGET,
                     kind = warning.kind,
                     warning = warning.message,
                     members = ?warning.members,
+                    advice = WarningKind::is_advice(&warning.kind),
                     "the cluster has a warning"
                 );
             }
         }
-        logged = survey.warnings.iter().map(identity).collect();
+        logged = findings().map(identity).collect();
         members = u32::try_from(survey.members.len())
             .unwrap_or(u32::MAX)
             .max(1);

@@ -66,6 +66,9 @@ impl Survey {
         warnings.extend(self.wrong_clocks());
         warnings.extend(self.of_policies);
         warnings.sort_by_key(|it| WarningKind::from_name(&it.kind));
+        let (advice, warnings) = warnings
+            .into_iter()
+            .partition(|warning| WarningKind::is_advice(&warning.kind));
         let pauses = closed_keys::pauses(&self.reports);
         let members = self.reports.into_iter().map(|(id, report)| MemberPolicies {
             id,
@@ -74,6 +77,7 @@ impl Survey {
         let members = members.collect();
         ClusterWarnings {
             warnings,
+            advice,
             members,
             unmatched,
             pauses,

@@ -21,7 +21,7 @@ groups:
         annotations:
           summary: The cluster is smaller than min_members. Start the missing nodes.
       - alert: TollgateWarning
-        expr: max by (kind) (tollgate_cluster_warnings{job="tollgate", kind!~"too_few_members|permits_not_taken|failures_not_reported|cost_missing|tier_missing|settings_ignored"}) > 0
+        expr: max by (kind) (tollgate_cluster_warnings{job="tollgate", kind!="too_few_members"}) > 0
         for: 5m
         labels: { severity: warning }
         annotations:

@@ -55,6 +55,7 @@ impl Frame {
         }));
         let warnings = snapshot.warnings().into_iter();
         summary.extend(warnings.map(|it| format!("warning: {it}")));
+        summary.extend(snapshot.advice());
         let mut tenants = Table::default();
         tenants.row(TENANT_HEADINGS);
         for row in snapshot.tenant_rows() {

@@ -4,7 +4,7 @@ use serde::Deserialize;
 use tollgate_api::{ClusterWarnings, TenantsBody, UnmatchedChecks};
 use tollgate_logs::format::{grouped, printable};
 
-use crate::command::api_bodies::{ClusterResponse, pause_lines};
+use crate::command::api_bodies::{ClusterResponse, advice_lines, pause_lines};
 
 pub(super) const WOULD_REFUSE_HEADING: &str = "would refuse in 24h";
 pub(super) const TENANT_HEADINGS: [&str; 5] = [
@@ -120,6 +120,10 @@ pub(super) struct Totals {
 impl Snapshot {
     pub(super) fn unmatched(&self) -> impl Iterator<Item = &UnmatchedChecks> {
         self.warnings.iter().flat_map(|list| &list.unmatched)
+    }
+
+    pub(super) fn advice(&self) -> Vec<String> {
+        advice_lines(self.warnings.as_ref())
     }
 
     pub(super) fn pauses(&self) -> Vec<String> {

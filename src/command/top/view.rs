@@ -133,6 +133,7 @@ impl View {
         self.header(warnings.len(), pauses.len())
             .render(header, buffer);
         warnings.extend(pauses);
+        warnings.extend(self.snapshot.advice());
         let keys = self.footer(["[", "]"]);
         match keys.width() <= usize::from(area.width) + 1 {
             true => keys.render(footer, buffer),

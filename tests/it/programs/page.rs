@@ -12,7 +12,7 @@ use self::browser::{Page, SOON};
 use super::program;
 use crate::{
     fair_share,
-    harness::{Dev, Signal, is_node, run, send_signal, until},
+    harness::{Dev, DevOptions, Signal, is_node, run, send_signal, until},
     listeners::redis,
     refusals::shadow,
     tokens,
@@ -100,6 +100,21 @@ fn keeps_shadow_refusals_apart_after_going_live() {
         page.screenshot(),
     )
     .unwrap();
+}
+
+#[test]
+#[ignore = "needs chromium"]
+fn shows_advice_on_a_healthy_cluster() {
+    let cluster = Dev::start_alone(&DevOptions {
+        nodes: 1,
+        policies: "limit = [{ name = 'login', count = 'failures', limit = 9, window = '1h' }]",
+        more: &[],
+    });
+    for _ in 0..5 {
+        cluster.node(0).get("/v1/forward-auth/default").unwrap();
+    }
+    let mut page = Page::open(&program("chromium"), &cluster.nodes[0].http);
+    page.until("the advice", "byId('advice').checkVisibility() && byId('advice').innerText.includes('default/login') && document.title === 'Tollgate'");
 }
 
 #[test]

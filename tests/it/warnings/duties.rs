@@ -1,10 +1,13 @@
 //! Warnings of limits whose callers do not do their part.
 
+use std::{
+    io::{self, Write as _},
+    net::TcpStream,
+};
+
 use serde_json::{Value, json};
 
-use super::{
-    WITHIN, command, listed, reload, restart, send, start_with, until_no_warning, until_warned,
-};
+use super::{WITHIN, command, listed, reload, restart, send, start_with, until_warned};
 use crate::harness::{Dev, until};
 
 const POLICIES: &str = "limit = [
@@ -38,17 +41,40 @@ fn post(dev: &Dev, node: usize, path: &str, body: &Value) -> Value {
     response.body
 }
 
-/// Waits until `status --strict` shows this as the only warning, and succeeds.
+fn advice(dev: &Dev) -> Value {
+    let response = dev.node(2).get("/v1/cluster/warnings");
+    response.map_or(Value::Null, |mut response| response.body["advice"].take())
+}
+
+fn until_no_warning(dev: &Dev) {
+    super::until_no_warning(dev);
+    until("no advice", WITHIN, || {
+        (advice(dev) == json!([])).then_some(())
+    });
+}
+
+/// Waits until this is the only advice. The list and the metric that earlier releases' commands and alerts read must lack it.
 fn until_advised(dev: &Dev, kind: &str, parts: [&str; 2]) {
+    let series = format!("tollgate_cluster_advice{{kind=\"{kind}\"}} 1\n");
+    let shows = |line| {
+        let (code, output) = command(dev, line);
+        code == 0 && parts.iter().all(|part| output.contains(part))
+    };
     until(
-        &format!("{kind} with {parts:?}, after {}", listed(dev, 2)),
+        &format!("{kind} with {parts:?}, after {}", advice(dev)),
         WITHIN,
         || {
-            let list = listed(dev, 2);
-            let (code, output) = command(dev, "status --strict");
+            let metrics = dev.node(2).get("/metrics").ok()?.text;
+            assert!(!metrics.contains(&format!("_warnings{{kind=\"{kind}")));
+            let list = advice(dev);
             let is_listed =
                 list[0]["kind"] == kind && list[0]["policy"] == "default" && list[1].is_null();
-            (is_listed && code == 0 && parts.iter().all(|part| output.contains(part))).then_some(())
+            let commands = ["status --strict", "status --json", "top --count 1"];
+            (is_listed
+                && metrics.contains(&series)
+                && listed(dev, 2) == json!([])
+                && commands.into_iter().all(shows))
+            .then_some(())
         },
     );
 }
@@ -169,4 +195,23 @@ fn costs_and_tiers_that_never_arrive_and_ignored_delays_are_named() {
         "settings_ignored",
         ["sets deny_status", "`return 429`"],
     );
+}
+
+/// A proxy that does not know a header passes it on from the end user.
+#[test]
+fn a_forwarding_header_does_not_replace_the_header_that_a_policy_names() {
+    let dev = start_with(
+        "limit = [{ name = 'bytes', key = ['header.host'], cost = 'header.content-length', limit = 9, window = '1h' }]",
+    );
+    let address = dev.nodes[0].http.trim_start_matches("http://");
+    for status in ["200", "429"] {
+        let mut stream = TcpStream::connect(address).unwrap();
+        let request = format!(
+            "POST /v1/forward-auth/default HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\nContent-Length: 5\r\n\
+             X-Forwarded-Content-Length: 1\r\nX-Forwarded-Host: {status}.test\r\n\r\n12345"
+        );
+        stream.write_all(request.as_bytes()).unwrap();
+        let response = io::read_to_string(stream).unwrap();
+        assert_eq!(response.split(' ').nth(1), Some(status), "{response}");
+    }
 }

@@ -7,7 +7,7 @@ use prometheus_client::encoding::DescriptorEncoder;
 use super::Family;
 use crate::operator::{
     ConnectivityView, EventMetrics, FollowerMetrics, MetricsSnapshot, OverrideMetrics,
-    PersistenceView,
+    PersistenceView, WarningKind,
 };
 
 /// A per-follower gauge's name, help text and accessor.
@@ -30,10 +30,24 @@ pub(super) fn encode_warnings(
     counts: &[(&str, u64)],
     encoder: &mut DescriptorEncoder<'_>,
 ) -> Result<(), fmt::Error> {
-    let help = "Warnings of the whole cluster that tollgate status lists, by kind";
-    let mut warnings = Family::gauge(encoder, "tollgate_cluster_warnings", help)?;
-    for (kind, count) in counts {
-        warnings.value(&[("kind", *kind)], *count)?;
+    for (name, help, is_advice) in [
+        (
+            "tollgate_cluster_warnings",
+            "Warnings of the whole cluster that tollgate status lists, by kind",
+            false,
+        ),
+        (
+            "tollgate_cluster_advice",
+            "Advice on limits that may work all the same, by kind",
+            true,
+        ),
+    ] {
+        let mut family = Family::gauge(encoder, name, help)?;
+        for (kind, count) in counts {
+            if WarningKind::is_advice(kind) == is_advice {
+                family.value(&[("kind", *kind)], *count)?;
+            }
+        }
     }
     Ok(())
 }

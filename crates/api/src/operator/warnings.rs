@@ -11,6 +11,8 @@ use utoipa::ToSchema;
 pub struct ClusterWarnings {
     /// Most urgent first.
     pub warnings: Vec<ClusterWarning>,
+    #[serde(default)]
+    pub advice: Vec<ClusterWarning>,
     /// The members that have reported.
     pub members: Vec<MemberPolicies>,
     #[serde(default)]
@@ -24,6 +26,8 @@ pub struct ClusterWarnings {
 pub(crate) struct ClusterWarningsBody {
     /// Most urgent first.
     pub(crate) warnings: Vec<ClusterWarning>,
+    /// Findings on limits that may work all the same. Each names its policy. They are not warnings.
+    pub(crate) advice: Vec<ClusterWarning>,
     /// The members that have reported.
     pub(crate) members: Vec<MemberPolicies>,
     /// The limits that match no check on any member.
@@ -149,15 +153,17 @@ warning_kinds! {
 }
 
 impl WarningKind {
-    /// Whether the limit may work all the same, for example because the call that it lacks is merely rare.
-    pub const fn is_advice(self) -> bool {
+    /// Whether a limit with this kind of finding may work all the same, for example because the call that it lacks is rare.
+    pub fn is_advice(name: &str) -> bool {
         matches!(
-            self,
-            Self::PermitsNotTaken
-                | Self::FailuresNotReported
-                | Self::CostMissing
-                | Self::TierMissing
-                | Self::SettingsIgnored
+            Self::from_name(name),
+            Some(
+                Self::PermitsNotTaken
+                    | Self::FailuresNotReported
+                    | Self::CostMissing
+                    | Self::TierMissing
+                    | Self::SettingsIgnored
+            )
         )
     }
 }

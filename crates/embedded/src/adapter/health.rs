@@ -23,7 +23,7 @@ const CACHE_MS_PER_MEMBER: u64 = 200;
 /// The longest that a scrape waits for fresh counts.
 const SCRAPE_WAIT: Duration = Duration::from_millis(250);
 
-/// The values of the warnings metric.
+/// The values of the metrics of warnings and advice.
 #[derive(Debug, Default)]
 pub(super) struct WarningCounts {
     latest: Mutex<Vec<(&'static str, u64)>>,
@@ -38,8 +38,9 @@ impl WarningCounts {
         {
             let (counts, node) = (Arc::clone(self), Arc::clone(node));
             let refresh = tokio::spawn(async move {
-                let warnings = cluster_warnings(&node).await.warnings;
-                let count = |kind| to_u64(warnings.iter().filter(|it| it.kind == kind).count());
+                let survey = cluster_warnings(&node).await;
+                let findings = || survey.warnings.iter().chain(&survey.advice);
+                let count = |kind| to_u64(findings().filter(|it| it.kind == kind).count());
                 let kinds = WarningKind::ALL.iter().map(|kind| kind.name());
                 *counts.latest.lock() = kinds.map(|kind| (kind, count(kind))).collect();
                 let cache_ms = CACHE_MS_PER_MEMBER * to_u64(node.view().members.len() + 1);

@@ -16,7 +16,8 @@ fn messages(reports: &[Value]) -> Vec<String> {
         reports: reports.collect(),
         ..Survey::default()
     };
-    let warnings = survey.into_warnings().warnings.into_iter();
+    let found = survey.into_warnings();
+    let warnings = found.warnings.into_iter().chain(found.advice);
     let cause = |message: &str| message.split(';').next().unwrap().to_owned();
     warnings.map(|it| cause(&it.message)).collect()
 }

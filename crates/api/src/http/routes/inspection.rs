@@ -95,12 +95,19 @@ pub(super) async fn cluster_warnings<C: Checker, O: Operator>(
         found
             .unmatched
             .retain(|limit| scope.contains(&limit.policy));
+        found.advice.retain(|finding| {
+            finding
+                .policy
+                .as_deref()
+                .is_some_and(|name| scope.contains(name))
+        });
         found.pauses.retain(|pause| scope.contains(&pause.policy));
         if !scope.is_all() {
             redact(&mut found.warnings, scope);
         }
         Ok(to_json(&ClusterWarningsBody {
             warnings: found.warnings,
+            advice: found.advice,
             members: found.members,
             unmatched: found.unmatched,
             pauses: found.pauses,

@@ -2,7 +2,7 @@
 
 const INTERVAL_MS = 2000;
 const EVENTS_INTERVAL_MS = 10000;
-const SHOWN = { limits: 6, keys: 5, events: 5, tenants: 5, pauses: 5, overrides: 100 };
+const SHOWN = { advice: 3, limits: 6, keys: 5, events: 5, tenants: 5, pauses: 5, overrides: 100 };
 const choices = { period: "5m", periodText: "5\u00a0min", ranking: "refused_keys", allLimits: false, allKeys: false, allEvents: false, allTenants: false };
 /** The node's clock at the last refresh. Expiry times are relative to it, because the browser's clock may differ. */
 let nodeTime = 0;
@@ -304,8 +304,16 @@ async function loadEvents() {
   recent = { token, at: performance.now(), ...(await call("/v1/cluster/events")) };
 }
 
+/** @param {{message: string}[]} advice */
+function showAdvice(advice) {
+  const texts = advice.slice(0, SHOWN.advice).map(({ message }) => `Advice: ${message}.`);
+  if (advice.length > SHOWN.advice) texts.push(`“tollgate status” lists ${advice.length - SHOWN.advice} more.`);
+  reconcile(byId("advice"), texts.map((text, index) => withId(index, element("li", text))));
+  byId("advice").hidden = !advice.length;
+}
+
 async function load() {
-  const [cluster, { warnings, unmatched = [], pauses }, traffic, { protocols }, overrides] = await Promise.all([
+  const [cluster, { warnings, advice = [], unmatched = [], pauses }, traffic, { protocols }, overrides] = await Promise.all([
     call("/v1/cluster"),
     call("/v1/cluster/warnings"),
     // Behind a balancer, the response may come from an older node, which lacks `enforced` and `would_refuse`.
@@ -317,16 +325,17 @@ async function load() {
   ]);
   if (policies.fingerprint !== cluster.policies) policies = { ...(await call("/v1/policies")), fingerprint: cluster.policies };
   const tenants = policies.limits.some((limit) => limit.fair_by) ? await call("/v1/cluster/tenants") : null;
-  return { cluster, warnings, unmatched, pauses, traffic, protocols, overrides, tenants };
+  return { cluster, warnings, advice, unmatched, pauses, traffic, protocols, overrides, tenants };
 }
 
-function show({ cluster, warnings, unmatched, pauses, traffic, protocols, overrides, tenants }) {
+function show({ cluster, warnings, advice, unmatched, pauses, traffic, protocols, overrides, tenants }) {
   nodeTime = traffic.now_ms;
   grant = cluster.token;
   latest = { unmatched, traffic, refused: [...traffic.refused_keys, ...traffic.would_refuse.keys], hottest: traffic.hottest, overrides: overrides.overrides };
   const problems = problemsOf(warnings, traffic);
   showHealth(problems.length ? problems : [healthyText(cluster, pauses)], problems.length > 0);
   showPauses(pauses);
+  showAdvice(advice);
   setText(byId("node"), `${grant?.policies ? `Only ${listed(grant.policies)}` : "The whole cluster"}, through ${cluster.self}${grant ? `, as ${grant.name} (${grant.role})` : ""}`);
   setText(byId("checks-title"), grant?.policies ? "Checks of all policies" : "Checks");
   const names = [...new Set(policies.limits.flatMap((limit) => [...(limit.key_alternatives ?? limit.key), limit.fair_by ?? [], limit.tier_attribute ?? []].flat()))];
