@@ -31,7 +31,7 @@ fn another_limiters_notation_gets_the_right_form() {
             r#"["/api/v*/media", "/files/*"]"#,
         ),
         (
-            "key = ['http_x_device_id']",
+            "key = ['$http_x_device_id']",
             r#"write "header.x-device-id""#,
         ),
         ("key = ['$arg_Token']", r#"write "query.Token""#),
@@ -43,8 +43,6 @@ fn another_limiters_notation_gets_the_right_form() {
             "key = ['header.apikey|query.apikey']",
             r#"key = [["header.apikey", "query.apikey"]]"#,
         ),
-        ("key = ['user or ip']", r#"key = [["user", "ip"]]"#),
-        ("key = ['ip+path']", r#"key = ["ip", "path"]"#),
         ("match.'query.a|query.b' = '*'", "match = [{"),
     ] {
         let settings = accepted(&file(lines)).settings;
@@ -71,6 +69,11 @@ fn a_limit_that_may_work_gets_at_most_a_note() {
             "cost = { by = 'route', values = { '/a/:id' = 5 }, default = 1 }",
             Some("/a/{id}"),
         ),
+        ("key = ['http_x_foo']", Some("header.x-foo")),
+        ("key = ['arg_ids[]']", Some("query.ids")),
+        ("key = ['user or ip']", Some(r#"key = [["user", "ip"]]"#)),
+        ("key = ['ip+path']", Some(r#"key = ["ip", "path"]"#)),
+        ("match.view = 'v(1|2)'", Some("regular expression")),
         ("key = ['cookie_id']", Some("cookie.id")),
         (
             "match.'header.x-plan' = 'free|pro'",

@@ -36,11 +36,11 @@ pub(super) fn foreign_name(field: &str, name: &str) -> Option<Finding> {
             ("key" | "fair_by", None) | ("absent", _) => format!("{field} = {pieces:?}"),
             _ => return None,
         };
-        let is_of_request = |piece: &&str| *piece == "ip" || is_set_by_end_user(piece);
+        let is_of_request = |piece: &&str| piece.contains('.') && is_set_by_end_user(piece);
         (right, pieces.iter().skip(1).any(is_of_request))
     } else {
-        // A caller may well pass `cookie_id` or `arg_count`.
-        let is_variable = name.contains(['$', '{', '(', '[']) || name.starts_with("http_x_");
+        // A caller may well pass `cookie_id`, `arg_ids[]` or `http_x_id`.
+        let is_variable = name.contains(['$', '{', '(']);
         (format!("{:?}", attribute_of_variable(name)?), is_variable)
     };
     let text = format!(
@@ -108,7 +108,8 @@ pub(super) fn foreign_value(name: &str, value: &str) -> Option<Finding> {
     if value.starts_with("~*") || value.contains("(?i)") {
         text.push_str(&format!(", and ignore_case = [{name:?}] in [attributes]"));
     }
-    Some(finding(is_certain, text))
+    // An application's own attribute may hold any text.
+    Some(finding(is_certain && is_set_by_end_user(name), text))
 }
 
 const fn finding(is_certain: bool, text: String) -> Finding {
