@@ -199,6 +199,16 @@ async fn assert_reads_requests(client: &Client) {
         (odd.as_str(), 429),
     ];
     assert_statuses(&keyed, &cases).await;
+    // Neither another spelling nor other attributes hide a key. An older node cannot take that many.
+    let exhausted = error_of(&keyed, cases[0].0).await;
+    let junk = Vec::from_iter((0..70).map(|number| format!("a{number}=1&"))).concat();
+    for query in ["%71".to_owned(), "a=1&".repeat(70) + "q", junk + "q"] {
+        let error = error_of(&keyed, &format!("GET /?{query}=1|x-key: a|cookie: c=1")).await;
+        assert!(
+            error == exhausted || (query.contains("a69") && error == "request_too_large"),
+            "{query}: {error}"
+        );
+    }
     assert_eq!(error_of(&keyed, "GET /").await, "invalid_request");
     assert_statuses(
         &app(hourly(client, "by-address", 1)),

@@ -37,7 +37,7 @@ const NO_PEER: &str = "a request has no peer address, so all such requests count
     serve `into_make_service_with_connect_info::<SocketAddr>()`, or set the layer's `peer`";
 const UNLISTED_PROXY: &str = "X-Forwarded-For is ignored, so all end users behind this peer count as one address; \
     if it is your proxy, add it to `trusted_proxies`";
-const OLDER_NODE: &str = "the node is older than 0.7.0, so limits see only a request's first 64 attributes, \
+const OLDER_NODE: &str = "the node is older than 0.7.0, so a request with over 59 headers, parameters and cookies gets 431, \
     and the policy's settings for requests and responses do not apply; upgrade the node";
 const FORWARDED_FOR: &str = "x-forwarded-for";
 /// The client's deadline caps this, and so applies instead.
@@ -249,7 +249,7 @@ impl Limiter {
         self.telemetry
             .older_node
             .call_once(|| warn!(target: LOG_TARGET, "{OLDER_NODE}"));
-        description::derive_attributes(&mut check, request, ip);
+        description::derive_attributes(&mut check, request, ip).map_err(CheckError::Unsendable)?;
         match check_patiently(&self.client, &check, MAX_SILENCE).await {
             Ok((answer, _, receipt)) => {
                 let mut decision = RequestDecision::from(answer);
