@@ -228,7 +228,7 @@ fn the_wiring_test_names_a_header_that_does_not_arrive() {
         nodes: 1,
         policies: "attributes.client_ip_header = 'cf-connecting-ip'\nlimit = [
             { name = 'a', key = ['ip'], limit = { by = 'header.X-Plan', values.pro = 900, default = 800 }, window = '1h' },
-            { name = 'b', key = ['cookie.sid'], limit = 900, window = '1h' },
+            { name = 'b', key = ['cookie.sid', 'header.x_id'], limit = 900, window = '1h' },
         ]",
         more: &PATIENT,
     });
@@ -240,6 +240,7 @@ fn the_wiring_test_names_a_header_that_does_not_arrive() {
             1,
             "reads header.cf-connecting-ip, which",
         ),
+        ("x_id:1", 1, "underscores_in_headers"),
         ("cookie:a=1;sid=2", 1, "reads cookie.sid, which"),
         ("cookie:a=1 --header x-unread:1", 0, "ok: "),
     ];

@@ -153,10 +153,15 @@ fn missing_headers(sent: &HeaderMap, checks: &[TappedCheck]) -> Option<String> {
             missing.insert(name.clone());
         }
     }
+    let has_underscore = |name: &String| name.starts_with("header.") && name.contains('_');
+    let hint = match missing.iter().any(has_underscore) {
+        true => " nginx drops names with `_` unless you set `underscores_in_headers on`.",
+        false => "",
+    };
     (!missing.is_empty()).then(|| {
         format!(
             "missing header: the policy reads {}, which the requests had and the checks lacked. Make the proxy or \
-             the application pass it on with the check, as the current recipes and middleware do.",
+             the application pass it on with the check, as the current recipes and middleware do.{hint}",
             Vec::from_iter(missing).join(", ")
         )
     })
