@@ -18,10 +18,10 @@ window = "1h"
 struct Site(Dev);
 
 impl Site {
-    fn start() -> Self {
+    fn start(policies: &'static str) -> Self {
         Self(Dev::start(&DevOptions {
             nodes: 1,
-            policies: POLICIES,
+            policies,
             more: &PATIENT,
         }))
     }
@@ -61,7 +61,7 @@ impl Site {
 
 #[test]
 fn a_counter_is_shown_and_reset_through_any_alternative() {
-    let site = Site::start();
+    let site = Site::start(POLICIES);
     assert_eq!(
         result_of(&site.request("POST", "/a", &["apikey", "hush"])),
         OK
@@ -116,7 +116,7 @@ fn a_counter_is_shown_and_reset_through_any_alternative() {
 
 #[test]
 fn overrides_and_blocks_follow_a_value_into_every_alternative() {
-    let site = Site::start();
+    let site = Site::start(POLICIES);
     site.command("overrides set --limit a --value 50 query.k=hush");
     site.command("overrides set --limit a --value 70 ip=192.0.2.1");
     assert_eq!(site.limits("hush"), [50, 50, 70]);
@@ -136,4 +136,28 @@ fn overrides_and_blocks_follow_a_value_into_every_alternative() {
         assert_eq!(site.limits(key), [0, 0, 70]);
     }
     assert!(!site.command("overrides list").contains("hush"));
+}
+
+#[test]
+fn a_block_follows_a_value_into_a_route_parameter() {
+    let site = Site::start(
+        "[[limit]]\nname = 'a'\nmatch.route = ['/a', '/a/{key}', '/b/{key}']\n\
+         key = [['header.apikey', 'route.key']]\nlimit = 60\nwindow = '1h'",
+    );
+    let limits = || {
+        [
+            site.request("GET", "/a", &["apikey", "hush"]),
+            site.request("GET", "/a/hush", &[]),
+            site.request("GET", "/b/hush", &[]),
+            site.request("GET", "/a/x%2F..%2Fhush", &[]),
+            site.request("GET", "/a/other", &[]),
+        ]
+        .map(|body| body["limits"][0]["limit"].clone())
+    };
+    for name in ["header.apikey", "route.key"] {
+        site.command(&format!("overrides block {name}=hush"));
+        assert_eq!(limits(), [0, 0, 0, 0, 60], "{name}");
+        site.command(&format!("overrides unblock {name}=hush"));
+        assert_eq!(limits(), [60; 5], "{name}");
+    }
 }

@@ -220,7 +220,7 @@ impl Scope {
                 alternatives: Vec::new(),
             });
         }
-        // A client must not escape a block by moving its key from the header to the query.
+        // A client must not escape a block by moving its key from the header to the query or the path.
         for (name, policy) in policies
             .with_key_alternatives()
             .filter(|(name, _)| block.covers(name))
@@ -230,14 +230,20 @@ impl Scope {
                 .iter()
                 .filter_map(|limit| alternatives_for(block, limit))
             {
-                let scope = Self {
-                    policy: Some(name.to_owned()),
-                    attribute_rules: Arc::clone(&policy.attribute_rules),
-                    template: None,
-                    alternatives,
-                };
-                if !scopes.contains(&scope) {
-                    scopes.push(scope);
+                let names = alternatives.concat();
+                let templates = policy
+                    .route_templates()
+                    .filter(|template| names.iter().any(|name| route::supplies(template, name)));
+                for template in std::iter::once(None).chain(templates.map(Some)) {
+                    let scope = Self {
+                        policy: Some(name.to_owned()),
+                        attribute_rules: Arc::clone(&policy.attribute_rules),
+                        template: template.map(str::to_owned),
+                        alternatives: alternatives.clone(),
+                    };
+                    if !scopes.contains(&scope) {
+                        scopes.push(scope);
+                    }
                 }
             }
         }

@@ -179,7 +179,7 @@ impl OverrideTable {
     ) {
         let is_routed =
             |name: &String| name == "path" || name == "method" || is_route_attribute(name);
-        if !attributes.are_proxied() || !self.limit.key().iter().any(is_routed) {
+        if !attributes.are_proxied() || !self.limit.key_parts().flatten().any(is_routed) {
             return;
         }
         let readings = attributes.each_reading();
