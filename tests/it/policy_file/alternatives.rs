@@ -93,6 +93,31 @@ fn a_route_selects_a_burst_and_a_reserved_share() {
 }
 
 #[test]
+fn an_ambiguous_path_gets_the_lowest_burst_and_weight() {
+    let tiers = "{ by = 'route', values = { '/s/{name}' = 900, '/{id}/m' = 50 }, default = 70 }";
+    let file = file(&format!(
+        "algorithm = 'token-bucket'\nburst = {tiers}\nfair_by = ['user']\nfair_weight = {tiers}"
+    ));
+    for (fields, expected) in [
+        ("path=/s/a", 900),
+        ("path=/s/..%2Flogin", 70),
+        ("path=/s/..%2F1%2Fm", 50),
+    ] {
+        let applied = applied(&file, fields).unwrap();
+        let tenant = applied
+            .limit
+            .fair_share()
+            .unwrap()
+            .tenant_of(&request(&file, fields));
+        assert_eq!(
+            [applied.rule.capacity(), u64::from(tenant.weight.get())],
+            [expected; 2],
+            "{fields}"
+        );
+    }
+}
+
+#[test]
 fn an_attribute_selects_the_cost_and_doubt_the_highest() {
     for (by, values, fields, expected) in [
         ("method", "post = 5", "method=POST", 5),

@@ -136,11 +136,11 @@ impl PerCheckRule {
         {
             return Ok(Some(stated));
         }
-        let of_tier = self
-            .burst_tiers
-            .as_ref()
-            .and_then(|tiers| tiers.find(attributes));
-        Ok(of_tier.copied().or(self.bucket_size))
+        Ok(match (&self.burst_tiers, self.bucket_size) {
+            (Some(tiers), Some(default)) => Some(tiers.find_lowest(attributes, default)),
+            (Some(tiers), None) => tiers.find(attributes).copied(),
+            (None, default) => default,
+        })
     }
 
     /// The start of the calendar periods that a check states, or else the default.

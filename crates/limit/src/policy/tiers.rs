@@ -449,6 +449,19 @@ impl<T: Copy> TierMap<T> {
         entries
     }
 
+    /// The check's entry, or else `default`. If route templates select it, an ambiguous path gets the lowest candidate.
+    #[inline]
+    pub(super) fn find_lowest(&self, attributes: &Attributes<'_>, default: T) -> T
+    where
+        T: Ord,
+    {
+        let entry = match self.routes_for(attributes) {
+            Some(_) => self.candidates(attributes, &default).into_iter().min(),
+            None => self.find(attributes),
+        };
+        entry.copied().unwrap_or(default)
+    }
+
     /// The check's value, and a listed one that equals it without regard to ASCII case.
     pub(super) fn find_in_other_case<'a>(
         &'a self,

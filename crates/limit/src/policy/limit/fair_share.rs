@@ -98,10 +98,10 @@ impl FairShare {
         let weight = self
             .weights
             .as_ref()
-            .and_then(|weights| weights.find(attributes));
+            .map(|weights| weights.find_lowest(attributes, self.default_weight));
         Tenant {
             id: hash.low(),
-            weight: weight.copied().unwrap_or(self.default_weight),
+            weight: weight.unwrap_or(self.default_weight),
         }
     }
 
