@@ -11,6 +11,8 @@ fn each_row_is_compared_with_its_decision() {
     for (row, code, words) in [
         ("ada,1,Refused", 0, "Rows tested: 1, failed: 0."),
         ("ada,1,refused by one", 0, "failed: 0"),
+        ("ada,1,refused by default/one", 0, "failed: 0"),
+        ("ada,1,refused by other/one", 2, "unknown expectation"),
         ("bob,1,admitted", 0, "failed: 0"),
         ("bob,x,invalid", 0, "failed: 0"),
         (

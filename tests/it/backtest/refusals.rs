@@ -33,6 +33,7 @@ fn shadow_refusals_are_a_figure_of_their_own() {
     let [report, page, _] = reports(&Files::new(&log, &shadow));
     let answer = "Policy default is in shadow mode, and would refuse 80.00 %: 8 of 10 requests.";
     assert!(report.starts_with(answer), "{report}");
+    assert_eq!(report.matches("is in shadow mode").count(), 1, "{report}");
     assert!(
         page.contains("\"refused\">0<") && page.contains("\"would refuse\">8<"),
         "{page}"
@@ -85,6 +86,30 @@ fn a_masked_path_is_not_shown() {
         for report in reports(&Files::new(&traffic.log(COMBINED), &policies)) {
             assert!(
                 report.contains("***") && !report.contains("hunter2"),
+                "{report}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_token_or_email_address_in_a_path_is_hidden_without_a_setting() {
+    for secret in [
+        "hunter2-9f86-4d08-a188",
+        "hunterQwErTyUiOpAs",
+        "hunter%40a.org",
+    ] {
+        let mut traffic = Traffic::default();
+        traffic.add(
+            SCRAPER,
+            0,
+            1,
+            3,
+            &format!("POST /incoming-webhooks/{secret}/7 200"),
+        );
+        for report in reports(&Files::new(&traffic.log(COMBINED), &limit(1, ""))) {
+            assert!(
+                report.contains("/incoming-webhooks/***/7") && !report.contains("hunter"),
                 "{report}"
             );
         }

@@ -251,3 +251,54 @@ fn text_from_the_log_stays_in_its_comment() {
     assert!(policy.contains("It would refuse 69 of"), "{policy}");
     assert!(refused_clients(&policy, &Traffic::shop(1, 1)).is_empty());
 }
+
+#[test]
+fn the_addresses_of_a_cdn_get_a_warning() {
+    // `N` is the network, and `H` the host.
+    for (pattern, networks, is_cdn) in [
+        ("198.N.0.H", 6, true),
+        ("2001:N:H::1", 2, true),
+        ("198.N.0.H", 60, false),
+        ("10.N.0.H", 1, false),
+    ] {
+        let mut traffic = Traffic::default();
+        for host in 0..120 {
+            let network = pattern.replace('N', &(host % networks).to_string());
+            traffic.add(
+                &network.replace('H', &host.to_string()),
+                host,
+                1,
+                1,
+                "GET / 200",
+            );
+        }
+        let policy = suggest(traffic.log(COMBINED), &[]);
+        assert_eq!(policy.contains("behind a CDN"), is_cdn, "{policy}");
+        assert!(policy.contains("120 of 120 ordinary clients"), "{policy}");
+    }
+}
+
+#[test]
+fn a_guesser_is_refused_under_each_spelling_of_a_login_path() {
+    let paths = [
+        "/sessions/",
+        "/session.json",
+        "/Auth/",
+        "/api/token/",
+        "/xmlrpc.php/x",
+        "/api/auth/callback/credentials",
+    ];
+    let mut guessers = Traffic::default();
+    for (host, path) in paths.iter().enumerate() {
+        guessers.add(
+            &format!("192.0.2.{host}"),
+            0,
+            300,
+            21,
+            &format!("POST {path} 401"),
+        );
+    }
+    let policy = suggest(Traffic::shop(1, 20).log(COMBINED), &[]);
+    let refused = refused_clients(&policy, &guessers);
+    assert_eq!(refused.len(), paths.len(), "{refused:?}");
+}

@@ -51,7 +51,9 @@ impl Expectations {
             let chosen = outcomes.filter(|outcome| outcome.is_admitted == is_admitted);
             Vec::from_iter(chosen.filter_map(|outcome| limits.get(outcome.limit).copied()))
         });
-        let words = Vec::from_iter(row.expected.split_whitespace());
+        // Reports call a limit `POLICY/LIMIT`.
+        let expected = row.expected.replace(&format!(" {}/", plan.policy()), " ");
+        let words = Vec::from_iter(expected.split_whitespace());
         let Some((verdict, rest)) = words.split_first() else {
             return Ok(());
         };

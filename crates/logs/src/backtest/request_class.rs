@@ -5,10 +5,11 @@ const READS: &str = r#"["GET", "HEAD", "OPTIONS"]"#;
 /// The endings of the paths that a browser loads as parts of a page. JSON and XML are missing, because APIs use them.
 const STATIC_ENDINGS: &str = ".css .js .mjs .map .wasm .png .jpg .jpeg .gif .webp .avif .svg .ico \
                               .woff .woff2 .ttf .otf .eot .mp4 .webm .m4s .ts /_next/image";
-/// The usual paths to which a password is sent.
+/// The usual paths to which a password is sent. Rails also serves `/session.json`, and PHP `/xmlrpc.php/x`.
 const LOGIN_PATHS: &str = r#"[
-  "*login*", "*signin*", "*sign-in*", "*sign_in*", "*password*", "*/auth", "*/authenticate",
-  "*/session", "*/sessions", "*/token", "*/token/", "*/xmlrpc.php",
+  "*login*", "*signin*", "*sign-in*", "*sign_in*", "*password*", "*/auth", "*/auth.*", "*/authenticate*",
+  "*/session", "*/session.*", "*/sessions", "*/sessions.*", "*/token", "*/token.*", "*/xmlrpc.php*",
+  "*/callback/credentials",
 ]"#;
 
 /// A class of requests. A login is also a write.

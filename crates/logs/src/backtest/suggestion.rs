@@ -4,13 +4,14 @@
 //! under a draft policy, from which `sizing` sets the numbers. The second is a backtest of the result. Both compile the
 //! text that the user gets, so the comments describe what a node would do.
 
+mod networks;
 mod sizing;
 mod text;
 
 use indicatif::ProgressBar;
 use tollgate_limit::{Cost, Nanos, Policies};
 
-use self::{sizing::SuggestedLimit, text::PolicyText};
+use self::{networks::Networks, sizing::SuggestedLimit, text::PolicyText};
 use super::{
     Backtest, Options,
     engine::Engine,
@@ -99,6 +100,7 @@ struct Survey {
     clients: Peaks,
     /// The requests of the busiest clients.
     busiest: MostRefused,
+    networks: Networks,
     /// The attributes that the limits use, each with the number of requests that have it.
     attributes: [(&'static str, u64); 3],
 }
@@ -113,6 +115,7 @@ impl Survey {
             ),
             clients: Peaks::new(Nanos::MAX, MAX_CLIENTS),
             busiest: MostRefused::new(BUSIEST_CLIENTS),
+            networks: Networks::new(),
             attributes: [("ip", 0), ("method", 0), ("path", 0)],
         }
     }
@@ -159,6 +162,8 @@ impl Survey {
             self.clients.count(now, client.key, 1);
             let address = first.display_key(&attributes).map(|(_, value)| value);
             self.busiest.count(client.key, address);
+            self.networks
+                .count(attributes.value("ip").unwrap_or_default(), client.key);
             for (limit, peaks) in plan.limits().iter().zip(&mut self.peaks) {
                 if limit.matches(&attributes) {
                     peaks.count(now, client.key, 1);
@@ -201,6 +206,11 @@ impl Survey {
         if (busiest.refused - busiest.too_high_by) * 3 > log.requests {
             warnings.push(format!(
                 "{address} sent over a third of the requests. {PROXY_ADVICE}"
+            ));
+        } else if self.networks.resemble_cdn(log.requests) {
+            warnings.push(format!(
+                "Most requests came from a few networks, as they do behind a CDN. One of the addresses is \
+                 {address}. {PROXY_ADVICE}"
             ));
         }
         if clients < ADVISED_CLIENTS || span < ADVISED_SPAN {

@@ -99,6 +99,8 @@ impl Report {
                     policy.name
                 )
             }));
+            // The report's first sentence says so if a whole policy is in shadow mode.
+            let is_all_shadow = policy.limits.iter().all(LimitReport::is_in_shadow);
             for limit in &policy.limits {
                 notes.extend(limit.lacks_tenants().then(|| {
                     format!(
@@ -107,8 +109,9 @@ impl Report {
                         policy.name, limit.name
                     )
                 }));
-                notes.extend(limit.caveats.iter().map(|caveat| {
+                notes.extend(limit.caveats.iter().filter_map(|caveat| {
                     let words = match caveat {
+                        Caveat::InShadow if is_all_shadow => return None,
                         Caveat::InShadow => {
                             "is in shadow mode: its refusals are reported but not enforced"
                         }
@@ -116,7 +119,7 @@ impl Report {
                             "counts failures: every request was treated as a failure"
                         }
                     };
-                    format!("{}/{} {words}.", policy.name, limit.name)
+                    Some(format!("{}/{} {words}.", policy.name, limit.name))
                 }));
             }
             if let Some(fault) = &policy.fault {

@@ -34,7 +34,7 @@ pub(super) struct SuggestedLimit {
 impl SuggestedLimit {
     /// The requests that it admits in a window.
     pub(super) fn number(&self) -> u64 {
-        self.number_for(percentile(&self.ordinary).map_or(0, |(_, peak)| peak))
+        self.number_for(percentile(&self.ordinary).unwrap_or(0))
     }
 
     /// Whether a log of this length can set its number. Part of an hour would set an hourly limit far too low.
@@ -62,7 +62,7 @@ impl SuggestedLimit {
         }
         loop {
             let (within, _) = sorted.split_at(sorted.partition_point(|peak| *peak <= cutoff));
-            match percentile(within).map(|(_, peak)| self.number_for(peak)) {
+            match percentile(within).map(|peak| self.number_for(peak)) {
                 Some(next) if next > cutoff => cutoff = next,
                 Some(_) | None => return cutoff,
             }
@@ -119,8 +119,8 @@ pub(super) fn set_numbers(limits: &mut [SuggestedLimit], peaks: &[Peaks], client
     }
 }
 
-/// The rank and value of the 99th percentile. The rank is rounded down, so that the highest peak never sets a number.
-pub(super) fn percentile(sorted: &[u64]) -> Option<(usize, u64)> {
+/// The 99th percentile. Its rank is rounded down, so that the highest peak never sets a number.
+pub(super) fn percentile(sorted: &[u64]) -> Option<u64> {
     let rank = sorted.len() * 99 / 100;
-    Some((rank, *sorted.get(rank.checked_sub(1)?)?))
+    sorted.get(rank.checked_sub(1)?).copied()
 }

@@ -29,7 +29,7 @@ impl PolicyText {
             "\n[[policy]]\nname = {name}\n\
              refusal_page = true     # A refused browser gets a short page instead of JSON.\n\
              undecided_status = 429  # A proxy would take the default, 503, for a failed node.\n\
-             [policy.attributes]\nignore_case = [\"path\"]\n"
+             [policy.attributes]\nignore_case = [\"path\"]\nignore_trailing_slash = true\n"
         );
         if let Some(header) = logs.client_ip_header.as_deref() {
             settings += &format!("client_ip_header = {}\n", Value::from(header));
@@ -85,14 +85,15 @@ pub(super) fn header(log: &LogSummary, clients: &Peaks, warnings: &[String]) -> 
 
 fn evidence(limit: &SuggestedLimit) -> Vec<String> {
     let minimum = limit.minimum;
-    let Some((rank, peak)) = percentile(&limit.ordinary) else {
+    let Some(peak) = percentile(&limit.ordinary) else {
         return vec![format!(
             "The log has too few ordinary clients with such requests, so the limit is the minimum of {minimum}."
         )];
     };
     vec![
         format!(
-            "{rank} of {} ordinary clients stayed within {peak} {}, and the busiest reached {}. Outliers: {}.",
+            "{} of {} ordinary clients stayed within {peak} {}, and the busiest reached {}. Outliers: {}.",
+            limit.ordinary.partition_point(|other| *other <= peak),
             limit.ordinary.len(),
             per_period(limit.window),
             limit.ordinary.last().unwrap_or(&peak),

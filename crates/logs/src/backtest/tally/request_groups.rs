@@ -14,6 +14,8 @@ use crate::{
 const MAX_GROUPS: usize = 5;
 const MAX_PATH_BYTES: usize = 64;
 const MAX_METHOD_BYTES: usize = 16;
+/// A shorter segment of a path is not taken for a token.
+const MIN_TOKEN_BYTES: usize = 16;
 
 /// The refused requests of one key, with the largest group first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -80,9 +82,10 @@ impl RequestGroup {
             .filter(|_| !details.path.is_empty())?;
         // A path parameter is often a session id.
         let path = path.split(';').next()?;
+        let shown = Vec::from_iter(path.split('/').map(redact)).join("/");
         Some(Self {
             method: shorten(details.method, MAX_METHOD_BYTES).to_ascii_uppercase(),
-            path: shorten(if hides_paths { "***" } else { path }, MAX_PATH_BYTES),
+            path: shorten(if hides_paths { "***" } else { &shown }, MAX_PATH_BYTES),
             is_static: is_static(path),
             error_status: details.status.parse().ok().filter(|status| *status >= 400),
             requests: 1,
@@ -110,6 +113,19 @@ impl RequestGroup {
             let common = pairs.map_while(|(own, other)| (own == other).then_some(own));
             self.path = common.chain(["*"]).collect();
         }
+    }
+}
+
+/// Hides a segment that may be a token or an email address, since reports and suggested policies are passed around.
+fn redact(segment: &str) -> &str {
+    let may_be_token = segment.len() >= MIN_TOKEN_BYTES
+        && segment
+            .bytes()
+            .any(|byte| byte.is_ascii_digit() || byte.is_ascii_uppercase());
+    if may_be_token || segment.contains('@') || segment.contains("%40") {
+        "***"
+    } else {
+        segment
     }
 }
 
