@@ -92,7 +92,11 @@ fn refresh(ticks: &AtomicU16, full: u16) {
 impl Limit {
     #[doc(hidden)]
     #[must_use]
-    #[expect(clippy::indexing_slicing, reason = "each duty has a record")]
+    #[expect(
+        clippy::as_conversions,
+        clippy::indexing_slicing,
+        reason = "each duty has a record"
+    )]
     pub fn duty(&self, duty: Duty) -> &DutyRecord {
         &self.tally().duties[duty as usize]
     }

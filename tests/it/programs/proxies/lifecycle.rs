@@ -83,7 +83,7 @@ fn haproxy_answers_probes_and_serves_while_it_drains() {
     assert!(response.ends_with("GET /a []"), "{response}");
 }
 
-/// HAProxy 3.3 and later do not start otherwise. `.ci/install` has an earlier release.
+/// `HAProxy` 3.3 and later do not start otherwise. `.ci/install` has an earlier release.
 #[test]
 fn haproxys_sections_have_distinct_names() {
     let config = shipped("haproxy/haproxy.cfg");
