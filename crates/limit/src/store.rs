@@ -186,6 +186,7 @@ pub struct Store {
     conflicts: AtomicU64,
     /// The shard at which the next [`Store::take_due`] starts.
     send_cursor: AtomicUsize,
+    openings: AtomicU64,
     /// Whether [`Store::load`], which fills the store from disk, may allocate ahead. False once memory runs short.
     may_reserve: bool,
     /// Tells the replication task which shards have changed counters to send.
@@ -227,6 +228,7 @@ impl Store {
             compact_cursor: AtomicUsize::new(0),
             conflicts: AtomicU64::new(0),
             send_cursor: AtomicUsize::new(0),
+            openings: AtomicU64::new(0),
             may_reserve: true,
             signals,
         }

@@ -47,10 +47,18 @@ pub(crate) fn put<T: Serialize>(out: &mut Vec<u8>, value: &T) -> Result<(), Code
 /// Like [`put`] for a `u64`, but faster, as it builds no encoder and appends once.
 #[inline]
 pub(crate) fn put_u64(out: &mut Vec<u8>, value: u64) {
+    match u8::try_from(value) {
+        Ok(small @ ..=250) => out.push(small),
+        Ok(_) | Err(_) => put_tagged(out, value),
+    }
+}
+
+/// Out of line, so that [`put_u64`] is small enough to be inlined. Most words of a counter are zero.
+#[inline(never)]
+fn put_tagged(out: &mut Vec<u8>, value: u64) {
     let bytes = value.to_le_bytes();
     match value {
-        0..=250 => out.push(bytes[0]),
-        251..=0xffff => out.extend_from_slice(&[251, bytes[0], bytes[1]]),
+        ..=0xffff => out.extend_from_slice(&[251, bytes[0], bytes[1]]),
         0x1_0000..=0xffff_ffff => {
             out.extend_from_slice(&[252, bytes[0], bytes[1], bytes[2], bytes[3]]);
         }

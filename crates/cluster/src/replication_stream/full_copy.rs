@@ -28,6 +28,8 @@ pub(super) struct Progress {
     /// Say that this node is a slot's new owner, and still awaits the counters from the old owner. A follower already
     /// subscribes, and its copy lacks those counters. So the copy is repeated once the slot opens.
     copied_while_closed: SlotSet,
+    /// The store's count of openings when `copied_while_closed` was last compared with it.
+    seen_openings: u64,
 }
 
 impl Progress {
@@ -78,9 +80,11 @@ impl Progress {
 
     /// Schedules a new full copy of the slots that `store` has opened since they were copied.
     pub(super) fn recopy_opened(&mut self, store: &Store) {
-        if self.copied_while_closed.is_empty() {
+        let openings = store.openings();
+        if self.copied_while_closed.is_empty() || openings == self.seen_openings {
             return;
         }
+        self.seen_openings = openings;
         let opened = store.open_subset(&self.copied_while_closed);
         self.copied_while_closed.subtract(&opened);
         self.in_sync.subtract(&opened);

@@ -15,6 +15,8 @@
 //! Invariants: an export after `close` contains every charge that an `_if_open` call has made. Calls on a set of slots
 //! lock one shard at a time.
 
+use std::sync::atomic::Ordering;
+
 use super::{
     Ask, Change, Store, adjust,
     replication::export::{self, CounterFilter, Scope},
@@ -70,6 +72,14 @@ impl Store {
         for (number, mask) in SlotMask::per_shard(slots) {
             self.lock(number).slots.open(mask);
         }
+        self.openings.fetch_add(1, Ordering::Release);
+    }
+
+    /// The number of completed calls of [`open`](Self::open). Unlike [`open_subset`](Self::open_subset), it takes no locks.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn openings(&self) -> u64 {
+        self.openings.load(Ordering::Acquire)
     }
 
     /// The subset of `slots` that is open.

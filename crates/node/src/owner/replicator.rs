@@ -82,6 +82,10 @@ impl Replicator {
         series: &mut Vec<Series>,
     ) -> bool {
         let followers = self.followers.lock();
+        // A follower that connects later starts with a full copy.
+        if followers.entries.is_empty() && self.persistence.get().is_none() {
+            return store.discard_due(now, limit, series);
+        }
         let has_more = store.take_due(now, limit, series);
         self.publish(&followers, now, series);
         has_more

@@ -66,6 +66,13 @@ pub(in crate::store) enum Scope {
     LocalWriter,
 }
 
+/// Which of the queued counters to export. The others are only marked as sent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Exported {
+    AllSlots,
+    ClosedSlots,
+}
+
 /// Exports the counters in some of the shard's slots, without marking them as sent.
 pub(in crate::store) fn export_slots(
     shard: &Shard,
@@ -86,6 +93,7 @@ pub(super) fn export_queued(
     shard: &mut Shard,
     now: Nanos,
     most: usize,
+    exported: Exported,
     out: &mut Vec<Series>,
 ) -> usize {
     let mut sent = 0_usize;
@@ -103,7 +111,9 @@ pub(super) fn export_queued(
         sent = sent.saturating_add(ids.len());
         for id in &ids {
             let handles = shard.table.handles_of(*id);
-            StoredCounter::new(shard, *id, &handles).export(now, Scope::AllWriters, out);
+            if exported == Exported::AllSlots || !shard.slots.is_open(id.key) {
+                StoredCounter::new(shard, *id, &handles).export(now, Scope::AllWriters, out);
+            }
             for &handle in &handles {
                 if let Some(cell) = shard.table.cell_mut(handle) {
                     cell::mark_sent(cell);

@@ -140,6 +140,24 @@ mod tests {
     }
 
     #[test]
+    fn a_node_without_followers_exports_only_closed_slots() {
+        let store = store_of(1);
+        let [own, foreign] = [1, 2].map(|shard| ask(key_in_shard(shard, 1), per_minute(10), 1));
+        store.close(&slot_of(&foreign));
+        store.decide(NOW, &own, Mode::Consume);
+        store.decide(NOW, &foreign, Mode::Consume);
+        let mut out = Vec::new();
+        assert!(!store.discard_due(NOW, 100, &mut out));
+        assert_eq!(
+            Vec::from_iter(out.iter().map(|series| series.key)),
+            [foreign.key]
+        );
+        assert!(due(&store, later(1)).is_empty());
+        store.decide(NOW, &own, Mode::Consume);
+        assert_eq!(due(&store, NOW).len(), 1, "the next charge is queued again");
+    }
+
+    #[test]
     fn peeks_and_refusals_are_not_sent() {
         let store = store_of(1);
         let one = ask(key(1), per_minute(1), 1);
