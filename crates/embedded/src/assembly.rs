@@ -13,7 +13,7 @@ mod resource_limits;
 mod saved_state;
 mod sockets;
 
-use std::{fmt, io, sync::Arc, time::Duration};
+use std::{fmt, io, pin::Pin, sync::Arc, time::Duration};
 
 use rand::{TryRng as _, rngs::SysRng};
 use tokio::{
@@ -178,7 +178,18 @@ impl Startup {
     }
 
     /// Starts the node on the current runtime, and returns once it serves clients.
-    pub async fn start(
+    ///
+    /// The future is boxed, so that the front ends are compiled with this crate's optimisation level, not the caller's.
+    #[inline(never)]
+    pub fn start(
+        self,
+        workers: &Handle,
+        dropped_log_lines: DroppedLogLines,
+    ) -> Pin<Box<dyn Future<Output = Result<Running, StartError>> + '_>> {
+        Box::pin(self.launch(workers, dropped_log_lines))
+    }
+
+    async fn launch(
         mut self,
         workers: &Handle,
         dropped_log_lines: DroppedLogLines,
