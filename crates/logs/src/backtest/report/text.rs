@@ -99,8 +99,9 @@ impl Report {
                     policy.name
                 )
             }));
-            // The report's first sentence says so if a whole policy is in shadow mode.
-            let is_all_shadow = policy.limits.iter().all(LimitReport::is_in_shadow);
+            // The report's first sentence says that a whole policy is in shadow mode, so do not repeat it for each limit.
+            let is_repetitive =
+                policy.limits.len() > 1 && policy.limits.iter().all(LimitReport::is_in_shadow);
             for limit in &policy.limits {
                 notes.extend(limit.lacks_tenants().then(|| {
                     format!(
@@ -111,7 +112,7 @@ impl Report {
                 }));
                 notes.extend(limit.caveats.iter().filter_map(|caveat| {
                     let words = match caveat {
-                        Caveat::InShadow if is_all_shadow => return None,
+                        Caveat::InShadow if is_repetitive => return None,
                         Caveat::InShadow => {
                             "is in shadow mode: its refusals are reported but not enforced"
                         }
