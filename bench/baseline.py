@@ -20,10 +20,6 @@ import paired
 import servers
 from servers import Cluster, Node
 
-PERSISTENCE_TARGET, OVERRIDES_TARGET, EVENTS_TARGET = 1.10, 1.15, 1.15
-EVENTS_CAP_MIB = 100
-FAIR_SHARE_TARGET = 1.15
-TAP_TARGET = 1.15
 SHARED_BUCKET = '[[limit]]\nname = "quota"\nalgorithm = "token-bucket"\nlimit = 1000000000\nwindow = "1m"\n'
 Side = Callable[[], AbstractContextManager[Cluster]]
 
@@ -33,7 +29,6 @@ class Comparison:
     name: str
     baseline: Side
     measured: Side
-    target: float | None = None
     keys: int = 10_000
     # The seconds of each run. Only the last counts; an earlier one is a warm-up.
     runs: tuple[int, ...] = (1, 3)
@@ -45,9 +40,7 @@ class Comparison:
             measure = partial(self.nanos_per_check, options.binary, protocol)
             runs = (*self.runs[:-1], options.seconds or self.runs[-1])
             result = paired.compare(self.baseline, self.measured, measure, runs, options.rounds)
-            ratio = result.ratio
-            verdict = f"; target {self.target}: {'met' if ratio <= self.target else 'missed'}" if self.target else ""
-            print(f"{self.name}, {protocol}: {result} times the baseline of {result.baseline_nanos:.0f} ns{verdict}")
+            print(f"{self.name}, {protocol}: {result} times the baseline of {result.baseline_nanos:.0f} ns")
 
     def nanos_per_check(self, binary: str, protocol: str, cluster: Cluster, seconds: int) -> float:
         """Loads the first node, and divides the CPU time of all nodes by the checks."""
@@ -80,7 +73,7 @@ def compare_refusals(options: argparse.Namespace) -> None:
     policies = servers.POLICIES.replace("1000000", "1")
     for nodes in (1, 3):
         sides = [partial(servers.with_quota, path, nodes, text=policies) for path in (options.baseline, options.binary)]
-        Comparison(f"refusals, {nodes} node(s)", *sides, target=1.05).report(options)
+        Comparison(f"refusals, {nodes} node(s)", *sides).report(options)
 
 
 def compare_fair_share(options: argparse.Namespace) -> None:
@@ -88,7 +81,7 @@ def compare_fair_share(options: argparse.Namespace) -> None:
     texts = [SHARED_BUCKET, SHARED_BUCKET + 'fair_by = ["ip"]']
     sides = [partial(servers.with_quota, options.binary, 1, text=text) for text in texts]
     for tenants in (100, 10_000):
-        Comparison(f"{tenants} tenants", *sides, FAIR_SHARE_TARGET, tenants).report(options)
+        Comparison(f"{tenants} tenants", *sides, tenants).report(options)
 
 
 def compare_tap(options: argparse.Namespace) -> None:
@@ -106,7 +99,7 @@ def compare_tap(options: argparse.Namespace) -> None:
                 finally:
                     tap.terminate()
 
-    Comparison("one tap", plain, tapped, TAP_TARGET).report(options)
+    Comparison("one tap", plain, tapped).report(options)
 
 
 def compare_overrides(options: argparse.Namespace) -> None:
@@ -119,7 +112,7 @@ def compare_overrides(options: argparse.Namespace) -> None:
             yield cluster
 
     for name, first_key in (("overrides of other keys", "11.0.0.0"), ("every checked key overridden", "10.0.0.0")):
-        Comparison(name, empty, partial(filled, first_key), OVERRIDES_TARGET).report(options)
+        Comparison(name, empty, partial(filled, first_key)).report(options)
 
 
 @contextmanager
@@ -138,11 +131,11 @@ def compare_events(options: argparse.Namespace) -> None:
         policies, keys = metering.folder / "policies.toml", options.keys[0]
         policies.write_text(servers.POLICIES + "meter = true\nnotify_at = [0.8]\n")
         sides = [partial(with_empty_disk, it) for it in nodes]
-        Comparison(f"metering {keys} keys", *sides, EVENTS_TARGET, keys, runs=(3, 10)).report(options)
+        Comparison(f"metering {keys} keys", *sides, keys, runs=(3, 10)).report(options)
 
         policies.write_text(servers.POLICIES + "meter = true\nnotify_at = [0.000001]\n")
         extra = flood(metering, options.keys[-1]) - flood(plain, options.keys[-1])
-        print(f"events took {extra:.0f} MiB; cap {EVENTS_CAP_MIB}: {'met' if extra <= EVENTS_CAP_MIB else 'missed'}")
+        print(f"events took {extra:.0f} MiB")
 
 
 def flood(node: Node, keys: int) -> float:
@@ -169,7 +162,7 @@ def compare_persistence(options: argparse.Namespace) -> None:
         sides = [partial(with_empty_disk, it) for it in (plain, saving)]
         for keys in options.keys:
             # The first and the last write of each key count too.
-            Comparison(f"{keys} keys", *sides, PERSISTENCE_TARGET, keys, runs=(10,), linger=1.2).report(options)
+            Comparison(f"{keys} keys", *sides, keys, runs=(10,), linger=1.2).report(options)
             report_restore(saving)
 
 

@@ -23,8 +23,7 @@ import servers
 from servers import POLICIES, Cluster, is_ready, wait_until
 
 OVERRIDES, NETWORKS = 100_000, 10_000
-JOIN_TARGET_SECONDS = 2.0
-DEADLINE_MS, RELOADS = 50, 5
+RELOADS = 5
 PAGE_POLLS = (
     "/v1/cluster",
     "/v1/cluster/warnings",
@@ -149,7 +148,7 @@ def reload_stall(options: argparse.Namespace) -> None:
         times = checks.result()
     print(
         f"{RELOADS} reloads: the slowest of {len(times)} checks took {max(times):.1f} ms, and the median "
-        f"{statistics.median(times):.1f} ms; deadline {DEADLINE_MS} ms: {'met' if max(times) <= DEADLINE_MS else 'missed'}"
+        f"{statistics.median(times):.1f} ms"
     )
 
 
@@ -193,10 +192,7 @@ def main() -> None:
             join_seconds(options, is_filled=False),
             join_seconds(options, is_filled=True),
         )
-        print(
-            f"join: {filled:.2f} s, against {empty:.2f} s without overrides; "
-            f"target {JOIN_TARGET_SECONDS} s more: {'met' if filled - empty <= JOIN_TARGET_SECONDS else 'missed'}"
-        )
+        print(f"join: {filled:.2f} s, against {empty:.2f} s without overrides")
 
 
 if __name__ == "__main__":

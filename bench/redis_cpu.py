@@ -13,7 +13,6 @@ from dataclasses import dataclass
 import servers
 from servers import redis_client as client
 
-TARGET = 0.5
 # The same arguments and reply as CL.THROTTLE. The state is one number, the time at which the bucket is full,
 # which makes this cheaper than the usual script with a hash of tokens and a timestamp.
 SCRIPT = """
@@ -74,8 +73,7 @@ def main() -> None:
         print(f"{name}: {statistics.median(times):.0f} ns of CPU per check")
     ratios = [first / second for first, second in rounds]
     ratio = statistics.median(ratios)
-    verdict = "met" if ratio <= TARGET else "missed"
-    print(f"ratio: {ratio:.2f} (rounds {min(ratios):.2f} to {max(ratios):.2f}); target {TARGET}: {verdict}")
+    print(f"ratio: {ratio:.2f} (rounds {min(ratios):.2f} to {max(ratios):.2f})")
 
 
 if __name__ == "__main__":

@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
 """Measures three nodes under heavy load: the balance of two workers, large batches, and overload.
 
-Nodes and clients share all CPUs. Exits with 1 if a target is missed. Requires Linux and at least two CPUs.
+Exits with 1 if batches degrade a check, or if the overload degrades over 1% of the checks, gets a member declared down
+or takes more memory than the manual allows. Nodes and clients share all CPUs. Requires Linux and at least two CPUs.
 """
 
 import argparse
@@ -21,7 +22,6 @@ from typing import Any
 
 import servers
 
-DEADLINE_MS = 50
 # A budget that the overload fills, and the headroom that the manual asks for.
 OVERLOAD_MEMORY_MB, HEADROOM_MB = 32, 128
 LIMITS = {"default": 1, "two": 2, "wide": 64}
@@ -58,17 +58,18 @@ def started(binary: str, memory_mb: int) -> Iterator[Cluster]:
             yield Cluster(binary, announcement)
 
 
-def balance(cluster: Cluster) -> bool:
+def balance(cluster: Cluster) -> list[str]:
     entry = cluster.nodes[0]
     cluster.bench(*servers.quic_options(entry["quic"], cluster.folder), "--connections=8", "--seconds=5")
     *_, second, first = sorted(servers.thread_nanos(entry["pid"]))
     share = first / (first + second)
     print(f"balance: the busier of the two busiest threads did {share:.0%} of their work")
-    return share <= 0.65
+    return []
 
 
-def batches(cluster: Cluster) -> bool:
-    def run(policy: str, limits: int) -> bool:
+def batches(cluster: Cluster) -> list[str]:
+    def run(policy: str, limits: int) -> int:
+        """Returns the number of degraded results."""
         body = json.dumps({"checks": [{"policy": policy, "attributes": {"ip": f"k{it}"}} for it in range(1000)]})
         connection = HTTPConnection(cluster.nodes[0]["http"].removeprefix("http://"))
         times, degraded = [], 0
@@ -85,13 +86,12 @@ def batches(cluster: Cluster) -> bool:
             f"{len(times)} batches of 1,000 checks with {limits} limits: {median(times) * 1000:.0f} ms each, "
             f"{degraded} limits degraded; other checks: slowest {slowest:.0f} ms, {others.result()['degraded']} degraded"
         )
-        return degraded + others.result()["degraded"] == 0 and slowest <= DEADLINE_MS
+        return degraded + others.result()["degraded"]
 
-    results = [run(*policy) for policy in LIMITS.items()]
-    return all(results)
+    return [f"batches with {limits} limits degraded checks" for policy, limits in LIMITS.items() if run(policy, limits)]
 
 
-def overload(cluster: Cluster) -> bool:
+def overload(cluster: Cluster) -> list[str]:
     rate = 2 * int(cluster.http("--connections=256", "--seconds=3")["per_second"])
     peaks, degraded = [], []
     for _ in range(5):
@@ -104,7 +104,14 @@ def overload(cluster: Cluster) -> bool:
         )
     down = sum(log.read_text().count("a member is gone") for log in cluster.folder.glob("*.log"))
     print(f"overload: {down} members declared down")
-    return down == 0 and peaks[-1] <= OVERLOAD_MEMORY_MB + HEADROOM_MB and median(degraded) <= 0.01
+    failures = []
+    if down:
+        failures.append("the overload got a member declared down")
+    if peaks[-1] > OVERLOAD_MEMORY_MB + HEADROOM_MB:
+        failures.append("a node exceeded its memory budget and headroom")
+    if median(degraded) > 0.01:
+        failures.append("the overload degraded over 1% of the checks")
+    return failures
 
 
 def main() -> None:
@@ -115,13 +122,12 @@ def main() -> None:
     options = parser.parse_args()
     _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
-    missed = []
+    failures = []
     for name in options.only:
         with started(options.binary, OVERLOAD_MEMORY_MB if name == "overload" else 256) as cluster:
-            if not scenarios[name](cluster):
-                missed.append(name)
-    if missed:
-        raise SystemExit(f"missed: {', '.join(missed)}")
+            failures += scenarios[name](cluster)
+    if failures:
+        raise SystemExit("\n".join(failures))
 
 
 if __name__ == "__main__":

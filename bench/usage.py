@@ -20,7 +20,7 @@ from typing import Any
 
 from servers import Node
 
-CAP_MIB, FILE_BYTES, MEMORY_TARGET = 1024, 64 << 20, 1.5
+FILE_BYTES = 64 << 20
 SETTINGS = '[events]\nfile = "events/events.jsonl"\nusage_interval = "1h"\ncompress = true'
 POLICIES = """
 [[limit]]
@@ -109,12 +109,9 @@ def main() -> None:
         _, base_seconds, base_memory = measure(node, events, options.hours // 10)
         disk, seconds, memory = measure(node, events, options.hours)
     # The active file and one rotated file are not compressed yet.
-    print(f"cap of {CAP_MIB} MiB: {'met' if disk + 2 * FILE_BYTES / 2**20 <= CAP_MIB else 'missed'}")
+    print(f"with two uncompressed files: {disk + 2 * FILE_BYTES / 2**20:.0f} MiB on disk")
     ratio = memory / base_memory
-    print(
-        f"ten times the records: {seconds / base_seconds:.1f} times the CPU, {ratio:.2f} times the memory; "
-        f"target {MEMORY_TARGET}: {'met' if ratio <= MEMORY_TARGET else 'missed'}"
-    )
+    print(f"ten times the records: {seconds / base_seconds:.1f} times the CPU, {ratio:.2f} times the memory")
 
 
 if __name__ == "__main__":

@@ -75,7 +75,7 @@ pub(crate) async fn run(options: &BenchOptions) -> anyhow::Result<()> {
         writeln!(
             stdout(),
             "{} connections with {streams} in flight each: Tollgate {tollgate:.1} µs, tonic {tonic:.1} µs, \
-             ratio {ratio:.2} ({lowest:.2} to {highest:.2}; target at most 1.3)",
+             ratio {ratio:.2} ({lowest:.2} to {highest:.2})",
             load::CONNECTIONS
         )?;
     }

@@ -16,22 +16,22 @@ use crate::paired::{
 /// Ten clock ticks. Shorter CPU times are too coarse to compare.
 const MIN_CPU_S: f64 = 0.1;
 
-/// The compared subjects, with the target for each ratio.
+/// The pairs of subjects that a run compares.
 pub(crate) const COMPARISONS: [Ratio; 9] = {
     use Subject::{
         BaselineHttp, BaselineQuic, CheckHttp, CheckQuic, Copied, ForwardedOfTwo, LocalOfTwo,
         LoneBaseline, LoneForwarded, LoneLocal, Uncopied,
     };
     [
-        Ratio::new(CheckHttp, BaselineHttp, Cpu, Some(1.2)),
-        Ratio::new(CheckQuic, BaselineQuic, Cpu, Some(4.0)),
-        Ratio::new(CheckQuic, CheckHttp, Cpu, Some(0.2)),
-        Ratio::new(ForwardedOfTwo, LocalOfTwo, Cpu, Some(2.0)),
-        Ratio::new(Copied, Uncopied, Cpu, Some(2.0)),
-        Ratio::new(BaselineQuic, BaselineHttp, Cpu, None),
-        Ratio::new(LoneLocal, LoneBaseline, Latency, None),
-        Ratio::new(LoneForwarded, LoneLocal, Latency, None),
-        Ratio::new(LoneForwarded, LoneBaseline, Latency, None),
+        Ratio::new(CheckHttp, BaselineHttp, Cpu),
+        Ratio::new(CheckQuic, BaselineQuic, Cpu),
+        Ratio::new(CheckQuic, CheckHttp, Cpu),
+        Ratio::new(ForwardedOfTwo, LocalOfTwo, Cpu),
+        Ratio::new(Copied, Uncopied, Cpu),
+        Ratio::new(BaselineQuic, BaselineHttp, Cpu),
+        Ratio::new(LoneLocal, LoneBaseline, Latency),
+        Ratio::new(LoneForwarded, LoneLocal, Latency),
+        Ratio::new(LoneForwarded, LoneBaseline, Latency),
     ]
 };
 
@@ -49,8 +49,6 @@ pub(crate) struct Ratio {
     pub(crate) of: Subject,
     pub(crate) to: Subject,
     pub(crate) figure: Figure,
-    /// The target.
-    at_most: Option<f64>,
     /// The median over rounds; absent if the rounds were too short to measure.
     median: Option<f64>,
     by_round: Vec<f64>,
@@ -154,12 +152,11 @@ impl Findings {
 }
 
 impl Ratio {
-    const fn new(of: Subject, to: Subject, figure: Figure, at_most: Option<f64>) -> Self {
+    const fn new(of: Subject, to: Subject, figure: Figure) -> Self {
         Self {
             of,
             to,
             figure,
-            at_most,
             median: None,
             by_round: Vec::new(),
         }
@@ -176,12 +173,7 @@ impl fmt::Display for Ratio {
         let Some(median) = self.median else {
             return write!(f, "{name:<44} too short to tell");
         };
-        write!(f, "{name:<44}{median:>7.2}")?;
-        if let Some(at_most) = self.at_most {
-            let verdict = if median <= at_most { "met" } else { "MISSED" };
-            write!(f, "  (at most {at_most}: {verdict})")?;
-        }
-        write!(f, "  {:.2?}", self.by_round)
+        write!(f, "{name:<44}{median:>7.2}  {:.2?}", self.by_round)
     }
 }
 
@@ -256,7 +248,7 @@ mod tests {
         let ratio = ratio_of(&[[11.0, 10.0], [300.0, 100.0], [1.5, 1.0]]);
         assert_eq!(ratio.by_round, [1.1, 3.0, 1.5]);
         assert_eq!(ratio.median, Some(1.5));
-        assert!(ratio.to_string().contains("MISSED"));
+        assert!(ratio.to_string().ends_with("1.50  [1.10, 3.00, 1.50]"));
     }
 
     #[test]

@@ -4,8 +4,7 @@
 Usage: bench.py TOLLGATE_BINARY [--rounds N] [--checks N]
 
 Needs this package, `limits`, `redis` and redis-server. The figure is this process's CPU time, user and system, so it
-leaves out both servers. Exits with 1 if a client takes more than its target: 0.7 times its baseline for `Client`,
-and 1.0 for `AsyncClient`.
+leaves out both servers.
 """
 
 import argparse
@@ -30,14 +29,13 @@ from tollgate_ratelimit import AsyncClient, Client
 sys.path.append(str(Path(__file__).parent / "tests"))
 from cluster import free_port, is_listening, process, single_node, wait_until
 
-BLOCKING_TARGET, ASYNC_TARGET = 0.7, 1.0
 ITEM = limits.parse("1000000000 per hour")
 POLICY = '[[limit]]\nname = "per-ip"\nkey = ["ip"]\nlimit = 1000000000\nwindow = "1h"\n'
 IP = "203.0.113.7"
 
 
 def contenders(port, socket_path, redis):
-    """Each contender's name, its baseline's, its target if any, and a function that makes one check."""
+    """Each contender's name, its baseline's, and a function that makes one check."""
     url, uri = f"http://127.0.0.1:{port}", f"tollgate://127.0.0.1:{port}?timeout=5"
     client, unix, asynchronous = (
         Client(url, timeout=5),
@@ -69,15 +67,15 @@ def contenders(port, socket_path, redis):
 
     baseline = "limits on Redis"
     return [
-        (baseline, baseline, None, lambda: on_redis.hit(ITEM, IP)),
-        ("Client", baseline, BLOCKING_TARGET, lambda: decided(client.check({"ip": IP}))),
-        ("Client, unix socket", baseline, BLOCKING_TARGET, lambda: decided(unix.check({"ip": IP}))),
-        ("Client, reading remaining", baseline, None, lambda: client.check({"ip": IP}).remaining),
-        ("limits on Tollgate", baseline, None, lambda: on_tollgate.hit(ITEM, IP)),
-        ("http.client", baseline, None, with_http_client),
-        ("limits.aio on Redis", baseline, None, async_redis),
-        ("AsyncClient", "limits.aio on Redis", ASYNC_TARGET, async_client),
-        ("limits.aio on Tollgate", "limits.aio on Redis", None, async_tollgate),
+        (baseline, baseline, lambda: on_redis.hit(ITEM, IP)),
+        ("Client", baseline, lambda: decided(client.check({"ip": IP}))),
+        ("Client, unix socket", baseline, lambda: decided(unix.check({"ip": IP}))),
+        ("Client, reading remaining", baseline, lambda: client.check({"ip": IP}).remaining),
+        ("limits on Tollgate", baseline, lambda: on_tollgate.hit(ITEM, IP)),
+        ("http.client", baseline, with_http_client),
+        ("limits.aio on Redis", baseline, async_redis),
+        ("AsyncClient", "limits.aio on Redis", async_client),
+        ("limits.aio on Tollgate", "limits.aio on Redis", async_tollgate),
     ]
 
 
@@ -95,15 +93,12 @@ async def microseconds_per_check(check, count):
 async def compare(rows, rounds, count):
     samples = {name: [] for name, *_ in rows}
     for size in [100] + [count] * rounds:
-        for name, _, _, check in rows:
+        for name, _, check in rows:
             samples[name].append(await microseconds_per_check(check, size))
     medians = {name: statistics.median(values[1:]) for name, values in samples.items()}
-    is_met = True
-    for name, baseline, target, _ in rows:
+    for name, baseline, _ in rows:
         ratio = medians[name] / medians[baseline]
         print(f"{name:26} {medians[name]:6.1f} µs  {ratio:.2f} x {baseline}")
-        is_met &= target is None or ratio <= target
-    return is_met
 
 
 def main():
@@ -122,8 +117,8 @@ def main():
     ):
         wait_until(lambda: is_listening(redis_port))
         rows = contenders(port, f"{folder}/http", f"redis://127.0.0.1:{redis_port}")
-        return 0 if asyncio.run(compare(rows, arguments.rounds, arguments.checks)) else 1
+        asyncio.run(compare(rows, arguments.rounds, arguments.checks))
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

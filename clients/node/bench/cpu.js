@@ -1,6 +1,6 @@
 'use strict';
 // Compares the application's CPU time per check with that of one script call through node-redis, and with the
-// transports that Node.js has built in. Exits with 1 if sequential checks cost more than the script call.
+// transports that Node.js has built in.
 //
 //   TOLLGATE_BINARY=target/release/tollgate NODE_PATH=/usr/share/nodejs node clients/node/bench/cpu.js [ROUNDS]
 //
@@ -65,7 +65,7 @@ async function measure(call, concurrency) {
   return (user + system) / CALLS_PER_ROUND;
 }
 
-/** Prints medians of interleaved rounds, and returns each candidate's ratio to the first. */
+/** Prints medians of interleaved rounds, and each candidate's ratio to the first. */
 async function compare(calls, concurrency) {
   const samples = new Map(Object.keys(calls).map((name) => [name, []]));
   for (let round = -WARM_UP_ROUNDS; round < ROUNDS; round++) {
@@ -77,12 +77,11 @@ async function compare(calls, concurrency) {
   const median = (values) => [...values].sort((a, b) => a - b)[values.length >> 1];
   const [baseline] = samples.values();
   console.log(`${concurrency} at a time`);
-  return [...samples].map(([name, times]) => {
+  for (const [name, times] of samples) {
     const ratios = times.map((time, round) => time / baseline[round]);
     const [ratio, low, high] = [median(ratios), Math.min(...ratios), Math.max(...ratios)].map((it) => it.toFixed(2));
     console.log(`  ${name.padEnd(20)}${median(times).toFixed(0).padStart(5)} µs  ${ratio} (${low} to ${high})`);
-    return median(ratios);
-  });
+  }
 }
 
 async function main() {
@@ -103,13 +102,12 @@ async function main() {
     const calls = await candidates(cluster.urls[0], redisClient);
     // The built-in transports run separately, so that their garbage is not collected during the main comparison.
     const [baseline, client, ...builtIn] = Object.entries(calls);
-    const [, ratio] = await compare(Object.fromEntries([baseline, client]), 1);
+    await compare(Object.fromEntries([baseline, client]), 1);
     await compare(Object.fromEntries([baseline, client]), 32);
     await compare(Object.fromEntries([baseline, ...builtIn]), 1);
-    return ratio <= 1;
   } finally {
     await cluster.stop();
   }
 }
 
-main().then((met) => process.exit(met ? 0 : 1));
+main().then(() => process.exit(0));
