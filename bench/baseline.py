@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-import overrides
 import paired
+import sample_overrides
 import servers
 from servers import Cluster, Node
 
@@ -108,7 +108,7 @@ def compare_overrides(options: argparse.Namespace) -> None:
     @contextmanager
     def filled(first_key: str) -> Iterator[Cluster]:
         with empty() as cluster:
-            overrides.fill(options.binary, cluster, first_key)
+            sample_overrides.fill(options.binary, cluster, first_key)
             yield cluster
 
     for name, first_key in (("overrides of other keys", "11.0.0.0"), ("every checked key overridden", "10.0.0.0")):

@@ -17,12 +17,11 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
 
 import servers
-from servers import POLICIES, Cluster, is_ready, wait_until
+from sample_overrides import OVERRIDES, fill, require_all
+from servers import POLICIES, is_ready, wait_until
 
-OVERRIDES, NETWORKS = 100_000, 10_000
 RELOADS = 5
 PAGE_POLLS = (
     "/v1/cluster",
@@ -32,34 +31,6 @@ PAGE_POLLS = (
     "/v1/policies",
     "/v1/overrides?page_size=100",
 )
-
-
-def fill(binary: str, cluster: Cluster, first_key: str) -> None:
-    """Imports overrides of consecutive addresses, and blocks of nine prefix lengths. The load starts at 10.0.0.0."""
-    first, blocked = ipaddress.ip_address(first_key), ipaddress.ip_address("64.0.0.0")
-    entries: list[dict[str, Any]] = [
-        {"limit": "quota", "attributes": {"ip": str(first + n)}, "value": 2_000_000}
-        for n in range(OVERRIDES)
-    ]
-    entries += [
-        {"block": True, "attributes": {"ip": f"{blocked + (n << 16)}/{16 + n % 9}"}}
-        for n in range(NETWORKS)
-    ]
-    url = cluster["nodes"][0]["http"]
-    command = [binary, "overrides", "import", "-", f"--to={url}"]
-    subprocess.run(
-        command,
-        input=json.dumps(entries),
-        text=True,
-        check=True,
-        stdout=subprocess.DEVNULL,
-    )
-    require_all(url)
-
-
-def require_all(url: str) -> None:
-    if servers.metric(url, "tollgate_overrides_entries") != OVERRIDES + NETWORKS:
-        raise SystemExit(f"{url} lacks overrides")
 
 
 def join_seconds(options: argparse.Namespace, is_filled: bool) -> float:
