@@ -1,4 +1,4 @@
-//! An application that does nothing but check, for `bench/compare.py --embedded`.
+//! An application that does nothing but check, for `bench/cpu/compare.py --embedded`.
 //!
 //! For each line of its input, it checks for that many seconds, and prints the number of checks.
 #![expect(clippy::disallowed_methods, reason = "a benchmark runs in real time")]

@@ -16,7 +16,7 @@ run_parts "early exits good" "$@"
 
 def run(*parts: str, skip: str = "") -> tuple[int, str]:
     command = ["env", f"TOLLGATE_SKIP={skip}", "bash", "-c", SCRIPT, "long", *parts]
-    result = subprocess.run(command, cwd=Path(__file__).parent.parent, capture_output=True, text=True, check=False)
+    result = subprocess.run(command, cwd=Path(__file__).resolve().parents[2], capture_output=True, text=True, check=False)
     return result.returncode, result.stdout
 
 

@@ -16,8 +16,8 @@ from dataclasses import dataclass
 from http.client import HTTPConnection
 from pathlib import Path
 
-import servers
-from servers import Node
+from harness import servers
+from harness.servers import Node
 
 POLICIES = '[[limit]]\nname = "quota"\nkey = ["user"]\nalgorithm = "fixed-window"\nlimit = 100\nwindow = "365d"\n'
 BATCH = 1_000

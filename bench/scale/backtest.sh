@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Measures the CPU time of `tollgate backtest` and `tollgate policies suggest` on gzipped logs of LINES and
 # 10 x LINES lines (best of three), with `gzip -t` as a baseline. Fails if the backtest does not read every line.
-# Usage: bench/backtest.sh [PROGRAM [LINES]]
+# Usage: bench/scale/backtest.sh [PROGRAM [LINES]]
 set -euo pipefail
 export LC_ALL=C
 program=${1:-target/release/tollgate}

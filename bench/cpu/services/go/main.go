@@ -1,4 +1,4 @@
-// The Go service of bench/services.py: service LIMITER_URL PORT
+// The Go service of bench/cpu/services.py: service LIMITER_URL PORT
 package main
 
 import (

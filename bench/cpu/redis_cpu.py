@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-import servers
-from servers import redis_client as client
+from harness import servers
+from harness.servers import redis_client as client
 
 # The same arguments and reply as CL.THROTTLE. The state is one number, the time at which the bucket is full,
 # which makes this cheaper than the usual script with a hash of tokens and a timestamp.

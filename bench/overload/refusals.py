@@ -16,7 +16,7 @@ from dataclasses import astuple, dataclass
 from pathlib import Path
 from urllib.error import HTTPError
 
-from servers import (
+from harness.servers import (
     CPUS,
     Cluster,
     cpu_nanos,
@@ -27,7 +27,7 @@ from servers import (
     with_quota,
 )
 
-sys.path.append(str(Path(__file__).resolve().parents[1] / "tests/flood"))
+sys.path.append(str(Path(__file__).resolve().parents[2] / "tests/flood"))
 import recipes
 
 PROXIES = {

@@ -17,9 +17,9 @@ from contextlib import chdir, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from servers import CPUS, dev, is_ready, running, wait_until
+from harness.servers import CPUS, dev, is_ready, running, wait_until
 
-sys.path.append(str(Path(__file__).resolve().parents[1] / "tests/flood"))
+sys.path.append(str(Path(__file__).resolve().parents[2] / "tests/flood"))
 import recipes
 
 HANDLER_SECONDS = 0.02

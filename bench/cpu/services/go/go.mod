@@ -7,7 +7,7 @@ require (
 	tollgate v0.0.0
 )
 
-replace tollgate => ../../../clients/go
+replace tollgate => ../../../../clients/go
 
 // Debian's golang-github-gomodule-redigo-dev.
 replace github.com/gomodule/redigo => /usr/share/gocode/src/github.com/gomodule/redigo

@@ -5,7 +5,7 @@ import json
 import subprocess
 from typing import Any
 
-from servers import Cluster, metric
+from .servers import Cluster, metric
 
 OVERRIDES, NETWORKS = 100_000, 10_000
 

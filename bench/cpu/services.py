@@ -15,18 +15,17 @@ from functools import partial
 from pathlib import Path
 from statistics import median
 
-import paired
-import servers
 from compare import BROWSER_HEADERS, KEY, TARGET, Server, first_node, message, policies
+from harness import paired, servers
 
-CHECKOUT = Path(__file__).resolve().parents[1]
+CHECKOUT = Path(__file__).resolve().parents[2]
 REQUEST = message(f"GET {TARGET}", BROWSER_HEADERS | {"x-forwarded-for": KEY})
 GO_SERVICE = CHECKOUT / "target/go-service"
 # The command of each service, and the folder of its package.
 SERVICES = {
-    "Express": (("node", f"{CHECKOUT}/bench/services/express.js"), "clients/node"),
+    "Express": (("node", f"{CHECKOUT}/bench/cpu/services/express.js"), "clients/node"),
     "Go": ((str(GO_SERVICE),), "clients/go"),
-    "FastAPI": (("frameworks-python", "-B", f"{CHECKOUT}/bench/services/fastapi_app.py"), "clients/python/src"),
+    "FastAPI": (("frameworks-python", "-B", f"{CHECKOUT}/bench/cpu/services/fastapi_app.py"), "clients/python/src"),
 }
 WARM_UP_SECONDS = 6
 
@@ -88,7 +87,7 @@ def main() -> None:
         if name == "Go":
             if options.earlier:
                 continue
-            subprocess.run(["go", "build", "-C", CHECKOUT / "bench/services/go", "-o", GO_SERVICE], check=True)
+            subprocess.run(["go", "build", "-C", CHECKOUT / "bench/cpu/services/go", "-o", GO_SERVICE], check=True)
         measured = partial(on_tollgate, name, options.connections, options.binary)
         baseline = partial(measured, options.earlier) if options.earlier else partial(on_redis, name, options.connections)
         runs = (WARM_UP_SECONDS, options.seconds)

@@ -4,7 +4,7 @@
 import argparse
 from statistics import median
 
-from fleet import empty_fleet
+from harness.fleet import empty_fleet
 
 # Older releases settle only if the cluster grows in small steps.
 LINKS_PER_STEP = 200

@@ -18,9 +18,9 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-import servers
-from sample_overrides import OVERRIDES, fill, require_all
-from servers import POLICIES, is_ready, wait_until
+from harness import servers
+from harness.sample_overrides import OVERRIDES, fill, require_all
+from harness.servers import POLICIES, is_ready, wait_until
 
 RELOADS = 5
 PAGE_POLLS = (

@@ -1,4 +1,4 @@
-"""The FastAPI service of bench/services.py: fastapi_app.py LIMITER_URL PACKAGE PORT"""
+"""The FastAPI service of bench/cpu/services.py: fastapi_app.py LIMITER_URL PACKAGE PORT"""
 
 import sys
 

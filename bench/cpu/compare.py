@@ -22,9 +22,8 @@ from os import sched_setaffinity
 from pathlib import Path
 from statistics import quantiles
 
-import paired
-import servers
-from chart import bar_chart
+from harness import paired, servers
+from harness.chart import bar_chart
 
 CONNECTIONS = 32
 KEYS = 100_000

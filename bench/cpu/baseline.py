@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Compares the CPU time per check with a baseline: an earlier binary, or a node without one feature.
 
-It uses the method of paired.py. Requires Linux. Files go to TMPDIR.
+It uses the method of harness/paired.py. Requires Linux. Files go to TMPDIR.
 """
 
 import argparse
@@ -15,10 +15,8 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-import paired
-import sample_overrides
-import servers
-from servers import Cluster, Node
+from harness import paired, sample_overrides, servers
+from harness.servers import Cluster, Node
 
 SHARED_BUCKET = '[[limit]]\nname = "quota"\nalgorithm = "token-bucket"\nlimit = 1000000000\nwindow = "1m"\n'
 Side = Callable[[], AbstractContextManager[Cluster]]

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Runs each release's own client tests against the packages of this checkout.
 
-    TOLLGATE_BINARY=target/debug/tollgate tests/released_clients.py COMMIT... [--only LANGUAGE]
+    TOLLGATE_BINARY=target/debug/tollgate tests/compatibility/released_clients.py COMMIT... [--only LANGUAGE]
 
 released_clients.toml lists and explains the tests that must fail. Exits with 1 if any other test fails, or if an entry
 does not match its number of failures. Requires the git history and the tools of .ci/install. It uses no registry.
@@ -20,7 +20,7 @@ from collections import defaultdict
 from pathlib import Path
 from xml.etree import ElementTree
 
-CLIENTS = Path(__file__).resolve().parents[1] / "clients"
+CLIENTS = Path(__file__).resolve().parents[2] / "clients"
 SUITE_SECONDS = 1800
 # The package logs an outage's last count up to a second later, which would be in the log of another test.
 PYTEST_PLUGIN = """

@@ -18,7 +18,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
-from servers import Node
+from harness.servers import Node
 
 FILE_BYTES = 64 << 20
 SETTINGS = '[events]\nfile = "events/events.jsonl"\nusage_interval = "1h"\ncompress = true'

@@ -1,5 +1,5 @@
 'use strict';
-// The Express service of bench/services.py: express.js LIMITER_URL PACKAGE PORT
+// The Express service of bench/cpu/services.py: express.js LIMITER_URL PACKAGE PORT
 
 const express = require('express');
 

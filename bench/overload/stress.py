@@ -20,7 +20,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-import servers
+from harness import servers
 
 # A budget that the overload fills, and the headroom that the manual asks for.
 OVERLOAD_MEMORY_MB, HEADROOM_MB = 32, 128

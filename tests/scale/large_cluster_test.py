@@ -17,8 +17,8 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 
-from fleet import LIMIT, PORT, SEEDS, empty_fleet, host
-from servers import is_ready, pinned, wait_until
+from harness.fleet import LIMIT, PORT, SEEDS, empty_fleet, host
+from harness.servers import is_ready, pinned, wait_until
 from tollgate_ratelimit import Client
 
 BINARY = os.environ["TOLLGATE_BINARY"]

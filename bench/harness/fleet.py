@@ -12,7 +12,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
-from servers import CPUS, get, pinned
+from .servers import CPUS, get, pinned
 
 PORT = 17600
 SEEDS = 3
