@@ -154,14 +154,14 @@ fn describe(
         }
         Duty::Acquire => (
             WarningKind::PermitsNotTaken,
-            "limits concurrency, but nobody takes its permits, so the checks that match it pass; proxies and \
+            "limits concurrency, but no caller takes its permits, so the checks that match it pass; proxies and \
              middleware cannot take any, so call `permit` or /v1/acquire in the application, or narrow the \
              limit's `match` to the requests that do"
                 .to_owned(),
         ),
         Duty::Report | Duty::Refund => (
             WarningKind::FailuresNotReported,
-            "counts failures, but nobody reports how its requests end, so successes count too; a proxy cannot \
+            "counts failures, but no caller reports how its requests end, so successes count too; a proxy cannot \
              report, so check these requests in the application, with the middleware's `failure_statuses` or \
              with /v1/report"
                 .to_owned(),

@@ -110,7 +110,7 @@ fn evidence(limit: &SuggestedLimit) -> Vec<String> {
 fn refusals(tally: &LimitTally) -> Vec<String> {
     let clients = tally.most_refused.top(usize::MAX);
     if clients.is_empty() {
-        return vec!["It would refuse nobody in this log.".to_owned()];
+        return vec!["It would refuse no client in this log.".to_owned()];
     }
     let mut lines = vec![format!(
         "It would refuse {} of {}, from:",
