@@ -68,6 +68,9 @@ def mock_node(behaviour: dict[str, Any]) -> Iterator[tuple[str, list[bytes]]]:
             received.append(head)
             if len(received) <= current.get("loses", 0):
                 return True
+            if 0 < number(b"tollgate-max-stall-ms", head) < current.get("stall_ms", 0):
+                connection.sendall(response(408, "connection: close\r\n" if current.get("close") else ""))
+                return not current.get("close")
         time.sleep(current.get("delay_ms", 0) / 1000)
         connection.sendall(current.get("send", "").encode("latin-1"))
         if current.get("drop_next"):

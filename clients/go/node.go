@@ -117,6 +117,10 @@ func (n *node) post(pool *http.Transport, a *attempt, call *call, body []byte, u
 		request.Header = request.Header.Clone()
 		request.Header.Set("Tollgate-Unchecked", strconv.FormatInt(unchecked, 10))
 	}
+	if call.isResent {
+		request.Header = request.Header.Clone()
+		request.Header.Del(maxStallHeader)
+	}
 	if call.waits {
 		request.URL.RawQuery = fmt.Sprint("max_wait_ms=", call.maxWait.Milliseconds())
 	}

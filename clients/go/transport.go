@@ -24,6 +24,7 @@ const (
 	maxOvertime         = 8 * time.Second // how long a call may outlast its timeout while its node is alive
 	maxUncheckedPerCall = 1_000_000_000
 	withdrawHeader      = "Tollgate-Withdraw"
+	maxStallHeader      = "Tollgate-Max-Stall-Ms"
 
 	// The budget for repeats after a live node has lost a check.
 	maxSavedRepeats, callsPerRepeat = 256, 25
@@ -55,6 +56,7 @@ type call struct {
 	maxWait    time.Duration // how long the node may still hold the response
 	waits      bool          // maxWait was not zero at first
 	needsProbe bool          // the last attempt has failed, and the next must find a connection that works
+	isResent   bool          // the node has asked for this attempt after a stall
 	lostAt     *node         // the node that lost the last attempt
 	expiresAt  time.Time
 	isPeek     bool
@@ -80,6 +82,8 @@ func newTransport(config Config) (*transport, error) {
 	if err != nil {
 		return nil, err
 	}
+	// After a stall of nearly the timeout, a node responds with 408, because an admission could cross the close.
+	header.Set(maxStallHeader, fmt.Sprint(config.Timeout.Milliseconds()*4/5))
 	if len(config.Nodes) == 0 {
 		config.Nodes = []string{defaultNode}
 	}
@@ -364,6 +368,12 @@ func (t *transport) try(ctx context.Context, call *call, node *node, body []byte
 		t.attempts.Put(a)
 	} else {
 		a.cancel()
+	}
+	if err == nil && response.status == http.StatusRequestTimeout && !call.isResent {
+		t.unchecked.Add(unchecked)
+		again := *call
+		again.isResent, again.needsProbe = true, false
+		return t.try(ctx, &again, node, body)
 	}
 	return response, isSent, err
 }

@@ -5,6 +5,7 @@ import selectors
 import socket
 import socketserver
 import threading
+import time
 from contextlib import contextmanager, suppress
 
 READY = b"HTTP/1.1 200 OK\r\n%bcontent-length: 0\r\n\r\n"
@@ -33,6 +34,7 @@ class Balancer(socketserver.ThreadingTCPServer):
         self.ports = [port]
         self.dropped_port = None
         self.checks = 0
+        self.response_delay = 0
         self.probe_response = None
         self.random = random.Random(1)
 
@@ -62,6 +64,7 @@ class Relay(socketserver.BaseRequestHandler):
                     return
                 self.server.checks += data.startswith(b"POST /v1/check-request")
                 if source is node:
+                    time.sleep(self.server.response_delay)
                     self.request.sendall(data)
                 elif self.server.probe_response:
                     self.request.sendall(self.server.probe_response if data.startswith(b"GET") else b"")

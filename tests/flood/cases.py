@@ -169,6 +169,7 @@ CASES = {
     "hidden-close": Case(
         4, stalls.nothing_is_repeated, Conditions(has_http_balancer=True, passes_close=False, has_second_node=True)
     ),
+    "crossing": Case(4, stalls.no_admission_crosses_a_close, BALANCED_AND_SECOND),
     "balanced-pause": Case(4, partial(stalls.another_node_decides, fault=Node.paused), BALANCED),
     "balanced-drop": Case(4, partial(stalls.another_node_decides, fault=None), BALANCED),
     "balanced-kill": Case(4, partial(stalls.another_node_decides, fault=stalls.killed_with_calls), BALANCED),

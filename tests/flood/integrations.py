@@ -34,6 +34,7 @@ FAILOVERS = (
     "balanced-pause",
     "balanced-drop",
     "balanced-kill",
+    "crossing",
     "failover",
     "starved",
     "probes-only",

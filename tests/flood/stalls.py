@@ -129,6 +129,20 @@ def another_node_decides(trial, fault, max_seconds=2):
     return traffic.figures()
 
 
+def no_admission_crosses_a_close(trial):
+    """The node resumes while the client is giving up on its checks, and its responses are slow to arrive."""
+    balancer = trial.site.balancer
+    traffic = Traffic(trial, 5)
+    with traffic.running():
+        with trial.node.paused():
+            time.sleep(0.7)
+            balancer.response_delay = 0.2
+        time.sleep(1)
+        balancer.response_delay = 0
+    traffic.assert_exact()
+    return traffic.figures()
+
+
 def nothing_is_repeated(trial):
     """The first node decides its checks when it resumes, because its balancer hides that their callers have gone."""
     traffic = Traffic(trial, 6)

@@ -21,6 +21,8 @@ const MAX_IDLE_MS = 60_000;
 const SMALL_BODY_BYTES = 4 << 10;
 // How long a node may answer only probes, beyond the timeout.
 const MAX_UNANSWERED_MS = 5000;
+// After stalling for this part of the timeout, a node responds with 408, because an admission could cross the close.
+const MAX_STALL_SHARE = 0.8;
 const WITHDRAWS = /\ntollgate-withdraw:/i;
 
 class Pool {
@@ -30,6 +32,7 @@ class Pool {
 
   #timeoutMs;
   #onSlowConnect;
+  #maxStall;
   #idle = [];
   // The attempt that each connection carries, or null once it has ended.
   #attempts = new Map();
@@ -44,7 +47,8 @@ class Pool {
   constructor(url, { timeoutMs, logger, secureContext, headers, isAlone, onSlowConnect }) {
     const { address, host } = parseUrl(url, secureContext);
     this.url = url;
-    this.headers = `host: ${host}\r\n${headers}`;
+    this.#maxStall = `tollgate-max-stall-ms: ${Math.ceil(MAX_STALL_SHARE * timeoutMs)}\r\n`;
+    this.headers = `host: ${host}\r\n${this.#maxStall}${headers}`;
     this.address = { ...address, lookup: this.resolver.lookup };
     this.tickMs = Math.min(Math.ceil(timeoutMs / 20), 25);
     this.health = new Health(this, { timeoutMs, logger, isAlone });
@@ -136,6 +140,10 @@ class Pool {
   }
 
   #receive(attempt, connection, response) {
+    if (response.status === 408 && attempt.request.includes(this.#maxStall)) {
+      const again = this.#newAttempt(attempt.call, attempt.request.replace(this.#maxStall, ''), attempt.done, attempt.members);
+      return this.#dispatch(again, connection.open ? connection : undefined);
+    }
     // A node whose request budget is exhausted closes the connection unannounced.
     if (response.status === 503 && attempt.call.length > SMALL_BODY_BYTES) connection.close();
     else this.putIdle(connection, response);

@@ -104,6 +104,7 @@ pub(crate) struct FakeChecker {
     pub(crate) refunds: Mutex<Vec<(String, u64)>>,
     /// The number of admissions that were withdrawn.
     pub(crate) withdrawn: AtomicU64,
+    pub(crate) stall_ms: AtomicU64,
     /// If set, every action fails with this error.
     pub(crate) action_error: Mutex<Option<ActionError>>,
 }
@@ -176,6 +177,7 @@ impl FakeChecker {
             actions: Mutex::default(),
             refunds: Mutex::default(),
             withdrawn: AtomicU64::new(0),
+            stall_ms: AtomicU64::new(0),
             action_error: Mutex::default(),
         }
     }
@@ -378,6 +380,10 @@ impl Checker for FakeChecker {
         });
         let amended: Vec<_> = amended.collect();
         Ok(Box::pin(async move { Ok(amended) }))
+    }
+
+    fn recent_stall(&self) -> Nanos {
+        Nanos::from_millis(self.stall_ms.load(Ordering::Relaxed))
     }
 
     fn withdraw(&self, _decided_at: Nanos, _decision: DecidedCheck) {

@@ -281,7 +281,7 @@ impl<C: Checker, O: Operator> Http<C, O> {
         &'h self,
         endpoint: Endpoint,
         origin: Origin,
-        mut request: Request<B>,
+        request: Request<B>,
         on_close: OnClose<'h>,
     ) -> Result<Dispatch<'h, B>, Problem>
     where
@@ -309,9 +309,32 @@ impl<C: Checker, O: Operator> Http<C, O> {
         let is_post = request.method() == Method::POST;
         // A caller that has gone reports its count again.
         if is_post && !on_close.is_closed() {
+            if on_close.is_requested()
+                && endpoint.is_check()
+                && withdrawal::is_stale(request.headers(), shared.checker.recent_stall())
+            {
+                let (body, timeout) = (request.into_body(), shared.config.body_timeout);
+                return Ok(Dispatch::boxed(withdrawal::ask_to_resend(body, timeout)));
+            }
             unchecked::report(&*shared.operator, endpoint, request.headers());
         }
-        Ok(match (endpoint, is_post) {
+        Ok(self.choose_handler(endpoint, caller, request, on_close))
+    }
+
+    #[inline]
+    fn choose_handler<'h, B>(
+        &'h self,
+        endpoint: Endpoint,
+        caller: Caller,
+        mut request: Request<B>,
+        on_close: OnClose<'h>,
+    ) -> Dispatch<'h, B>
+    where
+        B: Body<Data = Bytes> + Send + 'static,
+        B::Error: Into<Box<dyn Error + Send + Sync>>,
+    {
+        let shared = &*self.shared;
+        match (endpoint, request.method() == Method::POST) {
             (Endpoint::Check, true) => {
                 Dispatch::Check(limit::CallKind::Check, caller, IncomingBody::new(request))
             }
@@ -357,7 +380,7 @@ impl<C: Checker, O: Operator> Http<C, O> {
                 request.extensions_mut().insert(caller);
                 Dispatch::Other(Box::pin(self.route(endpoint, request)))
             }
-        })
+        }
     }
 
     /// Passes an authorized request to the router.

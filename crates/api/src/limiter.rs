@@ -132,6 +132,12 @@ pub trait Checker: Send + Sync + 'static {
     #[doc(hidden)]
     fn abandon(&self, _decision: &DecidedCheck) {}
 
+    /// How long a request that is read now may have waited because the node was stalled.
+    #[doc(hidden)]
+    fn recent_stall(&self) -> Nanos {
+        Nanos::ZERO
+    }
+
     /// Rolls back the charges, permits and usage of an admission whose caller has withdrawn it. Returns at once.
     #[doc(hidden)]
     fn withdraw(&self, _decided_at: Nanos, _decision: DecidedCheck) {}

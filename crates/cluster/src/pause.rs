@@ -28,6 +28,11 @@ pub const HEARTBEAT: Nanos = Nanos::from_millis(10);
 /// The shortest silence after which a member can be declared down and lose its slots.
 pub const REPLACED_AFTER: Nanos = Nanos::from_millis(1_000);
 
+/// A heartbeat that is this late ends a *stall*. Unlike a pause, that does not depend on the check deadline.
+const MIN_STALL: Nanos = Nanos::from_millis(20);
+/// The time in which the node reads the clients' requests that arrived during a stall.
+const STALL_DRAIN_TIME: Nanos = Nanos::from_millis(150);
+
 /// A detected pause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pause {
@@ -48,6 +53,9 @@ pub struct PauseWatch {
     late_until: AtomicU64,
     /// Like `late_until`, but only for pauses long enough for this node to be replaced.
     may_be_replaced_until: AtomicU64,
+    /// The length of the last stall, which applies until `stall_drained_at`.
+    stall: AtomicU64,
+    stall_drained_at: AtomicU64,
 }
 
 impl PauseWatch {
@@ -62,6 +70,8 @@ impl PauseWatch {
             idle_until: AtomicU64::new(0),
             late_until: AtomicU64::new(0),
             may_be_replaced_until: AtomicU64::new(0),
+            stall: AtomicU64::new(0),
+            stall_drained_at: AtomicU64::new(0),
         }
     }
 
@@ -77,6 +87,12 @@ impl PauseWatch {
                 self.may_be_replaced_until
                     .fetch_max(late_until, Ordering::Release);
             }
+        }
+        let stall = self.current_stall(now);
+        if stall > self.last_stall(now) {
+            let drained_at = now.saturating_add(STALL_DRAIN_TIME).as_nanos();
+            self.stall.store(stall, Ordering::Relaxed);
+            self.stall_drained_at.store(drained_at, Ordering::Release);
         }
         self.last_beat.fetch_max(now.as_nanos(), Ordering::Release);
         self.idle_until.store(0, Ordering::Release);
@@ -112,6 +128,13 @@ impl PauseWatch {
             || now.as_nanos() < self.may_be_replaced_until.load(Ordering::Acquire)
     }
 
+    /// How long a client's request that is read at `now` may have waited through a stall; zero if there was none.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn recent_stall(&self, now: Nanos) -> Nanos {
+        Nanos::new(self.current_stall(now).max(self.last_stall(now)))
+    }
+
     /// Sets how much longer than the configured deadline peers now wait. A gap within that time is no pause.
     #[doc(hidden)]
     pub fn set_deadline_extension(&self, extension: Nanos) {
@@ -126,6 +149,22 @@ impl PauseWatch {
     /// Never below the pause threshold, which a long check deadline can raise above [`REPLACED_AFTER`].
     fn replacement_threshold(&self) -> u64 {
         self.pause_threshold().max(REPLACED_AFTER.as_nanos())
+    }
+
+    /// This includes an announced sleep, because the stall may have begun at any time during it.
+    fn current_stall(&self, now: Nanos) -> u64 {
+        if self.gap(now) < MIN_STALL.as_nanos() {
+            return 0;
+        }
+        let last_beat = self.last_beat.load(Ordering::Acquire);
+        now.as_nanos().saturating_sub(last_beat)
+    }
+
+    fn last_stall(&self, now: Nanos) -> u64 {
+        match now.as_nanos() < self.stall_drained_at.load(Ordering::Acquire) {
+            true => self.stall.load(Ordering::Relaxed),
+            false => 0,
+        }
     }
 
     fn gap(&self, now: Nanos) -> u64 {
@@ -144,6 +183,20 @@ mod tests {
     use crate::testing::at;
 
     const DEADLINE: Nanos = at(50);
+
+    #[test]
+    fn a_stall_is_reported_until_its_requests_have_been_read() {
+        let watch = PauseWatch::new(at(0), at(5_000));
+        watch.expect_sleep_until(at(500));
+        assert_eq!(watch.recent_stall(at(510)), Nanos::ZERO);
+        assert_eq!(watch.recent_stall(at(700)), at(700));
+        // The requests make the next heartbeats late too.
+        for now in [700, 760, 840] {
+            watch.heartbeat(at(now));
+            assert_eq!(watch.recent_stall(at(now)), at(700));
+        }
+        assert_eq!(watch.recent_stall(at(850)), Nanos::ZERO);
+    }
 
     #[test]
     fn a_steady_heartbeat_is_never_late() {

@@ -337,6 +337,10 @@ impl Checker for NodeAdapter {
         }
     }
 
+    fn recent_stall(&self) -> Nanos {
+        self.node.recent_stall()
+    }
+
     fn withdraw(&self, decided_at: Nanos, decision: DecidedCheck) {
         self.withdrawn_admissions.fetch_add(1, Ordering::Relaxed);
         let node = Arc::clone(&self.node);

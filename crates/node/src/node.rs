@@ -205,6 +205,12 @@ impl Node {
         self.actions.withdraw(decided_at, decision).await;
     }
 
+    /// How long a client's request that is read now may have waited because this process was stalled.
+    #[doc(hidden)]
+    pub fn recent_stall(&self) -> Nanos {
+        self.local.pause.recent_stall(self.now())
+    }
+
     /// Refunds the cost of `question`, oldest charges first, on every matching limit except concurrency
     /// limits. Bans stay. The future returns [`ActionError::Unreachable`] if nothing was changed.
     ///

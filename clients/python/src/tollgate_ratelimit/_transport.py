@@ -27,6 +27,8 @@ SMALL_BODY_BYTES = 4 << 10
 """A larger body needs room in the node's request budget."""
 _MAX_REPEATS, _REPEATS_PER_CALL = 256, 0.04
 """The budget for repeats after a live node has lost a check."""
+_MAX_STALL = 0.8
+"""After stalling for this part of the timeout, a node responds with 408, because an admission could cross the close."""
 _POLLS_PER_SECOND = 2000
 """How often the calls that lack a connection look for one, all together."""
 
@@ -78,6 +80,7 @@ class Transport:
             raise ValueError("ca_file, cert_file and key_file need a node with an https URL")
         self.batches = True
         self._timeout = timeout
+        self._max_stall = b"tollgate-max-stall-ms: %d\r\n" % math.ceil(_MAX_STALL * timeout * 1000)
         self._repeats: float = _MAX_REPEATS
         self._start_process()
 
@@ -134,9 +137,10 @@ class Transport:
             path += b"?max_wait_ms=%d" % math.ceil(hold * 1000)
         if unchecked := self.tally.unchecked and self.tally.take_unchecked():
             headers += b"tollgate-unchecked: %d\r\n" % unchecked
-        request = b"POST %b HTTP/1.1\r\n%b%bcontent-length: %d\r\n\r\n%b" % (
+        request = b"POST %b HTTP/1.1\r\n%b%b%bcontent-length: %d\r\n\r\n%b" % (
             path,
             node.headers if call.checks == 1 else node.batch_headers,
+            self._max_stall,
             headers,
             len(body),
             body,
@@ -147,6 +151,12 @@ class Transport:
         try:
             give_up_at = call.expires_at if is_patient else now
             response = yield from node.exchange(connection, request, hold, give_up_at, call.lost_at is not None)
+            if response[0] == 408:
+                if not connection.is_reusable(monotonic()):
+                    connection.close()
+                    connection = yield from connect(node.addresses, node.wrap, self._timeout)
+                request = request.replace(self._max_stall, b"", 1)
+                response = yield from node.exchange(connection, request, hold, give_up_at, call.lost_at is not None)
             if unchecked and _has_counted(response):
                 unchecked = 0
             if response[0] == 503 and len(body) > SMALL_BODY_BYTES:

@@ -18,14 +18,16 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use futures_util::{future::BoxFuture, task::AtomicWaker};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
+use hyper::body::Body;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tokio::{runtime::Handle, time::sleep};
 use tollgate_limit::{DecidedCheck, Nanos};
 
-use super::response::problem::Problem;
+use super::{request::discard, response::problem::Problem};
 use crate::{endpoint::CALLER_GONE, limiter::Checker};
 
 /// A response repeats the request's header, to say that this node supports it.
@@ -37,6 +39,9 @@ const IF_DIRECT: HeaderValue = HeaderValue::from_static("if-direct");
 
 /// The `Connection` header that goes with [`IF_DIRECT`]. An HTTP proxy removes the header, or at least its first option.
 const DIRECT_CONNECTION: HeaderValue = HeaderValue::from_static("keep-alive, tollgate");
+
+/// The longest stall of this node after which the caller still wants its check decided.
+static MAX_STALL: HeaderName = HeaderName::from_static("tollgate-max-stall-ms");
 
 /// After this long, the process may have been stalled, and the runtime may not have seen a close yet. No caller gives up
 /// on a check sooner.
@@ -55,6 +60,26 @@ pub(crate) fn is_requested(headers: &HeaderMap) -> bool {
 pub(super) fn is_indirect(headers: &HeaderMap) -> bool {
     headers.get(header::CONNECTION) != Some(&DIRECT_CONNECTION)
         && headers.get(&HEADER) == Some(&IF_DIRECT)
+}
+
+/// Whether a check may have waited through a longer stall than its caller allows.
+///
+/// Such a caller is about to close. An admission could cross that close on the way, and would then stay charged although
+/// the caller repeats the check. A check that the caller sends again has its whole timeout left.
+pub(super) fn is_stale(headers: &HeaderMap, stall: Nanos) -> bool {
+    let max_stall_ms = || headers.get(&MAX_STALL)?.to_str().ok()?.parse().ok();
+    stall > Nanos::ZERO && max_stall_ms().is_some_and(|max: u64| stall.ceil_millis() > max)
+}
+
+/// Rejects a [stale](is_stale) check. Reading its body keeps the connection usable.
+pub(super) async fn ask_to_resend<T>(
+    body: impl Body<Data = Bytes>,
+    body_timeout: Duration,
+) -> Result<T, Problem> {
+    discard(body, body_timeout).await;
+    let detail = "the node stalled for longer than `Tollgate-Max-Stall-Ms`, and has not decided the check; \
+        send it again without that header";
+    Err(Problem::new(StatusCode::REQUEST_TIMEOUT, detail))
 }
 
 /// The state that a transport shares with the handler of one request at a time. Dropping it rolls back the admissions

@@ -372,7 +372,9 @@ fn problem(status: u16, endpoint: &Endpoint) -> Response {
             "The token lacks the role or the policy, inline limits are disabled, or a browser used a foreign `Host`."
         }
         404 => "No such policy, limit or id.",
-        408 => "Timed out reading the request body.",
+        408 => {
+            "Timed out reading the request body, or the node stalled for longer than `Tollgate-Max-Stall-Ms`."
+        }
         409 => "The id was already settled, refunded or reported.",
         413 => "The body exceeds 1 MiB.",
         415 => "`Content-Type` is not `application/json`.",

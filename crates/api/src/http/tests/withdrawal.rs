@@ -13,7 +13,11 @@ use http::Request;
 use http_body_util::Full;
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use tokio::{io::AsyncWriteExt as _, task::yield_now, time::timeout};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    task::yield_now,
+    time::timeout,
+};
 use tollgate_limit::{DecidedBy, Nanos, Verdict};
 
 use super::{
@@ -128,6 +132,39 @@ async fn a_caller_without_the_header_is_served_after_its_close() {
         }
     }
     assert_eq!(server.tester.checker.withdrawn.load(Ordering::Relaxed), 0);
+}
+
+#[tokio::test]
+async fn a_check_that_waited_through_too_long_a_stall_must_be_sent_again() {
+    let server = Server::start(HttpConfig::default()).await;
+    let checker = &server.tester.checker;
+    checker.stall_ms.store(401, Ordering::Relaxed);
+    checker.gate.add_permits(CHECKS.len());
+    let allowing = |millis| format!("{WITHDRAW}Tollgate-Max-Stall-Ms: {millis}\r\n");
+    let mut stream = server.connect().await;
+    let mut status = async |request: String| {
+        stream.write_all(request.as_bytes()).await.unwrap();
+        let mut response = Vec::new();
+        while !response.trim_ascii_end().ends_with(b"}") {
+            let read = timeout(DEADLINE, stream.read_buf(&mut response)).await;
+            assert_ne!(read.unwrap().unwrap(), 0, "the connection was closed");
+        }
+        String::from_utf8(response).unwrap()[9..12].to_owned()
+    };
+    let [checks @ .., (forward_auth, _)] = CHECKS;
+    for (path, body) in checks {
+        assert_eq!(status(request(path, &allowing("400"), body)).await, "408");
+    }
+    assert_eq!(checker.started.load(Ordering::Relaxed), 0);
+    for headers in [WITHDRAW.to_owned(), allowing("401"), allowing("soon")] {
+        assert_eq!(status(post(&headers)).await, "200", "{headers}");
+    }
+
+    // A proxy passes on its end user's headers, and may fail open for an unexpected status.
+    let headers = allowing("0") + "Connection: close\r\n";
+    let request = request(forward_auth, &headers, "");
+    stream.write_all(request.as_bytes()).await.unwrap();
+    assert!(to_end(&mut stream).await.starts_with("HTTP/1.1 200"));
 }
 
 #[tokio::test]
