@@ -243,10 +243,16 @@ impl Shard {
             // The check may add or replace a cell.
             id.key = self.table.share_limit(id.key);
         }
+        let must_send = self.must_send(id.key);
         if let Lookup::Total(handle) = self.prepare_total(at, id, found, ask, mode)
             && let Some(cell) = self.table.cell_mut(handle)
         {
-            let (verdict, urgency) = decide_on_total(cell, at, ask, mode, permit);
+            let (verdict, mut urgency) = decide_on_total(cell, at, ask, mode, permit);
+            if !must_send && urgency != Urgency::None {
+                // `schedule_send` would have to look the cell up again for this.
+                cell::mark_sent(cell);
+                urgency = Urgency::None;
+            }
             if cell::limit_of(cell) != id.key.limit() {
                 id.key = self.table.share_limit(id.key);
             }

@@ -36,7 +36,7 @@ pub(super) mod urgency;
 
 use std::sync::atomic::Ordering;
 
-use self::export::{CounterFilter, Exported, Scope};
+use self::export::{CounterFilter, Scope};
 use super::{Store, slot_mask::SlotMask, used_receipts};
 use crate::{
     series::{MergeOutcome, Series},
@@ -68,23 +68,6 @@ impl Store {
     /// Exports all series of the counters that are due or urgent, and marks them as sent. Stops after roughly `most`
     /// counters, and returns whether more may be ready.
     pub fn take_due(&self, now: Nanos, most: usize, out: &mut Vec<Series>) -> bool {
-        self.take_queued(now, most, Exported::AllSlots, out)
-    }
-
-    /// As [`take_due`](Self::take_due), for a node without followers or a disk. It exports only the counters in closed
-    /// slots, which their owners may still need.
-    #[doc(hidden)]
-    pub fn discard_due(&self, now: Nanos, most: usize, out: &mut Vec<Series>) -> bool {
-        self.take_queued(now, most, Exported::ClosedSlots, out)
-    }
-
-    fn take_queued(
-        &self,
-        now: Nanos,
-        most: usize,
-        exported: Exported,
-        out: &mut Vec<Series>,
-    ) -> bool {
         let was_urgent = self.signals.take_any_urgent();
         let first = self.send_cursor.load(Ordering::Relaxed);
         let mut remaining = most;
@@ -95,8 +78,7 @@ impl Store {
                 break;
             }
             if self.signals.take_if_ready(now, number) {
-                let sent =
-                    export::export_queued(&mut self.lock(number), now, remaining, exported, out);
+                let sent = export::export_queued(&mut self.lock(number), now, remaining, out);
                 remaining = remaining.saturating_sub(sent);
             }
         }
@@ -106,6 +88,14 @@ impl Store {
             self.signals.set_any_urgent();
         }
         may_have_more
+    }
+
+    /// Sets whether a follower or a disk needs the changes in open slots, as a new store assumes. If not, they count as
+    /// sent at once, so call this before a follower's full copy begins. Changes in closed slots are always queued,
+    /// because their owners may need them.
+    #[doc(hidden)]
+    pub fn set_replicated(&self, is_replicated: bool) {
+        self.signals.set_replicated(is_replicated);
     }
 
     /// The latest time at which to call [`take_due`](Self::take_due), or `None` if every change has been sent.

@@ -40,6 +40,7 @@ use super::{
     fair_share::ShareTables,
     memory_budget::{Budget, Priority},
     replication::{
+        export::discard_unsent,
         outbox::{Outbox, QueueBounds},
         urgency::Urgency,
     },
@@ -267,6 +268,12 @@ impl Shard {
         }
     }
 
+    /// Whether a replica, the disk or the key's owner needs the key's changes.
+    #[inline]
+    pub(super) fn must_send(&self, key: KeyHash) -> bool {
+        self.outbox.is_replicated() || !self.slots.is_open(key)
+    }
+
     /// Queues a key for replication. An `Urgent` key is sent at once, and a `Due` key within 250 ms.
     #[inline]
     pub(super) fn schedule_send(&mut self, now: Nanos, key: KeyHash, urgency: Urgency) {
@@ -297,6 +304,9 @@ impl Shard {
     }
 
     fn push_to_outbox(&mut self, now: Nanos, key: KeyHash, urgency: Urgency) {
+        if !self.must_send(key) {
+            return discard_unsent(&mut self.table, key);
+        }
         // Summing the shard's bytes is only worthwhile if the queue has to grow.
         let must_grow = !self.outbox.has_room(urgency);
         let spare_bytes = if must_grow {

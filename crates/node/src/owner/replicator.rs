@@ -84,7 +84,7 @@ impl Replicator {
         let followers = self.followers.lock();
         // A follower that connects later starts with a full copy.
         if followers.entries.is_empty() && self.persistence.get().is_none() {
-            return store.discard_due(now, limit, series);
+            store.set_replicated(false);
         }
         let has_more = store.take_due(now, limit, series);
         self.publish(&followers, now, series);
@@ -179,8 +179,16 @@ impl Replicator {
         forgotten
     }
 
-    pub(crate) fn add_follower(&self, peer: &NodeId, boot: BootId, stream: &Arc<FollowerStream>) {
-        self.followers.lock().insert(peer, boot, stream);
+    pub(crate) fn add_follower(
+        &self,
+        store: &Store,
+        peer: &NodeId,
+        boot: BootId,
+        stream: &Arc<FollowerStream>,
+    ) {
+        let mut followers = self.followers.lock();
+        store.set_replicated(true);
+        followers.insert(peer, boot, stream);
     }
 
     /// See [`Followers::remove`].

@@ -51,7 +51,9 @@ pub(crate) async fn serve_follower(
     let stream = Arc::<FollowerStream>::default();
     // Register the stream and tell the handoff state machine under one lock, so that the next `Final` uses this stream.
     local.handoff_event(|handoff, now| {
-        local.replicator.add_follower(peer, boot, &stream);
+        local
+            .replicator
+            .add_follower(&local.store, peer, boot, &stream);
         handoff.handle_follower_connected(now, peer, boot);
     });
     let _disconnect = OnDrop(|| {

@@ -66,13 +66,6 @@ pub(in crate::store) enum Scope {
     LocalWriter,
 }
 
-/// Which of the queued counters to export. The others are only marked as sent.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Exported {
-    AllSlots,
-    ClosedSlots,
-}
-
 /// Exports the counters in some of the shard's slots, without marking them as sent.
 pub(in crate::store) fn export_slots(
     shard: &Shard,
@@ -93,7 +86,6 @@ pub(super) fn export_queued(
     shard: &mut Shard,
     now: Nanos,
     most: usize,
-    exported: Exported,
     out: &mut Vec<Series>,
 ) -> usize {
     let mut sent = 0_usize;
@@ -111,14 +103,8 @@ pub(super) fn export_queued(
         sent = sent.saturating_add(ids.len());
         for id in &ids {
             let handles = shard.table.handles_of(*id);
-            if exported == Exported::AllSlots || !shard.slots.is_open(id.key) {
-                StoredCounter::new(shard, *id, &handles).export(now, Scope::AllWriters, out);
-            }
-            for &handle in &handles {
-                if let Some(cell) = shard.table.cell_mut(handle) {
-                    cell::mark_sent(cell);
-                }
-            }
+            StoredCounter::new(shard, *id, &handles).export(now, Scope::AllWriters, out);
+            mark_sent(&mut shard.table, &handles);
         }
         // A full batch means that the scan may have stopped early.
         if ids.len() >= batch {
@@ -127,6 +113,22 @@ pub(super) fn export_queued(
     }
     shard.outbox.signal_remaining();
     sent
+}
+
+/// Marks a key's changes as sent, without exporting them.
+pub(in crate::store) fn discard_unsent(table: &mut Table, key: KeyHash) {
+    for id in unsent_with_hash(table, key.low()) {
+        let handles = table.handles_of(id);
+        mark_sent(table, &handles);
+    }
+}
+
+fn mark_sent(table: &mut Table, handles: &[Handle]) {
+    for &handle in handles {
+        if let Some(cell) = table.cell_mut(handle) {
+            cell::mark_sent(cell);
+        }
+    }
 }
 
 /// The counters that must be replicated, among the keys with this table hash. The outbox stores only that 64-bit hash,

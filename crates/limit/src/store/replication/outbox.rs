@@ -75,6 +75,12 @@ impl Outbox {
         }
     }
 
+    /// See [`Store::set_replicated`](crate::Store::set_replicated).
+    #[inline]
+    pub(in crate::store) fn is_replicated(&self) -> bool {
+        self.signals.is_replicated.load(Ordering::Relaxed)
+    }
+
     /// The number of entries in both queues.
     pub(in crate::store) fn len(&self) -> usize {
         self.due.len().saturating_add(self.urgent.len())
@@ -195,6 +201,8 @@ pub(in crate::store) struct Signals {
     urgent: ShardSet,
     due: ShardSet,
     any_urgent: AtomicBool,
+    /// Relaxed ordering suffices: a full copy takes each shard's lock after setting this, and so does a later write.
+    is_replicated: AtomicBool,
 }
 
 impl Default for Signals {
@@ -204,6 +212,7 @@ impl Default for Signals {
             urgent: ShardSet::default(),
             due: ShardSet::default(),
             any_urgent: AtomicBool::new(false),
+            is_replicated: AtomicBool::new(true),
         }
     }
 }
@@ -237,6 +246,10 @@ impl Signals {
     /// sets the flag again. The flag only makes the sender come sooner: the shards' own bits record what to send.
     pub(super) fn take_any_urgent(&self) -> bool {
         self.any_urgent.swap(false, Ordering::Relaxed)
+    }
+
+    pub(super) fn set_replicated(&self, is_replicated: bool) {
+        self.is_replicated.store(is_replicated, Ordering::Relaxed);
     }
 
     pub(super) fn set_any_urgent(&self) {
