@@ -147,12 +147,9 @@ impl Connection {
     }
 
     fn new_client(&self) -> Result<Client, CallError> {
-        let mut builder = client_builder(self.url.url());
-        if self.url.is_https() {
-            let config = self.tls.as_ref().unwrap_or(&self.url.compat.0).config();
-            builder =
-                builder.tls_backend_preconfigured(config.map_err(|it| self.unreachable(&it))?);
-        }
+        let tls = self.tls.as_ref().unwrap_or(&self.url.compat.0);
+        let builder = client_builder(self.url.url(), || tls.clone())
+            .map_err(|error| self.unreachable(&error))?;
         builder.build().map_err(|error| self.unreachable(&error))
     }
 

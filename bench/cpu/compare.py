@@ -305,16 +305,23 @@ def comparisons_with_earlier(binary: str, earlier: str) -> dict[str, dict[str, t
     return {"the earlier binary": rows}
 
 
-def comparisons_of_embedded(binary: str, program: str) -> dict[str, dict[str, tuple[Side, Side]]]:
+def comparisons_of_embedded(binary: str, program: str, earlier: str | None) -> dict[str, dict[str, tuple[Side, Side]]]:
     """The application's CPU time counts too, except for the load generator of throttlecrab."""
     secret = servers.load(binary, "keygen").strip()
 
-    def embedded(nodes: int, *options: str, text: str = policies()) -> Side:
-        return partial(application, program, *options, "embedded", str(nodes), text, secret)
+    def embedded(nodes: int, *options: str, text: str = policies(), path: str = program) -> Side:
+        return partial(application, path, *options, "embedded", str(nodes), text, secret)
 
     governor = partial(application, program, "governor")
     bucket = policies(settings='window = "1m"\nalgorithm = "token-bucket"')
     many = "--in-flight=64"
+    if earlier:
+        rows = {
+            "Sliding window": (embedded(1, path=earlier), embedded(1)),
+            "Token bucket": (embedded(1, text=bucket, path=earlier), embedded(1, text=bucket)),
+            "Three nodes, 64 in flight": (embedded(3, many, path=earlier), embedded(3, many)),
+        }
+        return {"the earlier application": rows}
     return {
         "governor": {"Sliding window": (governor, embedded(1)), "Token bucket": (governor, embedded(1, text=bucket))},
         "the QUIC client and its node": {
@@ -326,10 +333,10 @@ def comparisons_of_embedded(binary: str, program: str) -> dict[str, dict[str, tu
 
 
 def report_cpu(options: argparse.Namespace) -> None:
-    if options.earlier:
+    if options.embedded:
+        tables = comparisons_of_embedded(options.binary, options.embedded, options.earlier)
+    elif options.earlier:
         tables = comparisons_with_earlier(options.binary, options.earlier)
-    elif options.embedded:
-        tables = comparisons_of_embedded(options.binary, options.embedded)
     else:
         tables = comparisons(options.binary)
     for baseline, rows in tables.items():
@@ -363,7 +370,7 @@ def report_latency(options: argparse.Namespace) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
     parser.add_argument("binary", help="path of the tollgate binary")
-    parser.add_argument("--earlier", help="path of an earlier binary, to compare with in place of the other servers")
+    parser.add_argument("--earlier", help="path of an earlier binary or --embedded application, as the only baseline")
     parser.add_argument("--embedded", help="path of tollgate-embedded-bench, to measure embedded nodes")
     parser.add_argument("--only", type=re.compile, default="", help="a pattern that selects rows, or `latency`")
     parser.add_argument("--rounds", type=int, default=4, help="number of rounds per row")

@@ -62,7 +62,7 @@ fn no_file_name_lists_topics() {
 }
 
 /// The workspace crates that each crate may depend on.
-const EDGES: [(&str, &[&str]); 17] = [
+const EDGES: [(&str, &[&str]); 18] = [
     ("crates/limit", &[]),
     ("crates/wire", &["limit"]),
     ("crates/cluster", &["limit", "wire"]),
@@ -71,12 +71,13 @@ const EDGES: [(&str, &[&str]); 17] = [
     ("crates/storage", &[]),
     ("crates/envoy", &[]),
     ("crates/logs", &["limit"]),
-    ("crates/api", &["limit", "wire", "envoy"]),
+    ("crates/no-schema", &[]),
+    ("crates/api", &["limit", "wire", "envoy", "no-schema"]),
     ("crates/ratelimit", &["limit", "wire", "tls"]),
     ("crates/client", &["ratelimit"]),
     (
         "crates/config",
-        &["limit", "cluster", "node", "envoy", "api"],
+        &["limit", "cluster", "tls", "node", "envoy", "api"],
     ),
     (
         "crates/events",
@@ -91,7 +92,6 @@ const EDGES: [(&str, &[&str]); 17] = [
             "node",
             "storage",
             "envoy",
-            "logs",
             "api",
             "config",
             "events",
@@ -143,10 +143,10 @@ fn only_permitted_crates_depend_on_bincode_and_quinn() {
 
 #[test]
 fn the_former_client_package_has_every_feature() {
-    assert_eq!(
-        dependencies("crates/client", &["features"]),
-        dependencies("crates/ratelimit", &["features"])
-    );
+    let mut features = dependencies("crates/ratelimit", &["features"]);
+    // It always has ring, so that a manifest with `default-features = false` still builds.
+    features.retain(|name| !["default", "ring", "aws-lc-rs"].contains(&name.as_str()));
+    assert_eq!(dependencies("crates/client", &["features"]), features);
 }
 
 #[test]
@@ -165,32 +165,52 @@ fn bincode_stays_at_the_last_release_that_works() {
 #[test]
 fn the_pure_crates_depend_on_no_async_runtime() {
     for package in ["tollgate-limit", "tollgate-wire", "tollgate-cluster"] {
-        let output = Command::new(env!("CARGO"))
-            .args([
-                "tree",
-                "--offline",
-                "--locked",
-                "--edges",
-                "normal",
-                "--prefix",
-                "none",
-                "-p",
-                package,
-            ])
-            .current_dir(ROOT)
-            .output()
-            .unwrap();
-        assert!(
-            output.status.success(),
-            "{}",
-            String::from_utf8_lossy(&output.stderr)
-        );
-        let tree = String::from_utf8_lossy(&output.stdout);
-        let runtimes = ["tokio ", "quinn", "mio ", "async-std", "smol "];
-        let wrong: Vec<_> = tree
-            .lines()
-            .filter(|line| runtimes.iter().any(|it| line.starts_with(it)))
-            .collect();
-        assert!(wrong.is_empty(), "{package} has {wrong:?}");
+        assert_builds_without(package, &["tokio ", "quinn", "mio ", "async-std", "smol "]);
     }
+}
+
+#[test]
+fn an_embedded_node_leaves_out_what_it_does_not_need() {
+    assert_builds_without("tollgate-embedded", &["clap", "ratatui", "tollgate-logs"]);
+    assert_builds_without(
+        "tollgate-embedded --no-default-features --features ring,tower",
+        &[
+            "h2 ",
+            "h3",
+            "opentelemetry",
+            "prost",
+            "redb",
+            "regex",
+            "reqwest",
+            "tonic",
+            "url ",
+            "utoipa",
+        ],
+    );
+}
+
+#[test]
+fn the_program_has_one_tls_provider() {
+    assert_builds_without("tollgate", &["aws-lc"]);
+}
+
+/// `package` may be followed by Cargo's flags for features. Each of `unwanted` is the start of a crate's name.
+fn assert_builds_without(package: &str, unwanted: &[&str]) {
+    let output = Command::new(env!("CARGO"))
+        .args("tree --offline --locked --edges normal --prefix none --package".split(' '))
+        .args(package.split(' '))
+        .current_dir(ROOT)
+        .output()
+        .unwrap();
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    let tree = String::from_utf8_lossy(&output.stdout);
+    let wrong: Vec<_> = tree
+        .lines()
+        .filter(|line| unwanted.iter().any(|name| line.starts_with(name)))
+        .collect();
+    assert!(wrong.is_empty(), "{package} has {wrong:?}");
 }

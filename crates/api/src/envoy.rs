@@ -3,6 +3,7 @@
 //! A request is validated, matched against the configuration and turned into counter operations. The
 //! [`DirectLimiter`] does all counting and routing.
 
+mod metrics;
 mod plan;
 mod response;
 mod rule_set;
@@ -19,8 +20,8 @@ use tollgate_envoy::{
 use tollgate_limit::{DirectCounter, Nanos};
 
 use self::plan::Plan;
-pub use self::response::HeaderNames;
-pub(crate) use self::rule_set::{Hits, Outcome, RuleSet};
+use self::rule_set::RuleSet;
+pub use crate::envoy_headers::HeaderNames;
 use crate::limiter::DirectLimiter;
 
 const MAX_DESCRIPTORS: usize = 1000;

@@ -8,11 +8,13 @@
 mod audit;
 mod auth;
 mod config;
+#[cfg(feature = "http")]
 mod connection;
 mod request;
 mod response;
 mod routes;
 mod scope;
+#[cfg(feature = "http")]
 mod server;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -26,7 +28,7 @@ use std::{
     future::ready,
     pin::Pin,
     sync::{
-        Arc, Once, OnceLock,
+        Arc, Once,
         atomic::{AtomicBool, Ordering},
     },
 };
@@ -42,8 +44,11 @@ use tokio::sync::Semaphore;
 use tollgate_limit as limit;
 use tracing::warn;
 
+pub use self::config::{HttpConfig, HttpOptions};
 #[cfg(test)]
 pub(crate) use self::response::decision::write_limit_members;
+#[cfg(feature = "http")]
+pub use self::server::{Multiplexed, ServeError, serve};
 use self::{
     auth::Caller,
     request::{BodyLimits, IncomingBody, Wait, head},
@@ -57,13 +62,8 @@ use self::{
     wait::Waiters,
     withdrawal::OnClose,
 };
-pub use self::{
-    config::{HttpConfig, HttpOptions},
-    server::{Multiplexed, ServeError, serve},
-};
 use crate::{
     endpoint::{Endpoint, RequestTally},
-    envoy::RateLimitService,
     front_end::{Origin, Pacer, Protocol, ProtocolTally},
     limiter::Checker,
     metrics::Scrapes,
@@ -100,7 +100,7 @@ struct Shared<C, O> {
     pacer: Pacer,
     waiters: Waiters,
     scrapes: Scrapes,
-    envoy: OnceLock<Arc<RateLimitService>>,
+    envoy: routes::envoy::Service,
 }
 
 /// How a request is handled. Everything except a check is boxed, to keep the future of a check small.
@@ -142,7 +142,7 @@ impl<C: Checker, O: Operator> Http<C, O> {
             pacer: Pacer::new(),
             waiters: Waiters::default(),
             scrapes: Scrapes::default(),
-            envoy: OnceLock::new(),
+            envoy: routes::envoy::Service::default(),
         });
         Self {
             router: TowerToHyperService::new(router(&shared)),
@@ -163,11 +163,6 @@ impl<C: Checker, O: Operator> Http<C, O> {
     /// The counts that `/metrics` reports by protocol. Other front ends add theirs here.
     pub fn protocols(&self) -> Arc<ProtocolTally> {
         Arc::clone(&self.shared.protocols)
-    }
-
-    /// Serves Envoy's service on `/json`, `/v1/keys` and `/metrics`. Only the first call has an effect.
-    pub fn enable_envoy(&self, service: Arc<RateLimitService>) {
-        self.shared.envoy.get_or_init(|| service);
     }
 
     fn is_leaving(&self) -> bool {

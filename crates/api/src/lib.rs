@@ -5,25 +5,43 @@
 //! the traits [`Checker`], [`front_end::Limiter`], [`front_end::DirectLimiter`] and [`Operator`].
 //! It is independent of placement, peers and QUIC, and takes the time from the limiter.
 
+#![cfg_attr(
+    not(feature = "all-protocols"),
+    allow(
+        dead_code,
+        unreachable_pub,
+        unused_imports,
+        reason = "the full build reports these"
+    )
+)]
+
+#[cfg(not(feature = "all-protocols"))]
+extern crate tollgate_no_schema as utoipa;
+
 mod client_stream;
 mod compat;
 pub mod duration;
 mod endpoint;
+#[cfg(feature = "all-protocols")]
 pub mod envoy;
+mod envoy_headers;
 pub mod explain;
 #[cfg(test)]
 mod fakes;
 mod fault;
 pub mod front_end;
+#[cfg(feature = "all-protocols")]
 pub mod grpc;
 mod header_families;
 mod http;
 mod limiter;
 mod metrics;
+#[cfg(feature = "all-protocols")]
 mod openapi;
 mod operator;
 mod pause;
 mod receipts;
+#[cfg(feature = "all-protocols")]
 pub mod redis;
 mod refusal;
 mod repeated_member;
@@ -33,6 +51,7 @@ mod token;
 
 #[doc(hidden)]
 pub use self::{
+    envoy_headers::HeaderNames,
     limiter::PauseTarget,
     refusal::RefusalStyle,
     request_checker::RequestChecker,
@@ -48,7 +67,6 @@ pub use self::{
     },
     front_end::Reach,
     header_families::{FamiliesCollide, Family, FamilyNameError, HeaderFamilies},
-    http::{Http, HttpConfig, HttpOptions, MAX_BODY, MAX_CHECKS, Multiplexed, ServeError, serve},
     limiter::{Acted, Checker},
     operator::{
         Breaker, BucketBody, ClusterEvents, ClusterRefusals, ClusterView, ClusterWarning,
@@ -62,6 +80,11 @@ pub use self::{
     },
     repeated_member::repeated_member,
     token::{Token, TokenError},
+};
+
+#[cfg(feature = "http")]
+pub use self::http::{
+    Http, HttpConfig, HttpOptions, MAX_BODY, MAX_CHECKS, Multiplexed, ServeError, serve,
 };
 
 #[expect(deprecated, reason = "released names stay exported")]

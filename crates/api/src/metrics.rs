@@ -17,7 +17,6 @@ use prometheus_client::{
 
 pub(crate) use self::scrape::{Format, Scrapes};
 use crate::{
-    envoy::{Hits, Outcome, RuleSet},
     front_end::RequestBudget,
     operator::{Breaker, LimitMetrics, Metrics, Operator, PeerMetrics, ProtocolCount},
 };
@@ -83,12 +82,17 @@ pub(crate) struct Counts {
     pub(crate) warnings: Vec<(&'static str, u64)>,
 }
 
+/// The metrics of Envoy's rules, which a lean build lacks.
+pub(crate) trait RuleMetrics: fmt::Debug + Send + Sync {
+    fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result;
+}
+
 /// Renders all metrics.
 pub(crate) fn render(
     format: Format,
     operator: &dyn Operator,
     counts: Counts,
-    envoy: Option<Arc<RuleSet>>,
+    envoy: Option<Arc<dyn RuleMetrics>>,
     budget: RequestBudget,
 ) -> String {
     let mut registry = Registry::default();
@@ -112,7 +116,7 @@ pub(crate) fn render(
 struct Scrape {
     node: Metrics,
     counts: Counts,
-    envoy: Option<Arc<RuleSet>>,
+    envoy: Option<Arc<dyn RuleMetrics>>,
     budget: RequestBudget,
 }
 
@@ -142,7 +146,7 @@ impl Collector for Scrape {
         self.encode_forwarding(&mut encoder)?;
         self.encode_protocols(&mut encoder)?;
         if let Some(rules) = &self.envoy {
-            encode_envoy(rules, &mut encoder)?;
+            rules.encode(&mut encoder)?;
         }
         let mut requests = Family::counter(
             &mut encoder,
@@ -417,7 +421,7 @@ fn labels_of(limit: &LimitMetrics) -> [(&str, &str); 2] {
 }
 
 /// Writes one metric: its HELP and TYPE lines, then a sample for each set of labels.
-struct Family<'e> {
+pub(crate) struct Family<'e> {
     encoder: prometheus_client::encoding::MetricEncoder<'e>,
     kind: Kind,
 }
@@ -428,7 +432,7 @@ enum Kind {
 }
 
 impl<'e> Family<'e> {
-    fn counter(
+    pub(crate) fn counter(
         encoder: &'e mut DescriptorEncoder<'_>,
         name: &'e str,
         help: &str,
@@ -453,31 +457,11 @@ impl<'e> Family<'e> {
         self.encoder.encode_family(&labels)?.encode_gauge(&value)
     }
 
-    fn value(&mut self, labels: &[(&str, &str)], value: u64) -> Result<(), fmt::Error> {
+    pub(crate) fn value(&mut self, labels: &[(&str, &str)], value: u64) -> Result<(), fmt::Error> {
         let mut encoder = self.encoder.encode_family(&labels)?;
         match self.kind {
             Kind::Counter => encoder.encode_counter::<NoLabelSet, _, u64>(&value, None),
             Kind::Gauge => encoder.encode_gauge(&i64::try_from(value).unwrap_or(i64::MAX)),
         }
     }
-}
-
-fn encode_envoy(rules: &RuleSet, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
-    let help = "Envoy descriptors, by domain, configured rule and outcome";
-    let mut family = Family::counter(encoder, "tollgate_envoy_descriptors", help)?;
-    for (domain, rule, metrics) in rules.metrics() {
-        for (outcome, label) in Outcome::LABELS {
-            family.value(
-                &[("domain", domain), ("rule", rule), ("outcome", label)],
-                metrics.descriptors(outcome),
-            )?;
-        }
-    }
-    for (kind, name, help) in Hits::METRICS {
-        let mut family = Family::counter(encoder, name, help)?;
-        for (domain, rule, metrics) in rules.metrics() {
-            family.value(&[("domain", domain), ("rule", rule)], metrics.hits(kind))?;
-        }
-    }
-    Ok(())
 }

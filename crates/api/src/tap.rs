@@ -6,6 +6,8 @@
 //! Without a session, a check costs one relaxed load. With one, only a sampled check is described.
 
 mod describe;
+#[cfg(feature = "all-protocols")]
+mod envoy;
 mod filter;
 #[cfg(test)]
 mod tests;

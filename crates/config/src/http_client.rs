@@ -2,7 +2,7 @@
 
 use std::{error::Error as StdError, fmt, io, net::IpAddr, path::PathBuf, str::FromStr};
 
-use reqwest::{Certificate, Client, ClientBuilder, Url, redirect, retry};
+use reqwest::{Client, ClientBuilder, Url, redirect, retry};
 use rustls::{AlertDescription, CertificateError, InvalidMessage};
 use thiserror::Error;
 
@@ -77,36 +77,34 @@ pub struct UrlError;
 
 pub(crate) const URL_FORM: &str = "use an http:// or https:// URL without credentials or a query";
 
-/// Configures a client for one server.
+/// Configures a client for one server. It calls `tls` only for HTTPS.
 ///
-/// Plain HTTP needs no CA store and never uses a proxy, which would see the bearer token. HTTPS uses the
-/// system's CA store or else the public CAs, and `HTTPS_PROXY` unless the server is on loopback.
+/// Plain HTTP needs no CA store and never uses a proxy, which would see the bearer token. HTTPS uses `HTTPS_PROXY`
+/// unless the server is on loopback.
 #[doc(hidden)]
-pub fn client_builder(url: &Url) -> ClientBuilder {
-    // This fails only if a provider is already installed.
-    drop(rustls::crypto::ring::default_provider().install_default());
+pub fn client_builder(
+    url: &Url,
+    tls: impl FnOnce() -> ClientTls,
+) -> Result<ClientBuilder, rustls::Error> {
+    let is_https = url.scheme() == "https";
+    let tls = match is_https {
+        true => tls(),
+        false => ClientTls {
+            roots: Some(Vec::new()),
+            ..ClientTls::default()
+        },
+    };
+    let mut config = tls.config()?;
+    config.alpn_protocols = vec![b"http/1.1".to_vec()];
+    // Without a configuration, reqwest would need the process's default provider, which belongs to the service.
     let builder = Client::builder()
+        .tls_backend_preconfigured(config)
         .redirect(redirect::Policy::none())
         .retry(retry::never());
-    match url.scheme() {
-        "https" if is_loopback(url) => builder.no_proxy().tls_certs_merge(fallback_roots()),
-        "https" => builder.tls_certs_merge(fallback_roots()),
-        _ => builder.no_proxy().tls_certs_only([]),
-    }
-}
-
-/// The public CAs, if the system has no CA store, as in the image, and no variable names one.
-fn fallback_roots() -> Vec<Certificate> {
-    let is_named = ["SSL_CERT_FILE", "SSL_CERT_DIR"]
-        .iter()
-        .any(|name| std::env::var_os(name).is_some());
-    if is_named || ClientTls::default().config().is_ok() {
-        return Vec::new();
-    }
-    let roots = webpki_root_certs::TLS_SERVER_ROOT_CERTS.iter();
-    roots
-        .filter_map(|root| Certificate::from_der(root).ok())
-        .collect()
+    Ok(match is_https && !is_loopback(url) {
+        true => builder,
+        false => builder.no_proxy(),
+    })
 }
 
 fn is_loopback(url: &Url) -> bool {

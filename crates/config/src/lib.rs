@@ -5,16 +5,25 @@
 //! to a validated one. A [`ConfigError`] names the file, line, column, field and expected form. All files are
 //! read before any port is bound.
 
+#![cfg_attr(
+    not(feature = "default"),
+    allow(dead_code, unused_imports, reason = "the full build reports these")
+)]
+
 #[doc(hidden)]
+#[cfg(feature = "http-client")]
 mod client_tls;
 mod cluster_file;
+#[cfg(feature = "http-client")]
 mod compat;
 mod credential_files;
 mod data_dir;
 mod environment;
+#[cfg(feature = "envoy")]
 mod envoy_folder;
 mod error;
 mod folder;
+#[cfg(feature = "http-client")]
 mod http_client;
 #[doc(hidden)]
 mod listener_tls;
@@ -37,31 +46,24 @@ use std::{
 use ipnet::IpNet;
 use tollgate_cluster::JOIN_TIMEOUT;
 
+#[cfg(feature = "envoy")]
+pub use self::envoy_folder::EnvoyTexts;
+#[cfg(feature = "envoy")]
+#[doc(hidden)]
+pub use self::envoy_folder::SkippedFile;
+#[cfg(feature = "http-client")]
 #[doc(hidden)]
 pub use self::{
     client_tls::ClientTls,
-    envoy_folder::SkippedFile,
     http_client::{TlsFailure, client_builder, root_cause},
-    listener_tls::{Listener, ListenerTls, TlsTexts},
-    node_file::{
-        Embedding,
-        events::{EventFile, EventSettings, EventType, WebhookSettings},
-        own_address,
-    },
-    pem::Pem,
-    policy_file::{FolderTexts, PolicyFolder, RejectedFile},
-    token_file::{ListenerTokens, TokenFile, TokenText},
-    values::{ValueError, advertised, dns_ttl, listen, node_id, seed, zone},
+    node_file::events::{EventFile, EventSettings, WebhookSettings},
 };
 pub use self::{
     cluster_file::ClusterFile,
-    compat::{Environment, NodeFile},
     credential_files::{CredentialFiles, CredentialTexts},
     data_dir::{DataDir, DataDirError},
     environment::NodeOverrides,
-    envoy_folder::EnvoyTexts,
     error::{ConfigError, Mistake},
-    http_client::{NodeUrl, UrlError},
     node_file::{
         Addresses, ChargeRefused, EnvoySettings, FrontEndOptions, GrpcSettings, GrpcTlsFiles,
         HttpSettings, Identity, LogFormat, LogSettings, NodeSettings, PersistenceSettings,
@@ -71,6 +73,20 @@ pub use self::{
     secret_file::SecretFile,
     source::{Digest, Secret, check_no_pipe},
     values::{Advertised, NotReachable},
+};
+#[cfg(feature = "http-client")]
+pub use self::{
+    compat::{Environment, NodeFile},
+    http_client::{NodeUrl, UrlError},
+};
+#[doc(hidden)]
+pub use self::{
+    listener_tls::{Listener, ListenerTls, TlsTexts},
+    node_file::{AbsentSetting, Embedding, EventType, own_address},
+    pem::Pem,
+    policy_file::{FolderTexts, PolicyFolder, RejectedFile},
+    token_file::{ListenerTokens, TokenFile, TokenText},
+    values::{ValueError, advertised, dns_ttl, listen, node_id, seed, zone},
 };
 
 /// The values of settings that a file omits.

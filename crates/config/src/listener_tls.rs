@@ -4,7 +4,7 @@ mod client_names;
 
 use std::{path::Path, sync::Arc};
 
-use rustls::{ServerConfig, SignatureAlgorithm, crypto::ring, server::WebPkiClientVerifier};
+use rustls::{ServerConfig, SignatureAlgorithm, server::WebPkiClientVerifier};
 use tollgate_node::credentials::Lifetime;
 use x509_parser::{parse_x509_certificate, time::ASN1Time};
 
@@ -54,7 +54,10 @@ impl ListenerTls {
     }
 
     pub fn server_config(&self, texts: &TlsTexts) -> Result<ServerConfig, ConfigError> {
-        let (provider, table) = (Arc::new(ring::default_provider()), self.listener.table());
+        let (provider, table) = (
+            Arc::new(tollgate_tls::provider::default_provider()),
+            self.listener.table(),
+        );
         let verifier = match &texts.authority {
             None => WebPkiClientVerifier::no_client_auth(),
             Some(authority) => {

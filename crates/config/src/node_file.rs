@@ -1,6 +1,9 @@
 //! `node.toml`: the settings of one node.
 
 #[doc(hidden)]
+mod absent;
+#[doc(hidden)]
+#[cfg(feature = "http-client")]
 pub(super) mod events;
 mod fields;
 mod front_ends;
@@ -27,13 +30,18 @@ pub use self::front_ends::{
 };
 pub use self::identity::{Identity, SecretOrigin};
 use self::raw::RawNode;
-pub use self::{persistence::PersistenceSettings, raw::ChargeRefused};
+pub use self::{
+    absent::AbsentSetting,
+    persistence::PersistenceSettings,
+    raw::{ChargeRefused, EventType},
+};
 use super::{
     ClusterFile, DEFAULTS, NodeOverrides, PolicyFile,
     error::ConfigError,
     source::Source,
     values::{self, ValueError},
 };
+#[cfg(feature = "http-client")]
 use crate::http_client::NodeUrl;
 
 /// The `node.toml` of a node that runs without one.
@@ -82,6 +90,7 @@ pub struct NodeSettings {
     /// How counters are saved, if they are.
     pub persistence: Option<PersistenceSettings>,
     /// Where events go, if the node creates any.
+    #[cfg(feature = "http-client")]
     pub events: Option<events::EventSettings>,
     /// The gRPC listener.
     pub grpc: GrpcSettings,
@@ -96,16 +105,18 @@ pub struct NodeSettings {
     /// The log's filter and format.
     pub log: LogSettings,
     /// The OTLP/HTTP collector for trace spans, if the file names one.
+    #[cfg(feature = "http-client")]
     pub collector: Option<NodeUrl>,
 }
 
-/// What a service gives its embedded node as text instead of as files.
+/// What a service gives its embedded node as text instead of as files, and what its build lacks.
 #[doc(hidden)]
 #[derive(Clone)]
 #[expect(missing_debug_implementations, reason = "it holds the secret")]
 pub struct Embedding {
     pub policies: Option<String>,
     pub secret: Option<String>,
+    pub absent: &'static [AbsentSetting],
 }
 
 /// The QUIC port and the node's TLS identity.
@@ -169,6 +180,7 @@ impl NodeSettings {
             Some(file) => Source::read(file)?,
             None => Source::new(Path::new(""), ""),
         };
+        absent::reject(&source, embedding.absent)?;
         let raw: RawNode = source.parse()?;
         let mut settings = Self::validate(&source, &raw, overrides, Some(embedding))?;
         if raw.workers.is_none() {
@@ -235,7 +247,6 @@ impl NodeSettings {
         let persistence = raw.persistence.as_ref().map(|raw| raw.validate(source));
         let zone = parsed(source, "zone", raw.zone.as_ref(), values::zone);
         let dns_ttl = parsed(source, "dns_ttl", raw.dns_ttl.as_ref(), values::dns_ttl);
-        let events = raw.events.as_ref().map(|raw| raw.validate(source));
         Ok(Self {
             node_id,
             data_dir,
@@ -255,7 +266,8 @@ impl NodeSettings {
             is_deadline_explicit: raw.check_deadline_ms.is_some(),
             zone: environment.zone.clone().or(zone?),
             dns_ttl: environment.dns_ttl.or(dns_ttl?),
-            events: events.transpose()?,
+            #[cfg(feature = "http-client")]
+            events: events::validate(source, raw.events.as_ref())?,
             front_ends: front_ends::options(source, raw, environment, &http, &grpc, &redis)?,
             http_port: Some(http.listen),
             http,
@@ -266,6 +278,7 @@ impl NodeSettings {
             open_refunds: raw.open_refunds,
             quic,
             log,
+            #[cfg(feature = "http-client")]
             collector: fields::collector(source, raw.traces.as_ref())?,
         })
     }

@@ -11,7 +11,6 @@ use tollgate_api::duration;
 use tollgate_cluster::Zone;
 use tollgate_limit::NodeId;
 use tollgate_node::Seed;
-use tracing_subscriber::EnvFilter;
 
 /// The QUIC port of a seed that names none.
 const DEFAULT_PORT: u16 = 7601;
@@ -161,10 +160,11 @@ pub(super) fn check_log_filter(text: &str) -> Result<(), String> {
             return Err(format!("{directive:?} is not a log level"));
         }
     }
-    match text.parse::<EnvFilter>() {
-        Ok(_) => Ok(()),
-        Err(error) => Err(format!("{text:?} is not a log level: {error}")),
+    #[cfg(feature = "log-filter")]
+    if let Err(error) = text.parse::<tracing_subscriber::EnvFilter>() {
+        return Err(format!("{text:?} is not a log level: {error}"));
     }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::{fmt, net::SocketAddr, path::PathBuf};
 
 use tollgate_config::{ConfigError, Embedding, NodeOverrides, NodeSettings};
 
-use crate::{Node, StartError};
+use crate::{Node, StartError, assembly::ABSENT_SETTINGS};
 
 /// Configures and starts a [`Node`].
 ///
@@ -34,6 +34,7 @@ impl Builder {
             embedding: Embedding {
                 policies: Some(policies.into()),
                 secret: None,
+                absent: ABSENT_SETTINGS,
             },
             seeds: Vec::new(),
         }
@@ -70,7 +71,8 @@ impl Builder {
         self
     }
 
-    /// Turns on the HTTP listener, for the status page, the commands, metrics and other callers.
+    /// Turns on the HTTP listener, for the status page, the commands, metrics and other callers. Without the feature
+    /// `http`, [`start`](Self::start) then fails.
     pub const fn http(mut self, address: SocketAddr) -> Self {
         self.overrides.http = Some(address);
         self
@@ -87,6 +89,10 @@ impl Builder {
 
     /// Reads files, so it runs on the node's thread.
     fn load(mut self) -> Result<NodeSettings, StartError> {
+        if self.overrides.http.is_some() && !cfg!(feature = "http") {
+            let cause = "`Builder::http` needs the Cargo feature `http` of tollgate-embedded";
+            return Err(StartError::Invalid(cause.to_owned()));
+        }
         let seeds: Result<Vec<_>, _> = self
             .seeds
             .iter()

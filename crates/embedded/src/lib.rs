@@ -15,8 +15,27 @@
 //! # }
 //! ```
 //!
-//! The crate installs no signal handler, allocator or log subscriber, and never exits the process. It logs with
-//! `tracing`, under the targets of `tollgate node`, which is built on it.
+//! The crate installs no signal handler, allocator, log subscriber or rustls provider, and never exits the process. It
+//! logs with `tracing`, under the targets of `tollgate node`, which is built on it.
+//!
+//! # Features
+//!
+//! All but `tower` and `aws-lc-rs` are on by default. A setting for a part that is off is a [`StartError`].
+//!
+//! | Feature | Adds |
+//! | --- | --- |
+//! | `ring` or `aws-lc-rs` | The provider of rustls. One is required. If your service uses rustls, choose the same one. |
+//! | `tower` | The layers in `client::tower` |
+//! | `http` | The HTTP listener, for the status page, the commands, metrics and other callers |
+//! | `all-protocols` | Also gRPC and Envoy's service, Redis, HTTP/3 and `/openapi.json` |
+//! | `persistence` | Saved counters, overrides and switches |
+//! | `events` | Event files and the webhook |
+//! | `traces` | Trace export over OTLP |
+
+#![cfg_attr(
+    not(feature = "default"),
+    allow(dead_code, unused_imports, reason = "the full build reports these")
+)]
 
 mod adapter;
 #[doc(hidden)]
@@ -25,10 +44,12 @@ mod builder;
 mod cgroup;
 mod cpu_limit;
 mod error;
+#[cfg(feature = "all-protocols")]
 mod http3;
 mod local_calls;
 mod node;
 mod reload;
+#[cfg(feature = "traces")]
 mod traces;
 mod warning_log;
 #[doc(hidden)]

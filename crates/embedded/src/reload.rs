@@ -9,6 +9,7 @@
 
 mod certificates;
 mod debounce;
+#[cfg(feature = "all-protocols")]
 mod grpc;
 mod listener_tls;
 mod policies;
@@ -17,18 +18,27 @@ mod tokens;
 
 use std::{
     io,
-    sync::mpsc::{self, RecvTimeoutError},
+    sync::{
+        Arc,
+        mpsc::{self, RecvTimeoutError},
+    },
     thread,
     time::Duration,
 };
 
-use tollgate_config::{ConfigError, Digest};
+use tollgate_config::{ConfigError, DataDir, Digest, Identity, Listener, NodeSettings};
 
-use self::debounce::{Content, Debouncer, Poll};
-pub(crate) use self::{
-    certificates::CertificateSource, grpc::GrpcFiles, listener_tls::TlsListeners,
-    policies::PolicySource, secret::SecretSource, tokens::TokenSource,
+#[cfg(feature = "all-protocols")]
+pub(crate) use self::grpc::GrpcFiles;
+pub(crate) use self::listener_tls::TlsListeners;
+use self::{
+    certificates::CertificateSource,
+    debounce::{Content, Debouncer, Poll},
+    policies::PolicySource,
+    secret::SecretSource,
+    tokens::TokenSource,
 };
+use crate::adapter::NodeAdapter;
 
 const LOG_TARGET: &str = "tollgate::reload";
 
@@ -36,6 +46,48 @@ const LOG_TARGET: &str = "tollgate::reload";
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The polling interval after a change, when the files may be half written.
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Starts watching the tokens, the policies, the listeners' certificates, and the node's certificate or secret.
+pub(crate) fn watch_files(
+    file: &NodeSettings,
+    tls: &TlsListeners,
+    adapter: &Arc<NodeAdapter>,
+    data: Option<&Arc<DataDir>>,
+) -> io::Result<Vec<Watch>> {
+    let mut watches = tls.watch(adapter)?;
+    for (listener, tokens) in [
+        (Listener::Http, &file.front_ends.http_tokens),
+        (Listener::Grpc, &file.front_ends.grpc_tokens),
+        (Listener::Redis, &file.front_ends.redis_tokens),
+    ] {
+        watches.extend(TokenSource::start(listener, tokens, adapter)?);
+    }
+    if let Some(path) = &file.policies_path {
+        let policies = PolicySource {
+            file: path.clone(),
+            data: data.cloned(),
+            adapter: Arc::clone(adapter),
+        };
+        watches.push(policies.watch(file.policies.digest)?);
+    }
+    let adapter = Arc::clone(adapter);
+    let certificates = match &file.quic.identity {
+        Identity::Certificates(texts) => Watch::start(
+            CertificateSource::new(texts.files().clone(), adapter),
+            texts.digest(),
+        )?,
+        Identity::Secret { file, lifetime, .. } => {
+            let source = SecretSource {
+                active: file.clone(),
+                lifetime: *lifetime,
+                adapter,
+            };
+            Watch::start(source, file.digest())?
+        }
+    };
+    watches.push(certificates);
+    Ok(watches)
+}
 
 /// A set of files that are reloaded together.
 pub(crate) trait Source: Send + 'static {

@@ -12,7 +12,7 @@ use tokio::{
     sync::{mpsc, watch},
     time::{Instant, timeout},
 };
-use tollgate_config::NodeUrl;
+use tollgate_config::{NodeSettings, NodeUrl};
 use tollgate_limit::NodeId;
 use tollgate_node::{MAX_SPANS, Span};
 use tracing::warn;
@@ -37,12 +37,12 @@ pub(crate) struct Traces {
 }
 
 impl Traces {
-    /// Starts exporting if `collector` or the environment names an endpoint.
+    /// Starts exporting if `traces.collector` or the environment names an endpoint.
     ///
     /// Unusable settings are logged and do not stop the node: `OTEL_*` variables are often set for a whole
     /// pod or host, with other programs in mind.
-    pub(crate) fn start(node: &NodeId, collector: Option<&NodeUrl>) -> Option<Self> {
-        Self::try_start(node, collector).unwrap_or_else(|error| {
+    pub(crate) fn start(node: &NodeId, file: &NodeSettings) -> Option<Self> {
+        Self::try_start(node, file.collector.as_ref()).unwrap_or_else(|error| {
             warn!(target: LOG_TARGET, %error, "trace export is disabled");
             None
         })

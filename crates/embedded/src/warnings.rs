@@ -19,7 +19,7 @@ use std::{cmp::Reverse, collections::BTreeMap};
 
 use tollgate_api::{ClusterWarning, ClusterWarnings, MemberPolicies, Switches, WarningKind};
 use tollgate_limit::Nanos;
-use tollgate_logs::format::{format_time, printable};
+use tollgate_limit::text::{format_time, printable};
 use tollgate_node::credentials::Lifetime;
 use tollgate_wire::peer::health::HealthReport;
 

@@ -21,13 +21,13 @@ fn sockets() -> usize {
 }
 
 #[tokio::test]
-async fn no_thread_port_or_lock_is_left() {
+async fn no_thread_port_lock_or_tls_provider_is_left() {
     let folder = tempfile::tempdir().unwrap();
     let [policies, config] = ["policies.toml", "node.toml"].map(|name| folder.path().join(name));
     fs::write(&policies, POLICIES).unwrap();
     fs::write(
         &config,
-        "workers = 2\n[persistence]\n[events]\nfile = 'events.jsonl'",
+        "workers = 2\n[persistence]\n[events]\nfile = 'events.jsonl'\n[traces]\ncollector = 'https://127.0.0.1:1'",
     )
     .unwrap();
     let complete = Builder::from_file(policies)
@@ -62,4 +62,5 @@ async fn no_thread_port_or_lock_is_left() {
         assert!(is_gone, "{} threads are left", threads() - before.0);
     }
     assert_eq!(sockets(), before.1);
+    assert!(rustls::crypto::CryptoProvider::get_default().is_none());
 }

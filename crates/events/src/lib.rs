@@ -9,20 +9,30 @@
 //! Invariants: a check never waits for I/O, and every event that is dropped is counted in [`Status`].
 
 #![doc(hidden)]
+#![cfg_attr(
+    not(all(feature = "usage", feature = "writer")),
+    allow(dead_code, reason = "the full build reports it")
+)]
 
 mod batch;
 mod format;
+#[cfg(feature = "writer")]
 mod journal;
 mod members;
 mod meter;
 mod notices;
 mod outbox;
 pub mod recent;
+#[cfg(feature = "writer")]
 mod recorder;
+#[cfg(feature = "writer")]
 mod rotating_file;
 mod status;
+#[cfg(feature = "usage")]
 pub mod usage;
+#[cfg(feature = "writer")]
 mod webhook;
+#[cfg(feature = "writer")]
 mod writer;
 
 use std::{
@@ -47,9 +57,7 @@ pub use self::{
     batch::Process,
     notices::CONFIRMATION_DELAY,
     outbox::{Destination, Outbox, WriteError},
-    recorder::{Recorder, Step},
     status::Status,
-    writer::{OpenError, Sinks, Writer},
 };
 use self::{
     format::Envelope,
@@ -58,6 +66,11 @@ use self::{
     notices::{Notices, Queued},
     recent::Recent,
     status::DropReason,
+};
+#[cfg(feature = "writer")]
+pub use self::{
+    recorder::{Recorder, Step},
+    writer::{OpenError, Sinks, Writer},
 };
 
 /// The number of locks over which the tables spread their keys.

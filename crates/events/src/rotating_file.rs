@@ -5,13 +5,12 @@
 use std::{
     collections::BTreeMap,
     fs::{self, File},
-    io::{self, BufRead as _, ErrorKind, Write as _},
+    io::{self, BufRead as _, BufReader, ErrorKind, Read, Write as _},
     os::unix::fs::{FileExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
 };
 
-use flate2::{Compression, write::GzEncoder};
-use tollgate_logs::access_log::open_text;
+use flate2::{Compression, read::MultiGzDecoder, write::GzEncoder};
 
 /// The length of a rotated file's suffix. Files with another suffix, such as `.1`, are left alone.
 const DIGITS: usize = 13;
@@ -144,8 +143,7 @@ impl RotatingFile {
             self.scan()?;
         }
         while let Some(path) = self.oldest().filter(|_| self.bytes() > bytes) {
-            let lines =
-                open_text(&path).map(|text| text.split(b'\n').map_while(Result::ok).count());
+            let lines = count_lines(&path);
             self.remove_oldest()?;
             deleted(lines.unwrap_or(0) as u64);
         }
@@ -219,4 +217,16 @@ pub(super) fn if_present<T: Default>(result: io::Result<T>) -> io::Result<T> {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(T::default()),
         other => other,
     }
+}
+
+/// Counts up to the first error, so a damaged file gives its readable lines.
+fn count_lines(path: &Path) -> io::Result<usize> {
+    let mut text: Box<dyn Read> = Box::new(File::open(path)?);
+    if path.extension().is_some_and(|extension| extension == "gz") {
+        text = Box::new(MultiGzDecoder::new(text));
+    }
+    Ok(BufReader::new(text)
+        .split(b'\n')
+        .map_while(Result::ok)
+        .count())
 }

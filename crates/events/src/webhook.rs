@@ -26,7 +26,7 @@ use tokio::{
     sync::{Notify, oneshot},
     time::{sleep, timeout},
 };
-use tollgate_config::{TlsFailure, WebhookSettings, client_builder, root_cause};
+use tollgate_config::{ClientTls, TlsFailure, WebhookSettings, client_builder, root_cause};
 use tollgate_node::Clock as _;
 use tracing::warn;
 
@@ -84,12 +84,16 @@ impl Webhook {
         settings: &WebhookSettings,
         spool: RotatingFile,
         max_spool_bytes: u64,
-    ) -> reqwest::Result<Self> {
-        let client = client_builder(&settings.url)
-            .user_agent(concat!("tollgate/", env!("CARGO_PKG_VERSION")))
-            .tls_certs_merge(settings.authorities.clone());
+    ) -> io::Result<Self> {
+        let tls = ClientTls {
+            extra_roots: settings.authorities.clone(),
+            ..ClientTls::default()
+        };
+        let client = client_builder(&settings.url, || tls.or_public_roots())
+            .map_err(io::Error::other)?
+            .user_agent(concat!("tollgate/", env!("CARGO_PKG_VERSION")));
         Ok(Self {
-            client: client.build()?,
+            client: client.build().map_err(io::Error::other)?,
             settings: settings.clone(),
             spool: Mutex::new(spool),
             max_spool_bytes,

@@ -66,7 +66,7 @@ pub enum OpenError {
     #[error("cannot open {}: {}", .0.display(), .1)]
     Spool(PathBuf, io::Error),
     #[error("events.webhook: {}", root_cause(.0))]
-    Client(reqwest::Error),
+    Client(io::Error),
 }
 
 impl Writer {

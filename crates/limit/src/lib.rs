@@ -47,6 +47,7 @@ mod slot_set;
 mod space_saving;
 mod store;
 mod tenant;
+pub mod text;
 mod units;
 mod verdict;
 

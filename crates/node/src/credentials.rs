@@ -9,7 +9,7 @@ use std::{sync::Arc, time::Duration};
 use ring::{digest, hmac};
 use rustls::{
     CertificateError, RootCertStore,
-    crypto::{CryptoProvider, ring as provider},
+    crypto::CryptoProvider,
     pki_types::{CertificateDer, PrivateKeyDer, TrustAnchor, UnixTime, pem::PemObject as _},
     sign::CertifiedKey,
 };
@@ -294,7 +294,7 @@ impl Credentials {
     }
 
     fn check_key(&self) -> Result<(), CredentialsError> {
-        let provider: CryptoProvider = provider::default_provider();
+        let provider: CryptoProvider = tollgate_tls::provider::default_provider();
         match CertifiedKey::from_der(self.chain(), self.key(), &provider) {
             Ok(_key) => Ok(()),
             Err(rustls::Error::InconsistentKeys(_)) => Err(CredentialsError::KeyMismatch),

@@ -6,6 +6,20 @@
 mod role;
 mod verifier;
 
+// rustls picks a process's default provider from its own features, and panics if both are on. So a service must be able
+// to match Tollgate's provider to its own. Tollgate always passes this one explicitly, and never installs it.
+#[cfg(all(feature = "aws-lc-rs", not(feature = "ring")))]
+#[doc(hidden)]
+pub use rustls::crypto::aws_lc_rs as provider;
+#[cfg(feature = "ring")]
+#[doc(hidden)]
+pub use rustls::crypto::ring as provider;
+#[cfg(not(any(feature = "ring", feature = "aws-lc-rs")))]
+compile_error!(
+    "with `default-features = false`, add the feature `ring` or `aws-lc-rs` to your Tollgate dependency; \
+     if your service uses rustls, choose the same provider"
+);
+
 pub use self::{
     role::{RoleError, adjust_right_uri, has_adjust_right, role_of},
     verifier::{NodeVerifier, verify_chain},

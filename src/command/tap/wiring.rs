@@ -67,14 +67,21 @@ pub(super) async fn test(
 }
 
 async fn get(url: &Url, headers: HeaderMap, user_agent: &str) -> Result<StatusCode, Failure> {
-    let failed = |error: reqwest::Error| {
+    let failed = |error: &dyn std::error::Error| {
         let site = url.origin().ascii_serialization();
-        Failure::Runtime(format!("{site}: request failed: {}", root_cause(&error)))
+        Failure::Runtime(format!("{site}: request failed: {}", root_cause(error)))
     };
-    let client = client_builder(url).timeout(CALL_TIMEOUT).build();
-    let request = client.map_err(failed)?.get(url.clone()).headers(headers);
+    let builder = client_builder(url, || ClientTls::default().or_public_roots());
+    let client = builder
+        .map_err(|error| failed(&error))?
+        .timeout(CALL_TIMEOUT)
+        .build();
+    let request = client
+        .map_err(|error| failed(&error))?
+        .get(url.clone())
+        .headers(headers);
     let response = request.header(header::USER_AGENT, user_agent).send().await;
-    Ok(response.map_err(failed)?.status())
+    Ok(response.map_err(|error| failed(&error))?.status())
 }
 
 /// The `path` attribute of a request with this target.

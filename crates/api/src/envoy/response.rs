@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use prost_types::{Duration, Struct, Value, value::Kind};
 use tollgate_envoy::{
     Unit,
@@ -13,28 +12,7 @@ use super::{
     plan::{Counted, Item, Plan},
     rule_set::Outcome,
 };
-
-/// The names of the headers that describe the most restrictive limit. The defaults are ratelimit's.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct HeaderNames {
-    /// For the requests per unit. Default `RateLimit-Limit`.
-    pub limit: Bytes,
-    /// For the hits that remain. Default `RateLimit-Remaining`.
-    pub remaining: Bytes,
-    /// For the seconds until the window ends. Default `RateLimit-Reset`.
-    pub reset: Bytes,
-}
-
-impl Default for HeaderNames {
-    fn default() -> Self {
-        Self {
-            limit: "RateLimit-Limit".into(),
-            remaining: "RateLimit-Remaining".into(),
-            reset: "RateLimit-Reset".into(),
-        }
-    }
-}
+use crate::envoy_headers::HeaderNames;
 
 pub(super) fn build(plan: &Plan<'_>) -> Response {
     let mut response = Response::default();

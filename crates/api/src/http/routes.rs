@@ -1,11 +1,14 @@
 //! The router, which maps paths and methods to the handlers in the submodules.
 
+#[cfg(not(feature = "all-protocols"))]
+pub(super) mod absent;
 mod adjust;
 mod admin;
 pub(super) mod batch;
 pub(super) mod check;
 pub(super) mod check_request;
-mod envoy;
+#[cfg(feature = "all-protocols")]
+pub(super) mod envoy;
 mod explain;
 pub(super) mod forward_auth;
 mod inspection;
@@ -23,6 +26,10 @@ use axum::{
 };
 use http::{HeaderValue, Method, StatusCode, header};
 
+#[cfg(not(feature = "all-protocols"))]
+pub(super) use self::absent::{self as envoy, openapi};
+#[cfg(feature = "all-protocols")]
+use self::monitoring::openapi;
 use super::{
     Shared,
     response::{
@@ -86,12 +93,12 @@ pub(super) fn router<C: Checker, O: Operator>(shared: &Arc<Shared<C, O>>) -> Rou
         .route(Endpoint::EnvoyJson.path(), post(envoy::json::<C, O>))
         .route(
             Endpoint::Healthcheck.path(),
-            get(envoy::healthcheck::<C, O>),
+            get(monitoring::healthcheck::<C, O>),
         )
         .route(Endpoint::Livez.path(), get(monitoring::livez))
         .route(Endpoint::Readyz.path(), get(monitoring::readyz::<C, O>))
         .route(Endpoint::Metrics.path(), get(monitoring::metrics::<C, O>))
-        .route(Endpoint::OpenApi.path(), get(monitoring::openapi))
+        .route(Endpoint::OpenApi.path(), get(openapi))
         .route(Endpoint::Page.path(), get(monitoring::page))
         .route("/page.js", get(monitoring::script))
         .route("/page.css", get(monitoring::style))

@@ -2,7 +2,6 @@
 
 use std::{fmt::Display, net::IpAddr, sync::Arc};
 
-use tollgate_envoy::messages::{Code, Descriptor, Request, Response, Status};
 use tollgate_limit::{
     Attributes, CallKind, CheckError, Checking, CounterOperation, CounterState, DecidedCheck,
     Decider, Limit, LimitCheck, Outcome, Policies, Policy, Question, RefusalCause, Subject,
@@ -14,7 +13,6 @@ use crate::explain::why_unapplied;
 /// The attributes that are shown even if no limit reads them.
 const STANDARD: [&str; 4] = ["ip", "method", "host", "path"];
 const MAX_TEXT_CHARS: usize = 256;
-const MAX_DESCRIPTORS: usize = 64;
 
 /// How a check reached the node.
 #[derive(Clone, Copy, Debug)]
@@ -125,53 +123,6 @@ impl Tap {
     }
 
     #[cold]
-    pub(crate) fn observe_envoy(self: &Arc<Self>, request: &Request, response: &Response) {
-        let has = |name: &str, value: &str| {
-            let mut entries = request.descriptors.iter().flat_map(|it| &it.entries);
-            (name == "domain" && request.domain == value)
-                || entries.any(|entry| {
-                    let [key, sent] =
-                        [&entry.key, &entry.value].map(|text| String::from_utf8_lossy(text));
-                    passes(&self.default_masks, (&key, &sent), (name, value))
-                })
-        };
-        let mut candidate = Candidate::OPAQUE;
-        candidate.has = &has;
-        let Some(sample) = self.sample(&candidate) else {
-            return;
-        };
-        let descriptors = request.descriptors.iter().zip(&response.statuses);
-        let limits = descriptors.map(|(descriptor, status)| self.descriptor(descriptor, status));
-        let domain = shorten(String::from_utf8_lossy(&request.domain));
-        sample.record(TappedCheck {
-            call: "envoy".to_owned(),
-            attributes: [("domain".to_owned(), domain)].into(),
-            allowed: Some(response.overall_code() == Code::Ok),
-            limits: limits.take(MAX_DESCRIPTORS).collect(),
-            ..TappedCheck::default()
-        });
-    }
-
-    fn descriptor(&self, descriptor: &Descriptor, status: &Status) -> TappedLimit {
-        let entries = descriptor.entries.iter().map(|entry| {
-            let [key, value] = [&entry.key, &entry.value].map(|text| String::from_utf8_lossy(text));
-            match &*key {
-                // Envoy's name for a constant only looks like that of a credential.
-                "generic_key" => format!("{key}={value}"),
-                _ => format!("{key}={}", self.default_masks.display_value(&key, &value)),
-            }
-        });
-        TappedLimit {
-            name: shorten(entries.collect::<Vec<_>>().join(", ")),
-            applies: status.current_limit.is_some(),
-            summary: match status.current_limit {
-                Some(_) => counted(status.code() == Code::Ok, status.limit_remaining.into()),
-                None => "no rule limits it".to_owned(),
-            },
-        }
-    }
-
-    #[cold]
     pub(crate) fn observe_redis(
         self: &Arc<Self>,
         operation: &CounterOperation<'_>,
@@ -269,14 +220,14 @@ fn verdict(check: &LimitCheck) -> TappedLimit {
     }
 }
 
-fn counted(admits: bool, remaining: u64) -> String {
+pub(super) fn counted(admits: bool, remaining: u64) -> String {
     match admits {
         true => format!("admits, {remaining} left"),
         false => "refuses, limit_exceeded".to_owned(),
     }
 }
 
-fn shorten(text: impl Display) -> String {
+pub(super) fn shorten(text: impl Display) -> String {
     let mut text = text.to_string();
     if let Some((end, _)) = text.char_indices().nth(MAX_TEXT_CHARS) {
         text.replace_range(end.., "…");

@@ -7,11 +7,13 @@ use std::{
 
 use base64::{Engine as _, engine::general_purpose::STANDARD_NO_PAD};
 use http::HeaderValue;
-use reqwest::{Certificate, Url};
+use reqwest::Url;
 use ring::hmac;
+use rustls::pki_types::CertificateDer;
 use serde::Deserialize;
 use toml::Spanned;
 
+use super::raw::EventType;
 use crate::{
     error::ConfigError,
     pem::Pem,
@@ -54,40 +56,10 @@ pub struct WebhookSettings {
     /// More than one during a rotation.
     pub keys: Vec<hmac::Key>,
     /// CAs to trust besides the usual ones.
-    pub authorities: Vec<Certificate>,
+    pub authorities: Vec<CertificateDer<'static>>,
     pub authorization: Option<HeaderValue>,
     pub types: Vec<EventType>,
     pub is_batched: bool,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum EventType {
-    #[serde(alias = "tollgate.threshold")]
-    Threshold,
-    /// A refusal below a threshold.
-    #[serde(alias = "tollgate.cutoff")]
-    Cutoff,
-    #[serde(alias = "tollgate.ban")]
-    Ban,
-    #[serde(alias = "tollgate.audit")]
-    Audit,
-    #[serde(alias = "tollgate.pause")]
-    Pause,
-    /// Includes the checkpoints.
-    #[serde(alias = "tollgate.usage")]
-    Usage,
-}
-
-impl EventType {
-    pub const ALL: [Self; 6] = [
-        Self::Usage,
-        Self::Threshold,
-        Self::Cutoff,
-        Self::Ban,
-        Self::Pause,
-        Self::Audit,
-    ];
 }
 
 #[derive(Debug, Deserialize)]
@@ -108,8 +80,15 @@ pub(super) struct RawEvents {
     usage_interval: Option<Spanned<Span>>,
 }
 
+pub(super) fn validate(
+    source: &Source,
+    raw: Option<&RawEvents>,
+) -> Result<Option<EventSettings>, ConfigError> {
+    raw.map(|raw| raw.validate(source)).transpose()
+}
+
 impl RawEvents {
-    pub(super) fn validate(&self, source: &Source) -> Result<EventSettings, ConfigError> {
+    fn validate(&self, source: &Source) -> Result<EventSettings, ConfigError> {
         let (disk, interval) = (self.max_disk_mb.as_ref(), self.usage_interval.as_ref());
         let megabytes = disk.map_or(DEFAULT_DISK_MB, |it| it.get_ref().0);
         if let Some(raw) = disk.filter(|_| !DISK_MB.contains(&megabytes)) {
@@ -200,11 +179,11 @@ impl RawEvents {
     }
 }
 
-fn read_authorities(file: &Path) -> Result<Vec<Certificate>, ConfigError> {
+fn read_authorities(file: &Path) -> Result<Vec<CertificateDer<'static>>, ConfigError> {
     let pem = Pem::read(file, "events.webhook_ca_file".to_owned())?;
     // This names the cause of more mistakes than the HTTP client does.
     pem.roots()?;
-    Certificate::from_pem_bundle(pem.text.0.as_bytes()).map_err(|error| pem.invalid(error))
+    pem.certificates()
 }
 
 fn read_authorization(file: &Path) -> Result<HeaderValue, ConfigError> {

@@ -10,10 +10,11 @@ use super::{
     LogFormat, LogSettings,
     raw::{RawLog, RawTraces},
 };
+#[cfg(feature = "http-client")]
+use crate::http_client::{NodeUrl, URL_FORM, UrlError};
 use crate::{
     DEFAULTS,
     error::ConfigError,
-    http_client::{NodeUrl, URL_FORM, UrlError},
     raw::{Span, Whole},
     source::Source,
     values::{self, LOG_FILTER_FORM},
@@ -172,6 +173,7 @@ pub(super) fn log_settings(
     })
 }
 
+#[cfg(feature = "http-client")]
 pub(super) fn collector(
     source: &Source,
     raw: Option<&RawTraces>,

@@ -10,7 +10,7 @@ use std::{
 use http::{HeaderName, StatusCode};
 use ipnet::IpNet;
 use rustls::pki_types::ServerName;
-use tollgate_api::{Token, envoy::HeaderNames};
+use tollgate_api::{HeaderNames, Token};
 use toml::Spanned;
 
 use super::{

@@ -5,7 +5,7 @@ use std::ops::Range;
 use serde::Deserialize;
 use toml::Spanned;
 
-use super::{events::RawEvents, persistence::RawPersistence, tokens::RawToken};
+use super::{persistence::RawPersistence, tokens::RawToken};
 use crate::raw::{Span, Whole};
 
 #[derive(Debug, Deserialize)]
@@ -41,8 +41,10 @@ pub(super) struct RawNode {
     #[serde(default)]
     pub(super) open_refunds: bool,
     pub(super) persistence: Option<RawPersistence>,
-    pub(super) events: Option<RawEvents>,
+    #[cfg(feature = "http-client")]
+    pub(super) events: Option<super::events::RawEvents>,
     pub(super) log: Option<RawLog>,
+    #[cfg(feature = "http-client")]
     pub(super) traces: Option<RawTraces>,
 }
 
@@ -159,4 +161,36 @@ pub enum ChargeRefused {
     All,
     /// Only the counters that refused it.
     Exceeded,
+}
+
+/// The values of `events.webhook_types`.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum EventType {
+    #[serde(alias = "tollgate.threshold")]
+    Threshold,
+    /// A refusal below a threshold.
+    #[serde(alias = "tollgate.cutoff")]
+    Cutoff,
+    #[serde(alias = "tollgate.ban")]
+    Ban,
+    #[serde(alias = "tollgate.audit")]
+    Audit,
+    #[serde(alias = "tollgate.pause")]
+    Pause,
+    /// Includes the checkpoints.
+    #[serde(alias = "tollgate.usage")]
+    Usage,
+}
+
+impl EventType {
+    pub const ALL: [Self; 6] = [
+        Self::Usage,
+        Self::Threshold,
+        Self::Cutoff,
+        Self::Ban,
+        Self::Pause,
+        Self::Audit,
+    ];
 }

@@ -1,17 +1,17 @@
 //! Connects the node's checks, corrections and policy reloads to its events.
 
-use std::{collections::BTreeSet, io, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc};
 
 use serde_json::json;
 use tokio::{sync::Semaphore, task::spawn_blocking, time::sleep};
 use tollgate_api::{ClusterEvents, PauseTarget};
 use tollgate_config::PolicyFile;
-use tollgate_events::{CONFIRMATION_DELAY, Events, Process, Sinks, Writer, recent};
+use tollgate_events::{CONFIRMATION_DELAY, Events, recent};
+use tollgate_limit::text::format_time;
 use tollgate_limit::{
     Attributes, CheckOptions, Checking, Cost, DecidedCheck, LimitCheck, MeteredCheck, Mode, Nanos,
     Outcome, Question, Reason, Subject,
 };
-use tollgate_logs::format::format_time;
 use tollgate_node::{Clock as _, Node};
 use tollgate_wire::identity::Phase;
 use tracing::{info, warn};
@@ -27,27 +27,13 @@ const USAGE_RECEIPT_VERSION: u8 = 4;
 static CONFIRMATIONS: Semaphore = Semaphore::const_new(1_024);
 
 impl NodeAdapter {
-    /// Starts to create events, if the node has `[events]`.
-    pub(crate) fn start_events(&self, sinks: Option<Sinks>) -> io::Result<Option<Writer>> {
-        let writer = sinks.map(|sinks| {
-            let node = &self.node;
-            let process = Process {
-                cluster: node.config().cluster.to_string(),
-                node: node.config().node.to_string(),
-                boot: node.view().identity.boot.0,
-                started: node.clock().unix_millis(node.now()),
-            };
-            let mut events = Events::new(process, node.clock().clone(), sinks.outboxes());
-            events.sends_cutoff_as_threshold = sinks.sends_cutoff_as_threshold;
-            let events = Arc::new(events);
-            events.handle_policies(&node.policies());
-            let listed = Arc::clone(self.events.get_or_init(|| Arc::clone(&events)));
-            node.enable_events(events.clone(), Box::new(move || listed.recent.to_json()));
-            tollgate_node::spawn_boxed(follow_members(Arc::clone(node), Arc::clone(&events)));
-            Writer::start(events, sinks)
-        });
-        self.log_unreported_limits();
-        writer.transpose()
+    /// Starts to create events.
+    pub(crate) fn enable_events(&self, events: &Arc<Events>) {
+        let node = &self.node;
+        events.handle_policies(&node.policies());
+        let listed = Arc::clone(self.events.get_or_init(|| Arc::clone(events)));
+        node.enable_events(events.clone(), Box::new(move || listed.recent.to_json()));
+        tollgate_node::spawn_boxed(follow_members(Arc::clone(node), Arc::clone(events)));
     }
 
     /// Passes a check's decision to `events`, as soon as it exists.
@@ -142,7 +128,7 @@ impl NodeAdapter {
         own.into_iter().flatten().chain(self.unreported_limits())
     }
 
-    pub(super) fn log_unreported_limits(&self) {
+    pub(crate) fn log_unreported_limits(&self) {
         if let Some(problem) = self.unreported_limits() {
             warn!(target: LOG_TARGET, problem, "the events of some limits have no destination");
         }

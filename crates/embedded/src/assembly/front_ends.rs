@@ -7,10 +7,18 @@ use tokio::{
     task::JoinHandle,
     time::sleep,
 };
-use tollgate_api::front_end::{FrontEnd, Listener, serve_within};
+use tollgate_api::{
+    ClientAccess,
+    front_end::{FrontEnd, Listener, RequestBudget, Unauthenticated, serve_within},
+    serve_withdrawable_stream,
+};
+use tollgate_node::Node;
 
-use super::sockets::{SocketFile, Sockets};
-use crate::StartError;
+use super::{
+    LOG_TARGET,
+    sockets::{SocketFile, Sockets},
+};
+use crate::{StartError, adapter::NodeAdapter};
 
 /// Delayed responses are released this long after the node begins to leave, even if handoff takes longer.
 const DELAYED_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -21,6 +29,8 @@ pub(crate) struct FrontEnds {
     socket_files: Vec<SocketFile>,
     draining: watch::Sender<bool>,
     descriptors: Arc<Semaphore>,
+    pub(super) budget: RequestBudget,
+    pub(super) unauthenticated: Unauthenticated,
 }
 
 impl FrontEnds {
@@ -32,6 +42,10 @@ impl FrontEnds {
             socket_files: Vec::new(),
             draining: watch::Sender::default(),
             descriptors: Arc::new(Semaphore::new(descriptors.min(Semaphore::MAX_PERMITS))),
+            budget: RequestBudget::default(),
+            unauthenticated: Unauthenticated::new(
+                Unauthenticated::DEFAULT_CAPACITY.min(descriptors / 4),
+            ),
         }
     }
 
@@ -102,5 +116,35 @@ impl FrontEnds {
         for listener in self.listeners {
             drop(listener.await);
         }
+    }
+}
+
+/// Serves the client protocol. Its streams share the QUIC endpoint of the peers and end with it, after the drain.
+pub(super) async fn serve_clients(
+    node: Arc<Node>,
+    adapter: Arc<NodeAdapter>,
+    budget: RequestBudget,
+) {
+    while let Some(authorized) = node.next_authorized_stream().await {
+        let access = if authorized.may_adjust {
+            ClientAccess::Adjust
+        } else {
+            ClientAccess::Check
+        };
+        let withdrawal = authorized.withdrawal();
+        let stream = authorized.stream;
+        let serving = serve_withdrawable_stream(
+            stream.receive,
+            stream.send,
+            Arc::clone(&adapter),
+            access,
+            budget.clone(),
+            withdrawal,
+        );
+        tollgate_node::spawn_boxed(async move {
+            if let Err(error) = serving.await {
+                tracing::debug!(target: LOG_TARGET, %error, client = stream.client, "a client's stream ended early");
+            }
+        });
     }
 }

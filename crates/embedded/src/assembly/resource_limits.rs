@@ -2,7 +2,6 @@
 
 use std::{fs, path::PathBuf};
 
-use rustix::process::{Resource, getrlimit};
 use tracing::warn;
 
 use crate::cgroup;
@@ -12,8 +11,6 @@ const LOG_TARGET: &str = "tollgate::command::node::resource_limits";
 const MIB: u64 = 1 << 20;
 /// Recommended memory for everything but the counters.
 const HEADROOM_BYTES: u64 = 128 * MIB;
-/// File descriptors that clients cannot take: for listeners, saved counters, reloads and DNS.
-const RESERVED_DESCRIPTORS: u64 = 128;
 
 /// Returns the bytes that counters may use, and warns if the configured budget is too large for the cgroup.
 ///
@@ -60,12 +57,6 @@ fn memory_limit(directories: &[PathBuf]) -> Option<u64> {
         .filter_map(|file| fs::read_to_string(file).ok())
         .filter_map(|text| text.trim().parse::<u64>().ok())
         .min()
-}
-
-/// The file descriptors that the connections of all listeners may take together.
-pub(super) fn descriptors_for_clients() -> usize {
-    let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    usize::try_from(limit - RESERVED_DESCRIPTORS.min(limit / 2)).unwrap_or(usize::MAX)
 }
 
 #[cfg(test)]

@@ -46,6 +46,7 @@ impl BoundSockets {
 }
 
 /// The sockets of one protocol.
+#[derive(Default)]
 pub(super) struct Sockets {
     pub(super) tcp: Option<TcpPort>,
     pub(super) unix: Option<SocketFile>,

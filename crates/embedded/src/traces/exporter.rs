@@ -21,10 +21,14 @@ use opentelemetry_sdk::{
     trace::{SpanData, SpanEvents, SpanExporter as _, SpanLinks},
 };
 use parking_lot::Mutex;
-use reqwest::{Certificate, Client, Identity};
+use reqwest::Client;
+use rustls::{
+    RootCertStore,
+    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
+};
 use thiserror::Error;
 use tokio::time::timeout;
-use tollgate_config::{client_builder, root_cause};
+use tollgate_config::{ClientTls, client_builder, root_cause};
 use tollgate_limit::NodeId;
 use tollgate_node::{Span, SpanOperation};
 
@@ -42,8 +46,12 @@ pub(super) enum SetupError {
     Read(String, io::Error),
     #[error("{0} contains no PEM certificate")]
     NoCertificate(String),
-    #[error("cannot set up TLS: {}", root_cause(.0))]
-    Tls(#[from] reqwest::Error),
+    #[error("cannot set up TLS: private key or certificate not found")]
+    NoIdentity,
+    #[error("cannot set up TLS: {0}")]
+    Tls(#[from] rustls::Error),
+    #[error("cannot set up the HTTP client: {}", root_cause(.0))]
+    Client(#[from] reqwest::Error),
     #[error(transparent)]
     Otlp(#[from] ExporterBuildError),
 }
@@ -98,26 +106,42 @@ impl HttpClient for Transport {
 }
 
 fn client(settings: &Settings) -> Result<Client, SetupError> {
-    let mut builder = client_builder(&settings.endpoint);
-    if settings.endpoint.scheme() != "https" {
-        return Ok(builder.build()?);
-    }
+    let tls = match settings.endpoint.scheme() {
+        "https" => read_tls_files(settings)?,
+        _ => ClientTls::default(),
+    };
+    Ok(client_builder(&settings.endpoint, || tls.or_public_roots())?.build()?)
+}
+
+fn read_tls_files(settings: &Settings) -> Result<ClientTls, SetupError> {
+    let certificates = |pem: &str| {
+        let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
+        parsed.unwrap_or_default()
+    };
+    let mut tls = ClientTls::default();
     if let Some(file) = &settings.ca_file {
-        let roots = Certificate::from_pem_bundle(read_pem(file)?.as_bytes()).unwrap_or_default();
-        if roots.is_empty() {
+        let mut store = RootCertStore::empty();
+        for certificate in certificates(&read_pem(file)?) {
+            store.add(certificate)?;
+        }
+        if store.is_empty() {
             return Err(SetupError::NoCertificate(file.clone()));
         }
-        builder = builder.tls_certs_only(roots);
+        tls.roots = Some(store.roots);
     }
     if !settings.identity_files.is_empty() {
-        let pem: Result<String, _> = settings
-            .identity_files
-            .iter()
-            .map(|file| read_pem(file))
-            .collect();
-        builder = builder.identity(Identity::from_pem(pem?.as_bytes())?);
+        let files = settings.identity_files.iter();
+        let pem: String = files.map(|file| read_pem(file)).collect::<Result<_, _>>()?;
+        let chain = certificates(&pem);
+        let key = PrivateKeyDer::pem_slice_iter(pem.as_bytes())
+            .flatten()
+            .last();
+        let key = key
+            .filter(|_| !chain.is_empty())
+            .ok_or(SetupError::NoIdentity)?;
+        tls.identity = Some((chain, Arc::new(key)));
     }
-    Ok(builder.build()?)
+    Ok(tls)
 }
 
 /// Returns the file without a byte order mark, indentation or trailing spaces, and with a final newline.

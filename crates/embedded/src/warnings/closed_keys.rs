@@ -2,7 +2,7 @@
 
 use tollgate_api::{ClusterWarning, PausedKey, WarningKind, duration};
 use tollgate_limit::Nanos;
-use tollgate_logs::format::grouped;
+use tollgate_limit::text::grouped;
 use tollgate_wire::peer::health::{Closure, HealthReport, KeyLabel, Settlement};
 
 use super::{callers::policy_warning, group};

@@ -17,7 +17,7 @@ use ring::hkdf;
 use rustls::{
     ClientConfig,
     client::Resumption,
-    crypto::{CryptoProvider, ring as provider},
+    crypto::CryptoProvider,
     server::{NoServerSessionStorage, WebPkiClientVerifier},
 };
 use thiserror::Error;
@@ -44,7 +44,7 @@ pub(super) fn server(
     clock: &TokioClock,
 ) -> Result<QuicServerConfig, TlsError> {
     let verifier =
-        WebPkiClientVerifier::builder_with_provider(credentials.roots().clone(), ring_provider());
+        WebPkiClientVerifier::builder_with_provider(credentials.roots().clone(), provider());
     // Open clients need no certificate. A node that sends none is then refused later, once ALPN
     // shows that it is no client.
     let verifier = match clients {
@@ -52,15 +52,13 @@ pub(super) fn server(
         Clients::Off | Clients::Certificate => verifier,
     };
     let verifier = verifier.build().map_err(TlsError::new)?;
-    let mut config = rustls::ServerConfig::builder_with_details(
-        ring_provider(),
-        Arc::new(ClockTime::new(clock)),
-    )
-    .with_protocol_versions(&[&rustls::version::TLS13])
-    .map_err(TlsError::new)?
-    .with_client_cert_verifier(verifier)
-    .with_single_cert(credentials.chain(), credentials.key())
-    .map_err(TlsError::new)?;
+    let mut config =
+        rustls::ServerConfig::builder_with_details(provider(), Arc::new(ClockTime::new(clock)))
+            .with_protocol_versions(&[&rustls::version::TLS13])
+            .map_err(TlsError::new)?
+            .with_client_cert_verifier(verifier)
+            .with_single_cert(credentials.chain(), credentials.key())
+            .map_err(TlsError::new)?;
     // rustls selects the first of these that the dialler offers.
     config.alpn_protocols = [
         PEER.alpn_ids(),
@@ -85,7 +83,7 @@ pub(super) fn client(
 ) -> Result<QuicClientConfig, TlsError> {
     let verifier = NodeVerifier::new(credentials.roots().clone(), credentials.cluster().clone());
     let mut config =
-        ClientConfig::builder_with_details(ring_provider(), Arc::new(ClockTime::new(clock)))
+        ClientConfig::builder_with_details(provider(), Arc::new(ClockTime::new(clock)))
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(TlsError::new)?
             .dangerous()
@@ -98,8 +96,8 @@ pub(super) fn client(
     QuicClientConfig::try_from(config).map_err(TlsError::new)
 }
 
-fn ring_provider() -> Arc<CryptoProvider> {
-    Arc::new(provider::default_provider())
+fn provider() -> Arc<CryptoProvider> {
+    Arc::new(tollgate_tls::provider::default_provider())
 }
 
 #[derive(Debug)]

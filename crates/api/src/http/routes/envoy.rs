@@ -1,6 +1,6 @@
-//! Envoy's rate limit service on the HTTP listener: `/json`, `/healthcheck`, and `/v1/keys` for a domain.
+//! Envoy's rate limit service on the HTTP listener: `/json`, and `/v1/keys` for a domain.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use axum::{
     Extension,
@@ -19,17 +19,35 @@ use crate::{
     envoy::{Caller, RateLimitService, RequestError},
     fault::Fault,
     http::{
-        Shared, auth,
+        Http, Shared, auth,
         request::IncomingBody,
         response::{
-            JSON, plain_text,
+            JSON,
             problem::{Problem, boxed},
             respond,
         },
     },
     limiter::{Checker, DirectLimiter},
-    operator::{Operator, Readiness},
+    metrics::RuleMetrics,
+    operator::Operator,
 };
+
+/// Envoy's service, once it is enabled.
+#[derive(Default)]
+pub(in crate::http) struct Service(OnceLock<Arc<RateLimitService>>);
+
+impl Service {
+    pub(super) fn metrics(&self) -> Option<Arc<dyn RuleMetrics>> {
+        Some(self.0.get()?.rules())
+    }
+}
+
+impl<C: Checker, O: Operator> Http<C, O> {
+    /// Serves Envoy's service on `/json`, `/v1/keys` and `/metrics`. Only the first call has an effect.
+    pub fn enable_envoy(&self, service: Arc<RateLimitService>) {
+        self.shared.envoy.0.get_or_init(|| service);
+    }
+}
 
 /// `POST /json`.
 pub(super) async fn json<C: Checker, O: Operator>(
@@ -74,16 +92,6 @@ async fn decide<C: Checker, O: Operator>(
         JSON,
         json::render_response(&response).to_string(),
     ))
-}
-
-/// `GET /healthcheck`.
-pub(super) async fn healthcheck<C: Checker, O: Operator>(
-    State(shared): State<Arc<Shared<C, O>>>,
-) -> Response {
-    match shared.operator.readiness() {
-        Readiness::Ready => plain_text(StatusCode::OK, "OK".to_owned()),
-        Readiness::NotReady { why } => plain_text(StatusCode::INTERNAL_SERVER_ERROR, why),
-    }
 }
 
 /// The descriptor that `/v1/keys?domain=D&entry.KEY=VALUE` names.
@@ -134,6 +142,7 @@ fn service<C, O>(shared: &Shared<C, O>) -> Result<&Arc<RateLimitService>, Proble
     let detail = "the Envoy rate limit service is off; set `envoy.config`";
     shared
         .envoy
+        .0
         .get()
         .ok_or_else(|| Problem::new(StatusCode::NOT_FOUND, detail))
 }

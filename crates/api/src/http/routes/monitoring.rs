@@ -27,7 +27,6 @@ use crate::{
     },
     limiter::Checker,
     metrics::{self, Counts, Format},
-    openapi::DOCUMENT,
     operator::{Operator, Readiness},
 };
 
@@ -47,6 +46,16 @@ pub(super) async fn readyz<C: Checker, O: Operator>(
     std::future::ready(plain_text(status, line)).await
 }
 
+/// `GET /healthcheck`: the readiness probe of envoyproxy/ratelimit.
+pub(super) async fn healthcheck<C: Checker, O: Operator>(
+    State(shared): State<Arc<Shared<C, O>>>,
+) -> Response {
+    match shared.operator.readiness() {
+        Readiness::Ready => plain_text(StatusCode::OK, "OK".to_owned()),
+        Readiness::NotReady { why } => plain_text(StatusCode::INTERNAL_SERVER_ERROR, why),
+    }
+}
+
 /// `GET /metrics`.
 pub(super) async fn metrics<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
@@ -64,7 +73,7 @@ pub(super) async fn metrics<C: Checker, O: Operator>(
             protocols: state.protocols.read(),
             warnings,
         };
-        let envoy = state.envoy.get().map(|service| service.rules());
+        let envoy = state.envoy.metrics();
         let budget = state.options.budget.clone();
         metrics::render(format, &*state.operator, counts, envoy, budget)
     };
@@ -86,8 +95,9 @@ pub(super) async fn metrics<C: Checker, O: Operator>(
 }
 
 /// `GET /openapi.json`.
+#[cfg(feature = "all-protocols")]
 pub(super) async fn openapi() -> Response {
-    let mut response = Response::new(Body::from(DOCUMENT.clone()));
+    let mut response = Response::new(Body::from(crate::openapi::DOCUMENT.clone()));
     response.headers_mut().insert(CONTENT_TYPE, JSON);
     std::future::ready(response).await
 }

@@ -1,0 +1,30 @@
+//! Opens the destinations of `[events]`, and starts their writer.
+
+use std::{io, sync::Arc};
+
+use tollgate_config::NodeSettings;
+use tollgate_events::{Events, Process};
+pub(super) use tollgate_events::{Sinks, Writer};
+use tollgate_node::{Clock as _, Node};
+
+use crate::{StartError, adapter::NodeAdapter};
+
+pub(super) fn open(file: &NodeSettings) -> Result<Option<Sinks>, StartError> {
+    let events = file.events.as_ref().zip(file.data_dir.as_ref());
+    let sinks = events.map(|(settings, directory)| Sinks::open(settings, directory));
+    sinks.transpose().map_err(StartError::system)
+}
+
+pub(super) fn start(sinks: Sinks, node: &Node, adapter: &NodeAdapter) -> io::Result<Writer> {
+    let process = Process {
+        cluster: node.config().cluster.to_string(),
+        node: node.config().node.to_string(),
+        boot: node.view().identity.boot.0,
+        started: node.clock().unix_millis(node.now()),
+    };
+    let mut events = Events::new(process, node.clock().clone(), sinks.outboxes());
+    events.sends_cutoff_as_threshold = sinks.sends_cutoff_as_threshold;
+    let events = Arc::new(events);
+    adapter.enable_events(&events);
+    Writer::start(events, sinks)
+}

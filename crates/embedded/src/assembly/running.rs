@@ -1,0 +1,135 @@
+//! A node that has started, and its graceful shutdown.
+
+use std::{fmt, sync::Arc, time::Duration};
+
+use tokio::{
+    task::spawn_blocking,
+    time::{sleep, timeout},
+};
+use tollgate_config::DataDir;
+use tollgate_node::Node;
+use tracing::{error, info, warn};
+
+use super::{LOG_TARGET, events::Writer, front_ends::FrontEnds, traces::Traces};
+use crate::{StartError, adapter::NodeAdapter, reload::Watch};
+
+/// The time limit for leaving the cluster.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(9);
+/// The time limit including the last write to disk, within the documented ten seconds.
+const EXIT_TIMEOUT: Duration = Duration::from_millis(9_700);
+/// Clients that have not read their responses by then are abandoned, to leave time for sending the last counts
+/// to peers.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(7);
+/// A node without its membership task would keep running on a stale view, so it exits and can be restarted.
+const MEMBERSHIP_STOPPED: &str =
+    "the membership task stopped unexpectedly; this is a bug in Tollgate, see the log";
+
+/// A node that serves clients.
+pub struct Running {
+    pub(crate) node: Arc<Node>,
+    pub(crate) adapter: Arc<NodeAdapter>,
+    pub(crate) front_ends: FrontEnds,
+    /// The UDP socket, whose port is free once all its references are gone.
+    pub(crate) socket: Arc<dyn fmt::Debug + Send + Sync>,
+    pub(super) watches: Arc<[Watch]>,
+    pub(super) traces: Option<Traces>,
+    pub(super) events: Option<Writer>,
+    /// The directory stays locked until the last write.
+    pub(super) data: Option<Arc<DataDir>>,
+}
+
+impl Running {
+    /// A function that reloads all watched files at once.
+    pub fn reloader(&self) -> impl Fn() + Send + use<> {
+        let watches = Arc::clone(&self.watches);
+        move || watches.iter().for_each(Watch::reload_now)
+    }
+
+    /// Leaves the cluster once `stop` completes, or the membership task fails.
+    pub async fn serve_until(self, stop: impl Future<Output = ()>) -> Result<(), StartError> {
+        let (node, adapter) = (&self.node, &self.adapter);
+        let result = tokio::select! {
+            () = stop => Ok(()),
+            () = save_generations(node, self.data.as_ref()) => Err(StartError::system(MEMBERSHIP_STOPPED)),
+        };
+        let name = &node.config().node;
+        info!(target: LOG_TARGET, node_id = %name, "the node leaves");
+        adapter.leave();
+        shut_down(node, self.front_ends, self.traces, self.events).await;
+        info!(target: LOG_TARGET, node_id = %name, "the node has left");
+        result
+    }
+}
+
+impl fmt::Debug for Running {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Running")
+            .field("node", &self.node.config().node)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Leaves the cluster, and saves the last changes even if that took too long.
+async fn shut_down(
+    node: &Node,
+    front_ends: FrontEnds,
+    traces: Option<Traces>,
+    events: Option<Writer>,
+) {
+    let saved = timeout(EXIT_TIMEOUT, node.save());
+    // A slow handoff leaves little time for the last write.
+    let events = events.inspect(Writer::flush);
+    let written = events.map(|it| timeout(EXIT_TIMEOUT, it.stop()));
+    if timeout(LEAVE_TIMEOUT, leave(node, front_ends, traces))
+        .await
+        .is_err()
+    {
+        error!(target: LOG_TARGET, node_id = %node.config().node, "leaving has taken too long");
+    }
+    let (saved, written) = tokio::join!(saved, async { Some(written?.await) });
+    if matches!(written, Some(Err(_))) {
+        error!(target: LOG_TARGET, "stopping before the last events were written");
+    }
+    if saved.is_err() {
+        error!(target: LOG_TARGET, "stopping before the last counters were saved");
+    }
+}
+
+/// Hands off the node's keys, drains its front ends and leaves the cluster.
+async fn leave(node: &Node, front_ends: FrontEnds, traces: Option<Traces>) {
+    front_ends.leave();
+    let drain_deadline = sleep(DRAIN_TIMEOUT);
+    node.hand_over().await;
+    // Drain before disconnecting from peers, so that the last checks still reach their owners.
+    tokio::select! {
+        () = front_ends.drain() => {}
+        () = drain_deadline => warn!(target: LOG_TARGET, "leaving before all clients have taken their answers"),
+    }
+    node.depart().await;
+    if let Some(traces) = traces {
+        traces.flush().await;
+    }
+}
+
+/// Saves each new generation, so that the next start uses a larger one. Returns when the membership task
+/// stops.
+async fn save_generations(node: &Node, data: Option<&Arc<DataDir>>) {
+    let mut changes = node.view_changes();
+    let mut saved = 0;
+    loop {
+        let generation = changes.borrow_and_update().identity.generation;
+        if generation > saved
+            && let Some(data) = data.cloned()
+        {
+            saved = generation;
+            // A write can take seconds, and this thread may be serving checks.
+            let saving = spawn_blocking(move || data.keep_generation(generation));
+            if let Ok(Err(error)) = saving.await {
+                error!(target: LOG_TARGET, %error, "the generation cannot be kept: a restart may be taken for the old node");
+            }
+        }
+        if changes.changed().await.is_err() {
+            return;
+        }
+    }
+}
