@@ -1,7 +1,8 @@
 //! A service that is its own node. `docs/guide/embedding.md` says how to run it.
 #![expect(
     clippy::disallowed_methods,
-    reason = "the example is configured by variables"
+    clippy::print_stderr,
+    reason = "the example is configured by variables, and prints its errors"
 )]
 
 use std::{env, error::Error, net::SocketAddr};
@@ -23,7 +24,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
         .listen(env::var("UDP")?.parse()?)
         .seeds(env::var("SEEDS")?.split(','))
         .start()
-        .await?;
+        .await
+        .inspect_err(|error| eprintln!("cannot start the rate limiter: {error}"))?;
 
     let app = Router::new()
         .route("/", get(async || "served\n"))

@@ -223,7 +223,11 @@ fn members(cluster: &ClusterResponse, is_terminal: bool) -> Table {
             member.slots.to_string(),
             member.weight.to_string(),
             member.peer.to_string(),
-            member.api.to_string(),
+            // An embedded node may have no HTTP listener.
+            match member.api.port() {
+                0 => "-".to_owned(),
+                _ => member.api.to_string(),
+            },
         ];
         let reported = [&member.placement, &member.policies]
             .into_iter()

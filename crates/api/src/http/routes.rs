@@ -118,7 +118,10 @@ fn service_routes<C: Checker, O: Operator>() -> Router<Arc<Shared<C, O>>> {
 }
 
 pub(super) fn unknown_path() -> Problem {
-    let detail = "unknown path; `/openapi.json` lists the endpoints";
+    let detail = match cfg!(feature = "all-protocols") {
+        true => "unknown path; `/openapi.json` lists the endpoints",
+        false => "unknown path",
+    };
     Problem::new(StatusCode::NOT_FOUND, detail)
 }
 

@@ -148,9 +148,13 @@ impl NodeAdapter {
             0 => String::new(),
             count => format!(" and {count} more"),
         };
+        let prerequisite = match cfg!(feature = "events") {
+            true => "",
+            false => "turn on the Cargo feature `events` of tollgate-embedded, ",
+        };
         Some(format!(
-            "`meter` or `notify_at` has no effect on {first}{more}; set `file` or `webhook` under [events] in \
-             node.toml, and keep \"usage\" in any `webhook_types`"
+            "`meter` or `notify_at` has no effect on {first}{more}; {prerequisite}set `file` or `webhook` under \
+             [events] in node.toml, and keep \"usage\" in any `webhook_types`"
         ))
     }
 }
