@@ -116,12 +116,14 @@ impl Client {
     /// [`CheckError`] if there is no decision. The variant says whether the check may have been counted. A
     /// refusal is not an error, but an invalid value is: see [`fit_value`](crate::fit_value).
     pub async fn check(&self, check: &Check<'_>) -> Result<Answer, CheckError> {
-        let result = self.route.call(&Request::Check(check)).await;
-        let result = result.inspect_err(|error| self.warn_if_invalid(error));
-        let Response::Answer(answer) = result? else {
-            return Err(unexpected_response());
-        };
-        Ok(answer)
+        match self.route.call(&Request::Check(check)).await {
+            Ok(Response::Answer(answer)) => Ok(answer),
+            Ok(_) => Err(unexpected_response()),
+            Err(error) => {
+                self.warn_if_invalid(&error);
+                Err(error)
+            }
+        }
     }
 
     /// Retries a check until it is admitted, `policy` is exhausted, or retrying cannot help. A refusal is

@@ -47,6 +47,7 @@ pub(super) fn start<L: Limiter>(
 }
 
 /// Starts a request from the node's own process, which has every right.
+#[inline]
 pub(super) fn start_local<L: Limiter>(
     limiter: &L,
     id: u64,
@@ -342,37 +343,56 @@ impl<L: Limiter> Handler<'_, L> {
         } else {
             Mode::Consume
         };
-        let subject = match &check.subject {
-            client::Subject::Policy { name, attributes } => {
-                let attributes = attributes_of("attributes", attributes)?;
-                Subject::Policy { name, attributes }
-            }
-            client::Subject::Inline { limit, key } => {
-                let spec = spec_of(limit, key)?;
-                if call != CallKind::Acquire
-                    && matches!(limit.algorithm, InlineAlgorithm::Concurrency { .. })
-                {
-                    let problem = "`concurrency` limits cannot be used in a plain check";
-                    let expected = "another algorithm, or an acquire request";
-                    return Err(bad_request(Fault::new(
-                        "limit.algorithm",
-                        problem,
-                        expected,
-                    )));
-                }
-                let key = attributes_of("key", key)?;
-                let limit = self.limiter.inline_limit(spec).map_err(fault_of_check)?;
-                Subject::Inline { limit, key }
-            }
-        };
-        submit(&mut Question {
-            subject,
+        // The attributes are large, so they are filled in where they stay.
+        let mut question = Question {
+            subject: Subject::Policy {
+                name: "",
+                attributes: Attributes::new(),
+            },
             cost,
             mode,
             call,
             trace: None,
-        })
-        .map_err(fault_of_check)
+        };
+        match &check.subject {
+            client::Subject::Policy {
+                name: policy,
+                attributes: pairs,
+            } => {
+                if let Subject::Policy { name, attributes } = &mut question.subject {
+                    *name = policy;
+                    insert_pairs(attributes, "attributes", pairs)?;
+                }
+            }
+            client::Subject::Inline { limit, key } => {
+                question.subject = self.inline_subject(limit, key, call)?;
+            }
+        }
+        submit(&mut question).map_err(fault_of_check)
+    }
+
+    #[inline(never)]
+    fn inline_subject<'a>(
+        &self,
+        limit: &InlineLimit<'_>,
+        key: &'a Pairs<'_>,
+        call: CallKind,
+    ) -> Result<Subject<'a>, client::Fault> {
+        let spec = spec_of(limit, key)?;
+        if call != CallKind::Acquire
+            && matches!(limit.algorithm, InlineAlgorithm::Concurrency { .. })
+        {
+            let problem = "`concurrency` limits cannot be used in a plain check";
+            let expected = "another algorithm, or an acquire request";
+            return Err(bad_request(Fault::new(
+                "limit.algorithm",
+                problem,
+                expected,
+            )));
+        }
+        let key = attributes_of("key", key)?;
+        let limit = self.limiter.inline_limit(spec).map_err(fault_of_check)?;
+        Ok(Subject::Inline { limit, key })
     }
 }
 
@@ -387,17 +407,28 @@ fn ttl_of(nanos: u64) -> Result<Nanos, client::Fault> {
     })
 }
 
+#[inline]
 fn cost_of(units: u64) -> Result<Cost, client::Fault> {
     Cost::new(units).map_err(|_range| bad_request(Fault::new("cost", units.to_string(), UNITS)))
 }
 
 fn attributes_of<'a>(parent: &str, pairs: &'a Pairs<'_>) -> Result<Attributes<'a>, client::Fault> {
     let mut attributes = Attributes::new();
+    insert_pairs(&mut attributes, parent, pairs)?;
+    Ok(attributes)
+}
+
+#[inline]
+fn insert_pairs<'a>(
+    attributes: &mut Attributes<'a>,
+    parent: &str,
+    pairs: &'a Pairs<'_>,
+) -> Result<(), client::Fault> {
     for (name, value) in pairs.iter() {
         let added = attributes.insert(name, value);
         added.map_err(|error| bad_request(Fault::attribute(parent, &error)))?;
     }
-    Ok(attributes)
+    Ok(())
 }
 
 /// Builds the spec of an inline limit. Key attributes are sorted, as over HTTP, so that their order

@@ -59,7 +59,7 @@ pub(crate) fn decide(
     let after_charge = WindowUsage {
         params,
         cursor,
-        ring,
+        counts: cursor.live_counts(ring),
         unweighted: unweighted.saturating_add(added),
         used: used.saturating_add(added),
     };
@@ -128,7 +128,7 @@ fn grid_of(params: &SlidingWindow) -> Grid {
 pub(crate) struct WindowUsage<'a> {
     params: &'a SlidingWindow,
     cursor: Cursor,
-    ring: &'a [u64],
+    counts: LiveCounts<'a>,
     /// The sum of the window's slices, with the oldest in full.
     unweighted: u64,
     /// The same sum with the oldest slice weighted as `params` require.
@@ -137,6 +137,7 @@ pub(crate) struct WindowUsage<'a> {
 
 impl<'a> WindowUsage<'a> {
     /// Reads a ring that was last charged at `updated_at`.
+    #[inline]
     pub(crate) fn at(
         params: &'a SlidingWindow,
         ring: &'a [u64],
@@ -154,7 +155,7 @@ impl<'a> WindowUsage<'a> {
         Self {
             params,
             cursor,
-            ring,
+            counts: LiveCounts { older, newer },
             unweighted,
             used: in_others.saturating_add(oldest_weight),
         }
@@ -185,7 +186,7 @@ impl Usage for WindowUsage<'_> {
             return Nanos::ZERO;
         }
         // Step into the future, slice by slice. In each, another count is the oldest and the others count in full.
-        let LiveCounts { older, newer } = self.cursor.live_counts(self.ring);
+        let LiveCounts { older, newer } = self.counts;
         let counts = older.iter().chain(newer);
         // Nothing expires before the first slice with a count, and the ring of a new key is mostly empty.
         let empty_slices = counts.clone().position(|count| *count != 0).unwrap_or(0);
@@ -214,7 +215,7 @@ impl Usage for WindowUsage<'_> {
     }
 
     fn wait_until_empty(&self) -> Nanos {
-        let LiveCounts { older, newer } = self.cursor.live_counts(self.ring);
+        let LiveCounts { older, newer } = self.counts;
         let mut newest_first = newer.iter().rev().chain(older.iter().rev());
         let Some(empty_slices) = newest_first.position(|count| count.cast_signed() > 0) else {
             return Nanos::ZERO;

@@ -198,6 +198,8 @@ impl Table {
             let Some(cell) = cell_at(arenas, handle) else {
                 return false;
             };
+            // A cell spans several cache lines. Reading its end now lets their misses overlap.
+            std::hint::black_box((cell.get(cell.len() / 2).copied(), cell.last().copied()));
             if cell::is_total_of(cell, id) {
                 return true;
             }

@@ -50,6 +50,7 @@ impl Route {
         let reply = match self {
             Self::Remote { shared, .. } => Reply::Later(shared.send(request)?),
             Self::Local(node) => match node.try_start(local_id, request) {
+                Some(Ok(Reply::Now(response))) => return Ok(response),
                 Some(reply) => reply?,
                 None => node.start(local_id, request).await?,
             },

@@ -220,6 +220,7 @@ impl From<RawDecidedBy> for DecidedBy {
 }
 
 impl<'a> From<&'a LimitCheck> for RawLimit<'a> {
+    #[inline]
     fn from(decision: &'a LimitCheck) -> Self {
         let rule = &decision.rule;
         Self {
@@ -239,6 +240,7 @@ impl<'a> From<&'a LimitCheck> for RawLimit<'a> {
 impl TryFrom<RawLimit<'_>> for LimitAnswer {
     type Error = CodecError;
 
+    #[inline]
     fn try_from(raw: RawLimit<'_>) -> Result<Self, CodecError> {
         let window = Window::new(Nanos::new(raw.window_nanos));
         Ok(Self {
@@ -272,6 +274,7 @@ pub fn put_decided(body: &mut Vec<u8>, decision: &DecidedCheck) -> Result<(), Co
 
 /// What a client reads from [`put_decided`].
 #[doc(hidden)]
+#[inline]
 pub fn answer_of(decision: &DecidedCheck) -> Result<Answer, CodecError> {
     let mut limits = Vec::with_capacity(decision.limits.len());
     for limit in &decision.limits {

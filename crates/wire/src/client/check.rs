@@ -21,6 +21,7 @@ pub struct Check<'a> {
 impl<'a> Check<'a> {
     /// Starts a check of a configured policy, with a cost of 1 and no attributes.
     #[must_use]
+    #[inline]
     pub fn policy(name: impl Into<Cow<'a, str>>) -> Self {
         Self::of(Subject::Policy {
             name: name.into(),
@@ -39,6 +40,7 @@ impl<'a> Check<'a> {
 
     /// Adds an attribute. A check has at most 64, each name once.
     #[must_use]
+    #[inline]
     pub fn attribute(
         mut self,
         name: impl Into<Cow<'a, str>>,
@@ -65,6 +67,7 @@ impl<'a> Check<'a> {
         self
     }
 
+    #[inline]
     const fn of(subject: Subject<'a>) -> Self {
         Self {
             subject,
