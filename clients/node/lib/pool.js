@@ -141,7 +141,8 @@ class Pool {
 
   #receive(attempt, connection, response) {
     if (response.status === 408 && attempt.request.includes(this.#maxStall)) {
-      const again = this.#newAttempt(attempt.call, attempt.request.replace(this.#maxStall, ''), attempt.done, attempt.members);
+      const { call, request, done, members } = attempt;
+      const again = this.#newAttempt(call, request.replace(this.#maxStall, ''), done, members);
       return this.#dispatch(again, connection.open ? connection : undefined);
     }
     // A node whose request budget is exhausted closes the connection unannounced.
