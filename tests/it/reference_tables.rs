@@ -12,9 +12,10 @@ const PERSISTENCE: &str = include_str!("../../docs/reference/persistence.md");
 const POLICIES: &str = include_str!("../../docs/reference/policies.md");
 
 /// The files that name metrics. A scrape would lack those of features that are off.
-const METRIC_SOURCES: [&str; 3] = [
+const METRIC_SOURCES: [&str; 4] = [
     include_str!("../../crates/api/src/metrics.rs"),
     include_str!("../../crates/api/src/metrics/cluster.rs"),
+    include_str!("../../crates/api/src/envoy/metrics.rs"),
     include_str!("../../crates/api/src/envoy/rule_set.rs"),
 ];
 
