@@ -304,9 +304,11 @@ impl<C: Checker, O: Operator> Http<C, O> {
         let is_post = request.method() == Method::POST;
         // A caller that has gone reports its count again.
         if is_post && !on_close.is_closed() {
+            // If a proxy hides the close, the caller repeats nothing and may have failed open, so its check must count.
             if on_close.is_requested()
                 && endpoint.is_check()
                 && withdrawal::is_stale(request.headers(), shared.checker.recent_stall())
+                && self.sees_close(request.headers())
             {
                 let (body, timeout) = (request.into_body(), shared.config.body_timeout);
                 return Ok(Dispatch::boxed(withdrawal::ask_to_resend(body, timeout)));

@@ -156,7 +156,13 @@ async fn a_check_that_waited_through_too_long_a_stall_must_be_sent_again() {
         assert_eq!(status(request(path, &allowing("400"), body)).await, "408");
     }
     assert_eq!(checker.started.load(Ordering::Relaxed), 0);
-    for headers in [WITHDRAW.to_owned(), allowing("401"), allowing("soon")] {
+    let proxied = allowing("400").replace("on-close", "if-direct");
+    for headers in [
+        WITHDRAW.to_owned(),
+        allowing("401"),
+        allowing("soon"),
+        proxied,
+    ] {
         assert_eq!(status(post(&headers)).await, "200", "{headers}");
     }
 
