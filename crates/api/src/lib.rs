@@ -35,6 +35,7 @@ pub mod grpc;
 mod header_families;
 mod http;
 mod limiter;
+#[cfg(feature = "http")]
 mod metrics;
 #[cfg(feature = "all-protocols")]
 mod openapi;

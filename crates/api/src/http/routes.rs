@@ -1,151 +1,31 @@
-//! The router, which maps paths and methods to the handlers in the submodules.
+//! The handlers of the endpoints, and their router.
 
-#[cfg(not(feature = "all-protocols"))]
+#[cfg(all(feature = "http", not(feature = "all-protocols")))]
 pub(super) mod absent;
+#[cfg(feature = "http")]
 mod adjust;
+#[cfg(feature = "http")]
 mod admin;
 pub(super) mod batch;
 pub(super) mod check;
 pub(super) mod check_request;
 #[cfg(feature = "all-protocols")]
 pub(super) mod envoy;
+#[cfg(feature = "http")]
 mod explain;
 pub(super) mod forward_auth;
+#[cfg(feature = "http")]
 mod inspection;
+#[cfg(feature = "http")]
 mod keys;
+#[cfg(feature = "http")]
 mod monitoring;
+#[cfg(feature = "http")]
 mod overrides;
+#[cfg(feature = "http")]
+pub(super) mod router;
+#[cfg(feature = "http")]
 mod switches;
 
-use std::sync::Arc;
-
-use axum::{
-    Router,
-    response::Response,
-    routing::{get, post, put},
-};
-use http::{HeaderValue, Method, StatusCode, header};
-
-#[cfg(not(feature = "all-protocols"))]
-pub(super) use self::absent::{self as envoy, openapi};
-#[cfg(feature = "all-protocols")]
-use self::monitoring::openapi;
-use super::{
-    Shared,
-    response::{
-        ResponseBody,
-        problem::{Problem, boxed},
-    },
-};
-use crate::{endpoint::Endpoint, limiter::Checker, operator::Operator};
-
-/// Routes the endpoints that [`Http`](super::Http) does not dispatch itself.
-pub(super) fn router<C: Checker, O: Operator>(shared: &Arc<Shared<C, O>>) -> Router {
-    Router::new()
-        .route(Endpoint::Explain.path(), post(explain::explain::<C, O>))
-        .merge(service_routes())
-        .route(Endpoint::Cluster.path(), get(admin::cluster::<C, O>))
-        .route(Endpoint::Traffic.path(), get(admin::traffic::<C, O>))
-        .route(
-            Endpoint::Keys.path(),
-            get(keys::read::<C, O>).delete(keys::reset::<C, O>),
-        )
-        .route(
-            Endpoint::ClusterTraffic.path(),
-            get(inspection::cluster_traffic::<C, O>),
-        )
-        .route(
-            Endpoint::ClusterWarnings.path(),
-            get(inspection::cluster_warnings::<C, O>),
-        )
-        .route(
-            Endpoint::ClusterEvents.path(),
-            get(inspection::cluster_events::<C, O>),
-        )
-        .route(
-            Endpoint::ClusterTenants.path(),
-            get(inspection::cluster_tenants::<C, O>),
-        )
-        .route(
-            Endpoint::ClusterTap.path(),
-            get(inspection::cluster_tap::<C, O>),
-        )
-        .route(Endpoint::Usage.path(), get(inspection::usage::<C, O>))
-        .route(Endpoint::Policies.path(), get(inspection::policies::<C, O>))
-        .route(
-            "/v1/members/{id}",
-            axum::routing::delete(admin::forget_member::<C, O>),
-        )
-        .route(
-            Endpoint::Overrides.path(),
-            get(overrides::list::<C, O>).post(overrides::set::<C, O>),
-        )
-        .route(
-            "/v1/overrides/remove",
-            post(overrides::removal::remove::<C, O>),
-        )
-        .route(
-            "/v1/overrides/{id}",
-            axum::routing::delete(overrides::remove::<C, O>),
-        )
-        .route(Endpoint::KillSwitch.path(), put(switches::kill::<C, O>))
-        .route(Endpoint::ShadowSwitch.path(), put(switches::shadow::<C, O>))
-        .route(Endpoint::EnvoyJson.path(), post(envoy::json::<C, O>))
-        .route(
-            Endpoint::Healthcheck.path(),
-            get(monitoring::healthcheck::<C, O>),
-        )
-        .route(Endpoint::Livez.path(), get(monitoring::livez))
-        .route(Endpoint::Readyz.path(), get(monitoring::readyz::<C, O>))
-        .route(Endpoint::Metrics.path(), get(monitoring::metrics::<C, O>))
-        .route(Endpoint::OpenApi.path(), get(openapi))
-        .route(Endpoint::Page.path(), get(monitoring::page))
-        .route("/page.js", get(monitoring::script))
-        .route("/page.css", get(monitoring::style))
-        .fallback(not_found)
-        .method_not_allowed_fallback(method_not_allowed)
-        .with_state(Arc::clone(shared))
-}
-
-/// The endpoints of the role `service`.
-fn service_routes<C: Checker, O: Operator>() -> Router<Arc<Shared<C, O>>> {
-    Router::new()
-        .route(Endpoint::Settle.path(), post(adjust::settle::<C, O>))
-        .route(Endpoint::Refund.path(), post(adjust::refund::<C, O>))
-        .route(Endpoint::Report.path(), post(adjust::report::<C, O>))
-        .route(Endpoint::Release.path(), post(adjust::release::<C, O>))
-        .route(Endpoint::Pause.path(), post(adjust::pause::<C, O>))
-}
-
-pub(super) fn unknown_path() -> Problem {
-    let detail = match cfg!(feature = "all-protocols") {
-        true => "unknown path; `/openapi.json` lists the endpoints",
-        false => "unknown path",
-    };
-    Problem::new(StatusCode::NOT_FOUND, detail)
-}
-
-async fn not_found() -> Response {
-    std::future::ready(boxed(unknown_path().into_response())).await
-}
-
-/// The router adds the `Allow` header.
-async fn method_not_allowed() -> Response {
-    std::future::ready(boxed(wrong_method())).await
-}
-
-pub(super) fn only_post_allowed(method: &Method) -> Response<ResponseBody> {
-    let mut response = wrong_method();
-    response
-        .headers_mut()
-        .insert(header::ALLOW, HeaderValue::from_static("POST"));
-    if method == Method::HEAD {
-        *response.body_mut() = ResponseBody::default();
-    }
-    response
-}
-
-fn wrong_method() -> Response<ResponseBody> {
-    let detail = "method not allowed; the `Allow` header lists the supported methods";
-    Problem::new(StatusCode::METHOD_NOT_ALLOWED, detail).into_response()
-}
+#[cfg(all(feature = "http", not(feature = "all-protocols")))]
+pub(super) use self::absent as envoy;
