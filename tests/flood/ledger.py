@@ -47,7 +47,8 @@ class Ledger:
         if is_billed and self.trial.site.integration.is_billed:
             addresses = [client.address for client in self.clients]
             expect(
-                lambda: f"each client is billed {LIMIT}, not {self.trial.nodes.billed(addresses)}",
+                lambda: f"each client is billed {LIMIT}, not {self.trial.nodes.billed(addresses)}, after "
+                f"{dict(self.statuses)} and {remaining} more admissions",
                 lambda: set(self.trial.nodes.billed(addresses)) == {LIMIT},
                 15,
             )

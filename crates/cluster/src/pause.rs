@@ -8,7 +8,8 @@
 //!
 //! The node reads its buffers in many batches, and the heartbeat may resume before the last one.
 //! Every batch within one check deadline after a pause is therefore late. By the end of that time
-//! the old requests are assumed to have been read.
+//! the old requests are assumed to have been read. If one was not, its sender rolls the charge back. A sender that has
+//! declared this node down cannot, so after a long pause the peer server also waits until this node has rejoined.
 //!
 //! Checks from this node's own clients went to no other node. After a pause shorter than [`REPLACED_AFTER`] the node
 //! still owns its keys, and keeps deciding those checks.

@@ -156,7 +156,7 @@ async fn serve_stream(
         }
         let now = server.local.clock.now();
         if stream.is_none() {
-            stream = read_hello(server, &mut frames, peer, protocol)?;
+            stream = read_hello(server, now, &mut frames, peer, protocol)?;
         }
         let Some(stream) = &mut stream else { continue };
         out.clear();
@@ -198,6 +198,7 @@ async fn serve_stream(
 
 fn read_hello(
     server: &PeerServer,
+    now: Nanos,
     frames: &mut FrameReader,
     peer: &NodeId,
     protocol: Protocol,
@@ -208,7 +209,13 @@ fn read_hello(
     match read_request(&mut body) {
         Ok(Request::Hello(hello)) => {
             check_hello(server, &hello, peer)?;
-            Ok(Some(Stream::new(server, peer.clone(), &hello, protocol)))
+            Ok(Some(Stream::new(
+                server,
+                now,
+                peer.clone(),
+                &hello,
+                protocol,
+            )))
         }
         Ok(_) => Err(StreamError::Malformed(
             "the first frame is not a hello".to_owned(),

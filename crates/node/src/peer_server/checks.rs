@@ -198,7 +198,7 @@ impl CheckHandler {
             origin,
             history: Arc::clone(self.histories.get(server, origin.caller)),
             deadline: batch.now.saturating_add(budget),
-            has_outlived_link: server.local.pause.may_be_replaced(batch.now),
+            has_outlived_link: batch.has_outlived_link,
             span: self.begin_span(batch, frame_id),
         };
         let outbox = self.outbox.get_or_insert_with(|| Arc::new(Outbox::new()));

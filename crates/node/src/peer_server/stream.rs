@@ -10,6 +10,7 @@ use tollgate_limit::{Ask, LimitId, Nanos, NodeId, Tenant};
 use tollgate_wire::{
     CodecError, frame,
     frame::Frame,
+    identity::Phase,
     limit_ids,
     peer::{
         Amend, CheckHead, Hello, Inspection, MemberStatus, PeerAsk, Reply, Request, StateMessage,
@@ -42,6 +43,8 @@ pub(super) struct Stream {
     /// Whether the last batch may have changed a counter.
     pub(super) has_counted: bool,
     protocol: Protocol,
+    /// When the stream opened, or last had a batch that had not waited through a long pause.
+    fresh_at: Nanos,
     shapes: Shapes,
     /// The limits of the current check. The buffer is reused.
     asks: Vec<Ask>,
@@ -78,6 +81,8 @@ pub(super) struct Batch<'a> {
     /// Whether the batch may have waited through a pause of this process. The peer may have failed over since, so new
     /// checks and adjustments are then rejected.
     is_late: bool,
+    /// Whether that pause was so long that the peer may have declared this node down.
+    pub(super) has_outlived_link: bool,
 }
 
 impl Batch<'_> {
@@ -93,6 +98,7 @@ impl Batch<'_> {
 impl Stream {
     pub(super) fn new(
         server: &PeerServer,
+        now: Nanos,
         peer: NodeId,
         hello: &Hello,
         protocol: Protocol,
@@ -104,6 +110,7 @@ impl Stream {
             checks: CheckHandler::new(peer, protocol, caller, server.callers.history(caller)),
             protocol,
             has_counted: false,
+            fresh_at: now,
             shapes: Shapes::default(),
             asks: Vec::new(),
         }
@@ -122,10 +129,15 @@ impl Stream {
             server.local.detect_throttling(now, &server.routes);
             is_late = server.local.pause.was_recently_paused(now);
         }
+        let has_outlived_link = self.has_outlived_link(server, now);
+        if !has_outlived_link {
+            self.fresh_at = now;
+        }
         let batch = Batch {
             server,
             now,
-            is_late,
+            is_late: is_late || has_outlived_link,
+            has_outlived_link,
         };
         while let Some(mut frame) = frames.next().map_err(FramesError::from)? {
             let mut limit = LimitId::UNKNOWN;
@@ -149,6 +161,15 @@ impl Stream {
             }
         }
         Ok(StreamKind::Requests)
+    }
+
+    /// A node that resumes with a queue of its own clients' checks can take any time to read the old datagrams. It has read
+    /// them once it has rejoined, because the replies that a join needs arrive behind them on the same socket.
+    fn has_outlived_link(&self, server: &PeerServer, now: Nanos) -> bool {
+        let pause = &server.local.pause;
+        pause.may_be_replaced(now)
+            || (pause.may_be_replaced(self.fresh_at)
+                && server.view.load().phase() == Phase::Joining)
     }
 
     fn handle_frame(
