@@ -29,6 +29,7 @@ class Ledger:
 
     def send(self):
         with self.lock:
+            self.prepare(self.sent + 1)
             client = self.clients[self.sent // REQUESTS_PER_CLIENT]
             self.sent += 1
         status = client.send()

@@ -261,9 +261,13 @@ def disconnect(client, number, draw):
 
 
 def disconnects_pass_nothing(trial):
-    traffic, draw = Traffic(trial, 30), random.Random(1)
+    traffic, draw = Traffic(trial, 3), random.Random(1)
     with traffic.running(), ThreadPoolExecutor(8) as pool:
-        list(pool.map(lambda number: disconnect(traffic.exhausted, number, draw), range(3000)))
+        for _ in range(10):
+            list(pool.map(lambda number: disconnect(traffic.exhausted, number, draw), range(300)))
+            # These senders wait for nothing, so let the application empty its listen queue. A full queue would delay
+            # a connection below by a second, and turn the node's short stall into an outage.
+            assert traffic.exhausted.send() == 429
         # While the node is stalled, every such check is still undecided when its end user goes.
         for _ in range(3):
             with trial.node.paused():
