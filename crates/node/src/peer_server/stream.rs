@@ -124,21 +124,7 @@ impl Stream {
         frames: &mut FrameReader,
         out: &mut Vec<u8>,
     ) -> Result<StreamKind, StreamError> {
-        let mut is_late = server.local.pause.was_recently_paused(now);
-        if is_late {
-            server.local.detect_throttling(now, &server.routes);
-            is_late = server.local.pause.was_recently_paused(now);
-        }
-        let has_outlived_link = self.has_outlived_link(server, now);
-        if !has_outlived_link {
-            self.fresh_at = now;
-        }
-        let batch = Batch {
-            server,
-            now,
-            is_late: is_late || has_outlived_link,
-            has_outlived_link,
-        };
+        let batch = self.begin_batch(server, now);
         while let Some(mut frame) = frames.next().map_err(FramesError::from)? {
             let mut limit = LimitId::UNKNOWN;
             if frame.version == limit_ids::VERSION && self.protocol.supports(frame.version) {
@@ -163,13 +149,31 @@ impl Stream {
         Ok(StreamKind::Requests)
     }
 
+    pub(super) fn begin_batch<'a>(&mut self, server: &'a Arc<PeerServer>, now: Nanos) -> Batch<'a> {
+        let mut is_late = server.local.pause.was_recently_paused(now);
+        if is_late {
+            server.local.detect_throttling(now, &server.routes);
+            is_late = server.local.pause.was_recently_paused(now);
+        }
+        let has_outlived_link = self.has_outlived_link(server, now);
+        if !has_outlived_link {
+            self.fresh_at = now;
+        }
+        Batch {
+            server,
+            now,
+            is_late: is_late || has_outlived_link,
+            has_outlived_link,
+        }
+    }
+
     /// A node that resumes with a queue of its own clients' checks can take any time to read the old datagrams. It has read
-    /// them once it has rejoined, because the replies that a join needs arrive behind them on the same socket.
+    /// them once it has rejoined, because the replies that a join needs arrive behind them on the same socket. A leaving
+    /// node never gets that proof.
     fn has_outlived_link(&self, server: &PeerServer, now: Nanos) -> bool {
         let pause = &server.local.pause;
         pause.may_be_replaced(now)
-            || (pause.may_be_replaced(self.fresh_at)
-                && server.view.load().phase() == Phase::Joining)
+            || (pause.may_be_replaced(self.fresh_at) && server.view.load().phase() != Phase::Active)
     }
 
     fn handle_frame(

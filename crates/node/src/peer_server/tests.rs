@@ -9,18 +9,22 @@ use tollgate_limit::{
 };
 use tollgate_wire::{
     frame::{self, HEADER_LENGTH, MAX_PEER_FRAME, split},
+    identity::Phase,
     peer::{
         Amend, CheckHead, Hello, PeerAsk, Reply, Request, Route, Verdicts, put_check, put_request,
         read_reply, read_verdict,
     },
+    version::PEER,
 };
 
+use super::stream::Stream;
 use crate::{
     node::{
         Node,
         tests::cluster::{Cluster, limit},
     },
     transport::close::CloseCode,
+    view::View,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -450,4 +454,34 @@ async fn inv_late_counts_nothing_requests_that_waited_through_a_pause_are_reject
     let decision = cluster.check(1, &[("user", &own)]).await;
     assert!(decision.is_degraded(), "{decision:?}");
     assert_eq!(cluster.used(1, "user", &own), 0);
+}
+
+#[tokio::test]
+async fn inv_late_counts_nothing_a_stream_from_before_a_long_pause_is_late_while_its_node_is_not_active()
+ {
+    let cluster = Cluster::start(2, Vec::new()).await;
+    let (server, start) = (&cluster.nodes[1].server, cluster.nodes[1].now());
+    let at = |seconds: u64| start.saturating_add(Nanos::from_millis(seconds * 1_000));
+    let peer = &cluster.nodes[0].config().node;
+    let open = |now| Stream::new(server, now, peer.clone(), &hello(&cluster), PEER);
+    let (mut old, mut new) = (open(at(0)), open(at(20)));
+    // A pause of ten seconds, and then two check deadlines without one.
+    for second in 10..=20 {
+        server.local.pause.heartbeat(at(second));
+    }
+    for (phase, is_late) in [
+        (Phase::Joining, true),
+        (Phase::Leaving, true),
+        (Phase::Active, false),
+        // The stream has now had a fresh batch.
+        (Phase::Leaving, false),
+    ] {
+        let mut view = View::clone(&server.view.load());
+        view.identity.phase = phase;
+        server.view.store(Arc::new(view));
+        let batch = old.begin_batch(server, at(20));
+        assert_eq!(batch.arrival(1).is_late, is_late, "{phase:?}");
+        assert_eq!(batch.has_outlived_link, is_late, "{phase:?}");
+        assert!(!new.begin_batch(server, at(20)).arrival(1).is_late);
+    }
 }
