@@ -28,6 +28,7 @@ from harness.chart import bar_chart
 CONNECTIONS = 32
 KEYS = 100_000
 LIMIT = 10_000_000
+REFUSED_FLOOD = {"limit": 2, "keys": 100}
 REDIS_8_8 = "redis-server-8.8"
 # Each load generator replaces this with an address of the same length.
 KEY = "10.XXX.XXX.XXX"
@@ -78,6 +79,7 @@ def post(path: str, fields: dict[str, object], headers: dict[str, str] | None = 
 
 
 check = partial(post, "/v1/check", {"attributes": {"ip": KEY}})
+MINIMAL_CHECK = check({"prefer": "return=minimal"})
 CHECK_REQUEST = post(
     "/v1/check-request",
     {"peer": KEY, "method": "GET", "target": TARGET, "headers": [part for line in BROWSER_HEADERS.items() for part in line]},
@@ -270,14 +272,13 @@ def with_sidecar(binary: str, program: str, *options: str) -> Iterator[Server]:
 def comparisons(binary: str) -> dict[str, dict[str, tuple[Side, Side]]]:
     """The baseline and the measured side of each row, under the baseline's name."""
     plain = partial(tollgate, binary)
-    flood = {"limit": 2, "keys": 100}
     return {
         "throttlecrab": {
             "Tollgate": (throttlecrab, plain),
             "Tollgate, check-request": (throttlecrab, partial(plain, request=CHECK_REQUEST)),
             "Tollgate, forward-auth": (throttlecrab, partial(plain, request=FORWARD_AUTH)),
-            "Tollgate, minimal response": (throttlecrab, partial(plain, request=check({"prefer": "return=minimal"}))),
-            "Tollgate, refused flood": (partial(throttlecrab, **flood), partial(plain, **flood)),
+            "Tollgate, minimal response": (throttlecrab, partial(plain, request=MINIMAL_CHECK)),
+            "Tollgate, refused flood": (partial(throttlecrab, **REFUSED_FLOOD), partial(plain, **REFUSED_FLOOD)),
             "Tollgate, three nodes": (throttlecrab, partial(plain, 3)),
             "Tollgate, three with tolerance": (throttlecrab, partial(with_tolerance, binary)),
             "Redis with a script": (throttlecrab, redis),
@@ -294,15 +295,18 @@ def comparisons(binary: str) -> dict[str, dict[str, tuple[Side, Side]]]:
 
 
 def comparisons_with_earlier(binary: str, earlier: str) -> dict[str, dict[str, tuple[Side, Side]]]:
-    """Both binaries get the same requests, with the headers of withdrawal that the packages send."""
+    """Both binaries get the same requests. The three routes have the headers of withdrawal that the packages send."""
     requests = {"check": check(), "check-request": CHECK_REQUEST, "forward-auth": FORWARD_AUTH}
-    rows = {}
+    sides: dict[str, Callable[[str], AbstractContextManager[Server]]] = {}
     for name, request in requests.items():
         request = request.replace("\r\n", "\r\ntollgate-withdraw: if-direct\r\nconnection: keep-alive, tollgate\r\n", 1)
         for nodes in (1, 3):
-            before, after = (partial(tollgate, path, nodes, request) for path in (earlier, binary))
-            rows[f"{name}, {nodes} node(s)"] = before, after
-    return {"the earlier binary": rows}
+            sides[f"{name}, {nodes} node(s)"] = partial(tollgate, nodes=nodes, request=request)
+    sides["three without withdrawal"] = partial(tollgate, nodes=3)
+    sides["minimal response"] = partial(tollgate, request=MINIMAL_CHECK)
+    sides["refused flood"] = partial(tollgate, **REFUSED_FLOOD)
+    sides["three with tolerance"] = with_tolerance
+    return {"the earlier binary": {name: (partial(side, earlier), partial(side, binary)) for name, side in sides.items()}}
 
 
 def comparisons_of_embedded(binary: str, program: str, earlier: str | None) -> dict[str, dict[str, tuple[Side, Side]]]:
