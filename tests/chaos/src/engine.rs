@@ -30,7 +30,8 @@ impl Engine {
     }
 }
 
-/// Builds the image, and with `--demo` also the demo service's.
+/// Builds the image, and with `--demo` also the demo service's. `TOLLGATE_PREBUILT` names a static binary to pack
+/// instead of building one.
 pub(crate) fn build(arguments: &[&str]) {
     let mut build = Command::new(Path::new(ROOT).join("docker/build"));
     // The variables that Cargo sets for a test would trigger a rebuild of dependencies.
@@ -39,6 +40,9 @@ pub(crate) fn build(arguments: &[&str]) {
         if is_own && name != "CARGO_HOME" && name != "CARGO_TARGET_DIR" {
             build.env_remove(name);
         }
+    }
+    if let Some(binary) = std::env::var_os("TOLLGATE_PREBUILT") {
+        build.arg("--binary").arg(binary);
     }
     run(build.args(arguments));
 }
