@@ -108,6 +108,8 @@ class Server:
             script.flush()
             output = servers.load(
                 *("wrk", "-t1", f"-c{self.connections}", f"-d{seconds}", f"-s{script.name}", f"http://127.0.0.1:{self.port}"),
+                # A service that is still warming up can take more than wrk's default of 2 s.
+                "--timeout=10s",
                 *("--", *self.request.split(KEY), str(self.keys), str(random.getrandbits(30))),
             )
         sample = self.send(0)
