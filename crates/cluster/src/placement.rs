@@ -435,15 +435,26 @@ impl Weighted {
     fn best_score(&self, slot: &HashedSlot) -> u64 {
         let score_of = |draw| mix(self.seed ^ point(slot.number, draw));
         if let Some(best_draws) = &self.best_draws {
-            let find = || {
-                (0..self.weight)
-                    .max_by_key(|draw| score_of(*draw))
-                    .unwrap_or(0)
-            };
+            let find = || self.best_draw(slot.number);
             return score_of(best_draws.get_or_find(slot.number, find));
         }
         let first = mix(self.seed ^ slot.first_point);
         (1..self.weight).map(score_of).fold(first, u64::max)
+    }
+
+    fn best_draw(&self, slot: u16) -> u8 {
+        let mut best_draw = 0;
+        let mut best_score = 0;
+        for draw in 0..self.weight {
+            let score = mix(self.seed ^ point(slot, draw));
+            if score > best_score {
+                // Only about six of 255 draws beat all earlier ones, so a branch is faster than conditional moves.
+                std::hint::cold_path();
+                best_draw = draw;
+                best_score = score;
+            }
+        }
+        best_draw
     }
 }
 
