@@ -145,6 +145,7 @@ impl Link {
         }
         state.health.expect_response(now);
         drop(state);
+        // A node that runs late drops the ping, and counts the peer as late. Both reduce the load on a large cluster.
         let deadline = now.saturating_add(PING_INTERVAL);
         let queued = self.send_queue.put(|writer| {
             self.piggyback_digest(writer, deadline)?;
