@@ -66,7 +66,7 @@ mod view_handler;
 use std::{collections::VecDeque, sync::Arc};
 
 use tollgate_limit::{Nanos, NodeId, SlotId, SlotSet};
-use tollgate_wire::identity::BootId;
+use tollgate_wire::identity::{BootId, Phase};
 
 use self::{
     give_handler::{GiveHandler, Takes},
@@ -85,6 +85,9 @@ pub use self::{
     slot_states::{SlotState, SlotStates},
     view::HandoffView,
 };
+
+/// The most backoff between the retries of a leaving node. It stops within seconds, however busy the cluster is.
+const MAX_LEAVING_BACKOFF: Nanos = Nanos::from_millis(1_000);
 
 /// Tracks which slots this node holds, and hands them off when the placement changes.
 ///
@@ -329,7 +332,9 @@ impl Handoff {
     }
 
     /// The slots that another node owns, and whose counters this node has yet to send to it.
-    fn outgoing(&self) -> SlotSet {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn outgoing(&self) -> SlotSet {
         self.ledger.outgoing(self.view.as_ref())
     }
 
@@ -366,9 +371,14 @@ impl Handoff {
             || self.ledger.transfers.has_pending_timeout(owned);
         if !is_unfinished {
             self.retry_at = None;
-        } else if self.retry_at.is_none() {
-            self.retry_at = Some(now.saturating_add(RETRY).saturating_add(self.backoff));
+            return;
         }
+        let after = |backoff| now.saturating_add(RETRY).saturating_add(backoff);
+        let mut retry_at = self.retry_at.unwrap_or_else(|| after(self.backoff));
+        if self.view.as_ref().map(|view| view.phase) == Some(Phase::Leaving) {
+            retry_at = retry_at.min(after(MAX_LEAVING_BACKOFF));
+        }
+        self.retry_at = Some(retry_at);
     }
 
     /// Applies the timeouts, and repeats every unanswered `Take` and `Offer`.

@@ -163,6 +163,13 @@ impl ReplicationSender {
         (self.queue.series_count(), self.progress.needs_copy().len())
     }
 
+    /// The subscribed slots whose full copy, and every later change, is sent or queued.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn in_sync(&self) -> &SlotSet {
+        self.progress.in_sync()
+    }
+
     fn next_turn(&self) -> Turn {
         let has_copies = !self.progress.needs_copy().is_empty();
         if has_copies && (self.last_turn == Turn::Queue || self.queue.is_empty()) {

@@ -3,7 +3,7 @@
 //! Say that A owns a slot and crashes before its standby B has copied it. The slot's counts restart from zero, and
 //! clients must be told. B detects this and announces a `Loss`, which names A's boot and the slots. Every member
 //! records the loss, because the slots may move. Responses for those slots are then marked as degraded for the limit's
-//! window, but for at most [`MARKED_FOR`].
+//! window, but for at most [`MARKED_FOR`]. A leaving node that runs out of time announces its own loss.
 //!
 //! If A was only partitioned, it returns with its counters, which cancels the loss. A peer that missed the return would
 //! keep announcing the loss. So a node that sees A rejoin announces a *retraction*: a `Loss` without slots, which
@@ -230,6 +230,11 @@ impl Entry {
         member.filter(|it| it.phase != Phase::Joining)
     }
 
+    /// Such a member is about to stop anyway, so its loss need not wait for gossip, which can be many seconds late.
+    fn was_lost_while_leaving(&self, member: &Identity) -> bool {
+        member.phase == Phase::Leaving && member.generation == self.loss.generation
+    }
+
     fn fate(&self, now: Nanos, view: &View, has_restored: impl Fn(&Identity) -> bool) -> Fate {
         if self.is_retracted() || self.is_overflow() {
             return Fate::Keep;
@@ -250,7 +255,7 @@ impl Entry {
         } else if member.phase == Phase::Leaving && member.generation > self.loss.generation {
             // The process has begun to hand off its counters since the report, and will be gone before the skew ends.
             Fate::Retract
-        } else if self.age(now) >= DETECTION_SKEW {
+        } else if self.age(now) >= DETECTION_SKEW && !self.was_lost_while_leaving(member) {
             // A peer saw the process go down, but this node still has not.
             Fate::Remove
         } else {
@@ -281,7 +286,7 @@ impl Entry {
         }
         let is_present = self
             .joined_member(view)
-            .is_some_and(|it| it.boot == self.loss.boot);
+            .is_some_and(|it| it.boot == self.loss.boot && !self.was_lost_while_leaving(it));
         self.status = if is_present {
             Status::Unconfirmed
         } else {
@@ -528,6 +533,17 @@ mod tests {
         lost.merge(Nanos::ZERO, vec![loss(EXCESS)], &present);
         lost.update(Nanos::ZERO, &present, |_| false);
         assert_eq!(is_marked(&lost, Nanos::ZERO, &view([])), [false; 2]);
+    }
+
+    #[test]
+    fn the_loss_of_a_leaving_member_does_not_wait_for_gossip() {
+        let mut leaving = member(EXCESS, 1);
+        leaving.phase = Phase::Leaving;
+        let (lost, present) = (LostSlots::default(), view([leaving]));
+        lost.merge(Nanos::ZERO, vec![loss(EXCESS)], &present);
+        for now in [Nanos::ZERO, DETECTION_SKEW] {
+            assert_eq!(is_marked(&lost, now, &present), [true; 2]);
+        }
     }
 
     #[test]

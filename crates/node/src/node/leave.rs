@@ -12,9 +12,10 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tollgate_wire::peer::Loss;
 use tracing::warn;
 
-use super::Node;
+use super::{Node, router::log_loss};
 use crate::{
     clock::Clock as _, config::Seed, persistence::JOURNAL_LAG, transport::close::CloseCode,
 };
@@ -163,8 +164,27 @@ impl Node {
             // Save the member list, from which the next start learns which members took this node's counters.
             persister.save_roster_after_handoff(&self.view());
         }
+        self.announce_stranded_slots();
         self.control.depart().await;
         self.transport.close(CloseCode::Leaving).await;
+    }
+
+    /// Tells the peers which slots lose counts with this node, so that they mark those keys as degraded.
+    ///
+    /// The peers cannot always detect this. When several members leave, a new owner may take a slot from one that never
+    /// received it from this node.
+    fn announce_stranded_slots(&self) {
+        let routes = self.routes.load();
+        let view = &routes.view;
+        let slots = self.local.handoff.stranded_slots(view);
+        if slots.is_empty() || !view.has_handoff_target() || !self.has_counters() {
+            return;
+        }
+        let loss = Loss::new(&view.identity, slots);
+        log_loss(&loss);
+        let mut status = self.statuses.base_status();
+        status.losses = vec![loss];
+        routes.announce_status(&status);
     }
 
     async fn await_deliveries(&self) {

@@ -11,7 +11,10 @@ use std::{
 use tokio::sync::watch;
 use tollgate_cluster::SwitchBoard;
 use tollgate_limit::NodeId;
-use tollgate_wire::identity::{Identity, Phase};
+use tollgate_wire::{
+    identity::{Identity, Phase},
+    peer::Loss,
+};
 use tracing::{info, warn};
 
 use crate::{
@@ -93,9 +96,7 @@ impl Router {
             awaited_from,
             copied_from,
         );
-        for loss in &losses {
-            warn!(node_id = %loss.node, slots = loss.slots.len(), "slots have lost every copy: their keys are degraded");
-        }
+        losses.iter().for_each(log_loss);
         lost_slots.merge(now, losses.clone(), view);
         if self
             .statuses
@@ -155,4 +156,8 @@ impl Router {
         crate::task::spawn_boxed(link::run(Arc::clone(&link), dialler, changes));
         RunningLink { link, identity }
     }
+}
+
+pub(super) fn log_loss(loss: &Loss) {
+    warn!(node_id = %loss.node, slots = loss.slots.len(), "slots have lost every copy: their keys are degraded");
 }

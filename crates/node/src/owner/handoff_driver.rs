@@ -160,6 +160,18 @@ impl HandoffDriver {
             .complete_replicas_from(source, boot)
     }
 
+    /// The slots that would lose counts if this node stopped now: it has yet to hand them off, and no member that
+    /// stays replicates them.
+    pub(crate) fn stranded_slots(&self, view: &View) -> SlotSet {
+        let mut slots = self.state.lock().machine.outgoing();
+        for member in view.members.iter() {
+            if member.phase != Phase::Leaving {
+                slots.subtract(&self.replicator.replicated_to(&member.node));
+            }
+        }
+        slots
+    }
+
     pub(crate) fn holds_any(&self) -> bool {
         self.state.lock().machine.holds_any()
     }

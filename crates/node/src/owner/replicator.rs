@@ -220,6 +220,14 @@ impl Replicator {
         })
     }
 
+    /// The slots of which `peer` is being sent every count.
+    pub(super) fn replicated_to(&self, peer: &NodeId) -> SlotSet {
+        let stream = self.followers.lock().latest(peer);
+        stream.map_or_else(SlotSet::new, |stream| {
+            stream.sender.lock().in_sync().clone()
+        })
+    }
+
     /// Registers the stream to a source. Returns whether it replaced an older one.
     pub(crate) fn add_source(&self, source: &NodeId, orders: &Arc<OrderQueue>) -> bool {
         let mut sources = self.sources.lock();

@@ -1,7 +1,8 @@
 //! Tests of handoff, reports of fallback counts, switches and the negative cache.
 
 use tollgate_cluster::Switch;
-use tollgate_limit::{DecidedBy, Fallback};
+use tollgate_limit::{DecidedBy, Fallback, SlotSet};
+use tollgate_wire::replica::Order;
 
 use super::cluster::{Cluster, await_that, limit};
 use crate::clock::Clock as _;
@@ -37,6 +38,39 @@ async fn a_join_and_a_leave_keep_all_counts() {
             assert!(!decision.is_degraded(), "{key}");
         }
         assert_eq!(admitted, 4, "{key}: six were used before");
+    }
+}
+
+#[tokio::test]
+async fn an_unfinished_handoff_degrades_the_keys_that_no_peer_replicates() {
+    let mut cluster = Cluster::start(3, vec![limit("user", 10, Fallback::Deny)]).await;
+    let replicated = cluster.kept_by((2, 0), "user", 0);
+    let stranded = cluster.kept_by((2, 1), "user", 0);
+    for key in [&replicated, &stranded] {
+        assert!(cluster.check(2, &[("user", key)]).await.is_allowed());
+    }
+    await_that("the standbys have the counts", || {
+        cluster.used(0, "user", &replicated) == 1 && cluster.used(1, "user", &stranded) == 1
+    })
+    .await;
+    // Neither peer can ask for a slot any more, and one stops receiving changes without knowing it.
+    let leaver = cluster.nodes.remove(2);
+    let leaver_id = &leaver.config().node;
+    let [_, orders] = [0, 1].map(|peer| {
+        let replicator = &cluster.nodes[peer].local.replicator;
+        let orders = replicator.order_queue(leaver_id).unwrap();
+        assert!(replicator.remove_source(leaver_id, &orders));
+        orders
+    });
+    orders.push(Order::Subscribe(SlotSet::new()));
+    // By itself, a smaller subscription would linger in the queue.
+    orders.push(Order::Offer(SlotSet::new()));
+    leaver.leave().await;
+    drop(leaver);
+    cluster.settle(2).await;
+    for (key, is_degraded) in [(&replicated, false), (&stranded, true)] {
+        let decision = cluster.check(0, &[("user", key)]).await;
+        assert_eq!(decision.is_degraded(), is_degraded, "{decision:?}");
     }
 }
 
