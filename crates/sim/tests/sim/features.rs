@@ -59,6 +59,7 @@ fn the_released_binary_has_no_pausable_clock() {
 
 #[test]
 fn a_release_build_has_mutants_only_on_request() {
-    assert!(has_feature(&["--all-features"], "sabotage"));
+    let on_request = ["--features=tollgate-cluster/sabotage"];
+    assert!(has_feature(&on_request, "sabotage"));
     assert!(!has_feature(&["--edges=normal,build"], "sabotage"));
 }
