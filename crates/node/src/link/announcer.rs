@@ -144,7 +144,7 @@ fn write_digest(
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use tollgate_cluster::Switch;
     use tollgate_limit::NodeId;
     use tollgate_wire::identity::BootId;
@@ -157,18 +157,22 @@ mod tests {
 
     const STATE_ID: u64 = FrameId::OPERATOR_STATE.to_wire();
 
-    #[tokio::test]
-    async fn a_switch_update_is_retried_once_the_send_queue_has_room() {
-        let switches = Arc::new(SwitchBoard::default());
+    pub(in crate::link) fn unconnected_link(switches: Arc<SwitchBoard>) -> Link {
         let identity = crate::gossip::tests::identity("n1", 1);
         let context = LinkContext {
             clock: TokioClock::system(),
             adjustments: Arc::default(),
-            switches: Arc::clone(&switches),
+            switches,
             statuses: Arc::new(StatusBoard::new(identity, None, Arc::default())),
             activity: Arc::default(),
         };
-        let link = Link::new(NodeId::new("n2").unwrap(), BootId(1), 1, context);
+        Link::new(NodeId::new("n2").unwrap(), BootId(1), 1, context)
+    }
+
+    #[tokio::test]
+    async fn a_switch_update_is_retried_once_the_send_queue_has_room() {
+        let switches = Arc::new(SwitchBoard::default());
+        let link = unconnected_link(Arc::clone(&switches));
         let queue = &link.send_queue;
         let stream = queue.start_stream(0);
         let fill = || queue.put(|it| it.request(FrameId::request(1), Nanos::MAX, &Request::Ping));

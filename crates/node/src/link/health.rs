@@ -13,6 +13,8 @@
 //! | [`PING_INTERVAL`] + slack | The peer is failing, and ticks ping it | 300 ms |
 //! | [`REDIAL_AFTER`] + 2 * slack | The connection is replaced | 2.4 s |
 
+use std::sync::atomic::Ordering;
+
 use tollgate_cluster::PING_INTERVAL;
 use tollgate_limit::Nanos;
 use tollgate_wire::peer::Request;
@@ -136,8 +138,22 @@ impl Link {
         }
     }
 
+    /// Pings a peer that may be silent only because this node dropped the request, and returns whether it did.
+    ///
+    /// Call it once this node's overload is over. Under congestion the next regular ping can be a minute away, and a
+    /// node that has dropped most of its pings would consider itself a minority until then.
+    pub(crate) fn ping_if_request_expired(&self, now: Nanos) -> bool {
+        let has_expired = self.send_queue.has_expired.load(Ordering::Relaxed);
+        let is_due = has_expired && self.health().silent_since.is_some();
+        if is_due {
+            self.ping(now);
+        }
+        is_due
+    }
+
     /// Pings the peer. A pong closes the breaker.
     pub(crate) fn ping(&self, now: Nanos) {
+        self.send_queue.has_expired.store(false, Ordering::Relaxed);
         let mut state = self.state.lock();
         state.health.last_ping = now;
         if state.connection.is_none() {
@@ -174,6 +190,38 @@ impl Link {
         drop(state);
         if pings_again {
             self.ping(now);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::{
+        clock::Clock as _, link::announcer::tests::unconnected_link, node::tests::cluster::Cluster,
+    };
+
+    #[tokio::test]
+    async fn a_ping_is_repeated_once_if_it_expired_in_the_queue() {
+        let cluster = Cluster::start(2, Vec::new()).await;
+        let peer = cluster.nodes[0].routes.load().links().next().cloned();
+        let link = unconnected_link(Arc::default());
+        link.state.lock().connection = peer.unwrap().state.lock().connection.clone();
+        let queue = &link.send_queue;
+        let stream = queue.start_stream(0);
+        for (delay_ms, has_expired) in [(100, false), (101, true)] {
+            let now = link.clock.now();
+            link.ping(now);
+            // `take` waits until it has a frame to send.
+            queue
+                .put(|writer| writer.request(FrameId::NO_REPLY, Nanos::MAX, &Request::Ping))
+                .unwrap();
+            let later = now.saturating_add(Nanos::from_millis(delay_ms));
+            queue.take(&stream, || later, &mut Vec::new()).await;
+            assert_eq!(link.ping_if_request_expired(later), has_expired);
+            assert!(!link.ping_if_request_expired(later));
         }
     }
 }

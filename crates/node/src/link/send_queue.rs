@@ -12,7 +12,7 @@ use std::{
     hash::{BuildHasherDefault, DefaultHasher},
     sync::{
         Arc,
-        atomic::{AtomicU8, Ordering},
+        atomic::{AtomicBool, AtomicU8, Ordering},
     },
 };
 
@@ -37,6 +37,8 @@ pub(super) struct SendQueue {
     queue: Mutex<Queue>,
     /// The protocol version of the latest stream.
     version: AtomicU8,
+    /// Set when a frame expires unsent. The link clears it with its next ping.
+    pub(super) has_expired: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -135,7 +137,11 @@ impl SendQueue {
             } else {
                 let mut queue = self.queue.lock();
                 if Arc::ptr_eq(&queue.stream, stream) {
+                    let queued_bytes = queue.frames.bytes.len();
                     queue.frames.take_unexpired(now(), out);
+                    if out.len() < queued_bytes {
+                        self.has_expired.store(true, Ordering::Relaxed);
+                    }
                 }
             }
             if !out.is_empty() {

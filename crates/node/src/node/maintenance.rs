@@ -26,6 +26,9 @@ const REPORT_INTERVAL: Nanos = Nanos::from_millis(1_000);
 const SWEEP_MS_PER_SHARD: u64 = 9;
 /// How often expired entries are dropped from the caches that are kept beside the store.
 const CACHE_SWEEP_INTERVAL: Nanos = Nanos::from_millis(10_000);
+/// An overload is over once no wakeup has been late by [`OVERLOAD_DELAY`] for this long.
+const RECOVERED_AFTER: Nanos = Nanos::from_millis(1_000);
+const OVERLOAD_DELAY: Nanos = Nanos::from_millis(20);
 
 /// Runs until the node is dropped.
 pub(super) async fn run(node: Weak<Node>, rng_seed: u64) {
@@ -45,6 +48,8 @@ struct Maintenance {
     /// The time to add to failure detection timeouts while this node is overloaded, so that it does not blame its peers
     /// for its own delays. Late wakeups and slow pings raise it.
     slack: TimeoutSlack,
+    /// When the latest overload counts as over. The slack takes much longer to decay.
+    recovered_at: Nanos,
     pauses: PauseTracker,
     link_monitor: Monitor,
     /// Determines whether the cluster is stable enough for the store to compact counters.
@@ -59,6 +64,7 @@ impl Maintenance {
         Self {
             schedule: Schedule::default(),
             slack: TimeoutSlack::default(),
+            recovered_at: Nanos::ZERO,
             pauses: PauseTracker::default(),
             link_monitor: Monitor::new(rng_seed),
             cluster_state: ClusterStateTracker::default(),
@@ -71,7 +77,11 @@ impl Maintenance {
     /// Does the work that is due, and returns when to run again.
     fn run_once(&mut self, node: &Node) -> WakeWindow {
         let now = node.clock.now();
-        self.slack.handle_delay(now, self.schedule.lateness(now));
+        let lateness = self.schedule.lateness(now);
+        self.slack.handle_delay(now, lateness);
+        if lateness >= OVERLOAD_DELAY {
+            self.recovered_at = now.saturating_add(RECOVERED_AFTER);
+        }
         node.local.detect_throttling(now, &node.routes);
         self.pauses.heartbeat(node, now);
         let next_send = self.send_counters(node, now);
@@ -147,7 +157,13 @@ impl Maintenance {
         self.slack.handle_delay(now, round_trip);
         let slack = self.slack.slack(now);
         node.local.activity.set_slack(slack);
-        self.link_monitor.check_links(node, now, slack)
+        let mut has_link_work = self.link_monitor.check_links(node, now, slack);
+        if now >= self.recovered_at {
+            for link in node.routes.load().links() {
+                has_link_work |= link.ping_if_request_expired(now);
+            }
+        }
+        has_link_work
     }
 }
 
