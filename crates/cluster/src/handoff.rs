@@ -66,7 +66,7 @@ mod view_handler;
 use std::{collections::VecDeque, sync::Arc};
 
 use tollgate_limit::{Nanos, NodeId, SlotId, SlotSet};
-use tollgate_wire::identity::{BootId, Phase};
+use tollgate_wire::identity::BootId;
 
 use self::{
     give_handler::{GiveHandler, Takes},
@@ -85,9 +85,6 @@ pub use self::{
     slot_states::{SlotState, SlotStates},
     view::HandoffView,
 };
-
-/// The most backoff between the retries of a leaving node. It stops within seconds, however busy the cluster is.
-const MAX_LEAVING_BACKOFF: Nanos = Nanos::from_millis(1_000);
 
 /// Tracks which slots this node holds, and hands them off when the placement changes.
 ///
@@ -371,14 +368,9 @@ impl Handoff {
             || self.ledger.transfers.has_pending_timeout(owned);
         if !is_unfinished {
             self.retry_at = None;
-            return;
+        } else if self.retry_at.is_none() {
+            self.retry_at = Some(now.saturating_add(RETRY).saturating_add(self.backoff));
         }
-        let after = |backoff| now.saturating_add(RETRY).saturating_add(backoff);
-        let mut retry_at = self.retry_at.unwrap_or_else(|| after(self.backoff));
-        if self.view.as_ref().map(|view| view.phase) == Some(Phase::Leaving) {
-            retry_at = retry_at.min(after(MAX_LEAVING_BACKOFF));
-        }
-        self.retry_at = Some(retry_at);
     }
 
     /// Applies the timeouts, and repeats every unanswered `Take` and `Offer`.

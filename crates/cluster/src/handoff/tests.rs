@@ -276,20 +276,6 @@ fn counters_arrive_before_the_new_owner_decides() {
     assert_eq!(world.held_twice, 0);
 }
 
-/// An owner ignores an offer that arrives well before the view, so the leaving node must live to repeat it.
-#[test]
-fn a_leaving_node_repeats_its_offers_despite_a_long_backoff() {
-    let mut world = active(2);
-    let machine = &mut world.nodes.get_mut(&name(0)).unwrap().machine;
-    machine.set_backoff(Nanos::from_millis(13_000));
-    world.set_phase(&name(0), Phase::Leaving);
-    for _ in 0..4 {
-        while world.deliver(0) {}
-        world.wait(1_100);
-        assert!(world.deliver(0), "the offer was not repeated");
-    }
-}
-
 /// All nodes rejoin after a pause of the whole cluster.
 #[test]
 fn after_all_rejoin_the_first_active_node_awaits_the_counters_of_the_others() {
