@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use tollgate_limit::{LimitId, LimitMemory, Nanos, Policies};
 
+/// How long the status shows an eviction.
+pub(super) const EVICTION_SHOWN_FOR: Nanos = Nanos::from_millis(3_600_000);
 /// A warning or a log line lists this many evicted limits.
 const MAX_LISTED: usize = 5;
 /// The limits of an older release's counters, and those that are no longer configured.
@@ -43,27 +45,47 @@ pub(crate) fn memory_by_name(
 #[derive(Debug, Default)]
 pub(super) struct EvictedLimits {
     previous: BTreeMap<(String, String), LimitMemory>,
-    /// The last eviction of each limit, and the limit that had grown most by then.
+    /// The last eviction of each limit, and the limit that last caused one. Without a known cause, it is the same limit.
     evictions: BTreeMap<String, (Nanos, String)>,
 }
 
 impl EvictedLimits {
     pub(super) fn observe(&mut self, now: Nanos, limits: BTreeMap<(String, String), LimitMemory>) {
-        let previous = |name| self.previous.get(name).copied().unwrap_or_default();
-        let grown = limits.iter().max_by_key(|(name, memory)| {
-            let before = previous(*name);
-            // A flooded limit keeps its size, so it is the cause unless another has taken most of what it lost.
-            let lost = memory.evicted_bytes.saturating_sub(before.evicted_bytes);
-            let growth = memory.bytes.saturating_sub(before.bytes);
-            (growth + lost / 2, memory.bytes)
-        });
-        let grown = grown.map(|(name, _)| display(name)).unwrap_or_default();
+        self.evictions
+            .retain(|_, (at, _)| now.saturating_sub(*at) < EVICTION_SHOWN_FOR);
+        let cause = self.eviction_cause(&limits);
         for (name, memory) in &limits {
-            if memory.evicted > previous(name).evicted {
-                self.evictions.insert(display(name), (now, grown.clone()));
+            if memory.evicted > self.previous(name).evicted {
+                let name = display(name);
+                let earlier_cause = self.evictions.get(&name).map(|(_, grown)| grown);
+                let grown = cause.as_ref().or(earlier_cause).unwrap_or(&name).clone();
+                self.evictions.insert(name, (now, grown));
             }
         }
         self.previous = limits;
+    }
+
+    /// The limit that has grown most since the last observation, if that explains at least half of the evicted bytes.
+    /// Otherwise the memory went to something else, such as an index, or expired counters hide the growth.
+    fn eviction_cause(&self, limits: &BTreeMap<(String, String), LimitMemory>) -> Option<String> {
+        let (mut cause, mut most_growth, mut all_evicted) = (None, 0, 0);
+        for (name, memory) in limits {
+            let before = self.previous(name);
+            let evicted = memory.evicted_bytes.saturating_sub(before.evicted_bytes);
+            all_evicted += evicted;
+            // A flooded limit keeps its size in a full store, so growth includes what was evicted.
+            let growth = (memory.bytes + evicted).saturating_sub(before.bytes);
+            if growth > most_growth {
+                (cause, most_growth) = (Some(name), growth);
+            }
+        }
+        cause
+            .filter(|_| most_growth >= all_evicted / 2)
+            .map(display)
+    }
+
+    fn previous(&self, name: &(String, String)) -> LimitMemory {
+        self.previous.get(name).copied().unwrap_or_default()
     }
 
     /// Some of the limits that have lost counters since `since`, each with the limit that grew.
@@ -89,15 +111,35 @@ fn display((policy, limit): &(String, String)) -> String {
 mod tests {
     use super::*;
 
+    fn memory(limit: &str, bytes: usize, evicted_bytes: usize) -> ((String, String), LimitMemory) {
+        let mut memory = LimitMemory::default();
+        memory.bytes = bytes;
+        memory.evicted_bytes = evicted_bytes;
+        memory.evicted = evicted_bytes as u64;
+        (("site".to_owned(), limit.to_owned()), memory)
+    }
+
+    #[test]
+    fn a_flood_remains_the_cause_until_another_limit_grows_or_the_warning_ends() {
+        let mut limits = EvictedLimits::default();
+        limits.observe(Nanos::ZERO, [memory("ip", 900, 0)].into());
+        for (minute, ip_bytes, ip_evicted_bytes, login_bytes, cause) in [
+            (1, 700, 200, 200, "site/login"),
+            (2, 690, 210, 200, "site/login"),
+            (3, 690, 900, 200, "site/ip"),
+            (4, 590, 1000, 300, "site/login"),
+            (65, 580, 1010, 300, "site/ip"),
+        ] {
+            let now = Nanos::from_millis(minute * 60_000);
+            let ip = memory("ip", ip_bytes, ip_evicted_bytes);
+            limits.observe(now, [ip, memory("login", login_bytes, 0)].into());
+            let evictions = Vec::from_iter(limits.since(now));
+            assert_eq!(evictions, [("site/ip", cause)], "minute {minute}");
+        }
+    }
+
     #[test]
     fn a_small_change_of_another_limit_is_not_blamed() {
-        let memory = |limit: &str, bytes, evicted_bytes| {
-            let mut memory = LimitMemory::default();
-            memory.bytes = bytes;
-            memory.evicted_bytes = evicted_bytes;
-            memory.evicted = evicted_bytes as u64;
-            (("site".to_owned(), limit.to_owned()), memory)
-        };
         for (quota_bytes, grown) in [(2, "site/ip"), (100, "site/quota")] {
             let mut limits = EvictedLimits::default();
             limits.observe(

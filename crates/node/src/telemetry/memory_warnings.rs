@@ -9,7 +9,10 @@ use tollgate_cluster::{MemberIndex, Placement};
 use tollgate_limit::{LimitMemory, Nanos, Store, StoreStats};
 use tracing::warn;
 
-use super::{LogThrottle, limit_memory::EvictedLimits};
+use super::{
+    LogThrottle,
+    limit_memory::{EVICTION_SHOWN_FOR, EvictedLimits},
+};
 
 const WARN_AT_PERCENT: u64 = 80;
 /// The warning ends below this, so that usage which hovers around [`WARN_AT_PERCENT`] is logged once.
@@ -24,8 +27,6 @@ const FORECAST_DELAY: Nanos = Nanos::from_millis(30_000);
 const FORECAST_FROM_PERCENT: u64 = 5;
 /// Without evictions, the baseline for the growth of the limits is renewed this often.
 const GROWTH_INTERVAL: Nanos = Nanos::from_millis(60_000);
-/// How long the status shows an eviction.
-const EVICTION_SHOWN_FOR: Nanos = Nanos::from_millis(3_600_000);
 
 #[derive(Debug, Default)]
 pub(crate) struct MemoryWatch {
