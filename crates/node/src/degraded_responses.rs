@@ -152,7 +152,7 @@ impl Degradation {
     /// If such a count is too low, a receipt could work twice, so a refund waits while that counter is degraded. Only a
     /// restore in progress ends soon enough to wait for. The other causes can last minutes, so they do not degrade
     /// these counters, and the node accepts the risk of a second refund.
-    fn is_receipt_rule(&self, rule: &Rule) -> bool {
+    pub(crate) fn is_receipt_rule(&self, rule: &Rule) -> bool {
         self.receipt_rules.get().is_some_and(|it| it.contains(rule))
     }
 

@@ -6,7 +6,8 @@
 //! - If the slot is on its way to this node, the task waits for the handoff, and then decides as owner.
 //! - Otherwise the task relays the check to C, and passes C's response on to A.
 //! - If relaying is impossible or fails, the role in which A asked this node matters. As standby, the task decides the
-//!   check itself, normally on the replica. As owner, it replies with a failure, and A then asks another node.
+//!   check itself, normally on the replica. As owner, it replies with a failure, and A then asks another node. The
+//!   exception is a node that is C's standby and cannot reach C: it decides on its replica in either role.
 //!
 //! That failure tells A whether the check may have been charged. The replies `NotOwner` and `TooLate` mean that it was
 //! not. The reply `NoAnswer` means that it may have been.
@@ -167,6 +168,10 @@ impl DeferredCheck {
                 }
                 // The "copy" is the replica. A decision is degraded if the replica may lack some counts.
                 Disposition::DecideOnCopy { degraded } => return self.decide_as_standby(degraded),
+                // The decision is degraded, because the two nodes disagree on the owner.
+                Disposition::NotOwner if self.may_fail_over() => {
+                    return self.decide_as_standby(true);
+                }
                 Disposition::NotOwner => return Some(self.not_owner()),
             }
         }
@@ -190,6 +195,22 @@ impl DeferredCheck {
         let slots = self.server.local.slot_state(&self.asks);
         let (role, owner) = (self.asked_as(), self.remote_owner());
         Disposition::choose(role, &slots, (now, self.deadline), owner.as_ref())
+    }
+
+    /// Whether this node, asked as the owner, is still the standby of an owner that it cannot reach.
+    ///
+    /// After a crash, the sender may remove the owner before this node does. `NotOwner` would send the check on to the
+    /// next standby, which may have no counts yet. A receipt's claim never fails over.
+    fn may_fail_over(&self) -> bool {
+        let (local, routes) = (&self.server.local, self.server.routes.load());
+        let view = &routes.view;
+        self.asked_as() == AskedAs::Owner
+            && view.own.is_some()
+            && self.remote_owner().is_some_and(|owner| !owner.is_usable)
+            && self.asks.iter().all(|ask| {
+                view.placement.standby(ask.key.slot()) == view.own
+                    && !local.degradation.is_receipt_rule(&ask.rule)
+            })
     }
 
     fn is_owner(&self) -> bool {

@@ -1,11 +1,11 @@
-//! Adjustments after their owner has crashed: the next owner applies them.
+//! After an owner has crashed, the next owner decides its checks and applies its adjustments.
 
 use std::{sync::Arc, time::Duration};
 
 use tokio::{task::JoinSet, time::sleep};
 use tollgate_limit::{Action, AlgorithmSpec};
-use tollgate_node::Timeouts;
-use tollgate_sim::Simulation;
+use tollgate_node::{Node, Timeouts};
+use tollgate_sim::{LinkConditions, Simulation};
 
 use crate::{
     adjustments::{Cut, ENTRY, NODES, OTHER, OWNER, QUEUE_CAPACITY, run, settle_while_cut},
@@ -21,6 +21,51 @@ async fn crash_the_owner(simulation: &Simulation, cluster: &Cluster) {
     })
     .await;
     sleep(Duration::from_secs(2)).await;
+}
+
+/// Checks forty users at once through each node, and returns how many checks were admitted.
+async fn count_admitted(nodes: &[Arc<Node>]) -> usize {
+    let mut checks = JoinSet::new();
+    for node in nodes {
+        for user in 0..40 {
+            let node = Arc::clone(node);
+            checks.spawn(async move { ask(&node, &[("user", &user.to_string())], 1).await });
+        }
+    }
+    let decisions = checks.join_all().await;
+    decisions.iter().filter(|it| it.is_allowed()).count()
+}
+
+/// The first node to remove the crashed owner asks the standby as the owner, before the standby knows that it is.
+#[test]
+fn exhausted_keys_stay_refused_while_nodes_disagree_on_the_removal() {
+    for seed in 0..8 {
+        let run = Simulation::run(seed, async |simulation| {
+            let limits = [limit("user", 1, window(HOUR))];
+            let cluster = Cluster::start_limits(simulation, 4, Timeouts::adaptive(), &limits).await;
+            let (crashing, survivors) = cluster.nodes.split_at(1);
+            assert_eq!(count_admitted(crashing).await, 40);
+            sleep(Duration::from_secs(1)).await;
+            let network = simulation.network();
+            network.unplug(cluster.address(0));
+            for _ in 0..3 {
+                assert_eq!(count_admitted(survivors).await, 0, "seed {seed}");
+            }
+            // Delay the news of the removal on its way to node 1, so that the checks overtake it.
+            let slow = LinkConditions {
+                delay: Duration::from_millis(150),
+                ..LinkConditions::default()
+            };
+            for sender in [2, 3] {
+                network.set_link(cluster.address(sender), cluster.address(1), slow);
+            }
+            let has_removed = |node: &Arc<Node>| node.report().members.len() == 3;
+            wait_until("a removal", || survivors.iter().any(has_removed)).await;
+            network.reset_links();
+            assert_eq!(count_admitted(survivors).await, 0, "seed {seed}");
+        });
+        run.unwrap();
+    }
 }
 
 /// The next owner has the crashed owner's charges, and refunds from them.
