@@ -36,6 +36,21 @@ async fn count_admitted(nodes: &[Arc<Node>]) -> usize {
     decisions.iter().filter(|it| it.is_allowed()).count()
 }
 
+/// Returns when one of four nodes has removed node 0. The news is delayed on its way to node 1, so checks overtake it.
+async fn wait_for_the_first_removal(simulation: &Simulation, cluster: &Cluster) {
+    let (network, survivors) = (simulation.network(), &cluster.nodes[1..]);
+    let slow = LinkConditions {
+        delay: Duration::from_millis(150),
+        ..LinkConditions::default()
+    };
+    for sender in [2, 3] {
+        network.set_link(cluster.address(sender), cluster.address(1), slow);
+    }
+    let has_removed = |node: &Arc<Node>| node.report().members.len() == 3;
+    wait_until("a removal", || survivors.iter().any(has_removed)).await;
+    network.reset_links();
+}
+
 /// The first node to remove the crashed owner asks the standby as the owner, before the standby knows that it is.
 #[test]
 fn exhausted_keys_stay_refused_while_nodes_disagree_on_the_removal() {
@@ -46,23 +61,49 @@ fn exhausted_keys_stay_refused_while_nodes_disagree_on_the_removal() {
             let (crashing, survivors) = cluster.nodes.split_at(1);
             assert_eq!(count_admitted(crashing).await, 40);
             sleep(Duration::from_secs(1)).await;
-            let network = simulation.network();
-            network.unplug(cluster.address(0));
+            simulation.network().unplug(cluster.address(0));
             for _ in 0..3 {
                 assert_eq!(count_admitted(survivors).await, 0, "seed {seed}");
             }
-            // Delay the news of the removal on its way to node 1, so that the checks overtake it.
-            let slow = LinkConditions {
-                delay: Duration::from_millis(150),
-                ..LinkConditions::default()
-            };
-            for sender in [2, 3] {
-                network.set_link(cluster.address(sender), cluster.address(1), slow);
-            }
-            let has_removed = |node: &Arc<Node>| node.report().members.len() == 3;
-            wait_until("a removal", || survivors.iter().any(has_removed)).await;
-            network.reset_links();
+            wait_for_the_first_removal(simulation, &cluster).await;
             assert_eq!(count_admitted(survivors).await, 0, "seed {seed}");
+        });
+        run.unwrap();
+    }
+}
+
+#[test]
+fn a_receipt_is_refunded_once_while_nodes_disagree_on_the_removal() {
+    for seed in 0..4 {
+        let run = Simulation::run(seed, async |simulation| {
+            let limits = [limit("user", 10_000, window(HOUR))];
+            let cluster = Cluster::start_limits(simulation, 4, Timeouts::adaptive(), &limits).await;
+            let (entry, survivors) = (&cluster.nodes[2], &cluster.nodes[1..]);
+            let user = cluster.value_at(2, "user", 100);
+            let values = &[("user", &*user)];
+            // A repeated refund would reduce this charge.
+            ask(entry, values, 5_000).await;
+            let mut receipts = Vec::new();
+            for _ in 0..40 {
+                receipts.push(receipt(entry, &ask(entry, values, 10).await));
+            }
+            simulation.network().unplug(cluster.address(0));
+            // These checks make the survivors give up on their links to the crashed node.
+            for _ in 0..3 {
+                count_admitted(survivors).await;
+            }
+            wait_for_the_first_removal(simulation, &cluster).await;
+            let mut refunds = JoinSet::new();
+            for node in survivors {
+                for receipt in receipts.clone() {
+                    let node = Arc::clone(node);
+                    refunds.spawn(async move { act(&node, &receipt, Action::Refund).await });
+                }
+            }
+            refunds.join_all().await;
+            // Undecided claims are retried for several seconds.
+            sleep(Duration::from_secs(12)).await;
+            assert_eq!(cluster.used(2, "user", &user).await, 5_000, "seed {seed}");
         });
         run.unwrap();
     }
