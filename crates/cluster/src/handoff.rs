@@ -15,8 +15,8 @@
 //! If A learns of the new placement first, A sends `Offer`, which prompts B to send `Take`. Both of these messages are
 //! repeated until they are answered.
 //!
-//! INV-ONE-HOLDER: A stops deciding before B starts. There are three exceptions: the nodes disagree on the placement,
-//! one node wrongly considers the other down, or the handoff is late (see below).
+//! INV-ONE-HOLDER: A stops deciding before B starts. There are three exceptions: B gets the slot from a third node
+//! that has given up waiting for A, one node wrongly considers the other down, or the handoff is late (see below).
 //!
 //! INV-ACK-BEFORE-FORGET: A drops the slot's counters only after another node has acknowledged them.
 //!
@@ -376,7 +376,11 @@ impl Handoff {
     /// Applies the timeouts, and repeats every unanswered `Take` and `Offer`.
     fn retry(&mut self, now: Nanos) {
         let backoff = self.backoff;
-        self.recovery_handler().apply_timeouts(now, backoff);
+        // A slow recipient may pass a slot on before a repeated `Final` arrives, so a resend waits as long as a replica
+        // would. A `Final` that was lost with its stream is sent again as soon as the recipient reconnects.
+        let ack_timeout = self.give_handler().delay(now);
+        self.recovery_handler()
+            .apply_timeouts(now, ack_timeout, backoff);
         self.ledger
             .incoming
             .repeat_requests(&mut self.ledger.output);

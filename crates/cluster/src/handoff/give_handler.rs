@@ -5,8 +5,8 @@
 //! Say that B asks this node for a slot. There are two cases:
 //!
 //! - This node holds the slot. It gives the slot at once.
-//! - This node has only a replica. B asks because it believes that the holder, A, has crashed, but B may be wrong. B
-//!   starts deciding as soon as it gets an answer, so if this node answered at once, A and B would both decide.
+//! - This node has only a replica. B believes that the holder, A, has crashed, or B takes this node for the holder after
+//!   overlapping joins. B starts deciding as soon as it gets an answer, so if A is running, both would decide.
 //!
 //! So this node delays giving a replica whenever it has a *doubt*: a sign that another member still holds the slot. The
 //! delay gives A time to offer the slot to B. If a sign disappears, the wait ends early.
@@ -14,23 +14,29 @@
 //! | Sign | The answer waits |
 //! | --- | --- |
 //! | this node is itself waiting for the holder to hand it the slot | for as long as this node waits |
-//! | this node has sent its own `Take` for the slot, and has no answer yet | [`TAKE_DELAY`] |
-//! | the placement has just changed, and the old holder may still run | [`TAKE_DELAY`] |
-//! | this node has just given the slot to a member other than B | [`TAKE_DELAY`] |
+//! | this node has sent its own `Take` for the slot, and has no answer yet | for a delay |
+//! | the placement has just changed, and the old holder may still run | for a delay |
+//! | this node has just given the slot to a member other than B | for a delay |
+//!
+//! If a member has recently failed, the slot may have no holder, so the delay is short. Otherwise A is probably just
+//! slow, and the delay is long. B still responds to checks in the meantime, and marks its responses degraded.
 
 use std::collections::BTreeMap;
 
 use tollgate_limit::{Nanos, NodeId, SlotSet};
-use tollgate_wire::identity::BootId;
+use tollgate_wire::identity::{BootId, Phase};
 
 use super::{HandoffAction, ledger::Ledger, transfers::Transfers, view::View};
 use crate::placement::MAX_MEMBERS;
 
-/// How long a doubt delays the answer. It counts from when the requester last added a slot to its `Take`.
-const TAKE_DELAY: Nanos = Nanos::from_millis(1_000);
+/// How long a doubt delays the answer if the slot may have no holder.
+pub(super) const SHORT_DELAY: Nanos = Nanos::from_millis(1_000);
 
-/// How long ago an event may be to count as having "just" happened.
-pub(super) const DOUBT_LIFETIME: Nanos = TAKE_DELAY;
+/// How long a doubt delays the answer otherwise. Nodes that start together on a busy host take seconds to connect.
+const LONG_DELAY: Nanos = Nanos::from_millis(10_000);
+
+/// Replaces [`LONG_DELAY`] on a leaving node, which has about 7 s to deliver its counters.
+const LEAVING_DELAY: Nanos = Nanos::from_millis(5_000);
 
 /// A request that is not repeated expires after one to two periods. This is a period's length without backoff.
 const EXPIRY_PERIOD: Nanos = Nanos::from_millis(300);
@@ -93,7 +99,10 @@ impl GiveHandler<'_> {
     /// The requester need not be the owner in this node's view, because the requester's view may be newer.
     pub(super) fn handle_take(&mut self, now: Nanos, requester: &NodeId, slots: &SlotSet) {
         // Requests are repeated, so the answer for some of the slots may already be on its way.
-        let unsent = slots.without(&self.ledger.transfers.in_flight_to(requester));
+        let mut unsent = slots.without(&self.ledger.transfers.in_flight_to(requester));
+        // A request for a slot that the requester has just acknowledged answers an old offer. The requester may have
+        // passed the slot on since, and would take a second `Final` for new counters that it must also pass on.
+        unsent.subtract(&self.just_delivered_to(now, requester));
         if !self.takes.add(now, self.backoff, requester, &unsent) {
             // No slot is left, or the bounded table of requests is full. The requester will ask again if it needs to.
             return;
@@ -110,9 +119,18 @@ impl GiveHandler<'_> {
             return;
         }
         self.takes.expire(now, self.backoff);
-        let mut doubts = Doubts::collect(now, self.ledger);
+        let short_doubts = Doubts::collect(now, SHORT_DELAY, self.ledger);
+        let mut doubts = Doubts::collect(now, self.delay(now), self.ledger);
+        let mut unsent = self.ledger.unsent();
         for (requester, take) in self.takes.pending.clone() {
-            let mut ready = doubts.undoubted_slots(now, &requester, &take, &self.ledger.transfers);
+            let transfers = &self.ledger.transfers;
+            let mut ready = doubts.undoubted_slots(now, &requester, &take, transfers);
+            // No holder will bring the undelivered counters that no other member has, so their delay is always short.
+            let mut owed = transfers.slots_of(&requester);
+            owed.intersect(self.ledger.undelivered());
+            owed.extend(&unsent);
+            owed.intersect(&short_doubts.undoubted_slots(now, &requester, &take, transfers));
+            ready.extend(&owed);
             // This node may have become the holder since the request came. No doubt applies to a slot that it holds.
             ready.extend(&take.slots.intersection(self.ledger.held()));
             // The view may also have changed since then. Leave out the slots that another member now owns.
@@ -128,6 +146,19 @@ impl GiveHandler<'_> {
             }
             // If the next requester in this loop wants the same slots, it must wait.
             doubts.recently_given.extend(&ready);
+            unsent.subtract(&ready);
+        }
+    }
+
+    /// How long a doubt delays the answer now.
+    pub(super) fn delay(&self, now: Nanos) -> Nanos {
+        let is_recent = |at: Nanos| now < at.saturating_add(LONG_DELAY);
+        if self.ledger.last_failure_at.is_some_and(is_recent) {
+            SHORT_DELAY
+        } else if self.view.is_some_and(|view| view.phase == Phase::Leaving) {
+            LEAVING_DELAY
+        } else {
+            LONG_DELAY
         }
     }
 
@@ -136,6 +167,14 @@ impl GiveHandler<'_> {
         let on_stream = self.takes.boots.get(requester).copied();
         let in_view = || self.view?.boot(requester);
         on_stream.or_else(in_view).unwrap_or(UNKNOWN_BOOT)
+    }
+
+    fn just_delivered_to(&self, now: Nanos, requester: &NodeId) -> SlotSet {
+        let mut recent = self.ledger.transfers.updated_within(now, self.delay(now));
+        match recent.find(|(recipient, _)| *recipient == requester) {
+            Some((_, slots)) => slots.without(self.ledger.undelivered()),
+            None => SlotSet::new(),
+        }
     }
 
     /// Whether the requester is shutting down. It then gets no slots: it would not decide them, so no node would.
@@ -154,8 +193,11 @@ impl GiveHandler<'_> {
     }
 }
 
-/// The doubtful slots, with one field for each row of the table above.
+/// The doubtful slots, with one set for each row of the table above.
 struct Doubts {
+    /// How long the answer waits, from when the requester last added a slot to its `Take`. An event that is older than
+    /// this has not "just" happened.
+    delay: Nanos,
     awaited: SlotSet,
     requested: SlotSet,
     recently_moved: SlotSet,
@@ -163,16 +205,17 @@ struct Doubts {
 }
 
 impl Doubts {
-    fn collect(now: Nanos, ledger: &Ledger) -> Self {
+    fn collect(now: Nanos, delay: Nanos, ledger: &Ledger) -> Self {
         let mut recently_given = SlotSet::new();
-        for (_recipient, slots) in ledger.transfers.updated_within(now, DOUBT_LIFETIME) {
+        for (_recipient, slots) in ledger.transfers.updated_within(now, delay) {
             recently_given.extend(slots);
         }
         let mut recently_moved = SlotSet::new();
-        if now < ledger.held_elsewhere_at.saturating_add(DOUBT_LIFETIME) {
+        if now < ledger.held_elsewhere_at.saturating_add(delay) {
             recently_moved.extend(&ledger.held_elsewhere);
         }
         Self {
+            delay,
             awaited: ledger.incoming.all_awaited(),
             requested: ledger.incoming.all_requested(),
             recently_moved,
@@ -189,7 +232,7 @@ impl Doubts {
         transfers: &Transfers,
     ) -> SlotSet {
         let mut undoubted = take.slots.without(&self.awaited);
-        let has_waited = now >= take.last_slot_added_at.saturating_add(TAKE_DELAY);
+        let has_waited = now >= take.last_slot_added_at.saturating_add(self.delay);
         if !has_waited {
             // Sending a slot to the same member again cannot create a second holder.
             let given_to_others = self.recently_given.without(&transfers.slots_of(requester));

@@ -37,6 +37,8 @@ pub(super) struct Ledger {
     pub(super) held_elsewhere: SlotSet,
     /// When slots were last added to `held_elsewhere`. All share this time, so new slots also renew the older ones.
     pub(super) held_elsewhere_at: Nanos,
+    /// When a member last vanished or began to join again without leaving first. Its slots then have no holder.
+    pub(super) last_failure_at: Option<Nanos>,
     /// The member that last offered each slot that this node does not own: see [`Self::route_to_holders_if_vacant`].
     pub(super) holders: SlotsByMember,
     pub(super) output: Output,
@@ -54,6 +56,13 @@ impl Ledger {
 
     pub(super) const fn offered(&self) -> &SlotSet {
         &self.offered
+    }
+
+    /// The undelivered slots whose latest counters this node has sent to no current member.
+    pub(super) fn unsent(&self) -> SlotSet {
+        let mut sent = self.transfers.all_slots();
+        sent.subtract(&self.transfers.all_outdated());
+        self.undelivered.without(&sent)
     }
 
     /// The held or undelivered slots that this node has yet to send to another owner. Slots *in flight* (sent, but not

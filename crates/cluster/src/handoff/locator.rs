@@ -67,7 +67,8 @@ pub(super) fn moving_from_peers(before: &View, after: &View) -> SlotSet {
             return false;
         };
         let new_index = new_indices.get(old_owner.index()).copied().flatten();
-        survivors.contains(old_owner) && new_index != after.placement.owner(slot)
+        let still_owns = new_index.is_some() && new_index == after.placement.owner(slot);
+        survivors.contains(old_owner) && !still_owns
     })
 }
 

@@ -20,7 +20,7 @@
 use tollgate_limit::{Nanos, NodeId, SlotSet};
 
 use super::{
-    give_handler::DOUBT_LIFETIME, incoming::RETRY, ledger::Ledger, slots_by_member::SlotsByMember,
+    give_handler::SHORT_DELAY, incoming::RETRY, ledger::Ledger, slots_by_member::SlotsByMember,
     view::View,
 };
 
@@ -84,7 +84,7 @@ impl OfferHandler<'_> {
         let mut slots = owned.without(self.ledger.held());
         // If this node has given a slot to a third member within the last second, that member probably holds it, and
         // the offer is out of date. A recipient that is leaving does not count, because it will not keep the slot.
-        let recently_given = self.ledger.transfers.updated_within(now, DOUBT_LIFETIME);
+        let recently_given = self.ledger.transfers.updated_within(now, SHORT_DELAY);
         for (recipient, given) in recently_given {
             if recipient != member && !self.view.is_leaving(recipient) {
                 slots.subtract(given);

@@ -75,11 +75,13 @@ impl RecoveryHandler<'_> {
     }
 
     /// Applies all timeouts. `backoff` is the extra delay between a member's repeated requests under load.
-    pub(super) fn apply_timeouts(&mut self, now: Nanos, backoff: Nanos) {
+    pub(super) fn apply_timeouts(&mut self, now: Nanos, ack_timeout: Nanos, backoff: Nanos) {
         let max_lag = MAX_VIEW_LAG.saturating_add(backoff);
         self.give_up_on_missing_members(now, max_lag);
         // A recipient that has not acknowledged in time gets the slots again with its next request.
-        self.ledger.transfers.expire_in_flight(now, backoff);
+        self.ledger
+            .transfers
+            .expire_in_flight(now, ack_timeout.saturating_add(backoff));
         self.finish_relaying(now);
         self.reclaim_owned_slots(now, max_lag);
     }

@@ -7,6 +7,7 @@ use tollgate_limit::{Nanos, SlotId, SlotSet};
 use tollgate_wire::identity::Phase;
 
 use self::world::World;
+use super::HandoffAction;
 use crate::testing::nth_node as name;
 
 #[derive(Clone, Copy, Debug)]
@@ -107,6 +108,18 @@ fn any_step() -> impl Strategy<Value = Step> {
     ]
 }
 
+/// New nodes replace nodes 0 and 1, on a host where a message can take seconds.
+fn slow() -> impl Strategy<Value = Step> {
+    prop_oneof![
+        8 => any::<usize>().prop_map(Step::Gossip),
+        30 => any::<usize>().prop_map(Step::Deliver),
+        6 => (100_u64..300).prop_map(Step::Wait),
+        4 => any::<usize>().prop_map(Step::Check),
+        4 => any::<usize>().prop_map(Step::Activate),
+        1 => (0_usize..2).prop_map(Step::Leave),
+    ]
+}
+
 /// Lets all joining nodes become active, and all leaving nodes stop.
 fn end(world: &mut World) {
     for _phase in 0..2 {
@@ -147,6 +160,25 @@ proptest! {
         // Planned moves are exact.
         prop_assert_eq!(world.held_twice, 0);
         end(&mut world);
+        world.assert_settled();
+    }
+
+    #[test]
+    fn slow_handoffs_create_no_second_holder(steps in prop::collection::vec(slow(), 100..250)) {
+        let mut world = active(2);
+        for number in 2..NODES {
+            world.join(&name(number));
+        }
+        world.settle();
+        // Nodes do not wait for a slow holder forever.
+        let until = world.now.saturating_add(Nanos::from_millis(4_500));
+        for step in steps {
+            if world.now < until {
+                apply(&mut world, step);
+            }
+        }
+        world.settle();
+        prop_assert_eq!(world.held_twice, 0);
         world.assert_settled();
     }
 
@@ -213,6 +245,76 @@ fn lose_the_final_delta() -> World {
 #[test]
 fn an_unacknowledged_transfer_is_repeated() {
     lose_the_final_delta().assert_settled();
+}
+
+/// Nodes 1 and 2 become active together, and cannot connect to each other. Node 0 answers node 1 first, so node 1
+/// gets some slots that node 2 owns.
+fn with_unconnected_newcomers() -> World {
+    let mut world = World::new();
+    for number in 1..=3 {
+        world.join(&name(number));
+    }
+    world.settle();
+    world.separate(&name(1), &name(2));
+    world.set_phase(&name(1), Phase::Active);
+    world.set_phase(&name(2), Phase::Active);
+    world
+}
+
+fn awaited(world: &World, node: usize) -> usize {
+    world.nodes[&name(node)].machine.moving().0
+}
+
+#[test]
+fn a_former_holder_withholds_its_replica_for_ten_seconds() {
+    let mut world = with_unconnected_newcomers();
+    world.run_for(9_900);
+    assert_eq!(world.held_twice, 0);
+    assert!(awaited(&world, 2) > 0);
+    world.run_for(200);
+    assert_eq!(awaited(&world, 2), 0);
+}
+
+#[test]
+fn a_failure_shortens_the_wait_for_a_replica_and_a_departure_does_not() {
+    let mut world = with_unconnected_newcomers();
+    world.crash(&name(3));
+    world.run_for(1_100);
+    assert_eq!(awaited(&world, 2), 0);
+
+    let mut world = with_unconnected_newcomers();
+    world.set_phase(&name(3), Phase::Leaving);
+    world.depart(&name(3));
+    world.settle();
+    assert_eq!(world.held_twice, 0);
+}
+
+#[test]
+fn a_leaving_node_gives_its_replica_before_it_must_stop() {
+    let mut world = with_unconnected_newcomers();
+    world.run_for(100);
+    world.set_phase(&name(0), Phase::Leaving);
+    world.run_for(4_500);
+    assert_eq!(world.held_twice, 0);
+    world.run_for(1_000);
+    assert_eq!(awaited(&world, 2), 0);
+}
+
+#[test]
+fn a_request_that_follows_the_acknowledgement_gets_no_second_final() {
+    let mut world = active(2);
+    let given = world.nodes[&name(1)].held.clone();
+    let now = world.now;
+    let machine = &mut world.nodes.get_mut(&name(0)).unwrap().machine;
+    machine.handle_take(now, &name(1), &given);
+    assert_eq!(machine.poll_action(), None);
+    // A member that keeps asking does need the slots.
+    let later = now.saturating_add(Nanos::from_millis(10_000));
+    machine.handle_take(later, &name(1), &given);
+    assert_eq!(
+        machine.poll_action(),
+        Some(HandoffAction::Give(name(1), given))
+    );
 }
 
 /// More counters of a slot arrive while the recipient's acknowledgement is in flight.

@@ -10,9 +10,6 @@ use std::collections::BTreeMap;
 use tollgate_limit::{Nanos, NodeId, SlotSet};
 use tollgate_wire::identity::BootId;
 
-/// How long this node waits for an acknowledgement before a repeated request makes it send the slots again.
-const ACK_TIMEOUT: Nanos = Nanos::from_millis(1_000);
-
 /// How long this node keeps relaying after the acknowledgement, for members that still send it the slots' checks.
 const RELAY_FOR: Nanos = Nanos::from_millis(1_000);
 
@@ -92,10 +89,10 @@ impl Transfers {
         }
     }
 
-    /// Allows a resend to each recipient whose transfer has been idle for [`ACK_TIMEOUT`] plus `backoff`.
-    pub(super) fn expire_in_flight(&mut self, now: Nanos, backoff: Nanos) {
+    /// Allows a resend to each recipient whose transfer has been idle for `timeout`.
+    pub(super) fn expire_in_flight(&mut self, now: Nanos, timeout: Nanos) {
         for transfer in self.by_recipient.values_mut() {
-            if transfer.is_idle_for(now, ACK_TIMEOUT.saturating_add(backoff)) {
+            if transfer.is_idle_for(now, timeout) {
                 transfer.in_flight = SlotSet::new();
             }
         }
@@ -172,6 +169,10 @@ impl Transfers {
 
     pub(super) fn all_in_flight(&self) -> SlotSet {
         self.union_of(|transfer| &transfer.in_flight)
+    }
+
+    pub(super) fn all_outdated(&self) -> SlotSet {
+        self.union_of(|transfer| &transfer.outdated)
     }
 
     pub(super) fn all_relayed(&self) -> SlotSet {

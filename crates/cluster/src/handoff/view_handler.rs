@@ -48,8 +48,8 @@ impl ViewHandler<'_> {
         self.clear_outdated_offers();
         // Repairs. They come before B's part, which skips the slots that they have opened or requested.
         self.close_all_if_joining();
-        self.forget_departed_members();
-        self.reclaim_from_rejoining_members();
+        self.forget_departed_members(now);
+        self.reclaim_from_rejoining_members(now);
         self.stop_awaiting_unowned(now);
         // The part of any other node.
         self.note_slots_still_on_peers(now);
@@ -76,10 +76,13 @@ impl ViewHandler<'_> {
     }
 
     /// Forgets each boot that has left the view, and recovers its handoffs.
-    fn forget_departed_members(&mut self) {
+    fn forget_departed_members(&mut self, now: Nanos) {
         let Some(before) = self.before else { return };
         for (member, boot) in before.peer_boots() {
             if self.after.boot(member) != Some(boot) {
+                if !before.is_leaving(member) {
+                    self.ledger.last_failure_at = Some(now);
+                }
                 self.ledger.holders.remove(member);
                 self.recovery().handle_member_gone(member, boot);
                 self.subscriptions
@@ -90,11 +93,12 @@ impl ViewHandler<'_> {
     }
 
     /// A member that was declared down joins again with the same boot. It decides no slots, but still has its counters.
-    fn reclaim_from_rejoining_members(&mut self) {
+    fn reclaim_from_rejoining_members(&mut self, now: Nanos) {
         let Some(before) = self.before else { return };
         for (member, boot) in before.peer_boots() {
             let is_same_boot = self.after.boot(member) == Some(boot);
             if is_same_boot && !before.is_joining(member) && self.after.is_joining(member) {
+                self.ledger.last_failure_at = Some(now);
                 self.recovery().handle_member_rejoining(member);
             }
         }

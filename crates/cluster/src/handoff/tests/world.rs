@@ -221,6 +221,14 @@ impl World {
         }
     }
 
+    /// Removes the streams between two nodes for good. Gossip still reaches both.
+    pub(super) fn separate(&mut self, one: &NodeId, other: &NodeId) {
+        for stream in [(one.clone(), other.clone()), (other.clone(), one.clone())] {
+            self.cut(&stream);
+            self.streams.remove(&stream);
+        }
+    }
+
     fn cut(&mut self, stream: &(NodeId, NodeId)) {
         let was = self.streams.insert(stream.clone(), Stream::default());
         let (follower, source) = stream;
@@ -412,7 +420,11 @@ impl World {
 
     /// Connects all streams and delivers everything for six seconds.
     pub(super) fn settle(&mut self) {
-        for _round in 0..60 {
+        self.run_for(6_000);
+    }
+
+    pub(super) fn run_for(&mut self, millis: u64) {
+        for _round in 0..millis / 100 {
             while self.gossip(0) || self.connect(0) || self.deliver(0) {}
             self.wait(100);
         }
