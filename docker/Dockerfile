@@ -1,4 +1,4 @@
-# The node image: one static binary and its licences. docker/build prepares the build context,
+# The node image: one static binary and its licences. docker/pack prepares the build context,
 # including the empty directory `data`.
 FROM scratch
 

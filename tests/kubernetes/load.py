@@ -1,5 +1,6 @@
 """Steady load that keeps taking new keys to their limit and retrying the exhausted ones."""
 
+import itertools
 import random
 import threading
 from collections.abc import Callable
@@ -14,6 +15,7 @@ WORKERS = 4
 CHECKS_PER_SECOND = 40
 # Each worker fills this many keys at a time, so a key takes about 7 s to reach its limit.
 OPEN_KEYS = 8
+FRESH_KEYS = 40
 
 
 @dataclass
@@ -72,7 +74,7 @@ class Load:
             return sum(key.refused > 0 for key in self.keys)
 
         goal = exhausted() + count
-        until(lambda: None if exhausted() >= goal else f"only {exhausted()} of {goal} keys are exhausted", 60, 0.25)
+        until(lambda: None if exhausted() >= goal else f"only {exhausted()} of {goal} keys are exhausted", interval=0.25)
 
     def exhaust(self, keys: list[Key]) -> None:
         """Checks each key until it is refused, which reveals any count that the cluster has lost."""
@@ -84,6 +86,21 @@ class Load:
                     break
             else:
                 raise Failure(f"{key.name} was not refused in {4 * LIMIT} checks")
+
+    def await_exact(self) -> None:
+        """Waits until a round of fresh keys has no marked response, and requires their counts to be exact."""
+        names = (f"{self.prefix}-fresh-{number}" for number in itertools.count())
+
+        def marked_key() -> str | None:
+            for key in map(Key, itertools.islice(names, FRESH_KEYS)):
+                self.exhaust([key])
+                if key.degraded or key.unknown:
+                    return f"a fresh key is still marked: {key}"
+                if key.admitted != LIMIT:
+                    raise Failure(f"a fresh key has a wrong count: {key}")
+            return None
+
+        until(marked_key)
 
     def summary(self) -> str:
         return (

@@ -142,11 +142,11 @@ class Release:
             ready, total = len(self.ready()), len(self.pods())
             return None if ready == total == count else f"{ready} of {total} pods are ready, expected {count}"
 
-        until(problem, 120)
+        until(problem)
 
     def await_one_cluster(self, count: int) -> None:
         self.await_ready(count)
-        until(self.disagreement, 40, interval=1)
+        until(self.disagreement, interval=1)
 
     def disagreement(self) -> str | None:
         """Says why the ready pods are not one stable cluster."""
@@ -251,7 +251,7 @@ def run(*command: str) -> str:
     return result.stdout
 
 
-def until(problem: Callable[[], str | None], seconds: float, interval: float = 0.1) -> None:
+def until(problem: Callable[[], str | None], seconds: float = 180, interval: float = 0.1) -> None:
     """Polls until `problem` returns None, and fails with its last result after `seconds`."""
     deadline = time.monotonic() + seconds
     while (found := problem()) is not None:

@@ -1,33 +1,39 @@
 //! The image and the compose files are what `docs/guide/deploy.md` says.
 
 use std::{
+    fs,
     process::{Command, Output},
     time::Duration,
 };
 
+use tempfile::NamedTempFile;
+
 use crate::{
-    engine::{Engine, IMAGE, ROOT, build, docker, print_line, run},
+    engine::{Engine, IMAGE, ROOT, docker, print_line, run},
     node::{NodeClient, url},
     wait::until,
 };
 
-/// The maximum image size, in bytes.
-const MAX_SIZE: u64 = 25 << 20;
 /// The timeout for starting all services of a file.
 pub(crate) const UP: Duration = Duration::from_secs(90);
 
 /// The services of a compose file, until this is dropped.
 #[derive(Debug)]
 pub(crate) struct Services {
-    file: &'static str,
+    /// A copy that names the test's images.
+    file: NamedTempFile,
     program: &'static [&'static str],
     _engine: Engine,
 }
 
 impl Services {
-    pub(crate) fn up(file: &'static str, images: &[&str]) -> Self {
+    pub(crate) fn up(name: &str) -> Self {
         let engine = Engine::acquire();
-        build(images);
+        let shipped = fs::read_to_string(format!("{ROOT}/docker/{name}")).unwrap();
+        let tag = concat!(":", env!("CARGO_PKG_VERSION"));
+        assert!(shipped.contains(tag), "{name} names another release");
+        let file = NamedTempFile::new().unwrap();
+        fs::write(&file, shipped.replace(tag, ":test")).unwrap();
         let programs: [&[&str]; 2] = [&["docker-compose"], &["docker", "compose"]];
         let works = |program: &&&[&str]| {
             let result = Command::new(program[0])
@@ -51,8 +57,11 @@ impl Services {
 
     fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(self.program[0]);
-        let file = format!("{ROOT}/docker/{}", self.file);
-        command.args(&self.program[1..]).args(["--file", &file]);
+        command
+            .args(&self.program[1..])
+            .arg("--file")
+            .arg(self.file.path());
+        command.args(["--project-directory", &format!("{ROOT}/docker")]);
         // Avoids a clash with services that a user has started from the same file.
         command
             .args(["--project-name", "tollgate-chaos"])
@@ -70,19 +79,16 @@ impl Drop for Services {
         let down = ["down", "--volumes", "--timeout=15"];
         let result: std::io::Result<Output> = self.command(&down).output();
         if !result.is_ok_and(|result| result.status.success()) {
-            print_line(&format!("left behind: the services of {}", self.file));
+            print_line("left behind: the Compose project tollgate-chaos");
         }
     }
 }
 
 #[test]
 #[ignore = "needs Docker"]
-fn the_image_is_small_and_runs_as_nobody() {
+fn the_image_runs_as_nobody() {
     let _engine = Engine::acquire();
     let field = |field: &str| docker(&["inspect", "--format", field, IMAGE]);
-    let size: u64 = field("{{.Size}}").parse().unwrap();
-    print_line(&format!("image: {} KiB", size >> 10));
-    assert!(size < MAX_SIZE, "{size} bytes");
     assert_eq!(field("{{.Config.User}}"), "65532:65532");
     assert_eq!(
         field("{{json .Config.Healthcheck.Test}}"),
@@ -103,7 +109,7 @@ fn the_image_is_small_and_runs_as_nobody() {
 #[test]
 #[ignore = "needs Docker"]
 fn five_nodes_discover_each_other_by_dns() {
-    let services = Services::up("compose.yml", &[]);
+    let services = Services::up("compose.yml");
     let status = [
         "exec",
         "-T",

@@ -4,13 +4,14 @@
 
 use std::{
     io::Write as _,
-    path::Path,
+    path::{Path, PathBuf},
     process::Command,
     sync::{Mutex, MutexGuard, OnceLock, PoisonError},
 };
 
 pub(crate) const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
-pub(crate) const IMAGE: &str = concat!("tollgate:", env!("CARGO_PKG_VERSION"));
+/// Not the tag of a release, because the binary may be a debug build.
+pub(crate) const IMAGE: &str = "tollgate:test";
 
 /// A lock on Docker. One cluster runs at a time, so that tests do not compete for CPU.
 #[derive(Debug)]
@@ -25,26 +26,28 @@ impl Engine {
         static IS_BUILT: OnceLock<()> = OnceLock::new();
         let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
         docker(&["version"]);
-        IS_BUILT.get_or_init(|| build(&[]));
+        IS_BUILT.get_or_init(|| {
+            let binary = std::env::var_os("TOLLGATE_BINARY");
+            pack(
+                "docker/Dockerfile",
+                &binary.map_or_else(|| debug_build("tollgate"), PathBuf::from),
+                IMAGE,
+            );
+        });
         Self { _turn: turn }
     }
 }
 
-/// Builds the image, and with `--demo` also the demo service's. `TOLLGATE_PREBUILT` names a static binary to pack
-/// instead of building one.
-pub(crate) fn build(arguments: &[&str]) {
-    let mut build = Command::new(Path::new(ROOT).join("docker/build"));
-    // The variables that Cargo sets for a test would trigger a rebuild of dependencies.
-    for (name, _value) in std::env::vars_os() {
-        let is_own = name.to_string_lossy().starts_with("CARGO_");
-        if is_own && name != "CARGO_HOME" && name != "CARGO_TARGET_DIR" {
-            build.env_remove(name);
-        }
-    }
-    if let Some(binary) = std::env::var_os("TOLLGATE_PREBUILT") {
-        build.arg("--binary").arg(binary);
-    }
-    run(build.args(arguments));
+/// The path of a program that Cargo has built with the profile of these tests.
+pub(crate) fn debug_build(name: &str) -> PathBuf {
+    let test = std::env::current_exe().unwrap();
+    test.parent().unwrap().with_file_name(name)
+}
+
+/// Builds an image around an existing binary. Relative paths start at the root of the checkout.
+pub(crate) fn pack(dockerfile: &str, binary: &Path, tag: &str) {
+    let mut pack = Command::new(Path::new(ROOT).join("docker/pack"));
+    run(pack.arg(dockerfile).arg(binary).arg(tag).current_dir(ROOT));
 }
 
 /// Prints a line, bypassing the test runner's output capture.

@@ -1,4 +1,4 @@
-//! Faults on real clusters of containers: `cargo test -p tollgate-chaos -- --ignored`.
+//! Faults on real clusters of containers: `.ci/long containers`.
 //!
 //! These are black-box tests: they start nodes, inject faults and send checks from outside, on this machine
 //! only. The simulator's checker judges the recorded responses. The tests fail without Docker Engine and

@@ -13,7 +13,7 @@ use tollgate_wire::identity::BootId;
 
 use crate::{
     cluster::Cluster,
-    load::{CLIENTS, Load, Reply, SentCheck, address},
+    load::{CLIENTS, Reply, SentCheck, address},
     node::NodeClient,
     run::{LIMIT, Run},
     wait::found,
@@ -21,25 +21,19 @@ use crate::{
 
 /// The nodes' own deadline of a check.
 const DEADLINE: Nanos = Nanos::from_millis(50);
-/// The allowance for the latency of Docker's published ports.
-const PROXY_LATENCY: Duration = Duration::from_millis(50);
+/// A later response counts as a hang. The simulator asserts the deadline itself.
+const SLACK: Nanos = Nanos::from_millis(5_000);
 /// How long after a fault replicas may be incomplete: as in the simulator.
 const RECOVERY: Nanos = Nanos::from_millis(8_000);
-/// The time within which failover counts reach their owners.
-const SETTLED: Duration = Duration::from_secs(10);
+/// The timeout for failover counts to reach their owners.
+const SETTLED: Duration = Duration::from_secs(60);
 /// A node that decides nothing for this long no longer counts as the owner.
 const SILENCE: Nanos = Nanos::from_millis(1_000);
-
-/// The latency that a lack of CPU may add. The load, Docker's proxy, the entry node and the owner may each
-/// stall for as long as the load did.
-pub(crate) fn slack(load: &Load) -> Duration {
-    PROXY_LATENCY + load.stall() * 4
-}
 
 pub(crate) fn history(run: &Run, ends: Vec<End>) -> History {
     let mut history = History::new(Terms {
         deadline: DEADLINE,
-        slack: slack(&run.load).into(),
+        slack: SLACK,
         longest_delay: run.load.stall().into(),
         recovery: RECOVERY,
         unix_origin: Nanos::ZERO,

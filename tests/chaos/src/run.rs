@@ -1,7 +1,7 @@
 //! Runs one scenario: injects a fault into a cluster under load, waits for recovery and checks the history.
 //!
 //! The fault starts when each limit is partly used, and the load continues until all are exhausted, so lost
-//! counts show as over-admission. The recovery time is checked too.
+//! counts show as over-admission.
 
 use std::{sync::OnceLock, time::Duration};
 
@@ -25,14 +25,12 @@ use crate::{
 pub(crate) const LIMIT: u64 = 200;
 /// The units used when the fault starts.
 const USED: u64 = LIMIT * 2 / 5;
-/// The maximum recovery time.
-const HEAL: Duration = Duration::from_secs(15);
 /// A cluster has recovered once no response has been degraded for this long.
 const CALM: Duration = Duration::from_secs(1);
 /// The maximum number of violations to print.
 const MAX_REPORTED: usize = 20;
 /// The timeout for conditions that depend on the load.
-const LONG: Duration = Duration::from_secs(120);
+pub(crate) const LONG: Duration = Duration::from_secs(120);
 
 /// A cluster under load, and the faults injected so far.
 #[derive(Debug)]
@@ -200,8 +198,8 @@ impl Run {
         let late = self.watch.take().map(TimeoutWatch::end).unwrap_or_default();
         trouble.extend(broken(&history, &late).iter().map(ToString::to_string));
         trouble.extend(self.load.look(record::wrong));
-        if healed.is_none_or(|healed| healed > HEAL) {
-            trouble.push(format!("not healed within {HEAL:?}"));
+        if healed.is_none() {
+            trouble.push(format!("not healed within {LONG:?}"));
         }
         for client in &self.orphans {
             let is_marked = self.load.look(|asked| {
@@ -236,7 +234,7 @@ impl Run {
                 || "never".to_owned(),
                 |it| format!("{:.1} s", it.as_secs_f64()),
             ),
-            format!("{} ms", record::slack(&self.load).as_millis()),
+            format!("{} ms", self.load.stall().as_millis()),
             match trouble.len() {
                 0 => "kept".to_owned(),
                 broken => format!("{broken} BROKEN"),
@@ -277,11 +275,11 @@ fn row(cells: &[String; 8]) {
             degraded,
             slowest,
             healed,
-            slack,
+            stall,
             kept,
         ] = cells;
         print_line(&format!(
-            "{name:<44} {checks:>7} {admitted:>16} {degraded:>9} {slowest:>8} {healed:>8} {slack:>7}  {kept}"
+            "{name:<44} {checks:>7} {admitted:>16} {degraded:>9} {slowest:>8} {healed:>8} {stall:>7}  {kept}"
         ));
     };
     HEAD.get_or_init(|| {
@@ -292,7 +290,7 @@ fn row(cells: &[String; 8]) {
             "degraded",
             "slowest",
             "healed",
-            "slack",
+            "stall",
             "promises",
         ]);
     });

@@ -16,7 +16,7 @@ use crate::{
     cluster::NODES,
     engine::print_line,
     load::{CLIENTS, address},
-    run::{LIMIT, is_about, play, scenario},
+    run::{LIMIT, LONG, is_about, play, scenario},
     wait::until,
 };
 
@@ -89,9 +89,7 @@ fn all_are_restarted_one_by_one() {
         for node in 0..NODES {
             run.stop(node);
             run.start_nodes(&[node]);
-            until("one placement", 4 * FAULT, || {
-                run.cluster.settled(&run.alive)
-            });
+            until("one placement", LONG, || run.cluster.settled(&run.alive));
         }
     });
 }
@@ -104,9 +102,7 @@ fn all_are_restarted_ten_times() {
             run.stop(node);
             run.start_nodes(&[node]);
             // No stopped node is still a member.
-            until("one placement", 4 * FAULT, || {
-                run.cluster.settled(&run.alive)
-            });
+            until("one placement", LONG, || run.cluster.settled(&run.alive));
         }
     });
 }

@@ -14,7 +14,7 @@ use tollgate::http_client::Call;
 
 use crate::{
     compose::{Services, UP},
-    engine::print_line,
+    engine::{debug_build, pack, print_line},
     node::{NodeClient, url},
     wait::{found, now, until},
 };
@@ -46,7 +46,12 @@ struct Answered {
 #[test]
 #[ignore = "needs Docker"]
 fn three_replicas_share_one_limit_through_kills_and_restarts() {
-    let services = Services::up("compose.sidecar.yml", &["--demo"]);
+    pack(
+        "docker/demo/Dockerfile",
+        &debug_build("tollgate-demo"),
+        "tollgate-demo:test",
+    );
+    let services = Services::up("compose.sidecar.yml");
     until("the services listen", UP, || {
         PORTS.iter().all(is_open).then_some(())
     });
