@@ -17,10 +17,8 @@ from .servers import CPUS, get, pinned
 PORT = 17600
 SEEDS = 3
 LIMIT = 20
+HANG_SECONDS = 300
 POLICIES = f'[[limit]]\nname = "quota"\nkey = ["user"]\nlimit = {LIMIT}\nwindow = "1h"\nhard = true\n'
-# A fleet is idle below both figures.
-IDLE_MILLICORES_PER_NODE = 5
-IDLE_SHARE_OF_CPUS = 0.6
 
 
 @dataclass
@@ -100,18 +98,18 @@ class Fleet:
         first = next(placements)
         return first is not None and all(placement == first for placement in placements)
 
-    def settle(self, within: float, millicores: float = IDLE_MILLICORES_PER_NODE) -> float:
-        """Waits until the fleet is idle and has one placement. Returns the seconds that this took."""
+    def is_replicated(self) -> bool:
+        clusters = (json.loads(get(f"{member.url}/v1/cluster")) for member in self.members.values())
+        return not any(peer["replication_lag_ms"] for cluster in clusters for peer in cluster["members"])
+
+    def settle(self) -> float:
+        """Waits until the fleet has one placement. Returns the seconds that this took."""
         begun = time.monotonic()
-        idle = min(len(self.members) * millicores / 1000, len(self.cpus) * IDLE_SHARE_OF_CPUS)
-        while True:
-            cores = self.cores_used(1)
-            is_settled = cores <= idle and self.has_one_placement()
-            took = time.monotonic() - begun
-            if took > within:
-                raise TimeoutError(f"not settled after {within} s: {cores:.2f} cores, {self.removals()} removals")
-            if is_settled:
-                return took
+        while not self.has_one_placement():
+            if time.monotonic() - begun > HANG_SECONDS:
+                raise TimeoutError(f"not settled after {HANG_SECONDS} s: {self.removals()} removals")
+            time.sleep(1)
+        return time.monotonic() - begun
 
     def logged(self, *parts: str) -> int:
         """The number of lines, in all logs, that contain all these parts."""

@@ -17,7 +17,7 @@ def measure(binary: str, nodes: int, rounds: int) -> tuple[float, float]:
     with empty_fleet(binary) as fleet:
         while (size := len(fleet.members)) < nodes:
             fleet.start(range(size, min(size + max(1, LINKS_PER_STEP // max(size, 16)), nodes)))
-            fleet.settle(60, millicores=15)
+            fleet.settle()
         fleet.cores_used(2 * WINDOW_SECONDS)
         idle, joins = [], []
         for joiner in range(nodes, nodes + rounds):
@@ -25,7 +25,7 @@ def measure(binary: str, nodes: int, rounds: int) -> tuple[float, float]:
             idle.append(1000 * cores / joiner)
             fleet.start([joiner])
             joins.append((fleet.cores_used(WINDOW_SECONDS) - cores) * WINDOW_SECONDS)
-        fleet.settle(10, millicores=15)
+        fleet.settle()
     print(f"{binary}: idle {[round(it, 2) for it in idle]} millicores; join {[round(it, 2) for it in joins]} s")
     return median(idle), median(joins)
 

@@ -225,7 +225,7 @@ fn invalid_certificates_are_reported_and_not_applied() {
 }
 
 /// Lets the first node's certificate expire while it replaces its connections every second.
-pub(crate) fn expire_first_node(cluster: &mut Dev) {
+fn expire_first_node(cluster: &mut Dev) {
     let config = cluster.nodes[0].config.clone();
     let before = fs::read_to_string(&config).unwrap();
     fs::write(

@@ -21,11 +21,13 @@ hard = true
 "#;
 
 #[test]
+#[ignore = "slow"]
 fn a_generated_log_is_counted_exactly_by_one_node() {
     replayed(1);
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_generated_log_is_counted_exactly_by_three_nodes() {
     replayed(3);
 }

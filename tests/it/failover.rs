@@ -1,8 +1,8 @@
-//! P3 with real processes: a crashed or paused node causes no outage.
+//! P3 with real processes: a crashed or paused node causes no outage. The simulator asserts the deadline.
 
-use std::time::Duration;
-
-use crate::harness::{Dev, DevOptions, Load, Signal, Totals, now, send_signal, until};
+use crate::harness::{
+    Dev, DevOptions, Load, Signal, Totals, host::PATIENCE, now, send_signal, until,
+};
 
 const PER_IP: &str = r#"
 [[limit]]
@@ -11,12 +11,6 @@ key = ["ip"]
 limit = 1000000
 window = "1h"
 "#;
-/// The default deadline of a check, and what a busy machine may add to it.
-const MOST_WITHIN: Duration = Duration::from_millis(50 + 50);
-/// No check takes longer.
-const ALL_WITHIN: Duration = Duration::from_secs(1);
-/// The timeout for a whole second to pass without a degraded response.
-const CALM: Duration = Duration::from_secs(30);
 /// Each key gets one check a second.
 const KEYS: u64 = 200;
 
@@ -39,19 +33,19 @@ fn a_killed_node_fails_no_check_and_rejoins() {
     send_signal(cluster.nodes[1].pid, Signal::Kill);
     let killed = now();
     for number in [0, 2] {
-        cluster.until_seen(number, "n2 is gone", Duration::from_secs(8), |seen| {
+        cluster.until_seen(number, "n2 is gone", PATIENCE, |seen| {
             seen.active() == ["n1", "n3"]
         });
     }
     let settled = now();
-    load.until_not_degraded(CALM);
+    load.until_not_degraded(PATIENCE);
     cluster.restart(1);
     for number in 0..3 {
-        cluster.until_seen(number, "n2 is back", Duration::from_secs(5), |seen| {
+        cluster.until_seen(number, "n2 is back", PATIENCE, |seen| {
             seen.active() == ["n1", "n2", "n3"]
         });
     }
-    load.until_not_degraded(CALM);
+    load.until_not_degraded(PATIENCE);
     let totals = load.finish();
     all_were_answered(&totals);
     let between = totals.since(killed).filter(|sent| sent.at < settled);
@@ -67,23 +61,17 @@ fn a_paused_node_fails_no_check_and_counts_nothing_late() {
     let before = used(&cluster, &held);
     let load = Load::start(&cluster, [0, 1].repeat(4), KEYS, 1);
     send_signal(cluster.nodes[2].pid, Signal::Stop);
-    let stopped = now();
     // The checks that queue at n3 during its pause must not be counted when it resumes.
     let mut first = cluster.node(0);
     let mut asked = 0;
-    until("five seconds have passed", Duration::from_secs(20), || {
+    until("n3 is removed", PATIENCE, || {
         let answer = first.check(&held).unwrap();
-        assert!(
-            answer.status == 200 && answer.took < ALL_WITHIN,
-            "{}",
-            answer.text
-        );
+        assert_eq!(answer.status, 200, "{}", answer.text);
         asked += 1;
-        (stopped.elapsed() >= Duration::from_secs(5)).then_some(())
+        (first.cluster()?.active() == ["n1", "n2"]).then_some(())
     });
     send_signal(cluster.nodes[2].pid, Signal::Continue);
-    let resumed = now();
-    until("one placement of three", Duration::from_secs(10), || {
+    until("one placement of three", PATIENCE, || {
         let seen: Vec<_> = (0..3)
             .filter_map(|number| cluster.node(number).cluster())
             .collect();
@@ -93,8 +81,7 @@ fn a_paused_node_fails_no_check_and_counts_nothing_late() {
             .all(|pair| pair[0].placement == pair[1].placement);
         (all_active && one).then_some(())
     });
-    assert!(resumed.elapsed() < Duration::from_secs(10));
-    load.until_not_degraded(CALM);
+    load.until_not_degraded(PATIENCE);
     all_were_answered(&load.finish());
     // After n3 returns, each failover admission counts once, as may a check that n3 had read before the pause.
     let counted = used(&cluster, &held);
@@ -119,15 +106,14 @@ fn key_of(cluster: &Dev, owner: &str) -> String {
 fn used(cluster: &Dev, ip: &str) -> u64 {
     let mut node = cluster.node(0);
     let path = format!("/v1/keys?limit=per-ip&attr.ip={ip}");
-    until("the owner tells its count", Duration::from_secs(5), || {
+    until("the owner tells its count", PATIENCE, || {
         node.get(&path).ok()?.body["used"].as_u64()
     })
 }
 
+#[expect(clippy::print_stdout, reason = "the figures of a run")]
 fn all_were_answered(totals: &Totals) {
     totals.assert_all_decided();
-    let slowest = totals.quantile(1000);
-    assert!(slowest < ALL_WITHIN, "the slowest took {slowest:?}");
-    let most = totals.quantile(990);
-    assert!(most < MOST_WITHIN, "99 % took {most:?}");
+    let [p99, slowest] = [990, 1000].map(|per_mille| totals.quantile(per_mille));
+    println!("p99 {p99:?}, slowest {slowest:?}");
 }

@@ -1,23 +1,24 @@
 //! Large clusters, CPU pressure and network faults, with real processes: `.ci/long fleet`.
 //!
-//! These tests measure time and CPU use, so they run one at a time on an idle machine.
+//! The nodes have default timeouts and need the CPU, so the tests run one at a time. They print durations; the
+//! simulator asserts them.
 
 #![allow(clippy::print_stdout, reason = "each test prints its figures")]
 
-mod deploys;
 mod faults;
 mod idle;
-mod latency;
 mod network;
 mod regions;
 mod scale;
 
-use std::time::Duration;
+use std::{ops::Range, time::Duration};
 
-use crate::harness::{Dev, DevOptions, Node, hold, now, until};
+use serde_json::json;
 
-/// The limit for waits that have no stated bound.
-const PATIENCE: Duration = Duration::from_secs(60);
+use crate::harness::{Answered, Dev, DevOptions, Node, hold, now, until};
+
+/// A longer wait is a hang.
+const PATIENCE: Duration = Duration::from_secs(120);
 
 /// A cluster with default settings and one hard limit for each key.
 fn start(nodes: u16, limit: u64) -> Dev {
@@ -32,17 +33,6 @@ fn policies(limit: u64) -> String {
     format!(
         "[[limit]]\nname = \"per-ip\"\nkey = [\"ip\"]\nlimit = {limit}\nwindow = \"1h\"\nhard = true\n"
     )
-}
-
-/// The size of a large cluster: `FLEET_NODES`, or else `default`.
-fn size(default: u16) -> u16 {
-    let nodes = std::env::var_os("FLEET_NODES");
-    nodes.map_or(default, |nodes| {
-        nodes
-            .to_string_lossy()
-            .parse()
-            .expect("FLEET_NODES is a number")
-    })
 }
 
 /// Waits until exactly these nodes are active, reach each other and move no slots. Returns how long that took.
@@ -93,9 +83,31 @@ fn until_ready(cluster: &Dev, node: usize) {
     });
 }
 
-/// How often all nodes together have logged a message.
-fn logged(cluster: &Dev, message: &str) -> usize {
-    (0..cluster.nodes.len())
-        .map(|node| cluster.log(node).matches(message).count())
-        .sum()
+/// Waits until a whole round of fresh keys is decided without a mark, and asserts that those counts are exact.
+///
+/// Without this, a cluster that marked every response would pass any bound on unmarked admissions.
+fn assert_recovers(cluster: &Dev, members: Range<usize>, limit: u64) {
+    const KEYS: usize = 200;
+    let mut entries = members.cycle();
+    let mut keys = 0_u32..;
+    let mut is_next_key_unmarked = || {
+        let ip = format!("fresh-{}", keys.next().unwrap());
+        let responses = [limit - 1, 1, 1].map(|cost| {
+            let check = json!({"attributes": {"ip": ip}, "cost": cost});
+            let mut entry = cluster.node(entries.next().unwrap());
+            entry.post("/v1/check", check.to_string()).unwrap()
+        });
+        let has_failed_over = |response: &Answered| {
+            response.is_degraded() || response.limit()["decided_by"] == "standby"
+        };
+        if responses.iter().any(has_failed_over) {
+            return false;
+        }
+        let admissions = responses.each_ref().map(Answered::is_allowed);
+        assert_eq!(admissions, [true, true, false], "{responses:#?}");
+        true
+    };
+    until("fresh keys are unmarked", PATIENCE, || {
+        (0..KEYS).all(|_| is_next_key_unmarked()).then_some(())
+    });
 }

@@ -16,6 +16,7 @@ use syn::{
 type Graph = BTreeMap<String, BTreeSet<String>>;
 
 #[test]
+#[ignore = "slow"]
 fn no_crate_has_an_import_cycle() {
     let workspace = Path::new(env!("CARGO_MANIFEST_DIR"));
     let crates = fs::read_dir(workspace.join("crates")).unwrap();

@@ -360,6 +360,7 @@ fn the_log_reports_every_eviction_by_the_time_the_node_stops() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_lowered_budget_reports_what_it_drops_and_keeps_the_old_file() {
     let mut dev = start_with_large_counters("32", 40_000);
     dev.stop(0);

@@ -14,9 +14,6 @@ use crate::harness::{
     Dev, DevOptions, Node, PATIENT, Signal, is_node, run, send_signal, text, until,
 };
 
-/// The time within which a change takes effect.
-const RELOAD_BOUND: Duration = Duration::from_secs(2);
-/// The timeout for waits that have no guaranteed bound.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 const CLIENT: &str = "203.0.113.7";
@@ -57,17 +54,6 @@ fn until_limit_is(node: &mut Node, limit: u64) {
 
 fn cluster_body(node: &mut Node) -> Value {
     node.get("/v1/cluster").unwrap().body
-}
-
-#[test]
-#[ignore = "long tier"]
-fn a_changed_file_is_active_within_two_seconds() {
-    let cluster = start(1);
-    let mut node = cluster.node(0);
-    fs::write(policies(&cluster), per_ip(7)).unwrap();
-    until("the new limit is active", RELOAD_BOUND, || {
-        (peek(&mut node)["limit"] == 7).then_some(())
-    });
 }
 
 #[test]

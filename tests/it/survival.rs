@@ -11,7 +11,6 @@ mod mass_leave;
 mod rapid_restarts;
 mod rolling_restart;
 mod soak;
-mod stalls;
 mod startup;
 mod switch;
 mod upgrade;
@@ -19,17 +18,17 @@ mod waiting_checks;
 
 use std::{cell::RefCell, time::Duration};
 
-use crate::harness::{Dev, DevOptions, until};
+use crate::harness::{Dev, DevOptions, PATIENT, until};
 
-/// How long a cluster may take to agree after a change.
-const AGREE: Duration = Duration::from_secs(30);
+/// A cluster that has not agreed on a change after this long hangs.
+const AGREE: Duration = Duration::from_secs(60);
 
-/// Starts a cluster with one limit per client.
+/// Starts a cluster with one limit per client. No check fails over, so counts are exact on any host.
 fn cluster(nodes: u16, limit: u64, window: &str) -> Dev {
     Dev::start(&DevOptions {
         nodes,
         policies: &per_ip(limit, window),
-        more: &[],
+        more: &PATIENT,
     })
 }
 

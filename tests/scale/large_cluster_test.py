@@ -1,9 +1,10 @@
-"""Clusters of a hundred nodes and more, and a central tier with a thousand clients: `.ci/long scale`.
+"""Clusters of a hundred nodes and more, and a central tier with a thousand clients: `.ci/long fleet`.
 
 TOLLGATE_BINARY names an optimised binary, and TOLLGATE_PREVIOUS the last release. FLEET_NODES replaces the sizes.
-These tests measure time and CPU use, so they need an idle machine.
+The nodes have default timeouts, so a slow host causes marked responses, which may exceed a limit.
 """
 
+import itertools
 import os
 import random
 import resource
@@ -52,27 +53,41 @@ class Tally:
 
     def __init__(self, prefix, keys=300):
         self.keys = [f"{prefix}-{number}" for number in range(keys)]
-        self.admitted, self.degraded = Counter(), 0
+        self.admitted, self.unmarked, self.failovers = Counter(), Counter(), Counter()
         self.random = random.Random(1)
 
     def check(self, members, key=None):
         key = key or self.random.choice(self.keys)
         decision = self.random.choice(list(members)).check(key)
         self.admitted[key] += decision["allowed"]
-        self.degraded += any(limit.get("degraded") for limit in decision["limits"])
+        [limit] = decision["limits"]
+        self.unmarked[key] += decision["allowed"] and not limit["degraded"]
+        self.failovers[key] += limit["degraded"] or limit["decided_by"] == "standby"
         return decision["allowed"]
 
     def charge_each(self, fleet):
         for key in self.keys:
             self.check(fleet.members.values(), key)
 
-    def assert_exact(self, fleet):
-        """Exhausts every key, which reveals any count that was lost or doubled."""
+    def exhaust(self, fleet):
+        """Exhausts every key, which reveals any count that was lost or doubled. A failover can count a check twice."""
         for key in self.keys:
-            while self.admitted[key] <= LIMIT and self.check(fleet.members.values(), key):
+            while self.admitted[key] <= 2 * LIMIT and self.check(fleet.members.values(), key):
                 pass
-        wrong = {key: count for key, count in self.admitted.items() if count != LIMIT}
-        assert not wrong, f"limit {LIMIT}, {self.degraded} degraded: {wrong}"
+            admitted, unmarked, failovers = self.admitted[key], self.unmarked[key], self.failovers[key]
+            assert unmarked <= LIMIT <= admitted + failovers, f"{key}: {admitted=}, {unmarked=}, {failovers=}"
+
+    def assert_exact(self, fleet):
+        """A round of fresh keys must then be exact without a mark, so that marking every response cannot pass."""
+        self.exhaust(fleet)
+        rounds = (Tally(f"{self.keys[0]}-fresh-{number}", keys=50) for number in itertools.count())
+
+        def is_unmarked():
+            fresh = next(rounds)
+            fresh.exhaust(fleet)
+            return not fresh.failovers.total()
+
+        wait_until(is_unmarked)
 
 
 class Start(unittest.TestCase):
@@ -82,25 +97,28 @@ class Start(unittest.TestCase):
             with empty_fleet(BINARY) as fleet:
                 begun = time.monotonic()
                 fleet.start(range(nodes))
-                fleet.settle(180 - (time.monotonic() - begun))
+                fleet.settle()
                 took, placements = time.monotonic() - begun, fleet.logged("a new placement") / nodes
                 memory = max(member.peak_mib() for member in fleet.members.values())
-                print(f"{nodes} nodes: idle after {took:.0f} s, {placements:.0f} placements each, {memory:.0f} MiB")
+                print(f"{nodes} nodes: settled after {took:.0f} s, {placements:.0f} placements each, {memory:.0f} MiB")
                 Tally("start").assert_exact(fleet)
                 self.assertEqual(fleet.removals(), 0)
 
+
+class MixedReleases(unittest.TestCase):
     def test_half_of_the_nodes_run_the_previous_release(self):
         with empty_fleet(BINARY) as fleet:
             fleet.start(range(15), os.environ["TOLLGATE_PREVIOUS"])
-            fleet.settle(60)
+            fleet.settle()
             tally = Tally("mixed")
             tally.charge_each(fleet)
             fleet.start(range(15, 30))
-            fleet.settle(60)
+            fleet.settle()
             self.assertEqual(fleet.removals(), 0)
             for victim in (14, 15):
+                wait_until(fleet.is_replicated)
                 fleet.members.pop(victim).process.kill()
-                fleet.settle(30)
+                fleet.settle()
             tally.assert_exact(fleet)
 
 
@@ -111,7 +129,8 @@ class Disturbance(unittest.TestCase):
     def setUpClass(cls):
         cls.fleet = cls.enterClassContext(empty_fleet(BINARY))
         cls.fleet.start(range(size(100)))
-        cls.fleet.settle(180)
+        print(f"{len(cls.fleet.members)} nodes: settled after {cls.fleet.settle():.0f} s")
+        assert not cls.fleet.removals()
 
     def setUp(self):
         self.tally = Tally(self.id().rpartition(".")[2])
@@ -119,9 +138,9 @@ class Disturbance(unittest.TestCase):
         self.removals = self.fleet.removals()
 
     def assert_recovers(self, fault):
-        took = self.fleet.settle(60)
+        took = self.fleet.settle()
         removals = self.fleet.removals() - self.removals
-        print(f"{fault}: idle after {took:.0f} s, {removals} removals, {self.tally.degraded} degraded")
+        print(f"{fault}: settled after {took:.0f} s, {removals} removals, {self.tally.failovers.total()} failovers")
         self.tally.assert_exact(self.fleet)
         return removals
 
@@ -156,9 +175,9 @@ class Disturbance(unittest.TestCase):
         entries = [member for number, member in fleet.members.items() if number not in old]
         with repeating(lambda: self.tally.check(entries), per_second=50):
             fleet.start(new)
-            fleet.settle(120)
+            fleet.settle()
             fleet.stop(old)
-            fleet.settle(120)
+            fleet.settle()
         self.assert_recovers("a quarter replaced")
 
 
@@ -167,7 +186,7 @@ class CentralTier(unittest.TestCase):
         resource.setrlimit(resource.RLIMIT_NOFILE, (4096, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
         fleet = self.enterContext(empty_fleet(BINARY, settings="[persistence]\n"))
         fleet.start(range(3))
-        fleet.settle(30)
+        fleet.settle()
         url = self.start_service(fleet)
         clients = [self.enterContext(Client(url)) for _ in range(1000)]
         unmarked, total = Counter(), Counter()

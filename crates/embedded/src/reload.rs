@@ -46,6 +46,8 @@ const LOG_TARGET: &str = "tollgate::reload";
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The polling interval after a change, when the files may be half written.
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(250);
+// A change applies within the documented two seconds, with one of them left to load it.
+const _: () = assert!(POLL_INTERVAL.as_millis() + CONFIRM_INTERVAL.as_millis() <= 1_000);
 
 /// Starts watching the tokens, the policies, the listeners' certificates, and the node's certificate or secret.
 pub(crate) fn watch_files(

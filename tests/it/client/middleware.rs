@@ -461,6 +461,7 @@ mod upgrade {
     use super::{
         BASIC, Dev, DevOptions, PATIENT, application, assert_reads_requests, connect, until_logged,
     };
+    use crate::harness::previous_is_at_least;
 
     #[test]
     #[ignore = "long tier"]
@@ -478,6 +479,8 @@ mod upgrade {
         let runtime = application();
         let client = connect(&runtime, &cluster, 0, &[]);
         runtime.block_on(assert_reads_requests(&client));
-        until_logged(&["older than 0.7.0"]);
+        if !previous_is_at_least("0.7.0") {
+            until_logged(&["older than 0.7.0"]);
+        }
     }
 }

@@ -1,6 +1,6 @@
 //! Configuration that changes while nodes serve requests.
 
-use std::{fs, os::unix::fs::symlink, time::Duration};
+use std::{fs, os::unix::fs::symlink};
 
 use serde_json::Value;
 
@@ -115,21 +115,4 @@ fn a_mistake_in_a_subfolder_does_not_lift_its_limits() {
     load.until(2_000_000, None);
     fs::write(&file, yaml(5).replace("year", "eon")).unwrap();
     load.until(2_000_000, Some("team/limits.yaml:5:13: unit: "));
-}
-
-#[test]
-#[ignore = "long tier"]
-fn a_change_is_active_within_two_seconds() {
-    let cluster = start(3, &yaml(1_000_000));
-    let mut load = Load::new(&cluster);
-    for limit in 2_000_000..2_000_005 {
-        let start = now();
-        fs::write(cluster.folder.join("envoy/limits.yaml"), yaml(limit)).unwrap();
-        load.until(limit, None);
-        assert!(
-            start.elapsed() < Duration::from_secs(2),
-            "{:?}",
-            start.elapsed()
-        );
-    }
 }

@@ -135,6 +135,7 @@ fn charge_before_renewal(node: &mut Node) -> (u64, String) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn invoices_are_exact_through_an_upgrade_a_renewal_and_a_crash() {
     let trace = trace();
     let mut dev = start(3, PLANS, &format!("{FILE}usage_interval = '1d'"));

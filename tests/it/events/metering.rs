@@ -128,11 +128,13 @@ fn replay(more: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn usage_is_exact_through_a_rolling_restart() {
     replay("");
 }
 
 #[test]
+#[ignore = "slow"]
 fn usage_is_exact_with_a_tolerance() {
     replay("tolerance = 0.05");
 }

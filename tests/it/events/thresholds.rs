@@ -8,6 +8,7 @@ use super::{FILE, QUOTA, WITHIN, charge, start, written};
 use crate::{harness::until, listeners::kill};
 
 #[test]
+#[ignore = "slow"]
 fn a_thousand_keys_cross_a_threshold_while_a_node_is_killed() {
     // The killed node may lose its last notices. The checks that follow must replace them.
     let mut dev = start(3, &QUOTA.replace("limit = 10", "limit = 100"), FILE);

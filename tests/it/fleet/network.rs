@@ -27,18 +27,14 @@ pub(super) struct Network {
 
 impl Network {
     /// Restarts all nodes of a cluster behind the proxy.
-    pub(super) fn interpose(cluster: &mut Dev, round_trip: Duration) -> Self {
-        let network = Self::stop_and_interpose(cluster, round_trip);
+    pub(super) fn interpose(cluster: &mut Dev) -> Self {
+        let network = Self::with_regions(cluster, Duration::ZERO, 1);
         (0..cluster.nodes.len()).for_each(|node| cluster.restart(node));
         network
     }
 
     /// Kills all nodes of a cluster and configures them to use the proxy.
-    pub(super) fn stop_and_interpose(cluster: &Dev, round_trip: Duration) -> Self {
-        Self::with_regions(cluster, round_trip, 1)
-    }
-
-    /// The same, with no delay within each group of `region_size` consecutive nodes.
+    /// It adds no delay within each group of `region_size` consecutive nodes.
     pub(super) fn with_regions(cluster: &Dev, round_trip: Duration, region_size: usize) -> Self {
         let nodes: Arc<[SocketAddr]> = cluster
             .nodes
@@ -72,10 +68,6 @@ impl Network {
             .iter()
             .flat_map(|&a| right.iter().flat_map(move |&b| [(a, b), (b, a)]));
         self.broken.lock().unwrap().extend(pairs);
-    }
-
-    pub(super) fn heal(&self) {
-        self.broken.lock().unwrap().clear();
     }
 
     fn start(
@@ -121,12 +113,6 @@ impl Network {
             _workers: workers,
         }
     }
-}
-
-/// Kills all nodes, edits their configuration files and starts them again.
-pub(super) fn restart_all(cluster: &mut Dev, edit: impl Fn(usize, String) -> String) {
-    stop_all(cluster, edit);
-    (0..cluster.nodes.len()).for_each(|node| cluster.restart(node));
 }
 
 /// Kills all nodes, edits their configuration files and deletes their saved state. A node that had saved a member list

@@ -3,47 +3,43 @@
 use std::{
     fs,
     net::{TcpListener, UdpSocket},
-    time::Duration,
 };
 
-use super::{PATIENCE, logged, network::stop_all, settle, size, start, until_ready};
-use crate::harness::{Dev, Load, Signal, Workers, hold, now, run, send_signal, text, until};
+use super::{assert_recovers, network::stop_all, settle, start, until_ready};
+use crate::harness::{Dev, Load, Signal, Totals, Workers, now, run, send_signal, text};
 
-const DECLARED_DOWN: &str = "a member is gone";
+const KEYS: u64 = 500;
+const LIMIT: u64 = 40;
+const QUOTA: u64 = KEYS * LIMIT;
+/// Checks a second for each key.
+const RATE: u64 = 2;
+/// P2 for one key: an unreplicated unit, one in flight, and two seconds with two owners.
+const UNMARKED_EXCESS: u64 = 2 + 2 * RATE;
 
 #[test]
 #[ignore = "long tier"]
-fn fifty_nodes_start_together() {
-    let nodes = size(50);
-    for _ in 0..5 {
-        let begun = now();
-        let cluster = start(nodes, 1);
-        let took = begun.elapsed();
-        // A suspicion from the start takes a while to become a verdict.
-        hold(Duration::from_secs(5));
-        let down = logged(&cluster, DECLARED_DOWN);
-        let placements = logged(&cluster, "a new placement is in force") / usize::from(nodes);
-        println!(
-            "{nodes} nodes: settled in {took:.1?}, {placements} placements per node, {down} declared down"
-        );
-        assert!(took <= Duration::from_secs(30));
-        assert_eq!(down, 0);
-    }
+fn twenty_five_nodes_under_load_lose_one_and_gain_five() {
+    let totals = lose_one_and_gain_a_fifth(25);
+    assert!(totals.sum(|key| key.admitted).abs_diff(QUOTA) <= QUOTA / 100);
 }
 
+/// This saturates two cores, so the number of marked admissions depends on the host.
 #[test]
 #[ignore = "long tier"]
 fn fifty_nodes_under_load_lose_one_and_gain_ten() {
-    const KEYS: u64 = 500;
-    const LIMIT: u64 = 40;
-    let mut cluster = start(size(50), LIMIT);
+    lose_one_and_gain_a_fifth(50);
+}
+
+/// Asserts the bound on unmarked admissions, and that the cluster recovers.
+fn lose_one_and_gain_a_fifth(nodes: u16) -> Totals {
+    let mut cluster = start(nodes, LIMIT);
     let nodes = cluster.nodes.len();
     let joiners = nodes..nodes + nodes / 5;
     joiners
         .clone()
         .for_each(|_| configure_another(&mut cluster));
 
-    let load = Load::start(&cluster, 1..nodes, KEYS, 2);
+    let load = Load::start(&cluster, 1..nodes, KEYS, RATE);
     load.advance(LIMIT / 4);
     send_signal(cluster.nodes[0].pid, Signal::Kill);
     let after_kill = settle(&cluster, 1..nodes);
@@ -55,66 +51,38 @@ fn fifty_nodes_under_load_lose_one_and_gain_ten() {
     load.advance(LIMIT);
     let totals = load.finish();
 
-    let quota = KEYS * LIMIT;
     println!(
         "{nodes} nodes: settled {after_kill:.1?} after a kill and {after_join:.1?} after {} joins",
         joiners.len()
     );
-    println!("total limit {quota}: {totals}");
+    println!("total limit {QUOTA}: {totals}");
     totals.assert_all_decided();
-    assert!(totals.sum(|key| key.admitted).abs_diff(quota) <= quota / 100);
-    assert!(after_kill.max(after_join) <= Duration::from_secs(15));
+    assert!(totals.max(|key| key.unmarked) <= LIMIT + UNMARKED_EXCESS);
+    assert!(totals.sum(|key| key.unmarked) <= QUOTA + QUOTA / 100);
+    assert_recovers(&cluster, 1..joiners.end, LIMIT);
+    totals
 }
 
 #[test]
 #[ignore = "long tier"]
-fn thirty_nodes_keep_their_counts_beside_busy_loops() {
-    const KEYS: u64 = 250;
-    const LIMIT: u64 = 3;
-    let cluster = start(size(30), LIMIT);
-    let nodes = cluster.nodes.len();
-    let load = Load::start(&cluster, 0..nodes, KEYS, 2);
-    load.advance(2 * LIMIT);
-    drop(load);
-
-    let loops = busy_loops(nodes.div_ceil(4));
-    hold(Duration::from_secs(30));
-    drop(loops);
-    let took = settle(&cluster, 0..nodes);
-    let mut node = cluster.node(0);
-    let used = (0..KEYS).map(|key| {
-        let path = format!("/v1/keys?limit=per-ip&attr.ip=10.0.0.{key}");
-        until("the owner responds", PATIENCE, || {
-            node.get(&path).ok()?.body["used"].as_u64()
-        })
-    });
-    let lost = used.filter(|used| *used < LIMIT).count();
-    let down = logged(&cluster, DECLARED_DOWN);
-    println!(
-        "{nodes} nodes: settled {took:.1?} after the busy loops, {down} declared down, {lost} keys lost counts"
-    );
-    assert!(took <= Duration::from_secs(10));
-    assert_eq!(lost, 0);
-}
-
-#[test]
-#[ignore = "long tier"]
-fn large_weights_do_not_delay_a_start_beside_busy_loops() {
+fn nodes_with_large_weights_start_beside_busy_loops() {
     let [light, heavy] = [1, 255].map(|weight| {
-        let mut cluster = start(7, 1);
+        let mut cluster = start(7, LIMIT);
         send_signal(cluster.process_id(), Signal::Stop);
         stop_all(&cluster, |node, config| {
             format!("weight = {}\n{config}", if node < 3 { weight } else { 1 })
         });
-        let _loops = busy_loops(8);
+        let loops = busy_loops(8);
         let begun = now();
         (0..7).for_each(|node| cluster.restart(node));
         settle(&cluster, 0..7);
         (0..7).for_each(|node| until_ready(&cluster, node));
-        begun.elapsed()
+        let took = begun.elapsed();
+        drop(loops);
+        assert_recovers(&cluster, 0..7, LIMIT);
+        took
     });
     println!("seven nodes: ready in {light:.1?}, and in {heavy:.1?} with weight 255 on three");
-    assert!(heavy <= (2 * light).max(Duration::from_secs(5)));
 }
 
 fn busy_loops(count: usize) -> Workers {

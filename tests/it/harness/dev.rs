@@ -96,10 +96,10 @@ impl Dev {
         Self::start_on(Machine::Alone(machine), tollgate(), options)
     }
 
-    /// As [`Self::start_alone`], with another build of Tollgate.
+    /// As [`Self::start`], with another build of Tollgate.
     pub(crate) fn start_program(program: &Path, options: &DevOptions<'_>) -> Self {
-        let machine = MACHINE.write().unwrap_or_else(PoisonError::into_inner);
-        Self::start_on(Machine::Alone(machine), Command::new(program), options)
+        let machine = MACHINE.read().unwrap_or_else(PoisonError::into_inner);
+        Self::start_on(Machine::Shared(machine), Command::new(program), options)
     }
 
     fn start_on(machine: Machine, mut command: Command, options: &DevOptions<'_>) -> Self {

@@ -30,8 +30,8 @@ enum Backlog {
 }
 
 impl Load {
-    /// Sends `rate` checks a second for each of `keys` keys. Each entry is a lane, which stays with that node and
-    /// cycles through all keys.
+    /// Sends up to `rate` checks a second for each of `keys` keys. Each entry is a lane, which stays with that node
+    /// and cycles through all keys.
     pub(crate) fn start(
         cluster: &Dev,
         entries: impl IntoIterator<Item = usize>,
@@ -44,7 +44,7 @@ impl Load {
         let ip = |key| format!("10.0.{}.{}", key / 256, key % 256);
         let key = move |number| ip((number % lanes * keys / lanes + number / lanes) % keys);
         let totals = Totals::with_keys((0..keys).map(ip));
-        Self::run(clients, keys * rate, Backlog::Send, key, totals)
+        Self::run(clients, keys * rate, Backlog::Skip, key, totals)
     }
 
     /// Sends `rate` checks a second in all, the n-th for the address `key(n)`. A lane moves on to the next entry when

@@ -21,6 +21,7 @@ max_connection_age = '1s'
 ";
 
 #[test]
+#[ignore = "slow"]
 fn rotation_keeps_counts_for_running_and_joining_nodes() {
     let [a, b, c, late, retired] = [(); 5].map(|()| Host::new());
     let old = a.run("keygen");

@@ -12,7 +12,7 @@ use std::{
 
 use tollgate_ratelimit::{Check, Client, ClientConfig, Credentials, Pairs, Subject, Trust};
 
-use super::{cluster, owner_of};
+use super::{AGREE, cluster, owner_of};
 use crate::harness::{Dev, Load, Node, now, until};
 
 const LIMIT: u64 = 100;
@@ -41,9 +41,9 @@ async fn client(cluster: &Dev, number: usize) -> Client {
     let credentials = Credentials::from_pem(&read("client.pem"), &read("client.key"));
     config.credentials = Some(credentials.unwrap());
     // A brief stall of the host would exceed the default deadline.
-    config.deadline = Duration::from_secs(2);
+    config.deadline = AGREE;
     let client = Client::start(config).unwrap();
-    client.connected(Duration::from_secs(5)).await.unwrap();
+    client.connected(AGREE).await.unwrap();
     client
 }
 
@@ -95,7 +95,7 @@ async fn flood(cluster: &Dev, number: usize, ip: &str, tally: &Arc<Flood>) {
 #[test]
 #[ignore = "long tier"]
 fn a_flooded_key_is_refused_at_the_entry_node() {
-    let cluster = cluster(3, LIMIT, "1m");
+    let cluster = cluster(3, LIMIT, "1h");
     let ip = "192.0.2.44";
     let owner = owner_of(&cluster, 0, ip).unwrap();
     let owner: usize = owner[1..].parse::<usize>().unwrap() - 1;

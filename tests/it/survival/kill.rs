@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use super::{cluster, owner_of, used};
-use crate::harness::{Load, Sent, Signal, now, send_signal};
+use super::{AGREE, owner_of, per_ip, used};
+use crate::harness::{Dev, DevOptions, Load, Sent, Signal, now, send_signal};
 
 const LIMIT: u64 = 1000;
 /// The units used when the owner is killed.
@@ -42,7 +42,11 @@ enum Survivors {
 }
 
 fn kill_owner_of(nodes: u16, number: usize, survivors: Survivors) {
-    let cluster = cluster(nodes, LIMIT, "1h");
+    let cluster = Dev::start(&DevOptions {
+        nodes,
+        policies: &per_ip(LIMIT, "1h"),
+        more: &[],
+    });
     let nodes = usize::from(nodes);
     let is_minority = survivors == Survivors::Minority;
     let owner = format!("n{}", number + 1);
@@ -58,12 +62,9 @@ fn kill_owner_of(nodes: u16, number: usize, survivors: Survivors) {
     send_signal(cluster.nodes[number].pid, Signal::Kill);
     let dead = now();
     for other in &others {
-        cluster.until_seen(
-            *other,
-            "the owner is gone",
-            Duration::from_secs(15),
-            |seen| seen.active().len() == nodes - 1,
-        );
+        cluster.until_seen(*other, "the owner is gone", AGREE, |seen| {
+            seen.active().len() == nodes - 1
+        });
     }
     let is_refused = |one: &Sent| !one.is_admitted() && one.is_degraded() == is_minority;
     load.until("the new owner refuses", |it| {

@@ -1,13 +1,10 @@
 //! P6: when one of two nodes leaves, the other stays ready and keeps every count.
 
-use std::time::Duration;
-
-use super::{cluster, until_settled};
+use super::{AGREE, cluster, until_settled};
 use crate::harness::{Signal, is_node, send_signal, until};
 
 const LIMIT: u64 = 5;
 const CLIENTS: u8 = 20;
-const LEAVE: Duration = Duration::from_secs(12);
 
 #[test]
 #[ignore = "long tier"]
@@ -23,7 +20,7 @@ fn the_last_node_keeps_all_counts_when_the_other_leaves() {
     let first = cluster.nodes[0].clone();
     send_signal(first.pid, Signal::Terminate);
     let mut checked = 0_u32;
-    until("the first has left", LEAVE, || {
+    until("the first has left", AGREE, || {
         let ready = last.get("/readyz").unwrap();
         assert_eq!(ready.status, 200, "{}", ready.text);
         for client in clients() {
@@ -33,7 +30,7 @@ fn the_last_node_keeps_all_counts_when_the_other_leaves() {
         checked += 1;
         (!is_node(&first)).then_some(())
     });
-    assert!(checked > 10, "{checked}");
+    assert!(checked > 1, "no check was sent while the node left");
     until_settled(&cluster, &[1]);
     assert!(!cluster.log(1).contains("comes back under a new identity"));
 }

@@ -42,7 +42,7 @@ type Ledger = BTreeMap<Counter, u64>;
 #[test]
 #[ignore = "long tier"]
 fn twenty_stalls_leave_no_counter_wrong_in_silence() {
-    let cluster = Dev::start_alone(&OPTIONS);
+    let cluster = Dev::start(&OPTIONS);
     let losses = || {
         NODES.map(|number| {
             let metrics = cluster.node(number).get("/metrics").unwrap().text;

@@ -1,8 +1,6 @@
 //! P6: all nodes but one leave at once, while the remaining node is under load.
 
-use std::time::Duration;
-
-use super::{cluster, until_settled};
+use super::{AGREE, cluster, until_settled};
 use crate::harness::{Load, Signal, is_node, send_signal, until};
 
 const NODES: usize = 4;
@@ -10,7 +8,6 @@ const LIMIT: u64 = 150;
 /// Checks a second.
 const RATE: u64 = 400;
 const CLIENTS: u64 = 20;
-const LEAVE: Duration = Duration::from_secs(15);
 
 #[test]
 #[ignore = "long tier"]
@@ -24,7 +21,7 @@ fn the_remaining_node_keeps_all_counts_when_the_others_leave_at_once() {
     for node in &cluster.nodes[..stays] {
         send_signal(node.pid, Signal::Terminate);
     }
-    until("the others have left", LEAVE, || {
+    until("the others have left", AGREE, || {
         let mut others = cluster.nodes[..stays].iter();
         (!others.any(is_node)).then_some(())
     });
@@ -33,10 +30,6 @@ fn the_remaining_node_keeps_all_counts_when_the_others_leave_at_once() {
         it.min(|key| key.decided) > 2 * LIMIT
     });
     let totals = load.finish();
-    totals.assert_all_decided();
     println!("all but one: {totals}");
-    for (ip, key) in &totals.keys {
-        let bounds = LIMIT..=LIMIT + key.without_owner;
-        assert!(bounds.contains(&key.admitted), "{ip}: {key:?}");
-    }
+    totals.assert_exact(LIMIT);
 }

@@ -1,8 +1,6 @@
 //! P6: two nodes restart alternately, each as soon as the other is ready.
 
-use std::time::Duration;
-
-use super::{cluster, until_settled};
+use super::{AGREE, cluster, until_settled};
 use crate::harness::{Dev, Load, Signal, is_node, now, send_signal, until};
 
 const LIMIT: u64 = 150;
@@ -11,8 +9,6 @@ const RATE: u64 = 400;
 const CLIENTS: u64 = 20;
 /// Restarts of each node.
 const ROUNDS: usize = 2;
-/// The timeout for a node to leave.
-const LEAVE: Duration = Duration::from_secs(12);
 
 #[test]
 #[ignore = "long tier"]
@@ -29,12 +25,8 @@ fn two_nodes_restarted_in_turn_without_a_pause_keep_all_counts() {
         it.min(|key| key.decided) > 2 * LIMIT
     });
     let totals = load.finish();
-    totals.assert_all_decided();
     println!("two in turn: {totals}");
-    for (ip, key) in &totals.keys {
-        let bounds = LIMIT..=LIMIT + key.without_owner;
-        assert!(bounds.contains(&key.admitted), "{ip}: {key:?}");
-    }
+    totals.assert_exact(LIMIT);
 }
 
 /// Restarts a node, and returns as soon as it reports ready.
@@ -42,12 +34,12 @@ fn restart(cluster: &mut Dev, number: usize) {
     let node = cluster.nodes[number].clone();
     let start = now();
     send_signal(node.pid, Signal::Terminate);
-    until("the node has left", LEAVE, || {
+    until("the node has left", AGREE, || {
         (!is_node(&node)).then_some(())
     });
     let left = start.elapsed();
     cluster.restart(number);
-    until("the node is ready", LEAVE, || {
+    until("the node is ready", AGREE, || {
         let ready = cluster.node(number).get("/readyz").ok()?;
         (ready.status == 200).then_some(())
     });

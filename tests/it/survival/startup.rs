@@ -1,23 +1,15 @@
 //! P2: a newly started node forwards checks to their owners, so an exhausted limit stays exhausted.
 
-use std::time::Duration;
-
-use super::{per_ip, until_settled};
-use crate::harness::{Dev, DevOptions, PATIENT, Signal, is_node, send_signal, until};
+use super::{AGREE, cluster, until_settled};
+use crate::harness::{Signal, is_node, send_signal, until};
 
 const LIMIT: u64 = 5;
 const CLIENTS: u8 = 20;
-const LEAVE: Duration = Duration::from_secs(12);
-const START: Duration = Duration::from_secs(10);
 
 #[test]
 #[ignore = "long tier"]
 fn a_newly_started_node_refuses_exhausted_keys() {
-    let mut cluster = Dev::start_alone(&DevOptions {
-        nodes: 3,
-        policies: &per_ip(LIMIT, "1h"),
-        more: &PATIENT,
-    });
+    let mut cluster = cluster(3, LIMIT, "1h");
     let clients = || (0..CLIENTS).map(|client| format!("192.0.2.{client}"));
     let mut other = cluster.node(1);
     for client in clients() {
@@ -27,12 +19,12 @@ fn a_newly_started_node_refuses_exhausted_keys() {
     }
     let first = cluster.nodes[0].clone();
     send_signal(first.pid, Signal::Terminate);
-    until("the first has left", LEAVE, || {
+    until("the first has left", AGREE, || {
         (!is_node(&first)).then_some(())
     });
     cluster.restart(0);
     let mut started = cluster.node(0);
-    until("the first answers", START, || {
+    until("the first answers", AGREE, || {
         started.check("198.51.100.1").ok()
     });
     for _ in 0..10 {

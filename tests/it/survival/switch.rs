@@ -1,16 +1,12 @@
-//! Switches reach every node within a second, and also nodes that join later.
-
-use std::time::Duration;
+//! Switches reach every node, and also nodes that join later.
 
 use http::Method;
 use tollgate::http_client::Call;
 
-use super::{cluster, until_settled};
+use super::{AGREE, cluster, until_settled};
 use crate::harness::{Dev, Node, Signal, is_node, now, send_signal, until};
 
 const CLIENT: &str = "192.0.2.9";
-/// The time within which a switch reaches every node.
-const WITHIN: Duration = Duration::from_secs(1);
 
 fn set_switch(node: &mut Node, name: &str, on: bool) {
     let path = format!("/v1/switches/{name}");
@@ -29,14 +25,13 @@ fn until_all(cluster: &Dev, numbers: std::ops::Range<usize>, admits: bool, by: &
     let set_at = now();
     for number in numbers {
         let mut node = cluster.node(number);
-        until("the switch is in force", WITHIN * 10, || {
+        until("the switch is in force", AGREE, || {
             let answer = node.check(CLIENT).ok()?;
             let is_so = answer.is_allowed() == admits && answer.limit()["decided_by"] == by;
             is_so.then_some(())
         });
     }
     println!("switch: applied everywhere after {:?}", set_at.elapsed());
-    assert!(set_at.elapsed() < WITHIN, "{:?}", set_at.elapsed());
 }
 
 #[test]
@@ -54,7 +49,7 @@ fn the_kill_switch_reaches_all_nodes_including_new_ones() {
     }
     let fifth = cluster.nodes[4].clone();
     send_signal(fifth.pid, Signal::Kill);
-    until("the fifth is dead", Duration::from_secs(10), || {
+    until("the fifth is dead", AGREE, || {
         (!is_node(&fifth)).then_some(())
     });
     cluster.restart(4);
@@ -64,15 +59,13 @@ fn the_kill_switch_reaches_all_nodes_including_new_ones() {
     assert_eq!(seen.body["switches"]["kill"], true, "{}", seen.text);
     // Turn it off through the new node.
     set_switch(&mut cluster.node(4), "kill", false);
-    let set_at = now();
     for number in 0..5 {
         let mut node = cluster.node(number);
-        until("the limit holds again", WITHIN * 10, || {
+        until("the limit holds again", AGREE, || {
             let answer = node.check(CLIENT).ok()?;
             (!answer.is_allowed()).then_some(())
         });
     }
-    assert!(set_at.elapsed() < WITHIN, "{:?}", set_at.elapsed());
 }
 
 #[test]
@@ -84,13 +77,13 @@ fn a_shadow_switch_admits_what_it_would_refuse() {
     assert!(!first.check(CLIENT).unwrap().is_allowed());
     set_switch(&mut cluster.node(2), "shadow", true);
     let mut second = cluster.node(1);
-    until("limits are shadow", WITHIN, || {
+    until("limits are shadow", AGREE, || {
         let answer = second.check(CLIENT).ok()?;
         let is_shadow = answer.limit()["shadow"] == true && answer.limit()["allowed"] == false;
         (answer.is_allowed() && is_shadow).then_some(())
     });
     set_switch(&mut second, "shadow", false);
-    until("limits hold again", WITHIN, || {
+    until("limits hold again", AGREE, || {
         (!first.check(CLIENT).ok()?.is_allowed()).then_some(())
     });
 }

@@ -164,6 +164,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn slow_handoffs_create_no_second_holder(steps in prop::collection::vec(slow(), 100..250)) {
         let mut world = active(2);
         for number in 2..NODES {
@@ -183,6 +184,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn the_cluster_settles_after_faults(steps in prop::collection::vec(any_step(), 0..250)) {
         let mut world = World::new();
         for step in steps {

@@ -110,7 +110,13 @@ fn a_crash_soon_after_a_mass_leave_loses_no_slot() {
     assert_scheduler_holds(&[290]);
 }
 
-/// The deploys and the load of the process tests in `tests/it/fleet/deploys.rs`, where no node lacks CPU time.
+#[test]
+#[ignore = "long tier"]
+fn deploys_that_exposed_a_late_handoff_degrade_nothing() {
+    assert_scheduler_holds(&[6, 30, 31, 36, 44, 52, 330]);
+}
+
+/// Scales out, replaces all nodes at once and then one by one, under load.
 fn assert_deploys_degrade_nothing(seed: u64, delay_ms: u64, deadline_ms: u64) {
     let run = Simulation::run(seed, async |simulation| {
         simulation.network().set_conditions(LinkConditions {

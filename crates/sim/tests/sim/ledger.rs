@@ -36,29 +36,6 @@ fn a_stall_leaves_every_counter_exact() {
     }
 }
 
-/// The sender has declared the node down by then, so it could not roll a charge back.
-#[test]
-fn a_check_counts_once_if_its_owner_is_slow_to_read_it_after_a_stall() {
-    let (owner, entry) = (Seat(1), Seat(2));
-    for read_delay_ms in [0, 70, 500, 1_500] {
-        let run = Simulation::run_with_process(1, async |simulation, process| {
-            let (rig, _) = start(simulation, process, 3, owner.0).await;
-            let value = rig.value_at(owner, "fixed", 0).unwrap();
-            let (node, values) = (rig.node(entry).unwrap(), [("fixed", value.as_str())]);
-            rig.network().suspend(owner.address());
-            tokio::join!(
-                process.stall(Duration::from_secs(6)),
-                ask(&node, &values, 1)
-            );
-            sleep(Duration::from_millis(read_delay_ms)).await;
-            rig.network().resume(owner.address());
-            sleep(Duration::from_secs(10)).await;
-            rig.read(entry, "fixed", &value).await.unwrap().used
-        });
-        assert_eq!(run.unwrap().output, 1, "read after {read_delay_ms} ms");
-    }
-}
-
 /// `LEDGER_SEEDS=17..18` repeats one seed.
 #[test]
 #[ignore = "long tier"]

@@ -115,12 +115,15 @@ fn an_expired_refund_frees_nothing_at_the_next_owner() {
 }
 
 /// Fault plans that exposed a bug: a log handed off by a node that had counted nothing itself (43), a refund
-/// that outlived its charge (57), reordered streams of one follower (97), and charges of a standby that were
-/// refunded at the owner (99, 261).
+/// that outlived its charge (57), reordered streams of one follower (97), charges of a standby that were
+/// refunded at the owner (99, 261), a congestion window that stayed small (437), and adjustments that a partition
+/// repeats (233, 472, 873).
 #[test]
 #[ignore = "long tier"]
 fn fault_plans_that_exposed_a_bug_keep_every_guarantee() {
-    for seed in [43, 57, 97, 99, 233, 261, 873] {
+    for seed in [43, 57, 97, 99, 233, 261, 437, 472, 873] {
         assert_passes(shipped::run(seed));
     }
+    // A member that was reported lost and then left gracefully kept its slots degraded.
+    assert_passes(shipped::run_profile(0, Profile::Rollouts));
 }

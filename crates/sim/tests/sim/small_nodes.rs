@@ -225,15 +225,19 @@ fn past_the_budget_the_oldest_receipts_are_rejected_with_a_warning() {
     .unwrap();
 }
 
+/// `SETTLEMENT_HOURS` shortens the day, to no less than four hours: memory is level from the third.
 #[test]
 #[ignore = "long tier"]
 #[expect(clippy::print_stdout, reason = "the long tier shows its figures")]
+#[expect(clippy::disallowed_methods, reason = "a setting of the test run")]
 fn a_day_of_settlements_and_hourly_floods_is_exact_in_level_memory() {
+    let hours = std::env::var("SETTLEMENT_HOURS").map_or(24, |hours| hours.parse().unwrap());
+    assert!((4..=24).contains(&hours), "SETTLEMENT_HOURS is {hours}");
     Simulation::run_for(3, Duration::from_secs(25 * 3600), async |simulation| {
         let mut cluster = SmallCluster::start(simulation, 3, 32, false).await;
         let mut receipt_bytes = Vec::new();
         let mut seconds = interval(Duration::from_secs(1));
-        for hour in 0..24 {
+        for hour in 0..hours {
             cluster
                 .flood("large", hour * 100_000..(hour + 1) * 100_000)
                 .await;
@@ -262,7 +266,7 @@ fn a_day_of_settlements_and_hourly_floods_is_exact_in_level_memory() {
                 .iter()
                 .all(|bytes| *bytes < 8 * 2 * 200 * 3660)
         );
-        assert!(receipt_bytes[23] < receipt_bytes[2] / 50 * 51);
+        assert!(*receipt_bytes.last().unwrap() < receipt_bytes[2] / 50 * 51);
     })
     .unwrap();
 }

@@ -94,6 +94,5 @@ fn parse(status: &str, body: &str) -> Option<Decision> {
         },
         degraded: field(r#""degraded":"#)?.parse().ok()?,
         node: field(r#""node":"#)?.to_owned(),
-        decided_by: field(r#""decided_by":"#)?.to_owned(),
     })
 }

@@ -27,14 +27,9 @@ impl Totals {
             if it.allowed {
                 key.admitted += 1;
                 key.unmarked += u64::from(!it.degraded);
-                key.without_owner += u64::from(it.degraded || it.decided_by == "standby");
             }
         }
         self.sent.push(sent);
-    }
-
-    pub(crate) fn add(&mut self, other: Self) {
-        other.sent.into_iter().for_each(|sent| self.record(sent));
     }
 
     pub(crate) fn min(&self, count: fn(&KeyTotals) -> u64) -> u64 {
@@ -66,6 +61,15 @@ impl Totals {
         assert!(first.is_none(), "{self}; the first error: {first:?}");
     }
 
+    /// Asserts that every key was admitted up to `limit` and no further.
+    #[track_caller]
+    pub(crate) fn assert_exact(&self, limit: u64) {
+        self.assert_all_decided();
+        for (ip, key) in &self.keys {
+            assert_eq!(key.admitted, key.decided.min(limit), "{ip}: {key:?}");
+        }
+    }
+
     fn errors(&self) -> impl Iterator<Item = &Sent> {
         self.sent.iter().filter(|sent| sent.result.is_err())
     }
@@ -93,8 +97,6 @@ pub(crate) struct KeyTotals {
     pub(crate) admitted: u64,
     /// Admissions that were not marked `degraded`.
     pub(crate) unmarked: u64,
-    /// Admissions that were degraded or made by a standby. Another node may have admitted the same units.
-    pub(crate) without_owner: u64,
 }
 
 /// One check.
@@ -127,5 +129,4 @@ pub(crate) struct Decision {
     pub(crate) allowed: bool,
     pub(crate) degraded: bool,
     pub(crate) node: String,
-    pub(crate) decided_by: String,
 }

@@ -33,7 +33,7 @@ fn signal(cluster: &Dev, numbers: &[usize], signal: Signal) {
 #[test]
 #[ignore = "long tier"]
 fn a_bucket_keeps_two_settlements_after_a_failover() {
-    let cluster = Dev::start_alone(&OPTIONS);
+    let cluster = Dev::start(&OPTIONS);
     let node = &mut cluster.node(0);
     let counters = ["token", "leaky"]
         .map(|policy| owned_by_n3(node, policy, 10))
@@ -62,7 +62,7 @@ fn a_bucket_keeps_two_settlements_after_a_failover() {
 #[test]
 #[ignore = "long tier"]
 fn a_release_that_reaches_the_standby_early_frees_its_permit() {
-    let cluster = Dev::start_alone(&DevOptions {
+    let cluster = Dev::start(&DevOptions {
         nodes: 5,
         ..OPTIONS
     });
@@ -91,7 +91,7 @@ fn a_release_that_reaches_the_standby_early_frees_its_permit() {
 #[test]
 #[ignore = "long tier"]
 fn a_fallback_counter_swallows_no_settlement() {
-    let cluster = Dev::start_alone(&OPTIONS);
+    let cluster = Dev::start(&OPTIONS);
     let node = &mut cluster.node(STALLED);
     let counters = ["sliding", "fixed"]
         .map(|policy| owned_by_n3(node, policy, 5))
@@ -137,7 +137,7 @@ fn an_envoy_refund_is_not_cut_short() {
         Vec::from_iter(statuses.map(|it| 100_000 - it["limitRemaining"].as_i64().unwrap()))
     };
     for (stalled, length) in [(&[STALLED][..], 6 * SECOND), (&[1, STALLED], SECOND / 4)] {
-        let cluster = envoy::start_with(Dev::start_alone, 3, LIMITS, &[]);
+        let cluster = envoy::start_with(Dev::start, 3, LIMITS, &[]);
         let node = &mut cluster.node(0);
         hit_all(&mut cluster.node(1), 50);
         signal(&cluster, stalled, Signal::Stop);
@@ -156,7 +156,7 @@ fn an_envoy_refund_is_not_cut_short() {
 #[test]
 #[ignore = "long tier"]
 fn dropped_refunds_are_counted_logged_and_warned_of() {
-    let cluster = envoy::start_with(Dev::start_alone, 3, envoy::LIMITS, &[]);
+    let cluster = envoy::start_with(Dev::start, 3, envoy::LIMITS, &[]);
     let node = &mut cluster.node(0);
     let descriptors = Vec::from_iter((0..300).map(|user| {
         let entries = json!([{ "key": "user", "value": user.to_string() }]);
