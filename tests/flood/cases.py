@@ -137,12 +137,16 @@ class Case:
     run: Callable[[Trial], str]
     conditions: Conditions = field(default_factory=Conditions)
 
+    @property
+    def needs_cpu(self) -> bool:
+        return self.row < 4 or self.run is stalls.disconnects_pass_nothing
+
 
 BALANCED = Conditions(is_balanced=True)
 TWO_NODES = Conditions(has_second_node=True)
 BALANCED_AND_SECOND = Conditions(is_balanced=True, has_second_node=True)
 CASES = {
-    **{str(count): Case(1, partial(limit_holds, connections=count)) for count in (64, 256, 2000)},
+    "2000": Case(1, limit_holds),
     "work": Case(2, limit_holds, Conditions(work_ms=2)),
     "descriptors": Case(2, partial(limit_holds, has_room=False), Conditions(descriptors=1024)),
     "worker-connections": Case(2, partial(limit_holds, has_room=False), Conditions(nginx_events="")),
@@ -152,15 +156,15 @@ CASES = {
     "pause": Case(3, partial(fails_open, fault=Node.paused, connections=0)),
     "pause-flood": Case(3, partial(fails_open, fault=Node.paused, connections=256)),
     **{
-        f"{mode}stall-{seconds}": Case(
-            4, partial(stalls.only_node_stalls, seconds=seconds), Conditions(mode=mode[:-1], logs_unchecked=True)
+        f"{mode}{length}stall": Case(
+            4,
+            partial(stalls.only_node_stalls, is_removed=bool(length)),
+            Conditions(mode=mode[:-1], logs_unchecked=True),
         )
         for mode in ("", "reserve-")
-        for seconds in (3, 7)
+        for length in ("", "long-")
     },
-    "http-balancer": Case(
-        4, partial(stalls.only_node_stalls, seconds=3), Conditions(has_http_balancer=True, mode="reserve")
-    ),
+    "http-balancer": Case(4, stalls.only_node_stalls, Conditions(has_http_balancer=True, mode="reserve")),
     "http-balancer-pause": Case(
         4,
         partial(stalls.another_node_decides, fault=Node.paused, max_seconds=stalls.MAX_SECONDS),

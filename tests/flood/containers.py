@@ -32,7 +32,6 @@ def docker(*arguments: str, stdin: bytes = b"") -> str:
 @contextmanager
 def start_containers(folder: Path, binary: Path) -> Iterator[tuple[Nodes, list[str]]]:
     """Moves the nodes of `tollgate dev` into containers, as yet without a limit. Also yields the containers' ids."""
-    folder.mkdir()
     with start_nodes(folder, is_patient=False, is_metered=False, size=SIZE) as nodes, ExitStack() as cleanup:
         image = docker("import", "-", stdin=EMPTY_TAR)
         cleanup.callback(docker, "rmi", image)
@@ -90,4 +89,4 @@ def expect_warning(binary: Path, node: Node, cpus: float) -> None:
             in subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False).stdout
         )
 
-    expect("status names the CPU limit", is_shown, 10)
+    expect("status names the CPU limit", is_shown)

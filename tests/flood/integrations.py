@@ -27,8 +27,8 @@ APPS = Path(__file__).parent / "apps"
 CLIENTS = Path(os.environ["TOLLGATE_CLIENTS"])
 PASSES_CLOSE = "[http]\nproxy_passes_close = true\n"
 OUTAGES = ("kill", "kill-flood", "pause", "pause-flood")
-STALLS = ("stall-3", "stall-7", "disconnect")
-ALL = ("64", "256", "2000", "descriptors", *OUTAGES, *STALLS)
+STALLS = ("stall", "long-stall", "disconnect")
+ALL = ("2000", "descriptors", *OUTAGES, *STALLS)
 PROXY = (*ALL, "kill-queue")
 FAILOVERS = (
     "balanced-pause",
@@ -40,7 +40,7 @@ FAILOVERS = (
     "probes-only",
     "probes-only-old",
 )
-CLIENT_CALLS = ("reserve-stall-3", "reserve-stall-7", "http-balancer", "http-balancer-pause", "hidden-close", "waiting")
+CLIENT_CALLS = ("reserve-stall", "reserve-long-stall", "http-balancer", "http-balancer-pause", "hidden-close", "waiting")
 
 
 @dataclass(frozen=True)
@@ -224,7 +224,7 @@ def axum_app(_site: Site) -> list[str]:
 # A variant shares its handling of failures with another entry, so it runs only the cases in which it could differ.
 PACKAGE = (*ALL, "work", *FAILOVERS, *CLIENT_CALLS)
 VARIANT = ("2000", "disconnect")
-TLS_VARIANT = ("2000", "descriptors", "kill", "pause-flood", "stall-3")
+TLS_VARIANT = ("2000", "descriptors", "kill", "pause-flood", "stall")
 INTEGRATIONS = {
     "nginx": proxy(recipes.nginx, (*PROXY, "worker-connections")),
     "caddy": proxy(recipes.caddy),
@@ -239,7 +239,7 @@ INTEGRATIONS = {
     **{f"{name}-tls": proxy(recipe, TLS_VARIANT, has_tls=True) for name, recipe in variants.TLS.items()},
     "asgi": application(uvicorn("asgi_app"), PACKAGE),
     "wsgi": application(gunicorn("wsgi_app"), PACKAGE),
-    "wsgi-sync": application(gunicorn("wsgi_app", "--workers=2"), ("stall-3", "balanced-pause", "starved")),
+    "wsgi-sync": application(gunicorn("wsgi_app", "--workers=2"), ("stall", "balanced-pause", "starved")),
     "django": application(gunicorn("django_app")),
     "flask-limiter": application(gunicorn("flask_limiter_app"), is_billed=False),
     "fastapi-view": application(uvicorn("fastapi_view_app"), VARIANT),

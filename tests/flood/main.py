@@ -5,12 +5,19 @@ import shutil
 import signal
 import sys
 import tempfile
+from concurrent.futures import ProcessPoolExecutor
 from fnmatch import fnmatch
+from functools import partial
 from pathlib import Path
 
 from cases import CASES, Trial
 from integrations import INTEGRATIONS, start_site
-from nodes import start_nodes
+from nodes import Nodes, start_nodes
+from sample import Cell, changed_since, sample
+from verdicts import Verdict, exit_code, judge
+
+LANES = 3
+"""The number of clusters that run the cases which mostly wait."""
 
 
 def parse_arguments():
@@ -21,6 +28,8 @@ def parse_arguments():
     parser.add_argument("--seconds", type=float, default=10, help="the length of a flood in rows 1 and 2 (default: 10)")
     parser.add_argument("--patient", action="store_true", help="for a busy machine: nodes never give up on an owner")
     parser.add_argument("--unmetered", action="store_true", help="for the case `survey` with nodes before 0.4.0")
+    parser.add_argument("--sample", type=int, metavar="ROTATION", help="runs only a sample of the cells")
+    parser.add_argument("--since", default="HEAD", metavar="COMMIT", help="a sample includes what has changed since")
     arguments = parser.parse_args()
     for pattern in arguments.integrations:
         if not any(fnmatch(name, pattern) for name in INTEGRATIONS):
@@ -37,36 +46,55 @@ def select(arguments):
         for case in arguments.case or integration.cases
         if not arguments.row or CASES[case].row in arguments.row
     ]
+    if arguments.sample is not None:
+        sampled = sample(arguments.sample) | changed_since(arguments.since)
+        pairs = [pair for pair in pairs if pair in sampled]
     return sorted(pairs, key=lambda pair: CASES[pair[1]].row >= 3)
 
 
-def main():
-    arguments = parse_arguments()
-    pairs = select(arguments)
-    if not pairs:
-        sys.exit("no case is selected")
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
+def run_cell(cell: Cell, nodes: Nodes, folder: Path, seconds: float) -> str:
+    name, case_name = cell
+    integration = INTEGRATIONS[name]
+    case = CASES[case_name]
+    node = nodes.secured() if integration.has_tls else nodes.plain
+    nodes.wait_until_settled()
+    logs = folder / f"{name}-{case_name}"
+    with start_site(integration, case.conditions, node, nodes, logs) as site:
+        figures = case.run(Trial(site, node, nodes, seconds))
+    shutil.rmtree(logs)
+    return figures
+
+
+def run_lane(arguments: argparse.Namespace, cells: list[Cell]) -> dict[Cell, Verdict]:
+    """Runs each cell once, on a new cluster."""
+    if not cells:
+        return {}
     folder = Path(tempfile.mkdtemp(prefix="tollgate-flood-"))
-    failures = 0
+    verdicts = {}
     with start_nodes(folder, arguments.patient, not arguments.unmetered) as nodes:
-        for name, case_name in pairs:
-            integration = INTEGRATIONS[name]
-            case = CASES[case_name]
-            node = nodes.secured() if integration.has_tls else nodes.plain
-            nodes.wait_until_settled()
-            logs = folder / f"{name}-{case_name}"
-            try:
-                with start_site(integration, case.conditions, node, nodes, logs) as site:
-                    result = "passed  " + case.run(Trial(site, node, nodes, arguments.seconds))
-                shutil.rmtree(logs)
-            except AssertionError as error:
-                result = f"FAILED  {error}"
-                failures += 1
-            print(f"{name:18}{case_name:20}{result}", flush=True)
-    if failures:
-        sys.exit(f"{failures} of {len(pairs)} cases failed; their logs are in {folder}")
-    shutil.rmtree(folder)
+        for cell in cells:
+            test = partial(run_cell, cell, nodes, folder, arguments.seconds)
+            verdicts[cell] = judge(f"{cell[0]:18}{cell[1]:20}", test, attempts=1)
+    if set(verdicts.values()) == {Verdict.PASSED}:
+        shutil.rmtree(folder)
+    else:
+        print(f"logs: {folder}", flush=True)
+    return verdicts
+
+
+def main() -> int:
+    arguments = parse_arguments()
+    cells = select(arguments)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    run = partial(run_lane, arguments)
+    waiting = [(name, case) for name, case in cells if not CASES[case].needs_cpu]
+    verdicts = run([cell for cell in cells if cell not in waiting])
+    with ProcessPoolExecutor(LANES) as pool:
+        for lane in pool.map(run, [waiting[first::LANES] for first in range(LANES)]):
+            verdicts |= lane
+    verdicts |= run([cell for cell in cells if verdicts[cell] is Verdict.INCONCLUSIVE])
+    return exit_code(verdicts.values())
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())

@@ -52,6 +52,10 @@ class Node:
         counter = json.loads(self.get(f"/v1/keys?policy=api&limit=per-ip&attr.ip={address}"))
         return counter["owner"] == self.announcement["id"]
 
+    def lists(self, other: "Node") -> bool:
+        members = json.loads(self.get("/v1/cluster"))["members"]
+        return any(member["id"] == other.announcement["id"] and member["phase"] == "active" for member in members)
+
     def is_settled(self, size=3):
         try:
             self.get("/readyz")

@@ -7,6 +7,8 @@ import json
 import os
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 PACKAGES = {"python": "asgi", "node": "express", "go": "go"}
@@ -18,24 +20,28 @@ def survey(integration, **environment):
     command = [Path(__file__).with_name("run"), integration, "--case=survey", "--unmetered"]
     result = subprocess.run(command, env=os.environ | environment, stdout=subprocess.PIPE, text=True, check=False)
     assert result.returncode == 0, result.stdout
-    return json.loads(result.stdout.partition("passed")[2])
+    return json.loads(result.stdout.partition(" passed ")[2].splitlines()[0])
+
+
+def compare(checkout: Path, binary: Path, package: str) -> None:
+    integration = PACKAGES[package]
+    clients = checkout / "clients"
+    newer = survey(integration, TOLLGATE_BINARY=binary)
+    print(f"today's {package} package, node {checkout.name}: {newer}", flush=True)
+    assert not newer["repeats"] and not newer["errors"] and newer["slowest"] < 10
+    if (clients / package).exists():
+        own = survey(integration, TOLLGATE_CLIENTS=clients, TOLLGATE_BINARY=binary)
+        older = survey(integration, TOLLGATE_CLIENTS=clients)
+        print(f"{package} package {checkout.name}, today's node: {older}; its own: {own}", flush=True)
+        assert all(older[name] <= own[name] + noise for name, noise in NOISE.items())
 
 
 def main():
     checkout, binary = (Path(argument).resolve() for argument in sys.argv[1:])
-    clients = checkout / "clients"
-    for package, integration in PACKAGES.items():
-        # Middleware needs nodes of 0.3.0, which also has the first packages.
-        if not clients.exists():
-            return
-        newer = survey(integration, TOLLGATE_BINARY=binary)
-        print(f"today's {package} package, node {checkout.name}: {newer}", flush=True)
-        assert not newer["repeats"] and not newer["errors"] and newer["slowest"] < 10
-        if (clients / package).exists():
-            own = survey(integration, TOLLGATE_CLIENTS=clients, TOLLGATE_BINARY=binary)
-            older = survey(integration, TOLLGATE_CLIENTS=clients)
-            print(f"{package} package {checkout.name}, today's node: {older}; its own: {own}", flush=True)
-            assert all(older[name] <= own[name] + noise for name, noise in NOISE.items())
+    if not (checkout / "clients").exists():
+        sys.exit(f"{checkout} has no packages; the first release with them is 0.3.0")
+    with ThreadPoolExecutor(len(PACKAGES)) as pool:
+        list(pool.map(partial(compare, checkout, binary), PACKAGES))
 
 
 if __name__ == "__main__":

@@ -8,7 +8,7 @@ import struct
 import threading
 import time
 from collections import Counter
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from dataclasses import dataclass
 
@@ -36,6 +36,8 @@ class Traffic:
         self.exhausted = trial.exhausted_client()
         self.ledger = Ledger(trial, avoided_owner).prepare(RATE * (seconds + 2))
         self.handled = trial.site.handled()
+        self.calls = []
+        self.starting = threading.Lock()
         self.responses = []
         self.passed = 0
 
@@ -45,19 +47,28 @@ class Traffic:
 
         def start_requests():
             while not is_over.wait(1 / RATE):
-                calls.extend(pool.submit(self.timed, send) for send in (self.exhausted.send, self.ledger.send))
+                with self.starting:
+                    self.calls += [pool.submit(self.timed, send) for send in (self.exhausted.send, self.ledger.send)]
 
-        calls = []
         with ThreadPoolExecutor(2 * RATE * MAX_SECONDS) as pool:
             starter = pool.submit(start_requests)
             try:
-                expect("the traffic has begun", lambda: len(calls) >= RATE)
+                self.advance(RATE)
                 yield
             finally:
                 is_over.set()
                 starter.result()
-        self.responses = [call.result() for call in calls]
+        self.responses = [call.result() for call in self.calls]
         self.passed = self.trial.site.handled() - self.handled
+
+    def advance(self, requests: int) -> None:
+        goal = len(self.calls) + requests
+        expect(f"{requests} more requests start", lambda: len(self.calls) >= goal)
+
+    def drain(self) -> None:
+        """Starts no request until all earlier ones have ended."""
+        with self.starting:
+            wait(self.calls)
 
     @staticmethod
     def timed(send):
@@ -157,13 +168,19 @@ def nothing_is_repeated(trial):
     return traffic.figures()
 
 
-def only_node_stalls(trial, seconds):
-    traffic = Traffic(trial, seconds + 3)
+def only_node_stalls(trial, is_removed=False):
+    """The stall lasts until the integration has given up on its checks, and perhaps until the cluster has too."""
+    traffic = Traffic(trial, 3)
     with traffic.running():
         with trial.node.paused():
-            time.sleep(seconds)
+            traffic.advance(2 * RATE)
+            if is_removed:
+                expect("the node is removed", lambda: not trial.nodes.members[2].lists(trial.node))
+            # A response that crosses its check's timeout is lost, which P14 allows. So only new checks may wait.
+            traffic.drain()
+            traffic.advance(4)
         resumed_at = time.monotonic()
-        time.sleep(2)
+        traffic.advance(4 * RATE)
     assert traffic.slowest() < trial.site.integration.hang_seconds, traffic.figures()
     if trial.site.conditions.mode == "reserve":
         # The client needs one probe to find that the node is back.

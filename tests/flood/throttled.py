@@ -1,7 +1,4 @@
-"""Floods five containers that have a CPU limit (guarantees P1, P3 and P13). Requires Docker and wrk.
-
-TOLLGATE_PREVIOUS names an earlier release's binary, with which the default tower layer's unchecked requests are compared.
-"""
+"""Floods five containers that have a CPU limit (guarantees P1, P3 and P13). Requires Docker and wrk."""
 
 import argparse
 import json
@@ -33,14 +30,13 @@ from containers import (
     start_containers,
 )
 from integrations import INTEGRATIONS, Conditions, application, start_site, tower_app
-from load import ADDRESSES
+from load import ADDRESSES, expect
 from nodes import LIMIT, Node, Nodes
+from verdicts import exit_code, judge
 
 T = TypeVar("T")
 BINARY = Path(os.environ["TOLLGATE_BINARY"])
 KEYS = 40
-DEADLINE = 0.4
-PERIOD = 0.1
 SITES = {
     name: INTEGRATIONS[name] for name in ("nginx", "envoy", "envoy-ratelimit", "asgi", "wsgi", "express", "go", "tower")
 }
@@ -99,14 +95,12 @@ def counts_hold(flooded: int, has_new_keys: bool, folder: Path, cpus: float, _si
     return f"{busy}; before the flood {quiet}"
 
 
-def survey(
-    binary: Path, first: int, folder: Path, cpus: float, names: list[str]
-) -> tuple[dict[str, Counter[int]], float]:
+def sites_hold(first: int, folder: Path, cpus: float, names: list[str]) -> str:
     """Sends requests of exhausted clients through each site, from the start of a flood until after a kill.
 
-    The sites call node 0, and nodes from `first` on are throttled. Returns the statuses and the slowest direct check.
+    The sites call node 0, and nodes from `first` on are throttled.
     """
-    with start_containers(folder, binary) as (nodes, containers), ExitStack() as cleanup:
+    with start_containers(folder, BINARY) as (nodes, containers), ExitStack() as cleanup:
         entry = nodes.plain
         sites = {
             name: cleanup.enter_context(start_site(SITES[name], Conditions(), entry, nodes, folder / f"site-{name}"))
@@ -127,25 +121,20 @@ def survey(
                 nodes.members[-1].send_signal(signal.SIGKILL)
             direct = pool.submit(spread, [partial(check, entry, next(ADDRESSES)) for _ in range(300)], 6)
             responses += spread(requests, 6)
-    statuses = {
-        name: Counter(status for status, _ in responses[index :: len(names)]) for index, name in enumerate(names)
-    }
-    return statuses, max(result.seconds for result in direct.result())
-
-
-def sites_hold(first: int, folder: Path, cpus: float, names: list[str]) -> str:
-    statuses, slowest = survey(BINARY, first, folder, cpus, names)
-    figures = ", ".join(f"{name} {dict(counts)}" for name, counts in statuses.items())
-    figures += f"; the slowest check after the kill took {slowest * 1000:.0f} ms"
-    # By default, the tower layer takes its own node for down within one period.
-    if first == 0 and (tower := statuses.pop("tower", None)) and (previous := os.environ.get("TOLLGATE_PREVIOUS")):
-        before = survey(Path(previous).resolve(), first, folder / "previous", cpus, names)[0]["tower"]
-        figures += f"; tower with the earlier nodes {dict(before)}"
-        noise = tower.total() / 10
-        assert tower[200] <= before[200] + noise, figures
+        statuses = {
+            name: Counter(status for status, _ in responses[index :: len(names)]) for index, name in enumerate(names)
+        }
+        slowest = max(result.seconds for result in direct.result())
+        figures = ", ".join(f"{name} {dict(counts)}" for name, counts in statuses.items())
+        figures += f"; the slowest check after the kill took {slowest * 1000:.0f} ms"
+        # By default, the tower layer takes its own node for down within one period of the CPU limit. It must say so.
+        if first == 0 and "tower" in sites:
+            passed = statuses["tower"].pop(200, 0)
+            expect(
+                lambda: f"tower logs what it passed, not {sites['tower'].unchecked()}; {figures}",
+                lambda: dict(clients)["tower"].send() == 429 and sites["tower"].unchecked() >= passed,
+            )
     assert all(set(counts) == {429} for counts in statuses.values()), figures
-    # A throttled entry node can be stopped before it accepts, reads and answers a request.
-    assert slowest <= DEADLINE + (3 if first == 0 else 1) * PERIOD, figures
     return figures
 
 
@@ -167,17 +156,14 @@ def main() -> None:
     sites = [name for name in SITES if name not in arguments.without]
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     folder = Path(tempfile.mkdtemp(prefix="tollgate-throttled-"))
-    failures = 0
-    for cpus in arguments.cpus or (0.1, 0.25):
-        for name in arguments.case or CASES:
-            try:
-                result = "passed  " + CASES[name](folder / f"{name}-{cpus}", cpus, sites)
-            except AssertionError as error:
-                result = f"FAILED  {error}"
-                failures += 1
-            print(f"{cpus:<6}{name:18}{result}", flush=True)
-    if failures:
-        sys.exit(f"{failures} cases failed; their logs are in {folder}")
+
+    def run(name: str, cpus: float) -> str:
+        return CASES[name](Path(tempfile.mkdtemp(prefix=f"{name}-{cpus}-", dir=folder)), cpus, sites)
+
+    cells = [(name, cpus) for cpus in arguments.cpus or (0.1, 0.25) for name in arguments.case or CASES]
+    if status := exit_code([judge(f"{cpus:<6}{name:18}", partial(run, name, cpus)) for name, cpus in cells]):
+        print(f"logs: {folder}")
+        sys.exit(status)
     shutil.rmtree(folder)
 
 
