@@ -1,6 +1,10 @@
 """Fails if a public Rust item of an earlier release is missing or has changed.
 
-Usage: public_api.py OLD NEW, two directories of rustdoc JSON from one toolchain.
+Usage: public_api.py DIRECTORY [--write], with the rustdoc JSON of this checkout.
+
+public_api.json.xz lists the facts about the last release's items, which include those of all earlier releases.
+`--write` replaces the list. It depends on rustdoc's format, so for a toolchain with another format, write it
+again from the last release's commit.
 
 Compares paths, signatures, constness, trait implementations (auto traits included), and the member
 lists of exhaustive structs, enums and traits.
@@ -12,19 +16,22 @@ struct with public fields needs a re-export.
 
 Rustdoc leaves out `#[doc(hidden)]` items, so they are outside the promise and may change. Hiding an item
 that a release documents counts as removing it.
-
-public_api_known.txt lists the breaks that do not fail the check.
 """
 
+import argparse
 import json
+import lzma
+import re
 import sys
+from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
 UNSTABLE_TRAITS = {"Freeze", "UnsafeUnpin", "StructuralPartialEq"}
-# Compatible signature changes. serve_stream takes any Limiter, and every Checker is a Limiter.
-GENERALISED = {"tollgate_api::serve_stream"}
+RELEASED = Path(__file__).with_suffix(".json.xz")
+PATH = re.compile(r"\w+(?:::\w+)+")
 TYPE_KINDS = {"struct", "enum", "union", "trait", "type_alias"}
+Fact = tuple[str, str]
 
 
 class Crate:
@@ -33,6 +40,7 @@ class Crate:
     def __init__(self, file):
         document = json.loads(file.read_text())
         self.index, self.paths = document["index"], document["paths"]
+        self.format = document["format_version"]
         self.root = Item(self, str(document["root"]))
 
 
@@ -82,11 +90,9 @@ class Release:
         for path, item in self.types.items():
             self.names.setdefault(item, path)
 
-    def adopt_names(self, newer):
-        """Names each type after the type that its path leads to in a newer release."""
-        for item, path in self.names.items():
-            if path in newer.types:
-                self.names[item] = newer.names[newer.types[path]]
+    def translate(self, text: str) -> str:
+        """Replaces each path of a type with that type's name in this release."""
+        return PATH.sub(lambda path: self.names.get(self.types.get(path[0]), path[0]), text)
 
     def resolve(self, crate, item_id):
         """Returns the item that an id refers to, or None if it belongs to a third party."""
@@ -191,7 +197,7 @@ class Release:
             closed = children if len(children) == len(fields) else None
             if shape != "braced" and closed is not None and exhaustive and item == exported:
                 yield path, f"is a {shape} constructor"
-        elif kind != "module" and path not in GENERALISED:
+        elif kind != "module":
             yield path, f"{kind} {canonical(body)}"
             if kind == "function" and body["header"]["is_const"]:
                 yield path, "is const"
@@ -218,7 +224,7 @@ class Release:
         yield path, f"implements {trait}"
         for child in impl.children(body["items"]):
             if child.kind == "assoc_type":
-                yield path, f"has {child['name']} = {self.canonical(impl.crate, child.body['type'])} in {trait}"
+                yield path, f"implements {trait} with {child['name']} = {self.canonical(impl.crate, child.body['type'])}"
 
 
 def argument_name(argument):
@@ -237,24 +243,35 @@ def shape_and_fields(body):
     return "braced", fields["fields"] + [None] * fields["has_stripped_fields"]
 
 
-def compare(old_directory, new_directory):
-    """Returns the facts of the old release that still hold, and those that do not."""
-    old, new = Release(old_directory), Release(new_directory)
-    old.adopt_names(new)
-    promised, offered = old.facts(), new.facts()
+def compare(released: Iterable[Fact], new: Release) -> tuple[set[Fact], set[Fact]]:
+    """Returns the released facts that still hold, and those that do not."""
+    # An implementation is listed under its type's name, and every other fact under each path that leads to its item.
+    promised = {
+        (new.translate(path) if fact.startswith("implements ") else path, new.translate(fact))
+        for path, fact in released
+    }
+    offered = new.facts()
     return promised & offered, promised - offered
 
 
-def main():
-    kept, broken = compare(*sys.argv[1:])
-    lines = Path(__file__).with_name("public_api_known.txt").read_text().splitlines()
-    patterns = [line for line in lines if line and not line.startswith("#")]
-    known = {(path, fact) for path, fact in broken if any(it in f"{path}: {fact}" for it in patterns)}
-    broken -= known
+def main() -> bool:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("directory")
+    parser.add_argument("--write", action="store_true")
+    arguments = parser.parse_args()
+    current = Release(arguments.directory)
+    version = current.crates[0].format
+    if arguments.write:
+        listing = json.dumps({"format": version, "facts": sorted(current.facts())}, indent=0)
+        RELEASED.write_bytes(lzma.compress(listing.encode()))
+    released = json.loads(lzma.decompress(RELEASED.read_bytes()))
+    if released["format"] != version:
+        sys.exit(f"{RELEASED.name} has rustdoc's format {released['format']}, not {version}; see --help")
+    kept, broken = compare(released["facts"], current)
     for path, fact in sorted(broken):
         print(f"{path}: no longer true: {fact[:200]}")
-    print(f"{len(kept)} passed, {len(broken)} failed, {len(known)} known")
-    return bool(broken)
+    print(f"{len(kept)} passed, {len(broken)} failed")
+    return bool(broken) or not kept
 
 
 if __name__ == "__main__":

@@ -7,7 +7,7 @@ import unittest
 from functools import partial
 from pathlib import Path
 
-from public_api import compare
+from public_api import Release, compare
 
 
 def document(directory, crates):
@@ -31,7 +31,7 @@ def breaks(old, new):
             document(Path(scratch, name), crates if isinstance(crates, dict) else {"a": crates})
             for name, crates in (("old", old), ("new", new))
         )
-        kept, broken = compare(old, new)
+        kept, broken = compare(Release(old).facts(), Release(new))
     assert kept
     return {path for path, _fact in broken}
 

@@ -17,6 +17,7 @@ import sys
 import tempfile
 import tomllib
 from collections import defaultdict
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from xml.etree import ElementTree
 
@@ -123,32 +124,44 @@ def compare(results, differences):
     return problems + [f"unlisted failure: {name}\n{failure}" for name, failure in unlisted]
 
 
+SUITES = {"python": run_python, "node": run_node, "go": run_go}
+
+
+def run_suite(commit: str, language: str) -> list[tuple[str, str | None]]:
+    """Each suite changes its own copy of the release."""
+    with tempfile.TemporaryDirectory() as root:
+        run(["git", "archive", f"--output={root}/release.tar", commit], CLIENTS.parent)
+        run(["tar", "-xf", "release.tar"], root)
+        return SUITES[language](Path(root, "clients", language))
+
+
 def main():
-    suites = {"python": run_python, "node": run_node, "go": run_go}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("commits", nargs="+")
-    parser.add_argument("--only", choices=suites)
+    parser.add_argument("--only", choices=SUITES)
     arguments = parser.parse_args()
     if not os.path.isfile(binary := os.environ.get("TOLLGATE_BINARY", "")):
         parser.error("TOLLGATE_BINARY must name the tollgate binary")
     os.environ.update(TOLLGATE_BINARY=os.path.abspath(binary), NODE_PATH="/usr/share/nodejs")
     differences = tomllib.loads(Path(__file__).with_suffix(".toml").read_text())
     has_problems = False
-    for commit in arguments.commits:
-        with tempfile.TemporaryDirectory() as root:
-            run(["git", "archive", f"--output={root}/release.tar", commit], CLIENTS.parent)
-            run(["tar", "-xf", "release.tar"], root)
-            for language in [arguments.only] if arguments.only else suites:
-                folder = Path(root, "clients", language)
-                if not folder.exists():
-                    continue
-                results = suites[language](folder)
-                expected = [entry for entry in differences.get(language, ()) if commit in entry["releases"]]
-                problems = compare(results, expected)
-                passed = sum(failure is None for _, failure in results)
-                summary = f"{commit} {language}: {passed} of {len(results)} tests pass, {len(problems)} problems"
-                print(*problems, summary, sep="\n", flush=True)
-                has_problems |= bool(problems)
+    suites = [
+        (commit, language)
+        for language in ([arguments.only] if arguments.only else SUITES)
+        for commit in arguments.commits
+        if run(["git", "ls-tree", commit, language], CLIENTS)
+    ]
+    if lacking := set(arguments.commits) - {commit for commit, _ in suites}:
+        parser.error(f"there is no package to test in {', '.join(lacking)}")
+    # The suites mostly wait.
+    with ThreadPoolExecutor(3) as pool:
+        for (commit, language), results in zip(suites, pool.map(run_suite, *zip(*suites))):
+            expected = [entry for entry in differences.get(language, ()) if commit in entry["releases"]]
+            problems = compare(results, expected)
+            passed = sum(failure is None for _, failure in results)
+            summary = f"{commit} {language}: {passed} of {len(results)} tests pass, {len(problems)} problems"
+            print(*problems, summary, sep="\n", flush=True)
+            has_problems |= bool(problems)
     return int(has_problems)
 
 
