@@ -34,3 +34,4 @@ jobs:
           persist-credentials: false
       - run: rustup toolchain install --profile minimal --no-self-update "$RUSTUP_TOOLCHAIN"
       - run: cargo test --locked --no-fail-fast
+      - run: cargo test --locked --test sim

@@ -41,7 +41,7 @@ jobs:
           persist-credentials: false
           # The tests build earlier releases from the history.
           fetch-depth: 0
-      - run: .ci/hosted bash -c ".ci/install && .ci/long $PART"
+      - run: .ci/hosted bash -c ".ci/install && .ci/long --full $PART"
         env:
           PART: ${{ matrix.part }}
 
@@ -70,3 +70,4 @@ jobs:
           persist-credentials: false
       - run: rustup toolchain install --profile minimal --no-self-update "$RUSTUP_TOOLCHAIN"
       - run: cargo test --locked
+      - run: cargo test --locked --test sim
