@@ -170,7 +170,7 @@ def through_chart(release: Release) -> Iterator[str]:
         # A node that stops does not wait for the end of the hour.
         release.scale(0)
         release.await_ready(0)
-    if problem := customers.problem(str(release.work / "stage/image/tollgate"), folder / "events.jsonl"):
+    if problem := customers.problem(str(release.work / "stage/tollgate"), folder / "events.jsonl"):
         yield problem
 
 
