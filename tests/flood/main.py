@@ -92,7 +92,9 @@ def main() -> int:
     with ProcessPoolExecutor(LANES) as pool:
         for lane in pool.map(run, [waiting[first::LANES] for first in range(LANES)]):
             verdicts |= lane
-    verdicts |= run([cell for cell in cells if verdicts[cell] is Verdict.INCONCLUSIVE])
+    if repeats := [cell for cell in cells if verdicts[cell] is Verdict.INCONCLUSIVE]:
+        verdicts |= run(repeats)
+        print(f"repeated after a stall of the host: {', '.join(map(' '.join, repeats))}")
     return exit_code(verdicts.values())
 
 

@@ -11,6 +11,8 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
+from verdicts import judge
+
 PACKAGES = {"python": "asgi", "node": "express", "go": "go"}
 NOISE = {"repeats": 0, "errors": 0, "slowest": 0.5, "passed": 10}
 """By how much two runs of the same programs may differ."""
@@ -19,7 +21,9 @@ NOISE = {"repeats": 0, "errors": 0, "slowest": 0.5, "passed": 10}
 def survey(integration, **environment):
     command = [Path(__file__).with_name("run"), integration, "--case=survey", "--unmetered"]
     result = subprocess.run(command, env=os.environ | environment, stdout=subprocess.PIPE, text=True, check=False)
-    assert result.returncode == 0, result.stdout
+    if result.returncode:
+        print(result.stdout)
+        sys.exit(result.returncode)
     return json.loads(result.stdout.partition(" passed ")[2].splitlines()[0])
 
 
@@ -40,8 +44,13 @@ def main():
     checkout, binary = (Path(argument).resolve() for argument in sys.argv[1:])
     if not (checkout / "clients").exists():
         sys.exit(f"{checkout} has no packages; the first release with them is 0.3.0")
-    with ThreadPoolExecutor(len(PACKAGES)) as pool:
-        list(pool.map(partial(compare, checkout, binary), PACKAGES))
+
+    def compare_all() -> str:
+        with ThreadPoolExecutor(len(PACKAGES)) as pool:
+            list(pool.map(partial(compare, checkout, binary), PACKAGES))
+        return ", ".join(PACKAGES)
+
+    sys.exit(judge(checkout.name, compare_all).value)
 
 
 if __name__ == "__main__":

@@ -44,6 +44,9 @@ class Parts(unittest.TestCase):
         self.assertEqual(status, 0)
         self.assertRegex(output, r"early +SKIPPED\nexits +SKIPPED\ngood +passed")
 
+    def test_skipping_every_part_is_no_pass(self) -> None:
+        self.assertEqual(run("good", skip="good")[0], 1)
+
     def test_listing_runs_nothing(self) -> None:
         self.assertEqual(run("--list"), (0, "early\nexits\ngood\n"))
 
