@@ -25,7 +25,7 @@ fn until_all(cluster: &Dev, numbers: std::ops::Range<usize>, admits: bool, by: &
     let set_at = now();
     for number in numbers {
         let mut node = cluster.node(number);
-        until("the switch is in force", AGREE, || {
+        until("the switch applies", AGREE, || {
             let answer = node.check(CLIENT).ok()?;
             let is_so = answer.is_allowed() == admits && answer.limit()["decided_by"] == by;
             is_so.then_some(())
