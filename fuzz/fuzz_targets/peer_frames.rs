@@ -10,7 +10,10 @@ use tollgate_wire::{
     identity::Identity,
     peer::{self, MemberStatus, Request},
     relay::Relayed,
-    replica::{self, Delivery},
+    replica::{
+        self, Delivery,
+        tokens::{TokenDelivery, TokenOrder},
+    },
 };
 
 const NOW: Nanos = Nanos::from_millis(1 << 38);
@@ -46,6 +49,8 @@ fn decode(body: &[u8]) {
         |out, it| it.put(out),
     );
     round_trip(body, replica::read_order, replica::put_order);
+    round_trip(body, TokenOrder::read, |out, order| order.put(out));
+    round_trip(body, TokenDelivery::read, |out, delivery| delivery.put(out));
     round_trip(
         body,
         |it| decode_gossip::<Identity>(it),

@@ -10,7 +10,8 @@
 //! INV-LATE-COUNTS-NOTHING ([`PauseWatch`]), INV-DECIDED-ONCE ([`DedupRing`]), INV-GIVEN-BACK-ONCE
 //! ([`AdjustmentWindow`]), INV-REFUSAL-KEEPS-NOTHING ([`Combiner`]), INV-DENIAL-SOUND ([`NegativeCache`]),
 //! INV-SWITCHES-CONVERGE ([`SwitchBoard`]), INV-STATE-CONVERGES ([`StateMap`]),
-//! INV-OWED-UNTIL-ACKNOWLEDGED ([`ReportScheduler`]), INV-CREDIT-BOUNDED (`CreditAccounts`).
+//! INV-OWED-UNTIL-ACKNOWLEDGED ([`ReportScheduler`]), INV-CREDIT-BOUNDED (`CreditAccounts`),
+//! INV-ONE-TOKEN (`SlotTokens`).
 
 #![warn(
     clippy::arithmetic_side_effects,
@@ -40,6 +41,7 @@ mod placement;
 mod replication_stream;
 pub mod sabotage;
 mod series_transfer;
+mod slot_tokens;
 mod state_map;
 mod switch_board;
 #[cfg(test)]
@@ -99,6 +101,8 @@ pub use self::check::{
     combiner::ChargeSource,
     credit::{ChargeDue, CreditAccounts, CreditTerms, MAX_CREDIT_ACCOUNTS, OwnerResponse},
 };
+#[doc(hidden)]
+pub use self::slot_tokens::SlotTokens;
 
 #[expect(deprecated, reason = "released names stay exported")]
 pub use self::compat::{

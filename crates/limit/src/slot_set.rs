@@ -13,13 +13,13 @@ const WORDS: usize = SLOT_COUNT / BITS;
 const MAX_SPARSE: usize = 64;
 
 /// A set of slots.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, Hash)]
 pub struct SlotSet {
     words: Words,
 }
 
 /// The number of non-zero words determines the variant, so equal sets have equal representations.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, Hash)]
 enum Words {
     /// `(shard, word)` for each non-zero word, sorted by shard.
     Sparse(Vec<(usize, u64)>),

@@ -9,6 +9,8 @@
 mod batch;
 pub mod saved;
 pub(crate) mod slots;
+#[doc(hidden)]
+pub mod tokens;
 
 use serde::{Deserialize, Serialize};
 use tollgate_limit::{Series, SlotSet};

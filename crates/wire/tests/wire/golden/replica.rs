@@ -1,7 +1,10 @@
 //! Golden bytes of the replication stream.
 
-use tollgate_limit::{Algorithm, Body, CounterKind, Series, SlotSet};
-use tollgate_wire::replica::{Delivery, Order, put_delivery, put_order, read_delivery, read_order};
+use tollgate_limit::{Algorithm, Body, CounterKind, Series, SlotId, SlotSet};
+use tollgate_wire::replica::{
+    Delivery, Order, put_delivery, put_order, read_delivery, read_order,
+    tokens::{Grant, RollCallRequest, RollCallResponse, Standing, TokenDelivery, TokenOrder},
+};
 
 use crate::samples::{algorithms, deliveries, hex, orders, series, unhex};
 
@@ -90,5 +93,53 @@ fn counters_of_every_algorithm() {
                 &format!("00 01 00 {code:02x} {golden} {HEAD} 00"),
             );
         }
+    }
+}
+
+#[test]
+fn token_messages() {
+    let slots: SlotSet = [0, 2, 64, u16::MAX].into_iter().map(SlotId::new).collect();
+    let request = RollCallRequest {
+        round: 2,
+        members: 300,
+        first_version: Some(7),
+        slots: slots.clone(),
+    };
+    for (order, golden) in [
+        (TokenOrder::Epoch(None), "00 00".to_owned()),
+        (TokenOrder::Epoch(Some(5)), "00 01 05".to_owned()),
+        (
+            TokenOrder::RollCall(request),
+            format!("01 02 fb2c01 0107 {SLOTS}"),
+        ),
+    ] {
+        let mut body = Vec::new();
+        order.put(&mut body).unwrap();
+        assert_eq!(body, unhex(&golden));
+        assert_eq!(TokenOrder::read(&body), Ok(order));
+        assert!((0..body.len()).all(|cut| TokenOrder::read(&body[..cut]).is_err()));
+    }
+    let response = |standing| {
+        TokenDelivery::RollCall(RollCallResponse {
+            round: 2,
+            version: 7,
+            standing,
+            claimed: SlotSet::new(),
+        })
+    };
+    for (delivery, golden) in [
+        (
+            TokenDelivery::Grant(Grant { epoch: 5, slots }),
+            &*format!("00 05 {SLOTS}"),
+        ),
+        (response(Standing::Unproven), "01 02 07 00 00"),
+        (response(Standing::SeedsMet), "01 02 07 01 00"),
+        (response(Standing::Established), "01 02 07 02 00"),
+    ] {
+        let mut body = Vec::new();
+        delivery.put(&mut body).unwrap();
+        assert_eq!(body, unhex(golden));
+        assert_eq!(TokenDelivery::read(&body), Ok(delivery));
+        assert!((0..body.len()).all(|cut| TokenDelivery::read(&body[..cut]).is_err()));
     }
 }
