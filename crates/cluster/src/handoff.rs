@@ -17,6 +17,7 @@
 //!
 //! INV-ONE-HOLDER: A stops deciding before B starts. There are three exceptions: B gets the slot from a third node
 //! that has given up waiting for A, one node wrongly considers the other down, or the handoff is late (see below).
+//! `SlotTokens` then makes all but one of them mark their responses.
 //!
 //! INV-ACK-BEFORE-FORGET: A drops the slot's counters only after another node has acknowledged them.
 //!
@@ -47,6 +48,7 @@
 //!
 //! Checks do not call the machine, unless they time out. They read each slot's [`SlotState`], which the machine sets.
 
+mod compat;
 mod give_handler;
 mod incoming;
 mod ledger;
@@ -85,6 +87,7 @@ pub use self::{
     slot_states::{SlotState, SlotStates},
     view::HandoffView,
 };
+use crate::slot_tokens::SlotTokens;
 
 /// Tracks which slots this node holds, and hands them off when the placement changes.
 ///
@@ -134,6 +137,18 @@ impl Handoff {
     /// Lengthens [`RETRY`], and the timeouts that wait for a peer's retry, by `backoff` under load.
     pub const fn set_backoff(&mut self, backoff: Nanos) {
         self.backoff = backoff;
+    }
+
+    /// Sets whether every member marks its responses while it lacks a slot's token.
+    #[doc(hidden)]
+    pub const fn set_has_tokens(&mut self, has_tokens: bool) {
+        self.ledger.long_delays.has_tokens = has_tokens;
+    }
+
+    /// Tells `tokens` which slots this node has.
+    #[doc(hidden)]
+    pub fn update_tokens(&self, tokens: &mut SlotTokens) {
+        tokens.handle_slots(self.ledger.held(), self.ledger.undelivered());
     }
 
     /// The membership or the placement has changed.

@@ -29,6 +29,10 @@ pub const HEARTBEAT: Nanos = Nanos::from_millis(10);
 /// The shortest silence after which a member can be declared down and lose its slots.
 pub const REPLACED_AFTER: Nanos = Nanos::from_millis(1_000);
 
+/// After a longer pause, the node proves again that it has all counts. Standbys count little during a shorter one, and a
+/// busy host has too many of those.
+const LONG_PAUSE: Nanos = Nanos::from_millis(250);
+
 /// A heartbeat that is this late ends a *stall*. Unlike a pause, that does not depend on the check deadline.
 const MIN_STALL: Nanos = Nanos::from_millis(20);
 /// The time in which the node reads the clients' requests that arrived during a stall.
@@ -129,6 +133,15 @@ impl PauseWatch {
             || now.as_nanos() < self.may_be_replaced_until.load(Ordering::Acquire)
     }
 
+    /// Whether the next heartbeat will end a long pause, in which standbys have decided in this node's place.
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn is_in_long_pause(&self, now: Nanos) -> bool {
+        let gap = self.gap(now);
+        gap > LONG_PAUSE.as_nanos() && gap > self.pause_threshold()
+    }
+
     /// How long a client's request that is read at `now` may have waited through a stall; zero if there was none.
     #[doc(hidden)]
     #[must_use]
@@ -168,6 +181,7 @@ impl PauseWatch {
         }
     }
 
+    #[inline]
     fn gap(&self, now: Nanos) -> u64 {
         // Load `idle_until` first: `heartbeat` stores `last_beat` before it clears `idle_until`.
         let idle_until = self.idle_until.load(Ordering::Acquire);

@@ -4,21 +4,25 @@
 //! counts from zero and admits too much. The owner still answers, but marks the response. Counts can be missing because
 //! they are still on a disk, because another node is counting the same key, or because all their copies were lost.
 //!
+//! An owner assumes that another node is counting unless it has the slot's [token](tollgate_cluster::SlotTokens).
+//!
 //! A standby's response is degraded in those cases, and also if the replica is incomplete or the owner seems to be
 //! running. [`standby`] decides that.
 //!
-//! On a healthy node the test costs four atomic reads.
+//! On a healthy node the test costs a few atomic reads.
 
 mod standby;
+mod token_flags;
 
 use std::sync::{
     Arc, OnceLock,
     atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
 };
 
-use tollgate_cluster::{Adjustment, MINORITY_TIMEOUT, SlotStates};
+use tollgate_cluster::{Adjustment, MINORITY_TIMEOUT, PauseWatch, SlotStates};
 use tollgate_limit::{Algorithm, Ask, Change, Nanos, Rule};
 
+pub(crate) use self::token_flags::TokenFlags;
 use crate::{lost_slots::LostSlots, persistence_state::PersistenceState};
 
 /// How long responses stay marked as degraded after the cluster was last found to refuse this node.
@@ -40,6 +44,7 @@ pub(crate) struct Degradation {
     last_pause_at: AtomicU64,
     /// The slots that have lost all copies of their counters.
     pub(crate) lost: Arc<LostSlots>,
+    pub(crate) tokens: Arc<TokenFlags>,
     /// The rules by which [receipt counters](Self::is_receipt_rule) are recognised.
     pub(crate) receipt_rules: OnceLock<Vec<Rule>>,
     /// Whether the cluster may lack counts that are on some node's disk. Either that node is restoring them now, or it
@@ -63,8 +68,21 @@ impl Degradation {
 
     /// Whether an owner's decision is degraded. An owner that does not hold the slot has given up on its handoff.
     #[inline]
-    pub(crate) fn is_degraded_as_owner(&self, now: Nanos, slots: &SlotStates, ask: &Ask) -> bool {
-        !slots.holds(ask.key.slot()) || self.is_degraded(now, ask)
+    pub(crate) fn is_degraded_as_owner(
+        &self,
+        now: Nanos,
+        slots: &SlotStates,
+        pause: &PauseWatch,
+        ask: &Ask,
+    ) -> bool {
+        let slot = ask.key.slot();
+        // Read this first. The tokens are revoked before the heartbeat that ends the pause.
+        let is_revocation_due =
+            pause.is_in_long_pause(now) && self.tokens.has_peers.load(Ordering::Relaxed);
+        !slots.holds(slot)
+            || ((is_revocation_due || !self.tokens.is_unmarked(slot))
+                && !self.is_receipt_rule(&ask.rule))
+            || self.is_degraded(now, ask)
     }
 
     /// A node that is alone while the cluster refuses it keeps separate counts for keys that the cluster also counts.

@@ -245,7 +245,11 @@ impl DirectCounters {
         let fallback_counters = self.checker.fallback_counters();
         fallback_counters.record_owner_usage(now, ask, verdict.used);
         let mut state = CounterState::new(ask, verdict, self.unix_time(now));
-        state.degraded = self.adjuster.local.degradation.is_degraded(now, ask);
+        let local = &self.adjuster.local;
+        state.degraded = match local.slot_states.holds(ask.key.slot()) {
+            true => local.is_degraded(now, &[*ask]),
+            false => local.degradation.is_degraded(now, ask),
+        };
         state
     }
 

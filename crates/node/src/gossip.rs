@@ -219,6 +219,11 @@ impl Control {
         self.published.discovery.load_full()
     }
 
+    /// The shared cell that holds that result.
+    pub(crate) fn discoveries(&self) -> Arc<ArcSwap<DiscoveryReport>> {
+        Arc::clone(&self.published.discovery)
+    }
+
     pub(crate) fn introductions(&self) -> Introductions {
         Introductions(self.commands.downgrade())
     }

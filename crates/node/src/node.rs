@@ -35,7 +35,7 @@ use tokio::sync::{Mutex, Semaphore, mpsc, watch};
 use tollgate_limit::{
     Action, ActionError, AmendedLimit, Ask, CheckError, CheckOptions, Checking, Cost,
     CounterOperation, DecidedCheck, KeyHash, KeySpace, Limit, LimitCheck, LimitSpec, Mode, Nanos,
-    PauseError, Policies, Question, Receipt, ReceiptTerms, Rule, SlotId, Tally,
+    PauseError, Policies, Question, Receipt, ReceiptTerms, Rule, SlotId, SlotSet, Tally,
 };
 use tollgate_wire::{identity::Phase, peer::Hello};
 
@@ -430,6 +430,15 @@ impl Node {
     #[must_use]
     pub fn holds(&self, slot: SlotId) -> bool {
         self.local.slot_states.holds(slot)
+    }
+
+    /// The slots whose token this node has.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn slot_tokens(&self) -> SlotSet {
+        self.local
+            .handoff
+            .read_tokens(|tokens| tokens.machine.tokens().clone())
     }
 
     /// How many adjustments this node has dropped or failed to acknowledge, and about when it last did.

@@ -22,9 +22,14 @@ mod handoff_pacing;
 mod order_queue;
 mod overdue_handoff;
 mod replicator;
+mod silent_seeds;
+mod token_driver;
 mod unreported;
 
-use std::sync::{Arc, atomic::Ordering};
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
+};
 
 use parking_lot::Mutex;
 use tollgate_cluster::{
@@ -37,7 +42,10 @@ use tollgate_limit::{
 use tollgate_wire::{identity::BootId, peer::Decider};
 
 pub use self::replicator::FollowerReport;
-use self::{handoff_driver::HandoffDriver, replicator::Replicator, unreported::Unreported};
+use self::{
+    handoff_driver::HandoffDriver, replicator::Replicator, silent_seeds::SilentSeeds,
+    token_driver::TokenDriver, unreported::Unreported,
+};
 pub(crate) use self::{order_queue::OrderQueue, replicator::FollowerStream};
 use crate::{
     activity::Activity,
@@ -45,6 +53,7 @@ use crate::{
     clock::{Clock as _, TokioClock},
     config::NodeConfig,
     degraded_responses::Degradation,
+    gossip::Control,
     link::AskGroup,
     routes::{RouteTable, Routes, Target},
     telemetry::{memory_warnings::MemoryWatch, metrics::NodeMetrics},
@@ -79,6 +88,8 @@ pub(crate) struct LocalNode {
     pub(crate) unreported: Arc<Unreported>,
     /// Detects that this process was paused.
     pub(crate) pause: PauseWatch,
+    /// Whether this node may have been replaced during a pause, and has yet to find out.
+    pub(crate) awaits_view: AtomicBool,
     /// Wakes the maintenance task, which sleeps while the node is idle.
     pub(crate) activity: Arc<Activity>,
     /// The conditions that degrade decisions, such as being on the minority side of a partition.
@@ -94,18 +105,22 @@ impl LocalNode {
     /// All slots are closed until a view assigns them to this node.
     pub(crate) fn new(
         config: &NodeConfig,
-        boot: BootId,
+        control: &Control,
         clock: &TokioClock,
         store: &StoreConfig,
         activity: Arc<Activity>,
     ) -> Self {
         let (replicator, unreported) = (Arc::default(), Arc::new(Unreported::new()));
-        let handoff = HandoffDriver::new(&replicator, &unreported);
+        let view = control.view();
+        let degradation = Degradation::default();
+        let seeds = SilentSeeds::new(clock.now(), config.seeds.clone(), control.discoveries());
+        let tokens = TokenDriver::new(&view, seeds, &replicator, &degradation.tokens);
+        let handoff = HandoffDriver::new(&replicator, &unreported, tokens);
         let store = Store::new(store);
         store.close(&SlotSet::all());
         Self {
             node: config.node.clone(),
-            boot,
+            boot: view.identity.boot,
             clock: clock.clone(),
             store,
             slot_states: handoff.slot_states(),
@@ -115,7 +130,8 @@ impl LocalNode {
             pause: PauseWatch::new(clock.now(), config.timeouts.check_deadline.into()),
             activity,
             backlog: Arc::default(),
-            degradation: Degradation::default(),
+            awaits_view: AtomicBool::new(false),
+            degradation,
             metrics: NodeMetrics::default(),
             memory: Mutex::default(),
             provisional: ProvisionalCharges::new(),
@@ -131,6 +147,19 @@ impl LocalNode {
     pub(crate) fn handoff_event(&self, event: impl FnOnce(&mut Handoff, Nanos)) {
         let (handoff, now) = (&self.handoff, self.clock.now());
         handoff.apply(&self.store, now, |machine| event(machine, now));
+    }
+
+    /// Applies an event to the tokens at the current time, and publishes them.
+    pub(crate) fn token_event<T>(&self, event: impl FnOnce(&mut TokenDriver, Nanos) -> T) -> T {
+        let now = self.clock.now();
+        self.handoff
+            .apply_to_tokens(now, |tokens| event(tokens, now))
+    }
+
+    /// Whether peers may have taken over this node's slots during a pause, so that it must not act as their owner.
+    #[inline]
+    pub(crate) fn may_be_replaced(&self, now: Nanos) -> bool {
+        self.pause.may_be_replaced(now) || self.awaits_view.load(Ordering::Acquire)
     }
 
     /// The state of the slots of these keys. [`SlotState::of_all`] combines states that differ. An [`Ask`] is one
@@ -220,7 +249,7 @@ impl LocalNode {
     pub(crate) fn is_degraded(&self, now: Nanos, asks: &[Ask]) -> bool {
         asks.iter().any(|ask| {
             self.degradation
-                .is_degraded_as_owner(now, &self.slot_states, ask)
+                .is_degraded_as_owner(now, &self.slot_states, &self.pause, ask)
         })
     }
 
@@ -282,8 +311,11 @@ impl LocalNode {
         // Just after a partition, this node still decides slots whose owners have had the counters all along.
         let owner = view.placement.owner(ask.key.slot());
         let has_other_owner = owner.is_some() && owner != view.own;
+        // A refund without a receipt does not wait for the token, because it would take later charges.
+        let lacks_token =
+            *change != Change::Refund && !self.degradation.tokens.is_unmarked(ask.key.slot());
         // A rollback that is tied to one process is sent only to the process that made the charge.
-        let may_lack_charge = (has_other_owner && adjustment.suits_any_owner())
+        let may_lack_charge = ((has_other_owner || lacks_token) && adjustment.suits_any_owner())
             || (self.pause.was_recently_paused(now) && !view.members.is_empty())
             || self.degradation.may_regain_charge(now, adjustment);
         let is_applied = match is_refund && may_lack_charge {

@@ -5,7 +5,7 @@
 //!
 //! - It queues changed counters for the peers that subscribe to them.
 //! - It sends *reports*, which give a slot's owner the counts that this node made while the owner was unreachable.
-//! - It fires the timeouts of handoffs. The same task activates a joining node.
+//! - It fires the timeouts of handoffs. The same task repeats roll calls, and activates a joining node.
 //!
 //! Unreported counts can be in three places.
 //!
@@ -195,7 +195,12 @@ impl ReplicationDriver {
             drop(driver);
             let idle_until = local.clock.now().saturating_add(IDLE_WAIT);
             let deadline = local.handoff.poll_timeout();
-            let wake = deadline.map_or(idle_until, |at| at.min(idle_until));
+            let backoff = local.activity.congestion().peer_backoff();
+            let roll_call = local.handoff.run_token_timer(local.clock.now(), backoff);
+            let wake = deadline
+                .into_iter()
+                .chain(roll_call)
+                .fold(idle_until, Nanos::min);
             tokio::select! {
                 biased;
                 () = sleep_until(local.clock.instant(wake)) => {
@@ -217,7 +222,12 @@ impl ReplicationDriver {
         // A member's status message proves that the member is connected, and so can send checks here. If no member is
         // active, no slot has an owner at all, and this node does not wait for that proof.
         let is_none_active = view.placement.members().is_empty();
-        if is_none_active || self.statuses.has_heard_from_all(&view) {
+        let may_get_tokens = || {
+            self.local
+                .handoff
+                .read_tokens(|tokens| tokens.is_known_to_all())
+        };
+        if is_none_active || (self.statuses.has_heard_from_all(&view) && may_get_tokens()) {
             // The membership task then makes this node active, unless the view has changed meanwhile.
             self.control.report_counters_received(&view);
         }

@@ -18,8 +18,8 @@
 //! | the placement has just changed, and the old holder may still run | for a delay |
 //! | this node has just given the slot to a member other than B | for a delay |
 //!
-//! If a member has recently failed, the slot may have no holder, so the delay is short. Otherwise A is probably just
-//! slow, and the delay is long. B still responds to checks in the meantime, and marks its responses degraded.
+//! The delay only keeps the counts exact. A replica has no [token](crate::SlotTokens), so B marks its responses until A
+//! has stopped, however slow A is.
 
 use std::collections::BTreeMap;
 
@@ -29,14 +29,8 @@ use tollgate_wire::identity::{BootId, Phase};
 use super::{HandoffAction, ledger::Ledger, transfers::Transfers, view::View};
 use crate::placement::MAX_MEMBERS;
 
-/// How long a doubt delays the answer if the slot may have no holder.
+/// How long a doubt delays the answer.
 pub(super) const SHORT_DELAY: Nanos = Nanos::from_millis(1_000);
-
-/// How long a doubt delays the answer otherwise. Nodes that start together on a busy host take seconds to connect.
-const LONG_DELAY: Nanos = Nanos::from_millis(10_000);
-
-/// Replaces [`LONG_DELAY`] on a leaving node, which has about 7 s to deliver its counters.
-const LEAVING_DELAY: Nanos = Nanos::from_millis(5_000);
 
 /// A request that is not repeated expires after one to two periods. This is a period's length without backoff.
 const EXPIRY_PERIOD: Nanos = Nanos::from_millis(300);
@@ -152,14 +146,11 @@ impl GiveHandler<'_> {
 
     /// How long a doubt delays the answer now.
     pub(super) fn delay(&self, now: Nanos) -> Nanos {
-        let is_recent = |at: Nanos| now < at.saturating_add(LONG_DELAY);
-        if self.ledger.last_failure_at.is_some_and(is_recent) {
-            SHORT_DELAY
-        } else if self.view.is_some_and(|view| view.phase == Phase::Leaving) {
-            LEAVING_DELAY
-        } else {
-            LONG_DELAY
-        }
+        let is_leaving = self.view.is_some_and(|view| view.phase == Phase::Leaving);
+        self.ledger
+            .long_delays
+            .delay(now, is_leaving)
+            .unwrap_or(SHORT_DELAY)
     }
 
     /// The requester's boot: the one that opened its replication stream to this node, or else the one in the view.

@@ -19,7 +19,7 @@ use tollgate_limit::{Nanos, NodeId, SlotSet};
 use tollgate_wire::identity::BootId;
 
 use super::{
-    HandoffAction, Output, incoming::Incoming, slot_states::NewState,
+    HandoffAction, Output, compat::LongDelays, incoming::Incoming, slot_states::NewState,
     slots_by_member::SlotsByMember, transfers::Transfers, view::View,
 };
 use crate::sabotage::{self, Sabotage};
@@ -37,8 +37,7 @@ pub(super) struct Ledger {
     pub(super) held_elsewhere: SlotSet,
     /// When slots were last added to `held_elsewhere`. All share this time, so new slots also renew the older ones.
     pub(super) held_elsewhere_at: Nanos,
-    /// When a member last vanished or began to join again without leaving first. Its slots then have no holder.
-    pub(super) last_failure_at: Option<Nanos>,
+    pub(super) long_delays: LongDelays,
     /// The member that last offered each slot that this node does not own: see [`Self::route_to_holders_if_vacant`].
     pub(super) holders: SlotsByMember,
     pub(super) output: Output,

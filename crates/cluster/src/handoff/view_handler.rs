@@ -81,7 +81,7 @@ impl ViewHandler<'_> {
         for (member, boot) in before.peer_boots() {
             if self.after.boot(member) != Some(boot) {
                 if !before.is_leaving(member) {
-                    self.ledger.last_failure_at = Some(now);
+                    self.ledger.long_delays.last_failure_at = Some(now);
                 }
                 self.ledger.holders.remove(member);
                 self.recovery().handle_member_gone(member, boot);
@@ -98,7 +98,7 @@ impl ViewHandler<'_> {
         for (member, boot) in before.peer_boots() {
             let is_same_boot = self.after.boot(member) == Some(boot);
             if is_same_boot && !before.is_joining(member) && self.after.is_joining(member) {
-                self.ledger.last_failure_at = Some(now);
+                self.ledger.long_delays.last_failure_at = Some(now);
                 self.recovery().handle_member_rejoining(member);
             }
         }

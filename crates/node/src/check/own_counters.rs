@@ -17,7 +17,7 @@ pub(super) fn decide_as_owner(
     now: Nanos,
     group: AskGroup<'_>,
 ) -> Option<GroupOutcome> {
-    if local.pause.may_be_replaced(now) && !NodeMutant::PausedOwnerDecides.is_active() {
+    if local.may_be_replaced(now) && !NodeMutant::PausedOwnerDecides.is_active() {
         return Some(GroupOutcome::Undecided);
     }
     // Read this before deciding: counts that arrive after the decision do not make it exact.

@@ -112,7 +112,7 @@ impl Pipeline {
         let local = &self.local;
         let ask = only.ask();
         // The stages handle the cases in which counts may be missing, or a peer may have taken over during a pause.
-        if local.is_degraded(now, std::slice::from_ref(&ask)) || local.pause.may_be_replaced(now) {
+        if local.is_degraded(now, std::slice::from_ref(&ask)) || local.may_be_replaced(now) {
             return false;
         }
         let Some(verdict) = local

@@ -3,6 +3,8 @@
 //! If the owner has crashed, a complete replica is as good as the original. But an owner that is only slow, or out of
 //! this node's reach, goes on counting for others.
 
+use std::sync::atomic::Ordering;
+
 use tollgate_cluster::SlotStates;
 use tollgate_limit::{Ask, MIN_REPLICATED_WINDOW, Nanos};
 
@@ -18,7 +20,7 @@ impl Degradation {
     /// All of these must hold:
     ///
     /// - The window is long enough to be replicated.
-    /// - Nothing else degrades this node's decisions, such as being in a minority.
+    /// - Nothing else degrades this node's decisions, such as being in a minority or having a silent seed.
     /// - The replica is a full copy from the owner's current boot.
     /// - The unresponsive owner does not seem to be serving other nodes, whose charges the replica could lack.
     pub(crate) fn is_replica_exact(
@@ -33,6 +35,8 @@ impl Degradation {
         let owner_link = routes.owner(slot).and_then(|owner| routes.link(owner));
         ask.rule.window().span() >= MIN_REPLICATED_WINDOW
             && !self.is_degraded(now, ask)
+            && (self.tokens.is_established.load(Ordering::Relaxed)
+                || self.is_receipt_rule(&ask.rule))
             && owner_boot.is_some_and(|boot| slots.has_complete_replica(slot, boot))
             && !owner_link.is_some_and(|link| seems_to_be_running(now, &link.health()))
     }

@@ -1,6 +1,7 @@
 //! Lets an operator make the cluster *forget* a node that is gone for good, so that the survivors regain a majority.
 //!
-//! A node can be forgotten if some member misses its vote, or if the cluster warns that it is down.
+//! A node can be forgotten if some member misses its vote, or if the cluster warns that it is down. A silent seed
+//! has no known id, so it is forgotten by its host.
 
 use std::collections::BTreeSet;
 
@@ -24,11 +25,24 @@ pub enum ForgetError {
 }
 
 impl Node {
-    /// Stops counting a node that is down as a voter, on every member that this node reaches.
+    /// Stops counting a node that is down as a voter, on every member that this node reaches. If `id` is the host of a
+    /// silent seed, stops waiting for that seed.
     ///
     /// # Errors
     /// [`ForgetError`].
     pub fn forget_member(&self, id: &NodeId) -> Result<(), ForgetError> {
+        let is_seed = self
+            .local
+            .token_event(|tokens, now| tokens.forget_seed(now, id));
+        if is_seed {
+            warn!(seed = %id, "an operator made this node forget a seed");
+        }
+        // A seed's host can also be the id of a voter.
+        self.forget_voter(id)
+            .or_else(|error| is_seed.then_some(()).ok_or(error))
+    }
+
+    fn forget_voter(&self, id: &NodeId) -> Result<(), ForgetError> {
         let routes = self.routes.load();
         if routes.view.member(id).is_some() {
             return Err(ForgetError::StillMember);

@@ -84,7 +84,11 @@ impl Maintenance {
         }
         node.local.detect_throttling(now, &node.routes);
         self.pauses.heartbeat(node, now);
-        let next_send = self.send_counters(node, now);
+        let mut next_send = self.send_counters(node, now);
+        // A pong does not wake this task.
+        if self.pauses.awaits_view() {
+            next_send = Some(now);
+        }
 
         let mut is_idle = false;
         if self.schedule.is_full_run_due(now) {

@@ -197,6 +197,11 @@ impl Node {
 
     fn warnings(&self, view: &View) -> Vec<String> {
         let mut warnings = self.control.discovery().warnings.clone();
+        warnings.extend(
+            self.local
+                .handoff
+                .read_tokens(|tokens| tokens.warning(self.now())),
+        );
         let mismatched = self.statuses.ca_mismatches(view);
         if !mismatched.is_empty() {
             warnings.push(format!(

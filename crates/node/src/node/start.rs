@@ -237,7 +237,13 @@ impl NodeSetup {
         let (config, clock) = (&self.config, &self.surroundings.clock);
         let store_config = store_config(config, clock, boot);
         let activity = Arc::clone(&network.transport.activity);
-        let local = Arc::new(LocalNode::new(config, boot, clock, &store_config, activity));
+        let local = Arc::new(LocalNode::new(
+            config,
+            &network.control,
+            clock,
+            &store_config,
+            activity,
+        ));
         // A node with no seed nodes to join is already active, and must be able to decide its first check.
         local.handle_view(&network.control.view());
         let fallback = Arc::new(FallbackCounters::new(store_config));

@@ -167,6 +167,10 @@ fn publish_side(node: &Node, view: &View, side: Side) {
     let degradation = &node.local.degradation;
     let was_minority = degradation.is_minority();
     let is_minority = side != Side::Majority;
+    if is_minority != was_minority {
+        node.local
+            .token_event(|tokens, _now| tokens.machine.handle_minority(is_minority));
+    }
     // A leaving node outlives its connections by a moment, and would log a false loss of the majority.
     if is_minority != was_minority && view.phase() != Phase::Leaving {
         match is_minority {

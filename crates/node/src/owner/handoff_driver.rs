@@ -15,11 +15,14 @@ use tollgate_cluster::{Handoff, HandoffAction, HandoffView, Placement, SlotState
 use tollgate_limit::{Nanos, NodeId, SlotSet, Store};
 use tollgate_wire::{
     identity::{BootId, Phase},
-    replica::Order,
+    replica::{Order, tokens::Grant},
 };
 use tracing::debug;
 
-use super::{handoff_pacing::Turns, replicator::Replicator, unreported::Unreported};
+use super::{
+    handoff_pacing::Turns, replicator::Replicator, token_driver::TokenDriver,
+    unreported::Unreported,
+};
 use crate::view::{View, ViewStamp};
 
 /// How often a leaving node checks whether owners have acknowledged its counts, which causes no handoff event.
@@ -42,6 +45,7 @@ pub(crate) struct HandoffDriver {
 #[derive(Debug)]
 struct State {
     machine: Handoff,
+    tokens: TokenDriver,
     /// Identifies the last view that the machine was given.
     view_stamp: ViewStamp,
     /// While this node is joining: the placement that will apply once it is active.
@@ -50,10 +54,15 @@ struct State {
 
 impl HandoffDriver {
     /// A driver that holds no slots.
-    pub(super) fn new(replicator: &Arc<Replicator>, unreported: &Arc<Unreported>) -> Self {
+    pub(super) fn new(
+        replicator: &Arc<Replicator>,
+        unreported: &Arc<Unreported>,
+        tokens: TokenDriver,
+    ) -> Self {
         Self {
             state: Mutex::new(State {
                 machine: Handoff::new(),
+                tokens,
                 view_stamp: ViewStamp::default(),
                 prospective: None,
             }),
@@ -75,18 +84,71 @@ impl HandoffDriver {
         self.apply_to_state(store, now, |state| event(&mut state.machine));
     }
 
+    /// Handles a source's `Final`, and the tokens that came with it.
+    pub(crate) fn handle_final(
+        &self,
+        store: &Store,
+        now: Nanos,
+        source: &NodeId,
+        slots: &SlotSet,
+        grant: &Grant,
+    ) {
+        self.apply_to_state(
+            store,
+            now,
+            |State {
+                 machine, tokens, ..
+             }| {
+                machine.handle_final(now, source, slots);
+                machine.update_tokens(&mut tokens.machine);
+                tokens.machine.handle_grant(grant);
+            },
+        );
+    }
+
+    pub(super) fn apply_to_tokens<T>(
+        &self,
+        now: Nanos,
+        event: impl FnOnce(&mut TokenDriver) -> T,
+    ) -> T {
+        let mut state = self.state.lock();
+        let result = event(&mut state.tokens);
+        state.tokens.publish(now);
+        drop(state);
+        self.wake_timer();
+        result
+    }
+
+    pub(crate) fn read_tokens<T>(&self, read: impl FnOnce(&TokenDriver) -> T) -> T {
+        read(&self.state.lock().tokens)
+    }
+
+    /// See [`TokenDriver::handle_timer`].
+    pub(crate) fn run_token_timer(&self, now: Nanos, backoff: Nanos) -> Option<Nanos> {
+        let State {
+            machine, tokens, ..
+        } = &mut *self.state.lock();
+        tokens.handle_timer(now, backoff, machine)
+    }
+
     fn apply_to_state(&self, store: &Store, now: Nanos, event: impl FnOnce(&mut State)) {
         let mut state = self.state.lock();
         event(&mut state);
-        while let Some(action) = state.machine.poll_action() {
-            self.execute(store, now, action);
+        let State {
+            machine, tokens, ..
+        } = &mut *state;
+        // Checks must see a token before its slot opens.
+        machine.update_tokens(&mut tokens.machine);
+        tokens.publish(now);
+        while let Some(action) = machine.poll_action() {
+            self.execute(store, now, tokens, action);
         }
         drop(state);
         self.state_changed.notify_waiters();
         self.timer_wakeup.notify_one();
     }
 
-    fn execute(&self, store: &Store, now: Nanos, action: HandoffAction) {
+    fn execute(&self, store: &Store, now: Nanos, tokens: &mut TokenDriver, action: HandoffAction) {
         let replicator = &self.replicator;
         match action {
             HandoffAction::Open(slots) => {
@@ -106,7 +168,11 @@ impl HandoffDriver {
             HandoffAction::Take(peer, slots) => replicator.send_order(&peer, Order::Take(slots)),
             HandoffAction::Acked(peer, slots) => replicator.send_order(&peer, Order::Acked(slots)),
             HandoffAction::Offer(peer, slots) => replicator.send_order(&peer, Order::Offer(slots)),
-            HandoffAction::Give(peer, slots) => replicator.start_handoff(store, now, &peer, &slots),
+            HandoffAction::Give(peer, slots) => {
+                let release = || tokens.machine.release(&slots);
+                replicator.start_handoff(store, now, &peer, &slots, release);
+                tokens.publish(now);
+            }
         }
     }
 
@@ -116,6 +182,7 @@ impl HandoffDriver {
         let previous = self.state.lock().prospective.clone();
         let machine_view = machine_view(view, previous.as_ref());
         self.apply_to_state(store, now, |state| {
+            state.tokens.handle_view(now, view, &mut state.machine);
             state.machine.handle_view(now, &machine_view);
             state.view_stamp = ViewStamp::of(view);
             state.prospective = machine_view.prospective;

@@ -12,7 +12,7 @@ use std::{collections::VecDeque, time::Duration};
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::timeout};
 use tollgate_limit::SlotSet;
-use tollgate_wire::replica::Order;
+use tollgate_wire::replica::{Order, tokens::RollCallRequest};
 
 use crate::activity::Activity;
 
@@ -36,6 +36,7 @@ const MASS_LEAVE_LINGER_MS: u64 = 6_500;
 pub(crate) struct OrderQueue {
     state: Mutex<State>,
     ready: Notify,
+    roll_call_ready: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -46,6 +47,7 @@ struct State {
     /// The subscription that was sent last.
     subscribed: SlotSet,
     has_overflowed: bool,
+    roll_call: Option<RollCallRequest>,
 }
 
 impl State {
@@ -92,6 +94,22 @@ impl OrderQueue {
         }
         drop(state);
         self.ready.notify_one();
+    }
+
+    /// Queues a request of a roll call, in place of any that is still unsent.
+    pub(crate) fn set_roll_call(&self, request: RollCallRequest) {
+        self.state.lock().roll_call = Some(request);
+        self.roll_call_ready.notify_one();
+    }
+
+    /// Cancel safe.
+    pub(crate) async fn next_roll_call(&self) -> RollCallRequest {
+        loop {
+            if let Some(request) = self.state.lock().roll_call.take() {
+                return request;
+            }
+            self.roll_call_ready.notified().await;
+        }
     }
 
     /// Whether there is room for another report.

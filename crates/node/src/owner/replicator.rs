@@ -24,7 +24,11 @@ use tollgate_cluster::{MergeCounts, ReplicationSender, merge_series};
 use tollgate_limit::{Nanos, NodeId, SHARD_COUNT, SLOT_COUNT, Series, SlotId, SlotSet, Store};
 use tollgate_wire::{
     identity::BootId,
-    replica::{Order, saved::Record},
+    replica::{
+        Order,
+        saved::Record,
+        tokens::{Grant, RollCallResponse},
+    },
 };
 use tracing::debug;
 
@@ -155,8 +159,15 @@ impl Replicator {
     }
 
     /// Stops deciding `slots`, and queues their last changes, the *final delta*, for `peer`. The stream's sender does
-    /// both. Does nothing if `peer` has disconnected.
-    pub(super) fn start_handoff(&self, store: &Store, now: Nanos, peer: &NodeId, slots: &SlotSet) {
+    /// both. `release` gives up the slots' tokens. Does nothing if `peer` has disconnected.
+    pub(super) fn start_handoff(
+        &self,
+        store: &Store,
+        now: Nanos,
+        peer: &NodeId,
+        slots: &SlotSet,
+        release: impl FnOnce() -> SlotSet,
+    ) {
         let followers = self.followers.lock();
         let Some(stream) = followers.latest(peer) else {
             // The peer requests the slots again when it reconnects.
@@ -164,6 +175,7 @@ impl Replicator {
             return;
         };
         stream.sender.lock().start_handoff(now, store, slots);
+        stream.tokens.lock().grant(&release());
         drop(followers);
         stream.ready.notify_one();
     }
@@ -208,9 +220,14 @@ impl Replicator {
         }
     }
 
+    /// The latest stream of a follower.
+    pub(super) fn follower(&self, peer: &NodeId) -> Option<Arc<FollowerStream>> {
+        self.followers.lock().latest(peer)
+    }
+
     /// The backlog of a peer; `None` if it does not follow this node.
     pub(crate) fn backlog(&self, now: Nanos, peer: &NodeId) -> Option<FollowerReport> {
-        let stream = self.followers.lock().latest(peer)?;
+        let stream = self.follower(peer)?;
         let sender = stream.sender.lock();
         let (waiting_series, slots_to_copy) = sender.behind();
         Some(FollowerReport {
@@ -222,8 +239,7 @@ impl Replicator {
 
     /// The slots of which `peer` is being sent every count.
     pub(super) fn replicated_to(&self, peer: &NodeId) -> SlotSet {
-        let stream = self.followers.lock().latest(peer);
-        stream.map_or_else(SlotSet::new, |stream| {
+        self.follower(peer).map_or_else(SlotSet::new, |stream| {
             stream.sender.lock().in_sync().clone()
         })
     }
@@ -263,6 +279,37 @@ pub(crate) struct FollowerStream {
     pub(crate) sender: Mutex<ReplicationSender>,
     /// Wakes the task that writes the stream.
     pub(crate) ready: Notify,
+    pub(crate) tokens: Mutex<TokenOutbox>,
+}
+
+/// What one follower has yet to be sent about tokens.
+#[derive(Debug, Default)]
+pub(crate) struct TokenOutbox {
+    /// The epoch that came with its latest `Take`.
+    pub(crate) epoch: Option<u64>,
+    /// The response to its latest roll call.
+    pub(crate) response: Option<RollCallResponse>,
+    /// The tokens of the queued handoffs.
+    queued: Grant,
+}
+
+impl TokenOutbox {
+    fn grant(&mut self, slots: &SlotSet) {
+        let Some(epoch) = self.epoch else { return };
+        // The follower would reject the tokens of an earlier epoch.
+        if std::mem::replace(&mut self.queued.epoch, epoch) != epoch {
+            self.queued.slots = SlotSet::new();
+        }
+        self.queued.slots.extend(slots);
+    }
+
+    /// The tokens that go with the `Final` of `slots`.
+    pub(crate) fn take_grant(&mut self, slots: &SlotSet) -> Option<Grant> {
+        let slots = self.queued.slots.intersection(slots);
+        self.queued.slots.subtract(&slots);
+        let epoch = self.queued.epoch;
+        (!slots.is_empty()).then_some(Grant { epoch, slots })
+    }
 }
 
 /// The streams of all followers, in order of arrival. Each stream subscribes to some slots.

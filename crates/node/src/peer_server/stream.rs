@@ -172,8 +172,9 @@ impl Stream {
     /// node never gets that proof.
     fn has_outlived_link(&self, server: &PeerServer, now: Nanos) -> bool {
         let pause = &server.local.pause;
-        pause.may_be_replaced(now)
-            || (pause.may_be_replaced(self.fresh_at) && server.view.load().phase() != Phase::Active)
+        let is_back =
+            || server.view.load().phase() == Phase::Active && !server.local.may_be_replaced(now);
+        pause.may_be_replaced(now) || (pause.may_be_replaced(self.fresh_at) && !is_back())
     }
 
     fn handle_frame(

@@ -5,13 +5,14 @@
 //! | The follower | The source responds with |
 //! | --- | --- |
 //! | subscribes to slots | `Batch`es of their counters, `Copied` once the copy is complete, and then further changes |
-//! | asks for a handoff | their last changes, and then `Final` |
+//! | asks for a handoff | their last changes and tokens, and then `Final` |
+//! | holds a [roll call](tollgate_cluster::SlotTokens) | the slots that it claims |
 //! | sends a *report* of counts that it made while the source was unreachable | `Reported`, an acknowledgement |
 //!
 //! Deliveries are handled in sequence. So a slot's last changes are in the store before `Final` lets this node decide
 //! it.
 
-use std::sync::Arc;
+use std::{pin::pin, sync::Arc};
 
 use futures_util::future::BoxFuture;
 use quinn::{Connection, RecvStream, SendStream};
@@ -25,6 +26,7 @@ use tollgate_wire::{
     replica::{
         Delivery, EXCLUSIVE_VERSION, Order, put_order, read_delivery, read_exclusive,
         saved::{Progress, STATUS_VERSION, Status},
+        tokens::{self, Grant, TokenDelivery, TokenOrder},
     },
     version::Protocol,
 };
@@ -116,6 +118,7 @@ async fn run_stream(
         boot,
         is_status_known: false,
         exclusive: SlotSet::new(),
+        grant: Grant::default(),
     };
     tokio::select! {
         biased;
@@ -134,17 +137,21 @@ async fn write_orders(
     jitter: u64,
 ) {
     let mut bytes = Vec::new();
-    while let Some(mut order) = orders.next(jitter, &local.activity).await {
+    // This future outlives roll calls, which would otherwise restart its delay.
+    let mut next_order = pin!(orders.next(jitter, &local.activity));
+    loop {
         bytes.clear();
-        let (version, ids) = if let Order::Report { series, .. } = &mut order {
-            prepare_series(protocol, series)
-        } else {
-            (PROTOCOL_VERSION, Vec::new())
+        let encoded = tokio::select! {
+            biased;
+            order = &mut next_order => {
+                let Some(order) = order else { return };
+                next_order.set(orders.next(jitter, &local.activity));
+                encode_order(local, order, protocol, &mut bytes)
+            }
+            request = orders.next_roll_call(), if protocol.supports(tokens::VERSION) => {
+                encode_token_order(&TokenOrder::RollCall(request), &mut bytes)
+            }
         };
-        let encoded = frame::put_versioned(&mut bytes, version, UNNUMBERED, |body| {
-            body.extend(ids);
-            put_order(body, &order)
-        });
         if let Err(error) = encoded {
             warn!(%error, "cannot encode an order");
             return;
@@ -153,6 +160,31 @@ async fn write_orders(
             return;
         }
     }
+}
+
+fn encode_order(
+    local: &LocalNode,
+    mut order: Order,
+    protocol: Protocol,
+    bytes: &mut Vec<u8>,
+) -> Result<(), CodecError> {
+    if matches!(order, Order::Take(_)) && protocol.supports(tokens::VERSION) {
+        let epoch = local.handoff.read_tokens(|tokens| tokens.epoch_for_take());
+        encode_token_order(&TokenOrder::Epoch(epoch), bytes)?;
+    }
+    let (version, ids) = if let Order::Report { series, .. } = &mut order {
+        prepare_series(protocol, series)
+    } else {
+        (PROTOCOL_VERSION, Vec::new())
+    };
+    frame::put_versioned(bytes, version, UNNUMBERED, |body| {
+        body.extend(ids);
+        put_order(body, &order)
+    })
+}
+
+fn encode_token_order(order: &TokenOrder, bytes: &mut Vec<u8>) -> Result<(), CodecError> {
+    frame::put_versioned(bytes, tokens::VERSION, UNNUMBERED, |body| order.put(body))
 }
 
 async fn read_frames(mut receiver: Receiver<'_>, receive: RecvStream) {
@@ -186,15 +218,25 @@ struct Receiver<'a> {
     /// The slots of the next `Final` that no earlier owner still writes to. The source lists them just before that
     /// `Final`. The store can keep their counters in a more compact form.
     exclusive: SlotSet,
+    /// The tokens that come with the next `Final`.
+    grant: Grant,
 }
 
 impl Receiver<'_> {
-    /// Besides deliveries, there are two newer kinds of frame. A frame has no type tag. Its `version`, the protocol
+    /// Besides deliveries, there are three newer kinds of frame. A frame has no type tag. Its `version`, the protocol
     /// version that introduced its kind, serves as one.
     async fn handle_frame(&mut self, version: u8, mut body: &[u8]) -> Result<(), CodecError> {
         match version {
             STATUS_VERSION => self.handle_status(Status::read(body)?),
             EXCLUSIVE_VERSION => self.exclusive = read_exclusive(body)?,
+            tokens::VERSION => match TokenDelivery::read(body)? {
+                TokenDelivery::Grant(grant) => self.grant = grant,
+                TokenDelivery::RollCall(response) => {
+                    self.local.token_event(|tokens, now| {
+                        tokens.handle_response(now, self.boot, &response)
+                    });
+                }
+            },
             _ => {
                 if !self.is_status_known {
                     self.handle_status(status_without_persistence(self.boot));
@@ -243,7 +285,10 @@ impl Receiver<'_> {
                 local.handoff.turns.wait().await;
                 let exclusive = std::mem::take(&mut self.exclusive);
                 local.store.accept_exclusive(&slots, &exclusive);
-                local.handoff_event(|machine, now| machine.handle_final(now, source, &slots));
+                let grant = std::mem::take(&mut self.grant);
+                local
+                    .handoff
+                    .handle_final(&local.store, local.clock.now(), source, &slots, &grant);
             }
             Delivery::Reported(number) => {
                 local.unreported.reports().handle_reported(source, number);

@@ -5,10 +5,11 @@
 //! | Order | Meaning | Deliveries |
 //! | --- | --- | --- |
 //! | `Subscribe` | The follower replicates these slots. | `Batch`es of counters, and `Copied` |
-//! | `Take` | The follower is the slots' new owner, and requests their handoff. | The last changes, then `Final` |
+//! | `Take` | The follower is the slots' new owner, and requests their handoff. | The last changes and tokens, then `Final` |
 //! | `Acked` | The follower has received `Final`. | |
 //! | `Offer` | The follower decides slots that this node now owns, and asks it to take them. | |
 //! | `Report` | The follower charged this node's keys while this node was unreachable. | `Reported` |
+//! | `RollCall` | The follower lacks the slots' [tokens](tollgate_cluster::SlotTokens). | The slots that this node claims |
 //!
 //! With persistence, the source also sends a [`Status`] (its progress in restoring from disk), first and at each
 //! change. The stream's flow control paces each follower's task. Unsent changes wait in the follower's bounded queue.
@@ -28,6 +29,7 @@ use tollgate_wire::{
     replica::{
         Delivery, EXCLUSIVE_VERSION, Order, put_delivery, put_exclusive, read_order,
         saved::{STATUS_VERSION, Status},
+        tokens::{self, TokenDelivery, TokenOrder},
     },
     version::Protocol,
 };
@@ -87,6 +89,8 @@ async fn write_deliveries(
     loop {
         bytes.clear();
         status_feed.encode_if_changed(&mut bytes)?;
+        let response = stream.tokens.lock().response.take();
+        encode_tokens(response.map(TokenDelivery::RollCall), &mut bytes)?;
         if !bytes.is_empty() {
             send.write_all(&bytes).await.map_err(ended)?;
         }
@@ -100,6 +104,8 @@ async fn write_deliveries(
                 Delivery::Final(slots) => {
                     add(&totals.handed_off_slots, slots.len());
                     pass_on_exclusivity(local, slots, protocol, &mut bytes)?;
+                    let grant = stream.tokens.lock().take_grant(slots);
+                    encode_tokens(grant.map(TokenDelivery::Grant), &mut bytes)?;
                 }
                 Delivery::Copied(_) | Delivery::Reported(_) => {}
             }
@@ -124,6 +130,16 @@ async fn write_deliveries(
             }
         }
     }
+}
+
+/// A follower gets such a delivery only after it has sent a [`TokenOrder`], so it can read it.
+fn encode_tokens(delivery: Option<TokenDelivery>, bytes: &mut Vec<u8>) -> Result<(), StreamError> {
+    if let Some(delivery) = delivery {
+        frame::put_versioned(bytes, tokens::VERSION, UNNUMBERED, |body| {
+            delivery.put(body)
+        })?;
+    }
+    Ok(())
 }
 
 /// This node's [`Status`], as far as one follower has yet to be told of it.
@@ -193,6 +209,10 @@ async fn read_orders(
     loop {
         // Orders that arrived together with the `Follow` request are already buffered.
         while let Some(mut frame) = frames.next().map_err(FramesError::from)? {
+            if frame.version == tokens::VERSION {
+                handle_token_order(local, stream, TokenOrder::read(frame.body)?);
+                continue;
+            }
             let ids = limit_ids::take(frame.version, &mut frame.body)?;
             let mut order = read_order(frame.body)?;
             if let Order::Report { series, .. } = &mut order {
@@ -223,6 +243,19 @@ fn handle_order(local: &LocalNode, peer: &NodeId, stream: &FollowerStream, order
                 stream.sender.lock().queue_report_ack(number);
                 stream.ready.notify_one();
             }
+        }
+    }
+}
+
+fn handle_token_order(local: &LocalNode, stream: &FollowerStream, order: TokenOrder) {
+    match order {
+        TokenOrder::Epoch(epoch) => stream.tokens.lock().epoch = epoch,
+        TokenOrder::RollCall(request) => {
+            let unreported = local.unreported.reports().unreported_slots();
+            let response =
+                local.token_event(|tokens, now| tokens.handle_request(now, &request, &unreported));
+            stream.tokens.lock().response = response;
+            stream.ready.notify_one();
         }
     }
 }

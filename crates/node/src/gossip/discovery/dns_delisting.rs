@@ -89,6 +89,10 @@ impl SeedAddresses {
         self.dns_ttl.filter(|_| self.has_names())
     }
 
+    pub(super) fn answers(&self) -> &[BTreeSet<SocketAddr>] {
+        &self.answers
+    }
+
     pub(super) fn addresses(&self) -> BTreeSet<SocketAddr> {
         self.answers.iter().flatten().copied().collect()
     }

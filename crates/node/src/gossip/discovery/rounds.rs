@@ -451,6 +451,11 @@ impl Attempts {
         }
     }
 
+    pub(super) fn responders(&self) -> BTreeMap<SocketAddr, NodeId> {
+        let responder = |address: &SocketAddr| Some((*address, self.reached(*address)?.clone()));
+        self.latest.keys().filter_map(responder).collect()
+    }
+
     fn outcomes(&self) -> impl Iterator<Item = (SocketAddr, &Outcome)> {
         self.latest
             .iter()

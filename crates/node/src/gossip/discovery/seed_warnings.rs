@@ -4,9 +4,13 @@
 //! go unnoticed. Such a seed is either *silent*, which may be temporary, or it *refuses* this node, for example because
 //! its secret differs. The facts come from [`Rounds`], which looks up and dials the seeds, and from [`JoinProgress`].
 
-use std::{collections::BTreeSet, fmt::Display, net::SocketAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Display,
+    net::SocketAddr,
+};
 
-use tollgate_limit::Nanos;
+use tollgate_limit::{Nanos, NodeId};
 
 use super::{JoinProgress, KnownMembers, dns_delisting::name_of, rounds::Rounds};
 use crate::{gossip::list_transfer::FetchError, telemetry::LogThrottle};
@@ -21,6 +25,10 @@ const NAMED: usize = 4;
 /// What discovery has found out, for the code that serves checks and for the `status` output.
 #[derive(Debug, Default)]
 pub(crate) struct DiscoveryReport {
+    /// By seed: its addresses. Empty before the first round has ended.
+    pub(crate) answers: Vec<BTreeSet<SocketAddr>>,
+    /// The node that responded at each dialled address.
+    pub(crate) responders: BTreeMap<SocketAddr, NodeId>,
     /// The addresses that have left the seeds' DNS answers. A down member at such an address was removed on purpose.
     pub(crate) delisted: BTreeSet<SocketAddr>,
     /// In a cluster of more nodes than this, the DNS answers may be partial, and `delisted` means nothing.
@@ -57,6 +65,8 @@ impl DiscoveryReport {
             None
         };
         Self {
+            answers: rounds.seeds.answers().to_vec(),
+            responders: rounds.attempts.responders(),
             delisted: rounds.seeds.delisted(),
             dns_complete_up_to: rounds.seeds.complete_up_to(),
             is_refused: is_join_blocked,
