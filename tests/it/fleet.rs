@@ -7,7 +7,7 @@
 
 mod faults;
 mod idle;
-mod network;
+pub(crate) mod network;
 mod regions;
 mod scale;
 
@@ -36,7 +36,7 @@ fn policies(limit: u64) -> String {
 }
 
 /// Waits until exactly these nodes are active, reach each other and move no slots. Returns how long that took.
-fn settle(cluster: &Dev, members: impl IntoIterator<Item = usize>) -> Duration {
+pub(crate) fn settle(cluster: &Dev, members: impl IntoIterator<Item = usize>) -> Duration {
     let begun = now();
     let mut nodes: Vec<_> = members.into_iter().map(|it| cluster.node(it)).collect();
     let count = nodes.len();

@@ -39,6 +39,7 @@ mod log;
 mod manifests;
 mod overrides;
 mod owner;
+mod ownership;
 mod pause;
 mod persistence;
 mod policy_file;

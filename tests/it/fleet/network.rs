@@ -19,7 +19,7 @@ const MAX_QUEUED: usize = 4_096;
 /// How soon an idle worker notices that the test has ended.
 const WAKE_UP: Duration = Duration::from_millis(100);
 
-pub(super) struct Network {
+pub(crate) struct Network {
     /// Pairs of sender and receiver.
     broken: Arc<Mutex<BTreeSet<(usize, usize)>>>,
     _workers: Workers,
@@ -27,7 +27,7 @@ pub(super) struct Network {
 
 impl Network {
     /// Restarts all nodes of a cluster behind the proxy.
-    pub(super) fn interpose(cluster: &mut Dev) -> Self {
+    pub(crate) fn interpose(cluster: &mut Dev) -> Self {
         let network = Self::with_regions(cluster, Duration::ZERO, 1);
         (0..cluster.nodes.len()).for_each(|node| cluster.restart(node));
         network
@@ -35,7 +35,7 @@ impl Network {
 
     /// Kills all nodes of a cluster and configures them to use the proxy.
     /// It adds no delay within each group of `region_size` consecutive nodes.
-    pub(super) fn with_regions(cluster: &Dev, round_trip: Duration, region_size: usize) -> Self {
+    pub(crate) fn with_regions(cluster: &Dev, round_trip: Duration, region_size: usize) -> Self {
         let nodes: Arc<[SocketAddr]> = cluster
             .nodes
             .iter()
@@ -63,7 +63,7 @@ impl Network {
     }
 
     /// Drops all packets between two groups of nodes.
-    pub(super) fn cut(&self, left: &[usize], right: &[usize]) {
+    pub(crate) fn cut(&self, left: &[usize], right: &[usize]) {
         let pairs = left
             .iter()
             .flat_map(|&a| right.iter().flat_map(move |&b| [(a, b), (b, a)]));

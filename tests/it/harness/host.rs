@@ -126,6 +126,14 @@ impl Drop for Host {
     }
 }
 
+/// Hosts with the same secret.
+pub(crate) fn hosts<const N: usize>() -> [Host; N] {
+    let hosts = [(); N].map(|()| Host::new());
+    let secret = hosts[0].run("keygen");
+    hosts.iter().for_each(|host| host.write("secret", &secret));
+    hosts
+}
+
 #[track_caller]
 pub(crate) fn succeeded(output: &Output) -> String {
     assert!(output.status.success(), "{output:?}");

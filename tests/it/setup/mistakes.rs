@@ -3,17 +3,9 @@
 use std::process::Command;
 
 use super::{Host, PATIENCE, Process, cluster::until_settled, succeeded, text};
-use crate::harness::until;
+use crate::harness::{host::hosts, until};
 
 const LIMIT: usize = 20;
-
-/// Hosts with the same secret.
-fn hosts<const N: usize>() -> [Host; N] {
-    let hosts = [(); N].map(|()| Host::new());
-    let secret = hosts[0].run("keygen");
-    hosts.iter().for_each(|host| host.write("secret", &secret));
-    hosts
-}
 
 fn flags(seed: &Host, more: &str) -> String {
     format!(

@@ -39,6 +39,8 @@ pub struct Launch {
     pub options: NodeOptions,
     /// The seat whose id and certificate it uses, if not its own.
     pub clone_of: Option<Seat>,
+    /// Its weight. By default, 1.
+    pub weight: Option<u8>,
     /// Its memory for counters. By default, 256 MiB.
     pub max_memory_bytes: Option<u64>,
 }
@@ -86,7 +88,7 @@ impl Rig {
             cluster: shared.cluster.clone(),
             hash_key: HASH_KEY,
             node: launch.clone_of.unwrap_or(seat).node_id()?,
-            weight: 1,
+            weight: launch.weight.unwrap_or(1),
             peer_address: seat.address(),
             api_address: SocketAddr::from(([127, 0, 0, 1], 1)),
             seeds: launch.seeds.unwrap_or_default(),

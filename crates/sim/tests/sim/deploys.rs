@@ -58,7 +58,7 @@ async fn assert_counts(rig: &Rig, entry: Seat, used: u64) {
     assert_eq!(seen, [(used, false)].into(), "at {entry}");
 }
 
-fn separate(rig: &Rig, side: &[u8], other_side: &[u8]) {
+pub(crate) fn separate(rig: &Rig, side: &[u8], other_side: &[u8]) {
     for one in side {
         for other in other_side {
             rig.network()
@@ -73,7 +73,7 @@ fn minority(rig: &Rig) -> Vec<u8> {
     nodes.iter().map(|(seat, _)| seat.0).collect()
 }
 
-fn warnings(rig: &Rig, seat: Seat) -> String {
+pub(crate) fn warnings(rig: &Rig, seat: Seat) -> String {
     rig.node(seat).unwrap().connectivity().warnings.join("\n")
 }
 

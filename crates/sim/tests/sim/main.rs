@@ -32,6 +32,7 @@ mod mutants;
 mod network;
 mod next_owner;
 mod overrides;
+mod ownership;
 mod partitions;
 mod paused_keys;
 mod persistence;

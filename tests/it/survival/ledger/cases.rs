@@ -2,6 +2,7 @@
 
 use std::thread;
 
+use rustix::process::{self, Pid, kill_process};
 use serde_json::json;
 
 use super::{AGREE, Counter, NODES, OPTIONS, SECOND, assert_exact, finish, until_settled};
@@ -175,4 +176,55 @@ fn dropped_refunds_are_counted_logged_and_warned_of() {
             .then_some(())
     });
     crate::warnings::until_warned(&cluster, "lost_adjustments", &["may have been lost on"]);
+}
+
+/// On a busy host, a resumed node reads its clients' checks long before its gossip thread has run.
+#[test]
+#[ignore = "long tier"]
+fn a_node_that_resumes_slowly_does_not_act_as_the_owner() {
+    const ROUNDS: usize = 8;
+    let cluster = Dev::start(&OPTIONS);
+    let node = &mut cluster.node(0);
+    let quotas = owned_by_n3(node, "log", 10 * ROUNDS);
+    let permits = owned_by_n3(node, "permit", 30);
+    for quotas in quotas.chunks(10) {
+        let connections = Vec::from_iter(quotas.iter().chain(&permits).map(|counter| {
+            let mut connection = cluster.node(STALLED);
+            counter.read(&mut connection);
+            (counter, connection)
+        }));
+        signal(&cluster, &[STALLED], Signal::Stop);
+        hold(5 * SECOND);
+        for quota in quotas {
+            quota.reserve(node, 10_000);
+        }
+        thread::scope(|scope| {
+            for (counter, mut connection) in connections {
+                scope.spawn(move || {
+                    if counter.policy == "permit" {
+                        let permit = counter.reserve(&mut connection, 1);
+                        hold(SECOND / 20);
+                        return finish(&mut connection, &permit, 0);
+                    }
+                    let check = json!({"policy": counter.policy, "attributes": {"k": counter.key}});
+                    let response = connection.post("/v1/check", check.to_string()).unwrap();
+                    assert!(
+                        !response.is_allowed() || response.is_degraded(),
+                        "{response:?}"
+                    );
+                });
+            }
+            // The `kill` program would take longer than the node is to run.
+            let pid = Pid::from_raw(cluster.nodes[STALLED].pid.cast_signed()).unwrap();
+            for _ in 0..12 {
+                hold(SECOND / 66);
+                kill_process(pid, process::Signal::CONT).unwrap();
+                hold(SECOND / 3_000);
+                kill_process(pid, process::Signal::STOP).unwrap();
+            }
+            signal(&cluster, &[STALLED], Signal::Continue);
+        });
+        until_settled(&cluster, &NODES);
+    }
+    assert_all_have(&cluster, permits, 0);
 }
