@@ -133,6 +133,7 @@ impl SlotTokens {
         }
     }
 
+    /// The slots whose token this node has.
     #[must_use]
     pub const fn tokens(&self) -> &SlotSet {
         &self.tokens
@@ -144,16 +145,19 @@ impl SlotTokens {
         self.held.without(&self.tokens)
     }
 
+    /// Whether this node has ruled out a separate cluster behind its seeds.
     #[must_use]
     pub fn is_established(&self) -> bool {
         self.standing == Standing::Established
     }
 
+    /// Whether this node is in a minority.
     #[must_use]
     pub const fn is_minority(&self) -> bool {
         self.is_minority
     }
 
+    /// Changes with this node's members and slots.
     #[must_use]
     pub const fn version(&self) -> u64 {
         self.version

@@ -233,7 +233,7 @@ impl Receiver<'_> {
                 TokenDelivery::Grant(grant) => self.grant = grant,
                 TokenDelivery::RollCall(response) => {
                     self.local.token_event(|tokens, now| {
-                        tokens.handle_response(now, self.boot, &response)
+                        tokens.handle_response(now, self.boot, &response);
                     });
                 }
             },

@@ -1,7 +1,8 @@
 //! The `scheduler` profile: pods with new ids are rolled out, scaled and lost behind lagging DNS.
 //!
 //! No limit is reached and nothing expires. Every response must count all admissions before it, and
-//! none may be degraded. Only a lost pod suspends these rules, until it has been replaced.
+//! none may be degraded. Only a lost pod suspends these rules, until it has been replaced. The first pods
+//! also mark their responses until their roll calls end.
 
 use std::{
     cell::{Cell, RefCell},
@@ -32,6 +33,8 @@ const PACE: Duration = Duration::from_millis(10);
 const REPLICATION_LAG: Duration = Duration::from_millis(300);
 /// From a ready replacement to the last degraded response.
 const RECOVERY: Duration = Duration::from_secs(45);
+/// From the readiness of the first pods to the last degraded response.
+const FIRST_ROLL_CALLS: Duration = Duration::from_secs(1);
 
 struct Run {
     rig: Rig,
@@ -40,6 +43,7 @@ struct Run {
     report: RefCell<Report>,
     is_recovering: Cell<bool>,
     is_loaded: Cell<bool>,
+    unmarked_from: Cell<Duration>,
 }
 
 #[derive(Clone, Default)]
@@ -75,6 +79,7 @@ pub(super) async fn scenario(simulation: &Simulation, report: Report) -> Result<
         report: report.into(),
         is_recovering: Cell::default(),
         is_loaded: Cell::new(true),
+        unmarked_from: Cell::new(Duration::MAX),
     };
     if is_distant {
         run.note("30 ms round trip");
@@ -97,6 +102,8 @@ impl Run {
     async fn schedule(&self, random: &mut StdRng) -> Result<(), RigError> {
         let deployment = &self.deployment;
         deployment.scale(size(random)).await?;
+        self.unmarked_from
+            .set(self.rig.network().now() + FIRST_ROLL_CALLS);
         for _ in 0..STEPS {
             let longest_pause = [1, 1_000, 8_000][random.random_range(0..3)];
             sleep(Duration::from_millis(random.random_range(0..longest_pause))).await;
@@ -166,7 +173,7 @@ impl Run {
         let (entry, decider) = (&node.config().node, limit.decided_by);
         if decision.is_degraded() {
             self.report.borrow_mut().degraded += 1;
-            if !self.is_recovering.get() {
+            if !self.is_recovering.get() && self.rig.network().now() >= self.unmarked_from.get() {
                 self.complain(index, &format!("degraded at {entry}, by {decider:?}"));
             }
         } else if used <= owed {

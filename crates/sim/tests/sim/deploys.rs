@@ -220,8 +220,14 @@ fn groups_that_started_apart_merge_and_add_up_their_counts() {
                 rig.start_with(seat, launch.clone()).unwrap();
             }
             sleep(Duration::from_secs(80)).await;
-            assert_counts(rig, Seat(1), 1).await;
-            assert_counts(rig, Seat(3), 1).await;
+            for entry in [Seat(1), Seat(3)] {
+                assert!(
+                    check_all(rig, entry)
+                        .await
+                        .iter()
+                        .all(Decision::is_degraded)
+                );
+            }
             assert!(warnings(rig, Seat(1)).contains("never responded: 10.0.0.3:7601"));
             rig.network().heal_all();
             rig.settle(Duration::from_secs(30)).await.unwrap();

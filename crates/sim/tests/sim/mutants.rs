@@ -376,10 +376,10 @@ fn the_first_decision_after_a_handoff_includes_every_count() {
 
 #[test]
 #[cfg_attr(not(debug_assertions), ignore = "needs mutants")]
-fn an_owner_answers_degraded_right_after_a_long_pause() {
+fn an_owner_falls_back_right_after_a_long_pause() {
     assert_caught(NodeMutant::PausedOwnerDecides, true, async |it| {
         advance(1_500 * TICK).await;
-        it.check(OWNER, 1).await.is_degraded()
+        it.check(OWNER, 1).await.limits[0].decided_by == DecidedBy::Fallback
     });
 }
 

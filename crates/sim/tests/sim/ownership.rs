@@ -340,7 +340,12 @@ fn a_minority_marks_until_it_has_the_counts_of_the_majority() {
     for seconds in [1, 2, 4, 12] {
         run(5, Timeouts::adaptive(), async |rig| {
             separate(rig, &[1, 2, 3], &[4, 5]);
-            sleep(seconds * SECOND).await;
+            // An idle node does not notice a short partition, which is the guarantee's first exception.
+            tokio::join!(
+                check(node(rig, 4), SPENT.end),
+                check(node(rig, 5), SPENT.end),
+                sleep(seconds * SECOND)
+            );
             let mut spent = Vec::new();
             let checks = Vec::from_iter(SPENT.map(|key| tokio::spawn(check(node(rig, 2), key))));
             for (key, decision) in SPENT.zip(checks) {

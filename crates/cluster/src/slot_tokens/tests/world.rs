@@ -573,7 +573,7 @@ impl World {
         match (self.without, slot) {
             (Some(Clause::HolderClaims), Slot::Held)
             | (Some(Clause::UndeliveredCountsClaim), Slot::Undelivered) => {
-                body.claimed = SlotSet::new()
+                body.claimed = SlotSet::new();
             }
             (Some(Clause::PeersSeedsRespond), _) => body.standing = Standing::SeedsMet,
             (Some(Clause::MinorityEstablishesNoPeer), _) => body.standing = tokens.standing,
