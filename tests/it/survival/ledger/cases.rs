@@ -165,16 +165,15 @@ fn dropped_refunds_are_counted_logged_and_warned_of() {
     }));
     let body = json!({ "domain": "site", "descriptors": descriptors }).to_string();
     signal(&cluster, &[STALLED], Signal::Stop);
-    until("a refund is dropped", AGREE, || {
+    // After a pause of this node, the first loss is a waiting refund, and the next line comes a second later.
+    until("a dropped refund is logged", AGREE, || {
         assert_eq!(node.post("/json", body.clone()).unwrap().status, 200);
-        (node.metric("tollgate_lost_adjustments_total") > 0).then_some(())
-    });
-    signal(&cluster, &[STALLED], Signal::Continue);
-    until("the loss is logged", AGREE, || {
         let log = cluster.log(0);
         (log.contains("a charge stays") || log.contains("a change of a counter is lost"))
             .then_some(())
     });
+    signal(&cluster, &[STALLED], Signal::Continue);
+    assert!(node.metric("tollgate_lost_adjustments_total") > 0);
     crate::warnings::until_warned(&cluster, "lost_adjustments", &["may have been lost on"]);
 }
 
