@@ -383,6 +383,8 @@ impl LocalNode {
     /// A snapshot of the statistics. The fields of [`ReplicaReport`] are public API, and keep their older names.
     pub(crate) fn replica_report(&self) -> ReplicaReport {
         let (incoming_slots, outgoing_slots) = self.handoff.moving_slots();
+        let incoming_slots =
+            incoming_slots + self.handoff.read_tokens(TokenDriver::slots_in_roll_call);
         let totals = &self.replicator.totals;
         ReplicaReport {
             incoming_slots,

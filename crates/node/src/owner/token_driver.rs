@@ -230,8 +230,17 @@ impl TokenDriver {
     }
 
     /// The held slots whose responses are marked for lack of the token.
-    pub(crate) fn marked(&self) -> SlotSet {
+    fn marked(&self) -> SlotSet {
         self.machine.lacking().without(&self.inherited)
+    }
+
+    /// The number of slots that are marked only until the members have responded.
+    pub(crate) fn slots_in_roll_call(&self) -> usize {
+        let has_silent_seed = self.waits_for_seeds() && self.seeds.warning(&self.view).is_some();
+        match self.lacking_since.is_none() || has_silent_seed {
+            true => 0,
+            false => self.marked().len(),
+        }
     }
 
     pub(crate) fn epoch_for_take(&self) -> Option<u64> {
