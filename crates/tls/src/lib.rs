@@ -16,8 +16,8 @@ pub use rustls::crypto::aws_lc_rs as provider;
 pub use rustls::crypto::ring as provider;
 #[cfg(not(any(feature = "ring", feature = "aws-lc-rs")))]
 compile_error!(
-    "with `default-features = false`, add the feature `ring` or `aws-lc-rs` to your Tollgate dependency; \
-     if your service uses rustls, choose the same provider"
+    "remove `default-features = false` from your Tollgate dependency to keep all its parts; for a smaller build, \
+     list the features that you need, including `ring` or `aws-lc-rs`, whichever your service uses for rustls"
 );
 
 pub use self::{
