@@ -6,6 +6,7 @@ mod invoices;
 mod metering;
 pub(crate) mod receiver;
 mod reports;
+mod stalls;
 mod thresholds;
 pub(crate) mod world;
 

@@ -426,6 +426,13 @@ impl CorrectionObserver for Events {
             || made <= self.older_member_until.load(Ordering::Relaxed)
     }
 
+    fn abandon_pending(&self) {
+        // The limit may be metered only on the node that issued the receipt.
+        self.is_metering.store(true, Ordering::Relaxed);
+        self.unrecorded.fetch_add(1, Ordering::Relaxed);
+        self.count_pending(-1);
+    }
+
     fn count_pending(&self, change: i64) {
         self.pending_corrections
             .fetch_add(change, Ordering::Relaxed);

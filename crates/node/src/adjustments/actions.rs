@@ -107,8 +107,13 @@ impl Actions {
         };
         let lifetime = terms.lifetime_of(&receipt);
         // An expired receipt gets the same error as one that is not recognised. This age is in whole seconds, and a
-        // receipt is still accepted in the second in which it equals the lifetime.
-        if action != Action::Release && timing.min_charge_age > lifetime {
+        // receipt is still accepted in the second in which it equals the lifetime. The call may have arrived in time, and
+        // then waited through a stall of this node.
+        let stall = self.adjuster.local.pause.recent_stall(now);
+        let max_age = lifetime
+            .saturating_add(stall)
+            .min(self.claims.max_age(lifetime));
+        if action != Action::Release && timing.min_charge_age > max_age {
             return Err(ActionError::Unknown);
         }
         if self.adjuster.may_lack_charge(now, &updates) {

@@ -8,7 +8,7 @@
 //!
 //! Only the key's owner decides a claim. A claim never fails over, because a slow owner and its replica would each
 //! accept one use. Without the owner it stays undecided: the client is told that its action is *pending*, and this node
-//! retries the claim every second until the receipt expires.
+//! retries the claim every second. It gives up, and reports the loss, only when an earlier claim could have expired.
 
 use std::{
     sync::{Arc, Weak},
@@ -21,7 +21,7 @@ use tollgate_limit::{
     Fallback, HashKey, Limit, LimitCheck, LimitNumber, LimitSpec, Mode, Nanos, Question,
     RECEIPT_CLOCK_SKEW, RECEIPT_LIFETIMES, Receipt, SpecError, Subject,
 };
-use tracing::{debug, warn};
+use tracing::warn;
 
 use super::{
     Adjuster,
@@ -88,6 +88,13 @@ impl Claims {
     fn limit_for(&self, lifetime: Nanos) -> &Arc<Limit> {
         let index = RECEIPT_LIFETIMES.partition_point(|it| *it < lifetime);
         &self.limits[index.min(RECEIPT_LIFETIMES.len() - 1)]
+    }
+
+    /// The age up to which an accepted receipt may be claimed. It leaves half of [`RECEIPT_CLOCK_SKEW`] for the clocks.
+    pub(super) fn max_age(&self, lifetime: Nanos) -> Nanos {
+        let rule = self.limit_for(lifetime).representative_rule();
+        let window = rule.map_or(Nanos::ZERO, |rule| rule.window().span());
+        window.saturating_sub(Nanos::new(RECEIPT_CLOCK_SKEW.as_nanos() / 2))
     }
 
     /// Marks a receipt as used. Fails with [`ActionError::Used`] if it already was, and with
@@ -200,8 +207,8 @@ impl UnclaimedAction {
         adjuster.is_leaving() || adjuster.local.degradation.is_former_member_down()
     }
 
-    /// Applies the action as soon as the receipt can be claimed. Gives up if the receipt expires or turns out to be
-    /// used, or if the node stops.
+    /// Applies the action as soon as the receipt can be claimed. Gives up if the receipt gets too old or turns out
+    /// to be used, or if the node stops.
     async fn retry(self, actions: Weak<Actions>) {
         let mut found_used = 0;
         loop {
@@ -212,15 +219,14 @@ impl UnclaimedAction {
             let now = actions.clock.now();
             let mut timing = actions.receipt_timing(now, &self.receipt);
             // An age in whole seconds is too coarse for a short window: an expired charge could seem live, and undoing
-            // it would remove another request's charge. The time waited here is exact, so use it too, and allow no
-            // extra second as `act` does.
+            // it would remove another request's charge. The time waited here is exact, so use it too.
             let waited = now.saturating_sub(self.timing.now);
             timing.min_charge_age = timing
                 .min_charge_age
                 .max(self.timing.min_charge_age.saturating_add(waited));
-            if timing.min_charge_age >= self.lifetime {
-                debug!("a receipt expired before it could be claimed");
-                return;
+            if timing.min_charge_age >= actions.claims.max_age(self.lifetime) {
+                let message = "dropped a pending action: its receipt could not be claimed in time";
+                return self.give_up(&actions, now, message);
             }
             match actions
                 .claims
@@ -236,6 +242,7 @@ impl UnclaimedAction {
                 }
                 Ok(Claim::Undecided) => found_used = 0,
                 Err(ActionError::Used) if found_used < MAX_FOUND_USED => found_used += 1,
+                // Another call with this receipt has taken effect, as when a client repeats one at a second node.
                 Err(ActionError::Used) => {
                     self.corrections.count_pending(-1);
                     warn!(check = %self.receipt.id, "dropped a pending action: its receipt is marked as used");
@@ -243,11 +250,16 @@ impl UnclaimedAction {
                 }
                 Err(_too_old) => {
                     let message = "dropped a pending action: memory for used receipts is full";
-                    actions.adjuster.backlog.record_loss(now, message);
-                    return;
+                    return self.give_up(&actions, now, message);
                 }
             }
         }
+    }
+
+    /// Reports an accepted action that will not take effect: in the metric, the warning and the usage records.
+    fn give_up(self, actions: &Actions, now: Nanos, message: &str) {
+        actions.adjuster.backlog.record_loss(now, message);
+        self.corrections.abandon();
     }
 }
 

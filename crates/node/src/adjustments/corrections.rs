@@ -19,6 +19,9 @@ pub trait CorrectionObserver: Send + Sync + fmt::Debug {
 
     /// Counts the accepted actions that have not been recorded yet.
     fn count_pending(&self, change: i64);
+
+    /// One of those actions will never be recorded.
+    fn abandon_pending(&self);
 }
 
 /// The corrections of one action.
@@ -130,6 +133,12 @@ impl Corrections {
     pub(super) fn count_pending(&self, change: i64) {
         if let Some(observer) = self.observer.as_ref().filter(|_| !self.is_empty()) {
             observer.count_pending(change);
+        }
+    }
+
+    pub(super) fn abandon(self) {
+        if let Some(observer) = self.observer.as_ref().filter(|_| !self.is_empty()) {
+            observer.abandon_pending();
         }
     }
 

@@ -1,9 +1,17 @@
-//! Compares every counter with a ledger of the acknowledged calls, after overlapping jobs around one stall (P11).
+//! Compares every counter and the bill with a ledger of the acknowledged calls, after overlapping jobs around one stall (P11).
 //!
 //! A job reserves units or takes a permit at one node. Later it settles, refunds or releases at another. The stalled
 //! node takes calls too, which wait for it.
 
-use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    ops::Range,
+    sync::{
+        Arc,
+        atomic::{AtomicI64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use tokio::{
@@ -11,16 +19,20 @@ use tokio::{
     task::JoinSet,
     time::{sleep, timeout},
 };
-use tollgate_limit::{Action, ActionError, AlgorithmSpec, LimitSpec, Nanos};
-use tollgate_node::{Node, Timeouts};
+use tollgate_limit::{
+    Action, ActionError, AlgorithmSpec, Cost, LimitSpec, Nanos, ReceiptTerms, Usage, UsageItem,
+};
+use tollgate_node::{CorrectionObserver, Node, Timeouts};
 use tollgate_sim::{
     Process, Simulation,
     rig::{Rig, Seat, Settings},
 };
 
-use crate::asking::{HOUR, acquire, act, ask, limit, permits, receipt, settling};
+use crate::asking::{HOUR, acquire, ask, limit, permits, receipt, settling, window};
 
 const JOBS: usize = 600;
+/// Further jobs, under the last two limits. Their counters expire, so only the bill shows their settlements.
+const SHORT_JOBS: usize = 100;
 const KEYS_PER_LIMIT: u32 = 8;
 const STALL_AT_MS: u64 = 2_000;
 /// A call waits for the stall at most.
@@ -77,8 +89,15 @@ async fn run(simulation: &Simulation, process: &Process) -> Audit {
     // Half of the stalls end around the time at which the node is declared down.
     let longest = if random.random() { 4_000 } else { 15_000 };
     let stall_ms = random.random_range(100..=longest);
-    let limits = &rig.settings().limits;
-    let jobs = (0..JOBS).map(|_| Job::draw(&mut random, limits, &entries, stall_ms).run());
+    let bill = Arc::new(Bill::default());
+    for Entry { node, .. } in &entries {
+        node.enable_events(bill.clone(), Box::new(String::new));
+    }
+    let (limits, short) = rig.settings().limits.split_last_chunk::<2>().unwrap();
+    let jobs = (0..JOBS + SHORT_JOBS).map(|number| {
+        let limits = if number < JOBS { limits } else { short };
+        Job::draw(&mut random, limits, &entries, stall_ms).run(Arc::clone(&bill))
+    });
     let jobs: JoinSet<_> = jobs.collect();
 
     sleep(Duration::from_millis(STALL_AT_MS)).await;
@@ -92,6 +111,14 @@ async fn run(simulation: &Simulation, process: &Process) -> Audit {
 
     let reader = Seat(stalled % size + 1);
     let mut wrong = Vec::new();
+    let metered = ledger
+        .iter()
+        .filter(|(counter, _)| counter.limit != "permit");
+    let owed: u64 = metered.map(|(_, units)| units).sum();
+    if bill.units.load(Relaxed) != owed.cast_signed() || bill.pending.load(Relaxed) != 0 {
+        wrong.push(format!("{bill:?}, not {owed} units"));
+    }
+    ledger.retain(|counter, _| short.iter().all(|limit| limit.name != counter.limit));
     for (Counter { limit, value }, expected) in ledger {
         let used = rig.read(reader, &limit, &value).await.unwrap().used;
         // A bucket keeps the fraction of a unit that may have drained before a refund, and a reading rounds it up.
@@ -138,7 +165,7 @@ async fn start(
     (rig, entries)
 }
 
-/// No key reaches its limit, nothing expires, and a bucket drains far less than one unit.
+/// No key reaches its limit, only the last two expire, and a bucket drains far less than one unit.
 fn limits() -> Vec<LimitSpec> {
     const UNITS: u64 = 10_000;
     let day = Nanos::from_millis(86_400_000);
@@ -162,7 +189,37 @@ fn limits() -> Vec<LimitSpec> {
         limit("token", 10, token),
         limit("leaky", 10, leaky),
         limit("permit", 1_000, permits(HOUR)),
+        limit("second", UNITS, window(Nanos::from_millis(1_000))),
+        limit("seconds", UNITS, window(Nanos::from_millis(5_000))),
     ]
+}
+
+/// The usage records of all nodes.
+#[derive(Debug, Default)]
+struct Bill {
+    units: AtomicI64,
+    pending: AtomicI64,
+}
+
+impl CorrectionObserver for Bill {
+    fn correct(&self, _limit: &str, usage: &Usage, actual: Cost, _made: Option<u64>) {
+        self.units.fetch_add(
+            actual.units().cast_signed() - usage.cost.units().cast_signed(),
+            Relaxed,
+        );
+    }
+
+    fn may_lack_usage(&self, _made: u64) -> bool {
+        false
+    }
+
+    fn count_pending(&self, change: i64) {
+        self.pending.fetch_add(change, Relaxed);
+    }
+
+    fn abandon_pending(&self) {
+        self.count_pending(-1);
+    }
 }
 
 /// A node, and the runtime of its process.
@@ -218,7 +275,7 @@ impl Job {
     }
 
     /// Returns the units that the acknowledged calls have left in the counter.
-    async fn run(self) -> (Counter, u64) {
+    async fn run(self, bill: Arc<Bill>) -> (Counter, u64) {
         sleep(self.starts_after).await;
         let is_permit = self.counter.limit == "permit";
         let Counter { limit, value } = self.counter.clone();
@@ -232,6 +289,13 @@ impl Job {
             receipt(&node, &decision)
         });
         let receipt = timeout(PATIENCE, charging).await.unwrap().unwrap();
+        let mut terms = ReceiptTerms::default();
+        if !is_permit {
+            terms
+                .usage
+                .push(UsageItem::of_charge(&receipt.items[0], Nanos::ZERO));
+            bill.units.fetch_add(self.reserved.cast_signed(), Relaxed);
+        }
         let action = match self.actual {
             actual if actual == self.reserved => return (self.counter, actual),
             0 if is_permit => Action::Release,
@@ -241,8 +305,11 @@ impl Job {
         sleep(self.lasts).await;
         // Only the node that issued a fallback's receipt accepts it.
         for Entry { node, runtime } in [self.adjusted_at, self.charged_at] {
-            let (receipt, action) = (receipt.clone(), action.clone());
-            let acting = runtime.spawn(async move { act(&node, &receipt, action).await });
+            let (receipt, terms, action) = (receipt.clone(), terms.clone(), action.clone());
+            let acting = runtime.spawn(async move {
+                node.act_with_terms(node.now(), receipt, &terms, action)
+                    .await
+            });
             match timeout(PATIENCE, acting).await.unwrap().unwrap() {
                 Ok(_) => return (self.counter, self.actual),
                 Err(ActionError::Unknown | ActionError::Unreachable) => {}

@@ -1,0 +1,113 @@
+//! A settlement that is accepted while another node stalls reaches the bill, or is reported as lost.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use super::{FILE, WITHIN, enable, invoices::report};
+use crate::{
+    fleet::settle,
+    harness::{Dev, DevOptions, Node, Signal, hold, send_signal, until},
+    warnings::until_warned,
+};
+
+const POLICIES: &str = r#"limit = [
+{ policy = "second", name = "second", key = ["customer"], meter = true, limit = 1000000, window = "1s" },
+{ policy = "minute", name = "minute", key = ["customer"], meter = true, limit = 1000000, window = "1m" },
+{ policy = "month", name = "month", key = ["customer"], meter = true, limit = 1000000, algorithm = "fixed-window", calendar = "month" },
+]"#;
+const RESERVED: u64 = 5_000;
+const USED: u64 = 100;
+
+fn start() -> Dev {
+    let mut dev = Dev::start(&DevOptions {
+        nodes: 3,
+        policies: POLICIES,
+        more: &[],
+    });
+    enable(&mut dev, &format!("{FILE}usage_interval = '1s'"));
+    dev
+}
+
+fn reserve(node: &mut Node, policy: &str) -> Vec<Value> {
+    let reserve = |customer: u32| {
+        let body = json!({"policy": policy, "attributes": {"customer": customer.to_string()}, "cost": RESERVED});
+        let response = node.post("/v1/reserve", body.to_string()).unwrap();
+        assert!(response.is_allowed());
+        response.body["id"].clone()
+    };
+    (0..30).map(reserve).collect()
+}
+
+/// Returns the units that the responses promise. On a slow host, a receipt can expire first.
+fn settle_all(node: &mut Node, ids: &[Value]) -> u64 {
+    let settle = |id| {
+        let response = node
+            .post("/v1/settle", json!({"id": id, "cost": USED}).to_string())
+            .unwrap();
+        match response.status.as_u16() {
+            200 => USED,
+            404 => RESERVED,
+            _ => panic!("{response:?}"),
+        }
+    };
+    ids.iter().map(settle).sum()
+}
+
+fn billed(report: &Value) -> Option<u64> {
+    report["rows"]
+        .as_array()?
+        .iter()
+        .map(|row| row["units"].as_u64())
+        .sum()
+}
+
+#[test]
+#[ignore = "long tier"]
+fn settlements_around_a_stall_give_the_exact_bill() {
+    let dev = start();
+    let mut owed = 0;
+    // The first stall outlasts the receipts of a minute.
+    for (work_seconds, stall_seconds) in [(58, 4), (0, 2), (0, 9)] {
+        let long = ["minute", "month"]
+            .map(|policy| reserve(&mut dev.node(0), policy))
+            .concat();
+        hold(Duration::from_secs(work_seconds));
+        let node = &mut dev.node(0);
+        let ids = [reserve(node, "second"), long].concat();
+        send_signal(dev.nodes[2].pid, Signal::Stop);
+        owed += settle_all(node, &ids);
+        hold(Duration::from_secs(stall_seconds));
+        send_signal(dev.nodes[2].pid, Signal::Continue);
+        settle(&dev, 0..3);
+    }
+    assert!(owed < 90 * RESERVED, "too few settlements were accepted");
+    until("the bill is exact and complete", WITHIN, || {
+        let report = report(&dev);
+        (billed(&report) == Some(owed) && report["warnings"] == json!([])).then_some(())
+    });
+    assert_eq!(dev.node(0).metric("tollgate_lost_adjustments_total"), 0);
+}
+
+#[test]
+#[ignore = "long tier"]
+fn a_stall_that_outlasts_the_retries_fails_a_strict_report() {
+    let dev = start();
+    let node = &mut dev.node(0);
+    let ids = reserve(node, "second");
+    // A stalled owner alone would be replaced in time, so the node with the settlements stalls too.
+    send_signal(dev.nodes[2].pid, Signal::Stop);
+    settle_all(node, &ids);
+    send_signal(dev.nodes[0].pid, Signal::Stop);
+    send_signal(dev.nodes[2].pid, Signal::Continue);
+    hold(Duration::from_secs(92));
+    send_signal(dev.nodes[0].pid, Signal::Continue);
+    until_warned(&dev, "lost_adjustments", &["may have been lost on"]);
+    assert!(dev.node(0).metric("tollgate_lost_adjustments_total") > 0);
+    until("the report warns", WITHIN, || {
+        report(&dev)["warnings"]
+            .to_string()
+            .contains("could not record")
+            .then_some(())
+    });
+}
