@@ -379,6 +379,22 @@ def test_reading_a_stored_response_is_free(site, background):
     assert site.requests() == 1
 
 
+def test_a_background_call_is_charged_its_whole_output(site):
+    site.call(*request("responses", "openai", background=True, max_output_tokens=4000))
+    site.assert_charge("openai", 4000)
+
+
+@pytest.mark.parametrize("stream", [False, True])
+@pytest.mark.parametrize("route", ROUTES)
+def test_a_refusal_says_when_to_retry(site, route, stream):
+    pause = {"policy": "llm", "limit": "requests", "attributes": {"tenant": site.tenant}, "for_ms": 600_000}
+    headers = [("content-type", "application/json")]
+    assert send(site.cluster.ports[0], "/v1/pause", headers, "POST", json.dumps(pause))[0] == 200
+    with site.open(*request(route, "anthropic", stream=stream)) as response:
+        assert response.status == 429 and b"paused" in response.read()
+        assert int(response.headers["retry-after"]) > 500
+
+
 @pytest.mark.parametrize("model", VENDORS)
 def test_each_turn_of_a_websocket_is_checked_and_charged(site, model):
     with site.socket("responses", model) as socket:

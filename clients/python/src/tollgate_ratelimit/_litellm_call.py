@@ -20,6 +20,8 @@ from ._tally import logger
 NO_USAGE = "A LiteLLM call of type {} ended without the vendor's usage, so it is charged an estimate"
 _REPORT_WAIT_SECONDS = 10
 _DEFAULT_TOKENS = 500
+_MAX_BACKGROUND_TOKENS = 300_000
+"""A caller chooses the number, and could otherwise put a shared limit into any debt."""
 
 _settlements: set[asyncio.Task[None]] = set()
 """The event loop keeps only weak references to its tasks."""
@@ -80,6 +82,12 @@ class Call:
     def is_cached(self) -> bool:
         return bool(read(self._logging, "caching_details", "cache_hit"))
 
+    @property
+    def _background_output(self) -> int:
+        """The most that the vendor may generate after it has responded, or after the caller has left its stream."""
+        most = self.type == "aresponses" and self.body.get("background") and self.body.get("max_output_tokens")
+        return min(most, _MAX_BACKGROUND_TOKENS) if isinstance(most, int) and most > 0 else 0
+
     def hold(self, holder: object) -> None:
         """A task releases the call when it ends."""
         if isinstance(holder, asyncio.Task) and holder not in self.holders:
@@ -120,9 +128,9 @@ class Call:
             tokens = 0
         elif attempt.is_cut or not tokens:
             self.warn(NO_USAGE.format(self.type))
-            if not attempt.is_stream:
+            if not attempt.is_stream and not self._background_output:
                 return
-            output = await self.count(count_output, attempt.model, attempt.chunks)
+            output = self._background_output or await self.count(count_output, attempt.model, attempt.chunks)
             prompt = read(usage, "prompt_tokens") or attempt.prompt_tokens
             tokens = prompt + max(output, read(usage, "completion_tokens") or 0)
         try:

@@ -22,6 +22,7 @@ import litellm
 from fastapi import HTTPException
 from litellm.integrations.custom_logger import CustomLogger
 from litellm.llms.base_llm.chat.transformation import BaseLLMException
+from litellm.proxy._types import ProxyException
 
 from ._async_client import AsyncClient
 from ._calls import DEFAULT_URL, Attributes
@@ -296,7 +297,8 @@ class TollgateHook(CustomLogger):  # type: ignore[misc]
         except RateLimited as error:
             decision = error.decision
             call.failure_headers = call.failure_headers or {**decision.headers, **_retry_headers(decision.retry_after)}
-            raise _Refusal(decision.status, decision.message, call.failure_headers) from None
+            refusal = _MessagesRefusal if call.type == "anthropic_messages" else _Refusal
+            raise refusal(decision.status, decision.message, call.failure_headers) from None
         except RequestError as error:
             logger.error("Tollgate rejected a reservation: %s", error)
             raise _Refusal(500, "The rate limiter is misconfigured", _retry_headers(None)) from error
@@ -322,6 +324,14 @@ class TollgateHook(CustomLogger):  # type: ignore[misc]
 class _Refusal(HTTPException):
     num_retries = 0
     """Otherwise the router holds the caller while it retries."""
+
+
+class _MessagesRefusal(_Refusal, ProxyException):  # type: ignore[misc]
+    """On `/v1/messages`, LiteLLM 1.108 keeps the headers only of its own exception."""
+
+    def __init__(self, status: int, message: str, headers: dict[str, str]) -> None:
+        ProxyException.__init__(self, message, "rate_limit_error", None, status, dict(headers))
+        self.status_code, self.detail = status, message
 
 
 @cache
