@@ -1,8 +1,15 @@
 //! P7, over a real process: a flood of keys cannot reset a limit, and memory is bounded.
 
+use std::{ops::Range, time::Duration};
+
 use serde_json::{Value, json};
 
-use crate::harness::{Dev, DevOptions, Node, PATIENT, resident_bytes};
+use crate::{
+    fleet::settle,
+    harness::{
+        Dev, DevOptions, Node, PATIENT, Signal, assert_exit, resident_bytes, send_signal, until,
+    },
+};
 
 /// Keys of the flood.
 const KEYS: u32 = 1_000_000;
@@ -48,6 +55,73 @@ fn evictions_of_exhausted_keys_are_counted() {
         u64::from(KEYS) + 1 + flood.readmitted,
         "a counter is lost"
     );
+}
+
+fn site_with_quotas(nodes: u16) -> Dev {
+    Dev::start(&DevOptions {
+        nodes,
+        policies: r#"limit = [
+            { name = "quota", key = ["customer"], limit = 1000, algorithm = "fixed-window", window = "3660d" },
+            { name = "minute", key = ["ip"], limit = 100, window = "1m" },
+            { name = "hour", key = ["ip"], limit = 100, window = "1h" },
+            { name = "day", key = ["ip"], limit = 100, window = "1d" },
+        ]"#,
+        more: &[&["--max-memory-mb", "16"], &PATIENT[..]].concat(),
+    })
+}
+
+/// Charges each customer more than half of its quota, and returns how many were admitted.
+fn charge_quotas(node: &mut Node, customers: Range<u32>) -> usize {
+    let results = crate::events::charge(node, customers, 600);
+    results
+        .iter()
+        .filter(|result| result["allowed"] == true)
+        .count()
+}
+
+#[test]
+#[ignore = "long tier"]
+fn quotas_outlast_a_flood_a_restart_and_a_kill() {
+    let mut cluster = site_with_quotas(3);
+    let node = &mut cluster.node(0);
+    assert_eq!(charge_quotas(node, 0..96_000), 96_000);
+    (0..50).for_each(|batch| flood(node, batch * BATCH));
+    cluster.stop(1);
+    cluster.restart(1);
+    settle(&cluster, 0..3);
+    (50..75).for_each(|batch| flood(node, batch * BATCH));
+    send_signal(cluster.nodes[2].pid, Signal::Kill);
+    settle(&cluster, 0..2);
+    (75..100).for_each(|batch| flood(node, batch * BATCH));
+    assert!(node.metric("tollgate_store_evictions_total{kind=\"live\"}") > 0);
+    assert_eq!(charge_quotas(node, 0..96_000), 0);
+}
+
+#[test]
+#[ignore = "long tier"]
+fn a_node_advises_before_a_flood_could_reset_a_quota() {
+    let cluster = site_with_quotas(1);
+    let node = &mut cluster.node(0);
+    let status = || {
+        assert_exit(
+            &cluster.folder,
+            &format!("status --to {}", cluster.nodes[0].http),
+            0,
+            "",
+        )
+    };
+    charge_quotas(node, 0..100_000);
+    assert!(!status().contains("quotas and bans need"));
+    let mut customers = 100_000;
+    until("the node advises", Duration::from_secs(120), || {
+        if customers < 135_000 {
+            charge_quotas(node, customers..customers + 1_000);
+            customers += 1_000;
+        }
+        status().contains("quotas and bans need 7").then_some(())
+    });
+    (0..30).for_each(|batch| flood(node, batch * BATCH));
+    assert_eq!(charge_quotas(node, 0..customers), 0);
 }
 
 /// The result of a flood.

@@ -145,6 +145,18 @@ impl LimitId {
     }
 }
 
+/// What a limit's settings say about the cost of forgetting its counters.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum LimitWorth {
+    /// It refuses nothing.
+    Shadow,
+    /// Anonymous clients can create its keys.
+    ByAddress,
+    #[default]
+    Full,
+}
+
 /// One of the [`SLOT_COUNT`] partitions of the key space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SlotId(u16);

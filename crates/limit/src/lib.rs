@@ -101,7 +101,7 @@ pub use self::{
 pub use self::{
     decided_check::{Checking, DecidedCheck, UnlimitedUsage},
     header_rules::{MAX_HEADER_INTEGER, header_window},
-    key::LimitId,
+    key::{LimitId, LimitWorth},
     policy::{
         AlgorithmFields, Decider, FairShare, LimitCheck, MeteredCheck, Overridden, RefusalCause,
         Usage,

@@ -83,7 +83,7 @@ use self::{
     slot_mask::SlotMask,
 };
 use crate::{
-    key::{KeyHash, LimitId, SLOT_COUNT},
+    key::{KeyHash, LimitId, LimitWorth, SLOT_COUNT},
     rule::{Algorithm, Rule},
     units::Nanos,
     verdict::Verdict,
@@ -346,7 +346,20 @@ impl Store {
     #[doc(hidden)]
     #[must_use]
     pub fn memory_by_limit(&self) -> BTreeMap<LimitId, LimitMemory> {
-        self.budget.accounts.snapshot()
+        self.budget.accounts.by_limit()
+    }
+
+    /// Sets what eviction knows of the configured limits. Any other limit has its full worth.
+    #[doc(hidden)]
+    pub fn set_limit_worths(&self, worths: BTreeMap<LimitId, LimitWorth>) {
+        self.budget.accounts.set_worths(worths);
+    }
+
+    /// The bytes of the quotas and bans that eviction protects.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn lasting_bytes(&self) -> usize {
+        self.budget.accounts.lasting_bytes()
     }
 
     /// Locks a key's shard for an operation that may allocate.
@@ -360,7 +373,7 @@ impl Store {
     #[inline]
     fn reclaim(&self, now: Nanos) {
         if self.budget.needs_reclaim() {
-            self.budget.reclaim(|number, limit, victims| {
+            self.budget.reclaim(|number, account, victims| {
                 let mut shard = self.lock(number);
                 // Packing claims and adding up the series of a counter lose no counts, so try both before evicting.
                 let bytes_before = shard.bytes();
@@ -372,7 +385,7 @@ impl Store {
                     // tried, so that is still unknown.
                     return ReclaimOutcome::Inconclusive;
                 }
-                room::reclaim(&mut shard, now, limit, victims)
+                room::reclaim(&mut shard, now, account, victims)
             });
         }
     }

@@ -61,7 +61,7 @@ use crate::{
     replication::ReplicationDriver,
     routes::RouteTable,
     status::StatusBoard,
-    telemetry::{hot_keys::HotReport, traffic::Traffic},
+    telemetry::{hot_keys::HotReport, limit_memory::limit_worths, traffic::Traffic},
     throttling::CpuLimit,
     transport::{
         Http3Connection, Transport,
@@ -352,6 +352,7 @@ impl Node {
         policies.inherit(&self.checker.policies.load());
         let fingerprint = policies.fingerprint();
         self.track_traffic(&policies);
+        self.local.store.set_limit_worths(limit_worths(&policies));
         let policies = Arc::new(policies);
         self.operator_state.replace_policies(Arc::clone(&policies));
         let old = self.checker.policies.swap(policies);

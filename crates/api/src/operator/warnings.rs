@@ -26,7 +26,7 @@ pub struct ClusterWarnings {
 pub(crate) struct ClusterWarningsBody {
     /// Most urgent first.
     pub(crate) warnings: Vec<ClusterWarning>,
-    /// Findings on limits that may work all the same. Each names its policy. They are not warnings.
+    /// Findings on limits that may work all the same. All but `quota_memory` name a policy. They are not warnings.
     pub(crate) advice: Vec<ClusterWarning>,
     /// The members that have reported.
     pub(crate) members: Vec<MemberPolicies>,
@@ -145,6 +145,7 @@ warning_kinds! {
     FairShare = "fair_share", public: false;
     NoCredit = "no_credit", public: false;
     OlderRelease = "older_release", public: true;
+    QuotaMemory = "quota_memory", public: true;
     PermitsNotTaken = "permits_not_taken", public: false;
     FailuresNotReported = "failures_not_reported", public: false;
     CostMissing = "cost_missing", public: false;
@@ -158,7 +159,8 @@ impl WarningKind {
         matches!(
             Self::from_name(name),
             Some(
-                Self::PermitsNotTaken
+                Self::QuotaMemory
+                    | Self::PermitsNotTaken
                     | Self::FailuresNotReported
                     | Self::CostMissing
                     | Self::TierMissing

@@ -137,11 +137,10 @@ impl NodeAdapter {
         add(&mut report, WarningKind::RedisCommands, rejected_commands);
         let connectivity = self.node_problems();
         add(&mut report, WarningKind::Node, connectivity.warnings());
-        add(
-            &mut report,
-            WarningKind::Evictions,
-            node.eviction_warnings(),
-        );
+        let texts = node.eviction_warnings();
+        add(&mut report, WarningKind::Evictions, texts);
+        let advice = node.quota_memory_advice();
+        add(&mut report, WarningKind::QuotaMemory, advice);
         let texts = overrides::warnings(node);
         add(&mut report, WarningKind::Overrides, texts);
         add(&mut report, WarningKind::Events, self.event_problems());

@@ -1,6 +1,13 @@
-//! Records how much of a store's memory each limit holds, so that a full store can evict from the largest.
+//! Records how much of a store's memory each limit holds, and chooses whose counters a full store evicts (guarantee P7).
 //!
-//! The largest limit holds at least an equal share. A limit with less therefore loses no live counter (guarantee P7).
+//! A limit has one [`Account`] for each kind of counter. The first of these that exists pays:
+//!
+//! 1. The largest account of a limit in shadow mode.
+//! 2. The counters with a single unit used, in a quota that is larger than the account of step 3. Invented keys would
+//!    otherwise be protected like customers.
+//! 3. The largest account that is not *lasting*. Bans are lasting, and so are quotas, unless they count by address.
+//! 4. Once lasting accounts hold [`LASTING_PERCENT`] of all bytes, the largest account.
+//!
 //! Used receipts have a budget of their own, and never take part in that choice.
 
 use std::{
@@ -11,7 +18,17 @@ use std::{
 
 use parking_lot::Mutex;
 
-use crate::key::LimitId;
+use super::cell::{Account, AccountKind};
+use crate::key::{LimitId, LimitWorth};
+
+/// The rest of the memory keeps short limits working.
+const LASTING_PERCENT: usize = 90;
+/// A shadow account below this fraction of all bytes is absent from too many shards to be worth a scan of each.
+const MIN_SHADOW_DIVISOR: usize = 256;
+/// Step 2 is skipped once this many shards in a row had too few such counters.
+const SINGLE_USE_MISSES: usize = 9;
+/// It is then tried in one of this many shards, because each try is a scan. An odd number varies the sample.
+const SINGLE_USE_SAMPLE: usize = 63;
 
 /// The memory of one limit's counters in a store, including replicas.
 #[doc(hidden)]
@@ -23,76 +40,185 @@ pub struct LimitMemory {
     pub evicted: u64,
     /// The bytes that those counters held.
     pub evicted_bytes: usize,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Balance {
+    pub(super) memory: LimitMemory,
     /// How many visits of the evictor in a row found all its counters in a shard exhausted.
     pub(super) all_at_limit_streak: usize,
+    /// How often step 2 has applied to it since that step last evicted.
+    pub(super) single_use_streak: usize,
 }
 
 /// Shared by the tables of all shards. Take its lock last.
 #[derive(Debug, Default)]
 pub(super) struct Accounts {
-    /// The limits that hold memory or have lost counters.
-    limits: Mutex<BTreeMap<LimitId, LimitMemory>>,
+    state: Mutex<State>,
     receipt_cell_bytes: AtomicUsize,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// The accounts that hold memory or have lost counters.
+    balances: BTreeMap<Account, Balance>,
+    worths: BTreeMap<LimitId, LimitWorth>,
 }
 
 // Keeps `Store` unwind safe. Nothing panics while it holds the lock.
 impl RefUnwindSafe for Accounts {}
 
 impl Accounts {
-    /// Adds to a limit's bytes, or subtracts if `change` is negative.
-    pub(super) fn record(&self, limit: LimitId, change: isize) {
-        if limit == LimitId::USED_RECEIPTS {
+    pub(super) fn set_worths(&self, worths: BTreeMap<LimitId, LimitWorth>) {
+        self.state.lock().worths = worths;
+    }
+
+    /// Accounts for the same limits, without any memory.
+    pub(super) fn emptied(&self) -> Self {
+        let accounts = Self::default();
+        accounts.set_worths(self.state.lock().worths.clone());
+        accounts
+    }
+
+    /// Adds to an account's bytes, or subtracts if `change` is negative.
+    pub(super) fn record(&self, account: Account, change: isize) {
+        if account.limit == LimitId::USED_RECEIPTS {
             self.receipt_cell_bytes
                 .fetch_add(change.cast_unsigned(), Relaxed);
         } else {
-            self.update(limit, |memory| {
+            self.update(account, |Balance { memory, .. }| {
                 memory.bytes = memory.bytes.saturating_add_signed(change);
             });
         }
     }
 
-    pub(super) fn update(&self, limit: LimitId, change: impl FnOnce(&mut LimitMemory)) {
-        let mut limits = self.limits.lock();
-        let memory = limits.entry(limit).or_default();
-        change(memory);
-        if memory.bytes == 0 && memory.evicted == 0 {
-            limits.remove(&limit);
+    pub(super) fn update(&self, account: Account, change: impl FnOnce(&mut Balance)) {
+        let balances = &mut self.state.lock().balances;
+        let balance = balances.entry(account).or_default();
+        change(balance);
+        if balance.memory.bytes == 0 && balance.memory.evicted == 0 {
+            balances.remove(&account);
         }
     }
 
-    /// The limit that holds the most memory.
-    pub(super) fn largest(&self) -> (LimitId, LimitMemory) {
-        let limits = self.limits.lock();
-        let all = limits.iter().map(|(limit, memory)| (*limit, *memory));
-        all.max_by_key(|(_, memory)| memory.bytes)
-            .unwrap_or_default()
+    /// The account of step 1, 3 or 4.
+    pub(super) fn payer(&self) -> (Account, Balance) {
+        let state = self.state.lock();
+        let is_exposed = state.is_lasting_exposed();
+        let other = || state.largest(|account| is_exposed || !state.is_lasting(account));
+        state.largest_shadow().or_else(other).unwrap_or_default()
     }
 
-    /// Whether the store makes room at another limit's cost: it has begun to evict, and `limit` is below an equal share.
-    pub(super) fn is_spared(&self, limit: LimitId) -> bool {
-        let limits = self.limits.lock();
-        let sizes = || {
-            limits
+    /// The quota in which to try step 2 at the next visit to a shard, if any.
+    pub(super) fn next_single_use_quota(&self) -> Option<Account> {
+        let mut state = self.state.lock();
+        if state.largest_shadow().is_some() {
+            return None;
+        }
+        let rival = state.largest(|account| !state.is_lasting(account));
+        let rival_bytes = rival.map_or(0, |(_, balance)| balance.memory.bytes);
+        // A smaller quota cannot fill a batch.
+        let rival_bytes = rival_bytes.max(state.sizes(|_| true).sum::<usize>() / 32);
+        state.balances.iter_mut().find_map(|(account, balance)| {
+            if account.kind != AccountKind::Quota || balance.memory.bytes <= rival_bytes {
+                return None;
+            }
+            let streak = balance.single_use_streak;
+            balance.single_use_streak = streak.wrapping_add(1);
+            (streak < SINGLE_USE_MISSES || streak.is_multiple_of(SINGLE_USE_SAMPLE))
+                .then_some(*account)
+        })
+    }
+
+    /// Whether the store makes room at another account's cost: it has begun to evict, and this one is protected as
+    /// lasting, or is below an equal share of those that are not protected.
+    pub(super) fn is_spared(&self, account: Account) -> bool {
+        let state = self.state.lock();
+        let is_exposed = state.is_lasting_exposed();
+        let may_pay = |account: Account| is_exposed || !state.is_lasting(account);
+        let own = state.sizes(|other| other == account).sum::<usize>();
+        let is_small =
+            own.saturating_mul(state.sizes(may_pay).count()) < state.sizes(may_pay).sum();
+        (is_small || !may_pay(account))
+            && state
+                .balances
                 .values()
-                .map(|memory| memory.bytes)
-                .filter(|bytes| *bytes > 0)
-        };
-        let own = limits.get(&limit).map_or(0, |memory| memory.bytes);
-        own.saturating_mul(sizes().count()) < sizes().sum()
-            && limits.values().any(|memory| memory.evicted > 0)
+                .any(|balance| balance.memory.evicted > 0)
     }
 
     pub(super) fn reset_streaks(&self) {
-        for memory in self.limits.lock().values_mut() {
-            memory.all_at_limit_streak = 0;
+        for balance in self.state.lock().balances.values_mut() {
+            balance.all_at_limit_streak = 0;
+            balance.single_use_streak = 0;
         }
     }
 
-    pub(super) fn snapshot(&self) -> BTreeMap<LimitId, LimitMemory> {
-        self.limits.lock().clone()
+    pub(super) fn by_limit(&self) -> BTreeMap<LimitId, LimitMemory> {
+        let mut limits = BTreeMap::<_, LimitMemory>::new();
+        for (account, Balance { memory, .. }) in &self.state.lock().balances {
+            let sum = limits.entry(account.limit).or_default();
+            sum.bytes = sum.bytes.saturating_add(memory.bytes);
+            sum.evicted = sum.evicted.saturating_add(memory.evicted);
+            sum.evicted_bytes = sum.evicted_bytes.saturating_add(memory.evicted_bytes);
+        }
+        limits
+    }
+
+    pub(super) fn lasting_bytes(&self) -> usize {
+        self.state.lock().lasting_bytes()
     }
 
     pub(super) fn receipt_cell_bytes(&self) -> usize {
         self.receipt_cell_bytes.load(Relaxed)
+    }
+}
+
+impl State {
+    fn worth(&self, account: Account) -> LimitWorth {
+        self.worths.get(&account.limit).copied().unwrap_or_default()
+    }
+
+    fn is_lasting(&self, account: Account) -> bool {
+        match account.kind {
+            AccountKind::Short | AccountKind::Permits => false,
+            AccountKind::Quota => self.worth(account) == LimitWorth::Full,
+            AccountKind::Bans => self.worth(account) != LimitWorth::Shadow,
+        }
+    }
+
+    fn lasting_bytes(&self) -> usize {
+        self.sizes(|account| self.is_lasting(account)).sum()
+    }
+
+    /// Whether step 4 applies.
+    fn is_lasting_exposed(&self) -> bool {
+        let all: usize = self.sizes(|_| true).sum();
+        self.lasting_bytes().saturating_mul(100) >= all.saturating_mul(LASTING_PERCENT)
+    }
+
+    fn largest_shadow(&self) -> Option<(Account, Balance)> {
+        let largest = self.largest(|account| self.worth(account) == LimitWorth::Shadow)?;
+        let all: usize = self.sizes(|_| true).sum();
+        (largest.1.memory.bytes > all / MIN_SHADOW_DIVISOR).then_some(largest)
+    }
+
+    fn largest(&self, is_eligible: impl Fn(Account) -> bool) -> Option<(Account, Balance)> {
+        let all = self
+            .balances
+            .iter()
+            .map(|(account, balance)| (*account, *balance));
+        all.filter(|(account, _)| is_eligible(*account))
+            .max_by_key(|(_, balance)| balance.memory.bytes)
+    }
+
+    /// The bytes of each eligible account that has any.
+    fn sizes(&self, is_eligible: impl Fn(Account) -> bool) -> impl Iterator<Item = usize> {
+        let eligible = self
+            .balances
+            .iter()
+            .filter(move |(account, _)| is_eligible(**account));
+        eligible
+            .map(|(_, balance)| balance.memory.bytes)
+            .filter(|bytes| *bytes > 0)
     }
 }

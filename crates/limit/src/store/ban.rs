@@ -7,7 +7,7 @@ mod state;
 
 use self::state::begin;
 pub(super) use self::state::{
-    MAX_LEVEL, WORDS, end, extend, is_valid, level, level_zero_at, merge, remaining,
+    WORDS, end, extend, is_valid, level, level_zero_at, merge, remaining,
 };
 use super::{
     Ask,

@@ -40,7 +40,7 @@ use std::ops::Range;
 
 pub(super) use self::{
     clock_lead::ClockLead,
-    counter_id::{CounterId, Identity, Part, rule_of},
+    counter_id::{Account, AccountKind, CounterId, Identity, Part, rule_of},
 };
 use crate::{
     key::{KeyHash, LimitId},
@@ -119,6 +119,13 @@ pub(super) fn key_of(cell: &[u64]) -> Option<KeyHash> {
 #[inline]
 pub(super) fn limit_of(cell: &[u64]) -> LimitId {
     LimitId(u32::try_from(word(cell, LIMIT_ID)).unwrap_or(0))
+}
+
+#[inline]
+pub(super) fn account_of(cell: &[u64]) -> Account {
+    CounterId::of_cell(cell)
+        .map(CounterId::account)
+        .unwrap_or_default()
 }
 
 /// Only the table may call this, because it accounts for each limit's memory.

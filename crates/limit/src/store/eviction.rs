@@ -1,21 +1,21 @@
 //! Decides which counters a shard drops when its memory is full.
 //!
 //! Evicting a counter lets its key start again from zero. A client at its limit must not get a fresh start by flooding
-//! the store with new keys. So eviction starts where the least is lost. It takes live counters of only one limit, which
+//! the store with new keys. So eviction starts where the least is lost. It takes live counters of only one account, which
 //! the caller chooses, and empty ones of any.
 //!
 //! The unit of eviction is the cell. A key can have several cells, such as one for its charges and one for its ban.
 //! [`EvictionClass`] puts each cell into one of three groups, which are evicted in this order:
 //!
 //! 1. Cells without usage: empty counters, and most tombstones.
-//! 2. Cells below their limit, by the smallest fraction used and then the oldest last charge.
+//! 2. Cells below their limit, by the fewest units used and then the oldest last charge.
 //! 3. Cells at their limit, only when no others are left. They go one at a time, starting with the first to *recover*:
 //!    to have room for one more unit.
 //!
 //! Foreign series belong to no group while their counter's total needs them, and are removed together with it.
 //!
 //! Ranking needs a scan of the shard, so one scan evicts a *batch*: all of group 1, and then cells of group 2 until the
-//! batch is 1/16 of the shard, or a quarter of the limit's cells there.
+//! batch is 1/16 of the shard, or a quarter of the account's cells there.
 //!
 //! # The victim cache
 //!
@@ -32,25 +32,20 @@
 pub(super) mod class;
 pub(super) mod victim_cache;
 
-use std::cmp::Ordering;
-
 use self::{
     class::{EvictionClass, is_unexpired_total},
     victim_cache::{KeyState, VictimCache},
 };
 use super::{
+    accounts::Balance,
     arena::Handle,
-    cell::{self, CounterId, Role, total},
+    cell::{self, Account, CounterId, Role, total},
     table::Table,
 };
-use crate::{
-    counter::ClockReading,
-    key::{KeyHash, LimitId},
-    units::Nanos,
-};
+use crate::{counter::ClockReading, key::KeyHash, units::Nanos};
 
 const BATCH_DIVISOR: usize = 16;
-const LIMIT_BATCH_DIVISOR: usize = 4;
+const ACCOUNT_BATCH_DIVISOR: usize = 4;
 
 /// How many cells a shard has dropped, by reason.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -65,10 +60,10 @@ pub(super) struct DropCounts {
 /// Evicts cells at one instant, using borrowed parts of a shard.
 pub(super) struct Evictor<'a> {
     pub(super) at: ClockReading,
-    /// The limit whose live counters may be evicted.
-    pub(super) limit: LimitId,
+    /// The account whose live counters may be evicted.
+    pub(super) account: Account,
     pub(super) table: &'a mut Table,
-    /// The ranking of group 3, if there is a valid one. It may be that of another limit.
+    /// The ranking of group 3, if there is a valid one. It may be that of another account.
     pub(super) cache: &'a mut Option<Box<VictimCache>>,
     pub(super) dropped: &'a mut DropCounts,
 }
@@ -81,7 +76,7 @@ impl Evictor<'_> {
             return true;
         }
         // If the scan finds only cells at their limit, it builds a new cache.
-        self.scan_and_evict_batch() > 0 || (self.has_cache() && self.evict_first_to_recover())
+        self.evict_batch(self.scan()) > 0 || (self.has_cache() && self.evict_first_to_recover())
     }
 
     /// Evicts only from groups 1 and 2. Returns false if both are empty.
@@ -90,8 +85,19 @@ impl Evictor<'_> {
         if self.has_cache() {
             self.evict_from_dirty_keys()
         } else {
-            self.scan_and_evict_batch() > 0
+            self.evict_batch(self.scan()) > 0
         }
+    }
+
+    /// Evicts a batch of counters that have used a single unit. Returns false if there are too few, so that new keys
+    /// have the time to reach their second.
+    pub(super) fn evict_single_use(&mut self) -> bool {
+        let scan = self.scan();
+        let single_use = scan
+            .below_limit
+            .iter()
+            .filter(|candidate| candidate.used <= 1);
+        single_use.count() > self.table.len() / BATCH_DIVISOR && self.evict_batch(scan) > 0
     }
 
     /// Removes the empty cells that need not stay, and returns their number. This routine cleanup loses nothing.
@@ -110,16 +116,16 @@ impl Evictor<'_> {
     // Evicting by a scan.
 
     /// Evicts one batch from groups 1 and 2, and returns its size. Builds the cache if only group 3 is left.
-    fn scan_and_evict_batch(&mut self) -> usize {
+    fn evict_batch(&mut self, scan: Scan) -> usize {
+        let batch = (self.table.len() / BATCH_DIVISOR)
+            .min(scan.cells_of_account / ACCOUNT_BATCH_DIVISOR)
+            .max(1);
         let Scan {
             disposable,
             mut below_limit,
             at_limit,
-            cells_of_limit,
-        } = self.scan();
-        let batch = (self.table.len() / BATCH_DIVISOR)
-            .min(cells_of_limit / LIMIT_BATCH_DIVISOR)
-            .max(1);
+            ..
+        } = scan;
         let spared = select_victims(&mut below_limit, batch.saturating_sub(disposable.len()));
         let evicted = below_limit.len();
         let removed = disposable.len().saturating_add(evicted);
@@ -140,9 +146,9 @@ impl Evictor<'_> {
             self.table.remove_foreign(id);
         }
         let only_group_3_is_left = spared == 0 && !at_limit.is_empty();
-        self.cache.take_if(|cache| cache.limit == self.limit);
+        self.cache.take_if(|cache| cache.account == self.account);
         if only_group_3_is_left {
-            *self.cache = Some(Box::new(VictimCache::new(self.limit, at_limit, batch)));
+            *self.cache = Some(Box::new(VictimCache::new(self.account, at_limit, batch)));
         }
         removed
     }
@@ -150,7 +156,7 @@ impl Evictor<'_> {
     fn scan(&self) -> Scan {
         let mut scan = Scan::default();
         for (handle, cell) in self.table.cells() {
-            if cell::limit_of(cell) != self.limit {
+            if cell::account_of(cell) != self.account {
                 // The sweep knows how long an empty total must stay to override a replica that has missed its refund.
                 if EvictionClass::is_empty(self.table, cell, self.at)
                     && !is_unexpired_total(cell, self.at)
@@ -159,7 +165,7 @@ impl Evictor<'_> {
                 }
                 continue;
             }
-            scan.cells_of_limit = scan.cells_of_limit.saturating_add(1);
+            scan.cells_of_account = scan.cells_of_account.saturating_add(1);
             // A foreign series that is evicted with its total has no class of its own.
             let Some(class) = EvictionClass::of(self.table, cell, self.at) else {
                 continue;
@@ -184,18 +190,19 @@ impl Evictor<'_> {
     fn has_cache(&self) -> bool {
         self.cache
             .as_ref()
-            .is_some_and(|cache| cache.limit == self.limit)
+            .is_some_and(|cache| cache.account == self.account)
     }
 
     /// Marks a key as dirty in the victim cache, because a write may have taken it below its limit.
     pub(super) fn mark_dirty(&mut self, key: KeyHash) {
         let cache = self.cache.as_deref_mut();
-        let Some(cache) = cache.filter(|cache| cache.limit == key.limit()) else {
+        let Some(cache) = cache.filter(|cache| cache.account.limit == key.limit()) else {
             return;
         };
         if cache.is_dirty_list_full() {
             // This takes every key off the list that is not below its limit.
-            cache.refresh(|key| key_state(self.table, self.at, key));
+            let account = cache.account;
+            cache.refresh(|key| key_state(self.table, self.at, account, key));
         }
         if cache.is_dirty_list_full() {
             // A whole batch of keys is below its limit, so a scan is worthwhile again.
@@ -214,7 +221,8 @@ impl Evictor<'_> {
         if cache.is_stale(self.at.now) {
             *self.cache = None;
         } else {
-            cache.refresh(|key| key_state(self.table, self.at, key));
+            let account = cache.account;
+            cache.refresh(|key| key_state(self.table, self.at, account, key));
         }
     }
 
@@ -225,8 +233,8 @@ impl Evictor<'_> {
         };
         let candidates = cache
             .dirty()
-            .filter_map(|key| least_used_cell(self.table, self.at, key));
-        let Some(victim) = candidates.min_by(Candidate::rank) else {
+            .filter_map(|key| least_used_cell(self.table, self.at, cache.account, key));
+        let Some(victim) = candidates.min_by_key(Candidate::rank) else {
             return false;
         };
         if victim.used == 0 {
@@ -261,15 +269,17 @@ impl Evictor<'_> {
     // Removal.
 
     fn record_evictions(&self, victims: impl IntoIterator<Item = Handle>) {
-        self.table.accounts().update(self.limit, |memory| {
-            for cell in victims
-                .into_iter()
-                .filter_map(|victim| self.table.cell(victim))
-            {
-                add(&mut memory.evicted, 1);
-                memory.evicted_bytes = memory.evicted_bytes.saturating_add(size_of_val(cell));
-            }
-        });
+        self.table
+            .accounts()
+            .update(self.account, |Balance { memory, .. }| {
+                for cell in victims
+                    .into_iter()
+                    .filter_map(|victim| self.table.cell(victim))
+                {
+                    add(&mut memory.evicted, 1);
+                    memory.evicted_bytes = memory.evicted_bytes.saturating_add(size_of_val(cell));
+                }
+            });
     }
 
     /// Removes a cell. If the cell is a total, this also removes the foreign series that the total includes.
@@ -295,10 +305,11 @@ fn pop_victim(
     at: ClockReading,
     cache: &mut VictimCache,
 ) -> Option<(Handle, KeyHash)> {
+    let account = cache.account;
     while let Some((recovers_at, key)) = cache.pop() {
         // If the key was written or removed since it was ranked, none of its cells may recover at that time any more.
         let mut found = None;
-        visit_classes(table, at, key, |handle, class| {
+        visit_classes(table, at, account, key, |handle, class| {
             if let EvictionClass::AtLimit { recovers_after } = class
                 && at.now.saturating_add(recovers_after) == recovers_at
             {
@@ -314,9 +325,9 @@ fn pop_victim(
 
 /// Sums up a key's cells for the cache. The key is below its limit if any of its cells is. Otherwise the key recovers
 /// when its first cell does.
-fn key_state(table: &Table, at: ClockReading, key: KeyHash) -> KeyState {
+fn key_state(table: &Table, at: ClockReading, account: Account, key: KeyHash) -> KeyState {
     let mut state = KeyState::Removed;
-    visit_classes(table, at, key, |_, class| {
+    visit_classes(table, at, account, key, |_, class| {
         let EvictionClass::AtLimit { recovers_after } = class else {
             state = KeyState::BelowLimit;
             return;
@@ -331,11 +342,16 @@ fn key_state(table: &Table, at: ClockReading, key: KeyHash) -> KeyState {
     state
 }
 
-fn least_used_cell(table: &Table, at: ClockReading, key: KeyHash) -> Option<Candidate> {
+fn least_used_cell(
+    table: &Table,
+    at: ClockReading,
+    account: Account,
+    key: KeyHash,
+) -> Option<Candidate> {
     let mut least: Option<Candidate> = None;
-    visit_classes(table, at, key, |handle, class| {
+    visit_classes(table, at, account, key, |handle, class| {
         if let Some(candidate) = Candidate::new(handle, class)
-            && least.is_none_or(|least| candidate.rank(&least).is_lt())
+            && least.is_none_or(|least| candidate.rank() < least.rank())
         {
             least = Some(candidate);
         }
@@ -343,15 +359,16 @@ fn least_used_cell(table: &Table, at: ClockReading, key: KeyHash) -> Option<Cand
     least
 }
 
-/// Visits each cell of a key that can be evicted on its own, unless the key has since passed to another limit.
+/// Visits each cell of a key in `account` that can be evicted on its own.
 fn visit_classes(
     table: &Table,
     at: ClockReading,
+    account: Account,
     key: KeyHash,
     mut visit: impl FnMut(Handle, EvictionClass),
 ) {
     table.visit_key(key, |handle, cell| {
-        if cell::limit_of(cell) == key.limit()
+        if cell::account_of(cell) == account
             && let Some(class) = EvictionClass::of(table, cell, at)
         {
             visit(handle, class);
@@ -366,7 +383,7 @@ struct Scan {
     below_limit: Vec<Candidate>,
     /// The time of recovery and the key.
     at_limit: Vec<(Nanos, KeyHash)>,
-    cells_of_limit: usize,
+    cells_of_account: usize,
 }
 
 /// A cell that is not at its limit.
@@ -374,36 +391,26 @@ struct Scan {
 struct Candidate {
     handle: Handle,
     used: u64,
-    limit: u64,
     updated_at: Nanos,
 }
 
 impl Candidate {
     fn new(handle: Handle, class: EvictionClass) -> Option<Self> {
-        let (used, limit, updated_at) = match class {
-            EvictionClass::Empty | EvictionClass::Tombstone => (0, 1, Nanos::ZERO),
-            EvictionClass::BelowLimit {
-                used,
-                limit,
-                updated_at,
-            } => (used, limit, updated_at),
+        let (used, updated_at) = match class {
+            EvictionClass::Empty | EvictionClass::Tombstone => (0, Nanos::ZERO),
+            EvictionClass::BelowLimit { used, updated_at } => (used, updated_at),
             EvictionClass::AtLimit { .. } => return None,
         };
         Some(Self {
             handle,
             used,
-            limit,
             updated_at,
         })
     }
 
-    /// Orders by `used / limit`, then by the last charge. The smallest is evicted first.
-    fn rank(&self, other: &Self) -> Ordering {
-        // Cross-multiplying compares the two fractions exactly.
-        let ours = u128::from(self.used).saturating_mul(u128::from(other.limit));
-        let theirs = u128::from(other.used).saturating_mul(u128::from(self.limit));
-        ours.cmp(&theirs)
-            .then(self.updated_at.cmp(&other.updated_at))
+    /// The smallest is evicted first. By the fraction used, a free tier's invented keys would outrank large customers.
+    const fn rank(&self) -> (u64, Nanos) {
+        (self.used, self.updated_at)
     }
 }
 
@@ -411,7 +418,7 @@ impl Candidate {
 fn select_victims(candidates: &mut Vec<Candidate>, wanted: usize) -> usize {
     let spared = candidates.len().saturating_sub(wanted);
     if wanted > 0 && spared > 0 {
-        candidates.select_nth_unstable_by(wanted.saturating_sub(1), Candidate::rank);
+        candidates.select_nth_unstable_by_key(wanted.saturating_sub(1), Candidate::rank);
     }
     candidates.truncate(wanted);
     spared

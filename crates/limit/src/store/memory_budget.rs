@@ -2,10 +2,10 @@
 //!
 //! Any shard may use any free memory, and records its size here after it allocates or frees. The last 1/64 of the
 //! budget is *headroom*. Once that is in use, the next write first *reclaims* it: it visits the shards in rotation, and
-//! each evicts the least used counters of the limit that holds the most memory. The write itself then allocates from
+//! each evicts the least used counters of the account that `accounts` chooses. The write itself then allocates from
 //! the headroom, under one lock.
 //!
-//! Evicting a counter at its rate limit unblocks its key. Such counters are spared until their limit is *saturated*:
+//! Evicting a counter at its rate limit unblocks its key. Such counters are spared until their account is *saturated*:
 //! [`SATURATED_AFTER`] shards in a row held no others of it. Keys spread evenly, so those shards are a fair sample.
 
 use std::sync::{
@@ -13,8 +13,7 @@ use std::sync::{
     atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
 };
 
-use super::{SHARD_COUNT, accounts::Accounts, used_receipts::ReceiptBudget};
-use crate::key::LimitId;
+use super::{SHARD_COUNT, accounts::Accounts, cell::Account, used_receipts::ReceiptBudget};
 
 const HEADROOM_DIVISOR: usize = 64;
 const SATURATED_AFTER: usize = 64;
@@ -26,8 +25,10 @@ pub(super) struct Budget {
     reclaim_above: usize,
     used: AtomicUsize,
     next_shard: AtomicUsize,
-    /// Whether the limit of the latest eviction is saturated.
+    /// Whether the account of the latest eviction is saturated.
     is_saturated: AtomicBool,
+    /// Whether the accounts have streaks, which describe the counters of a full store.
+    has_streaks: AtomicBool,
     pub(super) accounts: Arc<Accounts>,
     pub(super) receipts: ReceiptBudget,
 }
@@ -35,6 +36,8 @@ pub(super) struct Budget {
 /// Which counters an eviction may take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Victims {
+    /// Empty ones, and those that have used a single unit.
+    SingleUse,
     /// Empty ones, and those below their limit.
     BelowLimit,
     /// Also those at their limit, if there are no others.
@@ -44,7 +47,7 @@ pub(super) enum Victims {
 /// What a visit to a shard says about saturation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ReclaimOutcome {
-    /// The shard had no counters of the limit, or freed memory without evicting.
+    /// The shard had no such counters, or freed memory without evicting.
     Inconclusive,
     EvictedBelowLimit,
     /// The shard had only counters at their limit.
@@ -68,6 +71,7 @@ impl Budget {
             used: AtomicUsize::new(0),
             next_shard: AtomicUsize::new(0),
             is_saturated: AtomicBool::new(false),
+            has_streaks: AtomicBool::new(false),
             accounts: Arc::default(),
             receipts: ReceiptBudget::default(),
         }
@@ -97,9 +101,11 @@ impl Budget {
         }
         // Adding the wrapped difference subtracts if the shard has shrunk.
         let used_before = self.used.fetch_add(after.wrapping_sub(before), Relaxed);
-        // Saturation ends if more than twice the headroom was free before this change.
-        if self.is_saturated() && used_before.saturating_add(self.headroom()) < self.reclaim_above {
-            self.reset_saturation();
+        // The streaks end if more than twice the headroom was free before this change.
+        if self.has_streaks.load(Relaxed)
+            && used_before.saturating_add(self.headroom()) < self.reclaim_above
+        {
+            self.reset_streaks();
         }
     }
 
@@ -120,21 +126,32 @@ impl Budget {
 
     /// Calls `evict` with the next shards until the headroom is free, for at most one rotation.
     #[cold]
-    pub(super) fn reclaim(&self, mut evict: impl FnMut(usize, LimitId, Victims) -> ReclaimOutcome) {
+    pub(super) fn reclaim(&self, mut evict: impl FnMut(usize, Account, Victims) -> ReclaimOutcome) {
+        self.has_streaks.store(true, Relaxed);
         for _ in (0..SHARD_COUNT).take_while(|_| self.needs_reclaim()) {
             let shard = self.next_shard.fetch_add(1, Relaxed) % SHARD_COUNT;
-            let (limit, memory) = self.accounts.largest();
-            let victims = match memory.all_at_limit_streak {
+            if let Some(quota) = self.accounts.next_single_use_quota() {
+                if evict(shard, quota, Victims::SingleUse) == ReclaimOutcome::EvictedBelowLimit {
+                    self.accounts.update(quota, |balance| {
+                        balance.single_use_streak = 0;
+                        balance.all_at_limit_streak = 0;
+                    });
+                    self.is_saturated.store(false, Relaxed);
+                }
+                continue;
+            }
+            let (account, balance) = self.accounts.payer();
+            let victims = match balance.all_at_limit_streak {
                 ..SATURATED_AFTER => Victims::BelowLimit,
                 _ => Victims::Any,
             };
-            let streak = match evict(shard, limit, victims) {
+            let streak = match evict(shard, account, victims) {
                 ReclaimOutcome::Inconclusive => continue,
                 ReclaimOutcome::EvictedBelowLimit => 0,
-                ReclaimOutcome::AllAtLimit => memory.all_at_limit_streak.saturating_add(1),
+                ReclaimOutcome::AllAtLimit => balance.all_at_limit_streak.saturating_add(1),
             };
             self.accounts
-                .update(limit, |memory| memory.all_at_limit_streak = streak);
+                .update(account, |balance| balance.all_at_limit_streak = streak);
             self.is_saturated.store(streak >= SATURATED_AFTER, Relaxed);
         }
     }
@@ -143,7 +160,8 @@ impl Budget {
         self.max / HEADROOM_DIVISOR
     }
 
-    fn reset_saturation(&self) {
+    fn reset_streaks(&self) {
+        self.has_streaks.store(false, Relaxed);
         self.is_saturated.store(false, Relaxed);
         self.accounts.reset_streaks();
     }

@@ -48,11 +48,7 @@ use super::{
     table::Table,
     used_receipts::{self, Fingerprints},
 };
-use crate::{
-    counter::ClockReading,
-    key::{KeyHash, LimitId},
-    units::Nanos,
-};
+use crate::{counter::ClockReading, key::KeyHash, units::Nanos};
 
 /// The table's index cannot address the cells of a larger shard.
 const MAX_SHARD_BYTES: usize = 64 << 20;
@@ -230,7 +226,9 @@ impl Shard {
         };
         let clock = self.clock(now);
         let must_stay = |cell: &[u64]| may_replica_lag && is_unexpired_total(cell, clock);
-        let removed = self.evictor(now, LimitId::UNKNOWN).remove_empty(must_stay);
+        let removed = self
+            .evictor(now, cell::Account::default())
+            .remove_empty(must_stay);
         if removed > 0 {
             self.trim();
         }
@@ -248,9 +246,9 @@ impl Shard {
         self.trim();
     }
 
-    const fn evictor(&mut self, now: Nanos, limit: LimitId) -> Evictor<'_> {
+    const fn evictor(&mut self, now: Nanos, account: cell::Account) -> Evictor<'_> {
         Evictor {
-            limit,
+            account,
             at: self.clock(now),
             table: &mut self.table,
             cache: &mut self.victim_cache,
@@ -263,8 +261,8 @@ impl Shard {
     /// Tells the evictor that a key was written, so the key's place in the order of eviction is out of date.
     #[inline]
     pub(super) fn notify_evictor(&mut self, now: Nanos, key: KeyHash) {
-        if self.victim_cache.is_some() {
-            self.evictor(now, key.limit()).mark_dirty(key);
+        if let Some(cache) = &self.victim_cache {
+            self.evictor(now, cache.account).mark_dirty(key);
         }
     }
 

@@ -555,24 +555,24 @@ impl Table {
 
     /// Adds a cell to its limit's account if `sign` is 1, and subtracts it if `sign` is -1.
     fn account_for(&mut self, handle: Handle, sign: isize) {
-        let (limit, change) = account_entry(self.cell(handle).unwrap_or_default(), sign);
-        self.accounts.record(limit, change);
-        if limit == LimitId::USED_RECEIPTS {
+        let (account, change) = account_entry(self.cell(handle).unwrap_or_default(), sign);
+        self.accounts.record(account, change);
+        if account.limit == LimitId::USED_RECEIPTS {
             self.receipt_bytes = self.receipt_bytes.saturating_add_signed(change);
         }
     }
 
-    /// Adds or subtracts all cells. It sums each run of one limit's cells first, which spares the accounts' lock.
+    /// Adds or subtracts all cells. It sums each run of one account's cells first, which spares the accounts' lock.
     pub(super) fn add_to(&self, accounts: &Accounts, sign: isize) {
         let mut entries = self
             .cells()
             .map(|(_, cell)| account_entry(cell, sign))
             .peekable();
-        while let Some((limit, mut change)) = entries.next() {
-            while let Some((_, more)) = entries.next_if(|(next, _)| *next == limit) {
+        while let Some((account, mut change)) = entries.next() {
+            while let Some((_, more)) = entries.next_if(|(next, _)| *next == account) {
                 change = change.saturating_add(more);
             }
-            accounts.record(limit, change);
+            accounts.record(account, change);
         }
     }
 
@@ -671,9 +671,9 @@ impl Table {
     }
 }
 
-fn account_entry(cell: &[u64], sign: isize) -> (LimitId, isize) {
+fn account_entry(cell: &[u64], sign: isize) -> (cell::Account, isize) {
     let bytes = size_of_val(cell).cast_signed();
-    (cell::limit_of(cell), bytes.saturating_mul(sign))
+    (cell::account_of(cell), bytes.saturating_mul(sign))
 }
 
 /// Whether a cell holds counts, as a total or a foreign series does.

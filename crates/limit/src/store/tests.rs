@@ -5,6 +5,7 @@ mod algorithms;
 mod bans;
 mod definitions;
 mod fair_share;
+mod key_floods;
 mod memory_shares;
 pub(super) mod properties;
 mod rule_options;

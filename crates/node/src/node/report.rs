@@ -324,6 +324,20 @@ impl Node {
         self.local.memory.lock().limit_warnings(self.now())
     }
 
+    #[doc(hidden)]
+    #[must_use]
+    pub fn quota_memory_advice(&self) -> Option<String> {
+        // An older member would show this kind as a warning, which fails `status --strict`.
+        if self.view().cluster_version() < tollgate_wire::replica::tokens::VERSION {
+            return None;
+        }
+        let lasting_bytes = self.local.store.lasting_bytes() as u64;
+        self.local
+            .memory
+            .lock()
+            .quota_advice(lasting_bytes, self.config.max_memory_bytes)
+    }
+
     fn store_stats(&self) -> StoreStats {
         let mut stats = self.local.store.stats();
         stats.keys = self.local.store.owned_keys();

@@ -42,7 +42,7 @@ use crate::{
     replication::ReplicationDriver,
     routes::RouteTable,
     status::StatusBoard,
-    telemetry::{spans::Spans, traffic::Traffic},
+    telemetry::{limit_memory::limit_worths, spans::Spans, traffic::Traffic},
     transport::{
         NodeConnection, Transport, TransportError,
         client_queues::{AuthorizedStream, accept_client_streams},
@@ -244,6 +244,7 @@ impl NodeSetup {
             &store_config,
             activity,
         ));
+        local.store.set_limit_worths(limit_worths(policies));
         // A node with no seed nodes to join is already active, and must be able to decide its first check.
         local.handle_view(&network.control.view());
         let fallback = Arc::new(FallbackCounters::new(store_config));
@@ -354,6 +355,9 @@ fn start_persistence(
     if let Some(saved) = persistence.operator_state.take() {
         node.operator_state.restore_and_start_saving(saved, host)?;
     }
+    persistence
+        .replay
+        .set_limit_worths(limit_worths(&node.checker.policies.load()));
     let persister = Persister::start(persistence, &node.local, host)?;
     persister.advance(node.now(), &node.view());
     Ok(persister)

@@ -9,8 +9,10 @@
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
+use std::collections::BTreeMap;
 use tokio::time::sleep;
-use tollgate_limit::{Nanos, SHARD_COUNT, SlotSet, Store, StoreConfig};
+
+use tollgate_limit::{LimitId, LimitWorth, Nanos, SHARD_COUNT, SlotSet, Store, StoreConfig};
 use tollgate_wire::replica::saved::{Departure, Record, Timestamp};
 
 use super::{
@@ -70,6 +72,10 @@ impl Replay {
             swept_at: Nanos::ZERO,
             series_since_sweep: 0,
         }
+    }
+
+    pub(crate) fn set_limit_worths(&self, worths: BTreeMap<LimitId, LimitWorth>) {
+        self.store.set_limit_worths(worths);
     }
 
     /// Applies a block, and returns whether all of it could be decoded.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use tollgate_limit::{LimitId, LimitMemory, Nanos, Policies};
+use tollgate_limit::{Limit, LimitId, LimitMemory, LimitWorth, Nanos, Policies};
 
 /// How long the status shows an eviction.
 pub(super) const EVICTION_SHOWN_FOR: Nanos = Nanos::from_millis(3_600_000);
@@ -10,6 +10,31 @@ pub(super) const EVICTION_SHOWN_FOR: Nanos = Nanos::from_millis(3_600_000);
 const MAX_LISTED: usize = 5;
 /// The limits of an older release's counters, and those that are no longer configured.
 const UNKNOWN: (&str, &str) = ("", "unknown");
+
+/// What eviction must know of each configured limit, and cannot tell from its counters.
+pub(crate) fn limit_worths(policies: &Policies) -> BTreeMap<LimitId, LimitWorth> {
+    let worth = |limit: &Limit| {
+        if limit
+            .representative_rule()
+            .is_some_and(|rule| !rule.is_enforced())
+        {
+            LimitWorth::Shadow
+        } else if limit.key_parts().any(|alternatives| alternatives == ["ip"]) {
+            LimitWorth::ByAddress
+        } else {
+            LimitWorth::Full
+        }
+    };
+    let limits = policies.iter().flat_map(|(_, policy)| policy.limits());
+    limits
+        .map(|limit| {
+            (
+                LimitId::configured(limit.policy(), limit.name()),
+                worth(limit),
+            )
+        })
+        .collect()
+}
 
 /// The memory of each limit, by its `policy` and `limit` in the metrics.
 pub(crate) fn memory_by_name(
@@ -112,10 +137,11 @@ mod tests {
     use super::*;
 
     fn memory(limit: &str, bytes: usize, evicted_bytes: usize) -> ((String, String), LimitMemory) {
-        let mut memory = LimitMemory::default();
-        memory.bytes = bytes;
-        memory.evicted_bytes = evicted_bytes;
-        memory.evicted = evicted_bytes as u64;
+        let memory = LimitMemory {
+            bytes,
+            evicted: evicted_bytes as u64,
+            evicted_bytes,
+        };
         (("site".to_owned(), limit.to_owned()), memory)
     }
 

@@ -21,6 +21,8 @@ pub(crate) const CLEAR_BELOW_PERCENT: u64 = 75;
 /// starts.
 const FORECAST_WARN_AT_PERCENT: u64 = 90;
 const FORECAST_CLEAR_BELOW_PERCENT: u64 = 85;
+/// Quotas and bans lose their protection at 90% of all cells. With indexes, that is at least 75% of the budget.
+const LASTING_ADVICE_PERCENT: u64 = 70;
 /// After a change of placement, the node still keeps counters that it has handed off. A forecast waits this long.
 const FORECAST_DELAY: Nanos = Nanos::from_millis(30_000);
 /// A node that uses less skips the work of a forecast.
@@ -92,11 +94,29 @@ impl MemoryWatch {
         let evictions = self.limits.since(now.saturating_sub(EVICTION_SHOWN_FOR));
         let texts = evictions.map(|(evicted, grown)| {
             format!(
-                "live counters of {evicted}, which held the most memory, were evicted while {grown} grew; \
+                "live counters of {evicted} were evicted while {grown} grew; \
                  raise max_memory_mb, add nodes, or count by fewer keys or over a shorter window"
             )
         });
         texts.collect()
+    }
+
+    /// Advises more memory before a flood under another limit could reset a quota or a ban.
+    pub(crate) fn quota_advice(&self, lasting_bytes: u64, max_bytes: u64) -> Option<String> {
+        let growth = self.forecaster.growth_percent.unwrap_or(0);
+        let percent = (lasting_bytes * (100 + growth)).checked_div(max_bytes)?;
+        let when = if growth > 0 {
+            " with one member gone"
+        } else {
+            ""
+        };
+        (percent >= LASTING_ADVICE_PERCENT).then(|| {
+            format!(
+                "quotas and bans need {percent}% of the counter memory{when}; above \
+                 {LASTING_ADVICE_PERCENT}%, a flood of keys under any limit may reset some, so raise \
+                 max_memory_mb or add nodes"
+            )
+        })
     }
 
     pub(crate) fn observe(&mut self, now: Nanos, stats: &StoreStats) {

@@ -99,7 +99,7 @@ pub(super) async fn cluster_warnings<C: Checker, O: Operator>(
             finding
                 .policy
                 .as_deref()
-                .is_some_and(|name| scope.contains(name))
+                .map_or_else(|| scope.is_all(), |name| scope.contains(name))
         });
         found.pauses.retain(|pause| scope.contains(&pause.policy));
         if !scope.is_all() {

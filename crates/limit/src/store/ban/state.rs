@@ -15,7 +15,7 @@ use crate::{
 
 pub(in crate::store) const WORDS: usize = 3;
 /// The level stops rising here, which bounds the exponent.
-pub(in crate::store) const MAX_LEVEL: u64 = 64;
+const MAX_LEVEL: u64 = 64;
 /// [`Ban::escalation`] is in thousandths.
 const THOUSAND: u128 = 1000;
 

@@ -13,7 +13,7 @@ use super::{
 use crate::{
     algorithm::bucket,
     calendar::{CalendarUnit, Zone},
-    key::KeyHash,
+    key::{KeyHash, LimitId},
     rule::{
         Algorithm, Alignment, Concurrency, FixedWindow, LeakyBucket, OldestSlice, Rule, SlidingLog,
         SlidingWindow, TokenBucket,
@@ -46,6 +46,35 @@ impl CounterId {
         let (key, identity) = (key_of(cell)?, Identity::of_cell(cell)?);
         Some(Self { key, identity })
     }
+
+    #[inline]
+    pub(in crate::store) fn account(self) -> Account {
+        Account {
+            limit: self.key.limit(),
+            kind: self.identity.account_kind(),
+        }
+    }
+}
+
+/// The counters whose memory is added up, and that are ranked against each other for eviction.
+///
+/// The kind comes from the cell itself. So it also separates the limits that share an id, such as inline ones, and the
+/// counters that a release without ids has saved.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::store) struct Account {
+    pub(in crate::store) limit: LimitId,
+    pub(in crate::store) kind: AccountKind,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::store) enum AccountKind {
+    #[default]
+    Short,
+    Permits,
+    /// A window of a day or more.
+    Quota,
+    /// Also pauses, and the levels of bans that have ended.
+    Bans,
 }
 
 /// The three counters that a key can have under one rule.
@@ -85,6 +114,22 @@ impl Identity {
             Some(StoredKind::Ban) => Part::Ban,
             _ if self.meta & FAILURES_FLAG == 0 => Part::Charges,
             _ => Part::Failures,
+        }
+    }
+
+    #[inline]
+    fn account_kind(self) -> AccountKind {
+        const DAY: Nanos = Nanos::from_millis(86_400_000);
+        let is_long_calendar_unit = || {
+            let unit = usize::try_from(self.window >> u16::BITS).ok();
+            unit.and_then(|unit| CalendarUnit::ALL.get(unit))
+                .is_some_and(|unit| *unit != CalendarUnit::Hour)
+        };
+        match StoredKind::of(self.meta) {
+            Some(StoredKind::Ban) => AccountKind::Bans,
+            Some(StoredKind::Concurrency) => AccountKind::Permits,
+            _ if self.window >= DAY.as_nanos() || is_long_calendar_unit() => AccountKind::Quota,
+            _ => AccountKind::Short,
         }
     }
 

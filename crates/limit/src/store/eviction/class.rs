@@ -31,7 +31,6 @@ pub(in crate::store) enum EvictionClass {
     Tombstone,
     BelowLimit {
         used: u64,
-        limit: u64,
         /// The time of the last charge, by which equally used cells are ranked.
         updated_at: Nanos,
     },
@@ -125,7 +124,6 @@ impl EvictionClass {
         if has_negative_count(&rule, series) {
             return Self::BelowLimit {
                 used: 0,
-                limit: 1,
                 updated_at: local_updated_at,
             };
         }
@@ -159,7 +157,6 @@ impl EvictionClass {
             0 => Self::Empty,
             used => Self::BelowLimit {
                 used,
-                limit: ban::MAX_LEVEL.saturating_add(1),
                 updated_at: ban::end(words),
             },
         }
@@ -168,11 +165,7 @@ impl EvictionClass {
     fn of_usage(usage: &CounterUsage<'_>, limit: u64, updated_at: Nanos) -> Self {
         let used = usage.used();
         if used < limit {
-            return Self::BelowLimit {
-                used,
-                limit,
-                updated_at,
-            };
+            return Self::BelowLimit { used, updated_at };
         }
         Self::AtLimit {
             recovers_after: usage.wait_until_within(limit.saturating_sub(1)),

@@ -104,14 +104,10 @@ fn check_order(
     Ok(())
 }
 
-/// The fraction used, in sixtieths because the limits are 1 to 5, and the last charge.
+/// The units used, and the last charge.
 fn rank(usage: EvictionClass) -> (u64, Nanos) {
     match usage {
-        EvictionClass::BelowLimit {
-            used,
-            limit,
-            updated_at,
-        } => (used * 60 / limit, updated_at),
+        EvictionClass::BelowLimit { used, updated_at } => (used, updated_at),
         EvictionClass::Empty | EvictionClass::Tombstone | EvictionClass::AtLimit { .. } => {
             panic!("not below its limit")
         }

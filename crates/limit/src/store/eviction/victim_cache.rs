@@ -1,4 +1,4 @@
-//! Caches the next eviction victims of a shard in which every counter of one limit is exhausted.
+//! Caches the next eviction victims of a shard in which every counter of one account is exhausted.
 //!
 //! Such counters are evicted one at a time, starting with the first to *recover*: to have room for one more unit.
 //! Without the cache, each insert would scan the shard. The cache has two bounded lists: a *queue* of the keys that
@@ -10,17 +10,14 @@
 //! Invariant: a key that is not dirty stays at its limit until its time in the queue. If it is not queued, it stays at
 //! its limit at least until the horizon.
 
-use crate::{
-    key::{KeyHash, LimitId},
-    units::Nanos,
-};
+use crate::{key::KeyHash, store::cell::Account, units::Nanos};
 
 const MIN_CAPACITY: usize = 4;
 
 #[derive(Debug)]
 pub(in crate::store) struct VictimCache {
-    /// The limit of all keys in the cache.
-    pub(in crate::store) limit: LimitId,
+    /// The account of all counters in the cache.
+    pub(in crate::store) account: Account,
     /// May contain duplicates.
     dirty: Vec<KeyHash>,
     /// Recovery times and keys in descending order: the horizon first, the next victim last.
@@ -40,7 +37,7 @@ pub(super) enum KeyState {
 impl VictimCache {
     /// Queues the `capacity` keys that recover first, out of the recovery times and keys that a scan has found.
     pub(super) fn new(
-        limit: LimitId,
+        account: Account,
         mut at_limit: Vec<(Nanos, KeyHash)>,
         capacity: usize,
     ) -> Self {
@@ -53,7 +50,7 @@ impl VictimCache {
         let mut queue = Vec::with_capacity(capacity);
         queue.extend(at_limit);
         Self {
-            limit,
+            account,
             dirty: Vec::with_capacity(capacity),
             queue,
             capacity,

@@ -73,7 +73,7 @@ pub(in crate::store) fn continue_counter(
     rule: &Rule,
 ) -> bool {
     // Only a counter that could be evicted is worth that risk.
-    if !shard.slots.is_exclusive(id.key) && shard.budget.accounts.is_spared(id.key.limit()) {
+    if !shard.slots.is_exclusive(id.key) && shard.budget.accounts.is_spared(id.account()) {
         return false;
     }
 

@@ -4,7 +4,7 @@
 //! free, but never beyond [`MAX_SHARD_BYTES`]. `Shard::max_bytes` is the smaller of those two bounds.
 //!
 //! Once the headroom is in use, the store calls [`reclaim`] on its shards in rotation before a write. If a new cell
-//! still does not fit, the writing shard evicts its cells of the largest limit, as far as the cell's [`Priority`] allows:
+//! still does not fit, the writing shard evicts its cells of the paying account, as far as the cell's [`Priority`] allows:
 //!
 //! | Priority | Examples | Function | Evicts counters at their rate limit |
 //! | --- | --- | --- | --- |
@@ -18,13 +18,12 @@
 //!
 //! `INV-BUDGET`: allocated memory stays within the budget, with three brief exceptions. A hash index that is being
 //! resized exists twice. Shards do not wait for each other, so each may add one cell to the same free space. And a
-//! shard without cells of the largest limit adds a required cell anyway, for which the next write reclaims memory.
+//! shard without cells of the paying account adds a required cell anyway, for which the next write reclaims memory.
 
 use super::{MAX_SHARD_BYTES, Shard, exclusive_slots::MemoryPressure};
 use crate::{
-    key::LimitId,
     store::{
-        accounts::Accounts,
+        cell::Account,
         memory_budget::{Priority, ReclaimOutcome, Victims},
     },
     units::Nanos,
@@ -57,8 +56,8 @@ pub(in crate::store) fn pressure(shard: &Shard) -> MemoryPressure {
 /// Evicts until a required cell fits, or the shard has nothing left that it may evict.
 pub(in crate::store) fn make(shard: &mut Shard, now: Nanos, cell_len: usize) {
     while !fits(shard, cell_len, Priority::Required) && shard.table.len() > 0 {
-        let limit = limit_to_evict(shard, cell_len);
-        if !shard.evictor(now, limit).evict() {
+        let account = account_to_evict(shard, cell_len);
+        if !shard.evictor(now, account).evict() {
             return;
         }
         if shard.table.len() == 0 {
@@ -74,8 +73,8 @@ pub(in crate::store) fn make(shard: &mut Shard, now: Nanos, cell_len: usize) {
 /// Evicts counters below their limit until an optional cell fits. Returns whether it does.
 pub(in crate::store) fn make_for_optional(shard: &mut Shard, now: Nanos, cell_len: usize) -> bool {
     while !fits(shard, cell_len, Priority::Optional) {
-        let limit = limit_to_evict(shard, cell_len);
-        if !shard.evictor(now, limit).evict_below_limit() {
+        let account = account_to_evict(shard, cell_len);
+        if !shard.evictor(now, account).evict_below_limit() {
             shard.trim();
             return fits(shard, cell_len, Priority::Optional);
         }
@@ -86,15 +85,15 @@ pub(in crate::store) fn make_for_optional(shard: &mut Shard, now: Nanos, cell_le
     true
 }
 
-/// The largest limit of the store. A shard that has reached its own bound must shrink, so it takes its own largest.
-fn limit_to_evict(shard: &Shard, cell_len: usize) -> LimitId {
+/// The account that pays for the store. A shard that has reached its own bound must shrink, so it chooses among its own.
+fn account_to_evict(shard: &Shard, cell_len: usize) -> Account {
     let more = shard.table.bytes_for_one_more(cell_len);
     if shard.bytes().saturating_add(more) <= MAX_SHARD_BYTES {
-        return shard.budget.accounts.largest().0;
+        return shard.budget.accounts.payer().0;
     }
-    let own = Accounts::default();
+    let own = shard.budget.accounts.emptied();
     shard.table.add_to(&own, 1);
-    own.largest().0
+    own.payer().0
 }
 
 /// Call this after removing cells, and before inserting one in their place. If the new cell does not fit, this frees
@@ -107,17 +106,17 @@ pub(in crate::store) fn reuse_removed(shard: &mut Shard, cell_len: usize) {
     }
 }
 
-/// Evicts counters of `limit` to return memory to the shared budget.
+/// Evicts counters of `account` to return memory to the shared budget.
 ///
 /// Normally this evicts one batch of counters that are below their limit. If the shard has none, and `victims` is
 /// [`Victims::Any`], it evicts counters at their limit until the shard has shrunk.
 ///
 /// The result says what the shard held, and not whether memory was freed. After many `AllAtLimit` results in a row, the
-/// caller concludes that the limit has no other counters, and starts to pass `Victims::Any`.
+/// caller concludes that the account has no other counters, and starts to pass `Victims::Any`.
 pub(in crate::store) fn reclaim(
     shard: &mut Shard,
     now: Nanos,
-    limit: LimitId,
+    account: Account,
     victims: Victims,
 ) -> ReclaimOutcome {
     if shard.table.len() == 0 {
@@ -126,27 +125,34 @@ pub(in crate::store) fn reclaim(
         // An empty shard says nothing about the counters in the other shards.
         return ReclaimOutcome::Inconclusive;
     }
+    if victims == Victims::SingleUse {
+        if !shard.evictor(now, account).evict_single_use() {
+            return ReclaimOutcome::Inconclusive;
+        }
+        shard.trim();
+        return ReclaimOutcome::EvictedBelowLimit;
+    }
     let bytes_before = shard.bytes();
-    let cached_limit = |shard: &Shard| shard.victim_cache.as_ref().map(|cache| cache.limit);
-    let was_cached_for_other = cached_limit(shard).is_some_and(|cached| cached != limit);
-    let has_evicted = shard.evictor(now, limit).evict_below_limit();
+    let cached_account = |shard: &Shard| shard.victim_cache.as_ref().map(|cache| cache.account);
+    let was_cached_for_other = cached_account(shard).is_some_and(|cached| cached != account);
+    let has_evicted = shard.evictor(now, account).evict_below_limit();
     shard.trim();
     if has_evicted {
         return ReclaimOutcome::EvictedBelowLimit;
     }
-    if cached_limit(shard) != Some(limit) {
+    if cached_account(shard) != Some(account) {
         return ReclaimOutcome::Inconclusive;
     }
     if victims == Victims::Any && was_cached_for_other {
-        // Two saturated limits replace each other's cache, which would cost a scan for each victim. Use it up instead.
-        while shard.evictor(now, limit).evict_first_to_recover() {}
+        // Two saturated accounts replace each other's cache, which would cost a scan for each victim. Use it up instead.
+        while shard.evictor(now, account).evict_first_to_recover() {}
         shard.trim();
     }
     // All counters are at their limit. The attempt above may have allocated a victim cache, so one eviction is not
     // always enough to make the shard smaller than it was.
     while victims == Victims::Any
         && shard.bytes() >= bytes_before
-        && shard.evictor(now, limit).evict()
+        && shard.evictor(now, account).evict()
     {
         shard.trim();
     }

@@ -1,4 +1,4 @@
-//! P7: a full store evicts from the limit that holds the most memory.
+//! P7: among short limits, a full store evicts from the one that holds the most memory.
 
 use std::collections::BTreeMap;
 
