@@ -297,7 +297,7 @@ class TollgateHook(CustomLogger):  # type: ignore[misc]
         except RateLimited as error:
             decision = error.decision
             call.failure_headers = call.failure_headers or {**decision.headers, **_retry_headers(decision.retry_after)}
-            refusal = _MessagesRefusal if call.type == "anthropic_messages" else _Refusal
+            refusal = _ProxyRefusal if call.type in ("anthropic_messages", "atext_completion") else _Refusal
             raise refusal(decision.status, decision.message, call.failure_headers) from None
         except RequestError as error:
             logger.error("Tollgate rejected a reservation: %s", error)
@@ -326,8 +326,8 @@ class _Refusal(HTTPException):
     """Otherwise the router holds the caller while it retries."""
 
 
-class _MessagesRefusal(_Refusal, ProxyException):  # type: ignore[misc]
-    """On `/v1/messages`, LiteLLM 1.108 keeps the headers only of its own exception."""
+class _ProxyRefusal(_Refusal, ProxyException):  # type: ignore[misc]
+    """On `/v1/messages` and `/v1/completions`, LiteLLM 1.108 keeps the headers only of its own exception."""
 
     def __init__(self, status: int, message: str, headers: dict[str, str]) -> None:
         ProxyException.__init__(self, message, "rate_limit_error", None, status, dict(headers))
