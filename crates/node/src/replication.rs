@@ -100,7 +100,7 @@ impl ReplicationDriver {
         let mut scheduler = local.unreported.reports();
         for _ in 0..MAX_REPORTS_PER_CALL {
             let Some(mut report) =
-                scheduler.poll_report(now, |slot| self.destination(&routes, slot))
+                scheduler.poll_report(now, |slot| self.destination(now, &routes, slot))
             else {
                 return;
             };
@@ -159,7 +159,7 @@ impl ReplicationDriver {
         }
     }
 
-    fn destination(&self, routes: &Routes, slot: SlotId) -> ReportTo {
+    fn destination(&self, now: Nanos, routes: &Routes, slot: SlotId) -> ReportTo {
         let local = &*self.local;
         let replicator = &local.replicator;
         let has_room = |peer| replicator.order_queue(peer).is_some_and(|it| it.has_room());
@@ -167,6 +167,8 @@ impl ReplicationDriver {
             // This node owns the slot, but its previous holder is late in handing it off. Wait until
             // that completes, or until another node turns out to hold the slot.
             Target::Local if local.slot_states.state(slot) == SlotState::Overdue => ReportTo::Later,
+            // A permit would go into this store, and its release to the node that has taken over.
+            Target::Local if local.may_be_replaced(now) => ReportTo::Later,
             Target::Local => ReportTo::Here,
             Target::Peer(link) if link.is_usable() && has_room(link.peer()) => {
                 ReportTo::Peer(link.peer().clone())
