@@ -74,6 +74,16 @@ def compare_refusals(options: argparse.Namespace) -> None:
         Comparison(f"refusals, {nodes} node(s)", *sides).report(options)
 
 
+def compare_full_nodes(options: argparse.Namespace) -> None:
+    """The keys take many times the memory, so that most checks insert a counter and cause an eviction."""
+    with tempfile.TemporaryDirectory() as folder:
+        nodes = [Node(getattr(options, name), Path(folder, name)) for name in ("baseline", "binary")]
+        for node in nodes:
+            config = node.config.read_text().replace("max_memory_mb = 512", "max_memory_mb = 16")
+            node.config.write_text(config.replace("[persistence]", ""))
+        Comparison("a full node", *(node.running for node in nodes), keys=2_000_000, runs=(4, 3)).report(options)
+
+
 def compare_fair_share(options: argparse.Namespace) -> None:
     # On several nodes, the owner of the only key would differ between the sides.
     texts = [SHARED_BUCKET, SHARED_BUCKET + 'fair_by = ["ip"]']
@@ -183,11 +193,13 @@ def main() -> None:
     baseline.add_argument("baseline", nargs="?", help="path of the earlier binary")
     baseline.add_argument("--without", choices=features, help="the feature that the baseline lacks")
     parser.add_argument("--refused", action="store_true", help="compare two binaries on refused checks")
+    parser.add_argument("--full", action="store_true", help="compare two binaries while they evict")
     parser.add_argument("--rounds", type=int, default=8)
     parser.add_argument("--seconds", type=int, help="length of each run (default: 3, or 10 for persistence and events)")
     parser.add_argument("--keys", type=int, nargs="+", default=[100_000, 1_000_000], help="for persistence and events")
     options = parser.parse_args()
-    features.get(options.without, compare_refusals if options.refused else compare_binaries)(options)
+    binaries = compare_full_nodes if options.full else compare_refusals if options.refused else compare_binaries
+    features.get(options.without, binaries)(options)
 
 
 if __name__ == "__main__":

@@ -64,7 +64,7 @@ fn site_with_quotas(nodes: u16) -> Dev {
             { name = "quota", key = ["customer"], limit = 1000, algorithm = "fixed-window", window = "3660d" },
             { name = "minute", key = ["ip"], limit = 100, window = "1m" },
             { name = "hour", key = ["ip"], limit = 100, window = "1h" },
-            { name = "day", key = ["ip"], limit = 100, window = "1d" },
+            { name = "day", key = [["user", "ip"]], limit = 100, window = "1d" },
         ]"#,
         more: &[&["--max-memory-mb", "16"], &PATIENT[..]].concat(),
     })

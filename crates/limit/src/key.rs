@@ -143,6 +143,10 @@ impl LimitId {
         hasher.part(limit.as_bytes());
         Self(u32::try_from(hasher.finish().low() >> 32).unwrap_or(0) | 1 << 31)
     }
+
+    pub(crate) const fn is_configured(self) -> bool {
+        self.0 >> 31 == 1
+    }
 }
 
 /// What a limit's settings say about the cost of forgetting its counters.
@@ -151,8 +155,8 @@ impl LimitId {
 pub enum LimitWorth {
     /// It refuses nothing.
     Shadow,
-    /// Anonymous clients can create its keys.
-    ByAddress,
+    /// Anonymous clients can create its keys, or it has been removed.
+    Low,
     #[default]
     Full,
 }

@@ -349,7 +349,7 @@ impl Store {
         self.budget.accounts.by_limit()
     }
 
-    /// Sets what eviction knows of the configured limits. Any other limit has its full worth.
+    /// Sets what eviction knows of the configured limits.
     #[doc(hidden)]
     pub fn set_limit_worths(&self, worths: BTreeMap<LimitId, LimitWorth>) {
         self.budget.accounts.set_worths(worths);

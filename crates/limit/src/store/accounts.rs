@@ -5,7 +5,7 @@
 //! 1. The largest account of a limit in shadow mode.
 //! 2. The counters with a single unit used, in a quota that is larger than the account of step 3. Invented keys would
 //!    otherwise be protected like customers.
-//! 3. The largest account that is not *lasting*. Bans are lasting, and so are quotas, unless they count by address.
+//! 3. The largest account that is not *lasting*. Bans are lasting, and so are quotas, unless their worth is low.
 //! 4. Once lasting accounts hold [`LASTING_PERCENT`] of all bytes, the largest account.
 //!
 //! Used receipts have a budget of their own, and never take part in that choice.
@@ -175,7 +175,12 @@ impl Accounts {
 
 impl State {
     fn worth(&self, account: Account) -> LimitWorth {
-        self.worths.get(&account.limit).copied().unwrap_or_default()
+        match self.worths.get(&account.limit) {
+            Some(worth) => *worth,
+            // It is not evicted first, because other members may have loaded it before this one.
+            None if account.limit.is_configured() && !self.worths.is_empty() => LimitWorth::Low,
+            None => LimitWorth::Full,
+        }
     }
 
     fn is_lasting(&self, account: Account) -> bool {

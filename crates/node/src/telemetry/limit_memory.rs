@@ -19,8 +19,11 @@ pub(crate) fn limit_worths(policies: &Policies) -> BTreeMap<LimitId, LimitWorth>
             .is_some_and(|rule| !rule.is_enforced())
         {
             LimitWorth::Shadow
-        } else if limit.key_parts().any(|alternatives| alternatives == ["ip"]) {
-            LimitWorth::ByAddress
+        } else if limit
+            .key_parts()
+            .any(|alternatives| alternatives.iter().any(|name| *name == "ip"))
+        {
+            LimitWorth::Low
         } else {
             LimitWorth::Full
         }

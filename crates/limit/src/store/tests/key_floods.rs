@@ -65,7 +65,7 @@ impl Site {
         let by_address = BY_ADDRESS
             .into_iter()
             .chain([BANS])
-            .map(|limit| (limit, LimitWorth::ByAddress));
+            .map(|limit| (limit, LimitWorth::Low));
         store.set_limit_worths(
             by_address
                 .chain(SHADOW.map(|limit| (limit, LimitWorth::Shadow)))
@@ -207,6 +207,14 @@ fn invented_keys_of_a_free_tier_evict_only_each_other() {
     let site = site.with(20_000, LOGINS, sliding(5, 900), 1..=5);
     site.flood(220_000, &[(QUOTA, monthly(100))], 1)
         .assert_kept();
+}
+
+#[test]
+#[ignore = "slow"]
+fn quotas_outlast_the_counters_of_a_removed_limit() {
+    let removed = [(LimitId::configured("site", "removed"), sliding(100, DAY))];
+    let site = Site::new(16).with_quotas(87_500, 2..=20);
+    site.flood(60_000, &removed, 2).assert_kept();
 }
 
 /// Inline limits share one id, and so do the counters that 0.6.0 saved.
