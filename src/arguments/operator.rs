@@ -49,7 +49,7 @@ pub enum MembersCommand {
         of the partition will admit the whole limit without marking their responses."
     )]
     Forget {
-        /// The node's id or a silent seed's host, as the warning of `tollgate status` names it
+        /// The node's id or a silent seed's host without its port, as the warning of `tollgate status` names it
         #[arg(value_parser = config::node_id)]
         id: NodeId,
         /// The node to call.

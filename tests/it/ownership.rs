@@ -66,6 +66,20 @@ fn a_node_marks_until_its_only_seed_is_back() {
 
 #[test]
 #[ignore = "slow"]
+fn a_restarted_node_that_is_its_own_seed_marks_until_a_peer_finds_it() {
+    let [first, second] = hosts();
+    let options = joining(first.quic);
+    let running = [first.start(&options), second.start(&options)];
+    until_unmarked(second.api());
+    drop(running);
+    let _first = first.start(&options);
+    assert_marked(first.api());
+    let _second = second.start(&options);
+    until_unmarked(first.api());
+}
+
+#[test]
+#[ignore = "slow"]
 fn nodes_that_reach_only_each_other_mark_until_the_seed_is_forgotten() {
     let hosts: [_; 3] = hosts();
     let names = hosts

@@ -195,7 +195,7 @@ pub enum ForgetError {
     StillMember,
     /// The id is wrong, or the cluster has a majority without that node.
     #[error(
-        "no member is waiting for a node with this id; `tollgate status` names the missing nodes"
+        "no member is waiting for a node with this id; `tollgate status` names the missing nodes, and the host by which to forget a silent seed"
     )]
     NotMissing,
 }

@@ -208,6 +208,12 @@ async fn scenario(
             "{late} checks were degraded after the cluster settled"
         )),
     }
+    if !trouble.is_empty() {
+        for (seat, node) in rig.nodes() {
+            let warnings = node.connectivity().warnings.into_iter();
+            trouble.extend(warnings.map(|warning| format!("{seat} warns: {warning}")));
+        }
+    }
     sleep(CALM).await;
 
     record::rules(&mut history, &rig, &counters);

@@ -1,6 +1,7 @@
 //! Marks the responses of a node without seeds that has restarted and has yet to be found by its peers.
 //!
-//! Such a node is ready at once and owns every key. Only its data directory shows that it had peers.
+//! Such a node is ready at once and owns every key. Only its data directory shows that it had peers. The same holds
+//! for a node whose only seed is itself.
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,16 +20,23 @@ const MERGE_TIME: Duration = Duration::from_secs(2);
 
 /// Call it before the node serves checks.
 pub(super) fn start(node: Arc<Node>, data: Arc<DataDir>) {
-    if !node.config().seeds.is_empty() {
+    if node.config().seeds.len() > 1 {
         return;
     }
     let had_peers = data.had_peers();
-    if had_peers {
+    let is_seedless = node.config().seeds.is_empty();
+    if had_peers && is_seedless {
         warn!(target: LOG_TARGET, "this node had peers and has no seeds: responses are degraded until a peer finds it");
+    }
+    let began_alone = is_seedless || (node.is_active() && node.view().members.is_empty());
+    if had_peers && began_alone {
         node.mark_degraded(MERGE_TIME);
     }
     tollgate_node::spawn_boxed(async move {
-        if had_peers {
+        if had_peers && (began_alone || becomes_active_alone(&node).await) {
+            if !is_seedless {
+                warn!(target: LOG_TARGET, "this node had peers and its seed leads to none: responses are degraded until a peer finds it");
+            }
             if mark_while_alone(&node).await {
                 return;
             }
@@ -39,6 +47,12 @@ pub(super) fn start(node: Arc<Node>, data: Arc<DataDir>) {
             save(&data, true).await;
         }
     });
+}
+
+async fn becomes_active_alone(node: &Node) -> bool {
+    let mut views = node.view_changes();
+    let joined = views.wait_for(|view| view.own.is_some()).await;
+    joined.is_ok_and(|view| view.members.is_empty())
 }
 
 /// Returns whether a peer was found in time.
