@@ -148,17 +148,23 @@ impl Node {
     }
 
     /// Delivers pending adjustments and failover counts, tells the peers that this node is gone, and closes all
-    /// connections. Takes at most one second, or two while many members leave, plus the timeouts for telling the peers
+    /// connections. Takes at most one second, or two if a handoff is unfinished, plus the timeouts for telling the peers
     /// and for closing.
     pub async fn depart(&self) {
+        let handoff = &self.local.handoff;
+        let was_drained = handoff.is_drained_for(&self.view());
         if self.local.activity.is_mass_leave() && self.view().has_handoff_target() {
-            let handed_off = self.local.handoff.drained(|| self.view());
+            let handed_off = handoff.drained(|| self.view());
             drop(timeout(DELIVERY_TIMEOUT, handed_off).await);
         }
         self.send_failover_counts_now();
         let delivered = timeout(DELIVERY_TIMEOUT, self.await_deliveries());
         if delivered.await.is_err() {
             warn!("leaving before all changes of counters were told");
+        }
+        // A partition may have healed meanwhile. Members that rejoin can then pass slots to this node.
+        if was_drained && self.view().has_handoff_target() {
+            drop(timeout(DELIVERY_TIMEOUT, handoff.drained(|| self.view())).await);
         }
         if let Some(persister) = &self.persister {
             // Save the member list, from which the next start learns which members took this node's counters.
