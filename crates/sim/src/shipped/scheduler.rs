@@ -12,7 +12,7 @@ use std::{
 
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
 use tokio::time::sleep;
-use tollgate_limit::{Cost, DecidedBy, Nanos};
+use tollgate_limit::{Cost, DecidedBy, Nanos, SLOT_COUNT};
 use tollgate_node::{Node, Timeouts};
 
 use super::{SETTLE, count};
@@ -33,8 +33,8 @@ const PACE: Duration = Duration::from_millis(10);
 const REPLICATION_LAG: Duration = Duration::from_millis(300);
 /// From a ready replacement to the last degraded response.
 const RECOVERY: Duration = Duration::from_secs(45);
-/// From the readiness of the first pods to the last degraded response.
-const FIRST_ROLL_CALLS: Duration = Duration::from_secs(1);
+/// From the readiness of the first pods until all slots have tokens. A rollout that begins first restarts the roll calls.
+const FIRST_ROLL_CALLS: Duration = Duration::from_secs(10);
 
 struct Run {
     rig: Rig,
@@ -157,11 +157,20 @@ impl Run {
     async fn load(&self, random: &mut StdRng) {
         while self.is_loaded.get() {
             sleep(PACE).await;
+            let now = self.rig.network().now();
+            if now < self.unmarked_from.get() && self.token_count() == SLOT_COUNT {
+                self.unmarked_from.set(now);
+            }
             let entry = self.rig.entries().choose(random).copied();
             if let Some(node) = entry.and_then(|seat| self.rig.node(seat)) {
                 self.check(&node, random.random_range(0..KEYS)).await;
             }
         }
+    }
+
+    fn token_count(&self) -> usize {
+        let nodes = self.rig.nodes();
+        nodes.iter().map(|(_, node)| node.slot_tokens().len()).sum()
     }
 
     async fn check(&self, node: &Arc<Node>, index: usize) {

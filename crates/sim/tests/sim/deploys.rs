@@ -113,7 +113,7 @@ fn a_crash_soon_after_a_mass_leave_loses_no_slot() {
 #[test]
 #[ignore = "long tier"]
 fn deploys_that_exposed_a_late_handoff_degrade_nothing() {
-    assert_scheduler_holds(&[6, 30, 31, 36, 44, 52, 330]);
+    assert_scheduler_holds(&[6, 30, 31, 36, 44, 52, 330, 446]);
 }
 
 /// Scales out, replaces all nodes at once and then one by one, under load.
