@@ -43,6 +43,24 @@ def install(release: Release) -> Problems:
     release.await_one_cluster(HOSTS)
 
 
+def first_start(release: Release, replicas: int) -> Problems:
+    """The marks of a first install end by a roll call, long before a silent seed would expire."""
+
+    def marked() -> str | None:
+        checks = [release.check(pod, f"first-{number}", True) for pod in release.ready() for number in range(20)]
+        return "responses are degraded" if any(check["degraded"] for check in checks) else None
+
+    release.install_sidecars(replicas)
+    release.await_ready(replicas)
+    ready = time.monotonic()
+    try:
+        until(marked, seconds=60)
+    except Failure as error:
+        yield str(error)
+    else:
+        report(f"unmarked {time.monotonic() - ready:.1f} s after readiness")
+
+
 def rollouts(release: Release, replicas: int) -> Problems:
     """Three rollouts in a row keep every count."""
     release.install_sidecars(replicas)
@@ -226,6 +244,8 @@ def stop_all(release: Release) -> Problems:
 
 SCENARIOS: dict[str, Callable[[Release], Problems]] = {
     "install": install,
+    "first-1": partial(first_start, replicas=1),
+    "first-3": partial(first_start, replicas=3),
     "rollout-1": partial(rollouts, replicas=1),
     "rollout-2": partial(rollouts, replicas=2),
     "rollout-8": partial(rollouts, replicas=8),

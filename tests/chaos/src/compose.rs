@@ -128,6 +128,11 @@ fn five_nodes_discover_each_other_by_dns() {
         let mut node = NodeClient::new(port, "");
         assert!(node.get("/readyz").is_some(), "{} is not ready", url(port));
     }
+    until("a response is unmarked", UP, || {
+        let check = [&status[..4], &["check", "--json", "--peek", "ip=192.0.2.1"]].concat();
+        let response: serde_json::Value = serde_json::from_str(&services.compose(&check)).unwrap();
+        (response["limits"][0]["degraded"] == false).then_some(())
+    });
     // A second `up` keeps the secret and the nodes.
     services.compose(&["up", "--detach"]);
     assert!(NodeClient::new(7611, "").get("/readyz").is_some());
