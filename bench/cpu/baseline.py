@@ -81,7 +81,7 @@ def compare_full_nodes(options: argparse.Namespace) -> None:
         for node in nodes:
             config = node.config.read_text().replace("max_memory_mb = 512", "max_memory_mb = 16")
             node.config.write_text(config.replace("[persistence]", ""))
-        Comparison("a full node", *(node.running for node in nodes), keys=2_000_000, runs=(4, 3)).report(options)
+        Comparison("a full node", *(node.running for node in nodes), keys=1_000_000, runs=(14, 3)).report(options)
 
 
 def compare_fair_share(options: argparse.Namespace) -> None:
