@@ -209,10 +209,7 @@ async fn scenario(
         )),
     }
     if !trouble.is_empty() {
-        for (seat, node) in rig.nodes() {
-            let warnings = node.connectivity().warnings.into_iter();
-            trouble.extend(warnings.map(|warning| format!("{seat} warns: {warning}")));
-        }
+        trouble.extend(warnings(&rig));
     }
     sleep(CALM).await;
 
@@ -237,6 +234,13 @@ async fn scenario(
         answers,
         settled,
         trouble,
+    })
+}
+
+fn warnings(rig: &Rig) -> impl Iterator<Item = String> {
+    rig.nodes().into_iter().flat_map(|(seat, node)| {
+        let warnings = node.connectivity().warnings.into_iter();
+        warnings.map(move |warning| format!("{seat} warns: {warning}"))
     })
 }
 
