@@ -157,9 +157,10 @@ impl Run {
     async fn load(&self, random: &mut StdRng) {
         while self.is_loaded.get() {
             sleep(PACE).await;
-            let now = self.rig.network().now();
-            if now < self.unmarked_from.get() && self.token_count() == SLOT_COUNT {
-                self.unmarked_from.set(now);
+            // Pods that become active together can lose a grant, and then need one more roll call.
+            let soon = self.rig.network().now() + Duration::from_secs(1);
+            if soon < self.unmarked_from.get() && self.token_count() == SLOT_COUNT {
+                self.unmarked_from.set(soon);
             }
             let entry = self.rig.entries().choose(random).copied();
             if let Some(node) = entry.and_then(|seat| self.rig.node(seat)) {

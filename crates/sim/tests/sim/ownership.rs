@@ -339,6 +339,8 @@ fn unmarked_owners(decisions: &[Decision]) -> BTreeSet<&NodeId> {
 fn a_minority_marks_until_it_has_the_counts_of_the_majority() {
     for seconds in [1, 2, 4, 12] {
         run(5, Timeouts::adaptive(), async |rig| {
+            // A cluster that splits as it forms is the guarantee's third exception.
+            sleep(5 * SECOND).await;
             separate(rig, &[1, 2, 3], &[4, 5]);
             // An idle node does not notice a short partition, which is the guarantee's first exception.
             tokio::join!(
@@ -353,6 +355,7 @@ fn a_minority_marks_until_it_has_the_counts_of_the_majority() {
             }
             assert!(spent.len() > 800, "{}", spent.len());
             sleep(SECOND).await;
+            assert!(node(rig, 4).connectivity().minority, "after {seconds} s");
             rig.network().heal_all();
             let mut retries = JoinSet::new();
             for key in spent {
