@@ -222,6 +222,10 @@ impl Doubts {
         take: &PendingTake,
         transfers: &Transfers,
     ) -> SlotSet {
+        // With backoff, an abandoned request can outlast the delay. Its answer could then overtake the holder's.
+        if now >= take.last_requested_at.saturating_add(EXPIRY_PERIOD) {
+            return SlotSet::new();
+        }
         let mut undoubted = take.slots.without(&self.awaited);
         let has_waited = now >= take.last_slot_added_at.saturating_add(self.delay);
         if !has_waited {
@@ -252,6 +256,7 @@ struct PendingTake {
     slots: SlotSet,
     /// Every slot has been pending at least since this time. A delayed answer is timed from here.
     last_slot_added_at: Nanos,
+    last_requested_at: Nanos,
     /// The slots that will outlast the current period.
     requested_this_period: SlotSet,
     period_start: Nanos,
@@ -283,6 +288,7 @@ impl Takes {
         if !slots.without(&take.slots).is_empty() {
             take.last_slot_added_at = now;
         }
+        take.last_requested_at = now;
         take.slots.extend(slots);
         take.requested_this_period.extend(slots);
         true

@@ -7,7 +7,7 @@ use tollgate_limit::{Nanos, SlotId, SlotSet};
 use tollgate_wire::identity::Phase;
 
 use self::world::World;
-use super::HandoffAction;
+use super::{Handoff, HandoffAction};
 use crate::testing::nth_node as name;
 
 #[derive(Clone, Copy, Debug)]
@@ -289,6 +289,27 @@ fn a_failure_shortens_the_wait_for_a_replica_and_a_departure_does_not() {
     world.depart(&name(3));
     world.settle();
     assert_eq!(world.held_twice, 0);
+}
+
+#[test]
+fn an_abandoned_request_gets_no_replica() {
+    let slots = SlotSet::from_fn(|_| true);
+    let gives = |machine: &mut Handoff| {
+        let actions = Vec::from_iter(std::iter::from_fn(|| machine.poll_action()));
+        actions.contains(&HandoffAction::Give(name(2), slots.clone()))
+    };
+    for backoff in [130, 1_000] {
+        let mut machine = Handoff::new();
+        machine.set_has_tokens(true);
+        machine.set_backoff(Nanos::from_millis(backoff));
+        machine.handle_take(Nanos::ZERO, &name(1), &slots);
+        machine.handle_take(Nanos::ZERO, &name(2), &slots);
+        let later = Nanos::from_millis(1_000);
+        machine.handle_timeout(later);
+        assert!(!gives(&mut machine));
+        machine.handle_take(later, &name(2), &slots);
+        assert!(gives(&mut machine));
+    }
 }
 
 #[test]
