@@ -192,10 +192,8 @@ impl Limit {
         if self.masks(attribute) && Mask::parse(value).is_none() {
             return self.mask(&self.counted_value(attribute, value));
         }
-        if attribute == WHOLE_QUERY
-            && self
-                .attribute_rules()
-                .has_masked_query(&format!("?{value}"))
+        let head = value.split_once('?').map_or(value, |(head, _)| head);
+        if attribute == WHOLE_QUERY && self.attribute_rules().has_masked_query(&format!("?{head}"))
         {
             return "…".to_owned();
         }
