@@ -262,10 +262,20 @@ impl Store {
         adjust::set_baseline(&mut shard, now, key, rule, used);
     }
 
-    /// Lets a counter take a new baseline, unless this store has charged it.
+    /// As [`set_baseline`](Self::set_baseline), but also replaces a baseline from before `counted_at`, unless this
+    /// store has charged the counter. A concurrent check never finds the counter missing.
     #[doc(hidden)]
-    pub fn forget_baseline(&self, now: Nanos, key: KeyHash, rule: &Rule) {
-        adjust::forget_baseline(&mut self.lock_to_write(now, key), now, key, rule);
+    pub fn renew_baseline(
+        &self,
+        now: Nanos,
+        key: KeyHash,
+        rule: &Rule,
+        used: u64,
+        counted_at: Nanos,
+    ) {
+        let mut shard = self.lock_to_write(now, key);
+        adjust::remove_old_baseline(&mut shard, now, key, rule, counted_at);
+        adjust::set_baseline(&mut shard, now, key, rule, used);
     }
 
     /// The verdict of a peek for one unit, or `None` if the key has no usage and no ban.

@@ -66,10 +66,6 @@ impl FallbackCounters {
     pub(crate) fn record_owner_usage(&self, now: Nanos, ask: &Ask, used: u64) {
         self.last_answers
             .record(now, ask.key, used, ask.rule.window());
-        // No report removes the counter that a peek or a refusal has started.
-        if self.in_use.load(Ordering::Relaxed) {
-            self.counters.forget_baseline(now, ask.key, &ask.rule);
-        }
     }
 
     pub(crate) fn has_last_answer(&self, now: Nanos, key: KeyHash) -> bool {
@@ -163,10 +159,8 @@ impl FallbackCounters {
         }
     }
 
-    /// Starts a counter at `used` units, unless it has charges. A `LocalFair` counter starts at one member's share of them.
-    ///
-    /// In a minority, or while all nodes are stopping, this node falls back even for keys that it has in its main
-    /// store. The caller then passes the count from that store, before it calls [`decide`](Self::decide).
+    /// Starts a counter at the `used` units of the main store, unless it has charges. A `LocalFair` counter starts at
+    /// one member's share of them. Call this before [`decide`](Self::decide).
     pub(crate) fn start_from(&self, now: Nanos, applied: &LimitCheck, used: u64, members: usize) {
         let fallback = applied.limit.fallback();
         // Only `LocalFull` and `LocalFair` give `Decide`, with the rule of their counter.
@@ -176,25 +170,28 @@ impl FallbackCounters {
             } else {
                 1
             };
-            self.counters.forget_baseline(now, applied.key, &rule);
             self.counters
-                .set_baseline(now, applied.key, &rule, used.div_ceil(parts as u64));
+                .renew_baseline(now, applied.key, &rule, used.div_ceil(parts as u64), now);
         }
     }
 
-    /// Starts a `LocalFull` counter from the owner's last answer, unless the counter exists.
+    /// Starts a `LocalFull` counter from the owner's last answer, unless it has charges or started after that answer.
+    ///
+    /// A peek or a refusal also starts a counter, which no report removes. So a later answer must replace it.
     fn start_from_last_answer(&self, now: Nanos, ask: &Ask) {
+        let Some(answered_at) = self.last_answers.answered_at(ask.key) else {
+            return;
+        };
         // A fixed window starts again at zero, so an answer from an earlier window is useless. Find when the answer's
-        // window ends; other algorithms give `None`. Windows follow Unix time, but `at` and `now` are monotonic.
-        let window_end = self.last_answers.answered_at(ask.key).and_then(|at| {
-            let unix = self.counters.unix_origin().saturating_add(at);
-            Some(at.saturating_add(ask.rule.window_left(unix)?))
-        });
-        if window_end.is_some_and(|end| end <= now) {
+        // window ends; other algorithms give `None`. Windows follow Unix time, but the other times are monotonic.
+        let unix = self.counters.unix_origin().saturating_add(answered_at);
+        let window_left = ask.rule.window_left(unix);
+        if window_left.is_some_and(|left| answered_at.saturating_add(left) <= now) {
             return;
         }
         if let Some(used) = self.last_answers.used(now, ask.key) {
-            self.counters.set_baseline(now, ask.key, &ask.rule, used);
+            self.counters
+                .renew_baseline(now, ask.key, &ask.rule, used, answered_at);
         }
     }
 

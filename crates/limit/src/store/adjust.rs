@@ -176,10 +176,19 @@ pub(super) fn set_baseline(shard: &mut Shard, now: Nanos, key: KeyHash, rule: &R
     }
 }
 
-/// Removes a counter that has no usage beyond its baseline.
-pub(super) fn forget_baseline(shard: &mut Shard, now: Nanos, key: KeyHash, rule: &Rule) {
+/// Removes a counter that has no usage beyond a baseline from before `cutoff`.
+pub(super) fn remove_old_baseline(
+    shard: &mut Shard,
+    now: Nanos,
+    key: KeyHash,
+    rule: &Rule,
+    cutoff: Nanos,
+) {
     let id = CounterId::new(key, rule, Part::Charges);
-    if shard.table.look_up(id) != Lookup::Missing
+    let is_old = (shard.table.foreign_series(id).iter())
+        .all(|baseline| baseline.local_updated_at(now) < cutoff);
+    if is_old
+        && shard.table.look_up(id) != Lookup::Missing
         && sum::local_usage(shard, shard.clock(now), id, rule) == 0
     {
         shard.table.remove_total(id);

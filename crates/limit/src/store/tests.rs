@@ -353,6 +353,22 @@ fn a_baseline_sets_an_unknown_key_only() {
 }
 
 #[test]
+fn a_later_count_replaces_a_baseline_until_the_first_charge() {
+    let at = |millis| NOW.saturating_add(Nanos::from_millis(millis));
+    for rule in [per_minute(9), sliding_log(9, 60), token_bucket(9, 3600, 9)] {
+        let (store, ask) = (store(16 * MEBIBYTE), ask(key(1), rule, 1));
+        let renew = |now, used, counted_at, mode| {
+            store.renew_baseline(at(now), ask.key, &rule, used, at(counted_at));
+            store.decide(at(now), &ask, mode).used
+        };
+        assert_eq!(renew(10, 4, 0, Mode::Peek), 4);
+        assert_eq!(renew(20, 1, 5, Mode::Peek), 4);
+        assert_eq!(renew(30, 6, 15, Mode::Consume), 7);
+        assert_eq!(renew(40, 2, 35, Mode::Peek), 7);
+    }
+}
+
+#[test]
 fn another_window_of_a_key_is_another_counter() {
     let store = store(16 * MEBIBYTE);
     let minute = ask(key(1), per_minute(5), 5);

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use smallvec::SmallVec;
 use tollgate_cluster::ChargeSource;
-use tollgate_limit::{DecidedBy, LimitCheck, Nanos};
+use tollgate_limit::{DecidedBy, Fallback, LimitCheck, Nanos};
 
 use super::{
     own_counters::own_verdict,
@@ -62,7 +62,9 @@ impl FallbackDecider {
         let was_paused = local.pause.was_recently_paused(now) || local.may_be_replaced(now);
         for applied in &applied {
             let are_current = active_members == 0 || was_paused || lacks_majority(local, applied);
-            if (are_current || !counters.has_last_answer(now, applied.key))
+            let are_best_known = applied.limit.fallback() == Fallback::LocalFull
+                && !counters.has_last_answer(now, applied.key);
+            if (are_current || are_best_known)
                 && let Some(known) = local.store.read(now, applied.key, &applied.rule)
             {
                 counters.start_from(now, applied, known.used, members);

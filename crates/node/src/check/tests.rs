@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures_util::FutureExt as _;
 use tollgate_cluster::ChargeSource;
 use tollgate_limit::{
-    Ask, CheckId, Cost, CounterSelection, DecidedBy, Fallback, LimitCheck, Mode, Nanos,
+    Ask, CheckId, Cost, CounterSelection, DecidedBy, Fallback, LimitCheck, Mode, Nanos, Verdict,
 };
 use tollgate_wire::peer::Route;
 
@@ -110,33 +110,50 @@ async fn the_local_shortcut_decides_as_the_full_pipeline_does() {
     }
 }
 
+/// Decides a check of the first node by its fallback, and returns the verdict.
+fn fall_back(cluster: &Cluster, user: &str, mode: Mode) -> Verdict {
+    let (node, limit) = (&cluster.nodes[0], cluster.limit(0, "user"));
+    let dispatcher = &node.checker.pipeline.dispatcher;
+    let selection = CounterSelection {
+        key: key_of(&limit, "user", user),
+        rule: *limit.representative_rule().unwrap(),
+        cost: Cost::ONE,
+    };
+    let applied = LimitCheck::new(&limit, selection, &node.config().node);
+    let now = node.now();
+    let mut check = RunningCheck::new(params(now, mode), vec![applied]);
+    dispatcher.fallback.decide(now, &mut check, &[0]);
+    dispatcher.finisher.finish(now, check).limits[0].verdict
+}
+
 #[tokio::test]
 async fn the_fallback_starts_from_the_latest_count() {
     let cluster = Cluster::start(3, vec![limit("user", 9, Fallback::LocalFull)]).await;
-    let (node, limit) = (&cluster.nodes[0], cluster.limit(0, "user"));
-    let dispatcher = &node.checker.pipeline.dispatcher;
-    let fall_back = |user: &str, mode| {
-        let selection = CounterSelection {
-            key: key_of(&limit, "user", user),
-            rule: *limit.representative_rule().unwrap(),
-            cost: Cost::ONE,
-        };
-        let applied = LimitCheck::new(&limit, selection, &node.config().node);
-        let now = node.now();
-        let mut check = RunningCheck::new(params(now, mode), vec![applied]);
-        dispatcher.fallback.decide(now, &mut check, &[0]);
-        dispatcher.finisher.finish(now, check).limits[0]
-            .verdict
-            .used
-    };
     for owner in [1, 0] {
         let user = cluster.owned_by(owner, "user", 0);
-        for used in 1..=3 {
+        let used = |mode| fall_back(&cluster, &user, mode).used;
+        for checks in 1..=3 {
             cluster.check(0, &[("user", &user)]).await;
-            assert_eq!(fall_back(&user, Mode::Peek), used, "owner {owner}");
+            assert_eq!(used(Mode::Peek), checks, "owner {owner}");
         }
-        assert_eq!([(); 2].map(|()| fall_back(&user, Mode::Consume)), [4, 5]);
+        assert_eq!([Mode::Consume; 2].map(used), [4, 5]);
     }
+}
+
+#[tokio::test]
+async fn concurrent_fallbacks_admit_nothing_for_an_exhausted_key() {
+    let cluster = Cluster::start(2, vec![limit("user", 1, Fallback::LocalFull)]).await;
+    let user = cluster.owned_by(0, "user", 0);
+    cluster.check(0, &[("user", &user)]).await;
+    std::thread::scope(|scope| {
+        for _ in 0..4 {
+            scope.spawn(|| {
+                for _ in 0..2_000 {
+                    assert!(!fall_back(&cluster, &user, Mode::Consume).is_allowed());
+                }
+            });
+        }
+    });
 }
 
 fn params(now: Nanos, mode: Mode) -> CheckParams {
