@@ -8,8 +8,9 @@ import struct
 import threading
 import time
 from collections import Counter
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 
 from ledger import Ledger
@@ -65,10 +66,11 @@ class Traffic:
         goal = len(self.calls) + requests
         expect(f"{requests} more requests start", lambda: len(self.calls) >= goal)
 
-    def drain(self) -> None:
-        """Starts no request until all earlier ones have ended."""
+    def drain(self, then: Callable[[], object] = lambda: None) -> None:
+        """Starts no request until all earlier ones have ended, and `then` has run."""
         with self.starting:
             wait(self.calls)
+            then()
 
     @staticmethod
     def timed(send):
@@ -172,7 +174,9 @@ def only_node_stalls(trial, is_removed=False):
     """The stall lasts until the integration has given up on its checks, and perhaps until the cluster has too."""
     traffic = Traffic(trial, 3)
     with traffic.running():
-        with trial.node.paused():
+        with ExitStack() as stall:
+            # The response to a check that was decided just before the stall would cross its timeout, as below.
+            traffic.drain(then=lambda: stall.enter_context(trial.node.paused()))
             traffic.advance(2 * RATE)
             if is_removed:
                 expect("the node is removed", lambda: not trial.nodes.members[2].lists(trial.node))
