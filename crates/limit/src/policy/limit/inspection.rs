@@ -192,7 +192,7 @@ impl Limit {
         if self.masks(attribute) && Mask::parse(value).is_none() {
             return self.mask(&self.counted_value(attribute, value));
         }
-        let head = value.split_once('?').map_or(value, |(head, _)| head);
+        let head = value.split_inclusive('?').next().unwrap_or(value);
         if attribute == WHOLE_QUERY && self.attribute_rules().has_masked_query(&format!("?{head}"))
         {
             return "…".to_owned();

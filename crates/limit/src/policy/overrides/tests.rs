@@ -476,6 +476,21 @@ fn a_reload_that_folds_a_credential_differently_warns_until_it_is_undone() {
 }
 
 #[test]
+fn a_displayed_query_has_no_credential() {
+    let fixture = Fixture::new(&spec(&["api_key"]));
+    let limit = fixture.0.policy("default").unwrap().limit("l").unwrap();
+    for (query, shown) in [
+        ("page=2", "page=2"),
+        ("api_key=abc", "…"),
+        ("api_key=abc&next=/a?b", "…"),
+        ("next=/a?b=1&api_key=abc", "next=/a?…"),
+        ("api_key=?abc", "…"),
+    ] {
+        assert_eq!(limit.display_value("url.query", query), shown);
+    }
+}
+
+#[test]
 fn of_two_forms_of_a_key_the_later_applies_even_within_a_millisecond() {
     for number in 0..20 {
         let secret = format!("{SECRET}{number}");
