@@ -73,10 +73,8 @@ pub(crate) fn subject(text: &str, key: KeyHash) -> String {
 pub(super) fn label<'a>(limit: &Limit, key: impl Iterator<Item = (&'a str, String)>) -> String {
     let (policy, name) = (json!(limit.policy()), json!(limit.name()));
     let mut label = format!(r#""policy":{policy},"limit":{name},"attributes":{{"#);
-    for (at, (name, mut value)) in key.enumerate() {
-        if value.contains('?') {
-            value = limit.display_value(name, &value);
-        }
+    for (at, (name, value)) in key.enumerate() {
+        let mut value = limit.recorded_value(name, value);
         value.truncate(value.floor_char_boundary(MAX_VALUE_BYTES));
         let comma = if at == 0 { "" } else { "," };
         let _infallible = write!(label, "{comma}{}:{}", json!(name), Value::String(value));

@@ -205,6 +205,16 @@ impl Limit {
         }
     }
 
+    /// A value from [`display_key`](Self::display_key) as events record it: a query with a credential is cut off.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn recorded_value(&self, attribute: &str, value: String) -> String {
+        match attribute == WHOLE_QUERY || value.contains('?') {
+            true => self.display_value(attribute, &value),
+            false => value,
+        }
+    }
+
     /// The first key attribute that an operator gave as a mask. See [`Attributes::accept_masks`].
     #[must_use]
     pub fn masked_attribute(&self, attributes: &Attributes<'_>) -> Option<&str> {

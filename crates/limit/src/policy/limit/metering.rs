@@ -117,10 +117,7 @@ impl Limit {
     }
 
     fn join_values<'a>(&self, pairs: impl Iterator<Item = (&'a str, String)>) -> String {
-        let values = pairs.map(|(name, value)| match value.contains('?') {
-            true => self.display_value(name, &value),
-            false => value,
-        });
+        let values = pairs.map(|(name, value)| self.recorded_value(name, value));
         let joined = values.reduce(|joined, value| format!("{joined},{value}"));
         joined
             .filter(|text| text.len() <= MAX_NAME_BYTES)

@@ -477,7 +477,7 @@ fn a_reload_that_folds_a_credential_differently_warns_until_it_is_undone() {
 
 #[test]
 fn a_displayed_query_has_no_credential() {
-    let fixture = Fixture::new(&spec(&["api_key"]));
+    let fixture = Fixture::new(&spec(&["url.query"]));
     let limit = fixture.0.policy("default").unwrap().limit("l").unwrap();
     for (query, shown) in [
         ("page=2", "page=2"),
@@ -487,6 +487,7 @@ fn a_displayed_query_has_no_credential() {
         ("api_key=?abc", "…"),
     ] {
         assert_eq!(limit.display_value("url.query", query), shown);
+        assert_eq!(limit.subject(&attributes(&[("url.query", query)])), shown);
     }
 }
 
