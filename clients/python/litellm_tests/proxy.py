@@ -44,6 +44,8 @@ def proxy(folder, config, url, vendor, **variables):
     )
     command = [Path(sys.executable).with_name("litellm"), "--config", f"{port}.yaml", "--telemetry", "False"]
     command += ["--host", "127.0.0.1", "--port", str(port)]
+    # By default, the proxy and the SDK both keep an idle connection for 5 s, so a request can race with its closing.
+    command += ["--keepalive_timeout", "600"]
     environment = {
         **os.environ,
         **OFFLINE,
