@@ -8,7 +8,7 @@ metadata:
   labels:
     app.kubernetes.io/name: tollgate
     app.kubernetes.io/instance: tollgate
-    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/version: "0.9.0"
 spec:
   podSelector:
     matchLabels:
@@ -52,7 +52,7 @@ metadata:
   labels:
     app.kubernetes.io/name: tollgate
     app.kubernetes.io/instance: tollgate
-    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/version: "0.9.0"
 spec:
   maxUnavailable: 1
   # An unready pod must not block a drain.
@@ -69,7 +69,7 @@ metadata:
   labels:
     app.kubernetes.io/name: tollgate
     app.kubernetes.io/instance: tollgate
-    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/version: "0.9.0"
 data:
   cluster.toml: |
     # Must be identical on all nodes. Stop every node before changing it.
@@ -102,7 +102,7 @@ metadata:
   labels:
     app.kubernetes.io/name: tollgate
     app.kubernetes.io/instance: tollgate
-    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/version: "0.9.0"
 data:
   policies.toml: |
     [[limit]]
@@ -120,7 +120,7 @@ metadata:
   labels:
     app.kubernetes.io/name: tollgate
     app.kubernetes.io/instance: tollgate
-    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/version: "0.9.0"
 spec:
   clusterIP: None
   # Nodes must discover each other before they can become ready.
@@ -160,7 +160,7 @@ spec:
       initContainers:
         # Issues the node's certificate. No other container mounts the CA key.
         - name: tollgate-certificate
-          image: tollgate:0.8.0
+          image: tollgate:0.9.0
           imagePullPolicy: IfNotPresent
           args:
             - certs
@@ -202,7 +202,7 @@ spec:
         # A native sidecar starts before the service and stops after it.
         - restartPolicy: Always
           name: tollgate
-          image: tollgate:0.8.0
+          image: tollgate:0.9.0
           imagePullPolicy: IfNotPresent
           args: [node, --config=/etc/tollgate/node/node.toml]
           env:
