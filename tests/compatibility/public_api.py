@@ -2,7 +2,8 @@
 
 Usage: public_api.py DIRECTORY [--write], with the rustdoc JSON of this checkout.
 
-public_api.json.xz lists the facts about the last release's items, which include those of all earlier releases.
+public_api.txt lists the facts about the last release's items, which include those of all earlier releases. Its first
+line names rustdoc's format, and each other line has a path, a tab and a fact.
 `--write` replaces the list. It depends on rustdoc's format, so for a toolchain with another format, write it
 again from the last release's commit.
 
@@ -20,7 +21,6 @@ that a release documents counts as removing it.
 
 import argparse
 import json
-import lzma
 import re
 import sys
 from collections.abc import Iterable
@@ -28,7 +28,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 UNSTABLE_TRAITS = {"Freeze", "UnsafeUnpin", "StructuralPartialEq"}
-RELEASED = Path(__file__).with_suffix(".json.xz")
+RELEASED = Path(__file__).with_suffix(".txt")
 PATH = re.compile(r"\w+(?:::\w+)+")
 TYPE_KINDS = {"struct", "enum", "union", "trait", "type_alias"}
 Fact = tuple[str, str]
@@ -254,20 +254,28 @@ def compare(released: Iterable[Fact], new: Release) -> tuple[set[Fact], set[Fact
     return promised & offered, promised - offered
 
 
+def write_list(file: Path, header: str, facts: Iterable[Fact]) -> None:
+    file.write_text("".join(f"{line}\n" for line in [header, *map("\t".join, sorted(facts))]))
+
+
+def read_list(file: Path) -> tuple[str, list[Fact]]:
+    header, *lines = file.read_text().splitlines()
+    return header, [(path, fact) for path, fact in (line.split("\t") for line in lines)]
+
+
 def main() -> bool:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("directory")
     parser.add_argument("--write", action="store_true")
     arguments = parser.parse_args()
     current = Release(arguments.directory)
-    version = current.crates[0].format
+    version = f"rustdoc format {current.crates[0].format}"
     if arguments.write:
-        listing = json.dumps({"format": version, "facts": sorted(current.facts())}, indent=0)
-        RELEASED.write_bytes(lzma.compress(listing.encode()))
-    released = json.loads(lzma.decompress(RELEASED.read_bytes()))
-    if released["format"] != version:
-        sys.exit(f"{RELEASED.name} has rustdoc's format {released['format']}, not {version}; see --help")
-    kept, broken = compare(released["facts"], current)
+        write_list(RELEASED, version, current.facts())
+    released_version, released = read_list(RELEASED)
+    if released_version != version:
+        sys.exit(f"{RELEASED.name} has {released_version}, not {version}; see --help")
+    kept, broken = compare(released, current)
     for path, fact in sorted(broken):
         print(f"{path}: no longer true: {fact[:200]}")
     print(f"{len(kept)} passed, {len(broken)} failed")
