@@ -150,14 +150,14 @@ fn a_query_in_a_key_gets_a_note_until_it_is_masked() {
         "attributes.mask",
     );
     let report = || host.run("backtest --policies policies.toml --log a.csv");
-    assert!(report().contains("hunter2"));
+    assert!(report().contains("api_key=***#") && !report().contains("hunter2"));
     host.write(
         "policies.toml",
         format!("{limit}\nattributes.mask = ['url.query']"),
     );
     let masked = report();
     assert!(
-        masked.contains("***#") && !masked.contains("hunter2"),
+        masked.contains("***#") && !masked.contains("api_key"),
         "{masked}"
     );
 }

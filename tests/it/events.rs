@@ -11,6 +11,7 @@ mod thresholds;
 pub(crate) mod world;
 
 use std::{
+    collections::BTreeSet,
     fs,
     path::{Path, PathBuf},
     time::Duration,
@@ -184,6 +185,74 @@ fn any_node_lists_the_events_of_all_once_they_are_enabled() {
     charge(&mut dev.node(1), 150..300, 8);
     let printed = assert_exit(&dev.folder, &command, 0, "set override");
     assert_eq!(printed.matches(" threshold ").count(), 100);
+}
+
+#[test]
+fn a_query_in_a_key_keeps_customers_apart_and_shows_no_credential() {
+    let policies = QUOTA
+        .replace("customer", "url.query")
+        .replace("10\n", "1\n")
+        + BAN;
+    let mut dev = start(1, &policies, FILE);
+    let mut node = dev.node(0);
+    for customer in ["a", "b", "c"] {
+        let target = format!("/?api_key=hunter2%26hunter3&customer={customer}");
+        let request = json!({"peer": "192.0.2.1", "method": "GET", "target": target});
+        for _ in 0..4 {
+            node.post("/v1/check-request", request.to_string()).unwrap();
+        }
+        let own =
+            json!({"attributes": {"url.query": format!("customer={customer}&sort_key=date")}});
+        assert!(
+            node.post("/v1/check", own.to_string())
+                .unwrap()
+                .is_allowed()
+        );
+    }
+    let run = |line: &str, code, words: &str| {
+        assert_exit(
+            &dev.folder,
+            &format!("{line} --to {}", dev.nodes[0].http),
+            code,
+            words,
+        )
+    };
+    let bans = run("bans", 0, "api_key=***#");
+    assert_eq!(bans.matches("is banned").count(), 3, "{bans}");
+    let shown =
+        &node.get("/v1/cluster/warnings").unwrap().body["bans"][0]["attributes"]["url.query"];
+    let key = format!("url.query={}", shown.as_str().unwrap());
+    let mut reports = bans + &run(&format!("keys show {key}"), 0, "banned");
+    run(
+        &format!("overrides block {key} --for 1h"),
+        2,
+        "masked credential",
+    );
+    run(&format!("keys reset --limit quota {key}"), 0, "");
+    assert_eq!(run("bans", 0, "").matches("is banned").count(), 2);
+    run("keys reset --limit quota url.query=api_key=hunter2", 0, "");
+    for path in [
+        "traffic",
+        "cluster/traffic",
+        "cluster/warnings",
+        "cluster/events",
+    ] {
+        reports += &node.get(&format!("/v1/{path}")).unwrap().text;
+    }
+    dev.stop(0);
+    reports += &fs::read_to_string(dev.folder.join("events/n1.jsonl")).unwrap();
+    assert!(!reports.contains("hunter"), "{reports}");
+
+    let usage = written(&dev, "usage");
+    let subjects = BTreeSet::from_iter(usage.iter().map(|it| it["subject"].as_str().unwrap()));
+    let (derived, own): (Vec<_>, Vec<_>) = subjects
+        .into_iter()
+        .partition(|it| it.starts_with("api_key=***#"));
+    assert_eq!(derived.len(), 3);
+    assert_eq!(
+        own,
+        ["a", "b", "c"].map(|it| format!("customer={it}&sort_key=date"))
+    );
 }
 
 #[test]

@@ -23,7 +23,7 @@ use self::reading::{Occurrence, OtherPaths};
 pub use self::{
     address::{DEFAULT_IPV6_PREFIX, client_address, parse_address},
     attributes::{AttributeError, Attributes, MAX_ATTRIBUTES, MAX_NAME_LENGTH, MAX_VALUE_LENGTH},
-    credential_masks::{is_credential, is_mask},
+    credential_masks::{is_credential, is_mask, is_masked_query},
     headers::header_text,
     reading::{Reading, StatedDefaults},
 };
@@ -176,6 +176,9 @@ impl AttributeRules {
         for name in wanted.iter().filter(|it| !STANDARD.contains(&it.as_str())) {
             if let Some(value) = self.extract_wanted(name, target.query, declared, &field) {
                 attributes.insert_proxied(name.as_str(), value);
+                if name == WHOLE_QUERY && first(name).is_none() {
+                    attributes.mark_query_as_derived();
+                }
             }
         }
         attributes
@@ -289,6 +292,20 @@ impl AttributeRules {
         let query = target.split_once('?').map_or("", |(_, query)| query);
         form_urlencoded::parse(query.as_bytes())
             .any(|(name, value)| !value.is_empty() && self.is_masked(&format!("query.{name}")))
+    }
+
+    /// Splits a decoded query at the value of its first credential. Decoding can put `&` into that value, so its end
+    /// is unknown.
+    pub(crate) fn split_at_credential<'q>(&self, query: &'q str) -> Option<(&'q str, &'q str)> {
+        let mut start = 0;
+        for part in query.split_inclusive('=') {
+            start += part.len();
+            let name = part.strip_suffix('=')?.rsplit(['&', '?']).next()?;
+            if start < query.len() && self.is_masked(&format!("query.{name}")) {
+                return query.split_at_checked(start);
+            }
+        }
+        None
     }
 
     /// Whether both rules treat the case and the surrounding white space of an attribute's values alike.

@@ -378,6 +378,10 @@ impl<L: Limiter> Handler<'_, L> {
                 if let Subject::Policy { name, attributes } = &mut question.subject {
                     *name = policy;
                     insert_pairs(attributes, "attributes", pairs)?;
+                    // `TollgateLayer` derives the attributes of a request in the service.
+                    if self.id >= client::WITHDRAWABLE_ID {
+                        attributes.mark_query_as_derived();
+                    }
                 }
             }
             client::Subject::Inline { limit, key } => {

@@ -299,10 +299,11 @@ fn unused_name(name: &str, used: &BTreeSet<&String>) -> Option<String> {
     )
 }
 
-/// Detects a whole query in a key. A mask by default would change the events of callers that pass this attribute themselves.
+/// Detects a whole query in a key. Only the derived attribute is masked, because a mask would change the events of
+/// callers that pass this attribute themselves.
 fn unmasked_query(limit: &RawLimit, rules: &AttributeRules) -> Option<Finding> {
     let has_query = |names: &Vec<String>| names.iter().any(|name| name == "url.query");
-    let text = "reports and events show \"url.query\" with any credential in it; list it in `attributes.mask` or `attributes.unmask`";
+    let text = "if a caller passes \"url.query\" itself, reports and events show any credential in it; list it in `attributes.mask` or `attributes.unmask`";
     (limit.key_parts().any(has_query) && !has_query(&rules.mask) && !has_query(&rules.unmask))
         .then(|| Finding::Note(text.to_owned()))
 }

@@ -8,8 +8,8 @@ use smallvec::SmallVec;
 use thiserror::Error;
 
 use super::{
-    AMBIGUOUS_PATH,
-    credential_masks::Mask,
+    AMBIGUOUS_PATH, WHOLE_QUERY,
+    credential_masks::{Mask, is_masked_query},
     reading::{OtherPaths, Reading},
 };
 
@@ -28,6 +28,8 @@ pub struct Attributes<'a> {
     pairs: SmallVec<[(Cow<'a, str>, Cow<'a, str>); 4]>,
     proxied: bool,
     accepts_masks: bool,
+    /// Whether `url.query` was taken from a request. A caller may also pass a value of its own under that name.
+    has_derived_query: bool,
     /// How the application's framework reads the request, if its middleware says so.
     reading: Option<Reading>,
     /// Boxed, because most checks have none.
@@ -101,6 +103,7 @@ impl<'a> Attributes<'a> {
                     pairs: pairs.collect(),
                     proxied: self.proxied,
                     accepts_masks: self.accepts_masks,
+                    has_derived_query: self.has_derived_query,
                     reading: self.router_ignores_case().then_some(Reading::IGNORES_CASE),
                     other_paths: None,
                 });
@@ -173,6 +176,7 @@ impl<'a> Attributes<'a> {
                 .collect(),
             proxied: self.proxied,
             accepts_masks: self.accepts_masks,
+            has_derived_query: self.has_derived_query,
             reading: self.reading,
             other_paths: self.other_paths.clone(),
         }
@@ -184,6 +188,7 @@ impl<'a> Attributes<'a> {
 
     /// Adds the attributes of `other` that this set lacks, even beyond [`MAX_ATTRIBUTES`].
     pub(crate) fn add_missing(&mut self, other: Self) {
+        self.has_derived_query |= other.has_derived_query;
         for (name, value) in other.pairs {
             if !self.pairs.iter().any(|(known, _)| *known == name) {
                 self.pairs.push((name, value));
@@ -195,6 +200,21 @@ impl<'a> Attributes<'a> {
     #[must_use]
     pub const fn are_proxied(&self) -> bool {
         self.proxied
+    }
+
+    /// Says that `url.query` is the query of a request, so that reports mask a credential in it.
+    #[doc(hidden)]
+    pub const fn mark_query_as_derived(&mut self) {
+        self.has_derived_query = true;
+    }
+
+    pub(crate) const fn has_derived_query(&self) -> bool {
+        self.has_derived_query
+    }
+
+    /// Whether an operator has given `url.query` as a report shows it, with a masked credential.
+    pub(crate) fn is_masked_query(&self, name: &str) -> bool {
+        self.accepts_masks && name == WHOLE_QUERY && self.value(name).is_some_and(is_masked_query)
     }
 
     /// Lets a mask, the `***SUFFIX#HASH` that reports show in place of a credential, stand for that credential when its

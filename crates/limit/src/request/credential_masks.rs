@@ -43,6 +43,14 @@ pub fn is_mask(value: &str) -> bool {
     Mask::parse(value).is_some()
 }
 
+/// Whether a value has the form of a query whose credential is masked, such as `q=a&api_key=***#fbaafe90c1d2e3f4`.
+#[doc(hidden)]
+#[must_use]
+pub fn is_masked_query(value: &str) -> bool {
+    let end = value.rsplit_once('=').and_then(|(_, end)| Mask::parse(end));
+    end.is_some_and(|mask| mask.suffix.is_empty() && mask.length == MaskLength::Full)
+}
+
 /// A masked credential, written `***SUFFIX#HASH`. A long credential's suffix helps to recognise it, and the keyed hash
 /// tells two apart. A credential has the same mask in every limit and attribute, so a mask identifies a customer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -103,6 +111,11 @@ impl<'a> Mask<'a> {
             hash,
             length,
         })
+    }
+
+    /// The hash alone, for a text whose last characters may be those of a short password.
+    pub(crate) const fn without_suffix(self) -> Self {
+        Self { suffix: "", ..self }
     }
 
     /// The form that reports show.

@@ -13,7 +13,7 @@ use serde::Serialize;
 use serde_json::Value;
 use tollgate_limit::{
     AppliedLimit, Attributes, DEFAULT_POLICY, Limit, LimitDecision, Nanos, NodeId, Outcome, Reason,
-    RefusalCause, is_mask,
+    RefusalCause, is_mask, is_masked_query,
 };
 
 use super::{admin::no_content, envoy::DescriptorQuery};
@@ -224,7 +224,11 @@ impl Target<'_> {
         }
         let key = limit.display_key(&given).map(|(name, shown)| {
             let mask = given.value(name).filter(|_| given.is_mask(name));
-            (name, mask.map_or(shown, str::to_owned))
+            let shown = || match name {
+                "url.query" => limit.display_value(name, &shown),
+                _ => shown.clone(),
+            };
+            (name, mask.map_or_else(shown, str::to_owned))
         });
         Some((limit.name().to_owned(), audit::key_text(key)))
     }
@@ -235,7 +239,9 @@ async fn target<'s, C: Checker, O: Operator>(
     scope: Scope<'_>,
     uri: &Uri,
 ) -> Result<Target<'s>, Problem> {
-    let masked = pairs(uri)?.into_iter().find(|(_, value)| is_mask(value));
+    let masked = pairs(uri)?.into_iter().find(|(name, value)| {
+        is_mask(value) || (name == "attr.url.query" && is_masked_query(value))
+    });
     if let Some(query) = DescriptorQuery::parse(uri)? {
         scope.require_all("use Envoy domains")?;
         let expected =

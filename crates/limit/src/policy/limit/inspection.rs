@@ -185,34 +185,36 @@ impl Limit {
         self.attribute_rules().is_masked(attribute)
     }
 
-    /// A value as reports show it: a credential is masked, and a query that holds one is cut off.
+    /// A value as reports show it: a credential is masked, also in `url.query`, and a URL's query with one is cut off.
     #[doc(hidden)]
     #[must_use]
     pub fn display_value(&self, attribute: &str, value: &str) -> String {
         if self.masks(attribute) && Mask::parse(value).is_none() {
-            return self.mask(&self.counted_value(attribute, value));
-        }
-        let head = value.split_inclusive('?').next().unwrap_or(value);
-        if attribute == WHOLE_QUERY && self.attribute_rules().has_masked_query(&format!("?{head}"))
-        {
-            return "…".to_owned();
-        }
-        match value.split_once('?') {
-            Some((path, _)) if self.attribute_rules().has_masked_query(value) => {
-                format!("{path}?…")
-            }
-            Some(_) | None => value.to_owned(),
+            self.mask(&self.counted_value(attribute, value))
+        } else if attribute == WHOLE_QUERY && !self.is_query_masked(value) {
+            self.shared.key_builder.mask_query(value.to_owned())
+        } else {
+            self.recorded_value(attribute, value.to_owned())
         }
     }
 
-    /// A value from [`display_key`](Self::display_key) as events record it: a query with a credential is cut off.
+    /// A value from [`display_key`](Self::display_key) as events record it: a URL's query with a credential is cut off.
     #[doc(hidden)]
     #[must_use]
     pub fn recorded_value(&self, attribute: &str, value: String) -> String {
-        match attribute == WHOLE_QUERY || value.contains('?') {
-            true => self.display_value(attribute, &value),
-            false => value,
+        let is_masked = || attribute == WHOLE_QUERY && self.is_query_masked(&value);
+        match value.split_once('?') {
+            Some((path, _)) if self.attribute_rules().has_masked_query(&value) && !is_masked() => {
+                format!("{path}?…")
+            }
+            Some(_) | None => value,
         }
+    }
+
+    /// Whether a query has only a mask from its first credential on.
+    fn is_query_masked(&self, query: &str) -> bool {
+        let parts = self.attribute_rules().split_at_credential(query);
+        parts.is_some_and(|(_, secret)| Mask::parse(secret).is_some())
     }
 
     /// The first key attribute that an operator gave as a mask. See [`Attributes::accept_masks`].
@@ -222,9 +224,9 @@ impl Limit {
         let given = self
             .key_parts()
             .filter_map(|part| part.iter().find(is_given));
-        given
-            .map(String::as_str)
-            .find(|name| self.masks(name) && attributes.is_mask(name))
+        given.map(String::as_str).find(|name| {
+            (self.masks(name) && attributes.is_mask(name)) || attributes.is_masked_query(name)
+        })
     }
 
     /// The alias of the counter for these attributes; `None` if its key has no credential.

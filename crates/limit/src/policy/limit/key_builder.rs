@@ -22,7 +22,10 @@ use crate::{
         attribute_reader::{AttributeReader, ValueKind},
         route::Routes,
     },
-    request::{AttributeRules, Attributes, address, credential_masks::Mask, is_listed, map_cow},
+    request::{
+        AttributeRules, Attributes, WHOLE_QUERY, address, credential_masks::Mask, is_listed,
+        map_cow,
+    },
     rule::{Algorithm, Alignment},
 };
 
@@ -301,6 +304,26 @@ impl KeyBuilder {
         Mask::of(secret, &self.hash_key).short().to_string()
     }
 
+    /// Masks a decoded query from its first credential on. The mask has its full hash, because a bill's subject must
+    /// tell all customers apart.
+    pub(super) fn mask_query(&self, query: String) -> String {
+        let Some((head, secret)) = self.attribute_rules.split_at_credential(&query) else {
+            return query;
+        };
+        format!(
+            "{head}{}",
+            Mask::of(secret, &self.hash_key).without_suffix()
+        )
+    }
+
+    /// The value of a key attribute that is not itself a credential, as reports show it.
+    fn shown(&self, name: &str, value: String, attributes: &Attributes<'_>) -> String {
+        match attributes.has_derived_query() && name == self.counted_name(WHOLE_QUERY) {
+            true => self.mask_query(value),
+            false => value,
+        }
+    }
+
     /// As [`Self::canonical_values`], with each credential masked.
     pub(super) fn masked_values(
         &self,
@@ -309,7 +332,7 @@ impl KeyBuilder {
         self.canonical_values(attributes).map(|(name, value)| {
             let is_credential = self.credentials.iter().any(|it| it == name);
             if !is_credential {
-                return (name, value);
+                return (name, self.shown(name, value, attributes));
             }
             let pasted = self
                 .pasted_mask(name, attributes)
@@ -322,9 +345,9 @@ impl KeyBuilder {
     }
 
     /// A hash of the key attributes in which each credential is replaced by its mask. A check with the credential and
-    /// an operator's query with the mask yield the same alias. `None` if no key attribute is a credential.
+    /// an operator's query with the mask yield the same alias. `None` if no key attribute can hold a credential.
     pub(super) fn alias(&self, attributes: &Attributes<'_>) -> Option<KeyHash> {
-        if self.credentials.is_empty() {
+        if self.credentials.is_empty() && self.parts().flatten().all(|name| name != WHOLE_QUERY) {
             return None;
         }
         let mut hasher = self.common_part.hasher.clone();
@@ -338,7 +361,7 @@ impl KeyBuilder {
                 // Reports shorten a mask's hash, so a query may have only the short form.
                 mask.short().write_to(&mut hasher);
             } else {
-                hasher.part(value.as_bytes());
+                hasher.part(self.shown(name, value, attributes).as_bytes());
             }
         }
         Some(hasher.finish())

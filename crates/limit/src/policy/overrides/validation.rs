@@ -20,7 +20,9 @@ use crate::{
         spec::{SpecError, TierNumber},
         validation::MAX_KEY_ATTRIBUTES,
     },
-    request::{AttributeRules, Attributes, is_listed, is_mask, same_name},
+    request::{
+        AttributeRules, Attributes, WHOLE_QUERY, is_listed, is_mask, is_masked_query, same_name,
+    },
 };
 
 const MAX_NOTE_BYTES: usize = 500;
@@ -216,6 +218,10 @@ fn check_value(name: &str, value: &str, rules: &AttributeRules) -> Result<(), Sp
         _ if is_credential && value.starts_with("***") => (
             "is an incomplete mask",
             "the credential, or its whole mask with 8 or 16 digits, such as ***cdef#fbaafe90",
+        ),
+        WHOLE_QUERY if is_masked_query(value) => (
+            "has a masked credential, so it would match no request",
+            "`query.NAME` with the credential, or \"url.query\" in `attributes.mask` and then its mask",
         ),
         _ if is_cut => (
             "was cut short by a report",
