@@ -10,7 +10,7 @@ use smallvec::SmallVec;
 use crate::{
     decided_check::DecidedCheck,
     key::KeyHash,
-    policy::{Decider, LimitCheck},
+    policy::{Decider, LimitCheck, LimitRole},
     question::CheckOptions,
     rule::{Algorithm, LeakyBucket},
     units::{Cost, Nanos},
@@ -34,7 +34,8 @@ impl DelayCap {
     #[must_use]
     pub fn shorten(limits: &mut [LimitCheck], options: CheckOptions) -> Self {
         let mut shortened = SmallVec::new();
-        for limit in limits.iter_mut().filter(|it| it.rule.is_enforced()) {
+        let takes_turn = |it: &LimitCheck| it.rule.is_enforced() && it.role == LimitRole::Charge;
+        for limit in limits.iter_mut().filter(|it| takes_turn(it)) {
             let Algorithm::LeakyBucket(bucket) = limit.rule.algorithm else {
                 continue;
             };

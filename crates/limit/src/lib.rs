@@ -103,8 +103,8 @@ pub use self::{
     header_rules::{MAX_HEADER_INTEGER, header_window},
     key::{LimitId, LimitWorth},
     policy::{
-        AlgorithmFields, Decider, FairShare, LimitCheck, MeteredCheck, Overridden, RefusalCause,
-        Usage,
+        AlgorithmFields, Decider, FairShare, LimitCheck, LimitRole, MeteredCheck, Overridden,
+        RefusalCause, Usage,
         cost_terms::MissingCost,
         duties::{Duty, DutyRecord},
         is_private,

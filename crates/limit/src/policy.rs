@@ -37,7 +37,7 @@ pub use self::{
     algorithm_fields::AlgorithmFields,
     condition::{Pattern, parse_network},
     limit::{CounterSelection, FairShare, Limit, LimitDescription, MeteredCheck, Usage},
-    limit_check::{ChargedAt, Decider, LimitCheck, Overridden, RefusalCause},
+    limit_check::{ChargedAt, Decider, LimitCheck, LimitRole, Overridden, RefusalCause},
     match_recorder::{MatchReport, MiscasedTier},
     matcher::{CallKind, Mismatch, MismatchCause},
     overrides::network_warnings::is_private,

@@ -20,7 +20,6 @@ mod forward;
 mod own_counters;
 mod pipeline;
 mod probe_waiters;
-mod reservation;
 mod responses;
 mod retry_loop;
 mod running_check;
@@ -44,12 +43,9 @@ use tollgate_wire::identity::BootId;
 pub use self::deadline::TimeoutAdvice;
 pub(crate) use self::{
     credit::Credit, forward::Forwarder, own_counters::empty_verdict, pipeline::Pipeline,
-    selection::Intent,
+    running_check::Purpose,
 };
-use self::{
-    probe_waiters::SharedNegativeCache,
-    running_check::{CheckParams, Purpose},
-};
+use self::{probe_waiters::SharedNegativeCache, running_check::CheckParams};
 use crate::{
     clock::{Clock as _, TokioClock},
     fallback_counters::FallbackCounters,
@@ -87,7 +83,6 @@ pub(crate) struct DirectCheck {
 }
 
 /// What waits for a check's decision besides the caller. Most checks have neither.
-#[derive(Default)]
 struct Observers {
     /// Set if the check was drawn for the hot-key report.
     sample: Option<Box<Sample>>,
@@ -151,7 +146,8 @@ impl Checker {
         }
     }
 
-    /// Decides a client's check of the limits that [`select`](Self::select) found.
+    /// Decides a client's check of the limits that [`select`](Self::select) found. `start_bans` may amend the decision
+    /// before it is recorded.
     #[inline]
     pub(crate) fn start(
         self: &Arc<Self>,
@@ -159,6 +155,7 @@ impl Checker {
         question: &Question<'_>,
         mut applied: Vec<LimitCheck>,
         options: CheckOptions,
+        start_bans: impl FnOnce(Checking) -> Checking,
     ) -> Checking {
         let span = question
             .trace
@@ -169,12 +166,17 @@ impl Checker {
                 && deadline == now.saturating_add(self.longest_wait),
             trace: span.map(|span| span.context),
             may_use_credit: !options.is_reservation && options.max_delay.is_none(),
-            ..self.new_params(now, deadline, mode_of(question, options), Purpose::Client)
+            ..self.new_params(
+                now,
+                deadline,
+                mode_of(question, options),
+                purpose_of(question, options),
+            )
         };
         let sample = (self.traffic.hot).sample(params.id.number, question, &applied);
+        let attributes = question.subject.attributes();
         let is_shared = |applied: &LimitCheck| applied.limit.fair_share().is_some();
         if options.receipt_ttl.is_some() || applied.iter().any(is_shared) {
-            let attributes = question.subject.attributes();
             self.set_terms(attributes, options.receipt_ttl, &mut applied);
             if sample.is_some() || options.is_reservation {
                 self.traffic.tenant_names.record(now, attributes, &applied);
@@ -190,40 +192,22 @@ impl Checker {
                 .any(bans_for_failures)
                 .then(|| Sample::only_for_bans(question, &applied))
         });
-        let observers = Observers { sample, span };
-        let is_free =
-            |check: &LimitCheck| check.cost == Cost::ZERO || check.limit.counts_responses();
-        if (params.mode == Mode::Consume && applied.iter().any(is_free))
-            || options.max_delay.is_some()
-        {
-            return self
-                .run_with_zero_cost_or_max_delay(question, options, params, applied, observers);
-        }
-        self.run(params, applied, observers)
-    }
-
-    /// Handles two independent cases, each of which needs a step before the pipeline and one after it.
-    fn run_with_zero_cost_or_max_delay(
-        self: &Arc<Self>,
-        question: &Question<'_>,
-        options: CheckOptions,
-        params: CheckParams,
-        mut applied: Vec<LimitCheck>,
-        observers: Observers,
-    ) -> Checking {
-        // A reservation charges an estimate, which the client corrects later. Even a full counter admits an estimate of
-        // zero, so such a limit must first show that it has room for one unit.
-        let charges_zero = charges_zero(params.mode, &applied);
-        let mut must_have_room = match charges_zero && options.is_reservation {
-            true => reservation::zero_estimates(question, &applied),
-            false => Vec::new(),
-        };
+        let mut charges_zero = false;
         if params.mode == Mode::Consume {
-            must_have_room.extend(responses::take_from(&mut applied));
+            for check in &mut applied {
+                check.role = selection::role_of(check, params.purpose, attributes);
+                // A limit can take its cost from an attribute, so this is possible whatever the check's own cost.
+                charges_zero |= check.cost == Cost::ZERO;
+            }
         }
         // The client accepts a delay of at most `max_delay`, so shorten the queue of each leaky bucket for this check.
-        let delay_cap = DelayCap::shorten(&mut applied, options);
-        let checked = self.run_if_room(must_have_room, params, applied, observers);
+        let delay_cap = (charges_zero || options.max_delay.is_some())
+            .then(|| DelayCap::shorten(&mut applied, options));
+        let checked = start_bans(self.run(params, applied));
+        let checked = self.observe(checked, Observers { sample, span });
+        let Some(delay_cap) = delay_cap else {
+            return checked;
+        };
         checked.on_decision(move |decision| {
             // The decision shows the configured queue.
             delay_cap.restore_in(decision);
@@ -243,7 +227,7 @@ impl Checker {
         deadline: Nanos,
         question: &Question<'_>,
     ) -> Result<Checking, CheckError> {
-        let mut applied = self.select(now, question, Intent::Check)?;
+        let mut applied = self.select(now, question, Purpose::Claim)?;
         let params = self.new_params(now, deadline, Mode::Consume, Purpose::Claim);
         // Under either switch, a second use of a receipt would otherwise be admitted.
         for claim in &mut applied {
@@ -283,7 +267,7 @@ impl Checker {
                 Cost::ZERO => Mode::Peek,
                 _ => Mode::Consume,
             },
-            purpose: Purpose::Client,
+            purpose: Purpose::Check,
             may_await_handoff: true,
             // A batch of direct operations must apply in order.
             is_ordered: true,
@@ -294,7 +278,25 @@ impl Checker {
             sample: check.sample,
             span: None,
         };
-        self.run(params, vec![check.applied], observers)
+        self.observe(self.run(params, vec![check.applied]), observers)
+    }
+
+    /// Decides the limits of a check. While the operator's kill switch is on, it admits them uncounted.
+    #[inline]
+    fn run(&self, params: CheckParams, applied: Vec<LimitCheck>) -> Checking {
+        match self.switches.is_killed() {
+            true => Checking::Now(self.pipeline.bypass(params, applied)),
+            false => self.pipeline.run(params, applied),
+        }
+    }
+
+    #[inline]
+    fn observe(self: &Arc<Self>, checked: Checking, observers: Observers) -> Checking {
+        if observers.sample.is_none() && observers.span.is_none() {
+            return checked;
+        }
+        let checker = Arc::clone(self);
+        checked.on_decision(move |decision| checker.notify(observers, decision))
     }
 
     #[inline]
@@ -335,11 +337,13 @@ impl Checker {
     }
 }
 
-/// Whether the check is in charging mode and one of its limits has a cost of zero. A limit can take its cost from an
-/// attribute, such as `tokens`, so this is possible whatever the check's own cost.
-#[inline]
-fn charges_zero(mode: Mode, applied: &[LimitCheck]) -> bool {
-    mode == Mode::Consume && applied.iter().any(|it| it.cost == Cost::ZERO)
+/// The purpose of a client's call.
+pub(crate) fn purpose_of(question: &Question<'_>, options: CheckOptions) -> Purpose {
+    match options.response_status {
+        Some(status) => Purpose::Report(status),
+        None if options.is_reservation && question.mode == Mode::Consume => Purpose::Reserve,
+        None => Purpose::Check,
+    }
 }
 
 /// Whether a check charges its counters or only reads them. A cost of zero reads, unless it is an estimate.

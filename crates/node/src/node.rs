@@ -49,7 +49,7 @@ use crate::{
     adjustments::{
         Actions, Adjuster, CounterReading, CounterUnreachable, ban_if_exhausted, count_refusals,
     },
-    check::{Checker, Intent, mode_of},
+    check::{Checker, Purpose, mode_of, purpose_of},
     clock::{Clock as _, TokioClock},
     config::{InlineLimits, NodeConfig},
     credentials::Credentials,
@@ -120,31 +120,27 @@ impl Node {
         question: &Question<'_>,
         options: CheckOptions,
     ) -> Result<Checking, CheckError> {
-        if let Some(status) = options.response_status {
-            return self.report_response(now, question, status);
+        let purpose = purpose_of(question, options);
+        let applied = self.checker.select(now, question, purpose)?;
+        if let Purpose::Report(status) = purpose {
+            return Ok(self.report_response(now, question, status, applied));
         }
-        let intent = match options.is_reservation && question.mode == Mode::Consume {
-            true => Intent::Reserve,
-            false => Intent::Check,
-        };
-        let applied = self.checker.select(now, question, intent)?;
         if question.mode == Mode::Consume {
             for check in &applied {
                 check.limit.record_call(question.call);
             }
         }
         let may_ban = may_refusal_ban(&applied, question, options);
-        let checked = self.checker.start(now, question, applied, options);
-        if !may_ban {
-            return Ok(checked);
-        }
-        let deadline = self.checker.deadline_for(now, options.caller_timeout);
-        Ok(count_refusals(
-            checked,
-            &self.adjuster,
-            &self.checker,
-            deadline,
-        ))
+        let start_bans = |checked| {
+            if !may_ban {
+                return checked;
+            }
+            let deadline = self.checker.deadline_for(now, options.caller_timeout);
+            count_refusals(checked, &self.adjuster, &self.checker, deadline)
+        };
+        Ok(self
+            .checker
+            .start(now, question, applied, options, start_bans))
     }
 
     #[cold]
@@ -153,18 +149,17 @@ impl Node {
         now: Nanos,
         question: &Question<'_>,
         status: u16,
-    ) -> Result<Checking, CheckError> {
-        let applied = self.checker.select(now, question, Intent::Report(status))?;
+        applied: Vec<LimitCheck>,
+    ) -> Checking {
         for check in &applied {
             check.limit.duty(Duty::ReportResponse).record_met();
         }
         let adjuster = Arc::clone(&self.adjuster);
         let checker = Arc::clone(&self.checker);
-        Ok(self
-            .checker
-            .charge_response(now, question, applied, move |limit| {
+        self.checker
+            .charge_response(now, question, status, applied, move |limit| {
                 ban_if_exhausted(Arc::clone(&adjuster), Arc::clone(&checker), limit)
-            }))
+            })
     }
 
     /// Applies independent operations to counters that an Envoy or Redis client names directly, without a policy. Those

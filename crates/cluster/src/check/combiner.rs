@@ -7,7 +7,9 @@
 //! check's other groups made are listed for rollback.
 
 use smallvec::SmallVec;
-use tollgate_limit::{Charge, Cost, DecidedBy, Decider, LimitCheck, Mode, NodeId, Verdict};
+use tollgate_limit::{
+    Charge, Cost, DecidedBy, Decider, LimitCheck, LimitRole, Mode, NodeId, Verdict,
+};
 
 /// One limit's verdict, and the node that decided it.
 #[derive(Clone, Debug, PartialEq)]
@@ -128,7 +130,8 @@ impl Combiner {
                 ..
             }) = states.next()
             else {
-                return false;
+                // An override has given an uncounted limit its verdict already.
+                return limit.is_uncounted();
             };
             // An *overdraft* rule counts costs beyond its limit, so the store admits them. The caller must see a
             // refusal. Unlike other refusals, this one rolls nothing back.
@@ -137,7 +140,8 @@ impl Combiner {
             limit.node = answer.node;
             limit.boot = answer.boot;
             limit.degraded = answer.degraded;
-            if charged && mode == Mode::Consume && limit.cost > Cost::ZERO {
+            let is_charge = mode == Mode::Consume && limit.role == LimitRole::Charge;
+            if charged && is_charge && limit.cost > Cost::ZERO {
                 if !self.refused && source != ChargeSource::Nowhere {
                     limit.charged = limit.cost;
                 }

@@ -8,6 +8,7 @@ mod fair_share;
 mod head;
 mod notation;
 mod routes;
+mod tolerance;
 
 use std::{collections::BTreeSet, ops::Range};
 
@@ -84,6 +85,9 @@ impl<'a> Linter<'a> {
             }
             self.warn(&limit.name.span(), "name", unreachable_limit(limit, limits));
             self.warn(&limit.name.span(), "name", ineffective_raise(limit, limits));
+            if let Some(share) = &limit.tolerance {
+                self.report(&share.span(), "tolerance", tolerance::note(limit, limits));
+            }
         }
     }
 

@@ -20,6 +20,7 @@ pub struct LimitCheck {
     /// The algorithm and its numbers for this check, after tiers and overrides.
     pub rule: Rule,
     pub cost: Cost,
+    pub role: LimitRole,
     pub overridden: Option<Overridden>,
     /// Set if the limit has `fair_by`.
     pub tenant: Option<Tenant>,
@@ -50,6 +51,7 @@ impl LimitCheck {
             key: selection.key,
             rule: selection.rule,
             cost: selection.cost,
+            role: LimitRole::Charge,
             overridden: None,
             tenant: None,
             receipt_ttl: None,
@@ -69,7 +71,10 @@ impl LimitCheck {
         Ask {
             key: self.key,
             rule: self.rule,
-            cost: self.cost,
+            cost: match self.role {
+                LimitRole::Charge => self.cost,
+                LimitRole::NeedsRoom => Cost::ONE,
+            },
         }
     }
 
@@ -136,7 +141,7 @@ impl LimitCheck {
             let may_be_ban = self.rule.ban.is_some() || self.is_block();
             return (!may_be_ban).then_some(RefusalCause::Paused);
         }
-        let wanted = self.verdict.used.saturating_add(self.cost.units());
+        let wanted = self.verdict.used.saturating_add(self.ask().cost.units());
         // The limit's own `set_aside` gives the same reason, but only if the cost does not fit.
         let is_share = self.tenant.is_some()
             && self.verdict.outcome == Outcome::Refuse(Reason::SetAside)
@@ -144,6 +149,16 @@ impl LimitCheck {
             && (self.rule.set_aside == 0 || wanted <= self.rule.open_capacity());
         is_share.then_some(RefusalCause::FairShare)
     }
+}
+
+/// What a check asks of one of its limits.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LimitRole {
+    /// To admit the cost, and to charge it unless the check is a peek.
+    Charge,
+    /// To have room for one unit. Nothing is charged, because the cost is known only after the request.
+    NeedsRoom,
 }
 
 /// The node whose counter holds a charge.

@@ -33,7 +33,7 @@ use super::{
 use crate::{
     adjustment_backlog::BacklogRoom,
     adjustment_router::ChargeHolder,
-    check::{Checker, Intent},
+    check::{Checker, Purpose},
     clock::{Clock as _, TokioClock},
     config::NodeConfig,
 };
@@ -146,7 +146,7 @@ impl Actions {
         impl Future<Output = Result<Vec<AmendedLimit>, ActionError>> + Send + use<>,
         CheckError,
     > {
-        let mut applied = self.checker.select(now, question, Intent::Refund)?;
+        let mut applied = self.checker.select(now, question, Purpose::Refund)?;
         self.checker
             .set_terms(question.subject.attributes(), None, &mut applied);
         let updates = updates_without_receipt(&applied);

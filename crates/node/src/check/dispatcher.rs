@@ -1,6 +1,7 @@
 //! Routes each limit of a check to the node that decides it, sends the remote ones, and collects their verdicts.
 //!
-//! [`CheckPlan`] groups a check's limits by owner, and refers to a limit by its index in the check.
+//! [`CheckPlan`] groups a check's limits by owner, and refers to a limit by its index in the check. A request either
+//! charges or peeks, so an owner gets one for each [`LimitRole`].
 //!
 //! The [`Dispatcher`] sends all remote *groups* at once. A group goes to its owner if that is reachable, and else to
 //! its standby. If neither can decide, the `fallback` setting of each limit does. The [`Forwarder`] handles one group,
@@ -11,7 +12,7 @@ use std::{future::Future, sync::Arc};
 use futures_util::future::join_all;
 use smallvec::SmallVec;
 use tollgate_cluster::{Indices, Place, Plan, SlotState};
-use tollgate_limit::{Checking, DecidedCheck};
+use tollgate_limit::{Checking, DecidedCheck, LimitRole};
 use tollgate_wire::peer::Route;
 use tracing::error;
 
@@ -37,14 +38,15 @@ const STRAIGHT_TO_STANDBY: Route = Route::Standby { link: 0, number: 0 };
 /// The limits of one check, grouped by owner.
 pub(super) struct CheckPlan<'a> {
     groups: Plan,
-    /// The peers that `groups` refers to by index; `None` for one that has left the cluster.
-    peers: SmallVec<[Option<&'a Arc<Link>>; 2]>,
+    /// The peers that `groups` refers to by index, once for each role; `None` for one that has left the cluster.
+    peers: SmallVec<[(Option<&'a Arc<Link>>, LimitRole); 2]>,
 }
 
-/// The limits that one peer owns.
+/// The limits of one role that one peer owns.
 pub(super) struct RemoteGroup<'a, 'p> {
     /// `None` if the peer has left the cluster.
     owner: Option<&'a Arc<Link>>,
+    pub(super) role: LimitRole,
     pub(super) limits: &'p [usize],
 }
 
@@ -56,6 +58,9 @@ impl<'a> CheckPlan<'a> {
             peers: SmallVec::new(),
         };
         for (limit, applied) in check.applied.iter().enumerate() {
+            if applied.is_uncounted() {
+                continue;
+            }
             if lacks_majority(local, applied) {
                 plan.groups.add(limit, Place::Nobody);
                 continue;
@@ -65,10 +70,12 @@ impl<'a> CheckPlan<'a> {
                 SlotState::Awaiting if check.params.may_await_handoff => return None,
                 // If the handoff is overdue, this node has stopped waiting for it and decides on its replica.
                 SlotState::Held | SlotState::Overdue | SlotState::Awaiting => Place::Here,
-                SlotState::HandedOff(to) => plan.place_at(routes.link_after_handoff(slot, &to)),
+                SlotState::HandedOff(to) => {
+                    plan.place_at(routes.link_after_handoff(slot, &to), applied.role)
+                }
                 SlotState::NotHeld => match routes.owner(slot) {
                     Some(owner) if routes.view.own != Some(owner) => {
-                        plan.place_at(routes.link(owner))
+                        plan.place_at(routes.link(owner), applied.role)
                     }
                     // There is no owner, or this node is named as the owner but has not taken the slot over.
                     Some(_) | None => Place::Nobody,
@@ -80,12 +87,14 @@ impl<'a> CheckPlan<'a> {
     }
 
     /// The place of a peer's limits. Adds the peer to `peers` if it is new.
-    fn place_at(&mut self, link: Option<&'a Arc<Link>>) -> Place {
-        let is_same = |peer: &Option<&Arc<Link>>| peer.map(Arc::as_ptr) == link.map(Arc::as_ptr);
+    fn place_at(&mut self, link: Option<&'a Arc<Link>>, role: LimitRole) -> Place {
+        let is_same = |known: &(Option<&Arc<Link>>, LimitRole)| {
+            known.0.map(Arc::as_ptr) == link.map(Arc::as_ptr) && known.1 == role
+        };
         if let Some(index) = self.peers.iter().position(is_same) {
             return Place::At(index);
         }
-        self.peers.push(link);
+        self.peers.push((link, role));
         Place::At(self.peers.len() - 1)
     }
 
@@ -100,9 +109,14 @@ impl<'a> CheckPlan<'a> {
     }
 
     pub(super) fn remote(&self) -> impl Iterator<Item = RemoteGroup<'a, '_>> {
-        self.groups.remote().iter().map(|group| RemoteGroup {
-            owner: self.peers[group.owner],
-            limits: &group.limits,
+        self.groups.remote().iter().map(|group| {
+            let (owner, role) = self.peers[group.owner];
+            let limits = &group.limits;
+            RemoteGroup {
+                owner,
+                role,
+                limits,
+            }
         })
     }
 
@@ -112,7 +126,7 @@ impl<'a> CheckPlan<'a> {
         mut keep: impl FnMut(Option<&Arc<Link>>, usize) -> bool,
     ) {
         self.groups
-            .retain_remote(|owner, limit| keep(self.peers[owner], limit));
+            .retain_remote(|owner, limit| keep(self.peers[owner].0, limit));
     }
 
     pub(super) fn has_remote(&self) -> bool {
@@ -165,8 +179,18 @@ impl Dispatcher {
         if sent.is_empty() {
             return Checking::Now(self.finisher.finish(now, check));
         }
-        // A single limit never needs a rollback, so it does not matter if the caller drops this future.
-        if check.applied.len() == 1 {
+        // Only another limit's refusal causes a rollback. Without one, it does not matter if the caller drops this future.
+        let may_roll_back = match check.count(LimitRole::Charge) {
+            0 => false,
+            1 => {
+                check.is_refused()
+                    || sent
+                        .iter()
+                        .any(|it| it.forward.params.mode != check.params.mode)
+            }
+            _ => true,
+        };
+        if !may_roll_back {
             return Checking::Later(Box::pin(self.gather(check, sent, probe)));
         }
         self.gather_in_task(check, sent, probe)
@@ -223,7 +247,9 @@ impl Dispatcher {
         if !here.is_empty() {
             let asks = check.asks(&here);
             let tenants = check.tenants(&here);
-            let group = check.params.group(&asks, &tenants, Finality::Final);
+            let group = check
+                .params_for(&here)
+                .group(&asks, &tenants, Finality::Final);
             match decide_as_standby(local, now, routes, group, Replica::MayBeCurrent) {
                 GroupOutcome::Undecided => without_standby.append(&mut here),
                 outcome @ (GroupOutcome::Decided { .. } | GroupOutcome::Split(_)) => {
@@ -239,7 +265,6 @@ impl Dispatcher {
 
     /// Sends the first request of each group. A group that cannot be sent falls back.
     fn send_all(&self, check: &mut RunningCheck, routed: RoutedGroups<'_>) -> SentGroups {
-        let params = check.params;
         // With several groups, each charge is provisional: the refusal of another group would roll it back.
         let finality = match routed.len() > 1 {
             true => Finality::Provisional,
@@ -247,6 +272,7 @@ impl Dispatcher {
         };
         let mut sent = SentGroups::new();
         for group in routed {
+            let params = check.params_for(&group.limits);
             let forward = Forward {
                 params,
                 link: Arc::clone(group.link),
@@ -312,9 +338,9 @@ impl Dispatcher {
                     join_all(all).await.into()
                 }
             };
-            // Only a check of one limit can be a probe, so it has one outcome. If no node decided, the probe is dropped
-            // unanswered, and the key's next check asks again.
-            if let (Some(probe), [GroupOutcome::Decided { .. }]) = (probe, outcomes.as_slice()) {
+            // If no node decided, the probe is dropped unanswered, and the key's next check asks again.
+            let is_decided = |it: &GroupOutcome| matches!(it, GroupOutcome::Decided { .. });
+            if let Some(probe) = probe.filter(|_| outcomes.iter().all(is_decided)) {
                 probe.finish();
             }
             let now = forwarder.local.clock.now();

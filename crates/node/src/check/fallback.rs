@@ -70,7 +70,7 @@ impl FallbackDecider {
                 counters.start_from(now, applied, known.used, members);
             }
         }
-        let decided = counters.decide(now, &applied, check.params.mode, members);
+        let decided = counters.decide(now, &applied, check.params_for(limits).mode, members);
         if decided.is_charged {
             self.schedule_reports(&applied);
         }

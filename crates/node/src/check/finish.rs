@@ -61,6 +61,9 @@ impl Finisher {
             (ChargeSource::Nowhere, true) | (_, false) => {}
         };
         combiner.write_verdicts(params.mode, &mut limits, on_charge);
+        for limit in limits.iter_mut().filter(|it| it.is_uncounted()) {
+            limit.boot = self.local.boot.0;
+        }
         self.count_in_metrics(&params, &limits);
         DecidedCheck::new(params.id, limits)
     }
@@ -92,20 +95,18 @@ impl Finisher {
         if params.mode != Mode::Consume {
             return;
         }
+        // A block that is not enforced is a dry run: the response shows it, but the check is not refused.
+        let is_blocked = limits
+            .last()
+            .is_some_and(|it| it.is_block() && it.refuses());
         match params.purpose {
-            Purpose::Client => self.traffic.count(params.now, limits),
-            // An operator's block refuses this check, whatever its limits decided.
-            Purpose::Blocked => self.traffic.count_blocked(),
+            Purpose::Check | Purpose::Reserve if is_blocked => self.traffic.count_blocked(),
+            Purpose::Check | Purpose::Reserve => self.traffic.count(params.now, limits),
             // An internal check, which is not client traffic.
             Purpose::Claim => {}
             // The request's own check has been counted.
-            Purpose::Report => return,
+            Purpose::Report(_) | Purpose::Refund => return,
         }
-        self.count_verdicts(limits);
-    }
-
-    #[inline]
-    pub(super) fn count_verdicts(&self, limits: &[LimitCheck]) {
         for limit in limits {
             // Limits that a caller defines in the check itself share one tally.
             let tally = match limit.limit.is_inline() && !limit.is_block() {

@@ -2,12 +2,15 @@
 //!
 //! [`Pipeline::run_stages`] runs these stages. Once a limit has refused, it skips to the last.
 //!
-//! 1. [`CheckPlan`] groups the limits by the node that owns their keys.
+//! 1. [`CheckPlan`] groups the limits by their role, and by the node that owns their keys.
 //! 2. `decide_local` decides the limits that need no peer.
 //! 3. [`Credit`](super::Credit) admits the remote limits that have a `tolerance` and enough credit.
 //! 4. `consult_cache` repeats a remote owner's recent refusal.
-//! 5. The [`Dispatcher`] sends the other limits to their owners.
+//! 5. The [`Dispatcher`] sends all other limits to their owners at once.
 //! 6. The [`Finisher`] builds the decision. If a limit has refused, it rolls back the charges of the others.
+//!
+//! The limits that only [need room](LimitRole::NeedsRoom) pass stages 2 and 4 first, so that a key which is known to be
+//! banned charges nothing.
 //!
 //! Stages 1 to 4 can make a check [`Wait`] and start again, but only before it has charged anything. A check that needs
 //! no peer and no wait is decided without a future. Every check is answered within its deadline.
@@ -16,8 +19,8 @@ use std::sync::Arc;
 
 use tollgate_cluster::CacheLookup;
 use tollgate_limit::{
-    Checking, DecidedBy, DecidedCheck, Decider, KeyHash, LimitCheck, Mode, Nanos, Outcome, Slots,
-    Verdict,
+    Checking, DecidedBy, DecidedCheck, Decider, KeyHash, LimitCheck, LimitRole, Mode, Nanos,
+    Outcome, Slots, Verdict,
 };
 
 use super::{
@@ -31,8 +34,12 @@ use super::{
     running_check::{CheckParams, Finality, RunningCheck},
 };
 use crate::{
-    adjustment_router::AdjustmentRouter, clock::Clock as _, fallback_counters::FallbackCounters,
-    owner::LocalNode, routes::RouteTable, telemetry::traffic::Traffic,
+    adjustment_router::AdjustmentRouter,
+    clock::Clock as _,
+    fallback_counters::FallbackCounters,
+    owner::LocalNode,
+    routes::{RouteTable, Routes},
+    telemetry::traffic::Traffic,
 };
 
 #[derive(Debug)]
@@ -108,7 +115,11 @@ impl Pipeline {
         let [only] = applied else {
             return false;
         };
-        let CheckParams { now, mode, .. } = *params;
+        if only.is_uncounted() {
+            return false;
+        }
+        let now = params.now;
+        let mode = params.mode_for(only.role);
         let local = &self.local;
         let ask = only.ask();
         // The stages handle the cases in which counts may be missing, or a peer may have taken over during a pause.
@@ -144,25 +155,46 @@ impl Pipeline {
         let Some(mut plan) = CheckPlan::new(&self.local, &routes, &check) else {
             return self.restart_after(Wait::Handoff, check);
         };
-        if let Err(wait) = self.decide_local(&mut check, &plan) {
-            return self.restart_after(wait, check);
-        }
-        if !check.is_refused() {
-            self.finisher.credit.decide(&routes, &mut check, &mut plan);
-        }
-        if check.is_refused() || !plan.has_remote() {
-            return Checking::Now(self.finisher.finish(params.now, check));
-        }
-        match self.consult_cache(&mut check, &plan) {
-            Ok(probe) => self.dispatcher.dispatch(&routes, &plan, check, probe),
+        match self.decide_without_peers(&routes, &mut check, &mut plan) {
             Err(wait) => self.restart_after(wait, check),
+            Ok(_) if check.is_refused() || !plan.has_remote() => {
+                Checking::Now(self.finisher.finish(params.now, check))
+            }
+            Ok(probe) => self.dispatcher.dispatch(&routes, &plan, check, probe),
         }
+    }
+
+    /// Stages 2 to 4. Returns a [`Probe`] if a cached refusal has expired, and this check is to ask the owner while the
+    /// key's other checks wait.
+    fn decide_without_peers(
+        &self,
+        routes: &Routes,
+        check: &mut RunningCheck,
+        plan: &mut CheckPlan<'_>,
+    ) -> Result<Option<Probe>, Wait> {
+        let mut probe = None;
+        for role in [LimitRole::NeedsRoom, LimitRole::Charge] {
+            self.decide_local(check, plan, role)?;
+            if role == LimitRole::Charge && !check.is_refused() {
+                self.finisher.credit.decide(routes, check, plan);
+            }
+            if !check.is_refused() {
+                self.consult_cache(check, plan, role, &mut probe)?;
+            }
+            if check.is_refused() {
+                break;
+            }
+        }
+        Ok(probe)
     }
 
     /// Admits a check without counting it, as the operator's kill switch requires.
     pub(super) fn bypass(&self, params: CheckParams, applied: Vec<LimitCheck>) -> DecidedCheck {
         let mut check = RunningCheck::new(params, applied);
         for limit in 0..check.applied.len() {
+            if check.applied[limit].is_uncounted() {
+                continue;
+            }
             let verdict = Verdict {
                 outcome: Outcome::Allow,
                 retry_after: Some(Nanos::ZERO),
@@ -174,45 +206,55 @@ impl Pipeline {
         self.finisher.finish(params.now, check)
     }
 
-    /// Decides the limits that this node owns, and then those without an owner.
-    fn decide_local(&self, check: &mut RunningCheck, plan: &CheckPlan<'_>) -> Result<(), Wait> {
+    /// Decides the limits of one role that this node owns, and then those without an owner.
+    fn decide_local(
+        &self,
+        check: &mut RunningCheck,
+        plan: &CheckPlan<'_>,
+        role: LimitRole,
+    ) -> Result<(), Wait> {
         let now = check.params.now;
-        if !plan.local().is_empty() {
-            let asks = check.asks(plan.local());
-            let tenants = check.tenants(plan.local());
+        let local = check.with_role(plan.local(), role);
+        if !local.is_empty() {
+            let asks = check.asks(&local);
+            let tenants = check.tenants(&local);
             // A peer's refusal of another limit would roll these charges back.
             let finality = match plan.has_remote() {
                 true => Finality::Provisional,
                 false => Finality::Final,
             };
-            let group = check.params.group(&asks, &tenants, finality);
+            let group = check.params_for(&local).group(&asks, &tenants, finality);
             match decide_as_owner(&self.local, now, group) {
-                Some(outcome) => self
-                    .fallback
-                    .record_or_decide(now, check, plan.local(), outcome),
+                Some(outcome) => self.fallback.record_or_decide(now, check, &local, outcome),
                 // A handoff of one of the keys is under way.
                 None if check.params.may_await_handoff => return Err(Wait::Handoff),
-                None => self.fallback.decide(now, check, plan.local()),
+                None => self.fallback.decide(now, check, &local),
             }
         }
-        if !plan.ownerless().is_empty() && !check.is_refused() {
-            self.fallback.decide(now, check, plan.ownerless());
+        let ownerless = check.with_role(plan.ownerless(), role);
+        if !ownerless.is_empty() && !check.is_refused() {
+            self.fallback.decide(now, check, &ownerless);
         }
         Ok(())
     }
 
-    /// Records the first cached refusal of a remote limit. Returns a [`Probe`] if a refusal has expired, and this check
-    /// is to ask the owner while the key's other checks wait.
+    /// Records the first cached refusal of a remote limit with this role, or else may make this check the `probe`.
     fn consult_cache(
         &self,
         check: &mut RunningCheck,
         plan: &CheckPlan<'_>,
-    ) -> Result<Option<Probe>, Wait> {
+        role: LimitRole,
+        probe: &mut Option<Probe>,
+    ) -> Result<(), Wait> {
         let CheckParams { now, deadline, .. } = check.params;
-        // A check with other limits may already hold charges, so it cannot start again. A check that must stay in order
-        // with the later checks of its key cannot wait either, because they would overtake it.
-        let may_wait = check.applied.len() == 1 && now < deadline && !check.params.is_ordered;
-        for &limit in plan.remote().flat_map(|group| group.limits) {
+        let groups = plan.remote().filter(|group| group.role == role);
+        for &limit in groups.flat_map(|group| group.limits) {
+            // A check with other limits to charge may already hold charges, so it cannot start again. A check that must
+            // stay in order with the later checks of its key cannot wait either, because they would overtake it.
+            let may_wait = (role == LimitRole::NeedsRoom || check.count(role) == 1)
+                && probe.is_none()
+                && now < deadline
+                && !check.params.is_ordered;
             let mut ask = check.applied[limit].ask();
             ask.key = check.applied[limit].refusal_key();
             match self.cache.refusals.lookup_or_probe(now, deadline, &ask) {
@@ -222,7 +264,7 @@ impl Pipeline {
                     break;
                 }
                 CacheLookup::Probe(ticket) if may_wait => {
-                    return Ok(Some(Probe::new(&self.cache, ticket)));
+                    *probe = Some(Probe::new(&self.cache, ticket));
                 }
                 // Decline, so that the key's next check becomes the probe.
                 CacheLookup::Probe(ticket) => self.cache.refusals.cancel_probe(ticket),
@@ -233,7 +275,7 @@ impl Pipeline {
                 CacheLookup::Wait(_) | CacheLookup::Nothing => {}
             }
         }
-        Ok(None)
+        Ok(())
     }
 
     /// Runs a check again after a wait. It must not have charged anything.

@@ -1,11 +1,11 @@
-//! Checks and charges the limits that count responses (`statuses`).
+//! Charges a reported response to the limits that count it (`statuses`).
 
 use std::sync::Arc;
 
 use futures_util::future::join_all;
 use tollgate_limit::{Checking, DecidedCheck, LimitCheck, Mode, Nanos, Question};
 
-use super::{Checker, Observers, running_check::Purpose};
+use super::{Checker, Observers, Purpose};
 use crate::telemetry::hot_keys::Sample;
 
 impl Checker {
@@ -16,6 +16,7 @@ impl Checker {
         self: &Arc<Self>,
         now: Nanos,
         question: &Question<'_>,
+        status: u16,
         applied: Vec<LimitCheck>,
         finish: impl Fn(LimitCheck) -> F + Send + Sync + 'static,
     ) -> Checking {
@@ -23,11 +24,11 @@ impl Checker {
             sample: Some(Sample::only_for_bans(question, &applied)),
             span: None,
         };
-        let charges = Vec::from_iter(applied.into_iter().map(|limit| {
-            let params = self.new_params(now, self.deadline(now), Mode::Consume, Purpose::Report);
-            self.run(params, vec![limit], Observers::default())
-                .decision()
-        }));
+        let charges = Vec::from_iter(
+            applied
+                .into_iter()
+                .map(|limit| self.charge_alone(now, status, limit).decision()),
+        );
         let checker = Arc::clone(self);
         let id = self.next_id();
         // A task, so that a caller who disconnects cannot separate the last charge from its ban.
@@ -47,12 +48,14 @@ impl Checker {
                 .unwrap_or_else(|_shutdown| DecidedCheck::new(id, Vec::new()))
         }))
     }
-}
 
-/// Takes the limits that count responses out of a request's check, which must only peek at them.
-pub(super) fn take_from(applied: &mut Vec<LimitCheck>) -> Vec<LimitCheck> {
-    let taken = applied.extract_if(.., |check| {
-        check.limit.counts_responses() && !check.is_uncounted()
-    });
-    taken.collect()
+    fn charge_alone(&self, now: Nanos, status: u16, limit: LimitCheck) -> Checking {
+        let params = self.new_params(
+            now,
+            self.deadline(now),
+            Mode::Consume,
+            Purpose::Report(status),
+        );
+        self.run(params, vec![limit])
+    }
 }

@@ -1,12 +1,14 @@
 //! Holds the state of one check while the pipeline decides it.
 //!
 //! A check can fall under several limits, whose counters may be on different nodes. The limits that one node decides
-//! together, charging all of them or none, are a *group*. Deciding a group gives a [`GroupOutcome`], whose verdicts
+//! together, charging all of them or none, are a *group*. They have the same [`LimitRole`]. Deciding a group gives a [`GroupOutcome`], whose verdicts
 //! are then recorded in the [`RunningCheck`].
 
 use smallvec::SmallVec;
-use tollgate_cluster::{ChargeSource, Combiner, LimitVerdict, sabotage::NodeMutant};
-use tollgate_limit::{Ask, CheckId, LimitCheck, Mode, Nanos, Tenant, Tenants, TraceContext};
+use tollgate_cluster::{ChargeSource, Combiner, Indices, LimitVerdict, sabotage::NodeMutant};
+use tollgate_limit::{
+    Ask, CheckId, LimitCheck, LimitRole, Mode, Nanos, Tenant, Tenants, TraceContext,
+};
 
 use crate::link::AskGroup;
 
@@ -32,6 +34,29 @@ impl RunningCheck {
     /// Whether a limit has refused, so that the remaining ones must not be charged.
     pub(super) const fn is_refused(&self) -> bool {
         self.combiner.is_refused()
+    }
+
+    /// The number of limits that have a counter and this role.
+    pub(super) fn count(&self, role: LimitRole) -> usize {
+        let counted = self.applied.iter().filter(|it| !it.is_uncounted());
+        counted.filter(|it| it.role == role).count()
+    }
+
+    /// Those of `limits` that have this role.
+    #[inline]
+    pub(super) fn with_role(&self, limits: &[usize], role: LimitRole) -> Indices {
+        let limits = limits.iter().copied();
+        limits.filter(|it| self.applied[*it].role == role).collect()
+    }
+
+    /// The parameters with which a group is decided.
+    #[inline]
+    pub(super) fn params_for(&self, group: &[usize]) -> CheckParams {
+        let role = group.first().map(|limit| self.applied[*limit].role);
+        CheckParams {
+            mode: self.params.mode_for(role.unwrap_or(LimitRole::Charge)),
+            ..self.params
+        }
     }
 
     /// Records a verdict that no counter was charged for.
@@ -85,6 +110,13 @@ pub(super) struct CheckParams {
 }
 
 impl CheckParams {
+    pub(super) const fn mode_for(&self, role: LimitRole) -> Mode {
+        match role {
+            LimitRole::Charge => self.mode,
+            LimitRole::NeedsRoom => Mode::Peek,
+        }
+    }
+
     /// The request to decide `asks` together.
     pub(super) fn group<'a>(
         &self,
@@ -104,14 +136,17 @@ impl CheckParams {
     }
 }
 
-/// Why a check runs.
+/// The kind of call for which limits are selected and decided.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Purpose {
-    Client,
-    /// The charge of a reported response.
-    Report,
-    /// A client's check that an operator's block refuses, whatever its limits decide.
-    Blocked,
+pub(crate) enum Purpose {
+    /// Charge or read them. A cost of zero tests whether one unit fits.
+    Check,
+    /// Charge them an estimate, which may be zero, and correct it later.
+    Reserve,
+    /// Subtract the cost from their counters. A block does not prevent that.
+    Refund,
+    /// Charge a response with this status to those that count it.
+    Report(u16),
     /// An internal check that marks a receipt as used.
     ///
     /// A claim never fails over, because a slow owner and its standby would each accept one use. Each receipt has a key

@@ -7,22 +7,15 @@
 //! A request to another node carries the resulting rule, so no other node needs to know of an override.
 //!
 //! An override can leave a limit *uncounted*: it has no counter, only a fixed verdict. An `unlimited` limit always
-//! admits, and a block appears as an extra limit that always refuses. Say that a check has the limits `per-ip` and
-//! `per-user`, and `per-user` is unlimited. [`Checker::run`] decides `per-ip` as usual, and the fixed verdict of
-//! `per-user` is then appended to the decision.
-
-use std::sync::Arc;
+//! admits, and a block appears as an extra limit that always refuses.
 
 use tollgate_limit::{
-    Attributes, CallKind, CheckError, Checking, Cost, DecidedCheck, Enforcement, LimitCheck,
-    MissingCost, Mode, Nanos, NodeId, Policy, Question, SpecError, Subject,
+    Attributes, CallKind, CheckError, Cost, Enforcement, LimitCheck, LimitRole, MissingCost, Nanos,
+    NodeId, Policy, Question, SpecError, Subject,
 };
 use tollgate_wire::peer::sharing;
 
-use super::{
-    Checker, Observers,
-    running_check::{CheckParams, Purpose},
-};
+use super::{Checker, Purpose};
 use crate::clock::Clock as _;
 
 /// The peer protocol version that carries the start of a calendar period.
@@ -31,19 +24,6 @@ const PERIOD_START_VERSION: u8 = 3;
 /// The limits of a check for which one allocation suffices.
 const USUAL_LIMITS: usize = 2;
 
-/// What the caller will do with the limits.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Intent {
-    /// Charge or read them. A cost of zero tests whether one unit fits.
-    Check,
-    /// Charge them an estimate, which may be zero, and correct it later.
-    Reserve,
-    /// Subtract the cost from their counters. A block does not prevent that.
-    Refund,
-    /// Charge a response with this status to those that count it.
-    Report(u16),
-}
-
 impl Checker {
     /// The limits of a check. The list becomes that of its decision.
     #[inline]
@@ -51,13 +31,13 @@ impl Checker {
         &self,
         now: Nanos,
         question: &Question<'_>,
-        intent: Intent,
+        purpose: Purpose,
     ) -> Result<Vec<LimitCheck>, CheckError> {
         let mut selected = Vec::with_capacity(USUAL_LIMITS);
         let entry = &self.pipeline.local.node;
-        let cost = match intent {
-            Intent::Check | Intent::Report(_) => question.cost.max(Cost::ONE),
-            Intent::Reserve | Intent::Refund => question.cost,
+        let cost = match purpose {
+            Purpose::Check | Purpose::Claim | Purpose::Report(_) => question.cost.max(Cost::ONE),
+            Purpose::Reserve | Purpose::Refund => question.cost,
         };
         // Read the switch once. If it changed between two reads, a check could be both charged and blocked.
         let is_shadow = self.switches.is_shadow();
@@ -73,11 +53,11 @@ impl Checker {
                     attributes,
                     cost,
                     call: question.call,
-                    intent,
+                    purpose,
                     is_shadow,
                     entry,
                 };
-                if let Intent::Report(status) = intent {
+                if let Purpose::Report(status) = purpose {
                     self.select_from_policy(now, &query, &mut selected)?;
                     selected.retain(|check| {
                         !check.is_uncounted() && check.limit.counts_status(status, attributes)
@@ -87,7 +67,7 @@ impl Checker {
                     self.select_from_policy(now, &query, &mut selected)?;
                 }
             }
-            Subject::Inline { .. } if matches!(intent, Intent::Report(_)) => {}
+            Subject::Inline { .. } if matches!(purpose, Purpose::Report(_)) => {}
             // Overrides do not concern a limit that came with its check.
             Subject::Inline { limit, key } => {
                 // A plain check skips concurrency limits, so it would have no limit left to decide.
@@ -123,7 +103,7 @@ impl Checker {
         let (policy, attributes) = ((query.name, query.policy), query.attributes);
         let unix_ms = self.clock.unix_millis(now);
         // The kill switch admits every check, even a blocked one.
-        let block = match query.intent != Intent::Refund && !self.switches.is_killed() {
+        let block = match query.purpose != Purpose::Refund && !self.switches.is_killed() {
             true => overrides.block_check(policy, attributes, unix_ms, query.entry),
             false => None,
         };
@@ -134,7 +114,7 @@ impl Checker {
             overrides.override_limits(policy, attributes, terms, unix_ms, query.entry, selected)?;
         }
         selected.extend(block);
-        if query.intent == Intent::Refund {
+        if query.purpose == Purpose::Refund {
             selected.retain(|limit| !limit.is_uncounted());
         }
         Ok(())
@@ -177,83 +157,30 @@ impl Checker {
             right: "a cluster whose nodes are all upgraded".to_owned(),
         }))
     }
+}
 
-    /// Decides the limits of any kind of check. While the operator's *kill switch* is on, it admits them uncounted.
-    #[inline]
-    pub(super) fn run(
-        self: &Arc<Self>,
-        params: CheckParams,
-        applied: Vec<LimitCheck>,
-        observers: Observers,
-    ) -> Checking {
-        // An operator's override can give a limit a constant verdict. `select` puts such limits last.
-        if applied.last().is_some_and(LimitCheck::is_uncounted) {
-            return self.run_with_uncounted(params, applied, observers);
-        }
-        if self.switches.is_killed() {
-            return Checking::Now(self.pipeline.bypass(params, applied));
-        }
-        let checked = self.pipeline.run(params, applied);
-        if observers.sample.is_none() && observers.span.is_none() {
-            return checked;
-        }
-        let checker = Arc::clone(self);
-        checked.on_decision(move |decision| checker.notify(observers, decision))
-    }
-
-    /// Decides the counted limits, and appends the uncounted ones to their decision.
-    #[cold]
-    fn run_with_uncounted(
-        self: &Arc<Self>,
-        mut params: CheckParams,
-        applied: Vec<LimitCheck>,
-        observers: Observers,
-    ) -> Checking {
-        let (mut uncounted, counted): (Vec<_>, _) =
-            applied.into_iter().partition(LimitCheck::is_uncounted);
-        // A block that is not enforced is a dry run: the response shows it, but the check is not refused.
-        let is_enforced_block = |it: &LimitCheck| it.is_block() && it.rule.is_enforced();
-        if uncounted.iter().any(is_enforced_block) {
-            // A blocked check must charge nothing, so `select` has left `counted` empty. `run` still records the check
-            // in the traffic statistics, and must be told to record it as blocked.
-            params.purpose = Purpose::Blocked;
-        }
-        for limit in &mut uncounted {
-            limit.boot = self.boot.0;
-        }
-        self.run_beside_decided(params, counted, uncounted, observers)
-    }
-
-    /// Decides `applied`, and appends limits that already have their verdicts.
-    pub(super) fn run_beside_decided(
-        self: &Arc<Self>,
-        params: CheckParams,
-        applied: Vec<LimitCheck>,
-        decided: Vec<LimitCheck>,
-        observers: Observers,
-    ) -> Checking {
-        let checker = Arc::clone(self);
-        // The observers must see the whole decision, so `run` gets none. They are notified below.
-        let checked = self.run(params, applied, Observers::default());
-        checked.on_decision(move |decision: &mut DecidedCheck| {
-            // The metrics ignore a check that only reads.
-            if params.mode == Mode::Consume {
-                checker.pipeline.finisher.count_verdicts(&decided);
-                // `run` has already counted a check that one of its limits would refuse.
-                if decided
-                    .iter()
-                    .any(|limit| !limit.verdict.is_allowed() && !limit.rule.is_enforced())
-                    && decision
-                        .limits
-                        .iter()
-                        .all(|other| other.verdict.is_allowed())
-                {
-                    checker.traffic.would_refuse.increment();
-                }
-            }
-            decision.limits.extend(decided);
-            checker.notify(observers, decision);
-        })
+/// The role of a limit in a check that charges.
+///
+/// A *reservation* is a check whose costs are estimates. A gateway may reserve 0 tokens before it calls a model, and
+/// report 1,372 afterwards. A counter admits a cost of zero even when it is full, so such a limit must have room for one
+/// unit. In shadow mode it admits the zero, so that the client can still settle.
+///
+/// If the cost is a sum of attributes, an omitted one counts as an estimate of zero. If it is a single attribute,
+/// omitting it gives no estimate, and released versions never refuse such a reservation.
+#[inline]
+pub(super) fn role_of(
+    check: &LimitCheck,
+    purpose: Purpose,
+    attributes: &Attributes<'_>,
+) -> LimitRole {
+    let limit = &check.limit;
+    let is_zero_estimate = purpose == Purpose::Reserve
+        && check.cost == Cost::ZERO
+        && check.rule.is_enforced()
+        && (limit.cost_attributes().count() > 1 || limit.has_estimate(attributes));
+    match is_zero_estimate || limit.counts_responses() {
+        true => LimitRole::NeedsRoom,
+        false => LimitRole::Charge,
     }
 }
 
@@ -264,7 +191,7 @@ struct PolicyQuery<'a, 'v> {
     attributes: &'a Attributes<'v>,
     cost: Cost,
     call: CallKind,
-    intent: Intent,
+    purpose: Purpose,
     is_shadow: bool,
     entry: &'a NodeId,
 }
@@ -272,10 +199,12 @@ struct PolicyQuery<'a, 'v> {
 impl PolicyQuery<'_, '_> {
     #[inline]
     fn select_without_overrides(&self, selected: &mut Vec<LimitCheck>) -> Result<(), CheckError> {
-        let (call, missing_cost) = match self.intent {
-            Intent::Check | Intent::Refund => (self.call, MissingCost::SkipLimit),
-            Intent::Reserve => (CallKind::Check, MissingCost::ChargeZero),
-            Intent::Report(status) => return self.select_for_response(status, selected),
+        let (call, missing_cost) = match self.purpose {
+            Purpose::Check | Purpose::Claim | Purpose::Refund => {
+                (self.call, MissingCost::SkipLimit)
+            }
+            Purpose::Reserve => (CallKind::Check, MissingCost::ChargeZero),
+            Purpose::Report(status) => return self.select_for_response(status, selected),
         };
         self.policy.select_each(
             self.attributes,

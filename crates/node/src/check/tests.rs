@@ -163,7 +163,7 @@ fn params(now: Nanos, mode: Mode) -> CheckParams {
         now,
         deadline: Nanos::MAX,
         mode,
-        purpose: Purpose::Client,
+        purpose: Purpose::Check,
         may_await_handoff: true,
         is_ordered: false,
         may_use_credit: false,

@@ -52,7 +52,7 @@ pub(crate) struct Traffic {
     refused: MetricCounter,
     by_fallback: MetricCounter,
     /// The admitted checks that a limit in shadow mode would have refused.
-    pub(crate) would_refuse: MetricCounter,
+    would_refuse: MetricCounter,
     started: Nanos,
     histories: Mutex<Histories>,
 }
