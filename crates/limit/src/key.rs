@@ -134,6 +134,8 @@ impl LimitId {
     pub const INLINE: Self = Self(2);
     pub const ENVOY: Self = Self(3);
     pub const REDIS: Self = Self(4);
+    /// The values that entries of `statuses` with `distinct` have counted.
+    pub const DISTINCT_VALUES: Self = Self(5);
 
     /// The id of a limit in a policy file: a hash of the names, with the top bit set.
     #[must_use]

@@ -240,6 +240,10 @@ fn named_attributes(limit: &RawLimit) -> Vec<(&'static str, Range<usize>, &Strin
     for (field, span, names) in key.chain(absent).chain(fair_by) {
         named.extend(names.iter().map(|name| (field, span.clone(), name)));
     }
+    let statuses = limit.statuses.iter().flat_map(Spanned::get_ref);
+    for name in statuses.filter_map(|entry| entry.0.distinct.as_ref()) {
+        named.push(("statuses", name.span(), name.get_ref()));
+    }
     if let Some(cost) = &limit.cost {
         let names = cost.get_ref().attributes.iter();
         named.extend(names.map(|name| ("cost", cost.span(), name)));

@@ -335,6 +335,7 @@ pub(super) struct StatusTable {
     pub(super) matches: Matches,
     #[serde(default)]
     pub(super) except: Exceptions,
+    pub(super) distinct: Option<Spanned<String>>,
 }
 
 impl RawStatus {
@@ -344,6 +345,7 @@ impl RawStatus {
             status: self.0.status,
             matches: matches.filter(|table| !table.is_empty()).collect(),
             except: self.0.except.0.iter().map(Conditions::to_spec).collect(),
+            distinct: self.0.distinct.as_ref().map(|name| name.get_ref().clone()),
         }
     }
 }

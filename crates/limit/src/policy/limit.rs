@@ -285,7 +285,7 @@ impl Limit {
         let matched = self.shared.matcher.attributes();
         let statuses = self.shared.statuses.iter();
         matched
-            .chain(statuses.flat_map(|entry| entry.matcher.attributes()))
+            .chain(statuses.flat_map(CountedStatus::attributes))
             .chain(self.rules.attributes())
             .chain(self.cost_attributes())
             .chain(self.cost_tier_attribute())

@@ -151,12 +151,28 @@ impl fmt::Debug for LimitOptions {
 
 /// One entry of `statuses`, before validation. Its tables have the form of [`LimitSpec::matches`].
 #[doc(hidden)]
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Default, PartialEq, Eq)]
 pub struct StatusSpec {
     pub status: u64,
     /// The response counts only if its request matches one of these tables, unless there are none.
     pub matches: Vec<Vec<(String, Vec<String>)>>,
     pub except: Vec<Vec<(String, Vec<String>)>>,
+    /// An attribute, each of whose values counts once in a window.
+    pub distinct: Option<String>,
+}
+
+// As for `LimitOptions`: an entry without `distinct` must hash as it does on release 0.8.0.
+impl fmt::Debug for StatusSpec {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let out = &mut f.debug_struct("StatusSpec");
+        out.field("status", &self.status);
+        out.field("matches", &self.matches);
+        out.field("except", &self.except);
+        if let Some(distinct) = &self.distinct {
+            out.field("distinct", distinct);
+        }
+        out.finish()
+    }
 }
 
 /// A number that each check states: `{ from = "quota", max = 100000 }`.

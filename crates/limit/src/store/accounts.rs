@@ -2,7 +2,7 @@
 //!
 //! A limit has one [`Account`] for each kind of counter. The first of these that exists pays:
 //!
-//! 1. The largest account of a limit in shadow mode.
+//! 1. The largest account of a limit in shadow mode, or that of the values which `distinct` has seen.
 //! 2. The counters with a single unit used, in a quota that is larger than the account of step 3. Invented keys would
 //!    otherwise be protected like customers.
 //! 3. The largest account that is not *lasting*. Bans are lasting, and so are quotas, unless their worth is low.
@@ -177,6 +177,7 @@ impl State {
     fn worth(&self, account: Account) -> LimitWorth {
         match self.worths.get(&account.limit) {
             Some(worth) => *worth,
+            None if account.limit == LimitId::DISTINCT_VALUES => LimitWorth::Shadow,
             // It is not evicted first, because other members may have loaded it before this one.
             None if account.limit.is_configured() && !self.worths.is_empty() => LimitWorth::Low,
             None => LimitWorth::Full,

@@ -64,6 +64,9 @@ impl Scale {
         let mut own = checks.to_vec();
         for check in &mut own {
             check.ask.key = own_key(check.ask.key, alternative);
+            if let Some(marker) = &mut check.marker {
+                marker.key = own_key(marker.key, alternative);
+            }
             if check.number == scaled {
                 check.ask.rule = self.rule(check.ask.rule);
             }

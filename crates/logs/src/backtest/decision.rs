@@ -14,6 +14,8 @@ pub(super) struct LoggedCheck<'a> {
     pub(super) tenant: Option<Tenant>,
     /// How the response is reported to this limit. A status in its `statuses` is a failure.
     pub(super) ending: Option<Ending>,
+    /// Set if the response counts only once for its value.
+    pub(super) marker: Option<Ask>,
 }
 
 /// Returns a verdict for each check.
@@ -83,6 +85,10 @@ fn report(store: &Store, now: Nanos, check: &LoggedCheck<'_>, verdict: &Verdict)
             },
         ),
         (Some(Ending::Failure), Counted::Requests) => {
+            let is_repeat = |marker| !store.decide(now, &marker, Mode::Consume).is_allowed();
+            if check.marker.is_some_and(is_repeat) {
+                return;
+            }
             let charged = store.decide(now, &check.ask, Mode::Consume);
             (check.ask.ban_after_report(&charged), Change::Failure)
         }

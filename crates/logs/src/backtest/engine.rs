@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use tollgate_limit::{
-    Attributes, CallKind, CheckError, Cost, Counted, Ending, KeyHash, Limit, Nanos, Policies,
+    Attributes, CallKind, CheckError, Cost, Counted, Ending, KeyHash, Limit, Mode, Nanos, Policies,
     Policy, Rule, Store, StoreConfig, StoreStats, Tenant,
 };
 
@@ -106,18 +106,27 @@ impl Engine {
                     .fair_share()
                     .map(|share| share.tenant_of(&attributes)),
                 ending: self.ending(&applied.limit, status, &attributes),
+                marker: status.and_then(|status| {
+                    applied
+                        .limit
+                        .distinct_marker(&applied.ask(), status, &attributes)
+                }),
             })
         }));
         let first = outcomes.len();
+        let is_repeat = |marker| !self.store.decide(now, &marker, Mode::Peek).is_allowed();
+        let repeats = Vec::from_iter(
+            checks
+                .iter()
+                .filter(|check| check.marker.is_some_and(is_repeat))
+                .map(|check| check.number),
+        );
         for (check, verdict) in checks.iter().zip(decide(&self.store, now, &checks)) {
-            let is_free = check.limit.counts_responses() && check.ending.is_none();
+            let is_free = check.limit.counts_responses()
+                && (check.ending.is_none() || repeats.contains(&check.number));
             let may_ban = check.limit.counts_responses() && check.ask.rule.ban.is_some();
-            let starts_ban = (may_ban && !is_free && verdict.is_allowed()).then(|| {
-                !self
-                    .store
-                    .decide(now, &check.ask, tollgate_limit::Mode::Peek)
-                    .is_allowed()
-            });
+            let starts_ban = (may_ban && !is_free && verdict.is_allowed())
+                .then(|| !self.store.decide(now, &check.ask, Mode::Peek).is_allowed());
             outcomes.push(Outcome {
                 starts_ban,
                 limit: check.number,

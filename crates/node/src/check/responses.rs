@@ -3,10 +3,13 @@
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use tollgate_limit::{Checking, DecidedCheck, LimitCheck, Mode, Nanos, Question};
+use tollgate_limit::{
+    Ask, Checking, CounterSelection, DecidedCheck, LimitCheck, LimitRole, Mode, Nanos, Outcome,
+    Question, Reason,
+};
 
 use super::{Checker, Observers, Purpose};
-use crate::telemetry::hot_keys::Sample;
+use crate::{clock::Clock as _, telemetry::hot_keys::Sample};
 
 impl Checker {
     /// Charges a response to each of these limits, and passes each result through `finish`.
@@ -24,11 +27,17 @@ impl Checker {
             sample: Some(Sample::only_for_bans(question, &applied)),
             span: None,
         };
-        let charges = Vec::from_iter(
-            applied
-                .into_iter()
-                .map(|limit| self.charge_alone(now, status, limit).decision()),
-        );
+        let attributes = question.subject.attributes();
+        let charges = Vec::from_iter(applied.into_iter().map(|limit| {
+            let charged = match limit
+                .limit
+                .distinct_marker(&limit.ask(), status, attributes)
+            {
+                None => self.charge_alone(now, status, limit),
+                Some(marker) => self.charge_unless_repeated(now, status, limit, marker),
+            };
+            charged.decision()
+        }));
         let checker = Arc::clone(self);
         let id = self.next_id();
         // A task, so that a caller who disconnects cannot separate the last charge from its ban.
@@ -46,6 +55,33 @@ impl Checker {
         Checking::Later(Box::pin(async move {
             task.await
                 .unwrap_or_else(|_shutdown| DecidedCheck::new(id, Vec::new()))
+        }))
+    }
+
+    /// Only reads the limit if its marker shows that the value has counted already.
+    fn charge_unless_repeated(
+        self: &Arc<Self>,
+        now: Nanos,
+        status: u16,
+        mut limit: LimitCheck,
+        Ask { key, rule, cost }: Ask,
+    ) -> Checking {
+        let marker = LimitCheck::new(
+            &limit.limit,
+            CounterSelection { key, rule, cost },
+            &limit.node,
+        );
+        let marked = self.charge_alone(now, status, marker);
+        let checker = Arc::clone(self);
+        Checking::Later(Box::pin(async move {
+            // A marker that no node could decide has another outcome, so its response counts.
+            let is_repeat =
+                |it: &LimitCheck| it.verdict.outcome == Outcome::Refuse(Reason::LimitExceeded);
+            if marked.decision().await.limits.iter().any(is_repeat) {
+                limit.role = LimitRole::NeedsRoom;
+            }
+            let charged = checker.charge_alone(checker.clock.now(), status, limit);
+            charged.decision().await
         }))
     }
 

@@ -62,6 +62,7 @@ pub(crate) fn memory_by_name(
             LimitId::INLINE => ("", "inline"),
             LimitId::ENVOY => ("(envoy)", "descriptors"),
             LimitId::REDIS => ("(redis)", "throttle"),
+            LimitId::DISTINCT_VALUES => ("(statuses)", "distinct"),
             _ => UNKNOWN,
         };
         add(name, memory);

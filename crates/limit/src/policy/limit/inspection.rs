@@ -51,6 +51,9 @@ fn describe_statuses(
 ) -> Option<String> {
     let entries = options.statuses.as_ref()?.iter().map(|entry| {
         let mut text = entry.status.to_string();
+        if let Some(attribute) = &entry.distinct {
+            text.extend([" once for each ", attribute]);
+        }
         for (word, tables) in [(" if ", &entry.matches), (" unless ", &entry.except)] {
             if !tables.is_empty() {
                 text.extend([

@@ -215,6 +215,28 @@ impl KeyBuilder {
         (key.finish(), has_value)
     }
 
+    /// The value of any attribute, found and made canonical as for the key.
+    pub(super) fn read<'a>(
+        &self,
+        reader: &AttributeReader,
+        attributes: &'a Attributes<'_>,
+    ) -> Option<Cow<'a, str>> {
+        let value = self.find_value(reader, attributes)?;
+        Some(map_cow(value, |value| {
+            self.canonicalize_with(reader, value)
+        }))
+    }
+
+    /// The key that stands for one value of an attribute within a counter.
+    pub(super) fn key_within(&self, counter: KeyHash, name: &str, value: &str) -> KeyHash {
+        let mut hasher = KeyHasher::new(&self.hash_key);
+        hasher.part(&counter.high().to_le_bytes());
+        hasher.part(&counter.low().to_le_bytes());
+        hasher.part(name.as_bytes());
+        hasher.part(value.as_bytes());
+        hasher.finish()
+    }
+
     /// Starts a key, to which the caller adds the values.
     #[inline]
     pub(in crate::policy) fn start_key(&self) -> PartialKey {

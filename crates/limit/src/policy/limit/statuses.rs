@@ -2,12 +2,17 @@
 //!
 //! A request's check only asks whether such a limit has room for one unit. The report of a listed response is a second
 //! check, of that limit alone, which charges the unit. If that exhausts a limit with a ban, the ban starts.
+//!
+//! An entry with `distinct = "path"` first charges a *marker*: a counter for the key and that path, with a limit of one.
+//! If the marker refuses, the path has counted in this window already.
 
 use std::sync::Arc;
 
 use super::Limit;
 use crate::{
+    key::LimitId,
     policy::{
+        attribute_reader::AttributeReader,
         matcher::Matcher,
         spec::{
             AlgorithmSpec, CostSource, Counted, LimitNumber, LimitOptions, LimitSpec, SpecError,
@@ -15,18 +20,22 @@ use crate::{
         },
     },
     request::Attributes,
+    rule::{Algorithm, Rule, SlidingLog},
     store::Ask,
     units::Cost,
     verdict::{Outcome, Reason, Verdict},
 };
 
 const MAX_ENTRIES: usize = 64;
+/// What a log has in place of a credential, alone or after a scheme such as `Basic`.
+const REDACTED: &str = "REDACTED";
 
 /// A status, and the requests for which it counts.
 #[derive(Debug)]
 pub(super) struct CountedStatus {
     status: u16,
-    pub(super) matcher: Matcher,
+    matcher: Matcher,
+    distinct: Option<AttributeReader>,
 }
 
 impl CountedStatus {
@@ -57,6 +66,12 @@ impl CountedStatus {
                     "from 200 to 599",
                 ));
             };
+            if entry.distinct.as_ref().is_some_and(String::is_empty) {
+                return Err(error(
+                    "`distinct` has no name".to_owned(),
+                    "an attribute, as in distinct = \"path\"",
+                ));
+            }
             let conditions = LimitOptions {
                 match_any: entry.matches.clone(),
                 except: entry.except.clone(),
@@ -67,9 +82,18 @@ impl CountedStatus {
             Ok(Self {
                 status,
                 matcher: Matcher::new(&plain, &conditions),
+                distinct: entry
+                    .distinct
+                    .as_ref()
+                    .map(|name| AttributeReader::new(name, &options.rules)),
             })
         };
         entries.iter().map(compile).collect()
+    }
+
+    pub(super) fn attributes(&self) -> impl Iterator<Item = &str> {
+        let distinct = self.distinct.iter().map(|reader| reader.name.as_str());
+        self.matcher.attributes().chain(distinct)
     }
 }
 
@@ -131,6 +155,37 @@ impl Limit {
     #[must_use]
     pub fn counts_status(&self, status: u16, attributes: &Attributes<'_>) -> bool {
         self.statuses_for(attributes).any(|listed| listed == status)
+    }
+
+    /// The marker to charge before a response is charged to `counter`. `None` if the response counts every time.
+    ///
+    /// The first entry that selects the response decides.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn distinct_marker(
+        &self,
+        counter: &Ask,
+        status: u16,
+        attributes: &Attributes<'_>,
+    ) -> Option<Ask> {
+        let mut entries = self.shared.statuses.iter();
+        let entry =
+            entries.find(|it| it.status == status && it.matcher.mismatch(attributes).is_none())?;
+        let reader = entry.distinct.as_ref()?;
+        let value = self.key_builder().read(reader, attributes)?;
+        // `ignore_case` may have changed the word.
+        if value.rsplit(' ').next()?.eq_ignore_ascii_case(REDACTED) {
+            return None;
+        }
+        let key = self
+            .key_builder()
+            .key_within(counter.key, &reader.name, &value);
+        let window = counter.rule.window();
+        Some(Ask {
+            key: key.with_limit(LimitId::DISTINCT_VALUES),
+            rule: Rule::new(Algorithm::SlidingLog(SlidingLog { limit: 1, window })),
+            cost: Cost::ONE,
+        })
     }
 }
 

@@ -157,6 +157,18 @@ impl Site {
 }
 
 #[test]
+fn the_markers_of_distinct_values_are_evicted_first() {
+    Site::new(16)
+        .with(60_000, BY_ADDRESS[0], sliding(10, 600), 1..=1)
+        .flood(
+            120_000,
+            &[(LimitId::DISTINCT_VALUES, sliding_log(1, 600))],
+            1,
+        )
+        .assert_kept();
+}
+
+#[test]
 fn quotas_outlast_three_limits_by_address() {
     Site::new(16)
         .with_quotas(65_000, 20..=1_000)
