@@ -28,6 +28,7 @@ CONNECTIONS = 32
 KEYS = 100_000
 LIMIT = 10_000_000
 REFUSED_FLOOD = {"limit": 2, "keys": 100}
+SCANNERS = '[[limit]]\nname = "scanners"\nkey = ["ip"]\nstatuses = [404]\nlimit = 10\nwindow = "10m"\nban.for = "1h"\n'
 REDIS_8_8 = "redis-server-8.8"
 # Each load generator replaces this with an address of the same length.
 KEY = "10.XXX.XXX.XXX"
@@ -243,6 +244,15 @@ def with_tolerance(binary: str) -> Iterator[Server]:
 
 
 @contextmanager
+def with_statuses(binary: str, nodes: int, keys: int = KEYS, limit: int = LIMIT) -> Iterator[Server]:
+    with servers.with_quota(binary, nodes, text=policies(limit) + SCANNERS) as cluster:
+        server = first_node(cluster, check())
+        server.keys = keys
+        server.admits = limit == LIMIT
+        yield server
+
+
+@contextmanager
 def with_scoped_token(binary: str) -> Iterator[Server]:
     with tempfile.TemporaryDirectory() as folder:
         node = servers.Node(binary, Path(folder))
@@ -307,6 +317,9 @@ def comparisons_with_earlier(binary: str, earlier: str) -> dict[str, dict[str, t
     sides["minimal response"] = partial(tollgate, request=MINIMAL_CHECK)
     sides["refused flood"] = partial(tollgate, **REFUSED_FLOOD)
     sides["three with tolerance"] = with_tolerance
+    sides["one with statuses"] = partial(with_statuses, nodes=1)
+    sides["three with statuses"] = partial(with_statuses, nodes=3)
+    sides["refused flood on three with statuses"] = partial(with_statuses, nodes=3, **REFUSED_FLOOD)
     return {"the earlier binary": {name: (partial(side, earlier), partial(side, binary)) for name, side in sides.items()}}
 
 
