@@ -11,27 +11,30 @@ use crate::{arguments::EventsArguments, config::ClientTls, http_client::Call, ou
 pub(super) async fn run(arguments: EventsArguments, tls: &ClientTls) -> Result<Exit, Failure> {
     let response =
         operator::send(&arguments.target, Call::read("/v1/cluster/warnings"), tls).await?;
-    let ClusterWarnings { bans, warnings, .. } = operator::parse(&response)?;
+    let ClusterWarnings {
+        bans,
+        shadow_bans,
+        warnings,
+        ..
+    } = operator::parse(&response)?;
     let bans = bans.ok_or_else(|| {
         Failure::Usage("the node does not list bans; that needs release 0.8.0 or later".to_owned())
     })?;
     if arguments.json {
-        output::json(&serde_json::json!({"bans": bans}))?;
-    } else if bans.is_empty() {
-        output::note("no ban is known");
+        output::json(&serde_json::json!({"bans": bans, "shadow_bans": shadow_bans}))?;
     } else {
+        if bans.is_empty() {
+            output::note("no ban is known");
+        }
         for ban in &bans {
-            let key = if ban.key.is_empty() {
-                "every caller"
-            } else {
-                &ban.key
-            };
-            let until = format_time(Nanos::from_millis(ban.until_ms));
-            output::line(printable(&format!(
-                "{key} is banned by {}/{} until {until}",
-                ban.policy, ban.limit
-            )))?;
+            output::line(describe(ban, "is"))?;
             output::line(printable(&format!("  to lift it: {}", reset_command(ban))))?;
+        }
+        if !shadow_bans.is_empty() {
+            output::line("in shadow mode, and not refused:")?;
+        }
+        for ban in &shadow_bans {
+            output::line(format_args!("  {}", describe(ban, "would be")))?;
         }
     }
     output::note(format_args!(
@@ -47,6 +50,18 @@ pub(super) async fn run(arguments: EventsArguments, tls: &ClientTls) -> Result<E
         )));
     }
     Ok(Exit::Done)
+}
+
+fn describe(ban: &BannedKey, verb: &str) -> String {
+    let key = match ban.key.as_str() {
+        "" => "every caller",
+        key => key,
+    };
+    let until = format_time(Nanos::from_millis(ban.until_ms));
+    printable(&format!(
+        "{key} {verb} banned by {}/{} until {until}",
+        ban.policy, ban.limit
+    ))
 }
 
 /// A visitor may have chosen a value, so it is quoted for the shell.

@@ -200,17 +200,16 @@ impl Follower<'_> {
     async fn send_all(&self, mut queued: mpsc::UnboundedReceiver<Queued>) -> u64 {
         let mut connection = self.connect();
         let mut reported = 0;
-        let mut last_banned = String::new();
+        let mut last_ban = String::new();
         while let Some((report, _room)) = queued.recv().await {
             match self.send(&mut connection, &report).await {
                 Ok(decision) => {
                     reported += 1;
-                    if decision["reason"] == "banned" && report.client != last_banned {
-                        output::note(printable(&format!(
-                            "{} is banned by {}",
-                            report.client, decision["denied_by"]
-                        )));
-                        last_banned = report.client;
+                    if let Some(ban) = describe_ban(&report.client, &decision)
+                        && ban != last_ban
+                    {
+                        output::note(printable(&ban));
+                        last_ban = ban;
                     }
                 }
                 Err(error) => self.drops.count("undelivered", error),
@@ -252,6 +251,22 @@ impl Follower<'_> {
             "the node did not take the report within a minute".to_owned(),
         ))
     }
+}
+
+/// Names the limits that have banned a client, or that would have but for shadow mode.
+fn describe_ban(client: &str, decision: &Value) -> Option<String> {
+    let names = |is_listed: fn(&Value) -> bool| {
+        let limits = decision["limits"].as_array().into_iter().flatten();
+        let names = limits.filter(|limit| is_listed(limit));
+        Vec::from_iter(names.filter_map(|limit| limit["name"].as_str())).join(", ")
+    };
+    if decision["reason"] == "banned" {
+        let names = names(|limit| limit["allowed"] == false && limit["shadow"] == false);
+        return Some(format!("{client} is banned by {names}"));
+    }
+    let names = names(|limit| limit["would_ban"] == true);
+    (!names.is_empty())
+        .then(|| format!("{client} would be banned by {names}, which is in shadow mode"))
 }
 
 /// The dropped rows, by the kind of their cause. The first of a kind is printed at once, and later ones as sums.

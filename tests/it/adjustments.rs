@@ -233,3 +233,66 @@ fn reported_failures_ban_everywhere_until_a_reset() {
     }
     assert_eq!(used(&mut nodes[0], ("login", "failures", "user"), &user), 0);
 }
+
+const ESTIMATES: &str = "limit = [
+    { name = 'requests', key = ['user'], limit = 1000, window = '1h' },
+    { name = 'tokens', key = ['user'], limit = 100, window = '1h', cost = 'tokens' },
+    { name = 'trial', key = ['user'], limit = 10, window = '1h', cost = 'tokens', shadow = true },
+]";
+
+/// The decisions of release 0.8.0. Twelve users put the three counters on the same and on different nodes.
+fn assert_reservations_of_zero(node: &mut Node, prefix: &str) {
+    for user in (0..12).map(|number| format!("{prefix}{number}")) {
+        let zero = json!({"attributes": {"user": user, "tokens": "0"}});
+        for (remaining, actual) in [(100, "20"), (80, "80")] {
+            let reserved = post(node, "/v1/reserve", &zero).body;
+            let limits = reserved["limits"].as_array().unwrap();
+            assert!(limits.iter().all(|it| it["allowed"] == true), "{reserved}");
+            assert_eq!(limits[1]["remaining"], remaining);
+            assert_eq!(reserved["retry_after_ms"], 0);
+            let settlement = json!({"id": reserved["id"], "attributes": {"tokens": actual}});
+            assert_eq!(post(node, "/v1/settle", &settlement).status, 200);
+        }
+        // The second refusal can come from the negative cache.
+        for _ in 0..2 {
+            let refused = post(node, "/v1/reserve", &zero).body;
+            assert_eq!(refused["reason"], "limit_exceeded");
+            assert_eq!(refused["denied_by"], json!(["tokens"]));
+            assert!(refused["retry_after_ms"].as_u64().unwrap() > 3_000_000);
+        }
+        let without_estimate = json!({"attributes": {"user": user}});
+        assert!(post(node, "/v1/reserve", &without_estimate).is_allowed());
+        let counts = ["requests", "tokens", "trial"]
+            .map(|limit| used(node, ("default", limit, "user"), &user));
+        assert_eq!(counts, [3, 100, 100]);
+    }
+}
+
+const WITH_ESTIMATES: DevOptions<'static> = DevOptions {
+    nodes: 3,
+    policies: ESTIMATES,
+    more: &PATIENT,
+};
+
+#[test]
+fn a_reservation_of_zero_needs_room_for_one_unit() {
+    assert_reservations_of_zero(&mut Dev::start(&WITH_ESTIMATES).node(0), "user");
+}
+
+mod upgrade {
+    use super::*;
+    use crate::harness::{previous_release, tollgate};
+
+    #[test]
+    #[ignore = "long tier"]
+    fn older_owners_decide_reservations_of_zero_alike() {
+        let mut dev = Dev::start_program(previous_release().as_ref(), &WITH_ESTIMATES);
+        assert_reservations_of_zero(&mut dev.node(0), "before");
+        dev.stop(0);
+        dev.program = tollgate().get_program().into();
+        dev.restart(0);
+        crate::survival::until_settled(&dev, &[0, 1, 2]);
+        assert_reservations_of_zero(&mut dev.node(0), "new-entry");
+        assert_reservations_of_zero(&mut dev.node(1), "old-entry");
+    }
+}

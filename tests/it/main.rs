@@ -13,6 +13,7 @@ mod address_families;
 mod adjustments;
 mod attributes;
 mod backtest;
+mod bans;
 mod broken_frames;
 mod broken_input;
 mod certificates;

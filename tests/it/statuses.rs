@@ -124,7 +124,7 @@ impl Follower {
         follower
     }
 
-    fn feed(&mut self, rows: impl AsRef<[u8]>) {
+    pub(crate) fn feed(&mut self, rows: impl AsRef<[u8]>) {
         self.process
             .0
             .stdin
@@ -149,7 +149,7 @@ impl Follower {
     }
 }
 
-fn rows(count: usize, ip: &str, status: u16, age_seconds: i64) -> String {
+pub(crate) fn rows(count: usize, ip: &str, status: u16, age_seconds: i64) -> String {
     let time = jiff::Timestamp::now() - jiff::SignedDuration::from_secs(age_seconds);
     format!(
         "{ip} - - [{}] \"GET /x HTTP/1.1\" {status} 0\n",
@@ -399,6 +399,10 @@ fn a_mistake_in_statuses_is_named() {
         ("[99]", "from 200 to 599"),
         ("[404]\ncount = 'failures'", "cannot be combined with count"),
         ("[404]\ncost = 2", "cannot be combined with cost"),
+        (
+            "[{ status = 404, distinct = '' }]",
+            "`distinct` has no name",
+        ),
         ("[{ status = 200, path = '/' }]", "unknown field `path`"),
     ] {
         fs::write(

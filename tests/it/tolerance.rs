@@ -5,7 +5,7 @@ use std::{fs, time::Duration};
 use serde_json::{Value, json};
 
 use crate::{
-    harness::{Dev, DevOptions, Node, PATIENT, until},
+    harness::{Dev, DevOptions, Node, PATIENT, assert_exit, until},
     warnings::{until_no_warning, until_warned},
 };
 
@@ -101,6 +101,35 @@ fn a_tier_without_credit_causes_a_warning_whose_advice_ends_it() {
     )
     .unwrap();
     until_no_warning(&dev);
+}
+
+#[test]
+fn a_limit_that_makes_tolerant_checks_wait_gets_a_note() {
+    let host = crate::harness::Host::new();
+    let other = EXACT.replace("per-ip", "other");
+    for (fields, remedy) in [
+        ("statuses = [404]", Some("cannot have a tolerance")),
+        ("match.method = 'POST'", Some("give that limit a tolerance")),
+        ("match.path = '/*'", Some("give that limit a tolerance")),
+        ("tolerance = 0.1", None),
+        ("match.path = '/login'", None),
+        ("except.path = '/search'", None),
+    ] {
+        let policies = format!("{EXACT}tolerance = 0.05\nmatch.path = '/search'\n{other}{fields}");
+        host.write("p.toml", policies);
+        let command = "policies check --strict p.toml";
+        let output = assert_exit(
+            host.directory.path(),
+            command,
+            0,
+            remedy.unwrap_or_default(),
+        );
+        assert_eq!(
+            output.contains("must still wait"),
+            remedy.is_some(),
+            "{fields}"
+        );
+    }
 }
 
 mod upgrade {

@@ -87,6 +87,7 @@ impl Survey {
             unmatched,
             pauses,
             bans: None,
+            shadow_bans: Vec::new(),
         }
     }
 

@@ -38,6 +38,7 @@ use tollgate_limit::{
     Nanos, PauseError, Policies, Question, Receipt, ReceiptTerms, Rule, SlotId, SlotSet, Tally,
 };
 use tollgate_wire::{identity::Phase, peer::Hello};
+use tracing::warn;
 
 pub use self::{
     forget_member::ForgetError,
@@ -375,8 +376,12 @@ impl Node {
         self.local.store.set_limit_worths(limit_worths(&policies));
         let policies = Arc::new(policies);
         self.operator_state.replace_policies(Arc::clone(&policies));
-        let old = self.checker.policies.swap(policies);
+        let old = self.checker.policies.swap(Arc::clone(&policies));
         self.replace_fingerprint_part(old.fingerprint(), fingerprint);
+        let bans = self.traffic.hot.bans.remove_ended(self.now(), &policies);
+        if bans > 0 {
+            warn!(bans, "the new policies have ended listed bans");
+        }
     }
 
     /// Keeps a traffic history for these policies' limits and the node's internal ones.
@@ -501,11 +506,14 @@ impl Node {
     }
 }
 
-/// Whether a refusal of this check counts towards a ban, which some limits impose after repeated refusals. A caller
-/// with `max_delay` is exempt, because it is refused while it waits for its turn.
+/// Whether a refusal of this check can lead to a ban. A caller with `max_delay` is exempt, because it is refused while it
+/// waits for its turn.
 #[inline]
 fn may_refusal_ban(applied: &[LimitCheck], question: &Question<'_>, options: CheckOptions) -> bool {
-    applied.iter().any(|it| it.limit.bans_for_refusals())
+    let may_ban = |it: &LimitCheck| {
+        it.rule.ban.is_some() && (it.limit.bans_for_refusals() || it.limit.counts_responses())
+    };
+    applied.iter().any(may_ban)
         && mode_of(question, options) == Mode::Consume
         && options.max_delay.is_none()
 }

@@ -114,6 +114,9 @@ pub(crate) struct LimitState {
     degraded: bool,
     /// Whether the limit is in shadow mode: evaluated but not enforced.
     shadow: bool,
+    /// Present, and true, if the key would be banned but for shadow mode.
+    #[schema(required = false)]
+    would_ban: bool,
     /// The id of the override or block that applied, if any.
     #[schema(required = false, rename = "override")]
     override_id: String,

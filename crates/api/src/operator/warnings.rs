@@ -21,6 +21,8 @@ pub struct ClusterWarnings {
     pub pauses: Vec<PausedKey>,
     /// `None` from a node before release 0.8.0.
     pub bans: Option<Vec<BannedKey>>,
+    #[serde(default)]
+    pub shadow_bans: Vec<BannedKey>,
 }
 
 /// The problems of the whole cluster, as far as the caller may see them.
@@ -38,6 +40,8 @@ pub(crate) struct ClusterWarningsBody {
     pub(crate) pauses: Vec<PausedKey>,
     /// Up to 200 banned keys, starting with the one that was seen last. They are not warnings.
     pub(crate) bans: Vec<BannedKey>,
+    /// Up to 200 keys that a limit in shadow mode would have banned.
+    pub(crate) shadow_bans: Vec<BannedKey>,
     /// The `policies` of the caller's token, if it has any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) scope: Option<BTreeSet<String>>,

@@ -5,18 +5,14 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use tokio::{task::spawn_blocking, time::timeout};
 use tollgate_api::{ClusterWarnings, Operator as _, WarningKind};
-use tollgate_limit::{Nanos, NodeId};
+use tollgate_limit::{Enforcement, Nanos, NodeId};
 use tollgate_node::{InspectionError, Node, TokioClock};
-use tollgate_wire::{
-    frame::MAX_PEER_FRAME,
-    identity::Phase,
-    peer::health::{HealthReport, ListedBan},
-};
+use tollgate_wire::{frame::MAX_PEER_FRAME, identity::Phase, peer::health::HealthReport};
 
 use super::{NodeAdapter, metrics::to_u64, overrides, switches};
 use crate::warnings::{
-    MEMBERS, Survey, bans, certificate_expiry, cluster_size, credit, duties, fair_share,
-    health_report, listener_certificate, policy_fingerprints, rejected_files,
+    MEMBERS, Survey, bans::ListedBans, certificate_expiry, cluster_size, credit, duties,
+    fair_share, health_report, listener_certificate, policy_fingerprints, rejected_files,
 };
 
 /// Leaves room for the frame's header.
@@ -129,7 +125,8 @@ impl NodeAdapter {
         report.policies = policy_fingerprints(&node.policies(), &self.policies.settings());
         report.anonymous_checks = fair_share::anonymous_checks(&node.policies());
         duties::add_to_report(&node.policies(), &self.policies.settings(), &mut report);
-        report.bans = node.listed_bans();
+        report.bans = node.listed_bans(Enforcement::Enforced);
+        report.shadow_bans = node.listed_bans(Enforcement::Shadow);
         report.closed_keys = node.closed_keys();
         self.unchecked.lock().add_to_report(node.now(), &mut report);
         // A leaving node outlives its connections, and would report their loss.
@@ -207,16 +204,16 @@ fn add(report: &mut HealthReport, kind: WarningKind, texts: impl IntoIterator<It
 /// Asks every member. Returns within about 4 s.
 pub(super) async fn cluster_warnings(node: &Arc<Node>) -> ClusterWarnings {
     let (mut warnings, listed) = ask_members(node).await;
-    warnings.bans = Some(bans::confirm(node, listed).await);
+    listed.confirm(node, &mut warnings).await;
     warnings
 }
 
-async fn ask_members(node: &Arc<Node>) -> (ClusterWarnings, Vec<ListedBan>) {
+async fn ask_members(node: &Arc<Node>) -> (ClusterWarnings, ListedBans) {
     let (responses, node) = (node.cluster_health().await, Arc::clone(node));
     // Parsing the reports of a large cluster takes longer than a check may wait.
     let warnings = spawn_blocking(move || {
         let survey = survey(&node, responses);
-        let bans = bans::merge(&survey.reports);
+        let bans = ListedBans::merge(&survey.reports);
         (survey.into_warnings(), bans)
     })
     .await;
@@ -226,7 +223,7 @@ async fn ask_members(node: &Arc<Node>) -> (ClusterWarnings, Vec<ListedBan>) {
             silent,
             ..Survey::default()
         };
-        (survey.into_warnings(), Vec::new())
+        (survey.into_warnings(), ListedBans::default())
     })
 }
 

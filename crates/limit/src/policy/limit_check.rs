@@ -120,6 +120,12 @@ impl LimitCheck {
         !self.verdict.is_allowed() && self.rule.is_enforced()
     }
 
+    /// Whether the key has a ban by this limit, as opposed to a block. In shadow mode, the ban refuses nothing.
+    #[must_use]
+    pub fn is_banned(&self) -> bool {
+        self.verdict.outcome == Outcome::Refuse(Reason::Banned) && self.rule.ban.is_some()
+    }
+
     /// Whether rate limit headers may show the limit. The room of one that counts responses is no budget of requests.
     #[inline]
     #[must_use]

@@ -108,6 +108,7 @@ pub(super) fn apply(shard: &mut Shard, now: Nanos, ask: &Ask, change: Change, pe
         Change::Reset => {
             reset(shard, clock, ask.key);
             reset(shard, clock, pause::key_of(ask.key));
+            reset(shard, clock, ban::shadow_key(ask.key));
             shard.shares.reset(ask.key);
             true
         }

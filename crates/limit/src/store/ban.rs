@@ -2,6 +2,9 @@
 //!
 //! A ban is stored and replicated as three `u64` *words*. [`state`] defines them, and decides how long
 //! each ban lasts.
+//!
+//! A rule in shadow mode stores its bans under a second key in the same slot. An enforced rule never reads that key, so
+//! such a ban refuses no check after the limit goes live.
 
 mod state;
 
@@ -45,7 +48,7 @@ pub(super) fn refusal(
     }
     // Only a rule with a ban looks for one.
     let ban_left = ask.rule.ban.map_or(Nanos::ZERO, |_| {
-        remaining_for_key(&shard.table, at.now, ask.key)
+        remaining_under_rule(&shard.table, at.now, ask)
     });
     let left = ban_left.max(pause::remaining(&shard.table, at.now, ask.key));
     (left > Nanos::ZERO).then(|| {
@@ -64,7 +67,7 @@ pub(super) fn refusal(
 pub(super) fn record_failure(shard: &mut Shard, clock: ClockReading, ask: &Ask) {
     let (key, rule) = (ask.key, &ask.rule);
     let Some(terms) = rule.ban else { return };
-    if remaining_for_key(&shard.table, clock.now, key) > Nanos::ZERO {
+    if remaining_under_rule(&shard.table, clock.now, ask) > Nanos::ZERO {
         return;
     }
     let id = CounterId::new(key, rule, Part::Failures);
@@ -83,9 +86,27 @@ fn begin_ban(shard: &mut Shard, clock: ClockReading, key: KeyHash, rule: &Rule, 
     for part in [Part::Charges, Part::Failures] {
         tombstones::delete_counter(shard, clock, CounterId::new(key, rule, part));
     }
+    let key = match rule.is_enforced() {
+        true => key,
+        false => shard.table.share_limit(shadow_key(key)),
+    };
     write(shard, clock.now, key, rule, |words| {
         begin(words, terms, clock.now);
     });
+}
+
+/// The key under which the shadow bans of `key` are stored.
+pub(super) const fn shadow_key(key: KeyHash) -> KeyHash {
+    KeyHash::from_halves(key.high(), key.low() ^ 0x5555_5555_5555_5555).with_limit(key.limit())
+}
+
+/// The time until the bans that the ask's rule reads have ended.
+fn remaining_under_rule(table: &Table, now: Nanos, ask: &Ask) -> Nanos {
+    let enforced = remaining_for_key(table, now, ask.key);
+    match ask.rule.is_enforced() {
+        true => enforced,
+        false => enforced.max(remaining_for_key(table, now, shadow_key(ask.key))),
+    }
 }
 
 /// Stores the words that `change` makes of a key's bans in all stores.

@@ -6,6 +6,9 @@
 //!
 //! The response waits for this, within the check's deadline, so the refusal that starts a ban already says how long the
 //! ban lasts. Refusals of a banned key are not reported, and neither are those whose owner is unreachable.
+//!
+//! A limit with `statuses` normally bans at the report that exhausts it. Counts that merge after a restart or a partition
+//! can exhaust it too, and a refused key causes no more reports. So the owner's refusal of a check also starts that ban.
 
 use std::sync::Arc;
 
@@ -82,9 +85,17 @@ pub(crate) async fn ban_if_exhausted(
     limit
 }
 
-/// The key and rule of the counter of refusals, with a cost of one. `None` if this verdict does not count.
+/// The failure that this verdict causes, if any.
 fn refusal_of(limit: &LimitCheck) -> Option<Ask> {
-    limit.limit.refusal_to_count(limit.key, &limit.verdict)
+    if limit.limit.counts_responses() {
+        let is_exact = limit.decider == Decider::Owner && !limit.degraded;
+        let failure = limit.ask().ban_after_report(&limit.verdict);
+        return failure.filter(|_| is_exact && !limit.verdict.is_allowed());
+    }
+    let mut refusal = limit.limit.refusal_to_count(limit.key, &limit.verdict)?;
+    // The shadow switch changes only the check's own rule.
+    refusal.rule.enforcement = limit.rule.enforcement;
+    Some(refusal)
 }
 
 /// Returns the owner's verdict if the key is now banned.

@@ -16,7 +16,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use futures_util::future::join_all;
 use thiserror::Error;
 use tokio::time::timeout;
-use tollgate_limit::{Attributes, KeyHash, Limit, Nanos, NodeId};
+use tollgate_limit::{Attributes, Enforcement, KeyHash, Limit, Nanos, NodeId};
 use tollgate_wire::{
     frame,
     identity::Identity,
@@ -166,8 +166,12 @@ impl Node {
     /// The bans that this node has started or met, some of which may have been lifted.
     #[doc(hidden)]
     #[must_use]
-    pub fn listed_bans(&self) -> Vec<ListedBan> {
-        self.traffic.hot.bans.report(self.now())
+    pub fn listed_bans(&self, enforcement: Enforcement) -> Vec<ListedBan> {
+        let bans = match enforcement {
+            Enforcement::Enforced => &self.traffic.hot.bans,
+            Enforcement::Shadow => &self.traffic.hot.shadow_bans,
+        };
+        bans.report(self.now(), &self.policies())
     }
 
     /// When the tables of tenants last needed more memory than they may have.

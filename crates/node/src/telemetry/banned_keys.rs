@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
-use tollgate_limit::{KeyHash, LimitCheck, Nanos, Outcome, Reason};
+use tollgate_limit::{KeyHash, LimitCheck, Nanos, Policies};
 use tollgate_wire::peer::health::{KeyLabel, ListedBan, MAX_LISTED_BANS};
 
 use super::closed_keys::label;
@@ -20,25 +20,23 @@ pub(crate) struct BannedKeys(Mutex<BTreeMap<KeyHash, Ban>>);
 struct Ban {
     name: KeyLabel,
     attributes: Vec<(String, String)>,
+    /// Finds the key from its masked attributes, for the command that lifts the ban.
+    alias: Option<KeyHash>,
+    counters_id: u64,
     end: Nanos,
     last_seen: Nanos,
 }
 
 impl BannedKeys {
-    /// Lists the key if an enforced ban has refused it. A full list drops the key that was seen longest ago.
+    /// Lists a banned key. A full list drops the key that was seen longest ago.
     pub(super) fn record(
         &self,
         now: Nanos,
         check: &LimitCheck,
         key_text: &str,
         attributes: &[(String, String)],
+        alias: Option<KeyHash>,
     ) {
-        if check.verdict.outcome != Outcome::Refuse(Reason::Banned)
-            || check.rule.ban.is_none()
-            || !check.rule.is_enforced()
-        {
-            return;
-        }
         let bytes: usize = attributes
             .iter()
             .map(|(name, value)| name.len() + value.len())
@@ -50,6 +48,8 @@ impl BannedKeys {
             } else {
                 attributes.to_vec()
             },
+            alias,
+            counters_id: check.limit.counters_id(),
             end: now.saturating_add(check.verdict.more_after),
             last_seen: now,
         };
@@ -64,9 +64,23 @@ impl BannedKeys {
         }
     }
 
-    pub(crate) fn report(&self, now: Nanos) -> Vec<ListedBan> {
+    pub(super) fn resolve(&self, alias: KeyHash) -> Option<KeyHash> {
+        let bans = self.0.lock();
+        bans.iter()
+            .find_map(|(key, ban)| (ban.alias == Some(alias)).then_some(*key))
+    }
+
+    /// Removes the bans that have expired, and those that do not apply under these policies. Returns the number of the latter.
+    pub(crate) fn remove_ended(&self, now: Nanos, policies: &Policies) -> usize {
         let mut bans = self.0.lock();
         bans.retain(|_, ban| ban.end > now);
+        bans.extract_if(.., |_, ban| !ban.applies_under(policies))
+            .count()
+    }
+
+    pub(crate) fn report(&self, now: Nanos, policies: &Policies) -> Vec<ListedBan> {
+        self.remove_ended(now, policies);
+        let bans = self.0.lock();
         Vec::from_iter(bans.iter().map(|(key, ban)| ListedBan {
             hash: (key.high(), key.low()),
             name: ban.name.clone(),
@@ -74,5 +88,29 @@ impl BannedKeys {
             remaining_ms: ban.end.saturating_sub(now).ceil_millis(),
             idle_ms: now.saturating_sub(ban.last_seen).ceil_millis(),
         }))
+    }
+}
+
+impl Ban {
+    /// Whether the limit still bans, and would give the banned client the same key.
+    fn applies_under(&self, policies: &Policies) -> bool {
+        let policy = policies.policy(&self.name.policy);
+        let limit = policy.and_then(|policy| policy.limit(&self.name.limit));
+        let Some((policy, limit)) = policy.zip(limit) else {
+            return false;
+        };
+        // A prefix length, `ignore_case` and `trim` change keys, but not the limit's id.
+        let is_counted_alike = |(name, value): &(String, String)| {
+            let member = match value.split_once('/') {
+                Some((address, _prefix)) if policy.attribute_rules().is_address(name) => address,
+                Some(_) | None => value,
+            };
+            limit.masks(name) || limit.counted_value(name, member) == *value
+        };
+        limit.counters_id() == self.counters_id
+            && limit
+                .representative_rule()
+                .is_some_and(|rule| rule.ban.is_some())
+            && self.attributes.iter().all(is_counted_alike)
     }
 }

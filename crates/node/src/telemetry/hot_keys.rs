@@ -46,6 +46,8 @@ const FIBONACCI_HASH_FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
 #[derive(Debug)]
 pub(crate) struct HotKeys {
     pub(crate) bans: BannedKeys,
+    /// A separate list, so that a trial cannot crowd out the real bans.
+    pub(crate) shadow_bans: BannedKeys,
     /// One check in this many is sampled. A power of two.
     stride: AtomicU64,
     periods: Mutex<Periods>,
@@ -121,6 +123,7 @@ impl Default for HotKeys {
     fn default() -> Self {
         Self {
             bans: BannedKeys::default(),
+            shadow_bans: BannedKeys::default(),
             stride: AtomicU64::new(1),
             periods: Mutex::new(Periods {
                 current: Period::default(),
@@ -205,9 +208,20 @@ impl HotKeys {
         closed_keys: &ClosedKeys,
     ) {
         let Sample { names, weight } = sample;
-        for limit in decision.limits.iter().filter(|limit| limit.refuses()) {
+        for limit in decision.limits.iter().filter(|limit| limit.is_banned()) {
             if let Some((_, name)) = names.iter().find(|(key, _)| *key == limit.key) {
-                self.bans.record(now, limit, &name.text, &name.attributes);
+                let bans = match limit.rule.is_enforced() {
+                    true => &self.bans,
+                    false => &self.shadow_bans,
+                };
+                let alias = name.aliases.iter().find(|it| it.key == limit.key);
+                bans.record(
+                    now,
+                    limit,
+                    &name.text,
+                    &name.attributes,
+                    alias.map(|it| it.alias),
+                );
             }
         }
         if weight == 0 {
@@ -349,7 +363,7 @@ impl HotKeys {
         periods.shadow_day.expire(now);
     }
 
-    /// Those of the aliases that this node has reported or recently sampled, each with its counter's key.
+    /// Those of the aliases that this node has reported, banned or recently sampled, each with its counter's key.
     pub(crate) fn resolve(&self, aliases: &[KeyHash]) -> Vec<(KeyHash, KeyHash)> {
         let sampled = self.periods.lock().aliases();
         let reported = self.reported_aliases.lock();
@@ -357,7 +371,16 @@ impl HotKeys {
         for &alias in aliases {
             let mut sampled_keys = sampled.iter().flat_map(|it| it.iter());
             let find_sampled = || sampled_keys.find(|it| it.alias == alias).map(|it| it.key);
-            if let Some(key) = reported.key(alias).or_else(find_sampled) {
+            let find_banned = || {
+                self.bans
+                    .resolve(alias)
+                    .or_else(|| self.shadow_bans.resolve(alias))
+            };
+            if let Some(key) = reported
+                .key(alias)
+                .or_else(find_sampled)
+                .or_else(find_banned)
+            {
                 resolved.push((alias, key));
             }
         }

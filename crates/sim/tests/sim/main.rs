@@ -37,6 +37,7 @@ mod partitions;
 mod paused_keys;
 mod persistence;
 mod rejoin;
+mod responses;
 mod restarts;
 mod runs;
 mod small_nodes;

@@ -46,6 +46,8 @@ pub struct HealthReport {
     /// The id of each duty that a caller has fulfilled; `None` before release 0.7.0.
     pub met_duties: Option<Vec<u64>>,
     pub bans: Vec<ListedBan>,
+    /// The bans that the member has started or met in shadow mode.
+    pub shadow_bans: Vec<ListedBan>,
 }
 
 /// The most bans in a member's list, and in the cluster's.

@@ -284,6 +284,9 @@ pub(crate) fn write_limit_members(out: &mut BytesMut, limit: &LimitCheck) {
     boolean(out, limit.degraded);
     text(out, ",\"shadow\":");
     boolean(out, !rule.is_enforced());
+    if !rule.is_enforced() && limit.is_banned() {
+        text(out, ",\"would_ban\":true");
+    }
     if let Some(id) = limit.override_id() {
         text(out, ",\"override\":\"");
         text(out, &id.to_string());

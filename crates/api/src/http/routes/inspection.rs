@@ -103,6 +103,7 @@ pub(super) async fn cluster_warnings<C: Checker, O: Operator>(
         });
         let mut bans = found.bans.unwrap_or_default();
         bans.retain(|ban| scope.contains(&ban.policy));
+        found.shadow_bans.retain(|ban| scope.contains(&ban.policy));
         found.pauses.retain(|pause| scope.contains(&pause.policy));
         if !scope.is_all() {
             redact(&mut found.warnings, scope);
@@ -114,6 +115,7 @@ pub(super) async fn cluster_warnings<C: Checker, O: Operator>(
             unmatched: found.unmatched,
             pauses: found.pauses,
             bans,
+            shadow_bans: found.shadow_bans,
             scope: scope.0.cloned(),
         }))
     };

@@ -67,6 +67,7 @@ pub(super) fn compile_refusal_ban(
     };
     Ok(Some(Rule {
         ban: rule.ban,
+        enforcement: rule.enforcement,
         ..Rule::new(Algorithm::SlidingLog(log))
     }))
 }
