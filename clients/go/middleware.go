@@ -163,7 +163,7 @@ func (l *limiter) serveAdmitted(w http.ResponseWriter, r *http.Request, next htt
 			l.report(ctx, decision, status)
 		}
 	}}
-	next.ServeHTTP(writer, r)
+	next.ServeHTTP(writer.withFeatures(), r)
 	// A handler that writes nothing responds with 200, unless it has given up because its end user has left.
 	if r.Context().Err() == nil {
 		writer.start(http.StatusOK)

@@ -2,9 +2,14 @@ package tollgate
 
 import (
 	"bufio"
+	"io"
 	"net"
 	"net/http"
+	"time"
 )
+
+// sniffLength is the number of bytes from which a server detects a content type.
+const sniffLength = 512
 
 // A statusWriter passes a response's status to a function, once, before the response starts.
 type statusWriter struct {
@@ -30,21 +35,56 @@ func (w *statusWriter) Write(body []byte) (int, error) {
 	return w.ResponseWriter.Write(body)
 }
 
-func (w *statusWriter) Flush() { w.FlushError() }
-
-func (w *statusWriter) FlushError() error {
+func (w *statusWriter) WriteString(body string) (int, error) {
 	w.start(http.StatusOK)
-	return http.NewResponseController(w.ResponseWriter).Flush()
+	return io.WriteString(w.ResponseWriter, body)
 }
 
-// Hijack leaves the status unknown.
-func (w *statusWriter) Hijack() (net.Conn, *bufio.ReadWriter, error) {
-	conn, buffer, err := http.NewResponseController(w.ResponseWriter).Hijack()
-	if err == nil {
-		w.onStatus = nil
+// ReadFrom lets a server use sendfile.
+func (w *statusWriter) ReadFrom(source io.Reader) (count int64, err error) {
+	plain := struct{ io.Writer }{w}
+	inner, ok := w.ResponseWriter.(io.ReaderFrom)
+	if !ok {
+		return io.Copy(plain, source)
 	}
-	return conn, buffer, err
+	// Only a first byte starts the response. If there is none, the handler can still choose the status.
+	if w.onStatus != nil {
+		count, err = io.Copy(plain, io.LimitReader(source, sniffLength))
+		if err != nil || count < sniffLength {
+			return count, err
+		}
+	}
+	rest, err := inner.ReadFrom(source)
+	return count + rest, err
 }
+
+func (w *statusWriter) SetReadDeadline(t time.Time) error  { return w.control().SetReadDeadline(t) }
+func (w *statusWriter) SetWriteDeadline(t time.Time) error { return w.control().SetWriteDeadline(t) }
+func (w *statusWriter) EnableFullDuplex() error            { return w.control().EnableFullDuplex() }
 
 // Unwrap serves [http.ResponseController].
 func (w *statusWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter }
+
+func (w *statusWriter) control() *http.ResponseController {
+	return http.NewResponseController(w.ResponseWriter)
+}
+
+type flusher struct{ writer *statusWriter }
+
+func (f flusher) Flush() { f.FlushError() }
+
+func (f flusher) FlushError() error {
+	f.writer.start(http.StatusOK)
+	return f.writer.control().Flush()
+}
+
+type hijacker struct{ writer *statusWriter }
+
+// Hijack leaves the status unknown.
+func (h hijacker) Hijack() (net.Conn, *bufio.ReadWriter, error) {
+	conn, buffer, err := h.writer.control().Hijack()
+	if err == nil {
+		h.writer.onStatus = nil
+	}
+	return conn, buffer, err
+}
