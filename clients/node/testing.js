@@ -9,7 +9,7 @@ const net = require('node:net');
 const os = require('node:os');
 const path = require('node:path');
 
-const { Client, setStandIn } = require('./lib/client');
+const { TEST_STATE } = require('./lib/client');
 const { sleep } = require('./lib/timers');
 
 const TIMEOUT_MS = 10_000;
@@ -18,30 +18,34 @@ const PORT_ATTEMPTS = 5;
 const EXIT_CANNOT_BIND = 3;
 
 // All tests of a process use one port, unless another program takes it between two of them.
-let usualPort = 0;
-let isInUse = false;
+// During a test, `standIn` takes a copy's `Client` class, and returns the client that sends all of that copy's calls.
+const state = (globalThis[TEST_STATE] ??= { usualPort: 0, isInUse: false, standIn: null });
 
 /** @type {typeof import('./testing').freshNode} */
 async function freshNode(policies = 'policies.toml') {
-  if (isInUse) throw new Error('a test node is already running; the tests of a process must not overlap or nest');
-  isInUse = true;
+  if (state.isInUse) throw new Error('a test node is already running; the tests of a process must not overlap or nest');
+  state.isInUse = true;
   const node = await start(path.resolve(policies)).catch((error) => {
-    isInUse = false;
+    state.isInUse = false;
     throw error;
   });
-  usualPort = node.port;
+  // eslint-disable-next-line require-atomic-updates
+  state.usualPort = node.port;
   const url = `http://127.0.0.1:${node.port}`;
   // The client warns only of a node that is down, and of checks without a decision.
   const warnings = [];
   const logger = { warn: (text) => warnings.push(text) };
-  const client = new Client(url, { timeoutMs: TIMEOUT_MS, failClosed: true, logger });
-  setStandIn(client);
+  const clients = new Map();
+  state.standIn = (Client) => {
+    if (!clients.has(Client)) clients.set(Client, new Client(url, { timeoutMs: TIMEOUT_MS, failClosed: true, logger }));
+    return clients.get(Client);
+  };
   const stop = async () => {
     const isHealthy = (await node.isReady()) && warnings.length === 0;
     const error = isHealthy ? null : node.error('stopped responding during the test');
-    setStandIn(null);
-    isInUse = false;
-    client.close();
+    state.standIn = null;
+    state.isInUse = false;
+    for (const client of clients.values()) client.close();
     await node.close();
     if (error) throw error;
   };
@@ -51,7 +55,7 @@ async function freshNode(policies = 'policies.toml') {
 
 /** @type {(policies: string) => Promise<NodeProcess>} */
 async function start(policies) {
-  for (let attempt = 1, port = usualPort; ; attempt++, port = 0) {
+  for (let attempt = 1, port = state.usualPort; ; attempt++, port = 0) {
     const node = new NodeProcess(policies, port || (await freePort()));
     if (await node.waitUntilReady()) return node;
     const error = node.error('did not start');

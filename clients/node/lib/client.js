@@ -19,16 +19,8 @@ const NEEDS_NO_ESCAPE = /^[ !#-[\]-~]*$/;
 const checkRequest = Symbol('checkRequest');
 const warn = Symbol('warn');
 
-/** @type {Client | null} */
-let standIn = null;
-
-/**
- * During a test, makes every client send its calls as this one does.
- * @param {Client | null} client
- */
-function setStandIn(client) {
-  standIn = client;
-}
+// The key of testing.js's state in `globalThis`, where every copy of the package finds it, as after `jest.resetModules()`.
+const TEST_STATE = Symbol.for('tollgate-ratelimit.testing');
 
 class Client {
   #own;
@@ -149,7 +141,7 @@ class Client {
   }
 
   #sender() {
-    return (standIn ?? this).#own;
+    return (globalThis[TEST_STATE]?.standIn?.(Client) ?? this).#own;
   }
 
   #ask(path, attributes, options) {
@@ -223,4 +215,4 @@ function parseToken(token) {
   return token.trim();
 }
 
-module.exports = { Client, checkRequest, setStandIn, warn };
+module.exports = { Client, TEST_STATE, checkRequest, warn };
