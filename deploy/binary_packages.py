@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Packs a release's binary as a wheel and as an npm package.
 
-In both, the command is the binary itself, so no script runs at installation or stands between it and its signals.
+In both, no script runs at installation, and no process stands between the binary and its signals.
 """
 
 import argparse
@@ -20,6 +20,8 @@ SUMMARY = "The binary of Tollgate, a distributed rate limiter"
 # That of Tollgate, and those of the libraries that it links.
 LICENCE = "(MIT OR Apache-2.0) AND MIT AND Apache-2.0 AND BSD-2-Clause AND BSD-3-Clause AND CDLA-Permissive-2.0 AND ISC AND MPL-2.0 AND Unicode-3.0 AND Zlib"
 NOTICES = {name: (ROOT / name).read_bytes() for name in ("LICENSE-APACHE", "LICENSE-MIT", "THIRD-PARTY.md")}
+# Without this extension, Yarn would run the script as JavaScript.
+LAUNCHER = "launcher.bin"
 # The wheel's tags, and npm's system and processor. The Linux binaries are static, so they suit glibc and musl.
 PLATFORMS = {
     "x86_64-linux": (["manylinux_2_17_x86_64", "musllinux_1_1_x86_64"], "linux", "x64"),
@@ -30,7 +32,7 @@ PLATFORMS = {
 
 
 def mode_of(name: str) -> int:
-    return 0o755 if Path(name).name == "tollgate" else 0o644
+    return 0o755 if Path(name).name in ("tollgate", LAUNCHER) else 0o644
 
 
 def text(*lines: str) -> bytes:
@@ -72,13 +74,13 @@ def write_npm_package(folder: Path, binary: bytes, version: str, system: str, pr
         "version": version,
         "description": SUMMARY,
         "license": LICENCE,
-        "os": [system],
-        "cpu": [processor],
-        "bin": {"tollgate": "tollgate"},
+        # With `os` and `cpu`, npm 10 would skip the other platforms' packages, and delete the command that they share.
+        "bin": {"tollgate": LAUNCHER},
         # Yarn cannot run a binary from its cache of archives.
         "preferUnplugged": True,
     }
-    files = {"package.json": text(json.dumps(manifest, indent=2)), "tollgate": binary, **NOTICES}
+    launcher = (ROOT / "deploy/npm-launcher").read_text().replace("@PACKAGE@", package).encode()
+    files = {"package.json": text(json.dumps(manifest, indent=2)), "tollgate": binary, LAUNCHER: launcher, **NOTICES}
     path = folder / f"{package}-{version}.tgz"
     with gzip.GzipFile(path, "wb", compresslevel=6, mtime=0) as stream, tarfile.open(fileobj=stream, mode="w") as archive:
         for name, content in files.items():
