@@ -85,6 +85,10 @@ export interface Decision {
   readonly reason?: string;
   /** Narrows the reason: `'fair_share'` if the tenant's share refused the check, or `'paused'`. */
   readonly cause?: string;
+  /** The kind of refusal, for an end user's program, such as `'rate_limit_exceeded'`. Absent if allowed. */
+  readonly error?: string;
+  /** A sentence about a refusal that is safe to show to the end user. Absent if allowed. */
+  readonly message?: string;
   /** No node responded, so `allowed` comes from `failClosed`. */
   readonly unavailable: boolean;
   /** The decision is unavailable, or may rest on incomplete counts. */

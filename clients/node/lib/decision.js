@@ -24,6 +24,12 @@ const OVERLOADED = {
   },
 };
 
+const FAILED_CLOSED = {
+  retry_after_ms: 1000,
+  error: 'temporarily_undecided',
+  message: 'Temporarily unavailable, retry in 1 second',
+};
+
 /** index.d.ts documents the fields. Most callers read neither `limits` nor `headers`, so those are built on first use. */
 class Decision {
   #json;
@@ -35,6 +41,9 @@ class Decision {
     this.allowed = json.allowed;
     this.reason = json.reason;
     if (json.cause) this.cause = json.cause;
+    if (json.error) this.error = json.error;
+    // The body was parsed byte by byte, and a policy's message can hold more than ASCII.
+    if (json.message) this.message = Buffer.from(json.message, 'latin1').toString();
     this.unavailable = unavailable;
     this.degraded = degraded;
     this.limit = json.limit;
@@ -68,7 +77,7 @@ class Decision {
 /** `response` is null if no node responded. Throws a `RequestError` for a response without a decision. */
 function toDecision(response, failClosed) {
   if (!response) {
-    const json = { allowed: !failClosed, reason: 'unavailable', retry_after_ms: failClosed ? 1000 : null, limits: [] };
+    const json = { allowed: !failClosed, reason: 'unavailable', limits: [], ...(failClosed && FAILED_CLOSED) };
     return new Decision(json, failClosed ? RETRY_IN_A_SECOND : '', true, true);
   }
   const { json, head } = response;

@@ -28,6 +28,9 @@ test('three nodes share one count', async (t) => {
   assert.deepEqual(decisions.map((each) => [each.allowed, each.remaining]), [[true, 1], [true, 0], [false, 0]]);
   const { reason, deniedBy, limit, limits, headers, retryAfterMs, degraded, unavailable } = decisions[2];
   assert.deepEqual([reason, deniedBy, limit, degraded, unavailable], ['limit_exceeded', ['per-user'], 2, false, false]);
+  assert.deepEqual(decisions.map((each) => each.error), [undefined, undefined, 'rate_limit_exceeded']);
+  assert.equal(decisions[0].message, undefined);
+  assert.match(decisions[2].message, /^Too many requests, retry in \d+ seconds?$/);
   assert.deepEqual([limits[0].name, limits[0].used, limits[0].windowMs], ['per-user', 2, 3_600_000]);
   assert.equal(headers['retry-after'], String(Math.ceil(retryAfterMs / 1000)));
   assert.deepEqual(JSON.parse(JSON.stringify(decisions[2])).headers, headers);

@@ -75,6 +75,8 @@ for (const [framework, wrap] of Object.entries(FRAMEWORKS)) {
     assert.equal(JSON.parse((await login(200)).body).message, '<b>Trop tôt…');
     const own = await serve(t, { policy: 'page', onRefusal: (request, response) => response.end('sorry') });
     assert.equal((await own.login(200, 'text/html')).body, 'sorry');
+    const quoting = await serve(t, { policy: 'page', onRefusal: (request, response, { message }) => response.end(message) });
+    assert.equal((await quoting.login(200)).body, '<b>Trop tôt…');
   });
 }
 

@@ -138,6 +138,8 @@ test('a policy that the node could not load is unavailable, and the node stays u
     const client = newClient(t, node.http, { failClosed });
     const decision = await client.check(KEY, { policy: 'shop' });
     assert.deepEqual([decision.unavailable, decision.allowed], [true, !failClosed]);
+    const refusal = ['temporarily_undecided', 'Temporarily unavailable, retry in 1 second'];
+    assert.deepEqual([decision.error, decision.message], failClosed ? refusal : [undefined, undefined]);
     assert.equal((await client.check(KEY)).limit, 9);
     assert.match(client.warnings.join('\n'), /^.*lacks the policy of 1 call.*$/);
   }
