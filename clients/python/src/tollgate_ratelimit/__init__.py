@@ -1,7 +1,7 @@
 """Client for Tollgate, a distributed rate limiter.
 
-The submodules `asgi`, `wsgi`, `django`, `fastapi`, `flask`, `rest_framework`, `limits` and `litellm` connect it to
-frameworks.
+The submodules `asgi`, `wsgi`, `django`, `fastapi`, `flask`, `rest_framework`, `limits`, `litellm`, `mcp` and `fastmcp`
+connect it to frameworks.
 """
 
 from ._async_client import AsyncClient, AsyncPermit, AsyncReservation
