@@ -1,0 +1,113 @@
+"""The example, the recipe and the remedies of docs/guide/mcp.md."""
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+
+import fastmcp
+import pytest
+from cluster import PACKAGE, PATIENCE, dev_cluster, free_port, is_listening, process, send, wait_until
+from fastmcp.server.providers.addressing import hashed_backend_name
+from fastmcp.server.transforms.search import RegexSearchTransform
+from libraries import HAS_SDK_2, REVISIONS, FastMcp, Sdk, text
+from mcp.types import CallToolResult
+
+from tollgate_ratelimit import Client
+from tollgate_ratelimit.fastmcp import TollgateMiddleware
+
+pytestmark = pytest.mark.anyio
+ROOT = PACKAGE.parents[1]
+EXAMPLE = ROOT / "examples/mcp-server"
+EXPRESS = """
+import {{ createRequire }} from 'node:module';
+const express = createRequire(import.meta.url)('express');
+const app = express().use(express.json(), (request, response, next) => {{
+  request.auth = {{ clientId: 'app', extra: {{ sub: '{user}' }} }};
+  next();
+}});
+{recipe}
+app.post('/mcp', (request, response) => response.json({{ result: 'ran' }}));
+app.listen({port}, '127.0.0.1');
+"""
+
+
+@pytest.mark.skipif(not HAS_SDK_2, reason="needs mcp 2")
+async def test_the_example_enforces_its_three_limits(tmp_path):
+    sdk, port = Sdk(), free_port()
+    with dev_cluster(shutil.copy(EXAMPLE / "policies.toml", tmp_path)) as cluster:
+        tollgate = Client(cluster.urls, timeout=PATIENCE)
+        environment = {**os.environ, "PORT": str(port), "TOLLGATE_URL": ",".join(cluster.urls)}
+        with process([sys.executable, EXAMPLE / "server.py"], env=environment, stderr=subprocess.DEVNULL):
+            wait_until(lambda: is_listening(port))
+            assert send(port, "/mcp", [("Authorization", "Bearer guess")], "POST")[0] == 401
+            async with sdk.connect(f"http://127.0.0.1:{port}/mcp", "ada-phone", REVISIONS[0]) as client:
+                assert text(await sdk.call(client, "search", query="Oak")) == "oak table"
+                report = {"user": "ada", "tool": "report"}
+                with tollgate.permit(report, policy="tools"):
+                    assert (await sdk.call(client, "report")).structured_content["oak table"] == 3
+                    with tollgate.permit(report, policy="tools"):
+                        assert "Too many calls are running" in text(await sdk.call(client, "report"))
+                assert exhaust(tollgate, report) == ["daily-reports"]
+                assert "Too many requests" in text(await sdk.call(client, "report"))
+                assert not (await sdk.call(client, "search", query="red")).is_error
+                assert exhaust(tollgate, {"user": "ada", "tool": "search"}) == ["per-user"]
+                assert "Too many requests" in text(await sdk.call(client, "search", query="red"))
+
+
+def exhaust(tollgate, attributes):
+    while decision := tollgate.check(attributes, policy="tools"):
+        pass
+    return decision.denied_by
+
+
+def test_the_typescript_recipe_refuses_with_a_tool_error(cluster, user, tmp_path):
+    def post(message):
+        status, _, body = send(port, "/mcp", [("Content-Type", "application/json")], "POST", json.dumps(message))
+        return json.loads(body) if status == 200 else status
+
+    def call(name):
+        return {"jsonrpc": "2.0", "id": 7, "method": "tools/call", "params": {"name": name}}
+
+    [recipe] = re.findall(r"```js\n(.*?)```", (ROOT / "docs/guide/mcp.md").read_text(), re.DOTALL)
+    recipe = recipe.replace("http://127.0.0.1:7600", cluster.urls[0]).replace("policy: 'tools'", "policy: 'required'")
+    port = free_port()
+    (tmp_path / "app.mjs").write_text(EXPRESS.format(recipe=recipe, user=user, port=port))
+    (tmp_path / "node_modules").mkdir()
+    (tmp_path / "node_modules/tollgate-ratelimit").symlink_to(PACKAGE.parent / "node")
+    with process(["node", tmp_path / "app.mjs"], env={**os.environ, "NODE_PATH": "/usr/share/nodejs"}):
+        wait_until(lambda: is_listening(port))
+        assert [post(call(name)) for name in ("search", "x" * 10_000, None)] == [{"result": "ran"}] * 3
+        refusal = post(call("search"))
+        assert post({"jsonrpc": "2.0", "id": 8, "method": "tools/list"}) == {"result": "ran"}
+        assert post([call("search")]) == 400
+    assert refusal["id"] == 7 and refusal["result"]["isError"]
+    advice = text(CallToolResult.model_validate(refusal["result"]))
+    assert re.fullmatch(r"The tool 'search' did not run\. Too many requests, retry in \d+ seconds\.", advice)
+
+
+@pytest.fixture
+def server(tollgate, user):
+    limiter = TollgateMiddleware(tollgate, policy="aliases", attributes=lambda context: {"user": user})
+    return fastmcp.FastMCP("test", middleware=[limiter])
+
+
+async def test_a_call_through_tool_search_is_limited_as_the_inner_tool(server, tools):
+    server.tool(tools.search)
+    server.add_transform(RegexSearchTransform())
+    async with fastmcp.Client(server) as client:
+        results = [await client.call_tool("call_tool", {"name": "search"}, raise_on_error=False) for _ in range(3)]
+    assert tools.searches == 2
+    assert "'search' did not run" in text(results[-1])
+
+
+async def test_both_names_of_an_apps_tool_share_a_limit(server, tools):
+    app = fastmcp.FastMCPApp("shop")
+    app.tool(model=True)(tools.search)
+    server.add_provider(app)
+    async with fastmcp.Client(server) as client:
+        results = [await FastMcp().call(client, name) for name in ["search", hashed_backend_name("shop", "search")] * 2]
+    assert [result.is_error for result in results] == [False, False, True, True]
+    assert tools.searches == 2
