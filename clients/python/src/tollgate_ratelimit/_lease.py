@@ -61,7 +61,8 @@ class ReservationLease(Lease):
 
 class PermitLease(Lease):
     def _release_at_end(self) -> None:
-        self._end_with(partial(self._calls.release, self.decision))
+        if self.decision.permit_id is not None:
+            self._end_with(partial(self._calls.release, self.decision))
 
 
 def _send_abandoned(queue: SimpleQueue[Ending]) -> None:
