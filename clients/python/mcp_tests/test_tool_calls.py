@@ -173,8 +173,9 @@ async def test_calls_fail_open_while_the_node_is_stalled(library, tools, session
         async with session("default", cluster.urls[0]) as client:
             cluster.pause(0)
             # A busy machine can make the client refuse a call as overloaded before it has marked the node down.
-            while "overloaded" in text(await library.call(client, "search")):
-                pass
+            async with asyncio.timeout(PATIENCE):
+                while "overloaded" in text(await library.call(client, "search")):
+                    pass
             assert [text(await library.call(client, "search")) for _ in range(4)] == ["found"] * 4
             assert tools.searches == 5
             assert any("Tollgate is unavailable, failing open" in warning for warning in warnings())
