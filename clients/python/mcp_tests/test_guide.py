@@ -85,7 +85,7 @@ def test_the_typescript_recipe_refuses_with_a_tool_error(cluster, user, tmp_path
         assert post([call("search")]) == 400
     assert refusal["id"] == 7 and refusal["result"]["isError"]
     advice = text(CallToolResult.model_validate(refusal["result"]))
-    assert re.fullmatch(r"The tool 'search' did not run\. Too many requests, retry in \d+ seconds\.", advice)
+    assert re.fullmatch(r"The tool 'search' did not run\. Too many requests, retry in \d+ seconds", advice)
 
 
 @pytest.fixture
