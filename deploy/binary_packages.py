@@ -31,6 +31,13 @@ PLATFORMS = {
 }
 
 
+def terms_for(system: str) -> tuple[str, dict[str, bytes]]:
+    """The licence expression and the notices. A Linux binary contains glibc."""
+    if system != "linux":
+        return LICENCE, NOTICES
+    return f"{LICENCE} AND LGPL-2.1-or-later", NOTICES | {"LICENSE-glibc": (ROOT / "deploy/LICENSE-glibc").read_bytes()}
+
+
 def mode_of(name: str) -> int:
     return 0o755 if Path(name).name in ("tollgate", LAUNCHER) else 0o644
 
@@ -44,18 +51,19 @@ def record_line(name: str, content: bytes) -> str:
     return f"{name},sha256={digest},{len(content)}"
 
 
-def write_wheel(folder: Path, binary: bytes, version: str, tags: list[str]) -> None:
+def write_wheel(folder: Path, binary: bytes, version: str, system: str, tags: list[str]) -> None:
+    licence, notices = terms_for(system)
     stem = f"tollgate_bin-{version}"
     info = f"{stem}.dist-info"
     files = {f"{stem}.data/scripts/tollgate": binary}
-    files |= {f"{info}/licenses/{name}": content for name, content in NOTICES.items()}
+    files |= {f"{info}/licenses/{name}": content for name, content in notices.items()}
     files[f"{info}/METADATA"] = text(
         "Metadata-Version: 2.4",
         "Name: tollgate-bin",
         f"Version: {version}",
         f"Summary: {SUMMARY}",
-        f"License-Expression: {LICENCE}",
-        *(f"License-File: {name}" for name in NOTICES),
+        f"License-Expression: {licence}",
+        *(f"License-File: {name}" for name in notices),
     )
     tag_lines = [f"Tag: py3-none-{tag}" for tag in tags]
     files[f"{info}/WHEEL"] = text("Wheel-Version: 1.0", "Generator: tollgate", "Root-Is-Purelib: false", *tag_lines)
@@ -68,19 +76,20 @@ def write_wheel(folder: Path, binary: bytes, version: str, tags: list[str]) -> N
 
 
 def write_npm_package(folder: Path, binary: bytes, version: str, system: str, processor: str) -> None:
+    licence, notices = terms_for(system)
     package = f"tollgate-bin-{system}-{processor}"
     manifest = {
         "name": package,
         "version": version,
         "description": SUMMARY,
-        "license": LICENCE,
+        "license": licence,
         # With `os` and `cpu`, npm 10 would skip the other platforms' packages, and delete the command that they share.
         "bin": {"tollgate": LAUNCHER},
         # Yarn cannot run a binary from its cache of archives.
         "preferUnplugged": True,
     }
     launcher = (ROOT / "deploy/npm-launcher").read_text().replace("@PACKAGE@", package).encode()
-    files = {"package.json": text(json.dumps(manifest, indent=2)), "tollgate": binary, LAUNCHER: launcher, **NOTICES}
+    files = {"package.json": text(json.dumps(manifest, indent=2)), "tollgate": binary, LAUNCHER: launcher, **notices}
     path = folder / f"{package}-{version}.tgz"
     with gzip.GzipFile(path, "wb", compresslevel=6, mtime=0) as stream, tarfile.open(fileobj=stream, mode="w") as archive:
         for name, content in files.items():
@@ -97,7 +106,7 @@ def main() -> None:
     parser.add_argument("folder", type=Path, help="where to write both files")
     options = parser.parse_args()
     binary, (tags, system, processor) = options.binary.read_bytes(), PLATFORMS[options.platform]
-    write_wheel(options.folder, binary, options.version, tags)
+    write_wheel(options.folder, binary, options.version, system, tags)
     write_npm_package(options.folder, binary, options.version, system, processor)
 
 
