@@ -235,7 +235,7 @@ fn reported_failures_ban_everywhere_until_a_reset() {
 }
 
 const ESTIMATES: &str = "limit = [
-    { name = 'requests', key = ['user'], limit = 1000, window = '1h' },
+    { name = 'requests', key = ['user'], limit = 1000, window = '1h', cost = 1 },
     { name = 'tokens', key = ['user'], limit = 100, window = '1h', cost = 'tokens' },
     { name = 'trial', key = ['user'], limit = 10, window = '1h', cost = 'tokens', shadow = true },
 ]";

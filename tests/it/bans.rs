@@ -106,8 +106,8 @@ fn a_ban_that_began_in_shadow_mode_never_refuses() {
         }
         assert_eq!((would_ban, in_shadow_mode), (20, [0, 20]), "{kind}");
         assert_eq!(listed(&dev), [0, 0]);
-        (0..11).for_each(|_| fail(node, "192.0.2.1"));
-        assert_eq!(check(node, "192.0.2.1").body["reason"], "banned");
+        (0..11).for_each(|_| fail(node, "192.0.2.99"));
+        assert_eq!(check(node, "192.0.2.99").body["reason"], "banned");
         assert_eq!(listed(&dev), [1, 0]);
     }
 }
