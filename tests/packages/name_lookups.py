@@ -38,12 +38,12 @@ def make_root(root: Path, suite: str, binary: Path) -> None:
     targets = ["apt-get", "indextargets", "--no-release-info", "--format", "$(REPO_URI)", "Release: bookworm"]
     mirror = subprocess.check_output(targets, text=True).split()[0]
     apt = root / "apt"
-    (apt / "partial").mkdir(parents=True)
+    (apt / "lists/partial").mkdir(parents=True)
     (apt / "sources.list").write_text(f"deb {mirror} {suite} main\n")
     settings = {
         "Dir::Etc::SourceList": apt / "sources.list",
-        "Dir::Etc::SourceParts": "-",
-        "Dir::State::Lists": apt,
+        "Dir::Etc::SourceParts": "/dev/null",
+        "Dir::State::Lists": apt / "lists",
         "Dir::State::Status": "/dev/null",
         "Dir::Cache": apt,
         "APT::Sandbox::User": "root",
@@ -57,6 +57,8 @@ def make_root(root: Path, suite: str, binary: Path) -> None:
     for folder in ("lib", "lib64"):
         if not (root / folder).exists():
             (root / folder).symlink_to(f"usr/{folder}")
+    (root / "dev").mkdir()
+    subprocess.run(["cp", "--archive", "/dev/random", "/dev/urandom", root / "dev"], check=True)
     shutil.copy(binary, root / "tollgate")
     (root / "etc/hosts").write_text("127.0.0.1 listed.test\n")
     (root / "etc/resolv.conf").write_text("nameserver 127.0.0.53\nsearch test\n")
@@ -79,7 +81,7 @@ def serve_dns(server: socket.socket) -> None:
 def active_members(port: int) -> int:
     try:
         with urllib.request.urlopen(f"http://127.0.0.1:{port}/v1/cluster", timeout=5) as response:
-            return sum(member["state"] == "active" for member in json.load(response)["members"])
+            return sum(member["phase"] == "active" for member in json.load(response)["members"])
     except OSError:
         return 0
 
