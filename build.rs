@@ -4,6 +4,10 @@ use std::{env, error::Error};
 
 const SOURCE: &str = "src/static_lookups.c";
 
+#[expect(
+    clippy::disallowed_methods,
+    reason = "Cargo describes the target in variables"
+)]
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed={SOURCE}");
     if env::var("CARGO_CFG_TARGET_OS")? != "linux" || env::var("CARGO_CFG_TARGET_ENV")? != "gnu" {

@@ -23,7 +23,7 @@ pub(super) async fn run(arguments: EventsArguments, tls: &ClientTls) -> Result<E
     if arguments.json {
         output::json(&serde_json::json!({"bans": bans, "shadow_bans": shadow_bans}))?;
     } else {
-        if bans.is_empty() {
+        if bans.is_empty() && shadow_bans.is_empty() {
             output::note("no ban is known");
         }
         for ban in &bans {

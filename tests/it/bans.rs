@@ -149,6 +149,7 @@ fn the_list_follows_a_reload_that_ends_bans() {
         (policies.replace("= 2", "= 3"), 21, None),
         (format!("{policies}ipv6_prefix = 48\n"), 20, Some("bans=1")),
         (policies.replace("15m", "20m"), 0, Some("bans=20")),
+        (policies.clone(), 21, Some("bans=20")),
     ];
     for (number, (edited, banned, logged)) in (1..).zip(edits) {
         reload(&dev, &edited, number);
@@ -167,6 +168,20 @@ fn the_list_follows_a_reload_that_ends_bans() {
             "{log}"
         );
     }
+}
+
+#[test]
+fn a_key_that_stayed_within_a_higher_limit_is_refused_but_not_banned() {
+    let dev = start(&(SCANNERS.replace("= 2", "= 9") + BY_STATUS));
+    let node = &mut dev.node(0);
+    for ip in addresses() {
+        (0..4).for_each(|_| fail(node, &ip));
+    }
+    reload(&dev, &format!("{SCANNERS}{BY_STATUS}"), 1);
+    for ip in addresses().chain(addresses()) {
+        assert_eq!(check(node, &ip).body["reason"], "limit_exceeded");
+    }
+    assert_eq!(listed(&dev), [0, 0]);
 }
 
 #[test]

@@ -297,9 +297,9 @@ impl AttributeRules {
     /// Splits a decoded query at the value of its first credential. Decoding can put `&` into that value, so its end
     /// is unknown.
     pub(crate) fn split_at_credential<'q>(&self, query: &'q str) -> Option<(&'q str, &'q str)> {
-        let mut start = 0;
+        let mut start = 0_usize;
         for part in query.split_inclusive('=') {
-            start += part.len();
+            start = start.saturating_add(part.len());
             let name = part.strip_suffix('=')?.rsplit(['&', '?']).next()?;
             if start < query.len() && self.is_masked(&format!("query.{name}")) {
                 return query.split_at_checked(start);

@@ -378,7 +378,11 @@ impl Node {
         self.operator_state.replace_policies(Arc::clone(&policies));
         let old = self.checker.policies.swap(Arc::clone(&policies));
         self.replace_fingerprint_part(old.fingerprint(), fingerprint);
-        let bans = self.traffic.hot.bans.remove_ended(self.now(), &policies);
+        let bans = self
+            .traffic
+            .hot
+            .bans
+            .count_ended(self.now(), &old, &policies);
         if bans > 0 {
             warn!(bans, "the new policies have ended listed bans");
         }

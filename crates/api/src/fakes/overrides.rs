@@ -8,9 +8,9 @@ use std::{
 use bytes::BytesMut;
 use futures_util::future::BoxFuture;
 use tollgate_limit::{
-    AlgorithmSpec, Attributes, DecidedBy, HashKey, Limit, LimitDecision, LimitNumber, LimitSpec,
-    Nanos, NodeId, Override, OverrideError, OverrideId, OverrideIndex, OverrideSpec, Policies,
-    SpecError,
+    AlgorithmSpec, Attributes, Ban, DecidedBy, Enforcement, HashKey, Limit, LimitDecision,
+    LimitNumber, LimitSpec, Nanos, NodeId, Override, OverrideError, OverrideId, OverrideIndex,
+    OverrideSpec, Policies, Rule, SpecError,
 };
 
 use crate::{OverrideMetrics, OverrideStore, http::write_limit_members};
@@ -44,7 +44,7 @@ fn block(user: &str) -> OverrideSpec {
     OverrideSpec::block().with_attributes(&[("user", user)])
 }
 
-/// A block, as an element of a response's `limits`.
+/// An element of a response's `limits` with every optional member: a block, whose rule also bans in shadow mode.
 pub(crate) fn blocked_limit_state() -> serde_json::Value {
     let (policies, mut attributes) = (policies(), Attributes::new());
     let mut index = OverrideIndex::new(Arc::clone(&policies), HASH_KEY).unwrap();
@@ -55,7 +55,15 @@ pub(crate) fn blocked_limit_state() -> serde_json::Value {
     let decision = LimitDecision {
         limit: block.applied.limit,
         key: block.applied.key,
-        rule: block.applied.rule,
+        rule: Rule {
+            enforcement: Enforcement::Shadow,
+            ban: Some(Ban {
+                length: Nanos::MAX,
+                escalation: 1_000,
+                longest: Nanos::MAX,
+            }),
+            ..block.applied.rule
+        },
         charged: tollgate_limit::Cost::ZERO,
         verdict: block.verdict,
         decided_by: DecidedBy::Switch,

@@ -5,14 +5,16 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use tokio::{task::spawn_blocking, time::timeout};
 use tollgate_api::{ClusterWarnings, Operator as _, WarningKind};
-use tollgate_limit::{Enforcement, Nanos, NodeId};
+use tollgate_limit::{Nanos, NodeId};
 use tollgate_node::{InspectionError, Node, TokioClock};
 use tollgate_wire::{frame::MAX_PEER_FRAME, identity::Phase, peer::health::HealthReport};
 
 use super::{NodeAdapter, metrics::to_u64, overrides, switches};
 use crate::warnings::{
-    MEMBERS, Survey, bans::ListedBans, certificate_expiry, cluster_size, credit, duties,
-    fair_share, health_report, listener_certificate, policy_fingerprints, rejected_files,
+    MEMBERS, Survey,
+    bans::{self, ListedBans},
+    certificate_expiry, cluster_size, credit, duties, fair_share, health_report,
+    listener_certificate, policy_fingerprints, rejected_files,
 };
 
 /// Leaves room for the frame's header.
@@ -125,8 +127,7 @@ impl NodeAdapter {
         report.policies = policy_fingerprints(&node.policies(), &self.policies.settings());
         report.anonymous_checks = fair_share::anonymous_checks(&node.policies());
         duties::add_to_report(&node.policies(), &self.policies.settings(), &mut report);
-        report.bans = node.listed_bans(Enforcement::Enforced);
-        report.shadow_bans = node.listed_bans(Enforcement::Shadow);
+        bans::add_to_report(node, &mut report);
         report.closed_keys = node.closed_keys();
         self.unchecked.lock().add_to_report(node.now(), &mut report);
         // A leaving node outlives its connections, and would report their loss.

@@ -9,6 +9,11 @@ use tollgate_limit::{Enforcement, KeyHash, Outcome, Reason, Rule};
 use tollgate_node::{Clock as _, Node};
 use tollgate_wire::peer::health::{HealthReport, ListedBan, MAX_LISTED_BANS};
 
+pub(crate) fn add_to_report(node: &Node, report: &mut HealthReport) {
+    report.bans = node.listed_bans(Enforcement::Enforced);
+    report.shadow_bans = node.listed_bans(Enforcement::Shadow);
+}
+
 /// The bans that were met most recently, each once, by the mode in which they were met.
 #[derive(Default)]
 pub(crate) struct ListedBans {

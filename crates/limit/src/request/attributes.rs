@@ -27,13 +27,23 @@ pub const MAX_NAME_LENGTH: usize = 128;
 pub struct Attributes<'a> {
     pairs: SmallVec<[(Cow<'a, str>, Cow<'a, str>); 4]>,
     proxied: bool,
-    accepts_masks: bool,
-    /// Whether `url.query` was taken from a request. A caller may also pass a value of its own under that name.
-    has_derived_query: bool,
+    masking: Masking,
     /// How the application's framework reads the request, if its middleware says so.
     reading: Option<Reading>,
     /// Boxed, because most checks have none.
     other_paths: Option<Box<OtherPaths>>,
+}
+
+/// What masks mean in a set of attributes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Masking {
+    /// Reports mask the attributes whose names suggest a credential.
+    #[default]
+    ByName,
+    /// They also mask within `url.query`, which was taken from a request. A caller's own value of that name is left alone.
+    DerivedQuery,
+    /// These are an operator's, in which a mask stands for its credential.
+    Accepted,
 }
 
 impl<'a> Attributes<'a> {
@@ -102,8 +112,7 @@ impl<'a> Attributes<'a> {
                 copies.push(Attributes {
                     pairs: pairs.collect(),
                     proxied: self.proxied,
-                    accepts_masks: self.accepts_masks,
-                    has_derived_query: self.has_derived_query,
+                    masking: self.masking,
                     reading: self.router_ignores_case().then_some(Reading::IGNORES_CASE),
                     other_paths: None,
                 });
@@ -175,8 +184,7 @@ impl<'a> Attributes<'a> {
                 .map(|(name, value)| (owned(name), owned(value)))
                 .collect(),
             proxied: self.proxied,
-            accepts_masks: self.accepts_masks,
-            has_derived_query: self.has_derived_query,
+            masking: self.masking,
             reading: self.reading,
             other_paths: self.other_paths.clone(),
         }
@@ -188,7 +196,9 @@ impl<'a> Attributes<'a> {
 
     /// Adds the attributes of `other` that this set lacks, even beyond [`MAX_ATTRIBUTES`].
     pub(crate) fn add_missing(&mut self, other: Self) {
-        self.has_derived_query |= other.has_derived_query;
+        if other.has_derived_query() {
+            self.mark_query_as_derived();
+        }
         for (name, value) in other.pairs {
             if !self.pairs.iter().any(|(known, _)| *known == name) {
                 self.pairs.push((name, value));
@@ -205,23 +215,25 @@ impl<'a> Attributes<'a> {
     /// Says that `url.query` is the query of a request, so that reports mask a credential in it.
     #[doc(hidden)]
     pub const fn mark_query_as_derived(&mut self) {
-        self.has_derived_query = true;
+        self.masking = Masking::DerivedQuery;
     }
 
     pub(crate) const fn has_derived_query(&self) -> bool {
-        self.has_derived_query
+        matches!(self.masking, Masking::DerivedQuery)
     }
 
     /// Whether an operator has given `url.query` as a report shows it, with a masked credential.
     pub(crate) fn is_masked_query(&self, name: &str) -> bool {
-        self.accepts_masks && name == WHOLE_QUERY && self.value(name).is_some_and(is_masked_query)
+        self.masking == Masking::Accepted
+            && name == WHOLE_QUERY
+            && self.value(name).is_some_and(is_masked_query)
     }
 
     /// Lets a mask, the `***SUFFIX#HASH` that reports show in place of a credential, stand for that credential when its
     /// overrides and counters are looked up. Use it only for an operator's query: a caller could otherwise pass for
     /// another.
     pub const fn accept_masks(&mut self) {
-        self.accepts_masks = true;
+        self.masking = Masking::Accepted;
     }
 
     /// Whether an attribute's value is an [accepted](Self::accept_masks) mask.
@@ -231,7 +243,7 @@ impl<'a> Attributes<'a> {
     }
 
     pub(crate) fn mask(&self, name: &str) -> Option<Mask<'_>> {
-        if !self.accepts_masks {
+        if self.masking != Masking::Accepted {
             return None;
         }
         Mask::parse(self.value(name)?)

@@ -72,6 +72,8 @@ pub enum Change {
     /// Charges the cost even if that exceeds the limit.
     Charge,
     /// Counts the cost as failures. If the rule has a ban, reaching the limit bans the key.
+    ///
+    /// A cost of zero counts nothing, and bans the key only if its charges have already exhausted the limit.
     Failure,
     /// Deletes all counts of the key, and lifts its ban and its pause.
     Reset,

@@ -20,7 +20,7 @@ use super::{
         total::{self, NewTotal, Written},
     },
     pause,
-    replication::tombstones,
+    replication::{sum, tombstones},
     shard::{Shard, insert},
     table::Table,
     write,
@@ -70,6 +70,12 @@ pub(super) fn record_failure(shard: &mut Shard, clock: ClockReading, ask: &Ask) 
     if remaining_under_rule(&shard.table, clock.now, ask) > Nanos::ZERO {
         return;
     }
+    if ask.cost == Cost::ZERO {
+        if is_exhausted(shard, clock, ask) {
+            begin_ban(shard, clock, key, rule, &terms);
+        }
+        return;
+    }
     let id = CounterId::new(key, rule, Part::Failures);
     adjust::force_charge(shard, clock, id, rule, ask.cost.units(), NO_PERMIT);
     let cell = shard.table.total(id).unwrap_or_default();
@@ -79,6 +85,17 @@ pub(super) fn record_failure(shard: &mut Shard, clock: ClockReading, ask: &Ask) 
     if failures >= rule.capacity() {
         begin_ban(shard, clock, key, rule, &terms);
     }
+}
+
+/// Whether a key's charges have reached both the ask's limit and the one that admitted the last of them. A key that
+/// stayed within an override, or within a limit that has been lowered since, has not earned a ban.
+fn is_exhausted(shard: &Shard, clock: ClockReading, ask: &Ask) -> bool {
+    sum::with_total(&shard.table, clock, ask.key, &ask.rule, |state, at| {
+        state.is_some_and(|state| {
+            let capacity = state.recorded_capacity.max(ask.rule.capacity());
+            CounterUsage::at(&ask.rule, state, at).used() >= capacity
+        })
+    })
 }
 
 /// Deletes a key's charges and failures and bans it, escalating from its earlier bans in any store.

@@ -89,8 +89,10 @@ pub(crate) async fn ban_if_exhausted(
 fn refusal_of(limit: &LimitCheck) -> Option<Ask> {
     if limit.limit.counts_responses() {
         let is_exact = limit.decider == Decider::Owner && !limit.degraded;
-        let failure = limit.ask().ban_after_report(&limit.verdict);
-        return failure.filter(|_| is_exact && !limit.verdict.is_allowed());
+        let failure = limit.ask().ban_after_report(&limit.verdict)?;
+        // The check is no failure itself, so the owner decides from the charges alone.
+        let cost = Cost::ZERO;
+        return (is_exact && !limit.verdict.is_allowed()).then_some(Ask { cost, ..failure });
     }
     let mut refusal = limit.limit.refusal_to_count(limit.key, &limit.verdict)?;
     // The shadow switch changes only the check's own rule.

@@ -38,8 +38,16 @@ const STRAIGHT_TO_STANDBY: Route = Route::Standby { link: 0, number: 0 };
 /// The limits of one check, grouped by owner.
 pub(super) struct CheckPlan<'a> {
     groups: Plan,
-    /// The peers that `groups` refers to by index, once for each role; `None` for one that has left the cluster.
-    peers: SmallVec<[(Option<&'a Arc<Link>>, LimitRole); 2]>,
+    /// What `groups` refers to by index.
+    peers: SmallVec<[Destination<'a>; 2]>,
+}
+
+/// A peer, and the role of the limits that one request asks it to decide.
+#[derive(Clone, Copy)]
+struct Destination<'a> {
+    /// `None` if the peer has left the cluster.
+    owner: Option<&'a Arc<Link>>,
+    role: LimitRole,
 }
 
 /// The limits of one role that one peer owns.
@@ -88,13 +96,13 @@ impl<'a> CheckPlan<'a> {
 
     /// The place of a peer's limits. Adds the peer to `peers` if it is new.
     fn place_at(&mut self, link: Option<&'a Arc<Link>>, role: LimitRole) -> Place {
-        let is_same = |known: &(Option<&Arc<Link>>, LimitRole)| {
-            known.0.map(Arc::as_ptr) == link.map(Arc::as_ptr) && known.1 == role
+        let is_same = |known: &Destination<'_>| {
+            known.owner.map(Arc::as_ptr) == link.map(Arc::as_ptr) && known.role == role
         };
         if let Some(index) = self.peers.iter().position(is_same) {
             return Place::At(index);
         }
-        self.peers.push((link, role));
+        self.peers.push(Destination { owner: link, role });
         Place::At(self.peers.len() - 1)
     }
 
@@ -110,7 +118,7 @@ impl<'a> CheckPlan<'a> {
 
     pub(super) fn remote(&self) -> impl Iterator<Item = RemoteGroup<'a, '_>> {
         self.groups.remote().iter().map(|group| {
-            let (owner, role) = self.peers[group.owner];
+            let Destination { owner, role } = self.peers[group.owner];
             let limits = &group.limits;
             RemoteGroup {
                 owner,
@@ -126,7 +134,7 @@ impl<'a> CheckPlan<'a> {
         mut keep: impl FnMut(Option<&Arc<Link>>, usize) -> bool,
     ) {
         self.groups
-            .retain_remote(|owner, limit| keep(self.peers[owner].0, limit));
+            .retain_remote(|owner, limit| keep(self.peers[owner].owner, limit));
     }
 
     pub(super) fn has_remote(&self) -> bool {

@@ -28,7 +28,7 @@ struct Ban {
 }
 
 impl BannedKeys {
-    /// Lists a banned key. A full list drops the key that was seen longest ago.
+    /// Lists a key that is banned, or whose ban is on its way to the owner. A full list drops the key that was seen longest ago.
     pub(super) fn record(
         &self,
         now: Nanos,
@@ -50,7 +50,10 @@ impl BannedKeys {
             },
             alias,
             counters_id: check.limit.counters_id(),
-            end: now.saturating_add(check.verdict.more_after),
+            end: now.saturating_add(match check.rule.ban {
+                Some(pending) if !check.is_banned() => pending.length,
+                Some(_) | None => check.verdict.more_after,
+            }),
             last_seen: now,
         };
         let mut bans = self.0.lock();
@@ -70,18 +73,20 @@ impl BannedKeys {
             .find_map(|(key, ban)| (ban.alias == Some(alias)).then_some(*key))
     }
 
-    /// Removes the bans that have expired, and those that do not apply under these policies. Returns the number of the latter.
-    pub(crate) fn remove_ended(&self, now: Nanos, policies: &Policies) -> usize {
-        let mut bans = self.0.lock();
-        bans.retain(|_, ban| ban.end > now);
-        bans.extract_if(.., |_, ban| !ban.applies_under(policies))
-            .count()
+    /// The number of listed bans that applied under the `old` policies, and do not under the `new` ones. They stay in
+    /// the list unreported, because they apply again if the edit is undone.
+    pub(crate) fn count_ended(&self, now: Nanos, old: &Policies, new: &Policies) -> usize {
+        let bans = self.0.lock();
+        let has_ended =
+            |ban: &&Ban| ban.end > now && ban.applies_under(old) && !ban.applies_under(new);
+        bans.values().filter(has_ended).count()
     }
 
     pub(crate) fn report(&self, now: Nanos, policies: &Policies) -> Vec<ListedBan> {
-        self.remove_ended(now, policies);
-        let bans = self.0.lock();
-        Vec::from_iter(bans.iter().map(|(key, ban)| ListedBan {
+        let mut bans = self.0.lock();
+        bans.retain(|_, ban| ban.end > now);
+        let current = bans.iter().filter(|(_, ban)| ban.applies_under(policies));
+        Vec::from_iter(current.map(|(key, ban)| ListedBan {
             hash: (key.high(), key.low()),
             name: ban.name.clone(),
             attributes: ban.attributes.clone(),

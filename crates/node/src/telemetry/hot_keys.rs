@@ -207,23 +207,8 @@ impl HotKeys {
         decision: &DecidedCheck,
         closed_keys: &ClosedKeys,
     ) {
+        self.list_bans(now, &sample, decision);
         let Sample { names, weight } = sample;
-        for limit in decision.limits.iter().filter(|limit| limit.is_banned()) {
-            if let Some((_, name)) = names.iter().find(|(key, _)| *key == limit.key) {
-                let bans = match limit.rule.is_enforced() {
-                    true => &self.bans,
-                    false => &self.shadow_bans,
-                };
-                let alias = name.aliases.iter().find(|it| it.key == limit.key);
-                bans.record(
-                    now,
-                    limit,
-                    &name.text,
-                    &name.attributes,
-                    alias.map(|it| it.alias),
-                );
-            }
-        }
         if weight == 0 {
             return;
         }
@@ -278,6 +263,35 @@ impl HotKeys {
             periods.samples = 0;
             self.stride
                 .store(weight.saturating_mul(2), Ordering::Relaxed);
+        }
+    }
+
+    fn list_bans(&self, now: Nanos, sample: &Sample, decision: &DecidedCheck) {
+        // If a report exhausts a limit while its owner stalls, the ban starts later. A report has no weight.
+        let is_ban_pending = |limit: &LimitCheck| {
+            sample.weight == 0
+                && limit.limit.counts_responses()
+                && limit.ask().ban_after_report(&limit.verdict).is_some()
+        };
+        for limit in decision
+            .limits
+            .iter()
+            .filter(|it| it.is_banned() || is_ban_pending(it))
+        {
+            if let Some((_, name)) = sample.names.iter().find(|(key, _)| *key == limit.key) {
+                let bans = match limit.rule.is_enforced() {
+                    true => &self.bans,
+                    false => &self.shadow_bans,
+                };
+                let alias = name.aliases.iter().find(|it| it.key == limit.key);
+                bans.record(
+                    now,
+                    limit,
+                    &name.text,
+                    &name.attributes,
+                    alias.map(|it| it.alias),
+                );
+            }
         }
     }
 

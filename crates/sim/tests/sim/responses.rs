@@ -1,12 +1,12 @@
 //! Limits that only need room, such as those with `statuses`, beside the other limits of a check.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use tokio::time::sleep;
 use tollgate_limit::{
-    BanSpec, CallKind, CheckOptions, Cost, CostSource, Counted, DecidedBy, Decision, Enforcement,
-    Fallback, Limit, LimitOptions, LimitSpec, Nanos, Outcome, Policies, Reason, SetAsideSpec,
-    Share, StatusSpec,
+    AlgorithmSpec, BanSpec, CallKind, CheckOptions, Cost, CostSource, Counted, DecidedBy, Decision,
+    Enforcement, Fallback, Limit, LimitOptions, LimitSpec, Nanos, Outcome, Policies, Reason,
+    SetAsideSpec, Share, StatusSpec,
 };
 use tollgate_node::Timeouts;
 use tollgate_sim::{
@@ -31,6 +31,7 @@ const BAN: BanSpec = BanSpec {
 };
 
 type Definition = (LimitSpec, LimitOptions);
+type Change = fn(&mut Definition);
 
 fn plain(name: &str, units: u64) -> Definition {
     (limit(name, units, window(HOUR)), LimitOptions::default())
@@ -62,7 +63,7 @@ fn load(rig: &Rig, limits: &[Definition]) {
 }
 
 async fn send(rig: &Rig, seat: Seat, values: Values<'_>, options: CheckOptions) -> Decision {
-    let node: Arc<_> = rig.node(seat).unwrap();
+    let node = rig.node(seat).unwrap();
     let question = question(CallKind::Acquire, values, Cost::ONE).unwrap();
     let checked = node.check_with(node.now(), &question, options);
     checked.unwrap().decision().await
@@ -100,7 +101,7 @@ async fn flood(rig: &Rig, values: Values<'_>, options: CheckOptions) -> u64 {
 
 /// A limit of each algorithm and with each option, none of which refuses.
 fn second_limits() -> Vec<Definition> {
-    let changes: [(&str, fn(&mut Definition)); 17] = [
+    let changes: [(&str, Change); 17] = [
         ("statuses", count_404),
         ("statuses-ban", |it| {
             count_404(it);
@@ -138,7 +139,7 @@ fn second_limits() -> Vec<Definition> {
         ("fallback-fair", |it| it.0.fallback = Fallback::LocalFair),
         ("minority", |it| it.1.falls_back_in_minority = true),
         ("tolerance", |it| {
-            it.0.algorithm = tollgate_limit::AlgorithmSpec::FixedWindow { window: HOUR };
+            it.0.algorithm = AlgorithmSpec::FixedWindow { window: HOUR };
             it.1.tolerance = Share::new(0.05);
         }),
         ("meter", |it| it.1.is_metered = true),
@@ -147,7 +148,7 @@ fn second_limits() -> Vec<Definition> {
         }),
         ("fair-by", |it| {
             let window = Nanos::from_millis(60_000);
-            it.0.algorithm = tollgate_limit::AlgorithmSpec::TokenBucket {
+            it.0.algorithm = AlgorithmSpec::TokenBucket {
                 window,
                 burst: None,
             };
@@ -272,5 +273,23 @@ fn a_key_that_merged_counts_exhaust_is_banned_and_listed() {
             assert!(is_banned(&decision), "{decision:?}");
         }
         assert_eq!(listed(), keys.len());
+    });
+}
+
+#[test]
+fn a_ban_that_waits_for_a_stalled_owner_is_listed() {
+    run(3, Timeouts::adaptive(), async |rig| {
+        load(rig, &[scanners(2)]);
+        let key = rig.value_at(Seat(2), "scanner", 0).unwrap();
+        report(rig, ENTRY, &key).await;
+        sleep(Duration::from_secs(1)).await;
+        rig.suspend(Seat(2));
+        report(rig, ENTRY, &key).await;
+        sleep(Duration::from_millis(200)).await;
+        rig.resume(Seat(2));
+        sleep(Duration::from_secs(10)).await;
+        let listed = rig.node(ENTRY).unwrap().listed_bans(Enforcement::Enforced);
+        assert_eq!(listed.len(), 1);
+        assert!(is_banned(&check(rig, &[("scanner", &key)]).await));
     });
 }
