@@ -17,6 +17,12 @@ limit = 1
 window = '1d'
 ";
 const PUBLISHED: &str = r#"{"creationTime": "2027-01-01", "prefixes": [{"ipv6Prefix": "2001:db8::/64"}, {"ipv4Prefix": "192.0.2.0/27"}]}"#;
+const LINES: &str = r#"{"cidr":"192.0.2.0/27","sblid":"X1"}
+{"cidr":"2001:db8::/64","sblid":"X2"}
+{"type":"metadata","records":2}
+"#;
+const GEOFEED: &str =
+    "# prefix,country,region,city,code\n192.0.2.0/27,NL,NL-ZH,Den Haag,2511\n2001:db8::/64,US,,,\n";
 
 fn host_with_list(list: impl AsRef<[u8]>) -> Host {
     let host = Host::new();
@@ -178,6 +184,12 @@ fn a_list_reads_the_same_however_it_is_saved() {
         plain.replace('\n', "\r").into(),
         b"# Caf\xe9\n\"2001:DB8::/64\",\n192.0.2.0 - 192.0.2.31".into(),
         br#"["192.0.2.0/27", "2001:db8::/64"]"#.into(),
+        br#"{"prefixes": [{"ip_prefix": "192.0.2.0/27"}], "ipv6_prefixes": [{"ipv6_prefix": "2001:db8::/64"}]}"#.into(),
+        LINES.into(),
+        format!("\u{feff}{}", LINES.replace('\n', "\r\n\r\n")).into(),
+        GEOFEED.into(),
+        GEOFEED.replace(',', "\t").into(),
+        utf16(&GEOFEED.replace(',', ";")),
         utf16(plain),
         utf16(PUBLISHED),
     ] {
@@ -205,6 +217,9 @@ fn a_broken_list_is_named_and_never_quoted() {
         ("::1\nhunter2\n", "line 2"),
         (r#"{"prefixes": ["hunter2"#, "invalid JSON"),
         (r#"{"hunter2": 1}"#, "prefixes"),
+        (r#"{"hunter2": ["192.0.2.0/24"]}"#, "run: jq -r"),
+        ("{\"cidr\": \"::1\"}\n{\"hunter2\": 1}", "entry 2"),
+        ("::1 TO ::9", "line 1"),
         (r#"{"prefixes": [{"ipv4Prefix": "hunter2"}]}"#, "entry 1"),
     ] {
         let printed = assert_exit(
@@ -225,6 +240,45 @@ fn a_broken_list_is_named_and_never_quoted() {
     ] {
         host.write("p/a.toml", POLICIES.replace(old, new));
         host.assert_rejects("policies check p/a.toml", cause);
+    }
+}
+
+#[test]
+fn a_doubtful_blocklist_loads_with_a_warning() {
+    let private = "198.51.100.0/24\n10.1.0.0/16\n";
+    for (list, more, warning) in [
+        (private, "limit = 0", Some("remove 10.1.0.0/16")),
+        ("fc00::/7", "limit = 0", Some("private addresses")),
+        (private, "limit = 0\nexcept = { ip = ['10.0.0.0/8'] }", None),
+        (private, "limit = 5", None),
+        (
+            "192.0.2.0/24\n198.51.100.0/2",
+            "limit = 5",
+            Some("matches all of 192.0.0.0/2"),
+        ),
+        (
+            "::1\r\n2001:db8::/3\r\n\r\n",
+            "limit = 5",
+            Some("looks cut off"),
+        ),
+        ("192.0.2.1/24", "limit = 0", None),
+        ("192.0.2.0/24\n240.0.0.0/4", "limit = 0", None),
+    ] {
+        let host = host_with_list(list);
+        host.write(
+            "p/a.toml",
+            format!(
+                "[[limit]]\nname = 'a'\nmatch.ip.file = 'lists/friends.txt'\nwindow = '1m'\n{more}"
+            ),
+        );
+        let folder = host.directory.path();
+        assert_exit(folder, "policies check p", 0, warning.unwrap_or("valid"));
+        assert_exit(
+            folder,
+            "policies check --strict p",
+            if warning.is_some() { 2 } else { 0 },
+            "",
+        );
     }
 }
 

@@ -3,15 +3,25 @@
 //! A plain list has an address, a network or a range on each line, and comments after `#` or `;`. No error quotes the
 //! text, because a policy can name any file.
 
-use std::net::IpAddr;
+use std::{net::IpAddr, slice};
 
 use ipnet::{IpNet, Ipv4Subnets, Ipv6Subnets};
-use serde_json::Value;
+use serde_json::{Deserializer, Value};
 use tollgate_limit::{parse_address, parse_network};
 
 const MAX_NETWORKS: usize = 250_000;
 const FORMS: &str =
     "expected an address, a network such as 192.0.2.0/24, or a range such as 192.0.2.1-192.0.2.9";
+/// The members of a JSON entry that hold a network.
+const JSON_MEMBERS: [&str; 5] = [
+    "ipv4Prefix",
+    "ipv6Prefix",
+    "ip_prefix",
+    "ipv6_prefix",
+    "cidr",
+];
+const JSON_FORMS: &str = "expected a network, as in {\"prefixes\": [{\"ipv4Prefix\": \"192.0.2.0/24\"}]}; to list every \
+                          network of other JSON, run: jq -r '.. | strings | select(test(\"^[0-9a-fA-F:.]+/[0-9]+$\"))' FILE";
 
 /// Whether the first line with content starts with an address, or there is none.
 #[must_use]
@@ -54,26 +64,45 @@ pub(crate) fn parse(text: &str) -> Result<Vec<IpNet>, String> {
     }
 }
 
-/// Reads `{"prefixes": [{"ipv4Prefix": "..."}]}`, as search engines publish it, or an array of strings.
+/// Reads the `prefixes` of search engines and clouds, an array, or an object on each line.
 fn parse_json(text: &str) -> Result<Vec<IpNet>, String> {
-    let json: Value =
-        serde_json::from_str(text).map_err(|error| format!("invalid JSON: {error}"))?;
-    let entries = json.get("prefixes").unwrap_or(&json).as_array();
-    let mut all = Vec::new();
-    for (number, entry) in (1..).zip(entries.ok_or("expected an array named \"prefixes\"")?) {
-        let values = [
-            entry.get("ipv4Prefix"),
-            entry.get("ipv6Prefix"),
-            Some(entry),
+    let values: Result<Vec<Value>, _> = Deserializer::from_str(text).into_iter().collect();
+    let values = values.map_err(|error| format!("invalid JSON: {error}"))?;
+    let entries = values.iter().flat_map(|value| {
+        let arrays = [
+            value.get("prefixes").or(Some(value)),
+            value.get("ipv6_prefixes"),
         ];
-        let texts = values.into_iter().flatten().filter_map(Value::as_str);
-        let networks: Option<Vec<_>> = texts.map(|text| parse_network(text.trim())).collect();
-        let networks = networks.filter(|networks| !networks.is_empty());
-        all.extend(networks.ok_or_else(|| {
-            format!("entry {number}: expected a network in ipv4Prefix or ipv6Prefix")
-        })?);
+        let arrays = arrays.into_iter().flatten();
+        arrays.flat_map(|it| {
+            it.as_array()
+                .map_or_else(|| slice::from_ref(it), Vec::as_slice)
+        })
+    });
+    let mut all = Vec::new();
+    for (number, entry) in (1..).zip(entries) {
+        let members = JSON_MEMBERS.iter().filter_map(|name| entry.get(name));
+        let texts = members.chain([entry]).filter_map(Value::as_str);
+        let networks: Option<Vec<_>> = texts.map(parse_network).collect();
+        // Spamhaus ends its list with a summary.
+        let is_summary = entry.get("type").is_some_and(|kind| kind == "metadata");
+        let networks = networks.filter(|networks| !networks.is_empty() || is_summary);
+        all.extend(networks.ok_or_else(|| format!("entry {number}: {JSON_FORMS}"))?);
     }
     Ok(all)
+}
+
+/// The network of the last line, if it looks cut off: `198.51.100.0/24` has become `198.51.100.0/2`.
+pub(crate) fn truncated_network(text: &str) -> Option<IpNet> {
+    let last = text
+        .rsplit(['\n', '\r'])
+        .map(content)
+        .find(|it| !it.is_empty())?;
+    let written = words(last).next()?;
+    let network = parse_network(written)?;
+    let has_host_bits = parse_address(written.split_once('/')?.0)? != network.network();
+    let shortest_usual = if network.addr().is_ipv4() { 8 } else { 16 };
+    (has_host_bits && network.prefix_len() < shortest_usual).then_some(network)
 }
 
 fn content(line: &str) -> &str {
@@ -89,8 +118,15 @@ fn words(line: &str) -> impl Iterator<Item = &str> {
 /// The networks of one line. Anything that might be a further address or a host name is refused, not ignored.
 fn networks(line: &str) -> Option<Vec<IpNet>> {
     let is_count = |word: &str| word.bytes().all(|it| it.is_ascii_digit());
+    let is_country = |word: &str| word.len() == 2 && word.bytes().all(|it| it.is_ascii_uppercase());
     match *words(line).collect::<Vec<_>>() {
         [only] => Some(vec![parse_network(only)?]),
+        // A geofeed (RFC 8805): the network, its country and places.
+        [first, country, ref places @ ..]
+            if is_country(country) && places.iter().all(|it| parse_network(it).is_none()) =>
+        {
+            Some(vec![parse_network(first)?])
+        }
         [first, last] if line.contains('-') => range(parse_address(first)?, parse_address(last)?),
         // Some lists say how often an address was reported.
         [first, count] if is_count(count) && !line.contains(',') => {

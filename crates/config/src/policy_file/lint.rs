@@ -6,6 +6,7 @@
 mod amounts;
 mod fair_share;
 mod head;
+mod networks;
 mod notation;
 mod routes;
 mod tolerance;
@@ -18,6 +19,7 @@ use toml::Spanned;
 
 use super::{
     attributes::RawAttributes,
+    network_files::NetworkFiles,
     raw_amount::RawNumber,
     raw_limit::{Conditions, RawLimit, RawPolicy},
 };
@@ -104,6 +106,18 @@ impl<'a> Linter<'a> {
                 .into_iter()
                 .chain(routes::warnings(limit, from_caller))
                 .chain(fair_share::warnings(limit))
+            {
+                self.warn(&span, field, Some(text));
+            }
+        }
+    }
+
+    /// Checks the files of networks that the limits of one policy name.
+    pub(super) fn check_networks(&mut self, limits: &[&RawLimit], files: &NetworkFiles) {
+        for limit in limits {
+            let truncated = networks::truncated_files(limit, files);
+            for (span, field, text) in
+                truncated.chain(networks::blocked_private_range(limit, limits))
             {
                 self.warn(&span, field, Some(text));
             }
