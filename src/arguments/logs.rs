@@ -170,6 +170,7 @@ impl FollowArguments {
             time: self.time.clone(),
             time_format: self.time_format.clone(),
             start,
+            zone: jiff::tz::TimeZone::system(),
         }
     }
 }

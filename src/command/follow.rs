@@ -17,7 +17,7 @@ use tollgate_limit::Nanos;
 use tollgate_logs::{
     access_log::{
         Lines,
-        live::{CountedResponses, DroppedRow, LiveLog, MAX_ROW_AGE, ResponseReport},
+        live::{CountedResponses, DroppedRow, LiveLog, MESSAGE_INTERVAL, ResponseReport},
     },
     format::printable,
 };
@@ -33,8 +33,6 @@ use crate::{
 const MAX_QUEUED_BYTES: usize = 16 << 20;
 const POLICY_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// The least time between two messages about one cause.
-const MESSAGE_INTERVAL: Nanos = Nanos::from_millis(60_000);
 
 type Queued = (ResponseReport, OwnedSemaphorePermit);
 
@@ -223,7 +221,7 @@ impl Follower<'_> {
         connection: &mut Connection,
         report: &ResponseReport,
     ) -> Result<Value, Failure> {
-        while unix_time().saturating_sub(report.time) <= MAX_ROW_AGE {
+        while unix_time() <= report.deadline {
             let token = self.token.lock().clone();
             let call = Call::post("/v1/check-request", report.body.clone().into())
                 .with_token(token.as_deref());
@@ -248,7 +246,7 @@ impl Follower<'_> {
             sleep(RETRY_INTERVAL).await;
         }
         Err(Failure::Runtime(
-            "the node did not take the report within a minute".to_owned(),
+            "the node did not take the report before it was too old to count".to_owned(),
         ))
     }
 }

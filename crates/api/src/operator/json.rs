@@ -404,6 +404,10 @@ pub(crate) struct CountedResponsesBody<'a> {
     pub(crate) key_attributes: Vec<&'a str>,
     /// The header in which a trusted proxy passes the client's address.
     pub(crate) client_ip_header: &'a str,
+    /// The networks in the node's `http.trusted_proxies`.
+    pub(crate) trusted_proxies: Vec<String>,
+    /// The shortest window of the limits with `statuses`.
+    pub(crate) shortest_window_ms: u64,
 }
 
 /// Whether one limit applies to a check.

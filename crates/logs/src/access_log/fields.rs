@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use jiff::tz::Offset;
 use thiserror::Error;
 use tollgate_limit::{Cost, MAX_UNITS, Nanos, Policy};
 
@@ -124,6 +125,8 @@ pub(crate) fn parse_status(text: &str) -> Option<u16> {
 pub(crate) struct TimeReader<'a> {
     field: Option<&'a str>,
     format: Option<&'a TimeFormat>,
+    /// Applies to a time without a zone.
+    pub(super) offset: Offset,
     /// The first number that looked like a date.
     date_like: Option<String>,
     /// Whether another time was near 1970, as in a trace that counts seconds from its start.
@@ -137,6 +140,7 @@ impl<'a> TimeReader<'a> {
         Self {
             field,
             format,
+            offset: Offset::UTC,
             date_like: None,
             is_relative: false,
             was_missing: false,
@@ -149,11 +153,12 @@ impl<'a> TimeReader<'a> {
         let text = text.ok_or_else(|| Fault::Absent {
             name: self.field.unwrap_or("time").to_owned(),
         })?;
-        let time = parse(&text, self.format)?;
+        let time = parse(&text, self.format, self.offset)?;
         if self.field.is_none() && is_near_epoch(time) {
             // Beside a timestamp, a small number is a duration. A date alone is too coarse to use.
             let names = TIME_NAMES.iter().filter(|name| **name != "date");
-            let mut times = names.filter_map(|name| parse(record.value(name)?, self.format).ok());
+            let mut times =
+                names.filter_map(|name| parse(record.value(name)?, self.format, self.offset).ok());
             if let Some(timestamp) = times.find(|time| !is_near_epoch(*time)) {
                 return Ok(timestamp);
             }

@@ -115,7 +115,12 @@ impl LineParser {
         }
     }
 
-    /// Parses the current line as a text entry; `None` for a comment.
+    /// The current line, without a collector's envelope.
+    pub(super) fn line(&self) -> &str {
+        &self.line
+    }
+
+    /// Parses the current line as a text entry; `None` for a comment or a server message.
     pub(super) fn text(&self) -> Result<Option<Record<'_>>, Fault> {
         if self.is_comment() {
             return Ok(None);
@@ -138,6 +143,7 @@ impl LineParser {
         for line in prefix::candidates(&self.line) {
             match entry::record(line) {
                 Ok(record) => return Ok(Some(record)),
+                Err(_) if proxy_formats::is_haproxy_message(line) => return Ok(None),
                 Err(why) => fault = why,
             }
             let record = proxy_formats::haproxy(line)

@@ -3,12 +3,16 @@
 //! A report can ban, so this reader is stricter than a backtest. It believes a forwarded address only behind a trusted
 //! proxy, and it drops every row that an earlier run may have reported.
 
-use std::collections::BTreeMap;
+use std::{cmp, collections::BTreeMap, mem, net::IpAddr};
 
+use ipnet::IpNet;
+use jiff::{Timestamp, tz::TimeZone};
 use serde::Deserialize;
 use serde_json::json;
 use thiserror::Error;
-use tollgate_limit::{AttributeRules, Nanos, client_address, is_private, parse_address};
+use tollgate_limit::{
+    AttributeRules, Nanos, client_address, is_private, parse_address, parse_network,
+};
 
 use super::{
     fields::{Fault, TimeReader, parse_status},
@@ -16,16 +20,27 @@ use super::{
     line_parser::{Expected, LineParser},
     log_set::{LogError, LogOptions},
     names::{header_of, same_name},
+    proxy_formats::ends_as_traefik,
     record::{AUTHORIZATION, Record},
     template::Template,
     time::TimeFormat,
 };
-use crate::format::printable;
+use crate::format::{format_duration, printable};
 
 /// A node counts a response when it is reported, so a backlog would look like a burst.
-pub const MAX_ROW_AGE: Nanos = Nanos::from_millis(60_000);
+const MAX_ROW_AGE: Nanos = Nanos::from_millis(60_000);
+/// A row may be this old under any window, because many logs have only whole seconds.
+const TOLERATED_ROW_AGE: Nanos = Nanos::from_millis(2_000);
+/// The least time between two messages about one cause.
+pub const MESSAGE_INTERVAL: Nanos = Nanos::from_millis(60_000);
+const TRAEFIK_WARNING: &str = "in Traefik's default log format, a visitor can forge rows and get any address banned; \
+                               set `accessLog.format: json`";
 /// The number of rows after which a missing attribute or a lone address is pointed out.
 const SURVEYED_ROWS: u64 = 100;
+
+/// The fields in which Caddy and Traefik log the connection's address, beside a client that they may take from a header.
+const CADDY_PEER: &str = "request.remote_ip";
+const TRAEFIK_PEER: &str = "ClientAddr";
 
 /// What a policy counts: the member `responses` of `POST /v1/explain`.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Eq)]
@@ -36,9 +51,20 @@ pub struct CountedResponses {
     attributes: Vec<String>,
     key_attributes: Vec<String>,
     client_ip_header: String,
+    /// Nodes of 0.8.0 send neither this nor the window.
+    #[serde(default)]
+    trusted_proxies: Vec<String>,
+    shortest_window_ms: Option<u64>,
 }
 
 impl CountedResponses {
+    /// A backlog of half a window cannot double a key's count.
+    fn max_row_age(&self) -> Nanos {
+        self.shortest_window_ms.map_or(MAX_ROW_AGE, |window| {
+            Nanos::from_millis(window / 2).clamp(TOLERATED_ROW_AGE, MAX_ROW_AGE)
+        })
+    }
+
     fn has_key_of_credentials(&self) -> bool {
         self.key_attributes
             .iter()
@@ -49,8 +75,8 @@ impl CountedResponses {
 /// The report of one response.
 #[derive(Debug)]
 pub struct ResponseReport {
-    /// The row's Unix time.
-    pub time: Nanos,
+    /// The Unix time after which the row is too old to count.
+    pub deadline: Nanos,
     pub client: String,
     /// For `POST /v1/check-request`.
     pub body: String,
@@ -62,17 +88,32 @@ pub enum DroppedRow {
     #[error("unreadable: {0}")]
     Unreadable(#[from] Fault),
     #[error(
-        "logged before this command started; if it is new, log times in UTC or with their zone"
+        "logged before this command started; if it is new and its time has no zone, set TZ to the proxy's"
     )]
     BeforeStart,
-    #[error("logged over a minute ago; see that the proxy does not buffer its log")]
-    Old,
-    #[error("its time is in the future; log times in UTC or with their zone")]
+    #[error(
+        "logged over {} ago; unless the request took that long, see that the proxy does not buffer its log",
+        format_duration(*.0)
+    )]
+    Old(Nanos),
+    #[error("its time is in the future; if it has no zone, set TZ to the proxy's")]
     Future,
     #[error("no client address; if a field holds it, pass --field ip=FIELD")]
     NoClient,
     #[error("it shows only a proxy's address; log the header that holds the client's")]
     OnlyProxy,
+    #[error(
+        "its address is in the node's http.trusted_proxies, and a proxy is never banned; \
+         log the header that holds the client's address, and pass --trusted-proxies"
+    )]
+    TrustedProxy,
+    #[error(
+        "the log's server took its address from a header, but the proxy that sent it is not trusted; \
+         list that proxy in the node's http.trusted_proxies and in --trusted-proxies"
+    )]
+    UntrustedProxy,
+    #[error("it follows an unreadable line of Traefik's log, so a visitor may have written it")]
+    AfterFragment,
 }
 
 /// Reads one log, a line at a time.
@@ -82,6 +123,11 @@ pub struct LiveLog {
     /// Set by the first line that holds a response.
     parser: Option<LineParser>,
     rows: RowReader,
+    /// Whether the last line with content was unreadable.
+    has_fragment: bool,
+    /// When to warn again, if the log is in Traefik's default format.
+    next_traefik_warning: Option<Nanos>,
+    warnings: Vec<String>,
 }
 
 /// The settings of a [`LiveLog`].
@@ -93,6 +139,8 @@ pub struct LiveOptions {
     pub time_format: Option<TimeFormat>,
     /// The Unix time before which rows are dropped.
     pub start: Nanos,
+    /// The host's zone.
+    pub zone: TimeZone,
 }
 
 #[derive(Debug)]
@@ -101,6 +149,8 @@ struct RowReader {
     counted: CountedResponses,
     /// The raw fields of the counted attributes.
     fields: Vec<String>,
+    /// The proxies that the node trusts.
+    node_proxies: Vec<IpNet>,
     survey: Survey,
 }
 
@@ -132,12 +182,16 @@ impl LiveLog {
             options,
             counted: CountedResponses::default(),
             fields: Vec::new(),
+            node_proxies: Vec::new(),
             survey: Survey::default(),
         };
         Ok(Self {
             expected,
             parser: None,
             rows,
+            has_fragment: false,
+            next_traefik_warning: None,
+            warnings: Vec::new(),
         })
     }
 
@@ -165,6 +219,8 @@ impl LiveLog {
             ))));
         }
         self.rows.fields = AttributeRules::fields(&counted.attributes);
+        let proxies = counted.trusted_proxies.iter();
+        self.rows.node_proxies = proxies.filter_map(|text| parse_network(text)).collect();
         let is_logged =
             |name: &&String| !name.starts_with("route") && *name != tollgate_limit::AMBIGUOUS_PATH;
         let unseen_attributes = counted
@@ -189,10 +245,24 @@ impl LiveLog {
             .take()
             .unwrap_or_else(|| LineParser::new(line, self.expected.clone()));
         parser.load(line);
+        if ends_as_traefik(parser.line()) && self.next_traefik_warning.is_none_or(|due| due <= now)
+        {
+            self.next_traefik_warning = Some(now.saturating_add(MESSAGE_INTERVAL));
+            self.warnings.push(TRAEFIK_WARNING.to_owned());
+        }
         let result = match parser.any() {
+            // Traefik does not escape a line break in the user name. In another log, a guesser could hide rows this way.
+            Ok(Some(_))
+                if mem::take(&mut self.has_fragment) && self.next_traefik_warning.is_some() =>
+            {
+                Err(DroppedRow::AfterFragment)
+            }
             Ok(Some(record)) => self.rows.read(record, now),
             Ok(None) => Ok(None),
-            Err(fault) => Err(fault.into()),
+            Err(fault) => {
+                self.has_fragment = true;
+                Err(fault.into())
+            }
         };
         if was_detected || self.rows.survey.rows > 0 || line.starts_with("#Fields:") {
             self.parser = Some(parser);
@@ -200,18 +270,19 @@ impl LiveLog {
         result
     }
 
-    /// Says what the log lacks, once it has had enough rows or has ended. Each warning is returned once.
+    /// Returns the new warnings. Those about what the log lacks come once it has had enough rows, or has ended.
     pub fn take_warnings(&mut self, has_ended: bool) -> Vec<String> {
+        let mut warnings = mem::take(&mut self.warnings);
         let survey = &mut self.rows.survey;
         if survey.rows < SURVEYED_ROWS && !(has_ended && survey.rows > 0) {
-            return Vec::new();
+            return warnings;
         }
         let unseen = survey.unseen_attributes.drain(..);
-        let mut warnings = Vec::from_iter(unseen.map(|name| {
+        warnings.extend(unseen.map(|name| {
             if name.eq_ignore_ascii_case(AUTHORIZATION) {
                 return format!(
-                    "the policy uses {name}, which none of the first rows has, so guessed tokens may go uncounted; \
-                     if your site takes tokens, log the user REDACTED for requests with that header, and never its value"
+                    "the policy uses {name}, which none of the first rows has, so guessed tokens, and passwords without \
+                     a logged user name, go uncounted; examples/public-site shows how to mark such requests in each proxy's log"
                 );
             }
             format!("the policy uses {name}, which none of the first rows has; if requests have it, log it, or pass --field {name}=FIELD")
@@ -243,6 +314,10 @@ impl RowReader {
         {
             return Ok(None);
         }
+        // HAProxy's status for a client that left before the response.
+        if record.exact("status") == Some("-1") {
+            return Ok(None);
+        }
         let status = record
             .value("status")
             .and_then(parse_status)
@@ -257,7 +332,12 @@ impl RowReader {
         if !is_counted && !is_surveyed {
             return Ok(None);
         }
-        let client = self.client(&record);
+        let client =
+            self.client(&record)
+                .and_then(|client| match contains(&self.node_proxies, client) {
+                    true => Err(DroppedRow::TrustedProxy),
+                    false => Ok(client.to_string()),
+                });
         if is_surveyed {
             self.survey
                 .observe(&record, client.as_deref().ok(), counted);
@@ -265,49 +345,68 @@ impl RowReader {
         if !is_counted {
             return Ok(None);
         }
-        let time = TimeReader::new(
-            self.options.time.as_deref(),
-            self.options.time_format.as_ref(),
-        )
-        .read(&record)?;
+        let time = self.time(&record, now)?;
+        let max_age = counted.max_row_age();
+        let deadline = time.saturating_add(max_age);
         if time < self.options.start {
             Err(DroppedRow::BeforeStart)
-        } else if now.saturating_sub(time) > MAX_ROW_AGE {
-            Err(DroppedRow::Old)
+        } else if now > deadline {
+            Err(DroppedRow::Old(max_age))
         } else if time.saturating_sub(now) > MAX_ROW_AGE {
             Err(DroppedRow::Future)
         } else {
             let client = client?;
             Ok(self
                 .body(&record, &client, status)
-                .map(|body| ResponseReport { time, client, body }))
+                .map(|body| ResponseReport {
+                    deadline,
+                    client,
+                    body,
+                }))
         }
     }
 
+    /// A time without a zone is local or in UTC, whichever is nearer to `now`. A proxy in a container often uses UTC.
+    fn time(&self, record: &Record<'_>, now: Nanos) -> Result<Nanos, Fault> {
+        let options = &self.options;
+        let mut reader = TimeReader::new(options.time.as_deref(), options.time_format.as_ref());
+        let in_utc = reader.read(record)?;
+        let instant = Timestamp::from_nanosecond(now.as_nanos().into()).unwrap_or_default();
+        reader.offset = options.zone.to_offset(instant);
+        let local = reader.read(record)?;
+        Ok(cmp::min_by_key(in_utc, local, |time| {
+            time.as_nanos().abs_diff(now.as_nanos())
+        }))
+    }
+
     /// The last address that a trusted proxy vouches for. Some servers log a whole list as the client.
-    fn client(&self, record: &Record<'_>) -> Result<String, DroppedRow> {
+    fn client(&self, record: &Record<'_>) -> Result<IpAddr, DroppedRow> {
+        let logs = &self.options.logs;
+        let logged = record.value("ip");
+        let is_renamed = logs.renames.iter().any(|(name, _)| name == "ip");
+        let traefik_peer = record.exact(TRAEFIK_PEER);
+        let outer_proxy = traefik_peer
+            .or_else(|| record.exact(CADDY_PEER))
+            .and_then(parse_address)
+            .filter(|peer| !is_renamed && logged.and_then(parse_address) != Some(*peer));
+        // The node trusts loopback by default, which may carry visitors. So its trust counts only if the server shares it.
         let trusts = |address| {
-            self.options
-                .logs
-                .trusted_proxies
-                .iter()
-                .any(|network| network.contains(&address))
+            contains(&logs.trusted_proxies, address)
+                || (outer_proxy.is_some() && contains(&self.node_proxies, address))
         };
         let address = |text: Option<String>| text.as_deref().and_then(parse_address);
-        let peer = address(client_address(
-            "x-forwarded-for",
-            record.value("ip"),
-            trusts,
-        ))
-        .ok_or(DroppedRow::NoClient)?;
+        let last_logged = address(client_address("x-forwarded-for", logged, trusts));
+        let peer = outer_proxy.or(last_logged).ok_or(DroppedRow::NoClient)?;
         if !trusts(peer) {
-            return Ok(peer.to_string());
+            return outer_proxy.map_or(Ok(peer), |_| Err(DroppedRow::UntrustedProxy));
         }
         let header = &self.counted.client_ip_header;
         let lines = Vec::from_iter(record.values(&format!("header.{header}")));
-        Ok(address(client_address(header, lines, trusts))
-            .ok_or(DroppedRow::OnlyProxy)?
-            .to_string())
+        // Traefik logs the whole list as the client. Caddy logs its first entry, which the visitor chooses.
+        let listed = last_logged.filter(|client| traefik_peer.is_some() && !trusts(*client));
+        address(client_address(header, lines, trusts))
+            .or(listed)
+            .ok_or(DroppedRow::OnlyProxy)
     }
 
     /// Describes the request as middleware does. `None` for a malformed request, which the proxy has not checked.
@@ -350,7 +449,10 @@ impl Survey {
         self.unseen_attributes.retain(|name| {
             if name.eq_ignore_ascii_case(AUTHORIZATION) && !counted.has_key_of_credentials() {
                 // A user's name shows Basic credentials, but no token.
-                return !record.has(AUTHORIZATION) && record.value("user") != Some("REDACTED");
+                let logs_every_header = record.exact(CADDY_PEER).is_some();
+                return !logs_every_header
+                    && !record.has(AUTHORIZATION)
+                    && record.value("user") != Some("REDACTED");
             }
             let fields = AttributeRules::fields(std::slice::from_ref(name));
             // Only an absolute URL names its host.
@@ -365,6 +467,10 @@ impl Survey {
             self.ignored_headers += u64::from(forwarded.is_some_and(|hops| !hops.contains(client)));
         }
     }
+}
+
+fn contains(networks: &[IpNet], address: IpAddr) -> bool {
+    networks.iter().any(|network| network.contains(&address))
 }
 
 #[cfg(test)]

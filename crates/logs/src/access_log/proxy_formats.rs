@@ -120,6 +120,27 @@ pub(super) fn haproxy(line: &str) -> Option<Record<'_>> {
     Some(record)
 }
 
+/// Whether `haproxy` logged this about a request of its own, such as the recipe's check, or about a failed connection.
+pub(super) fn is_haproxy_message(line: &str) -> bool {
+    let (client, rest) = word(line);
+    let Some((_, rest)) = rest.strip_prefix('[').and_then(|it| it.split_once("] ")) else {
+        return false;
+    };
+    let (frontend, _) = word(rest);
+    let is_listener = frontend.contains('/') && frontend.ends_with(':');
+    frontend.starts_with("<HTTPCLIENT>") || (is_listener && without_port(client).is_some())
+}
+
+/// Whether a line ends as Traefik's default format does: `COUNT "ROUTER" "SERVER" 2ms`.
+pub(super) fn ends_as_traefik(line: &str) -> bool {
+    let is_name = |word: &str| word == "-" || word.ends_with('"');
+    line.strip_suffix("ms").is_some_and(|line| {
+        let words = Vec::from_iter(line.rsplit(' ').take(4));
+        matches!(*words, [duration, server, router, count]
+            if is_digits(duration) && is_name(server) && is_name(router) && is_digits(count))
+    })
+}
+
 /// A W3C extended log entry. `names` come from the log's `#Fields:` directive.
 pub(super) fn w3c<'a>(names: &'a [String], line: &'a str) -> Result<Record<'a>, Fault> {
     // CloudFront separates fields with tabs and percent-encodes them, `%` included. IIS uses spaces.

@@ -6,7 +6,7 @@ use jiff::{
     Timestamp,
     civil::DateTime,
     fmt::{rfc2822, strtime},
-    tz::TimeZone,
+    tz::Offset,
 };
 use thiserror::Error;
 use tollgate_limit::Nanos;
@@ -84,7 +84,7 @@ impl FromStr for TimeFormat {
 /// # Errors
 /// The format is unknown or the time is out of range.
 pub fn parse_time(text: &str) -> Result<Nanos, TimeError> {
-    parse(text, None)
+    parse(text, None, Offset::UTC)
 }
 
 /// Whether `text` starts like `2026-03-03T10:`.
@@ -111,12 +111,19 @@ pub(super) const fn is_iso_time(text: &str) -> bool {
     )
 }
 
-pub(super) fn parse(text: &str, format: Option<&TimeFormat>) -> Result<Nanos, TimeError> {
+/// `offset` applies to a time without a zone.
+pub(super) fn parse(
+    text: &str,
+    format: Option<&TimeFormat>,
+    offset: Offset,
+) -> Result<Nanos, TimeError> {
     let text = text.trim();
     let since_epoch = |stamp: Timestamp| u128::try_from(stamp.as_nanosecond()).ok();
     // The outer `None` is a malformed time, the inner one a time out of range.
     let nanos = match (format, decimal(text)) {
-        (Some(TimeFormat::Pattern(layout)), _) => with_layout(layout, text).map(since_epoch),
+        (Some(TimeFormat::Pattern(layout)), _) => {
+            with_layout(layout, text, offset).map(since_epoch)
+        }
         (Some(TimeFormat::Unix(unit)), number) => number.map(|it| scale(it, (*unit).into())),
         (Some(TimeFormat::Spreadsheet), number) => number.map(|days| {
             // A fraction of a day is rarely exact, so round to the millisecond.
@@ -124,7 +131,7 @@ pub(super) fn parse(text: &str, format: Option<&TimeFormat>) -> Result<Nanos, Ti
             Some((nanos + MILLISECOND / 2) / MILLISECOND * MILLISECOND)
         }),
         (None, Some(number)) => Some(scale(number, unit_of(number.0))),
-        (None, None) => timestamp(text).map(since_epoch),
+        (None, None) => timestamp(text, offset).map(since_epoch),
     };
     nanos
         .ok_or_else(|| TimeError::Malformed {
@@ -137,7 +144,7 @@ pub(super) fn parse(text: &str, format: Option<&TimeFormat>) -> Result<Nanos, Ti
         })
 }
 
-fn timestamp(text: &str) -> Option<Timestamp> {
+fn timestamp(text: &str, offset: Offset) -> Option<Timestamp> {
     let text = text
         .strip_prefix('[')
         .and_then(|it| it.strip_suffix(']'))
@@ -153,25 +160,28 @@ fn timestamp(text: &str) -> Option<Timestamp> {
         }
         _ => text.strip_suffix("UTC").unwrap_or(text),
     };
+    let offset = if bare == text { offset } else { Offset::UTC };
     let iso = || {
         bare.get(..4).filter(|year| is_digits(year))?;
-        bare.parse().ok().or_else(|| {
-            TimeZone::UTC
-                .to_timestamp(bare.parse::<DateTime>().ok()?)
-                .ok()
-        })
+        bare.parse()
+            .ok()
+            .or_else(|| offset.to_timestamp(bare.parse::<DateTime>().ok()?).ok())
     };
     iso()
-        .or_else(|| LAYOUTS.iter().find_map(|layout| with_layout(layout, bare)))
+        .or_else(|| {
+            LAYOUTS
+                .iter()
+                .find_map(|layout| with_layout(layout, bare, offset))
+        })
         .or_else(|| Some(rfc2822::parse(text).ok()?.timestamp()))
 }
 
-fn with_layout(layout: &str, text: &str) -> Option<Timestamp> {
+fn with_layout(layout: &str, text: &str, offset: Offset) -> Option<Timestamp> {
     let parts = strtime::parse(layout, text).ok()?;
     parts
         .to_timestamp()
         .ok()
-        .or_else(|| TimeZone::UTC.to_timestamp(parts.to_datetime().ok()?).ok())
+        .or_else(|| offset.to_timestamp(parts.to_datetime().ok()?).ok())
 }
 
 /// The whole part and the fraction digits of a number with a decimal point or comma.

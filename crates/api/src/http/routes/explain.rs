@@ -6,6 +6,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use axum::{Extension, body::Body, extract::State, response::Response};
 use http::{Request, StatusCode};
+use ipnet::IpNet;
 use tollgate_limit::{Attributes, CallKind, Limit, Policy};
 
 use super::check::EXAMPLE;
@@ -39,6 +40,7 @@ pub(super) async fn explain<C: Checker, O: Operator>(
         respond_to(
             &*shared.checker,
             shared.operator.inspector(),
+            &shared.config.trusted_proxies,
             &caller,
             &body,
         )
@@ -49,6 +51,7 @@ pub(super) async fn explain<C: Checker, O: Operator>(
 fn respond_to(
     checker: &impl Checker,
     inspector: Option<&dyn Inspector>,
+    trusted_proxies: &[IpNet],
     caller: &Caller,
     body: &[u8],
 ) -> Result<Response, Problem> {
@@ -66,7 +69,7 @@ fn respond_to(
     let names = attributes.iter().map(|(name, _)| name);
     let block = inspector.and_then(|it| it.block_for(check.policy(), attributes));
     let body = ExplanationBody {
-        responses: counted_responses(checker, check.policy(), policy),
+        responses: counted_responses(checker, check.policy(), policy, trusted_proxies),
         blocked_by: block.map(|it| it.id.to_string()),
         limits: limits
             // An exemption that applies is named in the reasons of the other limits.
@@ -84,6 +87,7 @@ fn counted_responses<'a>(
     checker: &impl Checker,
     name: &str,
     policy: &'a Policy,
+    trusted_proxies: &[IpNet],
 ) -> Option<CountedResponsesBody<'a>> {
     fn distinct<T: Ord>(items: impl IntoIterator<Item = T>) -> Vec<T> {
         Vec::from_iter(BTreeSet::from_iter(items))
@@ -108,8 +112,10 @@ fn counted_responses<'a>(
     ];
     let header = policy.attribute_rules().client_ip_header.as_deref();
     limits()
-        .any(|limit| limit.counts_responses())
-        .then(|| CountedResponsesBody {
+        .filter(|limit| limit.counts_responses())
+        .filter_map(|limit| Some(limit.representative_rule()?.window().span()))
+        .min()
+        .map(|shortest_window| CountedResponsesBody {
             statuses: statuses(&Attributes::new()),
             get_statuses: statuses(&get),
             refusal_statuses: distinct(refusals.map(|status| status.as_u16())),
@@ -121,6 +127,8 @@ fn counted_responses<'a>(
                     .map(String::as_str),
             ),
             client_ip_header: header.unwrap_or("x-forwarded-for"),
+            trusted_proxies: trusted_proxies.iter().map(IpNet::to_string).collect(),
+            shortest_window_ms: shortest_window.as_nanos() / 1_000_000,
         })
 }
 

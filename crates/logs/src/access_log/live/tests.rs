@@ -17,6 +17,7 @@ fn open(configure: impl FnOnce(&mut LogOptions)) -> Result<LiveLog, LogError> {
         time: None,
         time_format: None,
         start: START,
+        zone: TimeZone::fixed(jiff::tz::offset(-5)),
     })?;
     log.set_counted(CountedResponses {
         statuses: vec![200, 403, 404],
@@ -27,6 +28,8 @@ fn open(configure: impl FnOnce(&mut LogOptions)) -> Result<LiveLog, LogError> {
             .into(),
         key_attributes: vec!["ip".to_owned()],
         client_ip_header: "x-forwarded-for".to_owned(),
+        trusted_proxies: vec!["127.0.0.0/8".to_owned(), "203.0.113.0/24".to_owned()],
+        shortest_window_ms: None,
     })?;
     Ok(log)
 }
@@ -77,6 +80,9 @@ fn a_visitor_cannot_name_another_address() {
         ),
         format!(r#"{{{time},"ClientHost":"192.0.2.1","request_Client-Ip":"198.51.100.9"}}"#),
         format!(
+            r#"{{{time},"ClientAddr":"203.0.113.1:4000","ClientHost":"198.51.100.9, 192.0.2.1"}}"#
+        ),
+        format!(
             r#"{{{time},"request":{{"client_ip":"10.0.0.1","headers":{{"X--Forwarded-For":["198.51.100.9"],"X-Forwarded-For":["192.0.2.1"]}}}}}}"#
         ),
     ] {
@@ -118,7 +124,12 @@ fn a_dropped_row_has_its_cause() {
             START,
             DroppedRow::OnlyProxy,
         ),
-        (line.clone(), later, DroppedRow::Old),
+        (line.clone(), later, DroppedRow::Old(MAX_ROW_AGE)),
+        (
+            line.replace("192.0.2.1", "203.0.113.1"),
+            START,
+            DroppedRow::TrustedProxy,
+        ),
     ] {
         assert_eq!(log.read(&line, now).unwrap_err(), cause);
     }
@@ -156,4 +167,78 @@ fn a_missing_attribute_and_a_lone_proxy_are_named_once() {
         matches!(&*warnings, [tokens, host, proxy] if tokens.contains("guessed tokens") && host.contains("uses host") && proxy.contains("10.0.0.1")),
         "{warnings:?}"
     );
+}
+
+#[test]
+fn a_header_is_not_believed_because_only_the_server_or_only_the_node_trusts_its_sender() {
+    let json = |fields| format!(r#"{{"ts":1798761600,"status":404,{fields}}}"#);
+    for (line, cause) in [
+        (
+            json(r#""ClientAddr":"192.0.2.1:4000","ClientHost":"198.51.100.9""#),
+            DroppedRow::UntrustedProxy,
+        ),
+        (
+            json(r#""request":{"remote_ip":"10.0.0.1","client_ip":"198.51.100.9"}"#),
+            DroppedRow::OnlyProxy,
+        ),
+        (
+            row("127.0.0.1 - -", "GET /", r#"404 0 "-" "-" "198.51.100.9""#),
+            DroppedRow::TrustedProxy,
+        ),
+    ] {
+        assert_eq!(
+            behind_proxy().read(&line, START).unwrap_err(),
+            cause,
+            "{line}"
+        );
+    }
+}
+
+#[test]
+fn only_a_time_without_a_zone_can_be_local() {
+    for (time, is_reported) in [
+        ("31/Dec/2026:19:00:00", true),
+        ("01/Jan/2027:00:00:00", true),
+        ("2026-12-31T19:00:00", true),
+        ("31/Dec/2026:19:00:00 +0000", false),
+        ("2026-12-31 19:00:00 UTC", false),
+        ("2026-12-31T19:00:00Z", false),
+    ] {
+        let line = row("192.0.2.1 - -", "GET /", "404 0").replace(TIME, &format!("[{time}]"));
+        assert_eq!(
+            behind_proxy().read(&line, START).is_ok(),
+            is_reported,
+            "{time}"
+        );
+    }
+}
+
+#[test]
+fn a_row_is_kept_for_half_the_shortest_window() {
+    for (window, age) in [(1_000, 2_000), (10_000, 5_000), (600_000, 60_000)] {
+        let mut log = behind_proxy();
+        log.rows.counted.shortest_window_ms = Some(window);
+        let report = log.read(&row("192.0.2.1 - -", "GET /", "404 0"), START);
+        assert_eq!(
+            report.unwrap().unwrap().deadline,
+            START.saturating_add(Nanos::from_millis(age))
+        );
+    }
+}
+
+#[test]
+fn traefiks_default_format_gets_a_warning_every_minute() {
+    let mut log = behind_proxy();
+    let line = row(
+        "192.0.2.1 - -",
+        "GET /",
+        r#"200 0 "-" "-" 8 "site@file" "-" 2ms"#,
+    );
+    let warned = (0..150).filter(|second| {
+        let now = START.saturating_add(Nanos::from_millis(second * 1_000));
+        log.read(&line, now).unwrap();
+        log.take_warnings(false)
+            .contains(&TRAEFIK_WARNING.to_owned())
+    });
+    assert_eq!(Vec::from_iter(warned), [0, 60, 120]);
 }
