@@ -116,7 +116,7 @@ fn busy_clients_raise_a_limit_and_part_of_an_hour_sets_no_hourly_one() {
         );
     }
     let policy = suggest(traffic.log(COMBINED), &[]);
-    assert_eq!(numbers(&policy), [600, 220, 100, 20]);
+    assert_eq!(numbers(&policy), [600, 220, 100, 20, 10]);
     for words in [
         "9 of 10 ordinary clients stayed within 71 per minute, and the busiest reached 72",
         "The limit is 3 times 71, rounded up",
@@ -315,7 +315,7 @@ fn site() -> Traffic {
     readers().with("#.2.1", 10, 80, "GET /dashboard/# 200")
 }
 
-const SITE_NUMBERS: [u64; 6] = [600, 240, 600, 100, 600, 20];
+const SITE_NUMBERS: [u64; 7] = [600, 240, 600, 100, 600, 20, 10];
 
 #[test]
 fn scanners_get_a_ban_and_move_no_number() {
@@ -330,6 +330,28 @@ fn scanners_get_a_ban_and_move_no_number() {
     assert!(policy.contains("tollgate follow --policy api"), "{policy}");
     let scanners = (240..248).map(|first| format!("{first}.0.4.1"));
     assert_eq!(refused_clients(&policy, &traffic), scanners.collect());
+}
+
+#[test]
+fn the_ban_counts_400_or_403_only_if_scanners_got_it() {
+    // Signed-out readers get 403 too, and a few tabs poll a removed route.
+    let visitors = || readers().with("#.1.1", 50, 2, "GET /account/# 403");
+    for (status, listed) in [
+        (404, vec![404]),
+        (400, vec![404, 400]),
+        (403, vec![404, 403]),
+    ] {
+        let traffic = visitors().with("#.4.1", 8, 40, &format!("GET /setup/# {status}"));
+        let traffic = traffic.with("#.1.1", 20, 9, "GET /api/banner 404");
+        let policy = suggest(traffic.log(COMBINED), &[]);
+        let entries = policy.split("{ status = ").skip(1);
+        let statuses =
+            entries.map(|entry| entry.split_once(',').unwrap().0.parse::<u16>().unwrap());
+        assert_eq!(Vec::from_iter(statuses), listed);
+        assert_eq!(numbers(&policy).last(), Some(&10), "{policy}");
+        let scanners = (240..248).map(|first| format!("{first}.0.4.1"));
+        assert_eq!(refused_clients(&policy, &traffic), scanners.collect());
+    }
 }
 
 #[test]
@@ -361,7 +383,7 @@ fn named_crawlers_share_a_budget_that_spares_search_engines() {
         policy.contains("sent 60%") && policy.contains("= [\"*GPTBot*\"]"),
         "{policy}"
     );
-    assert_eq!(numbers(&policy)[..6], SITE_NUMBERS);
+    assert_eq!(numbers(&policy)[..7], SITE_NUMBERS);
     assert_eq!(
         refused_clients(&policy, &traffic),
         [SHARED.to_owned()].into()
@@ -385,7 +407,7 @@ fn a_swarm_lowers_no_limit_and_gets_the_remedy_that_fits() {
         );
         let policy = suggest(traffic.log(COMBINED), &[]);
         assert!(policy.contains(words), "{policy}");
-        assert_eq!(numbers(&policy)[..6], SITE_NUMBERS);
+        assert_eq!(numbers(&policy)[..7], SITE_NUMBERS);
         let refused = refused_clients(&policy, &traffic);
         assert_eq!(
             refused.len(),

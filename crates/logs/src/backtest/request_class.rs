@@ -2,6 +2,8 @@
 
 /// The methods that change nothing.
 const READS: &str = r#"["GET", "HEAD", "OPTIONS"]"#;
+/// The methods of scanners. A file manager gets 404 for a `PROPFIND` of each file that it is about to upload.
+const PROBES: &str = r#"["GET", "HEAD", "POST"]"#;
 /// The endings of the paths that a browser loads as parts of a page. JSON and XML are missing, because APIs use them.
 const STATIC_ENDINGS: &str = ".css .js .mjs .map .wasm .png .jpg .jpeg .gif .webp .avif .svg .ico \
                               .woff .woff2 .ttf .otf .eot .mp3 .m4a .mp4 .webm .m4s .ts /_next/image";
@@ -22,13 +24,13 @@ pub(super) enum RequestClass {
     Page,
     Write,
     Login,
-    /// Requests that got 404, other than for static files.
+    /// Requests that count towards a scanner's ban if they get one of its statuses.
     Missing,
 }
 
 impl RequestClass {
-    /// The lines that make a limit count this class.
-    pub(super) fn conditions(self) -> String {
+    /// The lines that make a limit count this class. Only `Missing` has `statuses`.
+    pub(super) fn conditions(self, statuses: &[&str]) -> String {
         let patterns = Vec::from_iter(STATIC_ENDINGS.split(' ').map(|end| format!("\"*{end}\",")));
         let lines = Vec::from_iter(patterns.chunks(12).map(|line| line.join(" ")));
         let files = format!("[\n  {}\n]", lines.join("\n  "));
@@ -39,7 +41,10 @@ impl RequestClass {
             Self::Write => format!("match.method = \"*\"\nexcept.method = {READS}"),
             Self::Login => format!("match.method = \"POST\"\nmatch.path = {LOGIN_PATHS}"),
             Self::Missing => {
-                format!("ban.for = \"1h\"\nstatuses = [{{ status = 404, except.path = {files} }}]")
+                let entries = Vec::from_iter(statuses.iter().map(|status| {
+                    format!("{{ status = {status}, distinct = \"path\", match.method = {PROBES}, except.path = {files} }}")
+                }));
+                format!("ban.for = \"1h\"\nstatuses = [{}]", entries.join(", "))
             }
         }
     }

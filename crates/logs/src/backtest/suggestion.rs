@@ -104,6 +104,8 @@ impl Suggestion {
         let mut budgets = Vec::from_iter(survey.crawlers.budget(log));
         survey.census.separates_crawlers = !budgets.is_empty();
 
+        sizing::set_statuses(&mut limits, &survey.census);
+
         let swarming = survey.census.clients(Role::Swarming);
         let mut swarm = Swarm::of(swarming);
         draft.pass(&mut ordered, |_, now, _, visit| {
@@ -173,7 +175,7 @@ impl Draft<'_> {
                     let status = Details::new(&values).status;
                     let limits = plan.limits().iter().zip(&self.classes);
                     let matching = limits.filter(|(limit, class)| match class {
-                        RequestClass::Missing => status == "404" && !first.matches(&attributes),
+                        RequestClass::Missing => limit.counts_status(404, &attributes),
                         RequestClass::Static
                         | RequestClass::Page
                         | RequestClass::Write
@@ -234,7 +236,7 @@ impl Survey {
         self.busiest
             .count(visit.client, address.map(|(_, value)| value));
         self.networks.count(visit.address, visit.client);
-        let is_missing = visit.classes.contains(&RequestClass::Missing);
+        let is_missing = visit.status == "404" && visit.classes.contains(&RequestClass::Missing);
         self.dead_links += u64::from(is_missing && budgets::is_spared(visit.user_agent));
         self.census.count(visit, self.crawlers.count(visit));
     }
@@ -272,7 +274,7 @@ impl Survey {
         }
         if (busiest.refused - busiest.too_high_by) * 3 > log.requests {
             warnings.push(format!(
-                "{address} sent over a third of the requests. {PROXY_ADVICE}"
+                "{address} sent over a third of the requests. {PROXY_ADVICE} If it is your office, exempt it."
             ));
         } else if self.networks.resemble_cdn(log.requests) {
             warnings.push(format!(

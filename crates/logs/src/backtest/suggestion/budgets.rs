@@ -236,7 +236,7 @@ impl Swarm {
             conditions: format!(
                 "{field} = {:?}\n{}",
                 selection.values,
-                RequestClass::Page.conditions()
+                RequestClass::Page.conditions(&[])
             ),
             is_disabled,
         })

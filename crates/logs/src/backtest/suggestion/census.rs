@@ -1,10 +1,11 @@
 //! Classifies each client by what it sent in the whole log.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
-use tollgate_limit::KeyHash;
+use tollgate_limit::{KeyHash, Nanos};
 
-use crate::backtest::request_class::RequestClass;
+use super::MAX_CLIENTS;
+use crate::backtest::{request_class::RequestClass, tally::peaks::Peaks};
 
 /// Clients share this many profiles by their hash, which bounds the memory at about 55 MB.
 const PROFILES: u64 = 3_500_000;
@@ -12,6 +13,8 @@ const PROFILES: u64 = 3_500_000;
 pub(super) const MIN_REQUESTS: u16 = 10;
 /// Fewer logins cannot raise their limit above its minimum.
 const MIN_GUESSES: u16 = 7;
+/// What some sites give a scanner in place of 404, as for an unknown host or a denied file.
+const REJECTIONS: [&str; 2] = ["400", "403"];
 
 /// One logged request.
 pub(super) struct Visit<'a> {
@@ -42,6 +45,8 @@ pub(super) enum Role {
 #[derive(Default)]
 pub(super) struct Census {
     profiles: HashMap<u32, Profile>,
+    /// For each of [`REJECTIONS`], how often each client got it.
+    rejections: BTreeMap<&'static str, Peaks>,
     pub(super) separates_crawlers: bool,
 }
 
@@ -57,6 +62,13 @@ struct Profile {
 
 impl Census {
     pub(super) fn count(&mut self, visit: &Visit<'_>, is_crawler: bool) {
+        if let Some(status) = REJECTIONS.into_iter().find(|it| *it == visit.status)
+            && visit.classes.contains(&RequestClass::Missing)
+        {
+            let clients = self.rejections.entry(status);
+            let clients = clients.or_insert_with(|| Peaks::new(Nanos::MAX, MAX_CLIENTS));
+            clients.count(Nanos::ZERO, visit.client, 1);
+        }
         let profile = self.profiles.entry(slot(visit.client)).or_default();
         profile.is_crawler |= is_crawler;
         profile.wants_more_than_pages |= !visit.classes.contains(&RequestClass::Page);
@@ -79,6 +91,17 @@ impl Census {
     pub(super) fn clients(&self, role: Role) -> u64 {
         let roles = self.profiles.values().map(|profile| self.role_of(*profile));
         roles.filter(|other| *other == role).count() as u64
+    }
+
+    /// The statuses other than 404 that a quarter of the scanners got often enough for a ban.
+    pub(super) fn scanner_statuses(&self) -> impl Iterator<Item = &'static str> {
+        let scanners = self.clients(Role::Scanner).max(1);
+        self.rejections.iter().filter_map(move |(status, clients)| {
+            let rejected = clients.iter().filter(|(client, count)| {
+                *count >= MIN_REQUESTS.into() && self.role(*client) == Role::Scanner
+            });
+            (rejected.count() as u64 * 4 >= scanners).then_some(*status)
+        })
     }
 
     fn role_of(&self, profile: Profile) -> Role {

@@ -4,9 +4,9 @@
 //! and grows to include every client that fits within their headroom, until no further client fits. The rest are
 //! *outliers*. An outlier of any limit counts for none, and the other clients are *ordinary*.
 
-use std::collections::HashSet;
+use std::{collections::HashSet, mem};
 
-use tollgate_limit::{KeyHash, Nanos};
+use tollgate_limit::{HashKey, KeyHash, KeyHasher, Nanos};
 
 use super::{
     MAX_CLIENTS, MIN_CLIENTS,
@@ -22,6 +22,8 @@ const CLIENTS_PER_OUTLIER: u64 = 20;
 const MIN_SUSPECTS: u64 = 3;
 /// This many refused clients may be a group of users, such as a site's editors.
 const GROUP: usize = 10;
+/// Beyond this many missing paths in a window, each request for a further one counts.
+const MAX_PATHS: usize = 100_000;
 const HOUR: Nanos = Nanos::from_millis(3_600_000);
 
 /// One limit of a suggestion.
@@ -31,6 +33,8 @@ pub(super) struct SuggestedLimit {
     pub(super) purpose: &'static str,
     pub(super) class: RequestClass,
     pub(super) window: Nanos,
+    /// The responses that it counts, once for each path. Empty if it counts requests.
+    pub(super) statuses: Vec<&'static str>,
     /// The lowest number that is suggested, since a log may lack a heavy page or a busy visitor.
     pub(super) minimum: u64,
     /// The peaks of the ordinary clients, sorted.
@@ -39,12 +43,39 @@ pub(super) struct SuggestedLimit {
     pub(super) outliers: usize,
     /// The peaks of regular clients, scanners and guessers.
     peaks: Peaks,
+    paths: SeenPaths,
+}
+
+/// The paths that each client has asked for in the current aligned window.
+#[derive(Debug, Default)]
+struct SeenPaths {
+    window: u64,
+    pairs: HashSet<(KeyHash, KeyHash)>,
+}
+
+impl SeenPaths {
+    /// Returns whether the path is new for its client.
+    fn insert(&mut self, window: u64, visit: &Visit<'_>) -> bool {
+        if mem::replace(&mut self.window, window) != window {
+            self.pairs.clear();
+        }
+        let mut hasher = KeyHasher::new(&HashKey::new([0; 16]));
+        hasher.part(visit.path.as_bytes());
+        let pair = (visit.client, hasher.finish());
+        match self.pairs.len() < MAX_PATHS {
+            true => self.pairs.insert(pair),
+            false => !self.pairs.contains(&pair),
+        }
+    }
 }
 
 impl SuggestedLimit {
     pub(super) fn count(&mut self, now: Nanos, visit: &Visit<'_>, role: Role) {
+        let window = now.as_nanos() / self.window.as_nanos();
         if matches!(role, Role::Regular | Role::Scanner | Role::Guesser)
             && visit.classes.contains(&self.class)
+            && (self.statuses.is_empty()
+                || (self.statuses.contains(&visit.status) && self.paths.insert(window, visit)))
         {
             self.peaks.count(now, visit.client, 1);
         }
@@ -148,7 +179,9 @@ pub(super) fn drafts() -> Vec<SuggestedLimit> {
         ("writes", Write, 1, 100, "Writes, such as forms and uploads."),
         ("writes-hourly", Write, 60, 600, "The same requests over an hour, to stop slow spam."),
         ("logins", Login, 15, 20, "Login attempts, successful or not. Add your own login path if it is missing."),
-        ("scanners", Missing, 10, 10, "Bans a client that asks for many missing pages. Middleware reports the responses by itself.\n\
+        ("scanners", Missing, 10, 10, "Bans a client that asks for many different missing pages. If an API of yours responds with 404 in\n\
+                                       normal use, as a container registry does, add its paths to except.path.\n\
+                                       Middleware reports the responses by itself.\n\
                                        Behind a proxy, run: tail -n 0 -F access.log | tollgate follow --policy $POLICY"),
     ];
     Vec::from(
@@ -157,6 +190,8 @@ pub(super) fn drafts() -> Vec<SuggestedLimit> {
             purpose,
             class,
             window: Nanos::from_millis(minutes * 60_000),
+            statuses: Vec::from_iter((class == Missing).then_some("404")),
+            paths: SeenPaths::default(),
             minimum,
             ordinary: Vec::new(),
             outliers: 0,
@@ -165,12 +200,18 @@ pub(super) fn drafts() -> Vec<SuggestedLimit> {
     )
 }
 
+/// Adds the statuses that the log's scanners got in place of 404.
+pub(super) fn set_statuses(limits: &mut [SuggestedLimit], census: &Census) {
+    for limit in limits
+        .iter_mut()
+        .filter(|it| it.class == RequestClass::Missing)
+    {
+        limit.statuses.extend(census.scanner_statuses());
+    }
+}
+
 /// Gives each limit its ordinary clients, and drops the limits that a log of this `span` does not support.
 pub(super) fn set_numbers(limits: &mut Vec<SuggestedLimit>, census: &Census, span: Nanos) {
-    limits.retain(|limit| {
-        limit.class != RequestClass::Missing
-            || limit.peaks_of(census, Role::Scanner).next().is_some()
-    });
     let clients = census.clients(Role::Regular);
     let mut outliers = HashSet::new();
     for limit in &*limits {

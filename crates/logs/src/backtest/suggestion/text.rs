@@ -65,7 +65,7 @@ impl PolicyText {
                 limit.name,
                 limit.number(),
                 format_duration(limit.window),
-                limit.class.conditions()
+                limit.class.conditions(&limit.statuses)
             ));
             text.extend(["\n", &comment(&lines), &table]);
         }
