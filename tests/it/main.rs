@@ -48,6 +48,7 @@ mod policy_file;
 mod policy_folder;
 mod policy_forms;
 mod programs;
+mod public_site;
 mod readme;
 mod reference_tables;
 mod refusals;

@@ -17,6 +17,9 @@ use crate::harness::{
 };
 
 const WITHIN: Duration = Duration::from_secs(90);
+pub(crate) const BANS: &str = include_str!("statuses.toml");
+/// The time zone of each `tollgate follow`.
+pub(crate) const ZONE: &str = "Asia/Kolkata";
 const OTHER_LIMITS: &str = "
 [[limit]]
 policy = 'api'
@@ -45,18 +48,10 @@ window = '1h'
 ban.for = '1h'
 ";
 
-/// The first code block of this language in the guide.
-pub(crate) fn guide(language: &str) -> &'static str {
-    let mut blocks = include_str!("../../docs/guide/bans.md").split("```");
-    blocks
-        .find_map(|block| block.strip_prefix(language))
-        .unwrap()
-}
-
 fn start(nodes: u16, more: &[&str]) -> Dev {
     Dev::start(&DevOptions {
         nodes,
-        policies: &[guide("toml"), OTHER_LIMITS].concat(),
+        policies: &[BANS, OTHER_LIMITS].concat(),
         more,
     })
 }
@@ -93,7 +88,7 @@ pub(crate) fn used(dev: &Dev, limit: &str, ip: &str) -> Value {
     response.body["used"].take()
 }
 
-fn command(dev: &Dev, line: &str) -> String {
+pub(crate) fn command(dev: &Dev, line: &str) -> String {
     assert_exit(
         &dev.folder,
         &format!("{line} --to {}", dev.nodes[0].http),
@@ -111,9 +106,19 @@ pub(crate) struct Follower {
 impl Follower {
     /// Returns once a row with a time in whole seconds is newer than the command.
     pub(crate) fn start(dev: &Dev, node: usize, input: impl Into<Stdio>) -> Self {
+        Self::with_options(dev, node, input, &[])
+    }
+
+    pub(crate) fn with_options(
+        dev: &Dev,
+        node: usize,
+        input: impl Into<Stdio>,
+        options: &[&str],
+    ) -> Self {
         let output = dev.folder.join(format!("follow-{node}.log"));
         let mut command = tollgate();
         command.args(["follow", "--policy", "api", "--to", &dev.nodes[node].http]);
+        command.args(options).env("TZ", ZONE);
         let process = Process::spawn(command.stdin(input).stderr(File::create(&output).unwrap()));
         let follower = Self { process, output };
         follower.until_printed("counts the statuses");
@@ -134,18 +139,19 @@ impl Follower {
             .unwrap();
     }
 
+    pub(crate) fn printed(&self) -> String {
+        fs::read_to_string(&self.output).unwrap()
+    }
+
     pub(crate) fn until_printed(&self, words: &str) {
         until(words, WITHIN, || {
-            fs::read_to_string(&self.output)
-                .unwrap()
-                .contains(words)
-                .then_some(())
+            self.printed().contains(words).then_some(())
         });
     }
 
-    fn end(mut self) -> String {
+    pub(crate) fn end(mut self) -> String {
         assert!(self.process.0.wait().unwrap().success());
-        fs::read_to_string(&self.output).unwrap()
+        self.printed()
     }
 }
 
@@ -273,7 +279,7 @@ fn a_backtest_refuses_what_a_node_refuses() {
 #[test]
 fn a_backtest_names_a_ban_that_refused_nothing_and_spares_broken_images() {
     let host = crate::harness::Host::new();
-    host.write("policies.toml", guide("toml"));
+    host.write("policies.toml", BANS);
     let rows = |request: &str, count| format!("2027-01-02T00:00:00Z,{request}\n").repeat(count);
     let (guesses, images) = (
         rows("192.0.2.1,POST,/login,200", 5),
@@ -365,7 +371,7 @@ fn a_ban_that_cannot_work_gets_advice() {
     let idle = "[[limit]]\npolicy = 'idle'\nname = 'login'\ncount = 'failures'\nlimit = 5\nwindow = '1h'\n";
     let dev = Dev::start(&DevOptions {
         nodes: 1,
-        policies: &[guide("toml"), OTHER_LIMITS, idle].concat(),
+        policies: &[BANS, OTHER_LIMITS, idle].concat(),
         more: &PATIENT,
     });
     let node = &mut dev.node(0);
@@ -428,7 +434,7 @@ mod upgrade {
         };
         let mut dev = Dev::start_program(previous_release().as_ref(), &options);
         dev.stop(0);
-        fs::write(dev.folder.join("policies.toml"), guide("toml")).unwrap();
+        fs::write(dev.folder.join("policies.toml"), BANS).unwrap();
         dev.program = tollgate().get_program().into();
         dev.restart(0);
         crate::survival::until_settled(&dev, &[0, 1, 2]);

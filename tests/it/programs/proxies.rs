@@ -7,6 +7,7 @@ mod headers;
 mod lifecycle;
 mod outer_proxy;
 mod process;
+mod public_site;
 mod recipe;
 mod refusals;
 mod service;
@@ -17,6 +18,7 @@ use std::{fs, net::SocketAddr, time::Duration};
 use self::{
     client::Client,
     process::{Proxy, Timeouts},
+    public_site::bans_only_abusers,
     recipe::{CREDENTIALS, Recipe, Setup, code_block, edit},
     service::Service,
 };
@@ -56,6 +58,13 @@ recipe_tests!(oldest_caddy, OldestCaddy, "needs Debian's caddy");
 recipe_tests!(traefik, Traefik, "needs traefik");
 recipe_tests!(haproxy, Haproxy, "needs haproxy");
 recipe_tests!(envoy, Envoy, "needs envoy");
+
+recipe_tests!(public_site_nginx, Nginx, "needs nginx": bans_only_abusers);
+recipe_tests!(public_site_caddy, Caddy, "needs caddy": bans_only_abusers);
+recipe_tests!(public_site_oldest_caddy, OldestCaddy, "needs Debian's caddy": bans_only_abusers);
+recipe_tests!(public_site_traefik, Traefik, "needs traefik": bans_only_abusers);
+recipe_tests!(public_site_haproxy, Haproxy, "needs haproxy": bans_only_abusers);
+recipe_tests!(public_site_envoy, Envoy, "needs envoy": bans_only_abusers);
 
 #[test]
 #[ignore = "needs nginx"]

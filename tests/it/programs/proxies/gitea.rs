@@ -11,12 +11,14 @@ use super::{
     DEADLINE, address_of,
     client::Client,
     process::{Proxy, Timeouts, reserve_port},
+    public_site::{follow, trust_only_proxies, with_log},
     recipe::Recipe,
 };
 use crate::{
     harness::{Dev, DevOptions, PATIENT, Process, host::succeeded, now, until},
     programs::program,
-    statuses::{Follower, guide, used},
+    public_site::example,
+    statuses::used,
 };
 
 const PASSWORD: &str = "correct-horse";
@@ -28,51 +30,32 @@ const WRONG: &str = "Authorization: Basic YW5uOndyb25n";
 #[ignore = "needs gitea, nginx and caddy"]
 #[expect(clippy::print_stdout, reason = "shows the delay of the ban")]
 fn wrong_passwords_through_two_proxies_lead_to_one_ban() {
-    let dev = Dev::start(&DevOptions {
+    let mut dev = Dev::start(&DevOptions {
         nodes: 2,
-        policies: guide("toml"),
+        policies: &example("policies.toml").replace("limit = 20", "limit = 3"),
         more: &PATIENT,
     });
+    trust_only_proxies(&mut dev);
     let port = reserve_port();
     let service = port.local_addr().unwrap().as_socket().unwrap();
     let _gitea = start_gitea(&dev.folder, service);
-    let logs = ["nginx.log", "caddy.log"].map(|name| dev.folder.join(name).display().to_string());
-    let setups = [
-        (
-            0,
-            Recipe::Nginx.setup().replace(
-                "access_log off; ",
-                &guide("nginx").replace("/var/log/nginx/access.log", &logs[0]),
-            ),
-        ),
-        (
-            1,
-            Recipe::Caddy.setup().insert_before(
-                "forward_auth",
-                &guide("caddyfile").replace("/var/log/caddy/access.log", &logs[1]),
-            ),
-        ),
-    ];
-    let sites = setups.map(|(node, setup)| {
-        let proxy = Proxy::start(setup, address_of(&dev, node), service, Timeouts::Long);
-        let mut tail = Process::spawn(
-            Command::new("tail")
-                .args(["-F", &logs[node]])
-                .stdout(Stdio::piped()),
+    let sites = [(0, Recipe::Nginx), (1, Recipe::Caddy)].map(|(node, recipe)| {
+        let proxy = Proxy::start(
+            with_log(recipe),
+            address_of(&dev, node),
+            service,
+            Timeouts::Long,
         );
-        (
-            proxy,
-            Follower::start(&dev, node, tail.0.stdout.take().unwrap()),
-            tail,
-        )
+        let (follower, tail) = follow(recipe, &proxy, &dev, node);
+        (proxy, follower, tail)
     });
     let [nginx, caddy] = sites.each_ref().map(|(proxy, ..)| proxy);
     for (turn, proxy) in [nginx, caddy].into_iter().cycle().take(12).enumerate() {
-        assert_eq!(log_in(proxy, 1, PASSWORD), 303);
+        assert_eq!(log_in(proxy, 4, PASSWORD), 303);
         clone(proxy, &dev.folder.join(turn.to_string()));
     }
     // logrotate's `copytruncate`.
-    File::create(&logs[0]).unwrap();
+    File::create(nginx.path("tollgate.log")).unwrap();
     nginx
         .client(3)
         .expect(401, "GET /api/v1/user", &["Authorization: Bearer guess"]);
@@ -81,7 +64,8 @@ fn wrong_passwords_through_two_proxies_lead_to_one_ban() {
         proxy.client(2).expect(401, "GET /api/v1/user", &[WRONG]);
     }
     until("four guesses count", DEADLINE, || {
-        (used(&dev, "passwords", "127.0.0.2") == 4).then_some(())
+        let counts = ["passwords", "basic-auth"].map(|limit| used(&dev, limit, "127.0.0.2"));
+        (counts == [2, 2]).then_some(())
     });
     assert_eq!(log_in(nginx, 2, "wrong"), 200);
     let last_guess = now();
@@ -90,10 +74,14 @@ fn wrong_passwords_through_two_proxies_lead_to_one_ban() {
     for proxy in [nginx, caddy] {
         assert_eq!(log_in(proxy, 2, PASSWORD), 429);
         proxy.client(2).expect(429, "GET /api/v1/user", &[RIGHT]);
-        proxy.client(1).expect(200, "GET /api/v1/user", &[RIGHT]);
+        proxy.client(4).expect(200, "GET /api/v1/user", &[RIGHT]);
     }
-    assert_eq!(used(&dev, "passwords", "127.0.0.1"), 0);
-    assert_eq!(used(&dev, "passwords", "127.0.0.3"), 1);
+    for limit in ["passwords", "basic-auth", "scanners"] {
+        assert_eq!(
+            ["127.0.0.3", "127.0.0.4"].map(|ip| used(&dev, limit, ip)),
+            [0, 0]
+        );
+    }
 }
 
 fn clone(proxy: &Proxy, folder: &Path) {
@@ -102,6 +90,8 @@ fn clone(proxy: &Proxy, folder: &Path) {
         proxy.address
     );
     let mut git = Command::new("git");
+    // Git cannot choose its source address.
+    git.args(["-c", "http.extraHeader=X-Forwarded-For: 127.0.0.4"]);
     git.args(["clone", "-q", &url]).arg(folder);
     succeeded(&git.env("no_proxy", "*").output().unwrap());
 }

@@ -3,6 +3,7 @@
 use std::{
     fs::{self, File},
     net::{SocketAddr, TcpStream},
+    path::PathBuf,
     process::{Child, Command},
     thread,
 };
@@ -76,7 +77,6 @@ impl Proxy {
         let log = File::create(directory.path().join("log")).unwrap();
         command
             .current_dir(&directory)
-            .env_clear()
             .env("HOME", directory.path());
         command.stdout(log.try_clone().unwrap()).stderr(log);
         let child = command.spawn().unwrap();
@@ -122,8 +122,13 @@ impl Proxy {
         });
     }
 
+    /// A file in its working directory.
+    pub(super) fn path(&self, name: &str) -> PathBuf {
+        self.directory.path().join(name)
+    }
+
     pub(super) fn log(&self) -> String {
-        fs::read_to_string(self.directory.path().join("log")).unwrap_or_default()
+        fs::read_to_string(self.path("log")).unwrap_or_default()
     }
 }
 

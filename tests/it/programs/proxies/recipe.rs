@@ -76,7 +76,7 @@ impl Recipe {
 impl Setup {
     fn new(name: &str, arguments: &str, files: Vec<(&'static str, String)>) -> Self {
         let mut command = Command::new(program(name));
-        command.args(arguments.split(' '));
+        command.args(arguments.split(' ')).env_clear();
         Self {
             command,
             files,

@@ -1,4 +1,5 @@
 //! The service behind the proxy. It echoes each request, allows any origin, and has a gallery and a few paths that fail.
+//! The header `Wanted-Status` chooses the status of any other path.
 
 use std::{
     io,
@@ -82,7 +83,10 @@ async fn respond(request: Request<Incoming>) -> io::Result<Response<Full<Bytes>>
         "/status/403" => 403,
         "/status/502" => 502,
         "/disconnect" => return Err(io::ErrorKind::ConnectionAborted.into()),
-        _ => 200,
+        _ => head
+            .headers
+            .get("wanted-status")
+            .map_or(200, |it| it.to_str().unwrap().parse().unwrap()),
     };
     let body = body.collect().await.map_err(io::Error::other)?.to_bytes();
     let echo = format!(
