@@ -188,6 +188,7 @@ fn a_list_reads_the_same_however_it_is_saved() {
         LINES.into(),
         format!("\u{feff}{}", LINES.replace('\n', "\r\n\r\n")).into(),
         GEOFEED.into(),
+        GEOFEED.to_lowercase().into(),
         GEOFEED.replace(',', "\t").into(),
         utf16(&GEOFEED.replace(',', ";")),
         utf16(plain),

@@ -10,8 +10,8 @@ use serde_json::{Deserializer, Value};
 use tollgate_limit::{parse_address, parse_network};
 
 const MAX_NETWORKS: usize = 250_000;
-const FORMS: &str =
-    "expected an address, a network such as 192.0.2.0/24, or a range such as 192.0.2.1-192.0.2.9";
+const FORMS: &str = "expected an address, a network such as 192.0.2.0/24, or a range such as 192.0.2.1-192.0.2.9; \
+                     write # before any other text";
 /// The members of a JSON entry that hold a network.
 const JSON_MEMBERS: [&str; 5] = [
     "ipv4Prefix",
@@ -118,7 +118,8 @@ fn words(line: &str) -> impl Iterator<Item = &str> {
 /// The networks of one line. Anything that might be a further address or a host name is refused, not ignored.
 fn networks(line: &str) -> Option<Vec<IpNet>> {
     let is_count = |word: &str| word.bytes().all(|it| it.is_ascii_digit());
-    let is_country = |word: &str| word.len() == 2 && word.bytes().all(|it| it.is_ascii_uppercase());
+    let is_country =
+        |word: &str| word.len() == 2 && word.bytes().all(|it| it.is_ascii_alphabetic());
     match *words(line).collect::<Vec<_>>() {
         [only] => Some(vec![parse_network(only)?]),
         // A geofeed (RFC 8805): the network, its country and places.
