@@ -71,7 +71,7 @@ fn with_cors(recipe: Recipe, origin: &str) -> Setup {
         Recipe::Nginx | Recipe::Nginx429 => setup
             .insert_before("server {", &block(1))
             .insert_before("add_header Retry-After", &block(2)),
-        Recipe::Caddy | Recipe::OldestCaddy => setup.insert_before("forward_auth", &block(3)),
+        Recipe::Caddy | Recipe::OldestCaddy => setup.insert_before("forward_auth 127", &block(3)),
         Recipe::Traefik => setup
             .insert_before("retry:\n", &block(4))
             .replace("[withdraw, retry]", "[cors, withdraw, retry]"),

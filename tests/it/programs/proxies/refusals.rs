@@ -173,7 +173,7 @@ fn a_browser_does_not_keep_a_refused_script() {
     let policies = "limit = [{ policy = 'api', name = 'a', key = ['ip'], match.path = '*.js', limit = 1, window = '1d' }]";
     let (cluster, service) = (Dev::start_alone(&options(policies)), Service::start());
     let setup = Recipe::Caddy.setup().insert_before(
-        "forward_auth ",
+        "forward_auth 127",
         "@static path *.js\nheader @static Cache-Control max-age=86400\n",
     );
     let proxy = start(setup, &cluster, service.address);
