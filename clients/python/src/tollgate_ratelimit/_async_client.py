@@ -11,6 +11,7 @@ from ._driver import Driver
 from ._errors import RateLimited
 from ._lease import PermitLease, ReservationLease
 from ._tls import Path, TlsFiles
+from ._withdrawal import Withdrawal
 
 
 class AsyncClient:
@@ -124,8 +125,9 @@ class AsyncClient:
         return AsyncPermit(self, await self._acquire(check_body(attributes, policy, limit, cost), max_wait))
 
     async def _acquire(self, body: bytes, max_wait: float | None) -> Decision:
-        acquire = self._calls.admit(b"/v1/acquire", body, max_wait)
-        decision = await self._driver.run_shielded(acquire, max_wait is None, undo=self._calls.release)
+        withdrawal = Withdrawal()
+        acquire = self._calls.admit(b"/v1/acquire", body, max_wait, withdrawal)
+        decision = await self._driver.run_shielded(acquire, max_wait is None, self._calls.undo_acquire, withdrawal)
         if not decision.allowed:
             raise RateLimited(decision)
         return decision

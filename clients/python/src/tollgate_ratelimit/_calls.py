@@ -23,6 +23,7 @@ from ._node import Node
 from ._tally import logger
 from ._tls import TlsFiles
 from ._transport import SMALL_BODY_BYTES, Call, Overloaded, Transport
+from ._withdrawal import Withdrawal
 
 Attributes = Mapping[str, str | int | float | Decimal | bool | UUID | IPv4Address | IPv6Address | None]
 InlineLimit = Mapping[str, Any]
@@ -67,16 +68,21 @@ class Calls:
         """The arguments for a client's `repr`, without the token."""
         return f"{self.transport.urls}, timeout={self._timeout}, fail_closed={self._fail_closed}"
 
-    def decide(self, path: bytes, body: bytes, max_wait: float | None = None) -> Operation[Decision]:
+    def decide(
+        self, path: bytes, body: bytes, max_wait: float | None = None, withdrawal: Withdrawal | None = None
+    ) -> Operation[Decision]:
+        """`withdrawal` applies only with `max_wait`."""
         if max_wait is None:
             return self.decide_once(path, body)
         if not 0 <= max_wait < math.inf:
             raise ValueError(f"max_wait must be a number of seconds, not {max_wait!r}")
-        return self._wait_for_turn(path, body, max_wait)
+        return self._wait_for_turn(path, body, max_wait, withdrawal)
 
-    def admit(self, path: bytes, body: bytes, max_wait: float | None) -> Operation[Decision]:
+    def admit(
+        self, path: bytes, body: bytes, max_wait: float | None, withdrawal: Withdrawal | None = None
+    ) -> Operation[Decision]:
         """Decides whether a block of code may run, and waits out a leaky bucket's delay."""
-        return (yield from _after_delay((yield from self.decide(path, body, max_wait))))
+        return (yield from _after_delay((yield from self.decide(path, body, max_wait, withdrawal))))
 
     def decide_request(self, fields: dict[str, Any]) -> Operation[Decision]:
         body, headers = _encode_request(fields)
@@ -128,6 +134,12 @@ class Calls:
         yield from self._await_any_node()
         return (yield from self.adjust(b"/v1/release", _encode({"permit_id": decision.permit_id})))
 
+    def undo_acquire(self, decision: Decision) -> Operation[None]:
+        """Returns the permits and the charges of a grant whose caller has gone."""
+        if decision.allowed:
+            yield from self.release(decision)
+            yield from self.withdraw(decision)
+
     def adjust(self, path: bytes, request: bytes, uses: set[bytes] | None = None) -> Operation[bool]:
         """Returns whether a node accepted the adjustment. `uses` holds the requests that may have used its ID.
 
@@ -158,10 +170,16 @@ class Calls:
         return False
 
     def decide_once(
-        self, path: bytes, request: bytes, max_wait: float | None = None, headers: bytes = b"", is_recorded: bool = True
+        self,
+        path: bytes,
+        request: bytes,
+        max_wait: float | None = None,
+        headers: bytes = b"",
+        is_recorded: bool = True,
+        withdrawal: Withdrawal | None = None,
     ) -> Operation[Decision]:
         """Without `is_recorded`, the caller chooses what to pass to `record_undecided`."""
-        call = Call(path, request, self.transport.expiry(), headers)
+        call = Call(path, request, self.transport.expiry(), headers, withdrawal=withdrawal)
         if max_wait is not None:
             call.wait_until = monotonic() + max_wait
             call.expires_at += max_wait
@@ -232,8 +250,10 @@ class Calls:
                 uses.add(call.path + call.body)
         return declined
 
-    def _wait_for_turn(self, path: bytes, request: bytes, max_wait: float) -> Operation[Decision]:
-        decision = yield from self.decide_once(path, request, max_wait)
+    def _wait_for_turn(
+        self, path: bytes, request: bytes, max_wait: float, withdrawal: Withdrawal | None
+    ) -> Operation[Decision]:
+        decision = yield from self.decide_once(path, request, max_wait, withdrawal=withdrawal)
         # An older node ignores the parameter, and returns a leaky bucket's delay.
         if decision.allowed and decision.delay > max_wait:
             raise RequestError("the node ignored max_wait, which needs version 0.3.0", decision.status)

@@ -16,6 +16,7 @@ from ._connection import PAUSE, READABLE, Connection, Operation, T
 from ._node import MAX_IDLE_CONNECTIONS
 from ._tally import logger
 from ._transport import Call
+from ._withdrawal import Withdrawal, Withdrawn
 
 Job = Callable[[], Coroutine[Any, Any, None]]
 
@@ -115,9 +116,13 @@ class Driver:
         await self.run(batch.withdraw(call))
 
     async def run_shielded(
-        self, operation: Operation[T], is_limited: bool = True, undo: Callable[[T], Operation[Any]] | None = None
+        self,
+        operation: Operation[T],
+        is_limited: bool = True,
+        undo: Callable[[T], Operation[Any]] | None = None,
+        withdrawal: Withdrawal | None = None,
     ) -> T:
-        """Completes the operation even if the caller is cancelled. `undo` then receives the result."""
+        """Outlives a cancelled caller. `withdrawal` then ends the operation's wait, and `undo` receives any result."""
         runtime = self._runtime()
         done = runtime.library.Event()
         results: list[T] = []
@@ -141,13 +146,15 @@ class Driver:
                     await self.run(undo(results[0]))
                 except Exception as error:  # noqa: BLE001
                     errors.append(error)
-            if errors and isinstance(errors[0], Exception):
+            if errors and isinstance(errors[0], Exception) and not isinstance(errors[0], Withdrawn):
                 logger.error("A call to Tollgate failed after its caller was cancelled: %s", errors[0])
 
         runtime.spawn(complete, is_limited)
         try:
             await done.wait()
         except runtime.cancelled:
+            if withdrawal:
+                withdrawal.request()
             runtime.spawn(clean_up, is_limited)
             raise
         if errors:

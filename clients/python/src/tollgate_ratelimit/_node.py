@@ -16,7 +16,7 @@ import threading
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing, suppress
 from functools import partial
 from time import monotonic
@@ -54,6 +54,8 @@ _CLEAR_PROBES = 4
 """A call is lost once this many later probes in a row have reported no backlog."""
 _SLOW_CALLS, _SLOW_GAP_SECONDS, _QUICK_TRIALS = 5, 2, 20
 """A node is slow after so many late calls without such a gap, and until so many trials in a row are quick."""
+_HELD_WAKES_PER_SECOND = 1000
+"""How often the calls that wait for a turn may look at their node's health, all together."""
 _READINESS = b"GET /readyz HTTP/1.1\r\n%b\r\n"
 _TRIAL = b'POST /v1/checks HTTP/1.1\r\n%bcontent-length: 13\r\n\r\n{"checks":[]}'
 """Takes the path of a check, and charges nothing."""
@@ -113,6 +115,8 @@ class Node:
         self.idle: deque[Connection] = deque(maxlen=MAX_IDLE_CONNECTIONS)
         self.active: set[object] = set()
         """The calls that are expected to return a connection to `idle` soon."""
+        self._held: set[Connection] = set()
+        """The connections of the calls that wait for a turn and could move to another node."""
         self.is_down = self.is_slow = self.withdraws = self._is_watched = self._is_ready = False
         self.responded_at = self._answered_at = self._probed_at = self._examined_at = self._late_at = 0.0
         self._older_release_at = -math.inf
@@ -148,13 +152,27 @@ class Node:
             connection.close()
 
     def exchange(
-        self, connection: Connection, request: bytes, hold: float, give_up_at: float, is_repeat: bool
+        self,
+        connection: Connection,
+        request: bytes,
+        hold: float,
+        give_up_at: float,
+        is_repeat: bool,
+        nodes: Sequence[Node],
     ) -> Operation[Response]:
-        """The node may hold the response for `hold` seconds. After an error, the connection is closed."""
+        """The node may hold the response for `hold` seconds. After an error, the connection is closed.
+
+        A held call times out early if this node is down and another of `nodes` can take it.
+        """
         steps = connection.exchange(request)
         response: Response
         try:
             event = next(steps)
+            if hold and not self._is_alone:
+                with closing(self._watch_while_held(connection, hold, nodes)) as watch:
+                    for _, _, until in watch:
+                        yield connection, event, until
+                        event = next(steps)
             yield connection, event, connection.sent_at + hold + self._timeout * LATE
             next(steps)
             response = yield from self._keep_waiting(connection, steps, hold, give_up_at, is_repeat)
@@ -247,6 +265,27 @@ class Node:
             # During an upgrade, a balancer's pooled connections may reach either release.
             self.withdraws = now > self._older_release_at + MAX_IDLE_SECONDS
         return now
+
+    def _watch_while_held(self, connection: Connection, hold: float, nodes: Sequence[Node]) -> Operation[None]:
+        """A held response looks like a stalled node, so only a probe can tell them apart."""
+        due_at = connection.sent_at + hold
+        self._held.add(connection)
+        try:
+            while (start := monotonic()) < due_at:
+                end = start + max(self._timeout, len(self._held) / _HELD_WAKES_PER_SECOND)
+                yield None, POLL, min(end, due_at)
+                # A node that is leaving is marked down, but still responds, and answers the calls that it has.
+                if end <= monotonic() < due_at and self.responded_at < start and self._can_hand_over(nodes):
+                    if not self._probing.locked():
+                        yield from self.examine(start, must_be_ready=False)
+                    if self.is_down and self._can_hand_over(nodes):
+                        raise TimeoutError("timed out")
+        finally:
+            self._held.discard(connection)
+
+    def _can_hand_over(self, nodes: Sequence[Node]) -> bool:
+        """Otherwise, ending a call's wait would make the call unavailable."""
+        return self.may_withdraw() and any(node is not self and not node.is_down for node in nodes)
 
     def _keep_waiting(
         self, connection: Connection, steps: Steps[Response], hold: float, give_up_at: float, is_repeat: bool

@@ -19,6 +19,7 @@ from ._descriptors import refill_spares
 from ._node import PROBE_CONNECTIONS, PROBE_PATIENCE, SILENCE_BEFORE_PROBE, Node, Overtaken
 from ._tally import Tally
 from ._tls import TlsFiles
+from ._withdrawal import Withdrawal
 
 MAX_QUEUED_CALLS = 10_000
 MAX_WAIT_SECONDS = 8
@@ -54,6 +55,7 @@ class Call:
     """More than one makes it a batch."""
     result: Result | None = None
     """From the batch that has carried this call."""
+    withdrawal: Withdrawal | None = None
 
     def may_share(self) -> bool:
         """Whether a batch may carry this attempt."""
@@ -150,17 +152,19 @@ class Transport:
         self._repeats += _REPEATS_PER_CALL * call.checks
         try:
             give_up_at = call.expires_at if is_patient else now
-            response = yield from node.exchange(connection, request, hold, give_up_at, call.lost_at is not None)
+            response = yield from self._exchange(call, node, connection, request, hold, give_up_at)
             if response[0] == 408:
                 if not connection.is_reusable(monotonic()):
                     connection.close()
                     connection = yield from connect(node.addresses, node.wrap, self._timeout)
                 request = request.replace(self._max_stall, b"", 1)
-                response = yield from node.exchange(connection, request, hold, give_up_at, call.lost_at is not None)
+                response = yield from self._exchange(call, node, connection, request, hold, give_up_at)
             if unchecked and _has_counted(response):
                 unchecked = 0
             if response[0] == 503 and len(body) > SMALL_BODY_BYTES:
                 # A node whose request budget is exhausted closes the connection unannounced.
+                connection.close()
+            elif call.withdrawal and call.withdrawal.is_requested:
                 connection.close()
             else:
                 node.idle.append(connection)
@@ -201,6 +205,12 @@ class Transport:
         self._queued: set[Call] = set()
         self._polling: set[Call] = set()
         refill_spares()
+
+    def _exchange(
+        self, call: Call, node: Node, connection: Connection, request: bytes, hold: float, give_up_at: float
+    ) -> Operation[Response]:
+        exchange = node.exchange(connection, request, hold, give_up_at, call.lost_at is not None, self.nodes)
+        return call.withdrawal.guard(connection, exchange) if call.withdrawal else exchange
 
     def _connect(self, call: Call, node: Node) -> Operation[Connection | None]:
         """Opens a connection, or waits for another call's if that fails on a live node. None if the node is down."""
