@@ -111,3 +111,15 @@ async def test_both_names_of_an_apps_tool_share_a_limit(server, tools):
         results = [await FastMcp().call(client, name) for name in ["search", hashed_backend_name("shop", "search")] * 2]
     assert [result.is_error for result in results] == [False, False, True, True]
     assert tools.searches == 2
+
+
+async def test_a_mounted_tool_is_checked_with_its_namespace(tollgate, user, tools):
+    child = fastmcp.FastMCP("child", tools=[tools.search])
+    for policy, errors in [("three", [False] * 4), ("aliases", [False, False, True, True])]:
+        limiter = TollgateMiddleware(tollgate, policy=policy, attributes=lambda context: {"user": user})
+        parent = fastmcp.FastMCP("parent", middleware=[limiter])
+        parent.mount(child, namespace="crm")
+        async with fastmcp.Client(parent) as client:
+            results = [await FastMcp().call(client, "crm_search") for _ in range(4)]
+        assert [result.is_error for result in results] == errors
+    assert "'crm_search' did not run" in text(results[-1])

@@ -12,12 +12,12 @@ from cluster import PATIENCE, dev_cluster, free_port, send, single_node
 from libraries import HAS_SDK_2, REVISIONS, Sdk, serving, text, until
 from relay import relay_to
 
-from tollgate_ratelimit import AsyncClient, Client, RequestError, _tally
+from tollgate_ratelimit import AsyncClient, Client, RequestError, _tally, _tool_calls
 
 pytestmark = pytest.mark.anyio
 each_revision = pytest.mark.parametrize("revision", REVISIONS)
-WAIT = r"The tool '{}' did not run\. Too many requests, retry in (\d+) seconds\."
-BUSY = "The tool 'job' did not run. Too many calls are running, retry when one of them ends."
+WAIT = r"The tool '{}' did not run\. Too many requests, retry in (\d+) seconds \(about \d+ minutes\)\."
+BUSY = "The tool 'job' did not run. Too many calls are running, retry when one of them ends or in a few seconds."
 
 
 @pytest.fixture
@@ -154,6 +154,22 @@ async def test_a_refusal_never_advises_waiting_for_a_permit_to_expire(library, s
     async with session("never") as client:
         refusal = text(await library.call(client, "job"))
         assert refusal == "The tool 'job' did not run. The limit is zero, waiting does not help."
+
+
+@pytest.mark.parametrize(
+    ("seconds", "readable"),
+    [(119, ""), (120, " (about 2 minutes)"), (51302, " (about 14 hours)"), (2_000_000, " (about 23 days)")],
+)
+def test_a_long_wait_is_also_given_in_a_larger_unit(seconds, readable):
+    advice = f"Too many requests, retry in {seconds} seconds"
+    assert _tool_calls._text("job", advice) == f"The tool 'job' did not run. {advice}{readable}."
+
+
+async def test_invalid_and_failed_calls_are_charged(library, tools, session, used):
+    tools.may_end.set()
+    async with session("fifty") as client:
+        assert [(await library.call(client, "job", fails=fails)).is_error for fails in ("maybe", True)] == [True] * 2
+    assert used("fifty", "all") == 2
 
 
 @pytest.mark.skipif(not HAS_SDK_2, reason="needs mcp 2")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import math
+import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Generic, NamedTuple, TypeVar
 
@@ -20,6 +21,8 @@ AttributesOf = Callable[[Context], Attributes | Awaitable[Attributes | None] | N
 
 _MAX_NAME_CHARACTERS = 128
 """The longest tool name that the protocol recommends. A refusal quotes no more."""
+_SECONDS = re.compile(r"(?<=\bin )(\d{1,12}) seconds")
+_LARGER_UNITS = (("days", 86400), ("hours", 3600), ("minutes", 60))
 _NO_USER = (
     "a tool call has no user, so limits by user skip it, or reject it if they are `required`; "
     "authenticate callers, or return a user from `attributes`"
@@ -109,7 +112,15 @@ class ToolLimiter(Generic[Context]):
 
 
 def _text(tool: str, advice: str) -> str:
-    return f"The tool {tool[:_MAX_NAME_CHARACTERS]!r} did not run. {advice}."
+    return f"The tool {tool[:_MAX_NAME_CHARACTERS]!r} did not run. {_SECONDS.sub(_with_larger_unit, advice)}."
+
+
+def _with_larger_unit(wait: re.Match[str]) -> str:
+    seconds = int(wait[1])
+    for unit, length in _LARGER_UNITS:
+        if seconds >= 2 * length:
+            return f"{wait[0]} (about {round(seconds / length)} {unit})"
+    return wait[0]
 
 
 def _advice(decision: Decision) -> tuple[str, int | None]:
@@ -124,6 +135,6 @@ def _advice(decision: Decision) -> tuple[str, int | None]:
     if len(waits) == len(refusing) or decision.reason not in ("limit_exceeded", "set_aside"):
         return decision.message, round(decision.retry_after * 1000)
     if not waits:
-        return "Too many calls are running, retry when one of them ends", None
+        return "Too many calls are running, retry when one of them ends or in a few seconds", None
     seconds = math.ceil(max(waits) / 1000)
     return f"Too many requests, retry in {seconds} second{'s' * (seconds != 1)}", max(waits)
