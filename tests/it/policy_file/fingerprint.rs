@@ -9,11 +9,12 @@ use std::fs;
 use super::accepted;
 
 /// Each file has the settings that a release added. The value is `policies` in that release's `/v1/cluster`.
-const RELEASED: [(&str, &str); 4] = [
+const RELEASED: [(&str, &str); 5] = [
     ("0.1.0", "b4d7cbaf33300fe9"),
     ("0.2.0", "4ac0aef90e3bf85a"),
     ("0.3.0", "d5d90308d9d97f0f"),
     ("0.4.0", "f24c52d6aa3b9b94"),
+    ("0.8.0", "a64c1d2263768dcb"),
 ];
 
 fn policies_of(release: &str) -> String {
