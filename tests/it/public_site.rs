@@ -84,6 +84,7 @@ fn each_precaution_of_the_policy_has_a_visitor_who_needs_it() {
             policy.replace("\"*.jpg\", ", "").replace("\"*.png\", ", ""),
             "scanners",
         ),
+        (policy.replace(" \"*/_next/data/*\",", ""), "scanners"),
         (policy.replace("Basic*", "*"), "basic-auth"),
         (policy.replacen("limit = 20", "limit = 10", 1), "passwords"),
     ] {
@@ -184,6 +185,17 @@ fn caddys_client_address_is_not_believed() {
     let printed = follow(&dev, &[], row);
     assert!(
         banned(&dev).is_empty() && printed.contains("is not trusted"),
+        "{printed}"
+    );
+}
+
+#[test]
+fn a_log_without_the_policys_address_header_gets_a_warning() {
+    let header = "attributes.client_ip_header = 'cf-connecting-ip'\n[[limit]]";
+    let dev = start(&BANS.replacen("[[limit]]", header, 1), "127.0.0.1");
+    let printed = follow(&dev, &[], || common_row(&format!("{CDN} - -")));
+    assert!(
+        printed.contains("uses header.cf-connecting-ip"),
         "{printed}"
     );
 }

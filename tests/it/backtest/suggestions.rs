@@ -348,6 +348,7 @@ fn the_ban_counts_400_or_403_only_if_scanners_got_it() {
         let statuses =
             entries.map(|entry| entry.split_once(',').unwrap().0.parse::<u16>().unwrap());
         assert_eq!(Vec::from_iter(statuses), listed);
+        assert_eq!(policy.contains("It also counts"), status != 404);
         assert_eq!(numbers(&policy).last(), Some(&10), "{policy}");
         let scanners = (240..248).map(|first| format!("{first}.0.4.1"));
         assert_eq!(refused_clients(&policy, &traffic), scanners.collect());

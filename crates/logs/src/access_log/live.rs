@@ -100,7 +100,9 @@ pub enum DroppedRow {
     Future,
     #[error("no client address; if a field holds it, pass --field ip=FIELD")]
     NoClient,
-    #[error("it shows only a proxy's address; log the header that holds the client's")]
+    #[error(
+        "it shows only a proxy's address; log X-Forwarded-For, or the policy's client_ip_header if it has one"
+    )]
     OnlyProxy,
     #[error(
         "its address is in the node's http.trusted_proxies, and a proxy is never banned; \
@@ -223,12 +225,12 @@ impl LiveLog {
         self.rows.node_proxies = proxies.filter_map(|text| parse_network(text)).collect();
         let is_logged =
             |name: &&String| !name.starts_with("route") && *name != tollgate_limit::AMBIGUOUS_PATH;
-        let unseen_attributes = counted
-            .attributes
-            .iter()
-            .filter(is_logged)
-            .cloned()
-            .collect();
+        // A site that names such a header is behind a CDN, and the usual log formats omit it.
+        let address_header = (counted.client_ip_header != "x-forwarded-for")
+            .then(|| format!("header.{}", counted.client_ip_header))
+            .filter(|name| !counted.statuses.is_empty() && !counted.attributes.contains(name));
+        let attributes = counted.attributes.iter().filter(is_logged).cloned();
+        let unseen_attributes = attributes.chain(address_header).collect();
         self.rows.survey = Survey {
             unseen_attributes,
             ..Survey::default()

@@ -5,8 +5,9 @@ const READS: &str = r#"["GET", "HEAD", "OPTIONS"]"#;
 /// The methods of scanners. A file manager gets 404 for a `PROPFIND` of each file that it is about to upload.
 const PROBES: &str = r#"["GET", "HEAD", "POST"]"#;
 /// The endings of the paths that a browser loads as parts of a page. JSON and XML are missing, because APIs use them.
+/// An open tab of a Next.js site prefetches data under the id of its build, which is missing after a deploy.
 const STATIC_ENDINGS: &str = ".css .js .mjs .map .wasm .png .jpg .jpeg .gif .webp .avif .svg .ico \
-                              .woff .woff2 .ttf .otf .eot .mp3 .m4a .mp4 .webm .m4s .ts /_next/image";
+                              .woff .woff2 .ttf .otf .eot .mp3 .m4a .mp4 .webm .m4s .ts /_next/image /_next/data/*";
 /// The usual paths to which a password is sent. Rails also serves `/session.json`, and PHP `/xmlrpc.php/x`.
 /// The word must end the path, because `/team/login-service.git/git-upload-pack` is no login.
 const LOGIN_PATHS: &str = r#"[
@@ -53,5 +54,10 @@ impl RequestClass {
 /// Whether a path, without its query, is that of a static file.
 pub(super) fn is_static(path: &str) -> bool {
     let path = path.to_ascii_lowercase();
-    STATIC_ENDINGS.split(' ').any(|end| path.ends_with(end))
+    STATIC_ENDINGS
+        .split(' ')
+        .any(|end| match end.strip_suffix('*') {
+            Some(folder) => path.contains(folder),
+            None => path.ends_with(end),
+        })
 }

@@ -58,6 +58,9 @@ impl PolicyText {
                 .purpose
                 .replace("$POLICY", self.name.as_str().unwrap_or_default());
             let mut lines = Vec::from_iter(purpose.lines().map(str::to_owned));
+            lines.extend(limit.statuses.iter().skip(1).map(|status| {
+                format!("It also counts {status}, which scanners got in this log. Remove that entry if a user whose session has expired gets it too.")
+            }));
             lines.extend(evidence(limit));
             lines.extend(tallies.next().map(refusals).unwrap_or_default());
             let table = self.table(&format!(
