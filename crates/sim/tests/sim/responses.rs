@@ -117,7 +117,7 @@ fn second_limits() -> Vec<Definition> {
         }),
         ("shadow", |it| it.0.shadow = true),
         ("estimate", |it| {
-            it.0.cost = CostSource::Attribute("tokens".to_owned())
+            it.0.cost = CostSource::Attribute("tokens".to_owned());
         }),
         ("failures", |it| {
             it.0.count = Counted::Failures;
@@ -144,7 +144,7 @@ fn second_limits() -> Vec<Definition> {
         }),
         ("meter", |it| it.1.is_metered = true),
         ("notify-at", |it| {
-            it.1.notify_at = Vec::from_iter(Share::new(0.8))
+            it.1.notify_at = Vec::from_iter(Share::new(0.8));
         }),
         ("fair-by", |it| {
             let window = Nanos::from_millis(60_000);
