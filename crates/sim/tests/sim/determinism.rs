@@ -1,14 +1,24 @@
 //! Determinism: a seed gives the same trace within one process and across two, for bare quinn and for a cluster.
 
-use std::{process::Command, time::Duration};
+use std::{
+    hash::{DefaultHasher, Hash as _, Hasher as _},
+    process::Command,
+    time::Duration,
+};
 
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::{task::JoinSet, time::sleep};
 use tollgate_node::Timeouts;
-use tollgate_sim::{Fate, Finished, LinkConditions, Simulation, Trace, shipped};
+use tollgate_sim::{
+    Fate, Finished, LinkConditions, Simulation, Trace,
+    rig::{Rig, Seat, Settings},
+    shipped,
+};
 
 use crate::{
+    asking::{HOUR, ask, limit, window},
     cluster::{Cluster, check},
+    deploys::separate,
     mesh,
 };
 
@@ -16,6 +26,8 @@ const SEED: u64 = 0x7011_6a7e;
 const LOSSES_PER_MILLE: [u16; 2] = [0, 50];
 /// Runs with a planned change and with a crash.
 const FAULTY_SEEDS: [u64; 2] = [1, 2];
+/// One stall on each side of the thresholds for revocation and replacement, and one that outlasts the membership.
+const STALLS_MS: [u64; 4] = [120, 600, 1_500, 7_000];
 /// What the child process prints before a hash.
 const MARK: &str = "trace-hash=";
 
@@ -101,6 +113,7 @@ fn trace_hashes() -> Vec<String> {
         .iter()
         .chain(&nodes)
         .chain(&runs)
+        .chain(&STALLS_MS.map(run_with_stall))
         .map(|hash| format!("{hash:016x}"))
         .collect()
 }
@@ -132,6 +145,55 @@ fn run_cluster(seed: u64, loss_per_mille: u16) -> Finished<(u32, u32)> {
         counts.fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1))
     });
     finished.unwrap()
+}
+
+/// Sends checks through a stall, a partition and a crash. Returns a hash of the packets and the marks.
+fn run_with_stall(stall_ms: u64) -> u64 {
+    let finished = Simulation::run_with_process(stall_ms, async |simulation, process| {
+        let settings = Settings {
+            limits: vec![limit("user", 1_000, window(HOUR))],
+            timeouts: Timeouts::adaptive(),
+            spans: None,
+        };
+        let rig = &Rig::new(simulation, settings).unwrap();
+        rig.start_all(3).unwrap();
+        let context = process.handle().enter();
+        rig.start(Seat(4)).unwrap();
+        drop(context);
+        let pass = |seconds| sleep(Duration::from_secs(seconds));
+        let faults = async {
+            pass(5).await;
+            for _ in 0..2 {
+                process.stall(Duration::from_millis(stall_ms)).await;
+                sleep(Duration::from_millis(200)).await;
+            }
+            pass(5).await;
+            separate(rig, &[1, 3, 4], &[2]);
+            pass(5).await;
+            rig.network().heal_all();
+            pass(8).await;
+            rig.crash(Seat(3));
+            pass(8).await;
+        };
+        let mut marks = DefaultHasher::new();
+        let load = async {
+            for number in 0_u32.. {
+                for entry in [1, 2].map(|seat| rig.node(Seat(seat)).unwrap()) {
+                    let decision = ask(&entry, &[("user", &number.to_string())], 1).await;
+                    decision.is_degraded().hash(&mut marks);
+                }
+                sleep(Duration::from_millis(20)).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = faults => {}
+            () = load => {}
+        }
+        marks.finish()
+    });
+    let finished = finished.unwrap();
+    finished.trace.hash() ^ finished.output
 }
 
 /// Fails unless a trace is long enough to be meaningful, and has losses exactly if loss was configured.

@@ -1,7 +1,7 @@
 //! Compares every counter and the bill with a ledger of the acknowledged calls, after overlapping jobs around one stall (P11).
 //!
-//! A job reserves units or takes a permit at one node. Later it settles, refunds or releases at another. The stalled
-//! node takes calls too, which wait for it.
+//! A job reserves units or takes a permit at one random node. Later it settles, refunds or releases at another, as a
+//! client behind a load balancer does. The stalled node takes calls too, which wait for it.
 
 use std::{
     collections::BTreeMap,
@@ -48,6 +48,42 @@ fn a_stall_leaves_every_counter_exact() {
     }
 }
 
+/// The node's own keys go to its fallback when it resumes. The longer stall also gets it removed from the members.
+#[test]
+fn calls_that_waited_through_a_stall_are_settled_and_released_at_another_node() {
+    for stall_ms in [2_000, 7_000] {
+        let run = Simulation::run_with_process(stall_ms, async |simulation, process| {
+            let (rig, entries) = start(simulation, process, 3, 3).await;
+            let jobs = (0..60).flat_map(|key| {
+                let job = |limit: &str, reserved, actual| Job {
+                    counter: Counter {
+                        limit: limit.to_owned(),
+                        value: key.to_string(),
+                    },
+                    starts_after: Duration::from_millis(STALL_AT_MS + 100),
+                    lasts: Duration::from_millis(key % 3 * 900),
+                    charged_at: entries[2].clone(),
+                    adjusted_at: entries[usize::from(key % 2 == 0)].clone(),
+                    reserved,
+                    actual,
+                };
+                [
+                    job("sliding", 1_000, 100),
+                    job("fixed", 1_000, 100),
+                    job("log", 10, 100),
+                    job("permit", 1, 0),
+                ]
+            });
+            let audit = audit(&rig, process, &entries, stall_ms, jobs.collect()).await;
+            assert!(entries[2].node.report().degraded_admissions > 0);
+            audit
+        });
+        let audit = run.unwrap().output;
+        assert_eq!((audit.wrong_bill, audit.wrong_counters), (None, vec![]));
+        assert!(!audit.has_warned);
+    }
+}
+
 /// `LEDGER_SEEDS=17..18` repeats one seed.
 #[test]
 #[ignore = "long tier"]
@@ -64,8 +100,10 @@ fn assert_ledgers(seeds: Range<u64>) {
     for seed in seeds.clone() {
         let audit = Simulation::run_with_process(seed, run).unwrap().output;
         warned += u64::from(audit.has_warned);
-        if !audit.wrong.is_empty() {
-            println!("seed {seed}, stall of {:?}: {:?}", audit.stall, audit.wrong);
+        assert_eq!(audit.wrong_bill, None, "seed {seed}");
+        if !audit.wrong_counters.is_empty() {
+            let (stall, wrong) = (audit.stall, audit.wrong_counters);
+            println!("seed {seed}, stall of {stall:?}: {wrong:?}");
             inexact += 1;
             silent += u64::from(!audit.has_warned);
         }
@@ -77,7 +115,8 @@ fn assert_ledgers(seeds: Range<u64>) {
 
 struct Audit {
     stall: Duration,
-    wrong: Vec<String>,
+    wrong_bill: Option<String>,
+    wrong_counters: Vec<String>,
     has_warned: bool,
 }
 
@@ -89,16 +128,27 @@ async fn run(simulation: &Simulation, process: &Process) -> Audit {
     // Half of the stalls end around the time at which the node is declared down.
     let longest = if random.random() { 4_000 } else { 15_000 };
     let stall_ms = random.random_range(100..=longest);
-    let bill = Arc::new(Bill::default());
-    for Entry { node, .. } in &entries {
-        node.enable_events(bill.clone(), Box::new(String::new));
-    }
     let (limits, short) = rig.settings().limits.split_last_chunk::<2>().unwrap();
     let jobs = (0..JOBS + SHORT_JOBS).map(|number| {
         let limits = if number < JOBS { limits } else { short };
-        Job::draw(&mut random, limits, &entries, stall_ms).run(Arc::clone(&bill))
+        Job::draw(&mut random, limits, &entries, stall_ms)
     });
-    let jobs: JoinSet<_> = jobs.collect();
+    audit(&rig, process, &entries, stall_ms, jobs.collect()).await
+}
+
+/// Runs the jobs around a stall of `process`.
+async fn audit(
+    rig: &Rig,
+    process: &Process,
+    entries: &[Entry],
+    stall_ms: u64,
+    jobs: Vec<Job>,
+) -> Audit {
+    let bill = Arc::new(Bill::default());
+    for Entry { node, .. } in entries {
+        node.enable_events(bill.clone(), Box::new(String::new));
+    }
+    let jobs = JoinSet::from_iter(jobs.into_iter().map(|job| job.run(Arc::clone(&bill))));
 
     sleep(Duration::from_millis(STALL_AT_MS)).await;
     let stall = Duration::from_millis(stall_ms);
@@ -109,28 +159,29 @@ async fn run(simulation: &Simulation, process: &Process) -> Audit {
     }
     sleep(RECOVERY).await;
 
-    let reader = Seat(stalled % size + 1);
-    let mut wrong = Vec::new();
+    let reader = Seat(if entries[0].can_stall { 2 } else { 1 });
+    let mut wrong_counters = Vec::new();
     let metered = ledger
         .iter()
         .filter(|(counter, _)| counter.limit != "permit");
     let owed: u64 = metered.map(|(_, units)| units).sum();
-    if bill.units.load(Relaxed) != owed.cast_signed() || bill.pending.load(Relaxed) != 0 {
-        wrong.push(format!("{bill:?}, not {owed} units"));
-    }
-    ledger.retain(|counter, _| short.iter().all(|limit| limit.name != counter.limit));
+    let is_exact = bill.units.load(Relaxed) == owed.cast_signed();
+    let wrong_bill = (!is_exact || bill.pending.load(Relaxed) != 0)
+        .then(|| format!("{bill:?}, not {owed} units"));
+    ledger.retain(|counter, _| !counter.expires());
     for (Counter { limit, value }, expected) in ledger {
         let used = rig.read(reader, &limit, &value).await.unwrap().used;
         // A bucket keeps the fraction of a unit that may have drained before a refund, and a reading rounds it up.
         let rounding = u64::from(matches!(&*limit, "token" | "leaky"));
         if !(expected..=expected + rounding).contains(&used) {
-            wrong.push(format!("{limit}/{value} has {used}, not {expected}"));
+            wrong_counters.push(format!("{limit}/{value} has {used}, not {expected}"));
         }
     }
     let has_warned = entries.iter().any(|it| it.node.lost_adjustments().0 > 0);
     Audit {
         stall,
-        wrong,
+        wrong_bill,
+        wrong_counters,
         has_warned,
     }
 }
@@ -156,6 +207,7 @@ async fn start(
         Entry {
             node: rig.start(Seat(number)).unwrap(),
             runtime: runtime.clone(),
+            can_stall: number == stalled,
         }
     }));
     sleep(Duration::from_secs(8)).await;
@@ -227,12 +279,19 @@ impl CorrectionObserver for Bill {
 struct Entry {
     node: Arc<Node>,
     runtime: Handle,
+    can_stall: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Counter {
     limit: String,
     value: String,
+}
+
+impl Counter {
+    fn expires(&self) -> bool {
+        self.limit.starts_with("second")
+    }
 }
 
 struct Job {
@@ -279,7 +338,7 @@ impl Job {
         sleep(self.starts_after).await;
         let is_permit = self.counter.limit == "permit";
         let Counter { limit, value } = self.counter.clone();
-        let Entry { node, runtime } = self.charged_at.clone();
+        let Entry { node, runtime, .. } = self.charged_at;
         let charging = runtime.spawn(async move {
             let decision = match is_permit {
                 true => acquire(&node, &[(&limit, &value)]).await,
@@ -303,8 +362,8 @@ impl Job {
             actual => settling(actual),
         };
         sleep(self.lasts).await;
-        // Only the node that issued a fallback's receipt accepts it.
-        for Entry { node, runtime } in [self.adjusted_at, self.charged_at] {
+        // A client repeats a call that gets 503.
+        for Entry { node, runtime, .. } in [self.adjusted_at.clone(), self.adjusted_at] {
             let (receipt, terms, action) = (receipt.clone(), terms.clone(), action.clone());
             let acting = runtime.spawn(async move {
                 node.act_with_terms(node.now(), receipt, &terms, action)
@@ -312,7 +371,8 @@ impl Job {
             });
             match timeout(PATIENCE, acting).await.unwrap().unwrap() {
                 Ok(_) => return (self.counter, self.actual),
-                Err(ActionError::Unknown | ActionError::Unreachable) => {}
+                Err(ActionError::Unreachable) => {}
+                Err(ActionError::Unknown) if self.counter.expires() => break,
                 Err(error) => panic!("{error}"),
             }
         }

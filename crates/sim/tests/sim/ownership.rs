@@ -23,6 +23,8 @@ use crate::{
 
 const SPENT: Range<u64> = 0..1_200;
 const SECOND: Duration = Duration::from_secs(1);
+/// The default check deadline, one between the stall that revokes tokens and the one that replaces a node, and one above both.
+const DEADLINES_MS: [u64; 3] = [50, 610, 2_000];
 
 async fn check(node: Arc<Node>, key: u64) -> Decision {
     ask(&node, &[("user", &key.to_string())], UNITS).await
@@ -108,12 +110,19 @@ fn set_delay(rig: &Rig, one: Seat, other: Seat, delay: Duration) {
 }
 
 fn new_rig(simulation: &Simulation) -> Rig {
+    rig_with_deadline(simulation, DEADLINES_MS[0])
+}
+
+fn rig_with_deadline(simulation: &Simulation, deadline_ms: u64) -> Rig {
     let settings = Settings {
         limits: vec![
             limit("user", UNITS, window(HOUR)),
             limit("permit", 10, permits(HOUR)),
         ],
-        timeouts: Timeouts::adaptive(),
+        timeouts: Timeouts {
+            check_deadline: Duration::from_millis(deadline_ms),
+            ..Timeouts::adaptive()
+        },
         spans: None,
     };
     Rig::new(simulation, settings).unwrap()
@@ -375,8 +384,16 @@ fn a_minority_marks_until_it_has_the_counts_of_the_majority() {
 
 /// Runs a scenario on three nodes, of which `n3` can stall.
 fn with_process(seed: u64, scenario: impl AsyncFnOnce(&Rig, &Process)) {
+    with_process_and_deadline(seed, DEADLINES_MS[0], scenario);
+}
+
+fn with_process_and_deadline(
+    seed: u64,
+    deadline_ms: u64,
+    scenario: impl AsyncFnOnce(&Rig, &Process),
+) {
     let run = Simulation::run_with_process(seed, async |simulation, process| {
-        let rig = new_rig(simulation);
+        let rig = rig_with_deadline(simulation, deadline_ms);
         rig.start_all(2).unwrap();
         let context = process.handle().enter();
         rig.start(Seat(3)).unwrap();
@@ -389,9 +406,24 @@ fn with_process(seed: u64, scenario: impl AsyncFnOnce(&Rig, &Process)) {
 
 #[test]
 fn a_stalled_node_marks_until_it_has_the_counts_of_its_standbys() {
-    for millis in [800, 1_800, 6_000] {
-        with_process(millis, async |rig, process| {
+    let [default, medium, long] = DEADLINES_MS;
+    for (millis, deadline_ms) in [
+        (800, default),
+        (1_800, default),
+        (6_000, default),
+        (500, medium),
+        (800, long),
+        (1_500, long),
+    ] {
+        with_process_and_deadline(millis, deadline_ms, async |rig, process| {
+            // An idle node does not notice a stall that ends within its sleep.
+            let wake = check_all(node(rig, 3), SPENT.end..SPENT.end + 20);
+            process.handle().spawn(wake).await.unwrap();
             tokio::join!(process.stall(Duration::from_millis(millis)), spend(rig));
+            // The first checks reached the owner late. Only the standbys have counted the last ones.
+            let at_once = check_all(node(rig, 3), SPENT.end - 200..SPENT.end);
+            let at_once = process.handle().spawn(at_once).await.unwrap();
+            assert!(!at_once.iter().any(is_unmarked_admission), "{millis} ms");
             let retries = process
                 .handle()
                 .spawn(retry_spent(node(rig, 3), SECOND / 2));

@@ -1,4 +1,5 @@
-//! Nodes join and leave while random links break, or delay packets by up to a minute.
+//! Nodes join and leave while random links break, or delay packets by up to a minute. The seeds take the check
+//! deadlines in turn.
 
 use std::{cell::Cell, collections::BTreeMap, ops::Range, time::Duration};
 
@@ -10,7 +11,10 @@ use tollgate_sim::{
     rig::{Launch, Rig, Seat},
 };
 
-use super::{SECOND, check, check_all, is_unmarked_admission, new_rig, set_delay, unmarked_owners};
+use super::{
+    DEADLINES_MS, SECOND, check, check_all, is_unmarked_admission, rig_with_deadline, set_delay,
+    unmarked_owners,
+};
 use crate::fleet::PATIENCE;
 
 /// The documented time for which a standby stays unmarked after its owner's removal, plus one probe.
@@ -48,7 +52,8 @@ fn assert_seeds(seeds: Range<u64>) {
 
 async fn run(simulation: &Simulation) -> Result<(), String> {
     let mut random = StdRng::seed_from_u64(simulation.seed_of_part(0));
-    let rig = &new_rig(simulation);
+    let deadline_ms = DEADLINES_MS[usize::try_from(simulation.seed() % 3).unwrap()];
+    let rig = &rig_with_deadline(simulation, deadline_ms);
     rig.start_all(random.random_range(3..=5)).unwrap();
     rig.settle(PATIENCE).await.unwrap();
     sleep(2 * SECOND).await;
