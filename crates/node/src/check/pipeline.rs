@@ -108,39 +108,53 @@ impl Pipeline {
         }
     }
 
-    /// The fast path for one limit that this node owns and can decide exactly. Planning and combining would add half to
-    /// its cost. Returns false, with nothing charged, in any other situation.
+    /// The fast path for limits that this node owns and can decide exactly, of which at most one is charged. Planning and
+    /// combining would add half to its cost. Returns false, with nothing charged, in any other situation.
     #[inline]
     pub(super) fn fast_path(&self, params: &CheckParams, applied: &mut [LimitCheck]) -> bool {
-        let [only] = applied else {
-            return false;
-        };
-        if only.is_uncounted() {
-            return false;
-        }
-        let now = params.now;
-        let mode = params.mode_for(only.role);
-        let local = &self.local;
-        let ask = only.ask();
+        let (local, now) = (&self.local, params.now);
+        let is_charged = |limit: &&mut LimitCheck| limit.role == LimitRole::Charge;
         // The stages handle the cases in which counts may be missing, or a peer may have taken over during a pause.
-        if local.is_degraded(now, std::slice::from_ref(&ask)) || local.may_be_replaced(now) {
+        let needs_stages =
+            |limit: &LimitCheck| limit.is_uncounted() || local.is_degraded(now, &[limit.ask()]);
+        if applied.is_empty()
+            || applied.iter_mut().filter(is_charged).count() > 1
+            || applied.iter().any(needs_stages)
+            || local.may_be_replaced(now)
+        {
             return false;
         }
-        let Some(verdict) = local
-            .store
-            .decide_one(now, &ask, only.tenant, mode, Slots::Open)
+        for limit in applied.iter_mut().filter(|limit| !is_charged(limit)) {
+            // A refusal leaves the other limits out of the decision, which the stages do.
+            if !self.decide_exactly(params, limit) || !limit.verdict.is_allowed() {
+                return false;
+            }
+        }
+        let charged = applied.iter_mut().find(is_charged);
+        if charged.is_some_and(|limit| !self.decide_exactly(params, limit)) {
+            return false;
+        }
+        local.activity.mark_checked(&local.store);
+        self.finisher.count_in_metrics(params, applied);
+        true
+    }
+
+    /// Decides one limit of the fast path. Returns false if a handoff has just closed its slot.
+    #[inline]
+    fn decide_exactly(&self, params: &CheckParams, limit: &mut LimitCheck) -> bool {
+        let (store, mode) = (&self.local.store, params.mode_for(limit.role));
+        let ask = limit.ask();
+        let Some(verdict) = store.decide_one(params.now, &ask, limit.tenant, mode, Slots::Open)
         else {
             return false;
         };
-        local.activity.mark_checked(&local.store);
         if mode == Mode::Consume && verdict.is_allowed() {
-            only.charged = only.cost;
+            limit.charged = limit.cost;
         }
         // The store admits costs beyond the limit of an *overdraft* rule, but the client must see a refusal.
-        only.verdict = only.rule.enforce_overdraft(only.cost, verdict);
-        only.decider = Decider::Owner;
-        only.boot = local.boot.0;
-        self.finisher.count_in_metrics(params, applied);
+        limit.verdict = limit.rule.enforce_overdraft(limit.cost, verdict);
+        limit.decider = Decider::Owner;
+        limit.boot = self.local.boot.0;
         true
     }
 
