@@ -85,6 +85,18 @@ impl Adjustment {
         }
     }
 
+    /// The time until an adjustment expires that a peer has just delivered. The age that it states includes a margin.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn life_left_on_delivery(&self) -> Nanos {
+        match self.change {
+            Change::GiveBack { age, .. } | Change::RefundOf { age } => {
+                self.life_left(age.saturating_sub(AGE_MARGIN))
+            }
+            Change::Refund | Change::Charge | Change::Failure | Change::Reset => self.lifetime(),
+        }
+    }
+
     /// Whether a different owner can apply this adjustment unchanged.
     ///
     /// Only a rollback can be tied to one owner, because the position of a charge is usually a time on that owner's own

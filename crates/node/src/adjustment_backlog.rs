@@ -74,6 +74,8 @@ pub(crate) struct QueuedAdjustment {
     pub(crate) envelope: AdjustmentEnvelope,
     pub(crate) queued_at: Nanos,
     pub(crate) rejection: Option<Rejection>,
+    /// Whether it must go to the process `envelope.boot`, whose fallback counter took the charge.
+    pub(crate) awaits_issuer: bool,
     pub(crate) room: BacklogRoom,
 }
 
@@ -106,6 +108,26 @@ impl AdjustmentBacklog {
 
     /// Queues an adjustment that cannot be delivered now. Those without `room` leave half of the places to clients.
     pub(crate) fn put(&self, now: Nanos, room: Option<BacklogRoom>, envelope: AdjustmentEnvelope) {
+        self.enqueue(now, room, envelope, false);
+    }
+
+    /// The same for an adjustment that [awaits its issuer](QueuedAdjustment::awaits_issuer).
+    pub(crate) fn put_for_issuer(
+        &self,
+        now: Nanos,
+        room: Option<BacklogRoom>,
+        envelope: AdjustmentEnvelope,
+    ) {
+        self.enqueue(now, room, envelope, true);
+    }
+
+    fn enqueue(
+        &self,
+        now: Nanos,
+        room: Option<BacklogRoom>,
+        envelope: AdjustmentEnvelope,
+        awaits_issuer: bool,
+    ) {
         let Some(room) = room.or_else(|| self.reserve(1).filter(|_| !self.is_half_full())) else {
             return self.record_loss(now, "a charge stays: too much is outstanding");
         };
@@ -113,6 +135,7 @@ impl AdjustmentBacklog {
             envelope,
             queued_at: now,
             rejection: None,
+            awaits_issuer,
             room,
         }]);
     }
@@ -164,6 +187,7 @@ impl AdjustmentBacklog {
                     peer: peer.clone(),
                     not_before,
                 }),
+                awaits_issuer: false,
                 room,
             })
         }));

@@ -5,7 +5,8 @@
 //! charge, and goes to that boot if it is a standby.
 //!
 //! If C is unreachable too, the node that received the check charges its own *fallback counter*, and reports that to B
-//! later. No other node can change a fallback counter.
+//! later. Only that node, the receipt's *issuer*, knows whether it has done so. Other nodes therefore send it the
+//! refunds of such a charge, and it applies them to its counter or passes them on behind its report.
 //!
 //! A peer *rejects* an adjustment if it does not have the charge, for example because the key has moved. The
 //! adjustment then returns to the backlog, with a [`Rejection`] that names the peer.
@@ -14,7 +15,10 @@ use std::sync::Arc;
 
 use tollgate_cluster::{Adjustment, AdjustmentEnvelope, SlotState};
 use tollgate_limit::{Change, Charge, Nanos};
-use tollgate_wire::identity::{BootId, Phase};
+use tollgate_wire::{
+    identity::{BootId, Phase},
+    peer::MemberStatus,
+};
 use tracing::debug;
 
 use crate::{
@@ -24,9 +28,10 @@ use crate::{
     link::{AdjustmentRejected, Link},
     owner::LocalNode,
     routes::{Routes, Target},
+    status::StatusBoard,
 };
 
-/// How long an adjustment waits for an unresponsive standby, before it goes to the owner instead.
+/// How long an adjustment waits for an unresponsive standby or issuer, before it goes to the owner instead.
 ///
 /// Gossip normally removes a crashed node sooner. A standby that is still a member after this time is probably alive,
 /// and only cut off from this node. It should therefore have reported its charges to the owner.
@@ -39,6 +44,7 @@ pub(crate) struct AdjustmentRouter {
     pub(crate) local: Arc<LocalNode>,
     pub(crate) fallback_counters: Arc<FallbackCounters>,
     pub(crate) control: Control,
+    pub(crate) statuses: Arc<StatusBoard>,
 }
 
 /// The counter that has the original charge.
@@ -50,6 +56,8 @@ pub(crate) enum ChargeHolder {
     Decider,
     /// A fallback counter on this node, or the owner's counter once that has been reported.
     Fallback,
+    /// The same on another process.
+    PeerFallback,
     /// The charge is a permit. The owner has it, and so does the standby if that granted it.
     Permit,
 }
@@ -83,6 +91,14 @@ impl AdjustmentRouter {
         room: Option<BacklogRoom>,
     ) -> Delivery<'a> {
         let change = envelope.adjustment().change;
+        if holder == ChargeHolder::PeerFallback {
+            // A position in a fallback counter means nothing in the issuer's main store.
+            envelope.amendment = envelope.for_owner(now, FALLBACK_BOOT).adjustment();
+            if let Err(AdjustmentRejected(room)) = self.try_issuer(now, routes, envelope, room) {
+                self.local.backlog.put_for_issuer(now, room, envelope);
+            }
+            return Delivery::Pending;
+        }
         // A `Refund` names no charge, so its units may be in a fallback counter too.
         if holder == ChargeHolder::Fallback || change == Change::Refund {
             match self.adjust_fallback_counter(now, envelope) {
@@ -106,7 +122,8 @@ impl AdjustmentRouter {
             (ChargeHolder::Permit, Some(_)) => {
                 self.submit(now, routes, ChargeHolder::Decider, envelope, None);
             }
-            (ChargeHolder::Owner | ChargeHolder::Fallback, _) | (_, None) => {}
+            (ChargeHolder::Owner | ChargeHolder::Fallback | ChargeHolder::PeerFallback, _)
+            | (_, None) => {}
         }
         match self.try_owner(now, routes, envelope, room) {
             Ok(delivery) => delivery,
@@ -137,6 +154,23 @@ impl AdjustmentRouter {
         self.submit(now, routes, holder, envelope, None);
     }
 
+    /// Whether a peer's adjustment may undo a fallback charge of this node that has not reached its owner.
+    pub(crate) fn may_undo_fallback_charge(&self, adjustment: &Adjustment) -> bool {
+        matches!(
+            adjustment.change,
+            Change::GiveBack { .. } | Change::RefundOf { .. }
+        ) && adjustment.suits_any_owner()
+            && self.fallback_counters.is_in_use()
+            && self.local.unreported.includes(adjustment.ask.key.slot())
+    }
+
+    /// Treats such an adjustment as if this node's own client had asked for it.
+    pub(crate) fn adopt(&self, now: Nanos, routes: &Routes, adjustment: Adjustment) {
+        let expires = now.saturating_add(adjustment.life_left_on_delivery());
+        let envelope = AdjustmentEnvelope::for_any_owner(adjustment, expires);
+        self.submit(now, routes, ChargeHolder::Fallback, envelope, None);
+    }
+
     /// Applies or sends an adjustment from the backlog. Returns it if it must stay queued.
     pub(crate) fn redeliver(
         &self,
@@ -148,6 +182,9 @@ impl AdjustmentRouter {
         if envelope.expires <= now {
             debug!("an adjustment expired before its owner was reached");
             return None;
+        }
+        if queued.awaits_issuer {
+            return self.redeliver_to_issuer(now, routes, queued);
         }
         let owner = self.local.target(routes, envelope.slot());
         let rejection_by = |link: &Link| {
@@ -188,6 +225,47 @@ impl AdjustmentRouter {
         };
         let AdjustmentRejected(room) = result.err()?;
         room.map(|room| QueuedAdjustment { room, ..queued })
+    }
+
+    /// Without the issuer, no node knows whether the owner has the charge, or ever will.
+    fn redeliver_to_issuer(
+        &self,
+        now: Nanos,
+        routes: &Routes,
+        mut queued: QueuedAdjustment,
+    ) -> Option<QueuedAdjustment> {
+        let sent = self.try_issuer(now, routes, queued.envelope, Some(queued.room));
+        queued.room = sent.err()?.0?;
+        if now < queued.queued_at.saturating_add(STANDBY_TIMEOUT)
+            && routes.view.phase() != Phase::Leaving
+        {
+            return Some(queued);
+        }
+        self.local.backlog.record_loss(
+            now,
+            "a change may miss its charge: the node whose fallback made it is gone or older",
+        );
+        queued.awaits_issuer = false;
+        queued.envelope.boot = None;
+        self.redeliver(now, routes, queued)
+    }
+
+    fn try_issuer(
+        &self,
+        now: Nanos,
+        routes: &Routes,
+        envelope: AdjustmentEnvelope,
+        room: Option<BacklogRoom>,
+    ) -> Result<(), AdjustmentRejected> {
+        let mut members = routes.view.members.iter();
+        let issuer = members.find(|member| Some(member.boot) == envelope.boot);
+        let link = issuer
+            .filter(|issuer| self.statuses.read(issuer, adopts_adjustments) == Some(true))
+            .and_then(|issuer| routes.link_to(&issuer.node));
+        match link.filter(|link| link.is_responsive(now)) {
+            Some(link) => link.queue_adjustment(now, envelope, room).map(drop),
+            None => Err(AdjustmentRejected(room)),
+        }
     }
 
     /// Whether it is too early to ask an owner again that has rejected the adjustment.
@@ -303,6 +381,16 @@ impl AdjustmentRouter {
         let member = members.find(|it| it.boot == charged_by)?;
         routes.link_to(&member.node).map(Standby::Peer)
     }
+}
+
+/// Whether a member [adopts](AdjustmentRouter::adopt) adjustments, as releases from 0.9.0 do. That needs no new message,
+/// so their protocol version does not show it.
+fn adopts_adjustments(status: &MemberStatus) -> bool {
+    let mut numbers = status
+        .release
+        .split('.')
+        .map(|part| part.parse::<u32>().ok());
+    (numbers.next().flatten(), numbers.next().flatten()) >= (Some(0), Some(9))
 }
 
 /// Whether the adjustment undoes a charge that has expired, and the current owner could not tell.

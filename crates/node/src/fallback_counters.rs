@@ -151,6 +151,11 @@ impl FallbackCounters {
         self.last_answers.len()
     }
 
+    /// Whether this process has ever decided a check here.
+    pub(crate) fn is_in_use(&self) -> bool {
+        self.in_use.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn keys(&self) -> u64 {
         if self.in_use.load(Ordering::Relaxed) {
             self.counters.stats().keys

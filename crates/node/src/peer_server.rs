@@ -34,6 +34,7 @@ use tollgate_wire::{
 pub(crate) use self::check_dedup::Callers;
 use self::stream::{Stream, StreamKind};
 use crate::{
+    adjustment_router::AdjustmentRouter,
     clock::Clock as _,
     gossip::{ConnectionKind, Introductions},
     operator_state::OperatorState,
@@ -57,6 +58,7 @@ pub(crate) struct PeerServer {
     pub(crate) policies_fingerprint: AtomicU64,
     pub(crate) view: Arc<ArcSwap<View>>,
     pub(crate) routes: Arc<RouteTable>,
+    pub(crate) router: Arc<AdjustmentRouter>,
     pub(crate) operator_state: Arc<OperatorState>,
     pub(crate) statuses: Arc<StatusBoard>,
     /// Passes newly seen nodes and connections to gossip.

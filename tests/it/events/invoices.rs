@@ -169,9 +169,7 @@ fn invoices_are_exact_through_an_upgrade_a_renewal_and_a_crash() {
             let is_certain = is_renewed || unix() + 1 < renewal;
             let tokens = i64::from(is_certain) * (prompt + completion);
             let actual = json!({"id": reserved["id"], "attributes": {"tokens": tokens}});
-            // Only the node that received a check can settle what its fallback has charged.
-            let other = usize::from(reserved["limits"][0]["decided_by"] != "fallback");
-            post(&mut nodes[(number + other) % 3], "settle", &actual);
+            post(&mut nodes[(number + 1) % 3], "settle", &actual);
             *expected
                 .entry((customer, is_renewed, plan.to_owned()))
                 .or_insert(0) += tokens;

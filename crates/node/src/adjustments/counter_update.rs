@@ -75,7 +75,7 @@ pub(super) fn updates_for(
     own_boot: BootId,
 ) -> Result<Updates, ActionError> {
     let is_own_receipt = receipt.id.boot == own_boot.0;
-    let (mut updates, mut is_out_of_reach) = (Updates::new(), false);
+    let mut updates = Updates::new();
     for item in receipt.items.iter().filter(|item| affects(action, item)) {
         let adjustment = match action {
             Action::Refund | Action::Release | Action::Report(Ending::Success) => {
@@ -90,11 +90,8 @@ pub(super) fn updates_for(
                 None => continue,
             },
         };
-        let Some(holder) = holder_of(item, action, is_own_receipt) else {
-            is_out_of_reach = true;
-            continue;
-        };
         let is_rollback = adjustment.is_some_and(|it| it.is_rollback());
+        let holder = holder_of(item, is_own_receipt, is_rollback);
         updates.push(CounterUpdate {
             limit_name: item.limit.as_str().into(),
             charge: ask_of(item, item.charge.cost),
@@ -103,9 +100,6 @@ pub(super) fn updates_for(
             adjustment,
             charged_by: is_rollback.then_some(BootId(item.charge.boot)),
         });
-    }
-    if is_out_of_reach {
-        return Err(ActionError::Unknown);
     }
     if updates.is_empty() {
         check_empty_action(receipt, action)?;
@@ -123,19 +117,15 @@ pub(super) fn updates_without_receipt(applied: &[LimitCheck]) -> Updates {
         .collect()
 }
 
-/// Finds the counter that an action must change. `None` if this node cannot reach it: only the process that issued a
-/// receipt can refund a charge, or release a permit, that its fallback counters granted.
-fn holder_of(item: &ReceiptItem, action: &Action, is_own_receipt: bool) -> Option<ChargeHolder> {
-    // Another process's fallback counter is out of reach. A report of a failed request does not need that counter,
-    // because the owner imposes the bans. Such a report is treated as if the owner had the charge.
-    let skips_fallback = !is_own_receipt && *action == Action::Report(Ending::Failure);
+/// Finds the counter that an action must change.
+const fn holder_of(item: &ReceiptItem, is_own_receipt: bool, is_rollback: bool) -> ChargeHolder {
     match item.at {
-        ChargedAt::Local if !skips_fallback => is_own_receipt.then_some(ChargeHolder::Fallback),
-        ChargedAt::Owner | ChargedAt::Standby | ChargedAt::Local if item.is_permit() => {
-            Some(ChargeHolder::Permit)
-        }
-        ChargedAt::Standby => Some(ChargeHolder::Decider),
-        ChargedAt::Owner | ChargedAt::Local => Some(ChargeHolder::Owner),
+        ChargedAt::Local if is_own_receipt => ChargeHolder::Fallback,
+        ChargedAt::Local if is_rollback => ChargeHolder::PeerFallback,
+        ChargedAt::Owner | ChargedAt::Standby if item.is_permit() => ChargeHolder::Permit,
+        ChargedAt::Standby => ChargeHolder::Decider,
+        // A further charge or a failure does not depend on the fallback's charge, so the owner can take it at once.
+        ChargedAt::Owner | ChargedAt::Local => ChargeHolder::Owner,
     }
 }
 

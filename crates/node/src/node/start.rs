@@ -200,7 +200,7 @@ impl NodeSetup {
         let config = &self.config;
         let shared = self.build_shared_state(boot, &policies, &network)?;
         let adjuster = Arc::new(shared.adjuster());
-        let server = Arc::new(shared.peer_server(config, &policies));
+        let server = Arc::new(shared.peer_server(config, &policies, &adjuster));
         let replication = Arc::new(shared.replication_driver());
         let checker = Arc::new(shared.checker(config, policies, &adjuster));
         Ok(Node {
@@ -278,8 +278,14 @@ impl NodeSetup {
 }
 
 impl SharedState {
-    fn peer_server(&self, config: &NodeConfig, policies: &Policies) -> PeerServer {
+    fn peer_server(
+        &self,
+        config: &NodeConfig,
+        policies: &Policies,
+        adjuster: &Adjuster,
+    ) -> PeerServer {
         PeerServer {
+            router: Arc::clone(&adjuster.router),
             statuses: Arc::clone(&self.statuses),
             introductions: self.control.introductions(),
             local: Arc::clone(&self.local),
@@ -301,6 +307,7 @@ impl SharedState {
             local: Arc::clone(&self.local),
             fallback_counters: Arc::clone(&self.fallback),
             control: self.control.clone(),
+            statuses: Arc::clone(&self.statuses),
         };
         Adjuster {
             backlog: Arc::clone(&self.local.backlog),

@@ -166,6 +166,16 @@ impl Unreported {
         !has_recent_slots && self.reports().is_all_acknowledged()
     }
 
+    /// Whether the slot has counts that its owner has not acknowledged, due or not.
+    pub(crate) fn includes(&self, slot: SlotId) -> bool {
+        // The waiting slots are read first, as in `is_empty`.
+        let slots = self.slots.lock();
+        let waiting = [&slots.this_period, &slots.last_period, &slots.in_minority];
+        let is_waiting = waiting.iter().any(|set| set.contains(slot));
+        drop(slots);
+        is_waiting || self.reports().is_unreported(slot)
+    }
+
     /// The number of slots that are due or wait for a period to end.
     pub(super) fn pending_slot_count(&self) -> usize {
         // The recent slots are read first, as in `is_empty`.

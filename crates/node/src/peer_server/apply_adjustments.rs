@@ -10,7 +10,8 @@
 //! - `TooLate`: this process was paused, so the adjustment may have waited here for a long time. It may have expired
 //!   meanwhile. Node A tests for that before it sends the adjustment again.
 //!
-//! One kind of adjustment gets special treatment: a *rollback*, which undoes one particular charge.
+//! A *rollback*, which undoes one particular charge, can also go to a replica. And a refund whose charge may be in this
+//! node's fallback counters is accepted whoever owns the key, because it must not overtake the report of that charge.
 
 use parking_lot::Mutex;
 use tollgate_cluster::{Acceptance, Adjustment, AdjustmentWindow, SlotState};
@@ -37,9 +38,10 @@ impl AdjustmentHistory {
         let (now, number, is_late) = (arrival.now, arrival.number, arrival.is_late);
         let local = &server.local;
         let destination = Destination::of(local, adjustment);
+        let may_adopt = server.router.may_undo_fallback_charge(adjustment);
         // Held to the end, so that a duplicate is not acknowledged before the adjustment is applied.
         let mut outcomes = self.outcomes.lock();
-        let can_apply = destination != Destination::OtherNode && !is_late;
+        let can_apply = (destination != Destination::OtherNode || may_adopt) && !is_late;
         // Only a new number is accepted or refused here. For a known number, both calls return its first outcome.
         let acceptance = match can_apply {
             true => outcomes.accept(number),
@@ -53,11 +55,16 @@ impl AdjustmentHistory {
             Acceptance::Refused if is_late => return Reply::TooLate,
             Acceptance::Refused => return server.not_owner(),
         }
-        let is_applied = match destination == Destination::Replica {
-            true => local.try_adjust_replica(now, adjustment),
-            false => local.try_adjust(now, &server.view.load(), adjustment),
+        let is_applied = match destination {
+            Destination::Replica => local.try_adjust_replica(now, adjustment),
+            Destination::Store if !may_adopt => {
+                local.try_adjust(now, &server.view.load(), adjustment)
+            }
+            Destination::Store | Destination::OtherNode => false,
         };
-        if !is_applied {
+        if !is_applied && may_adopt {
+            server.router.adopt(now, &server.routes.load(), *adjustment);
+        } else if !is_applied {
             // The key has just begun to move or its charge is missing, so record the number as refused after all.
             outcomes.mark_refused(number);
             return server.not_owner();

@@ -4,7 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::{sleep, timeout};
 use tollgate_limit::{
-    Action, ActionError, Counted, Ending, Fallback, LimitSpec, Nanos, Outcome, Reason, Receipt,
+    Action, ActionError, Counted, DecidedBy, Ending, Fallback, LimitSpec, Nanos, Outcome, Reason,
+    Receipt,
 };
 use tollgate_node::{Node, Timeouts};
 use tollgate_sim::{LinkConditions, Simulation};
@@ -264,14 +265,42 @@ fn permits_granted_by_fallback_are_released_on_the_granting_node() {
                 .all(|held| held.is_allowed() && held.is_degraded())
         );
         assert!(!acquire(entry, values).await.is_allowed());
-        let [first, _] = held.map(|held| receipt(entry, &held));
-        let elsewhere = act(other, &first, Action::Release).await;
-        assert_eq!(elsewhere, Err(ActionError::Unknown));
+        let [first, second] = held.map(|held| receipt(entry, &held));
         for _ in 0..2 {
             act(entry, &first, Action::Release).await.unwrap();
         }
         assert!(acquire(entry, values).await.is_allowed());
         assert!(!acquire(entry, values).await.is_allowed());
+
+        // This release waits for the link to the granting node.
+        act(other, &second, Action::Release).await.unwrap();
+        sleep(Duration::from_secs(1)).await;
+        network.heal_all();
+        sleep(Duration::from_secs(10)).await;
+        assert_eq!(cluster.used(OTHER, "job", &job).await, 1);
+        assert_eq!(other.lost_adjustments().0, 0);
+    });
+}
+
+#[test]
+fn a_refund_is_reported_as_lost_if_the_node_of_its_fallback_has_crashed() {
+    run(47, &[users()], async |simulation, cluster| {
+        let (entry, other) = (&cluster.nodes[ENTRY], &cluster.nodes[OTHER]);
+        let view = entry.view();
+        let is_elsewhere = |value: &String| {
+            let slot = cluster.key_and_rule("user", value).0.slot();
+            view.placement.standby(slot) != view.own
+        };
+        let mut values = (0..).map(|from| cluster.value_at(OWNER, "user", from * 10));
+        let user = values.find(is_elsewhere).unwrap();
+        simulation.network().unplug(cluster.address(ENTRY));
+        let decision = ask(entry, &[("user", &user)], 1).await;
+        assert_eq!(decision.limits[0].decided_by, DecidedBy::Fallback);
+        act(other, &receipt(entry, &decision), Action::Refund)
+            .await
+            .unwrap();
+        sleep(Duration::from_secs(20)).await;
+        assert_eq!(other.lost_adjustments().0, 1);
     });
 }
 
