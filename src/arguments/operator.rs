@@ -49,8 +49,8 @@ pub enum MembersCommand {
         of the partition will admit the whole limit without marking their responses."
     )]
     Forget {
-        /// The node's id or a silent seed's host without its port, as the warning of `tollgate status` names it
-        #[arg(value_parser = config::node_id)]
+        /// The node's id or address, or a silent seed's host or address, as a warning of `tollgate status` names it
+        #[arg(value_parser = member_name)]
         id: NodeId,
         /// The node to call.
         #[command(flatten)]
@@ -122,4 +122,12 @@ pub enum SwitchState {
     On,
     /// Turn it off
     Off,
+}
+
+fn member_name(text: &str) -> Result<NodeId, String> {
+    let of_address = tollgate_node::id_of_address(text).filter(|_| text.contains(':'));
+    of_address.map_or_else(
+        || config::node_id(text).map_err(|error| error.to_string()),
+        Ok,
+    )
 }

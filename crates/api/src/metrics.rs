@@ -370,6 +370,12 @@ impl Scrape {
         let name = "tollgate_degraded_admissions";
         let help = "Limit decisions that admitted a request with possibly incomplete counts";
         Family::counter(encoder, name, help)?.value(&[], self.node.base.degraded_admissions)?;
+        let name = "tollgate_degraded_decisions";
+        let help = "Limit decisions that this node made and marked degraded, by cause";
+        let mut degraded = Family::counter(encoder, name, help)?;
+        for (cause, count) in &self.node.degraded_decisions {
+            degraded.value(&[("cause", cause)], *count)?;
+        }
         let name = "tollgate_fallback_keys";
         let help = "Local fallback counters, for keys decided without their owner";
         Family::gauge(encoder, name, help)?.value(&[], self.node.base.local_shares)?;

@@ -30,18 +30,21 @@
 
 mod adjustment;
 mod adjustment_delivery;
+mod cause;
 mod check;
 mod circuit_breaker;
 mod compat;
 mod failover_reports;
 mod handoff;
 mod membership;
+mod ownership;
 mod pause;
 mod placement;
 mod replication_stream;
 pub mod sabotage;
 mod series_transfer;
 mod slot_tokens;
+mod stall_rules;
 mod state_map;
 mod switch_board;
 #[cfg(test)]
@@ -102,7 +105,12 @@ pub use self::check::{
     credit::{ChargeDue, CreditAccounts, CreditTerms, MAX_CREDIT_ACCOUNTS, OwnerResponse},
 };
 #[doc(hidden)]
-pub use self::slot_tokens::SlotTokens;
+pub use self::{
+    cause::Cause,
+    ownership::Ownership,
+    slot_tokens::SlotTokens,
+    stall_rules::{StallActions, StallRules},
+};
 
 #[expect(deprecated, reason = "released names stay exported")]
 pub use self::compat::{

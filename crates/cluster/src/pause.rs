@@ -1,7 +1,7 @@
 //! Detects that this process was paused, for example by a signal, a suspend or CPU starvation.
 //!
-//! A *pause* is a gap between two heartbeats of more than one check deadline. A request is *late* if it may have waited
-//! through a pause.
+//! A *stall* is a gap between two heartbeats, and [`Threshold`] lists what follows from its length. A *pause* is a stall
+//! of more than one check deadline. A request is *late* if it may have waited through a pause.
 //!
 //! A paused process wakes with old requests in its buffers. Their senders have since asked another node, so deciding
 //! them would count them twice. A request does not reveal its age, because its time budget starts when it is read.
@@ -29,14 +29,23 @@ pub const HEARTBEAT: Nanos = Nanos::from_millis(10);
 /// The shortest silence after which a member can be declared down and lose its slots.
 pub const REPLACED_AFTER: Nanos = Nanos::from_millis(1_000);
 
-/// After a longer pause, the node proves again that it has all counts. Standbys count little during a shorter one, and a
-/// busy host has too many of those.
-const LONG_PAUSE: Nanos = Nanos::from_millis(250);
-
-/// A heartbeat that is this late ends a *stall*. Unlike a pause, that does not depend on the check deadline.
-const MIN_STALL: Nanos = Nanos::from_millis(20);
 /// The time in which the node reads the clients' requests that arrived during a stall.
 const STALL_DRAIN_TIME: Nanos = Nanos::from_millis(150);
+
+/// The durations with which a stall is compared. [`PauseWatch::threshold`] has their values.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Threshold {
+    /// Clients may have given up on the requests that waited.
+    Delayed,
+    /// Peers have given up on theirs.
+    Late,
+    /// Standbys have decided in this node's place, so it must prove again that it has all counts.
+    FailedOver,
+    /// Peers may have declared this node down, and taken over its slots.
+    Replaced,
+    /// A pause that begins within this time after the last stall shows that the node is starved of CPU.
+    Repeated,
+}
 
 /// A detected pause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,6 +60,8 @@ pub struct PauseWatch {
     pause_threshold: AtomicU64,
     /// The configured check deadline.
     drain_time: Nanos,
+    /// The configured wait for an owner, or zero if it is adaptive.
+    forward_timeout: Nanos,
     last_beat: AtomicU64,
     /// The end of an announced sleep, or zero: see [`expect_sleep_until`](Self::expect_sleep_until).
     idle_until: AtomicU64,
@@ -71,6 +82,7 @@ impl PauseWatch {
         Self {
             pause_threshold: AtomicU64::new(check_deadline.as_nanos()),
             drain_time: check_deadline,
+            forward_timeout: Nanos::ZERO,
             last_beat: AtomicU64::new(now.as_nanos()),
             idle_until: AtomicU64::new(0),
             late_until: AtomicU64::new(0),
@@ -80,18 +92,27 @@ impl PauseWatch {
         }
     }
 
+    /// Assumes that peers wait this long before they fail over.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn with_forward_timeout(mut self, forward_timeout: Nanos) -> Self {
+        self.forward_timeout = forward_timeout;
+        self
+    }
+
     /// Records a heartbeat and returns the pause that preceded it, if any. Call it every [`HEARTBEAT`] from one task.
     pub fn heartbeat(&self, now: Nanos) -> Option<Pause> {
-        let length = self.gap(now);
-        let paused = length > self.pause_threshold();
+        let length = self.stalled_for(now);
+        let paused = length > self.threshold(Threshold::Late);
+        // Store these first, so that a reader that sees the new beat also sees them.
         if paused {
-            // Store this first, so that a reader that sees the new beat also sees `late_until`.
             let late_until = now.saturating_add(self.drain_time).as_nanos();
             self.late_until.fetch_max(late_until, Ordering::Release);
-            if length > self.replacement_threshold() {
-                self.may_be_replaced_until
-                    .fetch_max(late_until, Ordering::Release);
-            }
+        }
+        if length > self.threshold(Threshold::Replaced) {
+            let until = now.saturating_add(self.drain_time.min(STALL_DRAIN_TIME));
+            self.may_be_replaced_until
+                .fetch_max(until.as_nanos(), Ordering::Release);
         }
         let stall = self.current_stall(now);
         if stall > self.last_stall(now) {
@@ -101,9 +122,7 @@ impl PauseWatch {
         }
         self.last_beat.fetch_max(now.as_nanos(), Ordering::Release);
         self.idle_until.store(0, Ordering::Release);
-        paused.then_some(Pause {
-            length: Nanos::new(length),
-        })
+        paused.then_some(Pause { length })
     }
 
     /// Announces that an idle process may not beat before `until`. Only the time after that counts as a
@@ -118,8 +137,8 @@ impl PauseWatch {
         if sabotage::is(Sabotage::PausedNodeCounts) {
             return false;
         }
-        // `gap` must load `last_beat` before this loads `late_until`: see `heartbeat`.
-        self.gap(now) > self.pause_threshold()
+        // `exceeds` must load `last_beat` before this loads `late_until`: see `heartbeat`.
+        self.exceeds(now, Threshold::Late)
             || now.as_nanos() < self.late_until.load(Ordering::Acquire)
     }
 
@@ -129,17 +148,16 @@ impl PauseWatch {
         if sabotage::is(Sabotage::PausedNodeCounts) {
             return false;
         }
-        self.gap(now) > self.replacement_threshold()
+        self.exceeds(now, Threshold::Replaced)
             || now.as_nanos() < self.may_be_replaced_until.load(Ordering::Acquire)
     }
 
-    /// Whether the next heartbeat will end a long pause, in which standbys have decided in this node's place.
+    /// Whether the next heartbeat will end a stall in which standbys have decided in this node's place.
     #[doc(hidden)]
     #[inline]
     #[must_use]
-    pub fn is_in_long_pause(&self, now: Nanos) -> bool {
-        let gap = self.gap(now);
-        gap > LONG_PAUSE.as_nanos() && gap > self.pause_threshold()
+    pub fn have_peers_failed_over(&self, now: Nanos) -> bool {
+        self.exceeds(now, Threshold::FailedOver)
     }
 
     /// How long a client's request that is read at `now` may have waited through a stall; zero if there was none.
@@ -156,18 +174,29 @@ impl PauseWatch {
         self.pause_threshold.store(threshold, Ordering::Relaxed);
     }
 
-    fn pause_threshold(&self) -> u64 {
-        self.pause_threshold.load(Ordering::Relaxed)
+    #[inline]
+    pub(crate) fn threshold(&self, threshold: Threshold) -> Nanos {
+        match threshold {
+            Threshold::Delayed => Nanos::from_millis(20),
+            Threshold::Late => Nanos::new(self.pause_threshold.load(Ordering::Relaxed)),
+            // Standbys count little in less than 250 ms, and a busy host has too many of those stalls.
+            Threshold::FailedOver => self
+                .forward_timeout
+                .clamp(Nanos::from_millis(250), REPLACED_AFTER),
+            Threshold::Replaced => REPLACED_AFTER,
+            Threshold::Repeated => Nanos::from_millis(500),
+        }
     }
 
-    /// Never below the pause threshold, which a long check deadline can raise above [`REPLACED_AFTER`].
-    fn replacement_threshold(&self) -> u64 {
-        self.pause_threshold().max(REPLACED_AFTER.as_nanos())
+    /// Whether the stall that the next heartbeat will end is longer than `threshold`.
+    #[inline]
+    pub(crate) fn exceeds(&self, now: Nanos, threshold: Threshold) -> bool {
+        self.stalled_for(now) > self.threshold(threshold)
     }
 
     /// This includes an announced sleep, because the stall may have begun at any time during it.
     fn current_stall(&self, now: Nanos) -> u64 {
-        if self.gap(now) < MIN_STALL.as_nanos() {
+        if self.stalled_for(now) < self.threshold(Threshold::Delayed) {
             return 0;
         }
         let last_beat = self.last_beat.load(Ordering::Acquire);
@@ -182,11 +211,11 @@ impl PauseWatch {
     }
 
     #[inline]
-    fn gap(&self, now: Nanos) -> u64 {
+    pub(crate) fn stalled_for(&self, now: Nanos) -> Nanos {
         // Load `idle_until` first: `heartbeat` stores `last_beat` before it clears `idle_until`.
         let idle_until = self.idle_until.load(Ordering::Acquire);
         let last_beat = self.last_beat.load(Ordering::Acquire);
-        now.as_nanos().saturating_sub(last_beat.max(idle_until))
+        now.saturating_sub(Nanos::new(last_beat.max(idle_until)))
     }
 }
 

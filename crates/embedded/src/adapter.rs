@@ -405,8 +405,12 @@ async fn read_counter(
     key: KeyHash,
     rule: Rule,
 ) -> Result<CounterView, CounterError> {
-    let was_restoring = node.persistence().is_some_and(|it| it.incomplete);
-    let reading = node.counter(key, rule).await;
+    // The mark is asked for first, because counts that arrive after the read do not make it exact.
+    let (degraded, reading) = tokio::join!(
+        biased;
+        node.is_counter_degraded(&limit, key, rule),
+        node.counter(key, rule)
+    );
     let mut reading = reading.map_err(|_unreachable| CounterError::Unreachable)?;
     // The verdict of a banned key reports the whole limit as used. A read that ignores the ban has the real usage.
     if reading.verdict.outcome == Outcome::Refuse(Reason::Banned) {
@@ -425,7 +429,7 @@ async fn read_counter(
             // The boot id is only needed to adjust a charge, and a read charges nothing.
             boot: 0,
             node: reading.owner.clone(),
-            degraded: was_restoring,
+            degraded,
         },
         owner: Some(reading.owner),
         standby: reading.standby,

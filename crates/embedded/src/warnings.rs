@@ -97,10 +97,21 @@ impl Survey {
         for (id, _) in &self.reports {
             down.remove(id);
         }
+        let address = |id: &str| {
+            self.reports
+                .iter()
+                .find_map(|(_, it)| it.down_addresses.get(id))
+        };
         if down.len() > MAX_NAMED {
             let ids: Vec<_> = down.keys().map(|id| id.as_str()).collect();
+            let addresses =
+                Vec::from_iter(ids.iter().filter_map(|id| Some(address(id)?.to_string())));
+            let addresses = match names(&Vec::from_iter(addresses.iter().map(String::as_str))) {
+                none if none.is_empty() => none,
+                addresses => format!("their last addresses were {addresses}; "),
+            };
             let message = format!(
-                "members {} went down without leaving; restart or replace them, or run \
+                "members {} went down without leaving; {addresses}restart or replace them, or run \
                  `tollgate members forget ID` for each that is gone for good",
                 names(&ids)
             );
@@ -111,8 +122,9 @@ impl Survey {
                 0 => "less than a minute".to_owned(),
                 minutes => format!("{minutes} min"),
             };
+            let address = address(id).map_or_else(String::new, |it| format!("its last address was {it}; "));
             let message = format!(
-                "member {id} went down without leaving, {age} ago; restart or replace it, or run \
+                "member {id} went down without leaving, {age} ago; {address}restart or replace it, or run \
                  `tollgate members forget {id}` if it is gone for good"
             );
             warning(WarningKind::MemberDown, &message, &[id])
@@ -171,7 +183,10 @@ impl Survey {
         let stated = self
             .reports
             .iter()
-            .flat_map(|(id, report)| report.problems.iter().map(|problem| (problem, id.as_str())))
+            .flat_map(|(id, report)| {
+                let findings = report.problems.iter().chain(&report.advice);
+                findings.map(|finding| (finding, id.as_str()))
+            })
             .filter(|((kind, _), _)| kind != WarningKind::UncheckedRequests.name());
         group(stated).into_iter().map(|((kind, text), ids)| {
             let names = names(&ids);

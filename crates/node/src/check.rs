@@ -7,7 +7,7 @@
 //! 2. `start` passes them to the pipeline, which has each decided by the node that owns its key.
 //! 3. The two verdicts make up one [`DecidedCheck`]. The caller gets it as [`Checking`]: at once, or as a future.
 //!
-//! There are three other ways in. `charge_response` counts a reported response.
+//! There are four other ways in. `charge_response` counts a reported response, and `peek` serves look-ups.
 //! `check_direct` serves Envoy and Redis clients, which name one counter and so need no
 //! selection. `claim` runs this node's own checks, which keep a client from getting the same refund twice.
 
@@ -234,6 +234,13 @@ impl Checker {
             claim.rule.enforcement = Enforcement::Enforced;
         }
         Ok(self.pipeline.run(params, applied))
+    }
+
+    /// Decides one limit for an operator, without charging it.
+    pub(crate) fn peek(&self, check: LimitCheck) -> Checking {
+        let now = self.clock.now();
+        let params = self.new_params(now, self.deadline(now), Mode::Peek, Purpose::Check);
+        self.pipeline.run(params, vec![check])
     }
 
     /// Assigns the id and hot-key sample of a check on a counter that Envoy or `CL.THROTTLE` addresses directly.

@@ -125,6 +125,7 @@ impl Node {
             config,
             zone: options.zone,
             dns_ttl: options.dns_ttl,
+            had_peers: false,
             credentials,
             persistence,
             workers: workers.clone(),

@@ -1,16 +1,18 @@
-//! Decides when a response is marked `degraded`, which tells the client that the count behind it may be too low.
+//! Decides whether a response is marked `degraded`, and for which [`Cause`]. The mark tells the client that the count
+//! behind the response may be too low.
 //!
 //! Say that a key is at 90 of 100 when the cluster restarts. Until the 90 are read back from disk, the key's owner
 //! counts from zero and admits too much. The owner still answers, but marks the response. Counts can be missing because
 //! they are still on a disk, because another node is counting the same key, or because all their copies were lost.
 //!
-//! An owner assumes that another node is counting unless it has the slot's [token](tollgate_cluster::SlotTokens).
+//! An owner assumes that another node is counting unless it can prove its [ownership](tollgate_cluster::Ownership).
 //!
 //! A standby's response is degraded in those cases, and also if the replica is incomplete or the owner seems to be
 //! running. [`standby`] decides that.
 //!
 //! On a healthy node the test costs a few atomic reads.
 
+mod cause_counts;
 mod standby;
 mod token_flags;
 
@@ -19,14 +21,20 @@ use std::sync::{
     atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
 };
 
-use tollgate_cluster::{Adjustment, MINORITY_TIMEOUT, PauseWatch, SlotStates};
+use tollgate_cluster::{Adjustment, Cause, MINORITY_TIMEOUT, PauseWatch, SlotStates};
 use tollgate_limit::{Algorithm, Ask, Change, Nanos, Rule};
 
+use self::cause_counts::CauseCounts;
 pub(crate) use self::token_flags::TokenFlags;
 use crate::{lost_slots::LostSlots, persistence_state::PersistenceState};
 
-/// How long responses stay marked as degraded after the cluster was last found to refuse this node.
-const DEGRADED_AFTER_REFUSAL: Nanos = Nanos::from_millis(1_500);
+/// The causes that mark all keys until a deadline, which their detector extends for as long as they last.
+const TIMED_CAUSES: [Cause; 4] = [
+    Cause::RefusedBySeed,
+    Cause::AddressLost,
+    Cause::Starvation,
+    Cause::Application,
+];
 /// How long after a failure a refund waits for its units, unless its charge is known to precede the failure.
 const SHORT_REFUND_WAIT: Nanos = Nanos::from_millis(30_000);
 /// The time in which peers report what they have counted during a pause of this node.
@@ -36,8 +44,9 @@ const REPORT_WAIT: Nanos = Nanos::from_millis(3_000);
 pub(crate) struct Degradation {
     /// While this node is cut off from the majority, the size of the whole cluster. Otherwise zero.
     cluster_size_if_minority: AtomicUsize,
-    /// Until this instant, other nodes may be deciding any of this node's keys.
-    contested_until: AtomicU64,
+    /// The deadline of each of [`TIMED_CAUSES`].
+    marked_until: [AtomicU64; TIMED_CAUSES.len()],
+    pub(crate) counts: CauseCounts,
     /// When a member last went down without leaving.
     last_failure_at: AtomicU64,
     /// When this process last resumed from a pause in which peers could fail over.
@@ -56,39 +65,71 @@ pub(crate) struct Degradation {
 }
 
 impl Degradation {
+    /// Why any decision of this key on this node is degraded, whatever the node's role.
     #[inline]
-    pub(crate) fn is_degraded(&self, now: Nanos, ask: &Ask) -> bool {
+    pub(crate) fn cause(&self, now: Nanos, ask: &Ask) -> Option<Cause> {
         if self.is_recovery_incomplete() && self.is_affected_by_recovery(&ask.rule) {
-            return true;
+            return Some(Cause::Restore);
         }
-        let may_miss_counts =
-            self.is_contested(now) || self.is_minority() || self.has_lost_counts(now, ask);
-        may_miss_counts && !self.is_receipt_rule(&ask.rule)
+        let of_slot = || self.has_lost_counts(now, ask).then_some(Cause::LostSlots);
+        let cause = self.causes_of_node(now).next().or_else(of_slot);
+        cause.filter(|_| !self.is_receipt_rule(&ask.rule))
     }
 
-    /// Whether an owner's decision is degraded. An owner that does not hold the slot has given up on its handoff.
+    /// Why an owner's decision is degraded. An owner that does not hold the slot has given up on its handoff.
     #[inline]
-    pub(crate) fn is_degraded_as_owner(
+    pub(crate) fn cause_as_owner(
         &self,
         now: Nanos,
         slots: &SlotStates,
         pause: &PauseWatch,
         ask: &Ask,
-    ) -> bool {
+    ) -> Option<Cause> {
         let slot = ask.key.slot();
-        // Read this first. The tokens are revoked before the heartbeat that ends the pause.
-        let is_revocation_due =
-            pause.is_in_long_pause(now) && self.tokens.has_peers.load(Ordering::Relaxed);
-        !slots.holds(slot)
-            || ((is_revocation_due || !self.tokens.is_unmarked(slot))
-                && !self.is_receipt_rule(&ask.rule))
-            || self.is_degraded(now, ask)
+        if !slots.holds(slot) {
+            return Some(Cause::OverdueHandoff);
+        }
+        // Read the stall first. The tokens are revoked before the heartbeat that ends it.
+        let of_token = match pause.have_peers_failed_over(now) && self.tokens.has_peers() {
+            true => Some(Cause::Stall),
+            false => (!self.tokens.is_unmarked(slot)).then(|| self.tokens.cause()),
+        };
+        self.cause(now, ask)
+            .or_else(|| of_token.filter(|_| !self.is_receipt_rule(&ask.rule)))
     }
 
-    /// A node that is alone while the cluster refuses it keeps separate counts for keys that the cluster also counts.
-    pub(crate) fn degrade_if_refused(&self, now: Nanos, is_alone_and_refused: bool) {
-        if is_alone_and_refused {
-            self.extend_contested(now.saturating_add(DEGRADED_AFTER_REFUSAL));
+    /// The same for a key that another node owns, which may be the owner only of a separate cluster.
+    pub(crate) fn cause_as_peer(&self, now: Nanos, ask: &Ask) -> Option<Cause> {
+        let is_unproven = !self.tokens.is_established() && !self.is_receipt_rule(&ask.rule);
+        self.cause(now, ask)
+            .or_else(|| is_unproven.then(|| self.tokens.cause()))
+    }
+
+    /// The causes that mark all keys now.
+    #[inline]
+    pub(crate) fn causes_of_node(&self, now: Nanos) -> impl Iterator<Item = Cause> {
+        let timed = TIMED_CAUSES.into_iter().zip(&self.marked_until);
+        let current =
+            timed.filter(move |(_, until)| now.as_nanos() < until.load(Ordering::Relaxed));
+        let minority = self.is_minority().then_some(Cause::Minority);
+        minority.into_iter().chain(current.map(|(cause, _)| cause))
+    }
+
+    /// Marks all keys until at least `until`, for one of [`TIMED_CAUSES`].
+    pub(crate) fn mark_until(&self, cause: Cause, until: Nanos) {
+        let index = TIMED_CAUSES.iter().position(|timed| *timed == cause);
+        debug_assert!(index.is_some(), "{cause:?} has no deadline");
+        if let Some(index) = index {
+            self.marked_until[index].fetch_max(until.as_nanos(), Ordering::Relaxed);
+        }
+    }
+
+    /// Counts a decision of these limits, if it has a cause. Claims of receipts are no responses, and do not count.
+    #[inline]
+    pub(crate) fn count(&self, now: Nanos, cause: Option<Cause>, asks: &[Ask]) {
+        let Some(cause) = cause else { return };
+        for _ in asks.iter().filter(|ask| !self.is_receipt_rule(&ask.rule)) {
+            self.counts.increment(now, cause);
         }
     }
 
@@ -214,20 +255,6 @@ impl Degradation {
 
     pub(crate) fn set_cluster_size_if_minority(&self, size: usize) {
         self.cluster_size_if_minority.store(size, Ordering::Relaxed);
-    }
-
-    #[inline]
-    fn is_contested(&self, now: Nanos) -> bool {
-        now.as_nanos() < self.contested_until.load(Ordering::Relaxed)
-    }
-
-    /// Degrades decisions until at least `until`, because peers may be deciding this node's keys.
-    ///
-    /// For example, peers fail over while this process pauses repeatedly. And if its seed nodes refuse to let it join,
-    /// they serve the same keys as a separate cluster.
-    pub(crate) fn extend_contested(&self, until: Nanos) {
-        self.contested_until
-            .fetch_max(until.as_nanos(), Ordering::Relaxed);
     }
 }
 

@@ -246,10 +246,11 @@ impl DirectCounters {
         fallback_counters.record_owner_usage(now, ask, verdict.used);
         let mut state = CounterState::new(ask, verdict, self.unix_time(now));
         let local = &self.adjuster.local;
-        state.degraded = match local.slot_states.holds(ask.key.slot()) {
-            true => local.is_degraded(now, &[*ask]),
-            false => local.degradation.is_degraded(now, ask),
+        let cause = match local.slot_states.holds(ask.key.slot()) {
+            true => local.cause_as_owner(now, &[*ask]),
+            false => local.degradation.cause_as_peer(now, ask),
         };
+        state.degraded = cause.is_some();
         state
     }
 

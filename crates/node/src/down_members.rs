@@ -3,6 +3,8 @@
 //! An entry ends after an hour, or when its member returns, is forgotten or is replaced. A scheduler gives a
 //! replacement a new id and address, so any new member counts as one if it restores the cluster's size.
 
+use std::net::SocketAddr;
+
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::peer::MemberStatus;
 
@@ -12,25 +14,57 @@ const REMEMBERED_FOR: Nanos = Nanos::from_millis(3_600_000);
 #[doc(hidden)]
 #[derive(Clone, Debug, Default)]
 pub struct DownMembers {
-    /// Each member and the time at which its entry ends; at most [`MemberStatus::MAX_VOTERS`].
-    entries: Vec<(NodeId, Nanos)>,
+    /// At most [`MemberStatus::MAX_VOTERS`].
+    entries: Vec<Entry>,
     /// The number of active members if none were down.
     full_size: usize,
 }
 
+#[derive(Clone, Debug)]
+struct Entry {
+    id: NodeId,
+    /// `None` if the entry comes from a member before release 0.9.0.
+    address: Option<SocketAddr>,
+    ends: Nanos,
+}
+
 impl DownMembers {
-    /// The list that a peer's [`ages`](Self::ages) and [`full_size`](Self::full_size) describe.
-    pub fn new(now: Nanos, ages: impl Iterator<Item = (NodeId, Nanos)>, full_size: usize) -> Self {
-        let ends = |age| now.saturating_add(REMEMBERED_FOR.saturating_sub(age));
-        let entries = ages.take(MemberStatus::MAX_VOTERS);
-        let entries = entries.map(|(id, age)| (id, ends(age))).collect();
-        Self { entries, full_size }
+    /// The list that a peer's [`ages`](Self::ages), [`addresses`](Self::addresses) and [`full_size`](Self::full_size)
+    /// describe.
+    pub fn new(
+        now: Nanos,
+        ages: impl Iterator<Item = (NodeId, Option<SocketAddr>, Nanos)>,
+        full_size: usize,
+    ) -> Self {
+        let entries = ages
+            .take(MemberStatus::MAX_VOTERS)
+            .map(|(id, address, age)| Entry {
+                id,
+                address,
+                ends: now.saturating_add(REMEMBERED_FOR.saturating_sub(age)),
+            });
+        Self {
+            entries: entries.collect(),
+            full_size,
+        }
     }
 
     /// Each member, and how long it has been down.
     pub fn ages(&self, now: Nanos) -> impl Iterator<Item = (&NodeId, Nanos)> {
-        let current = self.entries.iter().filter(move |(_, ends)| now < *ends);
-        current.map(move |(id, ends)| (id, REMEMBERED_FOR.saturating_sub(ends.saturating_sub(now))))
+        let current = self.entries.iter().filter(move |entry| now < entry.ends);
+        current.map(move |entry| {
+            (
+                &entry.id,
+                REMEMBERED_FOR.saturating_sub(entry.ends.saturating_sub(now)),
+            )
+        })
+    }
+
+    /// The last peer address of each member.
+    pub fn addresses(&self) -> impl Iterator<Item = (&NodeId, SocketAddr)> {
+        self.entries
+            .iter()
+            .filter_map(|entry| Some((&entry.id, entry.address?)))
     }
 
     #[must_use]
@@ -39,30 +73,40 @@ impl DownMembers {
     }
 
     /// Records the members that a cluster with `active_before` active members has just lost.
-    pub(crate) fn record(&mut self, now: Nanos, lost: Vec<NodeId>, active_before: usize) {
+    pub(crate) fn record(
+        &mut self,
+        now: Nanos,
+        lost: Vec<(NodeId, SocketAddr)>,
+        active_before: usize,
+    ) {
         if lost.is_empty() {
             return;
         }
-        self.entries.retain(|(_, ends)| now < *ends);
+        self.entries.retain(|entry| now < entry.ends);
         self.full_size = active_before + self.entries.len();
         let ends = now.saturating_add(REMEMBERED_FOR);
-        self.entries.extend(lost.into_iter().map(|id| (id, ends)));
+        self.entries
+            .extend(lost.into_iter().map(|(id, address)| Entry {
+                id,
+                address: Some(address),
+                ends,
+            }));
         self.keep_newest(MemberStatus::MAX_VOTERS);
     }
 
     /// Drops the members that have returned or have been replaced.
     pub(crate) fn update(&mut self, now: Nanos, active: &[&NodeId]) {
-        self.write_off(|(_, ends)| *ends <= now);
-        self.entries.retain(|(id, _)| !active.contains(&id));
+        self.write_off(|entry| entry.ends <= now);
+        self.entries.retain(|entry| !active.contains(&&entry.id));
         self.keep_newest(self.full_size.saturating_sub(active.len()));
     }
 
     pub(crate) fn forget(&mut self, ids: &[NodeId]) {
-        self.write_off(|(id, _)| ids.contains(id));
+        self.write_off(|entry| ids.contains(&entry.id));
     }
 
     /// Drops members for which no replacement is expected.
-    fn write_off(&mut self, is_gone: impl Fn(&(NodeId, Nanos)) -> bool) {
+    fn write_off(&mut self, is_gone: impl Fn(&Entry) -> bool) {
         let gone = self.entries.extract_if(.., |it| is_gone(it)).count();
         self.full_size = self.full_size.saturating_sub(gone);
     }
@@ -91,8 +135,9 @@ mod tests {
     /// Of the members a to e, d went down at minute 0 and e at minute 10.
     fn two_down() -> DownMembers {
         let mut down = DownMembers::default();
-        down.record(minute(0), ids("d"), 5);
-        down.record(minute(10), ids("e"), 4);
+        let lost = |name| vec![(ids(name).remove(0), ([10, 0, 0, 1], 7601).into())];
+        down.record(minute(0), lost("d"), 5);
+        down.record(minute(10), lost("e"), 4);
         down
     }
 

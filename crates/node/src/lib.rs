@@ -59,7 +59,10 @@ pub mod transport;
 mod view;
 
 #[doc(hidden)]
-pub use self::task::spawn_boxed;
+pub use self::{
+    owner::{FORMER_PEERS_WAIT, id_of_address},
+    task::spawn_boxed,
+};
 pub use tollgate_limit::Checked;
 
 pub use self::{

@@ -5,6 +5,7 @@
 //! operator state (`operator_facade`) and stop it (`leave`).
 
 mod closed_keys;
+mod degradation;
 mod detour;
 mod forget_member;
 mod inspection;
@@ -423,12 +424,6 @@ impl Node {
         self.control.change_address(ip);
     }
 
-    /// Marks this node's decisions `degraded` for a while, because other nodes may count the same keys.
-    pub fn mark_degraded(&self, duration: Duration) {
-        let until = self.local.clock.now().saturating_add(duration.into());
-        self.local.degradation.extend_contested(until);
-    }
-
     /// The outcomes of checks with inline limits, which come with the request instead of from a policy.
     #[must_use]
     pub const fn inline_tally(&self) -> &Tally {
@@ -468,7 +463,7 @@ impl Node {
     pub fn slot_tokens(&self) -> SlotSet {
         self.local
             .handoff
-            .read_tokens(|tokens| tokens.machine.tokens().clone())
+            .read_tokens(|tokens| tokens.ownership.tokens.tokens().clone())
     }
 
     /// How many adjustments this node has dropped or failed to acknowledge, and about when it last did.

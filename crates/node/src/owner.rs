@@ -33,7 +33,7 @@ use std::sync::{
 
 use parking_lot::Mutex;
 use tollgate_cluster::{
-    Adjustment, Handoff, PauseWatch, ProvisionalCharges, SlotState, SlotStates,
+    Adjustment, Cause, Handoff, PauseWatch, ProvisionalCharges, SlotState, SlotStates,
 };
 use tollgate_limit::{
     Ask, Change, DecidedBy, KeyHash, Mode, Nanos, NodeId, SlotId, SlotSet, Slots, Store,
@@ -41,12 +41,15 @@ use tollgate_limit::{
 };
 use tollgate_wire::{identity::BootId, peer::Decider};
 
-pub use self::replicator::FollowerReport;
 use self::{
     handoff_driver::HandoffDriver, replicator::Replicator, silent_seeds::SilentSeeds,
     token_driver::TokenDriver, unreported::Unreported,
 };
 pub(crate) use self::{order_queue::OrderQueue, replicator::FollowerStream};
+pub use self::{
+    replicator::FollowerReport,
+    silent_seeds::{FORMER_PEERS_WAIT, id_of_address},
+};
 use crate::{
     activity::Activity,
     adjustment_backlog::AdjustmentBacklog,
@@ -90,8 +93,6 @@ pub(crate) struct LocalNode {
     pub(crate) pause: PauseWatch,
     /// Whether this node may have been replaced during a pause, and has yet to find out.
     pub(crate) awaits_view: AtomicBool,
-    /// Whether it had no peers at the last heartbeat, so that none can replace it.
-    pub(crate) is_alone: AtomicBool,
     /// Wakes the maintenance task, which sleeps while the node is idle.
     pub(crate) activity: Arc<Activity>,
     /// The conditions that degrade decisions, such as being on the minority side of a partition.
@@ -111,11 +112,17 @@ impl LocalNode {
         clock: &TokioClock,
         store: &StoreConfig,
         activity: Arc<Activity>,
+        had_peers: bool,
     ) -> Self {
         let (replicator, unreported) = (Arc::default(), Arc::new(Unreported::new()));
         let view = control.view();
         let degradation = Degradation::default();
-        let seeds = SilentSeeds::new(clock.now(), config.seeds.clone(), control.discoveries());
+        let seeds = SilentSeeds::new(
+            clock.now(),
+            config.seeds.clone(),
+            had_peers,
+            control.discoveries(),
+        );
         let tokens = TokenDriver::new(&view, seeds, &replicator, &degradation.tokens);
         let handoff = HandoffDriver::new(&replicator, &unreported, tokens);
         let store = Store::new(store);
@@ -129,10 +136,10 @@ impl LocalNode {
             handoff,
             replicator,
             unreported,
-            pause: PauseWatch::new(clock.now(), config.timeouts.check_deadline.into()),
+            pause: PauseWatch::new(clock.now(), config.timeouts.check_deadline.into())
+                .with_forward_timeout(config.timeouts.forward.into()),
             activity,
             backlog: Arc::default(),
-            is_alone: AtomicBool::new(false),
             awaits_view: AtomicBool::new(false),
             degradation,
             metrics: NodeMetrics::default(),
@@ -162,7 +169,7 @@ impl LocalNode {
     /// Whether peers may have taken over this node's slots during a pause, so that it must not act as their owner.
     #[inline]
     pub(crate) fn may_be_replaced(&self, now: Nanos) -> bool {
-        (self.pause.may_be_replaced(now) && !self.is_alone.load(Ordering::Relaxed))
+        (self.pause.may_be_replaced(now) && self.degradation.tokens.has_peers())
             || self.awaits_view.load(Ordering::Acquire)
     }
 
@@ -249,11 +256,12 @@ impl LocalNode {
         }
     }
 
-    /// Whether a decision as owner of these keys is degraded, that is, possibly inexact.
-    pub(crate) fn is_degraded(&self, now: Nanos, asks: &[Ask]) -> bool {
-        asks.iter().any(|ask| {
+    /// Why a decision as owner of these keys is degraded, that is, possibly inexact.
+    #[inline]
+    pub(crate) fn cause_as_owner(&self, now: Nanos, asks: &[Ask]) -> Option<Cause> {
+        asks.iter().find_map(|ask| {
             self.degradation
-                .is_degraded_as_owner(now, &self.slot_states, &self.pause, ask)
+                .cause_as_owner(now, &self.slot_states, &self.pause, ask)
         })
     }
 
@@ -363,12 +371,12 @@ impl LocalNode {
         self.pause.set_deadline_extension(extension);
     }
 
-    /// Whether this node's replica has all counts of these keys, so that a failover to it is not degraded.
-    pub(crate) fn is_replica_exact(&self, routes: &Routes, asks: &[Ask]) -> bool {
+    /// Why this node's replica may lack counts of these keys, so that a failover to it is degraded.
+    pub(crate) fn cause_as_standby(&self, routes: &Routes, asks: &[Ask]) -> Option<Cause> {
         let now = self.clock.now();
-        asks.iter().all(|ask| {
+        asks.iter().find_map(|ask| {
             self.degradation
-                .is_replica_exact(now, routes, &self.slot_states, ask)
+                .cause_as_standby(now, routes, &self.slot_states, ask)
         })
     }
 

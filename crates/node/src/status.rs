@@ -111,7 +111,7 @@ impl StatusBoard {
                 && after.peer(&it.node).is_none()
                 && self.read(it, |status| status.identity.phase) != Some(Phase::Leaving)
         });
-        let lost: Vec<_> = lost.map(|it| it.node.clone()).collect();
+        let lost: Vec<_> = lost.map(|it| (it.node.clone(), it.address())).collect();
         // A member that is back at once never disappears from the view.
         let has_rejoined = |member: &Identity| {
             let renewed = after

@@ -239,7 +239,9 @@ async fn scenario(
 
 fn warnings(rig: &Rig) -> impl Iterator<Item = String> {
     rig.nodes().into_iter().flat_map(|(seat, node)| {
-        let warnings = node.connectivity().warnings.into_iter();
+        let causes = node.degraded_causes().into_iter();
+        let causes = causes.map(|cause| format!("degraded by {}", cause.name()));
+        let warnings = node.connectivity().warnings.into_iter().chain(causes);
         warnings.map(move |warning| format!("{seat} warns: {warning}"))
     })
 }

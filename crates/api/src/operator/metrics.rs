@@ -45,6 +45,8 @@ pub struct Metrics {
     pub withdrawn_admissions: u64,
     /// The adjustments that were dropped, or may have been applied twice.
     pub lost_adjustments: u64,
+    /// The degraded decisions that this node has made, by the name of their cause.
+    pub degraded_decisions: Vec<(&'static str, u64)>,
     /// `None` if events are off.
     pub events: Option<EventMetrics>,
 }

@@ -30,7 +30,7 @@ pub struct ClusterWarnings {
 pub(crate) struct ClusterWarningsBody {
     /// Most urgent first.
     pub(crate) warnings: Vec<ClusterWarning>,
-    /// Findings on limits that may work all the same. All but `large_cluster` and `quota_memory` name a policy. They are not warnings.
+    /// Findings on limits that may work all the same. All but `degraded`, `large_cluster` and `quota_memory` name a policy. They are not warnings.
     pub(crate) advice: Vec<ClusterWarning>,
     /// The members that have reported.
     pub(crate) members: Vec<MemberPolicies>,
@@ -169,6 +169,7 @@ warning_kinds! {
     NoCredit = "no_credit", public: false;
     OlderRelease = "older_release", public: true;
     MemberCap = "member_cap", public: true;
+    Degraded = "degraded", public: true;
     LargeCluster = "large_cluster", public: true;
     QuotaMemory = "quota_memory", public: true;
     PermitsNotTaken = "permits_not_taken", public: false;
@@ -184,7 +185,8 @@ impl WarningKind {
         matches!(
             Self::from_name(name),
             Some(
-                Self::LargeCluster
+                Self::Degraded
+                    | Self::LargeCluster
                     | Self::QuotaMemory
                     | Self::PermitsNotTaken
                     | Self::FailuresNotReported

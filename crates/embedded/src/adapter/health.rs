@@ -134,6 +134,7 @@ impl NodeAdapter {
         if node.view().phase() == Phase::Leaving {
             return report;
         }
+        health_report::add_degraded_causes(&mut report, node);
         let too_few = self.size_warning.lock().clone();
         add(&mut report, WarningKind::TooFewMembers, too_few);
         let rejected_commands = self.rejected_commands.lock().warning(node.now());

@@ -6,6 +6,7 @@ use tollgate_api::{
     Breaker, FollowerMetrics, LatencyHistogram, LimitMetrics, MetricsSnapshot, OwnerMetrics,
     PeerMetrics, ReloadMetrics, ReplicaMetrics, StoreMetrics,
 };
+use tollgate_cluster::Cause;
 use tollgate_limit::{KeySpace, StoreStats, Tally};
 use tollgate_node::{
     FollowerReport, LATENCY_BOUNDS_MICROS, LatencyReading, MemberReport, Node, PeerReport,
@@ -86,6 +87,11 @@ pub(super) fn by_limit(node: &Node, count: fn(&Tally) -> u64) -> BTreeMap<(Strin
     let all = limits.chain([("", "inline", node.inline_tally())]);
     all.map(|(policy, name, tally)| ((policy.to_owned(), name.to_owned()), count(tally)))
         .collect()
+}
+
+pub(super) fn degraded_decisions(node: &Node) -> Vec<(&'static str, u64)> {
+    let count = |cause: &Cause| (cause.name(), node.degraded_decisions(*cause));
+    Cause::ALL.iter().map(count).collect()
 }
 
 fn store(stats: StoreStats) -> StoreMetrics {

@@ -157,6 +157,7 @@ impl Operator for NodeAdapter {
             remote_checks: metrics::by_limit(&self.node, Tally::remote),
             shadow_refusals: metrics::by_limit(&self.node, Tally::shadow_refusals),
             unchecked_requests,
+            degraded_decisions: metrics::degraded_decisions(&self.node),
             lost_adjustments: self.node.lost_adjustments().0,
             withdrawn_admissions: self.withdrawn_admissions.load(Ordering::Relaxed),
             events: self.events.get().map(|events| events.status.metrics()),

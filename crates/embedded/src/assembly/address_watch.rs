@@ -6,6 +6,7 @@
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use tokio::{task::spawn_blocking, time::sleep};
+use tollgate_cluster::Cause;
 use tollgate_config::{QuicSettings, own_address};
 use tollgate_node::Node;
 use tracing::warn;
@@ -47,7 +48,7 @@ pub(super) async fn run(node: Arc<Node>, edge: Arc<NodeAdapter>, quic: QuicSetti
                 warn!(target: LOG_TARGET, address = %ip, "the advertised address is no longer local");
             }
             notice_periods = 0;
-            node.mark_degraded(2 * PERIOD);
+            node.mark_degraded_for(Cause::AddressLost, 2 * PERIOD);
             edge.set_address_warning(Some(format!(
                 "the advertised address {ip} is no longer local, so peers cannot reach this node; \
                  restore it, or restart the node with another --advertise"

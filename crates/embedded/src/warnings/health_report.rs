@@ -36,6 +36,10 @@ pub(crate) fn observe(node: &Node) -> HealthReport {
         down: ages
             .map(|(id, age)| (id.to_string(), age.ceil_millis()))
             .collect(),
+        down_addresses: down
+            .addresses()
+            .map(|(id, address)| (id.to_string(), address))
+            .collect(),
         full_size: down.full_size(),
         applied: applied.iter().map(|it| it.limit.counters_id()).collect(),
         skipping: skipping.take(MAX_ENTRIES).collect(),
@@ -71,6 +75,18 @@ fn add_matches(report: &mut HealthReport, LimitActivity { limit, applied, .. }: 
     }
 }
 
+/// One line for each cause of degraded responses. Ordinary deploys can mark a few, so it is advice.
+pub(crate) fn add_degraded_causes(report: &mut HealthReport, node: &Node) {
+    report.advice.extend(node.degraded_causes().into_iter().map(|cause| {
+        let (name, reason, end) = (cause.name(), cause.reason(), cause.end());
+        let text = format!(
+            "responses of {MEMBERS} are degraded, or were in the last minute, with the cause `{name}`: \
+             {reason}; the marks end {end}"
+        );
+        (WarningKind::Degraded.name().to_owned(), text)
+    }));
+}
+
 pub(crate) fn add_rejected_files(report: &mut HealthReport, files: &[RejectedFile]) {
     for file in files.iter().take(MAX_REJECTED_FILES) {
         let error = file.error.to_string();
@@ -98,7 +114,10 @@ pub(crate) fn add_rejected_files(report: &mut HealthReport, files: &[RejectedFil
 
 pub(crate) fn down_members(report: &HealthReport, now: Nanos) -> DownMembers {
     let ages = report.down.iter();
-    let ages = ages.filter_map(|(id, ms)| Some((NodeId::new(id)?, Nanos::from_millis(*ms))));
+    let ages = ages.filter_map(|(id, ms)| {
+        let address = report.down_addresses.get(id).copied();
+        Some((NodeId::new(id)?, address, Nanos::from_millis(*ms)))
+    });
     DownMembers::new(now, ages, report.full_size)
 }
 

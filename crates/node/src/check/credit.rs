@@ -137,7 +137,7 @@ impl Credit {
         let ask = applied.ask();
         if !owner.is_usable()
             || self.is_congested(Some(owner))
-            || self.local.degradation.is_degraded(now, &ask)
+            || self.local.degradation.cause(now, &ask).is_some()
         {
             return None;
         }

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use smallvec::SmallVec;
-use tollgate_cluster::ChargeSource;
+use tollgate_cluster::{Cause, ChargeSource};
 use tollgate_limit::{DecidedBy, Fallback, LimitCheck, Nanos};
 
 use super::{
@@ -73,6 +73,13 @@ impl FallbackDecider {
         let decided = counters.decide(now, &applied, check.params_for(limits).mode, members);
         if decided.is_charged {
             self.schedule_reports(&applied);
+        }
+        for applied in &applied {
+            let cause = match lacks_majority(local, applied) {
+                true => Cause::Minority,
+                false => Cause::Fallback,
+            };
+            local.degradation.count(now, Some(cause), &[applied.ask()]);
         }
         let degraded = true;
         let verdicts = decided.verdicts.into_iter();

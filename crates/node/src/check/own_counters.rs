@@ -4,7 +4,7 @@
 //! long enough for another node to take over. A standby declines after any pause.
 
 use smallvec::SmallVec;
-use tollgate_cluster::{ChargeSource, LimitVerdict, sabotage::NodeMutant};
+use tollgate_cluster::{Cause, ChargeSource, LimitVerdict, sabotage::NodeMutant};
 use tollgate_limit::{DecidedBy, Nanos, Reason, Rule, Verdict};
 
 use super::running_check::GroupOutcome;
@@ -21,19 +21,22 @@ pub(super) fn decide_as_owner(
         return Some(GroupOutcome::Undecided);
     }
     // Read this before deciding: counts that arrive after the decision do not make it exact.
-    let degraded: SmallVec<[bool; 16]> = group
+    let causes: SmallVec<[Option<Cause>; 16]> = group
         .asks
         .chunks(1)
-        .map(|ask| local.is_degraded(now, ask))
+        .map(|ask| local.cause_as_owner(now, ask))
         .collect();
     let mut verdicts = SmallVec::<[Verdict; 2]>::new();
     if !local.try_decide(now, group, &mut verdicts) {
         return None;
     }
+    for (ask, cause) in group.asks.chunks(1).zip(&causes) {
+        local.degradation.count(now, *cause, ask);
+    }
     let verdicts = verdicts
         .iter()
-        .zip(&degraded)
-        .map(|(verdict, degraded)| own_verdict(local, *verdict, DecidedBy::Owner, *degraded));
+        .zip(&causes)
+        .map(|(verdict, cause)| own_verdict(local, *verdict, DecidedBy::Owner, cause.is_some()));
     Some(GroupOutcome::Decided {
         source: ChargeSource::Store,
         verdicts: verdicts.collect(),
@@ -59,12 +62,15 @@ pub(super) fn decide_as_standby(
     if local.pause.was_recently_paused(now) {
         return GroupOutcome::Undecided;
     }
-    let degraded = replica == Replica::Stale || !local.is_replica_exact(routes, group.asks);
+    let cause = local
+        .cause_as_standby(routes, group.asks)
+        .or_else(|| (replica == Replica::Stale).then_some(Cause::OwnerRunning));
+    local.degradation.count(now, cause, group.asks);
     let mut verdicts = SmallVec::<[Verdict; 2]>::new();
     local.decide_on_replica(now, group, &mut verdicts);
     let verdicts = verdicts
         .iter()
-        .map(|verdict| own_verdict(local, *verdict, DecidedBy::Standby, degraded));
+        .map(|verdict| own_verdict(local, *verdict, DecidedBy::Standby, cause.is_some()));
     GroupOutcome::Decided {
         source: ChargeSource::Store,
         verdicts: verdicts.collect(),

@@ -115,8 +115,9 @@ impl Pipeline {
         let (local, now) = (&self.local, params.now);
         let is_charged = |limit: &&mut LimitCheck| limit.role == LimitRole::Charge;
         // The stages handle the cases in which counts may be missing, or a peer may have taken over during a pause.
-        let needs_stages =
-            |limit: &LimitCheck| limit.is_uncounted() || local.is_degraded(now, &[limit.ask()]);
+        let needs_stages = |limit: &LimitCheck| {
+            limit.is_uncounted() || local.cause_as_owner(now, &[limit.ask()]).is_some()
+        };
         if applied.is_empty()
             || applied.iter_mut().filter(is_charged).count() > 1
             || applied.iter().any(needs_stages)

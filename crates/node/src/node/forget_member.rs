@@ -1,16 +1,16 @@
 //! Lets an operator make the cluster *forget* a node that is gone for good, so that the survivors regain a majority.
 //!
 //! A node can be forgotten if some member misses its vote, or if the cluster warns that it is down. A silent seed
-//! has no known id, so it is forgotten by its host.
+//! has no known id, so it is forgotten by its host or address.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, net::SocketAddr};
 
 use thiserror::Error;
 use tollgate_limit::NodeId;
 use tracing::warn;
 
 use super::Node;
-use crate::{down_members::DownMembers, view::View};
+use crate::{down_members::DownMembers, owner::id_of_address, view::View};
 
 /// [`Node::forget_member`] failed. Nothing was changed.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
@@ -26,7 +26,7 @@ pub enum ForgetError {
 
 impl Node {
     /// Stops counting a node that is down as a voter, on every member that this node reaches. If `id` is the host of a
-    /// silent seed, stops waiting for that seed.
+    /// silent seed, stops waiting for that seed. An address with `_` in place of `:` names either.
     ///
     /// # Errors
     /// [`ForgetError`].
@@ -38,7 +38,11 @@ impl Node {
             warn!(seed = %id, "an operator made this node forget a seed");
         }
         // A seed's host can also be the id of a voter.
-        self.forget_voter(id)
+        let down = self.down_members();
+        let is_named =
+            |address: &SocketAddr| id_of_address(&address.to_string()).as_ref() == Some(id);
+        let member = down.addresses().find(|(_, address)| is_named(address));
+        self.forget_voter(member.map_or(id, |(member, _)| member))
             .or_else(|error| is_seed.then_some(()).ok_or(error))
     }
 

@@ -86,7 +86,7 @@ impl Maintenance {
         self.pauses.heartbeat(node, now);
         let mut next_send = self.send_counters(node, now);
         // A pong does not wake this task.
-        if self.pauses.awaits_view() {
+        if self.pauses.rules.awaits_view() {
             next_send = Some(now);
         }
 

@@ -14,7 +14,7 @@
 use std::sync::{Arc, atomic::Ordering};
 
 use rand::{SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
-use tollgate_cluster::PING_INTERVAL;
+use tollgate_cluster::{Cause, PING_INTERVAL};
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::identity::{Identity, Phase};
 use tracing::warn;
@@ -131,8 +131,10 @@ impl Monitor {
         });
         self.voters.update(node, now, &routes, reachability);
         self.log_ca_mismatches(node, &routes.view);
-        let is_refused = node.control.discovery().is_alone_and_refused;
-        node.local.degradation.degrade_if_refused(now, is_refused);
+        // The cluster that refuses this node counts the same keys.
+        if node.control.discovery().is_alone_and_refused {
+            node.mark_degraded_for(Cause::RefusedBySeed, DEGRADED_AFTER_REFUSAL.into());
+        }
         let has_pings_left = self.pinger.run(node, now, slack, &routes.view, &peers);
         // In severe congestion, messages are so far apart that the ticks of an idle node suffice.
         (has_link_work || has_pings_left) && !congestion.is_severe()
@@ -203,6 +205,8 @@ impl LastHeard for LinkEvidence {
     }
 }
 
+/// How long responses stay marked after the cluster was last found to refuse this node.
+const DEGRADED_AFTER_REFUSAL: Nanos = Nanos::from_millis(1_500);
 /// How many other peers are pinged when a single one has stopped replying.
 const WITNESSES: usize = 4;
 /// The minimum time between routine pings. Overload lengthens it, up to [`PER_PEER_INTERVAL`].

@@ -1,14 +1,11 @@
-//! Records the pauses of this process, and decides what the node may do after one.
+//! Drives the [`StallRules`], and counts and logs the pauses of this process.
 //!
-//! Each run of the maintenance task is a heartbeat, and a *pause* or *stall* shows as a heartbeat that comes late. A
-//! pause that ends before the next heartbeat is due goes unnoticed: up to 0.5 s when idle, or 0.1 s under light load.
-//!
-//! A long pause revokes the node's tokens. After one in which the node may have been replaced, it also does not act as
-//! an owner until it has the cluster's view. A permit that it granted would be released at the new owner, and stay held.
+//! Each run of the maintenance task is a heartbeat, and a stall shows as a heartbeat that comes late. A stall that ends
+//! before the next heartbeat is due goes unnoticed: up to 0.5 s when idle, or 0.1 s under light load.
 
 use std::sync::atomic::Ordering;
 
-use tollgate_cluster::REPLACED_AFTER;
+use tollgate_cluster::{Cause, REPLACED_AFTER, StallRules};
 use tollgate_limit::Nanos;
 use tollgate_wire::identity::Phase;
 use tracing::{debug, warn};
@@ -16,76 +13,42 @@ use tracing::{debug, warn};
 use super::Node;
 use crate::telemetry::LogThrottle;
 
-/// A node that is paused again within this time is starved of CPU, and stays degraded for as long.
-const STARVATION_WINDOW: Nanos = Nanos::from_millis(500);
-/// How long after its last pause a node waits for the cluster's view. It then decides again, without its tokens.
-const VIEW_TIMEOUT: Nanos = Nanos::from_millis(1_000);
-/// How many peers it asks.
+/// How many peers a node asks for the cluster's view.
 const VIEW_SAMPLE: usize = 4;
 
-/// Counts and logs the pauses of this process, such as those from a suspend or from CPU starvation.
-///
-/// A pause shows as a gap between two heartbeats of the maintenance task. If pauses follow each other closely, peers
-/// fail over and decide this node's keys too, so this node marks its responses as degraded.
 #[derive(Debug, Default)]
 pub(super) struct PauseTracker {
-    last_pause_ended_at: Nanos,
-    /// When the node resumed, while it waits for the view.
-    resumed_at: Option<Nanos>,
+    pub(super) rules: StallRules,
     log: PauseLog,
 }
 
 impl PauseTracker {
-    /// Gives the pause detector its heartbeat, and handles any pause since the previous one.
+    /// Gives the pause detector its heartbeat, and handles any stall since the previous one.
     pub(super) fn heartbeat(&mut self, node: &Node, now: Nanos) {
         let local = &node.local;
-        let is_alone = node.view().members.is_empty();
-        local.is_alone.store(is_alone, Ordering::Relaxed);
-        // Checks see the pause themselves until the heartbeat, so this must come first.
-        if local.pause.is_in_long_pause(now) && !is_alone {
-            local.token_event(|tokens, _now| tokens.revoke());
-            if local.pause.may_be_replaced(now) {
-                self.resumed_at = Some(now);
+        let has_peers = local.degradation.tokens.has_peers();
+        if let Some(actions) = self.rules.handle_gap(now, &local.pause, has_peers) {
+            local.degradation.record_pause(now);
+            if actions.revokes_tokens {
+                local.token_event(|tokens, _now| tokens.ownership.handle_stall());
+            }
+            if actions.asks_for_view {
                 local.awaits_view.store(true, Ordering::Release);
                 for link in node.routes.load().active_links().take(VIEW_SAMPLE) {
                     link.ping(now);
                 }
             }
+            if let Some(until) = actions.starved_until {
+                local.degradation.mark_until(Cause::Starvation, until);
+            }
         }
-        self.record_pause(node, now);
-        let has_timed_out = now >= self.last_pause_ended_at.saturating_add(VIEW_TIMEOUT);
-        if self
-            .resumed_at
-            .take_if(|at| has_timed_out || has_view(node, *at))
-            .is_some()
-        {
+        if let Some(pause) = local.pause.heartbeat(now) {
+            local.metrics.pauses.increment();
+            self.log.record(now, pause.length);
+        }
+        if self.rules.poll_view(now, |since| has_view(node, since)) {
             local.awaits_view.store(false, Ordering::Release);
         }
-    }
-
-    pub(super) const fn awaits_view(&self) -> bool {
-        self.resumed_at.is_some()
-    }
-
-    fn record_pause(&mut self, node: &Node, now: Nanos) {
-        let Some(pause) = node.local.pause.heartbeat(now) else {
-            return;
-        };
-        node.local.metrics.pauses.increment();
-        self.log.record(now, pause.length);
-        let pause_began_at = now.saturating_sub(pause.length);
-        let is_starved =
-            pause_began_at.saturating_sub(self.last_pause_ended_at) < STARVATION_WINDOW;
-        // `members` excludes this node. Without peers, no other node can decide its keys.
-        let has_peers = !node.view().members.is_empty();
-        if has_peers {
-            node.local.degradation.record_pause(now);
-        }
-        if is_starved && has_peers {
-            let until = now.saturating_add(STARVATION_WINDOW);
-            node.local.degradation.extend_contested(until);
-        }
-        self.last_pause_ended_at = now;
     }
 }
 

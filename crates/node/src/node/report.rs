@@ -206,7 +206,7 @@ impl Node {
         warnings.extend(
             self.local
                 .handoff
-                .read_tokens(|tokens| tokens.warning(self.now())),
+                .read_tokens(|tokens| tokens.warnings(self.now())),
         );
         let mismatched = self.statuses.ca_mismatches(view);
         if !mismatched.is_empty() {

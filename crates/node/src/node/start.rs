@@ -116,6 +116,8 @@ pub struct NodeSetup {
     pub zone: Option<Zone>,
     /// How old a cached DNS answer for the seeds may be.
     pub dns_ttl: Option<Duration>,
+    /// Whether the node had peers before it was restarted.
+    pub had_peers: bool,
     pub credentials: Credentials,
     pub persistence: Option<Persistence>,
     /// Runs QUIC and the checks of peers, and may have many threads.
@@ -243,6 +245,7 @@ impl NodeSetup {
             clock,
             &store_config,
             activity,
+            self.had_peers,
         ));
         local.store.set_limit_worths(limit_worths(policies));
         // A node with no seed nodes to join is already active, and must be able to decide its first check.

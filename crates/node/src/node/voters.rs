@@ -169,7 +169,7 @@ fn publish_side(node: &Node, view: &View, side: Side) {
     let is_minority = side != Side::Majority;
     if is_minority != was_minority {
         node.local
-            .token_event(|tokens, _now| tokens.machine.handle_minority(is_minority));
+            .token_event(|tokens, _now| tokens.ownership.tokens.handle_minority(is_minority));
     }
     // A leaving node outlives its connections by a moment, and would log a false loss of the majority.
     if is_minority != was_minority && view.phase() != Phase::Leaving {

@@ -100,8 +100,8 @@ impl HandoffDriver {
                  machine, tokens, ..
              }| {
                 machine.handle_final(now, source, slots);
-                machine.update_tokens(&mut tokens.machine);
-                tokens.machine.handle_grant(grant);
+                machine.update_tokens(&mut tokens.ownership.tokens);
+                tokens.ownership.tokens.handle_grant(grant);
             },
         );
     }
@@ -138,7 +138,7 @@ impl HandoffDriver {
             machine, tokens, ..
         } = &mut *state;
         // Checks must see a token before its slot opens.
-        machine.update_tokens(&mut tokens.machine);
+        machine.update_tokens(&mut tokens.ownership.tokens);
         tokens.publish(now);
         while let Some(action) = machine.poll_action() {
             self.execute(store, now, tokens, action);
@@ -169,7 +169,7 @@ impl HandoffDriver {
             HandoffAction::Acked(peer, slots) => replicator.send_order(&peer, Order::Acked(slots)),
             HandoffAction::Offer(peer, slots) => replicator.send_order(&peer, Order::Offer(slots)),
             HandoffAction::Give(peer, slots) => {
-                let release = || tokens.machine.release(&slots);
+                let release = || tokens.ownership.tokens.release(&slots);
                 replicator.start_handoff(store, now, &peer, &slots, release);
                 tokens.publish(now);
             }

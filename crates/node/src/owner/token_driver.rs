@@ -1,14 +1,11 @@
-//! Drives [`SlotTokens`]: feeds it the views and the held slots, paces its roll calls, and publishes its tokens.
+//! Drives [`Ownership`]: feeds it the views and the held slots, paces its roll calls, and publishes its state.
 //!
 //! It runs under the lock of the [`HandoffDriver`](super::handoff_driver::HandoffDriver), so a slot and its token move
 //! together.
-//!
-//! A holder without the token is unmarked in one case. The standby of a crashed owner has been deciding unmarked, and
-//! stays so for [`INHERITED_FOR`] once it owns the slots, which is normally ample for its roll call.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::sync::Arc;
 
-use tollgate_cluster::{Handoff, SlotTokens};
+use tollgate_cluster::{Cause, Handoff, Ownership};
 use tollgate_limit::{Nanos, NodeId, SlotSet};
 use tollgate_wire::{
     identity::{BootId, Identity, Phase},
@@ -22,7 +19,6 @@ use crate::{
     view::{GENERATION_STEP, View},
 };
 
-const INHERITED_FOR: Nanos = Nanos::from_millis(5_000);
 /// Requests are repeated after half the time since this node's members or slots last changed, within these bounds.
 const MIN_INTERVAL: Nanos = Nanos::from_millis(10);
 const MAX_INTERVAL: Nanos = Nanos::from_millis(1_000);
@@ -31,18 +27,16 @@ const WARN_AFTER: Nanos = Nanos::from_millis(5_000);
 
 #[derive(Debug)]
 pub(crate) struct TokenDriver {
-    pub(crate) machine: SlotTokens,
+    pub(crate) ownership: Ownership,
     view: View,
     has_older_member: bool,
     seeds: SilentSeeds,
     replicator: Arc<Replicator>,
     flags: Arc<TokenFlags>,
     published: SlotSet,
-    inherited: SlotSet,
-    inherited_until: Nanos,
     /// Since when a held slot has had no token.
     lacking_since: Option<Nanos>,
-    /// The machine's version, and when it began.
+    /// The tokens' version, and when it began.
     version: u64,
     changed_at: Nanos,
     sent_at: Nanos,
@@ -56,15 +50,13 @@ impl TokenDriver {
         flags: &Arc<TokenFlags>,
     ) -> Self {
         Self {
-            machine: SlotTokens::new(view.identity.boot),
+            ownership: Ownership::new(view.identity.boot),
             view: view.clone(),
             has_older_member: false,
             seeds,
             replicator: Arc::clone(replicator),
             flags: Arc::clone(flags),
             published: SlotSet::new(),
-            inherited: SlotSet::new(),
-            inherited_until: Nanos::ZERO,
             lacking_since: None,
             version: 0,
             changed_at: Nanos::ZERO,
@@ -81,48 +73,16 @@ impl TokenDriver {
             .saturating_sub(before.identity.generation)
             >= GENERATION_STEP;
         if has_rejoined {
-            self.revoke();
-        } else if before.phase() == Phase::Active
-            && self.marked().is_empty()
-            && !self.published.is_empty()
-        {
-            self.inherit(now, &before);
+            self.ownership.handle_rejoin();
+        } else if let Some(slots) = taken_from_crashed(&before, view) {
+            self.ownership.handle_crash(now, &slots);
         }
-        self.machine
+        self.ownership
+            .tokens
             .handle_peers(view.members.iter().map(|member| member.boot).collect());
-        self.flags
-            .has_peers
-            .store(!view.members.is_empty(), Ordering::Relaxed);
+        self.flags.set_has_peers(!view.members.is_empty());
         self.has_older_member = view.cluster_version() < tokens::VERSION;
         handoff.set_has_tokens(!self.has_older_member);
-    }
-
-    /// Records the slots that this node now owns in place of members that have vanished without leaving.
-    fn inherit(&mut self, now: Nanos, before: &View) {
-        let view = &self.view;
-        let has_vanished = |member: &&Identity| {
-            view.peer(&member.node)
-                .is_none_or(|current| current.boot != member.boot)
-        };
-        let vanished = before.members.iter().filter(has_vanished);
-        let crashed =
-            Vec::from_iter(vanished.filter_map(|member| before.placement.index_of(&member.node)));
-        if crashed.is_empty() || view.own.is_none() {
-            return;
-        }
-        self.inherited.extend(&SlotSet::from_fn(|slot| {
-            view.placement.owner(slot) == view.own
-                && before
-                    .placement
-                    .owner(slot)
-                    .is_some_and(|owner| crashed.contains(&owner))
-        }));
-        self.inherited_until = now.saturating_add(INHERITED_FOR);
-    }
-
-    pub(crate) fn revoke(&mut self) {
-        self.machine.revoke();
-        self.inherited = SlotSet::new();
     }
 
     pub(crate) fn handle_request(
@@ -132,7 +92,7 @@ impl TokenDriver {
         unreported: &SlotSet,
     ) -> Option<RollCallResponse> {
         self.review_seeds(now);
-        self.machine.handle_request(request, unreported)
+        self.ownership.tokens.handle_request(request, unreported)
     }
 
     pub(crate) fn handle_response(
@@ -141,7 +101,7 @@ impl TokenDriver {
         peer: BootId,
         response: &RollCallResponse,
     ) {
-        if self.machine.handle_response(peer, response) {
+        if self.ownership.tokens.handle_response(peer, response) {
             self.send_requests(now);
         }
     }
@@ -154,18 +114,18 @@ impl TokenDriver {
         backoff: Nanos,
         handoff: &Handoff,
     ) -> Option<Nanos> {
-        if self.lacking_since.is_none() && self.inherited.is_empty() {
+        if self.lacking_since.is_none() && self.ownership.poll_timeout().is_none() {
             return None;
         }
         self.publish(now);
-        let expiry = (!self.inherited.is_empty()).then_some(self.inherited_until);
+        let expiry = self.ownership.poll_timeout();
         // Each handoff would restart the roll call. It ends with an event, which runs the timer.
         if self.lacking_since.is_none() || handoff.moving() != (0, 0) {
             return expiry;
         }
         if now >= self.next_send_at(backoff) {
             self.review_seeds(now);
-            self.machine.start_roll_call();
+            self.ownership.tokens.start_roll_call();
             self.send_requests(now);
             self.publish(now);
         }
@@ -184,7 +144,7 @@ impl TokenDriver {
     fn send_requests(&mut self, now: Nanos) {
         self.sent_at = now;
         for member in self.view.members.iter() {
-            if let Some(request) = self.machine.request_to(member.boot)
+            if let Some(request) = self.ownership.tokens.request_to(member.boot)
                 && let Some(orders) = self.replicator.order_queue(&member.node)
             {
                 orders.set_roll_call(request);
@@ -193,58 +153,62 @@ impl TokenDriver {
     }
 
     fn review_seeds(&mut self, now: Nanos) {
-        if !self.machine.is_established() {
-            self.machine
-                .handle_standing(self.seeds.standing(now, &self.view));
+        if !self.ownership.tokens.is_established() {
+            let standing = self.seeds.standing(now, &self.view);
+            self.ownership.handle_seeds(standing);
         }
     }
 
     /// Takes the tokens that need no messages, and shows the result to checks. Call it after every event.
     pub(super) fn publish(&mut self, now: Nanos) {
         if self.has_older_member {
-            self.machine.presume();
+            self.ownership.tokens.presume();
         } else if self.view.members.is_empty() {
             self.review_seeds(now);
-            self.machine.start_roll_call();
+            self.ownership.tokens.start_roll_call();
         }
-        if std::mem::replace(&mut self.version, self.machine.version()) != self.version {
+        if std::mem::replace(&mut self.version, self.ownership.tokens.version()) != self.version {
             self.changed_at = now;
         }
-        self.lacking_since = match self.machine.lacking().is_empty() || self.machine.is_minority() {
+        self.lacking_since = match self.ownership.tokens.lacking().is_empty()
+            || self.ownership.tokens.is_minority()
+        {
             true => None,
             false => self.lacking_since.or(Some(now)),
         };
-        if now >= self.inherited_until || self.machine.is_minority() {
-            self.inherited = SlotSet::new();
-        }
-        self.inherited.subtract(self.machine.tokens());
-        let mut unmarked = self.machine.tokens().clone();
-        unmarked.extend(&self.inherited);
+        self.ownership.handle_time(now);
+        self.flags.set_standing(&self.ownership);
+        let unmarked = self.ownership.unmarked();
         if unmarked != self.published {
             self.flags.set_unmarked(&unmarked);
             self.published = unmarked;
         }
-        self.flags
-            .is_established
-            .store(self.machine.is_established(), Ordering::Relaxed);
-    }
-
-    /// The held slots whose responses are marked for lack of the token.
-    fn marked(&self) -> SlotSet {
-        self.machine.lacking().without(&self.inherited)
     }
 
     /// The number of slots that are marked only until the members have responded.
     pub(crate) fn slots_in_roll_call(&self) -> usize {
-        let has_silent_seed = self.waits_for_seeds() && self.seeds.warning(&self.view).is_some();
-        match self.lacking_since.is_none() || has_silent_seed {
+        match self.lacking_since.is_none() || self.waits_for_other_cluster() {
             true => 0,
-            false => self.marked().len(),
+            false => self.ownership.marked().len(),
         }
     }
 
+    /// Why slots are marked now, unless that is a roll call that may yet end in the usual time.
+    pub(crate) fn lasting_cause(&self, now: Nanos) -> Option<Cause> {
+        let is_overdue = now.saturating_sub(self.lacking_since?) >= WARN_AFTER;
+        (is_overdue || self.waits_for_other_cluster()).then(|| self.ownership.cause())
+    }
+
+    fn waits_for_other_cluster(&self) -> bool {
+        self.waits_for_seeds()
+            && (self.ownership.cause() == Cause::FormerPeers
+                || self.seeds.warning(&self.view).is_some())
+    }
+
     pub(crate) fn epoch_for_take(&self) -> Option<u64> {
-        self.machine.epoch_for_take(|| self.is_known_to_all())
+        self.ownership
+            .tokens
+            .epoch_for_take(|| self.is_known_to_all())
     }
 
     /// Whether every active peer has this node among its members, as its replication stream shows.
@@ -264,20 +228,24 @@ impl TokenDriver {
     }
 
     fn waits_for_seeds(&self) -> bool {
-        !self.machine.is_established() && self.lacking_since.is_some()
+        !self.ownership.tokens.is_established() && self.lacking_since.is_some()
     }
 
-    pub(crate) fn warning(&self, now: Nanos) -> Option<String> {
-        if self.waits_for_seeds()
-            && let Some(warning) = self.seeds.warning(&self.view)
-        {
-            return Some(warning);
-        }
-        if now.saturating_sub(self.lacking_since?) < WARN_AFTER {
-            return None;
+    pub(crate) fn warnings(&self, now: Nanos) -> impl Iterator<Item = String> + use<> {
+        let warnings = [
+            self.seeds.never_responded(&self.view),
+            self.missing_tokens(now),
+        ];
+        warnings.into_iter().flatten()
+    }
+
+    fn missing_tokens(&self, now: Nanos) -> Option<String> {
+        self.lasting_cause(now)?;
+        if self.waits_for_other_cluster() {
+            return self.seeds.warning(&self.view);
         }
         let peers = self.view.members.iter();
-        let awaited = peers.filter(|peer| self.machine.request_to(peer.boot).is_some());
+        let awaited = peers.filter(|peer| self.ownership.tokens.request_to(peer.boot).is_some());
         let mut awaited = list(awaited.map(|peer| &peer.node));
         if awaited.is_empty() {
             awaited.push_str("all members");
@@ -285,7 +253,26 @@ impl TokenDriver {
         Some(format!(
             "{} slots are degraded, because another node may be deciding them; this node waits for \
              {awaited} to rule that out, so check the other warnings and UDP between the nodes",
-            self.machine.lacking().len()
+            self.ownership.tokens.lacking().len()
         ))
     }
+}
+
+/// The slots that this node now owns in place of members that have vanished without leaving, if any have.
+fn taken_from_crashed(before: &View, view: &View) -> Option<SlotSet> {
+    let has_vanished = |member: &&Identity| {
+        view.peer(&member.node)
+            .is_none_or(|current| current.boot != member.boot)
+    };
+    let vanished = before.members.iter().filter(has_vanished);
+    let crashed =
+        Vec::from_iter(vanished.filter_map(|member| before.placement.index_of(&member.node)));
+    if crashed.is_empty() || view.own.is_none() || before.phase() != Phase::Active {
+        return None;
+    }
+    Some(SlotSet::from_fn(|slot| {
+        let former = before.placement.owner(slot);
+        view.placement.owner(slot) == view.own
+            && former.is_some_and(|owner| crashed.contains(&owner))
+    }))
 }

@@ -83,11 +83,12 @@ impl CheckHistory {
         let (now, asks) = (arrival.now, group.asks);
         let decided = self.decide_once(local, arrival, verdicts, |verdicts| {
             // Test this before deciding. Missing counts could arrive just after the decision, and make it look exact.
-            let is_degraded = local.is_degraded(now, asks);
-            match local.try_decide(now, group, verdicts) {
-                true => Ok(Decided::first(is_degraded)),
-                false => Err(Undecided::SlotClosed),
+            let cause = local.cause_as_owner(now, asks);
+            if !local.try_decide(now, group, verdicts) {
+                return Err(Undecided::SlotClosed);
             }
+            local.degradation.count(now, cause, asks);
+            Ok(Decided::first(cause.is_some()))
         })?;
         if decided.is_duplicate {
             local.metrics.repeated.increment();

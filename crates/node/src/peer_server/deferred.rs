@@ -21,7 +21,7 @@
 use std::sync::Arc;
 
 use smallvec::SmallVec;
-use tollgate_cluster::{AskedAs, Disposition, Failure, OwnerStatus, SlotState};
+use tollgate_cluster::{AskedAs, Cause, Disposition, Failure, OwnerStatus, SlotState};
 use tollgate_limit::{Ask, DecidedBy, Mode, Nanos, NodeId, Tenants, Verdict};
 use tollgate_wire::{
     CodecError, frame,
@@ -237,7 +237,11 @@ impl DeferredCheck {
             owner: link.peer().clone(),
             is_usable: link.is_usable(),
             // Whether this node's replica has all of that owner's counts.
-            has_copy: self.server.local.is_replica_exact(&routes, &self.asks),
+            has_copy: self
+                .server
+                .local
+                .cause_as_standby(&routes, &self.asks)
+                .is_none(),
         })
     }
 
@@ -407,6 +411,13 @@ impl DeferredCheck {
         let (local, history, group) = (&self.server.local, &self.history.checks, self.group());
         let (arrival, mut verdicts) = (self.arrival(now), Verdicts::new());
         let decider = history.decide_as_standby(local, arrival, group, is_degraded, &mut verdicts);
+        if is_degraded && decider.as_ref().is_ok_and(|decider| !decider.repeated) {
+            // Without a cause of its own, the replica is marked because the owner has responded to the relay.
+            let cause = local.cause_as_standby(&self.server.routes.load(), &self.asks);
+            local
+                .degradation
+                .count(now, cause.or(Some(Cause::OwnerRunning)), &self.asks);
+        }
         Some(decider.map_or(Answer::Failed(Reply::TooLate), |decider| {
             Answer::Verdicts(Some(decider), verdicts)
         }))

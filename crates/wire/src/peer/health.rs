@@ -4,7 +4,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
 };
 
 use serde::{Deserialize, Serialize};
@@ -14,6 +14,8 @@ use serde::{Deserialize, Serialize};
 pub struct HealthReport {
     /// The kind and the text of each problem that the member finds by itself.
     pub problems: Vec<(String, String)>,
+    /// The same for advice that an older member would take for a problem, which fails `status --strict`.
+    pub advice: Vec<(String, String)>,
     /// The policies of each rejected file, by the text of its problem.
     pub file_policies: BTreeMap<String, BTreeSet<String>>,
     /// The fingerprint of all its policies and Envoy rules.
@@ -23,6 +25,8 @@ pub struct HealthReport {
     pub unix_ms: u64,
     /// The members that are down, each with the milliseconds since.
     pub down: Vec<(String, u64)>,
+    /// The last peer address of those.
+    pub down_addresses: BTreeMap<String, SocketAddr>,
     /// The number of active members if none were down.
     pub full_size: usize,
     /// The `counters_id` of each limit that has applied to a check.

@@ -29,6 +29,8 @@ pub(crate) struct DiscoveryReport {
     pub(crate) answers: Vec<BTreeSet<SocketAddr>>,
     /// The node that responded at each dialled address.
     pub(crate) responders: BTreeMap<SocketAddr, NodeId>,
+    /// The dialled addresses that have never been members, and have not responded within their grace period.
+    pub(crate) never_responded: BTreeSet<SocketAddr>,
     /// The addresses that have left the seeds' DNS answers. A down member at such an address was removed on purpose.
     pub(crate) delisted: BTreeSet<SocketAddr>,
     /// In a cluster of more nodes than this, the DNS answers may be partial, and `delisted` means nothing.
@@ -55,11 +57,11 @@ impl DiscoveryReport {
         };
         // At most one warning is about seeds that were not reached. The DNS wait and a failed lookup only explain
         // why this node has found no cluster, so they are left out if a blocked join already explains that.
+        let mut never_responded = never_responded(now, rounds, known);
         let unreached = if !is_join_blocked && join.awaits_fresh_dns() {
+            never_responded.clear();
             Some(dns_wait_warning(rounds))
-        } else if let Some(warning) = silent_seeds_warning(now, rounds, known) {
-            Some(warning)
-        } else if !is_join_blocked && known.is_alone() {
+        } else if !is_join_blocked && known.is_alone() && never_responded.is_empty() {
             failed_lookup_warning(rounds)
         } else {
             None
@@ -67,6 +69,7 @@ impl DiscoveryReport {
         Self {
             answers: rounds.seeds.answers().to_vec(),
             responders: rounds.attempts.responders(),
+            never_responded,
             delisted: rounds.seeds.delisted(),
             dns_complete_up_to: rounds.seeds.complete_up_to(),
             is_refused: is_join_blocked,
@@ -117,8 +120,7 @@ fn dns_wait_warning(rounds: &Rounds) -> String {
     )
 }
 
-/// Names the seed addresses that have never been members, and have been silent for their grace period.
-fn silent_seeds_warning(now: Nanos, rounds: &Rounds, known: &KnownMembers) -> Option<String> {
+fn never_responded(now: Nanos, rounds: &Rounds, known: &KnownMembers) -> BTreeSet<SocketAddr> {
     let grace = if rounds.seeds.has_names() {
         DNS_GRACE.saturating_add(rounds.seeds.dns_ttl().unwrap_or_default())
     } else {
@@ -129,11 +131,7 @@ fn silent_seeds_warning(now: Nanos, rounds: &Rounds, known: &KnownMembers) -> Op
     let silent = silences.filter(|(address, since)| {
         never_members.contains(address) && now.saturating_sub(*since) >= grace
     });
-    let silent = list_if_any(silent.map(|(address, _)| address))?;
-    Some(format!(
-        "seeds that have never responded: {silent}; nodes that run there count separately, \
-         so check UDP between the nodes, or remove these seeds"
-    ))
+    silent.map(|(address, _)| address).collect()
 }
 
 fn failed_lookup_warning(rounds: &Rounds) -> Option<String> {

@@ -1,0 +1,68 @@
+//! Shows why this node marks responses `degraded`, and lets its host mark them.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use tollgate_cluster::Cause;
+use tollgate_limit::{Cost, CounterSelection, KeyHash, Limit, LimitCheck, Rule};
+
+use super::Node;
+
+impl Node {
+    /// Marks this node's decisions `degraded` for a while, because other nodes may count the same keys.
+    pub fn mark_degraded(&self, duration: Duration) {
+        self.mark_degraded_for(Cause::Application, duration);
+    }
+
+    /// The same for another cause that has a deadline.
+    #[doc(hidden)]
+    pub fn mark_degraded_for(&self, cause: Cause, duration: Duration) {
+        let until = self.now().saturating_add(duration.into());
+        self.local.degradation.mark_until(cause, until);
+    }
+
+    /// How many degraded decisions this node has made for this cause.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn degraded_decisions(&self, cause: Cause) -> u64 {
+        self.local.degradation.counts.total(cause)
+    }
+
+    /// The causes that would mark a response now, and those that have marked one in the last minute.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn degraded_causes(&self) -> BTreeSet<Cause> {
+        let (degradation, now) = (&self.local.degradation, self.now());
+        let is_recent = |cause: &Cause| degradation.counts.is_recent(now, *cause);
+        let mut causes = BTreeSet::from_iter(Cause::ALL.iter().copied().filter(is_recent));
+        causes.extend(degradation.causes_of_node(now));
+        causes.extend(
+            self.local
+                .handoff
+                .read_tokens(|tokens| tokens.lasting_cause(now)),
+        );
+        // Every restart restores counters before the node is ready.
+        if degradation.is_recovery_incomplete() && self.is_active() && self.is_restored() {
+            causes.insert(Cause::Restore);
+        }
+        if degradation.lost.summary().0 > 0 {
+            causes.insert(Cause::LostSlots);
+        }
+        causes
+    }
+
+    /// Whether a check of this counter would be marked. Only a check's response carries the owner's mark, so this peeks.
+    #[doc(hidden)]
+    pub async fn is_counter_degraded(&self, limit: &Arc<Limit>, key: KeyHash, rule: Rule) -> bool {
+        let cost = Cost::ONE;
+        let check = LimitCheck::new(
+            limit,
+            CounterSelection { key, rule, cost },
+            &self.config.node,
+        );
+        let cause = self
+            .local
+            .degradation
+            .cause_as_peer(self.now(), &check.ask());
+        cause.is_some() || self.checker.peek(check).decision().await.is_degraded()
+    }
+}
