@@ -25,6 +25,7 @@ impl Scenario {
             timeouts: 1,
             stops: 0,
             absences: 0,
+            failovers: 0,
         };
         Self {
             members,
@@ -47,6 +48,12 @@ impl Scenario {
     const fn with_stop(mut self) -> Self {
         self.budget.stops += 1;
         self
+    }
+
+    /// The standby counts during an absence of the owner.
+    const fn with_failover(mut self) -> Self {
+        self.budget.failovers += 1;
+        self.with_absence()
     }
 
     const fn with_absence(mut self) -> Self {
@@ -97,7 +104,7 @@ fn assert_safe(scenario: Scenario) {
 }
 
 /// Small scenarios, each with the clauses that it needs.
-const THREE_NODES: [(Scenario, &[Clause]); 7] = [
+const THREE_NODES: [(Scenario, &[Clause]); 8] = [
     (
         Scenario::of(3, 0).with_handoffs(3),
         &[
@@ -119,6 +126,10 @@ const THREE_NODES: [(Scenario, &[Clause]); 7] = [
             Clause::PauseRevokes,
             Clause::RevocationStartsEpoch,
         ],
+    ),
+    (
+        Scenario::of(3, 0).with_failover().with_handoffs(0),
+        &[Clause::UnreportedCountsClaim],
     ),
     (
         Scenario::of(2, 0).with_rival_caller().with_handoffs(3),
@@ -170,6 +181,7 @@ fn overlapping_faults_leave_one_unmarked_owner() {
     assert_safe(Scenario::of(3, 0).with_rival_caller().with_handoffs(2));
     assert_safe(Scenario::of(3, 0).with_absence().with_handoffs(2));
     assert_safe(Scenario::of(3, 0).with_absence().with_stop());
+    assert_safe(Scenario::of(3, 0).with_failover());
     assert_safe(Scenario::of(2, 1).with_absence().with_stop());
     assert_safe(Scenario::of(1, 2).with_stop().with_handoffs(2));
 }

@@ -26,6 +26,7 @@ pub(super) enum Clause {
     RevocationStartsEpoch,
     HolderClaims,
     UndeliveredCountsClaim,
+    UnreportedCountsClaim,
     SameMembers,
     SameResponderVersion,
     SameCallerVersion,
@@ -47,6 +48,8 @@ pub(super) struct Budget {
     pub(super) stops: u8,
     /// Pauses and partitions, during which the others remove the node.
     pub(super) absences: u8,
+    /// Unmarked admissions by a standby, in place of a paused owner.
+    pub(super) failovers: u8,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -75,6 +78,11 @@ pub(super) enum Step {
         to: usize,
     },
     ReceiveFinal(usize, Slot),
+    FailOver(usize),
+    Report {
+        from: usize,
+        to: usize,
+    },
     StartRollCall(usize),
     Respond {
         caller: usize,
@@ -91,6 +99,8 @@ struct Node {
     seed: Option<usize>,
     /// Whether it has every admission that was made unmarked.
     has_counts: bool,
+    /// Whether it has counted as a standby, and not yet reported that.
+    is_unreported: bool,
 }
 
 #[derive(Clone, Hash)]
@@ -153,6 +163,7 @@ impl World {
                 slot: if node == 0 { Slot::Held } else { Slot::Absent },
                 seed: node.checked_sub(1),
                 has_counts: node == 0,
+                is_unreported: false,
             }
         });
         Self {
@@ -191,7 +202,18 @@ impl World {
                 budget.timeouts > 0 && node.slot != Slot::Held,
                 Step::OpenAfterTimeout(index),
             );
+            allow(
+                budget.failovers > 0 && self.may_fail_over(index),
+                Step::FailOver(index),
+            );
             for other in (0..self.nodes.len()).filter(|other| *other != index) {
+                allow(
+                    self.may_report(index, other),
+                    Step::Report {
+                        from: index,
+                        to: other,
+                    },
+                );
                 allow(self.is_outdated(index, other), Step::Notice(index, other));
                 let may_give = budget.handoffs > 0 && node.slot != Slot::Absent;
                 allow(
@@ -210,6 +232,14 @@ impl World {
                 );
             }
         }
+        steps.extend(self.arrivals());
+        steps
+    }
+
+    /// Every message that can arrive next.
+    fn arrivals(&self) -> Vec<Step> {
+        let mut steps = Vec::new();
+        let mut allow = |is_possible: bool, step| steps.extend(is_possible.then_some(step));
         for (index, message) in self.finals.iter().enumerate() {
             let may_arrive = self.acts(message.to);
             let holds = self.nodes[message.to].slot == Slot::Held;
@@ -234,8 +264,10 @@ impl World {
             Step::OpenAfterTimeout(_) => budget.timeouts -= 1,
             Step::Give { .. } => budget.handoffs -= 1,
             Step::StartRollCall(_) => budget.roll_calls -= 1,
+            Step::FailOver(_) => budget.failovers -= 1,
             Step::Become(_, Life::Running)
             | Step::Notice(..)
+            | Step::Report { .. }
             | Step::ReceiveFinal(..)
             | Step::Respond { .. }
             | Step::ReceiveResponse(_) => {}
@@ -246,6 +278,12 @@ impl World {
             Step::OpenAfterTimeout(node) => self.set_slot(node, Slot::Held),
             Step::Give { from, to } => self.give(from, to),
             Step::ReceiveFinal(index, slot) => self.receive_final(index, slot),
+            Step::FailOver(node) => {
+                self.clear_counts();
+                self.nodes[node].has_counts = true;
+                self.nodes[node].is_unreported = true;
+            }
+            Step::Report { from, to } => self.report(from, to),
             Step::StartRollCall(node) => self.start_roll_call(node),
             Step::Respond { caller, member } => self.respond(caller, member),
             Step::ReceiveResponse(index) => self.receive_response(index),
@@ -290,6 +328,9 @@ impl World {
             }
             world.set_slot(owner, Slot::Held);
             for &other in &running {
+                if other != owner && world.nodes[other].is_unreported {
+                    world.report(other, owner);
+                }
                 if other != owner && world.nodes[other].slot != Slot::Absent {
                     world.give(other, owner);
                     world.receive_final(0, Slot::Held);
@@ -419,6 +460,22 @@ impl World {
         matches!(self.nodes[node].life, Life::Paused | Life::CutOff)
     }
 
+    fn may_fail_over(&self, standby: usize) -> bool {
+        let is_paused_owner = |(index, node): (usize, &Node)| {
+            node.life == Life::Paused
+                && node.slot == Slot::Held
+                && node.tokens.lacking().is_empty()
+                && self.knows(standby, index)
+        };
+        self.nodes[standby].slot == Slot::Absent
+            && self.nodes.iter().enumerate().any(is_paused_owner)
+    }
+
+    fn may_report(&self, from: usize, to: usize) -> bool {
+        let is_holder = self.nodes[to].life == Life::Running && self.nodes[to].slot == Slot::Held;
+        self.nodes[from].is_unreported && is_holder && self.knows(from, to)
+    }
+
     fn may_take(&self, node: usize, from: usize) -> bool {
         let is_unknown =
             |peer| self.acts(peer) && self.knows(from, peer) && !self.knows(node, peer);
@@ -534,6 +591,11 @@ impl World {
         });
     }
 
+    fn report(&mut self, from: usize, to: usize) {
+        self.nodes[from].is_unreported = false;
+        self.nodes[to].has_counts |= std::mem::take(&mut self.nodes[from].has_counts);
+    }
+
     fn receive_final(&mut self, index: usize, slot: Slot) {
         let Final {
             from,
@@ -566,7 +628,9 @@ impl World {
         if self.lacks(Clause::SameResponderVersion) {
             request.first_version = request.first_version.and(Some(tokens.version));
         }
-        let respond = |tokens: &mut SlotTokens| tokens.handle_request(&request, &SlotSet::new());
+        let unreported =
+            slot_if(self.nodes[member].is_unreported && !self.lacks(Clause::UnreportedCountsClaim));
+        let respond = |tokens: &mut SlotTokens| tokens.handle_request(&request, &unreported);
         let Some(mut body) = self.fence(Clause::ResponderStartsEpoch, member, respond) else {
             return;
         };
