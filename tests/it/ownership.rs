@@ -56,6 +56,11 @@ fn a_node_marks_until_its_only_seed_is_back() {
     let _newcomer = newcomer.start(&joining(seed.quic));
     assert_marked(newcomer.api());
     assert!(status(&newcomer).contains(&format!("these seeds respond: {}", seed.quic)));
+    assert!(status(&newcomer).contains("with the cause `silent_seed`"));
+    let counted = r#"tollgate_degraded_decisions_total{cause="silent_seed"}"#;
+    assert_eq!(newcomer.api().metric(counted), 30);
+    let usage = newcomer.api().get("/v1/usage?attr.ip=59").unwrap().text;
+    assert!(usage.contains(r#""degraded":true"#), "{usage}");
 
     let _seed = seed.start(&joining(member.quic));
     until_unmarked(newcomer.api());
@@ -74,6 +79,7 @@ fn a_restarted_node_that_is_its_own_seed_marks_until_a_peer_finds_it() {
     drop(running);
     let _first = first.start(&options);
     assert_marked(first.api());
+    assert!(status(&first).contains("with the cause `former_peers`"));
     let _second = second.start(&options);
     until_unmarked(first.api());
 }
@@ -92,6 +98,40 @@ fn nodes_that_reach_only_each_other_mark_until_the_seed_is_forgotten() {
     assert!(status(&hosts[0]).contains("`tollgate members forget localhost`"));
     hosts[0].run("members forget --to $URL localhost");
     until_unmarked(hosts[1].api());
+}
+
+#[test]
+fn a_silent_seed_is_forgotten_by_the_address_in_the_warning() {
+    let [seed, newcomer] = hosts();
+    let _newcomer = newcomer.start(&joining(seed.quic));
+    assert_marked(newcomer.api());
+    newcomer.run(&format!("members forget --to $URL {}", seed.quic));
+    until_unmarked(newcomer.api());
+}
+
+#[test]
+#[ignore = "long tier"]
+fn a_stall_below_a_long_deadline_admits_no_spent_key_unmarked() {
+    let cluster = cluster(3, &["--check-deadline", "2s"]);
+    send_signal(cluster.nodes[2].pid, Signal::Stop);
+    let spent = spend(&mut cluster.node(0), 0..60);
+    let retried = thread::scope(|scope| {
+        let waiting = Vec::from_iter((0..60).map(|key| {
+            let mut owner = cluster.node(2);
+            scope.spawn(move || spend(&mut owner, key..key + 1).remove(0))
+        }));
+        hold(Duration::from_millis(1_200));
+        send_signal(cluster.nodes[2].pid, Signal::Continue);
+        Vec::from_iter(waiting.into_iter().map(|client| client.join().unwrap()))
+    });
+    let is_unmarked_admission =
+        |response: &Answered| response.is_allowed() && !response.is_degraded();
+    for (first, second) in spent.iter().zip(retried) {
+        assert!(
+            !is_unmarked_admission(first) || !is_unmarked_admission(&second),
+            "{second:?}"
+        );
+    }
 }
 
 #[test]

@@ -2,11 +2,14 @@
 
 use std::{collections::BTreeSet, fs};
 
+use tollgate_cluster::Cause;
+
 use crate::harness::{Dev, DevOptions, run_in, text};
 
 const ATTRIBUTES: &str = include_str!("../../docs/reference/attributes.md");
 const CONFIGURATION: &str = include_str!("../../docs/reference/configuration.md");
 const EVENTS: &str = include_str!("../../docs/reference/events.md");
+const FAILURES: &str = include_str!("../../docs/reference/failures.md");
 const MONITORING: &str = include_str!("../../docs/reference/monitoring.md");
 const PERSISTENCE: &str = include_str!("../../docs/reference/persistence.md");
 const POLICIES: &str = include_str!("../../docs/reference/policies.md");
@@ -62,6 +65,24 @@ fn the_values_of_the_call_label_match_the_code() {
     let arms = between(source, "The value of the `call` label", "}");
     let list = between(MONITORING, "`call` is ", ".");
     assert_same(&quoted(list, '`'), &quoted(arms, '"'));
+}
+
+#[test]
+fn the_causes_of_degraded_responses_match_the_code() {
+    let names = Cause::ALL.iter().map(|cause| cause.name().to_owned());
+    assert_same(&first_column(FAILURES, "| Cause | What"), &names.collect());
+    for cause in Cause::ALL {
+        let row = format!(
+            "| `{}` | {} | {} |",
+            cause.name(),
+            cause.reason(),
+            cause.end()
+        );
+        assert!(
+            FAILURES.to_lowercase().contains(&row.to_lowercase()),
+            "{row}"
+        );
+    }
 }
 
 #[test]

@@ -253,7 +253,12 @@ fn a_proxy_address_and_an_invalid_ip_cause_warnings() {
 #[test]
 fn a_crashed_member_is_named_until_it_returns_or_is_forgotten() {
     let mut dev = start();
-    let parts = ["n2 went down without leaving", "members forget n2"];
+    let address = dev.nodes[1].quic.clone();
+    let parts = [
+        "n2 went down without leaving",
+        "members forget n2",
+        &address,
+    ];
     send_signal(dev.nodes[1].pid, Signal::Kill);
     until_warned(&dev, "member_down", &parts);
     dev.restart(1);
@@ -266,7 +271,7 @@ fn a_crashed_member_is_named_until_it_returns_or_is_forgotten() {
         restart(&mut dev, witness);
         until_warned(&dev, "member_down", &parts);
     }
-    assert_eq!(command(&dev, "members forget n2").0, 0);
+    assert_eq!(command(&dev, &format!("members forget {address}")).0, 0);
     until("it is forgotten", WITHIN, || {
         (!listed(&dev, 2).to_string().contains("member_down")).then_some(())
     });

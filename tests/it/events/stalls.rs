@@ -1,6 +1,6 @@
 //! A settlement that is accepted while another node stalls reaches the bill, or is reported as lost.
 
-use std::time::Duration;
+use std::{thread, time::Duration};
 
 use serde_json::{Value, json};
 
@@ -87,6 +87,30 @@ fn settlements_around_a_stall_give_the_exact_bill() {
         (billed(&report) == Some(owed) && report["warnings"] == json!([])).then_some(())
     });
     assert_eq!(dev.node(0).metric("tollgate_lost_adjustments_total"), 0);
+}
+
+#[test]
+#[ignore = "long tier"]
+fn reservations_that_waited_through_a_stall_are_settled_at_another_node() {
+    let dev = start();
+    let ids = thread::scope(|scope| {
+        send_signal(dev.nodes[2].pid, Signal::Stop);
+        let waiting = [(); 20].map(|()| scope.spawn(|| reserve(&mut dev.node(2), "month")));
+        hold(Duration::from_secs(2));
+        send_signal(dev.nodes[2].pid, Signal::Continue);
+        waiting.map(|client| client.join().unwrap()).concat()
+    });
+    assert!(
+        dev.node(2)
+            .metric(r#"tollgate_degraded_decisions_total{cause="fallback"}"#)
+            > 0
+    );
+    let owed = settle_all(&mut dev.node(0), &ids);
+    assert_eq!(owed, 600 * USED);
+    until("the bill is exact and complete", WITHIN, || {
+        let report = report(&dev);
+        (billed(&report) == Some(owed) && report["warnings"] == json!([])).then_some(())
+    });
 }
 
 #[test]

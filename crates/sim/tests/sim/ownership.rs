@@ -2,6 +2,7 @@
 //!
 //! Each check costs a whole limit. So a second admission of a key must be marked, or the first must have been.
 
+mod causes;
 mod lifecycle;
 mod random;
 

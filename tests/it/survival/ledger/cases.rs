@@ -1,6 +1,6 @@
 //! Sequences of calls around a stall that random jobs rarely produce.
 
-use std::thread;
+use std::{thread, time::Duration};
 
 use rustix::process::{self, Pid, kill_process};
 use serde_json::json;
@@ -8,7 +8,7 @@ use serde_json::json;
 use super::{AGREE, Counter, NODES, OPTIONS, SECOND, assert_exact, finish, until_settled};
 use crate::{
     envoy,
-    harness::{Dev, DevOptions, Node, Signal, hold, send_signal, until},
+    harness::{Answered, Dev, DevOptions, Node, Signal, hold, send_signal, until},
 };
 
 /// The index of `n3`.
@@ -89,6 +89,52 @@ fn a_release_that_reaches_the_standby_early_frees_its_permit() {
     assert_all_have(&cluster, counters, 0);
 }
 
+/// Makes reservations that wait at `n3` while it stalls. Its fallback then decides those of its own keys.
+fn reserve_through_stall(
+    cluster: &Dev,
+    counters: &[&Counter],
+    units: u64,
+    stall: Duration,
+) -> Vec<Answered> {
+    let admissions = thread::scope(|scope| {
+        let calls = Vec::from_iter(counters.iter().map(|counter| {
+            let mut connection = cluster.node(STALLED);
+            counter.read(&mut connection);
+            move || counter.reserve(&mut connection, units)
+        }));
+        signal(cluster, &[STALLED], Signal::Stop);
+        let waiting = Vec::from_iter(calls.into_iter().map(|call| scope.spawn(call)));
+        hold(stall);
+        signal(cluster, &[STALLED], Signal::Continue);
+        Vec::from_iter(waiting.into_iter().map(|it| it.join().unwrap()))
+    });
+    assert!(
+        admissions
+            .iter()
+            .any(|it| it.limit()["decided_by"] == "fallback")
+    );
+    admissions
+}
+
+/// Ends such reservations and permits at `n1`. Returns how many losses that node reports.
+pub(super) fn finish_at_another_node(cluster: &Dev) -> u64 {
+    let node = &mut cluster.node(0);
+    let [units, permits] = ["sliding", "permit"].map(|policy| owned_by_n3(node, policy, 20));
+    let all = Vec::from_iter(units.iter().chain(&permits));
+    for admission in reserve_through_stall(cluster, &all, 1_000, 2 * SECOND) {
+        finish(node, &admission, 100);
+    }
+    assert_all_have(cluster, units, 100);
+    assert_all_have(cluster, permits, 0);
+    node.metric("tollgate_lost_adjustments_total")
+}
+
+#[test]
+#[ignore = "long tier"]
+fn another_node_settles_and_releases_what_a_fallback_has_charged() {
+    assert_eq!(finish_at_another_node(&Dev::start(&OPTIONS)), 0);
+}
+
 #[test]
 #[ignore = "long tier"]
 fn a_fallback_counter_swallows_no_settlement() {
@@ -97,23 +143,8 @@ fn a_fallback_counter_swallows_no_settlement() {
     let counters = ["sliding", "fixed"]
         .map(|policy| owned_by_n3(node, policy, 5))
         .concat();
-    let admissions = thread::scope(|scope| {
-        let calls = Vec::from_iter(counters.iter().flat_map(|it| [it, it]).map(|counter| {
-            let mut connection = cluster.node(STALLED);
-            counter.read(&mut connection);
-            move || counter.reserve(&mut connection, 50_000)
-        }));
-        signal(&cluster, &[STALLED], Signal::Stop);
-        let waiting = Vec::from_iter(calls.into_iter().map(|call| scope.spawn(call)));
-        hold(4 * SECOND);
-        signal(&cluster, &[STALLED], Signal::Continue);
-        Vec::from_iter(waiting.into_iter().map(|it| it.join().unwrap()))
-    });
-    assert!(
-        admissions
-            .iter()
-            .any(|it| it.limit()["decided_by"] == "fallback")
-    );
+    let twice = Vec::from_iter(counters.iter().flat_map(|it| [it, it]));
+    let admissions = reserve_through_stall(&cluster, &twice, 50_000, 4 * SECOND);
     hold(4 * SECOND);
     for pair in admissions.chunks(2) {
         finish(node, &pair[0], 50_100);
