@@ -44,7 +44,7 @@ const KEY_FIELDS: [&str; 18] = [
 const HOW_TO_LIFT_A_BAN: &str =
     "only `tollgate keys reset` lifts the ban early; it also clears the usage";
 
-const COUNTS_MISSING: &str = "saved counts may still be missing";
+const COUNTS_MISSING: &str = "counts may be missing (`tollgate status` names the cause)";
 const NO_USAGE: &str = "this key has no usage, override or block; check its spelling and case";
 
 pub(super) async fn run(command: KeysCommand, tls: &ClientTls) -> Result<Exit, Failure> {
@@ -164,7 +164,7 @@ async fn reset(key: &KeyArguments, tls: &ClientTls) -> Result<(), Failure> {
         ));
     } else if before["degraded"] == true {
         output::note(format_args!(
-            "warning: {COUNTS_MISSING}, and can return when a stopped node starts"
+            "warning: {COUNTS_MISSING}, and can return from a node that is stopped or cut off"
         ));
     } else if before["used"] == 0 && !is_banned(&before) {
         output::note("warning: this key had no usage and no ban; check its attributes");

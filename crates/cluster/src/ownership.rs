@@ -13,6 +13,7 @@ const INHERITED_FOR: Nanos = Nanos::from_millis(5_000);
 /// One node's tokens and inherited slots. Call [`handle_time`](Self::handle_time) after every event.
 #[derive(Debug)]
 pub struct Ownership {
+    /// The caller feeds it the members, the slots and the messages of roll calls.
     pub tokens: SlotTokens,
     inherited: SlotSet,
     inherited_until: Nanos,
@@ -23,6 +24,7 @@ pub struct Ownership {
 }
 
 impl Ownership {
+    /// A node without slots.
     #[must_use]
     pub const fn new(own: BootId) -> Self {
         Self {
@@ -77,6 +79,7 @@ impl Ownership {
         (!self.inherited.is_empty()).then_some(self.inherited_until)
     }
 
+    /// The slots in which this node, as their holder, need not mark its responses.
     #[must_use]
     pub fn unmarked(&self) -> SlotSet {
         let mut unmarked = self.tokens.tokens().clone();

@@ -22,7 +22,9 @@ pub struct StallRules {
 /// What a stall requires of a node whose peers may have noticed it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StallActions {
+    /// Standbys may have counts that this node lacks.
     pub revokes_tokens: bool,
+    /// The node must ping some peers, and not act as an owner until [`StallRules::poll_view`] allows it.
     pub asks_for_view: bool,
     /// If stalls follow each other closely, peers fail over again and again, so responses are degraded until then.
     pub starved_until: Option<Nanos>,
@@ -67,6 +69,7 @@ impl StallRules {
         ended.is_some()
     }
 
+    /// Whether that wait is under way.
     #[must_use]
     pub const fn awaits_view(&self) -> bool {
         self.resumed_at.is_some()

@@ -148,11 +148,8 @@ impl Startup {
         surroundings.spans = traces.as_ref().map(Traces::sender);
         let policies = Arc::new(std::mem::take(&mut self.file.policies.policies));
         let (file, data) = (&self.file, self.data);
-        let had_peers = data
-            .as_ref()
-            .is_some_and(|data| former_peers::had_peers(&self.config, data));
         let setup = NodeSetup {
-            had_peers,
+            had_peers: former_peers::had_peers(&self.config, data.as_deref()),
             config: self.config,
             zone: file.zone.clone(),
             dns_ttl: file.dns_ttl,

@@ -487,7 +487,7 @@ struct CounterBody<'a> {
     retry_after_ms: Option<u64>,
     #[schema(required = true)]
     owner: Option<&'a str>,
-    /// Whether saved counts may still be missing from `used`.
+    /// Whether counts may be missing from `used`, so that a check would be marked `degraded`.
     degraded: bool,
 }
 

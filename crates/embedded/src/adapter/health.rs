@@ -134,7 +134,6 @@ impl NodeAdapter {
         if node.view().phase() == Phase::Leaving {
             return report;
         }
-        health_report::add_degraded_causes(&mut report, node);
         let too_few = self.size_warning.lock().clone();
         add(&mut report, WarningKind::TooFewMembers, too_few);
         let rejected_commands = self.rejected_commands.lock().warning(node.now());
@@ -177,23 +176,29 @@ impl NodeAdapter {
         add(&mut report, WarningKind::FairShare, texts);
         let throttled = self.cpu_limit.warning(node.now());
         add(&mut report, WarningKind::CpuLimit, throttled);
-        if let (_, Some(at)) = node.lost_adjustments()
-            && node.now().saturating_sub(at).ceil_seconds() <= 600
-        {
-            let text = format!(
-                "adjustments or responses to peers may have been lost on {MEMBERS} in the last ten minutes, so some \
-                 counts may be wrong; see the log, and check the members' CPU and network"
-            );
-            add(&mut report, WarningKind::LostAdjustments, [text]);
-        }
-        if node.recent_checks().by_fallback > 0 {
-            let text = format!(
-                "fallbacks decided checks on {MEMBERS} in the last 10 s, so counts are not exact; \
-                 check the members' CPU and network, or raise check_deadline_ms"
-            );
-            add(&mut report, WarningKind::Fallback, [text]);
-        }
+        add_inexact_counts(&mut report, node);
         report
+    }
+}
+
+/// Adds the signs that counts were recently inexact.
+fn add_inexact_counts(report: &mut HealthReport, node: &Node) {
+    health_report::add_degraded_causes(report, node);
+    if let (_, Some(at)) = node.lost_adjustments()
+        && node.now().saturating_sub(at).ceil_seconds() <= 600
+    {
+        let text = format!(
+            "adjustments or responses to peers may have been lost on {MEMBERS} in the last ten minutes, so some \
+             counts may be wrong; see the log, and check the members' CPU and network"
+        );
+        add(report, WarningKind::LostAdjustments, [text]);
+    }
+    if node.recent_checks().by_fallback > 0 {
+        let text = format!(
+            "fallbacks decided checks on {MEMBERS} in the last 10 s, so counts are not exact; \
+             check the members' CPU and network, or raise check_deadline_ms"
+        );
+        add(report, WarningKind::Fallback, [text]);
     }
 }
 

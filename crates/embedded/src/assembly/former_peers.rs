@@ -11,8 +11,8 @@ use tracing::{error, warn};
 
 const LOG_TARGET: &str = "tollgate::command::node::former_peers";
 
-pub(super) fn had_peers(config: &NodeConfig, data: &DataDir) -> bool {
-    config.seeds.len() <= 1 && data.had_peers()
+pub(super) fn had_peers(config: &NodeConfig, data: Option<&DataDir>) -> bool {
+    config.seeds.len() <= 1 && data.is_some_and(DataDir::had_peers)
 }
 
 pub(super) fn start(node: Arc<Node>, data: Arc<DataDir>) {
@@ -22,13 +22,10 @@ pub(super) fn start(node: Arc<Node>, data: Arc<DataDir>) {
     let had_peers = data.had_peers();
     tollgate_node::spawn_boxed(async move {
         if had_peers && becomes_active_alone(&node).await {
-            match node.config().seeds.is_empty() {
-                true => {
-                    warn!(target: LOG_TARGET, "this node had peers and has no seeds: responses are degraded until a peer finds it")
-                }
-                false => {
-                    warn!(target: LOG_TARGET, "this node had peers and its seed leads to none: responses are degraded until a peer finds it")
-                }
+            if node.config().seeds.is_empty() {
+                warn!(target: LOG_TARGET, "this node had peers and has no seeds: responses are degraded until a peer finds it");
+            } else {
+                warn!(target: LOG_TARGET, "this node had peers and its seed leads to none: responses are degraded until a peer finds it");
             }
             if timeout(FORMER_PEERS_WAIT, meets_peer(&node)).await.is_ok() {
                 return;

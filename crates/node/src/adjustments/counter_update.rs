@@ -91,7 +91,7 @@ pub(super) fn updates_for(
             },
         };
         let is_rollback = adjustment.is_some_and(|it| it.is_rollback());
-        let holder = holder_of(item, is_own_receipt, is_rollback);
+        let holder = holder_of(item, adjustment, is_own_receipt);
         updates.push(CounterUpdate {
             limit_name: item.limit.as_str().into(),
             charge: ask_of(item, item.charge.cost),
@@ -118,10 +118,16 @@ pub(super) fn updates_without_receipt(applied: &[LimitCheck]) -> Updates {
 }
 
 /// Finds the counter that an action must change.
-const fn holder_of(item: &ReceiptItem, is_own_receipt: bool, is_rollback: bool) -> ChargeHolder {
+fn holder_of(
+    item: &ReceiptItem,
+    adjustment: Option<Adjustment>,
+    is_own_receipt: bool,
+) -> ChargeHolder {
     match item.at {
         ChargedAt::Local if is_own_receipt => ChargeHolder::Fallback,
-        ChargedAt::Local if is_rollback => ChargeHolder::PeerFallback,
+        ChargedAt::Local if adjustment.is_some_and(|it| it.is_rollback()) => {
+            ChargeHolder::PeerFallback
+        }
         ChargedAt::Owner | ChargedAt::Standby if item.is_permit() => ChargeHolder::Permit,
         ChargedAt::Standby => ChargeHolder::Decider,
         // A further charge or a failure does not depend on the fallback's charge, so the owner can take it at once.

@@ -176,7 +176,7 @@ function usageCard(limit, given, block) {
     counter && meter(counter, isAssumed),
     counter && element("p", ...counterText(counter, isAssumed)),
     Boolean(limit.refusals) && element("p.refused", refusalsText(limit.refusals, limit.tenant ? " of this tenant" : "")),
-    Boolean(counter?.degraded) && element("p.trouble", "Saved counts may still be missing."),
+    Boolean(counter?.degraded) && element("p.trouble", "Counts may be missing. The top of this page names the cause."),
     limit.error && element(limit.unknown_mask ? "small" : "p.trouble", `Usage is unknown: ${limit.error}.`),
     Boolean(isAssumed) && element("small.refused", `The default tier is assumed. Add ${tier.attribute}=… to see this customer's own limit.`),
     ...notes.filter(Boolean).map((note) => element("small", note))));
