@@ -44,6 +44,7 @@ mod pause;
 mod receipts;
 #[cfg(feature = "all-protocols")]
 pub mod redis;
+mod refunds;
 mod refusal;
 mod repeated_member;
 mod request_checker;

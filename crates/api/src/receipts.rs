@@ -84,6 +84,19 @@ pub(crate) fn withdraw<L: Limiter>(
     Ok(limiter.act_with_terms(now, receipt, terms, Action::Refund))
 }
 
+/// Verifies a receipt and refunds its charges to these limits. That is the receipt's one use.
+pub(crate) fn refund_limits<L: Limiter>(
+    limiter: &L,
+    now: Nanos,
+    id: &str,
+    limits: &[&str],
+) -> Result<Acted, NotAReceipt> {
+    let (mut receipt, mut terms) = receipt::open_with_terms(id, limiter.receipt_key())?;
+    receipt.keep_limits(&mut terms, limits);
+    terms.caller_timeout = CallerTimeout::Patient;
+    Ok(limiter.act_with_terms(now, receipt, terms, Action::Refund))
+}
+
 /// Names the first term that a settle request leaves out of a sum.
 fn incomplete_sum(
     receipt: &Receipt,

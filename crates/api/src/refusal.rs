@@ -1,9 +1,11 @@
-//! What a refused end user reads, if the policy sets `refusal_message` or `refusal_page`.
+//! What a refused end user reads, if the policy sets `refusal_message` or `refusal_page`, or the limit has a message.
 //!
 //! Invariant: a notice has nothing from the request and nothing about the cluster. A page is one line of ASCII of less
 //! than 4 KiB, so that it also fits in a header.
 
-use tollgate_limit::{DecidedCheck, Outcome, Reason};
+use std::sync::Arc;
+
+use tollgate_limit::{DecidedCheck, Outcome, Reason, text::rounded_wait};
 
 /// A policy's settings for the refusals that end users get.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,6 +38,25 @@ pub(crate) struct Notice {
 impl RefusalStyle {
     /// The longest message. A character takes up to ten bytes of a page.
     pub const MAX_MESSAGE_CHARS: usize = 300;
+
+    /// The style of a refusal: the policy's, with the message of the limit that refuses if it has one. That message is
+    /// about a spent limit, so it does not suit a pause or an outage.
+    pub(crate) fn of_refusal(
+        of_policy: Option<Arc<Self>>,
+        grounds: Grounds<'_>,
+        decision: Option<&DecidedCheck>,
+    ) -> Option<Arc<Self>> {
+        let headline = decision
+            .filter(|_| matches!(grounds, Grounds::Limited(_) | Grounds::Banned(_)))
+            .and_then(DecidedCheck::headline);
+        let Some(message) = headline.and_then(|check| check.limit.refusal_message()) else {
+            return of_policy;
+        };
+        Some(Arc::new(Self {
+            message: Some(message.to_owned()),
+            has_page: of_policy.is_some_and(|style| style.has_page),
+        }))
+    }
 
     pub(crate) fn notice(&self, grounds: Grounds<'_>, accepts_html: bool) -> Notice {
         const EXCEEDED: &str = "rate_limit_exceeded";
@@ -119,17 +140,11 @@ pub(crate) fn accepts_html(line: &str) -> bool {
     })
 }
 
-/// Rounds the wait up, so that a reader who follows the advice is not early.
 fn advice(wait_seconds: Option<u64>) -> String {
-    let (count, unit) = match wait_seconds {
-        None => return "Trying again will not help.".to_owned(),
-        Some(seconds @ ..60) => (seconds, "second"),
-        Some(seconds @ 60..=7_140) => (seconds.div_ceil(60), "minute"),
-        Some(seconds @ 7_141..=169_200) => (seconds.div_ceil(3_600), "hour"),
-        Some(seconds) => (seconds.div_ceil(86_400), "day"),
-    };
-    let plural = if count == 1 { "" } else { "s" };
-    format!("Please try again in {count} {unit}{plural}.")
+    match wait_seconds {
+        None => "Trying again will not help.".to_owned(),
+        Some(seconds) => format!("Please try again in {}.", rounded_wait(seconds)),
+    }
 }
 
 fn push_escaped(page: &mut String, text: &str) {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use http::HeaderValue;
+use http::{HeaderName, HeaderValue};
 use tollgate_limit::{CheckError, Checking, Cost, DecidedCheck, Limit, Nanos};
 use tollgate_wire::client::{Fault, HttpRequest, HttpResponse, Subject};
 
@@ -49,5 +49,5 @@ impl From<Result<Checking, CheckError>> for StartedRequest {
     }
 }
 
-/// The response header that lists the reports for which limits wait.
-pub(crate) const REPORT: &str = "tollgate-report";
+/// The response header that lists the reports for which limits wait. In a call, it announces support for refunds.
+pub(crate) static REPORT: HeaderName = HeaderName::from_static("tollgate-report");

@@ -81,7 +81,7 @@ impl DecidedCheck {
     #[inline]
     pub fn record_no_follow_up(&self) {
         for check in &self.limits {
-            if check.limit.counted() == Counted::Failures {
+            if check.limit.counted() == Counted::Failures || check.limit.refunds_responses() {
                 check.limit.duty(Duty::Refund).record_miss();
             }
             if check.verdict.delay > Nanos::ZERO && check.rule.is_enforced() && self.is_allowed() {

@@ -124,6 +124,7 @@ pub struct Policies {
     distinct: OnceLock<Vec<String>>,
     /// The names of [`Self::with_key_alternatives`], which spare each imported block a walk over all policies.
     with_key_alternatives: BTreeSet<String>,
+    refunds_responses: bool,
 }
 
 impl Policies {
@@ -139,6 +140,7 @@ impl Policies {
     /// [`PolicyError`] if the policy is full or the name is taken. The limit is not added.
     pub fn add(&mut self, policy: &str, limit: Limit) -> Result<(), PolicyError> {
         self.distinct.take();
+        self.refunds_responses |= limit.refunds_responses();
         if limit.key_parts().any(|part| part.len() > 1) {
             self.with_key_alternatives.insert(policy.to_owned());
         }
@@ -158,6 +160,13 @@ impl Policies {
         policy.attribute_rules = Arc::clone(limit.attribute_rules());
         policy.limits.push(Arc::new(limit));
         Ok(())
+    }
+
+    /// Whether any limit has `refund_statuses`.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn refunds_responses(&self) -> bool {
+        self.refunds_responses
     }
 
     /// Carries over the [`Tally`] (the metrics) of each limit of the same name from `previous`, after a reload.

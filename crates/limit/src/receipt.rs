@@ -146,6 +146,15 @@ impl Receipt {
             .retain(|item| !matches!(item.charge.rule.algorithm, Algorithm::LeakyBucket(_)));
     }
 
+    /// Leaves out the charges and usage of all other limits. `terms` keeps the receipt valid for as long as before, and
+    /// so keeps the record of its use in the same place.
+    #[doc(hidden)]
+    pub fn keep_limits(&mut self, terms: &mut ReceiptTerms, names: &[&str]) {
+        terms.ttl = Some(terms.lifetime_of(self));
+        self.items.retain(|item| names.contains(&&*item.limit));
+        terms.usage.retain(|item| names.contains(&&*item.limit));
+    }
+
     /// How long the receipt is valid: as long as any charge may still count, up to one hour. A charge counts
     /// for its window, its permit's TTL, or the time that a full bucket takes to drain if that is longer.
     #[must_use]

@@ -17,6 +17,30 @@ pub fn grouped(number: u64) -> String {
     text
 }
 
+/// Words a wait in one unit, such as `29 days`. It rounds up, so that a reader who waits that long is not early.
+#[doc(hidden)]
+#[must_use]
+pub fn rounded_wait(seconds: u64) -> String {
+    let (count, unit) = match seconds {
+        ..60 => (seconds, "second"),
+        60..=7_140 => (seconds.div_ceil(60), "minute"),
+        7_141..=169_200 => (seconds.div_ceil(3_600), "hour"),
+        _ => (seconds.div_ceil(86_400), "day"),
+    };
+    let plural = if count == 1 { "" } else { "s" };
+    format!("{count} {unit}{plural}")
+}
+
+/// What follows the seconds of a wait in a refusal, such as ` (about 29 days)`. Empty for up to an hour.
+#[doc(hidden)]
+#[must_use]
+pub fn long_wait_note(seconds: u64) -> String {
+    match seconds {
+        ..=3_600 => String::new(),
+        _ => format!(" (about {})", rounded_wait(seconds)),
+    }
+}
+
 /// Escapes the control and text-direction characters that a terminal would interpret.
 pub fn printable(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());

@@ -6,11 +6,11 @@
 
 /// The protocol between clients and nodes. Version 2 adds receipts, permits and adjustments. Version 3 adds
 /// withdrawal, pauses and a reservation's TTL. Version 4 adds the check of an HTTP request, and version 5 the report
-/// of its response.
+/// of its response. Version 6 adds the refund of some limits of a receipt.
 pub const CLIENT: Protocol = Protocol {
     name: "tollgate",
     oldest: 1,
-    newest: 5,
+    newest: 6,
 };
 
 /// The protocol between nodes. Since version 2, an unknown request or algorithm gets an

@@ -5,8 +5,8 @@ use std::borrow::Borrow;
 use futures_util::FutureExt as _;
 use tollgate_limit::{
     Action, Attributes, CallKind, CallerTimeout, CheckError, CheckOptions, Checking, Cost,
-    DecidedCheck, Duty, Ending, LimitNumber, LimitSpec, MAX_PAUSE, MAX_RECEIPT_TTL, Mode, Nanos,
-    Question, Subject,
+    DecidedCheck, Duty, Ending, LimitNumber, LimitSpec, MAX_LIMITS_PER_POLICY, MAX_PAUSE,
+    MAX_RECEIPT_TTL, Mode, Nanos, Question, Subject,
 };
 use tollgate_wire::{
     client::{
@@ -24,7 +24,9 @@ use super::{
 use crate::{
     fault::{Fault, UNITS},
     limiter::{Acted, Limiter},
-    pause, receipts, refusal,
+    pause, receipts,
+    refunds::RefundSupport,
+    refusal,
     tap::Source,
 };
 
@@ -57,6 +59,7 @@ pub(super) fn start_local<L: Limiter>(
     dispatch(
         limiter,
         (SOURCE, id),
+        ClientAccess::Adjust,
         CallerTimeout::Patient,
         limiter.now(),
         request,
@@ -93,7 +96,7 @@ fn start_frame<L: Limiter>(
         0 => CallerTimeout::Short,
         _ => CallerTimeout::Patient,
     };
-    dispatch(limiter, ("quic", frame.id), timeout, now, request)
+    dispatch(limiter, ("quic", frame.id), access, timeout, now, request)
 }
 
 /// `source` names the protocol for a tap.
@@ -101,6 +104,7 @@ fn start_frame<L: Limiter>(
 fn dispatch<'a, L: Limiter>(
     limiter: &L,
     (source, id): (&'static str, u64),
+    access: ClientAccess,
     timeout: CallerTimeout,
     now: Nanos,
     request: &Request<'_, impl Borrow<Check<'a>>>,
@@ -117,6 +121,7 @@ fn dispatch<'a, L: Limiter>(
         options,
         limiter,
         source,
+        access,
         now,
         id,
     };
@@ -149,15 +154,9 @@ fn dispatch<'a, L: Limiter>(
             handler.pause(check.borrow(), *only, Nanos::new(*nanos))
         }
         Request::Refund(receipt) => Ok(handler.redeem(receipt, Action::Refund)),
+        Request::RefundLimits(receipt, limits) => Ok(handler.refund_limits(receipt, limits)),
         Request::Release(receipt) => Ok(handler.redeem(receipt, Action::Release)),
-        Request::Report { receipt, failed } => {
-            let ending = if *failed {
-                Ending::Failure
-            } else {
-                Ending::Success
-            };
-            Ok(handler.redeem(receipt, Action::Report(ending)))
-        }
+        Request::Report { receipt, failed } => Ok(handler.report(receipt, *failed)),
         Request::Settle {
             receipt,
             cost,
@@ -195,6 +194,7 @@ fn unsupported_request() -> client::Fault {
 struct Handler<'a, L> {
     limiter: &'a L,
     source: &'static str,
+    access: ClientAccess,
     options: CheckOptions,
     now: Nanos,
     id: u64,
@@ -257,9 +257,7 @@ impl<L: Limiter> Handler<'_, L> {
                 (String::new(), Some(limit.map_err(fault_of_check)?))
             }
         };
-        let accepts_html = client::header_pairs(http.headers).any(|(name, value)| {
-            name.eq_ignore_ascii_case("accept") && refusal::accepts_html(value)
-        });
+        let accepts_html = accepts_html(http);
         let request = (http, self.options.response_status);
         let started = checker.start_request(
             self.now,
@@ -269,7 +267,15 @@ impl<L: Limiter> Handler<'_, L> {
             request,
         )?;
         let wanted_reports = started.wanted_reports.filter(|_| can_report);
-        let respond = move |outcome| {
+        let support = RefundSupport {
+            reads_entries: can_report && http.reading.ends_with("report=refund"),
+            has_role: self.access == ClientAccess::Adjust,
+        };
+        let respond = move |outcome: Result<DecidedCheck, String>| {
+            let wanted_reports = match &outcome {
+                Ok(decision) => support.add_entries(decision, wanted_reports),
+                Err(_) => wanted_reports,
+            };
             Response::Http(Box::new(HttpOutcome {
                 outcome,
                 policy,
@@ -325,6 +331,22 @@ impl<L: Limiter> Handler<'_, L> {
             };
             (id, response)
         })))
+    }
+
+    fn report(&self, receipt: &str, failed: bool) -> Started {
+        let ending = match failed {
+            true => Ending::Failure,
+            false => Ending::Success,
+        };
+        self.redeem(receipt, Action::Report(ending))
+    }
+
+    fn refund_limits(&self, receipt: &str, limits: &str) -> Started {
+        let names = Vec::from_iter(limits.split_terminator('\n').take(MAX_LIMITS_PER_POLICY));
+        match receipts::refund_limits(self.limiter, self.now, receipt, &names) {
+            Ok(adjusting) => self.adjust(adjusting),
+            Err(_invalid) => Started::Now(Response::Rejected(Rejection::UnknownReceipt)),
+        }
     }
 
     fn redeem(&self, receipt: &str, action: Action) -> Started {
@@ -414,6 +436,11 @@ impl<L: Limiter> Handler<'_, L> {
         let limit = self.limiter.inline_limit(spec).map_err(fault_of_check)?;
         Ok(Subject::Inline { limit, key })
     }
+}
+
+fn accepts_html(http: &HttpRequest<'_>) -> bool {
+    client::header_pairs(http.headers)
+        .any(|(name, value)| name.eq_ignore_ascii_case("accept") && refusal::accepts_html(value))
 }
 
 fn ttl_of(nanos: u64) -> Result<Nanos, client::Fault> {

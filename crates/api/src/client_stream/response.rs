@@ -99,7 +99,7 @@ impl Response {
                     checker.render_response(outcome, &http.policy, http.accepts_html);
                 if let Some(wanted) = &http.wanted_reports {
                     response.headers.extend([
-                        REPORT,
+                        REPORT.as_str(),
                         "\n",
                         wanted.to_str().unwrap_or_default(),
                         "\n",

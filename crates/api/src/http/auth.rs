@@ -24,6 +24,8 @@ pub(super) struct Caller {
     pub(super) origin: Origin,
     /// `None` if the request needed no token.
     pub(super) grant: Option<Arc<Grant>>,
+    /// Whether middleware has the role to refund. It is looked up only if some limit has `refund_statuses`.
+    pub(super) refunds_responses: bool,
 }
 
 impl Caller {
@@ -43,6 +45,7 @@ pub(super) fn authorize<C, O, B>(
     let mut caller = Caller {
         origin,
         grant: None,
+        refunds_responses: false,
     };
     match access.role() {
         None => {}

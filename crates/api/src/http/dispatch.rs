@@ -255,7 +255,10 @@ impl<C: Checker, O: Operator> Http<C, O> {
                 forward_auth::handle(checker, config, tokens, origin.peer, request, on_close);
             return Ok(Dispatch::Other(Box::pin(handling)));
         }
-        let caller = auth::authorize(shared, endpoint, origin, &request)?;
+        let mut caller = auth::authorize(shared, endpoint, origin, &request)?;
+        caller.refunds_responses = matches!(endpoint, Endpoint::CheckRequest | Endpoint::Checks)
+            && shared.checker.policies().refunds_responses()
+            && auth::authorize(shared, Endpoint::Refund, origin, &request).is_ok();
         let is_post = request.method() == Method::POST;
         // A caller that has gone reports its count again.
         if is_post && !on_close.is_closed() {
@@ -311,11 +314,11 @@ impl<C: Checker, O: Operator> Http<C, O> {
                 on_close,
             )),
             (Endpoint::CheckRequest, true) => {
-                let reading = check_request::reading(request.headers());
+                let middleware = check_request::Middleware::of(request.headers());
                 Dispatch::boxed(check_request::decide(
                     shared,
                     caller,
-                    reading,
+                    middleware,
                     IncomingBody::new(request),
                     on_close,
                 ))

@@ -204,6 +204,9 @@ pub(super) struct RefundById {
     /// Let a leaky bucket's turn pass unused, so that no other check gets the same turn.
     #[schema(required = false, default = false)]
     withdraw: bool,
+    /// Refund only the limits of these names. The others stay charged.
+    #[schema(required = false, min_items = 1, max_items = 64)]
+    limits: Vec<String>,
 }
 
 /// The actual cost of a reservation: `cost`, `attributes` or both.

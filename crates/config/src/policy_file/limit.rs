@@ -13,6 +13,7 @@ use super::{
     algorithm,
     raw_amount::{RawNumber, RawSource},
     raw_limit::{Conditions, Places, RawBan, RawLimit, RawSetAside, RawStatus},
+    settings::message_of,
 };
 use crate::{
     error::ConfigError,
@@ -62,6 +63,11 @@ pub(super) fn add_limit(
         .fair_weight
         .as_ref()
         .map(|weight| weight.get_ref().to_spec());
+    options.refund_statuses = raw.refund_statuses.as_ref().map(|listed| {
+        let texts = listed.get_ref().0.iter();
+        texts.map(|text| text.to_ascii_lowercase()).collect()
+    });
+    options.refusal_message = message_of(source, raw.refusal_message.clone())?;
     let limit = Limit::with_options(raw.policy(), spec, options, hash_key)
         .map_err(|error| source.spec_mistake(places.place(&error.field), error))?;
     policies.add(raw.policy(), limit).map_err(|error| {

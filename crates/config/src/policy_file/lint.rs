@@ -534,6 +534,8 @@ fn has_same_measure(one: &RawLimit, other: &RawLimit) -> bool {
         && one.count == other.count
         && one.statuses.is_none()
         && other.statuses.is_none()
+        && one.refund_statuses.is_none()
+        && other.refund_statuses.is_none()
 }
 
 /// Whether all checks of one counter of `limit` also go to one counter of `other`.

@@ -96,6 +96,8 @@ pub(super) struct RawLimit {
     pub(super) fair_by: Option<Spanned<Vec<String>>>,
     pub(super) fair_weight: Option<Spanned<RawNumber>>,
     pub(super) statuses: Option<Spanned<Vec<RawStatus>>>,
+    pub(super) refund_statuses: Option<Spanned<Texts>>,
+    pub(super) refusal_message: Option<Spanned<String>>,
 }
 
 impl RawLimit {
@@ -229,6 +231,7 @@ impl Places {
         places.add("fair_by", raw.fair_by.as_ref());
         places.add("fair_weight", raw.fair_weight.as_ref());
         places.add("statuses", raw.statuses.as_ref());
+        places.add("refund_statuses", raw.refund_statuses.as_ref());
         places.add_nested(raw);
         places
     }

@@ -154,7 +154,7 @@ fn families_of(
     Ok(families)
 }
 
-fn message_of(
+pub(super) fn message_of(
     source: &Source,
     raw: Option<Spanned<String>>,
 ) -> Result<Option<String>, ConfigError> {

@@ -30,17 +30,23 @@ const NO_FAILURES: &str = "counts failures, but its callers report only successe
 const NO_CHECKS: &str = "waits for failures, but its policy gets no checks; see that the limiter names this policy, and \
     that no earlier route takes its requests";
 
+const NO_REFUNDS: &str = "has `refund_statuses`, but a caller cannot refund, so its failed requests stay charged; \
+    a proxy or TollgateLayer never sees the response, so use middleware of 0.9.0 or later with the role `service` \
+    (in Rust, the adjust right), or call /v1/refund";
+
 /// Records a report, a refund or a settlement.
 pub(crate) fn record_action(node: &Node, receipt: &Receipt, action: &Action) {
     for item in &receipt.items {
         let duty = match action {
-            Action::Report(_) | Action::Refund if item.counted == Counted::Failures => Duty::Report,
+            Action::Report(_) if item.counted == Counted::Failures => Duty::Report,
+            Action::Refund => Duty::Report,
             Action::Settle(costs) if !costs.attributes.is_empty() => Duty::SendCost,
-            Action::Report(_) | Action::Refund | Action::Settle(_) | Action::Release => continue,
+            Action::Report(_) | Action::Settle(_) | Action::Release => continue,
         };
         // A receipt does not name its policy.
         for limit in limits(&node.policies()) {
             if limit.name() == item.limit
+                && (duty != Duty::Report || expects_refunds(limit))
                 && limit.representative_rule().map(Rule::window) == Some(item.charge.rule.window())
             {
                 limit.duty(duty).record_met();
@@ -62,7 +68,7 @@ pub(crate) fn record_refund(node: &Node, question: &Question<'_>) {
         && let Some(policy) = node.policies().policy(name)
     {
         for limit in policy.limits() {
-            if limit.counted() == Counted::Failures && limit.matches(attributes) {
+            if expects_refunds(limit) && limit.matches(attributes) {
                 limit.duty(Duty::Report).record_met();
                 limit.duty(Duty::Refund).record_met();
             }
@@ -124,12 +130,17 @@ fn takes_reports(limit: &Limit) -> bool {
     limit.counts_responses() || limit.counted() == Counted::Failures
 }
 
+fn expects_refunds(limit: &Limit) -> bool {
+    limit.refunds_responses() || limit.counted() == Counted::Failures
+}
+
 /// Whether a limit has a duty that this node has not seen fulfilled.
 pub(crate) fn has_unmet(policies: &Policies) -> bool {
     limits(policies).any(|limit| {
         let is_unmet = |duty| !limit.duty(duty).is_met();
         (limit.is_concurrency() && is_unmet(Duty::Acquire))
             || takes_reports(limit)
+            || limit.refunds_responses()
             || (limit.cost_attributes().next().is_some() && is_unmet(Duty::SendCost))
             || (limit.selecting_attribute().is_some() && is_unmet(Duty::SendTier))
     })
@@ -205,6 +216,9 @@ fn describe(
              limit's `match` to the requests that do"
                 .to_owned(),
         ),
+        Duty::Report | Duty::Refund if limit.refunds_responses() => {
+            (WarningKind::FailuresNotReported, NO_REFUNDS.to_owned())
+        }
         Duty::Report | Duty::Refund => (
             WarningKind::FailuresNotReported,
             "counts failures, but no caller reports how its requests end, so successes count too; a proxy cannot \
@@ -250,11 +264,14 @@ fn ignored_settings(policy: &str, policies: &Policies, settings: &Settings) -> O
     let own = settings.of(policy);
     let default = PolicySettings::default();
     let style = settings.refusal_style(policy);
+    let mut limits = policies.policy(policy)?.limits().iter();
+    let has_message = style.is_some_and(|style| style.message.is_some())
+        || limits.any(|limit| limit.refusal_message().is_some());
     let names = [
         (own.headers != default.headers).then_some("headers"),
         (own.deny_status != default.deny_status).then_some("deny_status"),
         (own.undecided_status != default.undecided_status).then_some("undecided_status"),
-        style.and_then(|style| style.message.as_ref().and(Some("refusal_message"))),
+        has_message.then_some("refusal_message"),
         style.and_then(|style| style.has_page.then_some("refusal_page")),
         rules.raw_path.then_some("raw_path"),
         (rules.repeated != Repeated::First).then_some("repeated"),

@@ -18,9 +18,10 @@ const MET_TICKS: u16 = 7 * 24 * 6 + 1;
 pub enum Duty {
     /// Take the permits of a concurrency limit.
     Acquire = 0,
-    /// Report how a request ended to a limit that counts failures.
+    /// Report how a request ended to a limit that counts failures or refunds responses.
     Report = 1,
-    /// Refund a success by its attributes, because a proxy's check leaves no receipt to report with.
+    /// Refund a success by its attributes, because a proxy's check leaves no receipt to report with. For a limit that
+    /// refunds responses, every caller that is known not to refund misses this.
     Refund = 2,
     /// Send the attribute that holds the cost.
     SendCost = 3,
@@ -114,7 +115,7 @@ impl Limit {
     #[doc(hidden)]
     #[inline]
     pub fn record_call(&self, call: CallKind) {
-        if self.counted() == Counted::Failures {
+        if self.counted() == Counted::Failures || self.refunds_responses() {
             self.duty(Duty::Report).record_miss();
         } else if self.counts_responses() {
             self.duty(Duty::ReportResponse).record_miss();

@@ -16,6 +16,7 @@ mod key_builder;
 mod metering;
 mod on_missing;
 mod overridden_rule;
+mod refunds;
 mod refusal_ban;
 mod statuses;
 
@@ -35,6 +36,7 @@ use self::{
     key_builder::{KeySettings, LimitIdentity, Origin},
     metering::Metering,
     on_missing::OnMissing,
+    refunds::Refunds,
     refusal_ban::compile_refusal_ban,
     statuses::CountedStatus,
 };
@@ -90,6 +92,8 @@ struct Shared {
     refusal_ban_rule: Option<Rule>,
     /// Empty unless the limit counts responses.
     statuses: Vec<CountedStatus>,
+    refunds: Option<Box<Refunds>>,
+    refusal_message: Option<String>,
     /// A hash of all settings, by which nodes notice that their policy files differ.
     fingerprint: u64,
     description: LimitDescription,
@@ -163,6 +167,7 @@ impl Limit {
         validate_key(&spec.key)?;
         validate_key(&options.key_alternatives.concat())?;
         let statuses = CountedStatus::compile_all(&spec, &options)?;
+        let refunds = Refunds::compile(&spec, &options)?;
         fair_share::validate(&spec, &options)?;
         share::validate(&spec, &options)?;
         let rules = RuleSelector::compile(&spec, &options)?;
@@ -205,6 +210,8 @@ impl Limit {
             lists_templates,
             refusal_ban_rule,
             statuses,
+            refunds,
+            refusal_message: options.refusal_message,
             fingerprint,
             description,
             tolerance: options.tolerance,
@@ -312,6 +319,13 @@ impl Limit {
         let per_check = self.rules.per_check.iter();
         self.cost_attributes()
             .chain(per_check.flat_map(|it| it.numeric_attributes()))
+    }
+
+    /// What an end user whom it refuses reads in place of the policy's message.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn refusal_message(&self) -> Option<&str> {
+        self.shared.refusal_message.as_deref()
     }
 
     /// Whether repeated refusals lead to a ban.

@@ -103,6 +103,12 @@ pub struct LimitOptions {
     /// The responses that the limit counts in place of requests.
     #[doc(hidden)]
     pub statuses: Option<Vec<StatusSpec>>,
+    /// The responses that cost nothing under the limit, each a status such as `422` or a class such as `5xx`.
+    #[doc(hidden)]
+    pub refund_statuses: Option<Vec<String>>,
+    /// Replaces the policy's message in the limit's refusals. It must be valid as a policy's.
+    #[doc(hidden)]
+    pub refusal_message: Option<String>,
 }
 
 // Nodes compare their policies by a hash of this output. The options that 0.2.0 lacks appear only
@@ -145,6 +151,8 @@ impl fmt::Debug for LimitOptions {
         }
         set(out, "cost_tiers", self.cost_tiers.as_ref());
         set(out, "statuses", self.statuses.as_ref());
+        set(out, "refund_statuses", self.refund_statuses.as_ref());
+        set(out, "refusal_message", self.refusal_message.as_ref());
         out.finish()
     }
 }

@@ -1,7 +1,8 @@
 //! Decides one logged request in a store, and then reports its response as middleware would.
 
 use tollgate_limit::{
-    Ask, Change, Counted, Ending, Limit, Mode, Nanos, Slots, Store, Tenant, Tenants, Verdict,
+    Ask, Change, Counted, Ending, Limit, Mode, Nanos, Slots, Store, Tenant, Tenants, UseCorrection,
+    Verdict,
 };
 
 /// One limit's part of a logged request.
@@ -12,7 +13,8 @@ pub(super) struct LoggedCheck<'a> {
     pub(super) number: usize,
     pub(super) ask: Ask,
     pub(super) tenant: Option<Tenant>,
-    /// How the response is reported to this limit. A status in its `statuses` is a failure.
+    /// How the response is reported to this limit. A status in its `statuses` is a failure, and one in its
+    /// `refund_statuses` is a success, because that returns the charge.
     pub(super) ending: Option<Ending>,
     /// Set if the response counts only once for its value.
     pub(super) marker: Option<Ask>,
@@ -77,13 +79,15 @@ pub(super) fn decide(store: &Store, now: Nanos, checks: &[LoggedCheck<'_>]) -> V
 fn report(store: &Store, now: Nanos, check: &LoggedCheck<'_>, verdict: &Verdict) {
     let (ask, change) = match (check.ending, check.limit.counted()) {
         (Some(Ending::Failure), Counted::Failures) => (Some(check.ask), Change::Failure),
-        (Some(Ending::Success), Counted::Failures) => (
-            Some(check.ask),
-            Change::GiveBack {
-                slice: verdict.charged_slice,
-                age: Nanos::ZERO,
-            },
-        ),
+        (Some(Ending::Success), _) => {
+            let key = check.ask.key;
+            if let Some(tenant) = check.tenant {
+                let units = -i64::try_from(check.ask.cost.units()).unwrap_or(i64::MAX);
+                store.correct_use(now, &UseCorrection { key, tenant, units });
+            }
+            let (slice, age) = (verdict.charged_slice, Nanos::ZERO);
+            (Some(check.ask), Change::GiveBack { slice, age })
+        }
         (Some(Ending::Failure), Counted::Requests) => {
             let is_repeat = |marker| !store.decide(now, &marker, Mode::Consume).is_allowed();
             if check.marker.is_some_and(is_repeat) {
@@ -92,7 +96,7 @@ fn report(store: &Store, now: Nanos, check: &LoggedCheck<'_>, verdict: &Verdict)
             let charged = store.decide(now, &check.ask, Mode::Consume);
             (check.ask.ban_after_report(&charged), Change::Failure)
         }
-        (Some(Ending::Success), Counted::Requests) | (None, _) => return,
+        (None, _) => return,
     };
     if let Some(ask) = ask {
         store.adjust(now, &ask, change);

@@ -21,6 +21,9 @@ use crate::access_log::{attributes_as_given, field_value, parse_status, repeated
 /// Memory for all counters, and again for those of the alternatives.
 pub(super) const STORE_BYTES: u64 = 256 << 20;
 
+/// What nginx and other proxies log if the end user has disconnected, which earns no refund.
+const CLIENT_CLOSED: u16 = 499;
+
 /// The policies of a file and their counters.
 #[derive(Debug)]
 pub(super) struct Engine {
@@ -122,8 +125,10 @@ impl Engine {
                 .map(|check| check.number),
         );
         for (check, verdict) in checks.iter().zip(decide(&self.store, now, &checks)) {
-            let is_free = check.limit.counts_responses()
-                && (check.ending.is_none() || repeats.contains(&check.number));
+            let is_free = match check.limit.counts_responses() {
+                true => check.ending.is_none() || repeats.contains(&check.number),
+                false => check.limit.refunds_responses() && check.ending.is_some(),
+            };
             let may_ban = check.limit.counts_responses() && check.ask.rule.ban.is_some();
             let starts_ban = (may_ban && !is_free && verdict.is_allowed())
                 .then(|| !self.store.decide(now, &check.ask, Mode::Peek).is_allowed());
@@ -154,6 +159,9 @@ impl Engine {
         attributes: &Attributes<'_>,
     ) -> Option<Ending> {
         match limit.counted() {
+            Counted::Requests if limit.refunds_responses() => status
+                .filter(|status| *status != CLIENT_CLOSED && limit.refunds_status(*status))
+                .map(|_| Ending::Success),
             Counted::Requests => limit
                 .counts_status(status?, attributes)
                 .then_some(Ending::Failure),

@@ -257,7 +257,7 @@ impl Report {
             || plans
                 .iter()
                 .flat_map(Plan::limits)
-                .any(|limit| limit.counts_responses());
+                .any(|limit| limit.counts_responses() || limit.refunds_responses());
         if needs_status && !self.log.has_statuses {
             let warning = "no request in the log has a status, so no response was reported. If a field holds it, pass --field status=FIELD.";
             self.attribute_warnings.push(warning.to_owned());

@@ -10,6 +10,8 @@ use crate::{
 
 /// The protocol version that introduced receipts, permits and adjustments.
 pub const ADJUSTMENTS_VERSION: u8 = 2;
+/// The version that introduced [`Request::RefundLimits`].
+const REFUND_LIMITS_VERSION: u8 = 6;
 
 /// A request. `C` is a [`Check`] when reading and a reference to one when writing. Only append variants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,10 +64,15 @@ pub enum Request<'a, C> {
     /// Reports the status of the response to an HTTP request.
     #[doc(hidden)]
     ReportHttp(C, #[serde(borrow)] Box<HttpRequest<'a>>, u16),
+    /// Removes the charges of a receipt to some limits. A line feed ends each of their names.
+    #[doc(hidden)]
+    RefundLimits(&'a str, &'a str),
 }
 
 /// The number of variants of [`Request`].
-const REQUESTS: u32 = 14;
+const REQUESTS: u32 = 15;
+/// Those of them that version 5 has.
+const HTTP_REPORT_REQUESTS: u32 = 14;
 /// Those of them that version 4 has.
 const HTTP_REQUESTS: u32 = 12;
 /// Those of them that version 3 has.
@@ -85,6 +92,8 @@ impl<C> Request<'_, C> {
             super::HTTP_REQUEST_VERSION
         } else if matches!(self, Self::CheckReportableHttp(..) | Self::ReportHttp(..)) {
             super::http_request::HTTP_REPORT_VERSION
+        } else if matches!(self, Self::RefundLimits(..)) {
+            REFUND_LIMITS_VERSION
         } else {
             ADJUSTMENTS_VERSION
         }
@@ -139,6 +148,8 @@ pub fn is_unknown_request(version: u8, mut body: &[u8]) -> bool {
         WITHDRAWAL_REQUESTS
     } else if version == super::HTTP_REQUEST_VERSION {
         HTTP_REQUESTS
+    } else if version == super::http_request::HTTP_REPORT_VERSION {
+        HTTP_REPORT_REQUESTS
     } else {
         REQUESTS
     };

@@ -3,7 +3,8 @@
 use std::borrow::Cow;
 
 use serde::de::{self, DeserializeSeed as _, IgnoredAny, MapAccess};
-use tollgate_limit::{Action, Cost, Ending};
+use serde_json::value::RawValue;
+use tollgate_limit::{Action, Cost, Ending, MAX_LIMITS_PER_POLICY};
 
 use super::{
     attributes::AttributesBody,
@@ -58,7 +59,9 @@ impl Adjustment {
     const fn fields(self) -> &'static str {
         match self {
             Self::Settle => "one of `id`, `cost`, `attributes`",
-            Self::Refund => "either only `id` and `withdraw`, or the fields of a check",
+            Self::Refund => {
+                "either only `id` with `withdraw` or `limits`, or the fields of a check"
+            }
             Self::Report => "`id` or `outcome`",
             Self::Release => "only `permit_id`",
         }
@@ -74,6 +77,11 @@ pub(crate) enum AdjustRequest<'a> {
         action: Action,
         /// Whether a refund withdraws its check.
         withdraws: bool,
+    },
+    /// Refunds the charges in a receipt to some of its limits.
+    Limits {
+        id: Cow<'a, str>,
+        limits: Vec<String>,
     },
     /// Refunds the cost of this check, without a receipt.
     Check(CheckRequest<'a>),
@@ -135,6 +143,7 @@ struct AdjustBody<'a> {
     attributes: Option<AttributesBody<'a>>,
     outcome: Option<Ending>,
     withdraw: Option<bool>,
+    limits: Option<Vec<String>>,
     fault: Option<Box<Fault>>,
 }
 
@@ -147,6 +156,7 @@ impl<'a> AdjustBody<'a> {
             attributes: None,
             outcome: None,
             withdraw: None,
+            limits: None,
             fault: None,
         }
     }
@@ -164,6 +174,13 @@ impl<'a> AdjustBody<'a> {
             )
         };
         let id = self.id.ok_or_else(missing)?;
+        if let Some(limits) = self.limits {
+            let problem = "cannot be combined with `withdraw`";
+            return match self.withdraw {
+                Some(true) => Err(Fault::new("limits", problem, "one of the two")),
+                Some(false) | None => Ok(AdjustRequest::Limits { id, limits }),
+            };
+        }
         let action = match adjustment {
             Adjustment::Refund => Action::Refund,
             Adjustment::Release => Action::Release,
@@ -211,6 +228,9 @@ impl<'a> Members<'a> for AdjustBody<'a> {
                 let withdraw = boolean("withdraw", &map.next_value()?);
                 set_once(&mut self.withdraw, "withdraw", withdraw)
             }
+            "limits" if adjustment == Adjustment::Refund => {
+                set_once(&mut self.limits, "limits", limit_names(map.next_value()?))
+            }
             other => {
                 map.next_value::<IgnoredAny>()?;
                 Err(unknown_field("", other, adjustment.fields()))
@@ -219,6 +239,12 @@ impl<'a> Members<'a> for AdjustBody<'a> {
         keep_first_fault(&mut self.fault, result);
         Ok(())
     }
+}
+
+fn limit_names(list: &RawValue) -> Result<Vec<String>, Fault> {
+    let names = serde_json::from_str::<Vec<String>>(list.get()).ok();
+    let names = names.filter(|names| (1..=MAX_LIMITS_PER_POLICY).contains(&names.len()));
+    names.ok_or_else(|| Fault::new("limits", "invalid", "a list of 1 to 64 names of limits"))
 }
 
 const OUTCOME: &str = "\"success\" or \"failure\"";

@@ -7,7 +7,9 @@ mod headers;
 
 use bytes::BytesMut;
 use http::{HeaderName, HeaderValue, Response, StatusCode, header};
-use tollgate_limit::{CallKind, DecidedCheck, LimitCheck, Nanos, Outcome, Reason, RefusalCause};
+use tollgate_limit::{
+    CallKind, DecidedCheck, LimitCheck, Nanos, Outcome, Reason, RefusalCause, text::long_wait_note,
+};
 
 pub(crate) use self::headers::HeaderLayout;
 use super::{ResponseBody, boolean, number, problem::PROBLEM_JSON, string, text};
@@ -399,6 +401,7 @@ fn write_message(out: &mut BytesMut, refusal: &Refusal<'_>) {
     text(out, ", retry in ");
     number(out, seconds);
     text(out, if seconds == 1 { " second" } else { " seconds" });
+    text(out, &long_wait_note(seconds));
 }
 
 fn write_refusing_limits(out: &mut BytesMut, decision: &DecidedCheck) {

@@ -141,6 +141,14 @@ async fn apply<C: Checker>(
             // A valid receipt needs no escaping.
             Ok(render(Some((adjustment.id_field(), &*id)), &limits))
         }
+        AdjustRequest::Limits { id, limits } => {
+            let names = Vec::from_iter(limits.iter().map(String::as_str));
+            let result = receipts::refund_limits(checker, now, &id, &names)
+                .map_err(|error| unknown_receipt(adjustment, error.to_string()))?
+                .await;
+            let limits = result.map_err(|error| problem_of(adjustment, error))?;
+            Ok(render(Some((adjustment.id_field(), &*id)), &limits))
+        }
         AdjustRequest::Check(check) => {
             caller.scope().require(check.policy())?;
             let refund = check.refund(checker, now)?;

@@ -87,13 +87,13 @@ async fn decide_member<C: Checker, O>(
 ) -> Response<ResponseBody> {
     let _in_progress = shared.pacer.enter_check();
     shared.pacer.turn().await;
-    let reading = check_request::reading(request.headers());
+    let middleware = check_request::Middleware::of(request.headers());
     let incoming = IncomingBody::new(request);
     let result = if endpoint == Endpoint::Check {
         let context = shared.check_context(caller.scope(), on_close);
         check::decide(CallKind::Check, &*shared.checker, context, incoming).await
     } else if endpoint == Endpoint::CheckRequest {
-        check_request::decide(shared, caller.clone(), reading, incoming, on_close).await
+        check_request::decide(shared, caller.clone(), middleware, incoming, on_close).await
     } else {
         let expected = "`POST /v1/check` or `POST /v1/check-request`, without a query";
         let fault = Fault::new("path", "cannot be part of a batch", expected);

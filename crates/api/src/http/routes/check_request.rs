@@ -47,7 +47,8 @@ use crate::{
         withdrawal::OnClose,
     },
     limiter::Checker,
-    refusal::{Grounds, Notice, accepts_html},
+    refunds::RefundSupport,
+    refusal::{Grounds, Notice, RefusalStyle, accepts_html},
     request_checker::{REPORT, StartedRequest},
     tap::Source,
 };
@@ -59,17 +60,28 @@ static READING: HeaderName = HeaderName::from_static("tollgate-reading");
 const MAX_TRUSTED_PROXIES: usize = 256;
 const NETWORKS: &str = "up to 256 addresses or networks, such as \"10.0.0.0/8\"";
 
-/// How the caller's framework reads requests, if it says so.
-pub(crate) fn reading(headers: &HeaderMap) -> Option<Reading> {
-    Some(Reading::parse(&header_text(
-        headers.get(&READING)?.as_bytes(),
-    )))
+/// What middleware says about itself in the headers of its call.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Middleware {
+    /// How its framework reads requests.
+    reading: Option<Reading>,
+    reads_refunds: bool,
+}
+
+impl Middleware {
+    pub(crate) fn of(headers: &HeaderMap) -> Self {
+        let reading = headers.get(&READING);
+        Self {
+            reading: reading.map(|value| Reading::parse(&header_text(value.as_bytes()))),
+            reads_refunds: headers.get(&REPORT).is_some_and(|value| value == "refund"),
+        }
+    }
 }
 
 pub(in crate::http) async fn decide<C: Checker, O, B: Body<Data = Bytes>>(
     shared: &Shared<C, O>,
     caller: Caller,
-    reading: Option<Reading>,
+    middleware: Middleware,
     incoming: IncomingBody<B>,
     on_close: OnClose<'_>,
 ) -> Result<Response<ResponseBody>, Problem> {
@@ -88,14 +100,9 @@ pub(in crate::http) async fn decide<C: Checker, O, B: Body<Data = Bytes>>(
         let checked = request.start_inline(checker, now, checker.inline_limit(spec)?, trace);
         checked.map_err(blame_algorithm).into()
     } else {
-        request.start(checker, now, reading, trace)
+        request.start(checker, now, middleware.reading, trace)
     };
-    let is_browser = || {
-        request
-            .lines("accept")
-            .iter()
-            .any(|line| accepts_html(line))
-    };
+    let is_browser = || request.accepts_html();
     let decision = match started.checked {
         Ok(Checking::Now(decision)) => decision,
         Ok(Checking::Later(decision)) => {
@@ -118,14 +125,18 @@ pub(in crate::http) async fn decide<C: Checker, O, B: Body<Data = Bytes>>(
         }
     };
     let mut response = respond(checker, Ok(&decision), name, &is_browser, now, on_close);
-    if request.fields.status.is_none() {
-        on_close.keep(started_at, decision);
-    }
-    if let Some(wanted) = started.wanted_reports {
-        response.headers_mut().insert(REPORT, wanted);
+    let support = RefundSupport {
+        reads_entries: middleware.reads_refunds,
+        has_role: caller.refunds_responses,
+    };
+    if let Some(wanted) = support.add_entries(&decision, started.wanted_reports) {
+        response.headers_mut().insert(&REPORT, wanted);
     }
     if let Some(warning) = started.warning {
         response.headers_mut().insert(WARNING, warning);
+    }
+    if request.fields.status.is_none() {
+        on_close.keep(started_at, decision);
     }
     Ok(response)
 }
@@ -141,8 +152,10 @@ fn respond<C: Checker>(
     on_close: OnClose<'_>,
 ) -> Response<ResponseBody> {
     let grounds = outcome.map_or_else(|attribute| Some(Grounds::Invalid(attribute)), Grounds::of);
-    let notice = grounds
-        .and_then(|grounds| Some(checker.refusal_style(policy)?.notice(grounds, is_browser())));
+    let notice = grounds.and_then(|grounds| {
+        let style = RefusalStyle::of_refusal(checker.refusal_style(policy), grounds, outcome.ok());
+        Some(style?.notice(grounds, is_browser()))
+    });
     match outcome {
         Ok(decision) => {
             respond_to_middleware(decision, policy, checker, now, on_close, notice.as_ref())
@@ -418,6 +431,10 @@ impl<'a> DescribedRequest<'a> {
                 checking,
             ),
         }
+    }
+
+    fn accepts_html(&self) -> bool {
+        self.lines("accept").iter().any(|line| accepts_html(line))
     }
 
     fn source(&self) -> Source<'_> {

@@ -14,8 +14,8 @@ use http::{
 use hyper::body::Body;
 use ipnet::IpNet;
 use tollgate_limit::{
-    Attributes, CallKind, CheckError, CheckOptions, Checking, Cost, Duty, MAX_ATTRIBUTES, Mode,
-    Nanos, Policy, Question, Subject, client_address, header_text,
+    Attributes, CallKind, CheckError, CheckOptions, Checking, Cost, DecidedCheck, Duty,
+    MAX_ATTRIBUTES, Mode, Nanos, Policy, Question, Subject, client_address, header_text,
 };
 
 use crate::{
@@ -34,7 +34,7 @@ use crate::{
         withdrawal::OnClose,
     },
     limiter::Checker,
-    refusal::{Grounds, accepts_html},
+    refusal::{Grounds, RefusalStyle, accepts_html},
     tap::Source,
     token::TokenSet,
 };
@@ -100,8 +100,8 @@ async fn decide<C: Checker>(
         notice: None,
     };
     let families = checker.headers(url.policy);
-    let notice_for = |grounds: Grounds<'_>| {
-        let style = checker.refusal_style(url.policy)?;
+    let notice_for = |grounds: Grounds<'_>, decision: Option<&DecidedCheck>| {
+        let style = RefusalStyle::of_refusal(checker.refusal_style(url.policy), grounds, decision)?;
         Some(style.notice(
             grounds,
             proxied.lines("accept").any(|line| accepts_html(&line)),
@@ -114,8 +114,7 @@ async fn decide<C: Checker>(
         Err(error) if error.faulty_attribute().is_some() => {
             let notice = error
                 .faulty_attribute()
-                .map(Grounds::Invalid)
-                .and_then(notice_for);
+                .and_then(|name| notice_for(Grounds::Invalid(name), None));
             let mut response = refuse(error, statuses.decided);
             if let Some(notice) = notice {
                 show_notice(&mut response, notice, &proxied.head.method);
@@ -136,7 +135,7 @@ async fn decide<C: Checker>(
     {
         check.limit.duty(Duty::UseStatuses).record_miss();
     }
-    let notice = Grounds::of(&decision).and_then(notice_for);
+    let notice = Grounds::of(&decision).and_then(|grounds| notice_for(grounds, Some(&decision)));
     let form = RefusalForm {
         notice: notice.as_ref(),
         ..statuses

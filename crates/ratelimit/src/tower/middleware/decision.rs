@@ -30,8 +30,8 @@ pub struct RequestDecision {
     pub receipt: Option<Receipt>,
     body: RefusalBody,
     pub(super) counts_failures: bool,
-    /// The statuses that limits count for this request.
-    pub(super) counted_statuses: Vec<u16>,
+    /// The value of `Tollgate-Report`, such as `401, refund quota 5xx 422`.
+    wanted_reports: String,
 }
 
 /// The part of a refusal that end users may see.
@@ -97,7 +97,7 @@ impl RequestDecision {
                 page: None,
             },
             counts_failures: false,
-            counted_statuses: Vec::new(),
+            wanted_reports: String::new(),
         }
     }
 
@@ -128,14 +128,10 @@ impl RequestDecision {
     pub(super) fn of_node(HttpAnswer { response, decision }: HttpAnswer) -> Option<Self> {
         let status = StatusCode::from_u16(response.status).ok()?;
         let mut headers = HeaderMap::new();
-        let mut counted_statuses = Vec::new();
+        let mut wanted_reports = String::new();
         for (name, value) in header_pairs(&response.headers) {
             if name == "tollgate-report" {
-                counted_statuses.extend(
-                    value
-                        .split(", ")
-                        .filter_map(|status| status.parse::<u16>().ok()),
-                );
+                value.clone_into(&mut wanted_reports);
                 continue;
             }
             headers
@@ -156,8 +152,26 @@ impl RequestDecision {
             receipt,
             body,
             counts_failures: response.counts_failures,
-            counted_statuses,
+            wanted_reports,
         })
+    }
+
+    /// Whether a limit counts a response with this status.
+    pub(super) fn counts(&self, status: StatusCode) -> bool {
+        let mut entries = self.wanted_reports.split(", ");
+        entries.any(|entry| entry == status.as_str())
+    }
+
+    /// The receipt and the limits to refund after this status, if any. A line feed ends each name.
+    pub(super) fn refund_after(&self, status: StatusCode) -> Option<(Receipt, String)> {
+        let status = status.as_str();
+        let is_listed = |listed: &str| status.starts_with(listed.trim_end_matches('x'));
+        let names = self.wanted_reports.split(", ").filter_map(|entry| {
+            let (name, listed) = entry.strip_prefix("refund ")?.split_once(' ')?;
+            listed.split(' ').any(is_listed).then_some([name, "\n"])
+        });
+        let names = Some(String::from_iter(names.flatten())).filter(|names| !names.is_empty())?;
+        Some((self.receipt.clone()?, names))
     }
 
     /// The fewest units that an enforced limit has left.
@@ -182,7 +196,10 @@ impl From<Answer> for RequestDecision {
             let message = match seconds {
                 None => "Too many requests, waiting does not help".to_owned(),
                 Some(1) => "Too many requests, retry in 1 second".to_owned(),
-                Some(seconds) => format!("Too many requests, retry in {seconds} seconds"),
+                Some(seconds) => {
+                    let note = tollgate_limit::text::long_wait_note(seconds);
+                    format!("Too many requests, retry in {seconds} seconds{note}")
+                }
             };
             Self::new(StatusCode::TOO_MANY_REQUESTS, error, &message)
         };

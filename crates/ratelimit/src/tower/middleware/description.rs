@@ -12,8 +12,9 @@ use tollgate_limit::{AttributeRules, Attributes, MAX_ATTRIBUTES, Reading, header
 
 use crate::{Check, CodecError, Subject, fit_value, tower::question::pairs_of};
 
-/// How axum reads requests: its router, `Query` of a map, and the `CookieJar` of axum-extra.
-pub(super) const READING: &str = "head=get, query=last, cookie=last";
+/// How axum reads requests: its router, `Query` of a map, and the `CookieJar` of axum-extra. The last entry
+/// announces support for `refund_statuses`.
+pub(super) const READING: &str = "head=get, query=last, cookie=last, report=refund";
 /// `ip`, `method`, `path`, `host` and the mark of an ambiguous path.
 const FIXED_ATTRIBUTES: usize = 5;
 

@@ -94,6 +94,7 @@ struct Telemetry {
     rejected: CountedWarning,
     lost_reports: CountedWarning,
     lost_responses: CountedWarning,
+    lost_refunds: CountedWarning,
     no_peer: Once,
     unlisted_proxy: Once,
     older_node: Once,
@@ -110,6 +111,7 @@ impl Limiter {
             rejected: CountedWarning::new("requests got 500 because their check is invalid"),
             lost_reports: CountedWarning::new("reports for `failure_statuses` failed"),
             lost_responses: CountedWarning::new("reports of responses failed"),
+            lost_refunds: CountedWarning::new("refunds for `refund_statuses` failed"),
             no_peer: Once::new(),
             unlisted_proxy: Once::new(),
             older_node: Once::new(),
@@ -188,29 +190,62 @@ impl Limiter {
                 receipt: receipt.as_str(),
                 failed,
             };
-            let mut waits = REPORT_BACKOFF_MS.into_iter();
-            let error = loop {
-                let result = self.client.call_patiently(&request, MAX_SILENCE).await;
-                match (result, waits.next()) {
-                    (Err(error), Some(wait)) if error.is_transient() => {
-                        time::sleep(Duration::from_millis(wait)).await;
-                    }
-                    (Ok(wire::Response::Rejected(rejection, fault)), _)
-                        if rejection != Rejection::ReceiptUsed =>
-                    {
-                        break CheckError::Fault(fault);
-                    }
-                    // No limit of the request counts failures, which an older node does not say beforehand.
-                    (Err(CheckError::Fault(fault)), _) if fault.kind == FaultKind::BadRequest => {
-                        return;
-                    }
-                    (Err(error), _) => break error,
-                    (Ok(_), _) => return,
+            match self.adjust(&request).await {
+                // No limit of the request counts failures, which an older node does not say beforehand.
+                Err(CheckError::Fault(fault)) if fault.kind == FaultKind::BadRequest => {}
+                Err(error) => self.telemetry.lost_reports.count(error),
+                Ok(Some((rejection, fault))) if rejection != Rejection::ReceiptUsed => {
+                    self.telemetry.lost_reports.count(CheckError::Fault(fault));
                 }
-            };
-            self.telemetry.lost_reports.count(error);
+                Ok(_) => {}
+            }
         });
         drop(time::timeout(MAX_REPORT_WAIT, reporting).await);
+    }
+
+    /// Starts the refund that `decision` asks for after this status, if any. Dropping the future does not cancel it.
+    pub(super) fn refund(
+        self: &Arc<Self>,
+        decision: &RequestDecision,
+        status: StatusCode,
+    ) -> Option<impl Future + use<>> {
+        let (receipt, limits) = decision.refund_after(status)?;
+        let limiter = Arc::clone(self);
+        let refunding = tokio::spawn(async move {
+            let request = Request::RefundLimits(receipt.as_str(), &limits);
+            let error = match limiter.adjust(&request).await {
+                Ok(None) => return,
+                Ok(Some((_, fault))) => CheckError::Fault(fault),
+                Err(error) => error,
+            };
+            limiter.telemetry.lost_refunds.count(error);
+        });
+        Some(time::timeout(MAX_REPORT_WAIT, refunding))
+    }
+
+    /// Sends an action on a receipt, and repeats it while no node takes it. Returns the node's rejection, if any.
+    async fn adjust(
+        &self,
+        request: &Request<'_, &Check<'_>>,
+    ) -> Result<Option<(Rejection, Fault)>, CheckError> {
+        let mut waits = REPORT_BACKOFF_MS.into_iter();
+        let mut is_repeat = false;
+        loop {
+            let result = self.client.call_patiently(request, MAX_SILENCE).await;
+            match (result, waits.next()) {
+                (Err(error), Some(wait)) if error.is_transient() => {
+                    is_repeat = true;
+                    time::sleep(Duration::from_millis(wait)).await;
+                }
+                // The earlier attempt may have used the receipt.
+                (Ok(wire::Response::Rejected(rejection, fault)), _)
+                    if !(is_repeat && rejection == Rejection::ReceiptUsed) =>
+                {
+                    return Ok(Some((rejection, fault)));
+                }
+                (result, _) => return result.map(|_| None),
+            }
+        }
     }
 
     /// Reports a response to the limits that count its status. A repeat could count twice, so there is none.

@@ -64,22 +64,42 @@ where
                 tokio::time::sleep(delay).await;
             }
             head.extensions.insert(decision.clone());
-            let mut response = ready.call(Request::from_parts(head, body)).await?;
+            let fail = || drop(limiter.refund(&decision, StatusCode::INTERNAL_SERVER_ERROR));
+            let on_panic = OnPanic(&fail);
+            let responding = ready.call(Request::from_parts(head, body));
+            let mut response = responding.await.inspect_err(|_| fail())?;
+            drop(on_panic);
             add_headers(&mut response, &decision.headers, decision.remaining());
-            let status = response.status().as_u16();
-            if decision.counted_statuses.contains(&status) {
+            let status = response.status();
+            if decision.counts(status) {
                 Arc::clone(&limiter)
-                    .report_response(described, status)
+                    .report_response(described, status.as_u16())
                     .await;
             }
             if decision.counts_failures
                 && !limiter.failure_statuses.is_empty()
-                && let Some(receipt) = decision.receipt
+                && let Some(receipt) = decision.receipt.clone()
             {
-                limiter.report(receipt, status).await;
+                Arc::clone(&limiter).report(receipt, status.as_u16()).await;
+            }
+            // A receipt has one use, so the outcome of a login goes first.
+            if let Some(refunding) = limiter.refund(&decision, status) {
+                refunding.await;
             }
             Ok(response)
         })
+    }
+}
+
+/// Calls a function if the handler panics, but not if the server drops the request of an end user who has left.
+struct OnPanic<F: Fn()>(F);
+
+impl<F: Fn()> Drop for OnPanic<F> {
+    fn drop(&mut self) {
+        // Without a runtime, the refund's task would panic again and abort the process.
+        if std::thread::panicking() && tokio::runtime::Handle::try_current().is_ok() {
+            (self.0)();
+        }
     }
 }
 

@@ -106,7 +106,10 @@ fn detail(headline: Option<(&LimitAnswer, Refusal)>) -> String {
     match refusal.seconds() {
         None => format!("Limit {name}: {reason}, waiting does not help"),
         Some(1) => format!("Limit {name}: {reason}, retry in 1 second"),
-        Some(seconds) => format!("Limit {name}: {reason}, retry in {seconds} seconds"),
+        Some(seconds) => {
+            let note = tollgate_limit::text::long_wait_note(seconds);
+            format!("Limit {name}: {reason}, retry in {seconds} seconds{note}")
+        }
     }
 }
 

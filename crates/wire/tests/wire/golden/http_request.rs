@@ -57,6 +57,17 @@ fn the_request_of_version_4() {
 }
 
 #[test]
+fn the_request_of_version_6() {
+    let request = Request::RefundLimits("id", "a\n");
+    let mut body = Vec::new();
+    client::put_request(&mut body, &request).unwrap();
+    assert_eq!((request.version(), &body), (6, &unhex("0e 026964 02610a")));
+    assert!(request.needs_adjust_right());
+    assert!(client::is_unknown_request(5, &body));
+    assert!(!client::is_unknown_request(6, &body));
+}
+
+#[test]
 fn the_response_of_version_4() {
     let response = HttpResponse {
         status: 429,

@@ -1,0 +1,44 @@
+//! Tells middleware which responses to refund, and records whether it can, for the cluster's advice.
+
+use http::HeaderValue;
+use tollgate_limit::{DecidedCheck, Duty};
+
+/// What a caller can do for limits with `refund_statuses`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RefundSupport {
+    /// Whether it has said that it reads their entries in `Tollgate-Report`. Packages before 0.9.0 would misread them.
+    pub(crate) reads_entries: bool,
+    pub(crate) has_role: bool,
+}
+
+impl RefundSupport {
+    /// Adds the entries of the decision's limits to `wanted`, the value of `Tollgate-Report`.
+    ///
+    /// A caller without the role gets them too, so that it logs the rejection of its refunds.
+    #[inline]
+    pub(crate) fn add_entries(
+        self,
+        decision: &DecidedCheck,
+        mut wanted: Option<HeaderValue>,
+    ) -> Option<HeaderValue> {
+        let counted = decision.limits.iter().map(|check| &check.limit);
+        let unlimited = decision.unlimited_usage.iter().map(|usage| &usage.limit);
+        for limit in counted.chain(unlimited) {
+            let Some(entry) = limit.refund_entry() else {
+                continue;
+            };
+            match self.reads_entries && self.has_role {
+                true => limit.duty(Duty::Report).record_met(),
+                false => limit.duty(Duty::Refund).record_miss(),
+            }
+            if self.reads_entries && decision.is_allowed() {
+                let earlier = wanted.as_ref().and_then(|value| value.to_str().ok());
+                wanted = match earlier {
+                    None | Some("none") => HeaderValue::from_str(entry).ok(),
+                    Some(earlier) => [earlier, entry].join(", ").try_into().ok(),
+                };
+            }
+        }
+        wanted
+    }
+}

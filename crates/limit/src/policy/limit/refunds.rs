@@ -1,0 +1,95 @@
+//! Limits under which some responses cost nothing, as with `refund_statuses = ["5xx", 422]`.
+//!
+//! The check charges such a limit like any other. Its decision tells the middleware which statuses the limit refunds.
+//! After one of them, the middleware refunds the check's receipt under that limit alone.
+
+use std::ops::RangeInclusive;
+
+use super::Limit;
+use crate::policy::spec::{
+    AlgorithmSpec, Counted, LimitNumber, LimitOptions, LimitSpec, SpecError,
+};
+
+const MAX_ENTRIES: usize = 16;
+
+#[derive(Debug)]
+pub(super) struct Refunds {
+    statuses: Vec<RangeInclusive<u16>>,
+    /// See [`Limit::refund_entry`].
+    entry: String,
+}
+
+impl Refunds {
+    pub(super) fn compile(
+        spec: &LimitSpec,
+        options: &LimitOptions,
+    ) -> Result<Option<Box<Self>>, SpecError> {
+        let Some(listed) = &options.refund_statuses else {
+            return Ok(None);
+        };
+        let error = |problem, expected| SpecError::new("refund_statuses", problem, expected);
+        if !(1..=MAX_ENTRIES).contains(&listed.len()) {
+            let problem = format!("has {} entries", listed.len());
+            return Err(error(problem, "1 to 16, such as [\"5xx\", 422]"));
+        }
+        if let Some(other) = conflicting_setting(spec, options) {
+            let problem = format!("cannot be combined with {other}");
+            return Err(error(problem, "remove one of the two"));
+        }
+        let statuses = listed.iter().map(|text| {
+            let expected = "a number from 200 to 599, or a class from \"2xx\" to \"5xx\"";
+            range_of(text).ok_or_else(|| error(format!("{text:?} is not a status"), expected))
+        });
+        Ok(Some(Box::new(Self {
+            statuses: statuses.collect::<Result<_, _>>()?,
+            entry: format!("refund {} {}", spec.name, listed.join(" ")),
+        })))
+    }
+}
+
+fn range_of(text: &str) -> Option<RangeInclusive<u16>> {
+    let bound = |digits| {
+        let status = text.replace("xx", digits).parse().ok();
+        status.filter(|status| text.len() == 3 && (200..600).contains(status))
+    };
+    Some(bound("00")?..=bound("99")?)
+}
+
+fn conflicting_setting(spec: &LimitSpec, options: &LimitOptions) -> Option<&'static str> {
+    match spec.algorithm {
+        _ if spec.limit == LimitNumber::Unlimited => Some("unlimited = true"),
+        _ if spec.count == Counted::Failures => Some("count = \"failures\""),
+        _ if options.statuses.is_some() => Some("statuses"),
+        AlgorithmSpec::Concurrency { .. } => Some("algorithm \"concurrency\""),
+        // The request has had its turn, so a refund would give that turn out twice.
+        AlgorithmSpec::LeakyBucket { .. } => Some("algorithm \"leaky-bucket\""),
+        AlgorithmSpec::SlidingWindow { .. }
+        | AlgorithmSpec::SlidingLog { .. }
+        | AlgorithmSpec::FixedWindow { .. }
+        | AlgorithmSpec::CalendarWindow { .. }
+        | AlgorithmSpec::TokenBucket { .. } => None,
+    }
+}
+
+#[doc(hidden)]
+impl Limit {
+    /// Whether it has `refund_statuses`.
+    #[inline]
+    #[must_use]
+    pub fn refunds_responses(&self) -> bool {
+        self.shared.refunds.is_some()
+    }
+
+    #[must_use]
+    pub fn refunds_status(&self, status: u16) -> bool {
+        let mut listed = self.shared.refunds.iter().flat_map(|it| &it.statuses);
+        listed.any(|range| range.contains(&status))
+    }
+
+    /// Its entry in `Tollgate-Report`, such as `refund quota 5xx 422`.
+    #[inline]
+    #[must_use]
+    pub fn refund_entry(&self) -> Option<&str> {
+        Some(&self.shared.refunds.as_ref()?.entry)
+    }
+}
