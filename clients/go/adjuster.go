@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"net/http"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 )
@@ -19,10 +20,11 @@ const (
 )
 
 type adjustment struct {
-	ID       string `json:"id,omitempty"`
-	PermitID string `json:"permit_id,omitempty"`
-	Outcome  string `json:"outcome,omitempty"`
-	Withdraw bool   `json:"withdraw,omitempty"`
+	ID       string   `json:"id,omitempty"`
+	PermitID string   `json:"permit_id,omitempty"`
+	Outcome  string   `json:"outcome,omitempty"`
+	Withdraw bool     `json:"withdraw,omitempty"`
+	Limits   []string `json:"limits,omitempty"`
 	Usage
 }
 
@@ -126,5 +128,5 @@ func (a *adjuster) remember(id, description string) {
 // describe returns the same text for a repeat of an ID's adjustment, and for no other.
 func (a adjustment) describe(name string) string {
 	usage, _ := json.Marshal(a.Usage) // Numbers and strings cannot fail.
-	return name + a.Outcome + string(usage)
+	return name + a.Outcome + string(usage) + strings.Join(a.Limits, " ")
 }

@@ -15,6 +15,7 @@ import (
 const (
 	maxBatch      = 32 // the most checks that a node takes in one batch
 	readingHeader = "Tollgate-Reading"
+	reportHeader  = "Tollgate-Report"
 )
 
 // A batch is the first attempt of concurrent checks. Its body holds their HTTP requests, and its response's body their
@@ -113,7 +114,7 @@ func (n *node) join(check *call, body []byte) (*batch, int) {
 	}
 	b.body = fmt.Appendf(b.body, "POST %s HTTP/1.1\r\nContent-Length: %d\r\n", check.path, len(body))
 	if reading := check.header.Get(readingHeader); reading != "" {
-		b.body = fmt.Appendf(b.body, "%s: %s\r\n", readingHeader, reading)
+		b.body = fmt.Appendf(b.body, "%s: %s\r\n%s: refund\r\n", readingHeader, reading, reportHeader)
 	}
 	b.body = append(append(b.body, "\r\n"...), body...)
 	b.waiting.Add(1)

@@ -30,7 +30,7 @@ type Decision struct {
 
 	permitID string
 	warning  string
-	wanted   string // the reports that limits wait for, such as "401, 404, outcome"; empty if the node does not say
+	wanted   string // the reports that limits wait for, such as "401, outcome, refund quota 5xx"; empty if the node does not say
 	refusal  refusal
 	page     string // the refusal as HTML, if the policy has refusal_page and the end user accepts HTML
 }

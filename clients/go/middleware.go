@@ -104,6 +104,7 @@ func newLimiter(options Options) (*limiter, error) {
 	}
 	header := options.Client.transport.header.Clone()
 	header.Set(readingHeader, serveMuxReading)
+	header.Set(reportHeader, "refund")
 	return &limiter{Options: options, subject: subject, header: header}, nil
 }
 
@@ -148,25 +149,59 @@ func (l *limiter) serve(w http.ResponseWriter, r *http.Request, next http.Handle
 }
 
 func (l *limiter) serveAdmitted(w http.ResponseWriter, r *http.Request, next http.Handler, decision *Decision, request *description) {
+	wanted := strings.Split(decision.wanted, ", ")
 	awaitsOutcome := len(l.FailureStatuses) > 0 && len(decision.Limits) > 0 &&
-		(decision.wanted == "" || strings.Contains(decision.wanted, "outcome"))
+		(decision.wanted == "" || slices.Contains(wanted, "outcome"))
 	if !awaitsOutcome && !strings.ContainsAny(decision.wanted, "0123456789") {
 		next.ServeHTTP(w, r)
 		return
 	}
 	writer := &statusWriter{w, func(status int) {
 		ctx := context.WithoutCancel(r.Context())
-		if strings.Contains(decision.wanted, strconv.Itoa(status)) {
+		if slices.Contains(wanted, strconv.Itoa(status)) {
 			l.reportResponse(ctx, *request, status)
 		}
+		// An ID has one use, so the outcome of a login goes first.
 		if awaitsOutcome {
 			l.report(ctx, decision, status)
 		}
+		l.refund(r.Context(), decision, wanted, status)
 	}}
+	hasReturned := false
+	defer func() {
+		// The handler has panicked before it responded.
+		if !hasReturned && writer.onStatus != nil {
+			l.refund(r.Context(), decision, wanted, http.StatusInternalServerError)
+		}
+	}()
 	next.ServeHTTP(writer.withFeatures(), r)
+	hasReturned = true
 	// A handler that writes nothing responds with 200, unless it has given up because its end user has left.
 	if r.Context().Err() == nil {
 		writer.start(http.StatusOK)
+	}
+}
+
+// refund returns the charges of the limits that list the status in an entry such as "refund quota 5xx 422".
+func (l *limiter) refund(ctx context.Context, decision *Decision, wanted []string, status int) {
+	isListed := func(text string) bool { return strings.HasPrefix(strconv.Itoa(status), strings.TrimRight(text, "x")) }
+	var limits []string
+	for _, entry := range wanted {
+		if words := strings.Fields(entry); len(words) > 2 && words[0] == "refund" && slices.ContainsFunc(words[2:], isListed) {
+			limits = append(limits, words[1])
+		}
+	}
+	// An end user must not get a refund by disconnecting, which makes many handlers fail.
+	if len(limits) == 0 || ctx.Err() == context.Canceled {
+		return
+	}
+	ctx = context.WithoutCancel(ctx)
+	err := l.Client.adjuster.adjust(ctx, "refund", adjustment{ID: decision.ID, Limits: limits})
+	var rejected *RequestError
+	if errors.As(err, &rejected) {
+		l.warnOnce("a refund for refund_statuses was rejected: " + rejected.Detail)
+	} else if err != nil {
+		l.Client.transport.log.get().WarnContext(ctx, "tollgate: adjustment failed", "call", "refund", "error", err)
 	}
 }
 

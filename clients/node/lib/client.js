@@ -17,6 +17,7 @@ const NEEDS_NO_ESCAPE = /^[ !#-[\]-~]*$/;
 
 // The keys of the methods that the middleware calls. They are not part of the package's API.
 const checkRequest = Symbol('checkRequest');
+const refundLimits = Symbol('refundLimits');
 const warn = Symbol('warn');
 
 // The key of testing.js's state in `globalThis`, where every copy of the package finds it, as after `jest.resetModules()`.
@@ -129,11 +130,15 @@ class Client {
   /** Decides the described HTTP request. Also returns the node's response, which is null if there was none. */
   async [checkRequest](fields, reading) {
     // Older nodes reject an unknown field, but ignore an unknown header.
-    const headers = reading ? `tollgate-reading: ${reading}\r\n` : '';
+    const headers = `${reading ? `tollgate-reading: ${reading}\r\n` : ''}tollgate-report: refund\r\n`;
     // Like a peek, the report of a response admits no request, so a lost one does not count as unchecked.
     const peek = fields.status !== undefined;
     const response = await this.#sender().transport.post('/v1/check-request', JSON.stringify(fields), { headers, peek });
     return { decision: toDecision(response, this.#sender().failClosed), response };
+  }
+
+  [refundLimits](decision, limits) {
+    return this.#adjust('refund', decision, { id: decision.id, limits });
   }
 
   [warn](message) {
@@ -215,4 +220,4 @@ function parseToken(token) {
   return token.trim();
 }
 
-module.exports = { Client, TEST_STATE, checkRequest, warn };
+module.exports = { Client, TEST_STATE, checkRequest, refundLimits, warn };

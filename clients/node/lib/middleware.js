@@ -1,7 +1,7 @@
 'use strict';
 // Middleware for Express and `node:http`. It describes the request as received, and the node derives the attributes.
 
-const { Client, checkRequest, warn } = require('./client');
+const { Client, checkRequest, refundLimits, warn } = require('./client');
 const { waitOutDelay } = require('./decision');
 const { describe } = require('./describe');
 const { RequestError } = require('./errors');
@@ -23,6 +23,8 @@ const FAILED = { status: 500, error: 'internal_error', message: 'Internal server
 
 /** The key under which a response holds the decision whose headers it has. */
 const strictest = Symbol('strictest');
+/** The key under which a response holds each limiter's function that refunds by status. */
+const refunders = Symbol('refunders');
 
 function rateLimit(options) {
   const limiter = new Limiter(options);
@@ -50,12 +52,22 @@ function withRateLimit(handler, options) {
   const limiter = new Limiter(options);
   return (request, response) =>
     limiter.admit(request, response).then(
-      (admitted) => (admitted ? handler(request, response) : undefined),
+      (admitted) => (admitted ? runHandler(handler, request, response) : undefined),
       (error) => {
         console.error(error);
         refuse(response, FAILED);
       },
     );
+}
+
+/** An error of the handler may end the process, so the refunds come first. */
+async function runHandler(handler, request, response) {
+  try {
+    return await handler(request, response);
+  } catch (error) {
+    if (!response.headersSent) await Promise.all((response[refunders] ?? []).map((refund) => refund(500)));
+    throw error;
+  }
 }
 
 class Limiter {
@@ -108,7 +120,9 @@ class Limiter {
     if (response.headersSent) return false;
     setHeadersIfStrictest(response, decision);
     if (decision.allowed) {
+      // An ID has one use, so the outcome of a login goes first.
       if (result.report) onStatus(response, result.report);
+      if (result.refunds?.length) this.#refundByStatus(request, response, decision, result.refunds);
       if (decision.delayMs === 0) return true;
       await waitOutDelay(decision);
       return !response.headersSent && !request.socket.destroyed && !response.stream?.destroyed;
@@ -153,8 +167,33 @@ class Limiter {
     const warning = result.response && warningOf(result.response.head);
     if (warning) this.#warnOnce(warning);
     const { decision, response } = result;
-    const report = response && this.#reporter(decision, wantedReports(response.head), description, reading);
-    return { decision, response, report };
+    const wanted = response ? wantedReports(response.head) : undefined;
+    const report = response && this.#reporter(decision, wanted, description, reading);
+    return { decision, response, report, refunds: wanted?.filter((entry) => entry.startsWith('refund ')) };
+  }
+
+  /**
+   * Refunds the limits that list the response's status in `refund_statuses`, once. The response does not wait for that.
+   * @param {import('node:http').IncomingMessage} request
+   * @param {any} response
+   * @param {import('..').Decision} decision
+   * @param {string[]} entries
+   */
+  #refundByStatus({ socket }, response, decision, entries) {
+    const refund = async (/** @type {number} */ status) => {
+      const isListed = (/** @type {string} */ text) => text === `${status}` || text === `${Math.floor(status / 100)}xx`;
+      const limits = entries.splice(0).flatMap((entry) => {
+        const [, name, ...listed] = entry.split(' ');
+        return listed.some(isListed) ? [name] : [];
+      });
+      // An end user must not get a refund by disconnecting, which makes many handlers fail.
+      if (limits.length === 0 || socket.destroyed || response.stream?.destroyed) return;
+      await this.#client[refundLimits](decision, limits).catch((error) => {
+        this.#warnOnce(`a refund for refund_statuses was rejected: ${error.message}`, `refund ${error.status}`);
+      });
+    };
+    (response[refunders] ??= []).push(refund);
+    onStatus(response, refund);
   }
 
   /**

@@ -96,7 +96,8 @@ function warningOf(head) {
 }
 
 /**
- * The statuses that limits count, and `outcome` if one counts failures. Undefined if the node does not say.
+ * The statuses that limits count, `outcome` if one counts failures, and entries such as `refund quota 5xx 422`.
+ * Undefined if the node does not say.
  * @type {(head: string) => string[] | undefined}
  */
 function wantedReports(head) {

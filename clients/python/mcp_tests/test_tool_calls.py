@@ -165,6 +165,11 @@ def test_a_long_wait_is_also_given_in_a_larger_unit(seconds, readable):
     assert _tool_calls._text("job", advice) == f"The tool 'job' did not run. {advice}{readable}."
 
 
+def test_a_nodes_own_larger_unit_is_not_repeated():
+    advice = "Too many requests, retry in 51302 seconds (about 15 hours)"
+    assert _tool_calls._text("job", advice) == f"The tool 'job' did not run. {advice}."
+
+
 async def test_invalid_and_failed_calls_are_charged(library, tools, session, used):
     tools.may_end.set()
     async with session("fifty") as client:

@@ -14,6 +14,7 @@ from itertools import product
 import pytest
 from cluster import CASES, PACKAGE, PATIENCE, free_port, is_listening, process, send, wait_until
 from fastapi import Request, Response
+from test_refunds import paid_units
 from websockets.exceptions import InvalidStatus
 from websockets.sync.client import connect
 
@@ -104,6 +105,19 @@ def test_shared_logins(servers, cluster, kind, case, unique):
     for status in case["statuses"]:
         assert servers[kind.partition("-")[0]].get(f"/{kind}/login", x_user=unique, x_status=status)[0] == status
     assert login_state(cluster, unique) == case["then"]
+
+
+@pytest.mark.parametrize("kind", [*SERVER_OF, "django-async", "django-api"])
+def test_failed_calls_cost_no_quota_but_count_towards_the_rate(servers, cluster, kind, unique):
+    def get(user, **headers):
+        return servers[kind.partition("-")[0]].get(f"/{kind}/paid", x_user=user, **headers)[0]
+
+    failures = [get(unique, **headers) for headers in [{"x_status": 500}, {"x_fail": "yes"}] * 30]
+    assert failures == [500] * 20 + [429] * 40
+    assert paid_units(cluster, unique) == [0, 20]
+    for status in (200, 404, 422, 503):
+        assert get(f"{unique}-2", x_status=status) == status
+    assert paid_units(cluster, f"{unique}-2") == [2, 4]
 
 
 @every_limiter

@@ -1,7 +1,7 @@
 """Applications with every kind of limiter, for real servers to load. `/KIND/STACK` has the limiters of `stacks()`.
 
-Views respond with "ok" and the status in `X-Status`, and raise a 403 where they can. The hook for decisions and all
-warnings write to the server's log.
+Views respond with "ok" and the status in `X-Status`, raise a 403 where they can, and fail with `X-Fail`. The hook for
+decisions and all warnings write to the server's log.
 """
 
 import logging
@@ -31,6 +31,8 @@ def header(request, name):
 
 
 def status_for(request):
+    if header(request, "x-fail"):
+        raise RuntimeError("the view has failed")
     return int(header(request, "x-status") or 200)
 
 
@@ -60,6 +62,7 @@ def stacks(kind, on_refusal):
         "unproxied": [hourly("unproxied", 1, attributes=None)],
         "login": [named("guesses", failure_statuses=[401, 403])],
         "no-login": [named("thousand", failure_statuses=[401])],
+        "paid": [named("paid")],
         "page": [named("page")],
         "own-page": [named("page", on_refusal=on_refusal)],
     }.items()
@@ -319,6 +322,9 @@ def add_django_views():
     login = RateLimit(**dict(stacks("django", sorry))["login"][0])
     views["django-async/login"] = login(asynchronous)
     views["django-api/login"] = login(type("Login", (Api,), {"throttle_classes": ()})).as_view()
+    paid = RateLimit(**dict(stacks("django", sorry))["paid"][0])
+    views["django-async/paid"] = paid(asynchronous)
+    views["django-api/paid"] = paid(type("Paid", (Api,), {"throttle_classes": ()})).as_view()
     for name, stack in stacks("throttle", raise_sorry):
         views[f"throttle/{name}"] = Api.as_view(throttle_classes=[throttle(**it) for it in reversed(stack)])
     urlpatterns.extend(path(route, view) for route, view in views.items())

@@ -105,6 +105,9 @@ class Calls:
     def refund(self, decision: Decision) -> Operation[bool]:
         return self._adjust_by_id(b"/v1/refund", decision, {})
 
+    def refund_limits(self, decision: Decision, limits: list[str]) -> Operation[bool]:
+        return self._adjust_by_id(b"/v1/refund", decision, {"limits": limits})
+
     def withdraw(self, decision: Decision) -> Operation[bool]:
         """A refund that lets a leaky bucket's turn pass. Nodes before 0.7.0 reject the field, and can only refund."""
         try:
@@ -357,7 +360,8 @@ def _encode_request(fields: dict[str, Any]) -> tuple[bytes, bytes]:
     """The body and the headers. `reading` is sent as a header, because older nodes reject unknown fields."""
     fields = fields.copy()
     reading = fields.pop("reading", None)
-    return _encode(fields), b"tollgate-reading: %b\r\n" % reading.encode() if reading else b""
+    headers = b"tollgate-reading: %b\r\n" % reading.encode() if reading else b""
+    return _encode(fields), headers + b"tollgate-report: refund\r\n"
 
 
 def _json_object(body: bytes) -> dict[str, Any]:

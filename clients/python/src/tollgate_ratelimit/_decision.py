@@ -32,10 +32,23 @@ class LimitState(TypedDict):
 class Decision:
     """Whether a request may proceed, and why. A decision is true if it is allowed."""
 
-    __slots__ = ("_adjustments", "_body", "_head", "_parsed", "_request", "allowed", "status", "unavailable")
+    __slots__ = (
+        "_adjustments",
+        "_body",
+        "_head",
+        "_parsed",
+        "_refunds",
+        "_request",
+        "allowed",
+        "status",
+        "unavailable",
+    )
 
     _adjustments: set[bytes]
     """The requests that may have used the ID. Unset until the first adjustment."""
+
+    _refunds: list[str]
+    """Entries such as `refund quota 5xx 422`. Set only if a limit has `refund_statuses`, and emptied by a refund."""
 
     _request: dict[str, Any]
     """The description of the request. Set only while its response may need a report."""
@@ -143,6 +156,11 @@ class Decision:
         """The statuses that limits count, and `outcome` if one counts failures. None if the node does not say."""
         match = _REPORT_HEADER.search(self._head)
         return match[1].decode().split(", ") if match else None
+
+    def _refunded_limits(self, status: int) -> list[str]:
+        """The limits under which a response with this status costs nothing."""
+        entries = map(str.split, getattr(self, "_refunds", ()))
+        return [name for _, name, *listed in entries if f"{status:d}" in listed or f"{status // 100}xx" in listed]
 
     def _page(self) -> str | None:
         """The refusal as HTML, if the policy has `refusal_page` and the end user accepts HTML."""

@@ -47,11 +47,10 @@ class DjangoChecker(RequestChecker):
     def report_result(self, request: HttpRequest, decision: Decision | None, result: object) -> None:
         """`result` is what the view has returned or raised."""
         if self.needs_status(decision) and not _is_of_rest_framework(request):
-            raised = next((status for kind, status in _ERROR_STATUSES.items() if isinstance(result, kind)), 500)
             if getattr(result, "status_code", None) == 404 and 404 not in self.failure_statuses:
                 self._report_if_sent(result, decision)
             else:
-                self.report(decision, getattr(result, "status_code", raised))
+                self.report(decision, getattr(result, "status_code", _status_of_error(result)))
 
     def _report_if_sent(self, response: Any, decision: Decision | None) -> None:
         """Outer middleware may replace a 404, as for `APPEND_SLASH`. Django closes only the response that it sends."""
@@ -67,15 +66,19 @@ class DjangoChecker(RequestChecker):
         response.close = report_and_close
 
     def _report_when_finalized(self, view: Any, decision: Decision | None) -> None:
-        """REST framework makes a view for each request, and passes it the response, also that to an exception."""
-        finalize = view.finalize_response
+        """REST framework makes a view for each request, and passes it the response, also that to a handled error."""
+        finalize, reraise = view.finalize_response, view.raise_uncaught_exception
 
         def finalize_and_report(*arguments: Any, **keywords: Any) -> Any:
             response = finalize(*arguments, **keywords)
             self.report(decision, response.status_code)
             return response
 
-        view.finalize_response = finalize_and_report
+        def refund_and_reraise(error: Exception) -> None:
+            self.refund(decision, _status_of_error(error))
+            reraise(error)
+
+        view.finalize_response, view.raise_uncaught_exception = finalize_and_report, refund_and_reraise
 
     def warn_of_late_user(self, request: HttpRequest, user_at_check: object) -> None:
         """Call this after the view. REST framework authenticates inside it, and then sets `user` and `auth`."""
@@ -110,6 +113,10 @@ def decisions_of(request: HttpRequest) -> Decisions:
 def default_refusal(decision: Decision) -> HttpResponse:
     headers, body = refusal(decision)
     return HttpResponse(body, status=decision.status, headers=headers)
+
+
+def _status_of_error(error: object) -> int:
+    return next((status for kind, status in _ERROR_STATUSES.items() if isinstance(error, kind)), 500)
 
 
 def _is_of_rest_framework(request: HttpRequest) -> bool:

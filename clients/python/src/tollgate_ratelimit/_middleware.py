@@ -100,17 +100,31 @@ class RequestChecker:
 
     def needs_status(self, decision: Decision | None) -> bool:
         """Whether some status of the response would lead to a report."""
-        return decision is not None and (hasattr(decision, "_request") or self._awaits_outcome(decision))
+        return decision is not None and (
+            hasattr(decision, "_request") or hasattr(decision, "_refunds") or self._awaits_outcome(decision)
+        )
 
     def report(self, decision: Decision | None, status: int) -> None:
         """Reports the response to the limits that wait for it, if any. It logs an error instead of raising it."""
         if decision and (_counts(decision, status) or self._awaits_outcome(decision)):
             run(self._report(decision, status))
+        # An ID has one use, so the outcome of a login goes first.
+        self.refund(decision, status)
 
     async def report_async(self, decision: Decision | None, status: int) -> None:
         """An end user cannot cancel the report by disconnecting."""
         if decision and (_counts(decision, status) or self._awaits_outcome(decision)):
             await self._driver.run_shielded(self._report(decision, status))
+        await self.refund_async(decision, status)
+
+    def refund(self, decision: Decision | None, status: int) -> None:
+        """Refunds the limits that list the status in `refund_statuses`, once. It logs a rejection."""
+        if decision and (limits := decision._refunded_limits(status)):
+            run(self._refund(decision, limits))
+
+    async def refund_async(self, decision: Decision | None, status: int) -> None:
+        if decision and (limits := decision._refunded_limits(status)):
+            await self._driver.run_shielded(self._refund(decision, limits))
 
     def call(self, name: str, *arguments: object) -> Any:
         """Calls the function that an option names, if it is set."""
@@ -155,6 +169,13 @@ class RequestChecker:
             advice = '; use the option only where a limit with count = "failures" applies' * (error.status == 400)
             self.warn_once(f"a report for failure_statuses was rejected: {error}{advice}", f"report {error.status}")
 
+    def _refund(self, decision: Decision, limits: list[str]) -> Operation[None]:
+        forfeit_refund(decision)
+        try:
+            yield from self._calls.refund_limits(decision, limits)
+        except RequestError as error:
+            self.warn_once(f"a refund for refund_statuses was rejected: {error}", f"refund {error.status}")
+
     def _decide(self, description: dict[str, Any], attributes: object, cost: object) -> Operation[Decision]:
         if description["peer"] == GONE:
             # Any stand-in address would give an exhausted end user a fresh counter.
@@ -184,8 +205,11 @@ class RequestChecker:
             raise
         if warning := decision._warning():
             self.warn_once(warning)
-        if decision and any(map(str.isdigit, decision._wanted_reports() or ())):
-            decision._request = description
+        if decision and (wanted := decision._wanted_reports()):
+            if any(map(str.isdigit, wanted)):
+                decision._request = description
+            if refunds := [entry for entry in wanted if entry.startswith("refund ")]:
+                decision._refunds = refunds
         return decision
 
 
@@ -237,6 +261,11 @@ def refusal(decision: Decision) -> tuple[dict[str, str], bytes]:
         headers = {"content-type": "application/json"}
         body = json.dumps({"error": decision.error, "message": decision.message}, separators=(",", ":")).encode()
     return {**response_headers(decision), **headers, "content-length": str(len(body))}, body
+
+
+def forfeit_refund(decision: Decision | None) -> None:
+    """An end user must not get a refund by disconnecting, which makes many handlers fail."""
+    getattr(decision, "_refunds", []).clear()
 
 
 def _counts(decision: Decision, status: int) -> bool:

@@ -21,7 +21,7 @@ AttributesOf = Callable[[Context], Attributes | Awaitable[Attributes | None] | N
 
 _MAX_NAME_CHARACTERS = 128
 """The longest tool name that the protocol recommends. A refusal quotes no more."""
-_SECONDS = re.compile(r"(?<=\bin )(\d{1,12}) seconds")
+_SECONDS = re.compile(r"(?<=\bin )(\d{1,12}) seconds(?! \(about)")
 _LARGER_UNITS = (("days", 86400), ("hours", 3600), ("minutes", 60))
 _NO_USER = (
     "a tool call has no user, so limits by user skip it, or reject it if they are `required`; "

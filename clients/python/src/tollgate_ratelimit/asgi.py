@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from ._calls import DEFAULT_URL
 from ._decision import Decision
 from ._describe import describe_scope
-from ._middleware import ClientOrUrls, Decisions, Options, RequestChecker, refusal
+from ._middleware import ClientOrUrls, Decisions, Options, RequestChecker, forfeit_refund, refusal
 from ._tally import logger
 
 if TYPE_CHECKING:
@@ -71,9 +71,6 @@ class TollgateMiddleware:
             if app is None:
                 return await _refuse(decision, scope, send)
 
-        if self._checker.needs_status(decision):
-            send = _reporting(send, [(self._checker, decision)])
-
         async def send_with_headers(message: Message) -> None:
             if message["type"] in _RESPONSE_STARTS:
                 headers = list(message.get("headers", ()))
@@ -82,11 +79,26 @@ class TollgateMiddleware:
                 message = {**message, "headers": headers}
             await send(message)
 
+        if self._checker.needs_status(decision):
+            return await _run_and_report(app, scope, receive, send_with_headers, [(self._checker, decision)])
         await app(scope, receive, send_with_headers)
 
 
-def _reporting(send: Send, unreported: list[tuple[RequestChecker, Decision | None]]) -> Send:
-    """Wraps `send`, so that the start of the response empties `unreported`."""
+async def _run_and_report(
+    app: Callable[[Message, Receive, Send], Awaitable[None]],
+    scope: Message,
+    receive: Receive,
+    send: Send,
+    unreported: list[tuple[RequestChecker, Decision | None]],
+) -> None:
+    """Runs an application. The start of its response empties `unreported`, and so does an exception."""
+
+    async def receive_and_watch() -> Message:
+        message = await receive()
+        if message["type"].endswith(".disconnect"):
+            for _, decision in unreported:
+                forfeit_refund(decision)
+        return message
 
     async def report_and_send(message: Message) -> None:
         while unreported and (status := message.get("status") or _HANDSHAKE_STATUSES.get(message["type"])):
@@ -94,7 +106,14 @@ def _reporting(send: Send, unreported: list[tuple[RequestChecker, Decision | Non
             await checker.report_async(decision, status)
         await send(message)
 
-    return report_and_send
+    try:
+        await app(scope, receive_and_watch, report_and_send)
+    except Exception:
+        # The server or an outer middleware responds with 500.
+        while unreported:
+            checker, decision = unreported.pop()
+            await checker.refund_async(decision, 500)
+        raise
 
 
 async def _refuse(decision: Decision, scope: Message, send: Send) -> None:

@@ -13,7 +13,7 @@ from django.http import HttpRequest, HttpResponse
 
 from ._decision import Decision
 from ._django import DjangoChecker, decisions_of, default_refusal, view_checker
-from ._middleware import ClientOrUrls, Options
+from ._middleware import ClientOrUrls, Options, forfeit_refund
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -61,6 +61,9 @@ class RateLimit:
                 return _with_headers(request, result)
             except Exception as error:
                 result = error
+                raise
+            except asyncio.CancelledError:
+                forfeit_refund(decision)
                 raise
             finally:
                 if self._checker.needs_status(decision):

@@ -19,7 +19,7 @@ from ._calls import DEFAULT_URL
 from ._decision import Decision
 from ._describe import describe_scope
 from ._middleware import ClientOrUrls, Decisions, RequestChecker, refusal, response_headers
-from .asgi import _reporting
+from .asgi import _run_and_report
 
 __all__ = ["RateLimit", "Refusal", "ReportMiddleware", "refusal_response"]
 
@@ -50,7 +50,7 @@ class RateLimit:
     It takes the middleware's options. Their functions take the `Request` or `WebSocket`, and may be coroutine
     functions. `attributes`, `cost` and `skip` may also be `Depends(function)`, which can depend on the current user.
     A refusal raises `Refusal`, unless `on_refusal` raises another exception.
-    With `failure_statuses`, or a limit with `statuses`, the application needs `ReportMiddleware`.
+    With `failure_statuses`, or a limit with `statuses` or `refund_statuses`, the application needs `ReportMiddleware`.
     """
 
     def __init__(self, client: ClientOrUrls = DEFAULT_URL, **options: Any) -> None:
@@ -76,7 +76,8 @@ class RateLimit:
             raise RuntimeError("failure_statuses in a dependency needs app.add_middleware(ReportMiddleware)")
         elif self._checker.needs_status(decision):
             # An error would let an edit of the policy break the route.
-            self._checker.warn_once("a limit with statuses counts nothing without app.add_middleware(ReportMiddleware)")
+            problem = "refund_statuses refunds" if hasattr(decision, "_refunds") else "statuses counts"
+            self._checker.warn_once(f"a limit with {problem} nothing without app.add_middleware(ReportMiddleware)")
         request.state.tollgate = decisions.latest
         decisions.mirror(response.headers)
         if decision is None or decision.allowed:
@@ -96,7 +97,7 @@ class ReportMiddleware:
         self.app = app
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        await self.app(scope, receive, _reporting(send, scope.setdefault(_UNREPORTED, [])))
+        await _run_and_report(self.app, scope, receive, send, scope.setdefault(_UNREPORTED, []))
 
 
 class Refusal(HTTPException):

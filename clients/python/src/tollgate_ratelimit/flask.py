@@ -8,7 +8,7 @@ from inspect import isfunction
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 from weakref import WeakSet
 
-from flask import Flask, Response, after_this_request, current_app, request, request_started
+from flask import Flask, Response, after_this_request, current_app, got_request_exception, request, request_started
 
 from ._calls import DEFAULT_URL
 from ._describe import describe_environ
@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 __all__ = ["RateLimit"]
 
 View = TypeVar("View", bound=Callable[..., Any])
+
+_CHECKED = "tollgate.checked"
 
 _undecorated: WeakSet[Callable[..., Any]] = WeakSet()
 """The functions that `RateLimit` has wrapped. A route that leads straight to one of them bypasses its limit."""
@@ -55,6 +57,7 @@ class RateLimit:
         decisions = Decisions.of(request.environ)
         decision = self._checker.check(describe_environ(request.environ), request, decisions)
         request.environ["tollgate"] = decisions.latest
+        request.environ.setdefault(_CHECKED, []).append((self._checker, decision))
 
         @after_this_request
         def finish(response: Response) -> Response:
@@ -69,6 +72,13 @@ class RateLimit:
             return response
         headers, body = refusal(decision)
         return body, decision.status, headers
+
+
+@got_request_exception.connect
+def _refund_error(_app: Flask, **_: object) -> None:
+    """In debug and testing mode, Flask makes no response for an unhandled exception."""
+    for checker, decision in request.environ.get(_CHECKED, ()):
+        checker.refund(decision, 500)
 
 
 @request_started.connect

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Generator, Iterable, Iterator
 from http.client import responses
+from inspect import isgenerator
 from typing import TYPE_CHECKING, Any
 
 from ._calls import DEFAULT_URL
+from ._decision import Decision
 from ._describe import describe_environ
 from ._middleware import ClientOrUrls, Decisions, Options, RequestChecker, refusal
 
@@ -48,4 +50,25 @@ class TollgateMiddleware:
             added = [header for header in decisions.headers.items() if header[0] not in own]
             return start_response(status, [*headers, *added], exc_info)
 
-        return app(environ, start_with_headers)
+        try:
+            result = app(environ, start_with_headers)
+        except Exception:
+            self._checker.refund(decision, 500)
+            raise
+        if hasattr(decision, "_refunds") and isgenerator(result):
+            return self._refund_early_error(result, decision)
+        return result
+
+    def _refund_early_error(self, body: Generator[Any, Any, Any], decision: Decision | None) -> Iterator[bytes]:
+        """An application that is a generator runs only now. The server sends 500 if it fails before its first bytes."""
+        has_started = False
+        try:
+            for chunk in body:
+                has_started = has_started or bool(chunk)
+                yield chunk
+        except Exception:
+            if not has_started:
+                self._checker.refund(decision, 500)
+            raise
+        finally:
+            body.close()
