@@ -31,12 +31,13 @@ pub fn rounded_wait(seconds: u64) -> String {
     format!("{count} {unit}{plural}")
 }
 
-/// What follows the seconds of a wait in a refusal, such as ` (about 29 days)`. Empty for up to an hour.
+/// What follows the seconds of a wait in a refusal, such as ` (about 29 days)`. Empty below two hours, so that
+/// an hourly sliding window, whose wait can exceed an hour, keeps its released message.
 #[doc(hidden)]
 #[must_use]
 pub fn long_wait_note(seconds: u64) -> String {
     match seconds {
-        ..=3_600 => String::new(),
+        ..7_200 => String::new(),
         _ => format!(" (about {})", rounded_wait(seconds)),
     }
 }

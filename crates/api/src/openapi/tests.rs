@@ -188,7 +188,11 @@ async fn every_documented_request_field_is_accepted() {
             "Settle",
             json!({"id": id, "cost": 1, "attributes": {"tokens": 350}}),
         ),
-        ("refund", "RefundById", json!({"id": id, "withdraw": true})),
+        (
+            "refund",
+            "RefundById",
+            json!({"id": id, "withdraw": false, "limits": ["per-ip"]}),
+        ),
         ("report", "Report", json!({"id": id, "outcome": "failure"})),
         (
             "release",
