@@ -11,7 +11,7 @@ from entry_node import ORACLE, EntryNode
 from exchange import Response, Step, call, send
 from fields import policies_check
 from load import expect
-from rows import COUNTED, FAILURES, Row
+from rows import COUNTED, FAILURES, REFUNDS, Row
 
 WARNING_CHECKS = (5, 100, 400, 200)
 """The further requests before each look at the warnings. A warning needs up to 500 checks."""
@@ -57,6 +57,11 @@ class Trial:
             request = {"peer": attributes["ip"], "method": attributes["method"], "target": attributes["path"]}
             call(self.entry.port, "/v1/check-request", policy=ORACLE, status=own_status, **request)
             self.counters.append(self.entry.counter(ORACLE))
+        elif self.row.direct == REFUNDS:
+            if own_status == 422 or own_status >= 500:
+                limits = [f"{self.entry.limit_prefix}-{ORACLE}"]
+                call(self.entry.port, "/v1/refund", id=json.loads(response.body)["id"], limits=limits)
+            self.counters.append(self.entry.counter(ORACLE))
         [settings] = tomllib.loads(self.row.policy_file([ORACLE], ""))["policy"]
         statuses = {200: own_status, 429: settings.get("deny_status"), 503: settings.get("undecided_status")}
         return statuses.get(response.status) or response.status
@@ -82,12 +87,13 @@ class Trial:
             output = policies_check(self.entry.node.folder / "policies.toml")
             assert REMEDIES[kind] in output, f"{'; '.join(differences)}; policies check names no remedy"
             return
+        remedy = "middleware of 0.9.0" if self.row.direct == REFUNDS else REMEDIES[kind]
         steps = itertools.cycle(self.row.steps)
         for count in WARNING_CHECKS:
             for step in itertools.islice(steps, count):
                 send(column.port, step)
             warnings = [warning for warning in self.entry.warnings() if warning.get("policy") == column.name]
-            if any(it["kind"] == kind and REMEDIES[kind] in it["message"] for it in warnings):
+            if any(it["kind"] == kind and remedy in it["message"] for it in warnings):
                 return
         raise AssertionError(f"{'; '.join(differences)}; expected {kind} with a remedy, and found {warnings}")
 

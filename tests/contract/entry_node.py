@@ -78,9 +78,11 @@ class EntryNode:
     def events(self, policy: str) -> Counter[str]:
         """The usage units and notices of the policy's first limit, by their attributes."""
         totals: Counter[str] = Counter()
+        name = f"{self.limit_prefix}-{policy}"
         for line in (self.node.folder / "n2/events.jsonl").read_text().split("\n")[:-1]:
-            if self.limit_prefix in line and (event := json.loads(line))["data"].get("policy") == policy:
-                totals[f"{event['type']} {event['data']['attributes']}"] += event["data"].get("units", 1)
+            # A correction names neither its policy nor its attributes.
+            if name in line and (event := json.loads(line))["data"].get("limit") == name:
+                totals[f"{event['type']} {event['data'].get('attributes', {})}"] += event["data"].get("units", 1)
         return totals
 
 

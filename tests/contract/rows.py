@@ -22,6 +22,7 @@ HEAD = "`HEAD` under a limit on `GET`"
 UPLOAD = '`cost = "header.content-length"`'
 FAILURES = '`count = "failures"`'
 COUNTED = "`statuses`, without `tollgate follow`"
+REFUNDS = "`refund_statuses`"
 DELAY = "A leaky bucket's delay"
 PERMITS = "`concurrency`"
 
@@ -353,6 +354,13 @@ ENFORCEMENT = [
         detail=days_to_wait,
     ),
     Row(
+        "refunds",
+        ['refund_statuses = ["5xx", 422]; meter = true; limit = 3; window = "1d"', 'limit = 6; window = "1d"'],
+        [*(login(status, status) for status in (200, 500, 422, 503, 404, 500)), login(429, 200)],
+        direct=REFUNDS,
+        events=2,
+    ),
+    Row(
         "ban",
         [f'ban = {{ after = 2, within = "1h", for = "30d", escalate = 2.0, max = "90d" }}; {ONCE}'],
         plain(200, 429, 429, 429),
@@ -408,6 +416,13 @@ RESPONSES = [
         'refusal_message = "Slow down"',
         direct=REFUSALS,
         shows=("json", "cache-control: no-store", '"Slow down"'),
+    ),
+    Row(
+        "limit-message",
+        [f'refusal_message = "Upgrade"; {ONCE}'],
+        plain(200, 429),
+        direct=REFUSALS,
+        shows=("json", "cache-control: no-store", '"Upgrade"'),
     ),
     Row(
         "refusal-page",

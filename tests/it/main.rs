@@ -51,6 +51,7 @@ mod programs;
 mod public_site;
 mod readme;
 mod reference_tables;
+mod refunds;
 mod refusals;
 mod reload;
 mod request_budget;

@@ -71,13 +71,13 @@ for (const [framework, wrap] of Object.entries(FRAMEWORKS)) {
     await until(async () => (await used()) === '3,4');
   });
 
-  test(`${framework}: a refund that comes after the handler's settlement is logged`, async (t) => {
+  test(`${framework}: a refund that comes after the handler's own is logged`, async (t) => {
     const { client, get, used } = await serve(t, async (request, response) => {
-      await client.settle(request.tollgate, { cost: 2 });
+      await client.refund(request.tollgate);
       respond(request, response);
     });
     assert.equal(await get(500), 500);
     await until(() => /refund_statuses was rejected.*already been used/.test(client.warnings));
-    assert.equal(await used(), '2,2');
+    assert.equal(await used(), '0,0');
   });
 }

@@ -168,6 +168,73 @@ fn login(client: &Client, user: &'static str) -> Router {
     app(layer.failure_statuses([401]).unwrap())
 }
 
+async fn assert_refunds(client: &Client) {
+    let paid = |user: &'static str| {
+        RateLimitLayer::new(client.clone(), "paid").attributes(move |_| [("user", user)])
+    };
+    let until_used = async |user: &'static str, expected: [u64; 2]| {
+        let used = async || {
+            let mut peek = Check::policy("paid").attribute("user", user);
+            peek.peek = true;
+            let limits = client.check(&peek).await.unwrap().limits;
+            Vec::from_iter(limits.iter().map(|limit| limit.verdict.used))
+        };
+        let settled = async { while used().await != expected {} };
+        tokio::time::timeout(HOUR / 30, settled).await.expect(user);
+    };
+    let cases = [vec![("GET /500", 500); 20], vec![("GET /500", 429); 40]].concat();
+    assert_statuses(&app(paid("failing")), &cases).await;
+    until_used("failing", [0, 20]).await;
+
+    // A server drops the request of an end user who has left.
+    let (sender, mut started) = tokio::sync::mpsc::unbounded_channel();
+    let hanging = with_peer(
+        Router::new()
+            .fallback(async move || {
+                sender.send(()).unwrap();
+                std::future::pending::<()>().await;
+            })
+            .layer(paid("mixed")),
+    );
+    tokio::select! {
+        _ = send(&hanging, "GET /") => panic!("the handler never responds"),
+        _ = started.recv() => {}
+    }
+    let panicking = Router::new().fallback(async || assert_eq!(HOUR, Duration::ZERO));
+    let panicking = with_peer(panicking.layer(paid("mixed")));
+    let sending = tokio::spawn(async move { send(&panicking, "GET /").await });
+    assert!(sending.await.unwrap_err().is_panic());
+    let cases = [("GET /200", 200), ("GET /404", 404), ("GET /422", 422)];
+    assert_statuses(&app(paid("mixed")), &cases).await;
+    until_used("mixed", [3, 5]).await;
+}
+
+#[test]
+fn failed_calls_cost_no_quota_but_count_towards_the_rate() {
+    let runtime = application();
+    let policies = crate::refunds::POLICIES;
+    let cluster = Dev::start(&DevOptions {
+        nodes: 1,
+        policies,
+        more: &PATIENT,
+    });
+    let client = connect(&runtime, &cluster, 0, &["--allow-adjust"]);
+    runtime.block_on(async {
+        assert_refunds(&client).await;
+        let node = Builder::from_text(policies).start().await.unwrap();
+        assert_refunds(&node.client()).await;
+    });
+    assert!(!crate::refunds::is_advised(&cluster));
+
+    let client = connect(&runtime, &cluster, 0, &[]);
+    let layer = RateLimitLayer::new(client, "paid").attributes(|_| [("user", "powerless")]);
+    runtime.block_on(assert_statuses(&app(layer), &[("GET /500", 500); 5]));
+    until_logged(&["refunds for `refund_statuses` failed"]);
+    until("the advice", HOUR / 30, || {
+        crate::refunds::is_advised(&cluster).then_some(())
+    });
+}
+
 async fn assert_reads_requests(client: &Client) {
     let nested = |layer| {
         with_peer(Router::new().nest("/v1", Router::new().route("/search", get("")).layer(layer)))

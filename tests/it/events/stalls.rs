@@ -135,3 +135,63 @@ fn a_stall_that_outlasts_the_retries_fails_a_strict_report() {
             .then_some(())
     });
 }
+
+/// Each customer has a request of 5 units that succeeds, and one of 10 that fails and is reported to two nodes.
+#[test]
+#[ignore = "long tier"]
+fn refunds_of_one_limit_count_once_around_a_stall_and_a_kill() {
+    let mut dev = Dev::start(&DevOptions {
+        nodes: 3,
+        policies: crate::refunds::POLICIES,
+        more: &[],
+    });
+    enable(&mut dev, &format!("{FILE}usage_interval = '1s'"));
+    let nodes = &mut [dev.node(0), dev.node(1)];
+    let mut owed = 0;
+    for (round, signal) in [Signal::Stop, Signal::Kill].into_iter().enumerate() {
+        let users = Vec::from_iter((0..20).map(|number| format!("{round}-{number}")));
+        let ids = Vec::from_iter(users.iter().map(|user| {
+            let [_, failed] = [5, 10].map(|cost| {
+                let body = json!({"policy": "paid", "attributes": {"user": user}, "cost": cost});
+                nodes[0].post("/v1/check", body.to_string()).unwrap()
+            });
+            assert!(failed.is_allowed());
+            failed.body["id"].clone()
+        }));
+        send_signal(dev.nodes[2].pid, signal);
+        let charged = Vec::from_iter(ids.iter().map(|id| {
+            let body = json!({"id": id, "limits": ["quota"]}).to_string();
+            let statuses = nodes
+                .each_mut()
+                .map(|node| node.post("/v1/refund", body.clone()).unwrap().status);
+            // Middleware logs any other response as a lost refund.
+            if statuses.contains(&http::StatusCode::OK) {
+                5
+            } else {
+                15
+            }
+        }));
+        assert!(charged.contains(&5), "no refund was accepted");
+        owed += charged.iter().sum::<u64>();
+        if round == 0 {
+            send_signal(dev.nodes[2].pid, Signal::Continue);
+            settle(&dev, 0..3);
+            for (user, charged) in users.iter().zip(charged) {
+                let path = format!("/v1/keys?policy=paid&limit=quota&attr.user={user}");
+                until("the quota is exact", WITHIN, || {
+                    (nodes[0].get(&path).ok()?.body["used"] == charged).then_some(())
+                });
+            }
+        }
+        until(
+            "the bill is exact, or a loss is reported",
+            WITHIN * 2,
+            || {
+                let report = report(&dev);
+                let is_reported = report["warnings"].to_string().contains("could not record");
+                let billed = billed(&report)?;
+                (billed == owed || (billed > owed && is_reported)).then_some(())
+            },
+        );
+    }
+}
