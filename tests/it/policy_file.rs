@@ -329,7 +329,7 @@ const EXAMPLES: &[Example] = &[
     Example {
         right: "limit = 5\nwindow = \"1m\" # colour = 1",
         wrong: "limit = 5\nwindow = \"1m\"\ncolour = 1",
-        error_line: "p.toml:5:1: unknown field `colour`, expected one of `policy`, `name`, `match`, `except`, `absent`, `key`, `ipv6_prefix`, `algorithm`, `limit`, `unlimited`, `window`, `calendar`, `time_zone`, `slices`, `hard`, `burst`, `queue`, `ttl`, `cost`, `count`, `ban`, `set_aside`, `shadow`, `fallback`, `share`, `minority`, `required`, `starts`, `ipv4_prefix`, `tolerance`, `notify_at`, `meter`, `meter_tenants`, `fair_by`, `fair_weight`, `statuses`",
+        error_line: "p.toml:5:1: unknown field `colour`, expected one of `policy`, `name`, `match`, `except`, `absent`, `key`, `ipv6_prefix`, `algorithm`, `limit`, `unlimited`, `window`, `calendar`, `time_zone`, `slices`, `hard`, `burst`, `queue`, `ttl`, `cost`, `count`, `ban`, `set_aside`, `shadow`, `fallback`, `share`, `minority`, `required`, `starts`, `ipv4_prefix`, `tolerance`, `notify_at`, `meter`, `meter_tenants`, `fair_by`, `fair_weight`, `statuses`, `refund_statuses`, `refusal_message`",
     },
     Example {
         right: "limit = 5\nwindow = \"1m\"\n[[policy]]\nname = \"default\"",
