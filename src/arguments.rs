@@ -209,7 +209,7 @@ pub struct DevArguments {
     /// Number of nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=64))]
     pub nodes: u16,
-    /// Policy file or folder to copy and use instead of the sample
+    /// Policy file or folder to use instead of the sample; edits to it apply
     #[arg(long, value_name = "PATH")]
     pub policies: Option<PathBuf>,
     /// Folder of envoyproxy/ratelimit YAML files to copy and serve

@@ -6,6 +6,7 @@
 
 mod first_check;
 mod layout;
+mod policy_copy;
 mod ports;
 mod processes;
 mod readiness;
@@ -91,9 +92,9 @@ async fn wait_for_startup(
     }
 }
 
-/// Reports nodes that exit, until a stop signal arrives or no node is left.
+/// Reports nodes that exit and follows the policies, until a stop signal arrives or no node is left.
 async fn supervise(
-    layout: Layout,
+    mut layout: Layout,
     mut processes: Processes,
     mut stop: StopSignal,
 ) -> Result<Exit, Failure> {
@@ -103,6 +104,7 @@ async fn supervise(
                 Some(exited) => output::note(&exited),
                 None => return Err(failed(layout, "all nodes have exited")),
             },
+            () = tokio::time::sleep(policy_copy::POLL_INTERVAL) => layout.policies.poll(),
             () = stop.received() => {
                 output::note("stopping all nodes; handoff can take up to ten seconds");
                 processes.stop().await;
@@ -118,8 +120,8 @@ fn keep_if_used(layout: Layout) {
     let running = layout.still_running().join(", ");
     let reason = if !running.is_empty() {
         format!("manually started nodes are still running: {running}")
-    } else if layout.has_edited_policies() {
-        format!("{} was changed", layout.policies)
+    } else if layout.policies.is_edited() {
+        format!("{} was changed", layout.policies.name)
     } else if layout.has_edited_envoy_config() {
         "the Envoy configuration was changed".to_owned()
     } else {
@@ -218,6 +220,11 @@ fn text(announcement: &Announcement<'_>, layout: &Layout) -> String {
         .first()
         .map_or("", |node| node.http.as_str());
     let dir = &announcement.dir;
+    let copy = format!("{dir}/{}", layout.policies.name);
+    let policies = match &layout.policies.original {
+        Some(original) => format!("{}, or its copy {copy},", original.display()),
+        None => copy,
+    };
     let envoy = if layout.serves_envoy() {
         format!("The Envoy configuration was copied to {dir}/{ENVOY_FOLDER}; edit it there.\n")
     } else {
@@ -228,9 +235,8 @@ fn text(announcement: &Announcement<'_>, layout: &Layout) -> String {
          curl -i {first}/v1/check -H 'content-type: application/json' \
          -d '{first_check}'\n\n\
          The status page is at {first}/\n\
-         Edit {dir}/{policies} to change the limits; nodes reload it within two seconds.\n\
+         Edit {policies} to change the limits; nodes reload it within two seconds.\n\
          {envoy}Logs are in {dir}/*.log. Press Ctrl-C to stop all nodes.",
         first_check = layout.first_check,
-        policies = layout.policies
     )
 }

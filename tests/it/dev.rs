@@ -1,6 +1,6 @@
-//! `tollgate dev` leaves nothing behind, however it ends.
+//! `tollgate dev` follows its policies, and leaves nothing behind, however it ends.
 
-use std::{process::Command, time::Duration};
+use std::{fs, path::Path, process::Command, time::Duration};
 
 use rustix::process::{Pid, test_kill_process};
 
@@ -41,7 +41,7 @@ fn files_are_kept_for_a_manually_started_node() {
     until("n2 answers again", LEAVE, || node.get("/livez").ok());
     assert_eq!(cluster.end(), Some(0));
     assert!(folder.join("n2.toml").exists());
-    std::fs::remove_dir_all(&folder).unwrap();
+    fs::remove_dir_all(&folder).unwrap();
 }
 
 #[test]
@@ -49,10 +49,66 @@ fn edited_policies_are_kept() {
     let cluster = cluster();
     let policies = cluster.folder.join("policies.toml");
     let changed = PER_IP.replace("limit = 2", "limit = 3");
-    std::fs::write(&policies, &changed).unwrap();
+    fs::write(&policies, &changed).unwrap();
     assert_eq!(cluster.end(), Some(0));
-    assert_eq!(std::fs::read_to_string(&policies).unwrap(), changed);
-    std::fs::remove_dir_all(policies.parent().unwrap()).unwrap();
+    assert_eq!(fs::read_to_string(&policies).unwrap(), changed);
+    fs::remove_dir_all(policies.parent().unwrap()).unwrap();
+}
+
+fn cluster_of(policies: &Path) -> Dev {
+    Dev::start(&DevOptions {
+        nodes: 2,
+        policies: "",
+        more: &["--policies", policies.to_str().unwrap()],
+    })
+}
+
+/// Waits until both nodes have limits of exactly these sizes.
+fn until_sizes(cluster: &Dev, sizes: &[u64]) {
+    for number in 0..2 {
+        until("the node has the policies", LEAVE, || {
+            let body = cluster.node(number).get("/v1/policies").ok()?.body;
+            let limits = body["limits"].as_array()?.iter();
+            let loaded = limits.filter_map(|limit| limit["rule"]["limit"].as_u64());
+            (Vec::from_iter(loaded) == sizes).then_some(())
+        });
+    }
+}
+
+fn sized(size: u64) -> String {
+    PER_IP.replace("limit = 2", &format!("limit = {size}"))
+}
+
+#[test]
+fn edits_to_the_given_file_and_to_its_copy_both_apply() {
+    let folder = tempfile::tempdir().unwrap();
+    let original = folder.path().join("mine.toml");
+    fs::write(&original, PER_IP).unwrap();
+    let cluster = cluster_of(&original);
+    let copy = cluster.folder.join("policies.toml");
+    for (file, size) in [(&original, 30), (&copy, 40), (&original, 50)] {
+        fs::write(file, sized(size)).unwrap();
+        until_sizes(&cluster, &[size]);
+    }
+    assert_eq!(cluster.end(), Some(0));
+    let saved = fs::read_to_string(copy.with_extension("toml.edited"));
+    assert_eq!(saved.unwrap(), sized(40));
+    fs::remove_dir_all(copy.parent().unwrap()).unwrap();
+}
+
+#[test]
+fn a_given_folder_is_followed_and_its_copy_is_removed() {
+    let folder = tempfile::tempdir().unwrap();
+    let (first, second) = (folder.path().join("a.toml"), folder.path().join("b.toml"));
+    fs::write(&first, PER_IP).unwrap();
+    let cluster = cluster_of(folder.path());
+    fs::write(&second, sized(7) + "policy = 'other'\n").unwrap();
+    until_sizes(&cluster, &[2, 7]);
+    fs::remove_file(&first).unwrap();
+    until_sizes(&cluster, &[7]);
+    let files = cluster.folder.clone();
+    assert_eq!(cluster.end(), Some(0));
+    assert!(!files.exists());
 }
 
 #[test]
@@ -66,7 +122,7 @@ fn a_configuration_error_of_a_node_is_quoted_in_full() {
     );
     assert!(message.contains("| max_memory_mb = 0\n"), "{message}");
     let (_, folder) = message.trim_end().rsplit_once("files are in ").unwrap();
-    std::fs::remove_dir_all(folder).unwrap();
+    fs::remove_dir_all(folder).unwrap();
 }
 
 #[test]
@@ -91,7 +147,7 @@ fn nodes_leave_when_dev_is_killed() {
     until("the nodes leave", LEAVE, || {
         (!cluster.nodes.iter().any(is_node)).then_some(())
     });
-    std::fs::remove_dir_all(&cluster.folder).unwrap();
+    fs::remove_dir_all(&cluster.folder).unwrap();
 }
 
 #[test]

@@ -41,15 +41,15 @@ fn teams(count: usize) -> TempDir {
     folder
 }
 
+/// `dev` gets a link that ends with this call, so that it does not follow a test's later edits to `folder`.
 fn start(nodes: u16, folder: &TempDir) -> Dev {
+    let parent = tempfile::tempdir().unwrap();
+    let link = parent.path().join("policies");
+    symlink(folder.path(), &link).unwrap();
     Dev::start(&DevOptions {
         nodes,
         policies: "",
-        more: &[
-            &PATIENT[..],
-            &["--policies", folder.path().to_str().unwrap()],
-        ]
-        .concat(),
+        more: &[&PATIENT[..], &["--policies", link.to_str().unwrap()]].concat(),
     })
 }
 

@@ -7,10 +7,10 @@ use std::{
 
 use tempfile::TempDir;
 use tollgate_cluster::ClusterName;
-use tollgate_limit::HashKey;
 
 use super::{
     first_check::first_check,
+    policy_copy::{POLICIES, PolicyCopy},
     ports::{self, Ports, Reservation},
 };
 use crate::{
@@ -19,15 +19,9 @@ use crate::{
         Failure, certs,
         files::{self, Readers},
     },
-    config::{ConfigError, DataDir, Digest, EnvoyTexts, FolderTexts, PolicyFile, PolicyText},
+    config::{DataDir, EnvoyTexts},
 };
 
-/// The policies without `--policies`.
-const SAMPLE_POLICIES: &str = include_str!("sample_policies.toml");
-/// The file that nodes read their policies from.
-const POLICIES: &str = "policies.toml";
-/// The folder that replaces it if `--policies` names one.
-const POLICY_FOLDER: &str = "policies";
 /// The name of the client certificate that is issued with those of the nodes.
 const CLIENT: &str = "client";
 /// In a larger cluster on one host, worker pools would only add context switches.
@@ -39,9 +33,7 @@ const ERROR_PREFIX: &str = "tollgate:";
 #[derive(Debug)]
 pub(super) struct Layout {
     folder: TempDir,
-    /// The name of the copied policy file or folder.
-    pub(super) policies: &'static str,
-    policies_digest: Digest,
+    pub(super) policies: PolicyCopy,
     /// The Envoy configuration as it was copied.
     envoy: Option<EnvoyFiles>,
     /// The body of a check to try first.
@@ -67,8 +59,7 @@ impl Layout {
         let path = folder.path();
         let authority = certs::make_cluster(path, &cluster, None)?;
         certs::make_client(&authority, path, CLIENT)?;
-        let (policies, compiled) = copy_policies(arguments.policies.as_deref(), path)?;
-        crate::command::policies::print_warnings(&compiled);
+        let (policies, compiled) = PolicyCopy::make(arguments.policies.as_deref(), path)?;
         let envoy = arguments.envoy_config.as_deref();
         let envoy = envoy.map(EnvoyFiles::read).transpose()?;
         if let Some(files) = &envoy {
@@ -89,12 +80,11 @@ impl Layout {
         for node in &nodes {
             files::write_new(
                 &node.config,
-                &node_file(node, &nodes, policies, arguments),
+                &node_file(node, &nodes, policies.name, arguments),
                 Readers::Anyone,
             )?;
         }
         Ok(Self {
-            policies_digest: policies_digest(&path.join(policies))?,
             folder,
             policies,
             envoy,
@@ -119,12 +109,6 @@ impl Layout {
         let held = |node: &&NodePlan| DataDir::is_held(&self.folder.path().join(&node.id));
         let running = self.nodes.iter().filter(held);
         running.map(|node| node.id.as_str()).collect()
-    }
-
-    /// Whether the copy of the policies was edited.
-    pub(super) fn has_edited_policies(&self) -> bool {
-        policies_digest(&self.folder.path().join(self.policies))
-            .is_ok_and(|it| it != self.policies_digest)
     }
 
     pub(super) const fn serves_envoy(&self) -> bool {
@@ -160,54 +144,6 @@ fn last_error(log: &str) -> String {
     {
         "" => "nothing was logged".to_owned(),
         message => message.to_owned(),
-    }
-}
-
-/// Validates the policies before any node starts, and copies them into `to`. Returns the copy's name too.
-fn copy_policies(file: Option<&Path>, to: &Path) -> Result<(&'static str, PolicyFile), Failure> {
-    let hash_key = &HashKey::new([0; 16]);
-    if let Some(folder) = file.filter(|it| it.is_dir()) {
-        let (texts, copy) = (FolderTexts::read(folder)?, to.join(POLICY_FOLDER));
-        files::make_folder(&copy)?;
-        for (path, text) in texts.files() {
-            let name = path.file_name().unwrap_or_default();
-            files::write_new(&copy.join(name), text, Readers::Anyone)?;
-        }
-        let compiled = texts.compile(hash_key)?;
-        copy_networks(&compiled, &copy)?;
-        return Ok((POLICY_FOLDER, compiled));
-    }
-    let text = match file {
-        Some(file) => files::read(file)?,
-        None => SAMPLE_POLICIES.to_owned(),
-    };
-    let file = file.unwrap_or_else(|| Path::new(POLICIES));
-    files::write_new(&to.join(POLICIES), &text, Readers::Anyone)?;
-    let compiled = PolicyFile::parse(file, &text, hash_key)?;
-    copy_networks(&compiled, to)?;
-    Ok((POLICIES, compiled))
-}
-
-/// Copies the files of networks that the policies name by a relative path.
-fn copy_networks(policies: &PolicyFile, to: &Path) -> Result<(), Failure> {
-    let texts = policies.settings.networks.texts();
-    for (name, text) in texts.filter(|(name, _)| Path::new(name).is_relative()) {
-        if Path::new(name).iter().any(|part| part == "..") {
-            return Err(Failure::Usage(format!(
-                "dev runs a copy of the policies, so name {name:?} by an absolute path"
-            )));
-        }
-        let copy = to.join(name);
-        files::make_folder(copy.parent().unwrap_or(to))?;
-        files::write_new(&copy, text, Readers::Anyone)?;
-    }
-    Ok(())
-}
-
-fn policies_digest(path: &Path) -> Result<Digest, ConfigError> {
-    match path.is_dir() {
-        true => Ok(FolderTexts::read(path)?.digest()),
-        false => Ok(PolicyText::read(path)?.digest()),
     }
 }
 
