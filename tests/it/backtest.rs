@@ -320,3 +320,25 @@ fn both_reports_open_with_the_answer_and_compare_sizes() {
         "{visible}"
     );
 }
+
+#[test]
+fn the_limits_that_refused_come_first_except_in_json() {
+    let limit = |policy: &str, name: &str, size: u32| {
+        format!(
+            "[[limit]]\npolicy = '{policy}'\nname = '{name}'\nkey = ['ip']\nlimit = {size}\nwindow = '1h'\n"
+        )
+    };
+    let policies = limit("a", "idle", 9) + &limit("a", "few", 3) + &limit("b", "most", 1);
+    let row = "192.0.2.1 - - [05/Jan/2026:09:00:00 +0000] \"GET / HTTP/1.1\" 200 1\n";
+    let files = Files::new(&row.repeat(4), &policies);
+    let page = files.folder.path().join("report.html");
+    let output = files.backtest(&["--html", page.to_str().unwrap()]);
+    for report in [text(&output.stdout), fs::read_to_string(page).unwrap()] {
+        let names = ["b/most", "a/few", "a/idle"];
+        let in_table = names.map(|name| report.find(name).unwrap());
+        let in_sections = names.map(|name| report.rfind(name).unwrap());
+        assert!(in_table.is_sorted() && in_sections.is_sorted(), "{report}");
+    }
+    let json: Value = serde_json::from_slice(&files.backtest(&["--json"]).stdout).unwrap();
+    assert_eq!(json["policies"][0]["limits"][0]["name"], "idle");
+}

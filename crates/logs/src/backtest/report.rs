@@ -291,6 +291,16 @@ impl Report {
         self.limits().any(LimitReport::is_in_shadow)
     }
 
+    /// The limits for a reader: those that refused most come first, and equal ones keep the order of the file.
+    fn ranked_limits(&self) -> Vec<(&PolicyReport, &LimitReport)> {
+        let mut limits = Vec::new();
+        for policy in &self.policies {
+            limits.extend(policy.limits.iter().map(|limit| (policy, limit)));
+        }
+        limits.sort_by_key(|(_, limit)| std::cmp::Reverse(limit.refused));
+        limits
+    }
+
     fn limits(&self) -> impl Iterator<Item = &LimitReport> {
         self.policies.iter().flat_map(|policy| &policy.limits)
     }

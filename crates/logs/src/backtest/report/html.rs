@@ -32,10 +32,8 @@ impl Report {
                     @for policy in &self.policies { p.answer { (unbroken(&policy.answer())) } }
                     (self.table())
                     (self.log_and_notes())
-                    @for policy in &self.policies {
-                        @for limit in &policy.limits {
-                            (limit.section(policy, self.has_costs))
-                        }
+                    @for (policy, limit) in self.ranked_limits() {
+                        (limit.section(policy, self.has_costs))
                     }
                 }
             }
@@ -66,20 +64,18 @@ impl Report {
                     th.n { "share" }
                     @if self.has_costs { th.n { "admitted units" } th.n { "refused units" } }
                 }
-                @for policy in &self.policies {
-                    @for limit in &policy.limits {
-                        tr {
-                            td.name { (policy.name) "/" (limit.name) } td.name { (limit.algorithm) }
-                            (number("size", &limit.size()))
-                            (number("window", &format_duration(limit.window)))
-                            (number("admitted", &grouped(limit.admitted)))
-                            (number("refused", &grouped(limit.refused - limit.would_refuse)))
-                            @if has_shadow { (number("would refuse", &grouped(limit.would_refuse))) }
-                            (number("share", &percent(limit.refused_share)))
-                            @if self.has_costs {
-                                (number("admitted units", &grouped(limit.admitted_units)))
-                                (number("refused units", &grouped(limit.refused_units)))
-                            }
+                @for (policy, limit) in self.ranked_limits() {
+                    tr {
+                        td.name { (policy.name) "/" (limit.name) } td.name { (limit.algorithm) }
+                        (number("size", &limit.size()))
+                        (number("window", &format_duration(limit.window)))
+                        (number("admitted", &grouped(limit.admitted)))
+                        (number("refused", &grouped(limit.refused - limit.would_refuse)))
+                        @if has_shadow { (number("would refuse", &grouped(limit.would_refuse))) }
+                        (number("share", &percent(limit.refused_share)))
+                        @if self.has_costs {
+                            (number("admitted units", &grouped(limit.admitted_units)))
+                            (number("refused units", &grouped(limit.refused_units)))
                         }
                     }
                 }

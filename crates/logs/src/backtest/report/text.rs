@@ -11,10 +11,8 @@ impl fmt::Display for Report {
             writeln!(f, "{}", policy.answer())?;
         }
         write!(f, "\n{}\n\n{}", self.log_lines(), self.totals())?;
-        for policy in &self.policies {
-            for limit in &policy.limits {
-                write!(f, "\n\n{}", limit.details(policy, self.has_costs))?;
-            }
+        for (policy, limit) in self.ranked_limits() {
+            write!(f, "\n\n{}", limit.details(policy, self.has_costs))?;
         }
         for note in self.notes() {
             write!(f, "\n\n{note}")?;
@@ -57,23 +55,23 @@ impl Report {
             head.extend(["admitted units", "refused units"]);
         }
         table.row(head);
-        for policy in &self.policies {
-            for limit in &policy.limits {
-                let mut row = vec![
-                    format!("{}/{}", policy.name, limit.name),
-                    limit.algorithm.to_owned(),
-                    limit.size(),
-                    format_duration(limit.window),
-                    grouped(limit.admitted),
-                    grouped(limit.refused - limit.would_refuse),
-                ];
-                row.extend(has_shadow.then(|| grouped(limit.would_refuse)));
-                row.push(percent(limit.refused_share));
-                if self.has_costs {
-                    row.extend([grouped(limit.admitted_units), grouped(limit.refused_units)]);
-                }
-                table.row(row);
+        for (policy, limit) in self.ranked_limits() {
+            let mut row = vec![
+                format!("{}/{}", policy.name, limit.name),
+                limit.algorithm.to_owned(),
+                limit.size(),
+                format_duration(limit.window),
+                grouped(limit.admitted),
+                grouped(limit.refused - limit.would_refuse),
+            ];
+            row.extend(has_shadow.then(|| grouped(limit.would_refuse)));
+            row.push(percent(limit.refused_share));
+            if self.has_costs {
+                row.extend([grouped(limit.admitted_units), grouped(limit.refused_units)]);
             }
+            table.row(row);
+        }
+        for policy in &self.policies {
             if policy.limits.len() > 1 {
                 let mut row = vec![format!("{}, all limits", policy.name)];
                 row.extend([(); 3].map(|()| String::new()));
