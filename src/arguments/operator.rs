@@ -24,8 +24,8 @@ pub struct OperatorTarget {
 pub enum KeysCommand {
     /// Show a customer's usage of all limits, or of one, without charging it
     #[command(
-        after_help = "Give the attribute that selects a tier too, such as plan=pro. Without it, the default \
-        tier is assumed."
+        after_help = "Give the attribute that selects a tier too, such as plan=pro. Without it, each tier \
+        gets a row."
     )]
     Show {
         /// The counter.

@@ -11,7 +11,7 @@ use tollgate_logs::format::{Table, format_time, grouped, printable};
 use super::{
     Exit, Failure,
     operator::{note_missing_policies, parse, send, with_policy_advice},
-    policies::rule_text,
+    policies::{rule_details, rule_text},
 };
 use crate::{
     arguments::{KeyArguments, KeysCommand},
@@ -44,6 +44,11 @@ const KEY_FIELDS: [&str; 18] = [
 const HOW_TO_LIFT_A_BAN: &str =
     "only `tollgate keys reset` lifts the ban early; it also clears the usage";
 
+/// The fields of `GET /v1/keys` that differ between tiers.
+const TIER_FIELDS: [&str; 4] = ["limit", "remaining", "allowed", "retry_after_ms"];
+const HOW_TO_KEEP_REFUSALS: &str =
+    "to keep them longer, give the limit `meter = true`, and read `refused` in `tollgate usage`";
+
 const COUNTS_MISSING: &str = "counts may be missing (`tollgate status` names the cause)";
 const NO_USAGE: &str = "this key has no usage, override or block; check its spelling and case";
 
@@ -58,8 +63,7 @@ pub(super) async fn run(command: KeysCommand, tls: &ClientTls) -> Result<Exit, F
             if json {
                 output::json(&body)?;
             } else if names_one_counter(&key) {
-                output::line(counter_table(&body))?;
-                note_refusals(&key, &body, tls).await;
+                show_counter(&key, &body, tls).await?;
                 if is_banned(&body) && body["cause"] != "paused" {
                     output::note(HOW_TO_LIFT_A_BAN);
                 }
@@ -74,7 +78,7 @@ pub(super) async fn run(command: KeysCommand, tls: &ClientTls) -> Result<Exit, F
             if !json {
                 refusal_history(&body).for_each(output::note);
             }
-            if let Some(attribute) = body["assumed_tier"].as_str() {
+            if let Some(attribute) = body["assumed_tier"].as_str().filter(|_| json) {
                 output::note(format_args!("warning: {}", assumed_tier(attribute)));
             }
         }
@@ -83,8 +87,8 @@ pub(super) async fn run(command: KeysCommand, tls: &ClientTls) -> Result<Exit, F
     Ok(Exit::Done)
 }
 
-/// Prints the recent refusals of one counter of a policy. Only the customer view has them.
-async fn note_refusals(key: &KeyArguments, counter: &Value, tls: &ClientTls) {
+/// Prints one counter. For a limit of a policy, the customer view adds its tiers and recent refusals.
+async fn show_counter(key: &KeyArguments, counter: &Value, tls: &ClientTls) -> Result<(), Failure> {
     let mut query = form_urlencoded::Serializer::new(String::new());
     query.append_pair("policy", &text(&counter["policy"]));
     query.extend_pairs(
@@ -93,18 +97,33 @@ async fn note_refusals(key: &KeyArguments, counter: &Value, tls: &ClientTls) {
             .map(|(name, value)| (format!("attr.{name}"), value)),
     );
     let path = format!("/v1/usage?{}", query.finish());
+    let mut usage = Value::Null;
     if key.domain.is_none()
         && let Ok(response) = send(&key.target, Call::read(&path), tls).await
-        && let Ok(usage) = parse::<Value>(&response)
-        && let Some(limit) = list(&usage, "limits")
-            .iter()
-            .find(|limit| limit["name"] == counter["name"])
     {
+        usage = parse(&response).unwrap_or_default();
+    }
+    let mut limits = list(&usage, "limits").iter();
+    let limit = limits.find(|limit| limit["name"] == counter["name"]);
+    let assumed = || Vec::from_iter(counter["assumed_tier"].as_str().map(printable));
+    let unknown = limit.map_or_else(assumed, unknown_attributes);
+    output::line(counter_table(counter, unknown.is_empty()))?;
+    if let Some(limit) = limit {
+        if !list(limit, "tiers").is_empty() {
+            output::line(format_args!(
+                "\n{}",
+                usage_table(std::slice::from_ref(limit))
+            ))?;
+        }
         refusals_text(limit)
             .into_iter()
             .chain(refusal_history(&usage))
             .for_each(output::note);
     }
+    for attribute in unknown {
+        output::note(format_args!("warning: {}", unknown_size(&attribute)));
+    }
+    Ok(())
 }
 
 fn refusals_text(limit: &Value) -> Option<String> {
@@ -131,13 +150,17 @@ fn refusal_history(usage: &Value) -> impl Iterator<Item = String> {
         .get("covered_ms")
         .map(|covered| format!("refusals are known for the last {}", span(covered)));
     let missing = history["missing"].as_object().into_iter().flatten();
-    reach.into_iter().chain(missing.map(|(member, reason)| {
-        format!(
-            "warning: the refusals of {} are missing: {}",
-            printable(member),
-            text(reason)
-        )
-    }))
+    let advice = reach.as_ref().map(|_| HOW_TO_KEEP_REFUSALS.to_owned());
+    reach
+        .into_iter()
+        .chain(advice)
+        .chain(missing.map(|(member, reason)| {
+            format!(
+                "warning: the refusals of {} are missing: {}",
+                printable(member),
+                text(reason)
+            )
+        }))
 }
 
 async fn reset(key: &KeyArguments, tls: &ClientTls) -> Result<(), Failure> {
@@ -245,8 +268,16 @@ fn split_limit<'a>(
     }
 }
 
-fn counter_table(counter: &Value) -> Table {
+fn counter_table(counter: &Value, is_size_known: bool) -> Table {
     let (mut table, mut counter) = (Table::default(), counter.clone());
+    if !is_size_known && counter["reason"] != "banned" {
+        counter["reason"] = Value::Null;
+        for field in TIER_FIELDS {
+            counter[field] = Value::Null;
+        }
+    } else if !is_size_known {
+        counter["limit"] = Value::Null;
+    }
     if !counter["unlimited_by"].is_null() {
         (counter["limit"], counter["remaining"]) = ("unlimited".into(), Value::Null);
     }
@@ -269,11 +300,13 @@ fn is_in_use(limit: &Value) -> bool {
         return true;
     }
     let counter = &limit["counter"];
+    let in_tiers = list(limit, "tiers").iter().map(|tier| &tier["counter"]);
+    let is_used = |it: &Value| it["used"].as_u64().is_some_and(|used| used > 0);
     let is_own = limit["attributes"]
         .as_object()
         .is_some_and(|it| !it.is_empty());
     is_own
-        && (counter["used"].as_u64().is_some_and(|it| it > 0)
+        && (in_tiers.chain([counter]).any(is_used)
             || counter["reason"] == "banned"
             || counter["degraded"] == true
             || !limit["refusals"].is_null()
@@ -360,23 +393,9 @@ fn usage_text(usage: &Value) -> String {
     let list = |name: &str| list(usage, name);
     let block = |it| format!("BLOCKED by {}", override_text(it));
     let mut lines: Vec<_> = list("blocks").iter().map(block).collect();
-    let (mut table, mut notes) = (Table::default(), Vec::new());
-    table.row(["limit", "rule", "used", "remaining", "resets in", "state"]);
+    let (table, mut notes) = (usage_table(list("limits")), Vec::new());
     for limit in list("limits") {
-        let (name, counter) = (full_name(limit), &limit["counter"]);
-        let number = |field: &str| {
-            counter[field]
-                .as_u64()
-                .map_or_else(|| "-".to_owned(), grouped)
-        };
-        table.row([
-            name.clone(),
-            rule_text(&limit["rule"]),
-            number("used"),
-            number("remaining"),
-            span(&counter["reset_after_ms"]),
-            state(limit),
-        ]);
+        let name = full_name(limit);
         notes.extend(notes_of(limit).iter().map(|note| format!("{name}: {note}")));
     }
     lines.push(match table.is_header_only() {
@@ -391,17 +410,54 @@ fn usage_text(usage: &Value) -> String {
     lines.join("\n")
 }
 
+/// A row for each limit, and below it one for each tier that the customer may be in.
+fn usage_table(limits: &[Value]) -> Table {
+    let mut table = Table::default();
+    table.row(["limit", "rule", "used", "remaining", "resets in", "state"]);
+    let row = |name: String, limit: &Value| {
+        let counter = &limit["counter"];
+        let number = |field: &str| {
+            counter[field]
+                .as_u64()
+                .map_or_else(|| "-".to_owned(), grouped)
+        };
+        let (rule, remaining) = match unknown_attributes(limit).join(" and ") {
+            names if names.is_empty() => (rule_text(&limit["rule"]), number("remaining")),
+            names => (format!("by {names}"), "-".to_owned()),
+        };
+        let reset = span(&counter["reset_after_ms"]);
+        [name, rule, number("used"), remaining, reset, state(limit)]
+    };
+    for limit in limits {
+        let tiers = list(limit, "tiers");
+        if tiers.is_empty() {
+            table.row(row(full_name(limit), limit));
+            continue;
+        }
+        table.row([full_name(limit)]);
+        let attribute = text(&limit["tier"]["attribute"]);
+        for tier in tiers {
+            let name = match tier["value"].as_str() {
+                Some(value) => format!("  if {attribute}={}", printable(value)),
+                None => "  otherwise".to_owned(),
+            };
+            table.row(row(name, tier));
+        }
+    }
+    table
+}
+
 fn state(limit: &Value) -> String {
     let counter = &limit["counter"];
     match counter["reason"].as_str() {
         _ if !limit["error"].is_null() => "unknown".to_owned(),
         None if counter["degraded"] == true => "degraded".to_owned(),
-        None => "ok".to_owned(),
         Some("banned") if counter["cause"] == "paused" => {
             format!("paused for {}", span(&counter["retry_after_ms"]))
         }
         Some("banned") => format!("banned for {}", span(&counter["retry_after_ms"])),
-        Some(_) if limit["tier"]["assumed"] == true => "depends on the tier".to_owned(),
+        _ if !unknown_attributes(limit).is_empty() => "depends on the tier".to_owned(),
+        None => "ok".to_owned(),
         Some(reason) => printable(reason),
     }
 }
@@ -413,12 +469,9 @@ fn notes_of(limit: &Value) -> Vec<String> {
     if limit["counter"]["degraded"] == true {
         notes.push(COUNTS_MISSING.to_owned());
     }
-    if let Some(attribute) = tier["attribute"].as_str() {
-        if tier["assumed"] == true {
-            notes.push(assumed_tier(attribute));
-        } else if let Some(value) = tier["value"].as_str() {
-            notes.push(printable(&format!("tier of {attribute}={value}")));
-        }
+    notes.extend(unknown_attributes(limit).iter().map(|it| unknown_size(it)));
+    if let Some((attribute, value)) = tier["attribute"].as_str().zip(tier["value"].as_str()) {
+        notes.push(printable(&format!("tier of {attribute}={value}")));
     }
     if !limit["override"].is_null() {
         notes.push(format!("set by {}", override_text(&limit["override"])));
@@ -435,6 +488,7 @@ fn notes_of(limit: &Value) -> Vec<String> {
         notes.push("all callers share this counter".to_owned());
     }
     let is_unused = limit["counter"]["used"] == 0 && limit["counter"]["reason"].is_null();
+    notes.extend(rule_details(&limit["rule"]));
     let conditions = limit["conditions"]
         .as_array()
         .filter(|_| !is_unused)
@@ -442,6 +496,22 @@ fn notes_of(limit: &Value) -> Vec<String> {
         .flatten();
     notes.extend(conditions.map(|it| format!("condition: {}", text(it))));
     notes
+}
+
+/// The attributes that decide a limit's size, and that the query lacks.
+fn unknown_attributes(limit: &Value) -> Vec<String> {
+    match limit["depends_on"].as_array() {
+        Some(names) => names.iter().map(text).collect(),
+        // A node before 0.9.0 marks only the tier.
+        None if limit["tier"]["assumed"] == true => vec![text(&limit["tier"]["attribute"])],
+        None => Vec::new(),
+    }
+}
+
+fn unknown_size(attribute: &str) -> String {
+    format!(
+        "what remains depends on {attribute}; add {attribute}=VALUE to see the customer's own limit"
+    )
 }
 
 fn assumed_tier(attribute: &str) -> String {

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use tollgate_api::duration;
 use tollgate_limit::{Nanos, OverrideId, TierNumber};
-use tollgate_logs::format::Table;
+use tollgate_logs::format::{Table, grouped};
 use tollgate_node::TokioClock;
 
 use super::{
@@ -30,6 +30,7 @@ use crate::{
 const PATH: &str = "/v1/overrides";
 /// A node's clock that is further than this from the command's gets a warning.
 const MAX_CLOCK_DIFFERENCE_MS: u64 = 60_000;
+const MAX_NAMED_TIERS: usize = 8;
 
 #[derive(Deserialize, Serialize)]
 struct Page {
@@ -199,9 +200,42 @@ async fn set(
         true => output::json(&set)?,
         false => output::line(table(std::slice::from_ref(&set)))?,
     }
-    let all = warnings(&set).chain(clock_warning(&set));
+    let tiers = higher_tiers(&set, &options.target, tls).await;
+    let all = warnings(&set).chain(clock_warning(&set)).chain(tiers);
     all.for_each(|it| output::note(format_args!("warning: {it}")));
     Ok(())
+}
+
+/// Names the tiers that allow more than an override that was just set, because it replaces them too.
+async fn higher_tiers(set: &Value, target: &OperatorTarget, tls: &ClientTls) -> Option<String> {
+    let number = set["value"].as_u64()?;
+    let response = send(target, Call::read("/v1/policies"), tls).await.ok()?;
+    let policies: Value = parse(&response).ok()?;
+    let mut limits = policies["limits"].as_array()?.iter();
+    let limit = limits.find(|it| it["policy"] == set["policy"] && it["name"] == set["limit"])?;
+    let attribute = limit["tier_attribute"].as_str()?;
+    let mut higher = Vec::new();
+    // A limit that reads a setting from an attribute has only the default tier.
+    for tier in limit["tiers"].as_array().filter(|it| it.len() > 1)? {
+        let size = tier["limit"].as_u64();
+        if size.is_none_or(|it| it > number) {
+            let size = size.map_or_else(|| "unlimited".to_owned(), grouped);
+            higher.push(match tier["value"].as_str() {
+                Some(value) => format!("{attribute}={value} ({size})"),
+                None => format!("any other {attribute} ({size})"),
+            });
+        }
+    }
+    if higher.len() > MAX_NAMED_TIERS {
+        let more = higher.split_off(MAX_NAMED_TIERS).len();
+        higher.push(format!("and {more} more"));
+    }
+    (!higher.is_empty()).then(|| {
+        printable(&format!(
+            "the override replaces every tier, and these allow more: {}; remove it if the customer moves to one",
+            higher.join(", ")
+        ))
+    })
 }
 
 /// Warns if an override that was just set expires by a clock that differs from this machine's.

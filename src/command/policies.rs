@@ -9,7 +9,7 @@ use std::{borrow::Cow, path::Path};
 use tollgate_limit::{Attributes, HashKey, Policies, Policy, client_address};
 
 use self::explain::Explanation;
-pub(super) use self::show::{rule_text, show};
+pub(super) use self::show::{rule_details, rule_text, show};
 use super::{Exit, Failure};
 use crate::{
     arguments::PoliciesCheckArguments,

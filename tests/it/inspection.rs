@@ -142,13 +142,14 @@ fn a_masked_key_shows_every_limit(cluster: &Dev, masked: &str) {
             "default/per-ip: not shown: it counts by ip",
         ],
     );
-    let assumed = "the default tier is assumed; add plan=";
+    let assumed = "what remains depends on plan; add plan=";
+    let tiers = ["if plan=pro 8 per hour 8 0", "otherwise 2 per hour 8 0"];
     let credential = format!("api_key={SECRET}");
     for key in [masked, &credential] {
         let all = command(cluster, &["keys", "show", key]);
-        assert_has(&all, &["2 per hour 8 0", "depends on the tier", assumed]);
+        assert_has(&all, &[tiers[0], tiers[1], assumed]);
         let one = command(cluster, &["keys", "show", "--limit", "hourly", key]);
-        assert_has(&one, &["used 8", assumed]);
+        assert_has(&one, &["used 8", tiers[0], tiers[1], assumed]);
     }
     for verb in ["show", "reset"] {
         let unknown = [

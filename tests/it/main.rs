@@ -61,6 +61,7 @@ mod statuses;
 mod survival;
 mod tap;
 mod tidy;
+mod tiers;
 mod tls;
 mod tokens;
 mod tolerance;

@@ -39,7 +39,8 @@ pub(in crate::command) fn rule_text(rule: &Value) -> String {
     } else {
         ""
     };
-    match rule["text"].as_str() {
+    // A node before 0.9.0 has only the text.
+    match rule["summary"].as_str().or_else(|| rule["text"].as_str()) {
         Some(text) => {
             let text = printable(text);
             let terms = text.split(", ").map(|term| {
@@ -54,6 +55,12 @@ pub(in crate::command) fn rule_text(rule: &Value) -> String {
         }
         None => "unlimited".to_owned(),
     }
+}
+
+/// The lines that [`rule_text`] leaves out.
+pub(in crate::command) fn rule_details(rule: &Value) -> impl Iterator<Item = String> {
+    let fields = ["costs", "statuses"].into_iter();
+    fields.filter_map(|field| Some(format!("{field}: {}", printable(rule[field].as_str()?))))
 }
 
 fn describe(limit: &Value) -> Vec<String> {
@@ -79,6 +86,7 @@ fn describe(limit: &Value) -> Vec<String> {
             .as_str()
             .map(|it| format!("  algorithm: {it}")),
     );
+    lines.extend(rule_details(rule).map(|it| format!("  {it}")));
     let conditions = list(&limit["conditions"]).iter();
     lines.extend(conditions.map(|it| format!("  condition: {}", text(it))));
     let attribute = text(&limit["tier_attribute"]);

@@ -67,6 +67,16 @@ pub(crate) struct RuleBody {
     limit: u64,
     /// The words that follow the number, such as `per minute` or `tokens per 10s, burst 500`.
     text: String,
+    /// `text` without `costs` and `statuses`.
+    summary: String,
+    /// Such as `by method: POST 5; otherwise 1`, if an attribute selects the cost.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    costs: Option<String>,
+    /// Such as `401, or 200 if path = /login`, if the limit counts responses.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    statuses: Option<String>,
     algorithm: &'static str,
     shadow: bool,
 }
@@ -136,12 +146,21 @@ impl RuleBody {
         };
         let ban = rule.ban.map(|it| duration::render(it.length));
         let ban = ban.map_or_else(String::new, |it| format!(", then a ban of {it}"));
-        let mut terms = vec![format!("{unit}{}{ban}", period_of(rule))];
+        let mut terms = vec![format!("{}{ban}", period_of(rule))];
         terms.extend(limit.tolerance().map(|share| format!("tolerance {share}")));
         terms.extend(limit.description().set_aside.clone());
+        let rest = format!("{}{}", terms.join(", "), sharing_of(limit));
+        let (costs, statuses) = (&limit.description().costs, &limit.description().statuses);
+        let noun = match unit.split_once('(') {
+            Some((noun, _)) if costs.is_some() || statuses.is_some() => noun,
+            _ => &unit,
+        };
         Self {
             limit: number_of(rule),
-            text: format!("{}{}", terms.join(", "), sharing_of(limit)),
+            text: format!("{unit}{rest}"),
+            summary: format!("{noun}{rest}"),
+            costs: costs.clone(),
+            statuses: statuses.clone(),
             algorithm: rule.algorithm.name(),
             shadow: !rule.is_enforced(),
         }
@@ -149,7 +168,7 @@ impl RuleBody {
 }
 
 /// The `limit` setting of a rule, which for a bucket is its rate and not its capacity.
-const fn number_of(rule: &Rule) -> u64 {
+pub(super) const fn number_of(rule: &Rule) -> u64 {
     match rule.algorithm {
         Algorithm::TokenBucket(it) => it.limit,
         Algorithm::LeakyBucket(it) => it.limit,

@@ -3,6 +3,8 @@
 //! An operator knows a customer's id, but not the path or plan of each request. So a limit is listed if its key
 //! attributes are given and no given attribute excludes it, and the response marks a tier that had to be assumed.
 
+mod tiers;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -19,6 +21,7 @@ use tollgate_limit::{
 use tollgate_wire::peer::Inspection;
 use utoipa::ToSchema;
 
+use self::tiers::{TierView, TierViewBody};
 use super::{
     CounterError, CounterView, Inspector, OverrideStore,
     overrides::OverrideBody,
@@ -74,6 +77,10 @@ struct Found<'p> {
     rule: Option<Rule>,
     /// Set by the read, even if the rule is now unlimited.
     key: Option<KeyHash>,
+    /// The attributes that decide its size, and that the query lacks.
+    depends_on: Vec<&'p str>,
+    /// Set by the read.
+    tiers: Vec<TierView<'p>>,
 }
 
 /// The counters that a query will read, and what it found without reading.
@@ -241,6 +248,9 @@ impl<'a> Customer<'a> {
                 Ok(counter) => self.inspector.read(counter).await.map_err(UsageError::from),
                 Err(error) => Err(error),
             };
+            if view.is_ok() || found.rule.is_none() {
+                found.tiers = self.read_tiers(&found).await.unwrap_or_default();
+            }
             (found, view)
         });
         Usage {
@@ -308,7 +318,12 @@ impl<'a> Customer<'a> {
                 .and_then(|it| it.representative_rule().copied()),
             None => of_tier,
         };
+        let given = &self.attributes;
+        let sizes = limit.size_attributes(by.is_some());
+        let unknown = sizes.filter(|name| !limit.has_attribute(name, given) || given.is_mask(name));
         Found {
+            depends_on: Vec::from_iter(BTreeSet::from_iter(unknown)),
+            tiers: Vec::new(),
             limit,
             by,
             changed: changed.map(Arc::new),
@@ -397,6 +412,12 @@ struct LimitBody<'a> {
     /// `null` if the limit has no tiers, or an override replaces them.
     #[schema(required = true)]
     tier: Option<TierBody<'a>>,
+    /// The attributes that decide the limit's size, and that the query lacks. With any, `rule` and `counter` assume
+    /// their defaults, and may not be the customer's.
+    depends_on: &'a [&'a str],
+    /// If only the tier is unknown, the counter in each tier, with the default last. Empty if the limit lists more
+    /// than 16 tiers or lists credentials, or if a read failed.
+    tiers: Vec<TierViewBody<'a>>,
     #[serde(rename = "override")]
     #[schema(required = true)]
     by: Option<OverrideBody<'a>>,
@@ -579,6 +600,8 @@ impl<'a> UsageBody<'a> {
                     value: given.value(attribute).filter(|_| !limit.masks(attribute)),
                     assumed: !limit.has_attribute(attribute, given) || given.is_mask(attribute),
                 }),
+                depends_on: &found.depends_on,
+                tiers: Vec::from_iter(found.tiers.iter().map(|it| TierViewBody::new(limit, it))),
                 by: found.by.as_ref().map(|it| OverrideBody::new(it, store)),
                 counter: view.as_ref().ok().map(CounterBody::new),
                 error: view

@@ -94,6 +94,15 @@ impl PerCheckRule {
             .chain(self.starts_from.as_deref())
     }
 
+    /// The attributes that set the number or the burst. An override replaces the number.
+    pub(super) fn size_attributes(&self, is_overridden: bool) -> impl Iterator<Item = &str> {
+        let sources = self.limit_from.iter().filter(move |_| !is_overridden);
+        let sources = sources.chain(&self.burst_from);
+        sources
+            .map(|source| source.attribute.as_str())
+            .chain(self.burst_tiers.as_ref().map(TierMap::attribute))
+    }
+
     /// The `configured` rule with the values that a check states.
     pub(super) fn resolve(
         &self,

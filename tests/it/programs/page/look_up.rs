@@ -161,7 +161,12 @@ fn cautions_against_a_lower_limit(page: &mut Page) {
     page.click("#cancel");
 
     search(page, "customer=c");
-    shows(page, "#usage", "p3/per-customer.*100 used");
+    let tiers = "p3/per-customer.*If plan=pro: 100 used, 300 left.*Otherwise: 100 used, 0 left";
+    shows(page, "#usage", &format!("{tiers}.*meter = true"));
+    page.until(
+        "an unknown tier has no bar",
+        "!byId('usage').firstChild.querySelector('.meter')",
+    );
     page.click("#usage button[aria-label^='Raise']");
     shows(page, "#dialog-text", "unless its plan");
     page.type_into("[name=value]", "200");

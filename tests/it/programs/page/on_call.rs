@@ -213,7 +213,11 @@ fn a_default_node_lists_a_ban_and_lifts_it() {
         "the ban is listed",
         &format!("byId('bans').textContent.includes('user={MARKUP}')"),
     );
-    page.click("#bans button[aria-label^='Reset']");
+    page.until(
+        "the statuses have a line of their own, and a ban cannot be raised",
+        "byId('limits').innerText.includes('\\nCounts responses with status 401.') && !byId('bans').innerText.includes('Raise')",
+    );
+    page.click("#bans button[aria-label^='Lift ban']");
     page.confirm();
     page.until("no ban is listed", "byId('bans-section').hidden");
 }

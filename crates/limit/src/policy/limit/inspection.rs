@@ -182,6 +182,15 @@ impl Limit {
         self.rules.tiers.attribute().or_else(|| settings.next())
     }
 
+    /// The attributes that decide how much a key may use. One can appear twice.
+    #[doc(hidden)]
+    pub fn size_attributes(&self, is_overridden: bool) -> impl Iterator<Item = &str> {
+        let of_tiers = self.rules.tiers.attribute().filter(|_| !is_overridden);
+        let per_check = self.rules.per_check.iter();
+        let per_check = per_check.flat_map(move |it| it.size_attributes(is_overridden));
+        of_tiers.into_iter().chain(per_check)
+    }
+
     /// Whether reports mask this attribute's values.
     #[must_use]
     pub fn masks(&self, attribute: &str) -> bool {

@@ -57,7 +57,7 @@ function currentLimitText(current, checksPerSecond) {
   if (!current) return "The current limit could not be read.";
   const { rule, tier, override, counter } = current;
   const source = override ? ", by an override" : tier?.assumed ? `, unless its ${tier.attribute} gives it another` : "";
-  const unit = rule?.text.match(/per (second|hour)/)?.[1] ?? "minute";
+  const unit = rule?.summary.match(/per (second|hour)/)?.[1] ?? "minute";
   const demand = checksPerSecond * { second: 1, minute: 60, hour: 3600 }[unit];
   return [
     `Now ${ruleText(rule)}${source}.`,
@@ -80,7 +80,7 @@ async function changeLimit({ policy, name, attributes, tier, rule }, subject) {
   const form = byId("confirmation");
   const entered = () => form.elements.value.value.replaceAll(" ", "");
   const isLower = () => Boolean(current) && /^\d+$/.test(entered()) && Number(entered()) < (current.rule?.limit ?? Infinity);
-  setText(byId("unit"), rule ? `(${rule.text}), or “unlimited”` : "or “unlimited”");
+  setText(byId("unit"), rule ? `(${rule.summary}), or “unlimited”` : "or “unlimited”");
   confirmChange({
     title: `Change the limit ${limitName(policy, name)}?`,
     subject,
@@ -110,21 +110,23 @@ async function changeLimit({ policy, name, attributes, tier, rule }, subject) {
 }
 
 /** The buttons for one key of a limit. `rule` supplies the unit of a new limit, and `block` is the key's block, if any. */
-function keyActions({ policy, name, attributes, tier = {}, rule, block }) {
+function keyActions({ policy, name, attributes, tier = {}, rule, block, isBanned }) {
   if (!mayChange()) return element("div.actions");
   const subject = pairsText(attributes) || "all callers";
   const isShared = !Object.keys(attributes).length;
   const raise = () => changeLimit({ policy, name, attributes, tier, rule }, subject);
+  const verb = isBanned ? "Lift ban" : "Reset";
   const reset = () => confirmChange({
-    title: `Reset the counter of ${limitName(policy, name)}?`,
+    title: `${isBanned ? "Lift the ban" : "Reset the counter"} of ${limitName(policy, name)}?`,
     subject,
-    text: "Its usage returns to zero, and any ban or pause is lifted. This cannot be undone.",
-    verb: "Reset",
-    done: "The counter is reset.",
+    text: `Its usage returns to zero, and ${isBanned ? "the ban" : "any ban or pause"} is lifted. This cannot be undone.`,
+    verb,
+    done: isBanned ? "The ban is lifted." : "The counter is reset.",
     run: () => call(`/v1/keys?${queryOf({ ...tier, ...attributes }, { policy, limit: name })}`, "DELETE"),
   });
   const third = !isShared && (block ? removeButton(block) : blockButton(attributes, policy));
-  return element("div.actions", button("Raise", subject, raise), button("Reset", subject, reset), third);
+  // A higher limit does not end a ban.
+  return element("div.actions", !isBanned && button("Raise", subject, raise), button(verb, subject, reset), third);
 }
 
 function blockButton(attributes, policy) {

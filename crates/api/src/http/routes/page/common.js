@@ -33,7 +33,13 @@ const grouped = (number) => Math.round(number).toLocaleString("en").replaceAll("
 const percent = (part, whole) => `${((100 * part) / (whole || 1)).toFixed(2)}\u00a0%`;
 const rate = (number) => (number > 0 && number < 9.95 ? number.toFixed(1) : grouped(number));
 const pairsText = (attributes) => Object.entries(attributes).map((pair) => pair.join("=")).join(", ");
-const ruleText = (rule) => (rule ? `${grouped(rule.limit)} ${rule.text.replace(/(?<=, (?:burst|queue) )\d+/, (size) => grouped(Number(size)))}` : "unlimited");
+const ruleText = (rule) => (rule ? `${grouped(rule.limit)} ${rule.summary.replace(/(?<=, (?:burst|queue) )\d+/, (size) => grouped(Number(size)))}` : "unlimited");
+/** What `ruleText` leaves out of a limit, with a line for each part. */
+const ruleDetails = ({ rule, conditions = [] }) => [
+  rule?.costs && `Costs ${rule.costs}.`,
+  rule?.statuses && `Counts responses with status ${rule.statuses}.`,
+  conditions.length && `Applies to checks with: ${conditions.join("; ")}.`,
+].filter(Boolean).map((line) => element("small", line));
 const limitName = (policy, name) => (policy && !policy.startsWith("(") ? `${policy}/${name}` : name);
 
 /** Controls, line separators, and characters that are invisible or change the direction of text. */

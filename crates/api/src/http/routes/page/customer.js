@@ -59,7 +59,7 @@ function isInUse(limit) {
   const { counter, override, error } = limit;
   if (limit.tenant) return limit.tenant.seen || Boolean(counter?.reason);
   if (!isOwn(limit)) return Boolean(counter?.reason || limit.refusals);
-  return Boolean(counter?.used || limit.refusals || counter?.reason === "banned" || counter?.degraded || override?.attributes || (error && !limit.unknown_mask));
+  return Boolean(counter?.used || limit.tiers.some((tier) => tier.counter?.used) || limit.refusals || counter?.reason === "banned" || counter?.degraded || override?.attributes || (error && !limit.unknown_mask));
 }
 
 async function showCustomer() {
@@ -139,7 +139,7 @@ function relatedKeysCard({ attributes, value }, isFound) {
 function refusalHistoryCard({ covered_ms: covered, missing }) {
   const reasons = [...Map.groupBy(Object.keys(missing), (id) => missing[id])];
   return withId("history", element("div",
-    element("small", `Refusals are known for the last ${duration(covered)}.`),
+    element("small", `Refusals are known for the last ${duration(covered)}. To keep them longer, give the limit “meter = true”, and read “refused” in “tollgate usage”.`),
     ...reasons.map(([reason, ids]) => element("small.trouble", `Those of ${listed(ids)} are missing: ${reason}.`))));
 }
 
@@ -162,36 +162,44 @@ function blockCard(block) {
 
 function usageCard(limit, given, block) {
   const { counter, tier, rule } = limit;
-  const isAssumed = tier?.assumed;
+  const unknown = limit.depends_on;
+  const isAssumed = unknown.length > 0;
+  const isBanned = counter?.reason === "banned" && counter.cause !== "paused";
   const notes = [
     tier?.value && `Tier of ${tier.attribute}=${tier.value}.`,
     limit.override && `Set by an override that ${overrideText(limit.override)}`,
-    limit.conditions.length && `Counts only checks with: ${limit.conditions.join("; ")}.`,
   ];
-  const actions = keyActions({ ...limit, block, tier: tier?.value ? { [tier.attribute]: given[tier.attribute] } : {} });
+  const actions = keyActions({ ...limit, block, isBanned, tier: tier?.value ? { [tier.attribute]: given[tier.attribute] } : {} });
   return withId([limit.policy, limit.name, limit.attributes, tier], element("div",
     element("div.heading", element("b", limitName(limit.policy, limit.name)), actions),
     element("small", [pairsText(limit.attributes), limit.tenant && "All tenants share this counter."].filter(Boolean).join(". ") || "All callers share this counter."),
-    element("p", ruleText(rule), " ", Boolean(rule?.shadow) && element("span.tag", "shadow")),
-    counter && meter(counter, isAssumed),
-    counter && element("p", ...counterText(counter, isAssumed)),
+    element("p", isAssumed ? `The limit depends on ${listed(unknown)}.` : ruleText(rule), " ", Boolean(rule?.shadow) && element("span.tag", "shadow")),
+    counter && !isAssumed && meter(counter),
+    counter && (!limit.tiers.length || counter.reason === "banned") && element("p", ...counterText(counter, isAssumed)),
+    ...limit.tiers.map((it) => tierLine(tier.attribute, it)),
     Boolean(limit.refusals) && element("p.refused", refusalsText(limit.refusals, limit.tenant ? " of this tenant" : "")),
     Boolean(counter?.degraded) && element("p.trouble", "Counts may be missing. The top of this page names the cause."),
     limit.error && element(limit.unknown_mask ? "small" : "p.trouble", `Usage is unknown: ${limit.error}.`),
-    Boolean(isAssumed) && element("small.refused", `The default tier is assumed. Add ${tier.attribute}=… to see this customer's own limit.`),
+    isAssumed && element("small", `Add ${unknown.map((name) => `${name}=…`).join(" ")} to see this customer's own limit.`),
+    ...ruleDetails(limit),
     ...notes.filter(Boolean).map((note) => element("small", note))));
 }
 
-function meter(counter, isAssumed) {
-  const level = element(counter.reason && !isAssumed ? "div.refused" : "div.admitted");
+function tierLine(attribute, { value, rule, counter }) {
+  const usage = counter ? `${grouped(counter.used)} used, ${grouped(counter.remaining)} left of ` : "";
+  return element("p", element("b", value === null ? "Otherwise" : `If ${attribute}=${value}`), `: ${usage}${ruleText(rule)}`);
+}
+
+function meter(counter) {
+  const level = element(counter.reason ? "div.refused" : "div.admitted");
   level.style.width = `${Math.min(100, (100 * counter.used) / (counter.capacity || 1))}%`;
   return element("div.meter", level);
 }
 
 function counterText(counter, isAssumed) {
   const reset = counter.used ? `; fully available again in ${duration(counter.reset_after_ms)}` : "";
-  const used = `${grouped(counter.used)} used, ${grouped(counter.remaining)} left${reset}. `;
+  const used = `${grouped(counter.used)} used${isAssumed ? "" : `, ${grouped(counter.remaining)} left${reset}`}. `;
   if (counter.cause === "paused") return [used, element("span.trouble", `Paused for ${duration(counter.retry_after_ms)}. Reset lifts the pause.`)];
-  if (counter.reason === "banned") return [used, element("span.trouble", `Banned for ${duration(counter.retry_after_ms)}. Reset lifts the ban.`)];
+  if (counter.reason === "banned") return [used, element("span.trouble", `Banned for ${duration(counter.retry_after_ms)}.`)];
   return [used, counter.reason && !isAssumed && element("span.trouble", "At the limit.")];
 }

@@ -81,17 +81,16 @@ function showWouldRefuse({ per_second: now, total, limits, unseparated }, isSwit
 }
 
 function limitRule(limit) {
-  const conditions = limit.conditions.length ? `; ${limit.conditions.join("; ")}` : "";
-  if (limit.exempts) return `Exempt from the policy${conditions}`;
+  if (limit.exempts) return "Exempt from the policy";
   const key = limit.key_alternatives?.map((names) => names.join(" or ")) ?? limit.key;
   const scope = key.length ? `Each ${key.join(" and ")}` : "All callers together";
-  if (!limit.tiers.length) return `${scope}: ${ruleText(limit.rule)}${conditions}`;
-  if (limit.tiers.length === 1) return `${scope}: ${ruleText(limit.rule)}, unless ${limit.tier_attribute} changes it${conditions}`;
+  if (!limit.tiers.length) return `${scope}: ${ruleText(limit.rule)}`;
+  if (limit.tiers.length === 1) return `${scope}: ${ruleText(limit.rule)}, unless ${limit.tier_attribute} changes it`;
   const number = (tier) => (tier.limit === null ? "unlimited" : grouped(tier.limit));
   const tiers = limit.tiers.slice(0, -1).map((tier) => `${tier.value}\u00a0${number(tier)}`);
   const usual = limit.tiers.at(-1);
-  const rule = usual.limit === null ? `unlimited, or a number ${limit.rule?.text ?? ""}` : ruleText(limit.rule);
-  return `${scope}: ${rule}; by ${limit.tier_attribute}: ${listed(tiers)}${conditions}`;
+  const rule = usual.limit === null ? `unlimited, or a number ${limit.rule?.summary ?? ""}` : ruleText(limit.rule);
+  return `${scope}: ${rule}; by ${limit.tier_attribute}: ${listed(tiers)}`;
 }
 
 function showLimits(traffic, overrides, unmatched) {
@@ -123,7 +122,8 @@ function showLimits(traffic, overrides, unmatched) {
         mismatches.has(idOf(limit)) && element("span.tag", `matched 0 of ${grouped(mismatches.get(idOf(limit)))}`),
         Boolean(override) && element("span.tag.refused", `overridden: ${overrideValue(override)}`),
         wouldRefuse(limit) > 0 && element("small", element("b", `Would refuse ${grouped(wouldRefuse(limit))} in\u00a024\u00a0hours`)),
-        element("small", limit.key ? limitRule(limit) : unlisted(limit))),
+        element("small", limit.key ? limitRule(limit) : unlisted(limit)),
+        ...ruleDetails(limit)),
       element("td.number", rate(limit.per_second.admitted)),
       refused(limit.per_second.refused, rate(limit.per_second.refused)),
       refused(limit.total.refused, grouped(limit.total.refused)),
@@ -165,6 +165,7 @@ function showKeys(traffic, bans) {
     const attributes = key.attributes ?? (limit?.key?.length === 0 ? {} : null);
     const canLookUp = key.attributes && (limit || key.blocked);
     const block = blockOf(key);
+    const isBanned = bans.some((ban) => keyName(ban) === keyName(key));
     const seenWith = pairsText(key.seen_with ?? {});
     const numbers = isByRefusals
       ? [element(isShadow ? "td.number" : "td.number.refused", grouped(key.refused)), element("td.number", key.idle_ms < 10000 ? "now" : `${duration(key.idle_ms).split(" ")[0]} ago`)]
@@ -174,13 +175,13 @@ function showKeys(traffic, bans) {
       element("td",
         canLookUp ? keyButton(key.key, { ...key.attributes, ...key.tier }) : element("span.key", key.key || "all callers"), " ",
         Boolean(block) && element("span.tag.refused", "blocked"),
-        bans.some((ban) => keyName(ban) === keyName(key)) && element("span.tag.refused", "banned"),
+        isBanned && element("span.tag.refused", "banned"),
         element("small", key.blocked ? `by a block, in the policy ${key.policy}` : limitName(key.policy, key.limit)),
         Boolean(seenWith) && element("small", `with ${seenWith}`)),
       ...numbers,
       element("td",
         Boolean(key.blocked && block) && element("div.actions", removeButton(block)),
-        Boolean(limit && attributes) && keyActions({ ...limit, attributes, tier: key.tier, block })),
+        Boolean(limit && attributes) && keyActions({ ...limit, attributes, tier: key.tier, block, isBanned })),
     ];
   }), isByRefusals ? `No key ${isShadow ? "would have been" : "was"} refused in the last ${period}.` : "There were no checks.");
   const partial = traffic.partial.length ? ` Only 10 to 20 seconds are known of ${listed(traffic.partial)} (release 0.3.0).` : "";
@@ -240,7 +241,7 @@ function showOverrides({ overrides, next, error }) {
   const newestFirst = overrides.toSorted((one, other) => other.set_at_ms - one.set_at_ms);
   fill("overrides", newestFirst.map((override) => {
     const { attributes, policy, limit, expires_at_ms: expiry } = override;
-    const unit = override.value === "unlimited" ? "" : loadedLimit(policy, limit)?.rule?.text ?? "";
+    const unit = override.value === "unlimited" ? "" : loadedLimit(policy, limit)?.rule?.summary ?? "";
     const scope = override.block ? (policy ? `in the policy ${policy}` : "in all policies") : limitName(policy, limit);
     const expires = element("td.labelled", expiry === null ? "never" : `in ${duration(expiry - nodeTime)}`);
     if (expiry !== null) expires.title = new Date(expiry).toString();
@@ -272,7 +273,7 @@ function showBans(bans) {
         hasAttributes ? keyButton(ban.key, ban.attributes) : element("span.key", ban.key || "all callers"),
         element("small", limitName(ban.policy, ban.limit))),
       element("td.number", duration(ban.remaining_ms)),
-      element("td", Boolean(limit && (hasAttributes || !ban.key)) && keyActions({ ...limit, attributes: ban.attributes, block: blockOf(ban) })),
+      element("td", Boolean(limit && (hasAttributes || !ban.key)) && keyActions({ ...limit, attributes: ban.attributes, block: blockOf(ban), isBanned: true })),
     ];
   }), "");
   byId("all-bans").hidden = bans.length <= SHOWN.bans;

@@ -1,0 +1,101 @@
+//! Reads a counter under each tier's rule, for a look-up that does not know the customer's tier.
+//!
+//! The tiers share one counter, but a bucket's level and a reserved share depend on the rule. Subtracting one
+//! usage from each tier's number would therefore be wrong.
+
+use std::sync::Arc;
+
+use serde::Serialize;
+use tollgate_limit::{AppliedLimit, Cost, Limit, Rule, TierNumber};
+use utoipa::ToSchema;
+
+use super::{CounterBody, Customer, Found};
+use crate::operator::{
+    CounterView,
+    policies::{RuleBody, number_of},
+};
+
+/// The most listed tiers that are read for one limit. A limit with more gets none.
+const MAX_TIERS: usize = 16;
+
+/// A counter as one tier sees it.
+pub(super) struct TierView<'p> {
+    value: Option<&'p str>,
+    rule: Option<Rule>,
+    counter: Option<CounterView>,
+}
+
+impl Customer<'_> {
+    /// `None` unless every tier can be selected and read, because the default tier stands for all that are not shown.
+    pub(super) async fn read_tiers<'p>(&self, found: &Found<'p>) -> Option<Vec<TierView<'p>>> {
+        let limit: &'p Arc<Limit> = found.limit;
+        let (attribute, listed) = (limit.tier_attribute()?, &limit.description().tiers);
+        if found.by.is_some()
+            || found.depends_on != [attribute]
+            || !(1..=MAX_TIERS).contains(&listed.len())
+        {
+            return None;
+        }
+        let mut rules = Vec::new();
+        for (value, number) in listed {
+            let mut attributes = self.attributes.to_static();
+            attributes
+                .insert(attribute.to_owned(), value.clone())
+                .ok()?;
+            let rule = limit.rule_of(&attributes);
+            // A credential's mask describes a tier, but does not select it.
+            if rule.map_or(TierNumber::Unlimited, |it| {
+                TierNumber::Units(number_of(&it))
+            }) != *number
+            {
+                return None;
+            }
+            rules.push((Some(value.as_str()), rule));
+        }
+        rules.push((None, found.rule));
+        let mut views = Vec::new();
+        // One read at a time keeps the look-up within `MAX_COUNTERS` requests in flight.
+        for (value, rule) in rules {
+            let mut counter = None;
+            if let Some(rule) = rule {
+                let applied = AppliedLimit {
+                    limit: Arc::clone(limit),
+                    key: found.key?,
+                    rule,
+                    cost: Cost::ONE,
+                };
+                counter = Some(self.inspector.read(applied).await.ok()?);
+            }
+            views.push(TierView {
+                value,
+                rule,
+                counter,
+            });
+        }
+        Some(views)
+    }
+}
+
+/// What would remain if the customer were in this tier.
+#[derive(Serialize, ToSchema)]
+#[schema(as = UsageInTier)]
+pub(super) struct TierViewBody<'a> {
+    /// `null` for the default tier.
+    #[schema(required = true)]
+    value: Option<&'a str>,
+    /// `null` if the tier is unlimited, as is `counter`.
+    #[schema(required = true)]
+    rule: Option<RuleBody>,
+    #[schema(required = true)]
+    counter: Option<CounterBody<'a>>,
+}
+
+impl<'a> TierViewBody<'a> {
+    pub(super) fn new(limit: &Limit, view: &'a TierView<'_>) -> Self {
+        Self {
+            value: view.value,
+            rule: view.rule.map(|rule| RuleBody::new(limit, &rule)),
+            counter: view.counter.as_ref().map(CounterBody::new),
+        }
+    }
+}
