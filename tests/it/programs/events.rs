@@ -97,7 +97,7 @@ fn an_https_webhook_needs_no_ca_store() {
 #[test]
 #[ignore = "needs rsync"]
 fn the_guides_billing_procedure_gives_the_invoice_once_it_is_final() {
-    let guide = include_str!("../../../docs/guide/customers.md");
+    let guide = include_str!("../../../docs/guide/paid-api.md");
     let section = guide
         .split("\n## ")
         .find(|text| text.starts_with("Report usage"))
@@ -148,9 +148,11 @@ fn the_guides_billing_procedure_gives_the_invoice_once_it_is_final() {
     (0..2).for_each(|_| world.pass(HOUR));
     let output = bill(&world);
     assert!(output.status.success(), "{output:?}");
-    let invoice = fs::read_to_string(root.join("november.csv")).unwrap();
-    assert!(
-        invoice.lines().count() == 2 && invoice.ends_with(",acme,700,700\n"),
-        "{invoice}"
-    );
+    let invoice = fs::read(root.join("november.json")).unwrap();
+    let invoice: serde_json::Value = serde_json::from_slice(&invoice).unwrap();
+    let [row] = invoice["rows"].as_array().unwrap().as_slice() else {
+        panic!("{invoice}");
+    };
+    assert_eq!(row["attributes"]["customer"], "acme", "{row}");
+    assert_eq!([&row["total_units"], &row["tiers"]["pro"]], [700; 2]);
 }

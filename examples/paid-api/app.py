@@ -1,0 +1,70 @@
+"""An API with a free and a paid plan. docs/guide/paid-api.md explains it."""
+
+import os
+import secrets
+from collections.abc import MutableMapping
+from dataclasses import dataclass
+from typing import Annotated, Any
+
+from fastapi import Body, Depends, FastAPI, HTTPException, Request
+from tollgate_ratelimit import AsyncClient
+from tollgate_ratelimit.asgi import TollgateMiddleware
+
+
+@dataclass(frozen=True)
+class Account:
+    customer: str
+    plan: str
+    password: str
+
+
+# By API key. This stands in for your database, which should hold only hashes of keys and passwords.
+ACCOUNTS = {
+    "key-acme": Account("acme", "free", "acme-password"),
+    "key-globex": Account("globex", "pro", "globex-password"),
+}
+
+
+async def find_account(request: Request) -> Account | None:
+    return ACCOUNTS.get(request.headers.get("x-api-key", ""))
+
+
+async def identify(scope: MutableMapping[str, Any]) -> dict[str, str]:
+    """Gives the limits their attributes, and keeps the account for the handlers."""
+    request = Request({**scope, "type": "http"})  # A WebSocket's handshake is checked too.
+    account = scope.setdefault("state", {})["account"] = await find_account(request)
+    return {"customer": account.customer, "plan": account.plan} if account else {}
+
+
+async def require_account(request: Request) -> None:
+    if request.state.account is None:
+        raise HTTPException(401, "Send a valid X-API-Key")
+
+
+urls = os.environ.get("TOLLGATE_URLS", "http://127.0.0.1:7600").split(",")
+client = AsyncClient(urls, token=os.environ.get("TOLLGATE_TOKEN"))
+
+app = FastAPI()
+app.add_middleware(TollgateMiddleware, client=client, policy="api", attributes=identify)
+
+
+@app.get("/v1/items", dependencies=[Depends(require_account)])
+def items() -> list[str]:
+    return ["oak table", "red chair"]
+
+
+def count_sales(report_id: int) -> int:
+    return 3 * report_id
+
+
+@app.get("/v1/reports/{report_id}", dependencies=[Depends(require_account)])
+def report(report_id: int) -> dict[str, int]:
+    return {"sales": count_sales(report_id)}
+
+
+@app.post("/login")
+def log_in(customer: Annotated[str, Body()], password: Annotated[str, Body()]) -> dict[str, str]:
+    for key, account in ACCOUNTS.items():
+        if account.customer == customer and secrets.compare_digest(account.password.encode(), password.encode()):
+            return {"api_key": key}
+    raise HTTPException(401, "Wrong customer or password")

@@ -1,0 +1,61 @@
+"""The service's limits. The fixture `tollgate` gives each test a real node with policies.toml and empty counters."""
+
+import app
+import pytest
+from fastapi.testclient import TestClient
+
+FREE = {"x-api-key": "key-acme"}
+PRO = {"x-api-key": "key-globex"}
+
+
+@pytest.fixture
+def client(tollgate):
+    with TestClient(app.app, raise_server_exceptions=False, client=("203.0.113.7", 50000)) as client:
+        yield client
+
+
+def statuses(client, count, path, headers):
+    return [client.get(path, headers=headers).status_code for _ in range(count)]
+
+
+def test_four_reports_spend_the_free_quota(client):
+    assert statuses(client, 4, "/v1/reports/1", FREE) == [200] * 4
+    refusal = client.get("/v1/items", headers=FREE)
+    assert refusal.status_code == 429
+    assert "monthly quota" in refusal.json()["message"]
+
+
+def test_the_paid_plan_has_more(client):
+    assert statuses(client, 30, "/v1/reports/1", PRO) == [200] * 30
+
+
+@pytest.mark.parametrize(("path", "status"), [("/v1/reports/1", 500), ("/v1/reports/x", 422), ("/v1/typo", 404)])
+def test_a_failed_call_costs_no_quota(client, monkeypatch, path, status):
+    with monkeypatch.context() as patch:
+        patch.setattr(app, "count_sales", lambda report_id: 1 / 0)
+        assert statuses(client, 5, path, FREE) == [status] * 5
+    assert statuses(client, 5, "/v1/reports/1", FREE) == [200] * 4 + [429]
+
+
+def test_a_redirect_to_a_report_costs_one_report(client):
+    assert statuses(client, 5, "/v1/reports/1/", FREE) == [200] * 4 + [429]
+
+
+def test_failed_calls_count_towards_the_rate(client):
+    assert statuses(client, 21, "/v1/reports/x", FREE) == [422] * 20 + [429]
+
+
+def test_invented_keys_share_the_limit_of_their_address(client):
+    responses = [client.get("/v1/items", headers={"x-api-key": f"guess-{number}"}) for number in range(61)]
+    assert [response.status_code for response in responses] == [401] * 60 + [429]
+    assert statuses(client, 1, "/v1/items", FREE) == [200]
+
+
+def test_five_wrong_passwords_ban_only_the_login(client):
+    def log_in(password):
+        return client.post("/login", json={"customer": "acme", "password": password}).status_code
+
+    assert [log_in("acme-password") for _ in range(6)] == [200] * 6
+    assert [log_in("guess") for _ in range(5)] == [401] * 5
+    assert log_in("acme-password") == 429
+    assert statuses(client, 1, "/v1/items", FREE) == [200]
