@@ -32,6 +32,7 @@ mod fair_share;
 mod fleet;
 mod harness;
 mod hostile;
+mod idle_connections;
 mod import_cycles;
 mod inspection;
 mod key_flood;

@@ -82,7 +82,7 @@ fn unfinished_client_frames_are_bounded() {
     assert_bounded(Protocol::Client);
 }
 
-fn raise_open_file_limit() {
+pub(crate) fn raise_open_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit {
         // macOS has no hard limit, and may reject a soft one above `OPEN_MAX`.

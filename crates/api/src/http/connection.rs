@@ -3,6 +3,7 @@
 pub(super) mod budget;
 mod close_watch;
 mod lazy_poll;
+pub(super) mod parking;
 mod repoll;
 mod stream;
 mod timeouts;
@@ -23,10 +24,7 @@ use hyper::{
     server::conn::{http1, http2},
     service::service_fn,
 };
-use hyper_util::{
-    rt::{TokioExecutor, TokioIo},
-    server::graceful::GracefulConnection,
-};
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::{
     sync::{OwnedSemaphorePermit, watch},
     time::timeout,
@@ -37,6 +35,7 @@ use self::{
     budget::{ResponseBudget, track_until_sent},
     close_watch::{CloseWatch, WatchedStream},
     lazy_poll::LazyPoll,
+    parking::Parking,
     stream::{TrackedStream, Version},
     timeouts::{Activity, Timeouts},
 };
@@ -174,19 +173,17 @@ async fn serve_requests<C: Checker, O: Operator>(
                         Ok::<_, Infallible>(response)
                     })
             });
-            let mut builder = http1::Builder::new();
-            // `pipeline_flush` stays off: with it, hyper 1.12 never sends the 400 for an invalid
-            // head. `writev` is off because responses are short enough to copy behind their head.
-            // `half_close` serves clients that close their write side before they read.
-            builder
-                .max_buf_size(MAX_HEAD as usize)
-                .max_headers(MAX_HEADERS)
-                .writev(false)
-                .half_close(true);
-            let mut connection = builder.serve_connection(TokioIo::new(stream), service);
-            let ended = repoll::repolling(pin!(drive(Pin::new(&mut connection), signals))).await;
-            if let Some(mut signals) = ended {
-                let stream = connection.into_parts().io.into_inner();
+            let open = || http.open_connections();
+            let mut connection = Parking::new(http1_builder(), stream, service, &activity, &open);
+            let ended = repoll::repolling(pin!(drive(
+                Pin::new(&mut connection),
+                Parking::graceful_shutdown,
+                signals
+            )))
+            .await;
+            if let Some(mut signals) = ended
+                && let Some(stream) = connection.into_stream()
+            {
                 // The rest of a rejected request may still arrive. A proxy takes a reset for a dead
                 // node, and fails open.
                 drop(close_in_stages(stream, MAX_DRAINED as u64, signals.next()).await);
@@ -200,11 +197,30 @@ async fn serve_requests<C: Checker, O: Operator>(
                 let (http, activity) = (Arc::clone(&http), Arc::clone(&activity));
                 handle_stream(http, origin, activity, Arc::clone(&budget), request)
             });
-            let connection = builder.serve_connection(TokioIo::new(stream), service);
-            drive(pin!(connection), signals).await;
+            // Boxed, so that HTTP/1 connections do not reserve memory for it.
+            let mut connection = Box::pin(builder.serve_connection(TokioIo::new(stream), service));
+            drive(
+                connection.as_mut(),
+                http2::Connection::graceful_shutdown,
+                signals,
+            )
+            .await;
         }
         Err(error) => debug!(%error, "HTTP connection failed before its first request"),
     }
+}
+
+fn http1_builder() -> http1::Builder {
+    let mut builder = http1::Builder::new();
+    // `pipeline_flush` stays off: with it, hyper 1.12 never sends the 400 for an invalid
+    // head. `writev` is off because responses are short enough to copy behind their head.
+    // `half_close` serves clients that close their write side before they read.
+    builder
+        .max_buf_size(MAX_HEAD as usize)
+        .max_headers(MAX_HEADERS)
+        .writev(false)
+        .half_close(true);
+    builder
 }
 
 fn http2_builder(max_streams: u32) -> http2::Builder<TokioExecutor> {
@@ -293,10 +309,11 @@ async fn handle_waiting_batch<C: Checker, O: Operator>(
 }
 
 /// Runs a connection to its end. Returns `signals` if it ended before any of them fired.
-async fn drive<S>(mut connection: Pin<&mut S>, mut signals: CloseSignals) -> Option<CloseSignals>
-where
-    S: GracefulConnection<Error = hyper::Error>,
-{
+async fn drive<S: Future<Output = hyper::Result<()>>>(
+    mut connection: Pin<&mut S>,
+    graceful_shutdown: fn(Pin<&mut S>),
+    mut signals: CloseSignals,
+) -> Option<CloseSignals> {
     let mut is_drained = false;
     loop {
         let next_signal = pin!(signals.next());
@@ -313,7 +330,7 @@ where
         match signal {
             CloseSignal::Drain => {
                 is_drained = true;
-                connection.as_mut().graceful_shutdown();
+                graceful_shutdown(connection.as_mut());
             }
             CloseSignal::TimedOut => {
                 debug!("closing an idle or stalled HTTP connection");

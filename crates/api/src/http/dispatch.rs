@@ -131,6 +131,15 @@ impl<C: Checker, O: Operator> Http<C, O> {
         self.connections.available_permits() < max_connections.min(Semaphore::MAX_PERMITS) / 3
     }
 
+    pub(super) fn open_connections(&self) -> usize {
+        let permits = self
+            .shared
+            .config
+            .max_connections
+            .min(Semaphore::MAX_PERMITS);
+        permits.saturating_sub(self.connections.available_permits())
+    }
+
     /// The checks that are late at this node. The listen queue, whose length is unknown, counts as one.
     fn backlog(&self) -> usize {
         let is_full = self.connections.available_permits() == 0;

@@ -18,6 +18,7 @@ mod json_types;
 mod metrics;
 mod minimal;
 mod overrides;
+mod parking;
 mod permits;
 mod receipts;
 mod shadow;

@@ -18,6 +18,7 @@ use super::{
 use crate::front_end::{ByteStream, Stage, close_in_stages};
 
 const READ_BYTES: usize = 16 << 10;
+const FIRST_READ_BYTES: usize = 512;
 /// Reading stops at this many bytes of unsent replies, or earlier if the request budget is exhausted. It continues
 /// below that, because many clients write a whole pipeline before they read.
 const MAX_UNSENT: usize = 1 << 20;
@@ -80,7 +81,7 @@ pub(super) async fn serve(
         if may_read && is_incomplete && command_deadline.is_none() {
             command_deadline = Some(Box::pin(sleep(COMMAND_TIMEOUT)));
         }
-        input.reserve(READ_BYTES);
+        input.reserve(read_size(&input));
         tokio::select! {
             biased;
             written = writer.write(&output.0), if must_write => consume(&mut output.0, written?),
@@ -123,6 +124,14 @@ impl Writer {
         }
         self.is_flushed = self.half.flush().now_or_never().transpose()?.is_some();
         Ok(written)
+    }
+}
+
+/// A connection that sends single commands never gets a large buffer, which it would keep while idle.
+const fn read_size(unanswered: &[u8]) -> usize {
+    match unanswered {
+        [] => FIRST_READ_BYTES,
+        [_, ..] => READ_BYTES,
     }
 }
 

@@ -1,10 +1,11 @@
-//! Wraps a connection's stream to detect the HTTP version and to count reads.
+//! Wraps a connection's stream to detect the HTTP version, to look ahead and to report its reads and writes.
 
 use std::{
     io,
+    mem::MaybeUninit,
     pin::Pin,
     sync::Arc,
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
 };
 
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
@@ -14,6 +15,9 @@ use crate::front_end::ByteStream;
 
 /// The first bytes that an HTTP/2 client sends.
 const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+
+/// Most checks fit, and so need no second read.
+const PEEK_BYTES: usize = 2 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Version {
@@ -27,7 +31,7 @@ pub(super) enum Version {
 pub(super) struct TrackedStream<S> {
     stream: S,
     activity: Arc<Activity>,
-    /// Bytes read during version detection that hyper has yet to read. At most a preface.
+    /// Bytes that were read ahead, and that hyper has yet to read. At most the size of its buffer.
     peeked: Vec<u8>,
 }
 
@@ -63,6 +67,23 @@ impl<S: ByteStream> TrackedStream<S> {
         Ok(version)
     }
 
+    /// Waits for input without holding a buffer. Returns false if the stream has ended or failed.
+    pub(super) fn poll_peek(&mut self, context: &mut Context<'_>) -> Poll<bool> {
+        if self.peeked.is_empty() {
+            let mut bytes = [MaybeUninit::uninit(); PEEK_BYTES];
+            let mut buffer = ReadBuf::uninit(&mut bytes);
+            if ready!(Pin::new(&mut *self).poll_read(context, &mut buffer)).is_ok() {
+                self.unread(buffer.filled());
+            }
+        }
+        Poll::Ready(!self.peeked.is_empty())
+    }
+
+    /// Makes the next reads return these bytes.
+    pub(super) fn unread(&mut self, bytes: &[u8]) {
+        self.peeked = [bytes, &self.peeked].concat();
+    }
+
     #[cold]
     fn replay_peeked(&mut self, buffer: &mut ReadBuf<'_>) {
         let length = self.peeked.len().min(buffer.remaining());
@@ -81,6 +102,7 @@ impl<S: ByteStream> AsyncRead for TrackedStream<S> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         if !self.peeked.is_empty() {
+            self.activity.set_awaits_input(false);
             self.replay_peeked(buffer);
             return Poll::Ready(Ok(()));
         }
@@ -89,6 +111,7 @@ impl<S: ByteStream> AsyncRead for TrackedStream<S> {
         if buffer.filled().len() > before {
             self.activity.record_read();
         }
+        self.activity.set_awaits_input(read.is_pending());
         read
     }
 }
@@ -99,6 +122,7 @@ impl<S: ByteStream> AsyncWrite for TrackedStream<S> {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        self.activity.set_awaits_input(false);
         Pin::new(&mut self.stream).poll_write(context, bytes)
     }
 
@@ -107,6 +131,7 @@ impl<S: ByteStream> AsyncWrite for TrackedStream<S> {
         context: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        self.activity.set_awaits_input(false);
         Pin::new(&mut self.stream).poll_write_vectored(context, slices)
     }
 
@@ -115,10 +140,15 @@ impl<S: ByteStream> AsyncWrite for TrackedStream<S> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(context)
+        let flushed = Pin::new(&mut self.stream).poll_flush(context);
+        if flushed.is_pending() {
+            self.activity.set_awaits_input(false);
+        }
+        flushed
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.activity.set_awaits_input(false);
         Pin::new(&mut self.stream).poll_shutdown(context)
     }
 }

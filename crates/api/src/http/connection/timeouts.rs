@@ -6,7 +6,7 @@
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -32,6 +32,8 @@ pub(super) struct Activity {
     responses_queued: AtomicU64,
     /// HTTP/2 responses that have been written completely.
     responses_sent: AtomicU64,
+    /// Whether the last read found no input, and nothing has been written or left unflushed since.
+    awaits_input: AtomicBool,
 }
 
 impl Activity {
@@ -44,6 +46,7 @@ impl Activity {
             finished: AtomicU64::new(0),
             responses_queued: AtomicU64::new(0),
             responses_sent: AtomicU64::new(0),
+            awaits_input: AtomicBool::new(false),
         }
     }
 
@@ -52,6 +55,20 @@ impl Activity {
         // Only the connection's task reads, so the increment need not be atomic.
         let reads = self.reads.load(Ordering::Relaxed);
         self.reads.store(reads + 1, Ordering::Relaxed);
+    }
+
+    pub(super) fn set_awaits_input(&self, awaits_input: bool) {
+        self.awaits_input.store(awaits_input, Ordering::Relaxed);
+    }
+
+    /// The number of requests so far, if a pending HTTP/1 connection has sent all responses and waits for a head.
+    ///
+    /// hyper flushes after it reads, so an unsent response clears `awaits_input`. It does not wait for the rest of a
+    /// body that the handler has dropped, but shuts the connection down.
+    pub(super) fn requests_if_awaiting_head(&self) -> Option<u64> {
+        let finished = self.finished.load(Ordering::Relaxed);
+        let is_between_requests = finished == self.started.load(Ordering::Relaxed);
+        (is_between_requests && self.awaits_input.load(Ordering::Relaxed)).then_some(finished)
     }
 
     /// Counts a request as in flight until the guard is dropped.
