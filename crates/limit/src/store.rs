@@ -20,6 +20,7 @@
 //! | `atomic_check`, `adjust`, `write` | Checks of one or several limits, adjustments, and the steps that they share |
 //! | `replication` | Exporting, merging, combining and deleting series |
 //! | `compaction` | Background work that frees surplus series, and the cluster states that allow it |
+//! | `summary` | Which shards background work can skip |
 //! | `shard` | The state behind one lock, and insertion within the budget |
 //! | `memory_budget`, `accounts` | The memory that all shards share, and which shard and limit evict next |
 //! | `used_receipts` | The compact form and the budget of used receipts |
@@ -47,6 +48,7 @@ mod pause;
 mod replication;
 mod shard;
 mod slot_mask;
+mod summary;
 mod table;
 mod used_receipts;
 mod write;

@@ -152,7 +152,10 @@ pub(super) fn continue_to_free_memory(shard: &mut Shard, now: Nanos) -> bool {
 
 /// Continues each counter that has several series, in the slots where that is allowed.
 fn continue_all(shard: &mut Shard, now: Nanos, pressure: MemoryPressure) {
-    let slots = shard.slots.continuable(pressure);
+    let mut slots = shard.slots.continuable(pressure);
+    if let Some(summary) = shard.table.summary() {
+        slots = slots.intersection(summary.slots_with_multiple_series);
+    }
     // Of several series, at least one is *foreign*: a copy of what another store, or this one before retiring, wrote.
     if slots == SlotMask::NONE || shard.table.foreign_count() == 0 {
         return;

@@ -45,6 +45,7 @@ use super::{
         urgency::Urgency,
     },
     slot_mask::SlotMask,
+    summary::Summary,
     table::Table,
     used_receipts::{self, Fingerprints},
 };
@@ -150,6 +151,7 @@ impl Shard {
         let old_origin = std::mem::replace(&mut self.unix_origin, origin);
         // The cached victims were ranked by when their windows end, which has now changed.
         self.victim_cache = None;
+        self.table.set_summary(None);
         let clock = self.clock(now);
         let moved_keys =
             self.clock_steps
@@ -218,6 +220,10 @@ impl Shard {
 
     /// Removes the cells that no longer affect any decision. Returns the number removed.
     pub(super) fn remove_expired(&mut self, now: Nanos) -> usize {
+        if self.table.summary().is_some_and(|it| now < it.next_expiry) {
+            self.record_size();
+            return 0;
+        }
         // A replica that has missed a refund would bring the charge back, unless the emptied total is still here.
         let may_replica_lag = match self.cluster_state {
             ClusterState::CutOff | ClusterState::Unsettled => true,
@@ -232,6 +238,10 @@ impl Shard {
         if removed > 0 {
             self.trim();
         }
+        // A summary takes a second scan, which a busy shard would waste.
+        let is_idle = removed == 0 && !self.table.is_written();
+        let summary = is_idle.then(|| Summary::of(&self.table, clock));
+        self.table.set_summary(summary);
         // Removals by other operations are recorded here at the latest.
         self.record_size();
         removed

@@ -18,6 +18,7 @@ use super::{
     },
     hash_index::Index,
     slot_mask::SlotMask,
+    summary::Summary,
 };
 use crate::{
     key::{KeyHash, LimitId},
@@ -36,6 +37,8 @@ pub(super) struct Table {
     index: Index,
     /// The cells of bans and pauses, in any role.
     ban_count: usize,
+    /// Whether a cell may have changed since the last sweep.
+    is_written: bool,
     /// One arena for each cell length that was ever needed, even if it is empty now.
     arenas: SmallVec<[Arena; 1]>,
     foreign_count: usize,
@@ -47,6 +50,8 @@ pub(super) struct Table {
     accounts: Arc<Accounts>,
     /// The bytes of the cells that record used receipts.
     receipt_bytes: usize,
+    /// Stale while `is_written`.
+    summary: Option<Summary>,
 }
 
 /// The number of counters in some of the shard's slots, which each insertion and removal updates. It lets the store
@@ -81,6 +86,7 @@ impl Table {
         Self {
             index: Index::default(),
             ban_count: 0,
+            is_written: false,
             arenas: SmallVec::new(),
             foreign_count: 0,
             tombstone_count: 0,
@@ -88,6 +94,7 @@ impl Table {
             tracked: TrackedCounters::default(),
             accounts,
             receipt_bytes: 0,
+            summary: None,
         }
     }
 
@@ -158,6 +165,20 @@ impl Table {
         self.version_floor = self.version_floor.max(version);
     }
 
+    /// The summary from the last sweep, unless a write has outdated it.
+    pub(super) fn summary(&self) -> Option<Summary> {
+        self.summary.filter(|_| !self.is_written)
+    }
+
+    pub(super) const fn is_written(&self) -> bool {
+        self.is_written
+    }
+
+    pub(super) const fn set_summary(&mut self, summary: Option<Summary>) {
+        self.summary = summary;
+        self.is_written = false;
+    }
+
     // Lookups.
 
     #[inline]
@@ -167,6 +188,7 @@ impl Table {
 
     #[inline]
     pub(super) fn cell_mut(&mut self, handle: Handle) -> Option<&mut [u64]> {
+        self.is_written = true;
         let arena = self.arenas.get_mut(handle.arena())?;
         arena.cell_mut(handle.index())
     }
@@ -369,6 +391,7 @@ impl Table {
 
     /// Visits all cells. `change` must leave each cell's counter and role as they are.
     pub(super) fn for_each_mut(&mut self, mut change: impl FnMut(&mut [u64])) {
+        self.is_written = true;
         for arena in &mut self.arenas {
             for index in 0..arena.len() {
                 change(arena.cell_mut(index).unwrap_or_default());
@@ -387,6 +410,7 @@ impl Table {
         max_bytes: usize,
         init: impl FnOnce(&mut [u64]),
     ) -> Handle {
+        self.is_written = true;
         let number = self.arena_number(length).unwrap_or_else(|| {
             self.arenas.push(Arena::new(length));
             self.arenas.len().saturating_sub(1)
@@ -424,6 +448,7 @@ impl Table {
         };
         let (hash, role, version) = (cell::hash_of(cell), cell::role(cell), cell::version(cell));
         self.ban_count = self.ban_count.saturating_sub(is_ban(cell).into());
+        self.is_written = true;
         self.account_for(handle, -1);
         let arenas = &self.arenas;
         self.index

@@ -173,6 +173,28 @@ impl EvictionClass {
     }
 }
 
+/// A time before which the cell is not [`Empty`](EvictionClass::Empty), unless it is written or the wall clock steps.
+pub(in crate::store) fn empty_at(cell: &[u64], local: ClockReading) -> Nanos {
+    let time = match cell::role(cell) {
+        Role::Total => total::read(cell).map(|state| match cell::rule_of(cell) {
+            Some(rule) => {
+                let usage = CounterUsage::at(&rule, state, total::clock(cell, local));
+                local.now.saturating_add(usage.wait_until_within(0))
+            }
+            None => ban::level_zero_at(state.words, 0),
+        }),
+        Role::Foreign => foreign::read(cell).map(|series| match cell::rule_of(cell) {
+            Some(rule) => merge::expires_at(&rule, local, series),
+            None => ban::level_zero_at(series.words, series.clock_offset),
+        }),
+        Role::Tombstone => Tombstone::read(cell).map(|tombstone| match tombstone.kind {
+            TombstoneKind::Lasting => tombstone.expiry,
+            TombstoneKind::Brief => Nanos::MAX,
+        }),
+    };
+    time.unwrap_or(Nanos::ZERO)
+}
+
 /// Whether a total of zero may hold a refund that must not be lost. There are two such cases:
 ///
 /// - B charged 5 and this store refunded them. Without the total, B's charge would count again.

@@ -106,6 +106,11 @@ pub(in crate::store) fn retire_standby_series(shard: &mut Shard, now: Nanos, idl
     if open_slots == SlotMask::ALL || shard.table.total_count() == 0 {
         return;
     }
+    if let Some(summary) = shard.table.summary()
+        && summary.slots_with_totals.without(open_slots) == SlotMask::NONE
+    {
+        return run_if_pending(shard, now, SlotMask::ALL);
+    }
     let mut idle_slots = SlotMask::NONE;
     for (_, cell) in shard.table.cells() {
         if cell::role(cell) == Role::Total
