@@ -60,6 +60,11 @@ impl<T> SpaceSaving<T> {
         &mut tracked.value
     }
 
+    #[must_use]
+    pub fn get(&self, key: KeyHash) -> Option<&T> {
+        self.keys.get(&key).map(|tracked| &tracked.value)
+    }
+
     /// The keys, with the highest count first.
     pub fn iter(&self) -> impl Iterator<Item = &Tracked<T>> {
         let descending = self.by_count.iter().rev();

@@ -139,7 +139,13 @@ impl Default for HotKeys {
 }
 
 impl Sample {
-    fn new(question: &Question<'_>, applied: &[LimitCheck], weight: u64) -> Box<Self> {
+    /// Builds a key's name only if `known_name` has none that still fits.
+    fn new(
+        question: &Question<'_>,
+        applied: &[LimitCheck],
+        weight: u64,
+        known_name: impl Fn(&LimitCheck) -> Option<Arc<KeyName>>,
+    ) -> Box<Self> {
         let attributes = question.subject.attributes();
         let aliased_key = |check: &LimitCheck| {
             let alias = check.limit.alias_of(attributes)?;
@@ -149,7 +155,11 @@ impl Sample {
             })
         };
         let aliases: Arc<[_]> = applied.iter().filter_map(aliased_key).collect();
-        let name = |check| Arc::new(KeyName::new(check, attributes, Arc::clone(&aliases)));
+        let name = |check: &LimitCheck| {
+            known_name(check)
+                .filter(|name| name.fits(check, attributes, &aliases))
+                .unwrap_or_else(|| Arc::new(KeyName::new(check, attributes, Arc::clone(&aliases))))
+        };
         let names = applied
             .iter()
             .map(|check| (check.key, name(check)))
@@ -159,7 +169,7 @@ impl Sample {
 
     /// Names the keys of a check that represents no traffic, in case one is banned.
     pub(crate) fn only_for_bans(question: &Question<'_>, applied: &[LimitCheck]) -> Box<Self> {
-        Self::new(question, applied, 0)
+        Self::new(question, applied, 0, |_| None)
     }
 }
 
@@ -172,7 +182,16 @@ impl HotKeys {
         applied: &[LimitCheck],
     ) -> Option<Box<Sample>> {
         let weight = self.weight_if_sampled(number)?;
-        Some(Sample::new(question, applied, weight))
+        Some(Sample::new(question, applied, weight, |check| {
+            self.known_name(check)
+        }))
+    }
+
+    /// The name of a key that is in the sketch, unless a reload has replaced its limit.
+    fn known_name(&self, check: &LimitCheck) -> Option<Arc<KeyName>> {
+        let periods = self.periods.lock();
+        let known = periods.current.sketch.get(check.key)?;
+        Arc::ptr_eq(&known.limit, &check.limit).then(|| Arc::clone(&known.name))
     }
 
     /// Like [`sample`](Self::sample), for a counter that the caller names directly instead of through a policy.
@@ -531,6 +550,18 @@ mod tests {
 
     fn check(node: &Arc<Node>, now: Nanos, user: &str) {
         drop(node.check(now, &question(&[("user", user)])).unwrap());
+    }
+
+    #[tokio::test]
+    async fn a_key_is_named_once_while_it_is_in_the_sketch() {
+        let cluster = Cluster::start(1, vec![limit("user", 1_000, Fallback::Deny)]).await;
+        let node = &cluster.nodes[0];
+        let [first, second] = [(); 2].map(|()| {
+            check(node, node.now(), "often");
+            node.traffic.hot.rank(node.now()).keys.remove(0)
+        });
+        assert_eq!((second.checks, &*second.name.text), (2, "user=often"));
+        assert!(Arc::ptr_eq(&first.name, &second.name));
     }
 
     #[tokio::test]

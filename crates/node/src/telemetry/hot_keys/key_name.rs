@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use tollgate_limit::{Attributes, KeyHash, Limit, LimitCheck, MAX_VALUE_LENGTH};
+use tollgate_limit::{Attributes, KeyHash, LimitCheck, MAX_VALUE_LENGTH};
 
 /// The most characters that are kept of each attribute value.
 const MAX_VALUE_CHARS: usize = 64;
@@ -28,7 +28,7 @@ pub(super) struct KeyName {
 }
 
 /// A key that contains a credential.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct AliasedKey {
     /// A second hash of the key, which can also be computed from the masked credential. An operator who has only the
     /// mask finds `key` through it.
@@ -55,10 +55,24 @@ impl KeyName {
         Self {
             text,
             attributes,
-            tier: tier_of(limit, given).filter(|_| check.overridden.is_none()),
+            tier: tier_of(check, given).map(|(name, value)| (name.to_owned(), value.to_owned())),
             block: check.is_block().then(|| Box::new(check.clone())),
             aliases,
         }
+    }
+
+    /// Whether this name also describes a later check of its key. The key does not determine the tier or the aliases.
+    pub(super) fn fits(
+        &self,
+        check: &LimitCheck,
+        given: &Attributes<'_>,
+        aliases: &[AliasedKey],
+    ) -> bool {
+        let tier = self.tier.as_ref().map(|(name, value)| (&**name, &**value));
+        self.block.is_none()
+            && !check.is_block()
+            && *self.aliases == *aliases
+            && tier == tier_of(check, given)
     }
 
     /// The short attributes that `others` have and this key lacks, such as the customer who owns an API key.
@@ -78,10 +92,11 @@ impl KeyName {
     }
 }
 
-fn tier_of(limit: &Limit, given: &Attributes<'_>) -> Option<(String, String)> {
+fn tier_of<'a>(check: &'a LimitCheck, given: &'a Attributes<'_>) -> Option<(&'a str, &'a str)> {
+    let limit = &check.limit;
     let name = limit.tier_attribute().filter(|it| !limit.masks(it))?;
     let value = given.value(name).filter(|it| is_valid_in_override(it))?;
-    Some((name.to_owned(), value.to_owned()))
+    check.overridden.is_none().then_some((name, value))
 }
 
 fn are_valid_in_override(attributes: &[(String, String)]) -> bool {
