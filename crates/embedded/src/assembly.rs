@@ -47,7 +47,7 @@ use crate::traces;
 use crate::{
     StartError,
     adapter::NodeAdapter,
-    reload::{TlsListeners, watch_files},
+    reload::{TlsListeners, Watcher, watch_files},
 };
 
 const LOG_TARGET: &str = "tollgate::command::node";
@@ -176,7 +176,8 @@ impl Startup {
             .map(|sinks| events::start(sinks, &node, &adapter))
             .transpose()?;
         adapter.log_unreported_limits();
-        watches.extend(watch_files(file, &self.tls, &adapter, data.as_ref())?);
+        watches.extend(watch_files(file, &self.tls, &adapter, data.as_ref()));
+        let watcher = Arc::new(Watcher::start(watches)?);
         adapter.share_health(file.min_members);
         tollgate_node::spawn_boxed(address_watch::run(
             node.clone(),
@@ -203,7 +204,7 @@ impl Startup {
             adapter,
             front_ends,
             socket,
-            watches: watches.into(),
+            watcher,
             traces,
             events,
             data,

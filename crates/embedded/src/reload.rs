@@ -1,8 +1,8 @@
 //! Watches configuration files and applies their changes without a restart.
 //!
 //! Polls the files' content, so it does not matter whether they are edited in place, renamed, or switched by a
-//! symbolic link above them, as Kubernetes does. Each source has its own thread, because reading and compiling
-//! would delay checks.
+//! symbolic link above them, as Kubernetes does. A [`Watcher`] does that on its own thread, because reading and
+//! compiling would delay checks.
 //!
 //! `INV-LAST-GOOD`: the active configuration is the last valid content that was stable over two polls, or that
 //! was read after a SIGHUP.
@@ -15,22 +15,14 @@ mod listener_tls;
 mod policies;
 mod secret;
 mod tokens;
+mod watcher;
 
-use std::{
-    io,
-    sync::{
-        Arc,
-        mpsc::{self, RecvTimeoutError},
-    },
-    thread,
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use tollgate_config::{ConfigError, DataDir, Digest, Identity, Listener, NodeSettings};
 
 #[cfg(feature = "all-protocols")]
 pub(crate) use self::grpc::GrpcFiles;
-pub(crate) use self::listener_tls::TlsListeners;
 use self::{
     certificates::CertificateSource,
     debounce::{Content, Debouncer, Poll},
@@ -38,6 +30,7 @@ use self::{
     secret::SecretSource,
     tokens::TokenSource,
 };
+pub(crate) use self::{listener_tls::TlsListeners, watcher::Watcher};
 use crate::adapter::NodeAdapter;
 
 const LOG_TARGET: &str = "tollgate::reload";
@@ -49,20 +42,20 @@ const CONFIRM_INTERVAL: Duration = Duration::from_millis(250);
 // A change applies within the documented two seconds, with one of them left to load it.
 const _: () = assert!(POLL_INTERVAL.as_millis() + CONFIRM_INTERVAL.as_millis() <= 1_000);
 
-/// Starts watching the tokens, the policies, the listeners' certificates, and the node's certificate or secret.
+/// The watches of the tokens, the policies, the listeners' certificates, and the node's certificate or secret.
 pub(crate) fn watch_files(
     file: &NodeSettings,
     tls: &TlsListeners,
     adapter: &Arc<NodeAdapter>,
     data: Option<&Arc<DataDir>>,
-) -> io::Result<Vec<Watch>> {
-    let mut watches = tls.watch(adapter)?;
+) -> Vec<Watch> {
+    let mut watches = tls.watch(adapter);
     for (listener, tokens) in [
         (Listener::Http, &file.front_ends.http_tokens),
         (Listener::Grpc, &file.front_ends.grpc_tokens),
         (Listener::Redis, &file.front_ends.redis_tokens),
     ] {
-        watches.extend(TokenSource::start(listener, tokens, adapter)?);
+        watches.extend(TokenSource::start(listener, tokens, adapter));
     }
     if let Some(path) = &file.policies_path {
         let policies = PolicySource {
@@ -70,25 +63,25 @@ pub(crate) fn watch_files(
             data: data.cloned(),
             adapter: Arc::clone(adapter),
         };
-        watches.push(policies.watch(file.policies.digest)?);
+        watches.push(policies.watch(file.policies.digest));
     }
     let adapter = Arc::clone(adapter);
     let certificates = match &file.quic.identity {
-        Identity::Certificates(texts) => Watch::start(
+        Identity::Certificates(texts) => Watch::new(
             CertificateSource::new(texts.files().clone(), adapter),
             texts.digest(),
-        )?,
+        ),
         Identity::Secret { file, lifetime, .. } => {
             let source = SecretSource {
                 active: file.clone(),
                 lifetime: *lifetime,
                 adapter,
             };
-            Watch::start(source, file.digest())?
+            Watch::new(source, file.digest())
         }
     };
     watches.push(certificates);
-    Ok(watches)
+    watches
 }
 
 /// A set of files that are reloaded together.
@@ -96,7 +89,7 @@ pub(crate) trait Source: Send + 'static {
     /// The content of the files at one moment.
     type Text;
 
-    /// The name of the thread that watches them.
+    /// Their name in the log.
     const NAME: &'static str;
 
     fn read(&self) -> Result<Self::Text, ConfigError>;
@@ -111,69 +104,52 @@ pub(crate) trait Source: Send + 'static {
     fn after_poll(&mut self) {}
 }
 
-/// A watcher thread, which stops when this is dropped.
-#[derive(Debug)]
+/// A [`Source`] of any type, and the state of its polling.
 pub(crate) struct Watch {
-    requests: mpsc::Sender<ReloadNow>,
+    name: &'static str,
+    /// Reads the files, and returns the time until the next poll. If the argument is true, they are known to be
+    /// completely written, and apply without a second poll.
+    poll: Box<dyn FnMut(bool) -> Duration + Send>,
 }
 
-/// The operator's signal that the files are completely written.
-#[derive(Clone, Copy, Debug)]
-struct ReloadNow;
-
 impl Watch {
-    /// Starts watching. `active` is the digest of the content that is already in use.
-    pub(crate) fn start<S: Source>(source: S, active: Digest) -> io::Result<Self> {
-        let (requests, receiver) = mpsc::channel();
-        let thread = thread::Builder::new().name(S::NAME.to_owned());
-        // The thread is detached, so that a read that hangs cannot block the node's shutdown.
-        thread.spawn(move || watch(source, active, &receiver))?;
-        Ok(Self { requests })
-    }
-
-    /// Reads the files at once, and applies them without waiting for a second poll.
-    pub(crate) fn reload_now(&self) {
-        if self.requests.send(ReloadNow).is_err() {
-            tracing::error!(target: LOG_TARGET, "files are not watched any more: restart the node");
+    /// `active` is the digest of the content that is already in use.
+    pub(crate) fn new<S: Source>(mut source: S, active: Digest) -> Self {
+        let mut debouncer = Debouncer::new(Content::Text(active));
+        Self {
+            name: S::NAME,
+            poll: Box::new(move |is_complete| poll(&mut source, &mut debouncer, is_complete)),
         }
     }
 }
 
-fn watch<S: Source>(mut source: S, active: Digest, receiver: &mpsc::Receiver<ReloadNow>) {
-    let mut debouncer = Debouncer::new(Content::Text(active));
-    let mut pause = POLL_INTERVAL;
-    loop {
-        let is_complete = match receiver.recv_timeout(pause) {
-            Err(RecvTimeoutError::Timeout) => false,
-            Err(RecvTimeoutError::Disconnected) => return,
-            Ok(ReloadNow) => true,
-        };
-        let read = source.read();
-        let content = match &read {
-            Ok(text) => Content::Text(S::digest(text)),
-            Err(error) => Content::Unreadable(error.clone()),
-        };
-        let poll = if is_complete {
-            debouncer.poll_complete(content)
-        } else {
-            debouncer.poll(content)
-        };
-        pause = match poll {
-            Poll::Unchanged => POLL_INTERVAL,
-            Poll::Unconfirmed => CONFIRM_INTERVAL,
-            Poll::KeepsChanging => {
-                let files = S::NAME;
-                tracing::warn!(target: LOG_TARGET,
-                    files,
-                    "files change all the time: nothing new of them is taken"
-                );
-                CONFIRM_INTERVAL
-            }
-            Poll::Stable => {
-                source.apply(read);
-                POLL_INTERVAL
-            }
-        };
-        source.after_poll();
-    }
+fn poll<S: Source>(source: &mut S, debouncer: &mut Debouncer, is_complete: bool) -> Duration {
+    let read = source.read();
+    let content = match &read {
+        Ok(text) => Content::Text(S::digest(text)),
+        Err(error) => Content::Unreadable(error.clone()),
+    };
+    let poll = if is_complete {
+        debouncer.poll_complete(content)
+    } else {
+        debouncer.poll(content)
+    };
+    let pause = match poll {
+        Poll::Unchanged => POLL_INTERVAL,
+        Poll::Unconfirmed => CONFIRM_INTERVAL,
+        Poll::KeepsChanging => {
+            let files = S::NAME;
+            tracing::warn!(target: LOG_TARGET,
+                files,
+                "files change all the time: nothing new of them is taken"
+            );
+            CONFIRM_INTERVAL
+        }
+        Poll::Stable => {
+            source.apply(read);
+            POLL_INTERVAL
+        }
+    };
+    source.after_poll();
+    pause
 }

@@ -48,7 +48,7 @@ impl Protocols {
             self.http3 = Some(node.offer_http3(credentials).map_err(StartError::system)?);
         }
         let mut watches = Vec::new();
-        self.grpc = mem::take(&mut self.files).activate(file, adapter, &mut watches)?;
+        self.grpc = mem::take(&mut self.files).activate(file, adapter, &mut watches);
         Ok(watches)
     }
 

@@ -11,7 +11,7 @@ use tollgate_node::Node;
 use tracing::{error, info, warn};
 
 use super::{LOG_TARGET, events::Writer, front_ends::FrontEnds, traces::Traces};
-use crate::{StartError, adapter::NodeAdapter, reload::Watch};
+use crate::{StartError, adapter::NodeAdapter, reload::Watcher};
 
 /// The time limit for leaving the cluster.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(9);
@@ -31,7 +31,7 @@ pub struct Running {
     pub(crate) front_ends: FrontEnds,
     /// The UDP socket, whose port is free once all its references are gone.
     pub(crate) socket: Arc<dyn fmt::Debug + Send + Sync>,
-    pub(super) watches: Arc<[Watch]>,
+    pub(super) watcher: Arc<Watcher>,
     pub(super) traces: Option<Traces>,
     pub(super) events: Option<Writer>,
     /// The directory stays locked until the last write.
@@ -41,8 +41,8 @@ pub struct Running {
 impl Running {
     /// A function that reloads all watched files at once.
     pub fn reloader(&self) -> impl Fn() + Send + use<> {
-        let watches = Arc::clone(&self.watches);
-        move || watches.iter().for_each(Watch::reload_now)
+        let watcher = Arc::clone(&self.watcher);
+        move || watcher.reload_now()
     }
 
     /// Leaves the cluster once `stop` completes, or the membership task fails.

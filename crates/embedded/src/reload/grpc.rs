@@ -1,6 +1,6 @@
 //! Loads and reloads the Envoy rate limit configuration of the gRPC front end.
 
-use std::{collections::BTreeSet, io, path::PathBuf, sync::Arc};
+use std::{collections::BTreeSet, path::PathBuf, sync::Arc};
 
 use tollgate_api::{
     envoy::{Options, RateLimitService},
@@ -40,7 +40,7 @@ impl GrpcFiles {
         file: &NodeSettings,
         adapter: &Arc<NodeAdapter>,
         watches: &mut Vec<Watch>,
-    ) -> io::Result<GrpcConfig> {
+    ) -> GrpcConfig {
         let mut grpc = GrpcConfig::default();
         grpc.token.clone_from(&file.grpc.token);
         grpc.tokens = Some(file.front_ends.grpc_tokens.active.clone());
@@ -49,9 +49,9 @@ impl GrpcFiles {
             let service = service(file, &settings, adapter);
             let source = EnvoySource::new(settings, service, folder, Arc::clone(adapter));
             grpc.envoy = Some(Arc::clone(&source.service));
-            watches.push(Watch::start(source, digest)?);
+            watches.push(Watch::new(source, digest));
         }
-        Ok(grpc)
+        grpc
     }
 }
 

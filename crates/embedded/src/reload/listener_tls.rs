@@ -1,6 +1,6 @@
 //! Loads and reloads the certificates of the HTTP, gRPC and Redis listeners.
 
-use std::{io, sync::Arc};
+use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use rustls::ServerConfig;
@@ -43,8 +43,8 @@ impl TlsListeners {
         Ok(Self(loaded))
     }
 
-    /// Starts the watches that keep each [`Self::config`] current.
-    pub(crate) fn watch(&self, adapter: &Arc<NodeAdapter>) -> io::Result<Vec<Watch>> {
+    /// The watches that keep each [`Self::config`] current.
+    pub(crate) fn watch(&self, adapter: &Arc<NodeAdapter>) -> Vec<Watch> {
         let watches = self.0.iter().cloned().map(|loaded| {
             let source = TlsSource {
                 lifetime: loaded.first_lifetime,
@@ -54,7 +54,7 @@ impl TlsListeners {
             };
             source.report_lifetime();
             let digest = source.loaded.first_digest;
-            Watch::start(source, digest)
+            Watch::new(source, digest)
         });
         watches.collect()
     }

@@ -1,6 +1,6 @@
 //! Reloads the policy file or folder.
 
-use std::{io, path::PathBuf, sync::Arc};
+use std::{path::PathBuf, sync::Arc};
 
 use tollgate_api::Checker as _;
 use tollgate_config::{
@@ -21,10 +21,10 @@ pub(crate) struct PolicySource {
 
 impl PolicySource {
     /// Watches the path as the file or the folder that it was at startup.
-    pub(crate) fn watch(self, digest: Digest) -> io::Result<Watch> {
+    pub(crate) fn watch(self, digest: Digest) -> Watch {
         match self.adapter.policy_folder() {
-            Some(active) => Watch::start(FolderSource { base: self, active }, digest),
-            None => Watch::start(self, digest),
+            Some(active) => Watch::new(FolderSource { base: self, active }, digest),
+            None => Watch::new(self, digest),
         }
     }
 

@@ -1,6 +1,6 @@
 //! Watches the token files of a listener. An unusable file never holds back a change of another.
 
-use std::{io, sync::Arc};
+use std::sync::Arc;
 
 use tollgate_api::TokenSet;
 use tollgate_config::{ConfigError, Digest, Listener, ListenerTokens, TokenFile, TokenText};
@@ -25,7 +25,7 @@ impl TokenSource {
         listener: Listener,
         tokens: &ListenerTokens,
         adapter: &Arc<NodeAdapter>,
-    ) -> io::Result<Option<Watch>> {
+    ) -> Option<Watch> {
         let files = &tokens.files;
         let mut source = Self {
             files: files.clone(),
@@ -36,9 +36,7 @@ impl TokenSource {
         let texts = Vec::from_iter(files.iter().map(TokenFile::read));
         let digest = TokenText::digest(&texts);
         source.activate(texts);
-        (!files.is_empty())
-            .then(|| Watch::start(source, digest))
-            .transpose()
+        (!files.is_empty()).then(|| Watch::new(source, digest))
     }
 
     fn activate(&mut self, texts: Vec<TokenText>) {
