@@ -73,6 +73,10 @@ pub trait LastHeard: Send + Sync + 'static {
     /// Asks the data plane to ping a node that gossip suspects.
     fn probe(&self, _node: &NodeId) {}
 
+    /// Reports that `node` has not acknowledged a direct probe in time. Gossip does not suspect it yet.
+    #[doc(hidden)]
+    fn handle_missed_probe(&self, _node: &NodeId) {}
+
     /// How long `node` has left requests unanswered: zero if it responds, `None` if there is no link to it.
     fn silence(&self, _node: &NodeId) -> Option<Nanos> {
         None

@@ -44,6 +44,9 @@ use crate::{
     units::Nanos,
 };
 
+/// With changes in more shards, batches are large anyway, and one burst of them would delay checks.
+const MAX_GATHERED_SHARDS: usize = 64;
+
 impl Store {
     /// Exports all series of all counters in `slots`. Counters that were due stay due.
     pub fn export(&self, now: Nanos, slots: &SlotSet, out: &mut Vec<Series>) {
@@ -88,6 +91,18 @@ impl Store {
             self.signals.set_any_urgent();
         }
         may_have_more
+    }
+
+    /// Once the oldest of a few changes is due, makes the others due too, so that they share its packet.
+    #[doc(hidden)]
+    pub fn gather_due(&self, now: Nanos) {
+        // An urgent shard has no deadline of its own, and would seem due.
+        let is_due = !self.has_urgent() && self.next_due().is_some_and(|due| due <= now);
+        if is_due && self.signals.pending(0).nth(MAX_GATHERED_SHARDS).is_none() {
+            for number in self.signals.pending(0) {
+                self.lock(number).outbox.make_due(now);
+            }
+        }
     }
 
     /// Sets whether a follower or a disk needs the changes in open slots, as a new store assumes. If not, they count as

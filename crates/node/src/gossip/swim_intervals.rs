@@ -105,6 +105,17 @@ impl Timers {
         self.heap.peek().map(|due| due.0.at)
     }
 
+    /// Removes and returns the timer that waits for `member` to acknowledge a probe.
+    pub(super) fn take_indirect_probe(&mut self, member: &Gossiped) -> Option<Timer<Gossiped>> {
+        let Reverse(found) = self.heap.iter().find(|Reverse(pending)| {
+            matches!(&pending.timer, Timer::SendIndirectProbe { probed_id, .. } if probed_id == member)
+        })?;
+        let (number, timer) = (found.number, found.timer.clone());
+        self.heap
+            .retain(|Reverse(pending)| pending.number != number);
+        Some(timer)
+    }
+
     pub(super) fn pop_due(&mut self, now: Nanos) -> Option<Timer<Gossiped>> {
         if self.next_deadline()? > now {
             return None;
@@ -123,6 +134,21 @@ mod tests {
 
     const fn at(millis: u64) -> Nanos {
         Nanos::from_millis(millis)
+    }
+
+    #[test]
+    fn an_ack_takes_only_the_timer_of_its_probe() {
+        let [probed, other] = ["a", "b"].map(|name| Gossiped(identity(name, 1)));
+        let indirect = Timer::SendIndirectProbe {
+            probed_id: probed.clone(),
+            token: 0,
+        };
+        let mut timers = Timers::default();
+        timers.set(at(150), indirect.clone());
+        timers.set(at(500), Timer::ProbeRandomMember(0));
+        assert_eq!(timers.take_indirect_probe(&other), None);
+        assert_eq!(timers.take_indirect_probe(&probed), Some(indirect));
+        assert_eq!(timers.next_deadline(), Some(at(500)));
     }
 
     #[test]

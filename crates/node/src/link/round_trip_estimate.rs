@@ -53,6 +53,11 @@ impl RoundTrips {
         self.samples[0].filter(|_| self.sampled_at > since)
     }
 
+    /// Whether there are three samples, and the latest is too short to affect a timeout.
+    pub(crate) fn is_short(&self) -> bool {
+        self.confirmed().is_some() && self.samples[0] <= Some(SHORT_ROUND_TRIP)
+    }
+
     /// Whether the estimate is long enough to affect a timeout, although the samples disagree.
     pub(super) fn is_inflated(&self) -> bool {
         self.shortest().is_some_and(|it| it > SHORT_ROUND_TRIP) && self.needs_sample()

@@ -13,9 +13,9 @@ use tracing::warn;
 
 use super::{
     Node,
-    monitor::Monitor,
+    monitor::{MAX_PEERS_WATCHED_BY_PROBES, Monitor},
     pause_tracker::PauseTracker,
-    schedule::{IDLE_FULL_RUN_INTERVAL, Schedule, WakeWindow, sleep},
+    schedule::{IDLE_FULL_RUN_INTERVAL, Schedule, WakeWindow},
     settled_cluster::ClusterStateTracker,
 };
 use crate::{clock::Clock as _, telemetry::memory_warnings::CLEAR_BELOW_PERCENT};
@@ -38,7 +38,7 @@ pub(super) async fn run(node: Weak<Node>, rng_seed: u64) {
         // Do not keep the node alive during the sleep.
         let local = Arc::clone(&node.local);
         drop(node);
-        maintenance.schedule.planned_wakeup = Some(sleep(&local, window).await);
+        maintenance.schedule.sleep(&local, window).await;
     }
 }
 
@@ -81,8 +81,15 @@ impl Maintenance {
         self.slack.handle_delay(now, lateness);
         if lateness >= OVERLOAD_DELAY {
             self.recovered_at = now.saturating_add(RECOVERED_AFTER);
+            self.schedule.is_idle = false;
         }
-        node.local.detect_throttling(now, &node.routes);
+        // A larger cluster finds a partition by its routine pings, so a tick there does not skip a full run.
+        self.schedule.is_idle &=
+            node.routes.load().view.members.len() <= MAX_PEERS_WATCHED_BY_PROBES;
+        // This reads a file, which would be most of the work of a punctual tick.
+        if !self.schedule.is_idle || self.schedule.is_full_run_due(now) {
+            node.local.detect_throttling(now, &node.routes);
+        }
         self.pauses.heartbeat(node, now);
         let mut next_send = self.send_counters(node, now);
         // A pong does not wake this task.
@@ -90,18 +97,18 @@ impl Maintenance {
             next_send = Some(now);
         }
 
-        let mut is_idle = false;
+        self.schedule.is_idle &= next_send != Some(now);
         if self.schedule.is_full_run_due(now) {
             let has_link_work = self.check_links(node, now);
             let elapsed = now.saturating_sub(self.schedule.last_full_run);
             self.do_housekeeping(node, now, elapsed);
             self.schedule.last_full_run = now;
-            is_idle = !has_link_work && self.schedule.was_woken_by_timer(now);
+            self.schedule.is_idle = !has_link_work && self.schedule.was_woken_by_timer(now);
         }
         if self.schedule.is_busy(now) {
             node.local.activity.expect_timed_run();
         }
-        self.schedule.next_window(now, next_send, is_idle)
+        self.schedule.next_window(now, next_send)
     }
 
     /// Sends changed counters to their replicas. Returns the time of the next send, if that is known.
@@ -121,6 +128,7 @@ impl Maintenance {
         }
         // A node without peers is stable as soon as it has restored its counters, so do not wait for a full run.
         self.cluster_state.update_if_alone(node, now);
+        node.local.store.gather_due(now);
         has_work_left |= node.replication.send(&mut self.send_buffer);
 
         if has_counter_changed || !node.local.unreported.reports().is_all_acknowledged() {

@@ -195,6 +195,16 @@ impl LastHeard for LinkEvidence {
         }
     }
 
+    fn handle_missed_probe(&self, node: &NodeId) {
+        let now = self.clock.now();
+        let routes = self.routes.load();
+        if let Some(link) = routes.link_to(node)
+            && may_skip_routine_ping(&link.health(), routes.view.members.len(), now)
+        {
+            link.ping_if_due(now);
+        }
+    }
+
     fn silence(&self, node: &NodeId) -> Option<Nanos> {
         let health = self.routes.load().link_to(node)?.health();
         Some(health.silence(self.clock.now()))
@@ -213,6 +223,11 @@ const WITNESSES: usize = 4;
 const ROUTINE_INTERVAL: Nanos = Nanos::from_millis(200);
 /// A peer that was pinged within this time gets no routine ping, and none out of turn either.
 const PER_PEER_INTERVAL: Nanos = Nanos::from_millis(900);
+/// The same for routine pings of a nearby peer that responds. Gossip's probes watch the path to it meanwhile.
+const HEALTHY_PEER_INTERVAL: Nanos = Nanos::from_millis(4_900);
+/// With so few peers, a node in a minority has lost them all, so its next probe fails. With more, probes alone would
+/// reveal a partition later than pings do.
+pub(super) const MAX_PEERS_WATCHED_BY_PROBES: usize = 2;
 /// After a change of placement, this many peers are asked for theirs out of turn. If every member asked all others, the
 /// cost of a change would grow with the square of the cluster's size.
 const PLACEMENT_SAMPLE: usize = 4;
@@ -226,7 +241,8 @@ const FETCH_INTERVAL: Nanos = Nanos::from_millis(1_500);
 /// Chooses which peers to ping. Pinging them all would be too costly in a large cluster, so there are four rules:
 ///
 /// - When a peer stops replying, others are pinged at once, to learn whether this node is the one that is cut off.
-/// - *Routine* pings go to one peer after another, and keep the measured round trips current.
+/// - *Routine* pings go to one peer after another, and keep the measured round trips current. In a small cluster they
+///   are rare while the peers reply to gossip's probes, and a peer that misses a probe is pinged at once.
 /// - A peer on a detour is pinged out of turn, since that path is in doubt.
 /// - A pong carries *fingerprints*: hashes of the peer's policies and of its placement. A peer whose last pong differed
 ///   from this node has *diverged*, and is asked again out of turn. For the placement, a sample suffices.
@@ -283,7 +299,8 @@ impl Pinger {
                 peer.link.ping(now);
             } else if now >= self.converged_at && self.has_diverged(peer, own) {
                 diverged.push(peer);
-            } else {
+            } else if congestion.late > 0 || !may_skip_routine_ping(&peer.health, peers.len(), now)
+            {
                 routine.push(peer);
             }
         }
@@ -335,6 +352,13 @@ impl Pinger {
                 .saturating_add(node.local.activity.congestion().peer_backoff());
         }
     }
+}
+
+fn may_skip_routine_ping(health: &Health, peers: usize, now: Nanos) -> bool {
+    peers <= MAX_PEERS_WATCHED_BY_PROBES
+        && health.silent_since.is_none()
+        && health.round_trips.is_short()
+        && now < health.last_ping.saturating_add(HEALTHY_PEER_INTERVAL)
 }
 
 /// Pings the least recently pinged peer, and another whose round trip is unconfirmed or too long.

@@ -8,7 +8,12 @@
 //! | When a change is due for replication | Always |
 //! | At the next multiple of 50 ms | In the last 300 ms, a counter changed or counts sent to an owner were unacknowledged |
 //! | 100 ms after the last full run | The node is not idle |
-//! | 500 ms after the last full run | The node is idle: no event woke that run, and no link is in trouble |
+//! | 500 ms after the last full run | The node is idle: only timers have woken the task, punctually, and no link is in trouble |
+//!
+//! In a cluster of over three, any wakeup at least 100 ms after the last full run starts another.
+//!
+//! The 50 ms timer also runs under light load, where it costs more than the checks. It is the heartbeat that reveals a
+//! stall: after a longer sleep, a node could miss one in which its standbys have admitted checks.
 
 use tokio::time::{sleep_until, timeout_at};
 use tollgate_cluster::PING_INTERVAL;
@@ -28,9 +33,11 @@ const BUSY_INTERVAL: Nanos = Nanos::from_millis(50);
 #[derive(Debug, Default)]
 pub(super) struct Schedule {
     /// When the timer of the last sleep was to fire; `None` in the first run.
-    pub(super) planned_wakeup: Option<Nanos>,
+    planned_wakeup: Option<Nanos>,
     pub(super) last_full_run: Nanos,
     busy_until: Nanos,
+    /// Set by a full run, and cleared by anything that may need the next one soon.
+    pub(super) is_idle: bool,
 }
 
 /// The task sleeps until `deadline`. An event wakes it sooner, but not before `not_before`.
@@ -58,20 +65,18 @@ impl Schedule {
     }
 
     pub(super) fn is_full_run_due(&self, now: Nanos) -> bool {
-        now >= self.last_full_run.saturating_add(FULL_RUN_INTERVAL)
+        now >= self.next_full_run()
     }
 
-    pub(super) fn next_window(
-        &self,
-        now: Nanos,
-        next_send: Option<Nanos>,
-        is_idle: bool,
-    ) -> WakeWindow {
-        let full_run_interval = match is_idle {
+    fn next_full_run(&self) -> Nanos {
+        self.last_full_run.saturating_add(match self.is_idle {
             true => IDLE_FULL_RUN_INTERVAL,
             false => FULL_RUN_INTERVAL,
-        };
-        let mut deadline = self.last_full_run.saturating_add(full_run_interval);
+        })
+    }
+
+    pub(super) fn next_window(&self, now: Nanos, next_send: Option<Nanos>) -> WakeWindow {
+        let mut deadline = self.next_full_run();
         if let Some(next_send) = next_send {
             deadline = deadline.min(next_send);
         }
@@ -85,19 +90,20 @@ impl Schedule {
             deadline: deadline.max(not_before),
         }
     }
-}
 
-/// Sleeps as `window` says, and returns the time for which it set its last timer.
-///
-/// The pause detector is told of each timer, or it would take the sleep for a pause of the process.
-pub(super) async fn sleep(local: &LocalNode, window: WakeWindow) -> Nanos {
-    let clock = &local.clock;
-    local.pause.expect_sleep_until(window.deadline);
-    drop(timeout_at(clock.instant(window.deadline), local.activity.woken()).await);
-    if clock.now() >= window.not_before {
-        return window.deadline;
+    /// Sleeps as `window` says.
+    ///
+    /// The pause detector is told of each timer, or it would take the sleep for a pause of the process.
+    pub(super) async fn sleep(&mut self, local: &LocalNode, window: WakeWindow) {
+        let clock = &local.clock;
+        self.planned_wakeup = Some(window.deadline);
+        local.pause.expect_sleep_until(window.deadline);
+        let event = timeout_at(clock.instant(window.deadline), local.activity.woken()).await;
+        self.is_idle &= event.is_err();
+        if clock.now() < window.not_before {
+            self.planned_wakeup = Some(window.not_before);
+            local.pause.expect_sleep_until(window.not_before);
+            sleep_until(clock.instant(window.not_before)).await;
+        }
     }
-    local.pause.expect_sleep_until(window.not_before);
-    sleep_until(clock.instant(window.not_before)).await;
-    window.not_before
 }

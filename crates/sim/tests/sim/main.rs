@@ -26,6 +26,7 @@ mod fleet;
 mod host_pause;
 mod late_replies;
 mod ledger;
+mod light_load;
 mod mass_failure;
 mod mesh;
 mod mutants;

@@ -111,6 +111,14 @@ impl Outbox {
         self.due_overflowed |= !try_push(&mut self.due, hash, bounds);
     }
 
+    /// Brings the shard's deadline forward to `now`.
+    pub(super) fn make_due(&mut self, now: Nanos) {
+        if self.has_due() {
+            self.deadline = self.deadline.min(now);
+            self.signals.signal_due_at(self.shard, self.deadline);
+        }
+    }
+
     /// Queues a key to be sent at once.
     pub(in crate::store) fn push_urgent(&mut self, hash: u64, bounds: QueueBounds) {
         let was_empty = self.urgent.is_empty();

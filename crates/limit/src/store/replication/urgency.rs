@@ -106,6 +106,22 @@ mod tests {
     }
 
     #[test]
+    fn a_few_changes_leave_with_the_oldest_and_many_keep_their_deadlines() {
+        let at = |millis| NOW.saturating_add(Nanos::from_millis(millis));
+        for (shards, sent) in [(64, 64), (65, 1)] {
+            let store = store_of(1);
+            for shard in 0..shards {
+                let ask = ask(key_in_shard(shard, 1), per_minute(320), 1);
+                store.decide(at(shard.min(1) * 200), &ask, Mode::Consume);
+            }
+            for (millis, sent) in [(249, 0), (250, sent)] {
+                store.gather_due(at(millis));
+                assert_eq!(due(&store, at(millis)).len(), sent);
+            }
+        }
+    }
+
+    #[test]
     fn a_counter_is_urgent_once_a_large_part_of_its_limit_is_unsent() {
         let store = store_of(1);
         let wide = ask(key(1), per_minute(320), 1);

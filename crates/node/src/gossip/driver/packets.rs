@@ -45,6 +45,9 @@ pub(super) fn handle_packet(
     if let Err(error) = local.swim.handle_packet(packet) {
         tracing::debug!(node_id = %source.node, %error, "ignored a gossip packet");
     }
+    if let Message::Ack(probe_number) = header.message {
+        local.swim.handle_ack(&header.src, probe_number);
+    }
     announce_if_outdated(local, &header);
 }
 

@@ -38,6 +38,8 @@ pub(super) struct Swim {
     timers: Timers,
     /// The periodic gossip timer, parked while there are no updates to spread.
     parked_gossip_timer: Option<Timer<Gossiped>>,
+    /// The number of the latest probe.
+    probe_number: Option<u8>,
     /// The number of members for which foca is configured.
     cluster_size: usize,
     isolation: IsolationDetector,
@@ -87,6 +89,7 @@ impl Swim {
             outbox: AccumulatingRuntime::new(),
             timers: Timers::default(),
             parked_gossip_timer: None,
+            probe_number: None,
             cluster_size: 1,
             isolation: IsolationDetector::new(now),
             data_plane,
@@ -148,6 +151,15 @@ impl Swim {
 
     pub(super) fn handle_packet(&mut self, packet: &[u8]) -> Result<(), foca::Error> {
         self.foca.handle_data(packet, &mut self.outbox)
+    }
+
+    /// Ends the wait for a probe's ack, which saves a wakeup. foca needs the timer even so, and ignores it after an ack.
+    pub(super) fn handle_ack(&mut self, sender: &Gossiped, probe_number: u8) {
+        if self.probe_number == Some(probe_number)
+            && let Some(timer) = self.timers.take_indirect_probe(sender)
+        {
+            self.fire(timer);
+        }
     }
 
     /// Applies member states that did not arrive by gossip.
@@ -248,6 +260,10 @@ impl Swim {
             } else if matches!(timer, Timer::PeriodicGossip(_)) && !self.has_updates() {
                 self.parked_gossip_timer = Some(timer);
             } else {
+                if let Timer::SendIndirectProbe { probed_id, .. } = &timer {
+                    self.data_plane
+                        .handle_missed_probe(&probed_id.identity().node);
+                }
                 return Some(timer);
             }
         }
@@ -335,13 +351,16 @@ impl Swim {
 
     /// Returns the packet as it may be sent, or `None` to drop it.
     fn screen_packet(
-        &self,
+        &mut self,
         now: Nanos,
         own: &Identity,
         to: Identity,
         mut bytes: Bytes,
     ) -> Option<Packet> {
         let message = message_of(&bytes);
+        if let Some(Message::Ping(number)) = message {
+            self.probe_number = Some(number);
+        }
         // foca also contacts down members, which may include an earlier identity of this node.
         let is_to_self = to.node == own.node || to.address() == own.address();
         // foca sends `TurnUndead` ("you are down") at the end of every suspicion, even one that was refuted.

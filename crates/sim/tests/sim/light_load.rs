@@ -1,0 +1,188 @@
+//! An idle or lightly loaded cluster sends few packets, and still replicates and notices faults in time.
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::time::sleep;
+use tollgate_node::{Node, Timeouts};
+use tollgate_sim::{
+    Process, Simulation,
+    rig::{Rig, Seat, Settings},
+};
+
+use crate::{
+    asking::{HOUR, ask, limit, window},
+    cluster::{Cluster, wait_until},
+};
+
+/// So many that a charge of one unit is not urgent.
+const UNITS: u64 = 1_000_000;
+const SECOND: Duration = Duration::from_secs(1);
+/// The index of the node that can stall.
+const STALLED: usize = 2;
+/// The keys that are spent during each stall.
+const SPENT: usize = 4;
+
+const fn millis(count: u64) -> Duration {
+    Duration::from_millis(count)
+}
+
+fn run<T>(scenario: impl AsyncFnOnce(&Cluster, &Process) -> T) -> T {
+    let run = Simulation::run_with_process(131, async |simulation, process| {
+        let settings = Settings {
+            limits: vec![limit("user", UNITS, window(HOUR))],
+            timeouts: Timeouts::adaptive(),
+            spans: None,
+        };
+        let rig = Rig::new(simulation, settings).unwrap();
+        rig.start_all(2).unwrap();
+        let context = process.handle().enter();
+        rig.start(Seat(3)).unwrap();
+        drop(context);
+        sleep(15 * SECOND).await;
+        let nodes = rig.nodes().into_iter().map(|(_, node)| node).collect();
+        scenario(&Cluster { rig, nodes }, process).await
+    });
+    run.unwrap().output
+}
+
+/// Charges a key of each node in turn through the first node, a different one each time.
+fn start_load(cluster: &Cluster, rate: u32) {
+    let keys =
+        Vec::from_iter((0..300).map(|number| cluster.value_at(number % 3, "user", 100 * number)));
+    let entry = Arc::clone(&cluster.nodes[0]);
+    tokio::spawn(async move {
+        for key in keys.into_iter().cycle() {
+            tokio::spawn(is_admitted_unmarked(Arc::clone(&entry), key, 1));
+            sleep(SECOND / rate).await;
+        }
+    });
+}
+
+async fn is_admitted_unmarked(node: Arc<Node>, key: String, units: u64) -> bool {
+    let decision = ask(&node, &[("user", &key)], units).await;
+    decision.is_allowed() && !decision.is_degraded()
+}
+
+/// Spends keys through the first node, all through a stall of their owner. Meanwhile the owner's own clients check them
+/// too. Returns how many of those checks the owner admits again, unmarked, when it resumes.
+async fn readmitted(
+    cluster: &Cluster,
+    process: &Process,
+    stall: Duration,
+    first_key: usize,
+) -> usize {
+    let check_all = async {
+        let mut checks = Vec::new();
+        for number in 0..SPENT {
+            let key = cluster.value_at(STALLED, "user", first_key + 100 * number);
+            let [entry, owner] = [0, STALLED].map(|node| Arc::clone(&cluster.nodes[node]));
+            let retry = process
+                .handle()
+                .spawn(is_admitted_unmarked(owner, key.clone(), UNITS));
+            let spend =
+                tokio::spawn(
+                    async move { ask(&entry, &[("user", &key)], UNITS).await.is_allowed() },
+                );
+            checks.push((spend, retry));
+            sleep(stall / 5).await;
+        }
+        checks
+    };
+    let ((), checks) = tokio::join!(biased; process.stall(stall), check_all);
+    let mut count = 0;
+    for (spend, retry) in checks {
+        let is_readmitted = retry.await.unwrap();
+        count += usize::from(spend.await.unwrap() && is_readmitted);
+    }
+    count
+}
+
+/// The 50 ms heartbeat reveals every stall of over 300 ms, whenever it begins. Shorter ones need not be marked.
+#[test]
+fn stalls_under_light_load_admit_no_more_unmarked() {
+    const STALLS_MS: [u64; 6] = [100, 200, 310, 400, 500, 1_000];
+    const PHASES: u64 = 6;
+    for rate in [20, 200] {
+        let counts = run(async |cluster, process| {
+            start_load(cluster, rate);
+            let mut counts = STALLS_MS.map(|_| 0);
+            let mut first_key = 1_000_000;
+            for (count, stall) in counts.iter_mut().zip(STALLS_MS) {
+                for phase in 0..PHASES {
+                    sleep(millis(2_000 + 43 * phase)).await;
+                    first_key += 1_000;
+                    *count += readmitted(cluster, process, millis(stall), first_key).await;
+                }
+            }
+            counts
+        });
+        assert_eq!(counts[2..], [0; 4], "at {rate} a second: {counts:?}");
+    }
+}
+
+#[test]
+fn every_change_is_replicated_within_250_ms() {
+    for rate in [20, 200] {
+        run(async |cluster, _| {
+            let entry = &cluster.nodes[0];
+            let replicas = || {
+                cluster.nodes[1..]
+                    .iter()
+                    .map(|node| node.report().store.foreign)
+                    .sum::<u64>()
+            };
+            let start = entry.now();
+            let mut charged_at = Vec::new();
+            for tick in 0..3_000_u64 {
+                if tick % (1_000 / rate) == 0 && tick < 2_500 {
+                    let key = cluster.value_at(0, "user", 100 * charged_at.len());
+                    assert!(is_admitted_unmarked(Arc::clone(entry), key, 1).await);
+                    charged_at.push(entry.now().saturating_sub(start).ceil_millis());
+                }
+                sleep(millis(1)).await;
+                // The network and the timers add a few milliseconds.
+                let now = entry.now().saturating_sub(start).ceil_millis();
+                let due = charged_at.iter().filter(|at| **at + 255 <= now).count();
+                assert!(
+                    replicas() >= due as u64,
+                    "{} of {due} at {now} ms",
+                    replicas()
+                );
+            }
+        });
+    }
+}
+
+#[test]
+fn a_quiet_cluster_sends_few_packets() {
+    for (rate, most) in [(0, 26), (20, 98), (200, 400)] {
+        let per_second = run(async |cluster, _| {
+            if rate > 0 {
+                start_load(cluster, rate);
+            }
+            let sent = || cluster.rig.network().trace().sent();
+            let before = sent();
+            sleep(10 * SECOND).await;
+            (sent() - before) / 10
+        });
+        assert!(per_second <= most, "{per_second} at {rate} checks a second");
+    }
+}
+
+/// Pings are rare on an idle node, so a missed gossip probe has to start them.
+#[test]
+fn an_idle_node_soon_notices_that_it_is_cut_off() {
+    for phase in 0..8 {
+        let took = run(async |cluster, _| {
+            sleep(millis(630 * phase)).await;
+            let (network, node) = (cluster.rig.network(), &cluster.nodes[0]);
+            for peer in [1, 2] {
+                network.block_both(cluster.address(0), cluster.address(peer));
+            }
+            let start = network.now();
+            wait_until("the minority", || node.connectivity().minority).await;
+            network.now() - start
+        });
+        assert!(took <= millis(1_750), "{took:?} in phase {phase}");
+    }
+}
