@@ -81,6 +81,7 @@ data:
     policies = "/etc/tollgate/policies/policies.toml"
     seeds = ["dns:tollgate.tollgate.svc:7601"]
     max_memory_mb = 256
+    workers = 1
 
     http.listen = "0.0.0.0:7600"
     # Checks need no authentication. Operator calls need this token.
