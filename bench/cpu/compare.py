@@ -11,6 +11,7 @@ import re
 import secrets
 import shutil
 import socket
+import ssl
 import subprocess
 import tempfile
 import time
@@ -124,8 +125,11 @@ class Server:
     def request_for(self, key: int) -> bytes:
         return self.request.replace(KEY, f"10.{100 + key // 10000}.{100 + key // 100 % 100}.{100 + key % 100}").encode()
 
+    def connect(self) -> socket.socket:
+        return socket.create_connection(("127.0.0.1", self.port))
+
     def send(self, key: int) -> bytes:
-        with socket.create_connection(("127.0.0.1", self.port)) as connection:
+        with self.connect() as connection:
             connection.sendall(self.request_for(key))
             return self.receive(connection)
 
@@ -141,7 +145,7 @@ class Server:
     def latencies(self, rate: int) -> Iterator[float]:
         """Half a second on one connection, in microseconds. A check that is sent late counts from when it was due."""
         requests = [self.request_for(random.randrange(self.keys)) for _ in range(rate // 2)]
-        with socket.create_connection(("127.0.0.1", self.port)) as connection:
+        with self.connect() as connection:
             due = time.perf_counter() + 0.005
             for request in requests:
                 while time.perf_counter() < due:
@@ -155,18 +159,32 @@ class Server:
 
 
 class Redis(Server):
+    client_options: tuple[str, ...] = ()
+
     def saturate(self, seconds: int) -> int:
-        servers.redis_client("redis-cli", self.port, "CONFIG", "RESETSTAT")
+        servers.redis_client("redis-cli", self.port, *self.client_options, "CONFIG", "RESETSTAT")
         # redis-benchmark has no time limit of its own.
         command = f"timeout {seconds} redis-benchmark -h 127.0.0.1 -p {self.port} -c {CONNECTIONS} -r {self.keys} -n {LIMIT}"
-        arguments = [*command.split(), *self.request.replace(KEY, "__rand_int__").split()]
+        arguments = [*command.split(), *self.client_options, *self.request.replace(KEY, "__rand_int__").split()]
         subprocess.run(servers.pinned(servers.CPUS[-1:], *arguments), capture_output=True, check=False)
-        statistics = " ".join(servers.redis_client("redis-cli", self.port, "INFO", "commandstats"))
+        statistics = " ".join(servers.redis_client("redis-cli", self.port, *self.client_options, "INFO", "commandstats"))
         name = self.request.split()[0].lower()
         return int(re.findall(rf"cmdstat_{name}:calls=(\d+)\S*failed_calls=0", statistics)[0])
 
     def is_admission(self, response: bytes) -> bool:
         return response.startswith((b":", b"*"))
+
+
+class TlsRedis(Redis):
+    """Its clients do not verify the certificate, which makes no difference to the server."""
+
+    client_options = ("--tls", "--insecure")
+
+    def connect(self) -> socket.socket:
+        context = ssl.create_default_context()
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
+        return context.wrap_socket(super().connect())
 
 
 @dataclass
@@ -201,7 +219,7 @@ def redis() -> Iterator[Server]:
 
 @contextmanager
 def increx(replicas: int = 0) -> Iterator[Server]:
-    """A fixed window, with the command that Redis has for it."""
+    """The cheapest Redis: a fixed window with the command that Redis has for it, in plaintext, and nothing on disk."""
     with ExitStack() as stack:
         pid, port = stack.enter_context(servers.redis(REDIS_8_8, "--repl-diskless-sync-delay", "0"))
         pids = [pid]
@@ -210,6 +228,29 @@ def increx(replicas: int = 0) -> Iterator[Server]:
             servers.wait_until(partial(has_synchronised, replica))
             pids.append(pid)
         yield Redis(pids, port, f"INCREX {KEY} BYINT 1 UBOUND {LIMIT} EX 60 ENX\r\n")
+
+
+@contextmanager
+def like_for_like(replicas: int = 0) -> Iterator[Server]:
+    """A Redis that does a node's job: a sliding window, TLS on the network, and an append-only file synced each second."""
+    with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
+        certificate, key = f"{folder}/redis.pem", f"{folder}/redis.key"
+        generate = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=localhost"
+        servers.load(*generate.split(), "-out", certificate, "-keyout", key)
+        options = [
+            *("--tls-cert-file", certificate, "--tls-key-file", key, "--tls-ca-cert-file", certificate),
+            *("--tls-auth-clients", "no", "--tls-replication", "yes", "--repl-diskless-sync-delay", "0"),
+            *("--appendonly", "yes", "--appendfsync", "everysec"),
+        ]
+        tls_port = servers.free_port()
+        pid, port = stack.enter_context(servers.redis(REDIS_8_8, *options, "--tls-port", str(tls_port)))
+        pids = [pid]
+        for _ in range(replicas):
+            pid, replica = stack.enter_context(servers.redis(REDIS_8_8, *options, "--replicaof", "127.0.0.1", str(tls_port)))
+            servers.wait_until(partial(has_synchronised, replica))
+            pids.append(pid)
+        [script] = servers.redis_client("redis-cli", port, "SCRIPT", "LOAD", REDIS_SCRIPT)
+        yield TlsRedis(pids, tls_port, f"EVALSHA {script} 1 {KEY} {LIMIT} 60\r\n")
 
 
 def has_synchronised(replica: int) -> bool:
@@ -309,6 +350,10 @@ def comparisons(binary: str) -> dict[str, dict[str, tuple[Side, Side]]]:
         "Redis 8.8's INCREX": {
             "One node, beside one Redis": (increx, plain),
             "Three nodes, beside a primary and a replica": (partial(increx, 1), partial(plain, 3)),
+        },
+        "Redis 8.8 with TLS, a sliding-window script and an append-only file": {
+            "One node, beside one like-for-like Redis": (like_for_like, plain),
+            "Three nodes, beside a like-for-like pair": (partial(like_for_like, 1), partial(plain, 3)),
         },
         "a plain check": {
             "A scoped token": (plain, partial(with_scoped_token, binary)),

@@ -8,7 +8,6 @@ cost, and the rate 0 shows that cost for each second. Requires Linux and `.ci/in
 import argparse
 import random
 import re
-import socket
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -50,7 +49,7 @@ def send(group: list[Server], rate: int, seconds: int) -> list[float]:
     """Returns each check's latency in microseconds."""
     latencies, start = [], time.perf_counter()
     with ExitStack() as stack:
-        connections = [stack.enter_context(socket.create_connection(("127.0.0.1", server.port))) for server in group]
+        connections = [stack.enter_context(server.connect()) for server in group]
         for number in range(rate * seconds):
             server, connection = group[number % len(group)], connections[number % len(group)]
             request = server.request_for(random.randrange(server.keys))
@@ -76,8 +75,10 @@ def measure(group: list[Server], rate: int, seconds: int) -> list[float]:
 def sides(options: argparse.Namespace) -> dict[str, Side]:
     found: dict[str, Side] = {
         "throttlecrab": partial(single, compare.throttlecrab),
-        "Redis": partial(single, compare.increx),
-        "Redis and a replica": partial(single, partial(compare.increx, 1)),
+        "Redis's INCREX": partial(single, compare.increx),
+        "Redis's INCREX and a replica": partial(single, partial(compare.increx, 1)),
+        "Like-for-like Redis": partial(single, compare.like_for_like),
+        "Like-for-like Redis and a replica": partial(single, partial(compare.like_for_like, 1)),
     }
     for name, count in [("One node", 1), ("Three nodes", 3)]:
         found[name] = partial(nodes, options.binary, count, options.cpus)

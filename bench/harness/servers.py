@@ -7,7 +7,7 @@ import socket
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -87,12 +87,12 @@ def dev(binary: str, *arguments: str, cpus: int = 1) -> Iterator[Cluster]:
 
 
 @contextmanager
-def with_quota(binary: str, nodes: int, cpus: int = 1, text: str = POLICIES) -> Iterator[Cluster]:
+def with_quota(binary: str, nodes: int, cpus: int = 1, text: str = POLICIES, options: Sequence[str] = ()) -> Iterator[Cluster]:
     """A `tollgate dev` cluster with these policies."""
     with tempfile.NamedTemporaryFile("w", suffix=".toml") as policies:
         policies.write(text)
         policies.flush()
-        with dev(binary, f"--nodes={nodes}", f"--policies={policies.name}", cpus=cpus) as cluster:
+        with dev(binary, f"--nodes={nodes}", f"--policies={policies.name}", *options, cpus=cpus) as cluster:
             yield cluster
 
 
@@ -124,11 +124,15 @@ class Node:
                 process.terminate()
 
 
+def free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        return free.getsockname()[1]
+
+
 @contextmanager
 def listening(*command: str) -> Iterator[tuple[int, int]]:
     """Appends a free port to the command and waits until it accepts. Yields the process id and the port."""
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = free_port()
     with running(*command, str(port)) as process:
         deadline = time.monotonic() + 30
         while True:
@@ -143,7 +147,7 @@ def listening(*command: str) -> Iterator[tuple[int, int]]:
 
 @contextmanager
 def redis(program: str = "redis-server", *options: str) -> Iterator[tuple[int, int]]:
-    """Redis without persistence."""
+    """Redis, without persistence unless the options turn it on."""
     with (
         tempfile.TemporaryDirectory() as folder,
         listening(program, *options, "--bind", "127.0.0.1", "--save", "", "--dir", folder, "--port") as server,
