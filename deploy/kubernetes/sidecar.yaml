@@ -153,7 +153,7 @@ spec:
         tollgate/cluster: prod
       annotations:
         kubectl.kubernetes.io/default-container: service
-        checksum/node: "8be582214b14282b"
+        checksum/node: "3922b719cebbe668"
     spec:
       automountServiceAccountToken: false
       # Covers 30 s for the service, which stops first, and up to 10 s of handoff.
