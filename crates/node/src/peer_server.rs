@@ -19,7 +19,7 @@ mod stream;
 #[cfg(test)]
 mod tests;
 
-use std::sync::{Arc, atomic::AtomicU64};
+use std::sync::{Arc, Weak, atomic::AtomicU64};
 
 use arc_swap::ArcSwap;
 use quinn::{Connection, RecvStream, SendStream};
@@ -58,7 +58,8 @@ pub(crate) struct PeerServer {
     pub(crate) policies_fingerprint: AtomicU64,
     pub(crate) view: Arc<ArcSwap<View>>,
     pub(crate) routes: Arc<RouteTable>,
-    pub(crate) router: Arc<AdjustmentRouter>,
+    /// Weak, because the router keeps gossip running, and a peer's stream can outlive the node.
+    pub(crate) router: Weak<AdjustmentRouter>,
     pub(crate) operator_state: Arc<OperatorState>,
     pub(crate) statuses: Arc<StatusBoard>,
     /// Passes newly seen nodes and connections to gossip.

@@ -159,6 +159,10 @@ pub(super) fn refund_local(shard: &mut Shard, now: Nanos, ask: &Ask, refund: Cha
     let before = sum::local_usage(shard, shard.clock(now), id, &ask.rule);
     let cost = Cost::new(before).map_or(ask.cost, |local| local.min(ask.cost));
     apply(shard, now, &Ask { cost, ..*ask }, refund, NO_PERMIT);
+    // What a bucket keeps of that cost may have drained. Its usage rounds that up, and the owner must not refund it.
+    if id.identity.is_bucket() {
+        return rest_of(ask.cost, cost.units());
+    }
     let after = sum::local_usage(shard, shard.clock(now), id, &ask.rule);
     rest_of(ask.cost, before.saturating_sub(after))
 }

@@ -288,7 +288,7 @@ impl SharedState {
         adjuster: &Adjuster,
     ) -> PeerServer {
         PeerServer {
-            router: Arc::clone(&adjuster.router),
+            router: Arc::downgrade(&adjuster.router),
             statuses: Arc::clone(&self.statuses),
             introductions: self.control.introductions(),
             local: Arc::clone(&self.local),

@@ -38,7 +38,9 @@ impl AdjustmentHistory {
         let (now, number, is_late) = (arrival.now, arrival.number, arrival.is_late);
         let local = &server.local;
         let destination = Destination::of(local, adjustment);
-        let may_adopt = server.router.may_undo_fallback_charge(adjustment);
+        let router = server.router.upgrade();
+        let adopter = router.filter(|router| router.may_undo_fallback_charge(adjustment));
+        let may_adopt = adopter.is_some();
         // Held to the end, so that a duplicate is not acknowledged before the adjustment is applied.
         let mut outcomes = self.outcomes.lock();
         let can_apply = (destination != Destination::OtherNode || may_adopt) && !is_late;
@@ -62,8 +64,8 @@ impl AdjustmentHistory {
             }
             Destination::Store | Destination::OtherNode => false,
         };
-        if !is_applied && may_adopt {
-            server.router.adopt(now, &server.routes.load(), *adjustment);
+        if let Some(router) = adopter.filter(|_| !is_applied) {
+            router.adopt(now, &server.routes.load(), *adjustment);
         } else if !is_applied {
             // The key has just begun to move or its charge is missing, so record the number as refused after all.
             outcomes.mark_refused(number);

@@ -19,6 +19,7 @@ use tokio::{
     task::JoinSet,
     time::{sleep, timeout},
 };
+use tollgate_cluster::Cause;
 use tollgate_limit::{
     Action, ActionError, AlgorithmSpec, Cost, LimitSpec, Nanos, ReceiptTerms, Usage, UsageItem,
 };
@@ -48,10 +49,10 @@ fn a_stall_leaves_every_counter_exact() {
     }
 }
 
-/// The node's own keys go to its fallback when it resumes. The longer stall also gets it removed from the members.
+/// The node's own keys go to its fallback when it resumes. After the longest stall, it has been removed from the members.
 #[test]
 fn calls_that_waited_through_a_stall_are_settled_and_released_at_another_node() {
-    for stall_ms in [2_000, 7_000] {
+    for stall_ms in [1_500, 2_000, 7_000] {
         let run = Simulation::run_with_process(stall_ms, async |simulation, process| {
             let (rig, entries) = start(simulation, process, 3, 3).await;
             let jobs = (0..60).flat_map(|key| {
@@ -75,7 +76,8 @@ fn calls_that_waited_through_a_stall_are_settled_and_released_at_another_node() 
                 ]
             });
             let audit = audit(&rig, process, &entries, stall_ms, jobs.collect()).await;
-            assert!(entries[2].node.report().degraded_admissions > 0);
+            let by_fallback = entries[2].node.degraded_decisions(Cause::Fallback);
+            assert!(by_fallback > 0 || stall_ms == 7_000);
             audit
         });
         let audit = run.unwrap().output;
