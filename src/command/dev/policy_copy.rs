@@ -83,7 +83,15 @@ impl PolicyCopy {
             return;
         }
         self.handled = current;
-        match read(Some(&original)).and_then(|(texts, _)| self.write(texts)) {
+        let copied = read(Some(&original)).and_then(|(texts, compiled)| {
+            // A running node rejects such a file, which it takes for a truncated one.
+            if compiled.policies.is_empty() && !original.is_dir() {
+                let message = format!("{}: contains no limits", original.display());
+                return Err(Failure::Usage(message));
+            }
+            self.write(texts)
+        });
+        match copied {
             Ok(()) => output::note(format_args!("{} changed; reloading", original.display())),
             Err(error) => output::note(format_args!("{error}\nthe nodes keep their policies")),
         }

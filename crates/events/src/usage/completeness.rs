@@ -420,6 +420,7 @@ impl Process {
         };
         let text = format!(
             "the records of {node} end at {} without a stop, but {evidence}; it crashed, or its later records are missing. \
+             After a crash, start it on its data directory, which may hold more usage, and collect its files again. \
              {OVERCHARGE}",
             show_time(until)
         );

@@ -599,7 +599,7 @@ fn row_warnings(rows: &[Row<'_>]) -> Vec<String> {
     for row in rows.iter().filter(|row| row.sum.total_units < 0) {
         warnings.extend(row.sum.last_refund.iter().map(|(time, node)| {
             format!(
-                "the sum of {} on {} in {} is negative: {}; {node} recorded its last refund or settlement at {}",
+                "the sum of {} on {} in {} is negative: {}; {node} recorded its last refund or settlement in the interval from {}",
                 row.key_name(),
                 row.key.limit,
                 row.period,

@@ -139,7 +139,7 @@ function relatedKeysCard({ attributes, value }, isFound) {
 function refusalHistoryCard({ covered_ms: covered, missing }) {
   const reasons = [...Map.groupBy(Object.keys(missing), (id) => missing[id])];
   return withId("history", element("div",
-    element("small", `Refusals are known for the last ${duration(covered)}. To keep them longer, give the limit “meter = true”, and read “refused” in “tollgate usage”.`),
+    element("small", `Refusals are known for the last ${duration(covered)}. For older ones, read “refused” in “tollgate usage”, which covers limits with “meter = true”.`),
     ...reasons.map(([reason, ids]) => element("small.trouble", `Those of ${listed(ids)} are missing: ${reason}.`))));
 }
 
