@@ -36,6 +36,8 @@ use crate::{
 /// Gossip normally removes a crashed node sooner. A standby that is still a member after this time is probably alive,
 /// and only cut off from this node. It should therefore have reported its charges to the owner.
 const STANDBY_TIMEOUT: Nanos = Nanos::from_millis(8_000);
+/// By then, a member that has vanished without leaving is listed as absent.
+const ABSENCE_KNOWN_AFTER: Nanos = Nanos::from_millis(1_000);
 /// The extra wait between tries while an owner lacks the charge to undo, which can last minutes.
 const MISSING_CHARGE_BACKOFF: Nanos = Nanos::from_millis(1_000);
 
@@ -227,7 +229,8 @@ impl AdjustmentRouter {
         room.map(|room| QueuedAdjustment { room, ..queued })
     }
 
-    /// Without the issuer, no node knows whether the owner has the charge, or ever will.
+    /// An issuer that has left has reported its charges. If it is only out of reach, no node knows whether the owner has
+    /// the charge, or ever will.
     fn redeliver_to_issuer(
         &self,
         now: Nanos,
@@ -236,15 +239,28 @@ impl AdjustmentRouter {
     ) -> Option<QueuedAdjustment> {
         let sent = self.try_issuer(now, routes, queued.envelope, Some(queued.room));
         queued.room = sent.err()?.0?;
-        if now < queued.queued_at.saturating_add(STANDBY_TIMEOUT)
-            && routes.view.phase() != Phase::Leaving
-        {
-            return Some(queued);
+        let (waited, issuer) = (now.saturating_sub(queued.queued_at), queued.envelope.boot);
+        let has_stopped = waited >= ABSENCE_KNOWN_AFTER
+            && !routes
+                .view
+                .members
+                .iter()
+                .any(|member| Some(member.boot) == issuer)
+            && !self
+                .statuses
+                .absences
+                .all(now)
+                .iter()
+                .any(|absence| absence.boot == issuer);
+        if !has_stopped {
+            if waited < STANDBY_TIMEOUT && routes.view.phase() != Phase::Leaving {
+                return Some(queued);
+            }
+            self.local.backlog.record_loss(
+                now,
+                "a change may miss its charge: the node whose fallback made it is unreachable or older",
+            );
         }
-        self.local.backlog.record_loss(
-            now,
-            "a change may miss its charge: the node whose fallback made it is gone or older",
-        );
         queued.awaits_issuer = false;
         queued.envelope.boot = None;
         self.redeliver(now, routes, queued)

@@ -81,7 +81,7 @@ pub(crate) fn add_degraded_causes(report: &mut HealthReport, node: &Node) {
         let (name, reason, end) = (cause.name(), cause.reason(), cause.end());
         let text = format!(
             "responses of {MEMBERS} are degraded, or were in the last minute, with the cause `{name}`: \
-             {reason}; the marks end {end}"
+             {reason}; such marks end {end}"
         );
         (WarningKind::Degraded.name().to_owned(), text)
     }));

@@ -323,7 +323,13 @@ impl Actions {
             .map_or(envelope, |boot| envelope.for_owner(now, boot));
         let reading =
             adjuster.deliver_and_read(deadline, update.holder, envelope, room, update.charge.rule);
-        self.after_credit(update.charge, reading).await.ok()
+        let reading = self.after_credit(update.charge, reading).await.ok()?;
+        // A later fallback must not start from the count before this change.
+        let (fallback, key) = (self.checker.fallback_counters(), adjustment.ask.key);
+        if fallback.has_last_answer(now, key) {
+            fallback.record_owner_usage(now, &update.charge, reading.verdict.used);
+        }
+        Some(reading)
     }
 
     fn after_credit(

@@ -7,7 +7,7 @@
 use std::{borrow::Cow, sync::Arc};
 
 use tollgate_cluster::{ChargeSource, Failure, LimitVerdict, OwnerResponse};
-use tollgate_limit::{DecidedBy, Nanos, NodeId, Tenants, Verdict};
+use tollgate_limit::{Algorithm, Ask, DecidedBy, Mode, Nanos, NodeId, Tenants, Verdict};
 use tollgate_wire::{
     identity::BootId,
     peer::{Decider, Route},
@@ -183,8 +183,11 @@ impl Forwarder {
             refusals.handle_answers(sent_at, now, (asks, verdicts), by.is_provisional);
         }
         for (ask, verdict) in asks.iter().zip(verdicts) {
-            self.fallback_counters
-                .record_owner_usage(now, ask, verdict.used);
+            self.fallback_counters.record_owner_usage(
+                now,
+                ask,
+                lasting_usage(&forward.params, ask, verdict),
+            );
             let response = OwnerResponse {
                 sent_at,
                 received_at: now,
@@ -193,6 +196,19 @@ impl Forwarder {
             self.credit
                 .handle_forwarded(ask, &response, by.is_provisional);
         }
+    }
+}
+
+/// The part of a key's usage that a later fallback can rely on. A client releases its permits and settles its estimate
+/// at any node, so a fallback that started from those would refuse a client that holds nothing.
+fn lasting_usage(params: &CheckParams, ask: &Ask, verdict: &Verdict) -> u64 {
+    let is_charged = params.mode == Mode::Consume && verdict.is_allowed();
+    match ask.rule.algorithm {
+        Algorithm::Concurrency(_) if verdict.is_allowed() => 0,
+        _ if is_charged && params.purpose == Purpose::Reserve => {
+            verdict.used.saturating_sub(ask.cost.units())
+        }
+        _ => verdict.used,
     }
 }
 

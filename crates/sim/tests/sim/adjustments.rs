@@ -12,8 +12,8 @@ use tollgate_sim::{LinkConditions, Simulation};
 
 use crate::{
     asking::{
-        ActionResult, HOUR, Values, acquire, act, ask, limit, permits, receipt, refund, settling,
-        used_in, window,
+        ActionResult, HOUR, Values, acquire, act, ask, limit, permits, receipt, refund, reserve,
+        settling, used_in, window,
     },
     cluster::{Cluster, wait_until},
 };
@@ -282,25 +282,73 @@ fn permits_granted_by_fallback_are_released_on_the_granting_node() {
     });
 }
 
+/// A value whose key the entry node neither owns nor replicates.
+fn remote_value(cluster: &Cluster, limit: &str) -> String {
+    let view = cluster.nodes[ENTRY].view();
+    let mut values = (0..).map(|from| cluster.value_at(OWNER, limit, from * 10));
+    let slot = |value: &str| cluster.key_and_rule(limit, value).0.slot();
+    values
+        .find(|value| view.placement.standby(slot(value)) != view.own)
+        .unwrap()
+}
+
+fn isolate_entry(cluster: &Cluster) {
+    for other in [OWNER, OTHER] {
+        let network = cluster.rig.network();
+        network.block_both(cluster.address(ENTRY), cluster.address(other));
+    }
+}
+
 #[test]
-fn a_refund_is_reported_as_lost_if_the_node_of_its_fallback_has_crashed() {
-    run(47, &[users()], async |simulation, cluster| {
+fn the_refund_of_a_fallback_is_reported_as_lost_only_if_its_node_has_not_left() {
+    for has_left in [false, true] {
+        run(47, &[users()], async |simulation, cluster| {
+            let (entry, other) = (&cluster.nodes[ENTRY], &cluster.nodes[OTHER]);
+            let user = remote_value(cluster, "user");
+            isolate_entry(cluster);
+            let decision = ask(entry, &[("user", &user)], 1).await;
+            assert_eq!(decision.limits[0].decided_by, DecidedBy::Fallback);
+            if has_left {
+                simulation.network().heal_all();
+                sleep(Duration::from_secs(5)).await;
+                entry.leave().await;
+                sleep(Duration::from_secs(5)).await;
+                assert_eq!(cluster.used(OTHER, "user", &user).await, 1);
+            }
+            act(other, &receipt(entry, &decision), Action::Refund)
+                .await
+                .unwrap();
+            sleep(Duration::from_secs(if has_left { 2 } else { 20 })).await;
+            assert_eq!(cluster.used(OTHER, "user", &user).await, 0);
+            assert_eq!(other.lost_adjustments().0, u64::from(!has_left));
+        });
+    }
+}
+
+#[test]
+fn a_fallback_does_not_start_from_what_was_released_or_settled_elsewhere() {
+    let limits = [
+        limit("job", 2, permits(HOUR)),
+        limit("key", 100, window(HOUR)),
+    ];
+    run(48, &limits, async |_simulation, cluster| {
         let (entry, other) = (&cluster.nodes[ENTRY], &cluster.nodes[OTHER]);
-        let view = entry.view();
-        let is_elsewhere = |value: &String| {
-            let slot = cluster.key_and_rule("user", value).0.slot();
-            view.placement.standby(slot) != view.own
-        };
-        let mut values = (0..).map(|from| cluster.value_at(OWNER, "user", from * 10));
-        let user = values.find(is_elsewhere).unwrap();
-        simulation.network().unplug(cluster.address(ENTRY));
-        let decision = ask(entry, &[("user", &user)], 1).await;
-        assert_eq!(decision.limits[0].decided_by, DecidedBy::Fallback);
-        act(other, &receipt(entry, &decision), Action::Refund)
+        let (job, key) = (remote_value(cluster, "job"), remote_value(cluster, "key"));
+        let (job, key) = (&[("job", &*job)], &[("key", &*key)]);
+        for permit in [acquire(entry, job).await, acquire(entry, job).await] {
+            act(other, &receipt(entry, &permit), Action::Release)
+                .await
+                .unwrap();
+        }
+        let estimate = reserve(entry, key, 60).await;
+        act(other, &receipt(entry, &estimate), settling(1))
             .await
             .unwrap();
-        sleep(Duration::from_secs(20)).await;
-        assert_eq!(other.lost_adjustments().0, 1);
+        isolate_entry(cluster);
+        for (permit, units) in [(true, true), (true, false), (false, false)] {
+            assert_eq!(acquire(entry, job).await.is_allowed(), permit);
+            assert_eq!(reserve(entry, key, 60).await.is_allowed(), units);
+        }
     });
 }
 

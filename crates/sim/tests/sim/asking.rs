@@ -4,8 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::sleep;
 use tollgate_limit::{
-    Action, ActionError, ActualCosts, AlgorithmSpec, AmendedLimit, Attributes, CallKind, Cost,
-    Decision, KeyHash, Mode, Nanos, Question, Receipt, Rule, Subject, Verdict,
+    Action, ActionError, ActualCosts, AlgorithmSpec, AmendedLimit, Attributes, CallKind,
+    CheckOptions, Cost, Decision, KeyHash, Mode, Nanos, Question, Receipt, Rule, Subject, Verdict,
 };
 use tollgate_node::{CounterUnreachable, Node};
 
@@ -46,6 +46,18 @@ fn question(call: CallKind, values: Values<'_>, units: u64) -> Question<'_> {
 /// Sends a check of this cost.
 pub(crate) async fn ask(node: &Arc<Node>, values: Values<'_>, units: u64) -> Decision {
     let checked = node.check(node.now(), &question(CallKind::Check, values, units));
+    checked.unwrap().decision().await
+}
+
+/// Reserves an estimate.
+pub(crate) async fn reserve(node: &Arc<Node>, values: Values<'_>, units: u64) -> Decision {
+    let mut options = CheckOptions::default();
+    options.is_reservation = true;
+    let checked = node.check_with(
+        node.now(),
+        &question(CallKind::Check, values, units),
+        options,
+    );
     checked.unwrap().decision().await
 }
 
