@@ -57,8 +57,9 @@ impl Client {
 async fn requests_may_be_split_anywhere() {
     let requests = post("").repeat(2);
     for capacity in [7, 4096] {
-        let mut client = Client::of_a_crowded_node(capacity);
         for split in 0..requests.len() {
+            let mut client = Client::of_a_crowded_node(capacity);
+            assert!(client.exchange(&post("")).await.starts_with(ADMITTED));
             let (first, second) = requests.split_at(split);
             let read = client.exchange(first).await + &client.exchange(second).await;
             assert_eq!(read.matches(ADMITTED).count(), 2, "at {split}: {read}");

@@ -593,7 +593,9 @@ impl World {
 
     fn report(&mut self, from: usize, to: usize) {
         self.nodes[from].is_unreported = false;
-        self.nodes[to].has_counts |= std::mem::take(&mut self.nodes[from].has_counts);
+        self.nodes[to].has_counts |= self.nodes[from].has_counts;
+        // The sender keeps its counts, but only a node with the slot can pass them on again.
+        self.nodes[from].has_counts &= self.nodes[from].slot != Slot::Absent;
     }
 
     fn receive_final(&mut self, index: usize, slot: Slot) {

@@ -140,9 +140,8 @@ async fn a_fallback_charge_is_refunded_at_the_owner_once_reported() {
         cluster.used(0, "user", &user) == 30
     })
     .await;
-    // The pause has ended by then.
-    let running = later.saturating_add(entry.config.timeouts.check_deadline.into());
-    let done = entry.act(running, bought, Action::Refund).await;
+    // The report has waited for the end of the pause.
+    let done = entry.act(entry.now(), bought, Action::Refund).await;
     assert_eq!(used_in(&done), 0);
     assert_eq!(cluster.used(0, "user", &user), 0);
 }
