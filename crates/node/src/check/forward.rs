@@ -202,13 +202,14 @@ impl Forwarder {
 /// The part of a key's usage that a later fallback can rely on. A client releases its permits and settles its estimate
 /// at any node, so a fallback that started from those would refuse a client that holds nothing.
 fn lasting_usage(params: &CheckParams, ask: &Ask, verdict: &Verdict) -> u64 {
-    let is_charged = params.mode == Mode::Consume && verdict.is_allowed();
-    match ask.rule.algorithm {
-        Algorithm::Concurrency(_) if verdict.is_allowed() => 0,
-        _ if is_charged && params.purpose == Purpose::Reserve => {
-            verdict.used.saturating_sub(ask.cost.units())
-        }
-        _ => verdict.used,
+    if !verdict.is_allowed() {
+        verdict.used
+    } else if matches!(ask.rule.algorithm, Algorithm::Concurrency(_)) {
+        0
+    } else if params.mode == Mode::Consume && params.purpose == Purpose::Reserve {
+        verdict.used.saturating_sub(ask.cost.units())
+    } else {
+        verdict.used
     }
 }
 
