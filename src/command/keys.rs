@@ -47,7 +47,7 @@ const HOW_TO_LIFT_A_BAN: &str =
 /// The fields of `GET /v1/keys` that differ between tiers.
 const TIER_FIELDS: [&str; 4] = ["limit", "remaining", "allowed", "retry_after_ms"];
 const HOW_TO_KEEP_REFUSALS: &str =
-    "for older ones, read `refused` in `tollgate usage`, which covers limits with `meter = true`";
+    "`tollgate usage` counts older refusals, for the limits that have `meter = true`";
 
 const COUNTS_MISSING: &str = "counts may be missing (`tollgate status` names the cause)";
 const NO_USAGE: &str = "this key has no usage, override or block; check its spelling and case";
