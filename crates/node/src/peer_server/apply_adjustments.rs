@@ -11,7 +11,7 @@
 //!   meanwhile. Node A tests for that before it sends the adjustment again.
 //!
 //! A *rollback*, which undoes one particular charge, can also go to a replica. And a refund whose charge may be in this
-//! node's fallback counters is accepted whoever owns the key, because it must not overtake the report of that charge.
+//! node's fallback counters is accepted even by a non-owner, because it must not overtake the report of that charge.
 
 use parking_lot::Mutex;
 use tollgate_cluster::{Acceptance, Adjustment, AdjustmentWindow, SlotState};
