@@ -436,7 +436,10 @@ pub struct ReplicaReport {
 }
 
 /// The limits that have refused a check.
-fn refusing<'a>(asks: &'a [Ask], verdicts: &'a [Verdict]) -> impl Iterator<Item = &'a Ask> {
+pub(crate) fn refusing<'a>(
+    asks: &'a [Ask],
+    verdicts: &'a [Verdict],
+) -> impl Iterator<Item = &'a Ask> {
     let each = asks.iter().zip(verdicts);
     let refuses =
         |(ask, verdict): &(&Ask, &Verdict)| ask.rule.is_enforced() && !verdict.is_allowed();

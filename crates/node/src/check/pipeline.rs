@@ -15,11 +15,12 @@
 //! Stages 1 to 4 can make a check [`Wait`] and start again, but only before it has charged anything. A check that needs
 //! no peer and no wait is decided without a future. Every check is answered within its deadline.
 
-use std::sync::Arc;
+use std::{slice, sync::Arc};
 
+use smallvec::SmallVec;
 use tollgate_cluster::CacheLookup;
 use tollgate_limit::{
-    Checking, DecidedBy, DecidedCheck, Decider, KeyHash, LimitCheck, LimitRole, Mode, Nanos,
+    Ask, Checking, DecidedBy, DecidedCheck, Decider, KeyHash, LimitCheck, LimitRole, Mode, Nanos,
     Outcome, Slots, Verdict,
 };
 
@@ -31,13 +32,13 @@ use super::{
     forward::Forwarder,
     own_counters::{decide_as_owner, empty_verdict, exact_verdict},
     probe_waiters::{Probe, SharedNegativeCache},
-    running_check::{CheckParams, Finality, RunningCheck},
+    running_check::{Asks, CheckParams, Finality, RunningCheck, tenants_of},
 };
 use crate::{
     adjustment_router::AdjustmentRouter,
     clock::Clock as _,
     fallback_counters::FallbackCounters,
-    owner::LocalNode,
+    owner::{LocalNode, refusing},
     routes::{RouteTable, Routes},
     telemetry::traffic::Traffic,
 };
@@ -108,47 +109,77 @@ impl Pipeline {
         }
     }
 
-    /// The fast path for limits that this node owns and can decide exactly, of which at most one is charged. Planning and
-    /// combining would add half to its cost. Returns false, with nothing charged, in any other situation.
+    /// The fast path for limits that this node owns and can decide exactly. Planning and combining would add half to its
+    /// cost. Returns false, with nothing charged, in any other situation.
     #[inline]
     pub(super) fn fast_path(&self, params: &CheckParams, applied: &mut [LimitCheck]) -> bool {
-        let (local, now) = (&self.local, params.now);
-        let is_charged = |limit: &&mut LimitCheck| limit.role == LimitRole::Charge;
-        // The stages handle the cases in which counts may be missing, or a peer may have taken over during a pause.
-        let needs_stages = |limit: &LimitCheck| {
-            limit.is_uncounted() || local.cause_as_owner(now, &[limit.ask()]).is_some()
+        let is_decided = match applied {
+            [] => false,
+            [only] => self.decide_one(params, only),
+            _ => self.decide_several(params, applied),
         };
-        if applied.is_empty()
-            || applied.iter_mut().filter(is_charged).count() > 1
-            || applied.iter().any(needs_stages)
-            || local.may_be_replaced(now)
-        {
-            return false;
+        if is_decided {
+            self.local.activity.mark_checked(&self.local.store);
+            self.finisher.count_in_metrics(params, applied);
         }
-        for limit in applied.iter_mut().filter(|limit| !is_charged(limit)) {
-            // A refusal leaves the other limits out of the decision, which the stages do.
-            if !self.decide_exactly(params, limit) || !limit.verdict.is_allowed() {
-                return false;
-            }
-        }
-        let charged = applied.iter_mut().find(is_charged);
-        if charged.is_some_and(|limit| !self.decide_exactly(params, limit)) {
-            return false;
-        }
-        local.activity.mark_checked(&local.store);
-        self.finisher.count_in_metrics(params, applied);
-        true
+        is_decided
     }
 
-    /// Decides one limit of the fast path. Returns false if a handoff has just closed its slot.
+    /// The stages handle the cases in which counts may be missing, or a peer may have taken over during a pause.
     #[inline]
-    fn decide_exactly(&self, params: &CheckParams, limit: &mut LimitCheck) -> bool {
+    fn needs_stages(&self, now: Nanos, asks: &[Ask]) -> bool {
+        self.local.cause_as_owner(now, asks).is_some() || self.local.may_be_replaced(now)
+    }
+
+    #[inline]
+    fn decide_one(&self, params: &CheckParams, limit: &mut LimitCheck) -> bool {
         let (store, mode) = (&self.local.store, params.mode_for(limit.role));
         let ask = limit.ask();
+        if limit.is_uncounted() || self.needs_stages(params.now, slice::from_ref(&ask)) {
+            return false;
+        }
         let Some(verdict) = store.decide_one(params.now, &ask, limit.tenant, mode, Slots::Open)
         else {
             return false;
         };
+        self.write_verdict(limit, verdict, mode);
+        true
+    }
+
+    /// Not inlined, because that slows down the check of one limit.
+    #[inline(never)]
+    fn decide_several(&self, params: &CheckParams, applied: &mut [LimitCheck]) -> bool {
+        let is_charged = |limit: &LimitCheck| limit.role == LimitRole::Charge;
+        let charged = applied.iter().filter(|limit| is_charged(limit));
+        let asks: Asks = charged.clone().map(LimitCheck::ask).collect();
+        if charged.clone().any(LimitCheck::is_uncounted) || self.needs_stages(params.now, &asks) {
+            return false;
+        }
+        let tenants = tenants_of(charged);
+        for limit in applied.iter_mut().filter(|limit| !is_charged(limit)) {
+            // A refusal leaves the other limits out of the decision, which the stages do.
+            if !self.decide_one(params, limit) || !limit.verdict.is_allowed() {
+                return false;
+            }
+        }
+        let (store, CheckParams { now, mode, .. }) = (&self.local.store, *params);
+        let mut verdicts = SmallVec::<[Verdict; 2]>::new();
+        if !store.decide_group(now, &asks, &tenants, mode, Slots::Open, &mut verdicts) {
+            return false;
+        }
+        // The store has only read the counters of a group that it refuses.
+        let mode = refusing(&asks, &verdicts)
+            .next()
+            .map_or(mode, |_| Mode::Peek);
+        let charged = applied.iter_mut().filter(|limit| is_charged(limit));
+        for (limit, verdict) in charged.zip(verdicts) {
+            self.write_verdict(limit, verdict, mode);
+        }
+        true
+    }
+
+    #[inline]
+    fn write_verdict(&self, limit: &mut LimitCheck, verdict: Verdict, mode: Mode) {
         if mode == Mode::Consume && verdict.is_allowed() {
             limit.charged = limit.cost;
         }
@@ -156,7 +187,6 @@ impl Pipeline {
         limit.verdict = limit.rule.enforce_overdraft(limit.cost, verdict);
         limit.decider = Decider::Owner;
         limit.boot = self.local.boot.0;
-        true
     }
 
     pub(super) fn run_stages(

@@ -67,11 +67,7 @@ impl RunningCheck {
 
     #[inline]
     pub(super) fn tenants(&self, limits: &[usize]) -> Tenants {
-        let tenants = limits.iter().map(|limit| self.applied[*limit].tenant);
-        match tenants.clone().any(|tenant| tenant.is_some()) {
-            true => tenants.collect(),
-            false => Tenants::new(),
-        }
+        tenants_of(limits.iter().map(|limit| &self.applied[*limit]))
     }
 
     pub(super) fn asks(&self, limits: &[usize]) -> Asks {
@@ -80,6 +76,16 @@ impl RunningCheck {
             asks.push(self.applied[*limit].ask());
         }
         asks
+    }
+}
+
+/// The tenant of each limit, or nothing if none has one.
+#[inline]
+pub(super) fn tenants_of<'a>(limits: impl Iterator<Item = &'a LimitCheck> + Clone) -> Tenants {
+    let tenants = limits.map(|limit| limit.tenant);
+    match tenants.clone().any(|tenant| tenant.is_some()) {
+        true => tenants.collect(),
+        false => Tenants::new(),
     }
 }
 

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use futures_util::FutureExt as _;
 use tollgate_cluster::ChargeSource;
 use tollgate_limit::{
-    Ask, CheckId, Cost, CounterSelection, DecidedBy, Fallback, LimitCheck, Mode, Nanos, Verdict,
+    Ask, CheckId, Cost, CounterSelection, DecidedBy, Enforcement, Fallback, LimitCheck, LimitRole,
+    Mode, Nanos, Verdict,
 };
 use tollgate_wire::peer::Route;
 
@@ -86,27 +87,48 @@ async fn a_check_whose_task_fails_uses_the_fallback() {
 }
 
 #[tokio::test]
-async fn the_local_shortcut_decides_as_the_full_pipeline_does() {
-    let cluster = Cluster::start(1, vec![limit("user", 2, Fallback::Deny)]).await;
+async fn the_fast_path_decides_as_the_stages_do() {
+    use Enforcement::{Enforced, Shadow};
+    use LimitRole::{Charge, NeedsRoom};
+
+    let sizes = [("small", 2), ("large", 3)];
+    let limits = sizes.map(|(name, size)| limit(name, size, Fallback::Deny));
+    let cluster = Cluster::start(1, limits.into()).await;
     let node = &cluster.nodes[0];
-    let (pipeline, policies, now) = (&node.checker.pipeline, node.policies(), node.now());
-    let limit = &policies.policy("default").unwrap().limits()[0];
-    let applied = |user| {
-        let selection = CounterSelection {
-            key: key_of(limit, "user", user),
-            rule: *limit.representative_rule().unwrap(),
-            cost: Cost::ONE,
+    let (pipeline, now) = (&node.checker.pipeline, node.now());
+    let cases: [&[_]; 7] = [
+        &[("small", Charge, Enforced)],
+        &[("small", NeedsRoom, Enforced)],
+        &[("small", Charge, Enforced), ("large", Charge, Enforced)],
+        &[("large", Charge, Enforced), ("small", Charge, Enforced)],
+        &[("small", Charge, Shadow), ("large", Charge, Enforced)],
+        &[("small", Charge, Enforced), ("large", NeedsRoom, Enforced)],
+        &[("small", NeedsRoom, Shadow), ("large", NeedsRoom, Enforced)],
+    ];
+    for (number, case) in cases.into_iter().enumerate() {
+        let applied = |user: &str| {
+            Vec::from_iter(case.iter().map(|&(name, role, enforcement)| {
+                let limit = cluster.limit(0, name);
+                let selection = CounterSelection {
+                    key: key_of(&limit, name, &format!("{user}{number}")),
+                    rule: *limit.representative_rule().unwrap(),
+                    cost: Cost::ONE,
+                };
+                let mut check = LimitCheck::new(&limit, selection, &node.config().node);
+                (check.role, check.rule.enforcement) = (role, enforcement);
+                check
+            }))
         };
-        LimitCheck::new(limit, selection, &node.config().node)
-    };
-    for mode in [Mode::Peek, Mode::Consume].repeat(3) {
-        let params = params(now, mode);
-        let mut short = vec![applied("a")];
-        assert!(pipeline.fast_path(&params, &mut short));
-        let full = pipeline.run_stages(params, vec![applied("b")]);
-        let mut full = full.decision().await;
-        full.limits[0].key = short[0].key;
-        assert_eq!(format!("{short:?}"), format!("{:?}", full.limits));
+        for mode in [Mode::Peek, Mode::Consume].repeat(5) {
+            let params = params(now, mode);
+            let mut fast = applied("a");
+            assert!(pipeline.fast_path(&params, &mut fast));
+            let mut staged = pipeline.run_stages(params, applied("b")).decision().await;
+            for (staged, fast) in staged.limits.iter_mut().zip(&fast) {
+                staged.key = fast.key;
+            }
+            assert_eq!(format!("{fast:?}"), format!("{:?}", staged.limits));
+        }
     }
 }
 
