@@ -36,7 +36,7 @@ use crate::adapter::NodeAdapter;
 const LOG_TARGET: &str = "tollgate::reload";
 
 /// The polling interval while the files are unchanged.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(750);
 /// The polling interval after a change, when the files may be half written.
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(250);
 // A change applies within the documented two seconds, with one of them left to load it.
