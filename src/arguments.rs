@@ -3,6 +3,7 @@
 mod compat;
 mod connection;
 mod events;
+mod help;
 mod logs;
 mod node;
 mod operator;
@@ -37,32 +38,6 @@ pub(crate) use self::{
 };
 use crate::config::{ClientTls, NodeUrl, UrlError};
 
-/// The order in `--help`: start nodes, try policies, watch a cluster, change it, and then the tools.
-const COMMAND_ORDER: [&str; 22] = [
-    "dev",
-    "node",
-    "check",
-    "follow",
-    "policies",
-    "backtest",
-    "replay",
-    "status",
-    "top",
-    "tap",
-    "events",
-    "bans",
-    "health",
-    "keys",
-    "overrides",
-    "switch",
-    "members",
-    "usage",
-    "keygen",
-    "certs",
-    "bench",
-    "completions",
-];
-
 /// The parsed command line.
 #[doc(hidden)]
 #[derive(Debug, Parser)]
@@ -78,12 +53,7 @@ pub struct CommandLine {
 
 impl CommandLine {
     pub fn parser() -> clap::Command {
-        let parser = Self::command().mut_subcommands(|command| {
-            let rank = COMMAND_ORDER
-                .iter()
-                .position(|name| *name == command.get_name());
-            command.display_order(rank.unwrap_or(COMMAND_ORDER.len()))
-        });
+        let parser = help::group_commands(Self::command());
         let json = clap::arg!(--json "Has no effect, because the output is always JSON");
         let parser = parser.mut_subcommand("overrides", |overrides| {
             overrides.mut_subcommand("export", |export| export.arg(json))

@@ -3,7 +3,7 @@
 //! A request takes at most [`CALL_TIMEOUT`] and a response has at most [`MAX_ANSWER`] bytes. Except after
 //! a 401, requests are never retried or redirected, because a check that was sent may have been counted.
 
-use std::{error::Error as StdError, time::Duration};
+use std::{error::Error as StdError, io, iter, time::Duration};
 
 use bytes::Bytes;
 use http::{Method, StatusCode, header};
@@ -189,9 +189,15 @@ impl Connection {
     }
 
     fn unreachable(&self, error: &(dyn StdError + 'static)) -> CallError {
+        let mut reason = with_advice(root_cause(error), TlsFailure::of(error));
+        let causes = iter::successors(Some(error), |error| (*error).source());
+        let mut io_errors = causes.filter_map(|cause| cause.downcast_ref::<io::Error>());
+        if io_errors.any(|error| error.kind() == io::ErrorKind::ConnectionRefused) {
+            reason.push_str("; name a running node with --to, or start one with `tollgate dev`");
+        }
         CallError::Connect {
             url: self.url.to_string(),
-            reason: with_advice(root_cause(error), TlsFailure::of(error)),
+            reason,
         }
     }
 

@@ -39,6 +39,50 @@ fn the_exit_code_reports_an_unreachable_node() {
 }
 
 #[test]
+fn a_command_without_a_node_says_how_to_get_one() {
+    for command in [
+        "check ip=1",
+        "status",
+        "health",
+        "top --json",
+        "tap",
+        "events",
+        "bans",
+        "keys show ip=1",
+        "overrides list",
+        "switch",
+        "members forget a",
+        "policies show",
+        "bench",
+    ] {
+        let arguments = Vec::from_iter(command.split(' ').chain(["--to", UNREACHABLE]));
+        let output = run(&arguments);
+        let printed = format!("{}{}", text(&output.stdout), text(&output.stderr));
+        let advice = "name a running node with --to, or start one with `tollgate dev`";
+        assert!(printed.contains(advice), "{command}: {printed}");
+    }
+}
+
+#[test]
+fn the_help_lists_every_command_in_one_group_and_says_where_to_start() {
+    let help = text(&run(&["--help"]).stdout);
+    for command in tollgate::arguments::CommandLine::parser().get_subcommands() {
+        let row = format!("\n  {} ", command.get_name());
+        assert_eq!(help.matches(&row).count(), 1, "{row}: {help}");
+    }
+    for part in [
+        "\nRun nodes:\n  dev ",
+        "\nWatch a cluster:\n  status ",
+        "\nOptions:\n  -h, --help ",
+        "\nStart with `tollgate dev`",
+    ] {
+        assert!(help.contains(part), "{part}: {help}");
+    }
+    assert_eq!(text(&run(&[]).stderr), help);
+    assert!(text(&run(&["keys", "--help"]).stdout).contains("\nCommands:\n  show "));
+}
+
+#[test]
 fn a_replay_without_a_node_counts_errors() {
     let folder = tempfile::tempdir().unwrap();
     let log = folder.path().join("access.log");

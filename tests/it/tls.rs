@@ -208,8 +208,6 @@ fn variables_replace_the_connection_flags_and_data_is_available_as_json() {
     assert_eq!(run("status --token-file missing").status.code(), Some(2));
     fs::remove_file(cluster.folder.join("token")).unwrap();
     assert!(String::from_utf8_lossy(&run("check").stderr).contains("401"));
-    let help = assert_exit(&cluster.folder, "--help", 0, "Commands:\n  dev ");
-    assert!(help.find("  policies").unwrap() < help.find("  keygen").unwrap());
 }
 
 #[test]
