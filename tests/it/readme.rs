@@ -1,11 +1,11 @@
 //! Runs the README's commands and policy with the built binary, on free ports.
 
-use std::{fs, os::unix::fs::symlink, path::Path, process::Command};
+use std::{fs, os::unix::fs::symlink, process::Command};
 
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::harness::{Dev, DevOptions, Host, PATIENT, text, tollgate};
+use crate::harness::{Dev, DevOptions, PATIENT, text, tollgate};
 
 const README: &str = include_str!("../../README.md");
 const SAMPLE_POLICIES: &str = include_str!("../../src/command/dev/sample_policies.toml");
@@ -13,57 +13,43 @@ const SAMPLE_POLICIES: &str = include_str!("../../src/command/dev/sample_policie
 #[test]
 fn the_commands_and_the_policy_work() {
     let mut terminal = Terminal::new();
-    let mut outputs = Vec::new();
+    let mut outputs = String::new();
     for command in commands() {
         // The first is running now, and the second has its own test below.
-        if command != "cargo test" && !command.starts_with("curl ") {
-            outputs.push((terminal.run(&command), command));
+        if command != "cargo test" && !command.contains("curl ") {
+            outputs.push_str(&terminal.run(&command));
         }
     }
-    for (prefix, expected) in [
-        ("tollgate check", "per-ip"),
-        ("tollgate status", "3 active"),
-        ("tollgate policies check", "6000 per 1m"),
-        ("tollgate backtest", "per-ip"),
-    ] {
-        let found = outputs.iter().find(|(_, line)| line.starts_with(prefix));
-        let (output, command) = found.expect(prefix);
-        assert!(output.contains(expected), "{command}: {output}");
+    assert!(outputs.contains("3 active"), "{outputs}");
+    for line in code_blocks("text")[2].lines() {
+        let start = line.trim_end_matches("...");
+        assert!(outputs.contains(start), "{line}: {outputs}");
     }
 
     // The last command started a cluster with the README's policy.
     for (check, remaining) in [
-        ("ip=203.0.113.7", 29),
-        (
-            "--policy api path=/v1/orders header.x-api-key=k1 plan=pro",
-            5999,
-        ),
+        ("customer=a plan=free", [19, 999]),
+        ("customer=b plan=pro", [599, 99_999]),
     ] {
         let output = terminal.run(&format!("tollgate check {check}"));
         let response: Value = serde_json::from_str(&output).unwrap();
-        assert_eq!(response["limits"][0]["remaining"], remaining, "{output}");
+        let left = [0, 1].map(|limit| &response["limits"][limit]["remaining"]);
+        assert_eq!(left, remaining, "{output}");
     }
 }
 
 mod programs {
-    use super::{Terminal, commands};
+    use super::{Terminal, code_blocks, commands};
 
     #[test]
     #[ignore = "needs curl"]
-    fn the_first_check_is_admitted_twenty_times() {
-        let commands = commands();
-        let curl = commands.iter().find(|it| it.starts_with("curl ")).unwrap();
+    fn three_nodes_share_the_first_count() {
         let mut terminal = Terminal::new();
-        terminal.run(&commands[0]);
-        for remaining in (0..20).rev() {
-            let response = terminal.run(curl);
-            assert!(response.starts_with("HTTP/1.1 200"), "{response}");
-            let header = format!("x-ratelimit-remaining: {remaining}\r");
-            assert!(response.contains(&header), "{response}");
-        }
-        let response = terminal.run(curl);
-        assert!(response.starts_with("HTTP/1.1 429"), "{response}");
-        assert!(response.contains("retry-after: "), "{response}");
+        let outputs = commands()[..2]
+            .iter()
+            .map(|it| terminal.run(it))
+            .collect::<String>();
+        assert_eq!(outputs.replace('\r', ""), code_blocks("text")[1]);
     }
 }
 
@@ -81,9 +67,7 @@ impl Terminal {
         let debug = root.join("target/debug");
         fs::create_dir_all(&debug).unwrap();
         symlink(tollgate().get_program(), debug.join("tollgate")).unwrap();
-        let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests");
-        symlink(tests, root.join("tests")).unwrap();
-        fs::write(root.join("policies.toml"), code_blocks("toml")).unwrap();
+        fs::write(root.join("policies.toml"), code_blocks("toml")[0]).unwrap();
         Self {
             directory,
             exports: String::new(),
@@ -98,36 +82,14 @@ impl Terminal {
             ["tollgate", "dev", "--policies", file] => {
                 self.start_cluster(&fs::read_to_string(self.directory.path().join(file)).unwrap());
             }
-            ["tollgate", "node" | "keygen", ..] => self.deploy(command),
             ["export", _] => self.exports.push_str(&format!("{command}\n")),
-            ["tollgate", "check" | "status", ..] if !command.contains("--to") => {
-                return self.shell(&format!("{command} --to http://127.0.0.1:7600"));
+            ["tollgate", "check" | "status", ..] => {
+                return self.shell(&format!("{command} --to 127.0.0.1:7600"));
             }
-            ["curl", ..] | ["tollgate", "check" | "status" | "policies" | "backtest", ..] => {
-                return self.shell(command);
-            }
+            ["for", ..] | ["tollgate", "policies", ..] => return self.shell(command),
             _ => panic!("this test does not know how to run `{command}`"),
         }
         String::new()
-    }
-
-    /// Runs a deployment command on loopback. A node exits as soon as it has started.
-    fn deploy(&self, command: &str) {
-        let host = Host::new();
-        let node = format!(
-            "node --until-stdin-ends --data-dir {}",
-            host.path("data").display()
-        );
-        let arguments = command
-            .replace("tollgate ", "")
-            .replace("node", &node)
-            .replace("10.0.0.1,10.0.0.2", &host.quic.to_string());
-        let output = host
-            .command(&arguments)
-            .current_dir(&self.directory)
-            .output()
-            .unwrap();
-        assert!(output.status.success(), "{command}: {output:?}");
     }
 
     fn start_cluster(&mut self, policies: &str) {
@@ -143,10 +105,9 @@ impl Terminal {
         let mut script = format!("{}{command}", self.exports);
         let cluster = self.cluster.as_ref().unwrap();
         for (node, port) in cluster.nodes.iter().zip([7600, 7610, 7620]) {
-            script = script.replace(
-                &format!("127.0.0.1:{port}"),
-                node.http.trim_start_matches("http://"),
-            );
+            let (_, actual) = node.http.rsplit_once(':').unwrap();
+            script = script.replace(&format!(" {port}"), &format!(" {actual}"));
+            script = script.replace(&format!(":{port}"), &format!(":{actual}"));
         }
         let output = Command::new("sh")
             .args(["-c", &script])
@@ -160,14 +121,15 @@ impl Terminal {
     }
 }
 
-/// The README's shell commands in order, without comments.
+/// The README's shell commands in order, without comments. A loop is one command.
 fn commands() -> Vec<String> {
-    let script = code_blocks("sh").replace("\\\n", "");
+    let script = code_blocks("sh").concat().replace("\\\n", "");
+    let script = script.replace("do\n", "do").replace("\ndone", "; done");
     let lines = script.lines().filter_map(|line| line.split(" #").next());
     lines.map(|line| line.trim().to_owned()).collect()
 }
 
-fn code_blocks(language: &str) -> String {
+fn code_blocks(language: &str) -> Vec<&'static str> {
     let fence = format!("```{language}\n");
     let blocks = README.split(&fence).skip(1);
     blocks.filter_map(|rest| rest.split("```").next()).collect()

@@ -1,35 +1,33 @@
 """Runs the code blocks of the tutorial and the README, on free ports, with each way of installing the packages."""
 
+import json
 import os
 import re
 import shutil
 import subprocess
 import sys
-import time
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from cluster import PACKAGE, binary, dev_cluster, free_port, is_listening, process, send, wait_until
+from cluster import PACKAGE, PATIENCE, binary, dev_cluster, free_port, is_listening, process, send, wait_until
 
 ROOT = PACKAGE.parents[1]
 SERVERS = {"python": "uvicorn app:app --port 8000\n", "node": "node app.js\n"}
 FILES = {"toml": "policies.toml", "python": "app.py", "js": "app.js"}
 
 
-def code_blocks(page):
-    return re.findall(r"^```(\w+)\n(.*?)^```", (ROOT / page).read_text(), re.DOTALL | re.MULTILINE)
+def code_blocks(page, start=""):
+    text = (ROOT / page).read_text()
+    return re.findall(r"^```(\w+)\n(.*?)^```", text[text.index(start) :], re.DOTALL | re.MULTILINE)
 
 
 def install(source, folder):
     """Stands in for the tutorial's install command, without a registry. Returns the service's environment."""
     environment = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "no_proxy": "*"}
-    if source == "node archive":
-        package = folder / "node_modules/tollgate-ratelimit"
-        package.mkdir(parents=True)
-        subprocess.run(["npm", "pack", "--offline", "--silent", ROOT / "clients/node"], cwd=folder, check=True)
-        archive = next(folder.glob("*.tgz"))
-        subprocess.run(["tar", "-xf", archive, "-C", package, "--strip-components=1"], check=True)
+    if source == "node checkout":
+        npm = ["npm", "install", "--offline", "--silent", "--no-audit", "--prefix", ".", "--install-links"]
+        subprocess.run([*npm, ROOT / "clients/node"], cwd=folder, check=True)
         return {**environment, "NODE_PATH": "/usr/share/nodejs"}
     if source == "python git":
         repository = folder / "repository"
@@ -49,9 +47,9 @@ def localise(text, ports):
     return re.sub(r"\b(7600|7610|7620|8000)\b", lambda port: str(ports[port[0]]), text)
 
 
-@pytest.mark.parametrize("source", ["python archive", "python git", "node archive"])
+@pytest.mark.parametrize("source", ["python archive", "python git", "node checkout"])
 def test_the_tutorial(source, tmp_path):
-    blocks, environment = code_blocks("docs/guide/tutorial.md"), install(source, tmp_path)
+    blocks, environment = code_blocks("docs/guide/tutorial.md", "## 1."), install(source, tmp_path)
     ports, output, compared = {"8000": free_port()}, "", 0
     with ExitStack() as stack:
         for language, text in blocks:
@@ -66,7 +64,7 @@ def test_the_tutorial(source, tmp_path):
             elif text == SERVERS[source.split()[0]]:
                 stack.enter_context(process(localise(text, ports).split(), cwd=tmp_path, env=environment))
                 wait_until(lambda: is_listening(ports["8000"]))
-            elif text not in SERVERS.values() and not text.startswith(("pip install", "npm install")):
+            elif text not in SERVERS.values():
                 output = ""
                 for command in localise(text, ports).replace("\\\n", "").splitlines():
                     if command == "kill -9 PID":
@@ -81,21 +79,27 @@ def test_the_tutorial(source, tmp_path):
     assert compared == sum(language == "text" for language, _ in blocks) > 0
 
 
-@pytest.mark.parametrize(("option", "limit", "refill_per_second"), [("", 30, 0), ('policy="api"', 60, 1)])
-def test_the_middleware_of_the_readme_enforces_its_policies(option, limit, refill_per_second, tmp_path):
-    blocks = code_blocks("README.md")
-    (app,) = [text for language, text in blocks if language == "python"]
-    (policies,) = [text for language, text in blocks if language == "toml"]
-    assert option in (ROOT / "README.md").read_text()
-    (tmp_path / "policies.toml").write_text(policies)
+README_SERVICE = """
+from fastapi import FastAPI, Request, Response
+
+app = FastAPI()
+app.get("/{status}")(lambda status: Response(status_code=int(status)))
+identify = lambda scope: dict(Request(scope).query_params)
+"""
+
+
+def test_the_middleware_of_the_readme_enforces_its_policy(tmp_path):
+    blocks = dict(code_blocks("README.md"))
+    (tmp_path / "policies.toml").write_text(blocks["toml"])
     port = free_port()
     with dev_cluster(tmp_path / "policies.toml") as cluster:
-        app = localise(app, {"7600": cluster.ports[0]}).removesuffix(")\n") + f", {option})\n"
-        (tmp_path / "app.py").write_text(app + 'app.get("/v1/orders")(lambda: [])\n')
+        patient = f'AsyncClient("{cluster.urls[0]}", timeout={PATIENCE})'
+        middleware = blocks["python"].replace('"http://127.0.0.1:7600"', patient)
+        (tmp_path / "app.py").write_text(f"from tollgate_ratelimit import AsyncClient{README_SERVICE}{middleware}")
         with process([sys.executable, "-m", "uvicorn", "app:app", "--port", str(port)], cwd=tmp_path):
             wait_until(lambda: is_listening(port))
-            start = time.monotonic()
-            statuses = [send(port, "/v1/orders", [("X-API-Key", "k1")])[0] for _ in range(100)]
-            refilled = (time.monotonic() - start) * refill_per_second
-    assert set(statuses) == {200, 429}
-    assert limit <= statuses.count(200) <= limit + refilled
+            assert [send(port, "/200?customer=a&plan=free")[0] for _ in range(21)] == [200] * 20 + [429]
+            assert [send(port, "/200?customer=b&plan=pro")[0] for _ in range(21)] == [200] * 21
+            assert send(port, "/500?customer=b&plan=pro")[0] == 500
+            quota = "/v1/keys?policy=default&limit=monthly&attr.customer=b&attr.plan=pro"
+            wait_until(lambda: json.loads(send(cluster.ports[0], quota)[2])["used"] == 21)

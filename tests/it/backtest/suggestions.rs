@@ -127,17 +127,13 @@ fn busy_clients_raise_a_limit_and_part_of_an_hour_sets_no_hourly_one() {
 }
 
 #[test]
-fn pages_of_48_images_load_under_a_suggestion_and_the_readmes_policy() {
+fn pages_of_48_images_load_under_a_suggestion() {
     let mut visit = Traffic::default();
     visit.add("192.0.2.1", 0, 30, 5, "GET /gallery/# 200");
     visit.add("192.0.2.1", 0, 30, 5 * 48, "GET /photos/#.jpg?w=200 200");
-    let readme = include_str!("../../../README.md").split("```");
     for policy in [
         suggest(fs::read(ACCESS_LOG).unwrap(), &[]),
         suggest(Traffic::api(1, 20).log(COMBINED), &[]),
-        readme
-            .filter_map(|block| block.strip_prefix("toml"))
-            .collect(),
     ] {
         assert_eq!(
             refused_clients(&policy, &visit),
