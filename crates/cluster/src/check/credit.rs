@@ -6,7 +6,7 @@
 //! INV-CREDIT-BOUNDED (P12 in `docs/reference/guarantees.md`): a node admits on credit only if the usage in its reading has
 //! fallen to the capacity, and if its units outside that reading stay within its credit. The newest reading that any
 //! node relies on includes all older ones. Every admission is therefore within the capacity or within one credit.
-//! `docs/internals/decisions/0019-credit.md` extends this to new keys and to membership changes.
+//! `docs/internals/decisions/0019-admit-on-bounded-credit.md` extends this to new keys and to membership changes.
 
 use std::mem;
 

@@ -1,4 +1,5 @@
-//! Merges the replicas of a counter, by dispatching to its algorithm. See `docs/internals/decisions/0008-series.md`.
+//! Merges the replicas of a counter, by dispatching to its algorithm. See
+//! `docs/internals/decisions/0008-replicate-counters-as-series-that-each-owner-continues.md`.
 //!
 //! The store holds the total and the foreign series, but not the local one. For example:
 //!

@@ -15,7 +15,7 @@
 //!
 //! Invariant: take any slice, and add up its count and all newer counts. That sum is at least the units that were
 //! charged since the slice began and not refunded. So the computed level is never too low. See
-//! `docs/internals/decisions/0014-reservations-of-buckets.md`.
+//! `docs/internals/decisions/0014-track-bucket-charges-in-slices-for-refunds.md`.
 
 use smallvec::SmallVec;
 
