@@ -136,7 +136,7 @@ def envoy(folder: Path = RECIPES) -> Setup:
 
 
 def envoy_ratelimit():
-    return envoy_with(code_block("From envoyproxy/ratelimit", 2))
+    return envoy_with((RECIPES / "envoy-ratelimit/envoy.yaml").read_text())
 
 
 def behind_proxy(setup: Setup, address: str = "127.0.0.1") -> Setup:

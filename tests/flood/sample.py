@@ -9,8 +9,7 @@ Cell = tuple[str, str]
 
 PYTHON = [f"clients/python/src/*/_{name}.py" for name in ("connection", "driver", "node", "transport")]
 TRANSPORTS = {
-    **{proxy: [f"deploy/proxies/{proxy}"] for proxy in ("nginx", "caddy", "traefik", "haproxy", "envoy")},
-    "envoy-ratelimit": ["docs/guide/migrate.md"],
+    **{proxy: [f"deploy/proxies/{proxy}"] for proxy in ("nginx", "caddy", "traefik", "haproxy", "envoy", "envoy-ratelimit")},
     "asgi": PYTHON,
     "wsgi": PYTHON,
     "express": [f"clients/node/lib/{name}.js" for name in ("connection", "health", "pool", "transport")],

@@ -46,7 +46,7 @@ def istio():
     setup = envoy_ratelimit().replace(
         "- name: tollgate", "- name: outbound|7602||tollgate-http.tollgate.svc.cluster.local"
     )
-    patches = code_block("From envoyproxy/ratelimit", 3) + "applyTo"
+    patches = (ROOT / "deploy/proxies/envoy-ratelimit/istio.yaml").read_text() + "applyTo"
     for first, end in (("domain: site", "- name:"), ("common_lb_config", "typed_extension")):
         old = lines_between(setup.files["envoy.yaml"], first, end)
         indent = old[: old.index(first)]

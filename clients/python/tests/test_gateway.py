@@ -69,9 +69,6 @@ def test_the_sdk_does_not_repeat_a_prompt_that_can_never_fit(site, unique):
     assert client.statuses == [429]
 
 
-def test_the_guide_quotes_the_gateway():
-    guide = (PACKAGE / "../../docs/guide/policies.md").read_text()
-    section = guide.split("## Limits for an LLM gateway")[1].split("\n## ")[0]
-    blocks = dict(re.findall(r"```(\w+)\n(.*?)```", section, re.DOTALL))
-    assert blocks["toml"] in (EXAMPLES / "policies.toml").read_text()
-    assert blocks["python"] == GATEWAY
+def test_the_guide_quotes_the_gateways_policy():
+    (policy,) = re.findall(r"```toml\n(.*?)```", (PACKAGE / "../../docs/guide/llm-gateway.md").read_text(), re.DOTALL)
+    assert policy in (EXAMPLES / "policies.toml").read_text()

@@ -14,16 +14,14 @@ use crate::{
     programs::program,
 };
 
-fn documented(first_line: &str) -> &'static str {
-    let mut blocks = include_str!("../../../docs/guide/migrate.md")
-        .split("```")
-        .filter_map(|block| block.strip_prefix("yaml\n"));
-    blocks.find(|block| block.starts_with(first_line)).unwrap()
-}
+const GUIDE: &str = include_str!("../../../docs/guide/migrate.md");
+const ENVOY: &str = include_str!("../../../deploy/proxies/envoy-ratelimit/envoy.yaml");
+const ISTIO: &str = include_str!("../../../deploy/proxies/envoy-ratelimit/istio.yaml");
 
 /// 1,000 requests per client, in a window that does not end during a test.
 pub(crate) fn documented_limits() -> String {
-    documented("domain:").replace("minute", "year")
+    let limits = GUIDE.split("```").find_map(|it| it.strip_prefix("yaml\n"));
+    limits.unwrap().replace("minute", "year")
 }
 
 pub(crate) struct Recipe(Value);
@@ -31,7 +29,7 @@ pub(crate) struct Recipe(Value);
 impl Recipe {
     /// Envoy asks `node`, whose HTTP listener also stands in for the upstream service.
     pub(crate) fn new(node: &DevNode) -> Self {
-        let mut text = documented("static_resources:").replace("0.0.0.0", "127.0.0.1");
+        let mut text = ENVOY.replace("0.0.0.0", "127.0.0.1");
         for (port, address) in [(8000, "0"), (7602, &node.grpc), (8080, &node.http)] {
             text = text.replace(
                 &format!(" {port} "),
@@ -62,8 +60,7 @@ impl Recipe {
 
     /// Takes the filter and the actions from the `EnvoyFilter` resource.
     pub(crate) fn with_istio_patches(mut self) -> Self {
-        let resource: Value =
-            serde_saphyr::from_str(documented("apiVersion: networking.istio.io")).unwrap();
+        let resource: Value = serde_saphyr::from_str(ISTIO).unwrap();
         let [filter, host] =
             [0, 1].map(|index| &resource["spec"]["configPatches"][index]["patch"]["value"]);
         self.manager()["http_filters"][0] = filter.clone();
