@@ -189,35 +189,33 @@ impl Connection {
     }
 
     fn unreachable(&self, error: &(dyn StdError + 'static)) -> CallError {
-        let mut reason = with_advice(root_cause(error), TlsFailure::of(error));
-        let causes = iter::successors(Some(error), |error| (*error).source());
-        let mut io_errors = causes.filter_map(|cause| cause.downcast_ref::<io::Error>());
-        if io_errors.any(|error| error.kind() == io::ErrorKind::ConnectionRefused) {
-            reason.push_str("; name a running node with --to, or start one with `tollgate dev`");
-        }
         CallError::Connect {
             url: self.url.to_string(),
-            reason,
+            reason: with_advice(root_cause(error), error),
         }
     }
 
     fn broken(&self, error: &(dyn StdError + 'static)) -> CallError {
         CallError::Broken {
             url: self.url.to_string(),
-            reason: with_advice(root_cause(error), TlsFailure::of(error)),
+            reason: with_advice(root_cause(error), error),
         }
     }
 }
 
-/// Adds the remedy to the message of a common TLS failure, which rustls only names.
-pub(crate) fn with_advice(message: String, failure: Option<TlsFailure>) -> String {
-    let advice = match failure {
+/// Adds the remedy to the message of a refused connection, or of a common TLS failure, which rustls only names.
+pub(crate) fn with_advice(message: String, error: &(dyn StdError + 'static)) -> String {
+    let is_refused = iter::successors(Some(error), |error| (*error).source())
+        .filter_map(|cause| cause.downcast_ref::<io::Error>())
+        .any(|cause| cause.kind() == io::ErrorKind::ConnectionRefused);
+    let advice = match TlsFailure::of(error) {
         Some(TlsFailure::UnknownIssuer) => {
             "pass the node's CA with --ca-file, and put any intermediate CA in the node's certificate file"
         }
         Some(TlsFailure::CaAsServer) => "the node needs a certificate with CA:FALSE",
         Some(TlsFailure::ClientCertificateRequired) => "pass --cert-file and --key-file",
         Some(TlsFailure::Plaintext) => "the port has no TLS, so use http://",
+        None if is_refused => "name a running node with --to, or start one with `tollgate dev`",
         None => return message,
     };
     format!("{message}; {advice}")

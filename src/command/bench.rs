@@ -21,7 +21,7 @@ use tollgate_wire::client::put_check;
 use super::{Exit, Failure, api_bodies::CheckBody, files};
 use crate::{
     arguments::BenchArguments,
-    config::{ClientTls, TlsFailure},
+    config::ClientTls,
     http_client::{CALL_TIMEOUT, NodeUrl, with_advice},
     output,
 };
@@ -145,10 +145,7 @@ fn client(number: u32) -> String {
 fn failed(error: &LoadError) -> Failure {
     let cause = std::error::Error::source(error);
     let cause = cause.map(|cause| format!(": {cause}")).unwrap_or_default();
-    Failure::Runtime(with_advice(
-        format!("{error}{cause}"),
-        TlsFailure::of(error),
-    ))
+    Failure::Runtime(with_advice(format!("{error}{cause}"), error))
 }
 
 /// The results of a load test.
