@@ -4,9 +4,9 @@ use std::{fs, path::Path, process::Command};
 
 use super::{interop::succeed, program};
 use crate::{
+    access::tls::restart_secured,
     harness::assert_exit,
-    listeners::{cluster, kill},
-    tls::restart_secured,
+    protocols::listeners::{cluster, kill},
 };
 
 fn issue(folder: &Path) {

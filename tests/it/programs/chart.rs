@@ -5,7 +5,7 @@ use std::{fs, path::Path, process::Command};
 use serde_json::{Value, json};
 
 use super::program;
-use crate::{harness::text, manifests::pod::Pod};
+use crate::{harness::text, repository::manifests::pod::Pod};
 
 const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/helm/tollgate");
 

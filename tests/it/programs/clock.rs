@@ -5,7 +5,7 @@ use std::{fs, os::unix::fs::PermissionsExt as _};
 use super::program;
 use crate::{
     harness::{run, text},
-    warnings::{start, until_no_warning, until_ready, until_warned},
+    monitoring::warnings::{start, until_no_warning, until_ready, until_warned},
 };
 
 #[test]

@@ -6,12 +6,12 @@ use serde_json::json;
 
 use super::{program, tls::issue_certificates};
 use crate::{
-    envoy::{
+    harness::{Answered, Dev, text},
+    protocols::envoy::{
         LIMITS, TOKEN,
         gateway::{Gateway, Recipe, documented_limits},
         reconfigure, start,
     },
-    harness::{Answered, Dev, text},
 };
 
 const YEAR: u64 = 365 * 86_400;

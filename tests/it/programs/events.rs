@@ -4,13 +4,13 @@ use std::{fs, os::unix::fs::PermissionsExt as _, path::Path, process::Command};
 
 use super::{interop::succeed, page::browser::Page, program};
 use crate::{
-    events::{
+    harness::{Dev, DevOptions, PATIENT, tollgate},
+    monitoring::events::{
         BAN, QUOTA, WEBHOOK_SECRET, cause_each_type, enable,
         receiver::{OK, Receiver},
         start,
         world::{HOUR, World},
     },
-    harness::{Dev, DevOptions, PATIENT, tollgate},
 };
 
 #[test]

@@ -5,7 +5,7 @@ use std::process::Command;
 use super::{interop::succeed, program};
 use crate::{
     harness::Dev,
-    listeners::{TOKEN, cluster, restart_with},
+    protocols::listeners::{TOKEN, cluster, restart_with},
 };
 
 /// Runs a scenario of `client.py` against the first node.

@@ -11,12 +11,12 @@ use std::{fs, path::Path, time::Duration};
 use self::browser::{Page, SOON};
 use super::program;
 use crate::{
-    fair_share,
+    access::tokens,
+    counting::fair_share,
     harness::{Dev, DevOptions, Signal, is_node, run, send_signal, until},
-    listeners::redis,
-    refusals::shadow,
-    tokens,
-    watching::cluster_with_traffic,
+    monitoring::refusals::shadow,
+    monitoring::watching::cluster_with_traffic,
+    protocols::listeners::redis,
 };
 
 const TOKEN: &str = "of-the-operators-alone";

@@ -4,8 +4,8 @@ use std::{process::Command, thread};
 
 use super::{interop::succeed, program};
 use crate::{
-    listeners::{TOKEN, cluster, restart_with},
-    warnings::{until_no_warning, until_warned},
+    monitoring::warnings::{until_no_warning, until_warned},
+    protocols::listeners::{TOKEN, cluster, restart_with},
 };
 
 fn redis_py(scenario: &str) -> Command {

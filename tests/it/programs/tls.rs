@@ -4,9 +4,9 @@ use std::{path::Path, process::Command};
 
 use super::{interop::succeed, page::browser::Page, program};
 use crate::{
+    access::tls::restart_secured,
     harness::{Dev, DevOptions, PATIENT, text},
-    listeners::cluster,
-    tls::restart_secured,
+    protocols::listeners::cluster,
 };
 
 const CLIENTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/clients");

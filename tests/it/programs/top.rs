@@ -7,7 +7,7 @@ use tempfile::TempDir;
 use super::program;
 use crate::{
     harness::{Dev, text, tollgate, until},
-    watching::cluster_with_traffic,
+    monitoring::watching::cluster_with_traffic,
 };
 
 /// A tmux server of the test's own.

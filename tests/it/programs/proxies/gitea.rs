@@ -15,10 +15,10 @@ use super::{
     recipe::Recipe,
 };
 use crate::{
+    abuse::public_site::example,
+    abuse::statuses::used,
     harness::{Dev, DevOptions, PATIENT, Process, host::succeeded, now, until},
     programs::program,
-    public_site::example,
-    statuses::used,
 };
 
 const PASSWORD: &str = "correct-horse";

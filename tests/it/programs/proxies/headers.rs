@@ -6,7 +6,7 @@ use super::{
     service::Service,
     start,
 };
-use crate::{harness::Dev, listeners::kill};
+use crate::{harness::Dev, protocols::listeners::kill};
 
 const POLICIES: &str = include_str!("headers.toml");
 

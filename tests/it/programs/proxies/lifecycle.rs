@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     harness::{Dev, Signal, until},
-    listeners::kill,
+    protocols::listeners::kill,
 };
 
 #[test]

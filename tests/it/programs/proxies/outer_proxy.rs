@@ -6,7 +6,7 @@ use super::{
     service::Service,
     start,
 };
-use crate::{harness::Dev, listeners::restart_with};
+use crate::{harness::Dev, protocols::listeners::restart_with};
 
 /// The last byte of the outer proxy's address.
 const OUTER: u8 = 5;

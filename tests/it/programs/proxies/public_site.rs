@@ -13,10 +13,10 @@ use super::{
     service::Service,
 };
 use crate::{
+    abuse::public_site::{banned, example, parts},
+    abuse::statuses::{Follower, ZONE, used},
+    failures::survival::until_settled,
     harness::{Dev, Process, now, until},
-    public_site::{banned, example, parts},
-    statuses::{Follower, ZONE, used},
-    survival::until_settled,
 };
 
 /// Sends the example's visitors, and then its abusers.

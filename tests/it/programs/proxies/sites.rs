@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     harness::{Dev, DevOptions, PATIENT, assert_exit},
-    listeners::restart_with,
+    protocols::listeners::restart_with,
 };
 
 const COOKIE: &str = "Cookie: session=1";

@@ -1,0 +1,5 @@
+//! TLS, certificates and tokens.
+
+mod certificates;
+pub(crate) mod tls;
+pub(crate) mod tokens;

@@ -1,0 +1,7 @@
+//! Setting up nodes, and the commands that need none.
+
+mod backtest;
+mod command_line;
+mod configuration;
+mod dev;
+mod setup;

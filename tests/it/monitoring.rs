@@ -1,0 +1,9 @@
+//! What operators see: warnings, traffic, traces, events and usage.
+
+pub(crate) mod events;
+mod inspection;
+pub(crate) mod refusals;
+mod tap;
+mod traces;
+pub(crate) mod warnings;
+pub(crate) mod watching;

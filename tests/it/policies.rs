@@ -1,0 +1,9 @@
+//! Policy files, their attributes, and changes at run time.
+
+mod attributes;
+pub(crate) mod overrides;
+mod policy_file;
+mod policy_folder;
+mod policy_forms;
+pub(crate) mod reload;
+mod tiers;

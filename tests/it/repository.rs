@@ -1,0 +1,8 @@
+//! The repository's own files: its manual, manifests and layout.
+
+mod import_cycles;
+mod links;
+pub(crate) mod manifests;
+mod readme;
+mod reference_tables;
+mod tidy;
