@@ -7,6 +7,7 @@ import shutil
 import subprocess
 import sys
 
+import anyio
 import fastmcp
 import pytest
 from cluster import PACKAGE, PATIENCE, dev_cluster, free_port, is_listening, process, send, wait_until
@@ -49,7 +50,11 @@ async def test_the_example_enforces_its_three_limits(tmp_path):
                 with tollgate.permit(report, policy="tools"):
                     assert (await sdk.call(client, "report")).structured_content["oak table"] == 3
                     with tollgate.permit(report, policy="tools"):
-                        assert "Too many calls are running" in text(await sdk.call(client, "report"))
+                        agent = await anyio.run_process([sys.executable, EXAMPLE / "agent.py"], env=environment)
+                        refusal, *others = agent.stdout.decode().splitlines()
+                        assert "Too many calls are running" in refusal
+                        assert others == [refusal] * 2
+                        assert f"```text\n{refusal}\n" in (ROOT / "docs/guide/mcp.md").read_text()
                 assert exhaust(tollgate, report) == ["daily-reports"]
                 assert "Too many requests" in text(await sdk.call(client, "report"))
                 assert not (await sdk.call(client, "search", query="red")).is_error

@@ -92,14 +92,18 @@ def test_the_middleware_of_the_readme_enforces_its_policy(tmp_path):
     blocks = dict(code_blocks("README.md"))
     (tmp_path / "policies.toml").write_text(blocks["toml"])
     port = free_port()
-    with dev_cluster(tmp_path / "policies.toml") as cluster:
-        patient = f'AsyncClient("{cluster.urls[0]}", timeout={PATIENCE})'
-        middleware = blocks["python"].replace('"http://127.0.0.1:7600"', patient)
+    with dev_cluster(tmp_path / "policies.toml", deadline_ms=4000) as cluster:
+        middleware = localise(blocks["python"], dict(zip(["7600", "7610"], cluster.ports, strict=False)))
+        middleware = re.sub(r"client=(\[.*\])", rf"client=AsyncClient(\1, timeout={PATIENCE})", middleware)
         (tmp_path / "app.py").write_text(f"from tollgate_ratelimit import AsyncClient{README_SERVICE}{middleware}")
         with process([sys.executable, "-m", "uvicorn", "app:app", "--port", str(port)], cwd=tmp_path):
             wait_until(lambda: is_listening(port))
             assert [send(port, "/200?customer=a&plan=free")[0] for _ in range(21)] == [200] * 20 + [429]
             assert [send(port, "/200?customer=b&plan=pro")[0] for _ in range(21)] == [200] * 21
+            assert [send(port, "/200")[0] for _ in range(11)] == [200] * 10 + [429]
             assert send(port, "/500?customer=b&plan=pro")[0] == 500
             quota = "/v1/keys?policy=default&limit=monthly&attr.customer=b&attr.plan=pro"
             wait_until(lambda: json.loads(send(cluster.ports[0], quota)[2])["used"] == 21)
+            cluster.signal(0, 9)
+            wait_until(lambda: not is_listening(cluster.ports[0]))
+            assert send(port, "/200?customer=b&plan=pro")[1]["x-ratelimit-limit"] == "600"
