@@ -4,16 +4,15 @@ use std::{
     collections::BTreeMap,
     sync::{
         Arc, Mutex,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicU64, Ordering},
     },
-    thread,
     time::Duration,
 };
 
 use tollgate_ratelimit::{Check, Client, ClientConfig, Credentials, Pairs, Subject, Trust};
 
 use super::{AGREE, cluster, owner_of};
-use crate::harness::{Dev, Load, Node, now, until};
+use crate::harness::{Dev, Load, Node, now};
 
 const LIMIT: u64 = 100;
 /// Checks of the hot key per second.
@@ -21,9 +20,8 @@ const FLOOD: u32 = 9_000;
 const SECONDS: u32 = 6;
 /// Checks a second of other keys.
 const OTHERS: u64 = 100;
-/// The bound on forwarded checks: the hundred admissions, those in flight at the first refusal, and one for
-/// each second in the negative cache.
-const FEW: u64 = LIMIT + 300;
+/// The bound on forwarded checks of a key that is already exhausted. The negative cache needs one a second.
+const FEW: u64 = 100;
 
 /// The value of the series with this name and labels.
 fn metric(node: &mut Node, line: &str) -> u64 {
@@ -54,14 +52,13 @@ struct Flood {
     admitted: AtomicU64,
     /// The number of failed checks, by error.
     failed: Mutex<BTreeMap<String, u64>>,
-    is_over: AtomicBool,
 }
 
-async fn flood(cluster: &Dev, number: usize, ip: &str, tally: &Arc<Flood>) {
+async fn flood(cluster: &Dev, number: usize, ip: &str, seconds: u32, tally: &Arc<Flood>) {
     let client = Arc::new(client(cluster, number).await);
     let mut ticks = tokio::time::interval(Duration::from_millis(1));
     let mut checks = tokio::task::JoinSet::new();
-    for _ in 0..SECONDS * 1_000 {
+    for _ in 0..seconds * 1_000 {
         ticks.tick().await;
         for _ in 0..FLOOD / 1_000 {
             let (client, tally, ip) = (Arc::clone(&client), Arc::clone(tally), ip.to_owned());
@@ -92,6 +89,21 @@ async fn flood(cluster: &Dev, number: usize, ip: &str, tally: &Arc<Flood>) {
     checks.join_all().await;
 }
 
+fn run_flood(cluster: &Dev, number: usize, ip: &str, seconds: u32) -> Arc<Flood> {
+    let tally = Arc::new(Flood::default());
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap();
+    let flooding = async {
+        let patience = Duration::from_secs(120);
+        tokio::time::timeout(patience, flood(cluster, number, ip, seconds, &tally)).await
+    };
+    runtime.block_on(flooding).expect("the flood has hung");
+    assert_eq!(*tally.failed.lock().unwrap(), BTreeMap::new());
+    tally
+}
+
 #[test]
 #[ignore = "long tier"]
 fn a_flooded_key_is_refused_at_the_entry_node() {
@@ -108,41 +120,33 @@ fn a_flooded_key_is_refused_at_the_entry_node() {
     let quiet = quiet.finish();
     let decided = "tollgate_owner_checks_total{outcome=\"decided\"} ";
     let cached = "tollgate_limit_checks_total{policy=\"default\",limit=\"per-ip\",outcome=\"refused\",decided_by=\"cached\"} ";
-    let mut at_owner = cluster.node(owner);
-    let before = metric(&mut at_owner, decided);
+    let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+    // How many checks are in flight at the first refusal depends on the host, so forwards count only after that.
+    assert_eq!(count(&run_flood(&cluster, entry, ip, 1).admitted), LIMIT);
+    let metrics = || {
+        [(owner, decided), (entry, cached)]
+            .map(|(node, line)| metric(&mut cluster.node(node), line))
+    };
+    let before = metrics();
     let load = Load::with_failover(&cluster, [entry], OTHERS, move |number| {
         format!("11.{}.{}.1", number / 250 % 250, number % 250)
     });
-    let tally = Arc::new(Flood::default());
     let started = now();
-    thread::scope(|scope| {
-        scope.spawn(|| {
-            let runtime = tokio::runtime::Builder::new_current_thread()
-                .enable_all()
-                .build()
-                .unwrap();
-            runtime.block_on(flood(&cluster, entry, ip, &tally));
-            tally.is_over.store(true, Ordering::Relaxed);
-        });
-        until("the flood is over", Duration::from_secs(120), || {
-            tally.is_over.load(Ordering::Relaxed).then_some(())
-        });
-    });
+    let tally = run_flood(&cluster, entry, ip, SECONDS);
     let took = started.elapsed();
     let totals = load.finish();
-    let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+    // The look-ups below also ask the owner.
+    let after = metrics();
     // The owner also owns some of the other keys.
     let others_there = totals
         .keys
         .keys()
         .filter(|ip| owner_of(&cluster, entry, ip).as_deref() == Some(&format!("n{}", owner + 1)))
         .count();
-    let forwards = metric(&mut at_owner, decided) - before;
+    let [forwards, known] = [0, 1].map(|index| after[index] - before[index]);
     let forwards = forwards.saturating_sub(u64::try_from(others_there).unwrap());
-    let known = metric(&mut cluster.node(entry), cached);
-    let failed = tally.failed.lock().unwrap();
     println!(
-        "hot key: {} asked in {took:?}, {} admitted, without an answer {failed:?}, {forwards} forwarded, \
+        "hot key: {} asked in {took:?}, {} admitted, {forwards} forwarded, \
          {known} refused where they were asked ({} in a thousand); p99 of other keys {:?}, {:?} without it",
         count(&tally.asked),
         count(&tally.admitted),
@@ -150,8 +154,7 @@ fn a_flooded_key_is_refused_at_the_entry_node() {
         totals.quantile(990),
         quiet.quantile(990),
     );
-    assert_eq!(count(&tally.admitted), LIMIT);
-    assert!(failed.is_empty(), "{failed:?}");
+    assert_eq!(count(&tally.admitted), 0);
     assert!(forwards <= FEW, "{forwards} forwarded");
     assert!(known + FEW >= count(&tally.asked), "{known}");
     totals.assert_all_decided();
