@@ -114,7 +114,8 @@ def test_failed_calls_cost_no_quota_but_count_towards_the_rate(servers, cluster,
 
     failures = [get(unique, **headers) for headers in [{"x_status": 500}, {"x_fail": "yes"}] * 30]
     assert failures == [500] * 20 + [429] * 40
-    assert paid_units(cluster, unique) == [0, 20]
+    # The quota's owner can still hold the charge of a check that the rate's owner has refused.
+    wait_until(lambda: paid_units(cluster, unique) == [0, 20])
     for status in (200, 404, 422, 503):
         assert get(f"{unique}-2", x_status=status) == status
     assert paid_units(cluster, f"{unique}-2") == [2, 4]

@@ -182,7 +182,9 @@ fn only_listed_responses_count_and_every_ban_is_listed_until_it_is_lifted() {
         }
         let admitted = (0..20).filter(|turn| serve(&mut nodes[turn % 3], ip, request, status));
         assert_eq!(admitted.count(), limit);
-        assert_eq!(used(&dev, "pages", ip), 30 + limit);
+        until("the refused checks are rolled back", WITHIN, || {
+            (used(&dev, "pages", ip) == 30 + limit).then_some(())
+        });
         assert_eq!(
             call(&mut nodes[1], ip, request, None).body["reason"],
             "banned"
