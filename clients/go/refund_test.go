@@ -4,6 +4,7 @@ package tollgate_test
 
 import (
 	"context"
+	"encoding/json"
 	"fmt"
 	"net/http"
 	"net/http/httptest"
@@ -14,7 +15,8 @@ import (
 
 // paid limits a new user. The first function returns a request's status, and the second the used quota and rate.
 func paid(client *testClient, handler http.HandlerFunc) (func(context.Context, string) int, func() string) {
-	key := tollgate.Attributes{"user": unique()}
+	user := unique()
+	key := tollgate.Attributes{"user": user}
 	app := tollgate.Middleware(tollgate.Options{
 		Client: client.Client, Policy: "paid", Attributes: func(*http.Request) tollgate.Attributes { return key },
 	})(handler)
@@ -28,10 +30,16 @@ func paid(client *testClient, handler http.HandlerFunc) (func(context.Context, s
 		app.ServeHTTP(recorder, httptest.NewRequest("GET", path, nil).WithContext(ctx))
 		return recorder.Code
 	}
-	return status, func() string {
-		limits := must(client.Check(ctx, tollgate.Request{Policy: "paid", Attributes: key, Peek: true})).Limits
-		return fmt.Sprint(limits[0].Used, limits[1].Used)
-	}
+	return status, func() string { return fmt.Sprint(paidUnits("quota", user), paidUnits("rate", user)) }
+}
+
+// paidUnits looks a counter up. A peek that the entry node refuses by itself would omit the limits of other owners.
+func paidUnits(limit, user string) int {
+	target := fmt.Sprintf("/v1/keys?policy=paid&limit=%s&attr.user=%s", limit, user)
+	response := send(shared.Nodes[0].HTTP, rawRequest{Target: target})
+	var counter struct{ Used *int }
+	check(json.Unmarshal([]byte(response.text), &counter))
+	return *counter.Used
 }
 
 func TestFailedCallsCostNoQuotaButCountTowardsTheRate(t *testing.T) {
