@@ -13,7 +13,7 @@ use super::{
     Ask, ban,
     cell::{
         self, CounterId, Part,
-        foreign::SeriesHeader,
+        foreign::{OwnedSeries, SeriesHeader},
         length,
         total::{self, Written},
     },
@@ -28,7 +28,7 @@ use crate::{
     counter::{self, ClockReading, merge},
     key::KeyHash,
     rule::{Algorithm, Rule},
-    series::{BASELINE_WRITER, SeriesRef, SeriesWords},
+    series::{BASELINE_WRITER, BucketWriters, SeriesRef, SeriesUpdate, SeriesWords},
     units::{Cost, Nanos},
 };
 
@@ -148,23 +148,60 @@ pub(super) fn refund_if_charged(shard: &mut Shard, now: Nanos, ask: &Ask, refund
     is_charged
 }
 
-/// Applies a refund to this store's own counts, and never to a baseline. Returns the units that it did not find.
+/// Applies as much of a refund as this store has charged beyond its baseline. Returns the rest.
 pub(super) fn refund_local(shard: &mut Shard, now: Nanos, ask: &Ask, refund: Change) -> Cost {
     let id = CounterId::new(ask.key, &ask.rule, Part::Charges);
-    // A bucket has all of a charge or none. It refunds less only because the rest has drained.
-    if id.identity.is_bucket() && matches!(refund, Change::GiveBack { .. }) {
-        let is_found = apply(shard, now, ask, refund, NO_PERMIT);
-        return if is_found { Cost::ZERO } else { ask.cost };
+    let local_usage = |shard: &Shard| sum::local_usage(shard, shard.clock(now), id, &ask.rule);
+    let before = local_usage(shard);
+    if before == 0 {
+        return ask.cost;
     }
-    let before = sum::local_usage(shard, shard.clock(now), id, &ask.rule);
-    let cost = Cost::new(before).map_or(ask.cost, |local| local.min(ask.cost));
-    apply(shard, now, &Ask { cost, ..*ask }, refund, NO_PERMIT);
-    // What a bucket keeps of that cost may have drained. Its usage rounds that up, and the owner must not refund it.
     if id.identity.is_bucket() {
-        return rest_of(ask.cost, cost.units());
+        let local = Cost::new(before).map_or(ask.cost, |local| local.min(ask.cost));
+        // A refund by position needs the whole cost, from which it subtracts what has drained.
+        let has_position = matches!(refund, Change::GiveBack { .. });
+        let cost = if has_position { ask.cost } else { local };
+        apply(shard, now, &Ask { cost, ..*ask }, refund, NO_PERMIT);
+        // Another refund may have taken the rest. If it has only drained, the owner allows for that by the charge's age.
+        return rest_of(ask.cost, local.units());
     }
-    let after = sum::local_usage(shard, shard.clock(now), id, &ask.rule);
-    rest_of(ask.cost, before.saturating_sub(after))
+    // The baseline has the oldest units, which a refund without a position would take. So it is left out meanwhile.
+    let baseline = shard.table.writer_cell(id, BASELINE_WRITER);
+    let baseline = baseline.and_then(OwnedSeries::of);
+    let baseline = baseline.as_ref().map(OwnedSeries::borrowed);
+    replace_baseline(shard, now, id, &ask.rule, (baseline, None));
+    apply(shard, now, ask, refund, NO_PERMIT);
+    replace_baseline(shard, now, id, &ask.rule, (None, baseline));
+    rest_of(ask.cost, before.saturating_sub(local_usage(shard)))
+}
+
+/// Changes the baseline that the total of a window or a log includes.
+fn replace_baseline(
+    shard: &mut Shard,
+    now: Nanos,
+    id: CounterId,
+    rule: &Rule,
+    (old, new): (Option<SeriesRef<'_>>, Option<SeriesRef<'_>>),
+) {
+    let clock = shard.clock(now);
+    if let Some(total) = shard.table.total_mut(id)
+        && (old.is_some() || new.is_some())
+    {
+        let update = SeriesUpdate {
+            others: &[],
+            old,
+            new,
+        };
+        let no_writers = BucketWriters::new(BASELINE_WRITER, &[]);
+        total::apply_update(
+            total,
+            rule,
+            clock,
+            update,
+            no_writers,
+            rule.recorded_capacity(),
+        );
+    }
 }
 
 fn rest_of(cost: Cost, refunded: u64) -> Cost {

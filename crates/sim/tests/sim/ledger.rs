@@ -43,8 +43,9 @@ const RECOVERY: Duration = Duration::from_secs(35);
 
 #[test]
 fn a_stall_leaves_every_counter_exact() {
-    // The last three have a refund whose units were taken, a release that waits long, and unread replies.
-    for seed in [0, 32, 53, 109] {
+    // After the first: a refund whose units were taken, a release that waits long, unread replies, and refunds without a
+    // position in a fallback's log and bucket.
+    for seed in [0, 32, 53, 109, 488] {
         assert_ledgers(seed..seed + 1);
     }
 }

@@ -165,6 +165,57 @@ fn a_fallback_bucket_exports_only_its_remaining_charges() {
     }
 }
 
+/// A refund without a position can take the units of a charge whose own refund comes later.
+#[test]
+fn a_fallback_and_the_owner_apply_each_refund_once() {
+    // Each has a cost, and perhaps the index of the fallback's charge whose position it names.
+    const REFUNDS: [(u64, Option<usize>); 4] =
+        [(26, None), (40, None), (17, Some(0)), (29, Some(1))];
+    let mut algorithms = every_algorithm(1_000, DAY * 1_000);
+    algorithms.retain(|algorithm| !matches!(algorithm, Algorithm::Concurrency(_)));
+    let orders = (0..64).map(|number| [number % 4, number / 4 % 4, number / 16]);
+    let orders = orders
+        .filter(|[first, second, third]| first != second && first != third && second != third);
+    for (order, algorithm) in orders.flat_map(|order| algorithms.iter().map(move |it| (order, *it)))
+    {
+        for baseline in [0, 100] {
+            let (fallback, owner) = (store_of(1), store_of(2));
+            let ask = |cost| ask(key(1), algorithm.into(), cost);
+            // A window's counts are then in different slices, and a bucket drains less than one unit.
+            let start = if is_bucket(&algorithm) { 1 } else { DAY / 4 };
+            let now = later(start + 1);
+            owner.decide(NOW, &ask(100), Mode::Consume);
+            fallback.set_baseline(later(start), ask(1).key, &ask(1).rule, baseline);
+            let charges = [(later(start), 20), (now, 29)]
+                .map(|(at, cost)| fallback.decide(at, &ask(cost), Mode::Consume));
+
+            let (mut expected, mut passed_on) = (149, 0);
+            for (cost, charge) in order.map(|index| REFUNDS[index]) {
+                let age = Nanos::from_millis(1_000);
+                let change = charge.map_or(Change::RefundOf { age }, |index| Change::GiveBack {
+                    slice: charges[index].charged_slice,
+                    age,
+                });
+                passed_on += fallback.refund_local(now, &ask(cost), change).units();
+                expected -= cost;
+            }
+            if !is_bucket(&algorithm) {
+                let own = expected + passed_on - 100;
+                assert_eq!(used_at(&fallback, now, &ask(1)), baseline + own);
+            }
+            merge_all(&owner, now, &drained(&fallback, now, &slot_of(&ask(1))));
+            owner.adjust(now, &ask(passed_on), Change::Refund);
+
+            let rounding = u64::from(is_bucket(&algorithm));
+            let used = used_at(&owner, now, &ask(1));
+            assert!(
+                (expected..=expected + rounding).contains(&used),
+                "{used}, not {expected}: {algorithm:?}, {order:?}, baseline {baseline}"
+            );
+        }
+    }
+}
+
 // Changed limits and resets.
 
 /// A token bucket with a rate of `limit` a minute.
