@@ -161,7 +161,9 @@ pub(super) fn refund_local(shard: &mut Shard, now: Nanos, ask: &Ask, refund: Cha
         // A refund by position needs the whole cost, from which it subtracts what has drained.
         let has_position = matches!(refund, Change::GiveBack { .. });
         let cost = if has_position { ask.cost } else { local };
-        apply(shard, now, &Ask { cost, ..*ask }, refund, NO_PERMIT);
+        if !apply(shard, now, &Ask { cost, ..*ask }, refund, NO_PERMIT) {
+            return ask.cost;
+        }
         // Another refund may have taken the rest. If it has only drained, the owner allows for that by the charge's age.
         return rest_of(ask.cost, local.units());
     }

@@ -43,9 +43,9 @@ const RECOVERY: Duration = Duration::from_secs(35);
 
 #[test]
 fn a_stall_leaves_every_counter_exact() {
-    // After the first: a refund whose units were taken, a release that waits long, unread replies, and refunds without a
-    // position in a fallback's log and bucket.
-    for seed in [0, 32, 53, 109, 488] {
+    // After the first: a refund whose units were taken, a release that waits long, unread replies, refunds without a
+    // position in a fallback's log and bucket, and the refund of a reported charge beside a newer one.
+    for seed in [0, 32, 53, 109, 488, 2] {
         assert_ledgers(seed..seed + 1);
     }
 }

@@ -216,6 +216,22 @@ fn a_fallback_and_the_owner_apply_each_refund_once() {
     }
 }
 
+#[test]
+fn a_fallback_passes_on_the_refund_of_a_charge_that_it_has_reported() {
+    for algorithm in every_algorithm(1_000, DAY * 1_000) {
+        let fallback = store_of(1);
+        let ask = |cost| ask(key(1), algorithm.into(), cost);
+        let slice = fallback.decide(NOW, &ask(40), Mode::Consume).charged_slice;
+        drained(&fallback, later(1), &slot_of(&ask(1)));
+        fallback.adjust(later(2), &ask(9), Change::Charge);
+
+        let age = Nanos::from_millis(3_000);
+        let rest = fallback.refund_local(later(3), &ask(40), Change::GiveBack { slice, age });
+        let kept = used_at(&fallback, later(3), &ask(1));
+        assert_eq!(rest.units(), 40 - (9 - kept), "{algorithm:?}");
+    }
+}
+
 // Changed limits and resets.
 
 /// A token bucket with a rate of `limit` a minute.
