@@ -127,17 +127,7 @@ pub(super) fn refund_if_charged(shard: &mut Shard, now: Nanos, ask: &Ask, refund
         {
             u128::MAX
         }
-        (
-            Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_),
-            Change::RefundOf { age } | Change::GiveBack { age, .. },
-        ) => {
-            let rate = u128::from(ask.rule.algorithm.units_per_window());
-            let window = u128::from(ask.rule.window().span().as_nanos());
-            rate.saturating_mul(age.as_nanos().into())
-                .checked_div(window)
-                .unwrap_or(0)
-        }
-        _ => 0,
+        _ => drained_since_charge(&ask.rule, refund),
     };
     let used = shard.read(now, ask.key, &ask.rule).map_or(0, |it| it.used);
     let is_charged = drained.saturating_add(used.into()) >= ask.cost.units().into()
@@ -146,6 +136,21 @@ pub(super) fn refund_if_charged(shard: &mut Shard, now: Nanos, ask: &Ask, refund
         apply(shard, now, ask, refund, NO_PERMIT);
     }
     is_charged
+}
+
+/// The units that a bucket can have drained since the charge of a refund. Other counters drain none.
+fn drained_since_charge(rule: &Rule, refund: Change) -> u128 {
+    let (
+        Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_),
+        Change::RefundOf { age } | Change::GiveBack { age, .. },
+    ) = (rule.algorithm, refund)
+    else {
+        return 0;
+    };
+    u128::from(rule.algorithm.units_per_window())
+        .saturating_mul(age.as_nanos().into())
+        .checked_div(rule.window().span().as_nanos().into())
+        .unwrap_or(0)
 }
 
 /// Applies as much of a refund as this store has charged beyond its baseline. Returns the rest.
@@ -164,8 +169,11 @@ pub(super) fn refund_local(shard: &mut Shard, now: Nanos, ask: &Ask, refund: Cha
         if !apply(shard, now, &Ask { cost, ..*ask }, refund, NO_PERMIT) {
             return ask.cost;
         }
-        // Another refund may have taken the rest. If it has only drained, the owner allows for that by the charge's age.
-        return rest_of(ask.cost, local.units());
+        // Another refund may have taken the rest. If it can have drained, the owner would refund none of it, so it gets no
+        // place in the backlog.
+        let rest = rest_of(ask.cost, local.units());
+        let has_drained = drained_since_charge(&ask.rule, refund) >= rest.units().into();
+        return if has_drained { Cost::ZERO } else { rest };
     }
     // The baseline has the oldest units, which a refund without a position would take. So it is left out meanwhile.
     let baseline = shard.table.writer_cell(id, BASELINE_WRITER);

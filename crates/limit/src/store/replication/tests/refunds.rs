@@ -232,6 +232,20 @@ fn a_fallback_passes_on_the_refund_of_a_charge_that_it_has_reported() {
     }
 }
 
+#[test]
+fn a_fallback_bucket_does_not_pass_on_what_has_drained() {
+    for algorithm in every_algorithm(10, 1_000).into_iter().filter(is_bucket) {
+        let fallback = store_of(1);
+        let ask = |cost| ask(key(1), algorithm.into(), cost);
+        let slice = fallback.decide(NOW, &ask(8), Mode::Consume).charged_slice;
+
+        let age = Nanos::from_millis(300);
+        let rest = fallback.refund_local(after(300), &ask(8), Change::GiveBack { slice, age });
+        assert_eq!(rest.units(), 0, "{algorithm:?}");
+        assert_eq!(used_at(&fallback, after(300), &ask(1)), 0, "{algorithm:?}");
+    }
+}
+
 // Changed limits and resets.
 
 /// A token bucket with a rate of `limit` a minute.
