@@ -30,6 +30,8 @@ const RESTORE_TIMEOUT: Duration = Duration::from_secs(3);
 const RELAY_PERIOD: Duration = Duration::from_secs(1);
 /// The longest wait for owners to acknowledge failover counts and adjustments.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(1);
+/// The longest that a departure waits in all, for those acknowledgements and for unfinished handoffs.
+const DEPARTURE_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a stopping node waits for its disk.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -152,6 +154,7 @@ impl Node {
     /// and for closing.
     pub async fn depart(&self) {
         let handoff = &self.local.handoff;
+        let deadline = self.now_instant() + DEPARTURE_TIMEOUT;
         let was_drained = handoff.is_drained_for(&self.view());
         if self.local.activity.is_mass_leave() && self.view().has_handoff_target() {
             let handed_off = handoff.drained(|| self.view());
@@ -162,9 +165,11 @@ impl Node {
         if delivered.await.is_err() {
             warn!("leaving before all changes of counters were told");
         }
-        // A partition may have healed meanwhile. Members that rejoin can then pass slots to this node.
+        // A partition may have healed meanwhile. Members that rejoin can then pass slots to this node. It does
+        // not decide those slots, so it may withhold them for a second in case another member does. The wait must
+        // outlast that delay, and so takes all the remaining time.
         if was_drained && self.view().has_handoff_target() {
-            drop(timeout(DELIVERY_TIMEOUT, handoff.drained(|| self.view())).await);
+            drop(timeout_at(deadline, handoff.drained(|| self.view())).await);
         }
         if let Some(persister) = &self.persister {
             // Save the member list, from which the next start learns which members took this node's counters.
