@@ -8,7 +8,7 @@
 version: "3.8"
 
 x-once: &once
-  image: tollgate:0.9.0
+  image: tollgate:0.10.0
   user: "65532:65532"
   read_only: true
   cap_drop: [ALL]
@@ -19,7 +19,7 @@ x-once: &once
   healthcheck: {disable: true}
 
 x-node: &node
-  image: tollgate:0.9.0
+  image: tollgate:0.10.0
   command: [node, --config=/etc/tollgate/sidecar.toml]
   read_only: true
   cap_drop: [ALL]
@@ -30,7 +30,7 @@ x-node: &node
     client: {condition: service_completed_successfully}
 
 x-service: &service
-  image: tollgate-demo:0.9.0
+  image: tollgate-demo:0.10.0
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]

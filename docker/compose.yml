@@ -7,7 +7,7 @@
 version: "3.8"
 
 x-node: &node
-  image: tollgate:0.9.0
+  image: tollgate:0.10.0
   command: [node, --config=/etc/tollgate/node.toml]
   read_only: true
   cap_drop: [ALL]
@@ -22,7 +22,7 @@ x-node: &node
 services:
   # Creates the cluster secret on the first start.
   secret:
-    image: tollgate:0.9.0
+    image: tollgate:0.10.0
     command: [keygen, --keep, --out=/run/tollgate/secret]
     read_only: true
     cap_drop: [ALL]

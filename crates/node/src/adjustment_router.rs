@@ -276,7 +276,11 @@ impl AdjustmentRouter {
         let mut members = routes.view.members.iter();
         let issuer = members.find(|member| Some(member.boot) == envelope.boot);
         let link = issuer
-            .filter(|issuer| self.statuses.read(issuer, adopts_adjustments) == Some(true))
+            .filter(|issuer| {
+                self.statuses.read(issuer, |status: &MemberStatus| {
+                    adopts_adjustments(&status.release)
+                }) == Some(true)
+            })
             .and_then(|issuer| routes.link_to(&issuer.node));
         match link.filter(|link| link.is_responsive(now)) {
             Some(link) => link.queue_adjustment(now, envelope, room).map(drop),
@@ -401,11 +405,8 @@ impl AdjustmentRouter {
 
 /// Whether a member [adopts](AdjustmentRouter::adopt) adjustments, as releases from 0.9.0 do. That needs no new message,
 /// so their protocol version does not show it.
-fn adopts_adjustments(status: &MemberStatus) -> bool {
-    let mut numbers = status
-        .release
-        .split('.')
-        .map(|part| part.parse::<u32>().ok());
+fn adopts_adjustments(release: &str) -> bool {
+    let mut numbers = release.split('.').map(|part| part.parse::<u32>().ok());
     (numbers.next().flatten(), numbers.next().flatten()) >= (Some(0), Some(9))
 }
 
@@ -416,4 +417,19 @@ fn adopts_adjustments(status: &MemberStatus) -> bool {
 fn would_undo_newer_charge(envelope: &AdjustmentEnvelope, now: Nanos, routes: &Routes) -> bool {
     let owner_boot = routes.owner_boot(envelope.slot());
     envelope.expires <= now && envelope.boot.is_some() && envelope.boot != owner_boot
+}
+
+#[cfg(test)]
+mod tests {
+    use super::adopts_adjustments;
+
+    #[test]
+    fn releases_are_ordered_as_numbers() {
+        for release in ["0.9.0", "0.10.0", "0.100.1", "1.0.0"] {
+            assert!(adopts_adjustments(release), "{release}");
+        }
+        for release in ["0.8.0", "0.8.10", "0.1.0", ""] {
+            assert!(!adopts_adjustments(release), "{release}");
+        }
+    }
 }
