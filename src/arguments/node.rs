@@ -66,6 +66,7 @@ impl NodeArguments {
             secret_file: self.secret_file.clone(),
             token_file: self.token_file.clone(),
             data_dir: self.data_dir.clone(),
+            is_data_dir_temporary: None,
             join: self.join.clone(),
             http: self.http,
             quic: self.quic,

@@ -135,7 +135,6 @@ impl Environment {
 }
 
 impl From<Environment> for NodeOverrides {
-    #[expect(clippy::needless_update, reason = "later fields take their defaults")]
     fn from(environment: Environment) -> Self {
         convert!(environment => Self {
             config, policies, secret_file, token_file, data_dir, join, http, quic, node_id,

@@ -1,5 +1,5 @@
-//! A node's data directory: its generated id and secret, its last generation, whether it had peers, its long limits,
-//! and the last good version of its policy folder.
+//! A node's data directory: its generated id and secret, its last generation, whether it had peers or was active,
+//! its long limits, and the last good version of its policy folder.
 //!
 //! A lock admits one process at a time. Files are replaced atomically, so a crash leaves the old or the new
 //! content.
@@ -56,6 +56,7 @@ const NODE_ID: &str = "node_id";
 const SECRET: &str = "secret";
 const GENERATION: &str = "generation";
 const HAD_PEERS: &str = "had_peers";
+const WAS_ACTIVE: &str = "was_active";
 const LONG_LIMITS: &str = "long_limits";
 
 /// Generations start at the Unix time in milliseconds and only increase, so a stored one must leave room to
@@ -147,6 +148,17 @@ impl DataDir {
     #[doc(hidden)]
     pub fn set_had_peers(&self, had_peers: bool) -> Result<(), DataDirError> {
         self.write(HAD_PEERS, &had_peers.to_string())
+    }
+
+    /// Whether a run has [recorded](Self::set_was_active) that it was an active member.
+    #[doc(hidden)]
+    pub fn was_active(&self) -> bool {
+        self.path.join(WAS_ACTIVE).exists()
+    }
+
+    #[doc(hidden)]
+    pub fn set_was_active(&self) -> Result<(), DataDirError> {
+        self.write(WAS_ACTIVE, "true")
     }
 
     /// The saved list of the limits with a long window; `None` if it is missing or unreadable.

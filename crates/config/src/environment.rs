@@ -30,6 +30,8 @@ pub struct NodeOverrides {
     pub token_file: Option<PathBuf>,
     /// `TOLLGATE_DATA_DIR`.
     pub data_dir: Option<PathBuf>,
+    /// `TOLLGATE_TEMPORARY_DATA_DIR`.
+    pub is_data_dir_temporary: Option<bool>,
     /// `TOLLGATE_JOIN`.
     pub join: Option<Vec<Seed>>,
     /// `TOLLGATE_HTTP`.
@@ -62,6 +64,11 @@ impl NodeOverrides {
             secret_file: or(self.secret_file, "TOLLGATE_SECRET_FILE", path)?,
             token_file: or(self.token_file, "TOLLGATE_TOKEN_FILE", path)?,
             data_dir: or(self.data_dir, "TOLLGATE_DATA_DIR", path)?,
+            is_data_dir_temporary: or(
+                self.is_data_dir_temporary,
+                "TOLLGATE_TEMPORARY_DATA_DIR",
+                boolean,
+            )?,
             join: or(self.join, "TOLLGATE_JOIN", seeds)?,
             http: or(self.http, "TOLLGATE_HTTP", values::listen)?,
             quic: or(self.quic, "TOLLGATE_QUIC", values::listen)?,
@@ -144,6 +151,13 @@ fn or<T>(
         name,
         wrong,
         right: right.to_owned(),
+    })
+}
+
+fn boolean(text: &str) -> Result<bool, ValueError> {
+    text.trim().parse().map_err(|_error| ValueError {
+        wrong: format!("{text:?} is not a boolean"),
+        right: "expected true or false",
     })
 }
 

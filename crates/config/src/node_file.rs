@@ -55,6 +55,8 @@ pub struct NodeSettings {
     pub node_id: Option<NodeId>,
     /// The data directory. An embedded node without a `node.toml` has none.
     pub data_dir: Option<PathBuf>,
+    /// Whether that directory outlives the process but not its pod, as an `emptyDir` does.
+    pub is_data_dir_temporary: bool,
     /// `cluster.toml`.
     pub cluster: ClusterFile,
     /// `policies.toml`.
@@ -250,6 +252,7 @@ impl NodeSettings {
         Ok(Self {
             node_id,
             data_dir,
+            is_data_dir_temporary: environment.is_data_dir_temporary.unwrap_or(false),
             cluster,
             policies,
             policies_path: policy_text.is_none().then_some(policies_path),

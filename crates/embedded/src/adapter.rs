@@ -43,7 +43,7 @@ use tollgate_limit::{
     Policies, Question, Reason, Receipt, ReceiptTerms, Rule,
 };
 use tollgate_node::{
-    Clock as _, InlineLimits, Node, TokioClock,
+    Clock as _, EssentialTasks, InlineLimits, Node, TokioClock,
     credentials::{Credentials, Holder, Lifetime},
 };
 use tracing::{error, info, warn};
@@ -137,6 +137,10 @@ impl NodeAdapter {
             withdrawn_admissions: AtomicU64::new(0),
             events: OnceLock::new(),
         }
+    }
+
+    pub(crate) fn essential_tasks(&self) -> &EssentialTasks {
+        self.node.essential_tasks()
     }
 
     /// Makes `/readyz` report that the node is leaving.

@@ -16,6 +16,7 @@ mod protocols;
 mod resource_limits;
 mod running;
 mod runtimes;
+mod same_pod;
 #[cfg(feature = "persistence")]
 mod saved_state;
 mod sockets;
@@ -48,6 +49,7 @@ use crate::{
     StartError,
     adapter::NodeAdapter,
     reload::{TlsListeners, Watcher, watch_files},
+    warnings::durability::Durability,
 };
 
 const LOG_TARGET: &str = "tollgate::command::node";
@@ -150,6 +152,7 @@ impl Startup {
         let (file, data) = (&self.file, self.data);
         let setup = NodeSetup {
             had_peers: former_peers::had_peers(&self.config, data.as_deref()),
+            was_active: same_pod::was_active(file, data.as_deref()),
             config: self.config,
             zone: file.zone.clone(),
             dns_ttl: file.dns_ttl,
@@ -178,27 +181,26 @@ impl Startup {
         adapter.log_unreported_limits();
         watches.extend(watch_files(file, &self.tls, &adapter, data.as_ref()));
         let watcher = Arc::new(Watcher::start(watches)?);
-        adapter.share_health(file.min_members);
+        adapter.share_health(file.min_members, Durability::of(file));
         tollgate_node::spawn_boxed(address_watch::run(
             node.clone(),
             adapter.clone(),
             file.quic.clone(),
         ));
         if let Some(data) = &data {
-            if file.persistence.is_some() {
-                let (limits, data) = (adapter.long_limits.clone(), Arc::clone(data));
-                if self.has_saved_counters {
-                    limits.compare_with_previous_run(node.now(), &data);
-                }
-                spawn_blocking(move || limits.save_in(data));
+            if file.persistence.is_some() && self.has_saved_counters {
+                adapter
+                    .long_limits
+                    .compare_with_previous_run(node.now(), data);
             }
-            former_peers::start(Arc::clone(&node), Arc::clone(data));
+            record_for_next_start(file, &node, &adapter, data);
         }
         warm_up(&node).await;
         let _context = workers.enter();
         let front_ends = http::start(file, &adapter, bound, self.protocols)?;
         let budget = front_ends.budget.clone();
-        workers.spawn(serve_clients(node.clone(), adapter.clone(), budget));
+        let serving = serve_clients(node.clone(), adapter.clone(), budget);
+        workers.spawn(node.essential_tasks().watch("client streams", serving));
         Ok(Running {
             node,
             adapter,
@@ -222,6 +224,26 @@ impl Startup {
             self.config.peer_address = quic.advertise;
         }
         Ok(surroundings)
+    }
+}
+
+/// Keeps the files up to date that the next start reads.
+fn record_for_next_start(
+    file: &NodeSettings,
+    node: &Arc<Node>,
+    adapter: &NodeAdapter,
+    data: &Arc<DataDir>,
+) {
+    if file.persistence.is_some() {
+        let (limits, data) = (adapter.long_limits.clone(), Arc::clone(data));
+        spawn_blocking(move || limits.save_in(data));
+    }
+    former_peers::start(Arc::clone(node), Arc::clone(data));
+    if file.is_data_dir_temporary {
+        tollgate_node::spawn_boxed(same_pod::mark_when_active(
+            Arc::clone(node),
+            Arc::clone(data),
+        ));
     }
 }
 

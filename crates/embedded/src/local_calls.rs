@@ -8,7 +8,7 @@ use std::{net::SocketAddr, sync::Arc};
 use arc_swap::ArcSwapOption;
 use tokio::{
     runtime::Handle,
-    sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot},
+    sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch},
 };
 use tollgate_api::{LocalCall, Operator as _, PendingCall, Readiness};
 use tollgate_ratelimit::{Check, CheckError, local::Reply};
@@ -44,11 +44,16 @@ impl LocalCalls {
     /// Serves calls until the node drains its front ends.
     pub(crate) fn serve(running: &mut Running, workers: &Handle) -> Arc<Self> {
         let (waiting, mut receiver) = mpsc::unbounded_channel::<WaitingCall>();
-        workers.spawn(async move {
-            while let Some(call) = receiver.recv().await {
-                tokio::spawn(call.finish());
-            }
-        });
+        workers.spawn(
+            running
+                .node
+                .essential_tasks()
+                .watch("local calls", async move {
+                    while let Some(call) = receiver.recv().await {
+                        tokio::spawn(call.finish());
+                    }
+                }),
+        );
         let calls = Arc::new(Self {
             waiting,
             address: running.node.config().peer_address,
@@ -56,13 +61,14 @@ impl LocalCalls {
             workers: workers.clone(),
             turns: Arc::new(Semaphore::new(MAX_WAITING as usize)),
         });
-        let drained = Arc::clone(&calls);
-        running.front_ends.spawn(|mut draining| async move {
+        // Also if the drain times out, and the task is dropped.
+        let closed = Closed(Arc::clone(&calls));
+        let drain = |mut draining: watch::Receiver<bool>| async move {
             drop(draining.wait_for(|is_draining| *is_draining).await);
-            // Also if the drain times out, and this task is dropped.
-            let _closed = Closed(&drained);
-            drop(drained.turns.acquire_many(MAX_WAITING).await);
-        });
+            drop(closed.0.turns.acquire_many(MAX_WAITING).await);
+            drop(closed);
+        };
+        running.front_ends.spawn("local drain", drain);
         calls
     }
 
@@ -137,9 +143,9 @@ impl WaitingCall {
 }
 
 /// Ends the calls when it is dropped.
-struct Closed<'a>(&'a LocalCalls);
+struct Closed(Arc<LocalCalls>);
 
-impl Drop for Closed<'_> {
+impl Drop for Closed {
     fn drop(&mut self) {
         self.0.adapter.store(None);
         self.0.turns.close();

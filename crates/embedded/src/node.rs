@@ -33,6 +33,9 @@ const THREAD_POLLS: u32 = 1_000;
 ///
 /// The node runs until it [leaves](Self::leave), or until this handle and all its [clients](Self::client) are dropped.
 /// The last drop leaves too, and blocks its thread until that is done.
+///
+/// If a bug stops one of its essential tasks, the node logs an error and leaves by itself. The
+/// application keeps running, and [`is_ready`](Self::is_ready) returns false.
 #[derive(Debug)]
 #[must_use = "dropping the node stops it"]
 pub struct Node {

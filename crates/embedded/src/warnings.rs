@@ -8,6 +8,7 @@ mod callers;
 mod closed_keys;
 pub(crate) mod cluster_size;
 pub(crate) mod credit;
+pub(crate) mod durability;
 pub(crate) mod duties;
 pub(crate) mod fair_share;
 pub(crate) mod health_report;
@@ -16,7 +17,10 @@ mod redis_commands;
 mod tests;
 mod unchecked;
 
-use std::{cmp::Reverse, collections::BTreeMap};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use tollgate_api::{ClusterWarning, ClusterWarnings, MemberPolicies, Switches, WarningKind};
 use tollgate_cluster::MAX_MEMBERS;
@@ -71,9 +75,14 @@ impl Survey {
         warnings.extend(self.too_many_members());
         warnings.extend(self.of_policies);
         warnings.sort_by_key(|it| WarningKind::from_name(&it.kind));
-        let (advice, warnings) = warnings
-            .into_iter()
-            .partition(|warning| WarningKind::is_advice(&warning.kind));
+        let open_advice = self
+            .reports
+            .iter()
+            .flat_map(|(_, report)| &report.open_advice);
+        let advice_kinds = BTreeSet::from_iter(open_advice.map(|(kind, _)| kind));
+        let (advice, warnings) = warnings.into_iter().partition(|warning| {
+            WarningKind::is_advice(&warning.kind) || advice_kinds.contains(&warning.kind)
+        });
         let pauses = closed_keys::pauses(&self.reports);
         let members = self.reports.into_iter().map(|(id, report)| MemberPolicies {
             id,
@@ -185,6 +194,7 @@ impl Survey {
             .iter()
             .flat_map(|(id, report)| {
                 let findings = report.problems.iter().chain(&report.advice);
+                let findings = findings.chain(&report.open_advice);
                 findings.map(|finding| (finding, id.as_str()))
             })
             .filter(|((kind, _), _)| kind != WarningKind::UncheckedRequests.name());

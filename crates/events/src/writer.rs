@@ -16,6 +16,7 @@ use tokio::{
     time::sleep,
 };
 use tollgate_config::{EventFile, EventSettings, root_cause};
+use tollgate_node::EssentialTasks;
 
 use crate::{
     Events,
@@ -70,7 +71,7 @@ pub enum OpenError {
 }
 
 impl Writer {
-    pub fn start(events: Arc<Events>, sinks: Sinks) -> io::Result<Self> {
+    pub fn start(events: Arc<Events>, sinks: Sinks, tasks: &EssentialTasks) -> io::Result<Self> {
         let recorder = Recorder::open(
             Arc::clone(&events),
             &sinks.data_dir,
@@ -79,11 +80,11 @@ impl Writer {
         let mut recorder = recorder.map_err(io::Error::other)?;
         // The start is on disk before the first check.
         recorder.step(events.unix_ms(), Step::Save);
-        let threads = sinks.spawn(&events)?;
+        let threads = sinks.spawn(&events, tasks)?;
         let (requests, mut requested) = mpsc::channel(1);
         let (signal_stopped, stopped) = oneshot::channel();
         let runtime = Builder::new_current_thread().enable_time().build()?;
-        spawn("events", move || {
+        spawn(tasks, "events", move || {
             let mut step = Step::Save;
             while step != Step::Stop {
                 let pause = Duration::from_millis(recorder.pause_ms(events.unix_ms()));
@@ -168,11 +169,15 @@ impl Sinks {
             .collect()
     }
 
-    fn spawn(self, events: &Arc<Events>) -> io::Result<Vec<JoinHandle<()>>> {
+    fn spawn(
+        self,
+        events: &Arc<Events>,
+        tasks: &EssentialTasks,
+    ) -> io::Result<Vec<JoinHandle<()>>> {
         let mut threads = Vec::new();
         if let Some((outbox, mut file)) = self.file {
             let events = Arc::clone(events);
-            threads.push(spawn("events-file", move || {
+            threads.push(spawn(tasks, "events-file", move || {
                 outbox.run(&events, &mut file);
             })?);
         }
@@ -180,13 +185,13 @@ impl Sinks {
             let (signal_spooled, all_spooled) = oneshot::channel();
             let mut spool = Arc::clone(&webhook);
             let shared = Arc::clone(events);
-            threads.push(spawn("events-spool", move || {
+            threads.push(spawn(tasks, "events-spool", move || {
                 outbox.run(&shared, &mut spool);
                 let _unawaited = signal_spooled.send(());
             })?);
             let events = Arc::clone(events);
             let runtime = Builder::new_current_thread().enable_all().build()?;
-            threads.push(spawn("events-webhook", move || {
+            threads.push(spawn(tasks, "events-webhook", move || {
                 runtime.block_on(webhook.run(&events, all_spooled));
                 // A name lookup may still hang.
                 runtime.shutdown_background();
@@ -246,6 +251,12 @@ impl Destination for FileSink {
     }
 }
 
-fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<JoinHandle<()>> {
-    thread::Builder::new().name(name.to_owned()).spawn(work)
+fn spawn(
+    tasks: &EssentialTasks,
+    name: &'static str,
+    work: impl FnOnce() + Send + 'static,
+) -> io::Result<JoinHandle<()>> {
+    thread::Builder::new()
+        .name(name.to_owned())
+        .spawn(tasks.watch_thread(name, work))
 }

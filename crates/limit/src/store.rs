@@ -383,6 +383,13 @@ impl Store {
         self.budget.accounts.lasting_bytes()
     }
 
+    /// Whether the store holds a counter of a quota that eviction protects.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_quotas(&self) -> bool {
+        self.budget.accounts.has_quotas()
+    }
+
     /// Locks a key's shard for an operation that may allocate.
     #[inline]
     fn lock_to_write(&self, now: Nanos, key: KeyHash) -> MutexGuard<'_, Shard> {

@@ -15,6 +15,7 @@ use tollgate_limit::{Nanos, Store};
 
 use crate::{
     congestion::{Congestion, CongestionGauge, SEVERE_ABOVE},
+    task::EssentialTasks,
     throttling::Throttling,
 };
 
@@ -37,6 +38,8 @@ pub(crate) struct Activity {
     slack_ns: AtomicU64,
     congestion: Mutex<CongestionGauge>,
     pub(crate) throttling: Throttling,
+    /// It is here because every part of the node that spawns a task has this struct.
+    pub(crate) tasks: EssentialTasks,
 }
 
 impl Activity {

@@ -126,6 +126,7 @@ impl Node {
             zone: options.zone,
             dns_ttl: options.dns_ttl,
             had_peers: false,
+            was_active: false,
             credentials,
             persistence,
             workers: workers.clone(),

@@ -166,28 +166,35 @@ impl Control {
     /// # Errors
     /// [`ControlError`]: nothing was started.
     pub fn start(start: ControlStart) -> Result<Self, ControlError> {
-        Self::start_with(start, None)
+        Self::start_with(start, None, false)
     }
 
     /// As [`start`](Self::start). `dns_ttl` is the maximum age of a cached DNS answer for the seeds' names.
+    /// A node that `was_active` at this place does not wait for such answers to expire.
     pub(crate) fn start_with(
         start: ControlStart,
         dns_ttl: Option<Duration>,
+        was_active: bool,
     ) -> Result<Self, ControlError> {
         let host = start.host;
+        let tasks = start.transport.activity.tasks.clone();
         let (commands_tx, commands) = mpsc::channel(COMMAND_QUEUE);
         let new_ip = watch::Sender::new(start.identity.address().ip());
         let dns_ttl = dns_ttl.map(Nanos::from);
-        let (driver, published) = Driver::new(start, dns_ttl, commands, new_ip.subscribe());
+        let (mut driver, published) = Driver::new(start, dns_ttl, commands, new_ip.subscribe());
+        if was_active {
+            driver.skip_dns_wait();
+        }
+        let membership = tasks.watch("membership", driver.run());
         match host {
             ControlHost::Shared => {
-                crate::task::spawn_boxed(driver.run());
+                tokio::spawn(membership);
             }
             ControlHost::OwnThread => {
                 let runtime = tokio::runtime::Builder::new_current_thread()
                     .enable_all()
                     .build()?;
-                let run = move || runtime.block_on(driver.run());
+                let run = move || runtime.block_on(membership);
                 std::thread::Builder::new()
                     .name("tollgate-control".to_owned())
                     .spawn(run)?;

@@ -61,7 +61,7 @@ mod view;
 #[doc(hidden)]
 pub use self::{
     owner::{FORMER_PEERS_WAIT, id_of_address},
-    task::spawn_boxed,
+    task::{EssentialTasks, TaskFailure, spawn_boxed},
 };
 pub use tollgate_limit::Checked;
 

@@ -274,10 +274,8 @@ impl Transport {
             http3: Arc::clone(&self.tls.http3),
             log: refusal_log::RefusalLog::new(clock.clone()),
         };
-        crate::task::spawn_boxed(authentication::run(
-            self.endpoint.clone(),
-            Arc::new(acceptor),
-        ));
+        let accepting = authentication::run(self.endpoint.clone(), Arc::new(acceptor));
+        tokio::spawn(self.activity.tasks.watch("QUIC listener", accepting));
         Accepted {
             peers,
             gossip,

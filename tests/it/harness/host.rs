@@ -95,7 +95,11 @@ impl Host {
 
     /// Starts a node and waits until it is ready.
     pub(crate) fn start(&self, flags: &str) -> Process {
-        let mut process = self.spawn(&mut self.command(&format!("node {flags}")));
+        self.start_command(&mut self.command(&format!("node {flags}")))
+    }
+
+    pub(crate) fn start_command(&self, command: &mut Command) -> Process {
+        let mut process = self.spawn(command);
         let mut api = self.api();
         until("the node is ready", PATIENCE, || {
             assert_eq!(process.0.try_wait().unwrap(), None, "{}", self.read("log"));

@@ -1,6 +1,7 @@
 //! The cluster's warnings. Each cause arises on the first two of three nodes, and the third is asked.
 
 mod alerts;
+mod durability;
 mod duties;
 pub(crate) mod unchecked;
 

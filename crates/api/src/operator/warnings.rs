@@ -30,7 +30,7 @@ pub struct ClusterWarnings {
 pub(crate) struct ClusterWarningsBody {
     /// Most urgent first.
     pub(crate) warnings: Vec<ClusterWarning>,
-    /// Findings on limits that may work all the same. All but `degraded`, `large_cluster` and `quota_memory` name a policy. They are not warnings.
+    /// Findings on limits that may work all the same. All but `degraded`, `large_cluster`, `quota_memory` and `not_durable` name a policy. They are not warnings.
     pub(crate) advice: Vec<ClusterWarning>,
     /// The members that have reported.
     pub(crate) members: Vec<MemberPolicies>,
@@ -172,6 +172,7 @@ warning_kinds! {
     Degraded = "degraded", public: true;
     LargeCluster = "large_cluster", public: true;
     QuotaMemory = "quota_memory", public: true;
+    NotDurable = "not_durable", public: true;
     PermitsNotTaken = "permits_not_taken", public: false;
     FailuresNotReported = "failures_not_reported", public: false;
     CostMissing = "cost_missing", public: false;
@@ -188,6 +189,7 @@ impl WarningKind {
                 Self::Degraded
                     | Self::LargeCluster
                     | Self::QuotaMemory
+                    | Self::NotDurable
                     | Self::PermitsNotTaken
                     | Self::FailuresNotReported
                     | Self::CostMissing

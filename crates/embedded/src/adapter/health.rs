@@ -13,8 +13,9 @@ use super::{NodeAdapter, metrics::to_u64, overrides, switches};
 use crate::warnings::{
     MEMBERS, Survey,
     bans::{self, ListedBans},
-    certificate_expiry, cluster_size, credit, duties, fair_share, health_report,
-    listener_certificate, policy_fingerprints, rejected_files,
+    certificate_expiry, cluster_size, credit,
+    durability::Durability,
+    duties, fair_share, health_report, listener_certificate, policy_fingerprints, rejected_files,
 };
 
 /// Leaves room for the frame's header.
@@ -57,7 +58,11 @@ impl WarningCounts {
 
 impl NodeAdapter {
     /// Starts to answer the members' queries for this node's health.
-    pub(crate) fn share_health(self: &Arc<Self>, min_members: Option<usize>) {
+    pub(crate) fn share_health(
+        self: &Arc<Self>,
+        min_members: Option<usize>,
+        durability: Durability,
+    ) {
         if let Some(min_members) = min_members {
             let adapter = Arc::clone(self);
             let watcher = cluster_size::watch(
@@ -77,7 +82,15 @@ impl NodeAdapter {
         }
         let adapter = Arc::downgrade(self);
         self.node.set_health_source(Box::new(move || {
-            let report = adapter.upgrade().map(|it| it.health_report());
+            let report = adapter.upgrade().map(|adapter| {
+                let mut report = adapter.health_report();
+                let kind = WarningKind::NotDurable.name();
+                let advice = durability.advice(&adapter.node);
+                report
+                    .open_advice
+                    .extend(advice.map(|text| (kind.to_owned(), text)));
+                report
+            });
             let json = report.and_then(|it| serde_json::to_string(&it).ok());
             json.filter(|it| it.len() <= MAX_REPORT_BYTES)
                 .unwrap_or_default()

@@ -53,11 +53,11 @@ pub(super) mod http {
 
     pub(in crate::assembly) fn start(
         _: &NodeSettings,
-        _: &NodeAdapter,
+        adapter: &NodeAdapter,
         _: BoundSockets,
         _: Protocols,
     ) -> Result<FrontEnds, StartError> {
-        Ok(FrontEnds::new(0))
+        Ok(FrontEnds::new(0, adapter.essential_tasks().clone()))
     }
 }
 

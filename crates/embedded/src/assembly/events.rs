@@ -26,5 +26,5 @@ pub(super) fn start(sinks: Sinks, node: &Node, adapter: &NodeAdapter) -> io::Res
     events.sends_cutoff_as_threshold = sinks.sends_cutoff_as_threshold;
     let events = Arc::new(events);
     adapter.enable_events(&events);
-    Writer::start(events, sinks)
+    Writer::start(events, sinks, node.essential_tasks())
 }

@@ -12,7 +12,7 @@ use tollgate_api::{
     front_end::{FrontEnd, Listener, RequestBudget, Unauthenticated, serve_within},
     serve_withdrawable_stream,
 };
-use tollgate_node::Node;
+use tollgate_node::{EssentialTasks, Node};
 
 use super::{
     LOG_TARGET,
@@ -29,19 +29,21 @@ pub(crate) struct FrontEnds {
     socket_files: Vec<SocketFile>,
     draining: watch::Sender<bool>,
     descriptors: Arc<Semaphore>,
+    tasks: EssentialTasks,
     pub(super) budget: RequestBudget,
     pub(super) unauthenticated: Unauthenticated,
 }
 
 impl FrontEnds {
     /// The connections of all listeners together may take this many file descriptors.
-    pub(super) fn new(descriptors: usize) -> Self {
+    pub(super) fn new(descriptors: usize, tasks: EssentialTasks) -> Self {
         Self {
             front_ends: Vec::new(),
             listeners: Vec::new(),
             socket_files: Vec::new(),
             draining: watch::Sender::default(),
             descriptors: Arc::new(Semaphore::new(descriptors.min(Semaphore::MAX_PERMITS))),
+            tasks,
             budget: RequestBudget::default(),
             unauthenticated: Unauthenticated::new(
                 Unauthenticated::DEFAULT_CAPACITY.min(descriptors / 4),
@@ -52,6 +54,7 @@ impl FrontEnds {
     /// Serves `front_end` on its sockets, if it has any.
     pub(super) fn start(
         &mut self,
+        name: &'static str,
         front_end: Arc<impl FrontEnd>,
         sockets: Sockets,
     ) -> Result<(), StartError> {
@@ -60,10 +63,10 @@ impl FrontEnds {
         }
         // The original is dropped here, so that draining its clone closes the port.
         if let Some(port) = sockets.tcp {
-            self.listen(&front_end, port.listener()?);
+            self.listen(name, &front_end, port.listener()?);
         }
         if let Some(file) = sockets.unix {
-            self.listen(&front_end, file.listener()?);
+            self.listen(name, &front_end, file.listener()?);
             self.socket_files.push(file);
         }
         self.front_ends.push(front_end);
@@ -71,16 +74,23 @@ impl FrontEnds {
     }
 
     /// Runs a server that has its own source of connections. It must return once it has drained.
-    pub(crate) fn spawn<F>(&mut self, server: impl FnOnce(watch::Receiver<bool>) -> F)
-    where
+    pub(crate) fn spawn<F>(
+        &mut self,
+        name: &'static str,
+        server: impl FnOnce(watch::Receiver<bool>) -> F,
+    ) where
         F: Future<Output = ()> + Send + 'static,
     {
-        self.listeners.push(tollgate_node::spawn_boxed(server(
-            self.draining.subscribe(),
-        )));
+        let serving = self.tasks.watch(name, server(self.draining.subscribe()));
+        self.listeners.push(tokio::spawn(serving));
     }
 
-    fn listen(&mut self, front_end: &Arc<impl FrontEnd>, listener: impl Listener) {
+    fn listen(
+        &mut self,
+        name: &'static str,
+        front_end: &Arc<impl FrontEnd>,
+        listener: impl Listener,
+    ) {
         let descriptors = Arc::clone(&self.descriptors);
         let serving = serve_within(
             listener,
@@ -88,7 +98,8 @@ impl FrontEnds {
             descriptors,
             self.shutdown(),
         );
-        self.listeners.push(tollgate_node::spawn_boxed(serving));
+        self.listeners
+            .push(tokio::spawn(self.tasks.watch(name, serving)));
     }
 
     /// Completes when the drain begins.

@@ -19,7 +19,7 @@ pub(super) fn start(
     protocols: Protocols,
 ) -> Result<FrontEnds, StartError> {
     let descriptors = descriptors_for_clients();
-    let mut front_ends = FrontEnds::new(descriptors);
+    let mut front_ends = FrontEnds::new(descriptors, adapter.essential_tasks().clone());
     let defaults = HttpConfig::default();
     let config = HttpConfig {
         trusted_proxies: file.http.trusted_proxies.clone(),
@@ -44,7 +44,7 @@ pub(super) fn start(
     let sockets = mem::take(&mut bound.http);
     protocols.start(&mut front_ends, file, adapter, bound, &http)?;
     // Last, so that every listener accepts by the time `/readyz` responds.
-    front_ends.start(http, sockets)?;
+    front_ends.start("HTTP listener", http, sockets)?;
     Ok(front_ends)
 }
 

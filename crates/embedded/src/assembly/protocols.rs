@@ -71,7 +71,7 @@ impl Protocols {
         config.budget = front_ends.budget.clone();
         config.unauthenticated = front_ends.unauthenticated.clone();
         let grpc = Grpc::new(config, adapter.clone(), http.protocols());
-        front_ends.start(Arc::new(grpc), bound.grpc)?;
+        front_ends.start("gRPC listener", Arc::new(grpc), bound.grpc)?;
 
         if !bound.redis.is_empty() {
             without_policies.lock().push("the Redis protocol");
@@ -85,10 +85,12 @@ impl Protocols {
         config.budget = front_ends.budget.clone();
         config.unauthenticated = front_ends.unauthenticated.clone();
         let redis = Redis::new(config, adapter.clone(), http.protocols());
-        front_ends.start(Arc::new(redis), bound.redis)?;
+        front_ends.start("Redis listener", Arc::new(redis), bound.redis)?;
 
         if let Some(connections) = self.http3 {
-            front_ends.spawn(|draining| http3::serve(connections, Arc::clone(http), draining));
+            front_ends.spawn("HTTP/3 listener", |draining| {
+                http3::serve(connections, Arc::clone(http), draining)
+            });
         }
         Ok(())
     }

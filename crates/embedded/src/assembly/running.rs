@@ -20,9 +20,6 @@ const EXIT_TIMEOUT: Duration = Duration::from_millis(9_700);
 /// Clients that have not read their responses by then are abandoned, to leave time for sending the last counts
 /// to peers.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(7);
-/// A node without its membership task would keep running on a stale view, so it exits and can be restarted.
-const MEMBERSHIP_STOPPED: &str =
-    "the membership task stopped unexpectedly; this is a bug in Tollgate, see the log";
 
 /// A node that serves clients.
 pub struct Running {
@@ -45,19 +42,28 @@ impl Running {
         move || watcher.reload_now()
     }
 
-    /// Leaves the cluster once `stop` completes, or the membership task fails.
+    /// Leaves the cluster once `stop` completes, or an essential task fails.
     pub async fn serve_until(self, stop: impl Future<Output = ()>) -> Result<(), StartError> {
         let (node, adapter) = (&self.node, &self.adapter);
-        let result = tokio::select! {
-            () = stop => Ok(()),
-            () = save_generations(node, self.data.as_ref()) => Err(StartError::system(MEMBERSHIP_STOPPED)),
+        let tasks = node.essential_tasks();
+        let has_failed = tokio::select! {
+            biased;
+            () = tasks.failed() => true,
+            () = stop => false,
+            () = save_generations(node, self.data.as_ref()) => true,
         };
         let name = &node.config().node;
+        if has_failed {
+            let task = tasks.failure().map(|failure| failure.name);
+            error!(target: LOG_TARGET, node_id = %name, task, "an essential task has stopped");
+        }
         info!(target: LOG_TARGET, node_id = %name, "the node leaves");
         adapter.leave();
         shut_down(node, self.front_ends, self.traces, self.events).await;
         info!(target: LOG_TARGET, node_id = %name, "the node has left");
-        result
+        // By now, a panic has replaced the failures that it caused.
+        let failure = tasks.failure().filter(|_| has_failed);
+        failure.map_or(Ok(()), |failure| Err(StartError::system(failure)))
     }
 }
 

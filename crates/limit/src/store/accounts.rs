@@ -101,6 +101,13 @@ impl Accounts {
         }
     }
 
+    pub(super) fn has_quotas(&self) -> bool {
+        let state = self.state.lock();
+        let is_quota =
+            |account: Account| account.kind == AccountKind::Quota && state.is_lasting(account);
+        state.sizes(is_quota).any(|bytes| bytes > 0)
+    }
+
     /// The account of step 1, 3 or 4.
     pub(super) fn payer(&self) -> (Account, Balance) {
         let state = self.state.lock();

@@ -175,7 +175,13 @@ impl Credit {
             .due
             .push_back((now.saturating_add(BATCH_DELAY), key));
         if !std::mem::replace(&mut schedule.has_task, true) {
-            tokio::spawn(Self::run_schedule(Arc::downgrade(self)));
+            let charging = Self::run_schedule(Arc::downgrade(self));
+            tokio::spawn(
+                self.local
+                    .activity
+                    .tasks
+                    .watch_for_panic("credit", charging),
+            );
         }
     }
 

@@ -356,6 +356,12 @@ impl JoinProgress {
         }
     }
 
+    /// The wait keeps a new node from replacing the nodes that have the counts. A node that has
+    /// only restarted replaces none, and its service may be down until it is ready.
+    pub(super) const fn skip_dns_wait(&mut self) {
+        self.dns_wait = None;
+    }
+
     const fn awaits_fresh_dns(&self) -> bool {
         self.dns_wait.is_some()
     }

@@ -128,6 +128,10 @@ impl Driver {
         (driver, published)
     }
 
+    pub(super) const fn skip_dns_wait(&mut self) {
+        self.local.discovery.join.skip_dns_wait();
+    }
+
     /// Runs until the node has departed or every handle has been dropped.
     pub(super) async fn run(mut self) {
         let own = self.local.identity();

@@ -98,8 +98,11 @@ impl Connector<'_> {
         let (link, dialler) = (self.link, self.dialler);
         // Dropping a `JoinSet` aborts its tasks.
         let mut timeout_task = JoinSet::new();
+        let timeouts = requests::run_timeouts(Arc::clone(link));
         timeout_task.spawn_on(
-            requests::run_timeouts(Arc::clone(link)),
+            link.activity
+                .tasks
+                .watch_for_panic("peer timeouts", timeouts),
             &dialler.transport.workers,
         );
         let mut backoff = Backoff::new(dialler.rng_seed);

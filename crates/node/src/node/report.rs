@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::atomic::Ordering, time::Duration};
 
-use tollgate_limit::{LimitMemory, NodeId, ReceiptMemory, StoreStats};
+use tollgate_limit::{LimitMemory, LimitWorth, Nanos, NodeId, ReceiptMemory, StoreStats};
 use tollgate_wire::{identity::Identity, peer::MemberStatus};
 
 use super::Node;
@@ -12,7 +12,10 @@ use crate::{
     link::Link,
     owner::{FollowerReport, ReplicaReport},
     persistence::Persister,
-    telemetry::{limit_memory::memory_by_name, metrics::LatencyReading},
+    telemetry::{
+        limit_memory::{self, memory_by_name},
+        metrics::LatencyReading,
+    },
     view::View,
 };
 
@@ -342,6 +345,22 @@ impl Node {
             .memory
             .lock()
             .quota_advice(lasting_bytes, self.config.max_memory_bytes)
+    }
+
+    /// The shortest window of a configured quota. If only Envoy, Redis or inline limits have
+    /// counted quotas, it is a day, their shortest possible window.
+    #[doc(hidden)]
+    pub fn shortest_quota_window(&self) -> Option<Nanos> {
+        const DAY: Nanos = Nanos::from_millis(86_400_000);
+        let policies = self.policies();
+        let limits = policies.iter().flat_map(|(_, policy)| policy.limits());
+        let windows = limits
+            .filter(|limit| {
+                !limit.is_concurrency() && limit_memory::worth(limit) == LimitWorth::Full
+            })
+            .filter_map(|limit| Some(limit.representative_rule()?.window().span()));
+        let shortest = windows.filter(|window| *window >= DAY).min();
+        shortest.or_else(|| self.local.store.has_quotas().then_some(DAY))
     }
 
     fn store_stats(&self) -> StoreStats {

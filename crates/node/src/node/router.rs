@@ -153,7 +153,13 @@ impl Router {
         dialler.hello.link = self.next_link;
         self.next_link += 1;
         let (identity, changes) = watch::channel(member.clone());
-        crate::task::spawn_boxed(link::run(Arc::clone(&link), dialler, changes));
+        let linking = link::run(Arc::clone(&link), dialler, changes);
+        tokio::spawn(
+            self.local
+                .activity
+                .tasks
+                .watch_for_panic("peer link", linking),
+        );
         RunningLink { link, identity }
     }
 }

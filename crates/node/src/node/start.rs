@@ -42,6 +42,7 @@ use crate::{
     replication::ReplicationDriver,
     routes::RouteTable,
     status::StatusBoard,
+    task::EssentialTasks,
     telemetry::{limit_memory::limit_worths, spans::Spans, traffic::Traffic},
     transport::{
         NodeConnection, Transport, TransportError,
@@ -84,6 +85,11 @@ impl Node {
         Ok(node)
     }
 
+    #[doc(hidden)]
+    pub fn essential_tasks(&self) -> &EssentialTasks {
+        &self.transport.activity.tasks
+    }
+
     /// Waits until the keys have owners and all of them are reachable. Until then, a check may fall
     /// back to counting here against the whole limit. A dead owner is awaited until it is declared
     /// down. Cancel safe.
@@ -118,6 +124,8 @@ pub struct NodeSetup {
     pub dns_ttl: Option<Duration>,
     /// Whether the node had peers before it was restarted.
     pub had_peers: bool,
+    /// Whether the node has restarted in a pod in which it was already active.
+    pub was_active: bool,
     pub credentials: Credentials,
     pub persistence: Option<Persistence>,
     /// Runs QUIC and the checks of peers, and may have many threads.
@@ -158,7 +166,7 @@ impl NodeSetup {
             (config.clients, config.timeouts.connection_age),
             surroundings,
         )?;
-        let clients = accept_client_streams(accepted.clients);
+        let clients = accept_client_streams(accepted.clients, &transport.activity.tasks);
         drop(on_workers);
 
         let mut identity = first_identity(config, boot, &surroundings.clock);
@@ -182,7 +190,7 @@ impl NodeSetup {
             resolver: Arc::clone(&surroundings.resolver),
             last_heard: Arc::new(link_evidence),
         };
-        let control = Control::start_with(control_start, self.dns_ttl)?;
+        let control = Control::start_with(control_start, self.dns_ttl, self.was_active)?;
         let network = Network {
             transport,
             control,
@@ -363,7 +371,8 @@ fn start_persistence(
     host: ControlHost,
 ) -> io::Result<Persister> {
     if let Some(saved) = persistence.operator_state.take() {
-        node.operator_state.restore_and_start_saving(saved, host)?;
+        node.operator_state
+            .restore_and_start_saving(saved, host, node.essential_tasks())?;
     }
     persistence
         .replay
@@ -385,6 +394,8 @@ fn store_config(config: &NodeConfig, clock: &TokioClock, boot: BootId) -> StoreC
 
 /// Spawns the data plane's tasks. Each holds the node weakly or ends with its input, so dropping the node stops them.
 fn spawn_tasks(node: &Arc<Node>, rng_seed: u64, peers: mpsc::Receiver<NodeConnection>) {
+    let tasks = node.essential_tasks();
+    let workers = &node.transport.workers;
     let dialler = Dialler {
         follower: node.local.clone(),
         gossip: node.control.introductions(),
@@ -397,7 +408,7 @@ fn spawn_tasks(node: &Arc<Node>, rng_seed: u64, peers: mpsc::Receiver<NodeConnec
     // This task fetches the overrides, blocks and switches that peers have and this node lacks.
     let pulls =
         OperatorState::run_pulls(Arc::downgrade(&node.operator_state), dialler.hello.clone());
-    node.transport.workers.spawn(pulls);
+    workers.spawn(tasks.watch("override sync", pulls));
     let router = Router {
         local: Arc::clone(&node.local),
         switches: node.operator_state.switches_for_older_members(),
@@ -407,22 +418,20 @@ fn spawn_tasks(node: &Arc<Node>, rng_seed: u64, peers: mpsc::Receiver<NodeConnec
         routes: Arc::clone(&node.routes),
         next_link: 0,
     };
-    crate::task::spawn_boxed(router.run(node.control.changes()));
+    tokio::spawn(tasks.watch("routing", router.run(node.control.changes())));
     let relay = Relay {
         routes: Arc::clone(&node.routes),
         socket: Arc::clone(&node.transport.socket),
     };
-    node.transport
-        .workers
-        .spawn(accept_peers(Arc::clone(&node.server), relay, peers));
-    crate::task::spawn_boxed(Adjuster::run(Arc::downgrade(&node.adjuster)));
+    let accepting = accept_peers(Arc::clone(&node.server), relay, peers);
+    workers.spawn(tasks.watch("peer connections", accepting));
+    tokio::spawn(tasks.watch("adjustments", Adjuster::run(Arc::downgrade(&node.adjuster))));
     let changed = Arc::clone(&node.traffic.closed_keys.changed);
     let following = super::closed_keys::follow(Arc::downgrade(node), changed);
     let maintaining = maintenance::run(Arc::downgrade(node), rng_seed);
-    crate::task::spawn_boxed(join(maintaining, following).map(drop));
-    crate::task::spawn_boxed(ReplicationDriver::run_handoff_timer(Arc::downgrade(
-        &node.replication,
-    )));
+    tokio::spawn(tasks.watch("maintenance", join(maintaining, following).map(drop)));
+    let handoff_timer = ReplicationDriver::run_handoff_timer(Arc::downgrade(&node.replication));
+    tokio::spawn(tasks.watch("handoff", handoff_timer));
 }
 
 async fn accept_peers(

@@ -26,6 +26,7 @@ use super::{MAX_READ_AT_ONCE, OperatorState, replicates_operator_state};
 use crate::{
     config::ControlHost,
     persistence::{SavedOperatorState, Storage, spawn_writer},
+    task::EssentialTasks,
 };
 
 /// The longest that an acknowledgement waits for a peer to have the change.
@@ -104,6 +105,7 @@ impl OperatorState {
         self: &Arc<Self>,
         saved: SavedOperatorState,
         host: ControlHost,
+        tasks: &EssentialTasks,
     ) -> io::Result<()> {
         self.restore(saved.entries);
         let changes = self.sequence.subscribe();
@@ -124,7 +126,10 @@ impl OperatorState {
             progress,
             log_entries: None,
         };
-        spawn_writer(host, saver.run(changes, requested))
+        spawn_writer(
+            host,
+            tasks.watch("override writer", saver.run(changes, requested)),
+        )
     }
 }
 

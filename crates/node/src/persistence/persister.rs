@@ -117,10 +117,11 @@ impl Persister {
             None
         };
         let (writer_running, writer_stopped) = watch::channel(());
-        spawn_writer(host, async move {
+        let writing = async move {
             writer.run(unread_log).await;
             drop(writer_running);
-        })?;
+        };
+        spawn_writer(host, local.activity.tasks.watch("counter writer", writing))?;
         Ok(Self {
             local: Arc::clone(local),
             persistence,

@@ -13,21 +13,6 @@ const UNKNOWN: (&str, &str) = ("", "unknown");
 
 /// What eviction must know of each configured limit, and cannot tell from its counters.
 pub(crate) fn limit_worths(policies: &Policies) -> BTreeMap<LimitId, LimitWorth> {
-    let worth = |limit: &Limit| {
-        if limit
-            .representative_rule()
-            .is_some_and(|rule| !rule.is_enforced())
-        {
-            LimitWorth::Shadow
-        } else if limit
-            .key_parts()
-            .any(|alternatives| alternatives.iter().any(|name| *name == "ip"))
-        {
-            LimitWorth::Low
-        } else {
-            LimitWorth::Full
-        }
-    };
     let limits = policies.iter().flat_map(|(_, policy)| policy.limits());
     limits
         .map(|limit| {
@@ -37,6 +22,22 @@ pub(crate) fn limit_worths(policies: &Policies) -> BTreeMap<LimitId, LimitWorth>
             )
         })
         .collect()
+}
+
+pub(crate) fn worth(limit: &Limit) -> LimitWorth {
+    if limit
+        .representative_rule()
+        .is_some_and(|rule| !rule.is_enforced())
+    {
+        LimitWorth::Shadow
+    } else if limit
+        .key_parts()
+        .any(|alternatives| alternatives.iter().any(|name| *name == "ip"))
+    {
+        LimitWorth::Low
+    } else {
+        LimitWorth::Full
+    }
 }
 
 /// The memory of each limit, by its `policy` and `limit` in the metrics.

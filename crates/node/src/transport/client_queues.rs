@@ -9,6 +9,7 @@ use tokio::sync::mpsc;
 use tollgate_wire::client::{CLOSE_WITHDRAWN, Withdrawn};
 
 use super::ClientConnection;
+use crate::task::EssentialTasks;
 
 /// The capacity of the stream queue. Accepting pauses while it is full.
 const STREAM_QUEUE: usize = 256;
@@ -56,13 +57,14 @@ impl AuthorizedStream {
 /// Accepts the streams of each connection. The returned queue ends when the node has stopped.
 pub(crate) fn accept_client_streams(
     mut connections: mpsc::Receiver<ClientConnection>,
+    tasks: &EssentialTasks,
 ) -> mpsc::Receiver<AuthorizedStream> {
     let (sender, streams) = mpsc::channel(STREAM_QUEUE);
-    crate::task::spawn_boxed(async move {
+    tokio::spawn(tasks.watch("client connections", async move {
         while let Some(ClientConnection { connection, name }) = connections.recv().await {
             crate::task::spawn_boxed(accept_streams(connection, name, sender.clone()));
         }
-    });
+    }));
     streams
 }
 

@@ -16,6 +16,9 @@ pub struct HealthReport {
     pub problems: Vec<(String, String)>,
     /// The same for advice that an older member would take for a problem, which fails `status --strict`.
     pub advice: Vec<(String, String)>,
+    /// Advice of any kind, known to the reader or not. Releases before 0.10.0 ignore it, whereas
+    /// they take an unknown kind in `advice` for a problem.
+    pub open_advice: Vec<(String, String)>,
     /// The policies of each rejected file, by the text of its problem.
     pub file_policies: BTreeMap<String, BTreeSet<String>>,
     /// The fingerprint of all its policies and Envoy rules.
