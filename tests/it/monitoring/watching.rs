@@ -96,9 +96,20 @@ fn dashboard_knows_its_metrics(node: &mut Node) {
     let asked = targets
         .flatten()
         .map(|target| target["expr"].as_str().unwrap());
+    // A selector without the cluster's job would add up separate clusters.
+    for query in asked.clone() {
+        let selectors = query.matches(r#"{job="$job", namespace=~"$namespace", "#);
+        assert_eq!(
+            selectors.count(),
+            query.matches("tollgate_").count(),
+            "{query}"
+        );
+    }
     let is_of_name = |char: char| char.is_ascii_alphanumeric() || char == '_';
     let words = asked.flat_map(|asked| asked.split(move |char| !is_of_name(char)));
     let asked: BTreeSet<_> = words.filter(|word| word.starts_with("tollgate_")).collect();
+    assert!(asked.contains("tollgate_degraded_decisions_total"));
+    assert!(asked.contains("tollgate_unchecked_requests_total"));
     let unknown: Vec<_> = asked
         .iter()
         .filter(|name| !known.contains(**name))
