@@ -262,16 +262,19 @@ impl Cluster {
 fn secret() -> Owned {
     let volume = Owned::volume();
     let mount = format!("{}:/run/tollgate", volume.id);
-    docker(&[
-        "run",
-        "--rm",
-        "--network=none",
-        "--volume",
-        &mount,
-        IMAGE,
-        "keygen",
-        "--out=/run/tollgate/secret",
-    ]);
+    for name in ["secret", "service-token"] {
+        let out = format!("--out=/run/tollgate/{name}");
+        docker(&[
+            "run",
+            "--rm",
+            "--network=none",
+            "--volume",
+            &mount,
+            IMAGE,
+            "keygen",
+            &out,
+        ]);
+    }
     volume
 }
 

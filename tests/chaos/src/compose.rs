@@ -7,6 +7,7 @@ use std::{
 };
 
 use tempfile::NamedTempFile;
+use tollgate::http_client::Call;
 
 use crate::{
     engine::{Engine, IMAGE, ROOT, docker, print_line, run},
@@ -72,6 +73,26 @@ impl Services {
     pub(crate) fn compose(&self, arguments: &[&str]) -> String {
         run(&mut self.command(arguments))
     }
+
+    /// The id of a service's container.
+    pub(crate) fn container(&self, service: &str) -> String {
+        self.compose(&["ps", "--quiet", service])
+    }
+}
+
+/// Asserts that the token may refund, which a caller without it may not, and may not list keys.
+pub(crate) fn assert_service_role(port: u16, token: &str) {
+    let mut node = NodeClient::new(port, "");
+    let refund = || {
+        Call::post(
+            "/v1/refund",
+            r#"{"attributes": {"ip": "192.0.2.1"}}"#.into(),
+        )
+    };
+    assert_eq!(node.status(refund()).unwrap(), 401);
+    assert_eq!(node.status(refund().with_token(Some(token))).unwrap(), 200);
+    let listing = Call::read("/v1/overrides").with_token(Some(token));
+    assert_eq!(node.status(listing).unwrap(), 401);
 }
 
 impl Drop for Services {
@@ -110,14 +131,7 @@ fn the_image_runs_as_nobody() {
 #[ignore = "needs Docker"]
 fn five_nodes_discover_each_other_by_dns() {
     let services = Services::up("compose.yml");
-    let status = [
-        "exec",
-        "-T",
-        "n1",
-        "/tollgate",
-        "status",
-        "--token-file=/etc/tollgate/token",
-    ];
+    let status = ["exec", "-T", "n1", "/tollgate", "status"];
     let result = until("five nodes are active", UP, || {
         let result = services.command(&status).output().unwrap();
         let result = String::from_utf8_lossy(&result.stdout).into_owned();
@@ -133,6 +147,11 @@ fn five_nodes_discover_each_other_by_dns() {
         let response: serde_json::Value = serde_json::from_str(&services.compose(&check)).unwrap();
         (response["limits"][0]["degraded"] == false).then_some(())
     });
+    services.compose(&[&status[..4], &["overrides", "list"]].concat());
+    let token = NamedTempFile::new().unwrap();
+    let source = format!("{}:/run/tollgate/service-token", services.container("n1"));
+    docker(&["cp", &source, token.path().to_str().unwrap()]);
+    assert_service_role(7611, fs::read_to_string(token).unwrap().trim());
     // A second `up` keeps the secret and the nodes.
     services.compose(&["up", "--detach"]);
     assert!(NodeClient::new(7611, "").get("/readyz").is_some());

@@ -1,7 +1,6 @@
 //! `docker/compose.sidecar.yml`: three replicas of a service, each with its own node, that share one limit.
 
 use std::{
-    net::TcpStream,
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, Ordering},
@@ -13,8 +12,8 @@ use std::{
 use tollgate::http_client::Call;
 
 use crate::{
-    compose::{Services, UP},
-    engine::{debug_build, pack, print_line},
+    compose::{Services, UP, assert_service_role},
+    engine::{debug_build, docker, pack, print_line},
     node::{NodeClient, url},
     wait::{found, now, until},
 };
@@ -46,15 +45,7 @@ struct Answered {
 #[test]
 #[ignore = "needs Docker"]
 fn three_replicas_share_one_limit_through_kills_and_restarts() {
-    pack(
-        "docker/demo/Dockerfile",
-        &debug_build("tollgate-demo"),
-        "tollgate-demo:test",
-    );
-    let services = Services::up("compose.sidecar.yml");
-    until("the services listen", UP, || {
-        PORTS.iter().all(is_open).then_some(())
-    });
+    let services = start();
     let mut copies = PORTS.map(|port| NodeClient::new(port, ""));
     let first = (0..21).filter(|number| copies[number % 3].get("/").is_some());
     assert_eq!(first.count(), LIMIT);
@@ -88,8 +79,75 @@ fn three_replicas_share_one_limit_through_kills_and_restarts() {
     judge(&answered.lock().unwrap());
 }
 
+#[test]
+#[ignore = "needs Docker"]
+fn a_node_and_its_service_can_each_be_killed_and_restarted_alone() {
+    let services = start();
+    let service = services.container("service2");
+    let variables = docker(&["inspect", "--format={{join .Config.Env \"\\n\"}}", &service]);
+    let token = variables
+        .lines()
+        .find_map(|line| line.strip_prefix("TOLLGATE_TOKEN="));
+    assert_service_role(8092, token.unwrap());
+    services.compose(&["exec", "-T", "node2", "/tollgate", "overrides", "list"]);
+
+    for (name, running) in [("node2", &PORTS[..]), ("service2", &[8081, 8083])] {
+        let container = services.container(name);
+        thread::scope(|scope| {
+            let faults = scope.spawn(|| {
+                until_limited(&PORTS);
+                docker(&["kill", &container]);
+                if name == "node2" {
+                    until("the service fails open", UP, || {
+                        (0..=LIMIT).all(|_| status(8082) == Some(200)).then_some(())
+                    });
+                }
+                until_limited(&[8081, 8083]);
+                for command in ["start", "restart"] {
+                    docker(&[command, &container]);
+                    until_limited(&PORTS);
+                }
+            });
+            while !faults.is_finished() {
+                for port in running {
+                    assert!(
+                        matches!(status(*port), Some(200 | 429)),
+                        "{port} without {name}"
+                    );
+                }
+            }
+        });
+    }
+    // A restart of everything at once strands no container either.
+    services.compose(&["restart"]);
+    until_limited(&PORTS);
+}
+
+fn start() -> Services {
+    let demo = debug_build("tollgate-demo");
+    pack("docker/demo/Dockerfile", &demo, "tollgate-demo:test");
+    let services = Services::up("compose.sidecar.yml");
+    until("the services listen", UP, || {
+        PORTS.iter().all(is_open).then_some(())
+    });
+    services
+}
+
+fn status(port: u16) -> Option<u16> {
+    NodeClient::new(port, "").status(Call::read("/")).ok()
+}
+
+fn until_limited(ports: &[u16]) {
+    for port in ports {
+        until("the service is limited", UP, || {
+            (status(*port) == Some(429)).then_some(())
+        });
+    }
+}
+
+/// Docker accepts a connection to a published port even before the service listens.
 fn is_open(port: &u16) -> bool {
-    TcpStream::connect(("127.0.0.1", *port)).is_ok()
+    NodeClient::new(*port, "").text("/unchecked").is_some()
 }
 
 /// Runs one client, which fails over to another replica if its own does not respond.
