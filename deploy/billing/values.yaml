@@ -1,4 +1,5 @@
 # Helm values for billing. Each node keeps undelivered usage on its own volume, and posts it to one receiver.
+# Helm generates the Secret tollgate-service-token. Without that token, an application cannot refund failed calls.
 mode: statefulset
 certificates:
   from: secret

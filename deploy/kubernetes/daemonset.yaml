@@ -243,6 +243,12 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: spec.nodeName
+            # A node that restarts in its pod skips the wait for DNS, and `status` says what a stop would lose.
+            - name: TOLLGATE_TEMPORARY_DATA_DIR
+              value: "true"
+            # Commands in this container need no token flag.
+            - name: TOLLGATE_TOKEN_FILE
+              value: "/etc/tollgate/cluster/token"
           ports:
             - name: tollgate-http
               containerPort: 7600

@@ -83,6 +83,10 @@ data:
     max_memory_mb = 256
     workers = 1
 
+    persistence.interval = "1s"
+    persistence.min_window = "1m"
+    persistence.max_disk_mb = 256
+
     http.listen = "0.0.0.0:7600"
     # Checks need no authentication. Operator calls need this token.
     http.token_file = "/etc/tollgate/cluster/token"
@@ -153,7 +157,7 @@ spec:
         tollgate/cluster: prod
       annotations:
         kubectl.kubernetes.io/default-container: service
-        checksum/node: "3922b719cebbe668"
+        checksum/node: "bfecc1e3af72f805"
     spec:
       automountServiceAccountToken: false
       # Covers 30 s for the service, which stops first, and up to 10 s of handoff.
@@ -225,6 +229,12 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: spec.nodeName
+            # A node that restarts in its pod skips the wait for DNS, and `status` says what a stop would lose.
+            - name: TOLLGATE_TEMPORARY_DATA_DIR
+              value: "true"
+            # Commands in this container need no token flag.
+            - name: TOLLGATE_TOKEN_FILE
+              value: "/etc/tollgate/cluster/token"
           ports:
             - name: tollgate-http
               containerPort: 7600
@@ -341,4 +351,4 @@ spec:
             sizeLimit: 1Mi
         - name: tollgate-data
           emptyDir:
-            sizeLimit: 1Mi
+            sizeLimit: 2048Mi

@@ -16,14 +16,16 @@ import tempfile
 import textwrap
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import Any
 
 from release import Failure, Release, run, until
 
-RECIPE = Path(__file__).resolve().parents[2] / "deploy/billing"
+ROOT = Path(__file__).resolve().parents[2]
+RECIPE = ROOT / "deploy/billing"
+PAID_API = ROOT / "examples/paid-api"
 NODES = 3
 SIZES = {"free": 100, "pro": 1000, "enterprise": None}
 POLICIES = """
@@ -142,6 +144,56 @@ def roll_out(customers: Customers, addresses: Callable[[], list[Address]], repla
         customers.use_quarter(addresses())
 
 
+@contextmanager
+def installed_recipe(release: Release, policies: str) -> Iterator[None]:
+    """Afterwards, `events.jsonl` in the release's log folder has all usage."""
+    folder = release.logs
+    # Pods reach this process at the API server's address.
+    with receiver(folder, "10.200.0.100") as values:
+        release.kubectl("create", "namespace", release.namespace)
+        files = (f"--from-file=secret={folder}/webhook.secret", f"--from-file={folder}/ca.crt")
+        release.kubectl("create", "secret", "generic", "tollgate-webhook", *files)
+        release.install_statefulset(values, policies, NODES)
+        release.await_one_cluster(NODES)
+        yield
+        # A node that stops does not wait for the end of the hour.
+        release.scale(0)
+        release.await_ready(0)
+
+
+def paid_api(release: Release) -> Iterator[str]:
+    """The requests of the paid API's guide give its invoice, so the failed calls were refunded."""
+    port = free_port(socket.SOCK_STREAM)
+
+    def status_of(path: str, key: str = "") -> int | None:
+        with suppress(OSError), closing(HTTPConnection("127.0.0.1", port, timeout=30)) as connection:
+            connection.request("GET", path, headers={"x-api-key": key})
+            return connection.getresponse().status
+        return None
+
+    with installed_recipe(release, (PAID_API / "policies.toml").read_text()):
+        environment = os.environ | {
+            "PYTHONPATH": str(ROOT / "clients/python/src"),
+            "TOLLGATE_URLS": f"http://{release.service_address('tollgate-http')}:7600",
+            "TOLLGATE_TOKEN": release.read_token("tollgate-service-token"),
+        }
+        command = ["frameworks-python", "-m", "uvicorn", "app:app", f"--port={port}", "--log-level=error"]
+        with subprocess.Popen(command, cwd=PAID_API, env=environment) as service:
+            try:
+                until(lambda: None if status_of("/") else "the service does not respond")
+                for key, last in (("key-acme", 429), ("key-globex", 200)):
+                    statuses = [status_of(f"/v1/reports/{report}", key) for report in "x12345"]
+                    if statuses != [422, 200, 200, 200, 200, last]:
+                        yield f"{key} got {statuses}"
+            finally:
+                service.terminate()
+    binary, received = release.work / "stage/tollgate", release.logs / "events.jsonl"
+    usage = run(str(binary), "usage", "--by=period", "--json", str(received))
+    invoice = subprocess.check_output([sys.executable, PAID_API / "invoice.py"], input=usage, text=True)
+    if not re.fullmatch(r"customer.*\nglobex,.*,125,2\.50\nacme,.*,100,0\.00\n", invoice):
+        yield f"the invoice is {invoice}"
+
+
 def through_chart(release: Release) -> Iterator[str]:
     """The image posts every unit and notice of 5,000 customers to Express over HTTPS, through a rollout."""
     folder = release.logs
@@ -157,19 +209,10 @@ def through_chart(release: Release) -> Iterator[str]:
         until(lambda: "the old pod runs" if old in {pod.container for pod in release.pods()} else None, 120)
         release.await_one_cluster(NODES)
 
-    # Pods reach this process at the API server's address.
-    with receiver(folder, "10.200.0.100") as values:
-        release.kubectl("create", "namespace", release.namespace)
-        files = (f"--from-file=secret={folder}/webhook.secret", f"--from-file={folder}/ca.crt")
-        release.kubectl("create", "secret", "generic", "tollgate-webhook", *files)
-        release.install_statefulset(values, POLICIES, NODES)
-        release.await_one_cluster(NODES)
+    with installed_recipe(release, POLICIES):
         update_from(NODES)
         release.kubectl("rollout", "restart", release.workload)
         roll_out(customers, lambda: [(str(pod.address), 7600) for pod in release.ready()], replace)
-        # A node that stops does not wait for the end of the hour.
-        release.scale(0)
-        release.await_ready(0)
     if problem := customers.problem(str(release.work / "stage/tollgate"), folder / "events.jsonl"):
         yield problem
 

@@ -80,6 +80,25 @@ class Release:
         files = ("service/charts/tollgate/small-sidecar.yaml",) if small else ()
         self._install("service", "tollgate.", f"replicas={replicas}", files=files)
 
+    def install_service(self, replicas: int, policies: str, *values: str) -> None:
+        """Installs sidecars beside a service that responds to requests."""
+        self.workload = "deploy/service"
+        values = (f"replicas={replicas}", "serve=true", *values)
+        self._install("service", "tollgate.", *values, policies=policies)
+
+    def install_previous_sidecars(self, replicas: int) -> None:
+        if not (self.work / "stage/previous").exists():
+            raise Failure("set TOLLGATE_PREVIOUS and TOLLGATE_PREVIOUS_CHART")
+        self.workload = "deploy/service"
+        self._install("previous", "tollgate.", f"replicas={replicas}", tag_suffix="-previous")
+
+    def upgrade_service(self, *arguments: str) -> None:
+        chart = str(self.work / "stage/service")
+        self.helm("upgrade", "tollgate", chart, "--reuse-values", *arguments)
+
+    def helm(self, *arguments: str) -> str:
+        return run("helm", "-n", self.namespace, *arguments)
+
     def install_statefulset(self, values: str, policies: str, replicas: int) -> None:
         """Also creates the volumes, because the cluster has no provisioner."""
         self.workload = "sts/tollgate"
@@ -93,14 +112,20 @@ class Release:
             self.kubectl("create", "-f", f"{path}.json")
         (self.work / "stage/values.yaml").write_text(values)
         count = f"statefulset.replicas={replicas}"
-        self._install("service/charts/tollgate", "", count, files=("values.yaml",), policies=policies)
+        self._install("service/charts/tollgate", "", count, "preflight=true", files=("values.yaml",), policies=policies)
 
     def _install(
-        self, chart: str, prefix: str, *values: str, files: tuple[str, ...] = (), policies: str = POLICIES
+        self,
+        chart: str,
+        prefix: str,
+        *values: str,
+        files: tuple[str, ...] = (),
+        policies: str = POLICIES,
+        tag_suffix: str = "",
     ) -> None:
         stage = self.work / "stage"
         (stage / "policies.toml").write_text(policies)
-        repository, tag = os.environ["TOLLGATE_IMAGE"].split(":")
+        repository, tag = (os.environ["TOLLGATE_IMAGE"] + tag_suffix).split(":")
         common = (f"image.repository={repository}", f"image.tag={tag}", "certificates.from=secret")
         run(
             *("helm", "install", "tollgate", str(stage / chart), "-n", self.namespace, "--create-namespace"),
@@ -109,8 +134,18 @@ class Release:
             *(f"--values={stage / file}" for file in files),
             f"--set-file={prefix}policies={stage}/policies.toml",
         )
-        token = self.kubectl("get", "secret", "tollgate-secret", "-o", "jsonpath={.data.token}")
-        self.token = base64.b64decode(token).decode()
+        self.token = self.read_token("tollgate-secret")
+
+    def read_token(self, secret: str) -> str:
+        token = self.kubectl("get", "secret", secret, "-o", "jsonpath={.data.token}")
+        return base64.b64decode(token).decode()
+
+    def service_address(self, name: str) -> str:
+        return self.kubectl("get", "service", name, "-o", "jsonpath={.spec.clusterIP}")
+
+    def tollgate(self, pod: Pod, *arguments: str) -> str:
+        """Runs a command in the node's container."""
+        return self.kubectl("exec", pod.name, "-c", "tollgate", "--", "/tollgate", *arguments)
 
     def close(self) -> None:
         self._closed = True
@@ -169,9 +204,12 @@ class Release:
 
     def freeze(self, pod: Pod) -> None:
         """Stops a node without a handoff or a goodbye, as the loss of its host does."""
+        self.signal(pod, "STOP")
+
+    def signal(self, pod: Pod, name: str) -> None:
         socket = self.work / "state" / str(pod.host) / "containerd.sock"
         container = str(pod.container).removeprefix("containerd://")
-        run("ctr", "--address", str(socket), "--namespace", "k8s.io", "task", "kill", "--signal", "STOP", container)
+        run("ctr", "--address", str(socket), "--namespace", "k8s.io", "task", "kill", "--signal", name, container)
 
     def check(self, pod: Pod, key: str, peek: bool = False) -> dict[str, Any]:
         """Returns the decision of the limit `per-user`."""
@@ -182,6 +220,9 @@ class Release:
         """Charges each of these new keys once."""
         checks = [{"attributes": {"user": f"filler-{number}"}} for number in keys]
         self._request(pod, "POST", "/v1/checks", json.dumps({"checks": checks}))
+
+    def request(self, pod: Pod, path: str, body: dict[str, Any]) -> dict[str, Any]:
+        return self._request(pod, "POST", path, json.dumps(body))
 
     def get(self, pod: Pod, path: str) -> dict[str, Any]:
         return self._request(pod, "GET", path, None)

@@ -16,6 +16,7 @@ from itertools import combinations
 from pathlib import Path
 
 import billing
+import sidecar_faults
 from load import Key, Load
 from release import Failure, Pod, Release, until
 
@@ -32,7 +33,8 @@ def install(release: Release) -> Problems:
     release.install_daemonset()
     release.await_rollout()
     tollgate = ("exec", "ds/tollgate", "--", "/tollgate")
-    status = release.kubectl(*tollgate, "status", "--token-file", "/etc/tollgate/cluster/token")
+    status = release.kubectl(*tollgate, "status")
+    release.kubectl(*tollgate, "overrides", "list")
     seconds = time.monotonic() - start
     release.kubectl(*tollgate, "check", "ip=203.0.113.7")
     report(f"rolled out after {seconds:.0f} s\n{status.rstrip()}")
@@ -110,6 +112,28 @@ def scale(release: Release) -> Problems:
 
     release.install_sidecars(2)
     yield from stays_exact(release, 2, out_and_in)
+
+
+def upgrade(release: Release) -> Problems:
+    """An upgrade from the previous chart with the same values, a rollout and scaling keep every count."""
+
+    def change(load: Load) -> None:
+        tag = os.environ["TOLLGATE_IMAGE"].split(":")[1]
+        release.upgrade_service(f"--set-string=tollgate.image.tag={tag}")
+        release.await_rollout()
+        release.await_one_cluster(3)
+        restart(release, times=1)
+        for replicas in (6, 1, 3):
+            release.scale(replicas)
+            release.await_ready(replicas)
+            load.await_exhausted(10)
+
+    release.install_previous_sidecars(3)
+    yield from stays_exact(release, 3, change)
+    if release.read_token("tollgate-secret") != release.token:
+        yield "the upgrade changed the cluster's Secret"
+    if not release.read_token("tollgate-service-token"):
+        yield "the upgrade created no service token"
 
 
 def restart(release: Release, times: int) -> None:
@@ -252,10 +276,15 @@ SCENARIOS: dict[str, Callable[[Release], Problems]] = {
     "small": small,
     "daemonset": daemonset,
     "scale": scale,
+    "upgrade": upgrade,
+    "crash-1": partial(sidecar_faults.crash, replicas=1),
+    "crash-3": partial(sidecar_faults.crash, replicas=3),
+    "typo": sidecar_faults.typo,
     "lose-1-of-2": partial(lose, lost=1, replicas=2),
     "lose-2-of-3": partial(lose, lost=2, replicas=3),
     "stop-all": stop_all,
     "billing": billing.through_chart,
+    "paid-api": billing.paid_api,
     "cold-start": cold_start,
 }
 

@@ -9,6 +9,11 @@ name: tollgate
 # to `tollgate certs init --cluster`.
 cluster: prod
 
+# Makes `helm install` and `helm upgrade` fail, before they change anything, if a policy is invalid
+# or a value would be ignored. A hook runs `tollgate policies check` in a Job, and Helm must be
+# allowed to list the namespace's Services. Without it, an ignored value only causes a warning.
+preflight: false
+
 # Listen on [::] (IPv6 and IPv4) instead of 0.0.0.0. Required if the pods' primary address is IPv6.
 ipv6: false
 
@@ -16,6 +21,8 @@ image:
   repository: tollgate
   # Defaults to the chart's appVersion.
   tag: ""
+  # Pins the image, as in "sha256:...".
+  digest: ""
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
@@ -96,6 +103,9 @@ trustedProxies: []
 
 # The HTTP API on port 7600.
 http:
+  # Secret with the key `token`, which applications need for refunds, settlements and permits.
+  # If Helm generates the cluster secret, it also generates NAME-service-token as the default.
+  serviceTokenSecret: ""
   # Secret with tls.crt and tls.key, which turns on TLS, also for the probes and the PodMonitor.
   tlsSecret: ""
 # Envoy's rate limit service on port 7602.
@@ -195,8 +205,11 @@ statefulset:
   tolerations: []
   affinity: {}
   priorityClassName: ""
+  # Replaces the default, which prefers different hosts. A constraint without a labelSelector
+  # selects the cluster's pods.
+  topologySpreadConstraints: []
 
-# StatefulSet mode only.
+# StatefulSet mode only, but `interval` and `minWindow` also apply to sidecars.
 persistence:
   # Each node's volume. Keep it larger than maxDiskMb, plus the caps of any events.
   size: 5Gi
@@ -211,3 +224,6 @@ sidecar:
   example: false
   # Disable if the service has its own PodDisruptionBudget. A pod that matches two cannot be evicted.
   podDisruptionBudget: true
+  # Caps the counters that a node saves in its pod's emptyDir, from which it resumes after a crash.
+  # At least 64; 0 saves nothing.
+  maxDiskMb: 256

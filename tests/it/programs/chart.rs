@@ -88,13 +88,13 @@ fn extra_variables_and_volumes_reach_the_node() {
 fn changes_to_the_billing_recipe_that_lose_usage_cause_a_warning() {
     for (change, warning) in [
         ("workers=1", None),
-        ("mode=daemonset", Some("vanishes with its pod")),
+        ("mode=daemonset,persistence.size=null", Some("vanishes with its pod")),
         (
-            "mode=daemonset,policies=meter_tenants = true",
+            "mode=daemonset,persistence.size=null,policies=meter_tenants = true",
             Some("vanishes with its pod"),
         ),
         (
-            "mode=daemonset,events=null,settings=[events]\nfile = 'a'",
+            "mode=daemonset,persistence.size=null,events=null,settings=[events]\nfile = 'a'",
             Some("vanishes with its pod"),
         ),
         (
@@ -488,6 +488,204 @@ fn an_upgrade_cannot_switch_between_a_secret_and_an_external_ca() {
             .unwrap_err();
         assert!(error.contains("would reset its counters"), "{error}");
     }
+}
+
+#[test]
+#[ignore = "needs helm"]
+fn a_sidecar_saves_its_state_in_the_pod_unless_settings_decide() {
+    let saved = |mut values: Value| {
+        values["mode"] = json!("sidecar");
+        values["networkPolicy"] = json!({"servicePorts": []});
+        node_file(&render(&values).unwrap())["persistence"].take()
+    };
+    let default = json!({"interval": "1s", "min_window": "1m", "max_disk_mb": 256});
+    assert_eq!(saved(json!({})), default);
+    // `helm upgrade --reuse-values` leaves a new value unset, as null does.
+    assert_eq!(saved(json!({"sidecar": {"maxDiskMb": null}})), default);
+    assert_eq!(saved(json!({"sidecar": {"maxDiskMb": 0}})), Value::Null);
+    assert_eq!(saved(json!({"settings": "[persistence]"})), json!({}));
+}
+
+#[test]
+#[ignore = "needs helm"]
+fn the_node_learns_its_token_file_and_whether_its_directory_is_temporary() {
+    let (temporary, token) = ("TOLLGATE_TEMPORARY_DATA_DIR", "TOLLGATE_TOKEN_FILE");
+    let own = |name| json!({"extraEnv": [{"name": name, "value": "own"}]});
+    for (values, name, expected) in [
+        (json!({}), temporary, &["true"][..]),
+        (json!({"mode": "statefulset"}), temporary, &[]),
+        (json!({"settings": "data_dir = '/mine'"}), temporary, &[]),
+        (own(temporary), temporary, &["own"]),
+        (json!({}), token, &["/etc/tollgate/cluster/token"]),
+        (
+            json!({"settings": "http.token_file = '/mine' # a"}),
+            token,
+            &["/mine"],
+        ),
+        (
+            json!({"settings": "http.token_file = '../mine'"}),
+            token,
+            &[],
+        ),
+        (own(token), token, &["own"]),
+    ] {
+        let pod = nodes_pod(&values);
+        let variables = pod["containers"][0]["env"].as_array().unwrap().iter();
+        let found = variables.filter(|variable| variable["name"] == name);
+        let found = Vec::from_iter(found.map(|variable| &variable["value"]));
+        assert_eq!(found, expected, "{values}");
+    }
+}
+
+#[test]
+#[ignore = "needs helm"]
+fn the_service_token_is_generated_only_beside_a_generated_secret() {
+    let secret = json!({"from": "secret"});
+    let own_file = "http.service_token_file = '/etc/tollgate/cluster/service-token'";
+    for (values, mounted, generated) in [
+        (
+            json!({"certificates": secret}),
+            Some("tollgate-service-token"),
+            2,
+        ),
+        (
+            json!({"certificates": secret, "http": {"serviceTokenSecret": "a"}}),
+            Some("a"),
+            1,
+        ),
+        (
+            json!({"certificates": secret, "secrets": {"existing": "a"}}),
+            None,
+            0,
+        ),
+        (
+            json!({"certificates": secret, "settings": own_file}),
+            None,
+            1,
+        ),
+        (json!({"http": {"serviceTokenSecret": "a"}}), Some("a"), 0),
+        (json!({}), None, 0),
+    ] {
+        let pod = nodes_pod(&values);
+        let mut volumes = pod["volumes"].as_array().unwrap().iter();
+        let volume = volumes.find(|volume| volume["name"] == "tollgate-service-token");
+        let name = volume.and_then(|volume| volume["secret"]["secretName"].as_str());
+        assert_eq!(name, mounted, "{values}");
+        let objects = render(&values).unwrap();
+        let secrets = objects.iter().filter(|object| object["kind"] == "Secret");
+        assert_eq!(secrets.count(), generated, "{values}");
+        let file = &node_file(&objects)["http"]["service_token_file"];
+        assert_eq!(
+            file.is_string(),
+            mounted.is_some() || values["settings"].is_string()
+        );
+    }
+}
+
+#[test]
+#[ignore = "needs helm"]
+fn the_preflight_job_reads_the_new_policies_beside_the_other_files() {
+    let job = |objects: &[Value]| {
+        objects
+            .iter()
+            .find(|object| object["kind"] == "Job")
+            .cloned()
+    };
+    assert_eq!(job(&render(&json!({})).unwrap()), None);
+    let values = json!({
+        "preflight": true, "policies": "\n# new", "imagePullSecrets": [{"name": "pull"}],
+        "policyConfigMaps": ["tollgate-policies", "team"], "networkConfigMaps": ["engines"],
+    });
+    let objects = render(&values).unwrap();
+    assert!(
+        objects
+            .iter()
+            .any(|object| object["data"]["policies.toml"] == values["policies"])
+    );
+    let pod = job(&objects).unwrap()["spec"]["template"].take();
+    let sources = pod["spec"]["volumes"][0]["projected"]["sources"]
+        .as_array()
+        .unwrap();
+    let names = Vec::from_iter(sources.iter().map(|source| &source["configMap"]["name"]));
+    assert_eq!(names, ["tollgate-preflight", "team", "engines"]);
+    assert_eq!(pod["spec"]["imagePullSecrets"], values["imagePullSecrets"]);
+    assert!(pod["metadata"]["labels"]["tollgate/cluster"].is_null());
+}
+
+#[test]
+#[ignore = "needs helm"]
+fn the_digest_and_the_spread_constraints_reach_the_pod() {
+    let zones = json!({"maxSkew": 1, "topologyKey": "zone", "whenUnsatisfiable": "DoNotSchedule"});
+    let pod = nodes_pod(&json!({
+        "mode": "statefulset", "statefulset": {"topologySpreadConstraints": [zones]},
+        "image": {"tag": "a", "digest": "sha256:1"},
+    }));
+    assert_eq!(pod["containers"][0]["image"], "tollgate:a@sha256:1");
+    assert_eq!(pod["initContainers"][0]["image"], "tollgate:a@sha256:1");
+    let mut expected = zones;
+    expected["labelSelector"] = json!({"matchLabels": {"tollgate/cluster": "prod"}});
+    assert_eq!(pod["topologySpreadConstraints"], json!([expected]));
+}
+
+#[test]
+#[ignore = "needs helm"]
+fn an_ignored_value_causes_a_warning_and_fails_the_preflight() {
+    let sidecar = "mode=sidecar,networkPolicy.servicePorts=null";
+    for (values, ignored) in [
+        (
+            "mode=statefulset,persistence.size=9Gi,statefulset.replicas=5",
+            None,
+        ),
+        (&format!("{sidecar},persistence.interval=2s"), None),
+        ("policyConfigMaps={a}", None),
+        ("image.registry=a", Some("image.registry")),
+        ("secrets.token=a", Some("secrets.token")),
+        (
+            "mode=statefulset,statefulset.replica=5",
+            Some("statefulset.replica"),
+        ),
+        (
+            "mode=statefulset,daemonset.priorityClassName=a",
+            Some("daemonset.priorityClassName"),
+        ),
+        ("statefulset.replicas=5", Some("statefulset.replicas")),
+        (
+            &format!("{sidecar},persistence.size=9Gi"),
+            Some("persistence.size"),
+        ),
+        ("policyConfigMaps={a},policies=b", Some("policies")),
+    ] {
+        let helm = |preflight: bool| {
+            let mut helm = Command::new(program("helm"));
+            helm.args([
+                "template",
+                CHART,
+                "--set",
+                &format!("{values},preflight={preflight}"),
+            ]);
+            helm.output().unwrap()
+        };
+        let (warned, checked) = (helm(false), helm(true));
+        assert!(warned.status.success(), "{warned:?}");
+        assert_eq!(checked.status.success(), ignored.is_none(), "{values}");
+        for output in [text(&warned.stdout), text(&checked.stderr)] {
+            assert_eq!(
+                output.matches(" is ignored").count(),
+                ignored.iter().count(),
+                "{values}"
+            );
+            assert!(ignored.is_none_or(|name| output.contains(&format!("{name} is ignored"))));
+        }
+    }
+}
+
+/// The pod of the `DaemonSet` or `StatefulSet`.
+fn nodes_pod(values: &Value) -> Value {
+    let objects = render(values).unwrap();
+    let nodes = objects
+        .iter()
+        .find(|object| object["apiVersion"] == "apps/v1");
+    nodes.unwrap()["spec"]["template"]["spec"].clone()
 }
 
 fn render(values: &Value) -> Result<Vec<Value>, String> {

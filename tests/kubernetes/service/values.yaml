@@ -1,4 +1,6 @@
 replicas: 1
+# Serves HTTP behind a Service, and checks each request.
+serve: false
 tollgate:
   mode: sidecar
   networkPolicy:

@@ -39,16 +39,20 @@ max_memory_mb = {{ int .Values.maxMemoryMb }}
 {{- with int .Values.workers }}
 workers = {{ . }}
 {{- end }}
-{{- if eq .Values.mode "statefulset" }}
+{{- $sidecarDiskMb := include "tollgate.sidecarDiskMb" . }}
+{{- if or (eq .Values.mode "statefulset") $sidecarDiskMb }}
 
-persistence.interval = "{{ .Values.persistence.interval }}"
-persistence.min_window = "{{ .Values.persistence.minWindow }}"
-persistence.max_disk_mb = {{ int .Values.persistence.maxDiskMb }}
+persistence.interval = "{{ (.Values.persistence).interval | default "1s" }}"
+persistence.min_window = "{{ (.Values.persistence).minWindow | default "1m" }}"
+persistence.max_disk_mb = {{ $sidecarDiskMb | default (.Values.persistence).maxDiskMb | int }}
 {{- end }}
 
 http.listen = "{{ $host }}:7600"
 # Checks need no authentication. Operator calls need this token.
 http.token_file = "/etc/tollgate/cluster/token"
+{{- if include "tollgate.serviceTokenSecret" . }}
+http.service_token_file = "/etc/tollgate/service-token/token"
+{{- end }}
 {{- include "tollgate.tls" (list "http" .Values.http) }}
 {{- with .Values.trustedProxies }}
 http.trusted_proxies = {{ toJson . }}

@@ -1,11 +1,12 @@
 {{/*
 Templates that add a node to a pod: `tollgate.initContainers`, `tollgate.container`, `tollgate.volumes` and
-`tollgate.podLabels`. A parent chart includes them, with
-`.Subcharts.tollgate` as their context. The image contains only the tollgate binary and has no shell.
+`tollgate.podLabels`. `tollgate.serviceEnv` is for the application's container. A parent chart includes
+them, with `.Subcharts.tollgate` as their context. The image contains only the tollgate binary and has no shell.
 */}}
 
 {{- define "tollgate.image" -}}
 {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
+{{- with .Values.image.digest }}@{{ . }}{{ end }}
 {{- end }}
 
 {{/* The Secret that every node mounts. */}}
@@ -14,6 +15,43 @@ Templates that add a node to a pod: `tollgate.initContainers`, `tollgate.contain
 {{ .Values.secrets.existing | default (printf "%s-secret" .Values.name) }}
 {{- else -}}
 {{ .Values.secrets.cluster }}
+{{- end }}
+{{- end }}
+
+{{/* Not empty if `settings` has this key. */}}
+{{- define "tollgate.setting" -}}
+{{ regexFind (printf `(?m)^\s*%s\s*=.*` (regexQuoteMeta (last .))) ((first .).Values.settings | default "") }}
+{{- end }}
+
+{{/*
+The Secret with the service token, or nothing. It is apart from the cluster's Secret, which Helm never
+changes once it exists, and which applications must not read.
+*/}}
+{{- define "tollgate.serviceTokenSecret" -}}
+{{- $isGenerated := and (eq .Values.certificates.from "secret") (not .Values.secrets.existing) }}
+{{- if (.Values.http).serviceTokenSecret -}}
+{{ .Values.http.serviceTokenSecret }}
+{{- else if and $isGenerated (not (include "tollgate.setting" (list . "http.service_token_file"))) -}}
+{{ .Values.name }}-service-token
+{{- end }}
+{{- end }}
+
+{{/* An entry for the `env` of an application's container. */}}
+{{- define "tollgate.serviceEnv" -}}
+- name: TOLLGATE_TOKEN
+  valueFrom:
+    secretKeyRef:
+      name: {{ include "tollgate.serviceTokenSecret" . | required "tollgate.serviceEnv needs http.serviceTokenSecret, because Helm generates no service token for these values" | quote }}
+      key: token
+{{- end }}
+
+{{/* The cap on a sidecar's saved counters, or nothing if the chart does not turn on persistence for it. */}}
+{{- define "tollgate.sidecarDiskMb" -}}
+{{- $isConfigured := regexMatch `(?m)^\s*\[?\s*persistence\b` (.Values.settings | default "") }}
+{{- if and (eq .Values.mode "sidecar") (not $isConfigured) }}
+{{- /* `helm upgrade --reuse-values` from an older chart leaves the value unset. */}}
+{{- $cap := (.Values.sidecar).maxDiskMb }}
+{{- ternary 256 (int $cap) (kindIs "invalid" $cap) | default "" }}
 {{- end }}
 {{- end }}
 
@@ -132,6 +170,23 @@ env:
         fieldPath: {{ with (.Values.zone).label }}metadata.labels['{{ . }}']{{ else }}spec.nodeName{{ end }}
     {{- end }}
   {{- end }}
+  {{- /* Server-side apply rejects a repeated name. */}}
+  {{- $extra := dict }}
+  {{- range .Values.extraEnv }}{{ $_ := set $extra .name true }}{{ end }}
+  {{- if not (or (eq .Values.mode "statefulset") $extra.TOLLGATE_TEMPORARY_DATA_DIR (include "tollgate.setting" (list . "data_dir"))) }}
+  # A node that restarts in its pod skips the wait for DNS, and `status` says what a stop would lose.
+  - name: TOLLGATE_TEMPORARY_DATA_DIR
+    value: "true"
+  {{- end }}
+  {{- $tokenFile := "/etc/tollgate/cluster/token" }}
+  {{- with include "tollgate.setting" (list . "http.token_file") }}
+    {{- $tokenFile = regexFind `=\s*["']/[^"'\\$]*["']` . | trimAll "= \t\"'" }}
+  {{- end }}
+  {{- if and $tokenFile (not $extra.TOLLGATE_TOKEN_FILE) }}
+  # Commands in this container need no token flag.
+  - name: TOLLGATE_TOKEN_FILE
+    value: {{ quote $tokenFile }}
+  {{- end }}
   {{- with .Values.extraEnv }}
   {{- toYaml . | nindent 2 }}
   {{- end }}
@@ -231,33 +286,40 @@ volumeMounts:
   {{- include "tollgate.container" . | nindent 2 }}
 {{- end }}
 
-{{- define "tollgate.volumes" -}}
-- name: tollgate-node
-  configMap:
-    name: {{ .Values.name }}-node
+{{/* The volume of the policies, from a list of the context and the ConfigMap that holds `policies`. */}}
+{{- define "tollgate.policyVolume" -}}
+{{- $values := (first .).Values }}
+{{- $own := last . -}}
 - name: tollgate-policies
-  {{- if or .Values.policyConfigMaps .Values.networkConfigMaps }}
+  {{- if or $values.policyConfigMaps $values.networkConfigMaps }}
   projected:
     sources:
       {{- /* Each file is named after its ConfigMap, because equal keys would overwrite each other. */}}
-      {{- range .Values.policyConfigMaps }}
+      {{- range $values.policyConfigMaps }}
       - configMap:
-          name: {{ quote . }}
+          name: {{ ternary $own . (eq . (printf "%s-policies" $values.name)) | quote }}
           items:
             - key: policies.toml
               path: {{ printf "%s.toml" . | quote }}
       {{- else }}
       - configMap:
-          name: {{ .Values.name }}-policies
+          name: {{ $own }}
       {{- end }}
-      {{- range .Values.networkConfigMaps }}
+      {{- range $values.networkConfigMaps }}
       - configMap:
           name: {{ quote . }}
       {{- end }}
   {{- else }}
   configMap:
-    name: {{ .Values.name }}-policies
+    name: {{ $own }}
   {{- end }}
+{{- end }}
+
+{{- define "tollgate.volumes" -}}
+- name: tollgate-node
+  configMap:
+    name: {{ .Values.name }}-node
+{{ include "tollgate.policyVolume" (list . (printf "%s-policies" .Values.name)) }}
 - name: tollgate-cluster
   secret:
     secretName: {{ include "tollgate.secretName" . }}
@@ -293,7 +355,8 @@ volumeMounts:
   emptyDir: {}
   {{- else }}
   emptyDir:
-    sizeLimit: 1Mi
+    {{- /* The cap covers neither the overrides, nor damaged files, nor three kept copies of the counters. */}}
+    sizeLimit: {{ include "tollgate.sidecarDiskMb" . | int | mul 8 | max 1 }}Mi
   {{- end }}
 {{- end }}
 {{- range $name, $source := include "tollgate.protocolVolumes" . | fromYaml }}

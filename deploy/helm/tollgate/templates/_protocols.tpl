@@ -20,6 +20,9 @@ redis: 7603
 {{ $name }}-tls: { secret: { secretName: {{ quote . }} } }
 {{- end }}
 {{- end }}
+{{- with include "tollgate.serviceTokenSecret" . }}
+service-token: { secret: { secretName: {{ quote . }} } }
+{{- end }}
 {{- with (.Values.http).tlsSecret }}
 http-tls: { secret: { secretName: {{ quote . }} } }
 {{- end }}

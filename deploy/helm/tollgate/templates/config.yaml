@@ -1,7 +1,7 @@
 apiVersion: v1
 kind: ConfigMap
 {{- /* `helm template` and parent charts do not show NOTES.txt. */}}
-{{- include "tollgate.eventWarnings" . | replace "\n" "\n# " }}
+{{- print (include "tollgate.eventWarnings" .) (include "tollgate.ignoredValues" .) | replace "\n" "\n# " }}
 metadata:
   name: {{ .Values.name }}-node
   namespace: {{ .Release.Namespace }}

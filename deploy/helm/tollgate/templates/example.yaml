@@ -36,6 +36,10 @@ spec:
       containers:
         - name: service
           image: nginxinc/nginx-unprivileged:1.29-alpine
+          {{- if include "tollgate.serviceTokenSecret" . }}
+          env:
+            {{- include "tollgate.serviceEnv" . | nindent 12 }}
+          {{- end }}
           ports:
             - name: http
               containerPort: 8080

@@ -66,13 +66,12 @@ spec:
         fsGroupChangePolicy: OnRootMismatch
       {{- end }}
       {{- if $stateful }}
+      {{- $byHost := dict "maxSkew" 1 "topologyKey" "kubernetes.io/hostname" "whenUnsatisfiable" "ScheduleAnyway" }}
+      {{- $selector := dict "matchLabels" (include "tollgate.podLabels" . | fromYaml) }}
       topologySpreadConstraints:
-        - maxSkew: 1
-          topologyKey: kubernetes.io/hostname
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector:
-            matchLabels:
-              {{- include "tollgate.podLabels" . | nindent 14 }}
+        {{- range $values.topologySpreadConstraints | default (list $byHost) }}
+        - {{ set (deepCopy .) "labelSelector" (.labelSelector | default $selector) | toYaml | indent 10 | trim }}
+        {{- end }}
       {{- end }}
       # Covers 5 s of preStop and up to 10 s of handoff, with a margin.
       terminationGracePeriodSeconds: 30

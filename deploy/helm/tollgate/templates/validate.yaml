@@ -64,3 +64,18 @@
     {{- fail "networkPolicy.extraEgress applies only in daemonset mode and statefulset mode; the sidecar policy does not restrict egress" }}
   {{- end }}
 {{- end }}
+
+{{- if .Values.preflight }}
+  {{- with include "tollgate.ignoredValues" . }}
+    {{- fail (printf "remove or correct these values:%s" (replace "WARNING: " "" .)) }}
+  {{- end }}
+  {{- /* Both releases would select each other's pods, and no pod under two disruption budgets can be evicted. */}}
+  {{- range (lookup "v1" "Service" .Release.Namespace "").items }}
+    {{- $instance := dig "metadata" "labels" "app.kubernetes.io/instance" "" . }}
+    {{- $isTollgate := eq (dig "metadata" "labels" "app.kubernetes.io/name" "" .) "tollgate" }}
+    {{- $owner := dig "metadata" "annotations" "meta.helm.sh/release-name" "" . }}
+    {{- if and $isTollgate (ne $instance $.Values.name) (ne $owner $.Release.Name) (eq (dig "spec" "selector" "tollgate/cluster" "" .) $.Values.cluster) }}
+      {{- fail (printf "%s in this namespace already has cluster=%s; give each release its own name and cluster" $instance $.Values.cluster) }}
+    {{- end }}
+  {{- end }}
+{{- end }}

@@ -127,9 +127,10 @@ impl Pod {
                 Some("spec.nodeName") => "host-1.example.internal",
                 // The node has no peer, so it stays unready for this long.
                 None if name == "TOLLGATE_DNS_TTL" => "1s",
-                _ => panic!("{variable}"),
+                None => variable["value"].as_str().unwrap(),
+                Some(_) => panic!("{variable}"),
             };
-            command.env(name, value);
+            command.env(name, moved(root, value));
         }
         command
     }

@@ -21,5 +21,14 @@ spec:
         # Starts and stops at once, which leaves the nodes the least time.
         - name: service
           image: busybox:local
+          {{- if .Values.serve }}
+          command: [sh, -c, "trap 'exit 0' TERM; httpd -f -p 8080 -h /www & wait"]
+          env: {{- include "tollgate.serviceEnv" .Subcharts.tollgate | nindent 12 }}
+          volumeMounts: [{ name: handler, mountPath: /www/cgi-bin }]
+          {{- else }}
           command: [sh, -c, "trap 'exit 0' TERM; sleep inf & wait"]
+          {{- end }}
       volumes: {{- include "tollgate.volumes" .Subcharts.tollgate | nindent 8 }}
+        {{- if .Values.serve }}
+        - { name: handler, configMap: { name: handler, defaultMode: 0755 } }
+        {{- end }}
