@@ -247,6 +247,8 @@ class Release:
     def _start_watch(self) -> subprocess.Popen[bytes]:
         # Without a version, the watch times out unless the API server's cache of pods catches up with etcd.
         path = f"/api/v1/namespaces/{self.namespace}/pods?watch=true&resourceVersion=0"
+        # A hook's pod has no node.
+        path += "&labelSelector=tollgate/cluster"
         return subprocess.Popen(["kubectl", "get", "--raw", path], stdout=subprocess.PIPE)
 
     def _follow_pods(self) -> None:

@@ -42,7 +42,7 @@ class Requests:
 
     def __init__(self, address: str) -> None:
         self.address = address
-        self.sent = 0
+        self.sent = self._streak = 0
         self.failed_at: list[float] = []
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._work)
@@ -56,10 +56,17 @@ class Requests:
         self._stop.set()
         self._thread.join()
 
+    def await_responses(self, count: int) -> None:
+        """Waits for this many responses in a row. A Service's rules lag behind its pods' readiness."""
+        self._streak = 0
+        until(lambda: None if self._streak >= count else "the service does not respond")
+
     def _work(self) -> None:
         while not self._stop.wait(0.1):
             self.sent += 1
+            self._streak += 1
             if status_of(self.address, "visitor") not in (200, 429):
+                self._streak = 0
                 self.failed_at.append(time.monotonic())
 
 
@@ -99,7 +106,7 @@ def crash(release: Release, replicas: int) -> Iterator[str]:
         for pod in pods:
             release.signal(pod, "KILL")
         until(not_resumed, interval=0.02)
-        until(lambda: None if status_of(service, USERS[0]) == 429 else "the service is not limited")
+        balanced.await_responses(30)
     slowest = max(ready_at[name] - restarted_at[name] for name in ready_at)
     outage = balanced.failed_at[-1] - balanced.failed_at[0] if balanced.failed_at else 0
     print(f"   ready {slowest:.1f} s after the restart; the Service had no pod for {outage:.1f} s")
@@ -113,7 +120,7 @@ def crash(release: Release, replicas: int) -> Iterator[str]:
         if release.check(pod, "vip", True)["limit"] != 500:
             yield f"{pod.name} has lost the override"
         login = release.request(pod, "/v1/check", {"attributes": {"ip": "192.0.2.1"}})
-        if login["limits"][0]["reason"] != "banned":
+        if login.get("reason") != "banned":
             yield f"{pod.name} has lost the ban: {login}"
 
 

@@ -50,6 +50,10 @@ const BUILT_IN: &str = "data_dir = 'tollgate-data'\n[persistence]";
 /// The validated `node.toml`, and the files that it names. A new setting is a field here.
 #[doc(hidden)]
 #[derive(Debug)]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "the settings are independent"
+)]
 pub struct NodeSettings {
     /// The node's id. If `None`, the node generates one and keeps it in its data directory.
     pub node_id: Option<NodeId>,
@@ -222,7 +226,6 @@ impl NodeSettings {
             Some(data_dir).filter(|_| embedding.is_none() || environment.config.is_some());
         let policies_path = path(&environment.policies, &raw.policies, DEFAULTS.policy_file);
         let policy_text = embedding.and_then(|given| given.policies.as_deref());
-        let secret = embedding.and_then(|given| given.secret.as_deref());
         let node_id = match &environment.node_id {
             Some(name) => Some(name.clone()),
             None => fields::node_id(source, raw.node_id.as_ref())?,
@@ -237,7 +240,7 @@ impl NodeSettings {
             environment,
             node_id.as_ref(),
             data_dir.as_deref(),
-            secret,
+            embedding.and_then(|given| given.secret.as_deref()),
         )?;
         let cluster = identity.cluster(source, raw)?;
         let policies = load_policies(policy_text, &policies_path, data_dir.as_deref(), &cluster)?;
