@@ -74,7 +74,8 @@ pub(super) fn make_cluster(
 ) -> Result<Authority, Failure> {
     files::make_folder(folder)?;
     files::refuse_existing(CLUSTER_FILES.iter().map(|name| folder.join(name)))?;
-    let authority = Authority::new(cluster, validity(valid_for.unwrap_or(AUTHORITY_SPAN)));
+    let authority =
+        Authority::with_p256_key(cluster, validity(valid_for.unwrap_or(AUTHORITY_SPAN)));
     let authority = authority.map_err(|error| failed(&error))?;
     let Pem { certificate, key } = authority.pem();
     files::write_new(&folder.join(AUTHORITY_KEY), &key, Readers::Owner)?;

@@ -1,6 +1,7 @@
 //! Creates a cluster's certificate authority (CA) and issues node and client certificates.
 //!
-//! All keys are Ed25519, whose fixed signature length gives handshakes a fixed size. This module reads no
+//! Keys are Ed25519, whose fixed signature length gives handshakes a fixed size. Only a CA can have
+//! another kind, for clients that follow the web's rules. This module reads no
 //! files and no clock: the caller supplies PEM text and Unix time.
 //!
 //! Invariants: a certificate's role is in exactly one URI name, `tollgate://<cluster>/node/<id>` or
@@ -122,6 +123,14 @@ impl Authority {
     /// [`IssueError::Failed`] if the system has no randomness.
     pub fn new(cluster: &ClusterName, validity: Validity) -> Result<Self, IssueError> {
         Self::with_key(cluster, generate_key()?, validity)
+    }
+
+    /// As [`new`](Self::new), with an ECDSA P-256 key. Verifiers that follow the web's rules, such
+    /// as aioquic's, reject a certificate that an Ed25519 key has signed.
+    #[doc(hidden)]
+    pub fn with_p256_key(cluster: &ClusterName, validity: Validity) -> Result<Self, IssueError> {
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
+        Self::with_key(cluster, key, validity)
     }
 
     fn with_key(

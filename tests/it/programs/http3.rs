@@ -26,6 +26,19 @@ fn aioquic(cluster: &Dev, scenario: &[&str]) {
 
 #[test]
 #[ignore = "needs aioquic"]
+fn the_example_sends_a_check_to_dev() {
+    let cluster = cluster(1);
+    let mut python = Command::new(program("clients-python"));
+    python.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/examples/http3.py"));
+    let output = succeed(python.arg(&cluster.folder).arg(&cluster.nodes[0].quic));
+    assert!(
+        output.starts_with("200 {") && output.contains(r#""remaining":2"#),
+        "{output}"
+    );
+}
+
+#[test]
+#[ignore = "needs aioquic"]
 fn responses_equal_those_over_tcp() {
     // With more nodes, the second of two equal refusals could come from the negative cache.
     aioquic(&cluster(1), &["same_as_tcp"]);
