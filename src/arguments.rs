@@ -10,6 +10,7 @@ mod operator;
 mod overrides;
 mod policies;
 mod tap;
+mod verdict;
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
@@ -35,6 +36,7 @@ pub(crate) use self::{
     overrides::pair_or_address,
     policies::PoliciesAction,
     tap::TapArguments,
+    verdict::VerdictOptions,
 };
 use crate::config::{ClientTls, NodeUrl, UrlError};
 
@@ -58,7 +60,7 @@ impl CommandLine {
         let parser = parser.mut_subcommand("overrides", |overrides| {
             overrides.mut_subcommand("export", |export| export.arg(json))
         });
-        connection::add_flags(parser)
+        connection::add_flags(parser.mut_subcommand("bench", verdict::adapt_flags))
     }
 
     /// Also reads the files that the TLS flags name.
@@ -140,8 +142,11 @@ pub(crate) enum Action {
         #[arg(long)]
         json: bool,
     },
-    /// Load-test a running cluster and report throughput and latency
+    /// Load-test a running cluster, or test its counts under a fault
     Bench {
+        // It comes first, because `arguments` takes `--to` out of the parsed flags.
+        #[command(flatten)]
+        options: VerdictOptions,
         #[command(flatten)]
         arguments: BenchArguments,
         /// File containing a token, if the node requires one for checks
@@ -239,7 +244,7 @@ pub struct CheckArguments {
 /// Arguments of `tollgate bench`.
 #[derive(Debug, Args)]
 pub struct BenchArguments {
-    /// URL or HOST:PORT of the node to test over HTTP
+    /// URL or HOST:PORT of the node to test over HTTP; with --verdict, a comma-separated list
     #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7600", value_parser = node_url)]
     pub to: NodeUrl,
     /// Test this QUIC address instead of HTTP
@@ -257,10 +262,10 @@ pub struct BenchArguments {
     /// Cluster name (QUIC only)
     #[arg(long, value_name = "NAME", default_value = "dev")]
     pub cluster: String,
-    /// Policy to check; its limits should be keyed by `ip`
+    /// Policy to check; without --verdict, its limits should be keyed by `ip`
     #[arg(long, default_value = "default")]
     pub policy: String,
-    /// Number of distinct `ip` values to cycle through
+    /// Number of distinct `ip` values to cycle through; --verdict chooses a number that reaches a limit
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub clients: u32,
     /// Number of connections (default: 32 for HTTP, 1 for QUIC)
@@ -269,10 +274,10 @@ pub struct BenchArguments {
     /// Concurrent checks per connection (QUIC only)
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=4096))]
     pub in_flight: u16,
-    /// Checks per second (HTTP only; default: as fast as the node responds)
+    /// Checks per second (HTTP only; default: as fast as the node responds, or 200 with --verdict)
     #[arg(long, conflicts_with = "quic", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub rate: Option<u32>,
-    /// Test duration in seconds
+    /// Test duration in seconds, by default 30 with --verdict
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..=3600))]
     pub seconds: u16,
     /// Print one line of JSON instead of a table

@@ -133,7 +133,11 @@ pub fn execute(CommandLine { action, tls }: CommandLine) -> Result<Exit, Failure
         } => on_runtime(check::run(arguments, token, json, &tls)),
         Action::Replay { arguments, token } => on_runtime(replay::run(arguments, token, &tls)),
         Action::Backtest { arguments, options } => backtest::run(&arguments, options),
-        Action::Bench { arguments, token } => on_runtime(bench::run(arguments, token, &tls)),
+        Action::Bench {
+            options,
+            arguments,
+            token,
+        } => on_runtime(bench::run(arguments, options, token, &tls)),
         Action::Status { arguments, options } => on_runtime(status::run(arguments, &options, &tls)),
         Action::Top { arguments, options } => on_runtime(top::run(arguments, &options, &tls)),
         Action::Health { arguments, json } => on_runtime(status::health(arguments, json, &tls)),

@@ -6,7 +6,7 @@
 use std::{error::Error as StdError, io, iter, time::Duration};
 
 use bytes::Bytes;
-use http::{Method, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use http_body_util::{BodyExt as _, Limited};
 use reqwest::Client;
 use thiserror::Error;
@@ -53,7 +53,7 @@ pub struct Answer {
     /// The status.
     pub status: StatusCode,
     /// The headers.
-    pub headers: http::HeaderMap,
+    pub headers: HeaderMap,
     /// The body.
     pub body: Bytes,
 }
@@ -110,6 +110,32 @@ pub struct Connection {
     client: Option<Client>,
 }
 
+/// Connections to one node, for concurrent calls without a timeout. Dropping the future of a check
+/// closes its connection, which withdraws the check.
+#[derive(Debug)]
+pub(crate) struct Pool {
+    node: Connection,
+    client: Client,
+}
+
+impl Pool {
+    pub(crate) fn new(url: NodeUrl, tls: &ClientTls) -> Result<Self, CallError> {
+        let node = Connection::with_tls(url, tls);
+        let mut headers = HeaderMap::new();
+        headers.insert("tollgate-withdraw", HeaderValue::from_static("on-close"));
+        let client = node.new_client(headers)?;
+        Ok(Self { node, client })
+    }
+
+    pub(crate) const fn url(&self) -> &NodeUrl {
+        &self.node.url
+    }
+
+    pub(crate) async fn call(&self, call: Call<'_>) -> Result<Answer, CallError> {
+        self.node.authenticate(&self.client, call).await
+    }
+}
+
 impl Connection {
     /// Creates the connection without opening it.
     #[must_use]
@@ -135,7 +161,7 @@ impl Connection {
     pub async fn call(&mut self, call: Call<'_>) -> Result<Answer, CallError> {
         let client = match self.client.take() {
             Some(client) => client,
-            None => self.new_client()?,
+            None => self.new_client(HeaderMap::new())?,
         };
         let response = timeout(CALL_TIMEOUT, self.authenticate(&client, call))
             .await
@@ -146,11 +172,14 @@ impl Connection {
         Ok(response)
     }
 
-    fn new_client(&self) -> Result<Client, CallError> {
+    fn new_client(&self, headers: HeaderMap) -> Result<Client, CallError> {
         let tls = self.tls.as_ref().unwrap_or(&self.url.compat.0);
         let builder = client_builder(self.url.url(), || tls.clone())
             .map_err(|error| self.unreachable(&error))?;
-        builder.build().map_err(|error| self.unreachable(&error))
+        builder
+            .default_headers(headers)
+            .build()
+            .map_err(|error| self.unreachable(&error))
     }
 
     /// A node knows a wrapped token only if its own file has the same wrapping, so a 401 is tried again without it.

@@ -147,7 +147,11 @@ impl From<Command> for CommandLine {
                 json: false,
             },
             Command::Replay(arguments) => Action::Replay { arguments, token },
-            Command::Bench(arguments) => Action::Bench { arguments, token },
+            Command::Bench(arguments) => Action::Bench {
+                options: VerdictOptions::default(),
+                arguments,
+                token,
+            },
             Command::Status(arguments) => Action::Status { arguments, options },
             Command::Policies(PoliciesCommand::Check(check)) => {
                 Action::Policies(PoliciesAction::Check(check))

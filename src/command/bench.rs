@@ -1,7 +1,13 @@
 //! `tollgate bench`: load-tests a running cluster and reports throughput and latency percentiles.
 //!
 //! Uses the load generators of `tollgate-bench`. Without `--rate` the load is a closed loop, with a fixed
-//! number of checks in flight.
+//! number of checks in flight. `--verdict` has a load of its own, so that this one keeps no records.
+
+mod clients;
+mod failover;
+mod judge;
+mod timeline;
+mod verdict;
 
 use std::{fmt, io, net::SocketAddr, path::PathBuf, sync::Arc};
 
@@ -20,7 +26,7 @@ use tollgate_wire::client::put_check;
 
 use super::{Exit, Failure, api_bodies::CheckBody, files};
 use crate::{
-    arguments::BenchArguments,
+    arguments::{BenchArguments, VerdictOptions},
     config::ClientTls,
     http_client::{CALL_TIMEOUT, NodeUrl, with_advice},
     output,
@@ -28,9 +34,19 @@ use crate::{
 
 pub(super) async fn run(
     arguments: BenchArguments,
+    options: VerdictOptions,
     token_file: Option<PathBuf>,
     tls: &ClientTls,
 ) -> Result<Exit, Failure> {
+    if let Some(policies) = &options.policies {
+        let token = super::operator::read_token(token_file.as_deref())?;
+        return Box::pin(verdict::run(&arguments, &options, policies, token, tls)).await;
+    }
+    if !options.bench.more_nodes.is_empty() {
+        return Err(Failure::Usage(
+            "several nodes in --to need --verdict".to_owned(),
+        ));
+    }
     let seconds = arguments.seconds;
     let message = || format!("{seconds} s of load");
     let report = match arguments.quic {

@@ -8,3 +8,4 @@ mod log;
 mod persistence;
 mod pod_restart;
 pub(crate) mod survival;
+mod verdict;

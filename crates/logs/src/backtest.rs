@@ -6,6 +6,7 @@
 mod alternatives;
 mod decision;
 mod engine;
+mod exact;
 mod expectation;
 mod input;
 mod plan;
@@ -17,8 +18,6 @@ mod tally;
 use indicatif::ProgressBar;
 use tollgate_limit::Policies;
 
-#[doc(hidden)]
-pub use self::suggestion::Suggestion;
 use self::{
     engine::Engine,
     expectation::Expectations,
@@ -26,6 +25,8 @@ use self::{
     plan::Plans,
     tally::PolicyTally,
 };
+#[doc(hidden)]
+pub use self::{exact::ExactLimiter, suggestion::Suggestion};
 pub use self::{plan::PlanError, report::Report};
 pub use crate::sort::SortBounds;
 use crate::{LogError, LogOptions, access_log::TimeFormat, format::restart_as_bar};

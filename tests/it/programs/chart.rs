@@ -88,7 +88,10 @@ fn extra_variables_and_volumes_reach_the_node() {
 fn changes_to_the_billing_recipe_that_lose_usage_cause_a_warning() {
     for (change, warning) in [
         ("workers=1", None),
-        ("mode=daemonset,persistence.size=null", Some("vanishes with its pod")),
+        (
+            "mode=daemonset,persistence.size=null",
+            Some("vanishes with its pod"),
+        ),
         (
             "mode=daemonset,persistence.size=null,policies=meter_tenants = true",
             Some("vanishes with its pod"),

@@ -60,16 +60,10 @@ pub(super) struct Outcome {
 
 impl Engine {
     pub(super) fn new(policies: Policies) -> Self {
-        let config = StoreConfig {
-            // Logged times are already Unix times.
-            unix_origin: Nanos::ZERO,
-            max_bytes: STORE_BYTES,
-            ..StoreConfig::default()
-        };
         Self {
             policies,
-            store: Store::new(&config),
-            alternatives: Store::new(&config),
+            store: new_store(),
+            alternatives: new_store(),
             as_given: false,
             skips_alternatives: false,
             failure_statuses: Vec::new(),
@@ -222,6 +216,15 @@ impl Engine {
     pub(super) fn stats(&self) -> StoreStats {
         self.store.stats()
     }
+}
+
+pub(super) fn new_store() -> Store {
+    Store::new(&StoreConfig {
+        // Logged times are already Unix times.
+        unix_origin: Nanos::ZERO,
+        max_bytes: STORE_BYTES,
+        ..StoreConfig::default()
+    })
 }
 
 /// The rule that the report shows for a limit. `None` for an unlimited one, and for a concurrency limit, which

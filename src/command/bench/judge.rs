@@ -1,0 +1,240 @@
+//! Compares what a cluster admitted with what an exact limiter would have.
+//!
+//! Each counter is judged alone. The exact limiter gets the checks that the counter had to decide:
+//! those that the cluster admitted, and those that this limit refused. So one limit's excess never
+//! counts against another.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    slice,
+};
+
+use serde::Serialize;
+use tollgate_limit::{Algorithm, AppliedLimit, KeyHash, MIN_REPLICATED_WINDOW, Nanos};
+use tollgate_logs::backtest::ExactLimiter;
+
+use super::{clients::Client, failover::Response};
+
+/// A crash can also lose this much time's admissions: one step of replication, and its transit.
+const REPLICATION_LAG: Nanos = Nanos::from_millis(100);
+/// The time in which an owner and its standby notice that both are deciding.
+const TWO_OWNERS: Nanos = Nanos::from_millis(2_000);
+
+#[derive(Debug, Default)]
+pub(super) struct Judge {
+    counters: BTreeMap<(String, KeyHash), Counter>,
+    /// The ids that [`Decider`] refers to.
+    nodes: Vec<String>,
+}
+
+/// The sums of a limit's counters, in units.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct LimitVerdict {
+    pub(super) name: String,
+    pub(super) exact: u64,
+    pub(super) admitted: u64,
+    /// The admitted units that were marked.
+    pub(super) degraded: u64,
+    pub(super) unmarked_excess: u64,
+    pub(super) bound: u64,
+    /// The counters that got enough checks to exceed their bound.
+    pub(super) keys_tested: u64,
+    pub(super) keys_over_bound: u64,
+}
+
+/// What is known of the whole run.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Run {
+    pub(super) length: Nanos,
+    pub(super) slowest: Nanos,
+    pub(super) has_fault: bool,
+}
+
+#[derive(Debug)]
+struct Counter {
+    applied: AppliedLimit,
+    checks: Vec<Check>,
+    /// The earliest time at which, by the cluster's own clocks, a charge has expired.
+    first_expiry: Nanos,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Check {
+    unix: Nanos,
+    is_admitted: bool,
+    is_degraded: bool,
+    decider: Decider,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Decider {
+    Owner(usize),
+    Standby(usize),
+    EntryNode,
+}
+
+impl Judge {
+    pub(super) fn record(&mut self, client: &Client, unix: Nanos, response: &Response) {
+        for applied in &client.limits {
+            let name = applied.limit.name();
+            let own = response.limits.iter().find(|limit| limit.name == name);
+            if !response.allowed && own.is_none_or(|limit| limit.allowed) {
+                continue;
+            }
+            let decider = match own.map(|limit| (limit.decided_by.as_str(), &limit.node)) {
+                Some(("owner", node)) => Decider::Owner(self.index_of(node)),
+                Some(("standby", node)) => Decider::Standby(self.index_of(node)),
+                _ => Decider::EntryNode,
+            };
+            let counter = self.counters.entry((name.to_owned(), applied.key));
+            let counter = counter.or_insert_with(|| Counter {
+                applied: applied.clone(),
+                checks: Vec::new(),
+                first_expiry: Nanos::MAX,
+            });
+            counter.checks.push(Check {
+                unix,
+                is_admitted: response.allowed,
+                is_degraded: own.is_some_and(|limit| limit.degraded),
+                decider,
+            });
+            if let Some(limit) = own.filter(|limit| response.allowed && limit.reset_after_ms > 0) {
+                let expiry = unix.saturating_add(Nanos::from_millis(limit.reset_after_ms));
+                counter.first_expiry = counter.first_expiry.min(expiry);
+            }
+        }
+    }
+
+    pub(super) fn finish(self, run: Run) -> Vec<LimitVerdict> {
+        let limiter = ExactLimiter::default();
+        let mut limits = BTreeMap::<String, LimitVerdict>::new();
+        for ((name, _), mut counter) in self.counters {
+            counter.checks.sort_by_key(|check| check.unix);
+            let applied = slice::from_ref(&counter.applied);
+            let exact = counter.units(|check| limiter.admits(check.unix, applied));
+            let admitted = counter.units(|check| check.is_admitted);
+            let degraded = counter.units(|check| check.is_admitted && check.is_degraded);
+            let excess = (admitted - degraded).saturating_sub(exact);
+            let bound = counter.bound(exact, run);
+            let sum = limits.entry(name.clone()).or_default();
+            sum.name = name;
+            sum.exact = sum.exact.saturating_add(exact);
+            sum.admitted = sum.admitted.saturating_add(admitted);
+            sum.degraded = sum.degraded.saturating_add(degraded);
+            sum.unmarked_excess = sum.unmarked_excess.saturating_add(excess);
+            sum.bound = sum.bound.saturating_add(bound);
+            sum.keys_tested += u64::from(counter.units(|_| true) > exact.saturating_add(bound));
+            sum.keys_over_bound += u64::from(excess > bound);
+        }
+        limits.into_values().collect()
+    }
+
+    fn index_of(&mut self, node: &str) -> usize {
+        self.nodes
+            .iter()
+            .position(|known| known == node)
+            .unwrap_or_else(|| {
+                self.nodes.push(node.to_owned());
+                self.nodes.len() - 1
+            })
+    }
+}
+
+impl Counter {
+    /// The unmarked excess that docs/guide/guarantees.md allows, and that timing can explain.
+    fn bound(&self, exact: u64, run: Run) -> u64 {
+        let tolerance = self.applied.limit.tolerance().map_or(0, |share| {
+            // A fault can lose the credit that was in use.
+            let at_risk = if run.has_fault {
+                self.applied.rule.capacity()
+            } else {
+                0
+            };
+            share.floor_of(exact.saturating_add(at_risk))
+        });
+        let terms = [
+            self.lost_in_crashes(),
+            self.two_owners(),
+            tolerance,
+            self.timing(run),
+        ];
+        terms.into_iter().fold(0, u64::saturating_add)
+    }
+
+    /// A client cannot see a crash, so each further node that decided the key counts as one.
+    fn lost_in_crashes(&self) -> u64 {
+        let deciders =
+            BTreeSet::from_iter(self.checks.iter().filter_map(|check| match check.decider {
+                Decider::Owner(node) | Decider::Standby(node) => Some(node),
+                Decider::EntryNode => None,
+            }));
+        let rule = &self.applied.rule;
+        let each = match rule.window().span() < MIN_REPLICATED_WINDOW {
+            true => rule.capacity(),
+            false => (rule.capacity() / 32)
+                .max(1)
+                .saturating_add(self.peak(REPLICATION_LAG)),
+        };
+        each.saturating_mul(deciders.len().saturating_sub(1) as u64)
+    }
+
+    /// What a standby admitted unmarked while the owner turned out to be running.
+    fn two_owners(&self) -> u64 {
+        self.units(|check| {
+            let Decider::Standby(standby) = check.decider else {
+                return false;
+            };
+            let later =
+                &self.checks[self.checks.partition_point(|other| other.unix < check.unix)..];
+            let mut soon = later
+                .iter()
+                .take_while(|other| other.unix.saturating_sub(check.unix) <= TWO_OWNERS);
+            check.is_admitted
+                && !check.is_degraded
+                && soon
+                    .any(|other| matches!(other.decider, Decider::Owner(node) if node != standby))
+        })
+    }
+
+    /// If charges expire during the run, the result depends on the time of each decision, which a
+    /// client knows only roughly, and on where the owner's slices begin.
+    fn timing(&self, run: Run) -> u64 {
+        let rule = &self.applied.rule;
+        let slices = match rule.algorithm {
+            Algorithm::SlidingWindow(window) => Some(u64::from(window.slices)),
+            Algorithm::SlidingLog(_)
+            | Algorithm::FixedWindow(_)
+            | Algorithm::TokenBucket(_)
+            | Algorithm::LeakyBucket(_)
+            | Algorithm::Concurrency(_) => None,
+        };
+        let slice = slices.and_then(|slices| rule.window().span().as_nanos().checked_div(slices));
+        let margin =
+            Nanos::new(slice.unwrap_or(0) + run.length.as_nanos() / 20).saturating_add(run.slowest);
+        let end = self.checks.last().map_or(Nanos::ZERO, |check| check.unix);
+        match self.first_expiry <= end.saturating_add(margin) {
+            true => self.peak(margin),
+            false => 0,
+        }
+    }
+
+    /// The most units that were asked for in any interval of this length.
+    fn peak(&self, span: Nanos) -> u64 {
+        let within = self.checks.iter().enumerate().map(|(index, first)| {
+            let end = first.unix.saturating_add(span);
+            self.checks[index..].partition_point(|check| check.unix <= end) as u64
+        });
+        within
+            .max()
+            .unwrap_or(0)
+            .saturating_mul(self.applied.cost.units())
+    }
+
+    fn units(&self, mut select: impl FnMut(&Check) -> bool) -> u64 {
+        let count = self.checks.iter().filter(|check| select(check)).count() as u64;
+        count.saturating_mul(self.applied.cost.units())
+    }
+}
+
+#[cfg(test)]
+mod tests;

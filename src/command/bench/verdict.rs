@@ -1,0 +1,402 @@
+//! `tollgate bench --verdict`: sends a steady load while the user causes a fault, and then judges
+//! the cluster's counts.
+
+use std::{collections::BTreeSet, fmt, iter, path::Path, sync::Arc, time::Duration};
+
+use rand::{
+    RngExt as _, SeedableRng as _,
+    rngs::{StdRng, SysRng},
+};
+use serde::Serialize;
+use tokio::{
+    task::JoinSet,
+    time::{sleep, sleep_until},
+};
+use tollgate_limit::Nanos;
+use tollgate_logs::format::{Table, printable};
+use tollgate_node::{Clock as _, TokioClock};
+
+use super::{
+    clients::{Client, Inventor},
+    failover::{AttemptError, Nodes, Response},
+    judge::{Judge, LimitVerdict, Run},
+    timeline::{HEADER, Second},
+};
+use crate::{
+    arguments::{BenchArguments, VerdictOptions},
+    command::{Exit, Failure, policies},
+    config::ClientTls,
+    http_client::{CALL_TIMEOUT, Pool},
+    output,
+};
+
+const DEFAULT_RATE: u32 = 200;
+const MAX_CLIENTS: u16 = 10_000;
+/// Each check is remembered until the end.
+const MAX_CHECKS: u64 = 500_000;
+/// Each takes a file descriptor. Further checks wait, and their delay counts as response time.
+const MAX_IN_FLIGHT: usize = 512;
+/// A cluster that has just started has this many pauses of half a second to become healthy.
+const HEALTH_POLLS: u32 = 20;
+const SECOND: u64 = 1_000_000_000;
+const SWITCHED: &str =
+    "the kill switch, the shadow switch or an override decided checks; see `tollgate status`";
+const NOT_JOINED: &str =
+    "the nodes may not have joined one cluster, so compare `tollgate status` on each";
+
+pub(super) async fn run(
+    arguments: &BenchArguments,
+    options: &VerdictOptions,
+    policies: &Path,
+    token: Option<String>,
+    tls: &ClientTls,
+) -> Result<Exit, Failure> {
+    let file = policies::load(policies)?;
+    let policy = file.policies.policy(&arguments.policy).ok_or_else(|| {
+        let names = BTreeSet::from_iter(file.policies.iter().map(|(name, _)| name));
+        let (name, names) = (&arguments.policy, Vec::from_iter(names).join(", "));
+        Failure::Usage(format!(
+            "unknown policy {name:?}; select one with --policy: {names}"
+        ))
+    })?;
+    let clock = TokioClock::system();
+    let mut random =
+        StdRng::try_from_rng(&mut SysRng).map_err(|error| Failure::Runtime(error.to_string()))?;
+    let inventor = Inventor {
+        policy,
+        options,
+        run: random.random(),
+    };
+    let unjudged = inventor.vet()?;
+    let rate = u64::from(arguments.rate.unwrap_or(DEFAULT_RATE));
+    let checks = rate * u64::from(arguments.seconds);
+    if checks > MAX_CHECKS {
+        return Err(Failure::Usage(format!(
+            "--rate times --seconds must be at most {MAX_CHECKS}"
+        )));
+    }
+    let offsets = (0..checks).map(move |number| Nanos::new(number * SECOND / rate));
+    let count = match options.bench.clients.map(u16::try_from) {
+        Some(Ok(count @ ..=MAX_CLIENTS)) => Some(count),
+        Some(_) => {
+            return Err(Failure::Usage(format!(
+                "--clients must be at most {MAX_CLIENTS}"
+            )));
+        }
+        None => {
+            inventor.count_to_reach_limit(offsets.clone().map(|offset| unix(&clock, offset)))?
+        }
+    };
+    let urls = iter::once(&arguments.to).chain(&options.bench.more_nodes);
+    let pools: Result<_, _> = urls.map(|url| Pool::new(url.clone(), tls)).collect();
+    let pools = pools.map_err(|error| Failure::Usage(error.to_string()))?;
+    let load = Load {
+        nodes: Arc::new(Nodes::new(pools, token, clock.clone())),
+        clients: inventor.clients(count.unwrap_or(1))?,
+        arguments,
+        clock,
+    };
+    let obstacle = match count {
+        Some(_) => load.wait_until_healthy().await?,
+        None => Some(load.too_small()),
+    };
+    let mut report = match obstacle {
+        Some(problem) => Report {
+            problems: vec![format!("no load was sent, because {problem}")],
+            ..Report::default()
+        },
+        None => load.send(offsets, random).await?,
+    };
+    report.problems.extend(unjudged);
+    report.passed = report.problems.is_empty();
+    match arguments.json {
+        true => output::json(&report)?,
+        false => output::line(&report)?,
+    }
+    Ok(if report.passed {
+        Exit::Done
+    } else {
+        Exit::Refused
+    })
+}
+
+struct Load<'a> {
+    nodes: Arc<Nodes>,
+    /// Not empty.
+    clients: Vec<Client>,
+    arguments: &'a BenchArguments,
+    clock: TokioClock,
+}
+
+impl Load<'_> {
+    /// Peeks at one key through every node. Returns why a load would prove nothing.
+    async fn wait_until_healthy(&self) -> Result<Option<String>, Failure> {
+        let client = &self.clients[0];
+        let mut body = client.body(&self.arguments.policy);
+        body.peek = true;
+        for _ in 0..HEALTH_POLLS {
+            let mut owners = BTreeSet::new();
+            let mut is_degraded = false;
+            for index in 0..self.nodes.len() {
+                let response = match self.nodes.attempt(index, body.bytes(), CALL_TIMEOUT).await {
+                    Ok(response) => response,
+                    Err(AttemptError::Lost(error)) => return Err(Failure::Runtime(error)),
+                    Err(AttemptError::Rejected(error)) => return Err(Failure::Usage(error)),
+                };
+                if let Some(problem) = unexpected(client, &response) {
+                    return Ok(Some(problem));
+                }
+                is_degraded |= response.limits.iter().any(|limit| limit.degraded);
+                let decided = response
+                    .limits
+                    .into_iter()
+                    .filter(|limit| limit.decided_by != "cached");
+                owners.extend(decided.map(|limit| (limit.name, limit.node)));
+            }
+            let limits = BTreeSet::from_iter(owners.iter().map(|(limit, _)| limit));
+            if !is_degraded && limits.len() == owners.len() {
+                return Ok(None);
+            }
+            sleep(Duration::from_millis(500)).await;
+        }
+        Ok(Some(format!(
+            "the nodes name different owners for a key, or are already degraded; {NOT_JOINED}"
+        )))
+    }
+
+    async fn send(
+        &self,
+        offsets: impl Iterator<Item = Nanos>,
+        mut random: StdRng,
+    ) -> Result<Report, Failure> {
+        self.print(format_args!(
+            "{} clients, such as {}\nthe load runs for {} s; cause the fault now\n\n{HEADER}",
+            self.clients.len(),
+            printable(&self.clients[0].describe()),
+            self.arguments.seconds
+        ))?;
+        let (clock, start) = (&self.clock, self.clock.now());
+        let at = |offset: Nanos| sleep_until(clock.instant(start.saturating_add(offset)));
+        let mut offsets = offsets.enumerate().peekable();
+        let mut in_flight = JoinSet::new();
+        let mut judge = Judge::default();
+        let mut report = Report::default();
+        let mut current = Second {
+            second: 1,
+            ..Second::default()
+        };
+        let mut last_error = None;
+        let mut is_switched = false;
+        while offsets.peek().is_some() || !in_flight.is_empty() {
+            let next = offsets
+                .peek()
+                .copied()
+                .filter(|_| in_flight.len() < MAX_IN_FLIGHT);
+            let (number, offset) = next.unwrap_or_default();
+            tokio::select! {
+                biased;
+                () = at(Nanos::new(current.second * SECOND)), if next.is_some() || current.second < self.arguments.seconds.into() => {
+                    self.end_second(&mut current, &mut report)?;
+                }
+                Some(Ok((client, due, outcome))) = in_flight.join_next() => {
+                    current.count(&outcome, clock.now().saturating_sub(due));
+                    let unix = unix(clock, outcome.sent_at);
+                    match outcome.response {
+                        Ok(response) => {
+                            is_switched |= was_switched(&self.clients[client], &response);
+                            judge.record(&self.clients[client], unix, &response);
+                        }
+                        Err(error) => last_error = Some(error),
+                    }
+                }
+                () = at(offset), if next.is_some() => {
+                    offsets.next();
+                    // In turns, a client's checks would arrive just as its earlier ones expire, and
+                    // microseconds would decide the count.
+                    let client: usize = random.random_range(0..self.clients.len());
+                    let body = self.clients[client].body(&self.arguments.policy).bytes();
+                    let (nodes, due) = (Arc::clone(&self.nodes), start.saturating_add(offset));
+                    in_flight.spawn(async move { (client, due, nodes.check(number, body).await) });
+                }
+            }
+        }
+        self.end_second(&mut current, &mut report)?;
+        report.limits = judge.finish(Run {
+            length: clock.now().saturating_sub(start),
+            slowest: Nanos::from_millis(report.slowest_ms),
+            has_fault: report.saw_fault,
+        });
+        self.conclude(&mut report, last_error, is_switched);
+        Ok(report)
+    }
+
+    fn end_second(&self, current: &mut Second, report: &mut Report) -> Result<(), Failure> {
+        current.nodes_down = self.nodes.down();
+        report.checks += current.admitted + current.refused + current.failed;
+        report.failed += current.failed;
+        report.slowest_ms = report.slowest_ms.max(current.slowest_ms);
+        report.saw_fault |= current.repeated + current.without_owner + current.degraded > 0;
+        report.seconds.push(*current);
+        self.print(*current)?;
+        *current = Second {
+            second: current.second + 1,
+            ..Second::default()
+        };
+        Ok(())
+    }
+
+    fn conclude(&self, report: &mut Report, last_error: Option<String>, is_switched: bool) {
+        let problems = &mut report.problems;
+        problems.extend(last_error.map(|error| {
+            format!(
+                "{} checks got no decision; the last error was {error}",
+                report.failed
+            )
+        }));
+        problems.extend(is_switched.then(|| SWITCHED.to_owned()));
+        for limit in report
+            .limits
+            .iter()
+            .filter(|limit| limit.keys_over_bound > 0)
+        {
+            let (keys, name) = (limit.keys_over_bound, &limit.name);
+            let cause = if is_switched { SWITCHED } else { NOT_JOINED };
+            problems.push(format!(
+                "{keys} keys of limit {name} were admitted unmarked beyond their bound; {cause}"
+            ));
+        }
+        if report.limits.iter().all(|limit| limit.keys_tested == 0) {
+            problems.push(self.too_small());
+        }
+    }
+
+    fn too_small(&self) -> String {
+        let client = &self.clients[0];
+        match client.limits.is_empty() {
+            true => format!(
+                "no limit that can be judged applies to the attributes `{}`; pass those that a limit matches",
+                client.describe()
+            ),
+            false => "the load is too small for the limits; raise --rate or --seconds, lower --clients, or select a smaller tier".to_owned(),
+        }
+    }
+
+    fn print(&self, text: impl fmt::Display) -> Result<(), Failure> {
+        if !self.arguments.json {
+            output::line(text)?;
+        }
+        Ok(())
+    }
+}
+
+fn unix(clock: &TokioClock, time: Nanos) -> Nanos {
+    Nanos::from_millis(clock.unix_millis(time))
+}
+
+/// How the response to a new client differs from what the policy file says.
+fn unexpected(client: &Client, response: &Response) -> Option<String> {
+    if was_switched(client, response) {
+        return Some(SWITCHED.to_owned());
+    }
+    if let Some(limit) = response
+        .limits
+        .iter()
+        .find(|limit| !limit.allowed && !limit.shadow)
+    {
+        return Some(format!(
+            "limit {} already refuses its first check",
+            limit.name
+        ));
+    }
+    let expected = client.limits.iter().map(|applied| {
+        (
+            applied.limit.name(),
+            applied.rule.capacity(),
+            applied.rule.window().span().ceil_millis(),
+        )
+    });
+    let found = response
+        .limits
+        .iter()
+        .filter(|limit| !client.unjudged.contains(&limit.name));
+    let found =
+        BTreeSet::from_iter(found.map(|limit| (limit.name.as_str(), limit.limit, limit.window_ms)));
+    let expected = BTreeSet::from_iter(expected);
+    let (name, ..) = expected.symmetric_difference(&found).next()?;
+    Some(format!(
+        "limit {name} differs between the cluster and --policies, or has an override"
+    ))
+}
+
+fn was_switched(client: &Client, response: &Response) -> bool {
+    let mut judged = response
+        .limits
+        .iter()
+        .filter(|limit| !client.unjudged.contains(&limit.name));
+    judged.any(|limit| limit.decided_by == "switch" || limit.shadow)
+}
+
+#[derive(Debug, Default, Serialize)]
+struct Report {
+    passed: bool,
+    problems: Vec<String>,
+    checks: u64,
+    failed: u64,
+    slowest_ms: u64,
+    /// Whether a check was repeated, decided without its owner or marked.
+    saw_fault: bool,
+    limits: Vec<LimitVerdict>,
+    seconds: Vec<Second>,
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut table = Table::default();
+        table.row([
+            "limit",
+            "exact",
+            "admitted",
+            "degraded",
+            "unmarked excess",
+            "bound",
+            "result",
+        ]);
+        for limit in &self.limits {
+            let result = match (limit.keys_over_bound, limit.keys_tested) {
+                (0, 0) => "not reached",
+                (0, _) => "pass",
+                _ => "FAIL",
+            };
+            let units = [
+                limit.exact,
+                limit.admitted,
+                limit.degraded,
+                limit.unmarked_excess,
+                limit.bound,
+            ];
+            let cells = iter::once(limit.name.clone()).chain(units.map(|units| units.to_string()));
+            table.row(cells.chain([result.to_owned()]));
+        }
+        if self.checks > 0 {
+            writeln!(f, "\n{table}\n")?;
+            writeln!(
+                f,
+                "{} checks, {} failed; the slowest took {} ms",
+                self.checks, self.failed, self.slowest_ms
+            )?;
+        }
+        match (self.passed, self.saw_fault) {
+            (true, true) => f.write_str("PASS"),
+            (true, false) => f.write_str(
+                "PASS; no check failed over, as in a healthy cluster or a graceful stop",
+            ),
+            (false, _) => {
+                let lines = self
+                    .problems
+                    .iter()
+                    .map(|problem| format!("FAIL: {}", printable(problem)));
+                f.write_str(&Vec::from_iter(lines).join("\n"))
+            }
+        }
+    }
+}
