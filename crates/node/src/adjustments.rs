@@ -6,12 +6,15 @@
 //! The [`AdjustmentRouter`] sends the adjustment, or queues it in the backlog, which [`Adjuster::run`] retries.
 
 mod actions;
+pub(crate) mod backlog;
 mod bans;
 mod claims;
 mod corrections;
 mod counter_update;
 mod missing_counters;
 mod pause;
+pub(crate) mod router;
+pub(crate) mod waiting;
 
 use std::sync::{Arc, Weak};
 
@@ -24,9 +27,11 @@ pub(crate) use self::{
     actions::Actions,
     bans::{ban_if_exhausted, count_refusals},
 };
+use self::{
+    backlog::{AdjustmentBacklog, BacklogRoom, RETRY_INTERVAL, Stop},
+    router::{AdjustmentRouter, Delivery},
+};
 use crate::{
-    adjustment_backlog::{AdjustmentBacklog, BacklogRoom, RETRY_INTERVAL},
-    adjustment_router::{AdjustmentRouter, ChargeHolder, Delivery},
     check::empty_verdict,
     clock::Clock as _,
     link::Response,
@@ -70,7 +75,7 @@ impl Adjuster {
     pub(crate) async fn deliver_and_read(
         &self,
         deadline: Nanos,
-        holder: ChargeHolder,
+        stop: Stop,
         envelope: AdjustmentEnvelope,
         room: Option<BacklogRoom>,
         rule_to_read: Rule,
@@ -81,7 +86,7 @@ impl Adjuster {
         };
         let routes = self.routes_after_handoff(deadline, counter).await;
         let now = self.local.clock.now();
-        match self.router.submit(now, &routes, holder, envelope, room) {
+        match self.router.submit(now, &routes, stop, envelope, room) {
             Delivery::Done => self.read_counter(&routes, deadline, counter).await,
             Delivery::Sent { link, sequence } => {
                 // The peer answers a stream's requests in order, so it normally acknowledges the adjustment before it
@@ -149,7 +154,9 @@ impl Adjuster {
             let (backlog, routes) = (Arc::clone(&adjuster.backlog), Arc::clone(&adjuster.routes));
             let routes_changed = routes.changed();
             let now = adjuster.local.clock.now();
-            backlog.offer_each(|queued| adjuster.router.redeliver(now, &routes.load(), queued));
+            backlog.offer_each(|queued, room| {
+                adjuster.router.retry(now, &routes.load(), queued, room)
+            });
             // Do not keep the adjuster alive while waiting.
             drop(adjuster);
             let wait = match backlog.waiting() {

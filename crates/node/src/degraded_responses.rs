@@ -21,8 +21,8 @@ use std::sync::{
     atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
 };
 
-use tollgate_cluster::{Adjustment, Cause, MINORITY_TIMEOUT, PauseWatch, SlotStates};
-use tollgate_limit::{Algorithm, Ask, Change, Nanos, Rule};
+use tollgate_cluster::{Cause, PauseWatch, SlotStates};
+use tollgate_limit::{Ask, Nanos, Rule};
 
 use self::cause_counts::CauseCounts;
 pub(crate) use self::token_flags::TokenFlags;
@@ -35,10 +35,6 @@ const TIMED_CAUSES: [Cause; 4] = [
     Cause::Starvation,
     Cause::Application,
 ];
-/// How long after a failure a refund waits for its units, unless its charge is known to precede the failure.
-const SHORT_REFUND_WAIT: Nanos = Nanos::from_millis(30_000);
-/// The time in which peers report what they have counted during a pause of this node.
-const REPORT_WAIT: Nanos = Nanos::from_millis(3_000);
 
 #[derive(Debug, Default)]
 pub(crate) struct Degradation {
@@ -47,10 +43,6 @@ pub(crate) struct Degradation {
     /// The deadline of each of [`TIMED_CAUSES`].
     marked_until: [AtomicU64; TIMED_CAUSES.len()],
     pub(crate) counts: CauseCounts,
-    /// When a member last went down without leaving.
-    last_failure_at: AtomicU64,
-    /// When this process last resumed from a pause in which peers could fail over.
-    last_pause_at: AtomicU64,
     /// The slots that have lost all copies of their counters.
     pub(crate) lost: Arc<LostSlots>,
     pub(crate) tokens: Arc<TokenFlags>,
@@ -133,63 +125,6 @@ impl Degradation {
         }
     }
 
-    /// Whether saved counts for this rule are being restored right now, and so are about to arrive.
-    ///
-    /// A reset, for example, waits for those counts, because they would otherwise arrive after it and remain. It does
-    /// not wait for a stopped node, as it may never return.
-    pub(crate) fn awaits_saved_counts(&self, rule: &Rule) -> bool {
-        self.is_recovery_incomplete()
-            && self.is_affected_by_recovery(rule)
-            && self.is_restore_in_progress()
-    }
-
-    /// Whether the key's owner may lack the charge that an adjustment undoes, and a restore or a returning node would
-    /// bring it back.
-    pub(crate) fn may_regain_charge(&self, now: Nanos, adjustment: &Adjustment) -> bool {
-        let ask = &adjustment.ask;
-        let is_missing = self.awaits_saved_counts(&ask.rule) || self.awaits_missing_node(now, ask);
-        (is_missing && adjustment.suits_any_owner()) || self.may_be_unreplicated(now, adjustment)
-    }
-
-    /// Whether a recent stall may have kept counts from the owner. A stalled member returns with the charges that it
-    /// had not replicated, and lacks those made in its place. The refund of such a charge takes other units meanwhile,
-    /// so the refund of a later charge can find too few as well.
-    pub(crate) fn may_be_unreplicated(
-        &self,
-        now: Nanos,
-        Adjustment { ask, change }: &Adjustment,
-    ) -> bool {
-        let since = |at: &AtomicU64| now.saturating_sub(Nanos::new(at.load(Ordering::Relaxed)));
-        let longest_wait = match (change, ask.rule.algorithm) {
-            // A permit has a number, so only one from before the failure can be missing.
-            (Change::GiveBack { age, .. }, Algorithm::Concurrency(_)) => MINORITY_TIMEOUT.min(*age),
-            (Change::GiveBack { age, .. } | Change::RefundOf { age }, _) => {
-                (*age).clamp(SHORT_REFUND_WAIT, MINORITY_TIMEOUT)
-            }
-            (Change::Refund, _) if often_exceeds_usage(ask) => return false,
-            (Change::Refund, _) => SHORT_REFUND_WAIT,
-            (Change::Charge | Change::Failure | Change::Reset, _) => return false,
-        };
-        since(&self.last_failure_at) < longest_wait || since(&self.last_pause_at) < REPORT_WAIT
-    }
-
-    pub(crate) fn record_pause(&self, now: Nanos) {
-        self.last_pause_at.store(now.as_nanos(), Ordering::Relaxed);
-    }
-
-    pub(crate) fn record_failure(&self, now: Nanos) {
-        self.last_failure_at
-            .store(now.as_nanos(), Ordering::Relaxed);
-    }
-
-    /// Whether such counts may be on a node that is down. The wait for that node can take five minutes.
-    pub(crate) fn awaits_missing_node(&self, now: Nanos, ask: &Ask) -> bool {
-        let is_on_missing_disk = self.is_recovery_incomplete()
-            && self.is_saved_to_disk(&ask.rule)
-            && (self.is_former_member_down() || !self.is_restore_in_progress());
-        is_on_missing_disk || self.has_lost_counts(now, ask)
-    }
-
     pub(crate) fn is_former_member_down(&self) -> bool {
         self.is_former_member_down.load(Ordering::Relaxed)
     }
@@ -199,7 +134,7 @@ impl Degradation {
     }
 
     /// Whether an incomplete recovery degrades the counters of this rule.
-    fn is_affected_by_recovery(&self, rule: &Rule) -> bool {
+    pub(crate) fn is_affected_by_recovery(&self, rule: &Rule) -> bool {
         match self.is_receipt_rule(rule) {
             true => self.is_restore_in_progress(),
             false => self.is_saved_to_disk(rule),
@@ -216,12 +151,12 @@ impl Degradation {
     }
 
     /// Whether a running node is sending the cluster the counts that it saved before a restart.
-    fn is_restore_in_progress(&self) -> bool {
+    pub(crate) fn is_restore_in_progress(&self) -> bool {
         let persistence = self.persistence.get();
         persistence.is_some_and(|it| it.recovery.is_any_node_restoring())
     }
 
-    fn is_saved_to_disk(&self, rule: &Rule) -> bool {
+    pub(crate) fn is_saved_to_disk(&self, rule: &Rule) -> bool {
         let Some(persistence) = self.persistence.get() else {
             return false;
         };
@@ -231,7 +166,7 @@ impl Degradation {
 
     /// Whether the key's slot recently lost all copies. "Recently" is one window, but at most five minutes.
     #[inline]
-    fn has_lost_counts(&self, now: Nanos, ask: &Ask) -> bool {
+    pub(crate) fn has_lost_counts(&self, now: Nanos, ask: &Ask) -> bool {
         let window = || ask.rule.window().span();
         self.lost.affects(now, ask.key.slot(), window)
     }
@@ -256,17 +191,4 @@ impl Degradation {
     pub(crate) fn set_cluster_size_if_minority(&self, size: usize) {
         self.cluster_size_if_minority.store(size, Ordering::Relaxed);
     }
-}
-
-/// Whether a refund without a receipt finds too few units even in a healthy cluster: it resets its key, or a bucket
-/// drains its cost within the wait. If it waited, it would take later charges.
-fn often_exceeds_usage(Ask { rule, cost, .. }: &Ask) -> bool {
-    let is_bucket = matches!(
-        rule.algorithm,
-        Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_)
-    );
-    let drains_soon = u128::from(rule.algorithm.refill_time().as_nanos())
-        * u128::from(cost.units())
-        <= u128::from(SHORT_REFUND_WAIT.as_nanos()) * u128::from(rule.capacity());
-    cost.units() >= rule.open_capacity() || (is_bucket && drains_soon)
 }

@@ -25,8 +25,7 @@ use tollgate_limit::{
 };
 
 use crate::{
-    adjustment_router::ChargeHolder,
-    adjustments::Adjuster,
+    adjustments::{Adjuster, backlog::Stop},
     check::{Checker, DirectCheck, empty_verdict},
     clock::Clock as _,
     config::NodeConfig,
@@ -227,14 +226,14 @@ impl DirectCounters {
         let window_left = ask.rule.window_left(self.unix_time(now));
         let expires = now.saturating_add(window_left.unwrap_or_else(|| refund.lifetime()));
         let envelope = AdjustmentEnvelope::for_any_owner(refund, expires);
-        let (adjuster, holder) = (&self.adjuster, ChargeHolder::Fallback);
+        let (adjuster, stop) = (&self.adjuster, Stop::Fallback(self.adjuster.local.boot));
         let room = adjuster.backlog.reserve(1);
         if now >= deadline {
             let routes = adjuster.routes.load();
-            adjuster.router.submit(now, &routes, holder, envelope, room);
+            adjuster.router.submit(now, &routes, stop, envelope, room);
             return None;
         }
-        let reading = adjuster.deliver_and_read(deadline, holder, envelope, room, ask.rule);
+        let reading = adjuster.deliver_and_read(deadline, stop, envelope, room, ask.rule);
         Some(reading.await.ok()?.verdict)
     }
 

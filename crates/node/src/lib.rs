@@ -12,21 +12,20 @@
 //!
 //! 1. `compat`, then `node`
 //! 2. `direct_counters`
-//! 3. `adjustments`, `peer_server`
+//! 3. `adjustments` apart from its three modules below, `peer_server`
 //! 4. `check`, then `operator_state`, then `persistence` and `replication`
-//! 5. `adjustment_router`, then `owner`, then `degraded_responses`
+//! 5. `adjustments::router`, then `owner` with `adjustments::waiting`, then `degraded_responses`
 //! 6. `routes`
 //! 7. `gossip`, `link`
 //! 8. `transport`
 //! 9. `config`, `status`
 //! 10. `absences`, `lost_slots`, `persistence_state`, `telemetry`
-//! 11. `activity`, `adjustment_backlog`, `certificates`, `clock`, `credentials`, `fallback_counters`, `seeds`, `view`
+//! 11. `activity`, `adjustments::backlog`, `certificates`, `clock`, `credentials`,
+//!     `fallback_counters`, `seeds`, `view`
 //! 12. `throttling`
 
 mod absences;
 mod activity;
-mod adjustment_backlog;
-mod adjustment_router;
 mod adjustments;
 pub mod certificates;
 mod check;

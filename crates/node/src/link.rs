@@ -56,7 +56,7 @@ pub(crate) use self::{
 };
 use crate::{
     activity::Activity,
-    adjustment_backlog::AdjustmentBacklog,
+    adjustments::backlog::AdjustmentBacklog,
     clock::TokioClock,
     status::StatusBoard,
     telemetry::metrics::{Latencies, MetricCounter},

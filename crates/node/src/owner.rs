@@ -52,7 +52,7 @@ pub use self::{
 };
 use crate::{
     activity::Activity,
-    adjustment_backlog::AdjustmentBacklog,
+    adjustments::{backlog::AdjustmentBacklog, waiting::Outages},
     clock::{Clock as _, TokioClock},
     config::NodeConfig,
     degraded_responses::Degradation,
@@ -97,6 +97,7 @@ pub(crate) struct LocalNode {
     pub(crate) activity: Arc<Activity>,
     /// The conditions that degrade decisions, such as being on the minority side of a partition.
     pub(crate) degradation: Degradation,
+    pub(crate) outages: Outages,
     pub(crate) metrics: NodeMetrics,
     /// Warns when the store is nearly full.
     pub(crate) memory: Mutex<MemoryWatch>,
@@ -142,6 +143,7 @@ impl LocalNode {
             backlog: Arc::default(),
             awaits_view: AtomicBool::new(false),
             degradation,
+            outages: Outages::default(),
             metrics: NodeMetrics::default(),
             memory: Mutex::default(),
             provisional: ProvisionalCharges::new(),
@@ -313,37 +315,6 @@ impl LocalNode {
                 .record_replica_charges(asks.iter().map(|ask| ask.key.slot()));
             self.activity.mark_counter_changed();
         }
-    }
-
-    /// Adjusts a counter that this node decides. Returns false, with nothing changed, if the sender must try again:
-    /// the slot is closed, or the charge to undo is not here and may still arrive.
-    pub(crate) fn try_adjust(&self, now: Nanos, view: &View, adjustment: &Adjustment) -> bool {
-        let Adjustment { ask, change } = adjustment;
-        let is_refund = !matches!(change, Change::Charge | Change::Failure | Change::Reset);
-        // Just after a partition, this node still decides slots whose owners have had the counters all along.
-        let owner = view.placement.owner(ask.key.slot());
-        let has_other_owner = owner.is_some() && owner != view.own;
-        // A refund without a receipt does not wait for the token, because it would take later charges.
-        let lacks_token =
-            *change != Change::Refund && !self.degradation.tokens.is_unmarked(ask.key.slot());
-        // A rollback that is tied to one process is sent only to the process that made the charge.
-        let may_lack_charge = ((has_other_owner || lacks_token) && adjustment.suits_any_owner())
-            || (self.pause.was_recently_paused(now) && !view.members.is_empty())
-            || self.degradation.may_regain_charge(now, adjustment);
-        let is_applied = match is_refund && may_lack_charge {
-            true => self.store.refund_if_charged(now, ask, *change, Slots::Open),
-            false => self.store.adjust_if_open(now, ask, *change),
-        };
-        // Without a receipt, missing units look the same as units that were never charged.
-        if !is_applied
-            && *change == Change::Refund
-            && self.slot_states.holds(ask.key.slot())
-            && self.degradation.may_be_unreplicated(now, adjustment)
-        {
-            self.backlog.record_waiting_refund(now);
-        }
-        self.activity.mark_counter_changed();
-        is_applied
     }
 
     /// Rolls back a charge on this node's replica, and reports that to the owner at once. Returns false, with nothing

@@ -34,7 +34,7 @@ use tollgate_wire::{
 pub(crate) use self::check_dedup::Callers;
 use self::stream::{Stream, StreamKind};
 use crate::{
-    adjustment_router::AdjustmentRouter,
+    adjustments::router::AdjustmentRouter,
     clock::Clock as _,
     gossip::{ConnectionKind, Introductions},
     operator_state::OperatorState,

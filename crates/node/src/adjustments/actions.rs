@@ -26,13 +26,12 @@ use tollgate_limit::{
 
 use super::{
     Adjuster, CounterReading, CounterUnreachable,
+    backlog::{BacklogRoom, Stop},
     claims::{Claims, UnclaimedAction},
     corrections::{CorrectionObserver, Corrections},
     counter_update::{CounterUpdate, Updates, updates_for, updates_without_receipt},
 };
 use crate::{
-    adjustment_backlog::BacklogRoom,
-    adjustment_router::ChargeHolder,
     check::{Checker, Purpose},
     clock::{Clock as _, TokioClock},
     config::NodeConfig,
@@ -216,9 +215,9 @@ impl Actions {
             change: Change::Reset,
         };
         let envelope = AdjustmentEnvelope::for_any_owner(reset, deadline);
-        let delivery =
-            self.adjuster
-                .deliver_and_read(deadline, ChargeHolder::Owner, envelope, None, rule);
+        let delivery = self
+            .adjuster
+            .deliver_and_read(deadline, Stop::Owner, envelope, None, rule);
         let reading = self.after_credit(reset.ask, delivery).await;
         // A refusal that was in flight may have been cached meanwhile.
         self.checker.negative_cache().forget(key);
@@ -281,7 +280,7 @@ impl Actions {
         let reading = match update.adjustment {
             Some(adjustment) => self.adjust(timing, &update, adjustment, room).await,
             // The check was decided without the owner, so there is no owner's count to show.
-            None if update.holder == ChargeHolder::Fallback => None,
+            None if update.first_stop == Stop::Fallback(self.adjuster.local.boot) => None,
             None => self.read(timing.deadline, update.charge).await,
         };
         if let Some((tenant, reading)) = update.tenant.zip(reading.as_ref())
@@ -321,8 +320,13 @@ impl Actions {
         let envelope = update
             .charged_by
             .map_or(envelope, |boot| envelope.for_owner(now, boot));
-        let reading =
-            adjuster.deliver_and_read(deadline, update.holder, envelope, room, update.charge.rule);
+        let reading = adjuster.deliver_and_read(
+            deadline,
+            update.first_stop,
+            envelope,
+            room,
+            update.charge.rule,
+        );
         let reading = self.after_credit(update.charge, reading).await.ok()?;
         // A later fallback must not start from the count before this change.
         let (fallback, key) = (self.checker.fallback_counters(), adjustment.ask.key);

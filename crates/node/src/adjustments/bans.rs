@@ -17,11 +17,11 @@ use tollgate_limit::{
     Ask, Change, Checking, Cost, DecidedCheck, Decider, LimitCheck, Nanos, Outcome, Reason, Verdict,
 };
 
-use super::Adjuster;
-use crate::{
-    adjustment_backlog::BacklogRoom, adjustment_router::ChargeHolder, check::Checker,
-    clock::Clock as _,
+use super::{
+    Adjuster,
+    backlog::{BacklogRoom, Stop},
 };
+use crate::{check::Checker, clock::Clock as _};
 
 /// Reports the refusals of a check once it is decided.
 pub(crate) fn count_refusals(
@@ -115,8 +115,7 @@ async fn send_failure(
     };
     let expires = now.saturating_add(failure.rule.window().span());
     let envelope = AdjustmentEnvelope::for_any_owner(adjustment, expires);
-    let reading =
-        adjuster.deliver_and_read(deadline, ChargeHolder::Owner, envelope, room, limit.rule);
+    let reading = adjuster.deliver_and_read(deadline, Stop::Owner, envelope, room, limit.rule);
     let verdict = reading.await.ok()?.verdict;
     (verdict.outcome == Outcome::Refuse(Reason::Banned)).then_some(verdict)
 }

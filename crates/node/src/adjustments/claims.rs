@@ -26,13 +26,11 @@ use tracing::warn;
 use super::{
     Adjuster,
     actions::{Actions, Timing},
+    backlog::BacklogRoom,
     corrections::Corrections,
     counter_update::Updates,
 };
-use crate::{
-    adjustment_backlog::BacklogRoom, adjustment_router::ChargeHolder, check::Checker,
-    clock::Clock as _,
-};
+use crate::{check::Checker, clock::Clock as _};
 
 /// A receipt records whole seconds, so its age can exceed the lower bound by this much.
 const AGE_ERROR: Nanos = Nanos::from_millis(2_000);
@@ -155,7 +153,7 @@ impl Claims {
         let (charges, age) = (Receipt::of_check(decision, 0).items, Nanos::ZERO);
         let (router, routes) = (&self.adjuster.router, self.adjuster.routes.load());
         for item in &charges {
-            router.roll_back(now, &routes, ChargeHolder::Decider, &item.charge, age);
+            router.roll_back(now, &routes, &item.charge, age);
         }
     }
 }

@@ -20,8 +20,7 @@ use tollgate_limit::{
 };
 use tollgate_wire::identity::BootId;
 
-use super::CounterReading;
-use crate::adjustment_router::ChargeHolder;
+use super::{CounterReading, backlog::Stop};
 
 /// A placeholder for the age that a rollback states. The real age of the charge is filled in on delivery.
 const UNKNOWN_AGE: Nanos = Nanos::MAX;
@@ -34,7 +33,7 @@ pub(super) struct CounterUpdate {
     limit_name: Arc<str>,
     /// The counter's key and rule, and the cost that was charged.
     pub(super) charge: Ask,
-    pub(super) holder: ChargeHolder,
+    pub(super) first_stop: Stop,
     pub(super) tenant: Option<Tenant>,
     /// `None` if the counter is only read.
     pub(super) adjustment: Option<Adjustment>,
@@ -49,7 +48,7 @@ impl CounterUpdate {
         Self {
             limit_name: applied.limit.name().into(),
             charge: ask,
-            holder: ChargeHolder::Owner,
+            first_stop: Stop::Owner,
             tenant: applied.tenant,
             adjustment: (ask.cost > Cost::ZERO).then_some(Adjustment { ask, change }),
             charged_by: None,
@@ -74,7 +73,7 @@ pub(super) fn updates_for(
     action: &Action,
     own_boot: BootId,
 ) -> Result<Updates, ActionError> {
-    let is_own_receipt = receipt.id.boot == own_boot.0;
+    let entry = BootId(receipt.id.boot);
     let mut updates = Updates::new();
     for item in receipt.items.iter().filter(|item| affects(action, item)) {
         let adjustment = match action {
@@ -91,11 +90,10 @@ pub(super) fn updates_for(
             },
         };
         let is_rollback = adjustment.is_some_and(|it| it.is_rollback());
-        let holder = holder_of(item, adjustment, is_own_receipt);
         updates.push(CounterUpdate {
             limit_name: item.limit.as_str().into(),
             charge: ask_of(item, item.charge.cost),
-            holder,
+            first_stop: first_stop(item, entry, is_rollback, own_boot),
             tenant: terms.tenant_of(item.charge.key),
             adjustment,
             charged_by: is_rollback.then_some(BootId(item.charge.boot)),
@@ -117,21 +115,16 @@ pub(super) fn updates_without_receipt(applied: &[LimitCheck]) -> Updates {
         .collect()
 }
 
-/// Finds the counter that an action must change.
-fn holder_of(
-    item: &ReceiptItem,
-    adjustment: Option<Adjustment>,
-    is_own_receipt: bool,
-) -> ChargeHolder {
+/// Where a change of this charge must go first. `entry` is the process that received the check.
+fn first_stop(item: &ReceiptItem, entry: BootId, is_rollback: bool, own_boot: BootId) -> Stop {
+    let decider = BootId(item.charge.boot);
     match item.at {
-        ChargedAt::Local if is_own_receipt => ChargeHolder::Fallback,
-        ChargedAt::Local if adjustment.is_some_and(|it| it.is_rollback()) => {
-            ChargeHolder::PeerFallback
-        }
-        ChargedAt::Owner | ChargedAt::Standby if item.is_permit() => ChargeHolder::Permit,
-        ChargedAt::Standby => ChargeHolder::Decider,
-        // A further charge or a failure does not depend on the fallback's charge, so the owner can take it at once.
-        ChargedAt::Owner | ChargedAt::Local => ChargeHolder::Owner,
+        ChargedAt::Local if is_rollback || entry == own_boot => Stop::Fallback(entry),
+        // A further charge or a failure does not depend on the first charge, so the owner can take
+        // it at once.
+        _ if !is_rollback => Stop::Owner,
+        ChargedAt::Owner if !item.is_permit() => Stop::Owner,
+        ChargedAt::Owner | ChargedAt::Standby | ChargedAt::Local => Stop::Charger(decider),
     }
 }
 

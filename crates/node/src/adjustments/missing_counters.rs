@@ -10,9 +10,10 @@ use tollgate_wire::identity::Phase;
 
 use super::{
     Adjuster,
+    backlog::Stop,
     counter_update::{CounterUpdate, Updates},
 };
-use crate::{adjustment_router::ChargeHolder, routes::Target};
+use crate::routes::Target;
 
 impl Adjuster {
     /// Whether an update undoes a charge that may exist only on a node that is down.
@@ -21,7 +22,7 @@ impl Adjuster {
         let is_running =
             |boot| boot == local.boot || routes.view.members.iter().any(|it| it.boot == boot);
         updates.iter().any(|update| {
-            update.holder != ChargeHolder::Fallback
+            update.first_stop != Stop::Fallback(local.boot)
                 && local.degradation.awaits_missing_node(now, &update.charge)
                 && update.charged_by.is_some_and(|boot| !is_running(boot))
         })
@@ -50,7 +51,7 @@ impl Adjuster {
     pub(super) fn lacks_owner(&self, updates: &Updates) -> bool {
         let routes = self.routes.load();
         let is_stranded = |it: &CounterUpdate| {
-            it.holder != ChargeHolder::Fallback
+            it.first_stop != Stop::Fallback(self.local.boot)
                 && self.local.target(&routes, it.charge.key.slot()) == Target::Unavailable
         };
         self.is_leaving() && !routes.view.has_handoff_target() && updates.iter().any(is_stranded)

@@ -27,7 +27,7 @@ use super::{
     running_check::RunningCheck,
 };
 use crate::{
-    adjustment_backlog::{AdjustmentBacklog, BacklogRoom},
+    adjustments::backlog::{AdjustmentBacklog, BacklogRoom, RoutedAdjustment, Stop},
     clock::Clock as _,
     fallback_counters::{FALLBACK_BOOT, FallbackCounters},
     link::{AdjustmentRejected, AskGroup, Link, PeerCheck, Response, SentRequest},
@@ -283,7 +283,10 @@ impl Credit {
             },
             None => room,
         };
-        self.backlog.put(now, Some(room), envelope);
+        self.backlog.put(
+            Some(room),
+            RoutedAdjustment::new(now, Stop::Owner, envelope),
+        );
         None
     }
 

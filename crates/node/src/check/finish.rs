@@ -15,7 +15,7 @@ use super::{
     running_check::{CheckParams, Purpose, RunningCheck},
 };
 use crate::{
-    adjustment_router::{AdjustmentRouter, ChargeHolder},
+    adjustments::{backlog::Stop, router::AdjustmentRouter},
     owner::LocalNode,
     routes::RouteTable,
     telemetry::traffic::Traffic,
@@ -40,10 +40,6 @@ impl Finisher {
             combiner,
         } = check;
         let age = now.saturating_sub(params.now);
-        let roll_back = |holder, charge| {
-            self.router
-                .roll_back(now, &self.routes.load(), holder, &charge, age);
-        };
         let on_charge = |source, limit: &LimitCheck, charge: Charge| match (source, is_refused) {
             (ChargeSource::Credit, false) => self.credit.commit(now, charge.key, charge.cost),
             (ChargeSource::Credit, true) => self.credit.accounts.release(charge.key, charge.cost),
@@ -51,11 +47,16 @@ impl Finisher {
                 self.roll_back_in_store(now, age, &charge);
                 self.roll_back_use(now, limit, &charge);
             }
-            (ChargeSource::Fallback, true) => roll_back(ChargeHolder::Fallback, charge),
+            (ChargeSource::Fallback, true) => {
+                let stop = Stop::Fallback(self.local.boot);
+                self.router
+                    .roll_back_from(now, &self.routes.load(), stop, &charge, age);
+            }
             (ChargeSource::Peer, true) => {
                 // The rollback frees capacity, so a cached refusal of the key may no longer be true.
                 self.cache.forget(charge.key);
-                roll_back(ChargeHolder::Decider, charge);
+                self.router
+                    .roll_back(now, &self.routes.load(), &charge, age);
                 self.roll_back_use(now, limit, &charge);
             }
             (ChargeSource::Nowhere, true) | (_, false) => {}

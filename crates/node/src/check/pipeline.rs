@@ -35,7 +35,7 @@ use super::{
     running_check::{Asks, CheckParams, Finality, RunningCheck, tenants_of},
 };
 use crate::{
-    adjustment_router::AdjustmentRouter,
+    adjustments::router::AdjustmentRouter,
     clock::Clock as _,
     fallback_counters::FallbackCounters,
     owner::{LocalNode, refusing},

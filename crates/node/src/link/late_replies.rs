@@ -28,7 +28,10 @@ use tollgate_limit::{Ask, Change, Cost, Nanos, Verdict};
 use tollgate_wire::{identity::BootId, peer::Decider};
 
 use super::{Link, RequestId};
-use crate::clock::Clock as _;
+use crate::{
+    adjustments::backlog::{RoutedAdjustment, Stop},
+    clock::Clock as _,
+};
 
 const MAX_ENTRIES: usize = 4096;
 /// A congested peer can reply many seconds late.
@@ -211,7 +214,10 @@ impl Link {
                 .as_ref()
                 .is_some_and(|it| it.node != self.peer.as_str());
             if was_relayed || self.queue_adjustment(now, envelope, None).is_err() {
-                self.backlog.put(now, None, envelope);
+                self.backlog.put(
+                    None,
+                    RoutedAdjustment::new(now, Stop::of(&envelope), envelope),
+                );
             }
         }
     }

@@ -19,7 +19,7 @@ use tollgate_wire::{
 use tracing::debug;
 
 use super::{Link, session::FrameId};
-use crate::{adjustment_backlog::BacklogRoom, clock::Clock as _};
+use crate::{adjustments::backlog::BacklogRoom, clock::Clock as _};
 
 /// The adjustments that one peer has not acknowledged yet.
 #[derive(Debug)]

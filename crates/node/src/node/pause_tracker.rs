@@ -28,7 +28,7 @@ impl PauseTracker {
         let local = &node.local;
         let has_peers = local.degradation.tokens.has_peers();
         if let Some(actions) = self.rules.handle_gap(now, &local.pause, has_peers) {
-            local.degradation.record_pause(now);
+            local.outages.record_pause(now);
             if actions.revokes_tokens {
                 local.token_event(|tokens, _now| tokens.ownership.handle_stall());
             }

@@ -18,7 +18,7 @@ use tollgate_wire::{
 use tracing::{info, warn};
 
 use crate::{
-    adjustment_backlog::AdjustmentBacklog,
+    adjustments::backlog::AdjustmentBacklog,
     clock::Clock as _,
     link::{self, Dialler, Link, LinkContext},
     owner::LocalNode,
@@ -102,7 +102,7 @@ impl Router {
             .statuses
             .track_down_members(now, &old_routes.view, view)
         {
-            local.degradation.record_failure(now);
+            local.outages.record_failure(now);
         }
         let has_new_identity = self.statuses.handle_view(view);
         if has_new_identity || !losses.is_empty() {

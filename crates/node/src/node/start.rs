@@ -25,8 +25,7 @@ use super::{
     router::Router,
 };
 use crate::{
-    adjustment_router::AdjustmentRouter,
-    adjustments::{Actions, Adjuster},
+    adjustments::{Actions, Adjuster, router::AdjustmentRouter},
     check::{Checker, Credit, Forwarder, Pipeline},
     clock::{Clock as _, TokioClock},
     config::{ControlHost, NodeConfig, Surroundings},

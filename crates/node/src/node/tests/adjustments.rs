@@ -14,8 +14,7 @@ use tollgate_limit::{
 
 use super::cluster::{Cluster, await_that, key_of, limit};
 use crate::{
-    adjustment_backlog::MAX_WAITING,
-    adjustment_router::ChargeHolder,
+    adjustments::backlog::MAX_WAITING,
     clock::Clock as _,
     gossip::tests::{capture_log, log_lines},
     node::Node,
@@ -92,13 +91,7 @@ async fn the_rollback_for_a_peer_that_has_left_goes_to_the_next_owner() {
     })
     .await;
     let (router, routes) = (&entry.adjuster.router, entry.routes.load_full());
-    router.roll_back(
-        entry.now(),
-        &routes,
-        ChargeHolder::Decider,
-        &charge,
-        Nanos::ZERO,
-    );
+    router.roll_back(entry.now(), &routes, &charge, Nanos::ZERO);
     await_that("the rollback", || cluster.used(0, "user", &value) == 5).await;
 }
 

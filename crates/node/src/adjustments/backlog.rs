@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 use tollgate_cluster::AdjustmentEnvelope;
 use tollgate_limit::{Ask, Nanos, NodeId};
+use tollgate_wire::identity::BootId;
 use tracing::warn;
 
 /// The number of places, whether they are occupied or only reserved.
@@ -27,7 +28,7 @@ const LOG_INTERVAL: Nanos = Nanos::from_millis(1_000);
 
 #[derive(Debug)]
 pub(crate) struct AdjustmentBacklog {
-    waiting: Mutex<VecDeque<QueuedAdjustment>>,
+    waiting: Mutex<VecDeque<(RoutedAdjustment, BacklogRoom)>>,
     capacity: Arc<Semaphore>,
     arrived: Notify,
     pub(crate) late_rollbacks: RollbackObserver,
@@ -69,14 +70,46 @@ impl BacklogRoom {
     }
 }
 
+/// Where an adjustment goes next. A *charger* is the process that made the charge to undo.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Stop {
+    /// A charger that used its fallback counter. No other process can have that charge before
+    /// the charger reports it.
+    Fallback(BootId),
+    /// Any other charger. It normally passes its charges on to the owner within a moment.
+    Charger(BootId),
+    Owner,
+}
+
+impl Stop {
+    /// The charger that an envelope names, or else the owner.
+    pub(crate) fn of(envelope: &AdjustmentEnvelope) -> Self {
+        envelope.boot.map_or(Self::Owner, Self::Charger)
+    }
+}
+
+/// An adjustment on its way.
 #[derive(Debug)]
-pub(crate) struct QueuedAdjustment {
+pub(crate) struct RoutedAdjustment {
     pub(crate) envelope: AdjustmentEnvelope,
+    pub(crate) stop: Stop,
     pub(crate) queued_at: Nanos,
     pub(crate) rejection: Option<Rejection>,
-    /// Whether it must go to the process `envelope.boot`, whose fallback counter took the charge.
-    pub(crate) awaits_issuer: bool,
-    pub(crate) room: BacklogRoom,
+}
+
+impl RoutedAdjustment {
+    pub(crate) const fn new(now: Nanos, stop: Stop, envelope: AdjustmentEnvelope) -> Self {
+        Self {
+            envelope,
+            stop,
+            queued_at: now,
+            rejection: None,
+        }
+    }
+
+    pub(crate) fn rejection_by(&self, peer: &NodeId) -> Option<&Rejection> {
+        self.rejection.as_ref().filter(|it| it.peer == *peer)
+    }
 }
 
 /// The peer that rejected an adjustment, and when it may be tried again.
@@ -107,37 +140,14 @@ impl AdjustmentBacklog {
     }
 
     /// Queues an adjustment that cannot be delivered now. Those without `room` leave half of the places to clients.
-    pub(crate) fn put(&self, now: Nanos, room: Option<BacklogRoom>, envelope: AdjustmentEnvelope) {
-        self.enqueue(now, room, envelope, false);
-    }
-
-    /// The same for an adjustment that [awaits its issuer](QueuedAdjustment::awaits_issuer).
-    pub(crate) fn put_for_issuer(
-        &self,
-        now: Nanos,
-        room: Option<BacklogRoom>,
-        envelope: AdjustmentEnvelope,
-    ) {
-        self.enqueue(now, room, envelope, true);
-    }
-
-    fn enqueue(
-        &self,
-        now: Nanos,
-        room: Option<BacklogRoom>,
-        envelope: AdjustmentEnvelope,
-        awaits_issuer: bool,
-    ) {
-        let Some(room) = room.or_else(|| self.reserve(1).filter(|_| !self.is_half_full())) else {
-            return self.record_loss(now, "a charge stays: too much is outstanding");
-        };
-        self.add([QueuedAdjustment {
-            envelope,
-            queued_at: now,
-            rejection: None,
-            awaits_issuer,
-            room,
-        }]);
+    pub(crate) fn put(&self, room: Option<BacklogRoom>, adjustment: RoutedAdjustment) {
+        match room.or_else(|| self.reserve(1).filter(|_| !self.is_half_full())) {
+            Some(room) => self.add([(adjustment, room)]),
+            None => self.record_loss(
+                adjustment.queued_at,
+                "a charge stays: too much is outstanding",
+            ),
+        }
     }
 
     /// Counts an adjustment for the metric and the warning of wrong counts. Logs at most once per [`LOG_INTERVAL`].
@@ -180,16 +190,10 @@ impl AdjustmentBacklog {
                 );
                 return None;
             };
-            Some(QueuedAdjustment {
-                envelope,
-                queued_at: now,
-                rejection: Some(Rejection {
-                    peer: peer.clone(),
-                    not_before,
-                }),
-                awaits_issuer: false,
-                room,
-            })
+            let mut adjustment = RoutedAdjustment::new(now, Stop::of(&envelope), envelope);
+            let peer = peer.clone();
+            adjustment.rejection = Some(Rejection { peer, not_before });
+            Some((adjustment, room))
         }));
     }
 
@@ -211,13 +215,15 @@ impl AdjustmentBacklog {
         self.arrived.notified().await;
     }
 
-    /// Offers each adjustment to `deliver`, outside the lock. Those it returns keep their place.
+    /// Offers each adjustment to `deliver`, outside the lock. Those whose place it returns stay.
     pub(crate) fn offer_each(
         &self,
-        deliver: impl FnMut(QueuedAdjustment) -> Option<QueuedAdjustment>,
+        mut deliver: impl FnMut(&mut RoutedAdjustment, BacklogRoom) -> Option<BacklogRoom>,
     ) {
         let queued = std::mem::take(&mut *self.waiting.lock());
-        let mut kept: VecDeque<_> = queued.into_iter().filter_map(deliver).collect();
+        let offer =
+            |(mut adjustment, room)| deliver(&mut adjustment, room).map(|room| (adjustment, room));
+        let mut kept: VecDeque<_> = queued.into_iter().filter_map(offer).collect();
         if !kept.is_empty() {
             let mut waiting = self.waiting.lock();
             kept.append(&mut waiting);
@@ -225,7 +231,7 @@ impl AdjustmentBacklog {
         }
     }
 
-    fn add(&self, adjustments: impl IntoIterator<Item = QueuedAdjustment>) {
+    fn add(&self, adjustments: impl IntoIterator<Item = (RoutedAdjustment, BacklogRoom)>) {
         self.waiting.lock().extend(adjustments);
         self.arrived.notify_one();
     }
