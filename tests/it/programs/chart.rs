@@ -392,10 +392,8 @@ fn pods_take_labels_annotations_and_security_contexts() {
 }
 
 fn node_file(objects: &[Value]) -> Value {
-    let file = objects
-        .iter()
-        .find_map(|object| object["data"]["node.toml"].as_str());
-    toml::from_str(file.unwrap()).unwrap()
+    let file = |name| objects.iter().find_map(|it| it["data"][name].as_str());
+    toml::from_str(file("node-2.toml").or(file("node.toml")).unwrap()).unwrap()
 }
 
 #[test]
@@ -583,6 +581,23 @@ fn the_service_token_is_generated_only_beside_a_generated_secret() {
             mounted.is_some() || values["settings"].is_string()
         );
     }
+}
+
+/// Such a pod has no volume for the token, and 1 MiB for its data.
+#[test]
+#[ignore = "needs helm"]
+fn a_pod_from_an_older_chart_can_restart_during_the_rollout() {
+    let values = json!({"mode": "sidecar", "sidecar": {"example": true}, "networkPolicy": {"servicePorts": []}, "certificates": {"from": "secret"}});
+    let objects = render(&values).unwrap();
+    let older = objects
+        .iter()
+        .find_map(|it| it["data"]["node.toml"].as_str());
+    for setting in ["service_token_file", "persistence"] {
+        assert!(!older.unwrap().contains(setting));
+        assert!(node_file(&objects).to_string().contains(setting));
+    }
+    let mounted = r#"{"key":"node-2.toml","path":"node.toml"}"#;
+    assert!(json!(objects).to_string().contains(mounted));
 }
 
 #[test]

@@ -7,7 +7,23 @@ cluster.toml: |
   name = "{{ .Values.cluster }}"
   hash_key_file = "/etc/tollgate/cluster/hash.key"
 {{ end -}}
+{{- if include "tollgate.needsSecondNodeFile" . -}}
+# Pods from before 0.10.0 read this file if they restart during a rollout. They lack the volumes
+# that node-2.toml needs, which newer pods mount in its place.
 node.toml: |
+  {{- include "tollgate.nodeFile" (dict "Values" .Values "Release" .Release "forOlderPods" true) }}
+node-2.toml: |
+{{- else -}}
+node.toml: |
+{{- end }}
+  {{- include "tollgate.nodeFile" . }}
+{{- end }}
+
+{{- define "tollgate.needsSecondNodeFile" -}}
+{{ include "tollgate.serviceTokenSecret" . }}{{ include "tollgate.sidecarDiskMb" . }}
+{{- end }}
+
+{{- define "tollgate.nodeFile" -}}
   {{- $settings := .Values.settings | default "" | trim }}
   {{- /* TOML allows no key twice, so a key in `settings` replaces the chart's line. */}}
   {{- range include "tollgate.nodeSettings" . | splitList "\n" }}
@@ -39,7 +55,7 @@ max_memory_mb = {{ int .Values.maxMemoryMb }}
 {{- with int .Values.workers }}
 workers = {{ . }}
 {{- end }}
-{{- $sidecarDiskMb := include "tollgate.sidecarDiskMb" . }}
+{{- $sidecarDiskMb := and (not .forOlderPods) (include "tollgate.sidecarDiskMb" .) }}
 {{- if or (eq .Values.mode "statefulset") $sidecarDiskMb }}
 
 persistence.interval = "{{ (.Values.persistence).interval | default "1s" }}"
@@ -50,7 +66,7 @@ persistence.max_disk_mb = {{ $sidecarDiskMb | default (.Values.persistence).maxD
 http.listen = "{{ $host }}:7600"
 # Checks need no authentication. Operator calls need this token.
 http.token_file = "/etc/tollgate/cluster/token"
-{{- if include "tollgate.serviceTokenSecret" . }}
+{{- if and (not .forOlderPods) (include "tollgate.serviceTokenSecret" .) }}
 http.service_token_file = "/etc/tollgate/service-token/token"
 {{- end }}
 {{- include "tollgate.tls" (list "http" .Values.http) }}

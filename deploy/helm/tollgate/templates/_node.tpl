@@ -319,6 +319,13 @@ volumeMounts:
 - name: tollgate-node
   configMap:
     name: {{ .Values.name }}-node
+    {{- if include "tollgate.needsSecondNodeFile" . }}
+    items:
+      - { key: node-2.toml, path: node.toml }
+      {{- if ne .Values.certificates.from "secret" }}
+      - { key: cluster.toml, path: cluster.toml }
+      {{- end }}
+    {{- end }}
 {{ include "tollgate.policyVolume" (list . (printf "%s-policies" .Values.name)) }}
 - name: tollgate-cluster
   secret:
