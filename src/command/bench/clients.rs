@@ -111,7 +111,7 @@ impl Inventor<'_> {
             }
             if let Some(reason) = key.and_then(|_| why_unjudged(limit)) {
                 unjudged.push(format!(
-                    "cannot judge limit {name}, because {reason}; pass attributes that avoid it"
+                    "cannot judge limit {name}, because {reason}; the other limits are still judged"
                 ));
             }
         }

@@ -1,7 +1,13 @@
 //! `tollgate bench --verdict`: sends a steady load while the user causes a fault, and then judges
 //! the cluster's counts.
 
-use std::{collections::BTreeSet, fmt, iter, path::Path, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt, iter,
+    path::Path,
+    sync::Arc,
+    time::Duration,
+};
 
 use rand::{
     RngExt as _, SeedableRng as _,
@@ -12,7 +18,9 @@ use tokio::{
     task::JoinSet,
     time::{sleep, sleep_until},
 };
-use tollgate_limit::Nanos;
+use tollgate_api::ClusterWarnings;
+use tollgate_embedded::warnings::policy_fingerprints;
+use tollgate_limit::{Nanos, Policy};
 use tollgate_logs::format::{Table, printable};
 use tollgate_node::{Clock as _, TokioClock};
 
@@ -24,9 +32,9 @@ use super::{
 };
 use crate::{
     arguments::{BenchArguments, VerdictOptions},
-    command::{Exit, Failure, policies},
+    command::{Exit, Failure, policies, status::fetch_warnings},
     config::ClientTls,
-    http_client::{CALL_TIMEOUT, Pool},
+    http_client::{CALL_TIMEOUT, Connection, Pool},
     output,
 };
 
@@ -88,24 +96,36 @@ pub(super) async fn run(
         }
     };
     let urls = iter::once(&arguments.to).chain(&options.bench.more_nodes);
-    let pools: Result<_, _> = urls.map(|url| Pool::new(url.clone(), tls)).collect();
+    let pools: Result<_, _> = urls
+        .clone()
+        .map(|url| Pool::new(url.clone(), tls))
+        .collect();
     let pools = pools.map_err(|error| Failure::Usage(error.to_string()))?;
     let load = Load {
-        nodes: Arc::new(Nodes::new(pools, token, clock.clone())),
+        nodes: Arc::new(Nodes::new(pools, token.clone(), clock.clone())),
         clients: inventor.clients(count.unwrap_or(1))?,
         arguments,
         clock,
     };
-    let obstacle = match count {
+    let mut obstacle = match count {
         Some(_) => load.wait_until_healthy().await?,
         None => Some(load.too_small()),
     };
+    // The guards have seen only the file.
+    if obstacle.is_none() && !(options.allow_shared && options.allow_billed) {
+        let nodes = urls.map(|url| Connection::with_tls(url.clone(), tls));
+        let expected = policy_fingerprints(&file.policies, &file.settings);
+        obstacle = other_policy(nodes, token.as_deref(), &arguments.policy, &expected).await?;
+    }
     let mut report = match obstacle {
         Some(problem) => Report {
             problems: vec![format!("no load was sent, because {problem}")],
             ..Report::default()
         },
-        None => load.send(offsets, random).await?,
+        None => {
+            load.announce(policy, &unjudged)?;
+            load.send(offsets, random).await?
+        }
     };
     report.problems.extend(unjudged);
     report.passed = report.problems.is_empty();
@@ -164,17 +184,37 @@ impl Load<'_> {
         )))
     }
 
+    fn announce(&self, policy: &Policy, unjudged: &[String]) -> Result<(), Failure> {
+        let client = &self.clients[0];
+        let names = policy.limits().iter().map(|limit| limit.name());
+        let left_out = Vec::from_iter(
+            names.filter(|name| client.limits.iter().all(|it| it.limit.name() != *name)),
+        );
+        let (count, example) = (self.clients.len(), client.describe());
+        self.print(format_args!(
+            "{count} clients, such as {}",
+            printable(&example)
+        ))?;
+        if !left_out.is_empty() {
+            self.print(format_args!(
+                "limits that this load does not test: {}",
+                left_out.join(", ")
+            ))?;
+        }
+        for reason in unjudged {
+            self.print(format_args!("this run cannot pass: {reason}"))?;
+        }
+        let seconds = self.arguments.seconds;
+        self.print(format_args!(
+            "the load runs for {seconds} s; cause the fault now\n\n{HEADER}"
+        ))
+    }
+
     async fn send(
         &self,
         offsets: impl Iterator<Item = Nanos>,
         mut random: StdRng,
     ) -> Result<Report, Failure> {
-        self.print(format_args!(
-            "{} clients, such as {}\nthe load runs for {} s; cause the fault now\n\n{HEADER}",
-            self.clients.len(),
-            printable(&self.clients[0].describe()),
-            self.arguments.seconds
-        ))?;
         let (clock, start) = (&self.clock, self.clock.now());
         let at = |offset: Nanos| sleep_until(clock.instant(start.saturating_add(offset)));
         let mut offsets = offsets.enumerate().peekable();
@@ -277,7 +317,7 @@ impl Load<'_> {
                 "no limit that can be judged applies to the attributes `{}`; pass those that a limit matches",
                 client.describe()
             ),
-            false => "the load is too small for the limits; raise --rate or --seconds, lower --clients, or select a smaller tier".to_owned(),
+            false => "the load is too small for the limits; raise --rate or --seconds, or select a smaller tier".to_owned(),
         }
     }
 
@@ -287,6 +327,33 @@ impl Load<'_> {
         }
         Ok(())
     }
+}
+
+/// Names a member whose policy `name` differs from the `expected` one.
+async fn other_policy(
+    nodes: impl Iterator<Item = Connection>,
+    token: Option<&str>,
+    name: &str,
+    expected: &BTreeMap<String, String>,
+) -> Result<Option<String>, Failure> {
+    for mut node in nodes {
+        let list = fetch_warnings::<ClusterWarnings>(&mut node, token).await;
+        let list = list.and_then(|list| list.ok_or_else(|| "the node is too old".to_owned()));
+        let list = list.map_err(|error| {
+            Failure::Usage(format!(
+                "cannot confirm that the cluster runs the policy of --policies, so the load might \
+                 charge real users: {error}"
+            ))
+        })?;
+        let mut members = list.members.iter();
+        if let Some(member) = members.find(|it| it.policies.get(name) != expected.get(name)) {
+            return Ok(Some(format!(
+                "policy {name} differs between {} and --policies",
+                member.id
+            )));
+        }
+    }
+    Ok(None)
 }
 
 fn unix(clock: &TokioClock, time: Nanos) -> Nanos {

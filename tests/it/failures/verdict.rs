@@ -157,6 +157,25 @@ fn a_load_that_proves_nothing_does_not_pass() {
     );
 }
 
+/// The guards of shared and billed limits would pass each of these files.
+#[test]
+fn a_stale_policy_file_sends_no_load() {
+    let policies =
+        "limit = [{ name = 'a', key = ['org'], limit = 5, window = '1h', meter = true }]";
+    let dev = cluster(policies, &PATIENT);
+    let stale = Host::new();
+    for (from, to, arguments) in [
+        (", meter = true", "", ""),
+        ("'org'", "'org', 'user'", "org=acme --allow-billed"),
+    ] {
+        stale.write("policies.toml", policies.replace(from, to));
+        let arguments = format!("--seconds 1 --clients 1 {arguments}");
+        let report = verdict_of(stale.directory.path(), &dev.urls(), &arguments);
+        assert_fails(&report, "policy default differs");
+        assert_eq!(report["checks"], 0);
+    }
+}
+
 #[test]
 fn a_switch_is_named_before_the_load() {
     let dev = Dev::start(&DevOptions {
