@@ -58,7 +58,7 @@ pub(super) fn start_local<L: Limiter>(
     const SOURCE: &str = "embedded";
     dispatch(
         limiter,
-        (SOURCE, id),
+        (SOURCE, id, Sender::of(id)),
         ClientAccess::Adjust,
         CallerTimeout::Patient,
         limiter.now(),
@@ -92,18 +92,20 @@ fn start_frame<L: Limiter>(
         return Ok(Started::Now(Response::Rejected(Rejection::Forbidden)));
     }
     // Only the tower layer's checks can be withdrawn. The Rust client's other calls fail after 100 ms by default.
-    let timeout = match frame.id & client::WITHDRAWABLE_ID {
-        0 => CallerTimeout::Short,
-        _ => CallerTimeout::Patient,
+    let sender = Sender::of(frame.id);
+    let timeout = match sender {
+        Sender::Application => CallerTimeout::Short,
+        Sender::TowerLayer => CallerTimeout::Patient,
     };
-    dispatch(limiter, ("quic", frame.id), access, timeout, now, request)
+    let origin = ("quic", frame.id, sender);
+    dispatch(limiter, origin, access, timeout, now, request)
 }
 
 /// `source` names the protocol for a tap.
 #[inline]
 fn dispatch<'a, L: Limiter>(
     limiter: &L,
-    (source, id): (&'static str, u64),
+    (source, id, sender): (&'static str, u64, Sender),
     access: ClientAccess,
     timeout: CallerTimeout,
     now: Nanos,
@@ -121,6 +123,7 @@ fn dispatch<'a, L: Limiter>(
         options,
         limiter,
         source,
+        sender,
         access,
         now,
         id,
@@ -128,7 +131,7 @@ fn dispatch<'a, L: Limiter>(
     match request {
         Request::Check(check) => handler.decide(check.borrow(), CallKind::Check, Response::Answer),
         // This is `TollgateLayer`, which ignores delays and the policy's settings, and reports no outcome.
-        Request::CheckWithReceipt(check) if id >= client::WITHDRAWABLE_ID => {
+        Request::CheckWithReceipt(check) if sender == Sender::TowerLayer => {
             handler.decide(check.borrow(), CallKind::Check, |decision| {
                 decision.record_no_follow_up();
                 if let Some(check) = decision.limits.first() {
@@ -145,9 +148,9 @@ fn dispatch<'a, L: Limiter>(
         Request::Acquire(check) => {
             handler.decide(check.borrow(), CallKind::Acquire, Response::Receipted)
         }
-        Request::CheckHttp(check, http) => handler.decide_http(check.borrow(), http, false),
+        Request::CheckHttp(check, http) => handler.decide_http(check.borrow(), http, Reports::None),
         Request::CheckReportableHttp(check, http) | Request::ReportHttp(check, http, _) => {
-            handler.decide_http(check.borrow(), http, true)
+            handler.decide_http(check.borrow(), http, Reports::of(http))
         }
         Request::RefundCost(check) => handler.refund_cost(check.borrow()),
         Request::Pause(check, only, nanos) => {
@@ -191,9 +194,46 @@ fn unsupported_request() -> client::Fault {
     fault(FaultKind::UnsupportedVersion, None, message)
 }
 
+/// What sent a request, according to the top bit of its ID.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Sender {
+    /// A direct call of the Rust client.
+    Application,
+    /// `TollgateLayer` or the middleware.
+    TowerLayer,
+}
+
+impl Sender {
+    const fn of(id: u64) -> Self {
+        match id & client::WITHDRAWABLE_ID {
+            0 => Self::Application,
+            _ => Self::TowerLayer,
+        }
+    }
+}
+
+/// What middleware can send once it has the application's response.
+#[derive(Clone, Copy)]
+enum Reports {
+    None,
+    Statuses,
+    StatusesAndRefunds,
+}
+
+impl Reports {
+    /// For a request type that supports reports. The last entry of `reading` announces refunds.
+    fn of(http: &HttpRequest<'_>) -> Self {
+        match http.reading.ends_with("report=refund") {
+            true => Self::StatusesAndRefunds,
+            false => Self::Statuses,
+        }
+    }
+}
+
 struct Handler<'a, L> {
     limiter: &'a L,
     source: &'static str,
+    sender: Sender,
     access: ClientAccess,
     options: CheckOptions,
     now: Nanos,
@@ -236,7 +276,7 @@ impl<L: Limiter> Handler<'_, L> {
         &self,
         check: &Check<'_>,
         http: &HttpRequest<'_>,
-        can_report: bool,
+        reports: Reports,
     ) -> Result<Started, client::Fault> {
         let checker = self
             .limiter
@@ -266,9 +306,13 @@ impl<L: Limiter> Handler<'_, L> {
             cost_of(check.cost)?,
             request,
         )?;
-        let wanted_reports = started.wanted_reports.filter(|_| can_report);
+        let (wanted_reports, reads_entries) = match reports {
+            Reports::None => (None, false),
+            Reports::Statuses => (started.wanted_reports, false),
+            Reports::StatusesAndRefunds => (started.wanted_reports, true),
+        };
         let support = RefundSupport {
-            reads_entries: can_report && http.reading.ends_with("report=refund"),
+            reads_entries,
             has_role: self.access == ClientAccess::Adjust,
         };
         let respond = move |outcome: Result<DecidedCheck, String>| {
@@ -400,9 +444,10 @@ impl<L: Limiter> Handler<'_, L> {
                 if let Subject::Policy { name, attributes } = &mut question.subject {
                     *name = policy;
                     insert_pairs(attributes, "attributes", pairs)?;
-                    // `TollgateLayer` derives the attributes of a request in the service.
-                    if self.id >= client::WITHDRAWABLE_ID {
-                        attributes.mark_query_as_derived();
+                    match self.sender {
+                        // `TollgateLayer` derives the attributes of a request in the service.
+                        Sender::TowerLayer => attributes.mark_query_as_derived(),
+                        Sender::Application => {}
                     }
                 }
             }
