@@ -20,6 +20,7 @@ Responder = Callable[[socket.socket, bytes, bytes], bool]
 
 CASES = json.loads(Path(__file__).with_name("cases.json").read_text())
 PATIENCE_SECONDS = 30
+ADJUSTMENT = re.compile(rb"POST /v1/(refund|settle|release) ")
 
 
 def main() -> None:
@@ -30,7 +31,8 @@ def main() -> None:
 
 def start_case(case: dict[str, Any], stack: ExitStack) -> dict[str, Any]:
     """Returns the case with its `urls`, `timeout_ms` and `verdict`."""
-    behaviours = [CASES["mocks"][name] for name in case["nodes"]]
+    statuses = list(case.get("statuses", []))
+    behaviours = [{**CASES["mocks"][name], "statuses": statuses} for name in case["nodes"]]
     urls, calls = zip(*(stack.enter_context(mock_node(behaviour)) for behaviour in behaviours), strict=True)
 
     def send_verdict(connection: socket.socket, *_: bytes) -> bool:
@@ -41,8 +43,10 @@ def start_case(case: dict[str, Any], stack: ExitStack) -> dict[str, Any]:
         seen = {
             "received": [len(heads) for heads in calls],
             "unchecked": [sum(number(b"tollgate-unchecked", head) for head in heads) for heads in calls],
+            "undelivered": [number(b"tollgate-undelivered", b"".join(heads)) for heads in calls],
         }
-        faults = [f"{name} is {got}, not {case[name]}" for name, got in seen.items() if got != case.get(name, got)]
+        wanted = {**seen, "undelivered": [0] * len(calls), **case}
+        faults = [f"{name} is {got}, not {wanted[name]}" for name, got in seen.items() if got != wanted[name]]
         connection.sendall(response(200, "connection: close\r\n", "; ".join(faults) or "ok"))
         return False
 
@@ -64,6 +68,11 @@ def mock_node(behaviour: dict[str, Any]) -> Iterator[tuple[str, list[bytes]]]:
             if "ready" in current:
                 connection.sendall(response(current["ready"], headers))
             return True
+        if (statuses := current.get("statuses")) and ADJUSTMENT.match(head):
+            if status := statuses.pop(0) if len(statuses) > 1 else statuses[0]:
+                text = '{"limits":[]}' if status == 200 else '{"detail":"rejected"}'
+                connection.sendall(response(status, "content-type: application/json\r\n", text))
+            return bool(status)
         if not head.startswith(b"POST /v1/checks") and b'"meanwhile"' not in body:
             received.append(head)
             if len(received) <= current.get("loses", 0):

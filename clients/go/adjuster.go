@@ -40,6 +40,11 @@ type adjuster struct {
 func (a *adjuster) adjust(ctx context.Context, name string, body adjustment) error {
 	onLost := func() { a.remember(body.ID, body.describe(name)) }
 	response, err := a.deliver(ctx, call{path: "/v1/" + name, body: body, onLost: onLost})
+	isUndelivered := err != nil && !errors.As(err, new(*RequestError)) ||
+		err == nil && response.isUnauthorized()
+	if isUndelivered && (name == "refund" || name == "settle") {
+		a.transport.undelivered.Add(1)
+	}
 	if err != nil {
 		return err
 	}

@@ -68,6 +68,7 @@ func TestSharedFailures(t *testing.T) {
 	var failures []struct {
 		Name, Verdict  string
 		URLs, Outcomes []string
+		Adjust         string
 		Meanwhile      bool
 		FailClosed     bool          `json:"fail_closed"`
 		TimeoutMS      time.Duration `json:"timeout_ms"`
@@ -82,6 +83,15 @@ func TestSharedFailures(t *testing.T) {
 		t.Run(c.Name, func(t *testing.T) {
 			t.Parallel()
 			client := configure(t, tollgate.Config{Nodes: c.URLs, FailClosed: c.FailClosed, Timeout: c.TimeoutMS * time.Millisecond})
+			switch c.Adjust {
+			case "refund":
+				client.Refund(ctx, must(client.Reserve(ctx, tollgate.Request{})))
+			case "settle":
+				usage := tollgate.Usage{Cost: tollgate.Units(2)}
+				client.Settle(ctx, must(client.Reserve(ctx, tollgate.Request{})), usage)
+			case "release":
+				client.Permit(ctx, tollgate.Request{}, func(*tollgate.Decision) error { return nil })
+			}
 			for _, want := range c.Outcomes {
 				got := make(chan string, 1)
 				go func() { got <- client.outcome(tollgate.Request{MaxWait: c.MaxWaitMS * time.Millisecond}) }()

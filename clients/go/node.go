@@ -108,7 +108,9 @@ func (n *node) poolOf(conn net.Conn) *http.Transport {
 }
 
 // post fails for a 5xx status, unless a healthy node gives it.
-func (n *node) post(pool *http.Transport, a *attempt, call *call, body []byte, unchecked int64) (*response, error) {
+func (n *node) post(
+	pool *http.Transport, a *attempt, call *call, body []byte, unchecked, undelivered int64,
+) (*response, error) {
 	request := n.newRequest(a, http.MethodPost, call.path, body)
 	if call.header != nil {
 		request.Header = call.header
@@ -116,6 +118,10 @@ func (n *node) post(pool *http.Transport, a *attempt, call *call, body []byte, u
 	if unchecked > 0 {
 		request.Header = request.Header.Clone()
 		request.Header.Set("Tollgate-Unchecked", strconv.FormatInt(unchecked, 10))
+	}
+	if undelivered > 0 {
+		request.Header = request.Header.Clone()
+		request.Header.Set("Tollgate-Undelivered", strconv.FormatInt(undelivered, 10))
 	}
 	if call.isResent {
 		request.Header = request.Header.Clone()

@@ -130,3 +130,7 @@ func (m *milliseconds) duration() time.Duration {
 	}
 	return time.Duration(min(*m, math.MaxInt64/milliseconds(time.Millisecond))) * time.Millisecond
 }
+
+func (r *response) isUnauthorized() bool {
+	return r.status == http.StatusUnauthorized || r.status == http.StatusForbidden
+}

@@ -46,6 +46,7 @@ type transport struct {
 	owed      atomic.Int64 // the calls that have yet to pay for repeats
 	closed    atomic.Bool
 
+	undelivered  atomic.Int64 // refunds and settlements that were given up, and not yet reported
 	hasNoBatches atomic.Bool
 }
 
@@ -326,7 +327,7 @@ func (t *transport) takeRepeat(call *call, node *node, isDown bool, cause error)
 	return true
 }
 
-// try makes one attempt, which also reports the unchecked requests.
+// try makes one attempt, which also reports the unchecked requests and undelivered adjustments.
 func (t *transport) try(ctx context.Context, call *call, node *node, body []byte) (_ *response, isSent bool, _ error) {
 	pool := node.pool
 	if call.needsProbe {
@@ -355,8 +356,12 @@ func (t *transport) try(ctx context.Context, call *call, node *node, body []byte
 		detach = context.AfterFunc(ctx, a.cancel)
 	}
 	a.start(call, node, t.nodes)
-	unchecked := t.takeUnchecked()
-	response, err := node.post(pool, a, call, body, unchecked)
+	unchecked := takeCount(&t.unchecked)
+	undelivered := takeCount(&t.undelivered)
+	response, err := node.post(pool, a, call, body, unchecked, undelivered)
+	if err != nil || response.isUnauthorized() || response.status == http.StatusRequestTimeout {
+		t.undelivered.Add(undelivered)
+	}
 	if err != nil {
 		t.unchecked.Add(unchecked)
 		if a.overtaken.Load() {
@@ -380,10 +385,10 @@ func (t *transport) try(ctx context.Context, call *call, node *node, body []byte
 
 func isTraced(ctx context.Context) bool { return httptrace.ContextClientTrace(ctx) != nil }
 
-func (t *transport) takeUnchecked() int64 {
+func takeCount(count *atomic.Int64) int64 {
 	for {
-		all := t.unchecked.Load()
-		if taken := min(all, maxUncheckedPerCall); taken == 0 || t.unchecked.CompareAndSwap(all, all-taken) {
+		all := count.Load()
+		if taken := min(all, maxUncheckedPerCall); taken == 0 || count.CompareAndSwap(all, all-taken) {
 			return taken
 		}
 	}

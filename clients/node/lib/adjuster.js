@@ -10,6 +10,8 @@ const { sleep } = require('./timers');
 const BACKOFFS_MS = [20, 40, 80, 160];
 const MAX_RETURN_WAIT_MS = 2000;
 const MAX_UNCONFIRMED = 10_000;
+// The calls that change the bill.
+const CORRECTIONS = ['refund', 'settle'];
 
 class Adjuster {
   #transport;
@@ -34,6 +36,8 @@ class Adjuster {
       this.#unconfirmed.delete(id);
       return true;
     }
+    const isUndelivered = !response || [401, 403, 503].includes(response.status);
+    if (isUndelivered && CORRECTIONS.includes(name)) this.#transport.countUndelivered();
     // For a pause, 404 is an unknown policy, and 409 an upgrade in progress.
     const blameless = name === 'pause' ? 409 : 404;
     if (response && response.status !== blameless && response.status !== 503) throw toRequestError(response);

@@ -40,6 +40,8 @@ class Transport {
   #lastQueued = null;
   // Checks that were admitted without a decision, and that no node knows of yet.
   #unchecked = 0;
+  // Refunds and settlements that were given up, and that no node knows of yet.
+  #undelivered = 0;
 
   constructor(urls, { timeoutMs, token, logger, failClosed, secureContext, batch }) {
     // If the network is gone, probing all nodes at once finds that out within one timeout.
@@ -93,6 +95,10 @@ class Transport {
     return performance.now() + this.#timeoutMs + MAX_OVERTIME_MS;
   }
 
+  countUndelivered() {
+    this.#undelivered += 1;
+  }
+
   close() {
     for (const pool of this.pools) {
       pool.health.reset();
@@ -140,13 +146,22 @@ class Transport {
     }
     const unchecked = Math.min(this.#unchecked, MAX_UNCHECKED_PER_CALL);
     this.#unchecked -= unchecked;
+    const undelivered = Math.min(this.#undelivered, MAX_UNCHECKED_PER_CALL);
+    this.#undelivered -= undelivered;
+    const reports =
+      (unchecked ? `tollgate-unchecked: ${unchecked}\r\n` : '') +
+      (undelivered ? `tollgate-undelivered: ${undelivered}\r\n` : '');
     const query = call.maxWaitMs === undefined ? '' : `?max_wait_ms=${call.waitMs}`;
     const request =
       `POST ${call.path}${query} HTTP/1.1\r\n${pool.headers}${call.headers}` +
-      `${unchecked ? `tollgate-unchecked: ${unchecked}\r\n` : ''}content-length: ${call.length}\r\n\r\n${call.body}`;
-    const mayShare = this.#batches && call.path.startsWith('/v1/check') && !query && !unchecked && !call.lostAt;
+      `${reports}content-length: ${call.length}\r\n\r\n${call.body}`;
+    const mayShare = this.#batches && call.path.startsWith('/v1/check') && !query && !reports && !call.lostAt;
     pool.send(call, request, mayShare, (error, response) => {
       if (error) this.#unchecked += unchecked;
+      // A node reads no report from a call that it does not authorize.
+      if (error || response.status === 401 || response.status === 403) {
+        this.#undelivered += undelivered;
+      }
       if (response?.lacksPolicy) this.#giveUp(call, this.#withoutPolicy);
       else if (!error) call.resolve(response);
       else if (!(error instanceof TransportError)) call.reject(new RequestError(undefined, `${pool.url}: ${error.message}`));

@@ -32,11 +32,21 @@ async function outcome(client, options) {
   }
 }
 
+async function adjust(client, name) {
+  try {
+    if (name === 'release') await client.permit({ user: 1 }, () => {});
+    else await client.reserve({ user: 1 }, (reservation) => reservation[name]({ tokens: 2 }));
+  } catch (error) {
+    if (!(error instanceof RequestError)) throw error;
+  }
+}
+
 test('the shared failure cases', { concurrency: true }, async (suite) => {
   const mocks = spawn('python3', [require.resolve('../../mock_node.py')]);
   suite.after(() => mocks.stdin.end());
   const run = async (t, each) => {
     const client = newClient(t, each.urls, { failClosed: each.fail_closed, timeoutMs: each.timeout_ms });
+    if (each.adjust) await adjust(client, each.adjust);
     for (const expected of each.outcomes) {
       const check = outcome(client, { maxWaitMs: each.max_wait_ms });
       while (each.meanwhile && !(await Promise.race([check, sleep(50)]))) await client.check({}, { policy: 'meanwhile' });

@@ -7,7 +7,7 @@ import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 
 import pytest
 from cluster import (
@@ -42,6 +42,15 @@ def outcome(client, **options):
     return "allowed" if decision.allowed else "refused"
 
 
+def adjust(client: Client, name: str) -> None:
+    opening = client.permit if name == "release" else client.reserve
+    with suppress(RequestError), opening({"user": "u"}) as lease:
+        if name == "refund":
+            lease.refund()
+        elif name == "settle":
+            lease.settle(cost=2)
+
+
 @pytest.mark.parametrize("case", CASES["failures"], ids=lambda case: case["name"])
 def test_shared_case(case, new_client, caplog):
     with ExitStack() as stack, ThreadPoolExecutor(1) as pool:
@@ -50,6 +59,9 @@ def test_shared_case(case, new_client, caplog):
         # An event loop cannot run in two threads, so other checks use a blocking client with the same state.
         twin = Client()
         twin._calls = client._calls
+        if "adjust" in case:
+            pool.submit(adjust, client, case["adjust"]).result()
+            caplog.clear()
         for expected in case["outcomes"]:
             check = pool.submit(outcome, client, max_wait=case.get("max_wait_ms", 0) / 1000 or None)
             while case.get("meanwhile") and wait([check], 0.05).not_done:

@@ -8,7 +8,7 @@ use http::StatusCode;
 
 use crate::token::Role;
 
-/// The largest count in `Tollgate-Unchecked`.
+/// The largest count in `Tollgate-Unchecked` or `Tollgate-Undelivered`.
 pub(crate) const MAX_UNCHECKED: u32 = 1_000_000_000;
 /// The status of a check that was withdrawn before it was decided. nginx uses it for the same event.
 pub(crate) const CALLER_GONE: u16 = 499;
@@ -193,7 +193,8 @@ impl Endpoint {
         )
     }
 
-    /// Whether this endpoint reads `Tollgate-Unchecked`. Forward-auth does not, because its headers come from end users.
+    /// Whether this endpoint reads `Tollgate-Unchecked` and `Tollgate-Undelivered`. Forward-auth
+    /// does not, because its headers come from end users.
     pub(crate) fn takes_unchecked_count(self) -> bool {
         self != Self::ForwardAuth
             && matches!(

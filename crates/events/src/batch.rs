@@ -62,6 +62,9 @@ pub(crate) struct Incidents {
     /// The requests that clients have reported as admitted without a check.
     #[serde(default)]
     pub(crate) unchecked: u64,
+    /// The refunds and settlements that clients have reported as given up.
+    #[serde(default)]
+    pub(crate) undelivered: u64,
     /// The earliest and the latest time between which the wall clock was stepped.
     pub(crate) clock_step: Option<[u64; 2]>,
 }
@@ -159,6 +162,7 @@ impl Batch {
             "until": time(head.until),
             "unrecorded": head.incidents.unrecorded,
             "unchecked": head.incidents.unchecked,
+            "undelivered": head.incidents.undelivered,
             "clock_step": head.incidents.clock_step.map(|times| times.map(time)),
             "members": checkpoint.members,
             "left": checkpoint.left,

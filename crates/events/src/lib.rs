@@ -108,6 +108,8 @@ pub struct Events {
     unrecorded: AtomicU64,
     /// The requests that clients have reported as admitted without a check, since that step.
     unchecked: AtomicU64,
+    /// The refunds and settlements that clients have reported as given up, since that step.
+    undelivered: AtomicU64,
     /// When the open interval began, in Unix milliseconds.
     interval_start: AtomicU64,
     pending_corrections: AtomicI64,
@@ -137,6 +139,7 @@ impl Events {
             has_older_member: AtomicBool::new(false),
             unrecorded: AtomicU64::new(0),
             unchecked: AtomicU64::new(0),
+            undelivered: AtomicU64::new(0),
             pending_corrections: AtomicI64::new(0),
             has_work: Notify::new(),
         }
@@ -335,6 +338,11 @@ impl Events {
 
     pub fn count_unchecked(&self, requests: u64) {
         self.unchecked.fetch_add(requests, Ordering::Relaxed);
+    }
+
+    #[doc(hidden)]
+    pub fn count_undelivered(&self, adjustments: u64) {
+        self.undelivered.fetch_add(adjustments, Ordering::Relaxed);
     }
 
     pub fn audit(&self, data: &Value) {

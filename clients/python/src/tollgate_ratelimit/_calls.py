@@ -41,6 +41,8 @@ _CONFIRMED = b"confirmed"
 """Among the requests that may have used an ID: one whose success the program has seen."""
 _PEEK = ',"peek":true}'
 _PAUSE = b"/v1/pause"
+_CORRECTIONS = (b"/v1/refund", b"/v1/settle")
+"""The calls that change the bill."""
 _CONTROL_CHARACTER = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
 
@@ -148,6 +150,7 @@ class Calls:
 
         Repeating is safe: the cluster accepts an ID once, and the adjustments without one are idempotent.
         """
+        corrects_bill = path in _CORRECTIONS and uses is not None and _CONFIRMED not in uses
         uses = set() if uses is None else uses
         result, call = None, Call(path, request, self.transport.expiry())
         with suppress(Overloaded):
@@ -156,6 +159,8 @@ class Calls:
                 # Only the node whose fallback decided a check knows its ID.
                 if result and result[1][0] < 500 and result[1][0] != 404:
                     break
+        if corrects_bill and (result is None or result[1][0] in (401, 403, 503)):
+            self.transport.tally.add_undelivered(1)
         if result is None or (result[1][0] >= 500 and path + request in uses):
             logger.warning("Tollgate is unavailable, so a call of %s may be lost", path.decode())
             return False

@@ -1,4 +1,4 @@
-"""Exact counts of the checks that got no decision, for the log and for the cluster."""
+"""Exact counts of undecided checks and undelivered adjustments, for the log and the cluster."""
 
 from __future__ import annotations
 
@@ -26,6 +26,8 @@ class Tally:
     def __init__(self) -> None:
         self.unchecked = 0
         """The checks that were admitted without a decision, and that no node has been told of."""
+        self.undelivered = 0
+        """The refunds and settlements that were given up, and that no node has been told of."""
         self._unlogged: Counter[str] = Counter()
         self._next_warning = 0.0
         self._lock = threading.Lock()
@@ -40,6 +42,16 @@ class Tally:
         with self._lock:
             count = min(self.unchecked, MAX_UNCHECKED_PER_CALL)
             self.unchecked -= count
+        return count
+
+    def add_undelivered(self, count: int) -> None:
+        with self._lock:
+            self.undelivered += count
+
+    def take_undelivered(self) -> int:
+        with self._lock:
+            count = min(self.undelivered, MAX_UNCHECKED_PER_CALL)
+            self.undelivered -= count
         return count
 
     def warn(self, text: str) -> None:

@@ -139,6 +139,8 @@ class Transport:
             path += b"?max_wait_ms=%d" % math.ceil(hold * 1000)
         if unchecked := self.tally.unchecked and self.tally.take_unchecked():
             headers += b"tollgate-unchecked: %d\r\n" % unchecked
+        if undelivered := self.tally.undelivered and self.tally.take_undelivered():
+            headers += b"tollgate-undelivered: %d\r\n" % undelivered
         request = b"POST %b HTTP/1.1\r\n%b%b%bcontent-length: %d\r\n\r\n%b" % (
             path,
             node.headers if call.checks == 1 else node.batch_headers,
@@ -159,8 +161,8 @@ class Transport:
                     connection = yield from connect(node.addresses, node.wrap, self._timeout)
                 request = request.replace(self._max_stall, b"", 1)
                 response = yield from self._exchange(call, node, connection, request, hold, give_up_at)
-            if unchecked and _has_counted(response):
-                unchecked = 0
+            if (unchecked or undelivered) and _has_counted(response):
+                unchecked = undelivered = 0
             if response[0] == 503 and len(body) > SMALL_BODY_BYTES:
                 # A node whose request budget is exhausted closes the connection unannounced.
                 connection.close()
@@ -175,6 +177,8 @@ class Transport:
             node.active.discard(call)
             if unchecked:
                 self.tally.add_unchecked(unchecked)
+            if undelivered:
+                self.tally.add_undelivered(undelivered)
 
     def recover(self, call: Call, node: Node, cause: Response | OSError) -> Operation[bool]:
         """Returns whether to repeat a check that failed. If not, and its node is alive, raises `Overloaded`."""
@@ -263,6 +267,6 @@ class Transport:
 
 
 def _has_counted(response: Response) -> bool:
-    """Whether a node has read the request's count of unchecked requests. A proxy's error is not JSON."""
+    """Whether a node has read the counts that the request reports. A proxy's error is not JSON."""
     status, _, body = response
     return status not in (401, 403) and (status < 500 or (status == 503 and body.startswith(b"{")))

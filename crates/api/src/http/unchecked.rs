@@ -1,4 +1,5 @@
-//! The header in which a client reports the requests that it admitted while no node responded.
+//! The headers in which a client reports what no node has seen: the requests that it admitted
+//! unchecked, and the refunds and settlements that it could not deliver.
 
 use http::{HeaderMap, HeaderName};
 
@@ -8,22 +9,27 @@ use crate::{
     operator::Operator,
 };
 
-static HEADER: HeaderName = HeaderName::from_static("tollgate-unchecked");
+static UNCHECKED: HeaderName = HeaderName::from_static("tollgate-unchecked");
+static UNDELIVERED: HeaderName = HeaderName::from_static("tollgate-undelivered");
 
-/// Passes on the count of an authorized request, if it has one.
+/// Passes on the counts of an authorized request, if it has any.
 #[inline]
 pub(super) fn report(operator: &impl Operator, endpoint: Endpoint, headers: &HeaderMap) {
-    if has_header(headers, &HEADER)
+    if (has_header(headers, &UNCHECKED) || has_header(headers, &UNDELIVERED))
         && endpoint.takes_unchecked_count()
-        && let Some(count) = count(headers)
         && let Some(inspector) = operator.inspector()
     {
-        inspector.count_unchecked(count);
+        if let Some(count) = count(headers, &UNCHECKED) {
+            inspector.count_unchecked(count);
+        }
+        if let Some(count) = count(headers, &UNDELIVERED) {
+            inspector.count_undelivered(count);
+        }
     }
 }
 
 /// The reported count. An invalid one is ignored, because a report must not fail the check that carries it.
-fn count(headers: &HeaderMap) -> Option<u32> {
-    let count = headers.get(&HEADER)?.to_str().ok()?.parse().ok()?;
+fn count(headers: &HeaderMap, name: &HeaderName) -> Option<u32> {
+    let count = headers.get(name)?.to_str().ok()?.parse().ok()?;
     (1..=MAX_UNCHECKED).contains(&count).then_some(count)
 }

@@ -78,6 +78,8 @@ pub(super) enum Parameter {
     Prefer,
     /// The header that reports unchecked requests.
     Unchecked,
+    /// The header that reports undelivered refunds and settlements.
+    Undelivered,
     /// The header that asks for withdrawal.
     Withdraw,
     /// The header that asks forward-auth for a body in every response.

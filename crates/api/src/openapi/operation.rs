@@ -35,6 +35,7 @@ pub(super) fn operation(endpoint: &Endpoint, method: &str) -> Operation {
     let route = endpoint::Endpoint::of(endpoint.path);
     if route.takes_unchecked_count() {
         operation = operation.parameter(describe_parameter(Parameter::Unchecked));
+        operation = operation.parameter(describe_parameter(Parameter::Undelivered));
     }
     if route.is_check() {
         operation = operation.parameter(describe_parameter(Parameter::Withdraw));
@@ -116,6 +117,10 @@ fn describe_parameter(parameter: Parameter) -> path::Parameter {
             typed(Type::Integer).minimum(Some(400)).maximum(Some(599)),
         )
     };
+    let count_header = |name| {
+        let count = typed(Type::Integer).minimum(Some(0));
+        query(name, count.maximum(Some(MAX_UNCHECKED))).parameter_in(ParameterIn::Header)
+    };
     let built = match parameter {
         Parameter::Wait => query("wait", typed(Type::Boolean)),
         Parameter::MaxWait => {
@@ -123,12 +128,8 @@ fn describe_parameter(parameter: Parameter) -> path::Parameter {
             query("max_wait_ms", millis.maximum(Some(3_600_000)))
         }
         Parameter::Prefer => text("Prefer").parameter_in(ParameterIn::Header),
-        Parameter::Unchecked => {
-            let count = typed(Type::Integer)
-                .minimum(Some(0))
-                .maximum(Some(MAX_UNCHECKED));
-            query("Tollgate-Unchecked", count).parameter_in(ParameterIn::Header)
-        }
+        Parameter::Unchecked => count_header("Tollgate-Unchecked"),
+        Parameter::Undelivered => count_header("Tollgate-Undelivered"),
         Parameter::Withdraw => text("Tollgate-Withdraw").parameter_in(ParameterIn::Header),
         // Declaring this body would change the result type of the operation in generated clients.
         Parameter::Body => text("Tollgate-Body").parameter_in(ParameterIn::Header),
@@ -169,6 +170,9 @@ const fn description_of(parameter: Parameter) -> &'static str {
         }
         Parameter::Unchecked => {
             "How many requests the caller has admitted without a check since its last report."
+        }
+        Parameter::Undelivered => {
+            "How many refunds and settlements the caller has given up on since its last report."
         }
         Parameter::Withdraw => {
             "With `on-close` or `if-direct`, closing the connection before the response withdraws the check."

@@ -81,6 +81,10 @@ pub trait Inspector: Send + Sync {
     #[doc(hidden)]
     fn count_unchecked(&self, _requests: u32) {}
 
+    /// Records that a client gave up on this many refunds and settlements.
+    #[doc(hidden)]
+    fn count_undelivered(&self, _adjustments: u32) {}
+
     /// Publishes an operator's change. `data` is called only if events are on.
     #[doc(hidden)]
     fn audit(&self, _data: &dyn Fn() -> Value) {}

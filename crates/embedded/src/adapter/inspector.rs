@@ -104,6 +104,12 @@ impl Inspector for NodeAdapter {
         }
     }
 
+    fn count_undelivered(&self, adjustments: u32) {
+        if let Some(events) = self.events.get() {
+            events.count_undelivered(adjustments.into());
+        }
+    }
+
     fn audit(&self, data: &dyn Fn() -> Value) {
         if let Some(events) = self.events.get() {
             events.audit(&data());

@@ -21,7 +21,8 @@ const COLLECTION_MS: i64 = 300_000;
 const RELOAD_MS: i64 = 5_000;
 /// A node that is back on its data directory within this time was only restarted.
 const RESTART_MS: i64 = 60_000;
-/// Clients report unchecked requests with their next call, which is taken to come within this time.
+/// Clients report unchecked requests and undelivered adjustments with their next call, which is
+/// taken to come within this time.
 const REPORTING_MS: i64 = 300_000;
 /// The most gaps of one process that are named.
 const MAX_GAPS: usize = 100;
@@ -46,6 +47,8 @@ pub(super) struct Checkpoint {
     pub(super) until: Time,
     unrecorded: u64,
     unchecked: Option<u64>,
+    #[serde(default)]
+    undelivered: u64,
     clock_step: Option<[Time; 2]>,
     members: BTreeMap<String, String>,
     left: BTreeMap<String, String>,
@@ -138,6 +141,15 @@ impl Checkpoint {
         if let Some(count @ 1..) = self.unchecked {
             let text = format!(
                 "applications admitted {count} requests unchecked, which are in no record; they reported them to {node} {}",
+                between(since, until)
+            );
+            losses.push((text, since - REPORTING_MS..time));
+        }
+        if let count @ 1.. = self.undelivered {
+            let text = format!(
+                "applications could not deliver {count} refunds or settlements, so the bill may be \
+                 too high, or too low if a cost exceeded its estimate; they reported them to \
+                 {node} {}",
                 between(since, until)
             );
             losses.push((text, since - REPORTING_MS..time));

@@ -25,10 +25,28 @@ pub struct HttpRequest<'a> {
     pub headers: &'a str,
     /// A list of addresses and networks.
     pub trusted_proxies: &'a str,
-    /// As the header `Tollgate-Reading`.
+    /// As the header `Tollgate-Reading`. It may also carry [`undelivered`](Self::undelivered).
     pub reading: &'a str,
     /// As the header `Tollgate-Unchecked`.
     pub unchecked: u32,
+}
+
+impl HttpRequest<'_> {
+    const UNDELIVERED: &'static str = "undelivered=";
+
+    /// Adds a count to `reading` as its first entry. Nodes before 0.10.0 ignore an unknown entry,
+    /// and look for `report=refund` at the end.
+    #[must_use]
+    pub fn reading_with_undelivered(reading: &str, count: u32) -> String {
+        format!("{}{count}, {reading}", Self::UNDELIVERED)
+    }
+
+    /// As the header `Tollgate-Undelivered`.
+    #[must_use]
+    pub fn undelivered(&self) -> Option<u32> {
+        let entries = self.reading.strip_prefix(Self::UNDELIVERED)?;
+        entries.split(',').next()?.parse().ok()
+    }
 }
 
 /// What `POST /v1/check-request` would respond.

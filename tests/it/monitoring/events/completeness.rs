@@ -386,7 +386,8 @@ fn a_backup_that_0_5_0_replayed_is_named_as_a_conflict() {
     let as_0_5_0 = lines.lines().map(|line| {
         let mut event: Value = line.parse().unwrap();
         let data = event["data"].as_object_mut().unwrap();
-        data.retain(|name, _| !["recovered", "unchecked", "clock_step"].contains(&&**name));
+        let newer = ["recovered", "unchecked", "undelivered", "clock_step"];
+        data.retain(|name, _| !newer.contains(&&**name));
         event.to_string()
     });
     let file = Vec::from_iter(as_0_5_0.rev()).join("\n");

@@ -473,3 +473,20 @@ fn unchecked_requests_are_named_with_their_number() {
     let words = "applications admitted 300 requests unchecked";
     assert_exit(&dev.folder, "usage --strict events/n1.jsonl", 1, words);
 }
+
+#[test]
+fn undelivered_adjustments_are_named_with_their_number() {
+    let mut dev = start(1, QUOTA, FILE);
+    let report = |call, count| {
+        let header = format!("Tollgate-Undelivered: {count}");
+        crate::monitoring::warnings::unchecked::send(&dev, 0, call, &header, "")
+    };
+    for count in ["", "0", "-1", "1000000001", "7"] {
+        assert_eq!(report("POST /v1/check", count), 200);
+    }
+    // End users choose the headers of this call.
+    report("GET /v1/forward-auth/default", "100");
+    dev.stop(0);
+    let words = "could not deliver 7 refunds or settlements, so the bill may be too high";
+    assert_exit(&dev.folder, "usage --strict events/n1.jsonl", 1, words);
+}

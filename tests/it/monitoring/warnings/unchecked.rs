@@ -15,13 +15,18 @@ const METRIC: &str = "tollgate_unchecked_requests_total";
 
 /// Sends a check with the header, and returns the status. `call` is the method and path.
 pub(crate) fn report(dev: &Dev, node: usize, call: &str, count: &str, token: &str) -> u16 {
+    let header = format!("Tollgate-Unchecked: {count}");
+    send(dev, node, call, &header, token)
+}
+
+pub(crate) fn send(dev: &Dev, node: usize, call: &str, header: &str, token: &str) -> u16 {
     let address = dev.nodes[node].http.trim_start_matches("http://");
     let mut stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(WITHIN)).unwrap();
     let body = r#"{"attributes":{"ip":"203.0.113.7"}}"#;
     let request = format!(
         "{call} HTTP/1.0\r\nHost: localhost\r\nAuthorization: Bearer {token}\r\n\
-         Tollgate-Unchecked: {count}\r\nContent-Type: application/json\r\n\
+         {header}\r\nContent-Type: application/json\r\n\
          Content-Length: {}\r\n\r\n{body}",
         body.len()
     );

@@ -26,7 +26,7 @@ use tollgate_ratelimit::{
 use tower_service::Service as _;
 
 use super::connect;
-use crate::harness::{Dev, DevOptions, Host, PATIENT, until};
+use crate::harness::{Dev, DevOptions, Host, PATIENT, assert_exit, until};
 
 /// Every release can load these.
 const BASIC: &str = "
@@ -233,6 +233,28 @@ fn failed_calls_cost_no_quota_but_count_towards_the_rate() {
     until("the advice", HOUR / 30, || {
         crate::counting::refunds::is_advised(&cluster).then_some(())
     });
+}
+
+#[test]
+fn refunds_that_were_given_up_fail_a_strict_report() {
+    let runtime = application();
+    let policies = crate::counting::refunds::POLICIES.replace("limit = 20", "limit = 1000000");
+    let settings = "file = 'usage.jsonl'\nusage_interval = '1s'\n";
+    let mut cluster = crate::monitoring::events::start(1, &policies, settings);
+    let client = connect(&runtime, &cluster, 0, &[]);
+    let site = app(RateLimitLayer::new(client, "paid").attributes(|_| [("user", "billed")]));
+    runtime.block_on(assert_statuses(&site, &[("GET /500", 500)]));
+    until("the checkpoint", HOUR / 30, || {
+        runtime.block_on(send(&site, "GET /200"));
+        let events = fs::read_to_string(cluster.folder.join("usage.jsonl")).ok()?;
+        events.contains(r#""undelivered":1,"#).then_some(())
+    });
+    runtime.block_on(send(&site, "GET /200"));
+    cluster.stop(0);
+    let words = "could not deliver 1 refunds or settlements";
+    assert_exit(&cluster.folder, "usage --strict usage.jsonl", 1, words);
+    let events = fs::read_to_string(cluster.folder.join("usage.jsonl")).unwrap();
+    assert_eq!(events.matches(r#""undelivered":1,"#).count(), 1);
 }
 
 async fn assert_reads_requests(client: &Client) {

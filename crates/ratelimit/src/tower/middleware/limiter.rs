@@ -3,6 +3,7 @@
 //! Invariant: a request passes without a decision only if the node is down or has not loaded the policy.
 
 use std::{
+    borrow::Cow,
     net::IpAddr,
     sync::{
         Arc, Once,
@@ -88,6 +89,8 @@ struct Telemetry {
     counters: Counters,
     /// The unchecked requests that the cluster has yet to learn of.
     unreported: AtomicU32,
+    /// The refunds that were given up, and that the cluster has yet to learn of.
+    undelivered: AtomicU32,
     unchecked: CountedWarning,
     unavailable: CountedWarning,
     overloaded: CountedWarning,
@@ -105,6 +108,7 @@ impl Limiter {
         let telemetry = Telemetry {
             counters: Counters::default(),
             unreported: AtomicU32::new(0),
+            undelivered: AtomicU32::new(0),
             unchecked: CountedWarning::new("requests were admitted unchecked"),
             unavailable: CountedWarning::new("requests were refused as unavailable"),
             overloaded: CountedWarning::new("requests were refused as overloaded"),
@@ -213,11 +217,20 @@ impl Limiter {
         let limiter = Arc::clone(self);
         let refunding = tokio::spawn(async move {
             let request = Request::RefundLimits(receipt.as_str(), &limits);
-            let error = match limiter.adjust(&request).await {
+            let (is_undelivered, error) = match limiter.adjust(&request).await {
                 Ok(None) => return,
-                Ok(Some((_, fault))) => CheckError::Fault(fault),
-                Err(error) => error,
+                // A used receipt has been adjusted, and an expired one need not have been billed.
+                Ok(Some((rejection, fault))) => {
+                    (rejection == Rejection::Forbidden, CheckError::Fault(fault))
+                }
+                Err(error) => (error.is_transient(), error),
             };
+            if is_undelivered {
+                limiter
+                    .telemetry
+                    .undelivered
+                    .fetch_add(1, Ordering::Relaxed);
+            }
             limiter.telemetry.lost_refunds.count(error);
         });
         Some(time::timeout(MAX_REPORT_WAIT, refunding))
@@ -252,8 +265,8 @@ impl Limiter {
     pub(super) async fn report_response(self: Arc<Self>, request: DescribedRequest, status: u16) {
         // A task, so that the end user cannot cancel the report by disconnecting.
         let reporting = tokio::spawn(async move {
-            let report =
-                Request::ReportHttp(&request.check, self.http_request(&request, 0), status);
+            let http = self.http_request(&request, description::READING, 0);
+            let report = Request::ReportHttp(&request.check, http, status);
             if let Err(error) = self.client.call_patiently(&report, MAX_SILENCE).await {
                 self.telemetry.lost_responses.count(error);
             }
@@ -280,6 +293,7 @@ impl Limiter {
     fn http_request<'a>(
         &'a self,
         request: &'a DescribedRequest,
+        reading: &'a str,
         unchecked: u32,
     ) -> Box<HttpRequest<'a>> {
         Box::new(HttpRequest {
@@ -288,7 +302,7 @@ impl Limiter {
             target: &request.target,
             headers: &request.headers,
             trusted_proxies: &self.trusted_list,
-            reading: description::READING,
+            reading,
             unchecked,
         })
     }
@@ -305,7 +319,9 @@ impl Limiter {
             ..
         } = described;
         let unchecked = self.telemetry.unreported.swap(0, Ordering::Relaxed);
-        let http = || self.http_request(described, unchecked);
+        let mut undelivered = Undelivered::take(&self.telemetry.undelivered);
+        let reading = undelivered.reading();
+        let http = || self.http_request(described, &reading, unchecked);
         let mut result = self
             .client
             .call_patiently(&Request::CheckReportableHttp(check, http()), MAX_SILENCE)
@@ -322,6 +338,8 @@ impl Limiter {
             self.telemetry
                 .unreported
                 .fetch_add(unchecked, Ordering::Relaxed);
+        } else {
+            undelivered.count = 0;
         }
         match result {
             Ok(wire::Response::Http(answer)) => {
@@ -420,6 +438,34 @@ impl Limiter {
         self.trusted
             .iter()
             .any(|network| network.contains(&address))
+    }
+}
+
+/// The undelivered refunds that one check reports. A check that fails or is cancelled returns them.
+struct Undelivered<'a> {
+    count: u32,
+    unreported: &'a AtomicU32,
+}
+
+impl<'a> Undelivered<'a> {
+    fn take(unreported: &'a AtomicU32) -> Self {
+        let count = unreported.swap(0, Ordering::Relaxed);
+        Self { count, unreported }
+    }
+
+    fn reading(&self) -> Cow<'static, str> {
+        match self.count {
+            0 => description::READING.into(),
+            count => HttpRequest::reading_with_undelivered(description::READING, count).into(),
+        }
+    }
+}
+
+impl Drop for Undelivered<'_> {
+    fn drop(&mut self) {
+        if self.count > 0 {
+            self.unreported.fetch_add(self.count, Ordering::Relaxed);
+        }
     }
 }
 

@@ -47,6 +47,11 @@ impl<N: Checker + Operator> RequestChecker for N {
                 {
                     inspector.count_unchecked(http.unchecked.min(MAX_UNCHECKED));
                 }
+                if let Some(count) = http.undelivered()
+                    && let Some(inspector) = self.inspector()
+                {
+                    inspector.count_undelivered(count.min(MAX_UNCHECKED));
+                }
             }
         }
         Ok(started)
