@@ -4,6 +4,7 @@ Every site serves any path. The handler of /flood writes one byte to its standar
 
 For the contract test, an application responds with the status in the header X-Status. If POLICY is set, it also reads
 DEADLINE_MS, TRUSTED_PROXIES and FAILURE_STATUSES, and takes the attribute `user` from the header X-Attribute-User.
+The header X-Delay-Ms makes a handler slow.
 """
 
 import os
@@ -57,6 +58,7 @@ class Conditions:
     is_round_robin: bool = False
     """Whether the HTTP balancer alternates between two nodes, which have `proxy_passes_close`."""
     has_second_node: bool = False
+    has_all_nodes: bool = False
     mode: str = ""
     """In place of middleware, the handler calls the client: "reserve" fails closed, and "wait" has a `max_wait`."""
     environment: dict[str, str] = field(default_factory=dict)
@@ -157,6 +159,8 @@ def start_proxy(recipe, site, node):
 
 def start_application(command, site, node):
     members = [node, site.nodes.members[2]] if site.conditions.has_second_node else [node]
+    if site.conditions.has_all_nodes:
+        members = site.nodes.members
     urls = [member.url for member in members]
     if site.conditions.is_balanced:
         site.balancer = site.cleanup.enter_context(serving(Balancer(node.port)))

@@ -152,9 +152,9 @@ class Nodes:
 
 
 @contextmanager
-def start_nodes(folder, is_patient, is_metered=True, size=3):
-    """Starts `tollgate dev` with the manual's limits, lowered to LIMIT."""
-    policies = edit(code_block("Common setup"), {"100": str(LIMIT), "1m": "1d"})
+def start_nodes(folder, is_patient, is_metered=True, size=3, policies: str = ""):
+    """Starts `tollgate dev` with `policies`, or else the manual's limits, lowered to LIMIT."""
+    policies = policies or edit(code_block("Common setup"), {"100": str(LIMIT), "1m": "1d"})
     (folder / "policies.toml").write_text(policies + "meter = true\n" * is_metered)
     (folder / "envoy").mkdir()
     rules = edit(code_block("From envoyproxy/ratelimit", 1), {"1000": str(LIMIT), "minute": "year"})

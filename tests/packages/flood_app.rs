@@ -2,6 +2,7 @@
 //!
 //! `MIDDLEWARE=sidecar` or `embedded` selects `RateLimitLayer` in place of `TollgateLayer`. A request chooses its
 //! status with `X-Status`, its cost with `X-Cost`, and the application's attributes with `X-Attribute-NAME`.
+//! `X-Delay-Ms` makes its handler slow.
 #![expect(
     clippy::disallowed_methods,
     clippy::print_stdout,
@@ -62,6 +63,9 @@ async fn router() -> Result<Router, Box<dyn Error>> {
     let router = Router::new().fallback(async |request: Parts| {
         if request.uri.path() == "/flood" {
             println!();
+        }
+        if let Some(millis) = number(&request, "x-delay-ms") {
+            sleep(Duration::from_millis(millis.into())).await;
         }
         let status =
             number(&request, "x-status").and_then(|status| StatusCode::from_u16(status).ok());

@@ -37,6 +37,9 @@ func main() {
 	routes := http.NewServeMux()
 	routes.HandleFunc("/flood", func(http.ResponseWriter, *http.Request) { fmt.Println() })
 	routes.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
+		if delay, err := strconv.Atoi(r.Header.Get("X-Delay-Ms")); err == nil {
+			time.Sleep(time.Duration(delay) * time.Millisecond)
+		}
 		if status, err := strconv.Atoi(r.Header.Get("X-Status")); err == nil {
 			w.WriteHeader(status)
 		}

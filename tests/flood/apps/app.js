@@ -27,6 +27,11 @@ const reserve = (request, response, next) =>
     response.sendStatus(error.decision.reason === 'limit_exceeded' ? 429 : 503);
   });
 app.use(mode ? reserve : rateLimit({ client, policy: 'api', ...contract }));
+app.use((request, response, next) => {
+  const delayMs = request.get('x-delay-ms');
+  if (delayMs) setTimeout(next, Number(delayMs));
+  else next();
+});
 app.use((request, response) => {
   if (request.path === '/flood') writeSync(1, '\n');
   response.status(Number(request.get('x-status') ?? 200)).send('ok');

@@ -1,5 +1,6 @@
 """The Python applications of the flood test and the contract test. Each imports only its own framework."""
 
+import asyncio
 import os
 import time
 from typing import Any
@@ -42,6 +43,10 @@ def requested_status(request: Any) -> int:
     return int(request.headers.get("x-status", 200))
 
 
+def requested_delay(request: Any) -> float:
+    return int(request.headers.get("x-delay-ms", 0)) / 1000
+
+
 def handle(name):
     if name == "flood":
         os.write(1, b"\n")
@@ -78,6 +83,8 @@ def fastapi_with(decorator=lambda view: view, dependencies=()):
     @app.api_route("/{name:path}", methods=METHODS)
     @decorator
     async def view(request: Request, name: str):
+        if delay := requested_delay(request):
+            await asyncio.sleep(delay)
         if (status := requested_status(request)) != 200:
             raise HTTPException(status)
         return handle(name)
@@ -167,6 +174,8 @@ def limits_aio_app():
 def flask_view(name: str) -> tuple[str, int]:
     from flask import request
 
+    if delay := requested_delay(request):
+        time.sleep(delay)
     return handle(name), requested_status(request)
 
 
