@@ -84,17 +84,8 @@ pub(super) async fn run(
         )));
     }
     let offsets = (0..checks).map(move |number| Nanos::new(number * SECOND / rate));
-    let count = match options.bench.clients.map(u16::try_from) {
-        Some(Ok(count @ ..=MAX_CLIENTS)) => Some(count),
-        Some(_) => {
-            return Err(Failure::Usage(format!(
-                "--clients must be at most {MAX_CLIENTS}"
-            )));
-        }
-        None => {
-            inventor.count_to_reach_limit(offsets.clone().map(|offset| unix(&clock, offset)))?
-        }
-    };
+    let times = offsets.clone().map(|offset| unix(&clock, offset));
+    let count = client_count(&inventor, times)?;
     let urls = iter::once(&arguments.to).chain(&options.bench.more_nodes);
     let pools: Result<_, _> = urls
         .clone()
@@ -133,11 +124,24 @@ pub(super) async fn run(
         true => output::json(&report)?,
         false => output::line(&report)?,
     }
-    Ok(if report.passed {
-        Exit::Done
-    } else {
-        Exit::Refused
+    Ok(match report.passed {
+        true => Exit::Done,
+        false => Exit::Refused,
     })
+}
+
+/// `None` if no number of clients reaches a limit with checks at these times.
+fn client_count(
+    inventor: &Inventor<'_>,
+    times: impl Iterator<Item = Nanos> + Clone,
+) -> Result<Option<u16>, Failure> {
+    match inventor.options.bench.clients.map(u16::try_from) {
+        Some(Ok(count @ ..=MAX_CLIENTS)) => Ok(Some(count)),
+        Some(_) => Err(Failure::Usage(format!(
+            "--clients must be at most {MAX_CLIENTS}"
+        ))),
+        None => inventor.count_to_reach_limit(times),
+    }
 }
 
 struct Load<'a> {

@@ -301,7 +301,7 @@ fn the_excess_after_the_loss_of_an_owner_and_its_standby_is_marked() {
     let fault = || {
         dev.nodes[..2]
             .iter()
-            .for_each(|node| send_signal(node.pid, Signal::Kill))
+            .for_each(|node| send_signal(node.pid, Signal::Kill));
     };
     let (code, output) = with_fault(&dev, "--seconds 15", 6, fault);
     let row = output.lines().find(|line| line.starts_with("a ")).unwrap();
@@ -322,7 +322,7 @@ fn a_check_that_no_node_decides_fails_the_verdict() {
     let fault = || {
         dev.nodes
             .iter()
-            .for_each(|node| send_signal(node.pid, Signal::Kill))
+            .for_each(|node| send_signal(node.pid, Signal::Kill));
     };
     let (code, output) = with_fault(&dev, "--seconds 5", 2, fault);
     assert!(

@@ -393,7 +393,7 @@ fn pods_take_labels_annotations_and_security_contexts() {
 
 fn node_file(objects: &[Value]) -> Value {
     let file = |name| objects.iter().find_map(|it| it["data"][name].as_str());
-    toml::from_str(file("node-2.toml").or(file("node.toml")).unwrap()).unwrap()
+    toml::from_str(file("node-2.toml").or_else(|| file("node.toml")).unwrap()).unwrap()
 }
 
 #[test]

@@ -1,3 +1,5 @@
+//! The judge, on responses that the tests make up.
+
 use std::path::Path;
 
 use tollgate_limit::{HashKey, Nanos};
