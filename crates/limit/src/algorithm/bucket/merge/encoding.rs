@@ -90,10 +90,20 @@ pub(crate) fn charged_units(series: SeriesRef<'_>) -> u64 {
 }
 
 /// A series expires one window after it has drained. Until then a merge needs it to tell new charges from old.
+///
+/// Its refunds may cancel another series' charges, which would count again without it. So the
+/// refunded units must have had time to drain too, up to a full bucket.
 pub(crate) fn expires_at(window: Window, series: SeriesRef<'_>) -> Nanos {
     let bucket = BucketState::decode(series.words);
     let last_write = series.to_local_clock(series.updated_at);
-    let drained_at = last_write.saturating_add(bucket.level.time_to_drain(bucket.tier.limit));
+    let refunded = layout::scaled_refunds_to_parts(bucket.progress.refunded.into(), window);
+    let full = Parts::from_units(bucket.tier.capacity, window);
+    let level = bucket
+        .level
+        .saturating_add(refunded)
+        .min(full)
+        .max(bucket.level);
+    let drained_at = last_write.saturating_add(level.time_to_drain(bucket.tier.limit));
     drained_at.saturating_add(window.span())
 }
 

@@ -43,6 +43,25 @@ fn a_refund_by_another_store_survives_repeated_merges() {
     }
 }
 
+#[test]
+fn a_refund_lasts_as_long_as_the_charge_that_it_cancels_in_a_slow_bucket() {
+    let bucket = Algorithm::TokenBucket(crate::TokenBucket {
+        limit: 1,
+        window: crate::Window::new(Nanos::from_millis(1_000)).unwrap(),
+        burst: 100,
+    });
+    let ask = ask(key(1), bucket.into(), 60);
+    let (charger, owner) = (store_of(1), store_of(2));
+    charger.decide(NOW, &ask, Mode::Consume);
+    merge_all(&owner, NOW, &exported(&charger, NOW, &slot_of(&ask)));
+    owner.adjust(NOW, &ask, Change::Refund);
+    for second in 0..70 {
+        owner.sweep(after(1_000 * second), SHARD_COUNT);
+        assert_eq!(used_at(&owner, after(1_000 * second), &ask), 0, "{second}");
+    }
+    assert_eq!((owner.stats().keys, owner.stats().foreign), (0, 0));
+}
+
 fn buckets() -> Vec<Algorithm> {
     let all = every_algorithm(100, 600_000);
     all.into_iter().filter(is_bucket).collect()
