@@ -200,7 +200,12 @@ impl ReceiptTerms {
             .iter()
             .filter(|limit| ChargedAt::of(limit).is_some())
         {
-            terms.ttl = terms.ttl.or(limit.receipt_ttl);
+            // A slow failure is refunded after a short window, and must still leave the bill.
+            let is_refundable = limit.limit.refunds_responses() && limit.limit.is_metered();
+            terms.ttl = terms
+                .ttl
+                .or(limit.receipt_ttl)
+                .max(is_refundable.then_some(MAX_RECEIPT_TTL));
             if let Some(tenant) = limit.tenant {
                 terms.tenants.push((limit.key, tenant));
             }

@@ -63,6 +63,41 @@ fn billed(report: &Value) -> Option<u64> {
 }
 
 #[test]
+#[ignore = "slow"]
+fn a_failure_that_outlasts_its_window_is_not_billed() {
+    let policies = r#"limit = [
+{ name = "call", key = ["customer"], limit = 9, window = "1s", meter = true, refund_statuses = ["5xx"] },
+{ policy = "plain", name = "call", key = ["customer"], limit = 1000, window = "1s" },
+]"#;
+    let mut dev = Dev::start(&DevOptions {
+        nodes: 1,
+        policies,
+        more: &[],
+    });
+    enable(&mut dev, &format!("{FILE}usage_interval = '1s'"));
+    let node = &mut dev.node(0);
+    let check = |node: &mut Node, policy| {
+        let body = json!({"policy": policy, "attributes": {"customer": "a"}});
+        node.post("/v1/check", body.to_string()).unwrap().body
+    };
+    let refund = |node: &mut Node, check: &Value| {
+        node.post("/v1/refund", json!({"id": check["id"]}).to_string())
+            .unwrap()
+    };
+    let failed = check(node, "default");
+    let mut plain = Vec::from_iter((0..1_000).map(|_| check(node, "plain")));
+    until("an ID without a bill expires", WITHIN, || {
+        (refund(node, &plain.pop().unwrap()).status == 404).then_some(())
+    });
+    check(node, "default");
+    assert_eq!(refund(node, &failed).status, 200);
+    until("only the second call is billed", WITHIN, || {
+        let report = report(&dev);
+        (billed(&report) == Some(1) && report["warnings"] == json!([])).then_some(())
+    });
+}
+
+#[test]
 #[ignore = "long tier"]
 fn settlements_around_a_stall_give_the_exact_bill() {
     let dev = start();
