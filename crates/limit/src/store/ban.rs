@@ -70,20 +70,40 @@ pub(super) fn record_failure(shard: &mut Shard, clock: ClockReading, ask: &Ask) 
     if remaining_under_rule(&shard.table, clock.now, ask) > Nanos::ZERO {
         return;
     }
-    if ask.cost == Cost::ZERO {
-        if is_exhausted(shard, clock, ask) {
-            begin_ban(shard, clock, key, rule, &terms);
+    let is_banned = match Failure::of(ask) {
+        Failure::BanIfExhausted => is_exhausted(shard, clock, ask),
+        Failure::Ban => true,
+        Failure::Count(units) => {
+            let id = CounterId::new(key, rule, Part::Failures);
+            adjust::force_charge(shard, clock, id, rule, units, NO_PERMIT);
+            let cell = shard.table.total(id).unwrap_or_default();
+            let failures = total::read(cell).map_or(0, |state| {
+                CounterUsage::at(rule, state, total::clock(cell, clock)).used()
+            });
+            failures >= rule.capacity()
         }
-        return;
-    }
-    let id = CounterId::new(key, rule, Part::Failures);
-    adjust::force_charge(shard, clock, id, rule, ask.cost.units(), NO_PERMIT);
-    let cell = shard.table.total(id).unwrap_or_default();
-    let failures = total::read(cell).map_or(0, |state| {
-        CounterUsage::at(rule, state, total::clock(cell, clock)).used()
-    });
-    if failures >= rule.capacity() {
+    };
+    if is_banned {
         begin_ban(shard, clock, key, rule, &terms);
+    }
+}
+
+/// What a [`Change::Failure`](crate::Change::Failure) asks for. The wire has only its cost.
+enum Failure {
+    /// Bans the key if its charges have exhausted the limit.
+    BanIfExhausted,
+    /// Enough failures for a ban at once.
+    Ban,
+    Count(u64),
+}
+
+impl Failure {
+    fn of(ask: &Ask) -> Self {
+        match ask.cost.units() {
+            0 => Self::BanIfExhausted,
+            units if units >= ask.rule.capacity() => Self::Ban,
+            units => Self::Count(units),
+        }
     }
 }
 
