@@ -43,6 +43,18 @@ function request()
   return string.format("%s10.%d.%d.%d%s", head, 100 + key / 10000, 100 + key / 100 % 100, 100 + key % 100, tail)
 end
 """
+# Refunds each check by its ID.
+WRK_REFUNDS = """
+local check, ids = request, {}
+function response(status, headers, body)
+  ids[#ids + 1] = body:match('"id":"([^"]+)"')
+end
+function request()
+  local id = table.remove(ids)
+  local headers = { ["content-type"] = "application/json" }
+  return id and wrk.format("POST", "/v1/refund", headers, '{"id":"' .. id .. '"}') or check()
+end
+"""
 # A sliding window of two counters, the previous one weighted by its overlap.
 REDIS_SCRIPT = """
 local limit, window = tonumber(ARGV[1]), tonumber(ARGV[2])
@@ -101,11 +113,12 @@ class Server:
     keys: int = KEYS
     admits: bool = True
     connections: int = CONNECTIONS
+    script: str = WRK_SCRIPT
 
     def saturate(self, seconds: int) -> int:
         """Sends as fast as the server responds, and returns the number of checks."""
         with tempfile.NamedTemporaryFile("w", suffix=".lua") as script:
-            script.write(WRK_SCRIPT)
+            script.write(self.script)
             script.flush()
             output = servers.load(
                 *("wrk", "-t1", f"-c{self.connections}", f"-d{seconds}", f"-s{script.name}", f"http://127.0.0.1:{self.port}"),
@@ -306,6 +319,14 @@ def with_paid_quota(binary: str, nodes: int, refunds: str = "") -> Iterator[Serv
 
 
 @contextmanager
+def with_refunds(binary: str, nodes: int) -> Iterator[Server]:
+    """Half of the requests are checks, and half their refunds."""
+    with tollgate(binary, nodes) as server:
+        server.script += WRK_REFUNDS
+        yield server
+
+
+@contextmanager
 def with_scoped_token(binary: str) -> Iterator[Server]:
     with tempfile.TemporaryDirectory() as folder:
         node = servers.Node(binary, Path(folder))
@@ -374,6 +395,8 @@ def comparisons_with_earlier(binary: str, earlier: str) -> dict[str, dict[str, t
     sides["minimal response"] = partial(tollgate, request=MINIMAL_CHECK)
     sides["refused flood"] = partial(tollgate, **REFUSED_FLOOD)
     sides["three with tolerance"] = with_tolerance
+    sides["check and refund, 1 node(s)"] = partial(with_refunds, nodes=1)
+    sides["check and refund, 3 node(s)"] = partial(with_refunds, nodes=3)
     sides["one with statuses"] = partial(with_statuses, nodes=1)
     sides["three with statuses"] = partial(with_statuses, nodes=3)
     sides["refused flood on three with statuses"] = partial(with_statuses, nodes=3, **REFUSED_FLOOD)

@@ -37,7 +37,7 @@ causes! {
         "when it reaches one, when you forget the missing members, or after five minutes";
     Restore = "restore",
         "saved counters have yet to return after a restart",
-        "when the former members have restored theirs, or after five minutes at most";
+        "when the former members have restored theirs, when you forget them, or after five minutes";
     LostSlots = "lost_slots",
         "an owner and its standby were both lost",
         "when that owner returns with its counters, or after one window of five minutes at most";

@@ -246,11 +246,11 @@ pub(crate) fn charge_adjustment(
     counter: CounterMut<'_>,
     clock: ClockReading,
     (units, permit_id): (u64, u64),
-) {
+) -> u64 {
     if let Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) = rule.algorithm {
-        bucket::charge_adjustment(BucketParams::from_rule(rule), counter, clock.now, units);
+        bucket::charge_adjustment(BucketParams::from_rule(rule), counter, clock.now, units)
     } else {
-        charge(rule, counter, clock, (units, permit_id));
+        charge(rule, counter, clock, (units, permit_id))
     }
 }
 

@@ -246,6 +246,13 @@ impl Store {
         adjust::apply(&mut shard, now, ask, change, permit)
     }
 
+    /// Charges the cost even if it exceeds the limit. Returns its [`Verdict::charged_slice`].
+    #[doc(hidden)]
+    pub fn force_charge(&self, now: Nanos, ask: &Ask) -> u64 {
+        let permit = self.issue_permit(&ask.rule);
+        adjust::charge(&mut self.lock_to_write(now, ask.key), now, ask, permit)
+    }
+
     /// A new number that identifies a permit, if the rule is a concurrency limit.
     fn issue_permit(&self, rule: &Rule) -> u64 {
         match rule.algorithm {

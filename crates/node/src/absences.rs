@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 use parking_lot::Mutex;
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::{
-    identity::Identity,
+    identity::{BootId, Identity, Phase},
     peer::{Absence, MemberStatus},
 };
 use tracing::{info, warn};
@@ -124,6 +124,13 @@ impl Absences {
         still_awaited(&entries, now)
     }
 
+    /// How long this process has been absent, if it is.
+    pub(crate) fn age_of(&self, now: Nanos, boot: BootId) -> Option<Nanos> {
+        let entries = self.entries.lock();
+        let entry = entries.values().find(|it| it.absence.boot == Some(boot))?;
+        Some(entry.age(now))
+    }
+
     /// The entries to send to a peer.
     pub(crate) fn all(&self, now: Nanos) -> Vec<Absence> {
         let entries = self.entries.lock();
@@ -152,6 +159,16 @@ impl Absences {
     pub(crate) fn warning(&self, now: Nanos) -> Option<String> {
         self.wrong_presumptions.lock().warning(now)
     }
+}
+
+pub(crate) fn gone_without_leaving(before: &View, after: &View) -> impl Iterator<Item = Absence> {
+    let is_absent = |it: &&Identity| after.peer(&it.node).is_none() && it.phase != Phase::Leaving;
+    before.members.iter().filter(is_absent).map(|member| {
+        let age = Nanos::ZERO;
+        let mut absence = Absence::new(member.node.clone(), Some(member.address()), age);
+        absence.boot = Some(member.boot);
+        absence
+    })
 }
 
 fn still_awaited(entries: &BTreeMap<NodeId, Entry>, now: Nanos) -> AbsentNodes {

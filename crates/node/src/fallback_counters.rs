@@ -81,10 +81,6 @@ impl FallbackCounters {
     /// charge has been reported, or a failure, because only the owner imposes bans.
     pub(crate) fn adjust(&self, now: Nanos, mut adjustment: Adjustment) -> Option<Adjustment> {
         let Adjustment { ask, change } = &mut adjustment;
-        // An `Allow` limit is charged even when its counter refuses, and a refusal gives its charge no position.
-        if let Change::GiveBack { slice: 0, age } = *change {
-            *change = Change::RefundOf { age };
-        }
         if matches!(change, Change::Charge | Change::Failure) {
             self.counters.adjust(now, ask, *change);
             return (*change == Change::Failure).then_some(adjustment);
@@ -203,9 +199,9 @@ impl FallbackCounters {
     /// Charges the cost even if it does not fit, and returns the counter's own verdict.
     fn force_charge(&self, now: Nanos, ask: &Ask, mode: Mode) -> Verdict {
         self.in_use.store(true, Ordering::Relaxed);
-        let verdict = self.counters.decide(now, ask, mode);
+        let mut verdict = self.counters.decide(now, ask, mode);
         if mode == Mode::Consume && !verdict.is_allowed() {
-            self.counters.adjust(now, ask, Change::Charge);
+            verdict.charged_slice = self.counters.force_charge(now, ask);
         }
         verdict
     }

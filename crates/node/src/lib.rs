@@ -14,7 +14,7 @@
 //! 2. `direct_counters`
 //! 3. `adjustments` apart from its three modules below, `peer_server`
 //! 4. `check`, then `operator_state`, then `persistence` and `replication`
-//! 5. `adjustments::router`, then `owner` with `adjustments::waiting`, then `degraded_responses`
+//! 5. `adjustments::router`, then `owner`, then `adjustments::waiting`, then `degraded_responses`
 //! 6. `routes`
 //! 7. `gossip`, `link`
 //! 8. `transport`

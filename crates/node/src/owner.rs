@@ -52,7 +52,10 @@ pub use self::{
 };
 use crate::{
     activity::Activity,
-    adjustments::{backlog::AdjustmentBacklog, waiting::Outages},
+    adjustments::{
+        backlog::{AdjustmentBacklog, CHARGE_MISSING},
+        waiting::Outages,
+    },
     clock::{Clock as _, TokioClock},
     config::NodeConfig,
     degraded_responses::Degradation,
@@ -315,6 +318,58 @@ impl LocalNode {
                 .record_replica_charges(asks.iter().map(|ask| ask.key.slot()));
             self.activity.mark_counter_changed();
         }
+    }
+
+    /// Adjusts a counter that this node decides. Returns false, with nothing changed, if the sender must try again:
+    /// the slot is closed, or the charge to undo is not here and may still arrive.
+    pub(crate) fn try_adjust(&self, now: Nanos, view: &View, adjustment: &Adjustment) -> bool {
+        let Adjustment { ask, change } = adjustment;
+        let is_refund = !matches!(change, Change::Charge | Change::Failure | Change::Reset);
+        // Just after a partition, this node still decides slots whose owners have had the counters all along.
+        let owner = view.placement.owner(ask.key.slot());
+        let has_other_owner = owner.is_some() && owner != view.own;
+        // A refund without a receipt does not wait for the token, because it would take later charges.
+        let lacks_token =
+            *change != Change::Refund && !self.degradation.tokens.is_unmarked(ask.key.slot());
+        // A rollback that is tied to one process is sent only to the process that made the charge.
+        let may_lack_charge = ((has_other_owner || lacks_token) && adjustment.suits_any_owner())
+            || (self.pause.was_recently_paused(now) && !view.members.is_empty())
+            || self.may_regain_charge(now, adjustment);
+        let is_applied = match is_refund && may_lack_charge {
+            true => self.store.refund_if_charged(now, ask, *change, Slots::Open),
+            false if is_refund && self.outages.has_just_given_up(now) => {
+                self.refund_or_report(now, adjustment)
+            }
+            false => self.store.adjust_if_open(now, ask, *change),
+        };
+        // Without a receipt, missing units look the same as units that were never charged.
+        if !is_applied
+            && *change == Change::Refund
+            && self.slot_states.holds(ask.key.slot())
+            && self.outages.may_be_unreplicated(now, adjustment)
+        {
+            self.backlog.record_waiting_refund(now);
+        }
+        self.activity.mark_counter_changed();
+        is_applied
+    }
+
+    fn refund_or_report(&self, now: Nanos, Adjustment { ask, change }: &Adjustment) -> bool {
+        if self.store.refund_if_charged(now, ask, *change, Slots::Open) {
+            return true;
+        }
+        self.backlog.record_loss(now, CHARGE_MISSING);
+        self.store.adjust_if_open(now, ask, *change)
+    }
+
+    /// Whether the key's owner may lack the charge that an adjustment undoes, and a restore or a returning node would
+    /// bring it back.
+    pub(crate) fn may_regain_charge(&self, now: Nanos, adjustment: &Adjustment) -> bool {
+        let ask = &adjustment.ask;
+        let is_missing = self.degradation.awaits_saved_counts(&ask.rule)
+            || self.degradation.awaits_missing_node(now, ask);
+        (is_missing && adjustment.suits_any_owner())
+            || self.outages.may_be_unreplicated(now, adjustment)
     }
 
     /// Rolls back a charge on this node's replica, and reports that to the owner at once. Returns false, with nothing

@@ -15,6 +15,14 @@ use syn::{
 /// Maps each top-level module to the others that it imports from.
 type Graph = BTreeMap<String, BTreeSet<String>>;
 
+/// These share a folder with their subject, but lie in lower layers. Each counts as a top-level
+/// module of its own.
+const LOWER_LAYERS: [[&str; 2]; 3] = [
+    ["adjustments", "backlog"],
+    ["adjustments", "router"],
+    ["adjustments", "waiting"],
+];
+
 #[test]
 #[ignore = "slow"]
 fn no_crate_has_an_import_cycle() {
@@ -125,6 +133,16 @@ fn import_graph(root: &Path) -> Graph {
     graph
 }
 
+fn top_level_of(path: &[String]) -> Option<String> {
+    match path
+        .get(..2)
+        .filter(|start| LOWER_LAYERS.iter().any(|it| it == start))
+    {
+        Some(start) => Some(start.join("::")),
+        None => path.first().cloned(),
+    }
+}
+
 /// Walks a crate and collects the names that each top-level module takes from the crate root.
 #[derive(Default)]
 struct Imports {
@@ -154,12 +172,13 @@ impl Imports {
                 _ => absolute.push(segment.clone()),
             }
         }
-        absolute.into_iter().next()
+        top_level_of(&absolute)
     }
 
     fn record(&mut self, path: &[String]) {
-        if let (Some(module), Some(name)) = (self.module.first(), self.top_level_name(path)) {
-            self.graph.get_mut(module).unwrap().insert(name);
+        if let (Some(module), Some(name)) = (top_level_of(&self.module), self.top_level_name(path))
+        {
+            self.graph.get_mut(&module).unwrap().insert(name);
         }
     }
 
@@ -220,7 +239,9 @@ impl Visit<'_> for Imports {
 
     fn visit_item_mod(&mut self, item: &ItemMod) {
         self.module.push(item.ident.to_string());
-        self.graph.entry(self.module[0].clone()).or_default();
+        self.graph
+            .entry(top_level_of(&self.module).unwrap())
+            .or_default();
         if item.content.is_some() {
             visit::visit_item_mod(self, item);
         } else {

@@ -182,6 +182,9 @@ pub struct PersistenceView {
     pub damaged: bool,
     /// Whether the cluster may still lack saved counters.
     pub incomplete: bool,
+    /// The stopped nodes that have those counters.
+    #[doc(hidden)]
+    pub awaited: Vec<String>,
 }
 
 impl PersistenceView {
@@ -204,8 +207,15 @@ impl PersistenceView {
                 }
                 false => "start the remaining nodes",
             };
+            let awaited = match self.awaited.is_empty() {
+                true => String::new(),
+                false => format!(
+                    "; the restore waits for {}; run `tollgate members forget ID` for each that is gone for good",
+                    self.awaited.join(", ")
+                ),
+            };
             warnings.push(format!(
-                "saved counters may still be missing, so responses are degraded; {cure}"
+                "saved counters may still be missing, so responses are degraded; {cure}{awaited}"
             ));
         }
         warnings

@@ -132,6 +132,13 @@ impl CreditAccounts {
         !self.0.is_empty() && self.0.read(key, |it| it.owed > 0) == Some(true)
     }
 
+    /// Whether the owner may lack units that this node has admitted for the key.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_undelivered(&self, key: KeyHash) -> bool {
+        !self.0.is_empty() && self.0.read(key, |it| it.unread > 0) == Some(true)
+    }
+
     /// Takes what the key owes. The caller sends it, and then calls [`handle_charged`](Self::handle_charged).
     pub fn poll_charge(&self, key: KeyHash) -> Option<Ask> {
         let (rule, owed) = self

@@ -163,6 +163,8 @@ impl NodeAdapter {
         if let Some(mut persistence) = self.persistence() {
             // Every restart restores counters before the node is ready.
             persistence.incomplete &= node.is_active() && node.is_restored();
+            persistence.awaited =
+                Vec::from_iter(node.awaited_members().iter().map(ToString::to_string));
             let texts = persistence.warnings(connectivity.is_refused);
             add(&mut report, WarningKind::Persistence, texts);
         }

@@ -142,9 +142,9 @@ pub(crate) fn charge_adjustment(
     counter: CounterMut<'_>,
     now: Nanos,
     units: u64,
-) {
+) -> u64 {
     let start = StartingPoint::for_adjustment(params, counter.view(), now, units);
-    write_charge(start, counter, units);
+    write_charge(start, counter, units).0
 }
 
 /// Stores the level `start.level + units`, dated `start.date`, and returns the charge's position.

@@ -83,11 +83,7 @@ pub enum Change {
 /// gives the number `permit` to the permit that it grants.
 pub(super) fn apply(shard: &mut Shard, now: Nanos, ask: &Ask, change: Change, permit: u64) -> bool {
     let clock = shard.clock(now);
-    let key = shard.table.share_limit(ask.key);
-    let ask = &Ask { key, ..*ask };
-    // If the key was handed to another node, that node now writes the counts that this store had. This call makes them
-    // read-only here. The adjustment then goes into a new total on top of them.
-    retirement::run_if_pending(shard, now, SlotMask::of(ask.key));
+    let ask = &prepare(shard, now, ask);
     match change {
         // This store made the charge, and `slice` is the position that the check reported.
         Change::GiveBack { slice, age } => {
@@ -115,6 +111,21 @@ pub(super) fn apply(shard: &mut Shard, now: Nanos, ask: &Ask, change: Change, pe
             true
         }
     }
+}
+
+/// Applies [`Change::Charge`], and returns the charge's position.
+pub(super) fn charge(shard: &mut Shard, now: Nanos, ask: &Ask, permit: u64) -> u64 {
+    let Ask { key, rule, cost } = prepare(shard, now, ask);
+    let id = CounterId::new(key, &rule, Part::Charges);
+    force_charge(shard, shard.clock(now), id, &rule, cost.units(), permit)
+}
+
+fn prepare(shard: &mut Shard, now: Nanos, ask: &Ask) -> Ask {
+    let key = shard.table.share_limit(ask.key);
+    // If the key was handed to another node, that node now writes the counts that this store had. This call makes them
+    // read-only here. The adjustment then goes into a new total on top of them.
+    retirement::run_if_pending(shard, now, SlotMask::of(key));
+    Ask { key, ..*ask }
 }
 
 /// Applies a refund only if the counter has all that it should subtract. Returns whether it was applied.
@@ -366,7 +377,7 @@ fn refund(
     has_subtracted || was_packed
 }
 
-/// Charges units without checking the limit.
+/// Charges units without checking the limit. Returns their position, or 0 if none was charged.
 pub(super) fn force_charge(
     shard: &mut Shard,
     clock: ClockReading,
@@ -374,9 +385,10 @@ pub(super) fn force_charge(
     rule: &Rule,
     units: u64,
     permit: u64,
-) {
+) -> u64 {
+    let mut position = 0;
     if units == 0 {
-        return;
+        return position;
     }
     sum::materialize(shard, clock, id, rule);
     if length::uses_ring(rule) {
@@ -393,14 +405,15 @@ pub(super) fn force_charge(
     let records_limit = is_new || id.identity.part() == Part::Failures;
     write::update_total(shard, clock.now, id, rule, |state, total_clock| {
         if records_limit {
-            counter::charge(rule, state, total_clock, (units, permit));
+            position = counter::charge(rule, state, total_clock, (units, permit));
             Written::Charge(units)
         } else {
             // This is the same charge, except that a bucket keeps its stored limit.
-            counter::charge_adjustment(rule, state, total_clock, (units, permit));
+            position = counter::charge_adjustment(rule, state, total_clock, (units, permit));
             Written::Adjustment(units)
         }
     });
+    position
 }
 
 /// Deletes all counters of a key: its charges, its reported failures and its ban.

@@ -25,6 +25,8 @@ pub(crate) const MAX_WAITING: usize = 4_096;
 pub(crate) const RETRY_INTERVAL: Nanos = Nanos::from_millis(100);
 const WAITING_REFUND_INTERVAL: Nanos = Nanos::from_millis(30_000);
 const LOG_INTERVAL: Nanos = Nanos::from_millis(1_000);
+pub(crate) const CHARGE_MISSING: &str =
+    "a change may miss its charge: stopped waiting for an absent member";
 
 #[derive(Debug)]
 pub(crate) struct AdjustmentBacklog {
@@ -73,18 +75,25 @@ impl BacklogRoom {
 /// Where an adjustment goes next. A *charger* is the process that made the charge to undo.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stop {
-    /// A charger that used its fallback counter. No other process can have that charge before
-    /// the charger reports it.
+    /// A charger that used its fallback counter, because it could reach no owner.
     Fallback(BootId),
-    /// Any other charger. It normally passes its charges on to the owner within a moment.
-    Charger(BootId),
+    /// A charger that admitted the check on credit, and sends such charges in batches.
+    Credit(BootId),
+    /// A charger that used its replica, because it could not reach the owner.
+    Standby(BootId),
+    /// A charger that used its main store, most probably as the owner at that time.
+    Store(BootId),
     Owner,
 }
 
 impl Stop {
-    /// The charger that an envelope names, or else the owner.
-    pub(crate) fn of(envelope: &AdjustmentEnvelope) -> Self {
-        envelope.boot.map_or(Self::Owner, Self::Charger)
+    /// The stop for a later try. The owner may lack the charge because the charger that the envelope
+    /// names has lost the key, and has yet to pass the charge on.
+    pub(crate) fn on_retry(self, envelope: &AdjustmentEnvelope) -> Self {
+        match (self, envelope.boot) {
+            (Self::Owner, Some(boot)) => Self::Store(boot),
+            _ => self,
+        }
     }
 }
 
@@ -94,6 +103,8 @@ pub(crate) struct RoutedAdjustment {
     pub(crate) envelope: AdjustmentEnvelope,
     pub(crate) stop: Stop,
     pub(crate) queued_at: Nanos,
+    /// When its charger was last found to be absent, or else `queued_at`.
+    pub(crate) charger_absent_at: Nanos,
     pub(crate) rejection: Option<Rejection>,
 }
 
@@ -103,6 +114,7 @@ impl RoutedAdjustment {
             envelope,
             stop,
             queued_at: now,
+            charger_absent_at: now,
             rejection: None,
         }
     }
@@ -179,10 +191,10 @@ impl AdjustmentBacklog {
         &self,
         now: Nanos,
         peer: &NodeId,
-        rejected: impl IntoIterator<Item = (AdjustmentEnvelope, Option<BacklogRoom>)>,
+        rejected: impl IntoIterator<Item = (AdjustmentEnvelope, (Stop, Option<BacklogRoom>))>,
     ) {
         let not_before = now.saturating_add(RETRY_INTERVAL);
-        self.add(rejected.into_iter().filter_map(|(envelope, room)| {
+        self.add(rejected.into_iter().filter_map(|(envelope, (stop, room))| {
             let Some(room) = room.or_else(|| self.reserve(1)) else {
                 self.record_loss(
                     now,
@@ -190,7 +202,7 @@ impl AdjustmentBacklog {
                 );
                 return None;
             };
-            let mut adjustment = RoutedAdjustment::new(now, Stop::of(&envelope), envelope);
+            let mut adjustment = RoutedAdjustment::new(now, stop.on_retry(&envelope), envelope);
             let peer = peer.clone();
             adjustment.rejection = Some(Rejection { peer, not_before });
             Some((adjustment, room))
@@ -208,6 +220,10 @@ impl AdjustmentBacklog {
 
     pub(crate) fn is_half_full(&self) -> bool {
         self.capacity.available_permits() <= MAX_WAITING / 2
+    }
+
+    pub(crate) fn is_nearly_full(&self) -> bool {
+        self.capacity.available_permits() <= MAX_WAITING / 4
     }
 
     /// Waits until an adjustment is queued. Cancel safe.

@@ -21,6 +21,7 @@ use tollgate_limit::{
 use tollgate_wire::identity::BootId;
 
 use super::{CounterReading, backlog::Stop};
+use crate::fallback_counters::FALLBACK_BOOT;
 
 /// A placeholder for the age that a rollback states. The real age of the charge is filled in on delivery.
 const UNKNOWN_AGE: Nanos = Nanos::MAX;
@@ -123,8 +124,11 @@ fn first_stop(item: &ReceiptItem, entry: BootId, is_rollback: bool, own_boot: Bo
         // A further charge or a failure does not depend on the first charge, so the owner can take
         // it at once.
         _ if !is_rollback => Stop::Owner,
+        // This node's own credit is sent ahead of every adjustment.
+        ChargedAt::Owner if decider == FALLBACK_BOOT && entry != own_boot => Stop::Credit(entry),
         ChargedAt::Owner if !item.is_permit() => Stop::Owner,
-        ChargedAt::Owner | ChargedAt::Standby | ChargedAt::Local => Stop::Charger(decider),
+        ChargedAt::Standby => Stop::Standby(decider),
+        ChargedAt::Owner | ChargedAt::Local => Stop::Store(decider),
     }
 }
 

@@ -3,7 +3,8 @@
 //! A refund subtracts down to zero, so it is lost if it reaches the owner before its charge. Say
 //! that owner B is unreachable, so standby C decides a check and charges its replica. B learns of
 //! the charge only when C reports it. The refund therefore goes to C, which applies it if it still
-//! has the charge. The same holds for a charge on a fallback counter.
+//! has the charge. The same holds for a charge on a fallback counter or on credit, and for one
+//! that an owner made on the other side of a split.
 //!
 //! A peer *rejects* an adjustment if it does not have the charge, for example because the key has
 //! moved. The adjustment then returns to the backlog, with a `Rejection` that names the peer.
@@ -11,19 +12,19 @@
 
 use std::sync::Arc;
 
-use tollgate_cluster::{Adjustment, AdjustmentEnvelope, SlotState};
+use tollgate_cluster::{Adjustment, AdjustmentEnvelope, MINORITY_TIMEOUT, SlotState};
 use tollgate_limit::{Algorithm, Change, Charge, Nanos};
 use tollgate_wire::identity::{BootId, Phase};
 use tracing::debug;
 
-use super::backlog::{BacklogRoom, RoutedAdjustment, Stop};
+use super::backlog::{BacklogRoom, CHARGE_MISSING, RoutedAdjustment, Stop};
 use crate::{
     fallback_counters::{FALLBACK_BOOT, FallbackCounters},
     gossip::Control,
     link::{AdjustmentRejected, Link},
     owner::LocalNode,
     routes::{Routes, Target},
-    status::StatusBoard,
+    status::{Adoption, StatusBoard},
 };
 
 /// How long an adjustment waits for an unresponsive charger, before it goes to the owner instead.
@@ -31,10 +32,12 @@ use crate::{
 /// Gossip normally removes a crashed node sooner. A charger that is still a member after this time is probably alive,
 /// and only cut off from this node. It should therefore have reported its charges to the owner.
 const CHARGER_TIMEOUT: Nanos = Nanos::from_millis(8_000);
-/// By then, a member that has vanished without leaving is listed as absent.
-const ABSENCE_KNOWN_AFTER: Nanos = Nanos::from_millis(1_000);
+/// All members learn within this time that another has joined or vanished.
+const NEWS_DELAY: Nanos = Nanos::from_millis(1_000);
 /// The extra wait between tries while an owner lacks the charge to undo, which can last minutes.
 const MISSING_CHARGE_BACKOFF: Nanos = Nanos::from_millis(1_000);
+const FALLBACK_UNREACHABLE: &str =
+    "a change may miss its charge: the node whose fallback made it is unreachable or older";
 
 #[derive(Debug)]
 pub(crate) struct AdjustmentRouter {
@@ -60,9 +63,12 @@ enum Step<'a> {
     /// This node is the charger, and may have the charge on its replica.
     AdjustReplica,
     SendToCharger(&'a Link),
+    /// The charger is a member, but does not respond.
     AwaitCharger,
-    /// The charger may still have the charge, but the wait is over.
-    GiveUpOnCharger,
+    /// The charger is absent.
+    AwaitReturn,
+    /// Log this, and go to the owner although the charger may still have the charge.
+    GiveUp(&'static str),
     SendToOwner,
 }
 
@@ -87,18 +93,19 @@ impl AdjustmentRouter {
         } else if let Stop::Fallback(_) = stop {
             // A position in a fallback counter means nothing in the charger's main store.
             envelope = envelope.for_owner(now, FALLBACK_BOOT);
+        } else if let (Stop::Owner, Some(boot)) = (stop, envelope.boot)
+            && self.local.outages.is_member_absent()
+            && !routes.view.members.iter().any(|it| it.boot == boot)
+            && boot != self.local.boot
+        {
+            // Each side of a split has an owner of its own.
+            stop = Stop::Store(boot);
         }
         if would_undo_newer_charge(&envelope, now, routes) {
             return Delivery::Done;
         }
         let mut adjustment = RoutedAdjustment::new(now, stop, envelope);
-        // Both nodes release a permit, or the standby's next report would restore it at the owner.
-        if matches!(
-            envelope.adjustment().ask.rule.algorithm,
-            Algorithm::Concurrency(_)
-        ) && matches!(stop, Stop::Charger(_))
-            && !matches!(self.next_step(now, routes, &adjustment), Step::SendToOwner)
-        {
+        if self.must_also_go_to_owner(now, routes, &adjustment) {
             self.advance_or_queue(now, routes, adjustment, None);
             adjustment = RoutedAdjustment::new(now, Stop::Owner, envelope);
         }
@@ -107,7 +114,7 @@ impl AdjustmentRouter {
 
     /// Submits the rollback of a charge that is at most `age` old.
     pub(crate) fn roll_back(&self, now: Nanos, routes: &Routes, charge: &Charge, age: Nanos) {
-        self.roll_back_from(now, routes, Stop::Charger(BootId(charge.boot)), charge, age);
+        self.roll_back_from(now, routes, Stop::Store(BootId(charge.boot)), charge, age);
     }
 
     /// The same for a charge that is at `stop`.
@@ -125,17 +132,7 @@ impl AdjustmentRouter {
         self.submit(now, routes, stop, envelope, None);
     }
 
-    /// Whether a peer's adjustment may undo a fallback charge of this node that has not reached its owner.
-    pub(crate) fn may_undo_fallback_charge(&self, adjustment: &Adjustment) -> bool {
-        matches!(
-            adjustment.change,
-            Change::GiveBack { .. } | Change::RefundOf { .. }
-        ) && adjustment.suits_any_owner()
-            && self.fallback_counters.is_in_use()
-            && self.local.unreported.includes(adjustment.ask.key.slot())
-    }
-
-    /// Treats such an adjustment as if this node's own client had asked for it.
+    /// Treats a peer's adjustment as if this node's own client had asked for it.
     pub(crate) fn adopt(&self, now: Nanos, routes: &Routes, adjustment: Adjustment) {
         let expires = now.saturating_add(adjustment.life_left_on_delivery());
         let envelope = AdjustmentEnvelope::for_any_owner(adjustment, expires);
@@ -154,7 +151,33 @@ impl AdjustmentRouter {
             debug!("an adjustment expired before its owner was reached");
             return None;
         }
-        self.advance(now, routes, adjustment, Some(room)).err()?.0
+        let room = self.advance(now, routes, adjustment, Some(room)).err()?.0;
+        if self.local.backlog.is_nearly_full()
+            && self.awaits_charge_at_owner(now, routes, adjustment)
+        {
+            self.local.backlog.record_loss(now, CHARGE_MISSING);
+            return None;
+        }
+        room
+    }
+
+    /// Whether the owner has just declined the adjustment, probably for lack of its charge.
+    fn awaits_charge_at_owner(
+        &self,
+        now: Nanos,
+        routes: &Routes,
+        adjustment: &RoutedAdjustment,
+    ) -> bool {
+        let (local, envelope) = (&self.local, &adjustment.envelope);
+        let has_declined = match local.target(routes, envelope.slot()) {
+            Target::Local => true,
+            Target::Peer(link) => adjustment.rejection_by(link.peer()).is_some(),
+            Target::Unavailable => false,
+        };
+        has_declined
+            && local
+                .outages
+                .may_be_unreplicated(now, &envelope.adjustment())
     }
 
     fn advance_or_queue<'a>(
@@ -172,10 +195,7 @@ impl AdjustmentRouter {
             // A reset's caller gets an error, and a flood of refusals to count must not displace refunds.
             Err(AdjustmentRejected(None)) if matches!(change, Change::Reset | Change::Failure) => {}
             Err(AdjustmentRejected(room)) => {
-                // The charger may have lost the key before it passed the charge on.
-                if adjustment.stop == Stop::Owner {
-                    adjustment.stop = Stop::of(&adjustment.envelope);
-                }
+                adjustment.stop = adjustment.stop.on_retry(&adjustment.envelope);
                 self.local.backlog.put(room, adjustment);
             }
         }
@@ -200,15 +220,17 @@ impl AdjustmentRouter {
             }
             Step::SendToCharger(link) => {
                 return link
-                    .queue_adjustment(now, envelope, room)
+                    .queue_adjustment(now, adjustment.stop, envelope, room)
                     .map(|_| Delivery::Pending);
             }
             Step::AwaitCharger => return Err(AdjustmentRejected(room)),
-            Step::GiveUpOnCharger => {
-                local.backlog.record_loss(
-                    now,
-                    "a change may miss its charge: the node whose fallback made it is unreachable or older",
-                );
+            Step::AwaitReturn => {
+                // The link's end counted as a rejection.
+                (adjustment.charger_absent_at, adjustment.rejection) = (now, None);
+                return Err(AdjustmentRejected(room));
+            }
+            Step::GiveUp(message) => {
+                local.backlog.record_loss(now, message);
                 adjustment.stop = Stop::Owner;
             }
             Step::SendToOwner => {}
@@ -218,7 +240,7 @@ impl AdjustmentRouter {
             _ if self.would_overtake_counts(&envelope) => {}
             Target::Local if self.try_apply(now, routes, envelope) => return Ok(Delivery::Done),
             Target::Peer(link) => {
-                let sequence = link.queue_adjustment(now, envelope, room)?;
+                let sequence = link.queue_adjustment(now, Stop::Owner, envelope, room)?;
                 return Ok(Delivery::Sent { link, sequence });
             }
             Target::Local | Target::Unavailable => {}
@@ -232,54 +254,107 @@ impl AdjustmentRouter {
         routes: &'a Routes,
         adjustment: &RoutedAdjustment,
     ) -> Step<'a> {
-        let (local, slot) = (&self.local, adjustment.envelope.slot());
-        let (boot, is_fallback) = match adjustment.stop {
-            Stop::Charger(boot) if boot == local.boot => {
-                return match !local.slot_states.holds(slot)
-                    && local.unreported.has_replica_charges(slot)
-                {
-                    true => Step::AdjustReplica,
-                    false => Step::SendToOwner,
+        let (local, slot, stop) = (&self.local, adjustment.envelope.slot(), adjustment.stop);
+        let (boot, needed) = match stop {
+            Stop::Owner => return Step::SendToOwner,
+            Stop::Standby(boot) | Stop::Store(boot) if boot == local.boot => {
+                let is_standby =
+                    !local.slot_states.holds(slot) && local.unreported.has_replica_charges(slot);
+                return if is_standby {
+                    Step::AdjustReplica
+                } else {
+                    Step::SendToOwner
                 };
             }
-            Stop::Charger(boot) if routes.owner_boot(slot) != Some(boot) => (boot, false),
-            Stop::Fallback(boot) => (boot, true),
-            Stop::Charger(_) | Stop::Owner => return Step::SendToOwner,
-        };
-        let waited = now.saturating_sub(adjustment.queued_at);
-        let is_overdue = waited >= CHARGER_TIMEOUT || routes.view.phase() == Phase::Leaving;
-        let member = routes.view.members.iter().find(|it| it.boot == boot);
-        let link = member.and_then(|it| routes.link_to(&it.node));
-        let can_adopt = || {
-            member.and_then(|it| {
-                self.statuses
-                    .read(it, |status| adopts_adjustments(&status.release))
-            }) == Some(true)
-        };
-        let has_stopped = || {
-            member.is_none()
-                && waited >= ABSENCE_KNOWN_AFTER
-                && !self
-                    .statuses
-                    .absences
-                    .all(now)
-                    .iter()
-                    .any(|it| it.boot == Some(boot))
-        };
-        match link {
-            Some(link) if adjustment.rejection_by(link.peer()).is_some() => Step::SendToOwner,
-            Some(link) if link.is_responsive(now) && (!is_fallback || can_adopt()) => {
-                Step::SendToCharger(link)
+            Stop::Standby(boot) | Stop::Store(boot) | Stop::Credit(boot)
+                if routes.owner_boot(slot) == Some(boot) =>
+            {
+                return Step::SendToOwner;
             }
-            _ if is_fallback && has_stopped() => Step::SendToOwner,
-            _ if is_fallback && is_overdue => Step::GiveUpOnCharger,
-            None if !is_fallback => Step::SendToOwner,
+            Stop::Standby(boot) | Stop::Store(boot) => (boot, Adoption::Nothing),
+            Stop::Fallback(boot) => (boot, Adoption::Fallback),
+            Stop::Credit(boot) => (boot, Adoption::Credit),
+        };
+        let member = routes.view.members.iter().find(|it| it.boot == boot);
+        let Some((member, link)) = member.and_then(|it| Some((it, routes.link_to(&it.node)?)))
+        else {
+            return self.step_without_charger(now, routes, adjustment, boot);
+        };
+        let can_take = self.statuses.adoption_by(member) >= needed;
+        let is_overdue = now.saturating_sub(adjustment.charger_absent_at) >= CHARGER_TIMEOUT
+            || routes.view.phase() == Phase::Leaving;
+        match stop {
+            _ if adjustment.rejection_by(link.peer()).is_some() => Step::SendToOwner,
+            _ if can_take && link.is_responsive(now) => Step::SendToCharger(link),
+            Stop::Credit(_) if !can_take => Step::SendToOwner,
+            Stop::Fallback(_) if is_overdue => Step::GiveUp(FALLBACK_UNREACHABLE),
             // An owner that is cut off from the charger cannot have its report, so it keeps waiting.
             _ if is_overdue && matches!(local.target(routes, slot), Target::Peer(_)) => {
                 Step::SendToOwner
             }
-            _ => Step::AwaitCharger,
+            Stop::Fallback(_)
+            | Stop::Credit(_)
+            | Stop::Standby(_)
+            | Stop::Store(_)
+            | Stop::Owner => Step::AwaitCharger,
         }
+    }
+
+    /// The charger is no member. If it has left or restarted, the owner has all that it ever will.
+    ///
+    /// An absent charger may be behind a split, where it keeps what it charged without the owner,
+    /// and all that it has charged since. For another charge, the owner is the one that waits, and
+    /// only if it lacks the units. Otherwise every crash would delay the refunds of calls in flight.
+    fn step_without_charger(
+        &self,
+        now: Nanos,
+        routes: &Routes,
+        adjustment: &RoutedAdjustment,
+        boot: BootId,
+    ) -> Step<'static> {
+        let (envelope, waited) = (
+            &adjustment.envelope,
+            now.saturating_sub(adjustment.queued_at),
+        );
+        let is_fallback = matches!(adjustment.stop, Stop::Fallback(_));
+        let life_left = envelope.expires.saturating_sub(now);
+        let charge_age = envelope.adjustment().lifetime().saturating_sub(life_left);
+        let must_give_up = waited >= MINORITY_TIMEOUT
+            || self.local.backlog.is_half_full()
+            || routes.view.phase() == Phase::Leaving;
+        let may_have_charge = match (adjustment.stop, self.statuses.absences.age_of(now, boot)) {
+            (Stop::Fallback(_) | Stop::Standby(_), Some(_)) => true,
+            // The owner starts to wait only once it has lost the charger too.
+            (Stop::Credit(_), Some(absence)) if absence < NEWS_DELAY => true,
+            (_, Some(absence)) => charge_age < absence,
+            (_, None) => is_fallback && waited < NEWS_DELAY,
+        };
+        match (may_have_charge, must_give_up) {
+            (false, _) => Step::SendToOwner,
+            (true, false) => Step::AwaitReturn,
+            (true, true) if is_fallback => Step::GiveUp(FALLBACK_UNREACHABLE),
+            (true, true) => Step::GiveUp(CHARGE_MISSING),
+        }
+    }
+
+    /// Whether this is a release that goes to the owner at once, as well as to its charger. Both may
+    /// have the permit, and releasing it twice is harmless.
+    fn must_also_go_to_owner(
+        &self,
+        now: Nanos,
+        routes: &Routes,
+        adjustment: &RoutedAdjustment,
+    ) -> bool {
+        let algorithm = adjustment.envelope.adjustment().ask.rule.algorithm;
+        matches!(algorithm, Algorithm::Concurrency(_))
+            && match self.next_step(now, routes, adjustment) {
+                Step::SendToOwner | Step::GiveUp(_) => false,
+                Step::AwaitReturn => true,
+                // A fallback passes the release on.
+                Step::AdjustReplica | Step::SendToCharger(_) | Step::AwaitCharger => {
+                    matches!(adjustment.stop, Stop::Standby(_) | Stop::Store(_))
+                }
+            }
     }
 
     /// Whether it is too early to ask an owner again that has rejected the adjustment.
@@ -340,13 +415,6 @@ impl AdjustmentRouter {
     }
 }
 
-/// Whether a member [adopts](AdjustmentRouter::adopt) adjustments, as releases from 0.9.0 do. That needs no new message,
-/// so their protocol version does not show it.
-fn adopts_adjustments(release: &str) -> bool {
-    let mut numbers = release.split('.').map(|part| part.parse::<u32>().ok());
-    (numbers.next().flatten(), numbers.next().flatten()) >= (Some(0), Some(9))
-}
-
 /// Whether the adjustment undoes a charge that has expired, and the current owner could not tell.
 ///
 /// Say that a charge in a 1 s window is undone after 5 s. The process that made the charge (`envelope.boot`) sees that
@@ -354,19 +422,4 @@ fn adopts_adjustments(release: &str) -> bool {
 fn would_undo_newer_charge(envelope: &AdjustmentEnvelope, now: Nanos, routes: &Routes) -> bool {
     let owner_boot = routes.owner_boot(envelope.slot());
     envelope.expires <= now && envelope.boot.is_some() && envelope.boot != owner_boot
-}
-
-#[cfg(test)]
-mod tests {
-    use super::adopts_adjustments;
-
-    #[test]
-    fn releases_are_ordered_as_numbers() {
-        for release in ["0.9.0", "0.10.0", "0.100.1", "1.0.0"] {
-            assert!(adopts_adjustments(release), "{release}");
-        }
-        for release in ["0.8.0", "0.8.10", "0.1.0", ""] {
-            assert!(!adopts_adjustments(release), "{release}");
-        }
-    }
 }

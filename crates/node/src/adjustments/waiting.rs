@@ -5,68 +5,35 @@
 //! owner rejects a refund that finds too few units, and the sender keeps it in its backlog. The
 //! wait is bounded, because the member may never return.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use tollgate_cluster::{Adjustment, MINORITY_TIMEOUT};
-use tollgate_limit::{Algorithm, Ask, Change, Nanos, Rule, Slots};
+use tollgate_limit::{Algorithm, Ask, Change, Nanos, Rule};
 
-use crate::{degraded_responses::Degradation, owner::LocalNode, view::View};
+use crate::degraded_responses::Degradation;
 
-/// How long after a failure a refund waits for its units, unless its charge is known to precede the failure.
+/// How long after a member's failure or return a refund waits for its units, unless its charge is
+/// older or a member is still absent.
 const SHORT_REFUND_WAIT: Nanos = Nanos::from_millis(30_000);
 /// The time in which peers report what they have counted during a pause of this node.
 const REPORT_WAIT: Nanos = Nanos::from_millis(3_000);
+/// A node notices within this time that it has lost the majority.
+const MINORITY_KNOWN_AFTER: Nanos = Nanos::from_millis(10_000);
+/// Every waiting refund is tried again within this time.
+const LAST_RETRY: Nanos = Nanos::from_millis(5_000);
 
 /// The recent events that can keep charges from their owner.
 #[derive(Debug, Default)]
 pub(crate) struct Outages {
-    /// When a member last went down without leaving.
+    /// When a member last went down without leaving, or returned from that.
     last_failure_at: AtomicU64,
     /// When this process last resumed from a pause in which peers could fail over.
     last_pause_at: AtomicU64,
-}
-
-impl LocalNode {
-    /// Adjusts a counter that this node decides. Returns false, with nothing changed, if the sender must try again:
-    /// the slot is closed, or the charge to undo is not here and may still arrive.
-    pub(crate) fn try_adjust(&self, now: Nanos, view: &View, adjustment: &Adjustment) -> bool {
-        let Adjustment { ask, change } = adjustment;
-        let is_refund = !matches!(change, Change::Charge | Change::Failure | Change::Reset);
-        // Just after a partition, this node still decides slots whose owners have had the counters all along.
-        let owner = view.placement.owner(ask.key.slot());
-        let has_other_owner = owner.is_some() && owner != view.own;
-        // A refund without a receipt does not wait for the token, because it would take later charges.
-        let lacks_token =
-            *change != Change::Refund && !self.degradation.tokens.is_unmarked(ask.key.slot());
-        // A rollback that is tied to one process is sent only to the process that made the charge.
-        let may_lack_charge = ((has_other_owner || lacks_token) && adjustment.suits_any_owner())
-            || (self.pause.was_recently_paused(now) && !view.members.is_empty())
-            || self.may_regain_charge(now, adjustment);
-        let is_applied = match is_refund && may_lack_charge {
-            true => self.store.refund_if_charged(now, ask, *change, Slots::Open),
-            false => self.store.adjust_if_open(now, ask, *change),
-        };
-        // Without a receipt, missing units look the same as units that were never charged.
-        if !is_applied
-            && *change == Change::Refund
-            && self.slot_states.holds(ask.key.slot())
-            && self.outages.may_be_unreplicated(now, adjustment)
-        {
-            self.backlog.record_waiting_refund(now);
-        }
-        self.activity.mark_counter_changed();
-        is_applied
-    }
-
-    /// Whether the key's owner may lack the charge that an adjustment undoes, and a restore or a returning node would
-    /// bring it back.
-    pub(crate) fn may_regain_charge(&self, now: Nanos, adjustment: &Adjustment) -> bool {
-        let ask = &adjustment.ask;
-        let is_missing = self.degradation.awaits_saved_counts(&ask.rule)
-            || self.degradation.awaits_missing_node(now, ask);
-        (is_missing && adjustment.suits_any_owner())
-            || self.outages.may_be_unreplicated(now, adjustment)
-    }
+    is_member_absent: AtomicBool,
+    /// When a counter last changed on this node.
+    last_change_at: AtomicU64,
+    /// Whether this node was busy when it last lost the majority, and has yet to report that.
+    was_cut_off_under_load: AtomicBool,
 }
 
 impl Outages {
@@ -78,10 +45,12 @@ impl Outages {
         now: Nanos,
         Adjustment { ask, change }: &Adjustment,
     ) -> bool {
-        let since = |at: &AtomicU64| now.saturating_sub(Nanos::new(at.load(Ordering::Relaxed)));
         let longest_wait = match (change, ask.rule.algorithm) {
             // A permit has a number, so only one from before the failure can be missing.
             (Change::GiveBack { age, .. }, Algorithm::Concurrency(_)) => MINORITY_TIMEOUT.min(*age),
+            (Change::GiveBack { .. } | Change::RefundOf { .. }, _) if self.is_member_absent() => {
+                MINORITY_TIMEOUT
+            }
             (Change::GiveBack { age, .. } | Change::RefundOf { age }, _) => {
                 (*age).clamp(SHORT_REFUND_WAIT, MINORITY_TIMEOUT)
             }
@@ -89,7 +58,38 @@ impl Outages {
             (Change::Refund, _) => SHORT_REFUND_WAIT,
             (Change::Charge | Change::Failure | Change::Reset, _) => return false,
         };
-        since(&self.last_failure_at) < longest_wait || since(&self.last_pause_at) < REPORT_WAIT
+        since(&self.last_failure_at, now) < longest_wait
+            || since(&self.last_pause_at, now) < REPORT_WAIT
+    }
+
+    /// Whether the longest wait has just ended, although a member is still absent.
+    pub(crate) fn has_just_given_up(&self, now: Nanos) -> bool {
+        let last_retries = MINORITY_TIMEOUT..MINORITY_TIMEOUT.saturating_add(LAST_RETRY);
+        self.is_member_absent() && last_retries.contains(&since(&self.last_failure_at, now))
+    }
+
+    pub(crate) fn is_member_absent(&self) -> bool {
+        self.is_member_absent.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_member_absent(&self, is_absent: bool) {
+        self.is_member_absent.store(is_absent, Ordering::Relaxed);
+    }
+
+    pub(crate) fn record_change(&self, now: Nanos) {
+        self.last_change_at.store(now.as_nanos(), Ordering::Relaxed);
+    }
+
+    pub(crate) fn record_minority(&self, now: Nanos) {
+        let is_busy = since(&self.last_change_at, now) < MINORITY_KNOWN_AFTER;
+        self.was_cut_off_under_load
+            .store(is_busy, Ordering::Relaxed);
+    }
+
+    /// Whether a split that has now healed began while requests were in flight. One whose response
+    /// was lost has counted on both sides. No node can tell which, if any. True once per split.
+    pub(crate) fn take_split_under_load(&self) -> bool {
+        self.was_cut_off_under_load.swap(false, Ordering::Relaxed)
     }
 
     pub(crate) fn record_pause(&self, now: Nanos) {
@@ -120,6 +120,10 @@ impl Degradation {
             && (self.is_former_member_down() || !self.is_restore_in_progress());
         is_on_missing_disk || self.has_lost_counts(now, ask)
     }
+}
+
+fn since(event: &AtomicU64, now: Nanos) -> Nanos {
+    now.saturating_sub(Nanos::new(event.load(Ordering::Relaxed)))
 }
 
 /// Whether a refund without a receipt finds too few units even in a healthy cluster: it resets its key, or a bucket

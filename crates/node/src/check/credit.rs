@@ -227,7 +227,7 @@ impl Credit {
     }
 
     /// Sends what a key owes, if anything. A request that the caller sends to the owner next arrives after it.
-    fn charge(self: &Arc<Self>, key: KeyHash) {
+    pub(crate) fn charge(self: &Arc<Self>, key: KeyHash) {
         if !self.accounts.owes(key) {
             return;
         }
@@ -277,7 +277,7 @@ impl Credit {
         let expires = now.saturating_add(charge.lifetime());
         let envelope = AdjustmentEnvelope::for_any_owner(charge, expires);
         let room = match owner {
-            Some(link) => match link.queue_adjustment(now, envelope, Some(room)) {
+            Some(link) => match link.queue_adjustment(now, Stop::Owner, envelope, Some(room)) {
                 Ok(sequence) => return Some((link, sequence)),
                 Err(AdjustmentRejected(room)) => room?,
             },

@@ -213,10 +213,14 @@ impl Link {
             let was_relayed = decider
                 .as_ref()
                 .is_some_and(|it| it.node != self.peer.as_str());
-            if was_relayed || self.queue_adjustment(now, envelope, None).is_err() {
+            if was_relayed
+                || self
+                    .queue_adjustment(now, Stop::Owner, envelope, None)
+                    .is_err()
+            {
                 self.backlog.put(
                     None,
-                    RoutedAdjustment::new(now, Stop::of(&envelope), envelope),
+                    RoutedAdjustment::new(now, Stop::Store(charged_by), envelope),
                 );
             }
         }

@@ -19,13 +19,16 @@ use tollgate_wire::{
 use tracing::debug;
 
 use super::{Link, session::FrameId};
-use crate::{adjustments::backlog::BacklogRoom, clock::Clock as _};
+use crate::{
+    adjustments::backlog::{BacklogRoom, Stop},
+    clock::Clock as _,
+};
 
 /// The adjustments that one peer has not acknowledged yet.
 #[derive(Debug)]
 pub(super) struct Adjustments {
-    /// Holds each adjustment with its reservation, if any.
-    pub(super) unacked: AdjustmentQueue<Option<BacklogRoom>>,
+    /// Holds each adjustment with the stop that the peer stands for, and its reservation, if any.
+    pub(super) unacked: AdjustmentQueue<(Stop, Option<BacklogRoom>)>,
     /// The latest [`ADJUSTMENT_WINDOW`] sequence numbers that the peer has rejected.
     rejected: BTreeSet<u64>,
     /// Once the peer has left the cluster, new adjustments are rejected.
@@ -60,6 +63,7 @@ impl Link {
     pub(crate) fn queue_adjustment(
         &self,
         now: Nanos,
+        stop: Stop,
         envelope: AdjustmentEnvelope,
         reservation: Option<BacklogRoom>,
     ) -> Result<u64, AdjustmentRejected> {
@@ -73,8 +77,9 @@ impl Link {
         }
         let pushed = adjustments
             .unacked
-            .push_until(expires, adjustment, reservation);
-        let sequence = pushed.map_err(|QueueFull(reservation)| AdjustmentRejected(reservation))?;
+            .push_until(expires, adjustment, (stop, reservation));
+        let sequence =
+            pushed.map_err(|QueueFull((_, reservation))| AdjustmentRejected(reservation))?;
         // An unusable link may still deliver frames, and lose only the replies. The peer would then apply the
         // adjustment unacknowledged, and the key's next owner would apply it again. So it waits for a usable link.
         let should_send = self.is_usable();

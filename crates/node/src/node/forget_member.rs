@@ -1,7 +1,8 @@
 //! Lets an operator make the cluster *forget* a node that is gone for good, so that the survivors regain a majority.
 //!
-//! A node can be forgotten if some member misses its vote, or if the cluster warns that it is down. A silent seed
-//! has no known id, so it is forgotten by its host or address.
+//! A node can be forgotten if some member misses its vote, if the cluster warns that it is down, or
+//! if a restore awaits its saved counters. A silent seed has no known id, so it is forgotten by its
+//! host or address.
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
@@ -52,7 +53,8 @@ impl Node {
             return Err(ForgetError::StillMember);
         }
         let is_down = self.down_members().ages(self.now()).any(|it| it.0 == id);
-        if !is_down && !self.missing_voters(&routes.view).contains(id) {
+        let is_awaited = self.awaited_members().contains(id);
+        if !is_down && !is_awaited && !self.missing_voters(&routes.view).contains(id) {
             return Err(ForgetError::NotMissing);
         }
         warn!(node_id = %id, "an operator made the cluster forget a member");
@@ -63,6 +65,17 @@ impl Node {
         self.statuses.voters_to_forget.push(status.forgotten);
         self.local.activity.wake();
         Ok(())
+    }
+
+    /// The former members that are not running, and whose saved counters this node still expects.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn awaited_members(&self) -> Vec<NodeId> {
+        let view = self.view();
+        let awaited = self.persister.iter().flat_map(|it| it.awaited_members());
+        awaited
+            .filter(|id| view.member(id).is_none() && *id != view.identity.node)
+            .collect()
     }
 
     /// The members that went down without leaving.

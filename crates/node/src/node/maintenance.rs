@@ -121,6 +121,9 @@ impl Maintenance {
             node.replication.review_unreported();
         }
         let has_counter_changed = node.local.activity.take_counter_changed();
+        if has_counter_changed {
+            node.local.outages.record_change(now);
+        }
         let mut has_work_left = false;
         if let Some(persister) = &node.persister {
             persister.advance(now, &node.view());

@@ -18,6 +18,7 @@ use tollgate_wire::{
 use tracing::{info, warn};
 
 use crate::{
+    absences::gone_without_leaving,
     adjustments::backlog::AdjustmentBacklog,
     clock::Clock as _,
     link::{self, Dialler, Link, LinkContext},
@@ -98,11 +99,22 @@ impl Router {
         );
         losses.iter().for_each(log_loss);
         lost_slots.merge(now, losses.clone(), view);
+        self.statuses
+            .absences
+            .record(now, gone_without_leaving(&old_routes.view, view));
+        let has_returned = self
+            .statuses
+            .has_member_returned(now, &old_routes.view, view);
         if self
             .statuses
             .track_down_members(now, &old_routes.view, view)
+            || has_returned
         {
             local.outages.record_failure(now);
+        }
+        if has_returned && local.outages.take_split_under_load() {
+            let message = "a check or an adjustment may count twice: a split began under load";
+            local.backlog.record_loss(now, message);
         }
         let has_new_identity = self.statuses.handle_view(view);
         if has_new_identity || !losses.is_empty() {

@@ -26,12 +26,7 @@
 use std::sync::Arc;
 
 use tollgate_limit::{ClusterState, Nanos};
-use tollgate_wire::{
-    identity::{Identity, Phase},
-    limit_ids,
-    peer::Absence,
-    replica::EXCLUSIVE_VERSION,
-};
+use tollgate_wire::{identity::Phase, limit_ids, replica::EXCLUSIVE_VERSION};
 
 use super::Node;
 use crate::{absences::AbsentNodes, owner::LocalNode, view::View};
@@ -93,7 +88,7 @@ impl ClusterStateTracker {
         state
     }
 
-    /// Records new absences, ends those that are over, and returns what kind of nodes remain absent.
+    /// Ends the absences that are over, and returns what kind of nodes remain absent.
     fn update_absences(
         &mut self,
         node: &Node,
@@ -110,7 +105,6 @@ impl ClusterStateTracker {
             && !Arc::ptr_eq(&before, view)
         {
             self.changed_at = now;
-            absences.record(now, gone_without_leaving(&before, view));
             // A nearly full store has presumed that the nodes absent so far have stopped. `absences.update` must know
             // that, so that it can warn of lost counts if one of those nodes is back in this view.
             if node.local.store.take_forced_continuation() {
@@ -118,6 +112,9 @@ impl ClusterStateTracker {
             }
         }
         let still_absent = absences.update(now, view);
+        node.local
+            .outages
+            .set_member_absent(still_absent != AbsentNodes::None);
         if !is_minority {
             self.minority_since = None;
         } else {
@@ -125,16 +122,6 @@ impl ClusterStateTracker {
         }
         still_absent
     }
-}
-
-fn gone_without_leaving(before: &View, after: &View) -> impl Iterator<Item = Absence> {
-    let is_absent = |it: &&Identity| after.peer(&it.node).is_none() && it.phase != Phase::Leaving;
-    before.members.iter().filter(is_absent).map(|member| {
-        let age = Nanos::ZERO;
-        let mut absence = Absence::new(member.node.clone(), Some(member.address()), age);
-        absence.boot = Some(member.boot);
-        absence
-    })
 }
 
 /// Whether a member is joining or leaving, or counters are still on their way from a disk or between nodes.

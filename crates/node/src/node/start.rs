@@ -209,9 +209,9 @@ impl NodeSetup {
         let config = &self.config;
         let shared = self.build_shared_state(boot, &policies, &network)?;
         let adjuster = Arc::new(shared.adjuster());
-        let server = Arc::new(shared.peer_server(config, &policies, &adjuster));
         let replication = Arc::new(shared.replication_driver());
-        let checker = Arc::new(shared.checker(config, policies, &adjuster));
+        let checker = Arc::new(shared.checker(config, Arc::clone(&policies), &adjuster));
+        let server = Arc::new(shared.peer_server(config, &policies, &adjuster, &checker));
         Ok(Node {
             actions: Arc::new(Actions::new(config, &checker, &adjuster)?),
             direct_counters: Arc::new(DirectCounters::new(config, &checker, &adjuster)?),
@@ -293,9 +293,11 @@ impl SharedState {
         config: &NodeConfig,
         policies: &Policies,
         adjuster: &Adjuster,
+        checker: &Checker,
     ) -> PeerServer {
         PeerServer {
             router: Arc::downgrade(&adjuster.router),
+            credit: Arc::downgrade(checker.credit()),
             statuses: Arc::clone(&self.statuses),
             introductions: self.control.introductions(),
             local: Arc::clone(&self.local),

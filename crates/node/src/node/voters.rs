@@ -68,7 +68,7 @@ impl Voters {
         peers: impl Iterator<Item = Reachability<'a>>,
     ) {
         let view = &*routes.view;
-        self.drop_forgotten_voters(&node.statuses, view);
+        self.drop_forgotten_voters(node, view);
         self.record_member(now, &view.identity, true);
         for peer in peers {
             self.record_member(now, peer.member, peer.is_reachable);
@@ -78,7 +78,7 @@ impl Voters {
 
         let unreachable: Vec<_> = self.quorum.unreachable_voters(now).cloned().collect();
         self.prune_addresses(view, &unreachable);
-        publish_side(node, view, self.side(&node.statuses, view));
+        publish_side(node, now, view, self.side(&node.statuses, view));
         // A node that has only inherited the minority has no missing voters of its own.
         let missing = match self.quorum.is_minority() {
             true => unreachable,
@@ -93,10 +93,13 @@ impl Voters {
     }
 
     /// Drops the voters that an operator has told the cluster to forget, unless they are members again.
-    fn drop_forgotten_voters(&mut self, statuses: &StatusBoard, view: &View) {
-        for id in statuses.voters_to_forget.take() {
+    fn drop_forgotten_voters(&mut self, node: &Node, view: &View) {
+        for id in node.statuses.voters_to_forget.take() {
             if view.member(&id).is_none() {
                 self.quorum.forget(&id);
+                if let Some(persister) = &node.persister {
+                    persister.forget(&id);
+                }
             }
         }
     }
@@ -163,13 +166,16 @@ fn is_address_reused(view: &View, id: &NodeId, address: SocketAddr) -> bool {
 }
 
 /// Tells the check path which side this node is on, and logs any change.
-fn publish_side(node: &Node, view: &View, side: Side) {
+fn publish_side(node: &Node, now: Nanos, view: &View, side: Side) {
     let degradation = &node.local.degradation;
     let was_minority = degradation.is_minority();
     let is_minority = side != Side::Majority;
     if is_minority != was_minority {
         node.local
             .token_event(|tokens, _now| tokens.ownership.tokens.handle_minority(is_minority));
+    }
+    if is_minority && !was_minority {
+        node.local.outages.record_minority(now);
     }
     // A leaving node outlives its connections by a moment, and would log a false loss of the majority.
     if is_minority != was_minority && view.phase() != Phase::Leaving {

@@ -11,14 +11,18 @@
 //!   meanwhile. Node A tests for that before it sends the adjustment again.
 //!
 //! A *rollback*, which undoes one particular charge, can also go to a replica. And a refund whose charge may be in this
-//! node's fallback counters is accepted even by a non-owner, because it must not overtake the report of that charge.
+//! node's fallback counters or credit is *adopted* even by a non-owner, because it must not
+//! overtake that charge on its way to the owner.
+
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tollgate_cluster::{Acceptance, Adjustment, AdjustmentWindow, SlotState};
+use tollgate_limit::Change;
 use tollgate_wire::peer::Reply;
 
 use super::{PeerServer, check_dedup::Arrival};
-use crate::owner::LocalNode;
+use crate::{adjustments::router::AdjustmentRouter, owner::LocalNode};
 
 /// The outcomes of one sender's recent adjustments.
 #[derive(Debug, Default)]
@@ -38,8 +42,7 @@ impl AdjustmentHistory {
         let (now, number, is_late) = (arrival.now, arrival.number, arrival.is_late);
         let local = &server.local;
         let destination = Destination::of(local, adjustment);
-        let router = server.router.upgrade();
-        let adopter = router.filter(|router| router.may_undo_fallback_charge(adjustment));
+        let adopter = adopter_of(server, adjustment);
         let may_adopt = adopter.is_some();
         // Held to the end, so that a duplicate is not acknowledged before the adjustment is applied.
         let mut outcomes = self.outcomes.lock();
@@ -76,6 +79,27 @@ impl AdjustmentHistory {
         }
         Reply::Done
     }
+}
+
+/// The router, if the adjustment may undo a charge of this node that has not reached its owner.
+/// Credit is sent off first, so that the adjustment follows it.
+fn adopter_of(server: &PeerServer, adjustment: &Adjustment) -> Option<Arc<AdjustmentRouter>> {
+    let (Change::GiveBack { .. } | Change::RefundOf { .. }) = adjustment.change else {
+        return None;
+    };
+    let key = adjustment.ask.key;
+    let router = server
+        .router
+        .upgrade()
+        .filter(|_| adjustment.suits_any_owner())?;
+    let credit = server.credit.upgrade()?;
+    let has_credit = credit.accounts.has_undelivered(key);
+    if has_credit {
+        credit.charge(key);
+    }
+    let has_fallback =
+        router.fallback_counters.is_in_use() && server.local.unreported.includes(key.slot());
+    (has_credit || has_fallback).then_some(router)
 }
 
 /// The counter to which an adjustment must be applied.

@@ -24,7 +24,7 @@ use std::{collections::BTreeMap, io, sync::Arc};
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tollgate_limit::{LimitId, LimitMemory, Nanos, SlotSet, StoreStats};
+use tollgate_limit::{LimitId, LimitMemory, Nanos, NodeId, SlotSet, StoreStats};
 use tollgate_wire::{identity::Phase, peer::Absence, replica::saved::Progress};
 
 use super::{
@@ -294,6 +294,21 @@ impl Persister {
     /// Whether saved counters are being sent, so that [`advance`](Self::advance) should run again at once.
     pub(crate) fn is_sending_saved_counters(&self) -> bool {
         matches!(&self.restart.lock().stage, Stage::Recovering(recovery) if recovery.is_sending())
+    }
+
+    /// The former members whose saved counters this node still expects.
+    pub(crate) fn awaited_members(&self) -> Vec<NodeId> {
+        match &self.restart.lock().stage {
+            Stage::Recovering(recovery) => recovery.awaited().cloned().collect(),
+            Stage::Loading | Stage::Running => Vec::new(),
+        }
+    }
+
+    /// Stops expecting the saved counters of a former member.
+    pub(crate) fn forget(&self, id: &NodeId) {
+        if let Stage::Recovering(recovery) = &mut self.restart.lock().stage {
+            recovery.forget(id);
+        }
     }
 
     /// Returns, only once, the members that had not sent their saved counters when the recovery stopped waiting.

@@ -4,7 +4,7 @@
 //! Afterwards it waits for the *missing* members, which stopped too and have yet to send theirs (`missing_nodes`).
 //! [`Stage`] lists the stages; responses are degraded until the last one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tollgate_cluster::Placement;
 use tollgate_limit::{Nanos, NodeId, SHARD_COUNT, SLOT_COUNT, SlotSet};
@@ -31,6 +31,8 @@ pub(super) struct Recovery {
     started_at: Nanos,
     /// The members before the restart; `None` if the log on disk does not list them.
     former: Option<FormerCluster>,
+    /// The former members that an operator has declared gone for good.
+    forgotten: BTreeSet<NodeId>,
     queue: RestoreQueue,
     is_log_empty: bool,
     is_log_damaged: bool,
@@ -79,6 +81,7 @@ impl Recovery {
             stage: Stage::AwaitingStatuses { active_since: None },
             started_at: now,
             former,
+            forgotten: BTreeSet::new(),
             queue: RestoreQueue::new(&replay.slots, series_count),
             is_log_empty: stopped_at_ms == 0,
             is_log_damaged: replay.is_damaged,
@@ -112,12 +115,15 @@ impl Recovery {
         }
         if self.stage == Stage::AwaitingMissing {
             let (former, waited) = (self.former.as_ref(), now.saturating_sub(self.started_at));
-            if missing_nodes::is_wait_over(
-                former,
-                self.is_log_damaged,
-                waited,
-                &input.peer_statuses,
-            ) {
+            let are_all_forgotten = !self.forgotten.is_empty() && self.awaited().next().is_none();
+            if are_all_forgotten
+                || missing_nodes::is_wait_over(
+                    former,
+                    self.is_log_damaged,
+                    waited,
+                    &input.peer_statuses,
+                )
+            {
                 self.stage = Stage::Complete;
             }
         }
@@ -216,9 +222,22 @@ impl Recovery {
         self.stage == Stage::Complete
     }
 
+    /// The former members whose saved counters this node still expects.
+    pub(super) fn awaited(&self) -> impl Iterator<Item = &NodeId> {
+        let missing = self.former.iter().flat_map(FormerCluster::missing);
+        missing
+            .map(|it| &it.node)
+            .filter(|id| !self.is_complete() && !self.forgotten.contains(id))
+    }
+
+    pub(super) fn forget(&mut self, id: &NodeId) {
+        if self.awaited().any(|it| it == id) {
+            self.forgotten.insert(id.clone());
+        }
+    }
+
     pub(super) fn awaits_stopped_member(&self, view: &View) -> bool {
-        let mut missing = self.former.iter().flat_map(FormerCluster::missing);
-        !self.is_complete() && missing.any(|it| view.member(&it.node).is_none())
+        self.awaited().any(|id| view.member(id).is_none())
     }
 
     pub(super) fn may_delete_log(&self, now: Nanos) -> bool {

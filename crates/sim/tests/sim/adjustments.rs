@@ -320,6 +320,9 @@ fn the_refund_of_a_fallback_is_reported_as_lost_only_if_its_node_has_not_left() 
                 .unwrap();
             sleep(Duration::from_secs(if has_left { 2 } else { 20 })).await;
             assert_eq!(cluster.used(OTHER, "user", &user).await, 0);
+            // An absent node may still return with the charge.
+            assert_eq!(other.lost_adjustments().0, 0);
+            sleep(Duration::from_secs(285)).await;
             assert_eq!(other.lost_adjustments().0, u64::from(!has_left));
         });
     }

@@ -3,6 +3,8 @@
 //! A job reserves units or takes a permit at one random node. Later it settles, refunds or releases at another, as a
 //! client behind a load balancer does. The stalled node takes calls too, which wait for it.
 
+mod wide;
+
 use std::{
     collections::BTreeMap,
     ops::Range,
@@ -17,7 +19,7 @@ use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use tokio::{
     runtime::Handle,
     task::JoinSet,
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 use tollgate_cluster::Cause;
 use tollgate_limit::{
@@ -55,7 +57,7 @@ fn a_stall_leaves_every_counter_exact() {
 fn calls_that_waited_through_a_stall_are_settled_and_released_at_another_node() {
     for stall_ms in [1_500, 2_000, 7_000] {
         let run = Simulation::run_with_process(stall_ms, async |simulation, process| {
-            let (rig, entries) = start(simulation, process, 3, 3).await;
+            let (rig, entries) = start(rig(simulation, limits()), process, 3, 3).await;
             let jobs = (0..60).flat_map(|key| {
                 let job = |limit: &str, reserved, actual| Job {
                     counter: Counter {
@@ -76,25 +78,30 @@ fn calls_that_waited_through_a_stall_are_settled_and_released_at_another_node() 
                     job("permit", 1, 0),
                 ]
             });
-            let audit = audit(&rig, process, &entries, stall_ms, jobs.collect()).await;
+            let stall = Fault::Stall(process, Duration::from_millis(stall_ms));
+            let audit = audit(&rig, &entries, stall, jobs.collect()).await;
             let by_fallback = entries[2].node.degraded_decisions(Cause::Fallback);
             assert!(by_fallback > 0 || stall_ms == 7_000);
             audit
         });
         let audit = run.unwrap().output;
         assert_eq!((audit.wrong_bill, audit.wrong_counters), (None, vec![]));
-        assert!(!audit.has_warned);
+        assert!(!audit.has_warned && audit.refused == 0);
     }
 }
 
 /// `LEDGER_SEEDS=17..18` repeats one seed.
 #[test]
 #[ignore = "long tier"]
-#[expect(clippy::disallowed_methods, reason = "it only selects the seeds")]
 fn five_hundred_stalls_leave_no_counter_wrong_in_silence() {
-    let seeds = std::env::var("LEDGER_SEEDS").unwrap_or_else(|_| "0..500".to_owned());
+    assert_ledgers(chosen_seeds("0..500"));
+}
+
+#[expect(clippy::disallowed_methods, reason = "it only selects the seeds")]
+fn chosen_seeds(default: &str) -> Range<u64> {
+    let seeds = std::env::var("LEDGER_SEEDS").unwrap_or_else(|_| default.to_owned());
     let (first, end) = seeds.split_once("..").unwrap();
-    assert_ledgers(first.parse().unwrap()..end.parse().unwrap());
+    first.parse().unwrap()..end.parse().unwrap()
 }
 
 #[expect(clippy::print_stdout, reason = "the long tier shows its figures")]
@@ -103,10 +110,9 @@ fn assert_ledgers(seeds: Range<u64>) {
     for seed in seeds.clone() {
         let audit = Simulation::run_with_process(seed, run).unwrap().output;
         warned += u64::from(audit.has_warned);
-        assert_eq!(audit.wrong_bill, None, "seed {seed}");
+        assert_eq!((audit.wrong_bill, audit.refused), (None, 0), "seed {seed}");
         if !audit.wrong_counters.is_empty() {
-            let (stall, wrong) = (audit.stall, audit.wrong_counters);
-            println!("seed {seed}, stall of {stall:?}: {wrong:?}");
+            println!("seed {seed}, {}: {:?}", audit.fault, audit.wrong_counters);
             inexact += 1;
             silent += u64::from(!audit.has_warned);
         }
@@ -116,8 +122,39 @@ fn assert_ledgers(seeds: Range<u64>) {
     assert!(inexact * 100 <= seeds.end - seeds.start);
 }
 
+#[derive(Clone, Copy)]
+enum Fault<'a> {
+    Stall(&'a Process, Duration),
+    /// Cuts this many of the first nodes off from the others. Clients reach both sides.
+    Split(u8, Duration),
+}
+
+impl Fault<'_> {
+    /// Returns a description once the fault has ended.
+    async fn inject(self, rig: &Rig) -> String {
+        match self {
+            Self::Stall(process, length) => {
+                process.stall(length).await;
+                format!("stall of {length:?}")
+            }
+            Self::Split(minority, length) => {
+                for (other, _) in &rig.nodes()[minority.into()..] {
+                    for seat in (1..=minority).map(Seat) {
+                        rig.network().block_both(seat.address(), other.address());
+                    }
+                }
+                sleep(length).await;
+                rig.network().heal_all();
+                format!("split of {length:?}")
+            }
+        }
+    }
+}
+
 struct Audit {
-    stall: Duration,
+    fault: String,
+    /// The jobs whose check was refused.
+    refused: usize,
     wrong_bill: Option<String>,
     wrong_counters: Vec<String>,
     has_warned: bool,
@@ -127,7 +164,7 @@ async fn run(simulation: &Simulation, process: &Process) -> Audit {
     let mut random = StdRng::seed_from_u64(simulation.seed_of_part(0));
     let size = if random.random_ratio(1, 4) { 5 } else { 3 };
     let stalled = random.random_range(1..=size);
-    let (rig, entries) = start(simulation, process, size, stalled).await;
+    let (rig, entries) = start(rig(simulation, limits()), process, size, stalled).await;
     // Half of the stalls end around the time at which the node is declared down.
     let longest = if random.random() { 4_000 } else { 15_000 };
     let stall_ms = random.random_range(100..=longest);
@@ -136,17 +173,13 @@ async fn run(simulation: &Simulation, process: &Process) -> Audit {
         let limits = if number < JOBS { limits } else { short };
         Job::draw(&mut random, limits, &entries, stall_ms)
     });
-    audit(&rig, process, &entries, stall_ms, jobs.collect()).await
+    let stall = Fault::Stall(process, Duration::from_millis(stall_ms));
+    audit(&rig, &entries, stall, jobs.collect()).await
 }
 
-/// Runs the jobs around a stall of `process`.
-async fn audit(
-    rig: &Rig,
-    process: &Process,
-    entries: &[Entry],
-    stall_ms: u64,
-    jobs: Vec<Job>,
-) -> Audit {
+/// Runs the jobs around a fault.
+async fn audit(rig: &Rig, entries: &[Entry], fault: Fault<'_>, jobs: Vec<Job>) -> Audit {
+    let started = Instant::now();
     let bill = Arc::new(Bill::default());
     for Entry { node, .. } in entries {
         node.enable_events(bill.clone(), Box::new(String::new));
@@ -154,53 +187,56 @@ async fn audit(
     let jobs = JoinSet::from_iter(jobs.into_iter().map(|job| job.run(Arc::clone(&bill))));
 
     sleep(Duration::from_millis(STALL_AT_MS)).await;
-    let stall = Duration::from_millis(stall_ms);
-    process.stall(stall).await;
-    let mut ledger = BTreeMap::<_, u64>::new();
+    let fault = fault.inject(rig).await;
+    let (mut ledger, mut refused) = (BTreeMap::<_, Vec<u64>>::new(), 0);
     for (counter, units) in jobs.join_all().await {
-        *ledger.entry(counter).or_default() += units;
+        refused += usize::from(units.is_none());
+        ledger.entry(counter).or_default().extend(units);
     }
     sleep(RECOVERY).await;
 
     let reader = Seat(if entries[0].can_stall { 2 } else { 1 });
     let mut wrong_counters = Vec::new();
-    let metered = ledger
-        .iter()
-        .filter(|(counter, _)| counter.limit != "permit");
-    let owed: u64 = metered.map(|(_, units)| units).sum();
+    let metered = ledger.iter().filter(|(counter, _)| !counter.is_permit());
+    let owed: u64 = metered.flat_map(|(_, units)| units).sum();
     let is_exact = bill.units.load(Relaxed) == owed.cast_signed();
     let wrong_bill = (!is_exact || bill.pending.load(Relaxed) != 0)
         .then(|| format!("{bill:?}, not {owed} units"));
     ledger.retain(|counter, _| !counter.expires());
-    for (Counter { limit, value }, expected) in ledger {
+    for (Counter { limit, value }, jobs) in ledger {
+        let expected: u64 = jobs.iter().sum();
         let used = rig.read(reader, &limit, &value).await.unwrap().used;
         // A bucket keeps the fraction of a unit that may have drained before a refund, and a reading rounds it up.
         let rounding = u64::from(matches!(&*limit, "token" | "leaky"));
-        if !(expected..=expected + rounding).contains(&used) {
+        // This bucket drains a unit a second on each side of a split. Each refund may leave what
+        // can have drained.
+        let drained = u64::from(limit == "draining") * 2 * started.elapsed().as_secs();
+        let most = expected + rounding + drained * jobs.len() as u64;
+        if !(expected.saturating_sub(drained)..=most).contains(&used) {
             wrong_counters.push(format!("{limit}/{value} has {used}, not {expected}"));
         }
     }
     let has_warned = entries.iter().any(|it| it.node.lost_adjustments().0 > 0);
     Audit {
-        stall,
+        fault,
+        refused,
         wrong_bill,
         wrong_counters,
         has_warned,
     }
 }
 
-async fn start(
-    simulation: &Simulation,
-    process: &Process,
-    size: u8,
-    stalled: u8,
-) -> (Rig, Vec<Entry>) {
+fn rig(simulation: &Simulation, limits: Vec<LimitSpec>) -> Rig {
     let settings = Settings {
-        limits: limits(),
+        limits,
         timeouts: Timeouts::default(),
         spans: None,
     };
-    let rig = Rig::new(simulation, settings).unwrap();
+    Rig::new(simulation, settings).unwrap()
+}
+
+/// Starts `size` nodes. The one with the number `stalled` runs in `process`.
+async fn start(rig: Rig, process: &Process, size: u8, stalled: u8) -> (Rig, Vec<Entry>) {
     let entries = Vec::from_iter((1..=size).map(|number| {
         let runtime = match number == stalled {
             true => process.handle().clone(),
@@ -292,6 +328,10 @@ struct Counter {
 }
 
 impl Counter {
+    fn is_permit(&self) -> bool {
+        self.limit.ends_with("permit")
+    }
+
     fn expires(&self) -> bool {
         self.limit.starts_with("second")
     }
@@ -319,7 +359,7 @@ impl Job {
         };
         let longest_ms = [50, 1_000, 8_000][random.random_range(..3_usize)];
         let (reserved, actual) = match random.random_range(0..6) {
-            kind if limit == "permit" => (1, u64::from(kind == 0)),
+            kind if limit.ends_with("permit") => (1, u64::from(kind == 0)),
             0 => (40, 40),
             1 => (40, 0),
             2 => (40, random.random_range(43..60)),
@@ -336,10 +376,11 @@ impl Job {
         }
     }
 
-    /// Returns the units that the acknowledged calls have left in the counter.
-    async fn run(self, bill: Arc<Bill>) -> (Counter, u64) {
+    /// Returns the units that the acknowledged calls have left in the counter, unless the check
+    /// is refused.
+    async fn run(self, bill: Arc<Bill>) -> (Counter, Option<u64>) {
         sleep(self.starts_after).await;
-        let is_permit = self.counter.limit == "permit";
+        let is_permit = self.counter.is_permit();
         let Counter { limit, value } = self.counter.clone();
         let Entry { node, runtime, .. } = self.charged_at;
         let charging = runtime.spawn(async move {
@@ -347,10 +388,11 @@ impl Job {
                 true => acquire(&node, &[(&limit, &value)]).await,
                 false => ask(&node, &[(&limit, &value)], self.reserved).await,
             };
-            assert!(decision.is_allowed(), "{decision:?}");
-            receipt(&node, &decision)
+            decision.is_allowed().then(|| receipt(&node, &decision))
         });
-        let receipt = timeout(PATIENCE, charging).await.unwrap().unwrap();
+        let Some(receipt) = timeout(PATIENCE, charging).await.unwrap().unwrap() else {
+            return (self.counter, None);
+        };
         let mut terms = ReceiptTerms::default();
         if !is_permit {
             terms
@@ -359,7 +401,7 @@ impl Job {
             bill.units.fetch_add(self.reserved.cast_signed(), Relaxed);
         }
         let action = match self.actual {
-            actual if actual == self.reserved => return (self.counter, actual),
+            actual if actual == self.reserved => return (self.counter, Some(actual)),
             0 if is_permit => Action::Release,
             0 => Action::Refund,
             actual => settling(actual),
@@ -373,12 +415,12 @@ impl Job {
                     .await
             });
             match timeout(PATIENCE, acting).await.unwrap().unwrap() {
-                Ok(_) => return (self.counter, self.actual),
+                Ok(_) => return (self.counter, Some(self.actual)),
                 Err(ActionError::Unreachable) => {}
                 Err(ActionError::Unknown) if self.counter.expires() => break,
                 Err(error) => panic!("{error}"),
             }
         }
-        (self.counter, self.reserved)
+        (self.counter, Some(self.reserved))
     }
 }

@@ -96,6 +96,7 @@ fn a_wrong_secret_is_named() {
     let _nodes = [seed.start(&flags(&seed, "")), launch(&stranger, &seed)];
     until_status_has(&stranger, "refused by its seeds", "the same secret file");
     assert!(!status(&stranger).contains("start the remaining nodes"));
+    until_status_has(&stranger, "`refused_by_seed`", "secret and settings");
     assert_no_unmarked_excess(&[&seed, &stranger]);
 }
 

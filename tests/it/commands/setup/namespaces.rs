@@ -101,6 +101,10 @@ fn a_node_whose_address_changes_rejoins_or_says_so() {
     renumber(3, "another --advertise");
     let unmarked = check(&hosts, 21);
     assert!((1..=8 * 5).contains(&unmarked), "{unmarked}");
+    until("status names the cause", PATIENCE, || {
+        let status = hosts[2].tollgate("status").output().unwrap().stdout;
+        text(&status).contains("`address_lost`").then_some(())
+    });
 }
 
 /// A bridge, and three hosts with one secret at 192.0.2.1 to 3. Namespaces are numbered from `first`.

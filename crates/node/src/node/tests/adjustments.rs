@@ -14,7 +14,7 @@ use tollgate_limit::{
 
 use super::cluster::{Cluster, await_that, key_of, limit};
 use crate::{
-    adjustments::backlog::MAX_WAITING,
+    adjustments::backlog::{MAX_WAITING, Stop},
     clock::Clock as _,
     gossip::tests::{capture_log, log_lines},
     node::Node,
@@ -304,7 +304,8 @@ async fn an_adjustment_sent_to_the_wrong_node_reaches_the_owner_once() {
             expires: Nanos::MAX,
             boot: None,
         };
-        link.queue_adjustment(entry.now(), change, None).unwrap()
+        link.queue_adjustment(entry.now(), Stop::Owner, change, None)
+            .unwrap()
     };
     let mut sent = Vec::new();
     for _ in 0..50 {

@@ -8,11 +8,12 @@ use tollgate_limit::Decision;
 use tollgate_node::{Timeouts, id_of_address};
 use tollgate_sim::{
     Simulation,
-    rig::{Launch, Rig, Seat},
+    rig::{Launch, Rig, Seat, Settings},
 };
 
 use super::{SECOND, check_all, new_rig, node, spend, start, with_process};
 use crate::{
+    asking::{limit, window},
     deploys::separate,
     fleet::{PATIENCE, run},
 };
@@ -125,6 +126,93 @@ fn a_restore_waits_fifteen_seconds_for_one_missing_member() {
         sleep(10 * SECOND).await;
         assert_marks(rig, Cause::Restore).await;
         assert_ends_after(rig, 7 * SECOND).await;
+    });
+    run.unwrap();
+}
+
+#[test]
+fn a_restore_ends_when_every_awaited_member_is_forgotten() {
+    let run = Simulation::run(1, async |simulation| {
+        let rig = &new_rig(simulation);
+        rig.enable_persistence();
+        rig.start_all(5).unwrap();
+        rig.settle(PATIENCE).await.unwrap();
+        spend(rig).await;
+        sleep(5 * SECOND).await;
+        rig.leave_all().await;
+        rig.start_all(3).unwrap();
+        sleep(20 * SECOND).await;
+        let awaited = node(rig, 1).awaited_members();
+        assert_eq!(
+            Vec::from_iter(awaited.iter().map(Seat::of)),
+            [Some(Seat(4)), Some(Seat(5))]
+        );
+        for id in &awaited {
+            sleep(20 * SECOND).await;
+            assert_marks(rig, Cause::Restore).await;
+            node(rig, 2).forget_member(id).unwrap();
+        }
+        assert_ends_after(rig, 2 * SECOND).await;
+    });
+    run.unwrap();
+}
+
+#[test]
+fn two_short_stalls_mark_for_starvation() {
+    with_process(1, async |rig, process| {
+        let check = || process.handle().spawn(check_all(node(rig, 3), 0..100));
+        for _ in 0..3 {
+            check().await.unwrap();
+            process.stall(SECOND / 5).await;
+        }
+        check().await.unwrap();
+        assert_named(rig, Cause::Starvation);
+        assert_ends_after(rig, 6 * SECOND).await;
+    });
+}
+
+#[test]
+fn a_standby_marks_for_an_owner_that_responds_late() {
+    with_process(1, async |rig, process| {
+        for _ in 0..2 {
+            tokio::join!(process.stall(SECOND / 3), check_all(node(rig, 1), 0..100));
+            sleep(SECOND).await;
+        }
+        assert_named(rig, Cause::OwnerRunning);
+        assert_ends_after(rig, SECOND).await;
+    });
+}
+
+#[test]
+fn a_new_owner_marks_while_the_previous_one_is_stalled() {
+    with_process(1, async |rig, process| {
+        let newcomer = rig.start(Seat(4)).unwrap();
+        let mut views = newcomer.view_changes();
+        views.wait_for(|view| view.own.is_some()).await.unwrap();
+        let checking = async {
+            sleep(SECOND / 2).await;
+            check_all(newcomer, 0..100).await
+        };
+        tokio::join!(process.stall(SECOND), checking);
+        assert_named(rig, Cause::OverdueHandoff);
+        assert_ends_after(rig, 6 * SECOND).await;
+    });
+}
+
+#[test]
+fn a_standby_marks_a_window_that_is_too_short_to_replicate() {
+    let run = Simulation::run(1, async |simulation| {
+        let settings = Settings {
+            limits: vec![limit("user", 10, window(SECOND.into()))],
+            timeouts: Timeouts::adaptive(),
+            spans: None,
+        };
+        let rig = &Rig::new(simulation, settings).unwrap();
+        rig.start_all(3).unwrap();
+        rig.settle(PATIENCE).await.unwrap();
+        rig.crash(Seat(3));
+        assert_marks(rig, Cause::IncompleteReplica).await;
+        assert_ends_after(rig, 10 * SECOND).await;
     });
     run.unwrap();
 }

@@ -137,6 +137,57 @@ fn another_node_settles_and_releases_what_a_fallback_has_charged() {
 
 #[test]
 #[ignore = "long tier"]
+fn what_a_fallback_admits_beyond_the_limit_is_given_back() {
+    let policies = r#"limit = [
+{ policy = "fixed", name = "units", key = ["k"], fallback = "allow", algorithm = "fixed-window", limit = 2, window = "30d" },
+{ policy = "log", name = "units", key = ["k"], fallback = "allow", algorithm = "sliding-log", limit = 2, window = "1h" },
+{ policy = "permit", name = "units", key = ["k"], fallback = "allow", algorithm = "concurrency", limit = 2, ttl = "1h" },
+]"#;
+    let cluster = Dev::start(&DevOptions {
+        policies,
+        ..OPTIONS
+    });
+    let node = &mut cluster.node(0);
+    let counters = ["fixed", "log", "permit"].map(|policy| {
+        let all = owned_by_n3(node, policy, 30).into_iter();
+        Vec::from_iter(all.filter(|it| it.read(node)["standby"] == "n2").take(2))
+    });
+    let counters = counters.concat();
+    assert_eq!(counters.len(), 6);
+    signal(&cluster, &[1, STALLED], Signal::Stop);
+    let six_each = counters.iter().flat_map(|it| [it; 6]);
+    let admissions = Vec::from_iter(six_each.map(|it| it.reserve(node, 1)));
+    signal(&cluster, &[1, STALLED], Signal::Continue);
+    until_settled(&cluster, &NODES);
+    for (number, admission) in admissions.iter().enumerate() {
+        finish(&mut cluster.node(number % 3), admission, 0);
+    }
+    assert_all_have(&cluster, counters, 0);
+}
+
+#[test]
+#[ignore = "long tier"]
+fn a_quick_refund_at_another_node_follows_its_credit() {
+    let policies = r#"limit = [{ name = "units", key = ["k"], tolerance = 0.1, algorithm = "fixed-window", limit = 100000, window = "30d" }]"#;
+    let cluster = Dev::start(&DevOptions {
+        policies,
+        ..OPTIONS
+    });
+    let [entry, other] = &mut [0, 1].map(|number| cluster.node(number));
+    let counters = owned_by_n3(entry, "default", 5);
+    let (mut cycle, mut on_credit) = (counters.iter().cycle(), 0);
+    until("sixty checks on credit", AGREE, || {
+        let body = json!({"attributes": {"k": cycle.next()?.key}});
+        let admission = entry.post("/v1/check", body.to_string()).unwrap();
+        on_credit += usize::from(admission.limit()["decided_by"] == "cached");
+        finish(other, &admission, 0);
+        (on_credit == 60).then_some(())
+    });
+    assert_all_have(&cluster, counters, 0);
+}
+
+#[test]
+#[ignore = "long tier"]
 fn a_fallback_counter_swallows_no_settlement() {
     let cluster = Dev::start(&OPTIONS);
     let node = &mut cluster.node(STALLED);
