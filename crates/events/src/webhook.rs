@@ -102,15 +102,16 @@ impl Webhook {
     }
 
     /// Delivers events as they arrive, and for a short time after `stop`.
-    pub(super) async fn run(&self, events: &Events, stop: oneshot::Receiver<()>) {
+    pub(super) async fn run(&self, events: &Events, mut stop: oneshot::Receiver<()>) {
         let mut delivery = Delivery {
             unsent: VecDeque::new(),
             max_body_bytes: MAX_BODY_BYTES,
             is_gone: false,
         };
         tokio::select! {
-            _ = stop => {}
-            () = self.deliver_until_gone(events, &mut delivery) => {}
+            _ = &mut stop => {}
+            // The node stops if this task ends.
+            () = self.deliver_until_gone(events, &mut delivery) => drop(stop.await),
         }
         if delivery.is_gone {
             return;
