@@ -124,11 +124,11 @@ fn first_stop(item: &ReceiptItem, entry: BootId, is_rollback: bool, own_boot: Bo
         // A further charge or a failure does not depend on the first charge, so the owner can take
         // it at once.
         _ if !is_rollback => Stop::Owner,
+        ChargedAt::Owner if item.is_permit() => Stop::Store(decider),
         // This node's own credit is sent ahead of every adjustment.
         ChargedAt::Owner if decider == FALLBACK_BOOT && entry != own_boot => Stop::Credit(entry),
-        ChargedAt::Owner if !item.is_permit() => Stop::Owner,
         ChargedAt::Standby => Stop::Standby(decider),
-        ChargedAt::Owner | ChargedAt::Local => Stop::Store(decider),
+        ChargedAt::Owner | ChargedAt::Local => Stop::Owner,
     }
 }
 
