@@ -47,7 +47,7 @@ end
 WRK_REFUNDS = """
 local check, ids = request, {}
 function response(status, headers, body)
-  ids[#ids + 1] = body:match('"id":"([^"]+)"')
+  ids[#ids + 1] = body:match('"id":"([^"]+)","allowed"')
 end
 function request()
   local id = table.remove(ids)
