@@ -70,6 +70,7 @@ func TestSharedFailures(t *testing.T) {
 		URLs, Outcomes []string
 		Adjust         string
 		Meanwhile      bool
+		Closes         bool
 		FailClosed     bool          `json:"fail_closed"`
 		TimeoutMS      time.Duration `json:"timeout_ms"`
 		MaxWaitMS      time.Duration `json:"max_wait_ms"`
@@ -91,6 +92,9 @@ func TestSharedFailures(t *testing.T) {
 				client.Settle(ctx, must(client.Reserve(ctx, tollgate.Request{})), usage)
 			case "release":
 				client.Permit(ctx, tollgate.Request{}, func(*tollgate.Decision) error { return nil })
+			}
+			if c.Closes {
+				client.Close()
 			}
 			for _, want := range c.Outcomes {
 				got := make(chan string, 1)

@@ -60,6 +60,11 @@ func New(config Config) (*Client, error) {
 // Close stops the client's probes and closes its idle connections. Calls in progress finish, and later ones return
 // [ErrClosed].
 func (c *Client) Close() {
+	if c.transport.undelivered.Load() > 0 {
+		// No other call will follow to report them. If this one fails too, the log has each.
+		peek := call{path: "/v1/check", body: map[string]bool{"peek": true}, onLost: func() {}}
+		_, _ = c.adjuster.deliver(context.Background(), peek)
+	}
 	c.transport.close()
 }
 

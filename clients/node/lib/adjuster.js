@@ -46,6 +46,11 @@ class Adjuster {
     return false;
   }
 
+  /** Reports undelivered adjustments with a peek, for when no other call will follow. */
+  async report() {
+    await this.#deliver('/v1/check', '{"peek":true}', () => {}).catch(() => {});
+  }
+
   /** Resolves to the last response, if any. */
   async #deliver(path, body, onLost) {
     // A node that has just returned stays marked down until its next probe.

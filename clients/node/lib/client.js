@@ -124,7 +124,9 @@ class Client {
   }
 
   close() {
-    this.#own.transport.close();
+    const { transport, adjuster } = this.#own;
+    transport.close();
+    if (transport.hasUndelivered) adjuster.report().then(() => transport.close());
   }
 
   /** Decides the described HTTP request. Also returns the node's response, which is null if there was none. */

@@ -95,6 +95,10 @@ class Transport {
     return performance.now() + this.#timeoutMs + MAX_OVERTIME_MS;
   }
 
+  get hasUndelivered() {
+    return this.#undelivered > 0;
+  }
+
   countUndelivered() {
     this.#undelivered += 1;
   }

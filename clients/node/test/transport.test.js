@@ -47,6 +47,7 @@ test('the shared failure cases', { concurrency: true }, async (suite) => {
   const run = async (t, each) => {
     const client = newClient(t, each.urls, { failClosed: each.fail_closed, timeoutMs: each.timeout_ms });
     if (each.adjust) await adjust(client, each.adjust);
+    if (each.closes) client.close();
     for (const expected of each.outcomes) {
       const check = outcome(client, { maxWaitMs: each.max_wait_ms });
       while (each.meanwhile && !(await Promise.race([check, sleep(50)]))) await client.check({}, { policy: 'meanwhile' });

@@ -62,6 +62,8 @@ def test_shared_case(case, new_client, caplog):
         if "adjust" in case:
             pool.submit(adjust, client, case["adjust"]).result()
             caplog.clear()
+        if case.get("closes"):
+            pool.submit(client.close if isinstance(client, Client) else client.aclose).result()
         for expected in case["outcomes"]:
             check = pool.submit(outcome, client, max_wait=case.get("max_wait_ms", 0) / 1000 or None)
             while case.get("meanwhile") and wait([check], 0.05).not_done:

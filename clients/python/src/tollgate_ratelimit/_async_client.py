@@ -156,7 +156,10 @@ class AsyncClient:
 
     async def aclose(self) -> None:
         """Closes idle connections and stops probes. A later call connects again."""
-        self._calls.transport.close()
+        if self._calls.transport.tally.undelivered:
+            await self._driver.run_shielded(self._calls.close())
+        else:
+            self._calls.transport.close()
 
     async def __aenter__(self) -> AsyncClient:
         return self

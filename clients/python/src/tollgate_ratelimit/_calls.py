@@ -242,6 +242,15 @@ class Calls:
         while all(node.is_down for node in self.transport.nodes) and start < monotonic() < end:
             yield from pause(_BACKOFF_SECONDS[1])
 
+    def close(self) -> Operation[None]:
+        """Reports undelivered adjustments with a peek, because no other call will follow."""
+        call = Call(b"/v1/check", b'{"peek":true}', self.transport.expiry())
+        with suppress(Overloaded):
+            for node in self.transport.nodes:
+                if self.transport.tally.undelivered:
+                    yield from self._repeat_at(node, call, set())
+        self.transport.close()
+
     def _repeat_at(self, node: Node, call: Call, uses: set[bytes]) -> Operation[tuple[Node, Response] | None]:
         """Repeats an adjustment at one node. Returns its last own response."""
         declined = None

@@ -150,7 +150,7 @@ class Client:
 
     def close(self) -> None:
         """Closes idle connections and stops probes. A later call connects again."""
-        self._calls.transport.close()
+        run(self._calls.close())
 
     def __enter__(self) -> Client:
         return self
