@@ -4,6 +4,9 @@
 //! nothing to subtract, and the 8 would return with the other nodes. The owner therefore rejects such a refund, which
 //! then waits in the backlog. But the backlog is in memory, and its node may be stopped before the others return. So an
 //! action that is known to face such a wait is refused, before its receipt is used. The client can repeat it.
+//!
+//! A charger that is absent may only be behind a split, and is then the reason that the counter
+//! seems lost. Such an action is accepted and waits, because middleware would soon give up on it.
 
 use tollgate_limit::Nanos;
 use tollgate_wire::identity::Phase;
@@ -21,10 +24,16 @@ impl Adjuster {
         let (local, routes) = (&self.local, self.routes.load());
         let is_running =
             |boot| boot == local.boot || routes.view.members.iter().any(|it| it.boot == boot);
+        let may_be_cut_off = |boot| {
+            let absence = self.router.statuses.absences.age_of(now, boot);
+            absence.is_some() && !local.degradation.is_recovery_incomplete()
+        };
         updates.iter().any(|update| {
             update.first_stop != Stop::Fallback(local.boot)
                 && local.degradation.awaits_missing_node(now, &update.charge)
-                && update.charged_by.is_some_and(|boot| !is_running(boot))
+                && update
+                    .charged_by
+                    .is_some_and(|boot| !is_running(boot) && !may_be_cut_off(boot))
         })
     }
 

@@ -113,7 +113,7 @@ impl Router {
             local.outages.record_failure(now);
         }
         if has_returned && local.outages.take_split_under_load() {
-            let message = "a check or an adjustment may count twice: a split began under load";
+            let message = "a check or an adjustment may count twice: this node was cut off in use";
             local.backlog.record_loss(now, message);
         }
         let has_new_identity = self.statuses.handle_view(view);

@@ -155,6 +155,8 @@ struct Audit {
     fault: String,
     /// The jobs whose check was refused.
     refused: usize,
+    /// The calls that got 503.
+    declined: i64,
     wrong_bill: Option<String>,
     wrong_counters: Vec<String>,
     has_warned: bool,
@@ -220,6 +222,7 @@ async fn audit(rig: &Rig, entries: &[Entry], fault: Fault<'_>, jobs: Vec<Job>) -
     Audit {
         fault,
         refused,
+        declined: bill.declined.load(Relaxed),
         wrong_bill,
         wrong_counters,
         has_warned,
@@ -290,6 +293,7 @@ fn limits() -> Vec<LimitSpec> {
 struct Bill {
     units: AtomicI64,
     pending: AtomicI64,
+    declined: AtomicI64,
 }
 
 impl CorrectionObserver for Bill {
@@ -416,7 +420,7 @@ impl Job {
             });
             match timeout(PATIENCE, acting).await.unwrap().unwrap() {
                 Ok(_) => return (self.counter, Some(self.actual)),
-                Err(ActionError::Unreachable) => {}
+                Err(ActionError::Unreachable) => drop(bill.declined.fetch_add(1, Relaxed)),
                 Err(ActionError::Unknown) if self.counter.expires() => break,
                 Err(error) => panic!("{error}"),
             }

@@ -76,8 +76,21 @@ fn a_quick_refund_at_another_node_follows_its_credit() {
 #[test]
 fn permits_and_quotas_are_free_again_after_a_split() {
     for split_ms in [10_000, 90_000] {
-        assert_exact(&across_a_split(split_ms));
+        let audit = across_a_split(split_ms);
+        assert_exact(&audit);
+        assert_eq!(audit.declined, 0);
     }
+}
+
+/// The node that is cut off has no copy of a third of these counters. A 503 would leave the charge.
+#[test]
+fn the_minority_accepts_refunds_of_counters_that_it_lacks() {
+    let audit = scripted(limits(Fallback::LocalFull), 20_000, |entries| {
+        let job = |key| given_back(("fixed", key), (&entries[1], 8_000), (&entries[0], 500));
+        (0..30).map(job).collect()
+    });
+    assert_exact(&audit);
+    assert_eq!(audit.declined, 0);
 }
 
 #[test]
@@ -87,7 +100,7 @@ fn a_split_beyond_the_longest_wait_raises_the_warning() {
     assert_eq!(audit.wrong_bill, None);
 }
 
-/// More refunds cross the split than the backlog has places. A refused refund would be billed.
+/// More refunds cross the split than the backlog has places.
 #[test]
 fn refunds_that_wait_for_a_split_leave_room_for_others() {
     let audit = scripted(limits(Fallback::LocalFull), 25_000, |entries| {
@@ -101,7 +114,10 @@ fn refunds_that_wait_for_a_split_leave_room_for_others() {
         };
         (0..4_600).map(job).collect()
     });
-    assert_eq!((audit.wrong_bill, audit.has_warned), (None, true));
+    assert_eq!(
+        (audit.wrong_bill, audit.has_warned, audit.declined),
+        (None, true, 0)
+    );
 }
 
 /// 15 permits and 30 quotas are taken on one side and given back on the other, in both directions.
