@@ -49,7 +49,12 @@ enum Claim {
     First,
     /// The owner did not respond, or may be missing counts. The receipt is not marked, and the caller may retry.
     Undecided,
+    /// Undecided, but the owner may have counted it, and only its response was lost.
+    Unanswered,
 }
+
+/// A claim that falls back sooner than this was never sent.
+const SHORTEST_TIMEOUT: Nanos = Nanos::from_millis(10);
 
 /// The limits that record used receipts, one for each of [`RECEIPT_LIFETIMES`].
 #[derive(Debug)]
@@ -132,7 +137,10 @@ impl Claims {
         // The simulator injects the bug `ReceiptReusable` to test its checker.
         let is_used = !decision.is_allowed() && !NodeMutant::ReceiptReusable.is_active();
         if decision.limits.iter().any(is_fallback) {
-            Ok(Claim::Undecided)
+            Ok(match waited < SHORTEST_TIMEOUT {
+                true => Claim::Undecided,
+                false => Claim::Unanswered,
+            })
         } else if is_used {
             Err(ActionError::Used)
         } else if decision.is_degraded() {
@@ -187,14 +195,14 @@ impl UnclaimedAction {
                     .apply_all(self.timing, self.updates, self.room)
                     .await)
             }
-            Claim::Undecided if Self::may_outlast_node(&actions.adjuster) => {
+            Claim::Undecided | Claim::Unanswered if Self::may_outlast_node(&actions.adjuster) => {
                 Err(ActionError::Unreachable)
             }
-            Claim::Undecided => {
+            first @ (Claim::Undecided | Claim::Unanswered) => {
                 // A response without a reading means "pending".
                 let pending = self.updates.iter().map(|it| it.response(None)).collect();
                 self.corrections.count_pending(1);
-                crate::task::spawn_boxed(self.retry(Arc::downgrade(&actions)));
+                crate::task::spawn_boxed(self.retry(Arc::downgrade(&actions), first));
                 Ok(pending)
             }
         }
@@ -207,7 +215,7 @@ impl UnclaimedAction {
 
     /// Applies the action as soon as the receipt can be claimed. Gives up if the receipt gets too old or turns out
     /// to be used, or if the node stops.
-    async fn retry(self, actions: Weak<Actions>) {
+    async fn retry(self, actions: Weak<Actions>, first: Claim) {
         let mut found_used = 0;
         loop {
             tokio::time::sleep(CLAIM_RETRY_INTERVAL).await;
@@ -238,8 +246,12 @@ impl UnclaimedAction {
                     drop(applied.await);
                     return;
                 }
-                Ok(Claim::Undecided) => found_used = 0,
+                Ok(Claim::Undecided | Claim::Unanswered) => found_used = 0,
                 Err(ActionError::Used) if found_used < MAX_FOUND_USED => found_used += 1,
+                Err(ActionError::Used) if matches!(first, Claim::Unanswered) => {
+                    let message = "dropped a pending action: its receipt is marked as used, perhaps by itself";
+                    return self.give_up(&actions, now, message);
+                }
                 // Another call with this receipt has taken effect, as when a client repeats one at a second node.
                 Err(ActionError::Used) => {
                     self.corrections.count_pending(-1);

@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use tollgate_cluster::{Adjustment, AdjustmentEnvelope, MINORITY_TIMEOUT, SlotState};
 use tollgate_limit::{Algorithm, Change, Charge, Nanos};
-use tollgate_wire::identity::{BootId, Phase};
+use tollgate_wire::identity::{BootId, Identity, Phase};
 use tracing::debug;
 
 use super::backlog::{BacklogRoom, CHARGE_MISSING, RoutedAdjustment, Stop};
@@ -29,8 +29,9 @@ use crate::{
 
 /// How long an adjustment waits for an unresponsive charger, before it goes to the owner instead.
 ///
-/// Gossip normally removes a crashed node sooner. A charger that is still a member after this time is probably alive,
-/// and only cut off from this node. It should therefore have reported its charges to the owner.
+/// Gossip normally removes a crashed node sooner. A charger that is still a member after this time
+/// is probably alive, and only cut off from this node. It should therefore have reported its
+/// charges to the owner.
 const CHARGER_TIMEOUT: Nanos = Nanos::from_millis(8_000);
 /// All members learn within this time that another has joined or vanished.
 const NEWS_DELAY: Nanos = Nanos::from_millis(1_000);
@@ -51,7 +52,8 @@ pub(crate) struct AdjustmentRouter {
 pub(crate) enum Delivery<'a> {
     /// This node has applied it as the owner, or the charge to undo has expired.
     Done,
-    /// The link has taken it under this sequence number, and resends it until the peer acknowledges it.
+    /// The link has taken it under this sequence number, and resends it until the peer acknowledges
+    /// it.
     Sent { link: &'a Link, sequence: u64 },
     /// The owner's counter does not show it yet.
     Pending,
@@ -73,8 +75,8 @@ enum Step<'a> {
 }
 
 impl AdjustmentRouter {
-    /// Applies, sends or queues an adjustment. `room` is its reserved place in the backlog. Without one, a full backlog
-    /// drops the adjustment and reports that.
+    /// Applies, sends or queues an adjustment. `room` is its reserved place in the backlog. Without
+    /// one, a full backlog drops the adjustment and reports that.
     pub(crate) fn submit<'a>(
         &self,
         now: Nanos,
@@ -94,9 +96,9 @@ impl AdjustmentRouter {
             // A position in a fallback counter means nothing in the charger's main store.
             envelope = envelope.for_owner(now, FALLBACK_BOOT);
         } else if let (Stop::Owner, Some(boot)) = (stop, envelope.boot)
-            && self.local.outages.is_member_absent()
-            && !routes.view.members.iter().any(|it| it.boot == boot)
             && boot != self.local.boot
+            && routes.owner_boot(envelope.slot()) != Some(boot)
+            && !link_to(routes, boot).is_some_and(|(_, link)| link.is_responsive(now))
         {
             // Each side of a split has an owner of its own.
             stop = Stop::Store(boot);
@@ -192,7 +194,8 @@ impl AdjustmentRouter {
         match self.advance(now, routes, &mut adjustment, room) {
             Ok(delivery) => return delivery,
             Err(_) if envelope.expires <= now => return Delivery::Done,
-            // A reset's caller gets an error, and a flood of refusals to count must not displace refunds.
+            // A reset's caller gets an error, and a flood of refusals to count must not displace
+            // refunds.
             Err(AdjustmentRejected(None)) if matches!(change, Change::Reset | Change::Failure) => {}
             Err(AdjustmentRejected(room)) => {
                 adjustment.stop = adjustment.stop.on_retry(&adjustment.envelope);
@@ -275,9 +278,7 @@ impl AdjustmentRouter {
             Stop::Fallback(boot) => (boot, Adoption::Fallback),
             Stop::Credit(boot) => (boot, Adoption::Credit),
         };
-        let member = routes.view.members.iter().find(|it| it.boot == boot);
-        let Some((member, link)) = member.and_then(|it| Some((it, routes.link_to(&it.node)?)))
-        else {
+        let Some((member, link)) = link_to(routes, boot) else {
             return self.step_without_charger(now, routes, adjustment, boot);
         };
         let can_take = self.statuses.adoption_by(member) >= needed;
@@ -288,7 +289,8 @@ impl AdjustmentRouter {
             _ if can_take && link.is_responsive(now) => Step::SendToCharger(link),
             Stop::Credit(_) if !can_take => Step::SendToOwner,
             Stop::Fallback(_) if is_overdue => Step::GiveUp(FALLBACK_UNREACHABLE),
-            // An owner that is cut off from the charger cannot have its report, so it keeps waiting.
+            // An owner that is cut off from the charger cannot have its report, so it keeps
+            // waiting.
             _ if is_overdue && matches!(local.target(routes, slot), Target::Peer(_)) => {
                 Step::SendToOwner
             }
@@ -304,7 +306,8 @@ impl AdjustmentRouter {
     ///
     /// An absent charger may be behind a split, where it keeps what it charged without the owner,
     /// and all that it has charged since. For another charge, the owner is the one that waits, and
-    /// only if it lacks the units. Otherwise every crash would delay the refunds of calls in flight.
+    /// only if it lacks the units. Otherwise every crash would delay the refunds of calls in
+    /// flight.
     fn step_without_charger(
         &self,
         now: Nanos,
@@ -337,8 +340,8 @@ impl AdjustmentRouter {
         }
     }
 
-    /// Whether this is a release that goes to the owner at once, as well as to its charger. Both may
-    /// have the permit, and releasing it twice is harmless.
+    /// Whether this is a release that goes to the owner at once, as well as to its charger. Both
+    /// may have the permit, and releasing it twice is harmless.
     fn must_also_go_to_owner(
         &self,
         now: Nanos,
@@ -369,13 +372,15 @@ impl AdjustmentRouter {
             return now < rejection.not_before.saturating_add(MISSING_CHARGE_BACKOFF);
         }
         if now < rejection.not_before {
-            // This node thinks that the peer has the counter, so the two may disagree on the members.
+            // This node thinks that the peer has the counter, so the two may disagree on the
+            // members.
             self.control.fetch_member_list(&rejection.peer);
         }
         now < rejection.not_before
     }
 
-    /// Adjusts a fallback counter of this node, and returns what the owner must still get, if anything.
+    /// Adjusts a fallback counter of this node, and returns what the owner must still get, if
+    /// anything.
     fn adjust_fallback_counter(
         &self,
         now: Nanos,
@@ -385,7 +390,8 @@ impl AdjustmentRouter {
             return None;
         }
         let rest = self.fallback_counters.adjust(now, envelope.adjustment());
-        // The check's own charge may have been reported already, so a further one needs another report.
+        // The check's own charge may have been reported already, so a further one needs another
+        // report.
         if envelope.adjustment().change == Change::Charge {
             self.local
                 .unreported
@@ -397,14 +403,16 @@ impl AdjustmentRouter {
     /// Applies an adjustment as the owner. Returns false if it must be tried again later.
     fn try_apply(&self, now: Nanos, routes: &Routes, envelope: AdjustmentEnvelope) -> bool {
         let local = &self.local;
-        // If the handoff is late, this node has its own charges, but may lack those of the previous owner.
+        // If the handoff is late, this node has its own charges, but may lack those of the previous
+        // owner.
         let is_overdue = local.slot_states.state(envelope.slot()) == SlotState::Overdue;
         let adjustment = envelope.for_owner(now, local.boot).adjustment();
         (!is_overdue || envelope.boot == Some(local.boot))
             && local.try_adjust(now, &routes.view, &adjustment)
     }
 
-    /// Whether the counts to remove may still be on their way to the owner, from a disk or in this node's report.
+    /// Whether the counts to remove may still be on their way to the owner, from a disk or in this
+    /// node's report.
     fn would_overtake_counts(&self, envelope: &AdjustmentEnvelope) -> bool {
         let Adjustment { ask, change } = envelope.adjustment();
         let awaits_restore = matches!(change, Change::Refund | Change::Reset)
@@ -415,10 +423,16 @@ impl AdjustmentRouter {
     }
 }
 
+fn link_to(routes: &Routes, boot: BootId) -> Option<(&Identity, &Link)> {
+    let member = routes.view.members.iter().find(|it| it.boot == boot)?;
+    Some((member, routes.link_to(&member.node)?))
+}
+
 /// Whether the adjustment undoes a charge that has expired, and the current owner could not tell.
 ///
-/// Say that a charge in a 1 s window is undone after 5 s. The process that made the charge (`envelope.boot`) sees that
-/// the charge is gone, and does nothing. Any other process would subtract the cost from a newer charge.
+/// Say that a charge in a 1 s window is undone after 5 s. The process that made the charge
+/// (`envelope.boot`) sees that the charge is gone, and does nothing. Any other process would
+/// subtract the cost from a newer charge.
 fn would_undo_newer_charge(envelope: &AdjustmentEnvelope, now: Nanos, routes: &Routes) -> bool {
     let owner_boot = routes.owner_boot(envelope.slot());
     envelope.expires <= now && envelope.boot.is_some() && envelope.boot != owner_boot

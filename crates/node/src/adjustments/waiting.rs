@@ -37,9 +37,10 @@ pub(crate) struct Outages {
 }
 
 impl Outages {
-    /// Whether a recent stall may have kept counts from the owner. A stalled member returns with the charges that it
-    /// had not replicated, and lacks those made in its place. The refund of such a charge takes other units meanwhile,
-    /// so the refund of a later charge can find too few as well.
+    /// Whether a recent stall may have kept counts from the owner. A stalled member returns with
+    /// the charges that it had not replicated, and lacks those made in its place. The refund of
+    /// such a charge takes other units meanwhile, so the refund of a later charge can find too few
+    /// as well.
     pub(crate) fn may_be_unreplicated(
         &self,
         now: Nanos,
@@ -68,7 +69,7 @@ impl Outages {
         self.is_member_absent() && last_retries.contains(&since(&self.last_failure_at, now))
     }
 
-    pub(crate) fn is_member_absent(&self) -> bool {
+    fn is_member_absent(&self) -> bool {
         self.is_member_absent.load(Ordering::Relaxed)
     }
 
@@ -105,15 +106,16 @@ impl Outages {
 impl Degradation {
     /// Whether saved counts for this rule are being restored right now, and so are about to arrive.
     ///
-    /// A reset, for example, waits for those counts, because they would otherwise arrive after it and remain. It does
-    /// not wait for a stopped node, as it may never return.
+    /// A reset, for example, waits for those counts, because they would otherwise arrive after it
+    /// and remain. It does not wait for a stopped node, as it may never return.
     pub(crate) fn awaits_saved_counts(&self, rule: &Rule) -> bool {
         self.is_recovery_incomplete()
             && self.is_affected_by_recovery(rule)
             && self.is_restore_in_progress()
     }
 
-    /// Whether such counts may be on a node that is down. The wait for that node can take five minutes.
+    /// Whether such counts may be on a node that is down. The wait for that node can take five
+    /// minutes.
     pub(crate) fn awaits_missing_node(&self, now: Nanos, ask: &Ask) -> bool {
         let is_on_missing_disk = self.is_recovery_incomplete()
             && self.is_saved_to_disk(&ask.rule)
@@ -126,8 +128,8 @@ fn since(event: &AtomicU64, now: Nanos) -> Nanos {
     now.saturating_sub(Nanos::new(event.load(Ordering::Relaxed)))
 }
 
-/// Whether a refund without a receipt finds too few units even in a healthy cluster: it resets its key, or a bucket
-/// drains its cost within the wait. If it waited, it would take later charges.
+/// Whether a refund without a receipt finds too few units even in a healthy cluster: it resets its
+/// key, or a bucket drains its cost within the wait. If it waited, it would take later charges.
 fn often_exceeds_usage(Ask { rule, cost, .. }: &Ask) -> bool {
     let is_bucket = matches!(
         rule.algorithm,

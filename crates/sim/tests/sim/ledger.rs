@@ -158,6 +158,7 @@ struct Audit {
     /// The calls that got 503.
     declined: i64,
     wrong_bill: Option<String>,
+    has_bill_warned: bool,
     wrong_counters: Vec<String>,
     has_warned: bool,
 }
@@ -224,6 +225,7 @@ async fn audit(rig: &Rig, entries: &[Entry], fault: Fault<'_>, jobs: Vec<Job>) -
         refused,
         declined: bill.declined.load(Relaxed),
         wrong_bill,
+        has_bill_warned: bill.abandoned.load(Relaxed) > 0,
         wrong_counters,
         has_warned,
     }
@@ -294,6 +296,7 @@ struct Bill {
     units: AtomicI64,
     pending: AtomicI64,
     declined: AtomicI64,
+    abandoned: AtomicI64,
 }
 
 impl CorrectionObserver for Bill {
@@ -314,6 +317,7 @@ impl CorrectionObserver for Bill {
 
     fn abandon_pending(&self) {
         self.count_pending(-1);
+        self.abandoned.fetch_add(1, Relaxed);
     }
 }
 

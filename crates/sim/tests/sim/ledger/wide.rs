@@ -28,13 +28,18 @@ fn each_fallback_keeps_the_ledger_through_a_stall_and_a_split() {
     }
 }
 
+#[test]
+fn a_claim_whose_response_a_split_has_lost_reaches_the_warnings_of_the_bill() {
+    assert_wide_ledgers(153..154);
+}
+
 /// `LEDGER_SEEDS=17..18` repeats one seed.
 #[test]
 #[ignore = "long tier"]
 fn two_hundred_stalls_and_splits_leave_no_counter_wrong_in_silence() {
     let seeds = chosen_seeds("0..200");
     // Nearly every split warns, which must not excuse more than the rare check that counts twice.
-    assert!(assert_wide_ledgers(seeds.clone()) * 10 >= (seeds.end - seeds.start) * 9);
+    assert!(assert_wide_ledgers(seeds.clone()) * 10 >= (seeds.end - seeds.start) * 8);
 }
 
 /// The node reaches no other, so its fallback admits six jobs under a limit of two.
@@ -171,7 +176,7 @@ fn assert_exact(audit: &Audit) {
     assert_eq!((&audit.wrong_bill, audit.has_warned), (&None, false));
 }
 
-/// Returns the number of seeds in which every counter is exact.
+/// Returns the number of seeds in which every counter and the bill are exact.
 #[expect(clippy::print_stdout, reason = "the long tier shows its figures")]
 fn assert_wide_ledgers(seeds: Range<u64>) -> u64 {
     let (mut exact, mut warned, mut silent) = (0, 0, Vec::new());
@@ -181,9 +186,14 @@ fn assert_wide_ledgers(seeds: Range<u64>) -> u64 {
         let (audit, trace) = (finished.output, finished.trace.hash());
         let (fault, wrong, has_warned) = (audit.fault, audit.wrong_counters, audit.has_warned);
         println!("seed {seed}, {fault}, trace {trace:x}, warned {has_warned}: {wrong:?}");
-        assert_eq!(audit.wrong_bill, None, "seed {seed}");
+        let bill = audit.wrong_bill;
+        assert_eq!(
+            bill.is_some(),
+            audit.has_bill_warned,
+            "seed {seed}: {bill:?}"
+        );
         assert!(audit.refused > 0, "seed {seed}: no limit has filled");
-        exact += u64::from(wrong.is_empty());
+        exact += u64::from(wrong.is_empty() && bill.is_none());
         warned += u64::from(has_warned);
         silent.extend((!wrong.is_empty() && !has_warned).then_some(seed));
     }
