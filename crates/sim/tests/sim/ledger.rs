@@ -19,7 +19,7 @@ use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use tokio::{
     runtime::Handle,
     task::JoinSet,
-    time::{Instant, sleep, timeout},
+    time::{sleep, timeout},
 };
 use tollgate_cluster::Cause;
 use tollgate_limit::{
@@ -182,7 +182,7 @@ async fn run(simulation: &Simulation, process: &Process) -> Audit {
 
 /// Runs the jobs around a fault.
 async fn audit(rig: &Rig, entries: &[Entry], fault: Fault<'_>, jobs: Vec<Job>) -> Audit {
-    let started = Instant::now();
+    let started = rig.network().now();
     let bill = Arc::new(Bill::default());
     for Entry { node, .. } in entries {
         node.enable_events(bill.clone(), Box::new(String::new));
@@ -213,7 +213,9 @@ async fn audit(rig: &Rig, entries: &[Entry], fault: Fault<'_>, jobs: Vec<Job>) -
         let rounding = u64::from(matches!(&*limit, "token" | "leaky"));
         // This bucket drains a unit a second on each side of a split. Each refund may leave what
         // can have drained.
-        let drained = u64::from(limit == "draining") * 2 * started.elapsed().as_secs();
+        let drained = u64::from(limit == "draining")
+            * 2
+            * rig.network().now().saturating_sub(started).as_secs();
         let most = expected + rounding + drained * jobs.len() as u64;
         if !(expected.saturating_sub(drained)..=most).contains(&used) {
             wrong_counters.push(format!("{limit}/{value} has {used}, not {expected}"));

@@ -114,7 +114,7 @@ fn refunds_that_wait_for_a_split_leave_room_for_others() {
             let charged_at = &entries[usize::from(number >= 4_500)];
             let starts = (charged_at, 8_000 + 2 * number as u64);
             let mut job = given_back(("fixed", number), starts, (&entries[1], 10));
-            job.actual = u64::from(number % 100 == 0);
+            job.actual = u64::from(number.is_multiple_of(100));
             job
         };
         (0..4_600).map(job).collect()
