@@ -248,14 +248,15 @@ impl UnclaimedAction {
                 }
                 Ok(Claim::Undecided | Claim::Unanswered) => found_used = 0,
                 Err(ActionError::Used) if found_used < MAX_FOUND_USED => found_used += 1,
-                Err(ActionError::Used) if matches!(first, Claim::Unanswered) => {
-                    let message = "dropped a pending action: its receipt is marked as used, perhaps by itself";
-                    return self.give_up(&actions, now, message);
-                }
-                // Another call with this receipt has taken effect, as when a client repeats one at a second node.
                 Err(ActionError::Used) => {
-                    self.corrections.count_pending(-1);
                     warn!(check = %self.receipt.id, "dropped a pending action: its receipt is marked as used");
+                    if matches!(first, Claim::Unanswered) {
+                        let message = "a pending action may be lost: its own claim got no response";
+                        return self.give_up(&actions, now, message);
+                    }
+                    // Another call with this receipt has taken effect, as when a client repeats one
+                    // at a second node.
+                    self.corrections.count_pending(-1);
                     return;
                 }
                 Err(_too_old) => {
