@@ -1,15 +1,20 @@
 //! Matches a check's path against route templates such as `/users/{id}/orders`.
 //!
 //! A parameter matches one segment, or the part of it between a fixed prefix and suffix, and is never empty. A `*` does
-//! the same without a name, but a final `/*` matches the rest of the path. Matching takes linear time.
+//! the same without a name, but a final `/*` matches the rest of the path. An [index] finds the
+//! templates that a path might match, so a long list costs about as much as a short one.
 //! `{id:int}` matches only an [integer], and gives all its spellings one value.
 //!
 //! A limit can also count by a template: by `route`, the template that matched, or by a parameter, as in `route.id`.
 
+mod index;
 mod integer;
 
 use std::borrow::Cow;
 
+use smallvec::SmallVec;
+
+use self::index::Index;
 use super::attribute_reader::AttributeReader;
 use crate::request::{AttributeRules, Attributes, path};
 
@@ -54,6 +59,8 @@ impl Case {
 
     fn equal(self, one: &str, other: &str) -> bool {
         match self {
+            // On an empty `String`'s dangling pointer, `memcmp` takes 100 ns on some processors.
+            Self::Sensitive | Self::Ignored if one.is_empty() => other.is_empty(),
             Self::Sensitive => one == other,
             Self::Ignored => one.eq_ignore_ascii_case(other),
         }
@@ -66,6 +73,7 @@ pub(super) struct Routes {
     /// Reads a check's path in the form in which the policy compares paths.
     pub(super) path: AttributeReader,
     templates: Vec<Template>,
+    index: Index,
 }
 
 #[derive(Clone, Debug)]
@@ -117,7 +125,11 @@ impl Routes {
                 templates.push(Template::new(text, &spellings.normalized, &starred.stars));
             }
         }
-        (!templates.is_empty()).then_some(Self { path, templates })
+        (!templates.is_empty()).then(|| Self {
+            path,
+            index: Index::new(&templates),
+            templates,
+        })
     }
 
     /// The templates as the policy spells them, possibly repeated.
@@ -127,13 +139,14 @@ impl Routes {
 
     /// Orders the templates as routers do: at the first segment in which two differ, the narrower one comes first.
     pub(super) fn most_specific_first(mut self) -> Self {
-        // There are few templates, and each instantiation of `sort` adds kilobytes to the binary.
+        // There are at most 2,048, and each instantiation of `sort` adds kilobytes to the binary.
         let mut ordered: Vec<Template> = Vec::new();
         for template in self.templates {
             let position =
                 ordered.partition_point(|other| other.breadths().le(template.breadths()));
             ordered.insert(position, template);
         }
+        self.index = Index::new(&ordered);
         self.templates = ordered;
         self
     }
@@ -142,15 +155,34 @@ impl Routes {
     pub(super) fn matching(&self, attributes: &Attributes<'_>) -> impl Iterator<Item = &str> {
         let case = Case::of(&self.path, attributes);
         let canonical = self.path.canonical_value(attributes).into_iter();
-        let paths = Vec::from_iter(canonical.chain(self.path.other_readings(attributes)));
-        let templates = self.templates.iter();
-        templates
-            .filter(move |template| paths.iter().any(|path| template.matches(path, case)))
+        let paths = canonical.chain(self.path.other_readings(attributes));
+        self.matching_any(paths, case)
             .map(|template| template.text.as_str())
     }
 
+    /// The templates that match any of these paths, in order.
+    fn matching_any(
+        &self,
+        paths: impl IntoIterator<Item = impl AsRef<str>>,
+        case: Case,
+    ) -> impl Iterator<Item = &Template> {
+        let mut positions = SmallVec::<[usize; 4]>::new();
+        for path in paths {
+            self.index.candidates(path.as_ref(), &mut |position| {
+                let template = self.templates.get(position);
+                if template.is_some_and(|template| template.matches(path.as_ref(), case)) {
+                    positions.push(position);
+                }
+            });
+        }
+        positions.sort_unstable();
+        positions.dedup();
+        let positions = positions.into_iter();
+        positions.filter_map(|position| self.templates.get(position))
+    }
+
     pub(super) fn accepts(&self, path: &str, case: Case) -> bool {
-        self.templates.iter().any(|it| it.matches(path, case))
+        self.matching_any([path], case).next().is_some()
     }
 
     /// Derives `route` or `route.NAME` from a check's path, by the first template that matches and supplies it.
@@ -194,7 +226,7 @@ impl Routes {
         path: &str,
         case: Case,
     ) -> Option<String> {
-        let mut matching = self.templates.iter().filter(|it| it.matches(path, case));
+        let mut matching = self.matching_any([path], case);
         matching.find_map(|template| match wanted {
             RouteAttribute::Template => Some(template.text.clone()),
             RouteAttribute::Parameter(name) => {
