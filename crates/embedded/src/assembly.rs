@@ -179,7 +179,8 @@ impl Startup {
             .map(|sinks| events::start(sinks, &node, &adapter))
             .transpose()?;
         adapter.log_unreported_limits();
-        watches.extend(watch_files(file, &self.tls, &adapter, data.as_ref()));
+        // The tokens come first, so that no slow source precedes them in a round of polls.
+        watches.splice(..0, watch_files(file, &self.tls, &adapter, data.as_ref()));
         let watcher = Arc::new(Watcher::start(watches)?);
         adapter.share_health(file.min_members, Durability::of(file));
         tollgate_node::spawn_boxed(address_watch::run(

@@ -1,7 +1,7 @@
 //! Watches configuration files and applies their changes without a restart.
 //!
 //! Polls the files' content, so it does not matter whether they are edited in place, renamed, or switched by a
-//! symbolic link above them, as Kubernetes does. A [`Watcher`] does that on its own thread, because reading and
+//! symbolic link above them, as Kubernetes does. A [`Watcher`] does that on its own threads, because reading and
 //! compiling would delay checks.
 //!
 //! `INV-LAST-GOOD`: the active configuration is the last valid content that was stable over two polls, or that
@@ -49,7 +49,7 @@ pub(crate) fn watch_files(
     adapter: &Arc<NodeAdapter>,
     data: Option<&Arc<DataDir>>,
 ) -> Vec<Watch> {
-    let mut watches = tls.watch(adapter);
+    let mut watches = Vec::new();
     for (listener, tokens) in [
         (Listener::Http, &file.front_ends.http_tokens),
         (Listener::Grpc, &file.front_ends.grpc_tokens),
@@ -57,6 +57,7 @@ pub(crate) fn watch_files(
     ] {
         watches.extend(TokenSource::start(listener, tokens, adapter));
     }
+    watches.extend(tls.watch(adapter));
     if let Some(path) = &file.policies_path {
         let policies = PolicySource {
             file: path.clone(),

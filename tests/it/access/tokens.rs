@@ -1,5 +1,6 @@
 //! Named tokens on a real node: reloading, forward-auth, the commands and the audit log.
 
+mod revocation;
 mod roles;
 mod scopes;
 

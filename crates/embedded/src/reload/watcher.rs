@@ -1,78 +1,101 @@
-//! Polls all watched files from one thread, because a wakeup costs more than a poll.
+//! Polls all watched files in one round, because a wakeup costs more than a poll.
 //!
-//! A read can hang, as on a network file system, and must not hold up other files or the renewal of a certificate. A
-//! supervisor therefore replaces a *poller* that makes no progress, and the new one skips the source that is in use.
+//! A read or a reload can hang, as on a network file system, and must not delay other files, least
+//! of all the revocation of a token. Two threads therefore take turns, so that one is already
+//! waiting for the next round while the other polls. A round skips any source that is still in use.
+//!
+//! Invariant: a thread starts a round only after another is waiting or has been started.
 
 use std::{
     fmt, io,
-    sync::{self, Arc},
+    sync::{
+        self, Arc, TryLockError,
+        atomic::{AtomicU32, Ordering::Relaxed},
+    },
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use parking_lot::{Condvar, Mutex};
 use tracing::{error, warn};
 
-use super::{LOG_TARGET, POLL_INTERVAL, Watch};
+use super::{CONFIRM_INTERVAL, LOG_TARGET, POLL_INTERVAL, Watch};
 
-/// A poller is replaced after one to two of these without progress.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// The most threads that wait for a turn. Any other ends after its round.
+const MAX_WAITING: usize = 2;
+/// A source that this many rounds have skipped in a row is logged, after about six seconds.
+const SKIPS_BEFORE_LOG: u32 = 8;
 
 /// The handle of the threads, which stop when it is dropped. They are detached, so that a read that hangs cannot block
 /// the node's shutdown.
 pub(crate) struct Watcher(Arc<Shared>);
 
 struct Shared {
-    /// A panic poisons a source's lock, so that pollers skip it too.
-    sources: Vec<(&'static str, sync::Mutex<Entry>)>,
+    sources: Vec<SharedSource>,
     state: Mutex<State>,
     changed: Condvar,
+}
+
+struct SharedSource {
+    name: &'static str,
+    /// A panic poisons the lock, so that later rounds skip the source too.
+    entry: sync::Mutex<Entry>,
+    skips: AtomicU32,
 }
 
 struct Entry {
     watch: Watch,
     /// The value of [`State::reloads`] at its last poll.
     reloads: u64,
+    polled_at: Instant,
 }
 
-#[derive(Default)]
 struct State {
-    /// The number of the current poller; `None` once the watcher has stopped.
-    poller: Option<u64>,
+    is_stopped: bool,
     /// How often the operator has signalled that the files are completely written.
     reloads: u64,
-    has_progressed: bool,
+    /// The time of the first round for which no thread waits.
+    next_turn: Instant,
+    waiting: usize,
 }
 
 impl Watcher {
     pub(crate) fn start(watches: Vec<Watch>) -> io::Result<Self> {
-        Self::with_patience(watches, PATIENCE)
-    }
-
-    fn with_patience(watches: Vec<Watch>, patience: Duration) -> io::Result<Self> {
-        let entry = |watch: Watch| (watch.name, sync::Mutex::new(Entry { watch, reloads: 0 }));
+        let source = |watch: Watch| SharedSource {
+            name: watch.name,
+            entry: sync::Mutex::new(Entry {
+                watch,
+                reloads: 0,
+                polled_at: now(),
+            }),
+            skips: AtomicU32::new(0),
+        };
         let shared = Arc::new(Shared {
-            sources: watches.into_iter().map(entry).collect(),
-            state: Mutex::default(),
+            sources: watches.into_iter().map(source).collect(),
+            state: Mutex::new(State {
+                is_stopped: false,
+                reloads: 0,
+                next_turn: now() + POLL_INTERVAL,
+                waiting: 0,
+            }),
             changed: Condvar::new(),
         });
-        let watcher = Self(Arc::clone(&shared));
-        shared.start_poller(&mut shared.state.lock())?;
-        let supervisor = thread::Builder::new().name("files-watchdog".to_owned());
-        supervisor.spawn(move || shared.supervise(patience))?;
-        Ok(watcher)
+        shared.start_thread()?;
+        Ok(Self(shared))
     }
 
     /// Reads the files at once, and applies them without waiting for a second poll.
     pub(crate) fn reload_now(&self) {
-        self.0.state.lock().reloads += 1;
+        let mut state = self.0.state.lock();
+        state.reloads += 1;
+        state.next_turn = now();
         self.0.changed.notify_all();
     }
 }
 
 impl Drop for Watcher {
     fn drop(&mut self) {
-        self.0.state.lock().poller = None;
+        self.0.state.lock().is_stopped = true;
         self.0.changed.notify_all();
     }
 }
@@ -84,75 +107,119 @@ impl fmt::Debug for Watcher {
 }
 
 impl Shared {
-    fn start_poller(self: &Arc<Self>, state: &mut State) -> io::Result<()> {
-        let number = state.poller.map_or(0, |previous| previous + 1);
+    fn start_thread(self: &Arc<Self>) -> io::Result<()> {
         let shared = Arc::clone(self);
-        let poller = thread::Builder::new().name("files".to_owned());
-        poller.spawn(move || shared.poll(number))?;
-        state.poller = Some(number);
-        Ok(())
+        let thread = thread::Builder::new().name("files".to_owned());
+        thread.spawn(move || shared.take_turns()).map(drop)
     }
 
-    fn poll(&self, number: u64) {
-        let mut pause = POLL_INTERVAL;
-        let mut reloads = 0;
-        loop {
-            let mut state = self.state.lock();
-            let must_wait =
-                |state: &mut State| state.poller == Some(number) && state.reloads == reloads;
-            self.changed.wait_while_for(&mut state, must_wait, pause);
-            reloads = state.reloads;
-            drop(state);
-            pause = POLL_INTERVAL;
-            for (_, entry) in &self.sources {
+    fn take_turns(self: &Arc<Self>) {
+        while self.wait_for_turn() {
+            let pause = self.poll_all();
+            if pause < POLL_INTERVAL {
                 let mut state = self.state.lock();
-                if state.poller != Some(number) {
-                    return;
-                }
-                state.has_progressed = true;
+                self.changed
+                    .wait_while_for(&mut state, |state| !state.is_stopped, pause);
                 drop(state);
-                if let Ok(mut entry) = entry.try_lock() {
-                    let is_complete = std::mem::replace(&mut entry.reloads, reloads) != reloads;
-                    pause = pause.min((entry.watch.poll)(is_complete));
-                }
+                self.poll_all();
             }
         }
     }
 
-    fn supervise(self: &Arc<Self>, patience: Duration) {
+    /// Returns false if the thread must end instead.
+    fn wait_for_turn(self: &Arc<Self>) -> bool {
         let mut state = self.state.lock();
-        loop {
-            self.changed
-                .wait_while_for(&mut state, |state| state.poller.is_some(), patience);
-            if state.poller.is_none() {
-                return;
+        if state.waiting >= MAX_WAITING {
+            return false;
+        }
+        state.waiting += 1;
+        // A signal restarts the schedule, so each waiting thread takes a new turn.
+        let mut has_turn = false;
+        while !has_turn && !state.is_stopped {
+            let reloads = state.reloads;
+            let turn = state.next_turn.max(now());
+            state.next_turn = turn + POLL_INTERVAL;
+            let must_wait = |state: &mut State| !state.is_stopped && state.reloads == reloads;
+            self.changed.wait_while_until(&mut state, must_wait, turn);
+            has_turn = state.reloads == reloads;
+        }
+        state.waiting -= 1;
+        if !state.is_stopped
+            && state.waiting == 0
+            && let Err(error) = self.start_thread()
+        {
+            error!(target: LOG_TARGET, %error, "files are not watched any more: restart the node");
+        }
+        !state.is_stopped
+    }
+
+    /// Returns the shortest time after which a source wants its next poll.
+    fn poll_all(&self) -> Duration {
+        let mut pause = POLL_INTERVAL;
+        for source in &self.sources {
+            let state = self.state.lock();
+            if state.is_stopped {
+                break;
             }
-            if std::mem::take(&mut state.has_progressed) {
-                continue;
+            let reloads = state.reloads;
+            drop(state);
+            pause = pause.min(source.poll(reloads).unwrap_or(POLL_INTERVAL));
+        }
+        pause
+    }
+}
+
+impl SharedSource {
+    /// Returns the time until its next poll, or `None` if it was skipped.
+    fn poll(&self, reloads: u64) -> Option<Duration> {
+        let mut entry = self
+            .entry
+            .try_lock()
+            .map_err(|cause| self.skip(&cause))
+            .ok()?;
+        self.skips.store(0, Relaxed);
+        let is_complete = entry.reloads < reloads;
+        // A slow round can end just before the next, and two such polls would not show that a file
+        // is completely written.
+        if !is_complete && now() < entry.polled_at + CONFIRM_INTERVAL {
+            return None;
+        }
+        entry.reloads = entry.reloads.max(reloads);
+        entry.polled_at = now();
+        Some((entry.watch.poll)(is_complete))
+    }
+
+    fn skip<T>(&self, cause: &TryLockError<T>) {
+        if self.skips.fetch_add(1, Relaxed) != SKIPS_BEFORE_LOG - 1 {
+            return;
+        }
+        let files = self.name;
+        match cause {
+            TryLockError::Poisoned(_) => {
+                error!(target: LOG_TARGET, files, "files are not watched any more: restart the node");
             }
-            for (files, entry) in &self.sources {
-                if entry.is_poisoned() {
-                    error!(target: LOG_TARGET, files, "files are not watched any more: restart the node");
-                } else if entry.try_lock().is_err() {
-                    warn!(target: LOG_TARGET, files, "files take long to load; still watching the others");
-                }
-            }
-            if let Err(error) = self.start_poller(&mut state) {
-                error!(target: LOG_TARGET, %error, "files are not watched any more: restart the node");
+            TryLockError::WouldBlock => {
+                warn!(target: LOG_TARGET, files, "files take long to load; still watching the others");
             }
         }
     }
 }
 
+#[expect(clippy::disallowed_methods, reason = "only schedules the polls")]
+fn now() -> Instant {
+    Instant::now()
+}
+
 #[cfg(test)]
 mod tests {
     use std::{
-        sync::mpsc::{self, Receiver},
+        collections::HashSet,
+        sync::mpsc::{self, Receiver, RecvTimeoutError},
         thread::{self, ThreadId},
         time::Duration,
     };
 
-    use super::{PATIENCE, POLL_INTERVAL, Watch, Watcher};
+    use super::{POLL_INTERVAL, Relaxed, SKIPS_BEFORE_LOG, Watch, Watcher};
 
     const DEADLINE: Duration = Duration::from_secs(30);
 
@@ -164,38 +231,41 @@ mod tests {
         Watch { name: "test", poll }
     }
 
-    /// Reports the thread of each poll that follows a signal.
-    fn observed() -> (Watch, Receiver<ThreadId>) {
-        let (sender, reloads) = mpsc::channel();
+    /// Reports the thread of each poll, and whether the poll follows a signal.
+    fn observed() -> (Watch, Receiver<(ThreadId, bool)>) {
+        let (sender, polls) = mpsc::channel();
         let watch = watch(move |is_complete| {
-            if is_complete {
-                sender.send(thread::current().id()).unwrap();
-            }
+            sender.send((thread::current().id(), is_complete)).unwrap();
         });
-        (watch, reloads)
+        (watch, polls)
     }
 
     #[test]
-    fn one_thread_polls_all_sources_until_the_watcher_is_dropped() {
-        let (watches, reloads): (Vec<_>, Vec<_>) = [observed(), observed()].into_iter().unzip();
-        let watcher = Watcher::with_patience(watches, PATIENCE * 100).unwrap();
+    fn threads_take_turns_until_the_watcher_is_dropped() {
+        let (watch, polls) = observed();
+        let watcher = Watcher::start(vec![watch]).unwrap();
         watcher.reload_now();
-        let [first, second] = [0, 1].map(|source| reloads[source].recv_timeout(DEADLINE).unwrap());
-        assert_eq!(first, second);
+        while !polls.recv_timeout(DEADLINE).unwrap().1 {}
+        let mut threads = HashSet::new();
+        while threads.len() < 2 {
+            let (thread, is_complete) = polls.recv_timeout(DEADLINE).unwrap();
+            assert!(!is_complete);
+            threads.insert(thread);
+        }
         drop(watcher);
-        let ended = reloads[0].recv_timeout(DEADLINE);
-        assert_eq!(ended, Err(mpsc::RecvTimeoutError::Disconnected));
+        let ended = std::iter::repeat_with(|| polls.recv_timeout(DEADLINE)).find_map(Result::err);
+        assert_eq!(ended, Some(RecvTimeoutError::Disconnected));
     }
 
     #[test]
-    fn a_source_that_hangs_or_panics_does_not_stop_the_others() {
+    fn a_source_that_hangs_or_panics_costs_the_others_one_round() {
         let (_release, released) = mpsc::channel::<()>();
         let hanging = watch(move |_| released.recv().unwrap_or_default());
         let panicking = watch(|_| panic!("a bug in a source"));
-        let (healthy, reloads) = observed();
-        let watches = vec![hanging, panicking, healthy];
-        let watcher = Watcher::with_patience(watches, Duration::from_millis(200)).unwrap();
-        watcher.reload_now();
-        reloads.recv_timeout(DEADLINE).unwrap();
+        let (healthy, polls) = observed();
+        let watcher = Watcher::start(vec![hanging, panicking, healthy]).unwrap();
+        polls.recv_timeout(DEADLINE).unwrap();
+        let skips = watcher.0.sources[0].skips.load(Relaxed);
+        assert!((2..SKIPS_BEFORE_LOG).contains(&skips), "{skips}");
     }
 }
