@@ -6,10 +6,14 @@
 use std::{net::IpAddr, slice};
 
 use ipnet::{IpNet, Ipv4Subnets, Ipv6Subnets};
-use serde_json::{Deserializer, Value};
+use serde_json::{Deserializer, Value, value::RawValue};
 use tollgate_limit::{parse_address, parse_network};
 
-const MAX_NETWORKS: usize = 250_000;
+const MAX_NETWORKS: usize = 500_000;
+/// Parsed JSON can take eighty times the size of its text.
+const MAX_JSON_VALUE_BYTES: usize = 4 << 20;
+/// The advice for a file that exceeds a limit.
+pub(crate) const SPLIT: &str = "split it, and list the parts: file = [\"a.txt\", \"b.txt\"]";
 const FORMS: &str = "expected an address, a network such as 192.0.2.0/24, or a range such as 192.0.2.1-192.0.2.9; \
                      write # before any other text";
 /// The members of a JSON entry that hold a network.
@@ -21,7 +25,8 @@ const JSON_MEMBERS: [&str; 5] = [
     "cidr",
 ];
 const JSON_FORMS: &str = "expected a network, as in {\"prefixes\": [{\"ipv4Prefix\": \"192.0.2.0/24\"}]}; to list every \
-                          network of other JSON, run: jq -r '.. | strings | select(test(\"^[0-9a-fA-F:.]+/[0-9]+$\"))' FILE";
+                          network of other JSON, run:";
+const JQ: &str = "jq -r '.. | strings | select(test(\"^[0-9a-fA-F:.]+/[0-9]+$\"))' FILE";
 
 /// Whether the first line with content starts with an address, or there is none.
 #[must_use]
@@ -60,36 +65,48 @@ pub(crate) fn parse(text: &str) -> Result<Vec<IpNet>, String> {
     match all.len() {
         0 => Err("it lists no network".to_owned()),
         1..=MAX_NETWORKS => Ok(all),
-        _ => Err(format!("it lists more than {MAX_NETWORKS} networks")),
+        _ => Err(format!(
+            "it lists more than {MAX_NETWORKS} networks; {SPLIT}"
+        )),
     }
 }
 
 /// Reads the `prefixes` of search engines and clouds, an array, or an object on each line.
 fn parse_json(text: &str) -> Result<Vec<IpNet>, String> {
-    let values: Result<Vec<Value>, _> = Deserializer::from_str(text).into_iter().collect();
-    let values = values.map_err(|error| format!("invalid JSON: {error}"))?;
-    let entries = values.iter().flat_map(|value| {
-        let arrays = [
-            value.get("prefixes").or(Some(value)),
-            value.get("ipv6_prefixes"),
-        ];
-        let arrays = arrays.into_iter().flatten();
-        arrays.flat_map(|it| {
-            it.as_array()
-                .map_or_else(|| slice::from_ref(it), Vec::as_slice)
-        })
-    });
+    let invalid = |error| format!("invalid JSON: {error}");
     let mut all = Vec::new();
-    for (number, entry) in (1..).zip(entries) {
-        let members = JSON_MEMBERS.iter().filter_map(|name| entry.get(name));
-        let texts = members.chain([entry]).filter_map(Value::as_str);
-        let networks: Option<Vec<_>> = texts.map(parse_network).collect();
-        // Spamhaus ends its list with a summary.
-        let is_summary = entry.get("type").is_some_and(|kind| kind == "metadata");
-        let networks = networks.filter(|networks| !networks.is_empty() || is_summary);
-        all.extend(networks.ok_or_else(|| format!("entry {number}: {JSON_FORMS}"))?);
+    let mut number: u64 = 0;
+    for value in Deserializer::from_str(text).into_iter::<&RawValue>() {
+        let value = value.map_err(invalid)?.get();
+        if value.len() > MAX_JSON_VALUE_BYTES {
+            return Err(format!(
+                "a JSON document may have 4 MiB; to make it a plain list, run: {JQ}"
+            ));
+        }
+        for entry in json_entries(&serde_json::from_str(value).map_err(invalid)?) {
+            number += 1;
+            let members = JSON_MEMBERS.iter().filter_map(|name| entry.get(name));
+            let texts = members.chain([entry]).filter_map(Value::as_str);
+            let networks: Option<Vec<_>> = texts.map(parse_network).collect();
+            // Spamhaus ends its list with a summary.
+            let is_summary = entry.get("type").is_some_and(|kind| kind == "metadata");
+            let networks = networks.filter(|networks| !networks.is_empty() || is_summary);
+            all.extend(networks.ok_or_else(|| format!("entry {number}: {JSON_FORMS} {JQ}"))?);
+        }
     }
     Ok(all)
+}
+
+fn json_entries(value: &Value) -> impl Iterator<Item = &Value> {
+    let arrays = [
+        value.get("prefixes").or(Some(value)),
+        value.get("ipv6_prefixes"),
+    ];
+    arrays.into_iter().flatten().flat_map(|array| {
+        array
+            .as_array()
+            .map_or_else(|| slice::from_ref(array), Vec::as_slice)
+    })
 }
 
 /// The network of the last line, if it looks cut off: `198.51.100.0/24` has become `198.51.100.0/2`.

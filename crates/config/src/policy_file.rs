@@ -57,11 +57,15 @@ impl PolicyText {
     /// # Errors
     /// The file is missing, not UTF-8 or too large.
     pub fn read(file: &Path) -> Result<Self, ConfigError> {
-        Source::read(file).map(Self::with_networks)
+        Ok(Self::with_networks(
+            Source::read(file)?,
+            &mut NetworkFiles::default(),
+        ))
     }
 
-    fn with_networks(source: Source) -> Self {
-        let networks = NetworkFiles::read(&source);
+    /// `known` collects the files of networks that one folder's policy files share.
+    fn with_networks(source: Source, known: &mut NetworkFiles) -> Self {
+        let networks = known.read(&source);
         Self(source, networks)
     }
 
@@ -71,9 +75,9 @@ impl PolicyText {
         self.1.fall_back(&self.0, last_good)
     }
 
-    /// Everything that was read.
+    /// Texts that change if anything that was read does.
     fn parts(&self) -> impl Iterator<Item = &str> {
-        std::iter::once(self.0.text()).chain(self.1.texts().flat_map(<[&str; 2]>::from))
+        std::iter::once(self.0.text()).chain(self.1.versions().flat_map(<[&str; 2]>::from))
     }
 
     /// A hash of the content, for detecting changes.
@@ -199,7 +203,8 @@ impl PolicyFile {
     /// # Errors
     /// The first mistake in the text.
     pub fn parse(file: &Path, text: &str, hash_key: &HashKey) -> Result<Self, ConfigError> {
-        PolicyText::with_networks(Source::new(file, text)).compile(hash_key)
+        let source = Source::new(file, text);
+        PolicyText::with_networks(source, &mut NetworkFiles::default()).compile(hash_key)
     }
 }
 

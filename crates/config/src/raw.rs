@@ -2,14 +2,14 @@
 //!
 //! Each has its own serde visitor, so that the error for a wrong type or range names the expected form.
 
-use std::fmt;
+use std::{fmt, sync::Arc};
 
 use serde::{
     Deserialize, Deserializer,
     de::{Error as _, Expected, MapAccess, SeqAccess, Unexpected, Visitor},
 };
 use tollgate_api::duration;
-use tollgate_limit::{MAX_UNITS, Nanos};
+use tollgate_limit::{MAX_UNITS, Nanos, NetworkList};
 
 /// A whole number from 0 to 2^53.
 #[derive(Clone, Copy, Debug)]
@@ -121,11 +121,28 @@ impl<'de> Deserialize<'de> for Texts {
 }
 
 /// The values of a condition: [`Texts`], or `{ file = ... }`.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Values {
     pub(super) texts: Vec<String>,
-    /// The files whose networks are added to `texts` before the limit is compiled.
+    /// The names of files of networks. If there are any, `texts` is empty.
     pub(super) files: Vec<String>,
+    /// The networks of `files`, which are added before the limit is compiled.
+    pub(super) lists: Vec<Arc<NetworkList>>,
+}
+
+impl Values {
+    /// The number of texts and networks.
+    pub(super) fn count(&self) -> usize {
+        let networks = self.lists.iter().map(|list| list.networks().len());
+        self.texts.len() + networks.sum::<usize>()
+    }
+
+    /// The texts, or else the networks as texts.
+    pub(super) fn to_texts(&self) -> Vec<String> {
+        let networks = NetworkList::union(&self.lists);
+        let networks = networks.iter().map(ToString::to_string);
+        self.texts.iter().cloned().chain(networks).collect()
+    }
 }
 
 impl<'de> Deserialize<'de> for Values {
@@ -171,7 +188,7 @@ impl<'de> Visitor<'de> for TextsVisitor {
         }
         Ok(Values {
             texts,
-            files: Vec::new(),
+            ..Values::default()
         })
     }
 
@@ -181,8 +198,8 @@ impl<'de> Visitor<'de> for TextsVisitor {
             && map.next_key::<String>()?.is_none()
         {
             return Ok(Values {
-                texts: Vec::new(),
                 files,
+                ..Values::default()
             });
         }
         Err(A::Error::invalid_type(Unexpected::Map, &self))
@@ -192,7 +209,7 @@ impl<'de> Visitor<'de> for TextsVisitor {
 fn only(Text(text): Text) -> Values {
     Values {
         texts: vec![text],
-        files: Vec::new(),
+        ..Values::default()
     }
 }
 

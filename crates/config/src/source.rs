@@ -149,20 +149,26 @@ pub fn check_no_pipe(file: &Path) -> Result<(), ConfigError> {
 
 /// Reads a text file of bounded length.
 pub(super) fn read_text(file: &Path) -> Result<String, ConfigError> {
-    String::from_utf8(read_bytes(file)?).map_err(|_invalid| ConfigError::Unreadable {
-        file: file.to_owned(),
-        reason: "stream did not contain valid UTF-8".to_owned(),
+    String::from_utf8(read_bytes(file, MAX_FILE_BYTES)?).map_err(|_invalid| {
+        ConfigError::Unreadable {
+            file: file.to_owned(),
+            reason: "stream did not contain valid UTF-8".to_owned(),
+        }
     })
 }
 
 /// Reads a file whose meaningful part is ASCII. It may be UTF-16, as from PowerShell. Invalid bytes become U+FFFD.
 pub(super) fn read_lossy(file: &Path) -> Result<String, ConfigError> {
-    let bytes = read_bytes(file)?;
-    // A file made with `cat` can have a byte order mark before each part.
-    Ok(encoding_rs::UTF_8.decode(&bytes).0.replace('\u{feff}', ""))
+    Ok(decode_lossy(&read_bytes(file, MAX_FILE_BYTES)?))
 }
 
-fn read_bytes(file: &Path) -> Result<Vec<u8>, ConfigError> {
+/// The text that [`read_lossy`] returns for these bytes.
+pub(super) fn decode_lossy(bytes: &[u8]) -> String {
+    // A file made with `cat` can have a byte order mark before each part.
+    encoding_rs::UTF_8.decode(bytes).0.replace('\u{feff}', "")
+}
+
+pub(super) fn read_bytes(file: &Path, max_bytes: u64) -> Result<Vec<u8>, ConfigError> {
     let unreadable = |error: std::io::Error| ConfigError::Unreadable {
         file: file.to_owned(),
         reason: error.to_string(),
@@ -170,11 +176,11 @@ fn read_bytes(file: &Path) -> Result<Vec<u8>, ConfigError> {
     // Watched files are read twice a second, and most then take a single call.
     let mut bytes = Vec::with_capacity(4096);
     let open = File::open(file).map_err(unreadable)?;
-    let read = open.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes);
-    if u64::try_from(read.map_err(unreadable)?).unwrap_or(u64::MAX) > MAX_FILE_BYTES {
+    let read = open.take(max_bytes + 1).read_to_end(&mut bytes);
+    if u64::try_from(read.map_err(unreadable)?).unwrap_or(u64::MAX) > max_bytes {
         return Err(ConfigError::TooLong {
             file: file.to_owned(),
-            max_bytes: MAX_FILE_BYTES,
+            max_bytes,
         });
     }
     Ok(bytes)
@@ -191,6 +197,17 @@ impl Digest {
             hasher.part(text.as_bytes());
         }
         Self(hasher.finish())
+    }
+
+    pub(super) fn of_bytes(bytes: &[u8]) -> Self {
+        let mut hasher = KeyHasher::new(&HashKey::new(*b"a file's content"));
+        hasher.part(bytes);
+        Self(hasher.finish())
+    }
+
+    /// A text that stands for the content within another digest.
+    pub(super) fn text(self) -> String {
+        format!("{:016x}{:016x}", self.0.high(), self.0.low())
     }
 }
 

@@ -13,7 +13,9 @@ mod limit;
 mod limit_check;
 mod match_recorder;
 mod matcher;
+mod networks;
 pub(crate) mod overrides;
+mod pattern;
 mod per_check_rule;
 mod route;
 mod set_aside;
@@ -35,12 +37,13 @@ pub(crate) use self::limit::period_at;
 pub use self::{
     address_sample::RecentAddresses,
     algorithm_fields::AlgorithmFields,
-    condition::{Pattern, parse_network},
     limit::{CounterSelection, FairShare, Limit, LimitDescription, MeteredCheck, Usage},
     limit_check::{ChargedAt, Decider, LimitCheck, LimitRole, Overridden, RefusalCause},
     match_recorder::{MatchReport, MiscasedTier},
     matcher::{CallKind, Mismatch, MismatchCause},
+    networks::{NetworkList, parse_network},
     overrides::network_warnings::is_private,
+    pattern::Pattern,
     route::route_parameters,
     skip_cause::SkipCause,
     tally::Tally,

@@ -152,7 +152,7 @@ fn read(path: Option<&Path>) -> Result<(Texts, PolicyFile), Failure> {
                 "dev runs a copy of the policies, so name {name:?} by an absolute path"
             )));
         }
-        texts.insert(base.join(name), text.to_owned());
+        texts.insert(base.join(name), text);
     }
     print_warnings(&compiled);
     Ok((texts, compiled))

@@ -3,6 +3,7 @@
 mod alternatives;
 mod fingerprint;
 mod forms;
+mod large;
 mod notation;
 mod random;
 mod semantics;

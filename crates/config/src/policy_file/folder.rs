@@ -17,6 +17,7 @@ use super::{NetworkFiles, PolicyFile, PolicyText, Settings, raw_limit::RawFile};
 use crate::{
     ConfigError, Digest, check_no_pipe,
     folder::{check_size, unreadable, visible_entries},
+    source::Source,
 };
 
 /// The endings of skipped files that were probably meant to be read.
@@ -286,15 +287,15 @@ impl FolderTexts {
         let (mut texts, mut bytes) = (Self::default(), 0);
         let paths = visible_entries(folder)?;
         let entries = paths.len();
+        let mut networks = NetworkFiles::default();
         for path in paths {
             if path
                 .extension()
                 .is_some_and(|it| it.eq_ignore_ascii_case("toml"))
             {
-                let text = check_no_pipe(&path).and_then(|()| PolicyText::read(&path));
-                bytes += text
-                    .as_ref()
-                    .map_or(0, |text| text.parts().map(str::len).sum());
+                let source = check_no_pipe(&path).and_then(|()| Source::read(&path));
+                bytes += source.as_ref().map_or(0, |source| source.text().len());
+                let text = source.map(|source| PolicyText::with_networks(source, &mut networks));
                 texts.files.push((path, text));
             } else if path.is_dir() {
                 texts
@@ -311,7 +312,7 @@ impl FolderTexts {
             check_size(folder, entries, bytes)?;
         }
         for text in texts.files.iter().flat_map(|(_, text)| text) {
-            for (name, _) in text.1.texts() {
+            for (name, _) in text.1.versions() {
                 let list = text.0.resolve(name);
                 texts.skipped.retain(|(path, _)| !list.starts_with(path));
             }

@@ -5,7 +5,7 @@ use std::{ops::Range, sync::Arc};
 use tollgate_limit::{
     AttributeRules, BanSpec, BurstTiers, CostSource, Counted, DEFAULT_IPV6_PREFIX, Fallback,
     HashKey, Limit, LimitNumber, LimitOptions, LimitSpec, MAX_LIMITS_PER_POLICY, NumberSource,
-    Policies, PolicyError, SetAsideSpec, Share,
+    Policies, PolicyError, SetAsideSpec, Share, TableId,
 };
 use toml::Spanned;
 
@@ -23,6 +23,9 @@ use crate::{
 
 /// The attribute whose values are grouped by network.
 const ADDRESS: &str = "ip";
+const TIERS_BY_ROUTE: &str = "one limit can give each of 1,024 routes its own number: list them in \
+    match.route and in limit = { by = \"route\", values = { ... }, default = 60 }, and add \"route\" \
+    to key";
 
 /// Compiles one limit and adds it to `policies`. `earlier` holds the previous limits of its policy.
 pub(super) fn add_limit(
@@ -52,6 +55,7 @@ pub(super) fn add_limit(
         options.ban_within = ban.within.as_ref().map(|it| it.get_ref().0);
     }
     add_variables(raw, &mut options);
+    add_network_lists(raw, &mut options);
     add_shares(source, raw, &mut options)?;
     options.is_metered = raw.meter.as_ref().is_some_and(|it| *it.get_ref());
     options.meters_tenants = raw
@@ -79,7 +83,8 @@ pub(super) fn add_limit(
                     source.line_of(&first.name.span())
                 )
             }
-            (PolicyError::NameTwice | PolicyError::TooManyLimits, _) => String::new(),
+            (PolicyError::NameTwice, None) => String::new(),
+            (PolicyError::TooManyLimits, _) => TIERS_BY_ROUTE.to_owned(),
         };
         source.mistake(places.place("name"), "name", error.to_string(), right)
     })
@@ -125,6 +130,34 @@ fn add_variables(raw: &RawLimit, options: &mut LimitOptions) {
     if let Some(starts) = raw.starts.as_ref().map(Spanned::get_ref) {
         options.starts.clone_from(&starts.default);
         options.starts_from = starts.from.clone().map(Spanned::into_inner);
+    }
+}
+
+fn add_network_lists(raw: &RawLimit, options: &mut LimitOptions) {
+    let mut add = |tables: &[Conditions], id_of: &dyn Fn(usize) -> TableId| {
+        for (index, table) in tables.iter().enumerate() {
+            for (attribute, values) in &table.0 {
+                let lists = &values.get_ref().lists;
+                if !lists.is_empty() {
+                    let condition = (id_of(index), attribute.clone());
+                    options.network_lists.insert(condition, lists.clone());
+                }
+            }
+        }
+    };
+    match raw.matches.0.len() {
+        1 => add(&raw.matches.0, &|_| TableId::Match),
+        _ => add(&raw.matches.0, &TableId::MatchAny),
+    }
+    add(&raw.except.0, &TableId::Except);
+    for (entry, status) in raw.statuses.iter().flat_map(Spanned::get_ref).enumerate() {
+        for (is_exception, tables) in [(false, &status.0.matches.0), (true, &status.0.except.0)] {
+            add(tables, &|index| TableId::Status {
+                entry,
+                is_exception,
+                index,
+            });
+        }
     }
 }
 

@@ -9,6 +9,7 @@ mod head;
 mod networks;
 mod notation;
 mod routes;
+mod sliding_log;
 mod tolerance;
 
 use std::{collections::BTreeSet, ops::Range};
@@ -87,6 +88,9 @@ impl<'a> Linter<'a> {
             }
             self.warn(&limit.name.span(), "name", unreachable_limit(limit, limits));
             self.warn(&limit.name.span(), "name", ineffective_raise(limit, limits));
+            if let Some(algorithm) = &limit.algorithm {
+                self.report(&algorithm.span(), "algorithm", sliding_log::note(limit));
+            }
             if let Some(share) = &limit.tolerance {
                 self.report(&share.span(), "tolerance", tolerance::note(limit, limits));
             }
@@ -563,15 +567,18 @@ fn table_covers(outer: &Conditions, inner: &Conditions) -> bool {
         let Some(narrow) = inner.0.get(name) else {
             return false;
         };
-        let (wide, narrow) = (&wide.get_ref().texts, &narrow.get_ref().texts);
+        let (wide, narrow) = (wide.get_ref(), narrow.get_ref());
+        if wide.count().saturating_mul(narrow.count()) > MAX_COMPARISONS {
+            return false;
+        }
+        let (wide, narrow) = (wide.to_texts(), narrow.to_texts());
         let includes =
             |wide: &str, narrow: &str| match parse_network(narrow).filter(|_| name == "ip") {
                 Some(narrow) => parse_network(wide).is_some_and(|wide| wide.contains(&narrow)),
                 None => Pattern::new(wide).matches(narrow),
             };
-        wide.len().saturating_mul(narrow.len()) <= MAX_COMPARISONS
-            && narrow
-                .iter()
-                .all(|narrow| wide.iter().any(|wide| includes(wide, narrow)))
+        narrow
+            .iter()
+            .all(|narrow| wide.iter().any(|wide| includes(wide, narrow)))
     })
 }

@@ -1,58 +1,97 @@
 //! The files that conditions name with `ip = { file = "..." }`.
 //!
-//! They are read together with the policy file, and their networks replace the names before it is compiled. A job
-//! usually writes them, so a broken one falls back to its last good version and does not block changes to the policy.
+//! They are read together with the policy file. A job usually writes them, so a broken one falls
+//! back to its last good version and does not block changes to the policy.
+//!
+//! A version of a file is parsed when it is first needed, and then loses its text. Conditions,
+//! policy files and reloads share that one copy.
 
-use std::{collections::BTreeMap, fs, path::Path, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    fmt, fs,
+    panic::UnwindSafe,
+    path::Path,
+    sync::{Arc, LazyLock},
+};
 
 use ipnet::IpNet;
-use tollgate_limit::AttributeRules;
+use tollgate_limit::{AttributeRules, NetworkList};
 
 use super::{
     RejectedFile,
     raw_limit::{RawFile, RawLimit},
 };
 use crate::{
-    ConfigError, DataDir,
+    ConfigError, DataDir, Digest,
     folder::unreadable,
-    network_list,
-    source::{Source, read_lossy},
+    network_list::{self, SPLIT},
+    source::{Source, decode_lossy, read_bytes},
 };
 
 /// The most files that one policy file may name.
 const MAX_FILES: usize = 32;
-/// Holds a JSON object with the text of each file.
+const MAX_FILE_BYTES: u64 = 16 << 20;
+/// The most bytes in all files of a policy file or folder. Each poll reads them.
+const MAX_TOTAL_BYTES: usize = 128 << 20;
+/// Holds a JSON object with each file as a plain list.
 const SAVED: &str = "last_good_networks";
 
-/// The texts of files of networks, by the names that the policies use.
+/// Files of networks, by the names that the policies use.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct NetworkFiles(BTreeMap<String, Result<Arc<str>, ConfigError>>);
+pub struct NetworkFiles(BTreeMap<String, Result<Arc<NetworkFile>, ConfigError>>);
 
 impl NetworkFiles {
-    /// Reads the files that `policies` names. Errors are reported when it is compiled.
-    pub(super) fn read(policies: &Source) -> Self {
+    /// Reads the files that `policies` names, unless `self` has them from another policy file of
+    /// the same folder. Errors are reported when `policies` is compiled.
+    pub(super) fn read(&mut self, policies: &Source) -> Self {
         let mut files = BTreeMap::new();
         for name in names_in(policies) {
             let (path, count) = (policies.resolve(&name), files.len());
-            files.entry(name).or_insert_with(|| {
+            files.entry(name).or_insert_with_key(|name| {
                 if count >= MAX_FILES {
                     let reason = format!("a policy file may name {MAX_FILES} files");
                     return Err(unreadable(&path, reason));
                 }
-                // Reading a pipe or a terminal would block all reloads.
-                if fs::metadata(&path).is_ok_and(|found| !found.is_file()) {
-                    return Err(unreadable(&path, "it is not a regular file"));
-                }
-                read_lossy(&path).map(Arc::from)
+                let readable = self.0.values().flatten();
+                let room = MAX_TOTAL_BYTES.saturating_sub(readable.map(|file| file.bytes).sum());
+                let entry = self.0.entry(name.clone());
+                entry
+                    .or_insert_with(|| NetworkFile::read(&path, room))
+                    .clone()
             });
         }
         Self(files)
     }
 
-    /// The name and text of each readable file.
-    pub fn texts(&self) -> impl Iterator<Item = (&str, &str)> {
+    /// The name of each readable file, and a text that changes with its content.
+    pub(super) fn versions(&self) -> impl Iterator<Item = (&str, &str)> {
         let files = self.0.iter();
-        files.filter_map(|(name, text)| Some((name.as_str(), text.as_deref().ok()?)))
+        files.filter_map(|(name, file)| Some((name.as_str(), file.as_ref().ok()?.digest.as_str())))
+    }
+
+    /// The networks of a valid file.
+    #[must_use]
+    pub fn list(&self, name: &str) -> Option<Arc<NetworkList>> {
+        Some(Arc::clone(&self.parsed(name)?.list))
+    }
+
+    /// The name of each valid file, and its networks as a plain list.
+    pub fn texts(&self) -> impl Iterator<Item = (&str, String)> {
+        self.0.keys().filter_map(|name| {
+            let list = self.list(name)?;
+            let networks = list.networks();
+            let lines = fmt::from_fn(|f| networks.iter().try_for_each(|one| writeln!(f, "{one}")));
+            Some((name.as_str(), lines.to_string()))
+        })
+    }
+
+    /// The network of a file's last line, if that looks cut off.
+    pub(super) fn truncated_network(&self, name: &str) -> Option<IpNet> {
+        self.parsed(name)?.truncated_network
+    }
+
+    fn parsed(&self, name: &str) -> Option<&Parsed> {
+        self.0.get(name)?.as_ref().ok()?.parsed.as_ref().ok()
     }
 
     /// Those that `policies` names.
@@ -67,23 +106,28 @@ impl NetworkFiles {
     }
 
     /// Replaces each broken file that has a version in `last_good`, and returns those files.
+    /// An unchanged file takes the networks of that version, and is not parsed again.
     pub(super) fn fall_back(&mut self, policies: &Source, last_good: &Self) -> Vec<RejectedFile> {
         let mut rejected = Vec::new();
         for (name, previous) in &last_good.0 {
-            if self.0.get(name).is_some_and(|text| text != previous)
-                && let Err(error) = self.networks(policies, name)
-            {
+            let Some(current) = self.0.get(name) else {
+                continue;
+            };
+            if current != previous {
+                let Err(error) = self.networks(policies, name) else {
+                    continue;
+                };
                 rejected.push(RejectedFile {
                     is_list: true,
                     ..RejectedFile::whole(&policies.resolve(name), error)
                 });
-                self.0.insert(name.clone(), previous.clone());
             }
+            self.0.insert(name.clone(), previous.clone());
         }
         rejected
     }
 
-    /// Gives each condition that names files their networks as its values.
+    /// Gives each condition that names files their networks.
     pub(super) fn fill(
         &self,
         policies: &Source,
@@ -91,7 +135,7 @@ impl NetworkFiles {
         rules: &AttributeRules,
     ) -> Result<(), ConfigError> {
         for (attribute, values) in limit.tables_mut().flat_map(|table| &mut table.0) {
-            let mut networks = Vec::new();
+            let mut lists = Vec::new();
             for name in &values.get_ref().files {
                 if !rules.is_address(attribute) {
                     let (wrong, right) = (
@@ -100,22 +144,21 @@ impl NetworkFiles {
                     );
                     return Err(policies.mistake(&values.span(), attribute, wrong, right));
                 }
-                networks.extend(self.networks(policies, name)?);
+                lists.push(self.networks(policies, name)?);
             }
-            // Members compare the fingerprints of their policies, which must not depend on a list's order.
-            networks.sort_unstable();
-            networks.dedup();
-            let texts = networks.iter().map(IpNet::to_string);
-            values.get_mut().texts.extend(texts);
+            values.get_mut().lists = lists;
         }
         Ok(())
     }
 
-    fn networks(&self, policies: &Source, name: &str) -> Result<Vec<IpNet>, ConfigError> {
+    fn networks(&self, policies: &Source, name: &str) -> Result<Arc<NetworkList>, ConfigError> {
         let path = policies.resolve(name);
-        let text = self.0.get(name).cloned();
-        let text = text.ok_or_else(|| unreadable(&path, "write `file` without escapes"))??;
-        network_list::parse(&text).map_err(|reason| unreadable(&path, reason))
+        let file = self.0.get(name).cloned();
+        let file = file.ok_or_else(|| unreadable(&path, "write `file` without escapes"))??;
+        match &*file.parsed {
+            Ok(parsed) => Ok(Arc::clone(&parsed.list)),
+            Err(reason) => Err(unreadable(&path, reason)),
+        }
     }
 
     /// Blocks until a copy is written. A failure is logged, and leaves the previous copy.
@@ -134,9 +177,71 @@ impl NetworkFiles {
         let json = fs::read(data_dir.join(SAVED)).unwrap_or_default();
         let saved: BTreeMap<String, String> = serde_json::from_slice(&json).unwrap_or_default();
         let files = saved.into_iter();
-        Self(files.map(|(name, text)| (name, Ok(text.into()))).collect())
+        let files = files.map(|(name, text)| (name, Ok(NetworkFile::new(text.into_bytes()))));
+        Self(files.collect())
     }
 }
+
+/// One version of a file.
+#[derive(Debug)]
+struct NetworkFile {
+    digest: String,
+    bytes: usize,
+    parsed: LazyLock<Result<Parsed, String>, Box<Parser>>,
+}
+
+/// Owns the file's content until it runs.
+type Parser = dyn FnOnce() -> Result<Parsed, String> + Send + UnwindSafe;
+
+#[derive(Debug)]
+struct Parsed {
+    list: Arc<NetworkList>,
+    truncated_network: Option<IpNet>,
+}
+
+impl NetworkFile {
+    /// `room` is what other files have left of [`MAX_TOTAL_BYTES`].
+    fn read(path: &Path, room: usize) -> Result<Arc<Self>, ConfigError> {
+        // Reading a pipe or a terminal would block all reloads.
+        if fs::metadata(path).is_ok_and(|found| !found.is_file()) {
+            return Err(unreadable(path, "it is not a regular file"));
+        }
+        match read_bytes(path, MAX_FILE_BYTES) {
+            Err(ConfigError::TooLong { max_bytes, .. }) => Err(unreadable(
+                path,
+                format!("file is larger than {max_bytes} bytes; {SPLIT}"),
+            )),
+            Ok(content) if content.len() > room => Err(unreadable(
+                path,
+                "the files of networks exceed 128 MiB in total",
+            )),
+            content => content.map(Self::new),
+        }
+    }
+
+    fn new(content: Vec<u8>) -> Arc<Self> {
+        Arc::new(Self {
+            digest: Digest::of_bytes(&content).text(),
+            bytes: content.len(),
+            parsed: LazyLock::new(Box::new(move || {
+                let text = decode_lossy(&content);
+                drop(content);
+                Ok(Parsed {
+                    list: Arc::new(NetworkList::new(network_list::parse(&text)?)),
+                    truncated_network: network_list::truncated_network(&text),
+                })
+            })),
+        })
+    }
+}
+
+impl PartialEq for NetworkFile {
+    fn eq(&self, other: &Self) -> bool {
+        self.digest == other.digest
+    }
+}
+
+impl Eq for NetworkFile {}
 
 fn names_in(policies: &Source) -> Vec<String> {
     // This runs at every poll, and most policy files need not be parsed.

@@ -11,6 +11,7 @@
 
 mod compat;
 mod fair_share;
+mod fingerprint;
 mod inspection;
 mod key_builder;
 mod metering;
@@ -28,11 +29,8 @@ pub use self::{
     inspection::LimitDescription,
     metering::{MeteredCheck, Usage},
 };
-pub(super) use self::{
-    key_builder::{KeyBuilder, PartialKey},
-    overridden_rule::rule_with_limit,
-};
 use self::{
+    fingerprint::fingerprint_of,
     key_builder::{KeySettings, LimitIdentity, Origin},
     metering::Metering,
     on_missing::OnMissing,
@@ -40,8 +38,12 @@ use self::{
     refusal_ban::compile_refusal_ban,
     statuses::CountedStatus,
 };
+pub(super) use self::{
+    key_builder::{KeyBuilder, PartialKey},
+    overridden_rule::rule_with_limit,
+};
 use crate::{
-    key::{HashKey, KeyHash, KeyHasher},
+    key::{HashKey, KeyHash},
     policy::{
         CheckError, LimitCheck, Tally,
         cost_terms::{CostTerms, CostTiers, MissingCost},
@@ -662,21 +664,6 @@ impl RuleSelector {
     fn share_denied_to(&self, attributes: &Attributes<'_>) -> Option<SetAsideShare> {
         self.set_aside.as_ref()?.share_denied_to(attributes)
     }
-}
-
-/// Equal on all nodes of one build. It hashes `Debug` output, so it changes if a field is added or renamed.
-fn fingerprint_of(spec: &LimitSpec, options: &LimitOptions) -> u64 {
-    let mut hasher = KeyHasher::new(&HashKey::new(*b"a limit's fields"));
-    hasher.part(format!("{spec:?}").as_bytes());
-    // A file without options has the same fingerprint on a 0.1.0 node.
-    if *options != LimitOptions::default() {
-        let text = format!("{options:?}");
-        // Stated defaults make options unequal, but do not show.
-        if text != format!("{:?}", LimitOptions::default()) {
-            hasher.part(text.as_bytes());
-        }
-    }
-    hasher.finish().high()
 }
 
 #[cfg(test)]

@@ -29,7 +29,7 @@ use super::{
     route::{ROUTE, Routes},
 };
 use crate::{
-    policy::spec::{LimitNumber, LimitOptions, LimitSpec},
+    policy::spec::{LimitNumber, LimitOptions, LimitSpec, StatusSpec, TableId},
     request::{Attributes, is_listed},
     units::Cost,
 };
@@ -146,12 +146,6 @@ enum Effect {
 impl Matcher {
     pub(super) fn new(spec: &LimitSpec, options: &LimitOptions) -> Self {
         let rules = &*options.rules;
-        let compile_table = |table: &Vec<(String, Vec<String>)>| {
-            table
-                .iter()
-                .map(|(name, values)| Condition::new(name, values, rules))
-                .collect()
-        };
         let absent = options.absent.iter();
         let routes = options
             .match_any
@@ -160,12 +154,12 @@ impl Matcher {
             .filter(|(name, _)| name == ROUTE);
         let templates = Vec::from_iter(routes.flat_map(|(_, values)| values).cloned());
         Self {
-            matches: compile_table(&spec.matches),
-            match_any: options.match_any.iter().map(compile_table).collect(),
+            matches: compile_table(&spec.matches, TableId::Match, options),
+            match_any: compile_tables(&options.match_any, &TableId::MatchAny, options),
             routes_of_any: templates
                 .first()
                 .and_then(|_| Routes::new(ROUTE, &templates, rules).map(Box::new)),
-            except: options.except.iter().map(compile_table).collect(),
+            except: compile_tables(&options.except, &TableId::Except, options),
             absent: absent
                 .map(|name| AttributeReader::new(name, rules))
                 .collect(),
@@ -173,6 +167,26 @@ impl Matcher {
                 LimitNumber::Unlimited => Effect::Exempt,
                 LimitNumber::One(_) | LimitNumber::By { .. } => Effect::Limit,
             },
+        }
+    }
+
+    /// The conditions of the entry of `statuses` at this position.
+    pub(super) fn of_status(entry: usize, status: &StatusSpec, options: &LimitOptions) -> Self {
+        let compile = |tables, is_exception| {
+            let id = |index| TableId::Status {
+                entry,
+                is_exception,
+                index,
+            };
+            compile_tables(tables, &id, options)
+        };
+        Self {
+            matches: Vec::new(),
+            match_any: compile(&status.matches, false),
+            routes_of_any: None,
+            except: compile(&status.except, true),
+            absent: Vec::new(),
+            effect: Effect::Limit,
         }
     }
 
@@ -340,4 +354,26 @@ impl Matcher {
                 .routes()
                 .is_some_and(|routes| routes.derive(attribute, attributes).is_some())
     }
+}
+
+fn compile_tables(
+    tables: &[Vec<(String, Vec<String>)>],
+    id_of: &dyn Fn(usize) -> TableId,
+    options: &LimitOptions,
+) -> Vec<Vec<Condition>> {
+    let tables = tables.iter().enumerate();
+    tables
+        .map(|(index, table)| compile_table(table, id_of(index), options))
+        .collect()
+}
+
+fn compile_table(
+    table: &[(String, Vec<String>)],
+    id: TableId,
+    options: &LimitOptions,
+) -> Vec<Condition> {
+    let compile = |(name, values): &(String, Vec<String>)| {
+        Condition::new(name, values, &options.rules).with_lists(options.lists_of(id, name))
+    };
+    table.iter().map(compile).collect()
 }

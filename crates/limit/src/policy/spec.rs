@@ -2,11 +2,11 @@
 //!
 //! The TOML, JSON and binary parsers each build a [`LimitSpec`]. Compiling reports an invalid field as a [`SpecError`].
 
-use std::{fmt, sync::Arc};
+use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use thiserror::Error;
 
-use super::share::Share;
+use super::{networks::NetworkList, share::Share};
 use crate::{calendar::CalendarUnit, request::AttributeRules, units::Nanos};
 
 /// An unvalidated limit. [`Limit::new`](crate::Limit::new) validates it.
@@ -109,6 +109,36 @@ pub struct LimitOptions {
     /// Replaces the policy's message in the limit's refusals. It must be valid as a policy's.
     #[doc(hidden)]
     pub refusal_message: Option<String>,
+    /// The networks of the conditions that name files, by table and attribute. Those conditions
+    /// have no values of their own, and their tables are sorted by attribute.
+    #[doc(hidden)]
+    pub network_lists: BTreeMap<(TableId, String), Vec<Arc<NetworkList>>>,
+}
+
+impl LimitOptions {
+    /// The files of networks that a condition names.
+    pub(super) fn lists_of(&self, table: TableId, attribute: &str) -> &[Arc<NetworkList>] {
+        let lists = self.network_lists.get(&(table, attribute.to_owned()));
+        lists.map_or(&[], Vec::as_slice)
+    }
+}
+
+/// One of a limit's tables of conditions. The order is that in which the fingerprint hashes them.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum TableId {
+    /// [`LimitSpec::matches`].
+    Match,
+    /// An index into [`LimitOptions::except`].
+    Except(usize),
+    /// An index into [`LimitOptions::match_any`].
+    MatchAny(usize),
+    /// A table of an entry of [`LimitOptions::statuses`].
+    Status {
+        entry: usize,
+        is_exception: bool,
+        index: usize,
+    },
 }
 
 // Nodes compare their policies by a hash of this output. The options that 0.2.0 lacks appear only

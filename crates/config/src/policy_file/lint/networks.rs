@@ -4,21 +4,19 @@ use std::{collections::BTreeSet, iter};
 
 use ipnet::IpNet;
 use tollgate_limit::{is_private, parse_network};
+use toml::Spanned;
 
 use super::{Warning, conditions};
-use crate::{
-    network_list::truncated_network,
-    policy_file::{network_files::NetworkFiles, raw_amount::RawNumber, raw_limit::RawLimit},
-};
+use crate::policy_file::{network_files::NetworkFiles, raw_amount::RawNumber, raw_limit::RawLimit};
 
 pub(super) fn truncated_files(
     limit: &RawLimit,
     files: &NetworkFiles,
 ) -> impl Iterator<Item = Warning> {
-    conditions(limit).flat_map(|(field, _, values)| {
-        let named = files.texts().filter(|(name, _)| values.get_ref().files.iter().any(|it| it == name));
-        named.filter_map(move |(name, text)| {
-            let network = truncated_network(text)?;
+    conditions(limit).flat_map(move |(field, _, values)| {
+        let names = BTreeSet::from_iter(&values.get_ref().files);
+        names.into_iter().filter_map(move |name| {
+            let network = files.truncated_network(name)?;
             let text = format!("the last line of {name:?} looks cut off, and matches all of {network}; download the file again");
             Some((values.span(), field, text))
         })
@@ -34,21 +32,25 @@ pub(super) fn blocked_private_range(limit: &RawLimit, limits: &[&RawLimit]) -> O
     let tables = exemptions
         .flat_map(|other| &other.matches.0)
         .chain(&limit.except.0);
-    let texts = tables
-        .filter_map(|table| table.0.get("ip"))
-        .flat_map(|values| &values.get_ref().texts);
-    let spared: BTreeSet<_> = texts.filter_map(|text| parse_network(text)).collect();
-    let is_blocked = |network: &IpNet| {
+    let spared = tables.filter_map(|table| table.0.get("ip"));
+    let spared = Vec::from_iter(spared.map(Spanned::get_ref));
+    let written = spared.iter().flat_map(|values| &values.texts);
+    let written: BTreeSet<_> = written.filter_map(|text| parse_network(text)).collect();
+    let is_spared = |network: IpNet| {
+        let mut lists = spared.iter().flat_map(|values| &values.lists);
+        written.contains(&network) || lists.any(|list| list.lists(&network))
+    };
+    let is_blocked = |network: &&IpNet| {
         (is_private(network.network()) || is_private(network.broadcast()))
-            && !iter::successors(Some(*network), IpNet::supernet).any(|it| spared.contains(&it))
+            && !iter::successors(Some(**network), IpNet::supernet).any(is_spared)
     };
     conditions(limit)
-        .filter(|(field, _, values)| *field == "match" && !values.get_ref().files.is_empty())
+        .filter(|(field, ..)| *field == "match")
         .find_map(|(field, _, values)| {
-            let texts = values.get_ref().texts.iter();
-            let network = texts
-                .filter_map(|text| parse_network(text))
-                .find(is_blocked)?;
+            let lists = values.get_ref().lists.iter();
+            let network = lists
+                .filter_map(|list| list.networks().iter().find(is_blocked))
+                .min()?;
             let text = format!(
                 "this blocks private addresses, which may be your own proxies or services; \
                  remove {network} from the file, or write except = {{ ip = [\"{network}\"] }}"

@@ -46,6 +46,9 @@ fn are_disjoint(one: &Conditions, other: &Conditions) -> bool {
         let Some(others) = other.0.get(name) else {
             return false;
         };
+        if !values.get_ref().files.is_empty() || !others.get_ref().files.is_empty() {
+            return false;
+        }
         let values = &values.get_ref().texts;
         let others = &others.get_ref().texts;
         values

@@ -4,16 +4,18 @@
 //! The alias is computed like the key, with each credential replaced by its mask, so both the original check and the
 //! query yield it. The node that reported the mask remembers the pair of alias and key.
 
+use std::sync::Arc;
+
 use ipnet::IpNet;
 
 use super::Limit;
 use crate::{
     key::{HashKey, KeyHash},
     policy::{
-        parse_network,
+        NetworkList, parse_network,
         route::ROUTE,
         share::Share,
-        spec::{LimitNumber, LimitOptions, LimitSpec, TierNumber},
+        spec::{LimitNumber, LimitOptions, LimitSpec, TableId, TierNumber},
     },
     request::{AMBIGUOUS_PATH, Attributes, WHOLE_QUERY, credential_masks::Mask},
 };
@@ -41,30 +43,57 @@ pub struct LimitDescription {
     /// Whether `match` is a list of tables.
     #[doc(hidden)]
     pub matches_any: bool,
-    /// The networks that it matches, if it is an exemption. They are sorted and disjoint.
-    pub(crate) exempt_networks: Vec<IpNet>,
+    /// The networks that it matches, if it is an exemption: those in the policy, and those of each
+    /// file. Each list is sorted and disjoint.
+    pub(crate) exempt_networks: Vec<Arc<[IpNet]>>,
 }
 
 fn describe_statuses(
     options: &LimitOptions,
-    all_of: &impl Fn(&Vec<(String, Vec<String>)>) -> String,
+    all_of: &impl Fn(TableId, &[(String, Vec<String>)]) -> String,
 ) -> Option<String> {
-    let entries = options.statuses.as_ref()?.iter().map(|entry| {
-        let mut text = entry.status.to_string();
-        if let Some(attribute) = &entry.distinct {
+    let entries = options.statuses.as_ref()?.iter().enumerate();
+    let entries = entries.map(|(entry, status)| {
+        let mut text = status.status.to_string();
+        if let Some(attribute) = &status.distinct {
             text.extend([" once for each ", attribute]);
         }
-        for (word, tables) in [(" if ", &entry.matches), (" unless ", &entry.except)] {
-            if !tables.is_empty() {
-                text.extend([
-                    word,
-                    &Vec::from_iter(tables.iter().map(all_of)).join(" or "),
-                ]);
+        for (word, is_exception, tables) in [
+            (" if ", false, &status.matches),
+            (" unless ", true, &status.except),
+        ] {
+            for (index, table) in tables.iter().enumerate() {
+                let id = TableId::Status {
+                    entry,
+                    is_exception,
+                    index,
+                };
+                text.extend([if index == 0 { word } else { " or " }, &all_of(id, table)]);
             }
         }
         text
     });
     Some(Vec::from_iter(entries).join(", or "))
+}
+
+fn exempt_networks(spec: &LimitSpec, options: &LimitOptions) -> Vec<Arc<[IpNet]>> {
+    if spec.limit != LimitNumber::Unlimited {
+        return Vec::new();
+    }
+    let conditions = spec
+        .matches
+        .iter()
+        .chain(options.match_any.iter().flatten());
+    let addresses = conditions.filter(|(name, _)| options.rules.is_address(name));
+    let values = addresses.flat_map(|(_, values)| values);
+    let written = values.filter_map(|value| parse_network(value)).collect();
+    let mut networks = vec![IpNet::aggregate(&written).into()];
+    for ((table, _), lists) in &options.network_lists {
+        if matches!(table, TableId::Match | TableId::MatchAny(_)) {
+            networks.extend(lists.iter().map(|list| list.aggregated()));
+        }
+    }
+    networks
 }
 
 impl LimitDescription {
@@ -73,40 +102,44 @@ impl LimitDescription {
             true => Mask::of(value, hash_key).short().to_string(),
             false => value.to_owned(),
         };
-        let condition = |(name, values): &(String, Vec<String>)| {
-            let listed = values.iter().take(MAX_LISTED);
-            let listed: Vec<_> = listed.map(|value| shown(name, value)).collect();
-            match values.len().saturating_sub(MAX_LISTED) {
+        let describe = |name: &str, values: &[String], networks: &[IpNet]| {
+            let listed = values
+                .iter()
+                .cloned()
+                .chain(networks.iter().map(IpNet::to_string));
+            let listed = Vec::from_iter(listed.take(MAX_LISTED).map(|value| shown(name, &value)));
+            let count = values.len().saturating_add(networks.len());
+            match count.saturating_sub(MAX_LISTED) {
                 0 => format!("{name} = {}", listed.join(", ")),
                 more => format!("{name} = {} and {more} more", listed.join(", ")),
             }
         };
-        let all_of = |table: &Vec<(String, Vec<String>)>| {
-            Vec::from_iter(table.iter().map(condition)).join(" and ")
+        let condition = |id, (name, values): &(String, Vec<String>)| {
+            describe(
+                name,
+                values,
+                &NetworkList::union(options.lists_of(id, name)),
+            )
         };
-        let exceptions = options
-            .except
-            .iter()
-            .map(|table| format!("except {}", all_of(table)));
+        let all_of = |id, table: &[(String, Vec<String>)]| {
+            Vec::from_iter(table.iter().map(|entry| condition(id, entry))).join(" and ")
+        };
+        let exceptions = options.except.iter().enumerate();
+        let exceptions = exceptions
+            .map(|(index, table)| format!("except {}", all_of(TableId::Except(index), table)));
         let matches_any = !options.match_any.is_empty();
-        let any = Vec::from_iter(options.match_any.iter().map(all_of)).join(", or ");
+        let any = options.match_any.iter().enumerate();
+        let any = any.map(|(index, table)| all_of(TableId::MatchAny(index), table));
+        let any = Vec::from_iter(any).join(", or ");
         let absent = options.absent.iter().map(|name| format!("no {name}"));
         let matches = spec
             .matches
             .iter()
-            .map(condition)
+            .map(|entry| condition(TableId::Match, entry))
             .chain(matches_any.then_some(any));
-        let exempts = matches!(spec.limit, LimitNumber::Unlimited);
-        let addresses = spec
-            .matches
-            .iter()
-            .chain(options.match_any.iter().flatten());
-        let addresses = addresses.filter(|(name, _)| exempts && options.rules.is_address(name));
-        let values = addresses.flat_map(|(_, values)| values);
-        let networks = values.filter_map(|it| parse_network(it)).collect();
         Self {
             set_aside: spec.set_aside.as_ref().and_then(|set_aside| {
-                let callers = condition(&(set_aside.attribute.clone(), set_aside.values.clone()));
+                let callers = describe(&set_aside.attribute, &set_aside.values, &[]);
                 Some(format!(
                     "{} set aside for {callers}",
                     Share::new(set_aside.share)?
@@ -115,7 +148,7 @@ impl LimitDescription {
             costs: describe_costs(options, &shown),
             statuses: describe_statuses(options, &all_of),
             matches_any,
-            exempt_networks: IpNet::aggregate(&networks),
+            exempt_networks: exempt_networks(spec, options),
             conditions: matches.chain(exceptions).chain(absent).collect(),
             tiers: match &spec.limit {
                 LimitNumber::By {

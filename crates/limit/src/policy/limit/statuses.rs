@@ -6,8 +6,6 @@
 //! An entry with `distinct = "path"` first charges a *marker*: a counter for the key and that path, with a limit of one.
 //! If the marker refuses, the path has counted in this window already.
 
-use std::sync::Arc;
-
 use super::Limit;
 use crate::{
     key::LimitId,
@@ -59,7 +57,7 @@ impl CountedStatus {
                 "remove one of the two",
             ));
         }
-        let compile = |entry: &StatusSpec| {
+        let compile = |(position, entry): (usize, &StatusSpec)| {
             let Ok(status @ 200..=599) = u16::try_from(entry.status) else {
                 return Err(error(
                     format!("{} is out of range", entry.status),
@@ -72,23 +70,16 @@ impl CountedStatus {
                     "an attribute, as in distinct = \"path\"",
                 ));
             }
-            let conditions = LimitOptions {
-                match_any: entry.matches.clone(),
-                except: entry.except.clone(),
-                rules: Arc::clone(&options.rules),
-                ..LimitOptions::default()
-            };
-            let plain = LimitSpec::new(&spec.name, LimitNumber::One(1), spec.algorithm.clone());
             Ok(Self {
                 status,
-                matcher: Matcher::new(&plain, &conditions),
+                matcher: Matcher::of_status(position, entry, options),
                 distinct: entry
                     .distinct
                     .as_ref()
                     .map(|name| AttributeReader::new(name, &options.rules)),
             })
         };
-        entries.iter().map(compile).collect()
+        entries.iter().enumerate().map(compile).collect()
     }
 
     pub(super) fn attributes(&self) -> impl Iterator<Item = &str> {

@@ -54,7 +54,8 @@ pub(super) fn network_warnings(block: &Override, policies: &Policies) -> Vec<Str
         ));
     }
     warnings.extend(limits().find_map(|limit| {
-        let exempt = overlap(&limit.description().exempt_networks, network)?;
+        let lists = limit.description().exempt_networks.iter();
+        let exempt = lists.filter_map(|list| overlap(list, network)).min()?;
         Some(format!(
             "`{name}`: this blocks addresses that {}/{} exempts, and a block wins over an exemption; \
              {network} overlaps {exempt}",

@@ -1,0 +1,228 @@
+//! Parses IP networks, and looks addresses up in sets of them.
+
+use std::{
+    borrow::Cow,
+    fmt,
+    net::IpAddr,
+    sync::{Arc, OnceLock},
+};
+
+use ipnet::IpNet;
+
+use crate::request::parse_address;
+
+/// Parses an address or a CIDR network. Host bits are cleared, and an IPv4-mapped network becomes IPv4.
+#[must_use]
+pub fn parse_network(text: &str) -> Option<IpNet> {
+    let text = text.trim();
+    let Some((written, length)) = text.split_once('/') else {
+        return parse_address(text).map(IpNet::from);
+    };
+    let address = parse_address(written)?;
+    let mut length: u8 = length.parse().ok()?;
+    // `::ffff:10.0.0.0/104` has been parsed as IPv4, but its length still includes the 96 bits of the IPv6 prefix.
+    if address.is_ipv4() && written.contains(':') {
+        length = length.checked_sub(96)?;
+    }
+    Some(IpNet::new(address, length).ok()?.trunc())
+}
+
+/// The networks of one file. All conditions that name the file share them.
+#[doc(hidden)]
+pub struct NetworkList {
+    /// Sorted and distinct. Nested networks stay, because they count in a limit's fingerprint.
+    networks: Box<[IpNet]>,
+    lookup: Networks,
+    aggregated: OnceLock<Arc<[IpNet]>>,
+}
+
+impl NetworkList {
+    #[must_use]
+    pub fn new(mut networks: Vec<IpNet>) -> Self {
+        networks.sort_unstable();
+        networks.dedup();
+        Self {
+            lookup: Networks::new(networks.iter().copied()),
+            networks: networks.into(),
+            aggregated: OnceLock::new(),
+        }
+    }
+
+    /// Its networks, sorted and distinct.
+    #[must_use]
+    pub fn networks(&self) -> &[IpNet] {
+        &self.networks
+    }
+
+    /// Whether it lists exactly this network.
+    #[must_use]
+    pub fn lists(&self, network: &IpNet) -> bool {
+        self.networks.binary_search(network).is_ok()
+    }
+
+    /// The networks of several lists, sorted and distinct.
+    #[must_use]
+    pub fn union(lists: &[Arc<Self>]) -> Cow<'_, [IpNet]> {
+        if let [only] = lists {
+            return only.networks().into();
+        }
+        let mut all = Vec::from_iter(lists.iter().flat_map(|list| list.networks()).copied());
+        all.sort_unstable();
+        all.dedup();
+        all.into()
+    }
+
+    pub(super) fn contains(&self, address: IpAddr) -> bool {
+        self.lookup.contains(address)
+    }
+
+    /// The fewest networks that cover the same addresses, sorted.
+    pub(super) fn aggregated(&self) -> Arc<[IpNet]> {
+        let aggregate = || IpNet::aggregate(&self.networks.to_vec()).into();
+        Arc::clone(self.aggregated.get_or_init(aggregate))
+    }
+}
+
+impl PartialEq for NetworkList {
+    fn eq(&self, other: &Self) -> bool {
+        self.networks == other.networks
+    }
+}
+
+impl Eq for NetworkList {}
+
+impl fmt::Debug for NetworkList {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} networks", self.networks.len())
+    }
+}
+
+/// A set of networks. A lookup takes constant time on average and logarithmic time at worst.
+///
+/// The networks become sorted, disjoint address ranges. An index divides their span into about as many equal buckets as
+/// there are ranges, so a lookup computes the address's bucket and binary-searches only the ranges that touch it.
+#[derive(Debug)]
+pub(super) struct Networks {
+    v4: Ranges,
+    v6: Ranges,
+}
+
+impl Networks {
+    pub(super) fn new(networks: impl Iterator<Item = IpNet>) -> Self {
+        let (v4, v6) = networks.partition(|network| network.addr().is_ipv4());
+        Self {
+            v4: Ranges::new(v4),
+            v6: Ranges::new(v6),
+        }
+    }
+
+    pub(super) fn contains(&self, address: IpAddr) -> bool {
+        let ranges = if address.is_ipv4() {
+            &self.v4
+        } else {
+            &self.v6
+        };
+        ranges.find(bits(address)).is_some()
+    }
+}
+
+/// The ranges of one address family. An address is in bucket `(address - base) >> shift`.
+#[derive(Debug)]
+struct Ranges {
+    ranges: Vec<Range>,
+    /// For each bucket, the number of ranges that start before it.
+    index: Vec<usize>,
+    base: u128,
+    shift: u32,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Range {
+    first: u128,
+    last: u128,
+}
+
+impl Ranges {
+    fn new(mut networks: Vec<IpNet>) -> Self {
+        // CIDR networks nest or are disjoint, and the enclosing one sorts first.
+        networks.sort_unstable();
+        networks.dedup_by(|later, earlier| earlier.contains(&*later));
+        let range = |network: &IpNet| Range {
+            first: bits(network.network()),
+            last: bits(network.broadcast()),
+        };
+        let ranges: Vec<_> = networks.iter().map(range).collect();
+        let base = ranges.first().map_or(0, |range| range.first);
+        let span = ranges.last().map_or(0, |it| it.last.saturating_sub(base));
+        // Choose the width of a bucket so that there are about as many buckets as ranges.
+        let shift = span
+            .max(1)
+            .ilog2()
+            .saturating_sub(ranges.len().max(1).ilog2());
+        let bucket = |range: &Range| range.first.saturating_sub(base).unbounded_shr(shift);
+        let buckets = 0..=span.unbounded_shr(shift).saturating_add(1);
+        let index = buckets.map(|at| ranges.partition_point(|range| bucket(range) < at));
+        Self {
+            index: index.collect(),
+            ranges,
+            base,
+            shift,
+        }
+    }
+
+    fn find(&self, address: u128) -> Option<&Range> {
+        let bucket = address.checked_sub(self.base)?.unbounded_shr(self.shift);
+        let &[from, to] = self
+            .index
+            .get(usize::try_from(bucket).ok()?..)?
+            .first_chunk()?;
+        // The last range that starts before the bucket may reach into it.
+        let candidates = self.ranges.get(from.saturating_sub(1)..to)?;
+        let range = candidates.get(candidates.partition_point(|range| range.last < address))?;
+        (range.first <= address).then_some(range)
+    }
+}
+
+fn bits(address: IpAddr) -> u128 {
+    match address {
+        IpAddr::V4(address) => address.to_bits().into(),
+        IpAddr::V6(address) => address.to_bits(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+    use ipnet::IpNet;
+    use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
+
+    use super::{Networks, bits};
+
+    fn address(bits: u128, is_v4: bool) -> IpAddr {
+        if is_v4 {
+            Ipv4Addr::from_bits(bits as u32).into()
+        } else {
+            Ipv6Addr::from_bits(bits).into()
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn lookup_agrees_with_a_linear_scan(parts in vec(any::<(u128, bool, u8)>(), 0..30), shift in 0..128) {
+            let list: Vec<_> = parts.iter().map(|&(bits, is_v4, length)| {
+                let length = length % if is_v4 { 33 } else { 129 };
+                IpNet::new(address(bits >> shift, is_v4), length).unwrap().trunc()
+            }).collect();
+            let set = Networks::new(list.iter().copied());
+            for edge in list.iter().flat_map(|it| [it.network(), it.broadcast()]) {
+                for (step, is_v4) in [-1, 0, 1].into_iter().flat_map(|it| [(it, true), (it, false)]) {
+                    let probe = address(bits(edge).wrapping_add_signed(step), is_v4);
+                    prop_assert_eq!(set.contains(probe), list.iter().any(|it| it.contains(&probe)));
+                }
+            }
+        }
+    }
+}
