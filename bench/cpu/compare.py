@@ -22,7 +22,7 @@ from functools import partial
 from os import sched_setaffinity
 from pathlib import Path
 
-from harness import paired, servers
+from harness import large_policies, paired, servers
 from harness.chart import bar_chart
 
 CONNECTIONS = 32
@@ -319,6 +319,32 @@ def with_paid_quota(binary: str, nodes: int, refunds: str = "") -> Iterator[Serv
 
 
 @contextmanager
+def with_policies(binary: str, text: str, request: str) -> Iterator[Server]:
+    with servers.with_quota(binary, 1, text=text) as cluster:
+        server = first_node(cluster, request)
+        if b"x-ratelimit-limit" not in server.send(0):
+            raise SystemExit("no limit applies")
+        yield server
+
+
+def large_policy_rows(binary: str) -> dict[str, tuple[Side, Side]]:
+    """Forward-auth under a large policy, beside the same request under a plain limit."""
+    path = large_policies.path_of(large_policies.routes()[-23])
+    crawlers = policies() + large_policies.crawlers()
+    agent = BROWSER_HEADERS["user-agent"]
+    cases = {
+        "800 routes": (large_policies.by_route(LIMIT), FORWARD_AUTH.replace(TARGET, path)),
+        "700 names": (crawlers, FORWARD_AUTH),
+        "700 names, 8 KB": (crawlers, FORWARD_AUTH.replace(agent, large_policies.long_user_agent())),
+    }
+    side = partial(partial, with_policies, binary)
+    return {
+        name: (side(policies(), request), side(text, request))
+        for name, (text, request) in cases.items()
+    }
+
+
+@contextmanager
 def with_refunds(binary: str, nodes: int) -> Iterator[Server]:
     """Half of the requests are checks, and half their refunds."""
     with tollgate(binary, nodes) as server:
@@ -379,6 +405,7 @@ def comparisons(binary: str) -> dict[str, dict[str, tuple[Side, Side]]]:
         "a plain check": {
             "A scoped token": (plain, partial(with_scoped_token, binary)),
             "1,000,000 keys": (plain, partial(plain, keys=1_000_000)),
+            **large_policy_rows(binary),
         },
     }
 
@@ -464,7 +491,9 @@ def main() -> None:
     parser.add_argument("--seconds", type=int, default=3, help="length of each round, after its warm-up")
     parser.add_argument("--chart", type=Path, help="write the ratios to this SVG file")
     options = parser.parse_args()
-    for program in ("wrk",) if options.earlier else ("throttlecrab-server", "wrk", "redis-server", REDIS_8_8, "redis-benchmark"):
+    # The rows that `--only` selects may need no other server.
+    others = ("throttlecrab-server", "redis-server", REDIS_8_8, "redis-benchmark")
+    for program in ("wrk", *(() if options.earlier or options.only.pattern else others)):
         if not shutil.which(program):
             parser.error(f"{program} not found; run .ci/install --benchmarks and add ~/.cache/tollgate-tools/bin to PATH")
     random.seed(1)
