@@ -112,6 +112,7 @@ pub use self::{
         spec::{StatusSpec, TableId},
     },
     receipt::{MAX_RECEIPT_TTL, ReceiptTerms, UsageItem},
+    rule::RuleKind,
     space_saving::{SpaceSaving, Tracked},
     store::{
         LimitMemory, MAX_PAUSE, PauseError, RECEIPT_CLOCK_SKEW, RECEIPT_LIFETIMES, ReceiptMemory,

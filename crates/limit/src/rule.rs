@@ -14,8 +14,9 @@
 
 mod algorithm_kind;
 pub(crate) mod bucket_ceiling;
+mod rule_kind;
 
-pub use self::algorithm_kind::AlgorithmKind;
+pub use self::{algorithm_kind::AlgorithmKind, rule_kind::RuleKind};
 use crate::{
     calendar::{CalendarUnit, Zone, epoch_window_at, window_at},
     units::{Cost, Nanos, Window},
@@ -76,8 +77,7 @@ impl Rule {
     /// Whether the rule was made by [`with_overdraft`](Self::with_overdraft).
     #[must_use]
     pub const fn has_overdraft(&self) -> bool {
-        self.ceiling == bucket_ceiling::OVERDRAFT_MARKER
-            && matches!(self.algorithm, Algorithm::FixedWindow(_))
+        matches!(self.kind(), RuleKind::Overdraft(_))
     }
 
     /// Turns a store's verdict on `cost` into a refusal if [`Verdict::used`] exceeds an overdraft rule's limit. A
@@ -134,12 +134,13 @@ impl Rule {
     /// The most that a counter of this rule holds: the ceiling for a bucket, and the capacity otherwise. Each charge
     /// records this number in the counter, because eviction and replication have no rule at hand.
     pub(crate) const fn recorded_capacity(&self) -> u64 {
-        match &self.algorithm {
-            Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => self.ceiling,
-            Algorithm::SlidingWindow(_)
-            | Algorithm::SlidingLog(_)
-            | Algorithm::FixedWindow(_)
-            | Algorithm::Concurrency(_) => self.capacity(),
+        match self.kind() {
+            RuleKind::TokenBucket(_) | RuleKind::LeakyBucket(_) => self.ceiling,
+            RuleKind::SlidingWindow(_)
+            | RuleKind::SlidingLog(_)
+            | RuleKind::FixedWindow(_)
+            | RuleKind::Overdraft(_)
+            | RuleKind::Concurrency(_) => self.capacity(),
         }
     }
 

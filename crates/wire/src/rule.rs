@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use tollgate_limit::{
     Algorithm, Alignment, Ban, CalendarUnit, Concurrency, Enforcement, FixedWindow, LeakyBucket,
     MAX_ESCALATION, MAX_LOG_LIMIT, MAX_SLICES, MAX_UNITS, Nanos, OldestSlice, PeriodStart, Rule,
-    SlidingLog, SlidingWindow, TokenBucket, Window, Zone,
+    RuleKind, SlidingLog, SlidingWindow, TokenBucket, Window, Zone,
 };
 
 use crate::codec::CodecError;
@@ -134,8 +134,14 @@ impl RawRule<'_> {
 
 impl From<&Rule> for RawRule<'static> {
     fn from(rule: &Rule) -> Self {
-        if rule.has_overdraft() {
-            return Self::overdraft(rule);
+        match rule.kind() {
+            RuleKind::Overdraft(_) => return Self::overdraft(rule),
+            RuleKind::SlidingWindow(_)
+            | RuleKind::SlidingLog(_)
+            | RuleKind::FixedWindow(_)
+            | RuleKind::TokenBucket(_)
+            | RuleKind::LeakyBucket(_)
+            | RuleKind::Concurrency(_) => {}
         }
         let tier_ceiling = (rule.ceiling != rule.capacity()).then_some(rule.ceiling);
         Self {

@@ -15,7 +15,8 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tollgate_limit::{
-    Algorithm, Ask, Cost, KeyHash, LeakyBucket, Nanos, Outcome, Reason, Rule, TokenBucket, Verdict,
+    Algorithm, Ask, Cost, KeyHash, LeakyBucket, Nanos, Outcome, Reason, Rule, RuleKind,
+    TokenBucket, Verdict,
 };
 
 use super::key_map::KeyMap;
@@ -392,16 +393,16 @@ impl CachedRefusal {
             return None;
         }
         let wait = self.verdict.retry_after?;
-        Some(match self.rule.algorithm {
+        Some(match self.rule.kind() {
             // The window ends for all costs at once.
-            Algorithm::FixedWindow(_) => wait,
-            Algorithm::TokenBucket(TokenBucket { limit, window, .. })
-            | Algorithm::LeakyBucket(LeakyBucket { limit, window, .. }) => {
+            RuleKind::FixedWindow(_) | RuleKind::Overdraft(_) => wait,
+            RuleKind::TokenBucket(&TokenBucket { limit, window, .. })
+            | RuleKind::LeakyBucket(&LeakyBucket { limit, window, .. }) => {
                 let extra_units = cost.units().saturating_sub(self.cost.units());
                 wait.saturating_add(drain_time(extra_units, limit, window.span()))
             }
             // The cost certainly fits once the counter is empty; the cache cannot tell if it fits earlier.
-            Algorithm::SlidingWindow(_) | Algorithm::SlidingLog(_) | Algorithm::Concurrency(_) => {
+            RuleKind::SlidingWindow(_) | RuleKind::SlidingLog(_) | RuleKind::Concurrency(_) => {
                 wait.max(self.verdict.reset_after)
             }
         })
@@ -415,14 +416,22 @@ fn is_cacheable(rule: &Rule) -> bool {
 
 /// How long the refusal may be repeated in the owner's place; `None` if the owner must see the next check.
 fn stays_true_for(ask: &Ask, verdict: &Verdict) -> Option<Nanos> {
-    if !ask.rule.has_overdraft() {
+    match ask.rule.kind() {
+        // This fixed window counts refused checks too, and the owner would not see those that the
+        // cache refuses. That is harmless only once a charge has put the window over its limit, and
+        // only until it ends.
+        RuleKind::Overdraft(window) => {
+            let is_over_limit = ask.cost > Cost::ZERO && verdict.used > window.limit;
+            is_over_limit.then_some(verdict.reset_after)
+        }
         // A cost that never fits has no retry delay.
-        return Some(verdict.retry_after.unwrap_or(Nanos::MAX));
+        RuleKind::SlidingWindow(_)
+        | RuleKind::SlidingLog(_)
+        | RuleKind::FixedWindow(_)
+        | RuleKind::TokenBucket(_)
+        | RuleKind::LeakyBucket(_)
+        | RuleKind::Concurrency(_) => Some(verdict.retry_after.unwrap_or(Nanos::MAX)),
     }
-    // An *overdraft* rule is a fixed window that counts refused checks too, and the owner would not see those that the
-    // cache refuses. That is harmless only once a charge has put the window over its limit, and only until it ends.
-    let is_over_limit = ask.cost > Cost::ZERO && verdict.used > ask.rule.capacity();
-    is_over_limit.then_some(verdict.reset_after)
 }
 
 /// The time in which a bucket drains `units`: `units * window / limit`, rounded up.

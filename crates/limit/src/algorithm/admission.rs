@@ -8,7 +8,7 @@
 //! `retry_after` is the wait for a request of the same cost.
 
 use crate::{
-    rule::{Algorithm, Rule},
+    rule::{Rule, RuleKind},
     units::{Cost, Nanos},
     verdict::{Outcome, Reason, Verdict},
 };
@@ -35,23 +35,24 @@ pub(crate) struct Admission {
 
 impl Admission {
     pub(crate) const fn of(rule: &Rule) -> Self {
-        let reason_when_full = match (rule.set_aside, &rule.algorithm) {
-            (0, Algorithm::LeakyBucket(_)) => Reason::QueueFull,
-            (
-                0,
-                Algorithm::SlidingWindow(_)
-                | Algorithm::SlidingLog(_)
-                | Algorithm::FixedWindow(_)
-                | Algorithm::TokenBucket(_)
-                | Algorithm::Concurrency(_),
-            ) => Reason::LimitExceeded,
-            (1.., _) => Reason::SetAside,
+        let (reason, has_overdraft) = match rule.kind() {
+            RuleKind::LeakyBucket(_) => (Reason::QueueFull, false),
+            RuleKind::Overdraft(_) => (Reason::LimitExceeded, true),
+            RuleKind::SlidingWindow(_)
+            | RuleKind::SlidingLog(_)
+            | RuleKind::FixedWindow(_)
+            | RuleKind::TokenBucket(_)
+            | RuleKind::Concurrency(_) => (Reason::LimitExceeded, false),
+        };
+        let reason_when_full = match rule.set_aside {
+            0 => reason,
+            1.. => Reason::SetAside,
         };
         Self {
             capacity: rule.capacity(),
             open_capacity: rule.open_capacity(),
             reason_when_full,
-            has_overdraft: rule.has_overdraft(),
+            has_overdraft,
         }
     }
 
