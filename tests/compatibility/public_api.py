@@ -16,7 +16,8 @@ called as a constructor, and `use Alias::Variant` does not compile. So an enum, 
 struct with public fields needs a re-export.
 
 Rustdoc leaves out `#[doc(hidden)]` items, so they are outside the promise and may change. Hiding an item
-that a release documents counts as removing it.
+that a release documents counts as removing it. Deprecated items are hidden only without
+`--cfg released_api`, so they stay in the promise.
 """
 
 import argparse

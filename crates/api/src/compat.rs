@@ -17,5 +17,6 @@ impl Metrics {
 }
 
 /// The former name of [`HandoffView`].
+#[cfg_attr(not(released_api), doc(hidden))]
 #[deprecated(since = "0.3.0", note = "renamed to `HandoffView`")]
 pub type MotionView = HandoffView;

@@ -116,6 +116,7 @@ impl Breaker {
 
     /// Whether to ping now: as soon as the breaker opens, then every [`PING_INTERVAL`]. Returning true
     /// counts as sending the ping.
+    #[cfg_attr(not(released_api), doc(hidden))]
     #[deprecated(
         since = "0.3.0",
         note = "schedule pings yourself while `is_open` is true"
@@ -131,6 +132,7 @@ impl Breaker {
     }
 
     /// When to ask [`ping_due`](Self::ping_due) next; `None` while closed.
+    #[cfg_attr(not(released_api), doc(hidden))]
     #[deprecated(
         since = "0.3.0",
         note = "schedule pings yourself while `is_open` is true"

@@ -10,28 +10,36 @@ pub use self::check::{
 use crate::*;
 
 /// The former name of [`WriterId`].
+#[cfg_attr(not(released_api), doc(hidden))]
 #[deprecated(since = "0.3.0", note = "renamed to `WriterId`")]
 pub type Writer = WriterId;
 /// The former name of [`AppliedLimit`].
+#[cfg_attr(not(released_api), doc(hidden))]
 #[deprecated(since = "0.3.0", note = "renamed to `AppliedLimit`")]
 pub type Applied = AppliedLimit;
 /// The former name of [`CounterSelection`].
+#[cfg_attr(not(released_api), doc(hidden))]
 #[deprecated(since = "0.3.0", note = "renamed to `CounterSelection`")]
 pub type Application = CounterSelection;
 /// The former name of [`ActualCosts`].
+#[cfg_attr(not(released_api), doc(hidden))]
 #[deprecated(since = "0.3.0", note = "renamed to `ActualCosts`")]
 pub type Settling = ActualCosts;
 
+#[cfg_attr(not(released_api), doc(hidden))]
 #[deprecated(since = "0.3.0", note = "renamed to `CallKind`")]
 pub use crate::CallKind as Call;
+#[cfg_attr(not(released_api), doc(hidden))]
 #[deprecated(since = "0.3.0", note = "renamed to `CounterKind`")]
 pub use crate::CounterKind as Counter;
+#[cfg_attr(not(released_api), doc(hidden))]
 #[deprecated(since = "0.3.0", note = "renamed to `MergeOutcome`")]
 pub use crate::MergeOutcome as Merged;
 
 impl Algorithm {
     /// The former name of [`Self::refill_time`].
     #[must_use]
+    #[cfg_attr(not(released_api), doc(hidden))]
     #[deprecated(since = "0.3.0", note = "renamed to `refill_time`")]
     pub fn refill(&self) -> Nanos {
         self.refill_time()
@@ -41,6 +49,7 @@ impl Algorithm {
 impl Limit {
     /// The former name of [`Self::representative_rule`].
     #[must_use]
+    #[cfg_attr(not(released_api), doc(hidden))]
     #[deprecated(since = "0.3.0", note = "renamed to `representative_rule`")]
     pub fn usual_rule(&self) -> Option<&Rule> {
         self.representative_rule()
@@ -50,6 +59,7 @@ impl Limit {
 impl Policy {
     /// The former name of [`Self::attribute_rules`].
     #[must_use]
+    #[cfg_attr(not(released_api), doc(hidden))]
     #[deprecated(since = "0.3.0", note = "renamed to `attribute_rules`")]
     pub fn rules(&self) -> &AttributeRules {
         self.attribute_rules()
@@ -59,6 +69,7 @@ impl Policy {
 impl Receipt {
     /// The former name of [`Self::lifetime`].
     #[must_use]
+    #[cfg_attr(not(released_api), doc(hidden))]
     #[deprecated(since = "0.3.0", note = "renamed to `lifetime`")]
     pub fn life(&self) -> Nanos {
         self.lifetime()
@@ -68,6 +79,7 @@ impl Receipt {
 impl Rule {
     /// The former name of [`Self::enforce_overdraft`].
     #[must_use]
+    #[cfg_attr(not(released_api), doc(hidden))]
     #[deprecated(since = "0.3.0", note = "renamed to `enforce_overdraft`")]
     pub fn for_caller(&self, cost: Cost, verdict: Verdict) -> Verdict {
         self.enforce_overdraft(cost, verdict)
@@ -77,6 +89,7 @@ impl Rule {
 impl SlotSet {
     /// The former name of [`Self::from_fn`].
     #[must_use]
+    #[cfg_attr(not(released_api), doc(hidden))]
     #[deprecated(since = "0.3.0", note = "renamed to `from_fn`")]
     pub fn which(is_in: impl Fn(SlotId) -> bool) -> Self {
         Self::from_fn(is_in)
@@ -84,6 +97,7 @@ impl SlotSet {
 
     /// The former name of [`Self::intersection`].
     #[must_use]
+    #[cfg_attr(not(released_api), doc(hidden))]
     #[deprecated(since = "0.3.0", note = "renamed to `intersection`")]
     pub fn common(&self, other: &Self) -> Self {
         self.intersection(other)
@@ -91,6 +105,7 @@ impl SlotSet {
 
     /// The former name of [`Self::shard_bits`].
     #[must_use]
+    #[cfg_attr(not(released_api), doc(hidden))]
     #[deprecated(since = "0.3.0", note = "renamed to `shard_bits`")]
     pub fn of_shard(&self, shard: usize) -> u64 {
         self.shard_bits(shard)
@@ -124,30 +139,35 @@ impl Store {
     }
 
     /// The former name of [`Self::adjust`].
+    #[cfg_attr(not(released_api), doc(hidden))]
     #[deprecated(since = "0.3.0", note = "renamed to `adjust`")]
     pub fn amend(&self, now: Nanos, ask: &Ask, change: Change) -> bool {
         self.adjust(now, ask, change)
     }
 
     /// The former name of [`Self::set_baseline`].
+    #[cfg_attr(not(released_api), doc(hidden))]
     #[deprecated(since = "0.3.0", note = "renamed to `set_baseline`")]
     pub fn seed(&self, now: Nanos, key: KeyHash, rule: &Rule, used: u64) {
         self.set_baseline(now, key, rule, used);
     }
 
     /// The former name of [`Self::adjust_if_open`].
+    #[cfg_attr(not(released_api), doc(hidden))]
     #[deprecated(since = "0.3.0", note = "renamed to `adjust_if_open`")]
     pub fn try_amend(&self, now: Nanos, ask: &Ask, change: Change) -> bool {
         self.adjust_if_open(now, ask, change)
     }
 
     /// The former name of [`Self::decide_if_open`].
+    #[cfg_attr(not(released_api), doc(hidden))]
     #[deprecated(since = "0.3.0", note = "renamed to `decide_if_open`")]
     pub fn try_decide(&self, now: Nanos, ask: &Ask, mode: Mode) -> Option<Verdict> {
         self.decide_if_open(now, ask, mode)
     }
 
     /// The former name of [`Self::decide_all_if_open`].
+    #[cfg_attr(not(released_api), doc(hidden))]
     #[deprecated(since = "0.3.0", note = "renamed to `decide_all_if_open`")]
     pub fn try_decide_all(
         &self,
@@ -161,18 +181,21 @@ impl Store {
 
     /// The former name of [`Self::open_subset`].
     #[must_use]
+    #[cfg_attr(not(released_api), doc(hidden))]
     #[deprecated(since = "0.3.0", note = "renamed to `open_subset`")]
     pub fn opened(&self, slots: &SlotSet) -> SlotSet {
         self.open_subset(slots)
     }
 
     /// The former name of [`Self::drain_local_series`].
+    #[cfg_attr(not(released_api), doc(hidden))]
     #[deprecated(since = "0.3.0", note = "renamed to `drain_local_series`")]
     pub fn withdraw(&self, now: Nanos, slots: &SlotSet, out: &mut Vec<Series>) {
         self.drain_local_series(now, slots, out);
     }
 
     /// The former name of [`Self::export_local`].
+    #[cfg_attr(not(released_api), doc(hidden))]
     #[deprecated(since = "0.3.0", note = "renamed to `export_local`")]
     pub fn export_own(&self, now: Nanos, slots: &SlotSet, out: &mut Vec<Series>) {
         self.export_local(now, slots, out);

@@ -136,23 +136,27 @@ impl Node {
     }
 }
 
+#[cfg_attr(not(released_api), doc(hidden))]
 #[deprecated(since = "0.3.0", note = "renamed to `SpanOperation`")]
 pub use crate::SpanOperation as Did;
 
 impl Control {
     /// The former name of [`Self::rejoin`].
+    #[cfg_attr(not(released_api), doc(hidden))]
     #[deprecated(since = "0.3.0", note = "renamed to `rejoin`")]
     pub fn renew(&self) {
         self.rejoin();
     }
 
     /// The former name of [`Self::fetch_member_list`].
+    #[cfg_attr(not(released_api), doc(hidden))]
     #[deprecated(since = "0.3.0", note = "renamed to `fetch_member_list`")]
     pub fn pull(&self, from: &NodeId) {
         self.fetch_member_list(from);
     }
 
     /// The former name of [`Self::report_counters_received`].
+    #[cfg_attr(not(released_api), doc(hidden))]
     #[deprecated(since = "0.3.0", note = "renamed to `report_counters_received`")]
     pub fn warm(&self, view: &View) {
         self.report_counters_received(view);

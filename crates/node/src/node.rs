@@ -494,6 +494,7 @@ impl Node {
     }
 
     /// As [`Self::next_authorized_stream`], without the client's rights.
+    #[cfg_attr(not(released_api), doc(hidden))]
     #[deprecated(since = "0.3.0", note = "use `next_authorized_stream`")]
     pub async fn next_client_stream(&self) -> Option<ClientStream> {
         Some(self.next_authorized_stream().await?.stream)

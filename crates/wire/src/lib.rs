@@ -30,6 +30,7 @@ pub use self::codec::{CodecError, decode_gossip, encode_gossip};
 /// The version byte that [`frame::put`] writes. [`version`] has the range of each protocol.
 pub const PROTOCOL_VERSION: u8 = 1;
 /// The oldest version byte that is accepted.
+#[cfg_attr(not(released_api), doc(hidden))]
 #[deprecated(since = "0.3.0", note = "use `version::PEER` or `version::CLIENT`")]
 pub const OLDEST_PROTOCOL_VERSION: u8 = 1;
 

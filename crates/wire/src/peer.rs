@@ -42,8 +42,10 @@ pub use self::{
 };
 
 /// The former name of [`Decider`].
+#[cfg_attr(not(released_api), doc(hidden))]
 #[deprecated(since = "0.3.0", note = "renamed to `Decider`")]
 pub type Said = Decider;
 
+#[cfg_attr(not(released_api), doc(hidden))]
 #[deprecated(since = "0.3.0", note = "renamed to `Route`")]
 pub use self::Route as Way;
