@@ -1,4 +1,4 @@
-"""Runs docker/chaos. It needs Docker, and builds the program unless that is done."""
+"""Runs docker/chaos. It needs Docker, and the program that `cargo test` builds."""
 
 import os
 import shutil
@@ -37,7 +37,7 @@ class Chaos(unittest.TestCase):
         self.environment["PATH"] = ":".join(folder for folder in folders if not shutil.which("rustc", path=folder))
 
     def test_a_killed_node_passes(self) -> None:
-        with self.start() as chaos:
+        with self.start("--binary", str(BINARY)) as chaos:
             output, _ = chaos.communicate()
         self.assertEqual(chaos.returncode, 0, output)
         self.assertRegex(output, r"(?s)== docker kill node1\n.*== docker start node1\n.*\nper-ip .* pass\n.*\nPASS\n$")
