@@ -2,6 +2,7 @@
 
 pub(super) mod budget;
 mod close_watch;
+mod frames;
 mod lazy_poll;
 pub(super) mod parking;
 mod repoll;
@@ -37,7 +38,7 @@ use self::{
     lazy_poll::LazyPoll,
     parking::Parking,
     stream::{TrackedStream, Version},
-    timeouts::{Activity, Timeouts},
+    timeouts::{Activity, Expiry, Timeouts},
 };
 use super::{
     Http,
@@ -344,11 +345,11 @@ async fn drive<S: Future<Output = hyper::Result<()>>>(
 
 /// Why the server ends a connection.
 enum CloseSignal {
-    /// Finish the requests in flight and accept no more.
+    /// Finish the requests in flight and accept no more. HTTP/2 sends GOAWAY.
     Drain,
     /// The server is shutting down now.
     Close,
-    /// The client was idle, too slow or not reading.
+    /// The client was too slow, was not reading, or ignored GOAWAY.
     TimedOut,
 }
 
@@ -366,7 +367,10 @@ impl CloseSignals {
         if !self.is_draining {
             tokio::select! {
                 biased;
-                () = self.timeouts.expired() => return CloseSignal::TimedOut,
+                expiry = self.timeouts.expired() => return match expiry {
+                    Expiry::Idle => CloseSignal::Drain,
+                    Expiry::Stalled => CloseSignal::TimedOut,
+                },
                 changed = self.stages.changed() => {
                     if changed.is_err() || *self.stages.borrow() == Stage::Closing {
                         return CloseSignal::Close;

@@ -25,6 +25,7 @@ mod shadow;
 mod shutdown;
 mod sockets;
 mod switches;
+mod timeouts;
 mod withdrawal;
 
 use std::{net::Ipv4Addr, sync::Arc};

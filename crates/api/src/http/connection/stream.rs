@@ -10,7 +10,7 @@ use std::{
 
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 
-use super::timeouts::Activity;
+use super::{frames::Frames, timeouts::Activity};
 use crate::front_end::ByteStream;
 
 /// The first bytes that an HTTP/2 client sends.
@@ -33,6 +33,8 @@ pub(super) struct TrackedStream<S> {
     activity: Arc<Activity>,
     /// Bytes that were read ahead, and that hyper has yet to read. At most the size of its buffer.
     peeked: Vec<u8>,
+    /// `None` unless the connection uses HTTP/2.
+    frames: Option<Frames>,
 }
 
 impl<S: ByteStream> TrackedStream<S> {
@@ -41,6 +43,7 @@ impl<S: ByteStream> TrackedStream<S> {
             stream,
             activity,
             peeked: Vec::new(),
+            frames: None,
         }
     }
 
@@ -60,6 +63,8 @@ impl<S: ByteStream> TrackedStream<S> {
                 break Version::Http1;
             }
             if length == PREFACE.len() {
+                // `poll_read` does not track the bytes that it replays.
+                self.frames = Some(Frames::default());
                 break Version::Http2;
             }
         };
@@ -108,8 +113,14 @@ impl<S: ByteStream> AsyncRead for TrackedStream<S> {
         }
         let before = buffer.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(context, buffer);
-        if buffer.filled().len() > before {
-            self.activity.record_read();
+        let this = &mut *self;
+        let bytes = &buffer.filled()[before..];
+        if let Some(frames) = &mut this.frames {
+            frames.advance(bytes);
+            this.activity
+                .set_has_unfinished_frame(frames.is_unfinished());
+        } else if !bytes.is_empty() {
+            this.activity.record_read();
         }
         self.activity.set_awaits_input(read.is_pending());
         read

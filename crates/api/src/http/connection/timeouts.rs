@@ -4,6 +4,7 @@
 //! the counters. Relaxed ordering suffices, because nothing depends on the order of the updates.
 
 use std::{
+    mem,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -22,7 +23,7 @@ const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(5);
 pub(super) struct Activity {
     /// Completed by the first request, which ends the risk of eviction.
     first_request: Arc<Authentication>,
-    /// Reads that returned bytes.
+    /// Reads that returned bytes, other than HTTP/2 frames.
     reads: AtomicU64,
     /// The value of `reads` when the last request ended.
     reads_at_last_request: AtomicU64,
@@ -34,6 +35,8 @@ pub(super) struct Activity {
     responses_sent: AtomicU64,
     /// Whether the last read found no input, and nothing has been written or left unflushed since.
     awaits_input: AtomicBool,
+    /// Whether an HTTP/2 client has sent only part of a frame or of a head.
+    has_unfinished_frame: AtomicBool,
 }
 
 impl Activity {
@@ -47,6 +50,7 @@ impl Activity {
             responses_queued: AtomicU64::new(0),
             responses_sent: AtomicU64::new(0),
             awaits_input: AtomicBool::new(false),
+            has_unfinished_frame: AtomicBool::new(false),
         }
     }
 
@@ -59,6 +63,18 @@ impl Activity {
 
     pub(super) fn set_awaits_input(&self, awaits_input: bool) {
         self.awaits_input.store(awaits_input, Ordering::Relaxed);
+    }
+
+    pub(super) fn set_has_unfinished_frame(&self, is_unfinished: bool) {
+        self.has_unfinished_frame
+            .store(is_unfinished, Ordering::Relaxed);
+    }
+
+    /// Whether part of a head has arrived. Valid only while no request is in flight.
+    fn is_in_head(&self) -> bool {
+        self.has_unfinished_frame.load(Ordering::Relaxed)
+            || self.reads.load(Ordering::Relaxed)
+                > self.reads_at_last_request.load(Ordering::Relaxed)
     }
 
     /// The number of requests so far, if a pending HTTP/1 connection has sent all responses and waits for a head.
@@ -106,6 +122,15 @@ impl Drop for InFlight<'_> {
     }
 }
 
+/// Why a connection has timed out.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Expiry {
+    /// The client has sent no request, but may be about to.
+    Idle,
+    /// The client is too slow to send or to read, or has stayed after [`Expiry::Idle`].
+    Stalled,
+}
+
 /// Enforces the header and idle timeouts by sampling an [`Activity`].
 #[derive(Debug)]
 pub(super) struct Timeouts {
@@ -113,6 +138,7 @@ pub(super) struct Timeouts {
     interval: Duration,
     max_head_samples: u128,
     max_idle_samples: u128,
+    was_idle: bool,
 }
 
 impl Timeouts {
@@ -125,6 +151,7 @@ impl Timeouts {
             max_idle_samples: samples(config.idle_timeout),
             activity,
             interval,
+            was_idle: false,
         }
     }
 
@@ -135,9 +162,11 @@ impl Timeouts {
     /// - No request has been in flight for the idle timeout.
     /// - Responses have been queued for the idle timeout and none was sent, even if requests keep arriving.
     ///
+    /// After [`Expiry::Idle`], one more sample without a request ends the connection.
+    ///
     /// Cancelling the future restarts the timeouts.
-    pub(super) async fn expired(&self) {
-        let mut last_started = self.activity.started.load(Ordering::Relaxed);
+    pub(super) async fn expired(&mut self) -> Expiry {
+        let mut last_finished = self.activity.finished.load(Ordering::Relaxed);
         let mut idle_samples: u128 = 0;
         let mut head_samples: u128 = 0;
         let mut last_sent = self.activity.responses_sent.load(Ordering::Relaxed);
@@ -145,27 +174,44 @@ impl Timeouts {
         loop {
             tokio::time::sleep(self.interval).await;
             let sent = self.activity.responses_sent.load(Ordering::Relaxed);
-            let is_stuck =
-                sent == last_sent && sent != self.activity.responses_queued.load(Ordering::Relaxed);
+            let has_unsent = sent != self.activity.responses_queued.load(Ordering::Relaxed);
+            let is_stuck = has_unsent && sent == last_sent;
             unread_samples = if is_stuck { unread_samples + 1 } else { 0 };
             last_sent = sent;
             if unread_samples > self.max_idle_samples {
-                return;
+                return Expiry::Stalled;
             }
-            let started = self.activity.started.load(Ordering::Relaxed);
             let finished = self.activity.finished.load(Ordering::Relaxed);
-            if started != finished || started != last_started {
-                last_started = started;
+            if finished != self.activity.started.load(Ordering::Relaxed) {
                 (idle_samples, head_samples) = (0, 0);
                 continue;
             }
-            idle_samples += 1;
-            let reads = self.activity.reads.load(Ordering::Relaxed);
-            let in_head = reads > self.activity.reads_at_last_request.load(Ordering::Relaxed);
-            let awaits_head = in_head || started == 0;
-            head_samples = if awaits_head { head_samples + 1 } else { 0 };
-            if head_samples > self.max_head_samples || idle_samples > self.max_idle_samples {
-                return;
+            if finished == last_finished {
+                idle_samples += 1;
+            } else {
+                last_finished = finished;
+                (idle_samples, head_samples) = (0, 0);
+            }
+            head_samples = if self.activity.is_in_head() {
+                head_samples + 1
+            } else {
+                0
+            };
+            if head_samples > self.max_head_samples {
+                return Expiry::Stalled;
+            }
+            let max_idle_samples = match (self.was_idle, finished) {
+                (true, _) => 1,
+                (false, 0) => self.max_head_samples.min(self.max_idle_samples),
+                (false, _) => self.max_idle_samples,
+            };
+            if idle_samples >= max_idle_samples {
+                let is_stalled = mem::replace(&mut self.was_idle, true) || has_unsent;
+                return if is_stalled {
+                    Expiry::Stalled
+                } else {
+                    Expiry::Idle
+                };
             }
         }
     }
