@@ -30,6 +30,9 @@ use crate::{
     output,
 };
 
+/// A guesser can pad its row: JSON takes up to six bytes for each byte of a head of 64 KiB, and
+/// some logs repeat a header.
+const MAX_ROW_BYTES: usize = 1 << 20;
 const MAX_QUEUED_BYTES: usize = 16 << 20;
 const POLICY_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -77,7 +80,7 @@ fn read_input(
     drops: &Drops,
 ) -> Result<(), Failure> {
     let room = Arc::new(Semaphore::new(MAX_QUEUED_BYTES));
-    let mut lines = Lines::new(io::stdin().lock());
+    let mut lines = Lines::with_max_length(io::stdin().lock(), MAX_ROW_BYTES);
     let mut has_policy = false;
     while let Some((_, line)) = lines
         .next_line()

@@ -185,12 +185,13 @@ fn invalid(message: String) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, message)
 }
 
-/// Reads a log line by line, holding at most [`MAX_LINE`] bytes in memory.
+/// Reads a log line by line, holding at most one line of bounded length in memory.
 #[derive(Debug)]
 pub struct Lines<R> {
     reader: R,
     position: u64,
     number: u64,
+    max_length: usize,
 }
 
 impl Lines<BufReader<File>> {
@@ -206,12 +207,18 @@ impl Lines<BufReader<File>> {
 }
 
 impl<R: BufRead> Lines<R> {
-    /// Reads lines from `reader`.
+    /// Reads lines of up to [`MAX_LINE`] bytes from `reader`.
     pub const fn new(reader: R) -> Self {
+        Self::with_max_length(reader, MAX_LINE)
+    }
+
+    /// Reads lines of up to `max_length` bytes from `reader`.
+    pub const fn with_max_length(reader: R, max_length: usize) -> Self {
         Self {
             reader,
             position: 0,
             number: 0,
+            max_length,
         }
     }
 
@@ -220,8 +227,8 @@ impl<R: BufRead> Lines<R> {
         self.position
     }
 
-    /// The next non-empty line and its number, from 1; `None` at the end. A line is truncated at [`MAX_LINE`]
-    /// bytes.
+    /// The next non-empty line and its number, from 1; `None` at the end. A longer line than
+    /// the maximum is truncated.
     ///
     /// # Errors
     /// Any I/O error.
@@ -229,7 +236,7 @@ impl<R: BufRead> Lines<R> {
         loop {
             let mut line = Vec::new();
             let read = (&mut self.reader)
-                .take(MAX_LINE as u64)
+                .take(self.max_length as u64)
                 .read_until(b'\n', &mut line)?;
             if read == 0 {
                 return Ok(None);

@@ -20,7 +20,7 @@ use super::{
     line_parser::{Expected, LineParser},
     log_set::{LogError, LogOptions},
     names::{header_of, same_name},
-    proxy_formats::ends_as_traefik,
+    proxy_formats::{ends_as_traefik, is_truncated_haproxy_entry},
     record::{AUTHORIZATION, Record},
     template::Template,
     time::TimeFormat,
@@ -35,6 +35,9 @@ const TOLERATED_ROW_AGE: Nanos = Nanos::from_millis(2_000);
 pub const MESSAGE_INTERVAL: Nanos = Nanos::from_millis(60_000);
 const TRAEFIK_WARNING: &str = "in Traefik's default log format, a visitor can forge rows and get any address banned; \
                                set `accessLog.format: json`";
+const TRUNCATION_WARNING: &str = "HAProxy or syslog truncated a request, so a guesser can hide \
+                                  its path; raise the limits as in \
+                                  examples/public-site/haproxy.cfg";
 /// The number of rows after which a missing attribute or a lone address is pointed out.
 const SURVEYED_ROWS: u64 = 100;
 
@@ -129,6 +132,7 @@ pub struct LiveLog {
     has_fragment: bool,
     /// When to warn again, if the log is in Traefik's default format.
     next_traefik_warning: Option<Nanos>,
+    next_truncation_warning: Nanos,
     warnings: Vec<String>,
 }
 
@@ -193,6 +197,7 @@ impl LiveLog {
             rows,
             has_fragment: false,
             next_traefik_warning: None,
+            next_truncation_warning: Nanos::default(),
             warnings: Vec::new(),
         })
     }
@@ -251,6 +256,10 @@ impl LiveLog {
         {
             self.next_traefik_warning = Some(now.saturating_add(MESSAGE_INTERVAL));
             self.warnings.push(TRAEFIK_WARNING.to_owned());
+        }
+        if self.next_truncation_warning <= now && is_truncated_haproxy_entry(parser.line()) {
+            self.next_truncation_warning = now.saturating_add(MESSAGE_INTERVAL);
+            self.warnings.push(TRUNCATION_WARNING.to_owned());
         }
         let result = match parser.any() {
             // Traefik does not escape a line break in the user name. In another log, a guesser could hide rows this way.

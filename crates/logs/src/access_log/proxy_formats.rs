@@ -4,6 +4,7 @@ use percent_encoding::percent_decode_str;
 
 use super::{
     fields::Fault,
+    prefix,
     record::Record,
     text::is_digits,
     time::is_iso_time,
@@ -12,6 +13,8 @@ use super::{
 
 /// The most fields of a line that are examined.
 const MAX_FIELDS: usize = 32;
+/// The bytes of a request line that `haproxy` logs by default.
+const HAPROXY_REQUEST_BYTES: usize = 1023;
 
 /// An AWS Application or Classic Load Balancer entry. The latter lacks the leading type field.
 pub(super) fn aws_load_balancer(line: &str) -> Option<Record<'_>> {
@@ -129,6 +132,20 @@ pub(super) fn is_haproxy_message(line: &str) -> bool {
     let (frontend, _) = word(rest);
     let is_listener = frontend.contains('/') && frontend.ends_with(':');
     frontend.starts_with("<HTTPCLIENT>") || (is_listener && without_port(client).is_some())
+}
+
+/// Whether a line is an entry of `haproxy` that has lost the end of its request.
+pub(super) fn is_truncated_haproxy_entry(line: &str) -> bool {
+    // The limit on a line removes the closing quote, and the limit on a request its version.
+    let is_truncated = |rest: &str| {
+        rest.split_once('"').is_none_or(|(request, _)| {
+            request.len() >= HAPROXY_REQUEST_BYTES && !request.contains(" HTTP/")
+        })
+    };
+    line.split_once(" \"")
+        .is_some_and(|(_, rest)| is_truncated(rest))
+        && prefix::candidates(line)
+            .any(|entry| haproxy(entry).is_some() && !is_haproxy_message(entry))
 }
 
 /// Whether a line ends as Traefik's default format does: `COUNT "ROUTER" "SERVER" 2ms`.

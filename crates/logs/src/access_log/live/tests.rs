@@ -242,3 +242,24 @@ fn traefiks_default_format_gets_a_warning_every_minute() {
     });
     assert_eq!(Vec::from_iter(warned), [0, 60, 120]);
 }
+
+#[test]
+fn a_truncated_haproxy_row_gets_a_warning_once_a_minute() {
+    let entry = "Jan  1 00:00:00 web haproxy[7]: 192.0.2.1:4000 [01/Jan/2027:00:00:00.000] site \
+                 site/service 0/0/0/1/1 200 99 - - ---- 2/1/0/0/0 0/0";
+    let long = format!("POST {}", "/".repeat(1018));
+    for (request, is_truncated) in [
+        ("\"POST ///".to_owned(), true),
+        (format!("{{a HTTP/1.1}} \"{long}\""), true),
+        (format!("\"{long} HTTP/1.1\""), false),
+        ("\"<BADREQ>\"".to_owned(), false),
+    ] {
+        let mut log = behind_proxy();
+        let later = START.saturating_add(MESSAGE_INTERVAL);
+        for (now, is_due) in [(START, true), (START, false), (later, true)] {
+            drop(log.read(&format!("{entry} {request}"), now));
+            let has_warned = log.take_warnings(false) == [TRUNCATION_WARNING];
+            assert_eq!(has_warned, is_truncated && is_due, "{request}");
+        }
+    }
+}
