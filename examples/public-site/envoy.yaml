@@ -2,8 +2,24 @@
 
 # Start Envoy with --file-flush-interval-msec 100, or it holds rows back for ten seconds.
 # In the site's connection manager:
+early_header_mutation_extensions:
+  # A rewrite or an error page changes the method and path. This runs once, before any of them.
+  - name: mark-request
+    typed_config:
+      "@type": type.googleapis.com/envoy.extensions.http.early_header_mutation.header_mutation.v3.HeaderMutation
+      mutations:
+        - append:
+            header: { key: tollgate-request, value: "%REQ(:METHOD)% %REQ(:PATH)% %PROTOCOL%" }
+            append_action: OVERWRITE_IF_EXISTS_OR_ADD
 access_log:
   - name: envoy.access_loggers.file
+    # Skip Envoy's own request for an error page, or each failure would count twice.
+    filter:
+      extension_filter:
+        name: envoy.access_loggers.extension_filters.cel
+        typed_config:
+          "@type": type.googleapis.com/envoy.extensions.access_loggers.filters.cel.v3.ExpressionFilter
+          expression: "'tollgate.request' in filter_state"
     typed_config:
       "@type": type.googleapis.com/envoy.extensions.access_loggers.file.v3.FileAccessLog
       path: /var/log/envoy/access.log
@@ -11,8 +27,23 @@ access_log:
         json_format:
           time: "%START_TIME%"
           ip: "%DOWNSTREAM_DIRECT_REMOTE_ADDRESS_WITHOUT_PORT%"
-          method: "%REQ(:METHOD)%"
-          path: "%REQ(X-ENVOY-ORIGINAL-PATH?:PATH)%"
+          request: "%FILTER_STATE(tollgate.request:PLAIN)%"
           status: "%RESPONSE_CODE%"
           header.authorization: "%CEL(request.headers['authorization'].matches('(?i)^basic') ? 'Basic REDACTED' : '')%"
           header.x-forwarded-for: "%REQ(X-FORWARDED-FOR)%"
+
+# At the top of its http_filters:
+- name: keep-request
+  typed_config:
+    "@type": type.googleapis.com/envoy.extensions.filters.http.set_filter_state.v3.Config
+    on_request_headers:
+      - object_key: tollgate.request
+        factory_key: envoy.string
+        skip_if_empty: true
+        format_string:
+          text_format_source: { inline_string: "%REQ(TOLLGATE-REQUEST)%" }
+          omit_empty_values: true
+- name: unmark-request
+  typed_config:
+    "@type": type.googleapis.com/envoy.extensions.filters.http.header_mutation.v3.HeaderMutation
+    mutations: { request_mutations: [remove: tollgate-request] }

@@ -11,7 +11,8 @@ accessLog:
 # In its entry point `tollgate`:
 observability: { accessLogs: false }
 
-# In the dynamic configuration's routers:
+# In the dynamic configuration's routers. Traefik cannot log only a header's scheme, so this router
+# marks the passwords.
 tollgate-basic:
   entryPoints: [tollgate]
   rule: PathPrefix(`/v1/forward-auth/`) && HeaderRegexp(`Authorization`, `(?i)^basic`)

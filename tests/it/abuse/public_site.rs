@@ -41,17 +41,17 @@ pub(crate) fn banned(dev: &Dev) -> Vec<String> {
 }
 
 #[test]
-fn the_guide_shows_the_files() {
+fn the_guide_shows_the_policy_and_links_the_log_settings() {
     let guide = include_str!("../../../docs/guide/bans.md");
+    assert!(guide.contains(&format!("\n{}```", example("policies.toml"))));
     for name in [
-        "policies.toml",
         "nginx.conf",
         "Caddyfile",
         "traefik.yaml",
         "haproxy.cfg",
         "envoy.yaml",
     ] {
-        assert!(guide.contains(&format!("\n{}```", example(name))), "{name}");
+        assert!(guide.contains(&format!("/public-site/{name})")), "{name}");
     }
 }
 
@@ -85,6 +85,7 @@ fn each_precaution_of_the_policy_has_a_visitor_who_needs_it() {
             "scanners",
         ),
         (policy.replace(" \"*/_next/data/*\",", ""), "scanners"),
+        (policy.replace("wp-login.php", "xmlrpc.php"), "passwords"),
         (policy.replace("Basic*", "*"), "basic-auth"),
         (policy.replacen("limit = 20", "limit = 10", 1), "passwords"),
     ] {

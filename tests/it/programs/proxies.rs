@@ -2,6 +2,7 @@
 
 mod additions;
 mod client;
+mod error_page;
 mod gitea;
 mod headers;
 mod lifecycle;
@@ -18,7 +19,10 @@ use std::{fs, net::SocketAddr, time::Duration};
 use self::{
     client::Client,
     process::{Proxy, Timeouts},
-    public_site::bans_only_abusers,
+    public_site::{
+        bans_only_abusers, bans_only_abusers_behind_two_proxies,
+        bans_only_abusers_with_an_error_page, counts_padded_guesses,
+    },
     recipe::{CREDENTIALS, Recipe, Setup, code_block, edit},
     service::Service,
 };
@@ -59,12 +63,27 @@ recipe_tests!(traefik, Traefik, "needs traefik");
 recipe_tests!(haproxy, Haproxy, "needs haproxy");
 recipe_tests!(envoy, Envoy, "needs envoy");
 
-recipe_tests!(public_site_nginx, Nginx, "needs nginx": bans_only_abusers);
-recipe_tests!(public_site_caddy, Caddy, "needs caddy": bans_only_abusers);
-recipe_tests!(public_site_oldest_caddy, OldestCaddy, "needs Debian's caddy": bans_only_abusers);
-recipe_tests!(public_site_traefik, Traefik, "needs traefik": bans_only_abusers);
-recipe_tests!(public_site_haproxy, Haproxy, "needs haproxy": bans_only_abusers);
-recipe_tests!(public_site_envoy, Envoy, "needs envoy": bans_only_abusers);
+macro_rules! public_site_tests {
+    ($module:ident, $recipe:ident, $reason:literal) => {
+        recipe_tests!($module, $recipe, $reason:
+            bans_only_abusers,
+            bans_only_abusers_with_an_error_page,
+            bans_only_abusers_behind_two_proxies,
+            counts_padded_guesses
+        );
+    };
+}
+
+public_site_tests!(public_site_nginx, Nginx, "needs nginx");
+public_site_tests!(public_site_caddy, Caddy, "needs caddy");
+public_site_tests!(
+    public_site_oldest_caddy,
+    OldestCaddy,
+    "needs Debian's caddy"
+);
+public_site_tests!(public_site_traefik, Traefik, "needs traefik");
+public_site_tests!(public_site_haproxy, Haproxy, "needs haproxy");
+public_site_tests!(public_site_envoy, Envoy, "needs envoy");
 
 #[test]
 #[ignore = "needs nginx"]

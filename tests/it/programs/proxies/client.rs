@@ -51,17 +51,17 @@ impl Client {
              Content-Length: {}\r\n{headers}\r\n{body}",
             body.len()
         );
-        self.send_raw(&message)
+        self.send_raw(message)
     }
 
-    pub(super) fn send_raw(&self, message: &str) -> io::Result<Response> {
+    pub(super) fn send_raw(&self, message: impl AsRef<[u8]>) -> io::Result<Response> {
         let mut socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
         socket.bind(&self.source.into())?;
         socket.connect(&self.proxy.into())?;
         socket.set_read_timeout(Some(self.timeout))?;
         socket.set_write_timeout(Some(self.timeout))?;
         // A proxy that rejects a request early may reset the connection after its response.
-        let written = socket.write_all(message.as_bytes());
+        let written = socket.write_all(message.as_ref());
         let mut bytes = Vec::new();
         let read = socket.read_to_end(&mut bytes);
         Response::parse(&String::from_utf8_lossy(&bytes)).ok_or_else(|| {

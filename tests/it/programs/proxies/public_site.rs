@@ -1,15 +1,18 @@
 //! `examples/public-site` behind each proxy, in a zone that is not UTC: its log settings, its command and its cast.
 
 use std::{
+    cell::Cell,
     collections::BTreeSet,
     fs,
     process::{Command, Stdio},
 };
 
 use super::{
-    DEADLINE, options,
+    DEADLINE,
+    error_page::{PAGE, with_error_page},
+    options,
     process::Proxy,
-    recipe::{ENVOY_ROUTES, ENVOY_SITE_ROUTE, Recipe, Setup, edit, shipped},
+    recipe::{ENVOY_CHECK, ENVOY_ROUTES, ENVOY_SITE_ROUTE, Recipe, Setup, edit, shipped},
     service::Service,
 };
 use crate::{
@@ -19,9 +22,29 @@ use crate::{
     harness::{Dev, Process, now, until},
 };
 
-/// Sends the example's visitors, and then its abusers.
+/// A login that fails with 401, listed as the guide advises.
+const JSON_LOGIN: &str = "{ status = 401, match = { method = 'POST', path = '/api/token' } },";
+
 pub(super) fn bans_only_abusers(recipe: Recipe) {
-    let site = Site::start(recipe, |setup| setup);
+    send_cast(recipe, &Site::start(recipe, |setup| setup));
+}
+
+pub(super) fn bans_only_abusers_with_an_error_page(recipe: Recipe) {
+    let site = Site::start(recipe, |setup| with_error_page(recipe, setup));
+    let client = site.proxy.client(2);
+    let missing = client.expect(404, "PROPFIND /a", &["Wanted-Status: 404"]);
+    assert!(missing.body.contains(PAGE), "{missing:?}");
+    send_cast(recipe, &site);
+}
+
+pub(super) fn bans_only_abusers_behind_two_proxies(recipe: Recipe) {
+    let mut site = Site::start(recipe, |setup| with_outer_proxies(recipe, setup));
+    site.forwarded_requests = Some(Cell::new(0));
+    send_cast(recipe, &site);
+}
+
+/// Sends the example's visitors, and then its abusers.
+fn send_cast(recipe: Recipe, site: &Site) {
     let visitors = rows("visitors.csv");
     // This release cannot log the scheme, so its expired tokens use up the office's limit for passwords.
     let knows_scheme = recipe != Recipe::OldestCaddy;
@@ -29,11 +52,23 @@ pub(super) fn bans_only_abusers(recipe: Recipe) {
         .iter()
         .filter(|row| knows_scheme || !row.credentials.starts_with("Basic"))
     {
-        assert_eq!(row.send(&site.proxy), row.status, "{row:?}");
+        assert_eq!(site.send(row), row.status, "{row:?}");
     }
     let abusers = rows("abusers.csv");
     for abuser in abusers.chunk_by(|one, next| one.host == next.host) {
-        site.assert_refused_at_the_limit(abuser);
+        if abuser[0].request.contains("xmlrpc") {
+            // This limit counts checks, so it waits for no log.
+            for row in abuser {
+                let status = if row.expected == "admitted" {
+                    row.status
+                } else {
+                    429
+                };
+                assert_eq!(site.send(row), status, "{row:?}");
+            }
+        } else {
+            site.assert_refused_at_the_limit(abuser);
+        }
     }
     // The same guesses, rejected by the service, and with the scheme in another case.
     let guesses = abusers
@@ -46,19 +81,86 @@ pub(super) fn bans_only_abusers(recipe: Recipe) {
             ..row.clone()
         });
     site.assert_refused_at_the_limit(&Vec::from_iter(guesses));
-    site.proxy.client(40).expect(200, "GET /", &[]);
+    assert_eq!(site.send(&Row::new(40, "GET /", 200)), 200);
+    let mut guesses = vec![Row::new(41, "POST /api/token", 401); 20];
+    guesses.push(Row {
+        expected: "refused by passwords".to_owned(),
+        ..Row::new(41, "POST /api/token", 200)
+    });
+    site.assert_refused_at_the_limit(&guesses);
 
     // The abusers' rows were counted, so the visitors' earlier ones were too.
-    assert_eq!(banned(&site.dev), ["127.0.0.30", "127.0.0.32"]);
+    assert_eq!(
+        banned(&site.dev),
+        ["127.0.0.30", "127.0.0.32", "127.0.0.41"]
+    );
     for host in BTreeSet::from_iter(visitors.iter().map(|row| row.host)) {
-        site.proxy.client(host).expect(200, "GET /", &[]);
-        site.proxy
-            .client(host)
-            .expect(200, "GET /api/me", &["Authorization: Bearer new"]);
+        assert_eq!(site.send(&Row::new(host, "GET /", 200)), 200);
+        let call = Row {
+            credentials: "Bearer new".to_owned(),
+            ..Row::new(host, "GET /api/me", 200)
+        };
+        assert_eq!(site.send(&call), 200);
         assert!(!knows_scheme || used(&site.dev, "basic-auth", &format!("127.0.0.{host}")) == 0);
     }
     let printed = site.follower.printed();
     assert!(!printed.contains("warning"), "{printed}");
+}
+
+/// Each guess is made long, in a way that some proxy would truncate or that its log would expand.
+pub(super) fn counts_padded_guesses(recipe: Recipe) {
+    let site = Site::start(recipe, |setup| setup);
+    let longest = match recipe {
+        Recipe::Nginx | Recipe::Nginx429 => 7_000,
+        Recipe::Caddy | Recipe::OldestCaddy | Recipe::Traefik | Recipe::Haproxy => 13_000,
+        Recipe::Envoy => 40_000,
+    };
+    let guess = |target: &str, header: &[u8]| {
+        let start = format!("POST {target} HTTP/1.1\r\nHost: site.test\r\nConnection: close\r\n");
+        [
+            start.as_bytes(),
+            b"Content-Length: 0\r\n",
+            header,
+            b"\r\n\r\n",
+        ]
+        .concat()
+    };
+    let hops = |byte| [b"X-Forwarded-For: ", &*vec![byte; longest]].concat();
+    let forged = b"Tollgate-Request: GET / HTTP/1.1\r\nX-Envoy-Original-Path: /";
+    let guesses = [
+        guess(&format!("{}login", "/".repeat(1_100)), forged),
+        guess(&format!("{}login", "/".repeat(longest)), forged),
+        guess(&format!("/login?{}", "&".repeat(longest)), forged),
+        guess(
+            &format!(
+                "/index.php?a={}&title=Special:UserLogin",
+                "a".repeat(longest)
+            ),
+            forged,
+        ),
+        guess("/wp-login.php/x", &hops(b'"')),
+        guess("/login", &hops(0xff)),
+    ];
+    let client = site.proxy.client(2);
+    for (count, guess) in (1..).zip(guesses) {
+        assert_eq!(client.send_raw(guess).unwrap().status, 200, "guess {count}");
+        until(&format!("guess {count} counts"), DEADLINE, || {
+            (used(&site.dev, "passwords", "127.0.0.2") == count).then_some(())
+        });
+    }
+    let printed = site.follower.printed();
+    assert!(!printed.contains("warning"), "{printed}");
+}
+
+#[test]
+#[ignore = "needs haproxy"]
+fn each_of_haproxys_default_lengths_gets_a_warning() {
+    for setting in ["len 65535", "tune.http.logurilen 16384"] {
+        let site = Site::start(Recipe::Haproxy, |setup| setup.replace(setting, ""));
+        let guess = format!("POST {}login", "/".repeat(1_100));
+        site.proxy.client(2).expect(200, &guess, &[]);
+        site.follower.until_printed("truncated a request");
+    }
 }
 
 #[test]
@@ -90,22 +192,7 @@ fn a_line_break_in_a_user_name_bans_no_bystander_behind_traefik() {
 #[ignore = "needs the proxies"]
 fn a_scanner_behind_an_outer_proxy_is_banned_and_not_the_address_that_it_names() {
     for recipe in Recipe::ALL {
-        let site = Site::start(recipe, |setup| match recipe {
-            Recipe::Traefik => setup
-                .insert_before(
-                    "http:\n      maxHeaderBytes",
-                    "forwardedHeaders: { trustedIPs: [127.0.0.9] }",
-                )
-                .replace("trustForwardHeader: false", "trustForwardHeader: true"),
-            Recipe::Caddy => {
-                setup.insert_before("max_header_size", "trusted_proxies static 127.0.0.9")
-            }
-            Recipe::Nginx
-            | Recipe::Nginx429
-            | Recipe::OldestCaddy
-            | Recipe::Haproxy
-            | Recipe::Envoy => setup,
-        });
+        let site = Site::start(recipe, |setup| with_outer_proxies(recipe, setup));
         let client = site.proxy.client(9);
         let headers = [
             "X-Forwarded-For: 198.51.100.9, 203.0.113.7",
@@ -161,16 +248,14 @@ struct Row {
 }
 
 impl Row {
-    fn send(&self, proxy: &Proxy) -> u16 {
-        let status = format!("Wanted-Status: {}", self.status);
-        let credentials = format!("Authorization: {}", self.credentials);
-        let mut headers = vec![status.as_str()];
-        headers.extend((!self.credentials.is_empty()).then_some(credentials.as_str()));
-        proxy
-            .client(self.host)
-            .send(&self.request, &headers, "")
-            .unwrap()
-            .status
+    fn new(host: u8, request: &str, status: u16) -> Self {
+        Self {
+            host,
+            request: request.to_owned(),
+            credentials: String::new(),
+            status,
+            expected: "admitted".to_owned(),
+        }
     }
 }
 
@@ -188,8 +273,10 @@ fn rows(file: &str) -> Vec<Row> {
     example(file).lines().skip(1).map(row).collect()
 }
 
-/// A proxy that logs as in the example, with the outer proxy 127.0.0.9.
+/// A proxy that logs as in the example, with the outer proxies 127.0.0.8 and 127.0.0.9.
 struct Site {
+    /// `None` if rows are sent directly, and not as through both outer proxies.
+    forwarded_requests: Option<Cell<usize>>,
     follower: Follower,
     _tail: Process,
     proxy: Proxy,
@@ -199,7 +286,9 @@ struct Site {
 
 impl Site {
     fn start(recipe: Recipe, change: impl FnOnce(Setup) -> Setup) -> Self {
-        let mut dev = Dev::start(&options(&example("policies.toml")));
+        let logins = format!("statuses = [\n{JSON_LOGIN}\n");
+        let policies = edit(example("policies.toml"), &[("statuses = [\n", &logins)]);
+        let mut dev = Dev::start(&options(&policies));
         trust_only_proxies(&mut dev);
         let service = Service::start();
         let setup = match recipe {
@@ -214,12 +303,28 @@ impl Site {
         let proxy = super::start(change(setup), &dev, service.address);
         let (follower, tail) = follow(recipe, &proxy, &dev, 0);
         Self {
+            forwarded_requests: None,
             follower,
             _tail: tail,
             proxy,
             _service: service,
             dev,
         }
+    }
+
+    fn send(&self, row: &Row) -> u16 {
+        let mut headers = vec![format!("Wanted-Status: {}", row.status)];
+        if !row.credentials.is_empty() {
+            headers.push(format!("Authorization: {}", row.credentials));
+        }
+        let mut host = row.host;
+        if let Some(requests) = &self.forwarded_requests {
+            headers.push(forwarded_for(host, requests.replace(requests.get() + 1)));
+            host = 9;
+        }
+        let headers = Vec::from_iter(headers.iter().map(String::as_str));
+        let response = self.proxy.client(host).send(&row.request, &headers, "");
+        response.unwrap().status
     }
 
     /// The rows are as many failures as the limit allows, and a request that would succeed.
@@ -230,7 +335,7 @@ impl Site {
         };
         let limit = correct.expected.strip_prefix("refused by ").unwrap();
         for row in earlier {
-            assert_eq!(row.send(&self.proxy), row.status, "{row:?}");
+            assert_eq!(self.send(row), row.status, "{row:?}");
         }
         until(
             &format!("{limit} counts each failure once"),
@@ -240,18 +345,49 @@ impl Site {
                     .then_some(())
             },
         );
-        assert_eq!(correct.send(&self.proxy), correct.status);
-        assert_eq!(last.send(&self.proxy), last.status);
+        assert_eq!(self.send(correct), correct.status);
+        assert_eq!(self.send(last), last.status);
         let start = now();
         until(&correct.expected, DEADLINE, || {
-            (correct.send(&self.proxy) == 429).then_some(())
+            (self.send(correct) == 429).then_some(())
         });
         println!("{} after {:?}", correct.expected, now() - start);
         assert_eq!(
-            last.send(&self.proxy),
+            self.send(last),
             429,
             "a wrong guess must look like a right one"
         );
+    }
+}
+
+/// The header after both outer proxies. In turn, the visitor writes nothing, a bystander's address,
+/// or a long text with an open quote, and each proxy appends to the last line or adds one.
+fn forwarded_for(host: u8, turn: usize) -> String {
+    let separators = [", ", "\r\nX-Forwarded-For: "];
+    let separator = separators[turn % 2];
+    let written = match turn % 3 {
+        0 => String::new(),
+        1 => format!("198.51.100.9{separator}"),
+        _ => format!("\"{}{separator}", "198.51.100.9, ".repeat(30) + "x"),
+    };
+    let last_separator = separators[turn / 2 % 2];
+    format!("X-Forwarded-For: {written}127.0.0.{host}{last_separator}127.0.0.8")
+}
+
+fn with_outer_proxies(recipe: Recipe, setup: Setup) -> Setup {
+    match recipe {
+        Recipe::Traefik => setup
+            .insert_before(
+                "http:\n      maxHeaderBytes",
+                "forwardedHeaders: { trustedIPs: [127.0.0.9] }",
+            )
+            .replace("trustForwardHeader: false", "trustForwardHeader: true"),
+        Recipe::Caddy => setup.insert_before("max_header_size", "trusted_proxies static 127.0.0.9"),
+        Recipe::Nginx
+        | Recipe::Nginx429
+        | Recipe::OldestCaddy
+        | Recipe::Haproxy
+        | Recipe::Envoy => setup,
     }
 }
 
@@ -261,7 +397,7 @@ pub(super) fn trust_only_proxies(dev: &mut Dev) {
         let file = &dev.nodes[node].config;
         let trusted = [(
             "[http]",
-            "[http]\ntrusted_proxies = ['127.0.0.1', '127.0.0.9']",
+            "[http]\ntrusted_proxies = ['127.0.0.1', '127.0.0.8', '127.0.0.9']",
         )];
         fs::write(file, edit(fs::read_to_string(file).unwrap(), &trusted)).unwrap();
         dev.stop(node);
@@ -308,8 +444,10 @@ pub(super) fn with_log(recipe: Recipe) -> Setup {
             .insert_before("customRequestHeaders: { Tollgate-Withdraw", &parts[4])
             .insert_before("trustForwardHeader", &parts[5]),
         Recipe::Haproxy => setup
-            .insert_before("maxconn 9000", "log stdout format rfc3164 local0")
-            .insert_before("maxconn 4000", &parts[0]),
+            .insert_before("maxconn 9000", &parts[0])
+            .replace("/dev/log", "stdout")
+            .replace("local0", "format rfc3164 local0")
+            .insert_before("maxconn 4000", &parts[1]),
         Recipe::Envoy => {
             let flag = parts[0]
                 .split_once("Start Envoy with ")
@@ -319,7 +457,9 @@ pub(super) fn with_log(recipe: Recipe) -> Setup {
                 .unwrap()
                 .0;
             setup.command.args(flag.split(' '));
-            setup.insert_before(ENVOY_ROUTES, &parts[0])
+            setup
+                .insert_before(ENVOY_ROUTES, &parts[0])
+                .insert_before(ENVOY_CHECK, &parts[1])
         }
     }
 }
@@ -350,7 +490,7 @@ pub(super) fn follow(recipe: Recipe, proxy: &Proxy, dev: &Dev, node: usize) -> (
     let options = Vec::from_iter(
         options
             .split_whitespace()
-            .chain(["--trusted-proxies", "127.0.0.1,127.0.0.9"]),
+            .chain(["--trusted-proxies", "127.0.0.1,127.0.0.8,127.0.0.9"]),
     );
     // A buffered row about the proxy's start would be older than the command.
     until("the proxy has logged its first request", DEADLINE, || {

@@ -57,7 +57,7 @@ fn a_front_server_passes_on_the_host_that_limits_saw() {
             "site.test",
         ),
     ] {
-        let response = site.proxy.client(2).send_raw(&format!("{head}\r\n\r\n"));
+        let response = site.proxy.client(2).send_raw(format!("{head}\r\n\r\n"));
         assert_eq!(response.unwrap().body, host, "{head}");
     }
 }
