@@ -213,6 +213,7 @@ impl<R: BufRead> Lines<R> {
     }
 
     /// Reads lines of up to `max_length` bytes from `reader`.
+    #[doc(hidden)]
     pub const fn with_max_length(reader: R, max_length: usize) -> Self {
         Self {
             reader,
