@@ -15,8 +15,8 @@ fn the_commands_and_the_policy_work() {
     let mut terminal = Terminal::new();
     let mut outputs = String::new();
     for command in commands() {
-        // The first is running now, and the second has its own test below.
-        if command != "cargo test" && !command.contains("curl ") {
+        // The first is running now, and the others have tests of their own.
+        if !["cargo test", "docker/chaos"].contains(&&*command) && !command.contains("curl ") {
             outputs.push_str(&terminal.run(&command));
         }
     }
