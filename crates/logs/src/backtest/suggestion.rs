@@ -7,6 +7,7 @@
 mod budgets;
 mod census;
 mod networks;
+mod probes;
 mod sizing;
 mod text;
 
@@ -17,6 +18,7 @@ use self::{
     budgets::{Crawlers, Swarm, Volume},
     census::{Census, Role, Visit},
     networks::Networks,
+    probes::Probes,
     text::PolicyText,
 };
 use super::{
@@ -128,7 +130,8 @@ impl Suggestion {
             budgets.extend(budget);
         }
 
-        let (engine, plans) = backtest(&text.render(&limits, &budgets, None))?;
+        let probes = survey.probes.render(&text);
+        let (engine, plans) = backtest(&(text.render(&limits, &budgets, None) + &probes))?;
         let tallies = super::evaluate(&engine, &plans, &mut ordered, None, progress)?;
         let stats = engine.stats();
         if stats.evicted.max(stats.evicted_at_limit) > 0 {
@@ -137,7 +140,7 @@ impl Suggestion {
             );
         }
         let header = text::header(&ordered.summary, &survey.clients, &survey.census, &warnings);
-        let text = header + &text.render(&limits, &budgets, tallies.first());
+        let text = header + &text.render(&limits, &budgets, tallies.first()) + &probes;
         Ok(Self { text, warnings })
     }
 }
@@ -209,6 +212,7 @@ struct Survey {
     /// The requests of the busiest clients.
     busiest: MostRefused,
     networks: Networks,
+    probes: Probes,
     /// The attributes that the limits use, each with the number of requests that have it.
     attributes: [(&'static str, u64); 3],
 }
@@ -222,6 +226,7 @@ impl Survey {
             clients: Peaks::new(Nanos::MAX, MAX_CLIENTS),
             busiest: MostRefused::new(BUSIEST_CLIENTS),
             networks: Networks::new(),
+            probes: Probes::default(),
             attributes: [("ip", 0), ("method", 0), ("path", 0)],
         }
     }
@@ -236,6 +241,7 @@ impl Survey {
         self.busiest
             .count(visit.client, address.map(|(_, value)| value));
         self.networks.count(visit.address, visit.client);
+        self.probes.count(visit);
         let is_missing = visit.status == "404" && visit.classes.contains(&RequestClass::Missing);
         self.dead_links += u64::from(is_missing && budgets::is_spared(visit.user_agent));
         self.census.count(visit, self.crawlers.count(visit));

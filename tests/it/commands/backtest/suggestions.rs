@@ -466,3 +466,19 @@ fn editors_search_engines_and_a_cdn_with_half_of_the_traffic_get_a_warning() {
         assert!(policy.contains(words), "{policy}");
     }
 }
+
+#[test]
+fn health_probes_are_exempt_if_the_log_has_them() {
+    let mut traffic = Traffic::api(1, 120);
+    traffic.add("203.0.113.9", 0, 600, 20, "GET /health 404");
+    let policy = suggest(traffic.log(COMBINED), &[]);
+    assert!(policy.ends_with("\n# unlimited = true\n"), "{policy}");
+
+    traffic.add("10.0.0.9", 0, 600, 1800, "GET /healthz 200");
+    let policy = suggest(traffic.log(COMBINED), &[]);
+    assert!(
+        policy.contains("\nmatch.path = [\"/healthz\"]\n"),
+        "{policy}"
+    );
+    assert!(!refused_clients(&policy, &traffic).contains("10.0.0.9"));
+}
