@@ -117,6 +117,7 @@ async fn show_counter(key: &KeyArguments, counter: &Value, tls: &ClientTls) -> R
         }
         refusals_text(limit)
             .into_iter()
+            .chain(unlisted_tier(&limit["tier"]))
             .chain(refusal_history(&usage))
             .for_each(output::note);
     }
@@ -470,7 +471,10 @@ fn notes_of(limit: &Value) -> Vec<String> {
         notes.push(COUNTS_MISSING.to_owned());
     }
     notes.extend(unknown_attributes(limit).iter().map(|it| unknown_size(it)));
-    if let Some((attribute, value)) = tier["attribute"].as_str().zip(tier["value"].as_str()) {
+    if let Some(note) = unlisted_tier(tier) {
+        notes.push(note);
+    } else if let Some((attribute, value)) = tier["attribute"].as_str().zip(tier["value"].as_str())
+    {
         notes.push(printable(&format!("tier of {attribute}={value}")));
     }
     if !limit["override"].is_null() {
@@ -496,6 +500,16 @@ fn notes_of(limit: &Value) -> Vec<String> {
         .flatten();
     notes.extend(conditions.map(|it| format!("condition: {}", text(it))));
     notes
+}
+
+fn unlisted_tier(tier: &Value) -> Option<String> {
+    let attribute = tier["attribute"]
+        .as_str()
+        .filter(|_| tier["unlisted"] == true)?;
+    let value = tier["value"].as_str().unwrap_or("***");
+    Some(printable(&format!(
+        "default tier, because {attribute}={value} is not listed"
+    )))
 }
 
 /// The attributes that decide a limit's size, and that the query lacks.

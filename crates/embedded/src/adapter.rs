@@ -15,7 +15,7 @@ mod reload_state;
 mod tap;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fmt,
     pin::Pin,
     sync::{
@@ -113,7 +113,7 @@ impl NodeAdapter {
         dropped_log_lines: DroppedLogLines,
     ) -> Self {
         let long_limits = LongLimits::default();
-        long_limits.replace_policies(&node.policies());
+        long_limits.replace_policies(node.now(), &node.policies());
         Self {
             tap: tap::start(&node),
             node,
@@ -174,7 +174,8 @@ impl NodeAdapter {
                 "policies are gone: checks that name them are errors now"
             );
         }
-        self.long_limits.replace_policies(&file.policies);
+        self.long_limits
+            .replace_policies(self.node.now(), &file.policies);
         let old = active.fingerprint();
         let new = file.policies.fingerprint();
         self.audit_reload(&file);
@@ -184,6 +185,11 @@ impl NodeAdapter {
         let (old, new) = (format!("{old:016x}"), format!("{new:016x}"));
         info!(target: LOG_TARGET, %old, %new, "new policies are in force");
         self.log_unreported_limits();
+    }
+
+    /// Takes the names of Envoy's rules with a long window.
+    pub(crate) fn replace_long_envoy_rules(&self, names: BTreeSet<String>) {
+        self.long_limits.replace_envoy_rules(self.node.now(), names);
     }
 
     /// Includes the Envoy configuration in the policies fingerprint.

@@ -67,7 +67,7 @@ impl Survey {
         warnings.extend(callers::skipped_limits(&self.reports));
         let unmatched = callers::unmatched_limits(&self.reports, &mut warnings);
         warnings.extend(duties::unmet(&self));
-        warnings.extend(callers::miscased_tiers(&self.reports));
+        warnings.extend(callers::missed_tiers(&self.reports));
         warnings.extend(callers::addresses(&self.reports));
         warnings.extend(self.own_problems());
         warnings.extend(self.different_policies());

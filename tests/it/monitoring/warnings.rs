@@ -3,6 +3,7 @@
 mod alerts;
 mod durability;
 mod duties;
+mod quotas;
 pub(crate) mod unchecked;
 
 use std::{fs, time::Duration};

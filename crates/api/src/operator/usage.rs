@@ -15,7 +15,7 @@ use serde::Serialize;
 use thiserror::Error;
 use tollgate_limit::{
     AppliedLimit, AttributeError, Attributes, Cost, FairShare, KeyHash, Limit, MismatchCause,
-    NodeId, Outcome, Override, Policy, RefusalCause, Rule, Tenant, TierNumber, is_mask,
+    Nanos, NodeId, Outcome, Override, Policy, RefusalCause, Rule, Tenant, TierNumber, is_mask,
     parse_network,
 };
 use tollgate_wire::peer::Inspection;
@@ -201,6 +201,23 @@ impl<'a> Customer<'a> {
             let by = self.inspector.override_for(limit, &self.attributes)?;
             (by.value == TierNumber::Unlimited).then_some(Ruling::Unlimited(by))
         })
+    }
+
+    /// If each key has its own start, a used counter knows the end better than the query does.
+    fn period_end_ms(&self, limit: &Limit, view: Option<&CounterView>) -> Option<u64> {
+        let now_ms = self.inspector.unix_ms();
+        let by_rule = limit.period_end_ms(&self.attributes, Nanos::from_millis(now_ms))?;
+        let Some(start) = limit.start_attribute() else {
+            return Some(by_rule);
+        };
+        match view.map(|view| &view.state.verdict) {
+            Some(verdict) if verdict.used > 0 => {
+                // Rounding to the nearest second removes the time since the read.
+                let end_ms = now_ms.saturating_add(verdict.reset_after.ceil_millis());
+                end_ms.saturating_sub(500).checked_next_multiple_of(1_000)
+            }
+            Some(_) | None => self.attributes.value(start).map(|_| by_rule),
+        }
     }
 
     fn plan<'p>(&self, policies: &[(&str, &'p Policy)]) -> Plan<'p> {
@@ -424,6 +441,11 @@ struct LimitBody<'a> {
     /// `null` if the rule is unlimited, or there is an `error`.
     #[schema(required = true)]
     counter: Option<CounterBody<'a>>,
+    /// The end of the key's billing period, in Unix milliseconds. Absent unless the limit is a
+    /// fixed window of an hour or more, or if neither the query nor the counter gives its start.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    period_end_ms: Option<u64>,
     /// Why the counter could not be read.
     #[schema(required = true)]
     error: Option<String>,
@@ -485,6 +507,20 @@ struct TierBody<'a> {
     value: Option<&'a str>,
     /// Whether the default tier was assumed. If so, only `used` is certain.
     assumed: bool,
+    /// Whether the default tier applies because the limit does not list the given value.
+    unlisted: bool,
+}
+
+impl<'a> TierBody<'a> {
+    fn new(limit: &Limit, attribute: &'a str, given: &'a Attributes<'_>) -> Self {
+        let assumed = !limit.has_attribute(attribute, given) || given.is_mask(attribute);
+        Self {
+            attribute,
+            value: given.value(attribute).filter(|_| !limit.masks(attribute)),
+            assumed,
+            unlisted: !assumed && limit.has_no_tier_for(given),
+        }
+    }
 }
 
 #[derive(Serialize, ToSchema)]
@@ -595,15 +631,12 @@ impl<'a> UsageBody<'a> {
                 attributes: limit.display_key(given).map(shown).collect(),
                 conditions: &limit.description().conditions,
                 rule: found.rule.map(|rule| RuleBody::new(limit, &rule)),
-                tier: tier.map(|attribute| TierBody {
-                    attribute,
-                    value: given.value(attribute).filter(|_| !limit.masks(attribute)),
-                    assumed: !limit.has_attribute(attribute, given) || given.is_mask(attribute),
-                }),
+                tier: tier.map(|attribute| TierBody::new(limit, attribute, given)),
                 depends_on: &found.depends_on,
                 tiers: Vec::from_iter(found.tiers.iter().map(|it| TierViewBody::new(limit, it))),
                 by: found.by.as_ref().map(|it| OverrideBody::new(it, store)),
                 counter: view.as_ref().ok().map(CounterBody::new),
+                period_end_ms: customer.period_end_ms(limit, view.as_ref().ok()),
                 error: view
                     .as_ref()
                     .err()

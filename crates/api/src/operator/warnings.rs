@@ -30,7 +30,8 @@ pub struct ClusterWarnings {
 pub(crate) struct ClusterWarningsBody {
     /// Most urgent first.
     pub(crate) warnings: Vec<ClusterWarning>,
-    /// Findings on limits that may work all the same. All but `degraded`, `large_cluster`, `quota_memory` and `not_durable` name a policy. They are not warnings.
+    /// Findings on limits that may work all the same. All but `degraded`, `large_cluster`, `quota_memory`,
+    /// `not_durable` and `counts_discarded` name a policy. They are not warnings.
     pub(crate) advice: Vec<ClusterWarning>,
     /// The members that have reported.
     pub(crate) members: Vec<MemberPolicies>,
@@ -173,6 +174,8 @@ warning_kinds! {
     LargeCluster = "large_cluster", public: true;
     QuotaMemory = "quota_memory", public: true;
     NotDurable = "not_durable", public: true;
+    CountsDiscarded = "counts_discarded", public: false;
+    TierUnlisted = "tier_unlisted", public: false;
     PermitsNotTaken = "permits_not_taken", public: false;
     FailuresNotReported = "failures_not_reported", public: false;
     CostMissing = "cost_missing", public: false;
@@ -190,6 +193,8 @@ impl WarningKind {
                     | Self::LargeCluster
                     | Self::QuotaMemory
                     | Self::NotDurable
+                    | Self::CountsDiscarded
+                    | Self::TierUnlisted
                     | Self::PermitsNotTaken
                     | Self::FailuresNotReported
                     | Self::CostMissing

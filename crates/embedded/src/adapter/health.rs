@@ -89,6 +89,11 @@ impl NodeAdapter {
                 report
                     .open_advice
                     .extend(advice.map(|text| (kind.to_owned(), text)));
+                let kind = WarningKind::CountsDiscarded.name();
+                let advice = adapter.long_limits.advice(adapter.node.now());
+                report
+                    .open_advice
+                    .extend(advice.map(|text| (kind.to_owned(), text)));
                 report
             });
             let json = report.and_then(|it| serde_json::to_string(&it).ok());

@@ -160,9 +160,7 @@ impl EnvoySource {
         let config = folder.config;
         let old = std::mem::replace(&mut self.fingerprint, config.fingerprint());
         self.domains = config.domains().len();
-        self.adapter
-            .long_limits
-            .replace_envoy_rules(long_rules(&config));
+        self.adapter.replace_long_envoy_rules(long_rules(&config));
         self.service.replace_config(config);
         self.adapter
             .replace_envoy_fingerprint(old, self.fingerprint);

@@ -1,5 +1,5 @@
-//! Warns of limits that do not work because of what callers send: a missing attribute, a tier in the wrong case, or a
-//! wrong `ip`.
+//! Warns of limits that do not work because of what callers send: a missing attribute, an
+//! unlisted tier, or a wrong `ip`.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -85,17 +85,27 @@ pub(super) fn unmatched_limits(
     limits
 }
 
-pub(super) fn miscased_tiers(
+pub(super) fn missed_tiers(
     reports: &[(String, HealthReport)],
 ) -> impl Iterator<Item = ClusterWarning> {
-    let tiers = BTreeSet::from_iter(
-        reports
-            .iter()
-            .flat_map(|(_, report)| &report.miscased_tiers),
-    );
+    let mut tiers = BTreeSet::new();
+    for (_, report) in reports {
+        tiers.extend(
+            report
+                .miscased_tiers
+                .iter()
+                .map(|tier| (WarningKind::TierCase, tier)),
+        );
+        tiers.extend(
+            report
+                .unlisted_tiers
+                .iter()
+                .map(|tier| (WarningKind::TierUnlisted, tier)),
+        );
+    }
     tiers
         .into_iter()
-        .map(|(policy, text)| policy_warning(WarningKind::TierCase, policy, text))
+        .map(|(kind, (policy, text))| policy_warning(kind, policy, text))
 }
 
 pub(super) fn addresses(reports: &[(String, HealthReport)]) -> Vec<ClusterWarning> {

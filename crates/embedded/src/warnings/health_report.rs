@@ -52,6 +52,7 @@ pub(crate) fn observe(node: &Node) -> HealthReport {
     report.unmatched.sort_by_key(|limit| Reverse(limit.checks));
     report.unmatched.truncate(MAX_ENTRIES);
     report.miscased_tiers.truncate(MAX_ENTRIES);
+    report.unlisted_tiers.truncate(MAX_ENTRIES);
     report
 }
 
@@ -61,6 +62,14 @@ fn add_matches(report: &mut HealthReport, LimitActivity { limit, applied, .. }: 
     if let Some(tier) = matches.miscased {
         let text = format!("in limit {policy}/{}, {tier}", limit.name());
         report.miscased_tiers.push((policy.clone(), text));
+    }
+    if let Some(value) = matches.unlisted {
+        let text = format!(
+            "limit {policy}/{} does not list {value}, so it limits and meters those checks as \
+             `default`; add the value to the limit's tiers",
+            limit.name()
+        );
+        report.unlisted_tiers.push((policy.clone(), text));
     }
     match matches.unmatched {
         None if *applied == 0 => report.only_matched.push(limit.counters_id()),

@@ -529,6 +529,17 @@ impl Limit {
         Some(rule.unwrap_or_else(|_invalid| self.rules.configured_rule(tier, attributes)))
     }
 
+    /// Whether the limit has tiers, and the value that selects one is missing or not listed.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_no_tier_for(&self, attributes: &Attributes<'_>) -> bool {
+        let mut is_unlisted = false;
+        self.rules
+            .tiers
+            .select_or_else(attributes, |_| is_unlisted = true);
+        is_unlisted
+    }
+
     /// The key, rule and cost of a check. `None` if its tier is unlimited, or if a needed attribute is
     /// missing, which is tallied as skipped.
     ///
@@ -554,6 +565,8 @@ impl Limit {
         let tier = self.rules.tiers.select_or_else(attributes, |tiers| {
             if let Some((sent, listed)) = tiers.find_in_other_case(attributes) {
                 self.record_miscased_tier(tiers.attribute(), sent, listed);
+            } else if self.is_metered() {
+                self.record_unlisted_tier(tiers.attribute(), attributes);
             }
         });
         let Some(tier) = tier else {

@@ -1,4 +1,4 @@
-//! Notices a limit that matches no check, and a tier that checks miss only by case.
+//! Notices a limit that matches no check, and values that get the default tier by mistake.
 //!
 //! A limit that has matched within the last hour costs a check one atomic read. Only the others count their mismatches.
 
@@ -6,13 +6,14 @@ use std::sync::atomic::{AtomicU8, AtomicU64, Ordering::Relaxed};
 
 use parking_lot::Mutex;
 
-use super::Limit;
+use super::{Limit, route::ROUTE};
 use crate::{request::Attributes, units::Nanos};
 
 /// A match is remembered for at least an hour.
 const MATCH_TICKS: u8 = 7;
-/// A value in the wrong case is remembered for at least ten minutes.
-const MISCASED_TICKS: u8 = 2;
+/// A value that is unlisted, or in the wrong case, is remembered for at least ten minutes.
+const VALUE_TICKS: u8 = 2;
+const MAX_VALUE_CHARS: usize = 64;
 
 /// How a limit's conditions and tiers have fared on one node.
 #[doc(hidden)]
@@ -23,6 +24,8 @@ pub struct MatchReport {
     /// The attributes of `match` that none of those checks had. Empty if one of several tables can do without them.
     pub never_sent: Vec<String>,
     pub miscased: Option<MiscasedTier>,
+    /// Such as `plan=team`, if a metered limit has no tier for that value.
+    pub unlisted: Option<String>,
 }
 
 impl MatchReport {
@@ -51,6 +54,8 @@ pub(super) struct MatchRecorder {
     sent: AtomicU64,
     miscased_ticks: AtomicU8,
     miscased: Mutex<Option<MiscasedTier>>,
+    unlisted_ticks: AtomicU8,
+    unlisted: Mutex<String>,
 }
 
 // `Tally` is unwind-safe in its public interface, and a panic leaves any record valid.
@@ -60,6 +65,7 @@ impl MatchRecorder {
     pub(super) fn reset(&self) {
         self.match_ticks.store(0, Relaxed);
         self.miscased_ticks.store(0, Relaxed);
+        self.unlisted_ticks.store(0, Relaxed);
         self.mismatches.store(0, Relaxed);
         self.sent.store(0, Relaxed);
     }
@@ -107,13 +113,33 @@ impl Limit {
     #[cold]
     pub(super) fn record_miscased_tier(&self, attribute: &str, sent: &str, listed: &str) {
         let recorder = &self.tally().matches;
-        if recorder.miscased_ticks.load(Relaxed) != MISCASED_TICKS && !self.masks(attribute) {
+        if recorder.miscased_ticks.load(Relaxed) != VALUE_TICKS && !self.masks(attribute) {
             *recorder.miscased.lock() = Some(MiscasedTier {
                 attribute: attribute.to_owned(),
                 sent: sent.to_owned(),
                 listed: listed.to_owned(),
             });
-            recorder.miscased_ticks.store(MISCASED_TICKS, Relaxed);
+            recorder.miscased_ticks.store(VALUE_TICKS, Relaxed);
+        }
+    }
+
+    /// Records that a check of a metered limit got the default tier.
+    pub(super) fn record_unlisted_tier(&self, attribute: &str, attributes: &Attributes<'_>) {
+        let recorder = &self.tally().matches;
+        // Nobody lists every route, address or key.
+        let lists_only_exceptions = || {
+            [ROUTE, "path", "method"].contains(&attribute)
+                || self.attribute_rules().is_address(attribute)
+                || self.key_parts().flatten().any(|name| name == attribute)
+        };
+        if recorder.unlisted_ticks.load(Relaxed) != VALUE_TICKS
+            && let Some(sent) = attributes.value(attribute)
+            && !lists_only_exceptions()
+            && !self.masks(attribute)
+        {
+            let shown = self.display_value(attribute, sent);
+            *recorder.unlisted.lock() = format!("{attribute}={shown:.MAX_VALUE_CHARS$}");
+            recorder.unlisted_ticks.store(VALUE_TICKS, Relaxed);
         }
     }
 
@@ -125,7 +151,11 @@ impl Limit {
         if recorder.match_ticks.load(Relaxed) == 1 {
             recorder.reset();
         }
-        for ticks in [&recorder.match_ticks, &recorder.miscased_ticks] {
+        for ticks in [
+            &recorder.match_ticks,
+            &recorder.miscased_ticks,
+            &recorder.unlisted_ticks,
+        ] {
             // This may overwrite a concurrent check's record, which the next such check restores.
             ticks.store(ticks.load(Relaxed).saturating_sub(1), Relaxed);
         }
@@ -145,6 +175,8 @@ impl Limit {
                 .then(|| recorder.mismatches.load(Relaxed)),
             never_sent,
             miscased: miscased.filter(|_| recorder.miscased_ticks.load(Relaxed) > 0),
+            unlisted: (recorder.unlisted_ticks.load(Relaxed) > 0)
+                .then(|| recorder.unlisted.lock().clone()),
         }
     }
 }
@@ -171,7 +203,9 @@ mod tests {
         assert!(limit.match_report().never_sent.is_empty());
         assert!(limit.matches_check(&attributes(&[("tier", "free")])));
         limit.record_miscased_tier("plan", "Pro", "pro");
+        limit.record_unlisted_tier("plan", &attributes(&[("plan", "team")]));
         for tick in 0..7 {
+            assert_eq!(limit.match_report().unlisted.is_some(), tick < 2);
             assert_eq!(limit.match_report().unmatched, None);
             assert_eq!(limit.match_report().miscased.is_some(), tick < 2);
             limit.age_matches();

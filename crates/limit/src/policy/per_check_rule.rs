@@ -94,6 +94,10 @@ impl PerCheckRule {
             .chain(self.starts_from.as_deref())
     }
 
+    pub(super) fn start_attribute(&self) -> Option<&str> {
+        self.starts_from.as_deref()
+    }
+
     /// The attributes that set the number or the burst. An override replaces the number.
     pub(super) fn size_attributes(&self, is_overridden: bool) -> impl Iterator<Item = &str> {
         let sources = self.limit_from.iter().filter(move |_| !is_overridden);

@@ -42,6 +42,8 @@ pub struct HealthReport {
     pub unmatched: Vec<UnmatchedLimit>,
     /// The policy and the warning of each limit whose tier a check has missed by case.
     pub miscased_tiers: Vec<(String, String)>,
+    /// The policy and the advice of each metered limit that has no tier for a check's value.
+    pub unlisted_tiers: Vec<(String, String)>,
     /// The unchecked requests that clients have recently reported.
     pub unchecked: u64,
     /// The checks of each limit with `fair_by`, by `counters_id`; `None` once a check has named a tenant.

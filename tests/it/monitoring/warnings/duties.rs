@@ -16,7 +16,7 @@ const POLICIES: &str = "limit = [
     { name = 'login', cost = 1, match.path = '/login', count = 'failures', limit = 50, window = '1h' },
     { name = 'bytes', match.path = '/upload', cost = 'header.content-length', limit = 3000, window = '1h' },
     { name = 'tokens', match.path = '/chat', cost = 'tokens+1', limit = 3000, window = '1h' },
-    { name = 'steady', cost = 1, match.path = '/search', algorithm = 'leaky-bucket', limit = 2, window = '1h', queue = 20 },
+    { name = 'steady', cost = 1, match.path = '/search', algorithm = 'leaky-bucket', limit = 2, window = '59m', queue = 20 },
     { name = 'plans', cost = 1, match.path = '/plan', limit = { by = 'header.x-plan', values.pro = 'unlimited', default = 3 }, window = '1h' },
 ]";
 

@@ -129,6 +129,21 @@ impl Limit {
         self.unlimited_rule().is_some()
     }
 
+    /// The attribute from which a check supplies the start of its billing period.
+    #[must_use]
+    pub fn start_attribute(&self) -> Option<&str> {
+        self.rules.per_check.as_ref()?.start_attribute()
+    }
+
+    /// The end of a check's billing period in Unix milliseconds, if the limit has such periods.
+    #[must_use]
+    pub fn period_end_ms(&self, attributes: &Attributes<'_>, unix: Nanos) -> Option<u64> {
+        // All tiers have the same period.
+        let tier = TierRules::new(*self.representative_rule()?, None);
+        let rule = self.rules.rule_for_check(&tier, attributes).ok()?;
+        period_at(&rule, unix).map(|[_, end]| end)
+    }
+
     fn unlimited_rule(&self) -> Option<Rule> {
         self.shared.metering.as_ref()?.unlimited_rule
     }

@@ -166,7 +166,9 @@ function usageCard(limit, given, block) {
   const isAssumed = unknown.length > 0;
   const isBanned = counter?.reason === "banned" && counter.cause !== "paused";
   const notes = [
-    tier?.value && `Tier of ${tier.attribute}=${tier.value}.`,
+    tier?.unlisted
+      ? `Default tier, because ${tier.attribute}=${tier.value ?? "***"} is not listed.`
+      : tier?.value && `Tier of ${tier.attribute}=${tier.value}.`,
     limit.override && `Set by an override that ${overrideText(limit.override)}`,
   ];
   const actions = keyActions({ ...limit, block, isBanned, tier: tier?.value ? { [tier.attribute]: given[tier.attribute] } : {} });
