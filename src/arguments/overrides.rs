@@ -16,7 +16,7 @@ pub enum OverridesCommand {
         /// Name of the limit, or POLICY/LIMIT
         #[arg(long, value_name = "NAME")]
         limit: String,
-        /// The new limit: a number or "unlimited"
+        /// The new limit in total: a number or "unlimited"
         #[arg(long, value_parser = value)]
         value: TierNumber,
         /// Policy that contains the limit [default: default]
@@ -149,7 +149,8 @@ pub struct ImportDefaults {
 #[derive(Debug, Args)]
 #[non_exhaustive]
 pub struct OverrideOptions {
-    /// How long it lasts, such as 30m or 7d [default: until it is removed]
+    /// How long it lasts: 30m, 7d, or "period" for the rest of the key's billing period
+    /// [default: until it is removed]
     #[arg(long = "for", value_name = "DURATION")]
     pub lifetime: Option<String>,
     /// Why it was set

@@ -4,6 +4,7 @@ mod address_list;
 mod csv_table;
 mod import;
 mod import_file;
+mod period;
 
 use http::{Method, StatusCode};
 use serde::{Deserialize, Serialize};
@@ -192,7 +193,11 @@ async fn set(
     tls: &ClientTls,
 ) -> Result<(), Failure> {
     body["attributes"] = attributes_json(attributes)?;
-    body["for"] = json!(options.lifetime);
+    if options.lifetime.as_deref() == Some("period") {
+        body["expires_at_ms"] = json!(period::end_ms(&body, &options.target, tls).await?);
+    } else {
+        body["for"] = json!(options.lifetime);
+    }
     body["note"] = json!(options.note);
     let call = Call::post(PATH, body.to_string().into());
     let set: Value = parse(&send(&options.target, call, tls).await?)?;

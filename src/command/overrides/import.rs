@@ -31,6 +31,7 @@ use crate::{
 /// The most overrides and bytes in one request. A node stores a batch without yielding to checks, so it is small.
 const BATCH_OVERRIDES: usize = 250;
 const BATCH_BYTES: usize = 512 << 10;
+const SIGNED: &str = "a `+` adds nothing: the number replaces the limit, which may lower it";
 const OTHER_SECRET: &str = "this mask was exported from a cluster with another secret, unless the row was edited, and \
                             then selects nothing here; set it again with the credential";
 /// The end of the node's warning about a change that shortens an override or a block.
@@ -176,7 +177,12 @@ impl Import {
         let is_foreign = has_mask && is_export(&row.value) && row.value["id"] != set["id"];
         let own = is_foreign.then(|| OTHER_SECRET.to_owned());
         let own = own.or_else(|| changed_value(&row.value).filter(|_| !is_export(&row.value)));
-        for warning in warnings(set).chain(own).chain(clock_warning(set)) {
+        let sign = row.is_signed.then(|| SIGNED.to_owned());
+        for warning in warnings(set)
+            .chain(own)
+            .chain(sign)
+            .chain(clock_warning(set))
+        {
             // The operator needs every such row, to restore what now ends sooner.
             if warning.ends_with(ENDS_SOONER) {
                 output::note(format_args!("warning: {}: {warning}", row.place));

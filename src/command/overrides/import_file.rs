@@ -24,6 +24,8 @@ const MAX_FILE_BYTES: u64 = 1 << 30;
 pub(super) struct Row {
     pub(super) place: Place,
     pub(super) value: Value,
+    /// Whether the new limit was written as in `+50`.
+    pub(super) is_signed: bool,
 }
 
 /// Where a row is in its file, counted from 1.
@@ -138,7 +140,11 @@ fn read_json(text: &str) -> Result<Vec<Row>, String> {
 
 impl Row {
     pub(super) const fn new(place: Place, value: Value) -> Self {
-        Self { place, value }
+        Self {
+            place,
+            value,
+            is_signed: false,
+        }
     }
 
     /// Applies the command's options, and converts numbers that are written as text.
@@ -182,6 +188,7 @@ impl Row {
             row["block"] = json!(true);
         }
         if let Some(text) = row["value"].as_str() {
+            self.is_signed = text.contains('+');
             let unlimited = text
                 .eq_ignore_ascii_case("unlimited")
                 .then(|| json!("unlimited"));

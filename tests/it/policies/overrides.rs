@@ -2,6 +2,7 @@
 
 mod changes;
 mod import;
+mod quotas;
 mod state_files;
 
 use std::{fs, io, path::Path, time::Duration};

@@ -51,6 +51,46 @@ fn answers_on_call_questions_with_forty_policies() {
     shows_warnings(&mut page);
 }
 
+#[test]
+#[ignore = "needs chromium"]
+fn names_an_unlisted_plan_and_proposes_the_end_of_the_period() {
+    let cluster = Dev::start_alone(&DevOptions {
+        nodes: 1,
+        policies: "[[limit]]\nname = 'quota'\nkey = ['customer']\nalgorithm = 'fixed-window'\n\
+                   calendar = 'year'\nlimit = { by = 'plan', values = { pro = 400 }, default = 20 }",
+        more: &PATIENT,
+    });
+    let check = json!({"attributes": {"customer": "acme", "plan": "team"}});
+    cluster
+        .node(0)
+        .post("/v1/check", check.to_string())
+        .unwrap();
+    let mut page = Page::open(&program("chromium"), &cluster.nodes[0].http);
+    shows(&mut page, "#limits", "quota");
+    search(&mut page, "customer=acme plan=team");
+    shows(
+        &mut page,
+        "#usage",
+        "Default tier, because plan=team is not listed",
+    );
+    page.click("#usage button[aria-label^='Raise']");
+    page.until(
+        "it proposes the period",
+        "byId('dialog').open && byId('period').selected",
+    );
+    page.type_into("[name=value]", "70");
+    page.confirm();
+    page.until(
+        "the override ends with the year",
+        "new Date(latest.overrides[0].expires_at_ms).toISOString().endsWith('-01-01T00:00:00.000Z')",
+    );
+    page.click("#usage button[aria-label^='Block']");
+    page.until(
+        "a block has no period",
+        "byId('dialog').open && byId('period').disabled",
+    );
+}
+
 /// In `p0`, one API key of `acme` has 7 refusals. In `p1` to `p3`, no check has an API key.
 fn cluster() -> Dev {
     let mut policies = "[[limit]]\npolicy = 'p0'\nname = 'typo'\nmatch.customer = 'acne'\nlimit = 1\nwindow = '1h'\n".to_owned();

@@ -14,6 +14,7 @@ function confirmChange({ title, subject = "", text, fields = {}, verb, isDangero
     label.hidden = label.control.disabled = !(label.dataset.field in fields);
     label.control.value = fields[label.dataset.field] ?? "";
   }
+  byId("period").hidden = byId("period").disabled = fields.for !== "period";
   setText(byId("confirm"), verb);
   byId("confirm").classList.toggle("danger", isDangerous);
   form.oninput = null;
@@ -85,7 +86,7 @@ async function changeLimit({ policy, name, attributes, tier, rule }, subject) {
     title: `Change the limit ${limitName(policy, name)}?`,
     subject,
     text: `${currentLimitText(current, busy?.checks_per_second)} The usage so far and any ban are kept.`,
-    fields: { value: "", for: "7d", note: "" },
+    fields: { value: "", for: current?.period_end_ms ? "period" : "7d", note: "" },
     verb: "Change limit",
     isDangerous: false,
     done: () => `The limit is ${isLower() ? "lowered" : "changed"} to ${entered() === "unlimited" ? "unlimited" : grouped(Number(entered()))}.`,
@@ -95,6 +96,7 @@ async function changeLimit({ policy, name, attributes, tier, rule }, subject) {
       attributes: isShared ? undefined : attributes,
       value: value === "unlimited" ? value : Number(entered()),
       ...rest,
+      ...(rest.for === "period" && { for: undefined, expires_at_ms: current.period_end_ms }),
     }),
   });
   // Without its tier attribute, the key may be in any tier.

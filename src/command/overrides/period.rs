@@ -1,0 +1,62 @@
+//! `--for period`: asks a node when a key's billing period ends.
+
+use serde_json::Value;
+use tollgate_limit::DEFAULT_POLICY;
+
+use crate::{
+    arguments::OperatorTarget,
+    command::{
+        Failure,
+        operator::{parse, printable, send},
+    },
+    config::ClientTls,
+    http_client::Call,
+};
+
+/// The end for `change`, which is a body of `POST /v1/overrides`, in Unix milliseconds.
+pub(super) async fn end_ms(
+    change: &Value,
+    target: &OperatorTarget,
+    tls: &ClientTls,
+) -> Result<u64, Failure> {
+    let unknown = |cause: &str| {
+        let advice = "give a duration instead, such as --for 7d";
+        Failure::Usage(printable(&format!("--for period: {cause}; {advice}")))
+    };
+    let name = change["limit"]
+        .as_str()
+        .ok_or_else(|| unknown("a block has no period"))?;
+    let key = change["attributes"]
+        .as_object()
+        .ok_or_else(|| unknown("it needs a key, such as customer=acme"))?;
+    let policy = change["policy"].as_str().unwrap_or(DEFAULT_POLICY);
+    let mut query = form_urlencoded::Serializer::new(String::new());
+    query.append_pair("policy", policy);
+    for (attribute, value) in key {
+        query.append_pair(
+            &format!("attr.{attribute}"),
+            value.as_str().unwrap_or_default(),
+        );
+    }
+    let path = format!("/v1/usage?{}", query.finish());
+    let usage: Value = parse(&send(target, Call::read(&path), tls).await?)?;
+    let find = |list: &str| {
+        usage[list]
+            .as_array()?
+            .iter()
+            .find(|limit| limit["name"] == name)
+    };
+    let Some(limit) = find("limits") else {
+        let reason = find("skipped").and_then(|limit| limit["reason"].as_str());
+        let reason = reason.unwrap_or("the policy has no such limit");
+        return Err(unknown(&format!(
+            "cannot look up {policy}/{name}: {reason}"
+        )));
+    };
+    limit["period_end_ms"].as_u64().ok_or_else(|| {
+        unknown(&format!(
+            "the node knows no period of {policy}/{name}; that needs release 0.10.0, a fixed \
+             window of an hour or more, and some usage if `starts` reads an attribute"
+        ))
+    })
+}
