@@ -1,6 +1,8 @@
 """Workers that stay under a vendor's limit together, however many threads, processes and hosts run them.
 
 Usage: python vendor_workers.py JOBS [VENDOR_URL]
+
+The nodes need the policy `vendor` of policies.toml in this folder.
 """
 
 import os
