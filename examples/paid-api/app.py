@@ -48,6 +48,25 @@ app = FastAPI()
 app.add_middleware(TollgateMiddleware, client=client, policy="api", attributes=identify)
 
 
+@app.api_route("/healthz", methods=["GET", "HEAD", "OPTIONS"], include_in_schema=False)
+async def health() -> str:
+    """Keep this cheap, because no limit applies to it."""
+    return "ok"
+
+
+@app.get("/usage", dependencies=[Depends(require_account)])
+async def usage(request: Request) -> dict[str, int]:
+    """For the customer's dashboard. The quota covers only /v1, so this works once it is spent."""
+    account = request.state.account
+    attributes = {"customer": account.customer, "plan": account.plan, "path": "/v1/items"}
+    # A refusal by `rate` could hide the quota, and a cost of 0 avoids that.
+    decision = await client.check(attributes, policy="api", cost=0, peek=True)
+    for limit in decision.limits:
+        if limit["name"] == "monthly" and not limit["degraded"]:
+            return {"used": limit["used"], "limit": limit["limit"]}
+    raise HTTPException(503, "Usage is unavailable")
+
+
 @app.get("/v1/items", dependencies=[Depends(require_account)])
 def items() -> list[str]:
     return ["oak table", "red chair"]

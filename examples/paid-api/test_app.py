@@ -2,6 +2,7 @@
 
 import app
 import pytest
+from fastapi import HTTPException
 from fastapi.testclient import TestClient
 
 FREE = {"x-api-key": "key-acme"}
@@ -35,6 +36,31 @@ def test_a_failed_call_costs_no_quota(client, monkeypatch, path, status):
         patch.setattr(app, "count_sales", lambda report_id: 1 / 0)
         assert statuses(client, 5, path, FREE) == [status] * 5
     assert statuses(client, 5, "/v1/reports/1", FREE) == [200] * 4 + [429]
+
+
+@pytest.mark.parametrize("status", [400, 401, 403, 429])
+def test_a_call_that_the_handler_rejects_costs_no_quota(client, monkeypatch, status):
+    def reject(report_id):
+        raise HTTPException(status)
+
+    monkeypatch.setattr(app, "count_sales", reject)
+    assert statuses(client, 1, "/v1/reports/1", FREE) == [status]
+    assert client.get("/usage", headers=FREE).json()["used"] == 0
+
+
+def test_the_dashboard_costs_no_quota_and_shows_a_spent_one(client):
+    for used in [0, 25, 50, 75]:
+        assert client.get("/usage", headers=FREE).json() == {"used": used, "limit": 100}
+        assert statuses(client, 1, "/v1/reports/1", FREE) == [200]
+    # The last of these takes the last unit of `rate`.
+    for _ in range(12):
+        assert client.get("/usage", headers=FREE).json() == {"used": 100, "limit": 100}
+    assert statuses(client, 1, "/usage", {}) == [401]
+
+
+def test_probes_are_never_refused(client):
+    assert statuses(client, 61, "/healthz/more", {}) == [404] * 60 + [429]
+    assert statuses(client, 61, "/healthz", {}) == [200] * 61
 
 
 def test_a_redirect_to_a_report_costs_one_report(client):

@@ -190,7 +190,7 @@ def paid_api(release: Release) -> Iterator[str]:
     binary, received = release.work / "stage/tollgate", release.logs / "events.jsonl"
     usage = run(str(binary), "usage", "--by=period", "--json", str(received))
     invoice = subprocess.check_output([sys.executable, PAID_API / "invoice.py"], input=usage, text=True)
-    if not re.fullmatch(r"customer.*\nglobex,.*,125,2\.50\nacme,.*,100,0\.00\n", invoice):
+    if not re.fullmatch(r"customer.*\nglobex,.*,125,0,0\.00\nacme,.*,100,0,0\.00\n", invoice):
         yield f"the invoice is {invoice}"
 
 

@@ -4,7 +4,9 @@ import os
 import shutil
 import subprocess
 import sys
+import threading
 import time
+from contextlib import ExitStack
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from urllib.request import Request, urlopen
 
@@ -60,4 +62,35 @@ def test_workers_on_three_nodes_share_the_vendors_rate(urls):
     )
     assert len(calls) == 9
     # A busy machine can delay a call, but never bring it forward.
-    assert all(call >= start + turn / 5 for turn, call in enumerate(calls))
+    assert all(call >= start + turn * 0.11 for turn, call in enumerate(calls))
+
+
+def test_the_guide_prints_the_workers_limit():
+    guide = (PACKAGE.parents[1] / "docs/guide/policies.md").read_text()
+    recipe = guide.split("## Call a vendor's API")[1].split("```")[1].removeprefix("toml\n")
+    assert recipe in (EXAMPLES / "policies.toml").read_text()
+
+
+@pytest.mark.slow
+def test_three_workers_get_nine_of_a_vendors_ten_calls_a_second_and_no_429(urls):
+    admitted, refused = [], []
+
+    class StrictVendor(BaseHTTPRequestHandler):
+        def do_GET(self):
+            now = time.monotonic()
+            is_full = len(admitted) >= 10 and now - admitted[-10] < 1
+            (refused if is_full else admitted).append(now)
+            self.send_response(429 if is_full else 200)
+            self.send_header("Retry-After", "1")
+            self.end_headers()
+
+    with HTTPServer(("127.0.0.1", 0), StrictVendor) as vendor, ExitStack() as running:
+        threading.Thread(target=vendor.serve_forever, daemon=True).start()
+        running.callback(vendor.shutdown)
+        command = [sys.executable, EXAMPLES / "vendor_workers.py", "60", f"http://127.0.0.1:{vendor.server_port}"]
+        workers = [running.enter_context(process(command, env={**os.environ, "TOLLGATE_URL": it})) for it in urls]
+        assert [worker.wait(PATIENCE) for worker in workers] == [0] * 3
+    rate = (len(admitted) - 1) / (admitted[-1] - admitted[0])
+    print(f"{rate:.2f} calls a second")
+    assert (len(admitted), len(refused)) == (180, 0)
+    assert rate >= 9

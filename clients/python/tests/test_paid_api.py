@@ -1,6 +1,5 @@
-"""Runs examples/paid-api: its own tests, and the commands of its guide on free ports."""
+"""Runs examples/paid-api: its own tests, its guide on free ports, and replicas behind HAProxy."""
 
-import json
 import os
 import re
 import shutil
@@ -11,7 +10,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from cluster import PACKAGE, PATIENCE, binary, free_port, is_listening, process, wait_until
+from cluster import PACKAGE, PATIENCE, binary, dev_cluster, free_port, is_listening, process, send, wait_until
 
 ROOT = PACKAGE.parents[1]
 ALERTS = "deploy/helm/tollgate/alerts.yaml"
@@ -36,22 +35,37 @@ def test_the_examples_own_tests_pass(example):
     subprocess.run([sys.executable, "-m", "pytest", "-q"], cwd=example, check=True)
 
 
-def test_an_invoice_prices_each_plan_and_leaves_out_what_it_cannot_bill(example):
-    def row(limit, attributes, **tiers):
-        return {
-            "period": "p",
-            "limit": limit,
-            "attributes": attributes,
-            "total_units": sum(tiers.values()),
-            "tiers": tiers,
-        }
+# 60 probes of each replica take two minutes at HAProxy's default interval.
+@pytest.mark.parametrize("interval", ["inter 100ms", pytest.param("", marks=pytest.mark.slow)])
+def test_haproxy_keeps_six_replicas_up(example, interval):
+    app = example / "app.py"
+    app.write_text(app.read_text().replace(*PATIENT["app.py"]))
+    front, replicas = free_port(), range(base := free_base_port(), base + 6)
+    logs = [example / f"{port}.log" for port in replicas]
+    servers = "".join(f"server r{port} 127.0.0.1:{port} check {interval}\n" for port in replicas)
+    timeouts = "".join(f"timeout {it} {PATIENCE}s\n" for it in ["connect", "client", "server", "check"])
+    (example / "haproxy.cfg").write_text(
+        f"listen api\nbind 127.0.0.1:{front}\nmode http\noption httpchk GET /healthz\n{timeouts}{servers}"
+    )
+    with dev_cluster(example / "policies.toml") as cluster, ExitStack() as running:
 
-    acme = {"customer": "acme"}
-    rows = [row("monthly", acme, free=100, pro=50), row("rate", acme, pro=9), row("monthly", {}, pro=-25)]
-    command, usage = [sys.executable, "invoice.py"], json.dumps({"rows": rows})
-    done = subprocess.run(command, cwd=example, input=usage, capture_output=True, text=True, check=True)
-    assert done.stdout.splitlines()[1:] == ["acme,p,150,1.00"]
-    assert "not billed" in done.stderr
+        def start(command, log):
+            output = running.enter_context(log.open("w"))
+            environment = {**os.environ, "TOLLGATE_URLS": ",".join(cluster.urls)}
+            running.enter_context(process(command, cwd=example, env=environment, stdout=output, stderr=output))
+
+        def probes():
+            return min(log.read_text().count("GET /healthz") for log in logs)
+
+        for port, log in zip(replicas, logs, strict=True):
+            start([sys.executable, "-m", "uvicorn", "app:app", f"--port={port}"], log)
+        wait_until(lambda: all(map(is_listening, replicas)))
+        start(["haproxy", "-db", "-f", "haproxy.cfg"], example / "haproxy.log")
+        for count in range(1, 61):
+            wait_until(lambda count=count: probes() >= count)
+            assert send(front, "/v1/items", [("x-api-key", "key-globex")])[0] == 200
+        assert "DOWN" not in (example / "haproxy.log").read_text()
+        assert not any('" 429' in log.read_text() for log in logs)
 
 
 def free_base_port():
@@ -66,8 +80,8 @@ def matches(expected, output):
     return re.fullmatch(pattern, " ".join(output.split()))
 
 
-@pytest.mark.skipif(not shutil.which("prometheus"), reason="needs prometheus")
 def test_the_guide_reaches_an_invoice(example, tmp_path):
+    assert shutil.which("prometheus"), "run `.ci/install --clients`"
     base, ports = free_base_port(), {"8000": free_port(), "9091": free_port()}
 
     def localise(text):

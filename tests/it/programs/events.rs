@@ -97,7 +97,7 @@ fn an_https_webhook_needs_no_ca_store() {
 #[test]
 #[ignore = "needs rsync"]
 fn the_guides_billing_procedure_gives_the_invoice_once_it_is_final() {
-    let guide = include_str!("../../../docs/guide/paid-api.md");
+    let guide = include_str!("../../../docs/guide/billing.md");
     let section = guide
         .split("\n## ")
         .find(|text| text.starts_with("Report usage"))
@@ -145,7 +145,7 @@ fn the_guides_billing_procedure_gives_the_invoice_once_it_is_final() {
     world.reserve(0, ["acme", "pro"], 5);
     let early = bill(&world);
     assert_eq!(early.status.code(), Some(1), "{early:?}");
-    (0..2).for_each(|_| world.pass(HOUR));
+    (0..14).for_each(|_| world.pass(HOUR));
     let output = bill(&world);
     assert!(output.status.success(), "{output:?}");
     let invoice = fs::read(root.join("november.json")).unwrap();
