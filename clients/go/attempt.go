@@ -5,6 +5,7 @@ import (
 	"net"
 	"net/http/httptrace"
 	"runtime"
+	"slices"
 	"sync/atomic"
 	"time"
 )
@@ -66,7 +67,7 @@ func (a *attempt) watch(call *call, target *node, all []*node) {
 	for ; a.Err() == nil && time.Now().Before(call.expiresAt); sleep(a, target.pollInterval()) {
 		isSent := a.sent.Load()
 		if dueAt == 0 || isSent != wasSent {
-			if isSent && call.maxWait > 0 && sleep(a, call.maxWait) != nil {
+			if isSent && call.maxWait > 0 && !a.watchWhileHeld(call.maxWait, target, all) {
 				return
 			}
 			wasSent, dueAt = isSent, clock()-lateTicks*target.tick
@@ -100,4 +101,26 @@ func (a *attempt) watch(call *call, target *node, all []*node) {
 			}
 		}
 	}
+}
+
+// watchWhileHeld reports whether the attempt has stayed at its node for the whole wait.
+// A held response looks like a stalled node, so only a probe can tell them apart.
+func (a *attempt) watchWhileHeld(maxWait time.Duration, target *node, all []*node) bool {
+	health, timeout := &target.health, ticksPerTimeout*target.tick
+	isOtherUp := func(other *node) bool { return other != target && !other.health.down.Load() }
+	for end := clock() + maxWait; clock() < end; {
+		if sleep(a, min(max(timeout/2, maxPollInterval), end-clock())) != nil {
+			return false
+		}
+		// A node that is leaving is marked down, but still responds, and answers the calls that it has.
+		isSilent := !health.heardAt.after(clock() - timeout)
+		// Without another node, ending the wait would make the call unavailable.
+		if isSilent && clock() < end && health.mayWithdraw() && slices.ContainsFunc(all, isOtherUp) {
+			if health.down.Load() {
+				return false
+			}
+			health.suspect()
+		}
+	}
+	return true
 }

@@ -3,6 +3,7 @@
 package tollgate_test
 
 import (
+	"context"
 	"fmt"
 	"io"
 	"net"
@@ -14,6 +15,7 @@ import (
 	"strconv"
 	"strings"
 	"sync/atomic"
+	"syscall"
 	"testing"
 	"time"
 
@@ -170,5 +172,31 @@ func TestAnUnloadedPolicyIsUnavailableAndTheNodeStaysUp(t *testing.T) {
 		equal(t, "next check", client.outcome(hourly(1)), "allowed")
 		equal(t, "warnings", client.logged("lacks the policy"), 1)
 		equal(t, "lines", client.logged("\n"), 1)
+	}
+}
+
+// The nodes are not peers, so each one's counter shows what it has charged.
+func TestAWaitLeavesAStalledNodeAndCountsOnce(t *testing.T) {
+	first, second := startCluster(1), startCluster(1)
+	defer first.stop()
+	defer second.stop()
+	nodes := append(first.urls(), second.urls()...)
+	client := configure(t, tollgate.Config{Nodes: nodes, Timeout: brief})
+	request := hourly(5)
+	request.MaxWait = time.Hour
+	check(syscall.Kill(first.Nodes[0].PID, syscall.SIGSTOP))
+	waitFor(t, "the stall", func() bool {
+		_, err := (&http.Client{Timeout: brief}).Get(nodes[0] + "/readyz")
+		return err != nil
+	})
+	ctx, cancel := context.WithTimeout(ctx, patience)
+	defer cancel()
+	decision := must(client.Check(ctx, request))
+	equal(t, "decided", decision.Allowed && !decision.Unavailable, true)
+	check(syscall.Kill(first.Nodes[0].PID, syscall.SIGCONT))
+	request.MaxWait = 0
+	for used, node := range nodes {
+		direct := connect(t, node)
+		waitFor(t, "the count", func() bool { return direct.peek(request).Used == int64(used) })
 	}
 }

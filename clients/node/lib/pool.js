@@ -32,6 +32,7 @@ class Pool {
 
   #timeoutMs;
   #onSlowConnect;
+  #isOtherUp;
   #maxStall;
   #idle = [];
   // The attempt that each connection carries, or null once it has ended.
@@ -43,8 +44,10 @@ class Pool {
   #inFlight = 0;
   #timer = null;
   #olderReleaseAt = -Infinity;
+  // When the last request that got a response began.
+  #heardAt = -Infinity;
 
-  constructor(url, { timeoutMs, logger, secureContext, headers, isAlone, onSlowConnect }) {
+  constructor(url, { timeoutMs, logger, secureContext, headers, isAlone, onSlowConnect, isOtherUp }) {
     const { address, host } = parseUrl(url, secureContext);
     this.url = url;
     this.#maxStall = `tollgate-max-stall-ms: ${Math.ceil(MAX_STALL_SHARE * timeoutMs)}\r\n`;
@@ -54,6 +57,7 @@ class Pool {
     this.health = new Health(this, { timeoutMs, logger, isAlone });
     this.#timeoutMs = timeoutMs;
     this.#onSlowConnect = onSlowConnect;
+    this.#isOtherUp = isOtherUp;
   }
 
   /** Unlike `withdraws`, this also holds before the node's first response. */
@@ -90,6 +94,7 @@ class Pool {
 
   /** Takes back a connection after its `response`. */
   putIdle(connection, response) {
+    if (response) this.#heardAt = Math.max(this.#heardAt, connection.usedAt);
     if (response?.status < 500) {
       if (!WITHDRAWS.test(response.head)) this.#olderReleaseAt = connection.usedAt;
       // During an upgrade, a balancer's pooled connections may reach either release.
@@ -212,6 +217,7 @@ class Pool {
     const { health } = this;
     attempt.ageMs += this.tickMs;
     const lateMs = attempt.ageMs - (connection.connected ? call.waitMs : 0);
+    if (lateMs < 0 && attempt.ageMs >= this.#timeoutMs) this.#watchWhileHeld(connection, now);
     if (lateMs < LATE_SHARE * this.#timeoutMs) attempt.lateAt = 0;
     else if (!attempt.lateAt) Object.assign(attempt, { lateAt: now, answers: health.answers });
     // A node that is leaving is marked down, but still answers the calls that it has.
@@ -229,6 +235,20 @@ class Pool {
       if (connection.connected) health.suspect();
       else this.#onSlowConnect();
     }
+  }
+
+  /**
+   * A held response looks like a stalled node, so only a probe can tell them apart.
+   * @param {Connection} connection
+   * @param {number} now
+   */
+  #watchWhileHeld(connection, now) {
+    // A node that is leaving is marked down, but still responds, and answers the calls that it has.
+    if (now < this.#heardAt + this.#timeoutMs) return;
+    // Without another node, ending the wait would make the call unavailable.
+    if (!this.mayWithdraw || !this.#isOtherUp(this)) return;
+    if (this.health.down) connection.close('the request timed out');
+    else this.health.suspect();
   }
 }
 

@@ -51,7 +51,8 @@ class Transport {
       `content-type: application/json\r\n${token ? `authorization: Bearer ${token}\r\n` : ''}` +
       `user-agent: tollgate-node/${version}\r\ntollgate-withdraw: if-direct\r\nconnection: keep-alive, tollgate\r\n`;
     const settings = { timeoutMs, logger, secureContext, headers, isAlone: urls.length === 1, onSlowConnect };
-    this.pools = urls.map((url) => new Pool(url, settings));
+    const isOtherUp = (pool) => this.pools.some((other) => other !== pool && isUp(other));
+    this.pools = urls.map((url) => new Pool(url, { ...settings, isOtherUp }));
     this.#timeoutMs = timeoutMs;
     this.#failClosed = failClosed;
     this.#batches = batch;
@@ -60,6 +61,9 @@ class Transport {
     this.#overloaded = new Tally((calls) => logger.warn(`tollgate: overloaded: refused ${calls}`));
     this.#withoutPolicy = new Tally((calls) =>
       logger.warn(`tollgate: the node has rejected a file and lacks the policy of ${calls}; ${action}`));
+    this.forfeited = new Tally((calls) =>
+      logger.warn(`tollgate: no refund for ${calls} abandoned before the response; ` +
+        'time handlers out before a proxy gives up'));
     keepSpares(urls.length + 1);
   }
 
@@ -111,6 +115,7 @@ class Transport {
     this.unavailable.flush();
     this.#overloaded.flush();
     this.#withoutPolicy.flush();
+    this.forfeited.flush();
   }
 
   #enqueue(call) {

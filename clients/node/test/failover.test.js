@@ -76,3 +76,17 @@ test('with every node paused and then killed, requests pass, and one per node wa
   await Promise.all(cluster.nodes.map(cluster.kill));
   for (let request = 0; request < 10; request++) await assertPasses();
 });
+
+test('a wait leaves a stalled node, and counts once', { timeout: 60_000 }, async (t) => {
+  // The nodes are not peers, so each one's counter shows what it has charged.
+  const clusters = await Promise.all([startCluster(POLICIES, 1), startCluster(POLICIES, 1)]);
+  t.after(() => Promise.all(clusters.map((cluster) => cluster.stop())));
+  const nodes = clusters.map((cluster) => cluster.nodes[0]);
+  const client = newClient(t, nodes.map((node) => node.http), { timeoutMs: 1000 });
+  await client.check({ user: 'a' }, { peek: true });
+  await clusters[0].pause(nodes[0]);
+  assert.equal((await client.check({ user: 'a' }, { maxWaitMs: 3_600_000 })).remaining, 5);
+  process.kill(nodes[0].pid, 'SIGCONT');
+  const used = async (node) => (await (await fetch(`${node.http}/v1/keys?limit=per-user&attr.user=a`)).json()).used;
+  await until(async () => `${await Promise.all(nodes.map(used))}` === '0,1');
+});
