@@ -2,16 +2,17 @@
 
 import itertools
 import json
+import re
 import time
 import tomllib
 from collections.abc import Iterator
 
-from columns import Column
+from columns import MCP, Column
 from entry_node import ORACLE, EntryNode
 from exchange import Response, Step, call, send
 from fields import policies_check
 from load import expect
-from rows import COUNTED, FAILURES, REFUNDS, Row
+from rows import COUNTED, FAILURES, PERMITS, REFUNDS, Row
 
 WARNING_CHECKS = (5, 100, 400, 200)
 """The further requests before each look at the warnings. A warning needs up to 500 checks."""
@@ -91,7 +92,7 @@ class Trial:
         steps = itertools.cycle(self.row.steps)
         for count in WARNING_CHECKS:
             for step in itertools.islice(steps, count):
-                send(column.port, step)
+                self.send(column, step)
             warnings = [warning for warning in self.entry.warnings() if warning.get("policy") == column.name]
             if any(it["kind"] == kind and remedy in it["message"] for it in warnings):
                 return
@@ -100,16 +101,25 @@ class Trial:
     def differences(self, column: Column, awaits_reports: bool) -> Iterator[str]:
         row = self.row
         for index, step in enumerate(row.steps):
-            response = send(column.port, step)
+            response = self.send(column, step)
             request = f"request {index + 1} ({step.line:.40}, {step.headers!s:.80})"
             if not self.has_status(response, step):
                 yield f"{request} got {response.status}, not {step.status}"
             elif row.endpoint and step.status in (403, 429):
-                if row.detail(response) != row.detail(self.responses[index]):
+                if column.name not in MCP and row.detail(response) != row.detail(self.responses[index]):
                     yield f"{request} got {row.detail(response)}, not {row.detail(self.responses[index])}"
             elif self.counters and awaits_reports:
                 self.await_counter(column, self.counters[index])
-        yield from (f"the refusal lacks {text!r}" for text in row.shows if text not in response.text())
+        shows = row.shows
+        if shows and column.name in MCP:
+            shows = ("retry in", *re.findall(r'refusal_message = "(.*)"', row.policy_file([ORACLE], "")))
+        yield from (f"the refusal lacks {text!r}" for text in shows if text not in response.text())
+
+    def send(self, column: Column, step: Step) -> Response:
+        if column.name in MCP:
+            arguments = {"attributes": step.attributes(), "holds": self.row.direct == PERMITS}
+            step = Step(step.status, headers=[f"X-Call: {json.dumps(arguments)}"])
+        return send(column.port, step)
 
     def has_status(self, response: Response, step: Step) -> bool:
         # An integration may turn the API's 400 into a refusal.

@@ -10,7 +10,7 @@ from pathlib import Path
 import recipes
 from cluster import PATIENCE, is_listening
 from exchange import PROXY_ADDRESS
-from integrations import INTEGRATIONS, Conditions, Integration, Site, proxy
+from integrations import INTEGRATIONS, Conditions, Integration, Site, application, proxy
 from load import expect
 from nodes import Nodes
 
@@ -19,6 +19,8 @@ PYTHON = ["asgi", "wsgi", "django", "django-asgi", "fastapi-view", "flask-view",
 PROXIES = {"nginx": "nginx", "caddy": "Caddy", "traefik": "Traefik", "haproxy": "HAProxy", "envoy": "Envoy"}
 HEADINGS = dict.fromkeys([*PYTHON, "express", "go", "axum"], "Middleware") | {"tower": "Tower layer"} | PROXIES
 """Each column's heading in the manual's table."""
+MCP = ["mcp", "fastmcp"]
+HEADINGS |= dict.fromkeys(MCP, "MCP")
 
 ENVIRONMENT = {
     "DEADLINE_MS": str(PATIENCE * 1000),
@@ -64,6 +66,11 @@ def start_columns(names: list[str], nodes: Nodes, folder: Path) -> Iterator[list
         columns = []
         servers = OUTER_PROXY
         for name in names:
+            if name in MCP:
+                command = ["mcp-python", Path(__file__).with_name("mcp_app.py"), name]
+                inner = start(application(lambda _, command=command: command), name, name)
+                columns.append(Column(name, False, inner.port))
+                continue
             if name in PROXIES:
                 direct = start(proxy(partial(recipe, name, is_inner=False)), name, f"{name}-direct")
                 inner = start(proxy(partial(recipe, name, is_inner=True)), name, f"{name}-inner")
@@ -74,13 +81,14 @@ def start_columns(names: list[str], nodes: Nodes, folder: Path) -> Iterator[list
                 f"server {{ listen 127.0.0.1:{port}; location / {{ proxy_pass http://127.0.0.1:{inner.port}; }} }}"
             )
             columns += [Column(name, False, direct.port), Column(name, True, port)]
-        outer = recipes.nginx_with(servers, "outer")
-        inner.spawn(outer.write(inner.folder, {8000: port}), "log", Conditions.descriptors)
+        if servers != OUTER_PROXY:
+            outer = recipes.nginx_with(servers, "outer")
+            inner.spawn(outer.write(inner.folder, {8000: port}), "log", Conditions.descriptors)
         for site in sites:
             # Until its first health check, a proxy may admit everything.
             for path, status in [("/other", 200), ("/closed", 429)]:
                 expect(f"{site.folder.name} gives {path} {status}", partial(responds, site, path, status), 5 * PATIENCE)
-        expect("the outer proxy listens", lambda: is_listening(port))
+        expect("the outer proxy listens", lambda: all(is_listening(column.port) for column in columns))
         yield columns
 
 

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import fields
 from cells import Trial
-from columns import HEADINGS, Column, start_columns
+from columns import HEADINGS, MCP, Column, start_columns
 from entry_node import EntryNode, start_entry_node
 from nodes import Nodes
 from recipes import ROOT
@@ -60,6 +60,8 @@ def run_cell(trial: Trial, line: dict[str, str], column: Column) -> str | None:
                 trial.assert_enforces(column)
             case "warns":
                 trial.assert_warns(column, line["Warning"].strip("`"))
+            case "n/a" if column.name in MCP:
+                pass
             case other:
                 raise AssertionError(f"a cell of {PAGE} must be yes or warns, not {other}")
     except (AssertionError, OSError, HTTPException) as error:
@@ -70,12 +72,13 @@ def run_cell(trial: Trial, line: dict[str, str], column: Column) -> str | None:
 def run_row(entry: EntryNode, row: Row, columns: list[Column], table: Table) -> list[str | None]:
     results: list[str | None] = []
     for is_outer in (False, True):
-        if line := row.line(is_outer):
+        # The shared cases have no oracle, and test only how an HTTP request is read.
+        chosen = [it for it in columns if it.is_outer == is_outer and (row.endpoint or it.name not in MCP)]
+        if chosen and (line := row.line(is_outer)):
             try:
                 trial = Trial(entry, row)
             except AssertionError as error:
                 return [f"the oracle: {error}"]
-            chosen = [column for column in columns if column.is_outer == is_outer]
             with ThreadPoolExecutor(len(chosen)) as pool:
                 results += pool.map(partial(run_cell, trial, table[line]), chosen)
     return results

@@ -11,6 +11,7 @@ import anyio
 import fastmcp
 import pytest
 from cluster import PACKAGE, PATIENCE, dev_cluster, free_port, is_listening, process, send, wait_until
+from fastmcp.server.middleware.error_handling import ErrorHandlingMiddleware
 from fastmcp.server.providers.addressing import hashed_backend_name
 from fastmcp.server.transforms.search import RegexSearchTransform
 from libraries import HAS_SDK_2, REVISIONS, FastMcp, Sdk, text
@@ -68,7 +69,11 @@ def exhaust(tollgate, attributes):
     return decision.denied_by
 
 
-def test_the_typescript_recipe_refuses_with_a_tool_error(cluster, user, tmp_path):
+@pytest.mark.parametrize(
+    ("policy", "expected"),
+    [("required", r"Too many requests, retry in \d+ seconds"), ("message", r"Retry in \d+ seconds\. Upgrade .*")],
+)
+def test_the_typescript_recipe_refuses_with_a_tool_error(cluster, user, tmp_path, policy, expected):
     def post(message):
         status, _, body = send(port, "/mcp", [("Content-Type", "application/json")], "POST", json.dumps(message))
         return json.loads(body) if status == 200 else status
@@ -77,7 +82,7 @@ def test_the_typescript_recipe_refuses_with_a_tool_error(cluster, user, tmp_path
         return {"jsonrpc": "2.0", "id": 7, "method": "tools/call", "params": {"name": name}}
 
     [recipe] = re.findall(r"```js\n(.*?)```", (ROOT / "docs/guide/mcp.md").read_text(), re.DOTALL)
-    recipe = recipe.replace("http://127.0.0.1:7600", cluster.urls[0]).replace("policy: 'tools'", "policy: 'required'")
+    recipe = recipe.replace("http://127.0.0.1:7600", cluster.urls[0]).replace("policy: 'tools'", f"policy: '{policy}'")
     port = free_port()
     (tmp_path / "app.mjs").write_text(EXPRESS.format(recipe=recipe, user=user, port=port))
     (tmp_path / "node_modules").mkdir()
@@ -90,7 +95,7 @@ def test_the_typescript_recipe_refuses_with_a_tool_error(cluster, user, tmp_path
         assert post([call("search")]) == 400
     assert refusal["id"] == 7 and refusal["result"]["isError"]
     advice = text(CallToolResult.model_validate(refusal["result"]))
-    assert re.fullmatch(r"The tool 'search' did not run\. Too many requests, retry in \d+ seconds", advice)
+    assert re.fullmatch(rf"The tool 'search' did not run\. {expected}", advice)
 
 
 @pytest.fixture
@@ -128,3 +133,11 @@ async def test_a_mounted_tool_is_checked_with_its_namespace(tollgate, user, tool
             results = [await FastMcp().call(client, "crm_search") for _ in range(4)]
         assert [result.is_error for result in results] == errors
     assert "'crm_search' did not run" in text(results[-1])
+
+
+async def test_a_refusal_stays_a_tool_error_before_the_error_handling(server, tools):
+    server.tool(tools.search)
+    server.add_middleware(ErrorHandlingMiddleware())
+    async with fastmcp.Client(server) as client:
+        results = [await FastMcp().call(client, "search") for _ in range(3)]
+    assert results[-1].is_error and "'search' did not run" in text(results[-1])

@@ -72,6 +72,13 @@ async def test_replicas_and_tokens_share_a_users_limit(library, tools, cluster, 
     assert warnings() == []
 
 
+async def test_the_model_reads_the_wait_and_the_policys_message(library, session):
+    async with session("message") as client:
+        results = [await library.call(client, "search") for _ in range(4)]
+    message = " Upgrade in 300 seconds at https://example.com/plans"
+    assert re.fullmatch(WAIT.format("search") + message, text(results[-1]))
+
+
 @pytest.mark.parametrize("calls", [400, pytest.param(2000, marks=pytest.mark.slow)])
 async def test_a_flood_runs_exactly_the_limit(library, tools, tollgate, token, calls):
     results = []

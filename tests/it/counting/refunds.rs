@@ -113,6 +113,15 @@ fn only_the_limit_that_refuses_gives_its_message() {
         check(node, "a", 11).body["message"],
         "Upgrade at \"/plans\""
     );
+    let mut acquire = |cost: u64| {
+        let body = json!({"policy": "paid", "attributes": {"user": "b"}, "cost": cost});
+        node.post("/v1/acquire", body.to_string()).unwrap().body
+    };
+    assert_eq!(acquire(20)["allowed"], true);
+    assert_eq!(acquire(1).get("refusal_message"), None);
+    let of_quota = acquire(11);
+    assert_eq!(of_quota["refusal_message"], "Upgrade at \"/plans\"");
+    assert!(of_quota["message"].to_string().contains("retry in"));
 }
 
 #[test]

@@ -73,7 +73,10 @@ class ToolLimiter(Generic[Context]):
             permit = await self._client.open_permit(attributes, policy=self._policy, max_wait=self._max_wait)
         except RateLimited as refused:
             advice, retry_after_ms = _advice(refused.decision)
-            return Refusal(_text(tool, advice), refused.decision.error, retry_after_ms)
+            text = _text(tool, advice)
+            if message := refused.decision._fields().get("refusal_message"):
+                text += f" {message}"
+            return Refusal(text, refused.decision.error, retry_after_ms)
         except RequestError as error:
             # The error names the node, so only the log gets it.
             self._client._calls.transport.tally.warn(f"Tollgate rejected the check of a tool call: {error}")

@@ -54,6 +54,9 @@ pub(super) struct Decision {
     /// From `POST /v1/check-request`, the HTML for a browser, if the policy sets `refusal_page`.
     #[schema(required = false)]
     page: String,
+    /// From `POST /v1/acquire`, the `refusal_message` of the limit or its policy, if it has one.
+    #[schema(required = false)]
+    refusal_message: String,
     #[schema(required = false, rename = "type", format = "uri-reference")]
     kind: String,
     #[schema(required = false)]

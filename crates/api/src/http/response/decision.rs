@@ -5,6 +5,8 @@
 
 mod headers;
 
+use std::sync::Arc;
+
 use bytes::BytesMut;
 use http::{HeaderName, HeaderValue, Response, StatusCode, header};
 use tollgate_limit::{
@@ -18,7 +20,7 @@ use crate::{
     http::withdrawal::OnClose,
     limiter::Checker,
     receipts::ReceiptSealer,
-    refusal::Notice,
+    refusal::{Grounds, Notice, RefusalStyle},
 };
 
 pub(super) const DEGRADED: HeaderName = HeaderName::from_static("tollgate-degraded");
@@ -71,6 +73,8 @@ pub(crate) struct RefusalForm<'a> {
     pub(crate) undecided: StatusCode,
     /// Replaces the field `message`, and may add `page`.
     pub(crate) notice: Option<&'a Notice>,
+    /// Adds the field `refusal_message`.
+    pub(crate) refusal_message: Option<&'a str>,
 }
 
 /// The statuses of refusals, unless forward-auth overrides them.
@@ -78,6 +82,7 @@ const DEFAULT_FORM: RefusalForm<'static> = RefusalForm {
     decided: StatusCode::TOO_MANY_REQUESTS,
     undecided: StatusCode::SERVICE_UNAVAILABLE,
     notice: None,
+    refusal_message: None,
 };
 
 const BLOCKED: &str = "Blocked by the operator";
@@ -95,14 +100,28 @@ pub(crate) fn respond<C: Checker>(
 ) -> Response<ResponseBody> {
     // A delay is reported only in the body.
     let has_body = !is_minimal || decision.delay() > Nanos::ZERO;
+    let style = match call == CallKind::Acquire {
+        true => refusal_style(decision, checker),
+        false => None,
+    };
+    let form = RefusalForm {
+        refusal_message: style.as_ref().and_then(|style| style.message.as_deref()),
+        ..DEFAULT_FORM
+    };
     render(
         decision,
         has_body.then_some(call),
         layout,
         checker,
         now,
-        DEFAULT_FORM,
+        form,
     )
+}
+
+fn refusal_style<C: Checker>(decision: &DecidedCheck, checker: &C) -> Option<Arc<RefusalStyle>> {
+    let grounds = Grounds::of(decision)?;
+    let of_policy = checker.refusal_style(decision.headline()?.limit.policy());
+    RefusalStyle::of_refusal(of_policy, grounds, Some(decision))
 }
 
 /// The response to a forward-auth request. Only a refusal has a body, and the caller adds that of a notice.
@@ -136,6 +155,7 @@ pub(crate) fn respond_to_middleware<C: Checker>(
             decided: checker.deny_status(policy),
             undecided: checker.undecided_status(policy),
             notice,
+            refusal_message: None,
         },
     };
     let layout = HeaderLayout {
@@ -352,6 +372,10 @@ fn write_problem(
         text(out, "\"");
         write_message(out, refusal);
         text(out, "\"");
+    }
+    if let Some(message) = form.refusal_message {
+        text(out, ",\"refusal_message\":");
+        string(out, message);
     }
     text(
         out,

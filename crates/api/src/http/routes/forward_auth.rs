@@ -98,6 +98,7 @@ async fn decide<C: Checker>(
             .undecided_status
             .unwrap_or_else(|| checker.undecided_status(url.policy)),
         notice: None,
+        refusal_message: None,
     };
     let families = checker.headers(url.policy);
     let notice_for = |grounds: Grounds<'_>, decision: Option<&DecidedCheck>| {
