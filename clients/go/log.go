@@ -10,6 +10,7 @@ import (
 type clientLog struct {
 	logger                                             *slog.Logger
 	unavailable, overloaded, withoutPolicy, unrefunded tally
+	forfeited                                          tally
 }
 
 func newClientLog(logger *slog.Logger, failClosed bool) *clientLog {
@@ -22,6 +23,10 @@ func newClientLog(logger *slog.Logger, failClosed bool) *clientLog {
 		l.get().Warn("tollgate: the node has rejected a file and lacks the policy", "calls", calls, "fail_closed", failClosed)
 	}
 	l.unrefunded.warn = func(calls int) { l.get().Warn("tollgate: cancelled checks may stay charged", "calls", calls) }
+	l.forfeited.warn = func(calls int) {
+		l.get().Warn("tollgate: requests were abandoned before their response, and get no refund; "+
+			"time handlers out before a proxy gives up", "calls", calls)
+	}
 	return l
 }
 

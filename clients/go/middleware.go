@@ -13,12 +13,16 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"time"
 )
 
 const (
 	maxTrustedProxies = 256
 	maxWarnings       = 64
 )
+
+// timeoutStatuses are those that an outer timeout may send in place of the handler's response.
+var timeoutStatuses = []int{500, 503, 504}
 
 // Options configures [Middleware]. The zero value applies the default policy of the node on this machine.
 // The functions are optional, and are called concurrently.
@@ -131,6 +135,7 @@ func (l *limiter) serve(w http.ResponseWriter, r *http.Request, next http.Handle
 	switch {
 	case decision.Allowed:
 		if err := decision.wait(r.Context()); err != nil {
+			l.refund(r.Context(), decision, timeoutStatuses...)
 			l.fail(w, r, err)
 			return
 		}
@@ -156,6 +161,7 @@ func (l *limiter) serveAdmitted(w http.ResponseWriter, r *http.Request, next htt
 		next.ServeHTTP(w, r)
 		return
 	}
+	isRefundable := true
 	writer := &statusWriter{w, func(status int) {
 		ctx := context.WithoutCancel(r.Context())
 		if slices.Contains(wanted, strconv.Itoa(status)) {
@@ -165,35 +171,64 @@ func (l *limiter) serveAdmitted(w http.ResponseWriter, r *http.Request, next htt
 		if awaitsOutcome {
 			l.report(ctx, decision, status)
 		}
-		l.refund(r.Context(), decision, wanted, status)
+		isRefundable = l.refund(r.Context(), decision, status)
 	}}
 	hasReturned := false
 	defer func() {
 		// The handler has panicked before it responded.
 		if !hasReturned && writer.onStatus != nil {
-			l.refund(r.Context(), decision, wanted, http.StatusInternalServerError)
+			l.refund(r.Context(), decision, http.StatusInternalServerError)
 		}
 	}()
 	next.ServeHTTP(writer.withFeatures(), r)
 	hasReturned = true
-	// A handler that writes nothing responds with 200, unless it has given up because its end user has left.
-	if r.Context().Err() == nil {
+	switch err := r.Context().Err(); {
+	case err == nil:
+		// A handler that writes nothing responds with 200.
 		writer.start(http.StatusOK)
+	case writer.onStatus != nil, isRefundable && err == context.DeadlineExceeded && isDiscarded(w):
+		l.refund(r.Context(), decision, timeoutStatuses...)
 	}
 }
 
-// refund returns the charges of the limits that list the status in an entry such as "refund quota 5xx 422".
-func (l *limiter) refund(ctx context.Context, decision *Decision, wanted []string, status int) {
-	isListed := func(text string) bool { return strings.HasPrefix(strconv.Itoa(status), strings.TrimRight(text, "x")) }
+// isDiscarded reports whether [http.TimeoutHandler] has replaced a response that has started. That
+// handler learns of the deadline in another goroutine, so it gets a moment.
+func isDiscarded(w http.ResponseWriter) bool {
+	for range 10 {
+		if _, err := w.Write(nil); err != nil {
+			return errors.Is(err, http.ErrHandlerTimeout)
+		}
+		time.Sleep(2 * time.Millisecond)
+	}
+	return false
+}
+
+// refund returns the charges of the limits that list any of the statuses in an entry such as
+// "refund quota 5xx 422". It reports whether another status could still lead to a refund.
+func (l *limiter) refund(ctx context.Context, decision *Decision, statuses ...int) bool {
+	if !strings.Contains(decision.wanted, "refund ") {
+		return false
+	}
+	// An end user must not get a refund by disconnecting, which makes many handlers fail.
+	if ctx.Err() == context.Canceled {
+		l.Client.transport.log.forfeited.add()
+		return false
+	}
+	isListed := func(text string) bool {
+		return slices.ContainsFunc(statuses, func(status int) bool {
+			return strings.HasPrefix(strconv.Itoa(status), strings.TrimRight(text, "x"))
+		})
+	}
 	var limits []string
-	for _, entry := range wanted {
+	for rest := decision.wanted; rest != ""; {
+		var entry string
+		entry, rest, _ = strings.Cut(rest, ", ")
 		if words := strings.Fields(entry); len(words) > 2 && words[0] == "refund" && slices.ContainsFunc(words[2:], isListed) {
 			limits = append(limits, words[1])
 		}
 	}
-	// An end user must not get a refund by disconnecting, which makes many handlers fail.
-	if len(limits) == 0 || ctx.Err() == context.Canceled {
-		return
+	if len(limits) == 0 {
+		return true
 	}
 	ctx = context.WithoutCancel(ctx)
 	err := l.Client.adjuster.adjust(ctx, "refund", adjustment{ID: decision.ID, Limits: limits})
@@ -203,6 +238,7 @@ func (l *limiter) refund(ctx context.Context, decision *Decision, wanted []strin
 	} else if err != nil {
 		l.Client.transport.log.get().WarnContext(ctx, "tollgate: adjustment failed", "call", "refund", "error", err)
 	}
+	return false
 }
 
 // reportResponse charges a response to the limits that count its status.

@@ -141,6 +141,7 @@ func (t *transport) close() {
 	t.log.overloaded.flush()
 	t.log.withoutPolicy.flush()
 	t.log.unrefunded.flush()
+	t.log.forfeited.flush()
 }
 
 // post fails with ErrUnavailable, errOverloaded, ErrClosed, a *RequestError or the error of ctx.

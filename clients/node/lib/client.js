@@ -17,6 +17,7 @@ const NEEDS_NO_ESCAPE = /^[ !#-[\]-~]*$/;
 
 // The keys of the methods that the middleware calls. They are not part of the package's API.
 const checkRequest = Symbol('checkRequest');
+const forfeitRefund = Symbol('forfeitRefund');
 const refundLimits = Symbol('refundLimits');
 const warn = Symbol('warn');
 
@@ -143,6 +144,10 @@ class Client {
     return this.#adjust('refund', decision, { id: decision.id, limits });
   }
 
+  [forfeitRefund]() {
+    this.#own.transport.forfeited.add();
+  }
+
   [warn](message) {
     this.#logger.warn(`tollgate: ${message}`);
   }
@@ -222,4 +227,4 @@ function parseToken(token) {
   return token.trim();
 }
 
-module.exports = { Client, TEST_STATE, checkRequest, refundLimits, warn };
+module.exports = { Client, TEST_STATE, checkRequest, forfeitRefund, refundLimits, warn };

@@ -1,7 +1,7 @@
 'use strict';
 // Middleware for Express and `node:http`. It describes the request as received, and the node derives the attributes.
 
-const { Client, checkRequest, refundLimits, warn } = require('./client');
+const { Client, checkRequest, forfeitRefund, refundLimits, warn } = require('./client');
 const { waitOutDelay } = require('./decision');
 const { describe } = require('./describe');
 const { RequestError } = require('./errors');
@@ -117,7 +117,10 @@ class Limiter {
     request.tollgate = decision;
     if (onDecision) await onDecision(request, decision);
     // Other middleware, such as a timeout, may have responded in the meantime.
-    if (response.headersSent) return false;
+    if (response.headersSent) {
+      if (decision.allowed) this.#refund(decision, result.refunds ?? [], response.statusCode);
+      return false;
+    }
     setHeadersIfStrictest(response, decision);
     if (decision.allowed) {
       // An ID has one use, so the outcome of a login goes first.
@@ -180,20 +183,34 @@ class Limiter {
    * @param {string[]} entries
    */
   #refundByStatus({ socket }, response, decision, entries) {
-    const refund = async (/** @type {number} */ status) => {
-      const isListed = (/** @type {string} */ text) => text === `${status}` || text === `${Math.floor(status / 100)}xx`;
-      const limits = entries.splice(0).flatMap((entry) => {
-        const [, name, ...listed] = entry.split(' ');
-        return listed.some(isListed) ? [name] : [];
-      });
+    const refund = (/** @type {number} */ status) => {
       // An end user must not get a refund by disconnecting, which makes many handlers fail.
-      if (limits.length === 0 || socket.destroyed || response.stream?.destroyed) return;
-      await this.#client[refundLimits](decision, limits).catch((error) => {
-        this.#warnOnce(`a refund for refund_statuses was rejected: ${error.message}`, `refund ${error.status}`);
-      });
+      const hasLeft = (socket.destroyed || response.stream?.destroyed) && !response.errored;
+      if (hasLeft && entries.splice(0).length > 0) this.#client[forfeitRefund]();
+      return this.#refund(decision, entries, status);
     };
     (response[refunders] ??= []).push(refund);
     onStatus(response, refund);
+    // The connection has closed, or `pipeline` has destroyed the response with its source's error.
+    response.on('close', () => entries.length > 0 && refund(500));
+  }
+
+  /**
+   * Empties `entries`, because an ID has one use.
+   * @param {import('..').Decision} decision
+   * @param {string[]} entries
+   * @param {number} status
+   */
+  async #refund(decision, entries, status) {
+    const isListed = (/** @type {string} */ text) => text === `${status}` || text === `${Math.floor(status / 100)}xx`;
+    const limits = entries.splice(0).flatMap((entry) => {
+      const [, name, ...listed] = entry.split(' ');
+      return listed.some(isListed) ? [name] : [];
+    });
+    if (limits.length === 0) return;
+    await this.#client[refundLimits](decision, limits).catch((error) => {
+      this.#warnOnce(`a refund for refund_statuses was rejected: ${error.message}`, `refund ${error.status}`);
+    });
   }
 
   /**

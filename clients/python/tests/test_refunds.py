@@ -37,6 +37,7 @@ def test_an_asgi_application_that_fails(cluster, options, unique, message, sent,
         await receive()
         if sent:
             await send({"type": "http.response.start", "status": sent})
+            await send({"type": "http.response.body", "body": b"a", "more_body": True})
         raise OSError
 
     scope = {"type": "http", "method": "POST", "path": "/", "query_string": b"", "headers": [], "client": ("::1", 1)}

@@ -157,10 +157,16 @@ class Decision:
         match = _REPORT_HEADER.search(self._head)
         return match[1].decode().split(", ") if match else None
 
-    def _refunded_limits(self, status: int) -> list[str]:
-        """The limits under which a response with this status costs nothing."""
-        entries = map(str.split, getattr(self, "_refunds", ()))
-        return [name for _, name, *listed in entries if f"{status:d}" in listed or f"{status // 100}xx" in listed]
+    def _refunded_limits(self, statuses: tuple[int, ...]) -> list[str]:
+        """The limits under which a response with any of these statuses costs nothing."""
+        limits = []
+        for entry in getattr(self, "_refunds", ()):
+            _, name, *listed = entry.split()
+            for status in statuses:
+                if f"{status:d}" in listed or f"{status // 100}xx" in listed:
+                    limits.append(name)
+                    break
+        return limits
 
     def _page(self) -> str | None:
         """The refusal as HTML, if the policy has `refusal_page` and the end user accepts HTML."""

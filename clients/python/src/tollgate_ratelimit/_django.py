@@ -2,25 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from functools import lru_cache
+from collections.abc import Callable, Mapping
+from functools import lru_cache, partial
 from typing import Any
 
 from asgiref.sync import async_to_sync, iscoroutinefunction
 from django.conf import settings
 from django.core.exceptions import BadRequest, PermissionDenied, SuspiciousOperation
+from django.core.signals import got_request_exception
 from django.http import Http404, HttpRequest, HttpResponse
+from django.middleware.common import CommonMiddleware
 
 from ._async_client import AsyncClient
+from ._body import WatchedBody, watch_async_body
 from ._calls import DEFAULT_URL
 from ._client import Client
 from ._decision import Decision
 from ._describe import describe_django
-from ._middleware import ClientOrUrls, Decisions, RequestChecker, refusal
+from ._middleware import ClientOrUrls, Decisions, RequestChecker, is_refundable, refusal
 
 THROTTLED = "tollgate.throttled"
 """A key of `request.META`, set once a limiter has checked the request after REST framework's authentication."""
 
+_REFUNDABLE = "tollgate.refundable"
 _ERROR_STATUSES = {BadRequest: 400, SuspiciousOperation: 400, PermissionDenied: 403, Http404: 404}
 
 _shared_client = lru_cache(maxsize=16)(Client)
@@ -41,16 +45,50 @@ class DjangoChecker(RequestChecker):
         if _is_of_rest_framework(request):
             request.META[THROTTLED] = True
             if self.needs_status(decision):
-                self._report_when_finalized(request.parser_context["view"], decision)
+                self._report_when_finalized(request, decision)
         return decision
 
     def report_result(self, request: HttpRequest, decision: Decision | None, result: object) -> None:
         """`result` is what the view has returned or raised."""
-        if self.needs_status(decision) and not _is_of_rest_framework(request):
+        if isinstance(result, BaseException) and not isinstance(result, Exception):
+            self.refund_error(decision, result)
+        elif self.needs_status(decision) and not _is_of_rest_framework(request):
             if getattr(result, "status_code", None) == 404 and 404 not in self.failure_statuses:
                 self._report_if_sent(result, decision)
+                if is_refundable(decision) and _lacks_slash(request):
+                    self.refund(decision, 301)
             else:
-                self.report(decision, getattr(result, "status_code", _status_of_error(result)))
+                self.report(decision, getattr(result, "status_code", None) or _status_of_error(result))
+            self._refund_later_error(request, decision, result)
+
+    def _refund_later_error(self, request: HttpRequest, decision: Decision | None, response: Any) -> None:
+        """After the view, its template, an outer middleware or its stream can still fail."""
+        if not is_refundable(decision):
+            return
+        request.META.setdefault(_REFUNDABLE, []).append((self, decision))
+        if not getattr(response, "is_rendered", True):
+            render = response.render
+
+            def render_or_refund() -> Any:
+                # A cache pickles the response during this call.
+                vars(response).pop("render", None)
+                return self._run_or_refund(decision, render)
+
+            response.render = render_or_refund
+        elif getattr(response, "streaming", False) and getattr(response, "file_to_stream", None) is None:
+            watch = watch_async_body if getattr(response, "is_async", False) else WatchedBody
+            response.streaming_content = watch(response.streaming_content, self, decision)
+
+    def _run_or_refund(
+        self, decision: Decision | None, function: Callable[..., Any], /, *arguments: Any, **keywords: Any
+    ) -> Any:
+        """Refunds a worker's timeout. The framework turns an ordinary exception into a response."""
+        try:
+            return function(*arguments, **keywords)
+        except BaseException as error:
+            if not isinstance(error, Exception):
+                self.refund_error(decision, error)
+            raise
 
     def _report_if_sent(self, response: Any, decision: Decision | None) -> None:
         """Outer middleware may replace a 404, as for `APPEND_SLASH`. Django closes only the response that it sends."""
@@ -65,13 +103,18 @@ class DjangoChecker(RequestChecker):
 
         response.close = report_and_close
 
-    def _report_when_finalized(self, view: Any, decision: Decision | None) -> None:
+    def _report_when_finalized(self, request: HttpRequest, decision: Decision | None) -> None:
         """REST framework makes a view for each request, and passes it the response, also that to a handled error."""
+        view, method = request.parser_context["view"], request.method.lower()
+        handler = method in view.http_method_names and getattr(view, method, None)
+        if is_refundable(decision) and handler and not iscoroutinefunction(handler):
+            setattr(view, method, partial(self._run_or_refund, decision, handler))
         finalize, reraise = view.finalize_response, view.raise_uncaught_exception
 
         def finalize_and_report(*arguments: Any, **keywords: Any) -> Any:
             response = finalize(*arguments, **keywords)
             self.report(decision, response.status_code)
+            self._refund_later_error(request, decision, response)
             return response
 
         def refund_and_reraise(error: Exception) -> None:
@@ -113,6 +156,19 @@ def decisions_of(request: HttpRequest) -> Decisions:
 def default_refusal(decision: Decision) -> HttpResponse:
     headers, body = refusal(decision)
     return HttpResponse(body, status=decision.status, headers=headers)
+
+
+def _refund_unhandled_error(request: HttpRequest | None = None, **_: object) -> None:
+    for checker, decision in getattr(request, "META", {}).pop(_REFUNDABLE, ()):
+        checker.refund(decision, 500)
+
+
+got_request_exception.connect(_refund_unhandled_error)
+
+
+def _lacks_slash(request: HttpRequest) -> bool:
+    """Whether `CommonMiddleware` replaces this request's 404 with a redirect."""
+    return bool(CommonMiddleware(HttpResponse).should_redirect_with_slash(request))
 
 
 def _status_of_error(error: object) -> int:

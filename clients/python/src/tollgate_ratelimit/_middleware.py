@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import json
 import math
@@ -26,6 +27,8 @@ Store = MutableMapping[str, Any]
 """A request's WSGI environ or ASGI scope."""
 
 MAX_WARNINGS = 64
+TIMEOUT_STATUSES = (500, 503, 504)
+"""What a server or an outer timeout may send after it has interrupted a handler."""
 _DURATION = r"([0-9]+(ms|[smhdw]))+"
 
 
@@ -117,14 +120,33 @@ class RequestChecker:
             await self._driver.run_shielded(self._report(decision, status))
         await self.refund_async(decision, status)
 
-    def refund(self, decision: Decision | None, status: int) -> None:
-        """Refunds the limits that list the status in `refund_statuses`, once. It logs a rejection."""
-        if decision and (limits := decision._refunded_limits(status)):
+    def refund(self, decision: Decision | None, *statuses: int) -> None:
+        """Refunds the limits that list any of the statuses, once. It logs a rejection."""
+        if decision and (limits := decision._refunded_limits(statuses)):
             run(self._refund(decision, limits))
 
-    async def refund_async(self, decision: Decision | None, status: int) -> None:
-        if decision and (limits := decision._refunded_limits(status)):
+    async def refund_async(self, decision: Decision | None, *statuses: int) -> None:
+        if decision and (limits := decision._refunded_limits(statuses)):
             await self._driver.run_shielded(self._refund(decision, limits))
+
+    def refund_error(self, decision: Decision | None, error: BaseException) -> None:
+        """Handles whatever has ended a request before the first bytes of its body."""
+        if isinstance(error, Exception):
+            self.refund(decision, 500)
+        elif isinstance(error, asyncio.CancelledError | GeneratorExit):
+            self.forfeit_refund(decision)
+        else:
+            # Such as the `SystemExit` of gunicorn's timeout, or `gevent.Timeout`.
+            self.refund(decision, *TIMEOUT_STATUSES)
+
+    def forfeit_refund(self, decision: Decision | None) -> None:
+        """An end user must not get a refund by disconnecting, which makes many handlers fail."""
+        if decision is not None and is_refundable(decision):
+            decision._refunds.clear()
+            self._calls.transport.tally.warn(
+                "Tollgate: a request was abandoned before its response, and gets no refund; "
+                "time handlers out inside the limiter, and before a proxy gives up"
+            )
 
     def call(self, name: str, *arguments: object) -> Any:
         """Calls the function that an option names, if it is set."""
@@ -170,7 +192,7 @@ class RequestChecker:
             self.warn_once(f"a report for failure_statuses was rejected: {error}{advice}", f"report {error.status}")
 
     def _refund(self, decision: Decision, limits: list[str]) -> Operation[None]:
-        forfeit_refund(decision)
+        decision._refunds.clear()
         try:
             yield from self._calls.refund_limits(decision, limits)
         except RequestError as error:
@@ -263,9 +285,8 @@ def refusal(decision: Decision) -> tuple[dict[str, str], bytes]:
     return {**response_headers(decision), **headers, "content-length": str(len(body))}, body
 
 
-def forfeit_refund(decision: Decision | None) -> None:
-    """An end user must not get a refund by disconnecting, which makes many handlers fail."""
-    getattr(decision, "_refunds", []).clear()
+def is_refundable(decision: Decision | None) -> bool:
+    return bool(getattr(decision, "_refunds", None))
 
 
 def _counts(decision: Decision, status: int) -> bool:

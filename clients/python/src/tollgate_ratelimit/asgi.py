@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import traceback
 from collections.abc import Awaitable, Callable, MutableMapping
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from ._calls import DEFAULT_URL
 from ._decision import Decision
 from ._describe import describe_scope
-from ._middleware import ClientOrUrls, Decisions, Options, RequestChecker, forfeit_refund, refusal
+from ._middleware import TIMEOUT_STATUSES, ClientOrUrls, Decisions, Options, RequestChecker, is_refundable, refusal
 from ._tally import logger
 
 if TYPE_CHECKING:
@@ -23,6 +25,8 @@ Send = Callable[[Message], Awaitable[None]]
 
 _RESPONSE_STARTS = ("http.response.start", "websocket.accept", "websocket.http.response.start")
 _HANDSHAKE_STATUSES = {"websocket.accept": 101, "websocket.close": 403}
+_DISCONNECT_TURNS = 50
+"""Enough turns of the event loop for a pending disconnection to pass through other middleware."""
 
 
 class TollgateMiddleware:
@@ -91,29 +95,63 @@ async def _run_and_report(
     send: Send,
     unreported: list[tuple[RequestChecker, Decision | None]],
 ) -> None:
-    """Runs an application. The start of its response empties `unreported`, and so does an exception."""
+    """Runs an application. The start of its response empties `unreported`."""
+    before_body: list[tuple[RequestChecker, Decision | None]] = []
+
+    def forfeit_refunds() -> None:
+        for checker, decision in unreported + before_body:
+            checker.forfeit_refund(decision)
 
     async def receive_and_watch() -> Message:
         message = await receive()
         if message["type"].endswith(".disconnect"):
-            for _, decision in unreported:
-                forfeit_refund(decision)
+            forfeit_refunds()
         return message
 
     async def report_and_send(message: Message) -> None:
         while unreported and (status := message.get("status") or _HANDSHAKE_STATUSES.get(message["type"])):
             checker, decision = unreported.pop()
+            before_body.append((checker, decision))
             await checker.report_async(decision, status)
-        await send(message)
+        is_empty_chunk = message.get("more_body") and message.get("body") == b""
+        if message["type"] != "http.response.start" and not is_empty_chunk:
+            before_body.clear()
+        try:
+            await send(message)
+        except OSError:
+            forfeit_refunds()
+            raise
 
     try:
         await app(scope, receive_and_watch, report_and_send)
     except Exception:
-        # The server or an outer middleware responds with 500.
-        while unreported:
-            checker, decision = unreported.pop()
+        # The server or an outer middleware responds with 500, or aborts an empty stream.
+        for checker, decision in unreported + before_body:
             await checker.refund_async(decision, 500)
         raise
+    except asyncio.CancelledError:
+        # An outer timeout cancels the application, and so do some servers after a disconnection.
+        if refundable := [pair for pair in unreported + before_body if is_refundable(pair[1])]:
+            if not await _is_connected(receive):
+                forfeit_refunds()
+            for checker, decision in refundable:
+                with suppress(asyncio.CancelledError):
+                    await checker.refund_async(decision, *TIMEOUT_STATUSES)
+        raise
+
+
+async def _is_connected(receive: Receive) -> bool:
+    async def await_disconnection() -> None:
+        while not (await receive())["type"].endswith(".disconnect"):  # noqa: ASYNC110
+            # Some middleware replays a body forever, without suspending.
+            await asyncio.sleep(0)
+
+    waiting = asyncio.ensure_future(await_disconnection())
+    for _ in range(_DISCONNECT_TURNS):
+        # A cancel scope of AnyIO cancels every further wait.
+        with suppress(asyncio.CancelledError):
+            await asyncio.sleep(0)
+    return waiting.cancel()
 
 
 async def _refuse(decision: Decision, scope: Message, send: Send) -> None:

@@ -13,7 +13,7 @@ from django.http import HttpRequest, HttpResponse
 
 from ._decision import Decision
 from ._django import DjangoChecker, decisions_of, default_refusal, view_checker
-from ._middleware import ClientOrUrls, Options, forfeit_refund
+from ._middleware import ClientOrUrls, Options
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -63,7 +63,7 @@ class RateLimit:
                 result = error
                 raise
             except asyncio.CancelledError:
-                forfeit_refund(decision)
+                self._checker.forfeit_refund(decision)
                 raise
             finally:
                 if self._checker.needs_status(decision):
@@ -103,7 +103,7 @@ def _respond(checker: DjangoChecker, request: HttpRequest, get_response: Callabl
         user = getattr(request, "user", None)
         try:
             response = get_response()
-        except Exception as error:
+        except BaseException as error:
             checker.report_result(request, decision, error)
             raise
         checker.report_result(request, decision, response)

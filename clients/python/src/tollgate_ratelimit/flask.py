@@ -8,11 +8,22 @@ from inspect import isfunction
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 from weakref import WeakSet
 
-from flask import Flask, Response, after_this_request, current_app, got_request_exception, request, request_started
+from flask import (
+    Flask,
+    Response,
+    after_this_request,
+    current_app,
+    got_request_exception,
+    request,
+    request_finished,
+    request_started,
+    request_tearing_down,
+)
 
+from ._body import WatchedBody, is_stream
 from ._calls import DEFAULT_URL
 from ._describe import describe_environ
-from ._middleware import ClientOrUrls, Decisions, Options, RequestChecker, refusal
+from ._middleware import ClientOrUrls, Decisions, Options, RequestChecker, is_refundable, refusal
 from ._tally import logger
 
 if TYPE_CHECKING:
@@ -22,7 +33,7 @@ __all__ = ["RateLimit"]
 
 View = TypeVar("View", bound=Callable[..., Any])
 
-_CHECKED = "tollgate.checked"
+_REFUNDABLE = "tollgate.refundable"
 
 _undecorated: WeakSet[Callable[..., Any]] = WeakSet()
 """The functions that `RateLimit` has wrapped. A route that leads straight to one of them bypasses its limit."""
@@ -57,7 +68,8 @@ class RateLimit:
         decisions = Decisions.of(request.environ)
         decision = self._checker.check(describe_environ(request.environ), request, decisions)
         request.environ["tollgate"] = decisions.latest
-        request.environ.setdefault(_CHECKED, []).append((self._checker, decision))
+        if is_refundable(decision):
+            request.environ.setdefault(_REFUNDABLE, []).append((self._checker, decision))
 
         @after_this_request
         def finish(response: Response) -> Response:
@@ -74,11 +86,28 @@ class RateLimit:
         return body, decision.status, headers
 
 
+@request_finished.connect
+def _refund_final_response(_app: Flask, response: Any, **_: object) -> None:
+    """An `after_request` function may have replaced the view's response, or failed."""
+    environ = request.environ
+    for checker, decision in environ.pop(_REFUNDABLE, ()):
+        checker.refund(decision, response.status_code)
+        if is_stream(response.response, environ):
+            response.response = WatchedBody(response.response, checker, decision)
+
+
 @got_request_exception.connect
-def _refund_error(_app: Flask, **_: object) -> None:
+def _refund_error(_app: Flask, exception: BaseException, **_: object) -> None:
     """In debug and testing mode, Flask makes no response for an unhandled exception."""
-    for checker, decision in request.environ.get(_CHECKED, ()):
-        checker.refund(decision, 500)
+    for checker, decision in request.environ.get(_REFUNDABLE, ()):
+        checker.refund_error(decision, exception)
+
+
+@request_tearing_down.connect
+def _refund_timeout(app: Flask, exc: BaseException | None = None, **_: object) -> None:
+    """An ordinary exception may come from a thread that has a copy of the request's context."""
+    if exc is not None and not isinstance(exc, Exception):
+        _refund_error(app, exc)
 
 
 @request_started.connect

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from http.client import responses
-from inspect import isgenerator
 from typing import TYPE_CHECKING, Any
 
+from ._body import WatchedBody, is_stream
 from ._calls import DEFAULT_URL
-from ._decision import Decision
 from ._describe import describe_environ
-from ._middleware import ClientOrUrls, Decisions, Options, RequestChecker, refusal
+from ._middleware import ClientOrUrls, Decisions, Options, RequestChecker, is_refundable, refusal
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -52,23 +51,9 @@ class TollgateMiddleware:
 
         try:
             result = app(environ, start_with_headers)
-        except Exception:
-            self._checker.refund(decision, 500)
+        except BaseException as error:
+            self._checker.refund_error(decision, error)
             raise
-        if hasattr(decision, "_refunds") and isgenerator(result):
-            return self._refund_early_error(result, decision)
+        if is_refundable(decision) and is_stream(result, environ):
+            return WatchedBody(result, self._checker, decision)
         return result
-
-    def _refund_early_error(self, body: Generator[Any, Any, Any], decision: Decision | None) -> Iterator[bytes]:
-        """An application that is a generator runs only now. The server sends 500 if it fails before its first bytes."""
-        has_started = False
-        try:
-            for chunk in body:
-                has_started = has_started or bool(chunk)
-                yield chunk
-        except Exception:
-            if not has_started:
-                self._checker.refund(decision, 500)
-            raise
-        finally:
-            body.close()

@@ -26,7 +26,7 @@ impl CountedWarning {
     }
 
     /// Counts one request. The line shows the first error of its interval.
-    pub(super) fn count(&self, error: CheckError) {
+    pub(super) fn count(&self, error: impl Into<Option<CheckError>>) {
         let mut unlogged = self.unlogged.lock();
         *unlogged += 1;
         if *unlogged > 1 {
@@ -36,7 +36,7 @@ impl CountedWarning {
         let line = Line {
             message: self.message,
             unlogged: Arc::clone(&self.unlogged),
-            error,
+            error: error.into(),
         };
         tokio::spawn(async move {
             tokio::time::sleep(INTERVAL).await;
@@ -49,13 +49,14 @@ impl CountedWarning {
 struct Line {
     message: &'static str,
     unlogged: Arc<Mutex<u64>>,
-    error: CheckError,
+    error: Option<CheckError>,
 }
 
 impl Drop for Line {
     fn drop(&mut self) {
         let count = std::mem::take(&mut *self.unlogged.lock());
-        tracing::warn!(target: LOG_TARGET, count, error = %self.error, "{}", self.message);
+        let error = self.error.as_ref().map(tracing::field::display);
+        tracing::warn!(target: LOG_TARGET, count, error, "{}", self.message);
     }
 }
 

@@ -1,8 +1,10 @@
 //! The middleware in an axum router, with a sidecar and with an embedded node.
 
 use std::{
+    convert::Infallible,
     fs,
-    net::SocketAddr,
+    io::{self, Write as _},
+    net::{SocketAddr, TcpStream},
     os::unix::fs::FileExt as _,
     sync::{Arc, LazyLock, mpsc},
     time::Duration,
@@ -12,6 +14,8 @@ use axum::{
     Extension, Router,
     body::{Body, to_bytes},
     extract::connect_info::MockConnectInfo,
+    middleware::{Next, from_fn},
+    response::IntoResponse as _,
     routing::get,
 };
 use futures_util::FutureExt as _;
@@ -233,6 +237,65 @@ fn failed_calls_cost_no_quota_but_count_towards_the_rate() {
     until("the advice", HOUR / 30, || {
         crate::counting::refunds::is_advised(&cluster).then_some(())
     });
+}
+
+async fn time_out(request: Request<Body>, next: Next) -> Response<Body> {
+    let response = tokio::time::timeout(Duration::from_millis(500), next.run(request)).await;
+    response.unwrap_or_else(|_| StatusCode::GATEWAY_TIMEOUT.into_response())
+}
+
+#[test]
+fn only_a_timeout_inside_the_layer_is_refunded_and_a_dropped_request_is_logged() {
+    let runtime = application();
+    let node = Builder::from_text(crate::counting::refunds::POLICIES).start();
+    let node = runtime.block_on(node).unwrap();
+    let client = node.client();
+    let paid = |user: &'static str| {
+        RateLimitLayer::new(client.clone(), "paid").attributes(move |_| [("user", user)])
+    };
+    let hanging = || get(std::future::pending::<()>);
+    let site = Router::new()
+        .route(
+            "/inside",
+            hanging()
+                .layer::<_, Infallible>(from_fn(time_out))
+                .layer(paid("inside")),
+        )
+        .route(
+            "/outside",
+            hanging()
+                .layer::<_, Infallible>(paid("outside"))
+                .layer(from_fn(time_out)),
+        )
+        .route("/left", hanging().layer(paid("left")));
+    let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0"));
+    let listener = listener.unwrap();
+    let address = listener.local_addr().unwrap();
+    runtime.spawn(axum::serve(listener, with_peer(site)).into_future());
+    let until_used = |user: &'static str, expected: [u64; 2]| {
+        let mut peek = Check::policy("paid").attribute("user", user);
+        peek.peek = true;
+        until(user, HOUR / 30, || {
+            let limits = runtime.block_on(client.check(&peek)).unwrap().limits;
+            let used = limits.iter().map(|limit| limit.verdict.used);
+            used.eq(expected).then_some(())
+        });
+    };
+    let request = |path: &str| {
+        let mut connection = TcpStream::connect(address).unwrap();
+        write!(connection, "GET /{path} HTTP/1.0\r\n\r\n").unwrap();
+        connection
+    };
+
+    let connection = request("left");
+    until_used("left", [1, 1]);
+    drop(connection);
+    until_logged(&["were dropped before their response, and get no refund"]);
+    for (user, quota) in [("inside", 0), ("outside", 1)] {
+        assert!(io::read_to_string(request(user)).unwrap().contains(" 504 "));
+        until_used(user, [quota, 1]);
+    }
+    until_used("left", [1, 1]);
 }
 
 #[test]

@@ -162,6 +162,12 @@ impl RequestDecision {
         entries.any(|entry| entry == status.as_str())
     }
 
+    /// Whether a limit has `refund_statuses`.
+    pub(super) fn is_refundable(&self) -> bool {
+        let mut entries = self.wanted_reports.split(", ");
+        entries.any(|entry| entry.starts_with("refund "))
+    }
+
     /// The receipt and the limits to refund after this status, if any. A line feed ends each name.
     pub(super) fn refund_after(&self, status: StatusCode) -> Option<(Receipt, String)> {
         let status = status.as_str();

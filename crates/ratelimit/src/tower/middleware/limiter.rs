@@ -98,6 +98,7 @@ struct Telemetry {
     lost_reports: CountedWarning,
     lost_responses: CountedWarning,
     lost_refunds: CountedWarning,
+    forfeited_refunds: CountedWarning,
     no_peer: Once,
     unlisted_proxy: Once,
     older_node: Once,
@@ -116,6 +117,10 @@ impl Limiter {
             lost_reports: CountedWarning::new("reports for `failure_statuses` failed"),
             lost_responses: CountedWarning::new("reports of responses failed"),
             lost_refunds: CountedWarning::new("refunds for `refund_statuses` failed"),
+            forfeited_refunds: CountedWarning::new(
+                "requests were dropped before their response, and get no refund; \
+                 time handlers out inside this layer, and before a proxy gives up",
+            ),
             no_peer: Once::new(),
             unlisted_proxy: Once::new(),
             older_node: Once::new(),
@@ -234,6 +239,13 @@ impl Limiter {
             limiter.telemetry.lost_refunds.count(error);
         });
         Some(time::timeout(MAX_REPORT_WAIT, refunding))
+    }
+
+    /// Logs a request that was dropped before its response, if some status would have refunded it.
+    pub(super) fn forfeit_refund(&self, decision: &RequestDecision) {
+        if decision.is_refundable() {
+            self.telemetry.forfeited_refunds.count(None);
+        }
     }
 
     /// Sends an action on a receipt, and repeats it while no node takes it. Returns the node's rejection, if any.

@@ -59,16 +59,18 @@ where
             if !decision.is_allowed() {
                 return Ok(refuse(&limiter, &head, &decision).map(ResBody::from));
             }
+            let mut unanswered = Unanswered {
+                limiter: &limiter,
+                decision: Some(&decision),
+            };
             let delay = decision.answer.as_ref().map(Answer::delay);
             if let Some(delay) = delay.filter(|delay| !delay.is_zero()) {
                 tokio::time::sleep(delay).await;
             }
             head.extensions.insert(decision.clone());
-            let fail = || drop(limiter.refund(&decision, StatusCode::INTERNAL_SERVER_ERROR));
-            let on_panic = OnPanic(&fail);
-            let responding = ready.call(Request::from_parts(head, body));
-            let mut response = responding.await.inspect_err(|_| fail())?;
-            drop(on_panic);
+            let result = ready.call(Request::from_parts(head, body)).await;
+            unanswered.disarm();
+            let mut response = result.inspect_err(|_| refund_failure(&limiter, &decision))?;
             add_headers(&mut response, &decision.headers, decision.remaining());
             let status = response.status();
             if decision.counts(status) {
@@ -91,16 +93,37 @@ where
     }
 }
 
-/// Calls a function if the handler panics, but not if the server drops the request of an end user who has left.
-struct OnPanic<F: Fn()>(F);
+/// Refunds a request whose handler panics. Any other drop earns no refund, because an outer timeout
+/// looks like an end user who has left.
+struct Unanswered<'a> {
+    limiter: &'a Arc<Limiter>,
+    decision: Option<&'a RequestDecision>,
+}
 
-impl<F: Fn()> Drop for OnPanic<F> {
+impl Unanswered<'_> {
+    fn disarm(&mut self) {
+        self.decision = None;
+    }
+}
+
+impl Drop for Unanswered<'_> {
     fn drop(&mut self) {
-        // Without a runtime, the refund's task would panic again and abort the process.
-        if std::thread::panicking() && tokio::runtime::Handle::try_current().is_ok() {
-            (self.0)();
+        let Some(decision) = self.decision else {
+            return;
+        };
+        // Without a runtime, a new task would panic, and a second panic aborts the process.
+        if tokio::runtime::Handle::try_current().is_err() {
+            return;
+        }
+        match std::thread::panicking() {
+            true => refund_failure(self.limiter, decision),
+            false => self.limiter.forfeit_refund(decision),
         }
     }
+}
+
+fn refund_failure(limiter: &Arc<Limiter>, decision: &RequestDecision) {
+    drop(limiter.refund(decision, StatusCode::INTERNAL_SERVER_ERROR));
 }
 
 fn refuse(limiter: &Limiter, request: &Parts, decision: &RequestDecision) -> Response<Bytes> {

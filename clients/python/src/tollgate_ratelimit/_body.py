@@ -1,0 +1,53 @@
+"""Refunds a streamed response that fails before its first bytes."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterable, AsyncIterator, Iterable, Iterator
+
+from ._decision import Decision
+from ._middleware import RequestChecker, Store
+
+
+class WatchedBody:
+    """Unlike a generator, it closes the body even if a server never iterates over it."""
+
+    def __init__(self, body: Iterable[bytes], checker: RequestChecker, decision: Decision | None) -> None:
+        self._body = body
+        self._checker = checker
+        self._decision = decision
+
+    def __iter__(self) -> Iterator[bytes]:
+        has_started = False
+        try:
+            for chunk in self._body:
+                has_started = has_started or bool(chunk)
+                yield chunk
+        except BaseException as error:
+            if not has_started:
+                self._checker.refund_error(self._decision, error)
+            raise
+
+    def close(self) -> None:
+        if hasattr(self._body, "close"):
+            self._body.close()
+
+
+async def watch_async_body(
+    body: AsyncIterable[bytes], checker: RequestChecker, decision: Decision | None
+) -> AsyncIterator[bytes]:
+    has_started = False
+    try:
+        async for chunk in body:
+            has_started = has_started or bool(chunk)
+            yield chunk
+    except Exception:
+        if not has_started:
+            await checker.refund_async(decision, 500)
+        raise
+
+
+def is_stream(body: object, environ: Store) -> bool:
+    """A file is no stream, because a server would not use `sendfile` for a wrapped one."""
+    # uWSGI's wrapper is a function that returns the file itself.
+    is_file = type(body) is environ.get("wsgi.file_wrapper") or hasattr(body, "fileno")
+    return not is_file and not hasattr(body, "__len__")
