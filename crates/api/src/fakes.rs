@@ -405,7 +405,7 @@ impl Checker for FakeChecker {
     fn refusal_style(&self, policy: &str) -> Option<Arc<crate::RefusalStyle>> {
         (policy == "site").then(|| {
             Arc::new(crate::RefusalStyle {
-                message: None,
+                message: Some("Upgrade".to_owned()),
                 has_page: true,
             })
         })

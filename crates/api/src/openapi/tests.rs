@@ -336,15 +336,15 @@ fn all(instances: &[&Value]) -> BTreeSet<String> {
     instances.iter().flat_map(|it| names(it)).collect()
 }
 
-async fn refusal_with_page() -> Value {
+async fn styled_refusals() -> [Value; 2] {
     let checker = crate::fakes::FakeChecker::new()
         .and("site", crate::fakes::spec("closed", 0, 60_000, &["ip"]));
     let tester = Tester::with(crate::HttpConfig::default(), checker);
     let request = json!({"policy": "site", "peer": "192.0.2.1", "method": "GET", "target": "/", "headers": ["accept", "text/html"]});
-    tester
-        .post("/v1/check-request", request.to_string())
-        .await
-        .json()
+    let page = tester.post("/v1/check-request", request.to_string()).await;
+    let acquire = json!({"policy": "site", "attributes": {"ip": "192.0.2.1"}});
+    let message = tester.post("/v1/acquire", acquire.to_string()).await;
+    [page.json(), message.json()]
 }
 
 #[tokio::test]
@@ -379,8 +379,8 @@ async fn every_documented_response_field_is_written() {
         .collect();
     let permits = "{\"policy\": \"permits\", \"attributes\": {\"ip\": 1}}";
     let permits = tester.post("/v1/acquire", permits).await.json();
-    let page = refusal_with_page().await;
-    let decisions: Vec<_> = responses.iter().chain([&permits, &page]).collect();
+    let styled = styled_refusals().await;
+    let decisions: Vec<_> = responses.iter().chain([&permits]).chain(&styled).collect();
     assert_eq!(all(&decisions), properties("Decision"));
     let limits = responses.iter().map(|response| &response["limits"][0]);
     let blocked = crate::fakes::overrides::blocked_limit_state();
