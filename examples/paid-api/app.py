@@ -1,12 +1,13 @@
 """An API with a free and a paid plan. docs/guide/paid-api.md explains it."""
 
+import asyncio
 import os
 import secrets
-from collections.abc import MutableMapping
+from collections.abc import Awaitable, Callable, MutableMapping
 from dataclasses import dataclass
 from typing import Annotated, Any
 
-from fastapi import Body, Depends, FastAPI, HTTPException, Request
+from fastapi import Body, Depends, FastAPI, HTTPException, Request, Response
 from tollgate_ratelimit import AsyncClient
 from tollgate_ratelimit.asgi import TollgateMiddleware
 
@@ -44,7 +45,20 @@ async def require_account(request: Request) -> None:
 urls = os.environ.get("TOLLGATE_URLS", "http://127.0.0.1:7600").split(",")
 client = AsyncClient(urls, token=os.environ.get("TOLLGATE_TOKEN"))
 
+TIMEOUT_SECONDS = 25  # Keep this below your proxy's timeout, whose 504 is billed.
+
 app = FastAPI()
+
+
+@app.middleware("http")
+async def time_out(request: Request, call_next: Callable[[Request], Awaitable[Response]]) -> Response:
+    try:
+        return await asyncio.wait_for(call_next(request), TIMEOUT_SECONDS)
+    except asyncio.TimeoutError:
+        return Response(status_code=504)
+
+
+# Added last, it runs first, and so sees the timeout's status and refunds the call.
 app.add_middleware(TollgateMiddleware, client=client, policy="api", attributes=identify)
 
 

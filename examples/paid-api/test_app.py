@@ -1,5 +1,7 @@
 """The service's limits. The fixture `tollgate` gives each test a real node with policies.toml and empty counters."""
 
+import asyncio
+
 import app
 import pytest
 from fastapi import HTTPException
@@ -45,6 +47,17 @@ def test_a_call_that_the_handler_rejects_costs_no_quota(client, monkeypatch, sta
 
     monkeypatch.setattr(app, "count_sales", reject)
     assert statuses(client, 1, "/v1/reports/1", FREE) == [status]
+    assert client.get("/usage", headers=FREE).json()["used"] == 0
+
+
+def test_a_call_that_times_out_costs_no_quota(client, monkeypatch):
+    async def hang():
+        await asyncio.Event().wait()
+
+    with monkeypatch.context() as patch:
+        patch.setattr(app, "TIMEOUT_SECONDS", 0.01)
+        patch.setitem(app.app.dependency_overrides, app.require_account, hang)
+        assert statuses(client, 1, "/v1/reports/1", FREE) == [504]
     assert client.get("/usage", headers=FREE).json()["used"] == 0
 
 
