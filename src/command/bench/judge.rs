@@ -141,7 +141,7 @@ impl Judge {
 }
 
 impl Counter {
-    /// The unmarked excess that docs/guide/guarantees.md allows, and that timing can explain.
+    /// The unmarked excess that docs/reference/guarantees.md allows, and that timing can explain.
     fn bound(&self, exact: u64, run: Run) -> u64 {
         let tolerance = self.applied.limit.tolerance().map_or(0, |share| {
             // A fault can lose the credit that was in use.
