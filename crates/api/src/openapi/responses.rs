@@ -186,7 +186,7 @@ pub(super) struct Decisions {
 #[derive(ToSchema)]
 #[serde(untagged)]
 pub(crate) enum Outcome {
-    Decided(Decision),
+    Decided(Box<Decision>),
     Faulty(Faulty),
 }
 
