@@ -237,7 +237,8 @@ impl HotKeys {
             if let Some((_, name)) = names.iter().find(|(key, _)| *key == limit.key) {
                 let others = || names.iter().map(|(_, other)| &**other);
                 let describe = || Description {
-                    limit: Arc::clone(&limit.limit),
+                    policy: limit.limit.policy().into(),
+                    limit: limit.limit.name().into(),
                     name: Arc::clone(name),
                     seen_with: name.other_attributes(others()),
                 };
@@ -349,7 +350,7 @@ impl HotKeys {
         keys.truncate(TrafficReport::MAX_KEYS);
         self.remember_aliases(keys.iter().map(|entry| &*entry.name));
         let counts = keys.into_iter().map(|entry| {
-            let mut counts = zero_counts(&entry.limit, entry.name);
+            let mut counts = zero_counts(entry.limit.policy(), entry.limit.name(), entry.name);
             (counts.checks, counts.refused) = (entry.checks, entry.refused);
             counts
         });
@@ -375,6 +376,7 @@ impl HotKeys {
         self.remember_aliases(totals.iter().map(|total| &*total.description.name));
         let keys = totals.iter().map(|total| {
             let mut key = zero_counts(
+                &total.description.policy,
                 &total.description.limit,
                 Arc::clone(&total.description.name),
             );
@@ -446,15 +448,12 @@ impl HotKeys {
     }
 }
 
-fn zero_counts(limit: &Limit, name: Arc<KeyName>) -> KeyCounts {
+fn zero_counts(policy: &str, limit: &str, name: Arc<KeyName>) -> KeyCounts {
     let name = Arc::unwrap_or_clone(name);
     let mut counts = KeyCounts::default();
-    let policy = name
-        .block
-        .as_deref()
-        .map_or_else(|| limit.policy(), LimitCheck::policy);
+    let policy = name.block.as_deref().map_or(policy, LimitCheck::policy);
     policy.clone_into(&mut counts.policy);
-    limit.name().clone_into(&mut counts.limit);
+    limit.clone_into(&mut counts.limit);
     counts.is_block = name.block.is_some();
     (counts.name, counts.attributes, counts.tier) = (name.text, name.attributes, name.tier);
     counts
@@ -540,7 +539,7 @@ fn add_to(sketch: &mut SpaceSaving<KeyCount>, key: KeyHash, added: KeyCount) {
 mod tests {
     use std::sync::Arc;
 
-    use tollgate_limit::{Fallback, Nanos};
+    use tollgate_limit::{Fallback, Nanos, Policies};
 
     use super::{PERIOD, RefusalKind, SAMPLES_PER_PERIOD};
     use crate::node::{
@@ -562,6 +561,22 @@ mod tests {
         });
         assert_eq!((second.checks, &*second.name.text), (2, "user=often"));
         assert!(Arc::ptr_eq(&first.name, &second.name));
+    }
+
+    #[tokio::test]
+    async fn a_remembered_refusal_does_not_keep_a_replaced_limit() {
+        let cluster = Cluster::start(1, vec![limit("user", 0, Fallback::Deny)]).await;
+        let node = &cluster.nodes[0];
+        let hot = &node.traffic.hot;
+        let now = node.now();
+        check(node, now, "refused");
+        let replaced = Arc::downgrade(&hot.rank(now).keys[0].limit);
+        node.replace_policies(Policies::new());
+        let later = now.saturating_add(Nanos::from_millis(60_000));
+        assert!(hot.report(later).keys.is_empty());
+        let refused = hot.most_refused(later, later, RefusalKind::Enforced);
+        assert_eq!(refused[0].key.name, "user=refused");
+        assert_eq!(replaced.strong_count(), 0);
     }
 
     #[tokio::test]

@@ -9,7 +9,7 @@ use std::{
     sync::Arc,
 };
 
-use tollgate_limit::{KeyHash, Limit, Nanos, SpaceSaving};
+use tollgate_limit::{KeyHash, Nanos, SpaceSaving};
 
 use super::key_name::KeyName;
 use crate::telemetry::traffic::{DAY, RETENTION};
@@ -66,7 +66,9 @@ struct Entry {
 /// A refused key, as its first sampled check in a slice showed it.
 #[derive(Clone, Debug)]
 pub(super) struct Description {
-    pub(super) limit: Arc<Limit>,
+    pub(super) policy: Box<str>,
+    /// Only the name, because the limit would keep each replaced file of networks in memory.
+    pub(super) limit: Box<str>,
     pub(super) name: Arc<KeyName>,
     /// The key attributes of the check's other limits, as far as all later refusals had them too.
     pub(super) seen_with: Vec<(String, String)>,
@@ -191,12 +193,9 @@ impl Entry {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
-    use tollgate_limit::{Fallback, HashKey, KeyHash, Limit, Nanos};
+    use tollgate_limit::{KeyHash, Nanos};
 
     use super::{Description, KeyName, LAST_DAY, LAST_HOUR, Refusals};
-    use crate::node::tests::cluster::limit;
 
     fn seconds(seconds: u64) -> Nanos {
         Nanos::from_millis(seconds * 1_000)
@@ -204,9 +203,9 @@ mod tests {
 
     fn refuse(refusals: &mut Refusals, second: u64, key: u64) {
         refusals.add(seconds(second), KeyHash::from_halves(key, 0), 1, || {
-            let spec = limit("user", 1, Fallback::Deny);
             Description {
-                limit: Arc::new(Limit::new("default", spec, &HashKey::new([1; 16])).unwrap()),
+                policy: "default".into(),
+                limit: "user".into(),
                 name: KeyName {
                     text: key.to_string(),
                     ..KeyName::default()
