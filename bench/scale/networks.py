@@ -15,8 +15,8 @@ from pathlib import Path
 from harness import large_policies, servers
 
 MAX_NETWORKS = 500_000
-# The allocator returns freed memory to the system some seconds later.
-SETTLE_SECONDS = 15
+# The report of the busiest keys holds their limits for 20 s, and the allocator its pages for 4 s.
+SETTLE_SECONDS = 30
 
 
 def limits(count: int) -> str:
@@ -44,10 +44,13 @@ def status(node: servers.Node, path: str, headers: dict[str, str], body: str | N
         connection.close()
 
 
+def check(node: servers.Node, address: str) -> int:
+    body = json.dumps({"attributes": {"ip": address}})
+    return status(node, "/v1/check", {"content-type": "application/json"}, body)
+
+
 def wait_until_listed(node: servers.Node, listed: str) -> None:
-    body = json.dumps({"attributes": {"ip": listed.partition("\n")[0]}})
-    headers = {"content-type": "application/json"}
-    servers.wait_until(lambda: status(node, "/v1/check", headers, body) == 429)
+    servers.wait_until(lambda: check(node, listed.partition("\n")[0]) == 429)
 
 
 def memory(binary: str, networks: int, conditions: int, refreshes: int) -> tuple[float, float]:
@@ -62,7 +65,9 @@ def memory(binary: str, networks: int, conditions: int, refreshes: int) -> tuple
                 listed = large_policies.addresses(networks, seed)
                 replace(node.folder / "list.txt", listed)
                 wait_until_listed(node, listed)
-            time.sleep(SETTLE_SECONDS)
+            for _ in range(SETTLE_SECONDS):
+                check(node, "192.0.2.1")
+                time.sleep(1)
             return mebibytes(pid, "VmRSS"), mebibytes(pid, "VmHWM")
 
 

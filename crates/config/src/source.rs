@@ -3,6 +3,7 @@
 //! A file may have at most [`MAX_FILE_BYTES`].
 
 use std::{
+    borrow::Cow,
     fs::{self, File},
     io::Read as _,
     ops::Range,
@@ -149,7 +150,7 @@ pub fn check_no_pipe(file: &Path) -> Result<(), ConfigError> {
 
 /// Reads a text file of bounded length.
 pub(super) fn read_text(file: &Path) -> Result<String, ConfigError> {
-    String::from_utf8(read_bytes(file, MAX_FILE_BYTES)?).map_err(|_invalid| {
+    String::from_utf8(read_bytes(file, 0, MAX_FILE_BYTES)?).map_err(|_invalid| {
         ConfigError::Unreadable {
             file: file.to_owned(),
             reason: "stream did not contain valid UTF-8".to_owned(),
@@ -159,22 +160,32 @@ pub(super) fn read_text(file: &Path) -> Result<String, ConfigError> {
 
 /// Reads a file whose meaningful part is ASCII. It may be UTF-16, as from PowerShell. Invalid bytes become U+FFFD.
 pub(super) fn read_lossy(file: &Path) -> Result<String, ConfigError> {
-    Ok(decode_lossy(&read_bytes(file, MAX_FILE_BYTES)?))
+    Ok(decode_lossy(&read_bytes(file, 0, MAX_FILE_BYTES)?).into_owned())
 }
 
 /// The text that [`read_lossy`] returns for these bytes.
-pub(super) fn decode_lossy(bytes: &[u8]) -> String {
+pub(super) fn decode_lossy(bytes: &[u8]) -> Cow<'_, str> {
+    let text = encoding_rs::UTF_8.decode(bytes).0;
     // A file made with `cat` can have a byte order mark before each part.
-    encoding_rs::UTF_8.decode(bytes).0.replace('\u{feff}', "")
+    match text.contains('\u{feff}') {
+        true => text.replace('\u{feff}', "").into(),
+        false => text,
+    }
 }
 
-pub(super) fn read_bytes(file: &Path, max_bytes: u64) -> Result<Vec<u8>, ConfigError> {
+/// `expected` is the probable length, which spares a large file the copies of a growing buffer.
+pub(super) fn read_bytes(
+    file: &Path,
+    expected: u64,
+    max_bytes: u64,
+) -> Result<Vec<u8>, ConfigError> {
     let unreadable = |error: std::io::Error| ConfigError::Unreadable {
         file: file.to_owned(),
         reason: error.to_string(),
     };
     // Watched files are read twice a second, and most then take a single call.
-    let mut bytes = Vec::with_capacity(4096);
+    let mut bytes =
+        Vec::with_capacity(usize::try_from(expected.min(max_bytes)).unwrap_or(0) + 4096);
     let open = File::open(file).map_err(unreadable)?;
     let read = open.take(max_bytes + 1).read_to_end(&mut bytes);
     if u64::try_from(read.map_err(unreadable)?).unwrap_or(u64::MAX) > max_bytes {

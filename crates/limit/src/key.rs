@@ -212,7 +212,7 @@ impl KeyHasher {
     pub(crate) fn displayed_part(&mut self, part: &dyn fmt::Display) {
         let mut length: usize = 0;
         stream(part, &mut |piece| {
-            length = length.saturating_add(piece.len())
+            length = length.saturating_add(piece.len());
         });
         let length = u32::try_from(length).unwrap_or(u32::MAX);
         self.0.write(&length.to_le_bytes());

@@ -203,10 +203,12 @@ impl NetworkFile {
     /// `room` is what other files have left of [`MAX_TOTAL_BYTES`].
     fn read(path: &Path, room: usize) -> Result<Arc<Self>, ConfigError> {
         // Reading a pipe or a terminal would block all reloads.
-        if fs::metadata(path).is_ok_and(|found| !found.is_file()) {
+        let metadata = fs::metadata(path).ok();
+        if metadata.as_ref().is_some_and(|found| !found.is_file()) {
             return Err(unreadable(path, "it is not a regular file"));
         }
-        match read_bytes(path, MAX_FILE_BYTES) {
+        let length = metadata.map_or(0, |found| found.len());
+        match read_bytes(path, length, MAX_FILE_BYTES) {
             Err(ConfigError::TooLong { max_bytes, .. }) => Err(unreadable(
                 path,
                 format!("file is larger than {max_bytes} bytes; {SPLIT}"),
@@ -225,7 +227,6 @@ impl NetworkFile {
             bytes: content.len(),
             parsed: LazyLock::new(Box::new(move || {
                 let text = decode_lossy(&content);
-                drop(content);
                 Ok(Parsed {
                     list: Arc::new(NetworkList::new(network_list::parse(&text)?)),
                     truncated_network: network_list::truncated_network(&text),

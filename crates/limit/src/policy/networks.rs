@@ -42,7 +42,7 @@ impl NetworkList {
         networks.sort_unstable();
         networks.dedup();
         Self {
-            lookup: Networks::new(networks.iter().copied()),
+            lookup: Networks::of_sorted(&networks),
             networks: networks.into(),
             aggregated: OnceLock::new(),
         }
@@ -109,7 +109,13 @@ pub(super) struct Networks {
 
 impl Networks {
     pub(super) fn new(networks: impl Iterator<Item = IpNet>) -> Self {
-        let (v4, v6) = networks.partition(|network| network.addr().is_ipv4());
+        let mut networks = Vec::from_iter(networks);
+        networks.sort_unstable();
+        Self::of_sorted(&networks)
+    }
+
+    fn of_sorted(networks: &[IpNet]) -> Self {
+        let (v4, v6) = networks.split_at(networks.partition_point(|one| one.addr().is_ipv4()));
         Self {
             v4: Ranges::new(v4),
             v6: Ranges::new(v6),
@@ -122,64 +128,61 @@ impl Networks {
         } else {
             &self.v6
         };
-        ranges.find(bits(address)).is_some()
+        ranges.find(address).is_some()
     }
 }
 
 /// The ranges of one address family. An address is in bucket `(address - base) >> shift`.
 #[derive(Debug)]
 struct Ranges {
-    ranges: Vec<Range>,
+    ranges: Box<[IpNet]>,
     /// For each bucket, the number of ranges that start before it.
-    index: Vec<usize>,
+    index: Box<[u32]>,
     base: u128,
     shift: u32,
 }
 
-#[derive(Clone, Copy, Debug)]
-struct Range {
-    first: u128,
-    last: u128,
-}
-
 impl Ranges {
-    fn new(mut networks: Vec<IpNet>) -> Self {
+    fn new(sorted: &[IpNet]) -> Self {
         // CIDR networks nest or are disjoint, and the enclosing one sorts first.
-        networks.sort_unstable();
-        networks.dedup_by(|later, earlier| earlier.contains(&*later));
-        let range = |network: &IpNet| Range {
-            first: bits(network.network()),
-            last: bits(network.broadcast()),
-        };
-        let ranges: Vec<_> = networks.iter().map(range).collect();
-        let base = ranges.first().map_or(0, |range| range.first);
-        let span = ranges.last().map_or(0, |it| it.last.saturating_sub(base));
+        let mut ranges = sorted.to_vec();
+        ranges.dedup_by(|later, earlier| earlier.contains(&*later));
+        let base = ranges.first().map_or(0, |range| bits(range.network()));
+        let end = ranges.last().map_or(0, |range| bits(range.broadcast()));
+        let span = end.saturating_sub(base);
         // Choose the width of a bucket so that there are about as many buckets as ranges.
         let shift = span
             .max(1)
             .ilog2()
             .saturating_sub(ranges.len().max(1).ilog2());
-        let bucket = |range: &Range| range.first.saturating_sub(base).unbounded_shr(shift);
+        let bucket = |range: &IpNet| {
+            bits(range.network())
+                .saturating_sub(base)
+                .unbounded_shr(shift)
+        };
         let buckets = 0..=span.unbounded_shr(shift).saturating_add(1);
         let index = buckets.map(|at| ranges.partition_point(|range| bucket(range) < at));
         Self {
-            index: index.collect(),
-            ranges,
+            index: index
+                .map(|count| u32::try_from(count).unwrap_or(u32::MAX))
+                .collect(),
+            ranges: ranges.into(),
             base,
             shift,
         }
     }
 
-    fn find(&self, address: u128) -> Option<&Range> {
-        let bucket = address.checked_sub(self.base)?.unbounded_shr(self.shift);
-        let &[from, to] = self
-            .index
-            .get(usize::try_from(bucket).ok()?..)?
-            .first_chunk()?;
+    fn find(&self, address: IpAddr) -> Option<&IpNet> {
+        let bucket = bits(address)
+            .checked_sub(self.base)?
+            .unbounded_shr(self.shift);
+        let bounds = self.index.get(usize::try_from(bucket).ok()?..)?;
+        let [from, to] = bounds.first_chunk()?.map(usize::try_from);
         // The last range that starts before the bucket may reach into it.
-        let candidates = self.ranges.get(from.saturating_sub(1)..to)?;
-        let range = candidates.get(candidates.partition_point(|range| range.last < address))?;
-        (range.first <= address).then_some(range)
+        let candidates = self.ranges.get(from.ok()?.saturating_sub(1)..to.ok()?)?;
+        let started = candidates.partition_point(|range| bits(range.network()) <= bits(address));
+        let range = candidates.get(started.checked_sub(1)?)?;
+        range.contains(&address).then_some(range)
     }
 }
 
