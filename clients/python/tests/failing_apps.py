@@ -213,6 +213,7 @@ def outer_asgi_middleware(app):
 def fastapi_app():
     from fastapi import Depends, FastAPI, Request, Response
     from fastapi.responses import FileResponse, StreamingResponse
+    from starlette.background import BackgroundTask
     from starlette.middleware.base import BaseHTTPMiddleware
 
     from tollgate_ratelimit.fastapi import RateLimit, ReportMiddleware
@@ -223,6 +224,8 @@ def fastapi_app():
     app.get("/file")(lambda: FileResponse(__file__))
     app.get("/stream")(lambda: StreamingResponse(async_stream()))
     app.get("/broken-stream")(lambda: StreamingResponse(async_stream(b"a")))
+    app.get("/inner-stream")(lambda: StreamingResponse(async_stream()))
+    app.get("/failed-task")(lambda: Response(background=BackgroundTask(fail)))
 
     @app.get("/outer-timeout")
     async def outer_timeout(request: Request):
@@ -263,7 +266,7 @@ def fastapi_app():
     def inner_middleware(app):
         """What `@app.middleware("http")` adds. It would change the other failures, so they skip it."""
         timed = BaseHTTPMiddleware(app, time_out)
-        return lambda scope, *rest: (timed if scope["path"] == "/inner-timeout" else app)(scope, *rest)
+        return lambda scope, *rest: (timed if "/inner-" in scope["path"] else app)(scope, *rest)
 
     app.add_middleware(inner_middleware)
     if KIND == "fastapi":

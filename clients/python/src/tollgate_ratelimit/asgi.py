@@ -97,6 +97,9 @@ async def _run_and_report(
 ) -> None:
     """Runs an application. The start of its response empties `unreported`."""
     before_body: list[tuple[RequestChecker, Decision | None]] = []
+    # Starlette's `@app.middleware` ends a failed stream normally, and only then raises its error.
+    empty_streams: list[tuple[RequestChecker, Decision | None]] = []
+    head: Message = {}
 
     def forfeit_refunds() -> None:
         for checker, decision in unreported + before_body:
@@ -109,12 +112,17 @@ async def _run_and_report(
         return message
 
     async def report_and_send(message: Message) -> None:
+        nonlocal head
         while unreported and (status := message.get("status") or _HANDSHAKE_STATUSES.get(message["type"])):
             checker, decision = unreported.pop()
             before_body.append((checker, decision))
             await checker.report_async(decision, status)
-        is_empty_chunk = message.get("more_body") and message.get("body") == b""
-        if message["type"] != "http.response.start" and not is_empty_chunk:
+        is_empty = message.get("body") == b""
+        if message["type"] == "http.response.start":
+            head = message
+        elif not (is_empty and message.get("more_body")):
+            if is_empty and before_body and _is_stream(head):
+                empty_streams.extend(before_body)
             before_body.clear()
         try:
             await send(message)
@@ -126,7 +134,7 @@ async def _run_and_report(
         await app(scope, receive_and_watch, report_and_send)
     except Exception:
         # The server or an outer middleware responds with 500, or aborts an empty stream.
-        for checker, decision in unreported + before_body:
+        for checker, decision in unreported + before_body + empty_streams:
             await checker.refund_async(decision, 500)
         raise
     except asyncio.CancelledError:
@@ -138,6 +146,11 @@ async def _run_and_report(
                 with suppress(asyncio.CancelledError):
                     await checker.refund_async(decision, *TIMEOUT_STATUSES)
         raise
+
+
+def _is_stream(head: Message) -> bool:
+    names = (name.lower() for name, _ in head.get("headers", ()))
+    return head.get("status") not in (204, 304) and b"content-length" not in names
 
 
 async def _is_connected(receive: Receive) -> bool:
