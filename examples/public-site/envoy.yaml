@@ -14,6 +14,7 @@ early_header_mutation_extensions:
 access_log:
   - name: envoy.access_loggers.file
     # Skip Envoy's own request for an error page, or each failure would count twice.
+    # Also exempt that page from checks, as docs/reference/proxy-recipes.md shows.
     filter:
       extension_filter:
         name: envoy.access_loggers.extension_filters.cel

@@ -1,6 +1,6 @@
 //! Gives each recipe a page of its own for 401 and 404, in the proxy's usual way.
 
-use super::recipe::{ENVOY_CHECK, Recipe, Setup};
+use super::recipe::{ENVOY_CHECK, Recipe, Setup, code_block};
 
 /// Every such page contains this text. The service echoes it as the path.
 pub(super) const PAGE: &str = "page.html";
@@ -60,6 +60,9 @@ pub(super) fn with_error_page(recipe: Recipe, setup: Setup) -> Setup {
             .insert_before("outer-proxy:", TRAEFIK)
             .replace("tollgate@file]", "tollgate@file, page@file]"),
         Recipe::Haproxy => setup.insert_before("server service", HAPROXY),
-        Recipe::Envoy => setup.insert_before(ENVOY_CHECK, ENVOY),
+        Recipe::Envoy => setup.insert_before(ENVOY_CHECK, ENVOY).insert_before(
+            "- match: { prefix: / }\n                          route: { cluster: service }",
+            &code_block("Merging the recipe for Envoy", 0),
+        ),
     }
 }
