@@ -3,11 +3,12 @@
 import asyncio
 import os
 import secrets
-from collections.abc import Awaitable, Callable, MutableMapping
+from collections.abc import MutableMapping
 from dataclasses import dataclass
 from typing import Annotated, Any
 
 from fastapi import Body, Depends, FastAPI, HTTPException, Request, Response
+from starlette.types import ASGIApp, Receive, Scope, Send
 from tollgate_ratelimit import AsyncClient
 from tollgate_ratelimit.asgi import TollgateMiddleware
 
@@ -47,17 +48,20 @@ client = AsyncClient(urls, token=os.environ.get("TOLLGATE_TOKEN"))
 
 TIMEOUT_SECONDS = 25  # Keep this below your proxy's timeout, whose 504 is billed.
 
+
+def time_out(inner: ASGIApp) -> ASGIApp:
+    async def serve(scope: Scope, receive: Receive, send: Send) -> None:
+        seconds = TIMEOUT_SECONDS if scope["type"] == "http" else None
+        try:
+            await asyncio.wait_for(inner(scope, receive, send), seconds)
+        except asyncio.TimeoutError:
+            await Response(status_code=504)(scope, receive, send)
+
+    return serve
+
+
 app = FastAPI()
-
-
-@app.middleware("http")
-async def time_out(request: Request, call_next: Callable[[Request], Awaitable[Response]]) -> Response:
-    try:
-        return await asyncio.wait_for(call_next(request), TIMEOUT_SECONDS)
-    except asyncio.TimeoutError:
-        return Response(status_code=504)
-
-
+app.add_middleware(time_out)
 # Added last, it runs first, and so sees the timeout's status and refunds the call.
 app.add_middleware(TollgateMiddleware, client=client, policy="api", attributes=identify)
 
@@ -71,14 +75,14 @@ async def health() -> str:
 @app.get("/usage", dependencies=[Depends(require_account)])
 async def usage(request: Request) -> dict[str, int]:
     """For the customer's dashboard. The quota covers only /v1, so this works once it is spent."""
-    account = request.state.account
-    attributes = {"customer": account.customer, "plan": account.plan, "path": "/v1/items"}
-    # A refusal by `rate` could hide the quota, and a cost of 0 avoids that.
-    decision = await client.check(attributes, policy="api", cost=0, peek=True)
-    for limit in decision.limits:
-        if limit["name"] == "monthly" and not limit["degraded"]:
-            return {"used": limit["used"], "limit": limit["limit"]}
-    raise HTTPException(503, "Usage is unavailable")
+    # `dashboard` leaves out `rate`, whose refusal could hide the quota.
+    attributes = {**await identify(request.scope), "path": "/v1/items", "dashboard": "true"}
+    decision = await client.check(attributes, policy="api", peek=True)
+    quotas = [limit for limit in decision.limits if not limit["shadow"]]
+    if not quotas or any(limit["degraded"] for limit in quotas):
+        raise HTTPException(503, "Usage is unavailable")
+    tightest = min(quotas, key=lambda limit: limit["remaining"])
+    return {"used": tightest["used"], "limit": tightest["limit"]}
 
 
 @app.get("/v1/items", dependencies=[Depends(require_account)])

@@ -1,6 +1,7 @@
 """Prices the output of `tollgate usage --by period --json`, which it reads from standard input.
 
-If any unit has no price, it prints no invoice and exits with 1.
+If any unit has no price, it prints no invoice and exits with 1. So it does if the report has
+warnings, unless you pass --accept-warnings.
 """
 
 import csv
@@ -75,7 +76,11 @@ def text_cell(name: str) -> str:
 def main() -> None:
     totals: defaultdict[tuple[str, str], Counter[str]] = defaultdict(Counter)
     try:
-        for row in json.load(sys.stdin.buffer, parse_float=Decimal)["rows"]:
+        report = json.load(sys.stdin.buffer, parse_float=Decimal)
+        if report["warnings"] and sys.argv[1:] != ["--accept-warnings"]:
+            warnings = "\n".join(report["warnings"])
+            raise ValueError(f"to bill despite these, pass --accept-warnings:\n{warnings}")
+        for row in report["rows"]:
             if units := units_by_plan(row):
                 totals[row["attributes"]["customer"], row["period"]] += units
     except (json.JSONDecodeError, UnicodeError, KeyError, TypeError) as error:

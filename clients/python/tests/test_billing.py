@@ -11,7 +11,7 @@ import sys
 from contextlib import contextmanager
 
 import pytest
-from cluster import PACKAGE, PATIENCE, binary, free_port, is_listening, process, send, wait_until
+from cluster import PACKAGE, PATIENCE, binary, dev_cluster, free_port, is_listening, process, send, wait_until
 
 from tollgate_ratelimit import Client
 
@@ -85,7 +85,8 @@ class Business:
     def invoice(self, report="tollgate usage --strict --by period --json events/*/* > report"):
         """Each row without its period."""
         self.run(report)
-        lines = self.run(f"python invoice.py < {report.split()[-1]}").splitlines()
+        flag = "" if "--strict" in report else "--accept-warnings"
+        lines = self.run(f"python invoice.py {flag} < {report.split()[-1]}").splitlines()
         return sorted([customer, *figures] for customer, _, *figures in csv.reader(lines[1:]))
 
     def invoice_error(self):
@@ -213,6 +214,30 @@ def test_names_stay_text_as_in_the_commands_csv(business):
     assert cells == {row["customer"] for row in csv.DictReader(report)}
 
 
+def test_the_dashboard_has_the_tightest_quota_even_at_the_rate_limit(tmp_path):
+    policies = (ROOT / "examples/paid-api/policies.toml").read_text() + block("customers", "Offer a trial")
+    (tmp_path / "policies.toml").write_text(policies.replace("limit = 500", "limit = 50"))
+    # The limits of some customers have different owners.
+    customers = [(f"c{number}", plan) for number in range(6) for plan in ["free", "trial"]]
+    accounts = {f"{name}-{plan}": (f"{name}-{plan}", plan, "") for name, plan in customers}
+    script = f"""
+import app
+from fastapi.testclient import TestClient
+app.ACCOUNTS.update({{key: app.Account(*fields) for key, fields in {accounts}.items()}})
+with TestClient(app.app) as client:
+    for key in {list(accounts)}:
+        for _ in range(20):
+            usage = client.get("/usage", headers={{"x-api-key": key}}).json()
+        print(usage)
+"""
+    source = (ROOT / "examples/paid-api/app.py").read_text()
+    (tmp_path / "app.py").write_text(source.replace("AsyncClient(urls,", f"AsyncClient(urls, timeout={PATIENCE},"))
+    with dev_cluster(tmp_path / "policies.toml", deadline_ms=4000) as cluster:
+        environment = {**os.environ, "TOLLGATE_URLS": f"http://127.0.0.1:{cluster.ports[0]}"}
+        output = subprocess.check_output([sys.executable, "-c", script], cwd=tmp_path, env=environment, text=True)
+    assert output.splitlines() == [str({"used": 0, "limit": limit}) for limit in [100, 50] * 6]
+
+
 def test_a_dispute_gets_one_customers_days(business):
     for time in [NOVEMBER, DECEMBER]:
         with business.running(time):
@@ -222,17 +247,28 @@ def test_a_dispute_gets_one_customers_days(business):
     assert [(row[0], row[-1]) for row in rows] == [("2026-11-30", "pro=50"), ("2026-12-01", "pro=50")]
 
 
-def test_an_erasure_leaves_the_other_bills_complete(business):
+def test_a_report_with_warnings_stops_the_invoice_unless_they_are_accepted(business):
+    for time in [NOVEMBER, DECEMBER]:
+        with business.running(time):
+            business.reports(1, "globex", "pro")
+    events = business.folder / "events/n1/events.jsonl"
+    events.write_text("".join(events.read_text().splitlines(keepends=True)[1:]))
+    assert "pass --accept-warnings:\n" in business.invoice_error()
+    assert business.invoice("tollgate usage --by period --json events/*/* > report")
+
+
+@pytest.mark.parametrize("name", ["globex", "bob+api@example.com"])
+def test_an_erasure_leaves_the_other_bills_complete(business, name):
     with business.running():
-        business.reports(52, "globex", "pro")
+        business.reports(52, name, "pro")
         business.reports(41, "globex-east", "pro")
-        business.run("tollgate overrides set --limit api/monthly --value 9 customer=globex")
+        business.run(f"tollgate overrides set --limit api/monthly --value 9 customer={name}")
     events = business.folder / "events/n1/events.jsonl"
     lines = events.read_bytes().splitlines(keepends=True)
     events.with_suffix(".jsonl.1.gz").write_bytes(gzip.compress(b"".join(lines[:4])))
     events.write_bytes(b"".join(lines[4:]))
-    business.run(block("billing", "Erase a customer"))
-    assert not re.search("globex(?!-east)", business.run("gzip -dcf events/*/*"))
+    business.run(block("billing", "Erase a customer").replace("globex", name))
+    assert not re.search("globex(?!-east)|bob", business.run("gzip -dcf events/*/*"))
     expected = [["erased-1", "1300", "300", "6.00"], ["globex-east", "1025", "25", "0.50"]]
     assert business.invoice() == expected
 
@@ -243,7 +279,7 @@ def test_an_invoice_skips_rows_without_billable_units_and_rejects_other_input(bu
         return {"period": "p", "policy": "api", "limit": limit, "attributes": attributes, **sums}
 
     def write(*rows):
-        (business.folder / "report").write_text(json.dumps({"rows": rows}))
+        (business.folder / "report").write_text(json.dumps({"rows": rows, "warnings": []}))
 
     acme = {"customer": "acme"}
     lost = row("monthly", {}, pro=-25)
