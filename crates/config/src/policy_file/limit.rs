@@ -24,8 +24,8 @@ use crate::{
 /// The attribute whose values are grouped by network.
 const ADDRESS: &str = "ip";
 const TIERS_BY_ROUTE: &str = "one limit can give each of 1,024 routes its own number: list them in \
-    match.route and in limit = { by = \"route\", values = { ... }, default = 60 }, and add \"route\" \
-    to key";
+    match.route, the most specific first, and in limit = { by = \"route\", values = { ... }, \
+    default = 60 }, and add \"route\" to key";
 
 /// Compiles one limit and adds it to `policies`. `earlier` holds the previous limits of its policy.
 pub(super) fn add_limit(

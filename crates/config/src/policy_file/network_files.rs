@@ -77,12 +77,8 @@ impl NetworkFiles {
 
     /// The name of each valid file, and its networks as a plain list.
     pub fn texts(&self) -> impl Iterator<Item = (&str, String)> {
-        self.0.keys().filter_map(|name| {
-            let list = self.list(name)?;
-            let networks = list.networks();
-            let lines = fmt::from_fn(|f| networks.iter().try_for_each(|one| writeln!(f, "{one}")));
-            Some((name.as_str(), lines.to_string()))
-        })
+        let names = self.0.keys();
+        names.filter_map(|name| Some((name.as_str(), self.parsed(name)?.to_string())))
     }
 
     /// The network of a file's last line, if that looks cut off.
@@ -197,6 +193,22 @@ type Parser = dyn FnOnce() -> Result<Parsed, String> + Send + UnwindSafe;
 struct Parsed {
     list: Arc<NetworkList>,
     truncated_network: Option<IpNet>,
+}
+
+/// A plain list that gives the same networks and the same warning.
+impl fmt::Display for Parsed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for network in self.list.networks() {
+            match network.prefix_len() == network.max_prefix_len() {
+                true => writeln!(f, "{}", network.addr())?,
+                false => writeln!(f, "{network}")?,
+            }
+        }
+        match self.truncated_network {
+            Some(network) => writeln!(f, "{}/{}", network.broadcast(), network.prefix_len()),
+            None => Ok(()),
+        }
+    }
 }
 
 impl NetworkFile {

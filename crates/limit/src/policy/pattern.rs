@@ -1,6 +1,6 @@
 //! Matches attribute values against wildcard patterns, such as `/api/*` or `*bot*`.
 
-use aho_corasick::AhoCorasick;
+use aho_corasick::{AhoCorasick, AhoCorasickKind};
 
 /// Fewer `*name*` patterns are as quick to try in turn.
 const MIN_INDEXED_NAMES: usize = 4;
@@ -17,9 +17,12 @@ pub(super) struct Patterns {
 impl Patterns {
     pub(super) fn new(mut patterns: Vec<Pattern>) -> Self {
         let names = Vec::from_iter(patterns.iter().filter_map(Pattern::name));
+        // The default for up to 100 names is a DFA, which takes twenty times the memory.
+        let mut builder = AhoCorasick::builder();
+        builder.kind(Some(AhoCorasickKind::ContiguousNFA));
         let names = match names.len() {
             ..MIN_INDEXED_NAMES => None,
-            MIN_INDEXED_NAMES.. => AhoCorasick::new(names).ok(),
+            MIN_INDEXED_NAMES.. => builder.build(names).ok(),
         };
         if names.is_some() {
             patterns.retain(|pattern| pattern.name().is_none());

@@ -130,6 +130,17 @@ fn a_file_is_stored_once_for_all_policy_files_and_reloads() {
     }
 }
 
+#[test]
+fn the_saved_form_of_a_file_keeps_its_networks_and_its_warning() {
+    let first = load(&limit_on("one"), &format!("{ONE}198.51.100.0/2")).unwrap();
+    let (_, saved) = first.settings.networks.texts().next().unwrap();
+    assert!(saved.contains("\n192.0.2.7\n"), "{saved}");
+    let second = load(&limit_on("one"), &saved).unwrap();
+    assert_eq!(first.policies.fingerprint(), second.policies.fingerprint());
+    let warning = second.settings.warnings()[0].to_string();
+    assert!(warning.contains("matches all of 192.0.0.0/2"), "{warning}");
+}
+
 fn addresses(count: u32, line: impl Fn(Ipv4Addr) -> String) -> String {
     String::from_iter((0..count).map(|number| line(Ipv4Addr::from(0x2000_0000 + 2 * number))))
 }
