@@ -54,7 +54,7 @@ def time_out(inner: ASGIApp) -> ASGIApp:
         seconds = TIMEOUT_SECONDS if scope["type"] == "http" else None
         try:
             await asyncio.wait_for(inner(scope, receive, send), seconds)
-        except asyncio.TimeoutError:
+        except asyncio.TimeoutError:  # noqa: UP041 - Python 3.10 needs this name.
             await Response(status_code=504)(scope, receive, send)
 
     return serve
