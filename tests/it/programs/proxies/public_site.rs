@@ -32,11 +32,12 @@ pub(super) fn bans_only_abusers(recipe: Recipe) {
 pub(super) fn bans_only_abusers_with_an_error_page(recipe: Recipe) {
     let site = Site::start(recipe, |setup| with_error_page(recipe, setup));
     let client = site.proxy.client(2);
+    let admissions = r#"tollgate_http_requests_total{call="forward_auth",status="200"}"#;
+    let before = site.dev.node(0).metric(admissions);
     let missing = client.expect(404, "PROPFIND /a", &["Wanted-Status: 404"]);
     assert!(missing.body.contains(PAGE), "{missing:?}");
     // The proxy's own request for the page is not checked.
-    let checks = r#"tollgate_http_requests_total{call="forward_auth",status="200"}"#;
-    assert_eq!(site.dev.node(0).metric(checks), 1);
+    assert_eq!(site.dev.node(0).metric(admissions), before + 1);
     send_cast(recipe, &site);
 }
 
