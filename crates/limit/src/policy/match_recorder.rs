@@ -126,7 +126,7 @@ impl Limit {
     /// Records that a check of a metered limit got the default tier.
     pub(super) fn record_unlisted_tier(&self, attribute: &str, attributes: &Attributes<'_>) {
         let recorder = &self.tally().matches;
-        // Nobody lists every route, address or key.
+        // Tiers by route, address or key list only the exceptions.
         let lists_only_exceptions = || {
             [ROUTE, "path", "method"].contains(&attribute)
                 || self.attribute_rules().is_address(attribute)
