@@ -46,7 +46,9 @@ async def require_account(request: Request) -> None:
 urls = os.environ.get("TOLLGATE_URLS", "http://127.0.0.1:7600").split(",")
 client = AsyncClient(urls, token=os.environ.get("TOLLGATE_TOKEN"))
 
-TIMEOUT_SECONDS = 25  # Keep this below your proxy's timeout, whose 504 is billed.
+# Keep this below your proxy's timeout, whose 504 is billed.
+# It also ends a stream or a background task that runs for longer.
+TIMEOUT_SECONDS = 25
 
 
 def time_out(inner: ASGIApp) -> ASGIApp:
