@@ -2,8 +2,9 @@
 """Compares what a node costs with an earlier binary: under light load, with idle keys or connections, and saturated.
 Also compares the time to detect a crash.
 
-Both binaries run at the same time, on the same CPUs and with the same number of workers. Build both with the profile, or
-both without. All rows take about eight minutes. Requires Linux, and wrk for the saturated rows.
+Both binaries run at the same time, on the same CPUs and with the same number of workers. To compare
+two releases, build both with the profile, or both without. All rows take about eight minutes.
+Requires Linux, and wrk for the saturated rows.
 """
 
 import argparse
