@@ -9,7 +9,7 @@
 version: "3.8"
 
 x-once: &once
-  image: tollgate:0.10.0
+  image: tollgate:0.11.0
   user: "65532:65532"
   read_only: true
   cap_drop: [ALL]
@@ -22,7 +22,7 @@ x-once: &once
 x-token: &token {TOLLGATE_TOKEN_FILE: /etc/tollgate/token}
 
 x-node: &node
-  image: tollgate:0.10.0
+  image: tollgate:0.11.0
   command: [node, --config=/etc/tollgate/sidecar.toml]
   read_only: true
   cap_drop: [ALL]
@@ -34,7 +34,7 @@ x-node: &node
     client: {condition: service_completed_successfully}
 
 x-service: &service
-  image: tollgate-demo:0.10.0
+  image: tollgate-demo:0.11.0
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]

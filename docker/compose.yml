@@ -7,7 +7,7 @@
 version: "3.8"
 
 x-keygen: &keygen
-  image: tollgate:0.10.0
+  image: tollgate:0.11.0
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
@@ -19,7 +19,7 @@ x-keygen: &keygen
 x-token: &token {TOLLGATE_TOKEN_FILE: /etc/tollgate/token}
 
 x-node: &node
-  image: tollgate:0.10.0
+  image: tollgate:0.11.0
   command: [node, --config=/etc/tollgate/node.toml]
   read_only: true
   cap_drop: [ALL]

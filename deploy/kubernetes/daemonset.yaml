@@ -8,7 +8,7 @@ metadata:
   labels:
     app.kubernetes.io/name: tollgate
     app.kubernetes.io/instance: tollgate
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
 spec:
   podSelector:
     matchLabels:
@@ -59,7 +59,7 @@ metadata:
   labels:
     app.kubernetes.io/name: tollgate
     app.kubernetes.io/instance: tollgate
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
 data:
   cluster.toml: |
     # Must be identical on all nodes. Stop every node before changing it.
@@ -92,7 +92,7 @@ metadata:
   labels:
     app.kubernetes.io/name: tollgate
     app.kubernetes.io/instance: tollgate
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
 data:
   policies.toml: |
     [[limit]]
@@ -110,7 +110,7 @@ metadata:
   labels:
     app.kubernetes.io/name: tollgate
     app.kubernetes.io/instance: tollgate
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
 spec:
   clusterIP: None
   # Nodes must discover each other before they can become ready.
@@ -131,7 +131,7 @@ metadata:
   labels:
     app.kubernetes.io/name: tollgate
     app.kubernetes.io/instance: tollgate
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
 spec:
   selector:
     tollgate/cluster: prod
@@ -150,7 +150,7 @@ metadata:
   labels:
     app.kubernetes.io/name: tollgate
     app.kubernetes.io/instance: tollgate
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
 spec:
   selector:
     matchLabels:
@@ -167,7 +167,7 @@ spec:
       labels:
         app.kubernetes.io/name: tollgate
         app.kubernetes.io/instance: tollgate
-        app.kubernetes.io/version: "0.10.0"
+        app.kubernetes.io/version: "0.11.0"
         tollgate/cluster: prod
       annotations:
         kubectl.kubernetes.io/default-container: tollgate
@@ -180,7 +180,7 @@ spec:
       initContainers:
         # Issues the node's certificate. No other container mounts the CA key.
         - name: tollgate-certificate
-          image: tollgate:0.10.0
+          image: tollgate:0.11.0
           imagePullPolicy: IfNotPresent
           args:
             - certs
@@ -221,7 +221,7 @@ spec:
               mountPath: /run/tollgate
       containers:
         - name: tollgate
-          image: tollgate:0.10.0
+          image: tollgate:0.11.0
           imagePullPolicy: IfNotPresent
           args: [node, --config=/etc/tollgate/node/node.toml]
           env:

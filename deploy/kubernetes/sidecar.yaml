@@ -8,7 +8,7 @@ metadata:
   labels:
     app.kubernetes.io/name: tollgate
     app.kubernetes.io/instance: tollgate
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
 spec:
   podSelector:
     matchLabels:
@@ -52,7 +52,7 @@ metadata:
   labels:
     app.kubernetes.io/name: tollgate
     app.kubernetes.io/instance: tollgate
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
 spec:
   maxUnavailable: 1
   # An unready pod must not block a drain.
@@ -69,7 +69,7 @@ metadata:
   labels:
     app.kubernetes.io/name: tollgate
     app.kubernetes.io/instance: tollgate
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
 data:
   cluster.toml: |
     # Must be identical on all nodes. Stop every node before changing it.
@@ -127,7 +127,7 @@ metadata:
   labels:
     app.kubernetes.io/name: tollgate
     app.kubernetes.io/instance: tollgate
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
 data:
   policies.toml: |
     [[limit]]
@@ -145,7 +145,7 @@ metadata:
   labels:
     app.kubernetes.io/name: tollgate
     app.kubernetes.io/instance: tollgate
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
 spec:
   clusterIP: None
   # Nodes must discover each other before they can become ready.
@@ -185,7 +185,7 @@ spec:
       initContainers:
         # Issues the node's certificate. No other container mounts the CA key.
         - name: tollgate-certificate
-          image: tollgate:0.10.0
+          image: tollgate:0.11.0
           imagePullPolicy: IfNotPresent
           args:
             - certs
@@ -227,7 +227,7 @@ spec:
         # A native sidecar starts before the service and stops after it.
         - restartPolicy: Always
           name: tollgate
-          image: tollgate:0.10.0
+          image: tollgate:0.11.0
           imagePullPolicy: IfNotPresent
           args: [node, --config=/etc/tollgate/node/node.toml]
           env:
