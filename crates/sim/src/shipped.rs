@@ -12,6 +12,7 @@ mod plan;
 mod record;
 mod restarts;
 mod scheduler;
+mod storm;
 
 use std::time::Duration;
 
@@ -30,7 +31,7 @@ pub use self::{
     plan::Profile,
 };
 use crate::{
-    Simulation,
+    MAX_VIRTUAL_TIME, Simulation,
     checker::{Evidence, check_with, worst_with},
     history::{End, Fault, History, MemberChange, Terms},
     load::{Answered, Load, LoadSpec},
@@ -52,8 +53,8 @@ const CONVERGENCE_POLL: Duration = Duration::from_millis(50);
 const LIVENESS_LOAD: Duration = Duration::from_secs(2);
 /// The most virtual time that a run may take.
 const RUN_TIMEOUT: Duration = Duration::from_secs(180);
-/// The same for [`Profile::Rollouts`]. It is less than the shortest window of the lasting limits.
-const ROLLOUTS_TIMEOUT: Duration = Duration::from_secs(3_000);
+/// The same for the profiles with many faults. It is less than the shortest window of the lasting limits.
+const LONG_RUN_TIMEOUT: Duration = Duration::from_secs(3_000);
 /// How long replicas may be incomplete after a fault: failure detection, grace period and replication.
 const RECOVERY: Nanos = Nanos::from_millis(8_000);
 /// The longest delay on a link that the history does not record as cut.
@@ -83,13 +84,16 @@ pub fn run_profile(seed: u64, profile: Profile) -> Report {
     let name = name.get_name();
     let command = format!("cargo run -p tollgate-sim --release -- --seed {seed} --profile {name}");
     if profile == Profile::FullRestart {
-        return run_scenario(seed, command, restarts::scenario);
+        return run_scenario(seed, command, MAX_VIRTUAL_TIME, restarts::scenario);
     }
     if profile == Profile::Scheduler {
-        return run_scenario(seed, command, scheduler::scenario);
+        return run_scenario(seed, command, MAX_VIRTUAL_TIME, scheduler::scenario);
+    }
+    if profile == Profile::Storm {
+        return run_scenario(seed, command, LONG_RUN_TIMEOUT, storm::scenario);
     }
     let (patience, specs) = match profile == Profile::Rollouts {
-        true => (ROLLOUTS_TIMEOUT, load::lasting_specs()),
+        true => (LONG_RUN_TIMEOUT, load::lasting_specs()),
         false => (RUN_TIMEOUT, load::specs()),
     };
     let run = Simulation::run_for(seed, patience, async |simulation| {
@@ -130,10 +134,11 @@ pub fn run_profile(seed: u64, profile: Profile) -> Report {
 fn run_scenario(
     seed: u64,
     command: String,
+    patience: Duration,
     scenario: impl AsyncFnOnce(&Simulation, Report) -> Result<Report, RigError>,
 ) -> Report {
     let blank = Report::failed((seed, command), Vec::new());
-    let finished = Simulation::run(seed, async |simulation| {
+    let finished = Simulation::run_for(seed, patience, async |simulation| {
         scenario(simulation, blank.clone()).await
     });
     let failed = |error: String| Report {

@@ -150,6 +150,8 @@ pub enum Profile {
     Scheduler,
     /// Sixty rolling restarts within one window, with partitions in between. No seed has it by default.
     Rollouts,
+    /// Fifty faults on keys with large usage, with full isolation and stale disks. No seed has it by default.
+    Storm,
 }
 
 impl Profile {
@@ -179,7 +181,9 @@ impl Plan {
             random.random_range(millis(from)..=millis(last))
         };
         let begins = match profile {
-            Profile::Calm | Profile::FullRestart | Profile::Scheduler => Vec::new(),
+            Profile::Calm | Profile::FullRestart | Profile::Scheduler | Profile::Storm => {
+                Vec::new()
+            }
             Profile::Rollouts => return Self::rollouts(seed),
             Profile::Planned => vec![millis(FAULTS_FROM), millis(FAULTS_FROM) + PLANNED_GAP_MS],
             Profile::Crash => vec![at(FAULTS_FROM)],
@@ -250,6 +254,7 @@ fn draw_kind(random: &mut StdRng, profile: Profile, nodes: u8) -> StepKind {
         | Profile::FullRestart
         | Profile::Scheduler
         | Profile::Rollouts
+        | Profile::Storm
         | Profile::Mixed => random.random_range(0..14),
         Profile::Network => random.random_range(0..9),
         Profile::LongPartition => random.random_range(4..8),

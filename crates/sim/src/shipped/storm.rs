@@ -1,0 +1,277 @@
+//! The `storm` profile: fifty faults in a row, on keys that have already used most of their limit.
+//!
+//! No limit is reached and nothing expires. A [`Customer`] keeps the ledger of one key, which no response may exceed
+//! (P16). The opening usage must survive too, because the faults never destroy every copy.
+
+mod customer;
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use parking_lot::Mutex;
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
+use tokio::{task::JoinSet, time::sleep};
+use tollgate_limit::{AlgorithmSpec, LimitNumber, LimitSpec, Nanos};
+use tollgate_node::Timeouts;
+
+use self::customer::{Customer, Habit, LIMIT};
+use super::{FORM_TIMEOUT, settle};
+use crate::{
+    LinkConditions, Report, Simulation,
+    rig::{Launch, Rig, RigError, Seat, Settings, ask},
+};
+
+const FAULTS: usize = 50;
+const WINDOW: Nanos = Nanos::from_millis(300 * 86_400_000);
+/// Every change has reached its replicas and their disks after this long.
+const SAVED_AFTER: Duration = Duration::from_secs(5);
+/// A settled cluster has compacted its counters, and dropped the tombstones that it no longer needs, after this long.
+const COMPACTED_AFTER: Duration = Duration::from_secs(50);
+
+/// What the customers know of the faults, so that their ledgers excuse no more than those can have lost.
+#[derive(Clone, Copy, Debug, Default)]
+struct Weather {
+    /// The cluster is settled, and stays so for [`SAVED_AFTER`] after this becomes false.
+    is_calm: bool,
+    crashes: u64,
+    is_over: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Fault {
+    /// Every node loses all others.
+    Blackout,
+    /// A node is cut off this many times in a row.
+    Flaps(u8),
+    Partition,
+    HeavyLoss,
+    Stall,
+    Crash,
+    CrashOfAll,
+    /// Like `Crash`, but the node returns with an earlier copy of its disk.
+    StaleDisk,
+    /// Like `CrashOfAll`, and one node returns with an earlier copy of its disk.
+    StaleDiskOfAll,
+}
+
+impl Fault {
+    fn draw(random: &mut StdRng) -> Self {
+        match random.random_range(0..12) {
+            0..=2 => Self::Blackout,
+            3 => Self::Flaps(random.random_range(1..=4)),
+            4 => Self::Partition,
+            5 => Self::HeavyLoss,
+            6 => Self::Stall,
+            7 | 8 => Self::Crash,
+            9 => Self::CrashOfAll,
+            10 => Self::StaleDisk,
+            _ => Self::StaleDiskOfAll,
+        }
+    }
+
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Blackout => "isolation of all",
+            Self::Flaps(_) => "flapping node",
+            Self::Partition => "partition",
+            Self::HeavyLoss => "heavy loss",
+            Self::Stall => "suspension",
+            Self::Crash => "crash",
+            Self::CrashOfAll => "crash of all",
+            Self::StaleDisk => "crash with a stale disk",
+            Self::StaleDiskOfAll => "crash of all, with one stale disk",
+        }
+    }
+}
+
+struct Storm {
+    rig: Rig,
+    seats: Vec<Seat>,
+    random: StdRng,
+    weather: Arc<Mutex<Weather>>,
+    /// The disks at an earlier time at which the cluster was calm.
+    backups: BTreeMap<Seat, Vec<Vec<u8>>>,
+}
+
+pub(super) async fn scenario(
+    simulation: &Simulation,
+    mut report: Report,
+) -> Result<Report, RigError> {
+    let mut storm = Storm::start(simulation).await?;
+    let mut opening = JoinSet::new();
+    for limit in &storm.rig.settings().limits {
+        for habit in Habit::ALL {
+            let random = StdRng::seed_from_u64(storm.random.random());
+            opening.spawn(Customer::open(&storm.rig, &limit.name, habit, random));
+        }
+    }
+    let customers = opening.join_all().await.into_iter();
+    let running: JoinSet<_> = customers
+        .map(|customer| customer.run(Arc::clone(&storm.weather)))
+        .collect();
+
+    storm.rest(SAVED_AFTER).await;
+    storm.back_up();
+    for _ in 0..FAULTS {
+        let fault = Fault::draw(&mut storm.random);
+        *report.faults.entry(fault.name()).or_default() += 1;
+        storm.inject(fault).await?;
+        storm.pause().await;
+    }
+    report.settled = storm.rest(COMPACTED_AFTER).await;
+    if report.settled.is_none() {
+        report.trouble.push("the cluster did not settle".to_owned());
+    }
+    storm.weather.lock().is_over = true;
+    for customer in running.join_all().await {
+        customer.audit(&mut report).await;
+    }
+    Ok(report)
+}
+
+/// One limit of each algorithm. The buckets drain far less than one unit in a run.
+fn limits() -> Vec<LimitSpec> {
+    let mut limits = ask::every_algorithm(LIMIT, WINDOW);
+    for spec in &mut limits {
+        if let AlgorithmSpec::TokenBucket { burst, .. } = &mut spec.algorithm {
+            *burst = Some(LIMIT);
+        }
+        if is_bucket(&spec.name) {
+            spec.limit = LimitNumber::One(1_000);
+        }
+    }
+    limits
+}
+
+fn is_bucket(limit: &str) -> bool {
+    matches!(limit, "token" | "leaky")
+}
+
+impl Storm {
+    async fn start(simulation: &Simulation) -> Result<Self, RigError> {
+        let mut random = StdRng::seed_from_u64(simulation.seed_of_part(0));
+        let settings = Settings {
+            limits: limits(),
+            timeouts: Timeouts::adaptive(),
+            spans: None,
+        };
+        let rig = Rig::new(simulation, settings)?;
+        rig.enable_persistence();
+        let nodes = *[2, 3, 3, 3, 5, 5, 7].choose(&mut random).unwrap_or(&3);
+        let storm = Self {
+            rig,
+            seats: (1..=nodes).map(Seat).collect(),
+            random,
+            weather: Arc::default(),
+            backups: BTreeMap::new(),
+        };
+        storm.boot(&storm.seats)?;
+        storm.rig.settle(FORM_TIMEOUT).await?;
+        Ok(storm)
+    }
+
+    fn boot(&self, seats: &[Seat]) -> Result<(), RigError> {
+        for seat in seats {
+            self.rig
+                .start_with(*seat, Launch::with_seeds(&self.seats))?;
+        }
+        Ok(())
+    }
+
+    /// Most faults follow each other before the cluster has recovered.
+    async fn pause(&mut self) {
+        if self.random.random_ratio(1, 12) {
+            if self.random.random() && self.rest(SAVED_AFTER).await.is_some() {
+                self.back_up();
+            }
+            self.rest(COMPACTED_AFTER).await;
+        } else {
+            self.wait(500..6_000).await;
+        }
+    }
+
+    /// Lets the cluster settle and then stay calm for `length`. Returns the time that it took to settle.
+    async fn rest(&self, length: Duration) -> Option<Duration> {
+        let settled = settle(&self.rig).await?;
+        sleep(SAVED_AFTER).await;
+        self.weather.lock().is_calm = true;
+        sleep(length).await;
+        self.weather.lock().is_calm = false;
+        sleep(SAVED_AFTER).await;
+        Some(settled)
+    }
+
+    fn back_up(&mut self) {
+        let contents = |seat: &Seat| (*seat, self.rig.disk(*seat).contents());
+        self.backups = self.seats.iter().map(contents).collect();
+    }
+
+    async fn wait(&mut self, millis: std::ops::Range<u64>) {
+        sleep(Duration::from_millis(self.random.random_range(millis))).await;
+    }
+
+    async fn inject(&mut self, fault: Fault) -> Result<(), RigError> {
+        let index = self.random.random_range(..self.seats.len());
+        let (one, all) = (self.seats[index], self.seats.clone());
+        match fault {
+            Fault::Blackout => self.cut(|_, _| true, 3_000..12_000).await,
+            Fault::Flaps(times) => {
+                for _ in 0..times {
+                    self.cut(|from, _| from == one, 1_000..8_000).await;
+                    self.wait(1_000..4_000).await;
+                }
+            }
+            Fault::Partition => {
+                let is_across = |from, to| from < one && one <= to;
+                self.cut(is_across, 3_000..15_000).await;
+            }
+            Fault::HeavyLoss => {
+                let loss = self.random.random_range(300..700);
+                let quiet = LinkConditions::default();
+                let network = self.rig.network().clone();
+                network.set_conditions(quiet.with_loss_per_mille(loss));
+                self.wait(5_000..25_000).await;
+                network.set_conditions(quiet);
+            }
+            Fault::Stall => {
+                self.rig.suspend(one);
+                self.wait(200..5_000).await;
+                self.rig.resume(one);
+            }
+            Fault::Crash => self.crash(&[one], None).await?,
+            Fault::CrashOfAll => self.crash(&all, None).await?,
+            Fault::StaleDisk => self.crash(&[one], Some(one)).await?,
+            Fault::StaleDiskOfAll => self.crash(&all, Some(one)).await?,
+        }
+        Ok(())
+    }
+
+    /// Cuts the link of each pair for which `is_cut` holds in either direction, for a while.
+    async fn cut(&mut self, is_cut: impl Fn(Seat, Seat) -> bool, millis: std::ops::Range<u64>) {
+        let network = self.rig.network().clone();
+        for from in &self.seats {
+            for to in self.seats.iter().filter(|to| is_cut(*from, **to)) {
+                network.block_both(from.address(), to.address());
+            }
+        }
+        self.wait(millis).await;
+        network.heal_all();
+    }
+
+    async fn crash(&mut self, seats: &[Seat], stale: Option<Seat>) -> Result<(), RigError> {
+        if stale.is_some() {
+            // Otherwise the disk that is replaced may have the only copy of a key.
+            self.rest(Duration::ZERO).await;
+        }
+        self.weather.lock().crashes += 1;
+        for seat in seats {
+            self.rig.crash(*seat);
+        }
+        if let Some(seat) = stale
+            && let Some(backup) = self.backups.get(&seat)
+        {
+            self.rig.disk(seat).restore(backup.clone());
+        }
+        self.wait(100..6_000).await;
+        self.boot(seats)
+    }
+}

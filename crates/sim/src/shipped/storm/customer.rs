@@ -1,0 +1,246 @@
+//! The calls for one key of the `storm` profile, and the ledger that bounds its counter.
+
+use std::{sync::Arc, time::Duration};
+
+use parking_lot::Mutex;
+use rand::{RngExt as _, rngs::StdRng, seq::IndexedRandom as _};
+use tokio::time::sleep;
+use tollgate_limit::{Action, CallKind, Cost, DecidedBy, Decision, Receipt};
+use tollgate_node::Node;
+
+use super::{Weather, is_bucket};
+use crate::{
+    Report,
+    rig::{Rig, Seat, ask},
+};
+
+pub(super) const LIMIT: u64 = 10_000;
+const OPENING_UNITS: u64 = 6_000;
+/// A permit is one unit, and every change of a key replicates all its permits.
+const OPENING_PERMITS: u64 = 600;
+/// A check that takes longer than two round trips of the quiet network has waited for a response in vain.
+const PROMPT: Duration = Duration::from_millis(10);
+/// The most responses that one check can lose: its owner's and its standby's.
+const MAX_LOST_RESPONSES: u64 = 2;
+
+/// What a customer does besides sending checks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Habit {
+    Nothing,
+    /// Gives back some of its charges, through any node.
+    Refunds,
+    /// Has its key reset while the cluster is calm, and uses its opening units again.
+    Resets,
+}
+
+impl Habit {
+    pub(super) const ALL: [Self; 3] = [Self::Nothing, Self::Refunds, Self::Resets];
+}
+
+pub(super) struct Customer {
+    rig: Rig,
+    limit: String,
+    value: String,
+    habit: Habit,
+    random: StdRng,
+    ledger: Ledger,
+    receipts: Vec<Receipt>,
+    checks: u64,
+    degraded: u64,
+    /// The first response that broke the ledger.
+    trouble: Option<String>,
+}
+
+/// The units since the key's last reset.
+#[derive(Clone, Copy, Debug, Default)]
+struct Ledger {
+    opening: u64,
+    /// Admitted since the opening, and not given back.
+    admitted: u64,
+    lost_responses: u64,
+    /// Refunds that were pending or failed, or that a crash followed before the cluster was calm again.
+    lost_refunds: u64,
+    /// The other refunds since the cluster was last calm.
+    unsaved_refunds: u64,
+    /// All refunds. Each can be applied twice, or lose its charge.
+    refunds: u64,
+}
+
+impl Ledger {
+    const fn most(&self) -> u64 {
+        self.opening + self.admitted + self.lost_responses + self.lost_refunds
+    }
+
+    const fn least(&self) -> u64 {
+        self.opening.saturating_sub(self.refunds)
+    }
+}
+
+impl Customer {
+    /// Charges the opening usage.
+    pub(super) fn open(
+        rig: &Rig,
+        limit: &str,
+        habit: Habit,
+        random: StdRng,
+    ) -> impl Future<Output = Self> + use<> {
+        let mut customer = Self {
+            rig: rig.clone(),
+            limit: limit.to_owned(),
+            value: format!("{habit:?}").to_lowercase(),
+            habit,
+            random,
+            ledger: Ledger::default(),
+            receipts: Vec::new(),
+            checks: 0,
+            degraded: 0,
+            trouble: None,
+        };
+        async move {
+            customer.charge_opening().await;
+            customer
+        }
+    }
+
+    /// Calls about twice a second until the storm is over.
+    pub(super) async fn run(mut self, weather: Arc<Mutex<Weather>>) -> Self {
+        let mut before = *weather.lock();
+        while !before.is_over {
+            sleep(Duration::from_millis(self.random.random_range(0..1_000))).await;
+            let now = *weather.lock();
+            if now.crashes > before.crashes {
+                self.ledger.lost_refunds += std::mem::take(&mut self.ledger.unsaved_refunds);
+            } else if now.is_calm {
+                self.ledger.unsaved_refunds = 0;
+            }
+            match self.habit {
+                Habit::Resets if now.is_calm && self.random.random_ratio(1, 60) => {
+                    self.reset().await;
+                }
+                Habit::Refunds if self.random.random_ratio(1, 4) => self.refund().await,
+                Habit::Nothing | Habit::Refunds | Habit::Resets => self.charge(1).await,
+            }
+            before = now;
+        }
+        self
+    }
+
+    /// Compares the final count with the ledger, and adds the results to `report`.
+    pub(super) async fn audit(mut self, report: &mut Report) {
+        match self.rig.read(Seat(1), &self.limit, &self.value).await {
+            Ok(verdict) if verdict.used < self.ledger.least() => self.fail("lost", verdict.used),
+            Ok(verdict) => self.compare(verdict.used),
+            Err(_) => self.fail("unreachable", 0),
+        }
+        report.checks += self.checks;
+        report.degraded += self.degraded;
+        report.trouble.extend(self.trouble);
+    }
+
+    fn is_permit(&self) -> bool {
+        self.limit == "permit"
+    }
+
+    fn any_entry(&mut self) -> Option<(Seat, Arc<Node>)> {
+        let seat = *self.rig.entries().choose(&mut self.random)?;
+        Some((seat, self.rig.node(seat)?))
+    }
+
+    async fn charge_opening(&mut self) {
+        let (calls, units) = match self.is_permit() {
+            true => (OPENING_PERMITS, 1),
+            false => (1, OPENING_UNITS),
+        };
+        for _ in 0..calls {
+            self.charge(units).await;
+        }
+        self.ledger.opening = std::mem::take(&mut self.ledger.admitted);
+        self.receipts.clear();
+    }
+
+    async fn charge(&mut self, units: u64) {
+        let Some((seat, node)) = self.any_entry() else {
+            return;
+        };
+        let asked = self.rig.network().now();
+        let Some(decision) = self.check(&node, units).await else {
+            return self.fail("invalid", 0);
+        };
+        let is_late = self.rig.network().now() > asked + PROMPT;
+        if !self.rig.is_live_node(seat, &node) {
+            self.ledger.lost_responses += MAX_LOST_RESPONSES * units;
+            return;
+        }
+        self.checks += 1;
+        for limit in &decision.limits {
+            self.ledger.admitted += limit.charged.units();
+            self.ledger.lost_responses += match (is_late, limit.decided_by) {
+                (true, DecidedBy::Fallback) => MAX_LOST_RESPONSES * units,
+                (true, _) => units,
+                (false, _) => 0,
+            };
+            self.degraded += u64::from(limit.degraded);
+            self.compare(limit.verdict.used);
+        }
+        match decision.is_allowed() {
+            true => self.receipts.push(ask::receipt(&node, &decision)),
+            false => self.fail("refused", 0),
+        }
+    }
+
+    async fn check(&self, node: &Arc<Node>, units: u64) -> Option<Decision> {
+        let call = match self.is_permit() {
+            true => CallKind::Acquire,
+            false => CallKind::Check,
+        };
+        let values = [(&*self.limit, &*self.value)];
+        let question = ask::question(call, &values, Cost::new(units).ok()?).ok()?;
+        Some(node.check(node.now(), &question).ok()?.decision().await)
+    }
+
+    async fn refund(&mut self) {
+        let (Some((seat, node)), Some(receipt)) = (self.any_entry(), self.receipts.pop()) else {
+            return;
+        };
+        let action = match self.is_permit() {
+            true => Action::Release,
+            false => Action::Refund,
+        };
+        let result = node.act(node.now(), receipt, action).await;
+        let is_applied = result.is_ok_and(|limits| limits.iter().all(|it| it.now.is_some()));
+        self.ledger.admitted -= 1;
+        self.ledger.refunds += 1;
+        match is_applied && self.rig.is_live_node(seat, &node) {
+            true => self.ledger.unsaved_refunds += 1,
+            false => self.ledger.lost_refunds += 1,
+        }
+    }
+
+    async fn reset(&mut self) {
+        let counter = self.rig.counter(&self.limit, &self.value);
+        let (Some((_, node)), Some((key, rule))) = (self.any_entry(), counter) else {
+            return;
+        };
+        match node.reset(key, rule).await {
+            Ok(()) => self.ledger = Ledger::default(),
+            Err(_) => return self.fail("not reset", 0),
+        }
+        self.charge_opening().await;
+    }
+
+    fn compare(&mut self, used: u64) {
+        // A bucket keeps the fraction of a unit that may have drained before a refund, and a reading rounds it up.
+        let rounding = u64::from(is_bucket(&self.limit));
+        if used > self.ledger.most() + rounding {
+            self.fail("too high", used);
+        }
+    }
+
+    fn fail(&mut self, problem: &str, used: u64) {
+        let (limit, value, at) = (&self.limit, &self.value, self.rig.network().now());
+        let ledger = self.ledger;
+        self.trouble.get_or_insert_with(|| {
+            format!("{limit}/{value} at {at:?}: {problem}, with {used} for {ledger:?}")
+        });
+    }
+}
