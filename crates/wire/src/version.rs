@@ -18,11 +18,11 @@ pub const CLIENT: Protocol = Protocol {
 /// [`MemberStatus`](crate::peer::MemberStatus), [interim responses](crate::peer::put_pending), the
 /// [operator state](crate::peer::StateMessage), [traffic reports](crate::peer::Inspection) and
 /// [exclusive slots](crate::replica::put_exclusive). Version 4 adds tenants and pauses. Version 5 adds the limit of
-/// each key, and packed receipts. Version 6 adds slot tokens.
+/// each key, and packed receipts. Version 6 adds slot tokens. Since version 7, a sum of series supersedes its parts.
 pub const PEER: Protocol = Protocol {
     name: "tollgate-peer",
     oldest: 1,
-    newest: 6,
+    newest: 7,
 };
 
 /// A protocol and the range of its versions that this build supports.
