@@ -5,15 +5,19 @@
 //! version with each change. Every store keeps the highest version of each series, so reordered and repeated deliveries
 //! give the same state. If A's series holds 4 and B's holds 5, checks are decided on their *total*, 9.
 //!
-//! To bound the number of series, a store may compact two old ones: it replaces them with their sum.
+//! To bound the number of series, a store may *fold* some: it replaces them with their sum. [`span`] explains why no
+//! unit then counts twice.
 //!
 //! Nodes share no clock, so times in a series are on its writer's monotonic clock. The sender attaches that clock's
 //! reading. If a series sent at 100 s arrives when the local clock reads 530 s, its *clock offset* is 430 s, and its
 //! charge at 97 s is dated 527 s. This ignores the time in transit, so counts expire late by the delivery delay, and
 //! never early.
 
+pub(crate) mod span;
+
 use smallvec::SmallVec;
 
+use self::span::supersedes;
 use crate::{key::KeyHash, rule::Algorithm, units::Nanos};
 
 /// The id that tells a counter's series apart. One node at a time writes under it.
@@ -54,7 +58,7 @@ pub enum CounterKind {
 /// usage that the owner last reported. It stores that usage as a series of this writer, and never sends it.
 pub(crate) const BASELINE_WRITER: u64 = u64::MAX;
 
-/// The highest version. It marks a series that can never change, such as the result of a compaction.
+/// The highest version. It marks a series that can never change.
 pub(crate) const FINAL_VERSION: u64 = (1 << 48) - 1;
 
 /// The counts of a series as `u64` words, in its algorithm's layout. Up to twelve need no allocation.
@@ -73,7 +77,7 @@ pub enum Body {
         /// The counts, in the layout of the counter's algorithm.
         words: SeriesWords,
     },
-    /// A tombstone: the series is deleted up to this version, by a reset or by a compaction.
+    /// A tombstone: the series is deleted up to this version, as by a reset.
     Void,
 }
 
@@ -99,7 +103,7 @@ pub struct Series {
 pub enum MergeOutcome {
     /// The series was new, or newer than the stored one.
     Taken,
-    /// The store already had this version or a later one.
+    /// The store already had this version, a later one, or a sum that supersedes the series.
     Known,
     /// The store is the series' writer and ignored it.
     Own,
@@ -178,7 +182,9 @@ pub(crate) fn last_update<'a>(
 /// The series that a counter has from other nodes, as one of them changes from `old` to `new`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SeriesUpdate<'a> {
-    /// The series that do not change.
+    /// The id of the series that changes.
+    pub(crate) writer: u64,
+    /// The other series. If `writer` is a sum, the update removes those that it supersedes.
     pub(crate) others: &'a [SeriesRef<'a>],
     /// `None` if the series is being added.
     pub(crate) old: Option<SeriesRef<'a>>,
@@ -192,7 +198,12 @@ impl<'a> SeriesUpdate<'a> {
     }
 
     pub(crate) fn after(self) -> impl Iterator<Item = SeriesRef<'a>> + Clone {
-        self.others.iter().copied().chain(self.new)
+        self.unchanged().chain(self.new)
+    }
+
+    pub(crate) fn unchanged(self) -> impl Iterator<Item = SeriesRef<'a>> + Clone {
+        let others = self.others.iter().copied();
+        others.filter(move |other| !supersedes(self.writer, other.writer))
     }
 }
 
@@ -227,19 +238,18 @@ pub(crate) struct OwnedBucketWriters {
 }
 
 impl OwnedBucketWriters {
-    /// For an `update` of the series of `writer`. `deleted_before` are the writers that have a tombstone so far.
+    /// `deleted_before` are the writers that have a tombstone so far.
     pub(crate) fn new(
         local: u64,
         mut deleted_before: SmallVec<[u64; 2]>,
-        writer: u64,
         update: SeriesUpdate<'_>,
     ) -> Self {
         // A reset may have left a tombstone under this node's id. The node's current charges came after that reset.
         deleted_before.retain(|it| *it != local);
         let mut deleted = deleted_before.clone();
-        deleted.retain(|it| *it != writer);
+        deleted.retain(|it| *it != update.writer);
         if update.new.is_none() {
-            deleted.push(writer);
+            deleted.push(update.writer);
         }
         Self {
             local,

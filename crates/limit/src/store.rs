@@ -152,7 +152,7 @@ pub struct StoreStats {
     pub voids: u64,
     /// Counters that are *due* for replication, and wait in an outbox. One counter may be queued twice.
     pub due: u64,
-    /// Compactions: how often two series of a counter were *folded* into one, to save memory.
+    /// Compactions: how often several series of a counter were *folded* into one, to save memory.
     pub folded: u64,
     /// Received series (not checks) that were refused, as malformed or because their counter had too many series.
     pub refused: u64,

@@ -37,7 +37,7 @@ use crate::{
     rule::{Algorithm, FixedWindow, Rule, SlidingWindow},
     series::{
         Body, BucketWriters, CounterKind, FINAL_VERSION, Series, SeriesRef, SeriesUpdate,
-        SeriesWords, last_update,
+        SeriesWords,
     },
     units::{Cost, Nanos, Window},
 };
@@ -93,11 +93,13 @@ pub(crate) fn local_series(
         Family::Sliding(params) => sliding_window::merge::local_series(params, total, foreign),
         Family::Fixed(_) => fixed_window::merge::local_series(total.words, foreign.iter().copied()),
         Family::Log(kind) => log::merge::local_series(kind, total, clock.now, foreign),
-        Family::Bucket(_) => bucket::merge::local_series(total, clock.now, foreign, writers),
+        Family::Bucket(window) => {
+            bucket::merge::local_series(window, total, clock.now, foreign, writers)
+        }
     }
 }
 
-/// Updates a total when one writer's series changes from `old` to `new`. `others` are the remaining foreign series.
+/// Updates a total when one writer's series changes.
 ///
 /// A bucket's series also carries a drain rate and a capacity, and the total adopts those of the series charged last.
 /// Returns whether that changed them, in which case the caller must record the new capacity.
@@ -105,12 +107,10 @@ pub(crate) fn update_total(
     rule: &Rule,
     total: CounterMut<'_>,
     clock: ClockReading,
-    others: &[SeriesRef<'_>],
-    (old, new): (Option<SeriesRef<'_>>, Option<SeriesRef<'_>>),
+    update: SeriesUpdate<'_>,
     writers: BucketWriters<'_>,
 ) -> bool {
     let now = clock.now;
-    let update = SeriesUpdate { others, old, new };
     match family(&rule.algorithm) {
         Family::Sliding(params) => sliding_window::merge::update_total(params, total, now, update),
         Family::Fixed(_) => fixed_window::merge::update_total(total, now, update),
@@ -122,27 +122,30 @@ pub(crate) fn update_total(
     false
 }
 
-/// Merges two series into one, to bound their number. Returns the local time of its last charge, and its words.
-pub(crate) fn compact(
+/// Adds up `parts` in one series of `writers.local`. Returns the local time of its last charge, and its words.
+///
+/// `others` are the counter's remaining series. Only a bucket needs them, because its series holds the whole level.
+pub(crate) fn fold(
     rule: &Rule,
     clock: ClockReading,
-    both: [SeriesRef<'_>; 2],
+    parts: &[SeriesRef<'_>],
+    others: &[SeriesRef<'_>],
     writers: BucketWriters<'_>,
 ) -> (Nanos, SeriesWords) {
-    if let Family::Bucket(window) = family(&rule.algorithm) {
-        let updated_at = last_update(both.into_iter(), clock.now).unwrap_or(clock.now);
-        let words = bucket::merge::writer_change::compact(window, updated_at, both, writers);
-        return (updated_at, words);
-    }
+    let others = match family(&rule.algorithm) {
+        Family::Bucket(_) => others,
+        Family::Sliding(_) | Family::Fixed(_) | Family::Log(_) => &[],
+    };
+    let all = [parts, others].concat();
     let mut updated_at = Nanos::ZERO;
     let mut sum = CounterMut {
         recorded_capacity: rule.recorded_capacity(),
         updated_at: &mut updated_at,
-        words: &mut vec![0; words_needed(rule, None, &both)],
+        words: &mut vec![0; words_needed(rule, None, &all)],
     };
-    build_total(rule, sum.reborrow(), clock, &both, writers.deleted);
-    // With no foreign series to subtract, this only encodes the sum as a series.
-    let words = local_series(rule, sum.view(), clock, &[], writers);
+    build_total(rule, sum.reborrow(), clock, &all, writers.deleted);
+    inherit_charges(rule, sum.words, clock.now, None, parts.iter().copied());
+    let words = local_series(rule, sum.view(), clock, others, writers);
     (updated_at, words)
 }
 
@@ -168,8 +171,7 @@ pub(crate) fn charged_units(rule: &Rule, series: SeriesRef<'_>) -> u64 {
 /// Makes a bucket's total, `words`, list the charges of the `inherited` series as this node's own. Does nothing for
 /// other algorithms.
 ///
-/// When a key moves to this node, this node replaces the series of the earlier owners with a single series. It may
-/// reuse the writer id of one of the `inherited` series. That series is then also passed as `continued`, so that
+/// If this node reuses the writer id of an inherited series, that series is also passed as `continued`, so that
 /// receivers see its charges grow and do not take them all for new.
 pub(crate) fn inherit_charges<'a>(
     rule: &Rule,
@@ -184,17 +186,22 @@ pub(crate) fn inherit_charges<'a>(
 }
 
 /// Takes the refunds that have met no charge from the oldest counts of a total whose earlier holders have stopped.
-/// They remain if two nodes have each taken a refund from the same slice or entry.
-pub(crate) fn apply_unmatched_refunds(rule: &Rule, mut total: CounterMut<'_>, clock: ClockReading) {
+/// They remain if two nodes have each taken a refund from the same slice or entry. Returns their units.
+pub(crate) fn apply_unmatched_refunds(
+    rule: &Rule,
+    mut total: CounterMut<'_>,
+    clock: ClockReading,
+) -> u64 {
     let units = match family(&rule.algorithm) {
         Family::Sliding(params) => {
             sliding_window::take_unmatched_refunds(params, total.reborrow(), clock.now)
         }
         Family::Log(EntryKind::Charges(_)) => log::take_unmatched_refunds(total.words),
-        Family::Log(EntryKind::Permits(_)) | Family::Fixed(_) | Family::Bucket(_) => return,
+        Family::Log(EntryKind::Permits(_)) | Family::Fixed(_) | Family::Bucket(_) => return 0,
     };
     let cost = Cost::new(units).unwrap_or(Cost::ZERO);
     refund_without_position(rule, total, clock, (cost, Nanos::ZERO));
+    units
 }
 
 /// Gives a series the highest version, so that no later delivery replaces it. A node does so when it hands its counts

@@ -209,6 +209,7 @@ fn replace_baseline(
         && (old.is_some() || new.is_some())
     {
         let update = SeriesUpdate {
+            writer: BASELINE_WRITER,
             others: &[],
             old,
             new,

@@ -162,8 +162,7 @@ pub(super) fn write(
             recorded_capacity: rule.capacity(),
             updated_at: now,
             body_len: WORDS,
-            // This is set if the store stands in for the key's owner. It tells the other stores whose ban this is.
-            explicit_writer: shard.failover_writer(key),
+            explicit_writer: shard.new_writer(now, id),
         };
         insert::empty_total(shard, now, new);
     }

@@ -14,10 +14,7 @@ use std::sync::Arc;
 use super::{
     Store,
     cell::{self, Role, foreign},
-    replication::{
-        merge_series::merge_series,
-        merge_series::{Incoming, Payload},
-    },
+    replication::merge_series::{Incoming, merge_series},
     shard::{Shard, insert, room},
     shard_of,
     slot_mask::SlotMask,
@@ -90,7 +87,7 @@ impl Store {
 fn insert_if_new(shard: &mut Shard, now: Nanos, series: &Series, may_reserve: bool) -> bool {
     let key = series.key;
     if !shard.slots.is_fully_closed(key)
-        || shard.writer_ids.is_local(key, series.writer.number())
+        || shard.writer_ids.of_slot(key) == series.writer.number()
         || shard.table.any_handle_of_key(key).is_some()
     {
         return false;
@@ -99,7 +96,7 @@ fn insert_if_new(shard: &mut Shard, now: Nanos, series: &Series, may_reserve: bo
         id,
         rule,
         header,
-        payload: Payload::Counts(counts),
+        words: Some(counts),
     }) = Incoming::validate(now, series)
     else {
         return false;

@@ -14,8 +14,8 @@
 //! # Layouts
 //!
 //! Some cells need one more value than the header has words for. This is the *extra field*. Every foreign series has
-//! one, for the offset of its writer's clock. A total has one if it must store a writer id, because it is not sent
-//! under this store's usual id. That gives three layouts. The window and the capacity are those of the counter's rule.
+//! one, for the offset of its writer's clock. Most totals have one, for their writer id. That gives three layouts. The
+//! window and the capacity are those of the counter's rule.
 //!
 //! | Layout | Words 0, 1 | 2 | 3 | 4 | 5 | 6 | 7 | From 8 |
 //! | --- | --- | --- | --- | --- | --- | --- | --- | --- |
@@ -84,8 +84,6 @@ const EXPLICIT_WRITER_FLAG: u64 = 0x80;
 const INCLUDES_FOREIGN_FLAG: u64 = 0x8000;
 /// A foreign series holds this store's own former counts, which became read-only when the key moved away.
 const RETIRED_FLAG: u64 = 0x80;
-/// A tombstone is normally kept for only 30 s, instead of for as long as the deleted counts could matter.
-const BRIEF_FLAG: u64 = 0x80;
 /// A foreign series or a tombstone must still be sent. A total counts its unsent units instead.
 const UNSENT_FLAG: u64 = 0x8000;
 
@@ -225,7 +223,6 @@ pub(super) fn body_mut(cell: &mut [u64]) -> &mut [u64] {
 #[inline]
 fn body_range(cell: &[u64]) -> Range<usize> {
     let meta = word(cell, META);
-    // A tombstone's `BRIEF_FLAG` passes this test too. That is harmless, because a tombstone ends with its header.
     let has_extra_field = meta & (FOREIGN_FLAG | EXPLICIT_WRITER_FLAG) != 0;
     let is_wide = has_extra_field && !is_packed(cell);
     let start = if is_wide {

@@ -1,13 +1,14 @@
 //! Decides in which cluster states the store reduces each counter to one series, and does so in the background.
 //!
 //! A counter gains a series with every store that charges it: each new holder, and a standby that steps in during a
-//! failover. Two operations remove the surplus:
+//! failover. Three operations remove the surplus:
 //!
 //! - A store *retires* a series: it stops writing it. If it charges the key again, it starts a new series.
-//! - The holder continues a counter: it takes over one stopped series as its writer, and adds the others to that one.
+//! - The holder *folds* the stopped series into one.
+//! - The holder *continues* a stopped series: it takes over as its writer.
 //!
-//! Continuing loses charges if the previous writer has in fact not stopped. A standby says when it has retired, but an
-//! earlier holder may have crashed or be cut off. So the holder continues counters only in exclusive slots, where the
+//! The last two lose charges if the previous writer has in fact not stopped. A standby says when it has retired, but an
+//! earlier holder may have crashed or be cut off. So the holder does them only in exclusive slots, where the
 //! handoff or the [`ClusterState`] shows that no other holder is left.
 //!
 //! [`apply_state`] decides which slots those are, and [`maintain_shard`] does the work.
@@ -16,12 +17,13 @@ use std::sync::atomic::Ordering;
 
 use super::{
     SHARD_COUNT, Store,
-    cell::Role,
-    replication::{continuation, retirement, tombstones},
+    cell::{CounterId, Role, total::Written},
+    replication::{continuation, fold, retirement},
     shard::{Shard, exclusive_slots::MemoryPressure, room},
     slot_mask::SlotMask,
+    write,
 };
-use crate::units::Nanos;
+use crate::{counter::merge, units::Nanos};
 
 /// A failover has ended, and the standby retires its series, once it has not charged the counter for this long.
 const FAILOVER_ENDS_AFTER: Nanos = Nanos::from_millis(5_000);
@@ -125,10 +127,8 @@ fn maintain_shard(shard: &mut Shard, now: Nanos, state: ClusterState) {
     continue_all(shard, now, room::pressure(shard));
 
     if matches!(state, ClusterState::Settled | ClusterState::Alone) {
-        // These two steps are safe only while every node is reachable. Each function says why.
         let idle_cutoff = now.saturating_sub(FAILOVER_ENDS_AFTER);
         retirement::retire_standby_series(shard, now, idle_cutoff);
-        tombstones::drop_expired_brief_tombstones(shard, now);
     }
     if shard.needs_trim {
         // Free the memory of the removed series.
@@ -150,7 +150,7 @@ pub(super) fn continue_to_free_memory(shard: &mut Shard, now: Nanos) -> bool {
     shard.bytes() < bytes_before
 }
 
-/// Continues each counter that has several series, in the slots where that is allowed.
+/// Compacts each counter that has several series, in the slots where that is allowed.
 fn continue_all(shard: &mut Shard, now: Nanos, pressure: MemoryPressure) {
     let mut slots = shard.slots.continuable(pressure);
     if let Some(summary) = shard.table.summary() {
@@ -161,10 +161,31 @@ fn continue_all(shard: &mut Shard, now: Nanos, pressure: MemoryPressure) {
         return;
     }
     for id in shard.table.counters_with(Role::Foreign, slots) {
-        if shard.table.series_count(id) >= 2
-            && let Some(rule) = shard.table.newest_rule(now, id)
-        {
-            continuation::continue_counter(shard, shard.clock(now), id, &rule);
+        if shard.table.series_count(id) >= 2 && continuation::is_worth_the_risk(shard, id) {
+            compact_counter(shard, now, id, pressure);
         }
     }
+}
+
+fn compact_counter(shard: &mut Shard, now: Nanos, id: CounterId, pressure: MemoryPressure) {
+    let at = shard.clock(now);
+    if fold::fold_stopped(shard, at, id, pressure) {
+        shard.slots.record_continuation(id.key);
+    }
+    let Some(rule) = shard.table.newest_rule(now, id) else {
+        return;
+    };
+    if shard.table.total(id).is_none() {
+        continuation::continue_if_allowed(shard, at, id, &rule);
+    }
+    write::update_total(
+        shard,
+        now,
+        id,
+        &rule,
+        |total, clock| match merge::apply_unmatched_refunds(&rule, total, clock) {
+            0 => Written::Nothing,
+            units => Written::Adjustment(units),
+        },
+    );
 }

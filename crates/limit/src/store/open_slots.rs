@@ -70,7 +70,9 @@ impl Store {
     /// Opens slots for the `_if_open` calls. All slots of a new store are open.
     pub fn open(&self, slots: &SlotSet) {
         for (number, mask) in SlotMask::per_shard(slots) {
-            self.lock(number).slots.open(mask);
+            let mut shard = self.lock(number);
+            shard.slots.open(mask);
+            shard.writer_ids.leave_tick();
         }
         self.openings.fetch_add(1, Ordering::Release);
     }

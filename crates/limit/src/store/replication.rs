@@ -20,17 +20,17 @@
 //! | | `conflict` | Handles a series that has this store's own writer id |
 //! | | `sum` | Adds up the received series, so that checks can be decided |
 //! | Saving memory | `retirement` | Stops writing a series |
-//! | | `continuation` | Takes over a series whose writer has stopped, and adds other stopped series to it |
-//! | | `series_cap` | Caps the number of series in a counter, even if their writers may still be running |
+//! | | `continuation` | Takes over a series whose writer has stopped |
+//! | | `fold` | Replaces several series with their sum, and caps their number |
 //! | Deleting | `tombstones` | Replaces a series with a marker that rejects its late copies |
 
 mod conflict;
 pub(super) mod continuation;
 pub(super) mod export;
+pub(super) mod fold;
 pub(super) mod merge_series;
 pub(super) mod outbox;
 pub(super) mod retirement;
-mod series_cap;
 pub(super) mod sum;
 pub(super) mod tombstones;
 pub(super) mod urgency;
@@ -131,6 +131,12 @@ impl Store {
     pub fn merge(&self, now: Nanos, series: &Series) -> MergeOutcome {
         let mut shard = self.lock_to_write(now, series.key);
         merge_series::merge_series(&mut shard, now, series, &self.conflicts)
+    }
+
+    /// Sets whether every member knows that a sum supersedes its parts. Until then, the store folds no series.
+    #[doc(hidden)]
+    pub fn set_peers_read_sums(&self, is_understood: bool) {
+        self.budget.set_peers_read_sums(is_understood);
     }
 
     /// The number of *conflicts* since the last call: another store took over a series that this one was still writing.

@@ -49,7 +49,12 @@ use super::{
     table::Table,
     used_receipts::{self, Fingerprints},
 };
-use crate::{counter::ClockReading, key::KeyHash, units::Nanos};
+use crate::{
+    counter::ClockReading,
+    key::KeyHash,
+    series::span::{Author, PlainId, Span, Tick},
+    units::Nanos,
+};
 
 /// The table's index cannot address the cells of a larger shard.
 const MAX_SHARD_BYTES: usize = 64 << 20;
@@ -85,7 +90,7 @@ pub(super) struct Shard {
     pub(super) last_refund_at: Nanos,
     /// When a refund last took the oldest counts, because it lacked the position of its charge.
     pub(super) last_unplaced_refund_at: Nanos,
-    /// How often the counts of two writer ids were merged under one. For statistics only.
+    /// How often series were folded. For statistics only.
     pub(super) compactions: u64,
     /// How often counts from another store were rejected. For statistics only.
     pub(super) refused_series: u64,
@@ -163,10 +168,40 @@ impl Shard {
 
     // Slots.
 
-    /// A store charges a key in a closed slot only when it stands in for the key's unreachable owner. It then uses this
-    /// separate writer id, which other stores can tell from an owner's. Returns `None` if the key's slot is open.
-    pub(super) fn failover_writer(&self, key: KeyHash) -> Option<u64> {
-        (!self.slots.is_open(key)).then(|| self.writer_ids.as_standby(key))
+    /// The id for a series that this store begins now, or `None` for the slot's id.
+    pub(super) fn new_writer(&mut self, now: Nanos, id: CounterId) -> Option<u64> {
+        if !id.identity.can_combine_series() && self.slots.is_open(id.key) {
+            return None;
+        }
+        let mut plain = self.plain_id(id.key);
+        plain.tick = Tick::at(self.unix_origin.saturating_add(now));
+        if self.slots.is_exclusive(id.key) && self.slots.is_open(id.key) {
+            plain.tick = self.writer_ids.shared_tick(plain.tick);
+        }
+        if self.table.foreign_count() > 0 || self.table.tombstone_count() > 0 {
+            // A clock that is behind must not put the series into the span of a sum.
+            while let Some(taken) = (self.table.superseding(id, plain.writer()))
+                .or_else(|| self.table.writer_cell(id, plain.writer()))
+                && let next = Span::of(cell::writer(taken)).last.next()
+                && next > plain.tick
+            {
+                plain.tick = next;
+            }
+        }
+        Some(plain.writer())
+    }
+
+    /// This store's id for a key, apart from its tick. A store charges a key in a closed slot only as a standby.
+    pub(super) fn plain_id(&self, key: KeyHash) -> PlainId {
+        PlainId {
+            author: match self.slots.is_open(key) {
+                true => Author::Holder,
+                false => Author::Standby,
+            },
+            tick: Tick::default(),
+            is_of_minority: self.cluster_state == ClusterState::CutOff,
+            salt: self.writer_ids.salt(key),
+        }
     }
 
     /// Stops deciding `slots`, and retires those that were open, because their next owner takes over the writer ids.

@@ -15,6 +15,7 @@ use super::{
     cell::{
         self, CounterId, Identity, Role,
         foreign::{self, OwnedSeries},
+        total,
     },
     hash_index::Index,
     slot_mask::SlotMask,
@@ -23,7 +24,7 @@ use super::{
 use crate::{
     key::{KeyHash, LimitId},
     rule::Rule,
-    series::SeriesRef,
+    series::{SeriesRef, span::supersedes},
     units::Nanos,
 };
 
@@ -266,6 +267,22 @@ impl Table {
     /// A writer's foreign series or tombstone.
     pub(super) fn writer_cell(&self, id: CounterId, writer: u64) -> Option<&[u64]> {
         self.cell(self.writer_handle(id, writer)?)
+    }
+
+    /// The total, series or tombstone of the counter whose id [`supersedes`] `writer`, and any other such id.
+    pub(super) fn superseding(&self, id: CounterId, mut writer: u64) -> Option<&[u64]> {
+        let mut found = None;
+        self.visit_counter(id, |handle, cell| {
+            let other = match cell::role(cell) {
+                Role::Total => total::explicit_writer(cell),
+                Role::Foreign | Role::Tombstone => Some(cell::writer(cell)),
+            };
+            if let Some(sum) = other.filter(|other| supersedes(*other, writer)) {
+                found = Some(handle);
+                writer = sum;
+            }
+        });
+        self.cell(found.filter(|_| id.identity.can_combine_series())?)
     }
 
     pub(super) fn foreign_series(&self, id: CounterId) -> SmallVec<[SeriesRef<'_>; INLINE_CELLS]> {

@@ -44,12 +44,22 @@ pub(super) fn store_of(writer: u64) -> Store {
 }
 
 pub(super) fn sized_store_of(writer: u64, max_bytes: u64) -> Store {
-    Store::new(&StoreConfig {
-        writer: writer << 32,
-        first_permit: writer << 32,
+    let config = StoreConfig {
         max_bytes,
         ..StoreConfig::default()
-    })
+    };
+    configured_store_of(writer, config)
+}
+
+/// A store in a cluster of this release.
+pub(super) fn configured_store_of(writer: u64, config: StoreConfig) -> Store {
+    let store = Store::new(&StoreConfig {
+        writer: writer << 32,
+        first_permit: writer << 32,
+        ..config
+    });
+    store.set_peers_read_sums(true);
+    store
 }
 
 pub(super) fn sliding_log(limit: u64, seconds: u64) -> Rule {

@@ -3,7 +3,7 @@
 use super::{
     cell::{
         self, CounterId,
-        tombstone::{Tombstone, TombstoneKind},
+        tombstone::Tombstone,
         total::{self, NewTotal, Written},
     },
     replication::urgency::Urgency,
@@ -40,8 +40,7 @@ pub(super) fn create_counter<'a>(
     let cell = if let Some(tombstone) = replaceable_tombstone(shard, id) {
         replace_tombstone(shard, now, new(Some(tombstone.writer)), &tombstone)
     } else {
-        // `None` selects the store's usual writer id. A store that stands in for the key's owner uses a separate id.
-        let writer = shard.failover_writer(id.key);
+        let writer = shard.new_writer(now, id);
         insert::empty_total(shard, now, new(writer))
     };
     if let Some(window) = later_window {
@@ -119,31 +118,23 @@ fn replace_tombstone<'a>(
 
 /// Finds a tombstone of the counter for [`replace_tombstone`].
 fn replaceable_tombstone(shard: &Shard, id: CounterId) -> Option<Tombstone> {
-    if shard.table.tombstone_count() == 0 {
+    if shard.table.tombstone_count() == 0 || !shard.slots.is_open(id.key) {
         return None;
     }
     // If two stores wrote under id 7 at once, they would overwrite each other's counts.
-    let earlier_owners_have_stopped = shard.slots.is_exclusive(id.key);
-    let decides_key_now = shard.slots.is_open(id.key);
-    if !(earlier_owners_have_stopped && decides_key_now) {
-        return None;
-    }
+    let has_no_other_writer =
+        |writer| shard.slots.is_exclusive(id.key) || shard.plain_id(id.key).is_like(writer);
     let mut chosen: Option<Tombstone> = None;
     shard.table.visit_counter(id, |_, cell| {
         // If there are several, taking the highest id makes the choice independent of the table's order.
         if let Some(tombstone) = Tombstone::read(cell)
-            && is_reusable(&tombstone)
+            && is_holder_series(tombstone.writer, tombstone.version)
+            && has_no_other_writer(tombstone.writer)
             && chosen.is_none_or(|chosen| tombstone.writer > chosen.writer)
+            && shard.table.superseding(id, tombstone.writer).is_none()
         {
             chosen = Some(tombstone);
         }
     });
     chosen
-}
-
-/// Whether the tombstone is of the kind that a reset leaves, and its id can be written again. The id must come from a
-/// holder, and its version must leave room for more writes.
-fn is_reusable(tombstone: &Tombstone) -> bool {
-    tombstone.kind == TombstoneKind::Lasting
-        && is_holder_series(tombstone.writer, tombstone.version)
 }

@@ -26,7 +26,11 @@
 use std::sync::Arc;
 
 use tollgate_limit::{ClusterState, Nanos};
-use tollgate_wire::{identity::Phase, limit_ids, replica::EXCLUSIVE_VERSION};
+use tollgate_wire::{
+    identity::Phase,
+    limit_ids,
+    replica::{EXCLUSIVE_VERSION, SUM_VERSION},
+};
 
 use super::Node;
 use crate::{absences::AbsentNodes, owner::LocalNode, view::View};
@@ -80,8 +84,10 @@ impl ClusterStateTracker {
             local.store.set_cluster_state(now, state);
         }
         // A node that is still joining has yet to meet the older members.
-        let is_understood = view.cluster_version() >= limit_ids::VERSION && view.own.is_some();
-        local.store.set_peers_read_packed_receipts(is_understood);
+        let all_speak = |version| view.cluster_version() >= version && view.own.is_some();
+        let store = &local.store;
+        store.set_peers_read_packed_receipts(all_speak(limit_ids::VERSION));
+        store.set_peers_read_sums(all_speak(SUM_VERSION));
         // A conflict is a series that two nodes did write at once, which causes a warning of lost counts.
         let conflicts = local.store.take_conflicts();
         node.statuses.absences.record_conflicts(now, conflicts);

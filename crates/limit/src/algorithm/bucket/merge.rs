@@ -34,7 +34,7 @@ use smallvec::SmallVec;
 use self::{
     encoding::{BucketState, MAX_OTHER_WRITERS, encode_other_writers},
     estimate::{Estimate, Estimates},
-    progress::WriterProgress,
+    progress::{VersionVector, WriterProgress},
 };
 use super::{
     charge_sum,
@@ -88,8 +88,9 @@ fn write_merged(
 
     // Histories cannot be merged. Copy that of the series that misses the fewest charges, and add the missed charges as
     // if they were made now. A history that was recorded under another limit is of no use.
-    let units_missed_by =
-        |it: SeriesRef<'_>| estimates.units_missing_from(Estimate::new(it, now).included());
+    let units_missed_by = |it: SeriesRef<'_>| {
+        estimates.units_missing_from(estimates.restate(&Estimate::new(it, now).included()))
+    };
     let all = series.iter().copied();
     if let Some(most_complete) = all.min_by_key(|it| (units_missed_by(*it), it.writer))
         && layout::limit_of(most_complete.words) == tier.limit
@@ -121,6 +122,7 @@ fn lowest_limit(tiers: impl Iterator<Item = Tier>) -> Option<u64> {
 /// known usage, and stores that usage as a series of [`BASELINE_WRITER`]. The owner already counts that usage, so it is
 /// not sent.
 pub(crate) fn local_series(
+    window: Window,
     total: CounterRef<'_>,
     now: Nanos,
     foreign: &[SeriesRef<'_>],
@@ -131,14 +133,22 @@ pub(crate) fn local_series(
         layout::set_level(&mut local, level_without_baseline(total, *baseline, now));
     }
     let received = foreign.iter().filter(|it| it.writer != BASELINE_WRITER);
-    let mut estimates: SmallVec<[Estimate; 2]> =
-        received.map(|it| Estimate::new(*it, now)).collect();
-    if estimates.len() > MAX_OTHER_WRITERS {
-        // The encoding drops the last writers, so put those with the highest levels first.
-        estimates.sort_by_key(|estimate| Reverse(estimate.level));
-    }
+    let own = WriterProgress::new(writers.local, layout::progress_of(total.words));
+    let estimates = estimate::decode_all(received.copied(), now, own);
     let included = estimate::foreign_progress(&estimates, writers.local, writers.deleted);
-    local.extend(encode_other_writers(included.iter()));
+    let mut listed: SmallVec<[_; 4]> = included.iter().collect();
+    if listed.len() > MAX_OTHER_WRITERS {
+        // A receiver adds the charges of the writers that are not listed, so they must leave the level.
+        listed.sort_by_key(|it| (Reverse(it.progress.charged), it.writer));
+        listed.truncate(MAX_OTHER_WRITERS);
+        let mut counted = VersionVector::default();
+        counted.merge(listed.iter().copied().chain([own]));
+        let unlisted =
+            Estimates::new(window, estimates.into_iter(), writers.deleted).missing_from(counted);
+        let level = layout::level_of(&local).saturating_sub(unlisted.remaining);
+        layout::set_level(&mut local, level);
+    }
+    local.extend(encode_other_writers(listed.into_iter()));
     local
 }
 
@@ -203,15 +213,15 @@ impl TotalChange {
 
         // 1. Describe the total before the update: its level now, and the progress that this level includes.
         // `update.before()` is all series until now, and `deleted_before` the writers that were deleted until now.
-        let old_series: SmallVec<[Estimate; 2]> =
-            update.before().map(|it| Estimate::new(it, now)).collect();
+        let own = WriterProgress::new(writers.local, stored.progress);
+        let old_series = estimate::decode_all(update.before(), now, own);
         let others_progress =
             estimate::foreign_progress(&old_series, writers.local, writers.deleted_before);
         let elapsed = now.saturating_sub(total.updated_at);
         let old_level = stored.level_after(elapsed, stored.capped_limit(rate_cap));
         let old_total = Estimate {
             level: old_level,
-            own: WriterProgress::new(writers.local, stored.progress),
+            own,
             others: others_progress.iter().collect(),
         };
         // The old series may list this node's own charges, which `foreign_progress` skips. They are not new either.
@@ -221,8 +231,8 @@ impl TotalChange {
         }
 
         // 2. Merge the old total with the series as they are after the update.
-        let unchanged = update.others.iter();
-        let unchanged = unchanged.map(|it| Estimate::with_rate_cap(*it, now, rate_cap));
+        let unchanged = update.unchanged();
+        let unchanged = unchanged.map(|it| Estimate::with_rate_cap(it, now, rate_cap));
         let changed = update
             .new
             .map(|it| Estimate::with_rate_cap(it, now, cap_for_new_series));
@@ -231,6 +241,7 @@ impl TotalChange {
         let level = estimates.merged_level();
 
         // 3. Measure the charges that the update brought. If the level rose, at least that much of them is undrained.
+        let already_known = estimates.restate(&already_known);
         let new_units = estimates.units_missing_from(already_known.clone());
         let rise = level.saturating_sub(old_level);
         let new_undrained = estimates.missing_from(already_known).remaining.max(rise);

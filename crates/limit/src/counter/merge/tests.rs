@@ -17,7 +17,7 @@ use crate::{
         Algorithm, Alignment, Concurrency, FixedWindow, LeakyBucket, OldestSlice, Rule, SlidingLog,
         SlidingWindow, TokenBucket,
     },
-    series::{SeriesWords, clock_offset},
+    series::{SeriesUpdate, SeriesWords, clock_offset},
     units::{Cost, Nanos, Window},
 };
 
@@ -284,8 +284,13 @@ impl Node {
                 grow(total, length);
             }
             let others: Vec<_> = self.foreign.values().map(Foreign::as_series).collect();
-            let change = (old.as_ref().map(Foreign::as_series), Some(new.as_series()));
-            update_total(&self.rule, total.edit(), at, &others, change, writers);
+            let update = SeriesUpdate {
+                writer: new.as_series().writer,
+                others: &others,
+                old: old.as_ref().map(Foreign::as_series),
+                new: Some(new.as_series()),
+            };
+            update_total(&self.rule, total.edit(), at, update, writers);
         }
         self.foreign.insert(sent.writer, new);
     }

@@ -152,15 +152,6 @@ impl Identity {
         !matches!(self.part(), Part::Ban) && self.is_replicated()
     }
 
-    /// Whether some series can be added up while another store's series stays as it is.
-    ///
-    /// A token or leaky bucket cannot do that, because each of its series also lists the charges that it has seen from
-    /// other writers. Say B's series lists 4 units from C, and C's series is added to A's. The same 4 units are then
-    /// listed under A's id and under C's, and count twice.
-    pub(in crate::store) const fn can_combine_subset(self) -> bool {
-        !self.is_bucket()
-    }
-
     /// A key has one ban, whatever the algorithm and window of its rule.
     pub(in crate::store) const BAN: Self = Self {
         window: 0,

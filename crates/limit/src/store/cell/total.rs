@@ -14,8 +14,8 @@
 //! | `ROLE_WORD`, lower half | The *unsent units*, written since the counter was last sent. Many make sending urgent. |
 //! | `ROLE_WORD`, upper half | How far the total's clock runs ahead of the store's. See [`clock_lead()`]. |
 //!
-//! Most totals are sent under the store's usual writer id. A total with any other id, an *explicit writer*, must store
-//! that id as an *extra field*. It is then packed if the window and the capacity fit into one word, and otherwise wide:
+//! A total that can never be folded may use its slot's writer id. Any other has an *explicit writer*, which it stores as
+//! an *extra field*. It is then packed if the window and the capacity fit into one word, and otherwise wide:
 //!
 //! | Layout | `WINDOW` | `RECORDED_CAPACITY` | After the header |
 //! | --- | --- | --- | --- |
@@ -53,7 +53,7 @@ pub(in crate::store) struct NewTotal {
     pub(in crate::store) updated_at: Nanos,
     /// The number of words that the algorithm needs.
     pub(in crate::store) body_len: usize,
-    /// `None` for the store's usual writer id.
+    /// `None` for the slot's writer id.
     pub(in crate::store) explicit_writer: Option<u64>,
 }
 
@@ -177,11 +177,15 @@ pub(in crate::store) fn apply_update(
     // Convert all times to the total's clock.
     let (at, lead) = (clock(total, store_clock), clock_lead(total));
     let others: SmallVec<[_; 4]> = update.others.iter().map(|it| it.ahead_by(lead)).collect();
-    let old = update.old.map(|it| it.ahead_by(lead));
-    let new = update.new.map(|it| it.ahead_by(lead));
+    let update = SeriesUpdate {
+        writer: update.writer,
+        others: &others,
+        old: update.old.map(|it| it.ahead_by(lead)),
+        new: update.new.map(|it| it.ahead_by(lead)),
+    };
 
     let has_adopted_rule = write_unversioned(total, |state| {
-        merge::update_total(rule, state, at, &others, (old, new), writers)
+        merge::update_total(rule, state, at, update, writers)
     });
     // A token or leaky bucket follows the rule of its latest charge in any store. The header must then follow too.
     if has_adopted_rule {
@@ -255,8 +259,7 @@ pub(in crate::store) fn widened(total: &[u64]) -> Option<Vec<u64>> {
 
 // Replication state.
 
-/// The writer id of the total, unless that is the store's usual id. A total has another id if it took over the id of
-/// the key's previous owner, or if this store charges the key in place of an unreachable owner.
+/// The writer id of the total, unless that is its slot's id.
 pub(in crate::store) fn explicit_writer(total: &[u64]) -> Option<u64> {
     has_flag(total, EXPLICIT_WRITER_FLAG).then(|| extra_field(total))
 }

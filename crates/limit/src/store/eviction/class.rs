@@ -12,11 +12,7 @@ use crate::{
     series::SeriesRef,
     store::{
         ban,
-        cell::{
-            self, CounterId, Role, foreign,
-            tombstone::{Tombstone, TombstoneKind},
-            total,
-        },
+        cell::{self, CounterId, Role, foreign, tombstone::Tombstone, total},
         table::Table,
     },
     units::Nanos,
@@ -34,10 +30,9 @@ pub(in crate::store) enum EvictionClass {
         /// The time of the last charge, by which equally used cells are ranked.
         updated_at: Nanos,
     },
-    /// A counter at its limit, which is evicted only as a last resort. An active ban ranks here too, and so does a
-    /// tombstone that the replicas must still receive.
+    /// A counter at its limit, which is evicted only as a last resort. An active ban ranks here too.
     AtLimit {
-        /// The time until the counter has room for one unit, the ban ends, or the tombstone expires.
+        /// The time until the counter has room for one unit, or the ban ends.
         recovers_after: Nanos,
     },
 }
@@ -47,7 +42,7 @@ impl EvictionClass {
     pub(in crate::store) fn of(table: &Table, cell: &[u64], local: ClockReading) -> Option<Self> {
         match cell::role(cell) {
             Role::Total => Some(Self::of_total(cell, local)),
-            Role::Tombstone => Some(Self::of_tombstone(cell, local.now)),
+            Role::Tombstone => Some(Self::of_tombstone(table, cell, local.now)),
             Role::Foreign => {
                 let class = Self::of_foreign(cell, local);
                 let id = CounterId::of_cell(cell)?;
@@ -59,22 +54,16 @@ impl EvictionClass {
         }
     }
 
-    fn of_tombstone(cell: &[u64], now: Nanos) -> Self {
-        let Some(tombstone) = Tombstone::read(cell) else {
-            return Self::Empty;
+    /// A tombstone expires after the deleted counts. Once it has been sent, a sum that supersedes it does its job.
+    fn of_tombstone(table: &Table, cell: &[u64], now: Nanos) -> Self {
+        let is_redundant = |writer| {
+            !cell::is_unsent(cell)
+                && CounterId::of_cell(cell)
+                    .is_some_and(|id| table.superseding(id, writer).is_some())
         };
-        match tombstone.kind {
-            // A reset deleted the series. The tombstone expires after the deleted counts, so it is then of no use.
-            TombstoneKind::Lasting if tombstone.expiry <= now => Self::Empty,
-            TombstoneKind::Lasting => Self::Tombstone,
-            // To save memory, this store took B's 5 units into its own counts, and now sends 9 instead of 4. A replica
-            // that received the 9 without the tombstone would keep B's 5 too, and count 14.
-            TombstoneKind::Brief if cell::is_unsent(cell) => Self::AtLimit {
-                recovers_after: tombstone.expiry.saturating_sub(now),
-            },
-            // This kind expires after 30 s, long before B's counts would. A node that is down could still bring them
-            // back. Only a background task knows whether a node is down, so that task removes the expired tombstone.
-            TombstoneKind::Brief => Self::Tombstone,
+        match Tombstone::read(cell) {
+            Some(it) if it.expiry > now && !is_redundant(it.writer) => Self::Tombstone,
+            Some(_) | None => Self::Empty,
         }
     }
 
@@ -187,10 +176,7 @@ pub(in crate::store) fn empty_at(cell: &[u64], local: ClockReading) -> Nanos {
             Some(rule) => merge::expires_at(&rule, local, series),
             None => ban::level_zero_at(series.words, series.clock_offset),
         }),
-        Role::Tombstone => Tombstone::read(cell).map(|tombstone| match tombstone.kind {
-            TombstoneKind::Lasting => tombstone.expiry,
-            TombstoneKind::Brief => Nanos::MAX,
-        }),
+        Role::Tombstone => Tombstone::read(cell).map(|tombstone| tombstone.expiry),
     };
     time.unwrap_or(Nanos::ZERO)
 }

@@ -3,15 +3,11 @@
 //! A series that comes back to its writer is usually just an echo, and is ignored.
 //!
 //! But say this store, A, is a key's holder. A partition makes node B believe that A has stopped, so B becomes the
-//! holder too. To save memory, B does one of two things with A's series:
+//! holder too. To save memory, B goes on writing the series under A's id. A later receives counts at a higher version
+//! than its own. Only one of the two versions can survive, and the one with more units wins.
 //!
-//! - B goes on writing the series, under A's id. A later receives counts at a higher version than its own. Only one of
-//!   the two versions can survive, and the one with more units wins.
-//! - B adds A's units to another series, and deletes A's series. A later receives a tombstone for its own id. A deletes
-//!   its counts, unless they have a higher version than the tombstone.
-//!
-//! Either way, charges that were made during the partition may be lost. That is a *conflict*, and it is counted for the
-//! operator. A reset of the key also sends A a tombstone, but that is no conflict.
+//! Charges that were made during the partition are then lost. That is a *conflict*, and it is counted for the operator.
+//! A reset of the key sends A a tombstone for its own id, but that is no conflict.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -20,15 +16,8 @@ use crate::{
     counter::{ClockReading, merge},
     series::{MergeOutcome, SeriesRef},
     store::{
-        cell::{
-            self, CounterId,
-            tombstone::{Tombstone, TombstoneKind},
-            total,
-        },
-        shard::{
-            Shard,
-            writer_ids::{VERSION_STEP, is_holder_series},
-        },
+        cell::{self, CounterId, tombstone::Tombstone, total},
+        shard::{Shard, writer_ids::VERSION_STEP},
         slot_mask::SlotMask,
     },
     units::Nanos,
@@ -54,13 +43,12 @@ pub(super) fn resolve(
     let Some(total) = total.filter(|total| shard.writer_ids.of_total(id.key, total) == writer)
     else {
         // This store is not writing the series. If the id is still its own, these are counts that it has dropped.
-        let is_echo = shard.writer_ids.is_local(id.key, writer);
+        let is_echo = writer == shard.writer_ids.of_slot(id.key);
         return is_echo.then_some(MergeOutcome::Own);
     };
     let local_version = cell::version(total);
     let Some(received) = incoming.counts() else {
-        let outcome = resolve_tombstone(shard, at, incoming, local_version, conflicts);
-        return Some(outcome);
+        return Some(resolve_tombstone(shard, at, incoming, local_version));
     };
 
     // A peer can only go on writing a holder's series, and raises the version when it does. Anything else is an echo.
@@ -83,10 +71,9 @@ fn resolve_tombstone(
     at: ClockReading,
     incoming: &Incoming<'_>,
     local_version: u64,
-    conflicts: &AtomicU64,
 ) -> MergeOutcome {
-    let (id, writer, version) = (incoming.id, incoming.header.writer, incoming.header.version);
-    if version < local_version {
+    let id = incoming.id;
+    if incoming.header.version < local_version {
         return MergeOutcome::Own;
     }
     // Store the tombstone at the local version. The peer's higher version would also delete this store's next writes.
@@ -94,22 +81,10 @@ fn resolve_tombstone(
         version: local_version,
         ..incoming.to_tombstone(at, None)
     };
-    // Adding a series to another leaves a brief tombstone, whereas a reset leaves a lasting one.
-    let was_added_to_other_series = tombstone.kind == TombstoneKind::Brief;
-
     // The local counts exist only as part of the total. The next check rebuilds the total from the received series.
     shard.table.remove_total(id);
-    if was_added_to_other_series {
-        // The charges live on in the peer's series. Refunds need to know that.
-        shard.slots.moved_charges.record(at.now, id.key);
-    }
     tombstones::store_tombstone(shard, at.now, id, &tombstone);
     shard.notify_evictor(at.now, id.key);
-
-    // A store that only stood in for the holder expects its series to be added to another, so that is no conflict.
-    if was_added_to_other_series && is_holder_series(writer, version) {
-        conflicts.fetch_add(1, Ordering::Relaxed);
-    }
     MergeOutcome::Taken
 }
 

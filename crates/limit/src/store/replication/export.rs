@@ -16,9 +16,6 @@
 //!
 //! Stores share no clock, so each series has its own. If its last charge was at 50 s and its clock now reads 53 s, both
 //! numbers are sent. The receiver concludes that the charge is 3 s old.
-//!
-//! Invariant: a counter's tombstones are exported last. A deleted series may have been added to another series. The
-//! receiver then gets the sum before it deletes the part, and never counts too little in between.
 
 use smallvec::SmallVec;
 
@@ -34,7 +31,6 @@ use crate::{
         cell::{
             self, CounterId, Identity, Part, Role,
             foreign::{self, OwnedSeries},
-            tombstone::Tombstone,
             total,
         },
         shard::Shard,
@@ -286,8 +282,7 @@ impl<'a> StoredCounter<'a> {
                 };
                 (writer_clock(now, series.clock_offset), counts)
             }
-            // A tombstone is sent as `Void`. It has no times, so its clock field can tell how long to keep it.
-            None => (Tombstone::read(cell)?.encode_clock(now), Body::Void),
+            None => (now.as_nanos(), Body::Void),
         };
         Some(Series {
             key: self.key,

@@ -7,15 +7,16 @@
 //! 2. The copy of B's series becomes 7.
 //! 3. If this store is the key's holder, it queues the copy for its replicas.
 //!
-//! A tombstone is merged in the same three steps, with no new counts.
+//! A tombstone is merged in the same three steps, with no new counts. A sum also takes the place of the series
+//! that it [`supersedes`].
 //!
-//! Invariant: merging is idempotent and commutative, so duplicated or reordered updates give the same state.
+//! Invariant: duplicated or reordered updates give the same state, unless two sums overlap only in part.
 
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use smallvec::SmallVec;
 
-use super::{conflict, series_cap, tombstones, urgency::Urgency};
+use super::{conflict, fold, tombstones, urgency::Urgency};
 use crate::{
     counter::{ClockReading, merge},
     key::LimitId,
@@ -23,6 +24,7 @@ use crate::{
     series::{
         BASELINE_WRITER, Body, CounterKind, FINAL_VERSION, MergeOutcome, OwnedBucketWriters,
         Series, SeriesRef, SeriesUpdate, clock_offset,
+        span::{Span, supersedes},
     },
     store::{
         ban,
@@ -30,10 +32,11 @@ use crate::{
             self, CounterId, Identity, Part, Role,
             foreign::{self, OwnedSeries, SeriesHeader},
             length,
-            tombstone::{Tombstone, TombstoneKind},
+            tombstone::Tombstone,
             total,
         },
-        shard::{Shard, insert, writer_ids::is_holder_series},
+        eviction::class::EvictionClass,
+        shard::{Shard, insert, room, writer_ids::is_holder_series},
         used_receipts,
     },
     units::Nanos,
@@ -84,13 +87,12 @@ pub(in crate::store) fn merge_series(
         tombstones::store_tombstone(shard, now, id, &tombstone);
         return MergeOutcome::Known;
     }
-    let old_copy = stored.and_then(OwnedSeries::of);
-    let old = old_copy.as_ref().map(OwnedSeries::borrowed);
-
-    // The number of series in a counter is capped.
-    let adds_series = old.is_none() && !incoming.is_tombstone();
-    if adds_series {
-        if !series_cap::make_room_for_series(shard, at, id) {
+    let adds_series = stored.is_none_or(|stored| cell::role(stored) == Role::Tombstone);
+    if adds_series && !incoming.is_tombstone() {
+        if is_outdated(shard, at, &incoming) {
+            return MergeOutcome::Known;
+        }
+        if !fold::make_room_for_series(shard, at, id, incoming.header.writer) {
             return refuse(shard);
         }
         shard.slots.record_new_series(id.key);
@@ -99,15 +101,65 @@ pub(in crate::store) fn merge_series(
     if incoming.is_from_holder() {
         shard.slots.record_other_holder(now, id.key);
     }
-
-    // Step 1, and then steps 2 and 3.
-    update_total(shard, at, &incoming, old);
-    match incoming.counts() {
-        Some(counts) => store_copy(shard, now, &incoming, counts.words),
-        None => tombstones::store_tombstone(shard, now, id, &incoming.to_tombstone(at, old)),
+    if store(shard, at, &incoming).is_some_and(|own| is_holder_series(own, 0))
+        && !incoming.is_tombstone()
+    {
+        conflicts.fetch_add(1, Ordering::Relaxed);
     }
-    shard.notify_evictor(now, id.key);
     MergeOutcome::Taken
+}
+
+/// Whether a stored sum supersedes these counts. An expired sum supersedes nothing, whether stored or incoming: its key
+/// may have started again under an id in its span.
+fn is_outdated(shard: &Shard, at: ClockReading, incoming: &Incoming<'_>) -> bool {
+    let (table, writer) = (&shard.table, incoming.header.writer);
+    let has_expired = |(rule, counts)| merge::expires_at(&rule, at, counts) <= at.now;
+    let sum = table.superseding(incoming.id, writer);
+    sum.is_some_and(|sum| !EvictionClass::is_empty(table, sum, at))
+        || (incoming.is_sum()
+            && incoming
+                .rule
+                .zip(incoming.counts())
+                .is_some_and(has_expired))
+}
+
+/// Takes the three steps. Returns the id of this store's own series if `incoming` has superseded that.
+pub(super) fn store(shard: &mut Shard, at: ClockReading, incoming: &Incoming<'_>) -> Option<u64> {
+    let (id, writer) = (incoming.id, incoming.header.writer);
+    let old_copy = shard
+        .table
+        .writer_cell(id, writer)
+        .and_then(OwnedSeries::of);
+    let old = old_copy.as_ref().map(OwnedSeries::borrowed);
+    let is_new_sum = old.is_none() && incoming.is_sum();
+    if is_new_sum {
+        shard.writer_ids.leave_tick();
+    }
+    let mut superseded_own = None;
+    if incoming.is_sum() {
+        let own = shard.table.total(id).and_then(total::explicit_writer);
+        superseded_own = own.filter(|own| supersedes(writer, *own));
+    }
+    if superseded_own.is_some() {
+        // The next check rebuilds the total from the copies. Refunds must then look elsewhere for their charges.
+        shard.table.remove_total(id);
+        shard.slots.moved_charges.record(at.now, id.key);
+    }
+    update_total(shard, at, incoming, old);
+    if incoming.is_sum() {
+        let copies = shard.table.foreign_series(id).into_iter();
+        let mut parts: SmallVec<[u64; 4]> = copies.map(|copy| copy.writer).collect();
+        parts.retain(|part| supersedes(writer, *part));
+        for part in parts {
+            shard.table.remove_writer(id, part);
+        }
+    }
+    match incoming.words {
+        Some(words) => store_copy(shard, at.now, incoming, words, is_new_sum),
+        None => tombstones::store_tombstone(shard, at.now, id, &incoming.to_tombstone(at, old)),
+    }
+    shard.notify_evictor(at.now, id.key);
+    superseded_own
 }
 
 const fn refuse(shard: &mut Shard) -> MergeOutcome {
@@ -135,6 +187,7 @@ fn update_total(
     let other_copies = shard.table.series_except(id, writer);
     let others: SmallVec<[_; 4]> = other_copies.iter().map(OwnedSeries::borrowed).collect();
     let update = SeriesUpdate {
+        writer,
         others: &others,
         old,
         new: incoming.counts(),
@@ -145,20 +198,29 @@ fn update_total(
 
     // The bucket algorithms also need to know which writers have a tombstone.
     let deleted = shard.table.deleted_writers(id);
-    let writers = OwnedBucketWriters::new(own_writer, deleted, writer, update);
+    let writers = OwnedBucketWriters::new(own_writer, deleted, update);
     if let Some(cell) = shard.table.total_mut(id) {
         total::apply_update(cell, &rule, at, update, writers.borrowed(), capacity);
     }
 }
 
 /// Steps 2 and 3: stores counts in place of their writer's previous copy or tombstone, and queues them.
-fn store_copy(shard: &mut Shard, now: Nanos, incoming: &Incoming<'_>, words: &[u64]) {
+fn store_copy(
+    shard: &mut Shard,
+    now: Nanos,
+    incoming: &Incoming<'_>,
+    words: &[u64],
+    replaces_parts: bool,
+) {
     let (id, header) = (incoming.id, &incoming.header);
     let is_holder = shard.slots.is_open(id.key);
     // A counter with an unsent copy is in the queue already. Test that before the new copy is marked as unsent.
     let was_queued = shard.table.has_unsent_copy(id);
 
     let cell_len = foreign::cell_len(id, header, incoming.rule.as_ref(), words.len());
+    if replaces_parts {
+        room::reuse_removed(shard, cell_len);
+    }
     insert::replace_series(shard, now, id, header.writer, cell_len, |cell| {
         foreign::init(cell, id, header, words);
         if is_holder {
@@ -178,18 +240,8 @@ pub(in crate::store) struct Incoming<'a> {
     /// `None` for a ban.
     pub(in crate::store) rule: Option<Rule>,
     pub(in crate::store) header: SeriesHeader,
-    pub(in crate::store) payload: Payload<'a>,
-}
-
-#[derive(Clone, Copy, Debug)]
-pub(in crate::store) enum Payload<'a> {
-    /// The writer's counts, in the layout of the algorithm.
-    Counts(&'a [u64]),
-    /// The counts are deleted, for example by a reset. The tombstone must last until every copy of them has expired.
-    Tombstone,
-    /// The node that decides the key has moved the counts into another series, to save memory. That can happen to every
-    /// key at once, so this tombstone is kept only for `lifetime`, long enough to reach the other stores.
-    BriefTombstone { lifetime: Nanos },
+    /// The writer's counts, in the layout of the algorithm. `None` for a tombstone.
+    pub(in crate::store) words: Option<&'a [u64]>,
 }
 
 impl<'a> Incoming<'a> {
@@ -214,26 +266,20 @@ impl<'a> Incoming<'a> {
 
         // `recorded_capacity` is the capacity of the rule that last charged the series, such as 100 for 100 per minute.
         // The wire format calls it `seen`. A tombstone has neither a capacity nor a time of last charge.
-        let (payload, recorded_capacity, updated_at) = match &series.body {
+        let (words, recorded_capacity, updated_at) = match &series.body {
             Body::Counts {
                 seen,
                 latest,
                 words,
-            } => (Payload::Counts(words), *seen, *latest),
-            // The wire format has no field for a lifetime, so a brief tombstone encodes its lifetime in `clock`.
-            Body::Void => match Tombstone::decode_brief_lifetime(series.clock) {
-                Some(lifetime) => (Payload::BriefTombstone { lifetime }, 0, Nanos::ZERO),
-                None => (Payload::Tombstone, 0, Nanos::ZERO),
-            },
+            } => (Some(&words[..]), *seen, *latest),
+            Body::Void => (None, 0, Nanos::ZERO),
         };
         // Several rules can share one bucket. `ceiling` is their largest capacity, which is what a bucket records.
         let rule = algorithm.map(|algorithm| Rule {
             ceiling: recorded_capacity,
             ..Rule::new(algorithm)
         });
-        if let Payload::Counts(words) = payload
-            && !are_valid_counts(rule.as_ref(), words)
-        {
+        if words.is_some_and(|words| !are_valid_counts(rule.as_ref(), words)) {
             return None;
         }
 
@@ -253,12 +299,16 @@ impl<'a> Incoming<'a> {
                 // Converts the times in the counts to the local clock. A tombstone has no such times, and ignores this.
                 clock_offset: clock_offset(now, series.clock, updated_at),
             },
-            payload,
+            words,
         })
     }
 
     pub(in crate::store) const fn is_tombstone(&self) -> bool {
-        !matches!(self.payload, Payload::Counts(_))
+        self.words.is_none()
+    }
+
+    fn is_sum(&self) -> bool {
+        Span::of(self.header.writer).is_sum() && self.id.identity.can_combine_series()
     }
 
     /// Whether these counts were written by a holder, and not by a standby or a fallback.
@@ -286,7 +336,7 @@ impl<'a> Incoming<'a> {
 
     /// The counts, or `None` for a tombstone.
     pub(in crate::store) const fn counts(&self) -> Option<SeriesRef<'a>> {
-        let Payload::Counts(words) = self.payload else {
+        let Some(words) = self.words else {
             return None;
         };
         Some(SeriesRef {
@@ -303,21 +353,11 @@ impl<'a> Incoming<'a> {
         at: ClockReading,
         deleted: Option<SeriesRef<'_>>,
     ) -> Tombstone {
-        let (kind, expiry) = match self.payload {
-            Payload::BriefTombstone { lifetime } => {
-                (TombstoneKind::Brief, at.now.saturating_add(lifetime))
-            }
-            Payload::Tombstone | Payload::Counts(_) => {
-                let expiry = tombstones::lasting_expiry(at, self.rule.as_ref(), deleted);
-                (TombstoneKind::Lasting, expiry)
-            }
-        };
         Tombstone {
             writer: self.header.writer,
             version: self.header.version,
             reset_at: None,
-            expiry,
-            kind,
+            expiry: tombstones::lasting_expiry(at, self.rule.as_ref(), deleted),
         }
     }
 }

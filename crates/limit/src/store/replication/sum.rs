@@ -11,17 +11,13 @@
 
 use smallvec::SmallVec;
 
-use super::{
-    continuation::{self, Plan},
-    export,
-    series_cap::{self, COMPACT_THRESHOLD},
-};
+use super::{continuation, export, fold};
 use crate::{
     algorithm::{admission::Usage as _, bucket, log},
     counter::{self, ClockReading, CounterMut, CounterRef, merge},
     key::KeyHash,
     rule::Rule,
-    series::SeriesRef,
+    series::{BASELINE_WRITER, SeriesRef},
     store::{
         cell::{
             self, ClockLead, CounterId, Part,
@@ -92,18 +88,14 @@ pub(in crate::store) fn materialize(
     if continuation::continue_if_allowed(shard, at, id, rule) {
         return;
     }
-    // `writer` is a separate id if this store only stands in for the key's owner, and `None` for its usual id.
-    let writer = shard.failover_writer(id.key);
+    // This store's own counts are one more series. The check must be charged even if there is no room for that.
+    let writer = shard.new_writer(at.now, id);
+    fold::make_room_for_series(shard, at, id, writer.unwrap_or(BASELINE_WRITER));
     let Some(sum) = sum_with_room(shard, at, id, rule, writer) else {
         return;
     };
     sum.insert_as_total(shard, at.now, id, rule, writer);
     shard.slots.may_have_multiple_series = true;
-    // This store's own counts are one more series, and the number of series in a counter is bounded. Try to reduce the
-    // others. The check must be charged even if that fails.
-    if shard.table.foreign_series(id).len() >= COMPACT_THRESHOLD {
-        series_cap::make_room_for_series(shard, at, id);
-    }
 }
 
 /// Sums a counter's foreign series, and evicts until their total fits. Returns `None` if that evicts all of them.
@@ -180,36 +172,25 @@ impl Sum {
         }
     }
 
-    /// The sum for a total that continues a series, the plan's *base*. The total keeps the base's time slices.
+    /// The sum of `all` series, for a total that continues `base`. The total keeps the base's time slices.
     pub(super) fn continuing(
         table: &Table,
         at: ClockReading,
         id: CounterId,
         rule: &Rule,
-        plan: &Plan,
+        base: &OwnedSeries,
+        all: &[OwnedSeries],
     ) -> Self {
-        let base = plan.base().map(OwnedSeries::borrowed);
-        let all = plan.combined.iter().chain(&plan.kept);
-        let mut all: SmallVec<[_; 2]> = all.map(OwnedSeries::borrowed).collect();
-        let lead = base.map(|base| ClockLead::align_with(rule, base, &mut all));
-        let lead = lead.unwrap_or_default();
-
+        let base = base.borrowed();
+        let mut all: SmallVec<[_; 2]> = all.iter().map(OwnedSeries::borrowed).collect();
+        let lead = ClockLead::align_with(rule, base, &mut all);
         let mut sum = Self::of(table, at.ahead_by(lead.as_nanos()), id, rule, &all);
         sum.clock_lead = lead;
-        // A kept series can stay for an hour, so do not wait for the continuation that absorbs it.
-        let total = CounterMut {
-            recorded_capacity: sum.recorded_capacity,
-            updated_at: &mut sum.updated_at,
-            words: &mut sum.words,
-        };
-        merge::apply_unmatched_refunds(rule, total, at.ahead_by(lead.as_nanos()));
-        // A bucket records which writer made each charge. The series that the plan combines now have one writer.
-        let combined = plan.combined.iter().map(OwnedSeries::borrowed);
-        merge::inherit_charges(rule, &mut sum.words, at.now, base, combined);
+        merge::inherit_charges(rule, &mut sum.words, at.now, Some(base), [base].into_iter());
         sum
     }
 
-    /// Describes the total that would hold the sum. `writer` is `None` for this store's current writer id.
+    /// Describes the total that would hold the sum. `writer` is `None` for the slot's writer id.
     pub(super) const fn new_total(&self, id: CounterId, writer: Option<u64>) -> NewTotal {
         NewTotal {
             id,

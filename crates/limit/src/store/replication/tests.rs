@@ -3,6 +3,7 @@
 mod compaction;
 mod continuation;
 mod convergence;
+mod disjoint;
 mod malformed;
 mod refunds;
 mod size;
@@ -12,7 +13,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use crate::{
     key::{KeyHash, SlotId},
     rule::{Algorithm, Ban, OldestSlice, Rule},
-    series::{MergeOutcome, Series, WriterId},
+    series::{MergeOutcome, Series},
     slot_set::SlotSet,
     store::{Ask, Change, SHARD_COUNT, Store, StoreConfig, tests::*},
     units::Nanos,
@@ -35,7 +36,6 @@ fn a_replica_reports_the_counts_of_the_writer() {
         }
         let series = exported(&owner, NOW, &slot_of(&ask));
         assert_eq!(series.len(), 1, "{algorithm:?}");
-        assert_eq!(series[0].writer, WriterId::new(1 << 32));
         assert_eq!(merge_all(&standby, NOW, &series), [MergeOutcome::Taken]);
         assert_eq!(merge_all(&standby, NOW, &series), [MergeOutcome::Known]);
         assert_eq!(merge_all(&owner, NOW, &series), [MergeOutcome::Own]);
@@ -72,7 +72,7 @@ fn a_newer_series_replaces_the_older_one() {
         assert_eq!(used(&owner, &ask), 4);
         let own = exported_local(&standby, NOW, &slots);
         assert_eq!(own.len(), 1);
-        assert_eq!(own[0].writer, WriterId::new(2 << 32));
+        assert_ne!(own[0].writer, exported(&owner, NOW, &slots)[0].writer);
         merge_all(&owner, NOW, &own);
         assert_eq!(used(&owner, &ask), 8, "{algorithm:?}");
         // An export includes the foreign series.

@@ -3,14 +3,7 @@
 //! Say a reset simply removed B's series at version 5. A delayed copy would bring the counts back. So a tombstone takes
 //! the place of the series, and rejects B's versions up to 5.
 //!
-//! A reset leaves *lasting* tombstones: they stay until every copy of the counts has expired.
-//!
-//! A series that is *absorbed* (added to another series, to save memory) leaves a *brief* one. After a crash, that may
-//! happen to every key that the crashed node decided. For a monthly quota, so many lasting tombstones would take too
-//! much memory. A brief tombstone stays only for 30 s, and then until no node is unreachable.
-//!
-//! If a tombstone is gone too early, a delayed copy may count again, which can only cause extra refusals. The store
-//! accepts the same risk to bound its memory: see [`store_tombstone`].
+//! A tombstone stays until every copy of the counts has expired, unless memory is full: see [`store_tombstone`].
 
 use smallvec::SmallVec;
 
@@ -25,19 +18,15 @@ use crate::{
         cell::{
             self, CounterId, Role,
             foreign::{self, OwnedSeries},
-            tombstone::{BRIEF_LIFETIME, Tombstone, TombstoneKind},
+            tombstone::Tombstone,
             total,
         },
-        shard::{
-            Shard, insert, room,
-            writer_ids::{is_holder_series, version_above_copies},
-        },
-        table::Table,
+        memory_budget::Priority,
+        shard::{Shard, insert, room},
     },
     units::Nanos,
 };
 
-pub(super) const MAX_TOMBSTONES: usize = 32;
 /// The minimum lifetime of the tombstone of a ban, which has no window to derive one from.
 const BAN_TOMBSTONE_LIFETIME: Nanos = Nanos::from_millis(3_600_000);
 
@@ -75,7 +64,6 @@ fn tombstone_for(shard: &Shard, at: ClockReading, key: KeyHash, cell: &[u64]) ->
         version: version.min(FINAL_VERSION),
         reset_at: Some(at.now),
         expiry: lasting_expiry(at, rule.as_ref(), counts),
-        kind: TombstoneKind::Lasting,
     };
     match cell::role(cell) {
         Role::Total => {
@@ -93,44 +81,33 @@ fn tombstone_for(shard: &Shard, at: ClockReading, key: KeyHash, cell: &[u64]) ->
     }
 }
 
-/// Leaves the brief tombstone of an absorbed series, whose cell the caller has removed.
-pub(super) fn delete_absorbed(
+/// Leaves a tombstone for a part of a sum, until it has been sent and saved. Only a release before 0.11.0 needs it, if
+/// it opens this node's saved counters after a rollback: it would add the sum to its parts.
+pub(super) fn delete_part(
     shard: &mut Shard,
-    now: Nanos,
+    at: ClockReading,
     id: CounterId,
-    absorbed: &OwnedSeries,
+    rule: &Rule,
+    part: &OwnedSeries,
 ) {
-    // An earlier holder never writes its series again, so the tombstone also covers versions that have not arrived
-    // here. A standby, or this store, may write under the same id again, and the tombstone must not delete those
-    // writes.
-    let is_of_earlier_holder = is_holder_series(absorbed.writer, absorbed.version)
-        && absorbed.writer != shard.writer_ids.as_holder(id.key);
     let tombstone = Tombstone {
-        writer: absorbed.writer,
-        version: if is_of_earlier_holder {
-            version_above_copies(absorbed, now)
-        } else {
-            absorbed.version
-        },
+        writer: part.writer,
+        version: part.version,
         reset_at: None,
-        expiry: now.saturating_add(BRIEF_LIFETIME),
-        kind: TombstoneKind::Brief,
+        expiry: lasting_expiry(at, Some(rule), Some(part.borrowed())),
     };
-    room::reuse_removed(shard, Tombstone::CELL_LEN);
-    store_tombstone(shard, now, id, &tombstone);
-    // The statistics count every series that is added to another as a compaction.
-    shard.compactions = shard.compactions.saturating_add(1);
+    if room::fits(shard, Tombstone::CELL_LEN, Priority::Optional) {
+        store_tombstone(shard, at.now, id, &tombstone);
+    }
 }
 
 /// Stores `tombstone` in place of its writer's received series or earlier tombstone. If this store decides the key, it
 /// passes the tombstone on to its replicas.
 ///
-/// A counter keeps at most [`MAX_TOMBSTONES`], and drops the one that expires first. The tombstone is not stored at all
-/// if that would evict a counter that is refusing checks.
+/// The tombstone is not stored if that would evict a counter that is refusing checks.
 pub(super) fn store_tombstone(shard: &mut Shard, now: Nanos, id: CounterId, tombstone: &Tombstone) {
     let was_queued = shard.table.has_unsent_copy(id);
     shard.table.remove_writer(id, tombstone.writer);
-    drop_earliest_if_full(&mut shard.table, id);
     if !room::make_for_optional(shard, now, Tombstone::CELL_LEN) {
         return;
     }
@@ -145,42 +122,6 @@ pub(super) fn store_tombstone(shard: &mut Shard, now: Nanos, id: CounterId, tomb
     if must_pass_on && !was_queued {
         shard.schedule_if_replicated(now, id, Urgency::Due);
     }
-}
-
-fn drop_earliest_if_full(table: &mut Table, id: CounterId) {
-    let (mut count, mut earliest) = (0_usize, None);
-    table.visit_counter(id, |handle, cell| {
-        if let Some(Tombstone { expiry, .. }) = Tombstone::read(cell) {
-            count = count.saturating_add(1);
-            if earliest.is_none_or(|(other, _)| expiry < other) {
-                earliest = Some((expiry, handle));
-            }
-        }
-    });
-    if count >= MAX_TOMBSTONES
-        && let Some((_, handle)) = earliest
-    {
-        table.remove(handle);
-    }
-}
-
-/// Drops the expired brief tombstones. Call it only while every node is reachable, because an unreachable node may have
-/// a copy that a tombstone has to reject.
-pub(in crate::store) fn drop_expired_brief_tombstones(shard: &mut Shard, now: Nanos) {
-    if shard.table.tombstone_count() == 0 {
-        return;
-    }
-    let mut expired = Vec::new();
-    for (handle, cell) in shard.table.cells() {
-        if let Some(tombstone) = Tombstone::read(cell)
-            && tombstone.kind == TombstoneKind::Brief
-            && tombstone.expiry <= now
-        {
-            expired.push(handle);
-        }
-    }
-    shard.needs_trim |= !expired.is_empty();
-    shard.table.remove_all(expired);
 }
 
 /// The time by which every copy of a deleted series has expired. `deleted` is this store's copy, if it has one. `rule`

@@ -36,8 +36,8 @@ pub(in crate::store) fn empty_total(
     mut new: NewTotal,
 ) -> &mut [u64] {
     let key = new.id.key;
-    // A total that names no writer id is sent under the store's usual id for the key, so that id need not be stored.
-    let usual_writer = || shard.writer_ids.as_holder(key);
+    // A total that names no writer id is sent under its slot's id, so that id need not be stored.
+    let usual_writer = || shard.writer_ids.of_slot(key);
     new.explicit_writer
         .take_if(|writer| *writer == usual_writer());
     let cell_len = new.cell_len();

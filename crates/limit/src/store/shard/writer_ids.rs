@@ -9,24 +9,23 @@
 //! - A hands the slot off to B, which goes on writing under id 7. If A counts there again, it uses id 8.
 //! - A drops its counts. Starting from zero under id 7 would overwrite the 50 in other stores, so A uses id 8.
 //!
-//! Those are the ids of a holder. A standby that charges a key in the holder's place writes a *failover series*, under
-//! an id with a tag that every store can recognise.
+//! Only a counter that is never folded uses the slot's id as it is. Any other takes its *salt* from it, and adds the
+//! time at which its series began: see [`span`](crate::series::span).
 
 use crate::{
     key::KeyHash,
-    series::FINAL_VERSION,
+    series::{
+        FINAL_VERSION,
+        span::{Author, Tick},
+    },
     store::{
         SLOTS_PER_SHARD,
-        cell::{foreign::OwnedSeries, total},
+        cell::{self, Role, foreign::OwnedSeries, total},
         slot_mask::{SlotMask, position_in_shard},
     },
     units::Nanos,
 };
 
-/// The top 16 bits of a failover series' writer id. A holder's id may have these bits by chance. Its series is then
-/// treated as a failover series. The next holder keeps it beside its own for a while, and no counts are lost.
-const FAILOVER_TAG: u64 = 0xfa11 << 48;
-const TAG_MASK: u64 = 0xffff << 48;
 /// The highest version at which another store may go on writing a series. The margin leaves that store 2^40 versions
 /// for its writes. It also excludes a series at [`FINAL_VERSION`], which has been ended for good.
 const MAX_CONTINUED_VERSION: u64 = FINAL_VERSION - (1 << 40);
@@ -41,34 +40,51 @@ pub(in crate::store) struct WriterIds {
     base: u64,
     /// How often each slot's id has changed. Allocated on first use.
     epochs: Option<Box<[u32; SLOTS_PER_SHARD]>>,
+    /// See [`Self::shared_tick`].
+    tick: Option<Tick>,
 }
 
 impl WriterIds {
     pub(super) const fn starting_at(base: u64) -> Self {
-        Self { base, epochs: None }
+        Self {
+            base,
+            epochs: None,
+            tick: None,
+        }
     }
 
-    /// The id under which this store counts a key as its holder.
-    pub(in crate::store) fn as_holder(&self, key: KeyHash) -> u64 {
+    pub(in crate::store) fn of_slot(&self, key: KeyHash) -> u64 {
         let epochs = self.epochs.as_ref();
         let epoch = epochs.and_then(|epochs| epochs.get(position_in_shard(key)));
         self.base.wrapping_add(epoch.copied().map_or(0, u64::from))
     }
 
-    /// The id under which this store counts a key as a standby.
-    pub(super) fn as_standby(&self, key: KeyHash) -> u64 {
-        FAILOVER_TAG | (self.as_holder(key) & !TAG_MASK)
+    /// Spreads the slot's id over the high bits, by Fibonacci hashing.
+    pub(super) fn salt(&self, key: KeyHash) -> u64 {
+        self.of_slot(key).wrapping_mul(0x9e37_79b9_7f4a_7c15)
     }
 
-    /// Whether `writer` is one of this store's two current ids for a key.
-    pub(in crate::store) fn is_local(&self, key: KeyHash, writer: u64) -> bool {
-        writer == self.as_holder(key) || writer == self.as_standby(key)
+    /// The tick of new series in exclusive slots. It normally stays the same, so that a counter that is dropped and
+    /// created again replaces its copy on the replicas.
+    pub(super) fn shared_tick(&mut self, now: Tick) -> Tick {
+        *self.tick.get_or_insert(now)
     }
 
-    /// The id of this store's counts in `total`, the stored counter of `key`. A counter records an explicit id if this
-    /// store writes it as a standby or has taken its series over. Otherwise the slot's id applies.
+    /// Call this when the shared tick may lie in the span of a sum: one has arrived, or a slot has opened.
+    pub(in crate::store) const fn leave_tick(&mut self) {
+        self.tick = None;
+    }
+
+    pub(in crate::store) fn of_cell(&self, key: KeyHash, cell: &[u64]) -> u64 {
+        match cell::role(cell) {
+            Role::Total => self.of_total(key, cell),
+            Role::Foreign | Role::Tombstone => cell::writer(cell),
+        }
+    }
+
+    /// The id of this store's counts in `total`, the stored counter of `key`.
     pub(in crate::store) fn of_total(&self, key: KeyHash, total: &[u64]) -> u64 {
-        total::explicit_writer(total).unwrap_or_else(|| self.as_holder(key))
+        total::explicit_writer(total).unwrap_or_else(|| self.of_slot(key))
     }
 
     /// Gives `slots` new ids.
@@ -96,7 +112,7 @@ impl WriterIds {
 
 /// Whether the next holder can go on writing a series: a holder wrote it, and it has enough versions left.
 pub(in crate::store) const fn is_holder_series(writer: u64, version: u64) -> bool {
-    writer & TAG_MASK != FAILOVER_TAG && version <= MAX_CONTINUED_VERSION
+    !Author::Standby.has_begun(writer) && version <= MAX_CONTINUED_VERSION
 }
 
 /// A version above that of any copy of a series whose writer has stopped. It is the sum of three numbers:

@@ -14,7 +14,7 @@ use crate::{
     units::{MAX_UNITS, Nanos, Window},
 };
 
-/// The most other writers that a series lists. An owner keeps at most this many series of a bucket.
+/// The most other writers that a series lists.
 pub(crate) const MAX_OTHER_WRITERS: usize = 8;
 /// A record holds a writer's id, and its progress: when its counts started, and how much it has charged and refunded.
 const RECORD_WORDS: usize = 4;

@@ -23,11 +23,11 @@ use smallvec::SmallVec;
 
 use super::{
     encoding::{BucketState, decode_other_writers},
-    progress::{VersionVector, WriterProgress},
+    progress::{VersionVector, WriterProgress, restate},
 };
 use crate::{
     algorithm::bucket::{layout, params::Parts},
-    series::SeriesRef,
+    series::{SeriesRef, span::supersedes},
     units::{Nanos, Window},
 };
 
@@ -70,7 +70,29 @@ impl Estimate {
         deleted: &[u64],
     ) -> impl Iterator<Item = WriterProgress> {
         let others = self.others.iter().copied();
-        others.filter(|other| !deleted.contains(&other.writer))
+        others.filter(|other| {
+            let deletes =
+                |writer: &u64| *writer == other.writer || supersedes(*writer, other.writer);
+            !deleted.iter().any(deletes)
+        })
+    }
+}
+
+/// Decodes `series`, and [restates](restate) what each lists in terms of them and of `local`.
+pub(super) fn decode_all<'a>(
+    series: impl Iterator<Item = SeriesRef<'a>>,
+    now: Nanos,
+    local: WriterProgress,
+) -> SmallVec<[Estimate; 2]> {
+    let mut estimates: SmallVec<[_; 2]> = series.map(|it| Estimate::new(it, now)).collect();
+    restate_all(&mut estimates, Some(local));
+    estimates
+}
+
+fn restate_all(estimates: &mut [Estimate], local: Option<WriterProgress>) {
+    let current: SmallVec<[_; 4]> = estimates.iter().map(|it| it.own).chain(local).collect();
+    for estimate in estimates {
+        estimate.others = restate(estimate.others.iter().copied(), &current);
     }
 }
 
@@ -130,12 +152,21 @@ impl<'a> Estimates<'a> {
         deleted: &'a [u64],
     ) -> Self {
         let mut highest_first: SmallVec<[Estimate; 2]> = estimates.collect();
+        restate_all(&mut highest_first, None);
         highest_first.sort_by_key(|it| (Reverse(it.level), it.own.writer));
         Self {
             highest_first,
             deleted,
             window,
         }
+    }
+
+    /// `listed`, in terms of these estimates.
+    pub(super) fn restate(&self, listed: &VersionVector) -> VersionVector {
+        let current: SmallVec<[_; 4]> = self.highest_first.iter().map(|it| it.own).collect();
+        let mut restated = VersionVector::default();
+        restated.merge(restate(listed.iter(), &current).into_iter());
+        restated
     }
 
     /// The smallest of the upper bounds on the true level.

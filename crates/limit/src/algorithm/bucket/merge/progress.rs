@@ -9,7 +9,7 @@ use std::cmp::Ordering;
 
 use smallvec::SmallVec;
 
-use crate::algorithm::bucket::layout::Progress;
+use crate::{algorithm::bucket::layout::Progress, series::span::supersedes};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct WriterProgress {
@@ -21,6 +21,44 @@ impl WriterProgress {
     pub(super) const fn new(writer: u64, progress: Progress) -> Self {
         Self { writer, progress }
     }
+}
+
+/// Restates the progress that a level has `listed` in terms of the `current` series of the bucket.
+///
+/// The progress of a sum's parts becomes progress of the sum. Progress from another start of a current writer is left
+/// out: two starts can be on different clocks, so only the writer's own series shows which is the later.
+pub(super) fn restate(
+    listed: impl Iterator<Item = WriterProgress>,
+    current: &[WriterProgress],
+) -> SmallVec<[WriterProgress; 2]> {
+    let mut restated = SmallVec::<[WriterProgress; 2]>::new();
+    for part in listed {
+        let Some(sum) = current.iter().find(|it| supersedes(it.writer, part.writer)) else {
+            let same_writer = current.iter().find(|it| it.writer == part.writer);
+            if same_writer.is_none_or(|it| it.progress.started_at == part.progress.started_at) {
+                restated.push(part);
+            }
+            continue;
+        };
+        let earlier_parts = restated.iter().position(|it| it.writer == sum.writer);
+        let earlier =
+            earlier_parts.map_or_else(Progress::default, |at| restated.remove(at).progress);
+        // The sum may lack a part, or its last charges.
+        let add = |earlier: u64, more: u64, most: u64| {
+            most.wrapping_sub(wrapping_increase(earlier.wrapping_add(more), most))
+        };
+        let progress = Progress {
+            started_at: sum.progress.started_at,
+            charged: add(earlier.charged, part.progress.charged, sum.progress.charged),
+            refunded: add(
+                earlier.refunded,
+                part.progress.refunded,
+                sum.progress.refunded,
+            ),
+        };
+        restated.push(WriterProgress::new(sum.writer, progress));
+    }
+    restated
 }
 
 /// What a merge has added to a [`VersionVector`]. As in [`Progress`], charges are in units and refunds in 1/1024 units.

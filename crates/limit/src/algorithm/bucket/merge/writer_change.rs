@@ -12,21 +12,16 @@
 //! | Occasion | Function |
 //! | --- | --- |
 //! | A writer sends its series for the last time | [`finalize`] |
-//! | A key's new owner takes over the series of earlier owners | [`inherit_charges`] |
-//! | Two series are replaced by one, to bound their number | [`compact`] |
+//! | A node continues a series, or folds several | [`inherit_charges`] |
 //! | A node starts from a level that another node already counts | [`clear_local_charges`] |
 
-use super::{
-    encoding::{BucketState, encode_other_writers, lists_other_writers},
-    estimate::{Estimate, foreign_progress},
-    write_merged,
-};
+use super::encoding::{BucketState, lists_other_writers};
 use crate::{
     algorithm::bucket::{
         charge_sum,
         layout::{self, Progress, WORDS},
     },
-    series::{BucketWriters, SeriesRef, SeriesWords},
+    series::SeriesRef,
     units::{Nanos, Window},
 };
 
@@ -36,8 +31,7 @@ use crate::{
 /// progress is cut down to what is still in the bucket. If the writer charged 100, of which 90 have drained and 7 were
 /// refunded, it reports 3 as charged. A receiver that already saw 100 ignores the lower number.
 pub(crate) fn finalize(window: Window, words: &mut [u64], elapsed: Nanos) {
-    // If the level includes other writers' charges, this writer's share of it is unknown, and the progress stays. The
-    // receiver may then count too much, but never too little.
+    // If the level includes other writers' charges, this writer's share of it is unknown, and the progress stays.
     if words.len() < WORDS || lists_other_writers(words) {
         return;
     }
@@ -66,37 +60,6 @@ pub(crate) fn inherit_charges<'a>(
     let started_at = continued.map_or(now, |it| progress_of(it).started_at);
     layout::set_progress(words, sum_progress(inherited, started_at));
     charge_sum::seed_inherited(words, now, started_at);
-}
-
-/// Combines two series into one, which gets the new writer id `writers.local`. Returns its words as of `updated_at`.
-pub(crate) fn compact(
-    window: Window,
-    updated_at: Nanos,
-    both: [SeriesRef<'_>; 2],
-    writers: BucketWriters<'_>,
-) -> SeriesWords {
-    let [first, second] = both;
-    let mut words = SeriesWords::from_elem(0, WORDS);
-    // The level is the merge of both levels. It may include charges of *deleted* writers, whose series a reset has
-    // removed. They need not be subtracted here, because that happens whenever the new series is merged.
-    write_merged(window, &mut words, updated_at, &both, &[]);
-    // The new writer takes over the progress of both old writers.
-    let started_at = Nanos::max(
-        progress_of(first).started_at,
-        progress_of(second).started_at,
-    );
-    layout::set_progress(&mut words, sum_progress(both.into_iter(), started_at));
-
-    // Either level may also include charges of third writers. Append the newest progress of those writers, except the
-    // deleted ones, so that a receiver does not add their charges again.
-    let decoded = both.map(|series| Estimate::new(series, updated_at));
-    let all_writers = foreign_progress(&decoded, writers.local, writers.deleted);
-    let replaced = [first.writer, second.writer];
-    let others = all_writers
-        .iter()
-        .filter(|it| !replaced.contains(&it.writer));
-    words.extend(encode_other_writers(others));
-    words
 }
 
 /// Zeroes the writer's progress, so that no part of the level is attributed to it.

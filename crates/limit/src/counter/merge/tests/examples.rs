@@ -400,38 +400,3 @@ fn concurrent_refunds_apply_if_their_writers_have_never_met() {
     merge_all(&mut one, START, &other);
     assert_eq!(one.used(START), 4);
 }
-
-/// A store with too many series compacts two, and other nodes decide on the result.
-#[test]
-fn compaction_keeps_the_level() {
-    let rule = token_bucket();
-    let [mut owner, mut other, mut third] = nodes(rule);
-    owner.charge(START, 3, 0);
-    merge_all(&mut other, START, &owner);
-    other.charge(START, 10, 0);
-    third.charge(START, 2, 0);
-    for node in [&other, &third] {
-        merge_all(&mut owner, START, node);
-    }
-    let both = [1, 2].map(|number| owner.foreign.remove(&number).expect("it was merged"));
-    let writers = merge::BucketWriters::new(7, &[]);
-    let at = owner.at(START);
-    let (updated_at, words) =
-        merge::compact(&rule, at, both.each_ref().map(Foreign::as_series), writers);
-    let compacted = Foreign {
-        writer: 7,
-        version: 1,
-        updated_at,
-        offset: 0,
-        words,
-    };
-    owner.foreign.insert(7, compacted);
-    assert_eq!(owner.used(START), 15);
-    owner.charge(START, 1, 0);
-    let mut new = Node::new(rule, 9, 0);
-    merge_all(&mut new, START, &owner);
-    assert_eq!(new.used(START), 16);
-    new.charge(START, 4, 0);
-    merge_all(&mut owner, START, &new);
-    assert_eq!(owner.used(START), 20);
-}

@@ -10,7 +10,7 @@ use crate::{
     algorithm::admission::Usage as _,
     counter::{ClockReading, merge},
     rule::{Algorithm, OldestSlice, Rule},
-    series::SeriesWords,
+    series::{SeriesUpdate, SeriesWords},
     units::Nanos,
 };
 
@@ -270,11 +270,12 @@ proptest! {
             let mut total = empty_total(&rule, at, &series);
             let writers = merge::BucketWriters::new(1, &[2]);
             merge::build_total(&rule, total.edit(), at, &series, writers.deleted);
-            for change in [(None, Some(series[0])), (Some(series[0]), None), (None, None)] {
-                merge::update_total(&rule, total.edit(), at, &series[1..], change, writers);
+            for (old, new) in [(None, Some(series[0])), (Some(series[0]), None), (None, None)] {
+                let update = SeriesUpdate { writer: series[0].writer, others: &series[1..], old, new };
+                merge::update_total(&rule, total.edit(), at, update, writers);
             }
             let two = [series[0], series[series.len() - 1]];
-            let (last, compacted) = merge::compact(&rule, at, two, writers);
+            let (last, compacted) = merge::fold(&rule, at, &two, &[], writers);
             let are_valid = two.iter().all(|source| merge::is_valid(&rule, source.words));
             prop_assert!(last <= at.now);
             prop_assert!(!are_valid || merge::is_valid(&rule, &compacted), "{:?}", compacted);

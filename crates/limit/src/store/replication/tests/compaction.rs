@@ -1,91 +1,109 @@
 //! Compaction, and the bounds on the series of one counter and on the memory of all.
 
 use super::*;
-use crate::store::replication::series_cap::{
-    COMPACT_THRESHOLD, MAX_HOLDER_SERIES, MAX_REPLICA_SERIES,
+use crate::store::{
+    ClusterState,
+    replication::fold::{MAX_HOLDER_SERIES, MAX_SERIES},
 };
 
-/// During a partition both owners receive enough new series to compact. Then they exchange their
-/// series.
+/// A tick of writer ids.
+const TICK: u64 = 2;
+
+/// Gives `store` the final series of a fallback that admitted one unit at `now`.
+fn receive_fallback(store: &Store, writer: u64, now: Nanos, ask: &Ask) -> Vec<Series> {
+    let fallback = store_of(writer);
+    fallback.decide(now, ask, Mode::Consume);
+    let series = drained(&fallback, now, &slot_of(ask));
+    merge_all(store, now, &series);
+    series
+}
+
+fn quotas() -> impl Iterator<Item = Ask> {
+    let algorithms = every_algorithm(10_000, 3_650 * DAY * 1_000).into_iter();
+    algorithms.map(|algorithm| ask(key(1), algorithm.into(), 1))
+}
+
+/// The series of a holder that has admitted 6,000 units.
+fn opening_usage(one: &Ask) -> Vec<Series> {
+    let holder = store_of(100);
+    holder.decide(NOW, &ask(one.key, one.rule, 6_000), Mode::Consume);
+    exported(&holder, NOW, &slot_of(one))
+}
+
+/// The longer sum wins, and the units that only the other has are lost.
 #[test]
-fn series_compacted_by_two_owners_count_once() {
-    for algorithm in every_algorithm(20, 30 * 86_400_000) {
-        let both = [store_of(1), store_of(2)];
-        let ask = ask(key(1), algorithm.into(), 1);
-        let slots = slot_of(&ask);
-        let take = |store: &Store, writer: u64, now: Nanos| {
-            let other = store_of(writer);
-            other.decide(now, &ask, Mode::Consume);
-            let ended = drained(&other, now, &slots);
-            merge_all(store, now, &ended);
-        };
-        for writer in 10..16 {
-            both.iter()
-                .for_each(|store| take(store, writer, later(writer)));
+fn two_owners_that_fold_different_series_count_the_opening_usage_once() {
+    for ask in quotas() {
+        let (both, slots) = ([store_of(1), store_of(2)], slot_of(&ask));
+        for (store, writers) in both.iter().zip([10..15, 15..21]) {
+            merge_all(store, NOW, &opening_usage(&ask));
+            for writer in writers {
+                receive_fallback(store, writer, later(TICK * writer), &ask);
+            }
+            store.compact(later(60), SHARD_COUNT, ClusterState::Alone);
+            assert_eq!(store.stats().folded, 1);
         }
-        let now = later(2 * 3_600);
-        for (store, new_writers) in both.iter().zip([20..23, 30..32]) {
-            store.decide(now, &ask, Mode::Consume);
-            new_writers.for_each(|writer| take(store, writer, now));
-            assert!(store.stats().folded > 0);
-        }
-        for _ in 0..3 {
-            let sent = both.each_ref().map(|store| exported(store, now, &slots));
-            merge_all(&both[0], now, &sent[1]);
-            merge_all(&both[1], now, &sent[0]);
-        }
+        let sent = both.each_ref().map(|it| exported(it, later(60), &slots));
         for store in &both {
-            assert_eq!(used_at(store, now, &ask), 6 + 3 + 2 + 2, "{algorithm:?}");
+            merge_all(store, later(60), &sent.concat());
+            assert_eq!(used_at(store, later(60), &ask), 6_006, "{ask:?}");
         }
     }
 }
 
-/// The tombstone makes the writer drop its own counts, which the compacted series now includes.
+/// As from two disks. The second pass comes after every tombstone is gone.
 #[test]
-fn a_writer_does_not_count_its_compacted_series_twice() {
-    for algorithm in every_algorithm(100, 30 * 86_400_000) {
-        let ask = ask(key(1), algorithm.into(), 1);
-        let slots = slot_of(&ask);
-        let (owner, first) = (store_of(1), store_of(10));
-        owner.decide(NOW, &ask, Mode::Consume);
-        first.decide(NOW, &ask, Mode::Consume);
+fn series_that_arrive_again_after_any_number_of_folds_count_once() {
+    for (ask, is_settled) in quotas().flat_map(|ask| [(ask, true), (ask, false)]) {
+        let (store, mut saved) = (store_of(1), opening_usage(&ask));
+        merge_all(&store, NOW, &saved);
+        for writer in 10..70 {
+            let now = later(TICK * writer);
+            saved.extend(receive_fallback(&store, writer, now, &ask));
+            if is_settled {
+                store.compact(now, SHARD_COUNT, ClusterState::Alone);
+            }
+        }
+        let now = later(200);
+        due(&store, now);
+        store.sweep(now, SHARD_COUNT);
+        assert!(store.stats().folded > 32 && store.stats().voids == 0);
+        merge_all(&store, now, &saved);
+        assert_eq!(used_at(&store, now, &ask), 6_060, "{ask:?}");
+    }
+}
+
+#[test]
+fn a_writer_drops_its_own_series_for_a_sum_that_holds_it() {
+    for ask in quotas() {
+        let (slots, owner, first) = (slot_of(&ask), store_of(1), store_of(10));
+        charge(&first, NOW, &ask);
         merge_all(&owner, NOW, &exported(&first, NOW, &slots));
-        let now = later(2 * 3_600);
-        for writer in 11..19 {
-            let at = if writer == 11 { NOW } else { now };
-            let other = store_of(writer);
-            other.decide(at, &ask, Mode::Consume);
-            merge_all(&owner, at, &exported(&other, at, &slots));
-        }
-        assert!(owner.stats().folded > 0, "{algorithm:?}");
-        merge_all(&first, now, &exported(&owner, now, &slots));
-        assert_eq!(used_at(&first, now, &ask), 10, "{algorithm:?}");
+        charge(&owner, later(TICK), &ask);
+        owner.compact(later(60), SHARD_COUNT, ClusterState::Alone);
+        assert_eq!(owner.stats().folded, 1, "{ask:?}");
+        merge_all(&first, later(60), &exported(&owner, later(60), &slots)[..1]);
+        assert_eq!(charge(&first, later(60), &ask), 3, "{ask:?}");
     }
 }
 
-/// A writer that charges before it receives its tombstone would be counted twice. Final series,
-/// such as those of fallback counters, are therefore compacted first.
+/// What a writer adds to a folded series is lost. Final series, such as those of fallbacks, go first.
 #[test]
-fn series_that_may_still_grow_are_compacted_last() {
-    for algorithm in every_algorithm(100, 60_000) {
-        let ask = ask(key(1), algorithm.into(), 1);
-        let slots = slot_of(&ask);
-        let (owner, standby) = (store_of(1), store_of(10));
+fn a_full_counter_folds_the_series_that_may_still_grow_last() {
+    for ask in quotas() {
+        let (slots, owner, standby) = (slot_of(&ask), store_of(1), store_of(10));
         for store in [&owner, &standby] {
-            store.decide(NOW, &ask, Mode::Consume);
+            charge(store, NOW, &ask);
         }
         merge_all(&owner, NOW, &exported(&standby, NOW, &slots));
         for writer in 11..50 {
-            let fallback = store_of(writer);
-            fallback.decide(NOW, &ask, Mode::Consume);
-            let ended = drained(&fallback, NOW, &slots);
-            merge_all(&owner, NOW, &ended);
+            receive_fallback(&owner, writer, later(TICK * writer), &ask);
         }
         assert!(owner.stats().folded > 0);
-        standby.decide(NOW, &ask, Mode::Consume);
-        let own = exported_local(&standby, NOW, &slots);
-        merge_all(&owner, NOW, &own);
-        assert_eq!(used(&owner, &ask), 42, "{algorithm:?}");
+        let now = later(100);
+        charge(&standby, now, &ask);
+        merge_all(&owner, now, &exported_local(&standby, now, &slots));
+        assert_eq!(used_at(&owner, now, &ask), 42, "{ask:?}");
     }
 }
 
@@ -93,8 +111,7 @@ fn series_that_may_still_grow_are_compacted_last() {
 /// standby.
 #[test]
 fn counts_outlive_any_number_of_owners() {
-    for algorithm in every_algorithm(1_000, 30 * 86_400_000) {
-        let ask = ask(key(1), algorithm.into(), 1);
+    for ask in quotas() {
         let slots = slot_of(&ask);
         let nodes = [1, 2, 3].map(store_of);
         nodes.iter().for_each(|node| node.close(&slots));
@@ -109,7 +126,7 @@ fn counts_outlive_any_number_of_owners() {
             let ended = drained(&fallback, now, &slots);
             merge_all(owner, now, &ended);
             sum += 2;
-            assert_eq!(used_at(owner, now, &ask), sum, "{round} {algorithm:?}");
+            assert_eq!(used_at(owner, now, &ask), sum, "{round} {ask:?}");
             merge_all(
                 standby,
                 now,
@@ -126,75 +143,53 @@ fn small_store(writer: u64) -> Store {
     sized_store_of(writer, StoreConfig::MIN_BYTES)
 }
 
-/// A counter with more writers than it has room for.
 #[test]
-fn the_series_of_one_counter_are_bounded() {
-    for algorithm in every_algorithm(100, 60_000) {
-        let (owner, replica) = (store_of(1), store_of(2));
-        let ask = ask(key(1), algorithm.into(), 1);
-        let slots = slot_of(&ask);
+fn a_holder_and_a_replica_bound_the_series_of_a_counter_and_agree_on_its_count() {
+    for ask in quotas() {
+        let (slots, owner, replica) = (slot_of(&ask), store_of(1), store_of(2));
         replica.close(&slots);
-        owner.decide(NOW, &ask, Mode::Consume);
         for writer in 10..50 {
-            let other = store_of(writer);
-            other.decide(NOW, &ask, Mode::Consume);
-            let series = exported(&other, NOW, &slots);
-            let expected = 1 + writer - 9;
-            assert_eq!(merge_all(&owner, NOW, &series), [MergeOutcome::Taken]);
-            assert_eq!(used(&owner, &ask), expected, "{algorithm:?}");
-            let copied = merge_all(&replica, NOW, &series);
-            let has_room = writer < 10 + MAX_REPLICA_SERIES as u64;
-            let expected = if has_room {
-                MergeOutcome::Taken
-            } else {
-                MergeOutcome::Refused
-            };
-            assert_eq!(copied, [expected]);
+            let now = later(TICK * writer);
+            merge_all(&replica, now, &receive_fallback(&owner, writer, now, &ask));
         }
-        let most = if is_bucket(&algorithm) {
-            COMPACT_THRESHOLD
-        } else {
-            MAX_HOLDER_SERIES
-        } as u64;
-        let stats = owner.stats();
-        assert_eq!((stats.keys, stats.foreign, stats.voids), (1, most - 1, 32));
-        assert_eq!(stats.folded, 40 - (most - 1));
-        assert_eq!(replica.stats().refused, 40 - MAX_REPLICA_SERIES as u64);
-        // Compacted series count once.
-        let third = store_of(3);
-        let sent = exported(&owner, NOW, &slots);
-        for _ in 0..2 {
-            merge_all(&third, NOW, &sent);
+        let (both, now) = ([&owner, &replica], later(100));
+        let series = both.map(|it| it.stats().foreign as usize);
+        assert_eq!(series, [MAX_HOLDER_SERIES, MAX_SERIES]);
+        let sent = both.map(|it| exported(it, now, &slots));
+        for store in both {
+            merge_all(store, now, &sent.concat());
+            assert_eq!(used_at(store, now, &ask), 40, "{ask:?}");
         }
-        assert_eq!(used(&third, &ask), 41, "{algorithm:?}");
     }
 }
 
-/// A standby does not compact even if it decides checks, because the owner would report the same
-/// counts.
+/// A sum cannot be made of only some series of a tick.
 #[test]
-fn a_replica_never_compacts() {
-    for algorithm in every_algorithm(100, 60_000) {
-        let (owner, replica) = (store_of(1), store_of(2));
-        let ask = ask(key(1), algorithm.into(), 1);
-        let slots = slot_of(&ask);
-        replica.close(&slots);
-        for store in [&owner, &replica] {
-            store.decide(NOW, &ask, Mode::Consume);
+fn a_counter_refuses_further_series_that_began_in_one_tick() {
+    for ask in quotas() {
+        let owner = store_of(1);
+        for writer in 10..50 {
+            receive_fallback(&owner, writer, NOW, &ask);
         }
-        for writer in 10..20 {
-            let other = store_of(writer);
-            other.decide(NOW, &ask, Mode::Consume);
-            merge_all(&owner, NOW, &exported(&other, NOW, &slots));
-            merge_all(&replica, NOW, &exported(&owner, NOW, &slots));
+        assert_eq!((used(&owner, &ask), owner.stats().refused), (32, 8));
+    }
+}
+
+/// A node of an earlier release would add a sum to its parts.
+#[test]
+fn nothing_is_folded_until_every_peer_reads_sums() {
+    for ask in quotas() {
+        let owner = store_of(1);
+        owner.set_peers_read_sums(false);
+        for writer in 10..40 {
+            receive_fallback(&owner, writer, later(TICK * writer), &ask);
         }
-        assert_eq!(replica.stats().folded, 0, "{algorithm:?}");
-        let own = exported_local(&replica, NOW, &slots);
-        merge_all(&owner, NOW, &own);
-        merge_all(&replica, NOW, &exported(&owner, NOW, &slots));
-        for store in [&owner, &replica] {
-            assert_eq!(used(store, &ask), 12, "{algorithm:?}");
-        }
+        owner.compact(later(600), SHARD_COUNT, ClusterState::Settled);
+        assert_eq!(owner.stats().folded, 0);
+        owner.set_peers_read_sums(true);
+        owner.compact(later(600), SHARD_COUNT, ClusterState::Settled);
+        assert_eq!((owner.stats().keys, owner.stats().foreign), (1, 0));
+        assert_eq!(used_at(&owner, later(600), &ask), 30, "{ask:?}");
     }
 }
 

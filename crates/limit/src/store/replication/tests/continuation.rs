@@ -52,6 +52,12 @@ fn settle(store: &Store, now: Nanos) {
     store.compact(now, SHARD_COUNT, ClusterState::Settled);
 }
 
+/// Replicates and sweeps, which drops the tombstones of a sum's parts.
+fn tidy(store: &Store, now: Nanos) {
+    due(store, now.saturating_add(Nanos::new(SECOND)));
+    store.sweep(now, SHARD_COUNT);
+}
+
 fn yearly_asks() -> impl Iterator<Item = Ask> {
     let algorithms = every_algorithm(100, YEAR_MS).into_iter();
     algorithms.map(|algorithm| ask(key(1), algorithm.into(), 1))
@@ -104,6 +110,7 @@ fn the_old_holder_follows_the_continued_series_and_counts_apart_during_failover(
         merge_all(&old, later(end), &exported(&new, later(end), &slots));
         for store in [&old, &new] {
             settle(store, later(end + 60));
+            tidy(store, later(end + 60));
         }
         assert_eq!(
             [cells(&old), cells(&new)],
@@ -130,11 +137,11 @@ fn both_sides_of_a_partition_count_and_are_compacted_after_it() {
         hand_off((&cut_off, NOW), (&next, NOW), &slots);
         settle(&next, later(1));
         assert_eq!(cells(&next), (1, 2, 0), "more counts may be on their way");
-        settle(&next, later(5));
-        assert_eq!(cells(&next), (1, 0, 2), "{ask:?}");
+        settle(&next, later(15));
+        tidy(&next, later(15));
+        assert_eq!(cells(&next), (1, 0, 0), "{ask:?}");
 
-        // The tombstones outlast an absence, whatever their age.
-        next.sweep(later(600), SHARD_COUNT);
+        // The sum needs no tombstone to reject a late copy of its parts.
         next.compact(later(600), SHARD_COUNT, ClusterState::Unsettled);
         merge_all(&next, later(600), &stale);
         merge_all(&taker, later(600), &exported(&next, later(600), &slots));
@@ -158,6 +165,7 @@ fn a_long_partition_keeps_the_counts_of_both_sides() {
             minority.compact(now, SHARD_COUNT, ClusterState::CutOff);
             if now > later(10) {
                 settle(&majority, now);
+                tidy(&majority, now);
             }
             charge(&minority, now, &ask);
             (0..majority_charges).for_each(|_| _ = charge(&majority, now, &ask));
@@ -336,9 +344,9 @@ fn a_replica_that_was_ahead_at_a_crash_follows_the_next_holder() {
         (0..3).for_each(|_| _ = charge(&crashed, NOW, &ask));
         merge_all(&replica, NOW, &exported(&crashed, NOW, &slots));
         (0..charges).for_each(|_| _ = charge(&next, NOW, &ask));
-        settle(&next, later(5));
-        merge_all(&replica, later(5), &exported(&next, later(5), &slots));
-        assert_eq!(used_at(&replica, later(5), &ask), 4 + charges, "{ask:?}");
+        settle(&next, later(15));
+        merge_all(&replica, later(15), &exported(&next, later(15), &slots));
+        assert_eq!(used_at(&replica, later(15), &ask), 4 + charges, "{ask:?}");
     }
 }
 
@@ -400,7 +408,6 @@ fn a_full_store_that_is_cut_off_continues_nothing() {
 fn an_evicted_series_is_not_exported_as_the_local_series() {
     let (old, limit) = (store_of(2), per_minute(100));
     let mut shard = Shard::standalone(16 * 1024, Nanos::ZERO);
-    let own = WriterId::new(shard.writer_ids.as_holder(key_in_shard(0, 0)));
     for number in 0..400 {
         // Received counters are the least used, so they are evicted first.
         let received = ask(key_in_shard(0, number), limit, 1);
@@ -413,10 +420,8 @@ fn an_evicted_series_is_not_exported_as_the_local_series() {
         shard.decide(NOW, &ask(received.key, limit, 10), Mode::Consume, 0);
         let id = CounterId::new(received.key, &limit, Part::Charges);
         let sent = export::local_series(&shard, NOW, id).unwrap();
-        assert_eq!(
-            (WriterId::new(sent.writer), sent.words.iter().sum()),
-            (own, 10_u64)
-        );
+        assert!(shard.plain_id(received.key).is_like(sent.writer));
+        assert_eq!(sent.words.iter().sum::<u64>(), 10);
     }
     assert!(shard.dropped.evicted > 0);
 }

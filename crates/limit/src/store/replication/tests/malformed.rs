@@ -5,11 +5,8 @@ use proptest::prelude::*;
 use super::*;
 use crate::{
     algorithm::bucket::merge::encoding::MAX_OTHER_WRITERS,
-    series::{Body, CounterKind},
-    store::{
-        replication::{series_cap::MAX_REPLICA_SERIES, tombstones::MAX_TOMBSTONES},
-        tests::properties::algorithms,
-    },
+    series::{Body, CounterKind, WriterId},
+    store::{replication::fold::MAX_SERIES, tests::properties::algorithms},
 };
 
 fn words() -> impl Strategy<Value = u64> {
@@ -38,7 +35,8 @@ struct Forged {
 
 fn forged() -> impl Strategy<Value = Forged> {
     let version = prop_oneof![0_u64..6, any::<u64>(), Just((1 << 48) - 1)];
-    let writer = prop_oneof![0_u64..12, Just(1 << 32), Just(u64::MAX)];
+    let sum = (0_u64..4, 0_u64..1 << 29).prop_map(|(first, last)| 0xb << 60 | first << 29 | last);
+    let writer = prop_oneof![0_u64..12, sum, Just(1 << 32), Just(u64::MAX)];
     let counts = prop::collection::vec(words(), 0..80);
     (
         (0_u8..5, writer, version, words()),
@@ -149,9 +147,7 @@ proptest! {
             prop_assert!(verdict.remaining <= rule.capacity());
             let stats = store.stats();
             prop_assert!(stats.bytes <= stats.max_bytes);
-            // Charges, failures and the ban.
-            prop_assert!(stats.foreign <= MAX_REPLICA_SERIES as u64, "{stats:?}");
-            prop_assert!(stats.voids <= 3 * MAX_TOMBSTONES as u64, "{stats:?}");
+            prop_assert!(stats.foreign <= MAX_SERIES as u64, "{stats:?}");
         }
         store.forget(&SlotSet::all());
         let stats = store.stats();

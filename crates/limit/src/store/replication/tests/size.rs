@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::{
-    series::Body,
+    series::{Body, WriterId},
     store::{
         ClusterState,
         cell::{CounterId, Part},
@@ -43,6 +43,10 @@ fn trimmed_bytes(store: &Store, now: Nanos) -> u64 {
     due(store, now);
     (0..SHARD_COUNT).for_each(|number| store.lock(number).trim());
     store.stats().bytes
+}
+
+fn writer_of(store: &Store) -> WriterId {
+    exported(store, NOW, &SlotSet::all())[0].writer
 }
 
 fn total_length(store: &Store, ask: &Ask) -> usize {
@@ -106,7 +110,7 @@ fn a_window_with_a_fraction_of_a_second_is_continued() {
         }
         let series = exported(&store, later(100), &slot_of(&ask));
         let writers: Vec<_> = series.iter().map(|it| it.writer).collect();
-        assert_eq!(writers, [WriterId::new(1 << 32)]);
+        assert_eq!(writers, [writer_of(&first)]);
     }
 }
 
@@ -123,7 +127,7 @@ fn a_continued_total_records_a_limit_of_any_size() {
             let [series] = &exported(&store, later(1), &slot_of(&ask))[..] else {
                 panic!("one series");
             };
-            assert_eq!(series.writer, WriterId::new(1 << 32));
+            assert_eq!(series.writer, writer_of(&first));
             let limit = ask.rule.recorded_capacity();
             assert!(matches!(series.body, Body::Counts { seen, .. } if seen == limit));
         }
@@ -144,7 +148,7 @@ fn a_continued_bucket_adopts_a_limit_of_any_size() {
         let slots = slot_of(&small);
         merge_all(&store, later(1), &exported(&other, later(1), &slots));
         let local = exported(&store, later(1), &slots).remove(0);
-        assert_eq!(local.writer, WriterId::new(1 << 32));
+        assert_eq!(local.writer, writer_of(&first));
         assert!(matches!(local.body, Body::Counts { seen, .. } if seen == MAX_UNITS));
     }
 }

@@ -1,0 +1,198 @@
+//! `INV-DISJOINT`: stores that merge, continue and fold in any order never count a unit twice.
+//!
+//! No store is told the truth: each may believe at any time that it holds the key, and that the cluster has settled.
+
+use proptest::prelude::*;
+
+use super::*;
+use crate::store::ClusterState;
+
+const STORES: usize = 5;
+const OPENING_USAGE: u64 = 6_000;
+
+#[derive(Clone, Debug)]
+enum Step {
+    Charge(u64),
+    /// Receives this many series of fallbacks, a tick apart.
+    ReceiveFallbacks(u8),
+    SendTo(usize),
+    /// Receives the series that a mask selects from any earlier export, as from a stale disk or a delayed packet.
+    Replay(prop::sample::Index, u64),
+    Open,
+    Close,
+    HandOffTo(usize),
+    Compact(ClusterState),
+    Sweep,
+    Forget,
+    /// Restarts with no counts, and a wall clock that is this many seconds ahead.
+    Restart(u64),
+    Wait(u64),
+}
+
+fn steps() -> impl Strategy<Value = Step> {
+    let states = [
+        ClusterState::CutOff,
+        ClusterState::Unsettled,
+        ClusterState::Settled,
+        ClusterState::Alone,
+    ];
+    let mask = prop_oneof![Just(u64::MAX), any::<u64>()];
+    prop_oneof![
+        6 => prop_oneof![3 => 1_u64..4, 1 => Just(5_000)].prop_map(Step::Charge),
+        2 => (1_u8..30).prop_map(Step::ReceiveFallbacks),
+        6 => (0..STORES).prop_map(Step::SendTo),
+        4 => (any::<prop::sample::Index>(), mask).prop_map(|(at, mask)| Step::Replay(at, mask)),
+        2 => Just(Step::Open),
+        1 => Just(Step::Close),
+        1 => (0..STORES).prop_map(Step::HandOffTo),
+        5 => prop::sample::select(states.to_vec()).prop_map(Step::Compact),
+        1 => Just(Step::Sweep),
+        1 => Just(Step::Forget),
+        1 => (0_u64..120).prop_map(Step::Restart),
+        4 => prop::sample::select(vec![1, 3, 15, 70, 4_000]).prop_map(Step::Wait),
+    ]
+}
+
+struct Cluster {
+    ask: Ask,
+    stores: Vec<Store>,
+    /// The ledger: one store that makes every charge.
+    reference: Store,
+    exports: Vec<(Nanos, Vec<Series>)>,
+    next_writer: u64,
+    now: Nanos,
+}
+
+impl Cluster {
+    /// Every store has the opening usage, and the first wrote it.
+    fn new(algorithm: Algorithm) -> Self {
+        let mut cluster = Self {
+            ask: ask(key_in_shard(0, 1), algorithm.into(), 1),
+            stores: Vec::new(),
+            reference: store_at(1, 0),
+            exports: Vec::new(),
+            next_writer: 2,
+            now: NOW,
+        };
+        cluster.stores = (0..STORES).map(|_| cluster.new_store(0)).collect();
+        cluster.step(0, &Step::Charge(OPENING_USAGE));
+        (0..STORES).for_each(|to| cluster.step(0, &Step::SendTo(to)));
+        cluster.step(0, &Step::Wait(5));
+        cluster
+    }
+
+    fn new_store(&mut self, clock_ahead: u64) -> Store {
+        self.next_writer += 1;
+        store_at(self.next_writer, clock_ahead)
+    }
+
+    fn step(&mut self, number: usize, step: &Step) {
+        let (now, slots, store) = (self.now, slot_of(&self.ask), &self.stores[number]);
+        match *step {
+            Step::Charge(cost) => self.charge(store, cost),
+            Step::ReceiveFallbacks(count) => {
+                let fallback = self.new_store(0);
+                for _ in 0..count {
+                    self.charge(&fallback, 1);
+                    let series = drained(&fallback, self.now, &slots);
+                    merge_all(&self.stores[number], self.now, &series);
+                    self.step(number, &Step::Wait(2));
+                }
+            }
+            Step::SendTo(to) => {
+                due(store, now);
+                let series = exported(store, now, &slots);
+                merge_all(&self.stores[to], now, &series);
+                self.exports.push((now, series));
+            }
+            Step::Replay(at, mask) => self.replay(number, at.index(self.exports.len()), mask),
+            Step::Open => store.open(&slots),
+            Step::Close => _ = store.close(&slots),
+            Step::HandOffTo(to) => {
+                store.close(&slots);
+                self.step(number, &Step::SendTo(to));
+                let released = self.stores[number].release_exclusive(&slots);
+                self.stores[to].accept_exclusive(&slots, &released);
+                self.stores[to].open(&slots);
+            }
+            Step::Compact(state) => store.compact(now, SHARD_COUNT, state),
+            Step::Sweep => _ = store.sweep(now, SHARD_COUNT),
+            Step::Forget => _ = store.forget(&slots),
+            Step::Restart(clock_ahead) => self.stores[number] = self.new_store(clock_ahead),
+            Step::Wait(seconds) => self.now = now.saturating_add(Nanos::new(seconds * SECOND)),
+        }
+    }
+
+    fn charge(&self, store: &Store, cost: u64) {
+        let ask = ask(self.ask.key, self.ask.rule, cost);
+        if store.decide(self.now, &ask, Mode::Consume).is_allowed() {
+            self.reference.decide(self.now, &ask, Mode::Consume);
+        }
+    }
+
+    /// A node that reads its disk accounts for the time since it saved.
+    fn replay(&self, number: usize, export: usize, mask: u64) {
+        let (exported_at, all) = &self.exports[export];
+        let age = self.now.saturating_sub(*exported_at).as_nanos();
+        for (position, series) in all.iter().enumerate() {
+            if mask >> (position % 64) & 1 == 1 {
+                let mut series = series.clone();
+                series.clock += age;
+                self.stores[number].merge(self.now, &series);
+            }
+        }
+    }
+
+    fn used(&self, store: &Store) -> u64 {
+        used_at(store, self.now, &self.ask)
+    }
+}
+
+fn store_at(writer: u64, clock_ahead: u64) -> Store {
+    // In 2027.
+    let unix_origin = Nanos::new((1_800_000_000 + clock_ahead) * SECOND);
+    let config = StoreConfig {
+        unix_origin,
+        ..StoreConfig::default()
+    };
+    configured_store_of(writer, config)
+}
+
+/// A bucket drains less than a unit in a test's time.
+fn lasting_algorithms() -> impl Strategy<Value = Algorithm> {
+    let mut algorithms = every_algorithm(1_000_000, 3_650 * DAY * 1_000);
+    for algorithm in &mut algorithms {
+        match algorithm {
+            Algorithm::TokenBucket(bucket) => bucket.limit = 100,
+            Algorithm::LeakyBucket(bucket) => bucket.limit = 100,
+            _ => {}
+        }
+    }
+    prop::sample::select(algorithms)
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(300))]
+
+    #[test]
+    fn no_order_of_merges_and_compactions_invents_a_unit_or_loses_the_opening_usage(
+        algorithm in lasting_algorithms(),
+        steps in prop::collection::vec((0..STORES, steps()), 1..120),
+    ) {
+        let mut cluster = Cluster::new(algorithm);
+        for (number, step) in &steps {
+            cluster.step(*number, step);
+            let admitted = cluster.used(&cluster.reference);
+            for store in &cluster.stores {
+                prop_assert!(cluster.used(store) <= admitted, "{} of {admitted}", cluster.used(store));
+            }
+        }
+        // Every copy that was ever made returns.
+        (0..STORES).for_each(|number| cluster.step(number, &Step::SendTo(0)));
+        for export in 0..cluster.exports.len() {
+            cluster.replay(0, export, u64::MAX);
+        }
+        let (used, admitted) = (cluster.used(&cluster.stores[0]), cluster.used(&cluster.reference));
+        prop_assert!((OPENING_USAGE..=admitted).contains(&used), "{used} of {admitted}");
+    }
+}
