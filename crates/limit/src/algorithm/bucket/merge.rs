@@ -143,8 +143,8 @@ pub(crate) fn local_series(
         listed.truncate(MAX_OTHER_WRITERS);
         let mut counted = VersionVector::default();
         counted.merge(listed.iter().copied().chain([own]));
-        let unlisted =
-            Estimates::new(window, estimates.into_iter(), writers.deleted).missing_from(counted);
+        let estimates = Estimates::new(window, estimates.into_iter(), writers.deleted);
+        let unlisted = estimates.missing_from(estimates.restate(&counted));
         let level = layout::level_of(&local).saturating_sub(unlisted.remaining);
         layout::set_level(&mut local, level);
     }

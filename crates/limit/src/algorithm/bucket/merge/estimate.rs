@@ -23,7 +23,7 @@ use smallvec::SmallVec;
 
 use super::{
     encoding::{BucketState, decode_other_writers},
-    progress::{VersionVector, WriterProgress, restate},
+    progress::{DisjointWriters, VersionVector, WriterProgress},
 };
 use crate::{
     algorithm::bucket::{layout, params::Parts},
@@ -78,7 +78,7 @@ impl Estimate {
     }
 }
 
-/// Decodes `series`, and [restates](restate) what each lists in terms of them and of `local`.
+/// Decodes `series`, and states their progress in terms of writers that share no unit, among them and `local`.
 pub(super) fn decode_all<'a>(
     series: impl Iterator<Item = SeriesRef<'a>>,
     now: Nanos,
@@ -89,11 +89,18 @@ pub(super) fn decode_all<'a>(
     estimates
 }
 
-fn restate_all(estimates: &mut [Estimate], local: Option<WriterProgress>) {
-    let current: SmallVec<[_; 4]> = estimates.iter().map(|it| it.own).chain(local).collect();
+fn restate_all(estimates: &mut [Estimate], local: Option<WriterProgress>) -> DisjointWriters {
+    let first_hand = estimates.iter().map(|it| it.own).chain(local);
+    let listed = estimates.iter().flat_map(|it| it.others.iter().copied());
+    let writers = DisjointWriters::new(first_hand, listed);
     for estimate in estimates {
-        estimate.others = restate(estimate.others.iter().copied(), &current);
+        let all = iter::once(estimate.own).chain(estimate.others.iter().copied());
+        let restated = writers.restate(all);
+        let mut restated = restated.iter();
+        estimate.own = restated.next().unwrap_or(estimate.own);
+        estimate.others = restated.collect();
     }
+    writers
 }
 
 /// The newest progress of each writer other than `local`, whose own estimate must not be among the `estimates`. A
@@ -108,7 +115,11 @@ pub(super) fn foreign_progress(
         .iter()
         .flat_map(|it| it.others_without_deleted(deleted));
     let mut newest = VersionVector::default();
-    newest.merge(first_hand.chain(second_hand.filter(|it| it.writer != local)));
+    newest.merge(
+        first_hand
+            .chain(second_hand)
+            .filter(|it| it.writer != local),
+    );
     newest
 }
 
@@ -141,6 +152,7 @@ impl Missing {
 pub(super) struct Estimates<'a> {
     /// Sorted by level, which [`Self::missing_from`] relies on.
     highest_first: SmallVec<[Estimate; 2]>,
+    writers: DisjointWriters,
     deleted: &'a [u64],
     window: Window,
 }
@@ -152,10 +164,11 @@ impl<'a> Estimates<'a> {
         deleted: &'a [u64],
     ) -> Self {
         let mut highest_first: SmallVec<[Estimate; 2]> = estimates.collect();
-        restate_all(&mut highest_first, None);
+        let writers = restate_all(&mut highest_first, None);
         highest_first.sort_by_key(|it| (Reverse(it.level), it.own.writer));
         Self {
             highest_first,
+            writers,
             deleted,
             window,
         }
@@ -163,10 +176,7 @@ impl<'a> Estimates<'a> {
 
     /// `listed`, in terms of these estimates.
     pub(super) fn restate(&self, listed: &VersionVector) -> VersionVector {
-        let current: SmallVec<[_; 4]> = self.highest_first.iter().map(|it| it.own).collect();
-        let mut restated = VersionVector::default();
-        restated.merge(restate(listed.iter(), &current).into_iter());
-        restated
+        self.writers.restate(listed.iter())
     }
 
     /// The smallest of the upper bounds on the true level.
@@ -192,6 +202,10 @@ impl<'a> Estimates<'a> {
         let mut scaled_refunds = 0_u128;
         for estimate in &self.highest_first {
             let uncounted = counted.merge_and_measure(self.reported_by(estimate));
+            scaled_refunds = scaled_refunds.saturating_add(uncounted.refunded.into());
+            if uncounted.charged == 0 {
+                continue;
+            }
             let charged = Parts::from_units(uncounted.charged, self.window);
             let remaining = charged.min(estimate.level);
             missing.charged = missing.charged.saturating_add(charged);
@@ -201,7 +215,6 @@ impl<'a> Estimates<'a> {
                 layout::scaled_refunds_to_parts(unseen.refunded.into(), self.window);
             let uncancelled = charged.min(estimate.level.saturating_sub(unseen_refunds));
             missing.uncancelled = missing.uncancelled.saturating_add(uncancelled);
-            scaled_refunds = scaled_refunds.saturating_add(uncounted.refunded.into());
         }
         missing.refunded = layout::scaled_refunds_to_parts(scaled_refunds, self.window);
         missing

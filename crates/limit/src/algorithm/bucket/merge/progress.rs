@@ -9,7 +9,10 @@ use std::cmp::Ordering;
 
 use smallvec::SmallVec;
 
-use crate::{algorithm::bucket::layout::Progress, series::span::supersedes};
+use crate::{
+    algorithm::bucket::layout::Progress,
+    series::span::{Span, supersedes},
+};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct WriterProgress {
@@ -21,44 +24,59 @@ impl WriterProgress {
     pub(super) const fn new(writer: u64, progress: Progress) -> Self {
         Self { writer, progress }
     }
+
+    fn has_start_of(self, other: Self) -> bool {
+        (self.writer, self.progress.started_at) == (other.writer, other.progress.started_at)
+    }
 }
 
-/// Restates the progress that a level has `listed` in terms of the `current` series of the bucket.
+/// The writers of a bucket that share no unit, with their progress.
 ///
-/// The progress of a sum's parts becomes progress of the sum. Progress from another start of a current writer is left
-/// out: two starts can be on different clocks, so only the writer's own series shows which is the later.
-pub(super) fn restate(
-    listed: impl Iterator<Item = WriterProgress>,
-    current: &[WriterProgress],
-) -> SmallVec<[WriterProgress; 2]> {
-    let mut restated = SmallVec::<[WriterProgress; 2]>::new();
-    for part in listed {
-        let Some(sum) = current.iter().find(|it| supersedes(it.writer, part.writer)) else {
-            let same_writer = current.iter().find(|it| it.writer == part.writer);
-            if same_writer.is_none_or(|it| it.progress.started_at == part.progress.started_at) {
-                restated.push(part);
-            }
-            continue;
+/// One level may include a sum, and another its parts. Both must be stated in the same terms, or each would seem to
+/// miss the units of the other.
+#[derive(Debug)]
+pub(super) struct DisjointWriters(SmallVec<[WriterProgress; 4]>);
+
+impl DisjointWriters {
+    /// `first_hand` is the progress that each series has of its own writer. `listed` is what they have of others, and
+    /// may name a sum whose series has not arrived.
+    pub(super) fn new(
+        first_hand: impl Iterator<Item = WriterProgress>,
+        listed: impl Iterator<Item = WriterProgress>,
+    ) -> Self {
+        let mut writers: SmallVec<[_; 4]> = first_hand.collect();
+        let is_absent_sum = |listed: &WriterProgress| {
+            Span::of(listed.writer).is_sum() && writers.iter().all(|it| it.writer != listed.writer)
         };
-        let earlier_parts = restated.iter().position(|it| it.writer == sum.writer);
-        let earlier =
-            earlier_parts.map_or_else(Progress::default, |at| restated.remove(at).progress);
-        // The sum may lack a part, or its last charges.
-        let add = |earlier: u64, more: u64, most: u64| {
-            most.wrapping_sub(wrapping_increase(earlier.wrapping_add(more), most))
-        };
-        let progress = Progress {
-            started_at: sum.progress.started_at,
-            charged: add(earlier.charged, part.progress.charged, sum.progress.charged),
-            refunded: add(
-                earlier.refunded,
-                part.progress.refunded,
-                sum.progress.refunded,
-            ),
-        };
-        restated.push(WriterProgress::new(sum.writer, progress));
+        let mut absent_sums = VersionVector::default();
+        absent_sums.merge(listed.filter(is_absent_sum));
+        writers.extend(absent_sums.iter());
+        let all = writers.clone();
+        writers.retain(|part| !all.iter().any(|it| supersedes(it.writer, part.writer)));
+        Self(writers)
     }
-    restated
+
+    /// Turns the progress of a sum's parts into progress of the sum.
+    ///
+    /// Leaves out progress from another start of a plain series: two starts can be on different clocks, so only the
+    /// writer's own series shows which is the later. Another start of a sum is another owner's fold of the same parts.
+    pub(super) fn restate(&self, listed: impl Iterator<Item = WriterProgress>) -> VersionVector {
+        let mut restated = VersionVector::default();
+        for part in listed {
+            let holds_part = |it: &&WriterProgress| {
+                it.writer == part.writer || supersedes(it.writer, part.writer)
+            };
+            match self.0.iter().find(holds_part) {
+                Some(it) if !it.has_start_of(part) => {
+                    if Span::of(it.writer).is_sum() {
+                        restated.add_part(*it, part.progress);
+                    }
+                }
+                Some(_) | None => _ = restated.merge_one(part),
+            }
+        }
+        restated
+    }
 }
 
 /// What a merge has added to a [`VersionVector`]. As in [`Progress`], charges are in units and refunds in 1/1024 units.
@@ -110,6 +128,21 @@ impl VersionVector {
             sum.refunded = sum.refunded.saturating_add(growth.refunded);
         }
         sum
+    }
+
+    /// Adds `part` to what is known of `sum`, up to the sum's own progress: the sum may lack a part's last charges.
+    fn add_part(&mut self, sum: WriterProgress, part: Progress) {
+        let known = self.iter().find(|it| it.writer == sum.writer);
+        let known = known.map_or_else(Progress::default, |it| it.progress);
+        let add = |known: u64, more: u64, most: u64| {
+            most.wrapping_sub(wrapping_increase(known.wrapping_add(more), most))
+        };
+        let progress = Progress {
+            started_at: sum.progress.started_at,
+            charged: add(known.charged, part.charged, sum.progress.charged),
+            refunded: add(known.refunded, part.refunded, sum.progress.refunded),
+        };
+        self.merge_one(WriterProgress::new(sum.writer, progress));
     }
 
     fn merge_one(&mut self, report: WriterProgress) -> Growth {

@@ -51,6 +51,29 @@ fn two_owners_that_fold_different_series_count_the_opening_usage_once() {
     }
 }
 
+/// A bucket's series lists the sums that its level includes, and may arrive before them.
+#[test]
+fn a_series_that_includes_a_sum_counts_once_beside_the_parts_of_that_sum() {
+    for ask in quotas() {
+        let (slots, opening) = (slot_of(&ask), opening_usage(&ask));
+        let [folder, writer, receiver] = [1, 2, 3].map(store_of);
+        merge_all(&folder, NOW, &opening);
+        receive_fallback(&folder, 10, later(TICK), &ask);
+        let now = later(60);
+        folder.compact(now, SHARD_COUNT, ClusterState::Alone);
+        let sum = exported(&folder, now, &slots);
+        merge_all(&writer, now, &sum[..1]);
+        charge(&writer, now, &ask);
+
+        merge_all(&receiver, now, &opening);
+        charge(&receiver, now, &ask);
+        merge_all(&receiver, now, &exported_local(&writer, now, &slots));
+        assert!(used_at(&receiver, now, &ask) <= 6_003, "{ask:?}");
+        merge_all(&receiver, now, &sum);
+        assert_eq!(used_at(&receiver, now, &ask), 6_003, "{ask:?}");
+    }
+}
+
 /// As from two disks. The second pass comes after every tombstone is gone.
 #[test]
 fn series_that_arrive_again_after_any_number_of_folds_count_once() {

@@ -39,7 +39,7 @@ fn steps() -> impl Strategy<Value = Step> {
     let mask = prop_oneof![Just(u64::MAX), any::<u64>()];
     prop_oneof![
         6 => prop_oneof![3 => 1_u64..4, 1 => Just(5_000)].prop_map(Step::Charge),
-        2 => (1_u8..30).prop_map(Step::ReceiveFallbacks),
+        2 => prop_oneof![4 => 1_u8..4, 1 => 4_u8..30].prop_map(Step::ReceiveFallbacks),
         6 => (0..STORES).prop_map(Step::SendTo),
         4 => (any::<prop::sample::Index>(), mask).prop_map(|(at, mask)| Step::Replay(at, mask)),
         2 => Just(Step::Open),
@@ -102,7 +102,7 @@ impl Cluster {
             Step::SendTo(to) => {
                 due(store, now);
                 let series = exported(store, now, &slots);
-                merge_all(&self.stores[to], now, &series);
+                series.iter().for_each(|series| self.merge(to, series));
                 self.exports.push((now, series));
             }
             Step::Replay(at, mask) => self.replay(number, at.index(self.exports.len()), mask),
@@ -138,9 +138,21 @@ impl Cluster {
             if mask >> (position % 64) & 1 == 1 {
                 let mut series = series.clone();
                 series.clock += age;
-                self.stores[number].merge(self.now, &series);
+                self.merge(number, &series);
             }
         }
+    }
+
+    /// A check may come between any two series of an update.
+    fn merge(&self, number: usize, series: &Series) {
+        if self.stores[number].merge(self.now, series) == MergeOutcome::Taken {
+            self.assert_nothing_invented(number);
+        }
+    }
+
+    fn assert_nothing_invented(&self, number: usize) {
+        let [used, admitted] = [&self.stores[number], &self.reference].map(|it| self.used(it));
+        assert!(used <= admitted, "{used} of {admitted}");
     }
 
     fn used(&self, store: &Store) -> u64 {
@@ -168,31 +180,38 @@ fn lasting_algorithms() -> impl Strategy<Value = Algorithm> {
             _ => {}
         }
     }
-    prop::sample::select(algorithms)
+    // Only a bucket's series also holds the units of others.
+    let buckets = Vec::from_iter(algorithms.iter().copied().filter(is_bucket));
+    prop_oneof![
+        prop::sample::select(algorithms),
+        prop::sample::select(buckets)
+    ]
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig::with_cases(300))]
-
-    #[test]
-    fn no_order_of_merges_and_compactions_invents_a_unit_or_loses_the_opening_usage(
-        algorithm in lasting_algorithms(),
-        steps in prop::collection::vec((0..STORES, steps()), 1..120),
-    ) {
+fn check_random_histories(cases: u32) {
+    let history = prop::collection::vec((0..STORES, steps()), 1..100);
+    proptest!(ProptestConfig::with_cases(cases), |(algorithm in lasting_algorithms(), steps in history)| {
         let mut cluster = Cluster::new(algorithm);
         for (number, step) in &steps {
             cluster.step(*number, step);
-            let admitted = cluster.used(&cluster.reference);
-            for store in &cluster.stores {
-                prop_assert!(cluster.used(store) <= admitted, "{} of {admitted}", cluster.used(store));
-            }
+            cluster.assert_nothing_invented(*number);
         }
         // Every copy that was ever made returns.
         (0..STORES).for_each(|number| cluster.step(number, &Step::SendTo(0)));
         for export in 0..cluster.exports.len() {
             cluster.replay(0, export, u64::MAX);
         }
-        let (used, admitted) = (cluster.used(&cluster.stores[0]), cluster.used(&cluster.reference));
-        prop_assert!((OPENING_USAGE..=admitted).contains(&used), "{used} of {admitted}");
-    }
+        prop_assert!(cluster.used(&cluster.stores[0]) >= OPENING_USAGE);
+    });
+}
+
+#[test]
+fn no_order_of_merges_and_compactions_invents_a_unit_or_loses_the_opening_usage() {
+    check_random_histories(48);
+}
+
+#[test]
+#[ignore = "long tier"]
+fn nor_do_two_thousand_other_orders() {
+    check_random_histories(2_000);
 }
