@@ -160,12 +160,17 @@ fn latest_forward(key: &KeyHistory<'_>, answer: &Answer) -> Nanos {
     until
 }
 
-/// The cost of checks that were in flight while messages were lost. They may have been counted twice, or without a
-/// response.
+/// A check that takes this long may have waited for a response in vain.
+const SHORTEST_TIMEOUT: Nanos = Nanos::from_millis(5);
+
+/// The cost of checks that may have lost a response or a rollback. They may have been counted twice, or without an
+/// admission.
 fn unknown(key: &KeyHistory<'_>) -> u64 {
     let is_in_flight = |answer: &Answer| {
+        let timeout = answer.asked.saturating_add(SHORTEST_TIMEOUT);
         let charges = match answer.said {
-            Said::Admitted | Said::Given | Said::Refused(_) | Said::Nothing => true,
+            Said::Admitted | Said::Refused(_) => answer.answered.is_none_or(|at| at >= timeout),
+            Said::Given | Said::Nothing => true,
             Said::Peeked => false,
         };
         let twice = key.history.terms.deadline;

@@ -27,7 +27,7 @@ use tollgate_limit::{
 };
 use tollgate_node::{CorrectionObserver, Node, Timeouts};
 use tollgate_sim::{
-    Process, Simulation,
+    Network, Process, Simulation,
     rig::{Rig, Seat, Settings},
 };
 
@@ -40,6 +40,8 @@ const KEYS_PER_LIMIT: u32 = 8;
 const STALL_AT_MS: u64 = 2_000;
 /// A call waits for the stall at most.
 const PATIENCE: Duration = Duration::from_secs(16);
+/// A call that takes longer than two round trips of the quiet network has waited for a response in vain.
+const PROMPT: Duration = Duration::from_millis(10);
 /// Long enough for the cluster to compact the series of the failover.
 const RECOVERY: Duration = Duration::from_secs(35);
 
@@ -187,14 +189,17 @@ async fn audit(rig: &Rig, entries: &[Entry], fault: Fault<'_>, jobs: Vec<Job>) -
     for Entry { node, .. } in entries {
         node.enable_events(bill.clone(), Box::new(String::new));
     }
-    let jobs = JoinSet::from_iter(jobs.into_iter().map(|job| job.run(Arc::clone(&bill))));
+    let run = |job: Job| job.run(rig.network().clone(), Arc::clone(&bill));
+    let jobs = JoinSet::from_iter(jobs.into_iter().map(run));
 
     sleep(Duration::from_millis(STALL_AT_MS)).await;
     let fault = fault.inject(rig).await;
     let (mut ledger, mut refused) = (BTreeMap::<_, Vec<u64>>::new(), 0);
-    for (counter, units) in jobs.join_all().await {
-        refused += usize::from(units.is_none());
-        ledger.entry(counter).or_default().extend(units);
+    let mut in_doubt = BTreeMap::<_, u64>::new();
+    for job in jobs.join_all().await {
+        refused += usize::from(job.units.is_none());
+        *in_doubt.entry(job.counter.clone()).or_default() += job.in_doubt;
+        ledger.entry(job.counter).or_default().extend(job.units);
     }
     sleep(RECOVERY).await;
 
@@ -206,7 +211,9 @@ async fn audit(rig: &Rig, entries: &[Entry], fault: Fault<'_>, jobs: Vec<Job>) -
     let wrong_bill = (!is_exact || bill.pending.load(Relaxed) != 0)
         .then(|| format!("{bill:?}, not {owed} units"));
     ledger.retain(|counter, _| !counter.expires());
-    for (Counter { limit, value }, jobs) in ledger {
+    for (counter, jobs) in ledger {
+        let in_doubt = in_doubt[&counter];
+        let Counter { limit, value } = counter;
         let expected: u64 = jobs.iter().sum();
         let used = rig.read(reader, &limit, &value).await.unwrap().used;
         // A bucket keeps the fraction of a unit that may have drained before a refund, and a reading rounds it up.
@@ -217,6 +224,11 @@ async fn audit(rig: &Rig, entries: &[Entry], fault: Fault<'_>, jobs: Vec<Job>) -
             * 2
             * rig.network().now().saturating_sub(started).as_secs();
         let most = expected + rounding + drained * jobs.len() as u64;
+        // P16: no warning excuses more.
+        assert!(
+            used <= most + in_doubt,
+            "{fault}: {limit}/{value} has {used}, for {expected} and {in_doubt} in doubt"
+        );
         if !(expected.saturating_sub(drained)..=most).contains(&used) {
             wrong_counters.push(format!("{limit}/{value} has {used}, not {expected}"));
         }
@@ -357,6 +369,14 @@ struct Job {
     actual: u64,
 }
 
+struct FinishedJob {
+    counter: Counter,
+    /// What the acknowledged calls have left in the counter. `None` if the check was refused.
+    units: Option<u64>,
+    /// What lost responses and lost refunds may have added.
+    in_doubt: u64,
+}
+
 impl Job {
     fn draw(random: &mut StdRng, limits: &[LimitSpec], entries: &[Entry], stall_ms: u64) -> Self {
         let limit = limits[random.random_range(..limits.len())].name.clone();
@@ -386,10 +406,10 @@ impl Job {
         }
     }
 
-    /// Returns the units that the acknowledged calls have left in the counter, unless the check
-    /// is refused.
-    async fn run(self, bill: Arc<Bill>) -> (Counter, Option<u64>) {
+    async fn run(self, network: Network, bill: Arc<Bill>) -> FinishedJob {
         sleep(self.starts_after).await;
+        let is_late = |asked| network.now().saturating_sub(asked) > PROMPT;
+        let asked = network.now();
         let is_permit = self.counter.is_permit();
         let Counter { limit, value } = self.counter.clone();
         let Entry { node, runtime, .. } = self.charged_at;
@@ -400,8 +420,17 @@ impl Job {
             };
             decision.is_allowed().then(|| receipt(&node, &decision))
         });
-        let Some(receipt) = timeout(PATIENCE, charging).await.unwrap().unwrap() else {
-            return (self.counter, None);
+        let receipt = timeout(PATIENCE, charging).await.unwrap().unwrap();
+        // The owner and the standby may each have charged it.
+        let lost_responses = u64::from(is_late(asked)) * 2 * self.reserved;
+        let finish = |units, is_adjustment_in_doubt: bool| FinishedJob {
+            counter: self.counter.clone(),
+            units,
+            in_doubt: lost_responses
+                + u64::from(is_adjustment_in_doubt) * self.reserved.abs_diff(self.actual),
+        };
+        let Some(receipt) = receipt else {
+            return finish(None, false);
         };
         let mut terms = ReceiptTerms::default();
         if !is_permit {
@@ -411,12 +440,13 @@ impl Job {
             bill.units.fetch_add(self.reserved.cast_signed(), Relaxed);
         }
         let action = match self.actual {
-            actual if actual == self.reserved => return (self.counter, Some(actual)),
+            actual if actual == self.reserved => return finish(Some(actual), false),
             0 if is_permit => Action::Release,
             0 => Action::Refund,
             actual => settling(actual),
         };
         sleep(self.lasts).await;
+        let asked = network.now();
         // A client repeats a call that gets 503.
         for Entry { node, runtime, .. } in [self.adjusted_at.clone(), self.adjusted_at] {
             let (receipt, terms, action) = (receipt.clone(), terms.clone(), action.clone());
@@ -425,12 +455,15 @@ impl Job {
                     .await
             });
             match timeout(PATIENCE, acting).await.unwrap().unwrap() {
-                Ok(_) => return (self.counter, Some(self.actual)),
+                Ok(limits) => {
+                    let is_pending = limits.iter().any(|it| it.now.is_none());
+                    return finish(Some(self.actual), is_pending || is_late(asked));
+                }
                 Err(ActionError::Unreachable) => drop(bill.declined.fetch_add(1, Relaxed)),
                 Err(ActionError::Unknown) if self.counter.expires() => break,
                 Err(error) => panic!("{error}"),
             }
         }
-        (self.counter, Some(self.reserved))
+        finish(Some(self.reserved), true)
     }
 }

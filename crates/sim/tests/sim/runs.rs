@@ -108,6 +108,15 @@ fn a_long_partition_stays_within_the_bound() {
     assert!(fault.until().saturating_sub(fault.since()) > Nanos::from_millis(20_000));
 }
 
+/// A bucket's series reached a node before the sum that it includes.
+#[test]
+#[ignore = "long tier"]
+fn fifty_faults_invent_no_units() {
+    let report = shipped::run_profile(2, Profile::Storm);
+    assert_eq!(report.trouble, [""; 0]);
+    assert!(report.degraded > 0);
+}
+
 /// A partition delays the refund of a two-limit receipt beyond the shorter window.
 #[test]
 fn an_expired_refund_frees_nothing_at_the_next_owner() {
