@@ -60,7 +60,7 @@ struct Ledger {
     lost_responses: u64,
     /// Refunds that were pending or failed, or that a crash followed before the cluster was calm again.
     lost_refunds: u64,
-    /// The other refunds since the cluster was last calm.
+    /// The other refunds since the cluster was last calm. A node that is cut off may not have heard of them.
     unsaved_refunds: u64,
     /// All refunds. Each can be applied twice, or lose its charge.
     refunds: u64,
@@ -68,7 +68,7 @@ struct Ledger {
 
 impl Ledger {
     const fn most(&self) -> u64 {
-        self.opening + self.admitted + self.lost_responses + self.lost_refunds
+        self.opening + self.admitted + self.lost_responses + self.lost_refunds + self.unsaved_refunds
     }
 
     const fn least(&self) -> u64 {
