@@ -78,6 +78,7 @@ impl NodeFile {
         let mut options = NodeOptions::default();
         options.zone = settings.zone;
         options.dns_ttl = settings.dns_ttl;
+        options.is_deadline_explicit = settings.is_deadline_explicit;
         Ok(convert!(settings => Self {
             node_id, cluster, policies, seeds, weight, workers, max_memory_bytes, inline_limits,
             timeouts, http, quic, persistence, grpc, redis, envoy, front_ends, open_refunds, log,

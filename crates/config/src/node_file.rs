@@ -81,7 +81,7 @@ pub struct NodeSettings {
     pub inline_limits: InlineLimits,
     /// The check deadline and the other timeouts.
     pub timeouts: Timeouts,
-    /// Whether the file sets `check_deadline_ms`, which throttling then does not extend.
+    /// Whether the file sets `check_deadline_ms`, which neither distance nor throttling then extends.
     pub is_deadline_explicit: bool,
     /// The failure domain.
     pub zone: Option<Zone>,

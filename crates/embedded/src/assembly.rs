@@ -156,6 +156,7 @@ impl Startup {
             config: self.config,
             zone: file.zone.clone(),
             dns_ttl: file.dns_ttl,
+            is_deadline_explicit: file.is_deadline_explicit,
             credentials: self.credentials.clone(),
             persistence: self.persistence,
             workers: workers.clone(),
@@ -170,7 +171,7 @@ impl Startup {
             &file.quic.identity,
             dropped_log_lines,
         ));
-        node.watch_cpu_limit(adapter.cpu_limit.clone(), file.is_deadline_explicit);
+        node.watch_cpu_limit(adapter.cpu_limit.clone());
         let mut watches = self
             .protocols
             .attach(file, &node, &adapter, &self.credentials)?;

@@ -15,6 +15,7 @@ use tollgate_limit::{Nanos, Store};
 
 use crate::{
     congestion::{Congestion, CongestionGauge, SEVERE_ABOVE},
+    distance::Distance,
     task::EssentialTasks,
     throttling::Throttling,
 };
@@ -38,6 +39,7 @@ pub(crate) struct Activity {
     slack_ns: AtomicU64,
     congestion: Mutex<CongestionGauge>,
     pub(crate) throttling: Throttling,
+    pub(crate) distance: Distance,
     /// It is here because every part of the node that spawns a task has this struct.
     pub(crate) tasks: EssentialTasks,
 }
@@ -80,6 +82,13 @@ impl Activity {
 
     pub(crate) async fn woken(&self) {
         self.wake.notified().await;
+    }
+
+    /// What throttling or distance adds to the check deadline.
+    #[inline]
+    pub(crate) fn deadline_extension(&self, now: Nanos) -> Nanos {
+        let throttled = self.throttling.extension(now).unwrap_or_default();
+        throttled.max(self.distance.extension())
     }
 
     /// The time to add to failure detection timeouts because the maintenance task runs late.

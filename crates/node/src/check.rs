@@ -70,7 +70,7 @@ pub(crate) struct Checker {
     clock: TokioClock,
     /// With `next_number`, it makes the id of a check unique.
     boot: BootId,
-    /// The time from the start of a check to its deadline, while no member is throttled.
+    /// The time from the start of a check to its deadline, unless distance or throttling extends it.
     longest_wait: Nanos,
     next_number: AtomicU64,
 }
@@ -134,16 +134,23 @@ impl Checker {
 
     #[inline]
     pub(crate) fn deadline_for(&self, now: Nanos, timeout: CallerTimeout) -> Nanos {
-        let deadline = now.saturating_add(self.longest_wait);
-        match timeout {
-            CallerTimeout::Patient => self
-                .pipeline
-                .local
-                .activity
-                .throttling
-                .extend(now, deadline),
-            CallerTimeout::Short => deadline,
-        }
+        let activity = &self.pipeline.local.activity;
+        let extension = match timeout {
+            CallerTimeout::Patient => activity.deadline_extension(now),
+            CallerTimeout::Short => activity.distance.short_extension(),
+        };
+        self.usual_deadline(now).saturating_add(extension)
+    }
+
+    /// A deadline that leaves just enough time to ask an owner that is not throttled.
+    pub(crate) fn least_deadline(&self, now: Nanos) -> Nanos {
+        let extension = self.pipeline.local.activity.distance.least_extension();
+        self.usual_deadline(now).saturating_add(extension)
+    }
+
+    #[inline]
+    const fn usual_deadline(&self, now: Nanos) -> Nanos {
+        now.saturating_add(self.longest_wait)
     }
 
     /// Decides a client's check of the limits that [`select`](Self::select) found. `start_bans` may amend the decision
@@ -162,8 +169,8 @@ impl Checker {
             .and_then(|trace| self.spans.begin(trace, now));
         let deadline = self.deadline_for(now, options.caller_timeout);
         let params = CheckParams {
-            may_extend_deadline: options.caller_timeout == CallerTimeout::Patient
-                && deadline == now.saturating_add(self.longest_wait),
+            extendable_deadline: (options.caller_timeout == CallerTimeout::Patient)
+                .then(|| self.usual_deadline(now)),
             trace: span.map(|span| span.context),
             may_use_credit: !options.is_reservation && options.max_delay.is_none(),
             ..self.new_params(
@@ -269,7 +276,7 @@ impl Checker {
             id: check.id,
             now,
             deadline,
-            may_extend_deadline: false,
+            extendable_deadline: None,
             mode: match check.applied.cost {
                 Cost::ZERO => Mode::Peek,
                 _ => Mode::Consume,
@@ -312,7 +319,7 @@ impl Checker {
             id: self.next_id(),
             now,
             deadline,
-            may_extend_deadline: false,
+            extendable_deadline: None,
             mode,
             purpose,
             may_await_handoff: true,

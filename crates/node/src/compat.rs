@@ -22,6 +22,9 @@ pub struct NodeOptions {
     /// How old a cached DNS answer for the seeds may be. Set it only if their names list every node. A new node that
     /// meets no peer then waits for a fresh answer before it starts a cluster of its own.
     pub dns_ttl: Option<Duration>,
+    /// Whether the check deadline stays as configured even if it has its default value.
+    #[doc(hidden)]
+    pub is_deadline_explicit: bool,
 }
 
 impl Node {
@@ -125,6 +128,7 @@ impl Node {
             config,
             zone: options.zone,
             dns_ttl: options.dns_ttl,
+            is_deadline_explicit: options.is_deadline_explicit,
             had_peers: false,
             was_active: false,
             credentials,

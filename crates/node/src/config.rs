@@ -105,7 +105,8 @@ pub enum ControlHost {
 /// times out too, this node decides. All of it fits in one deadline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timeouts {
-    /// The maximum time to answer a check.
+    /// The maximum time to answer a check. With an adaptive `forward`, the default of 50 ms grows with the round trip
+    /// between the members, up to 400 ms.
     pub check_deadline: Duration,
     /// How long to wait for the owner. May be [`Self::ADAPTIVE`].
     pub forward: Duration,
@@ -135,7 +136,7 @@ impl Timeouts {
 impl Default for Timeouts {
     fn default() -> Self {
         Self {
-            check_deadline: Duration::from_millis(50),
+            check_deadline: crate::distance::MIN_DEADLINE,
             forward: Duration::from_millis(20),
             standby: Duration::from_millis(20),
             join: Duration::from_secs(3),

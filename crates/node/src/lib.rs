@@ -36,6 +36,7 @@ mod congestion;
 pub mod credentials;
 mod degraded_responses;
 mod direct_counters;
+mod distance;
 mod down_members;
 mod fallback_counters;
 pub mod gossip;

@@ -245,6 +245,7 @@ impl Link {
     fn set_round_trip(&self, round_trip: Nanos) {
         self.round_trip
             .store(round_trip.as_nanos(), Ordering::Relaxed);
+        self.activity.distance.handle_round_trip(round_trip);
     }
 
     fn handle_breaker_change(&self, state: &State, transition: BreakerTransition) {

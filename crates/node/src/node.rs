@@ -48,6 +48,7 @@ pub use self::{
     start::{NodeSetup, StartError},
 };
 use crate::{
+    TimeoutAdvice,
     adjustments::{
         Actions, Adjuster, CounterReading, CounterUnreachable, ban_if_exhausted, count_refusals,
     },
@@ -283,12 +284,17 @@ impl Node {
 impl Node {
     /// Makes the node tell its peers when `limit` throttles it, and wait for throttled members.
     #[doc(hidden)]
-    pub fn watch_cpu_limit(&self, limit: Arc<dyn CpuLimit>, is_deadline_explicit: bool) {
-        let extension = self
-            .config
-            .timeouts
-            .throttled_extension(is_deadline_explicit);
-        self.local.activity.throttling.enable(limit, extension);
+    pub fn watch_cpu_limit(&self, limit: Arc<dyn CpuLimit>) {
+        let activity = &self.local.activity;
+        let is_adaptive = activity.distance.is_enabled();
+        let extension = self.config.timeouts.throttled_extension(is_adaptive);
+        activity.throttling.enable(limit, extension);
+    }
+
+    /// The setting that is too short for this round trip to a peer, if there is one.
+    fn timeout_advice(&self, round_trip: Nanos) -> Option<TimeoutAdvice> {
+        let is_adaptive = self.local.activity.distance.is_enabled();
+        self.config.timeouts.advice(round_trip, is_adaptive)
     }
 
     /// The keys checked most often through this node in the last 10 to 20 seconds, including those of other owners.

@@ -387,13 +387,12 @@ impl LocalNode {
     /// Finds out whether this node was throttled, and acts on it. Any task may be the first to run after a stop, so each
     /// calls this before it takes a delay for a fault.
     pub(crate) fn detect_throttling(&self, now: Nanos, routes: &RouteTable) {
-        let throttling = &self.activity.throttling;
-        if throttling.sample(now) {
+        if self.activity.throttling.sample(now) {
             for link in routes.load().links() {
                 link.send_throttled();
             }
         }
-        let extension = throttling.extension(now).unwrap_or_default();
+        let extension = self.activity.deadline_extension(now);
         self.pause.set_deadline_extension(extension);
     }
 

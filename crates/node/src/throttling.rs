@@ -11,14 +11,11 @@ use std::{
         Arc, OnceLock,
         atomic::{AtomicU64, Ordering},
     },
-    time::Duration,
 };
 
 use parking_lot::Mutex;
 use tollgate_limit::Nanos;
 
-/// The default check deadline while a member is throttled. The client packages time out after 500 ms.
-pub(crate) const DEADLINE: Duration = Duration::from_millis(400);
 /// The silence that throttling can explain: one period at each end of a link.
 pub(crate) const MAX_SILENCE: Nanos = Nanos::from_millis(200);
 /// How long the longer timeouts last. This spans the gaps between bursts, whose first stop would each cause failovers.
@@ -75,12 +72,6 @@ impl Throttling {
             return None;
         }
         self.settings.get()?.extension
-    }
-
-    /// Adds the current [`extension`](Self::extension) to a deadline or a wait.
-    #[inline]
-    pub(crate) fn extend(&self, now: Nanos, time: Nanos) -> Nanos {
-        time.saturating_add(self.extension(now).unwrap_or_default())
     }
 
     /// Whether a peer that connects now has missed an announcement, and would have to wait for the next.

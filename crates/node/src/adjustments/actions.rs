@@ -20,8 +20,8 @@ use std::sync::{Arc, OnceLock};
 use futures_util::future::join_all;
 use tollgate_cluster::{Adjustment, AdjustmentEnvelope};
 use tollgate_limit::{
-    Action, ActionError, Algorithm, AmendedLimit, Ask, CallerTimeout, Change, CheckError, Cost,
-    DecidedCheck, KeyHash, Nanos, Question, Receipt, ReceiptTerms, Rule, SpecError,
+    Action, ActionError, Algorithm, AmendedLimit, Ask, Change, CheckError, Cost, DecidedCheck,
+    KeyHash, Nanos, Question, Receipt, ReceiptTerms, Rule, SpecError,
 };
 
 use super::{
@@ -162,7 +162,7 @@ impl Actions {
             let room = self.reserve_room(&updates)?;
             // Without a claim, nothing is gained by waiting for a throttled owner.
             let timing = Timing {
-                deadline: self.checker.deadline_for(now, CallerTimeout::Short),
+                deadline: self.checker.least_deadline(now),
                 ..self.timing(now)
             };
             if self

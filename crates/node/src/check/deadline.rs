@@ -2,7 +2,8 @@
 //!
 //! A fixed 20 ms would always give up on a peer that is 30 ms away. An *adaptive* timeout grows with the round trip
 //! instead. For fixed timeouts, a [`TimeoutAdvice`] tells the operator which setting to raise.
-//! Adaptive timeouts also grow while a member is [throttled](throttling).
+//! Adaptive timeouts also grow while a member is [throttled](crate::throttling). An unset deadline is adaptive too: see
+//! [`distance`](crate::distance).
 
 use std::time::Duration;
 
@@ -14,7 +15,11 @@ use super::{
     forward::{Forward, Forwarder},
     running_check::{Asks, CheckParams},
 };
-use crate::{config::Timeouts, owner::LocalNode, throttling};
+use crate::{
+    config::Timeouts,
+    distance::{MAX_DEADLINE, MIN_DEADLINE},
+    owner::LocalNode,
+};
 
 /// The part of a check's deadline that is reserved for responding, since a timer can fire a millisecond late.
 const RESPONSE_RESERVE: Duration = Duration::from_millis(2);
@@ -31,8 +36,8 @@ const OWNER_FLOOR: Duration = Duration::from_millis(20);
 /// The least adaptive timeout for the standby: the default 50 ms deadline, less [`RESPONSE_RESERVE`] and
 /// [`OWNER_FLOOR`].
 const STANDBY_FLOOR: Duration = Duration::from_millis(28);
-/// The least adaptive timeout while a member is throttled. It exceeds [`throttling::MAX_SILENCE`], and leaves the
-/// standby more than one period of [`throttling::DEADLINE`].
+/// The least adaptive timeout while a member is throttled. It exceeds [`MAX_SILENCE`](crate::throttling::MAX_SILENCE),
+/// and leaves the standby more than one period of [`MAX_DEADLINE`].
 const THROTTLED_FLOOR: Duration = Duration::from_millis(250);
 
 /// How long one request to an owner or a standby waits for its response.
@@ -55,8 +60,10 @@ pub(super) fn extend_if_throttled(
 ) -> bool {
     forwarder.local.detect_throttling(now, &forwarder.routes);
     let before = params.deadline;
-    if std::mem::take(&mut params.may_extend_deadline) {
-        params.deadline = forwarder.local.activity.throttling.extend(now, before);
+    if let Some(usual) = params.extendable_deadline.take()
+        && let Some(extension) = forwarder.local.activity.throttling.extension(now)
+    {
+        params.deadline = before.max(usual.saturating_add(extension));
     }
     params.deadline > before
 }
@@ -100,19 +107,18 @@ impl Timeouts {
         self.check_deadline.saturating_sub(reserve).into()
     }
 
+    /// Whether distance and throttling extend the deadline. A fixed timeout for the owner could not use the time.
+    pub(crate) fn is_deadline_adaptive(&self, is_explicit: bool) -> bool {
+        !is_explicit && self.check_deadline == MIN_DEADLINE && self.forward == Self::ADAPTIVE
+    }
+
     /// What throttling adds to the deadline; `None` if explicit timeouts leave no time to wait longer.
-    pub(crate) fn throttled_extension(&self, is_deadline_explicit: bool) -> Option<Nanos> {
-        if self.forward != Self::ADAPTIVE {
-            None
-        } else if is_deadline_explicit {
-            (self.check_deadline > Self::default().check_deadline).then_some(Nanos::ZERO)
-        } else {
-            Some(
-                throttling::DEADLINE
-                    .saturating_sub(self.check_deadline)
-                    .into(),
-            )
+    pub(crate) fn throttled_extension(&self, is_deadline_adaptive: bool) -> Option<Nanos> {
+        if is_deadline_adaptive {
+            return Some(MAX_DEADLINE.saturating_sub(MIN_DEADLINE).into());
         }
+        let has_time = self.forward == Self::ADAPTIVE && self.check_deadline > MIN_DEADLINE;
+        has_time.then_some(Nanos::ZERO)
     }
 
     /// How long to wait for the owner or the standby, as `route` says. `budget` is the time for the whole check:
@@ -138,21 +144,38 @@ impl Timeouts {
         let ceiling = budget.saturating_sub(LOCAL_DECISION_RESERVE);
         let usual_budget = OWNER_FLOOR + STANDBY_FLOOR;
         let floor = match is_throttled && budget > usual_budget {
-            true => shrink_to_budget(THROTTLED_FLOOR, throttling::DEADLINE, budget),
+            true => shrink_to_budget(THROTTLED_FLOOR, MAX_DEADLINE, budget),
             false => shrink_to_budget(floor, usual_budget, budget),
         };
         // If the two bounds conflict, the floor wins.
         wanted.min(ceiling).max(floor).into()
     }
 
-    /// Advice on the first setting that allows less than 1.25 round trips to a peer.
-    pub(crate) fn advice(&self, round_trip: Nanos) -> Option<TimeoutAdvice> {
+    /// Advice on the first setting that allows less than 1.25 round trips to a peer. An adaptive deadline is named
+    /// sooner, once its maximum cannot hold the two round trips of a failover or a relay.
+    pub(crate) fn advice(
+        &self,
+        round_trip: Nanos,
+        is_deadline_adaptive: bool,
+    ) -> Option<TimeoutAdvice> {
         let round_trip = Duration::from(round_trip);
         let minimum = round_trip + round_trip / 4;
-        if Duration::from(self.longest_wait()) < minimum {
+        // A fixed timeout for the standby can be raised only as far as the configured deadline.
+        let (deadline, is_deadline_short) =
+            match is_deadline_adaptive && self.standby == Self::ADAPTIVE {
+                true => (
+                    MAX_DEADLINE,
+                    MAX_DEADLINE < round_trip * OWNER_ROUND_TRIPS + MARGIN,
+                ),
+                false => (
+                    self.check_deadline,
+                    Duration::from(self.longest_wait()) < minimum,
+                ),
+            };
+        if is_deadline_short {
             return Some(TimeoutAdvice {
                 setting: "check_deadline_ms",
-                current: self.check_deadline,
+                current: deadline,
                 // The deadline must also leave time for failover.
                 needed: advised_timeout(round_trip * STANDBY_ROUND_TRIPS),
             });
@@ -223,7 +246,9 @@ mod tests {
     #[test]
     fn an_explicit_timeout_wins_and_is_named_if_it_is_too_short() {
         assert_eq!(wait(Timeouts::default(), 30, 48), 20);
-        let advice = Timeouts::default().advice(Nanos::from_millis(30)).unwrap();
+        let advice = Timeouts::default()
+            .advice(Nanos::from_millis(30), false)
+            .unwrap();
         assert_eq!(
             (advice.setting, advice.needed.as_millis()),
             ("forward_timeout_ms", 50)
@@ -243,7 +268,7 @@ mod tests {
             check_deadline: Duration::from_millis(250),
             ..Timeouts::adaptive()
         };
-        let advice = timeouts.advice(Nanos::from_millis(30)).unwrap();
+        let advice = timeouts.advice(Nanos::from_millis(30), false).unwrap();
         assert_eq!(
             (advice.setting, advice.needed.as_millis()),
             ("standby_timeout_ms", 130)

@@ -100,8 +100,8 @@ pub(super) struct CheckParams {
     /// When the check arrived, or resumed after waiting.
     pub(super) now: Nanos,
     pub(super) deadline: Nanos,
-    /// Whether the deadline has not been extended for a throttled member, and the caller could wait that long.
-    pub(super) may_extend_deadline: bool,
+    /// The deadline without any extension, if the caller could wait for a throttled member.
+    pub(super) extendable_deadline: Option<Nanos>,
     pub(super) mode: Mode,
     pub(super) purpose: Purpose,
     /// Whether the check may still wait for counters that their previous owner is handing off to this node.

@@ -180,7 +180,7 @@ async fn concurrent_fallbacks_admit_nothing_for_an_exhausted_key() {
 
 fn params(now: Nanos, mode: Mode) -> CheckParams {
     CheckParams {
-        may_extend_deadline: false,
+        extendable_deadline: None,
         id: CheckId { boot: 0, number: 1 },
         now,
         deadline: Nanos::MAX,

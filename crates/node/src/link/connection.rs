@@ -181,9 +181,8 @@ impl Connector<'_> {
                     replacement = dial_replacement(dialler, &session, peer, &mut age_jitter);
                     // Forget the sessions that have finished draining.
                     while draining.try_join_next().is_some() {}
-                    let throttling = &link.activity.throttling;
-                    let timeout = throttling.extend(link.clock.now(), dialler.drain_timeout.into());
-                    draining.spawn(old_session.drain(timeout.into()));
+                    let extension = link.activity.deadline_extension(link.clock.now());
+                    draining.spawn(old_session.drain(dialler.drain_timeout.saturating_add(extension.into())));
                 }
             }
         };

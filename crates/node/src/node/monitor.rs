@@ -27,7 +27,6 @@ use super::{
 use crate::{
     activity::Activity,
     clock::{Clock as _, TokioClock},
-    config::Timeouts,
     congestion::Congestion,
     gossip::LastHeard,
     link::{Fingerprints, Health, Link},
@@ -110,6 +109,8 @@ impl Monitor {
         socket.expire(now);
         let congestion = measure_congestion(&routes, now);
         node.local.activity.set_congestion(now, congestion);
+        let round_trips = routes.links().map(|link| link.round_trip());
+        node.local.activity.distance.handle_round_trips(round_trips);
         let mut has_link_work = false;
         let mut peers = Vec::with_capacity(routes.view.members.len());
         for (member, link) in routes.peers() {
@@ -309,7 +310,7 @@ impl Pinger {
             self.next_routine = now
                 .saturating_add(interval)
                 .saturating_add(congestion.task_backoff());
-            send_routine_pings(&node.config.timeouts, now, &routine);
+            send_routine_pings(node, now, &routine);
         }
         if now >= self.next_diverged {
             self.next_diverged = now
@@ -362,9 +363,9 @@ fn may_skip_routine_ping(health: &Health, peers: usize, now: Nanos) -> bool {
 }
 
 /// Pings the least recently pinged peer, and another whose round trip is unconfirmed or too long.
-fn send_routine_pings(timeouts: &Timeouts, now: Nanos, peers: &[&Peer<'_>]) {
+fn send_routine_pings(node: &Node, now: Nanos, peers: &[&Peer<'_>]) {
     let to_measure = peers.iter().skip(1).find(|peer| {
-        let is_too_slow = || timeouts.advice(peer.link.round_trip()).is_some();
+        let is_too_slow = || node.timeout_advice(peer.link.round_trip()).is_some();
         peer.health.round_trips.needs_sample() || is_too_slow()
     });
     for peer in peers.first().into_iter().chain(to_measure) {

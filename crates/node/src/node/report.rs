@@ -179,7 +179,7 @@ impl Node {
                     .round_trips
                     .confirmed()
                     .filter(|_| !is_congested && !is_extended)
-                    .and_then(|it| self.config.timeouts.advice(it)),
+                    .and_then(|it| self.timeout_advice(it)),
             }
         });
         let (view, statuses) = (&*routes.view, &self.statuses);

@@ -71,6 +71,13 @@ impl Node {
         let rng_seed = setup.surroundings.seed;
         let boot = BootId(StdRng::seed_from_u64(rng_seed).random());
         let (network, accepted_peers) = setup.start_network(boot)?;
+        if setup
+            .config
+            .timeouts
+            .is_deadline_adaptive(setup.is_deadline_explicit)
+        {
+            network.transport.activity.distance.enable();
+        }
         let mut node = setup.build_node(boot, policies, network)?;
         node.statuses.set_credentials(&setup.credentials);
         if let Some(persistence) = setup.persistence {
@@ -121,6 +128,8 @@ pub struct NodeSetup {
     pub zone: Option<Zone>,
     /// How old a cached DNS answer for the seeds may be.
     pub dns_ttl: Option<Duration>,
+    /// Whether the user has set the check deadline, so that nothing may extend it.
+    pub is_deadline_explicit: bool,
     /// Whether the node had peers before it was restarted.
     pub had_peers: bool,
     /// Whether the node has restarted in a pod in which it was already active.

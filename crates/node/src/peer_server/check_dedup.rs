@@ -131,7 +131,8 @@ impl CheckHistory {
     ) -> Result<Decided, Undecided> {
         let (now, number) = (arrival.now, arrival.number);
         let mut ring = self.ring.lock();
-        ring.set_retention(local.activity.throttling.extend(now, self.retention));
+        let extension = local.activity.deadline_extension(now);
+        ring.set_retention(self.retention.saturating_add(extension));
         if let Some(earlier) = copy_earlier_verdicts(&ring, number, verdicts) {
             return Ok(earlier);
         }

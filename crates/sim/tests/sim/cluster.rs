@@ -10,7 +10,7 @@ use tollgate_limit::{
 use tollgate_node::{CounterReading, Node, Timeouts};
 use tollgate_sim::{
     Simulation,
-    rig::{POLICY, Rig, Settings},
+    rig::{Launch, POLICY, Rig, Seat, Settings},
 };
 
 /// The one limit, and the attribute that it counts by.
@@ -41,20 +41,7 @@ impl Cluster {
         timeouts: Timeouts,
         fallback: Fallback,
     ) -> Self {
-        let spec = LimitSpec {
-            key: vec![ATTRIBUTE.to_owned()],
-            fallback,
-            ..LimitSpec::new(
-                LIMIT,
-                LimitNumber::One(LIMIT_UNITS),
-                AlgorithmSpec::SlidingWindow {
-                    window: Nanos::from_millis(3_600_000),
-                    slices: 10,
-                    hard: true,
-                },
-            )
-        };
-        Self::start_limits(simulation, nodes, timeouts, &[spec]).await
+        Self::start_limits(simulation, nodes, timeouts, &[spec(fallback)]).await
     }
 
     /// Like `start`, with these limits.
@@ -64,13 +51,42 @@ impl Cluster {
         timeouts: Timeouts,
         limits: &[LimitSpec],
     ) -> Self {
+        Self::launch(simulation, nodes, timeouts, limits, &Launch::default()).await
+    }
+
+    /// Like `start`, with three nodes whose files set `check_deadline_ms`.
+    pub(crate) async fn start_with_explicit_deadline(
+        simulation: &Simulation,
+        timeouts: Timeouts,
+    ) -> Self {
+        let mut launch = Launch::default();
+        launch.options.is_deadline_explicit = true;
+        Self::launch(
+            simulation,
+            3,
+            timeouts,
+            &[spec(Fallback::LocalFull)],
+            &launch,
+        )
+        .await
+    }
+
+    async fn launch(
+        simulation: &Simulation,
+        nodes: u8,
+        timeouts: Timeouts,
+        limits: &[LimitSpec],
+        launch: &Launch,
+    ) -> Self {
         let settings = Settings {
             limits: limits.to_vec(),
             timeouts,
             spans: None,
         };
         let rig = Rig::new(simulation, settings).unwrap();
-        rig.start_all(nodes).unwrap();
+        for number in 1..=nodes {
+            rig.start_with(Seat(number), launch.clone()).unwrap();
+        }
         let nodes = rig.nodes().into_iter().map(|(_, node)| node).collect();
         let cluster = Self { rig, nodes };
         cluster.settle().await;
@@ -143,6 +159,22 @@ pub(crate) async fn wait_until(what: &str, is_true: impl Fn() -> bool) {
         }
     });
     assert!(waited.await.is_ok(), "timed out waiting for: {what}");
+}
+
+fn spec(fallback: Fallback) -> LimitSpec {
+    LimitSpec {
+        key: vec![ATTRIBUTE.to_owned()],
+        fallback,
+        ..LimitSpec::new(
+            LIMIT,
+            LimitNumber::One(LIMIT_UNITS),
+            AlgorithmSpec::SlidingWindow {
+                window: Nanos::from_millis(3_600_000),
+                slices: 10,
+                hard: true,
+            },
+        )
+    }
 }
 
 fn attributes(key: &str) -> Attributes<'_> {

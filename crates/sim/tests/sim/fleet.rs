@@ -135,8 +135,8 @@ fn a_round_trip_that_the_deadline_covers_is_exact() {
 fn a_round_trip_beyond_the_deadline_names_the_setting_until_it_recovers() {
     run(3, Timeouts::adaptive(), async |rig| {
         let path = || rig.node(Seat(1)).unwrap().connectivity().peers.remove(0);
-        set_round_trip(rig, 70).await;
-        assert!((70..75).contains(&path().round_trip.unwrap().as_millis()));
+        set_round_trip(rig, 220).await;
+        assert!((220..225).contains(&path().round_trip.unwrap().as_millis()));
         assert_eq!(path().advice.unwrap().setting, "check_deadline_ms");
         set_round_trip(rig, 2).await;
         assert_eq!(path().advice, None);

@@ -19,6 +19,7 @@ mod decided_once;
 mod deploys;
 mod determinism;
 mod direct;
+mod distance;
 mod fair_share;
 mod faults;
 mod features;

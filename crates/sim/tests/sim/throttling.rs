@@ -48,10 +48,13 @@ struct Limited {
 impl Limited {
     fn run(timeouts: Timeouts, is_deadline_explicit: bool, test: impl AsyncFnOnce(Self)) {
         let run = Simulation::run(11, async |simulation| {
-            let cluster = Cluster::start(simulation, 3, timeouts).await;
+            let cluster = match is_deadline_explicit {
+                true => Cluster::start_with_explicit_deadline(simulation, timeouts).await,
+                false => Cluster::start(simulation, 3, timeouts).await,
+            };
             let limits = <[Arc<FakeLimit>; 3]>::default();
             for (node, limit) in cluster.nodes.iter().zip(&limits) {
-                node.watch_cpu_limit(limit.clone(), is_deadline_explicit);
+                node.watch_cpu_limit(limit.clone());
             }
             let key = cluster.key_of(OWNER).await;
             test(Self {
@@ -128,7 +131,7 @@ fn a_new_member_learns_of_throttling_when_it_connects() {
     Limited::run(Timeouts::adaptive(), false, async |mut limited| {
         limited.throttle_owner().await;
         let newcomer = limited.cluster.rig.start(Seat(4)).unwrap();
-        newcomer.watch_cpu_limit(Arc::new(FakeLimit::default()), false);
+        newcomer.watch_cpu_limit(Arc::new(FakeLimit::default()));
         limited.cluster.nodes[ENTRY] = newcomer;
         limited.cluster.settle().await;
         limited.key = limited.cluster.key_of(OWNER).await;
