@@ -10,6 +10,9 @@ use crate::credentials::{Credentials, Trust};
 
 const MAX_SERVERS: usize = 256;
 const MAX_IN_FLIGHT: usize = 1 << 20;
+/// The least deadline for which a node waits for distant and throttled owners.
+pub(crate) const DEFAULT_DEADLINE: Duration =
+    Duration::from_millis(tollgate_wire::client::LONG_TIMEOUT_MS);
 /// The shortest and the longest [`ClientConfig::deadline`].
 const DEADLINES: (Duration, Duration) = (Duration::from_millis(1), Duration::from_secs(60));
 
@@ -28,7 +31,8 @@ pub struct ClientConfig {
     /// The TLS server name (SNI); defaults to the cluster's name. It does not affect verification, which uses
     /// the CA and the role in the node's certificate.
     pub server_name: Option<String>,
-    /// The timeout of each call: 1 ms to 60 s, default 100 ms.
+    /// The timeout of each call: 1 ms to 60 s, default 450 ms. With less, a node does not wait for a throttled
+    /// owner, and waits at most 90 ms for a distant one, unless it has a `check_deadline_ms`.
     pub deadline: Duration,
     /// The maximum number of calls in flight: 1 to 1,048,576, default 65,536. Further calls fail immediately.
     pub max_in_flight: usize,
@@ -46,7 +50,7 @@ impl ClientConfig {
             trust,
             credentials: None,
             server_name: None,
-            deadline: Duration::from_millis(100),
+            deadline: DEFAULT_DEADLINE,
             max_in_flight: 1 << 16,
             seed: None,
         }

@@ -12,7 +12,10 @@ use tokio::{
     time::Instant,
 };
 use tollgate_wire::{
-    client::{Check, Fault, FaultKind, Request, Response, WITHDRAWAL_VERSION, put_request},
+    client::{
+        Check, Fault, FaultKind, LONG_TIMEOUT_ID, Request, Response, WITHDRAWAL_VERSION,
+        put_request,
+    },
     frame,
     version::CLIENT,
 };
@@ -21,6 +24,7 @@ use self::patient::{PATIENT_ID, PatientCalls};
 use crate::{
     calls::{Call, Calls, Taken},
     clock,
+    config::DEFAULT_DEADLINE,
     error::CheckError,
     liveness::{Health, MAX_PATIENCE},
 };
@@ -33,6 +37,8 @@ mod tests;
 const MAX_UNSENT: usize = 1 << 20;
 /// The connection is closed after this many consecutive, non-overlapping timeouts without any response.
 const MAX_SILENCES: u32 = 3;
+/// See [`Shared::max_silence`].
+const DEFAULT_MAX_SILENCE: Duration = Duration::from_millis(100);
 /// How long patient calls wait for a silent node while the client dials another.
 const FAILOVER_TIMEOUT: Duration = Duration::from_millis(750);
 
@@ -42,6 +48,8 @@ pub(crate) type Receiver = oneshot::Receiver<Result<Response, CheckError>>;
 #[derive(Debug)]
 pub(crate) struct Shared {
     deadline: Duration,
+    /// [`LONG_TIMEOUT_ID`] if the deadline is long enough for that, or else zero.
+    id_flag: u64,
     max_in_flight: usize,
     has_other_servers: bool,
     state: Mutex<State>,
@@ -128,8 +136,10 @@ impl Shared {
             timer: Timer::Set,
             silence: Silence::none(),
         };
+        let is_long = deadline >= DEFAULT_DEADLINE;
         Self {
             deadline,
+            id_flag: if is_long { LONG_TIMEOUT_ID } else { 0 },
             max_in_flight,
             has_other_servers: false,
             state: Mutex::new(state),
@@ -148,6 +158,15 @@ impl Shared {
 
     pub(crate) const fn deadline(&self) -> Duration {
         self.deadline
+    }
+
+    /// How long a node may be silent while patient calls wait: the deadline, unless that is the default. The default
+    /// allows for a node that waits for a peer, and such a node still responds to probes.
+    pub(crate) fn max_silence(&self) -> Duration {
+        match self.deadline == DEFAULT_DEADLINE {
+            true => DEFAULT_MAX_SILENCE,
+            false => self.deadline,
+        }
     }
 
     /// Queues a request, if there is room and a connection that supports it.
@@ -182,7 +201,7 @@ impl Shared {
         // One call at a time still goes to a node that answers only probes, to find out when it is back.
         let trial = max_silence.filter(|_| state.patient.answers_only_probes());
         let id = match max_silence {
-            None => state.calls.next_id(),
+            None => state.calls.next_id().map(|id| id | self.id_flag),
             Some(deadline)
                 if state.patient.is_silent() || trial.is_some() && state.patient.len() > 0 =>
             {
@@ -240,7 +259,7 @@ impl Shared {
         let mut state = self.state.lock();
         state.silence = Silence::none();
         let patient = state.patient.handle_response(id);
-        let taken = patient.unwrap_or_else(|| state.calls.take(id));
+        let taken = patient.unwrap_or_else(|| state.calls.take(id ^ self.id_flag));
         drop(state);
         let result = reply.map_err(CheckError::Fault);
         let unread = match taken {
@@ -293,7 +312,7 @@ impl Shared {
             Some(Health::Down(silence)) if can_fail_over && silence < FAILOVER_TIMEOUT => {
                 self.probe(&mut state.unsent);
             }
-            Some(Health::Down(silence)) if silence >= deadline * MAX_SILENCES => {
+            Some(Health::Down(silence)) if silence >= self.max_silence() * MAX_SILENCES => {
                 return Expiry::Silent;
             }
             Some(Health::Down(silence)) => state.patient.time_out(silence),

@@ -47,6 +47,12 @@ pub const WITHDRAWAL_VERSION: u8 = 3;
 /// A check can be withdrawn if its request id is at least this.
 #[doc(hidden)]
 pub const WITHDRAWABLE_ID: u64 = 1 << 63;
+/// A client sets this bit of a request id if it can wait for [`LONG_TIMEOUT_MS`]. Nodes before 0.11.0 only echo it.
+#[doc(hidden)]
+pub const LONG_TIMEOUT_ID: u64 = 1 << 62;
+/// A timeout that allows for the longest deadline that a node chooses by itself, 400 ms.
+#[doc(hidden)]
+pub const LONG_TIMEOUT_MS: u64 = 450;
 /// The close code with which a client withdraws the unanswered checks of its connection's first stream. The reason is the
 /// number of responses that it has read there, in decimal.
 #[doc(hidden)]

@@ -91,14 +91,17 @@ fn start_frame<L: Limiter>(
     if request.needs_adjust_right() && access != ClientAccess::Adjust {
         return Ok(Started::Now(Response::Rejected(Rejection::Forbidden)));
     }
-    // Only the tower layer's checks can be withdrawn. The Rust client's other calls fail after 100 ms by default.
-    let sender = Sender::of(frame.id);
-    let timeout = match sender {
-        Sender::Application => CallerTimeout::Short,
-        Sender::TowerLayer => CallerTimeout::Patient,
-    };
-    let origin = ("quic", frame.id, sender);
+    let origin = ("quic", frame.id, Sender::of(frame.id));
+    let timeout = caller_timeout(frame.id);
     dispatch(limiter, origin, access, timeout, now, request)
+}
+
+/// The tower layer waits while its node is alive. Other calls say in their id whether they can wait.
+const fn caller_timeout(id: u64) -> CallerTimeout {
+    match id & (client::WITHDRAWABLE_ID | client::LONG_TIMEOUT_ID) {
+        0 => CallerTimeout::Short,
+        _ => CallerTimeout::Patient,
+    }
 }
 
 /// `source` names the protocol for a tap.
@@ -543,4 +546,16 @@ pub(super) fn spec_of(
             (&limit.algorithm).into(),
         )
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_flag_in_the_id_makes_a_caller_patient() {
+        let ids = [1, client::LONG_TIMEOUT_ID + 1, client::WITHDRAWABLE_ID + 1];
+        let (short, patient) = (CallerTimeout::Short, CallerTimeout::Patient);
+        assert_eq!(ids.map(caller_timeout), [short, patient, patient]);
+    }
 }

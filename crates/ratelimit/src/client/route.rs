@@ -91,7 +91,7 @@ impl Route {
                 .call_as(tollgate_wire::client::WITHDRAWABLE_ID, request)
                 .await;
         };
-        let max_silence = max_silence.min(shared.deadline());
+        let max_silence = max_silence.min(shared.max_silence());
         let call = || async {
             let receiver = shared.send_with(request, Some(max_silence))?;
             self.response(Reply::Later(receiver)).await

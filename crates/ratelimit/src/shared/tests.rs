@@ -10,10 +10,11 @@ use tollgate_wire::{
 };
 
 use super::{
-    Expiry, FAILOVER_TIMEOUT, MAX_SILENCES, MAX_UNSENT, PATIENT_ID, Receiver, Shared, UnknownId,
+    DEFAULT_DEADLINE, Expiry, FAILOVER_TIMEOUT, LONG_TIMEOUT_ID, MAX_SILENCES, MAX_UNSENT,
+    PATIENT_ID, Receiver, Shared, UnknownId,
     patient::{MAX_UNANSWERED, MAX_WAIT},
 };
-use crate::{clock, error::CheckError, pending};
+use crate::{ClientConfig, Trust, clock, error::CheckError, pending};
 
 const DEADLINE: Duration = Duration::from_millis(100);
 
@@ -67,6 +68,26 @@ async fn queued_requests_are_sent_in_one_batch() {
     let next = time::timeout(DEADLINE, waiting).await;
     assert_eq!(next.unwrap().unwrap(), [4]);
     drop(ends);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_with_the_default_deadline_tells_the_node_so_and_outlasts_400_ms() {
+    let config = ClientConfig::new(
+        "test",
+        Vec::new(),
+        Trust {
+            authorities: Vec::new(),
+        },
+    );
+    let shared = Shared::new(config.deadline, 8);
+    shared.up(2);
+    let mut call = ask(&shared, "p").unwrap();
+    assert_eq!(ids(&shared.state.lock().unsent), [LONG_TIMEOUT_ID + 1]);
+    time::advance(Duration::from_millis(400)).await;
+    assert!(matches!(shared.expire(clock::now()), Expiry::At(_)));
+    assert_eq!(shared.complete(1, Err(fault())), Err(UnknownId));
+    assert_eq!(shared.complete(LONG_TIMEOUT_ID + 1, Err(fault())), Ok(()));
+    assert_eq!(call.try_recv(), Ok(Err(CheckError::Fault(fault()))));
 }
 
 #[tokio::test(start_paused = true)]
@@ -251,6 +272,30 @@ async fn a_patient_call_waits_while_other_calls_are_answered_and_ends_as_overloa
         call.await,
         Ok(Err(CheckError::TooManyInFlight { max: 1000 }))
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn by_default_a_patient_call_outlasts_400_ms_only_if_the_node_answers_probes() {
+    for (answers_probes, expected_ms) in [(false, 100), (true, 500)] {
+        let shared = Shared::new(DEFAULT_DEADLINE, 8).with_servers(2);
+        shared.up(3);
+        let request = Request::Check(&Check::policy("p"));
+        let call = shared
+            .send_with(&request, Some(shared.max_silence()))
+            .unwrap();
+        let node = || {
+            if answers_probes {
+                answer_probes(&shared);
+            }
+        };
+        let start = clock::now();
+        tokio::select! {
+            biased;
+            () = shared.failover_needed() => {}
+            waited = wait_for(&shared, &call, node) => panic!("the call ended after {waited:?}"),
+        }
+        assert_eq!(start.elapsed().as_millis(), expected_ms);
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -15,7 +15,8 @@ pub struct LayerConfig {
     /// Builds each request's check. The default sends the method, path and host to the policy `default`.
     pub question: Question,
     /// How long the node may be silent before requests pass: 1 ms to 60 s, default 50 ms. The client's deadline
-    /// applies instead if it is shorter. Each further waiting request adds 5 ms, up to 500 ms in all.
+    /// applies instead if it is shorter, and its default counts as 100 ms.
+    /// Each further waiting request adds 5 ms, up to 500 ms in all.
     pub deadline: Duration,
     /// The rate limit headers to add to responses; all by default. This does not affect `Retry-After`.
     pub headers: HeaderFamilies,

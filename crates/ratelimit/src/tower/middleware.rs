@@ -32,7 +32,8 @@ const MAX_TRUSTED_PROXIES: usize = 256;
 /// ```
 ///
 /// An admitted request waits out a leaky bucket's delay, and has its [`RequestDecision`] as an extension. Requests
-/// also pass while the node is silent for the client's deadline. A check that the node rejects, as for an unknown
+/// also pass while the node is silent for 100 ms, or for the client's deadline if that is set.
+/// A check that the node rejects, as for an unknown
 /// policy, is logged and gets 500. Clones are cheap, and share their [`Statistics`].
 #[derive(Clone)]
 #[must_use]

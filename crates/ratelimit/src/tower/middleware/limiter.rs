@@ -41,7 +41,7 @@ const UNLISTED_PROXY: &str = "X-Forwarded-For is ignored, so all end users behin
 const OLDER_NODE: &str = "the node is older than 0.7.0, so a request with over 59 headers, parameters and cookies gets 431, \
     and the policy's settings for requests and responses do not apply; upgrade the node";
 const FORWARDED_FOR: &str = "x-forwarded-for";
-/// The client's deadline caps this, and so applies instead.
+/// The client's own limit on silence caps this, and so applies instead.
 const MAX_SILENCE: Duration = Duration::MAX;
 /// The waits before the repeats of a report.
 const REPORT_BACKOFF_MS: [u64; 4] = [50, 200, 800, 3200];
