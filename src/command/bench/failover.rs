@@ -41,6 +41,7 @@ struct Node {
 #[derive(Debug, Deserialize)]
 pub(super) struct Response {
     pub(super) allowed: bool,
+    pub(super) reason: Option<String>,
     pub(super) limits: Vec<LimitResponse>,
 }
 
@@ -63,7 +64,8 @@ pub(super) struct LimitResponse {
 pub(super) struct Outcome {
     /// The start of the last attempt.
     pub(super) sent_at: Nanos,
-    pub(super) is_repeated: bool,
+    /// The attempts that got no response.
+    pub(super) lost_attempts: u64,
     pub(super) response: Result<Response, String>,
 }
 
@@ -108,7 +110,7 @@ impl Nodes {
         let attempts = order.iter().map(|index| (*index, TIMEOUT));
         let mut outcome = Outcome {
             sent_at: Nanos::ZERO,
-            is_repeated: false,
+            lost_attempts: 0,
             response: Err(String::new()),
         };
         for (index, patience) in attempts.chain([(order[0], LAST_TIMEOUT)]) {
@@ -128,7 +130,7 @@ impl Nodes {
                 }
                 Err(AttemptError::Lost(error)) => outcome.response = Err(error),
             }
-            outcome.is_repeated = true;
+            outcome.lost_attempts += 1;
             if !self.nodes[index].is_down.swap(true, Ordering::Relaxed) {
                 tokio::spawn(Arc::clone(&self.nodes[index]).probe_until_ready());
             }

@@ -2,7 +2,8 @@
 //!
 //! Each counter is judged alone. The exact limiter gets the checks that the counter had to decide:
 //! those that the cluster admitted, and those that this limit refused. So one limit's excess never
-//! counts against another.
+//! counts against another. A counter fails if it admitted too much (an *excess*), or too little (a
+//! *shortfall*).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,6 +20,8 @@ use super::{clients::Client, failover::Response};
 const REPLICATION_LAG: Nanos = Nanos::from_millis(100);
 /// The time in which an owner and its standby notice that both are deciding.
 const TWO_OWNERS: Nanos = Nanos::from_millis(2_000);
+/// Decisions without the owner belong to one failover unless they are this far apart.
+const FAILOVER_GAP: Nanos = Nanos::from_millis(1_000);
 
 #[derive(Debug, Default)]
 pub(super) struct Judge {
@@ -37,9 +40,13 @@ pub(super) struct LimitVerdict {
     pub(super) degraded: u64,
     pub(super) unmarked_excess: u64,
     pub(super) bound: u64,
+    /// The units that were refused although their keys were within the limit.
+    pub(super) shortfall: u64,
+    pub(super) shortfall_bound: u64,
     /// The counters that got enough checks to exceed their bound.
     pub(super) keys_tested: u64,
     pub(super) keys_over_bound: u64,
+    pub(super) keys_over_shortfall_bound: u64,
 }
 
 /// What is known of the whole run.
@@ -56,6 +63,10 @@ struct Counter {
     checks: Vec<Check>,
     /// The earliest time at which, by the cluster's own clocks, a charge has expired.
     first_expiry: Nanos,
+    /// The attempts that got no response, each of which may have been charged.
+    lost_attempts: u64,
+    /// Whether another limit refused a check that this one had charged.
+    has_rollbacks: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -63,6 +74,8 @@ struct Check {
     unix: Nanos,
     is_admitted: bool,
     is_degraded: bool,
+    /// Whether this refusal is right even within the limit, as that of a ban, a fair share or a fallback is.
+    is_excused: bool,
     decider: Decider,
 }
 
@@ -70,20 +83,34 @@ struct Check {
 enum Decider {
     Owner(usize),
     Standby(usize),
+    Fallback,
+    /// The entry node, from its cache of refusals or on credit.
     EntryNode,
 }
 
 impl Judge {
-    pub(super) fn record(&mut self, client: &Client, unix: Nanos, response: &Response) {
+    /// Records the response to a check, which was sent `lost_attempts` times before without one.
+    pub(super) fn record(
+        &mut self,
+        client: &Client,
+        unix: Nanos,
+        response: &Response,
+        lost_attempts: u64,
+    ) {
+        // A response gives only one reason, so with several refusals any of them may be a ban.
+        let refusals = response
+            .limits
+            .iter()
+            .filter(|limit| !limit.allowed && !limit.shadow);
+        let is_excused = refusals.count() > 1
+            || matches!(response.reason.as_deref(), Some("banned" | "set_aside"));
         for applied in &client.limits {
             let name = applied.limit.name();
             let own = response.limits.iter().find(|limit| limit.name == name);
-            if !response.allowed && own.is_none_or(|limit| limit.allowed) {
-                continue;
-            }
             let decider = match own.map(|limit| (limit.decided_by.as_str(), &limit.node)) {
                 Some(("owner", node)) => Decider::Owner(self.index_of(node)),
                 Some(("standby", node)) => Decider::Standby(self.index_of(node)),
+                Some(("fallback", _)) => Decider::Fallback,
                 _ => Decider::EntryNode,
             };
             let counter = self.counters.entry((name.to_owned(), applied.key));
@@ -91,11 +118,20 @@ impl Judge {
                 applied: applied.clone(),
                 checks: Vec::new(),
                 first_expiry: Nanos::MAX,
+                lost_attempts: 0,
+                has_rollbacks: false,
             });
+            counter.lost_attempts += lost_attempts;
+            if !response.allowed && own.is_none_or(|limit| limit.allowed) {
+                counter.has_rollbacks = true;
+                continue;
+            }
             counter.checks.push(Check {
                 unix,
                 is_admitted: response.allowed,
                 is_degraded: own.is_some_and(|limit| limit.degraded),
+                is_excused: !response.allowed
+                    && (is_excused || matches!(decider, Decider::Fallback)),
                 decider,
             });
             if let Some(limit) = own.filter(|limit| response.allowed && limit.reset_after_ms > 0) {
@@ -107,6 +143,7 @@ impl Judge {
 
     pub(super) fn finish(self, run: Run) -> Vec<LimitVerdict> {
         let limiter = ExactLimiter::default();
+        let unexcused_limiter = ExactLimiter::default();
         let mut limits = BTreeMap::<String, LimitVerdict>::new();
         for ((name, _), mut counter) in self.counters {
             counter.checks.sort_by_key(|check| check.unix);
@@ -116,6 +153,10 @@ impl Judge {
             let degraded = counter.units(|check| check.is_admitted && check.is_degraded);
             let excess = (admitted - degraded).saturating_sub(exact);
             let bound = counter.bound(exact, run);
+            let due = counter
+                .units(|check| !check.is_excused && unexcused_limiter.admits(check.unix, applied));
+            let shortfall = due.saturating_sub(admitted);
+            let shortfall_bound = counter.shortfall_bound(exact, run);
             let sum = limits.entry(name.clone()).or_default();
             sum.name = name;
             sum.exact = sum.exact.saturating_add(exact);
@@ -123,6 +164,9 @@ impl Judge {
             sum.degraded = sum.degraded.saturating_add(degraded);
             sum.unmarked_excess = sum.unmarked_excess.saturating_add(excess);
             sum.bound = sum.bound.saturating_add(bound);
+            sum.shortfall = sum.shortfall.saturating_add(shortfall);
+            sum.shortfall_bound = sum.shortfall_bound.saturating_add(shortfall_bound);
+            sum.keys_over_shortfall_bound += u64::from(shortfall > shortfall_bound);
             sum.keys_tested += u64::from(counter.units(|_| true) > exact.saturating_add(bound));
             sum.keys_over_bound += u64::from(excess > bound);
         }
@@ -143,7 +187,31 @@ impl Judge {
 impl Counter {
     /// The unmarked excess that docs/reference/guarantees.md allows, and that timing can explain.
     fn bound(&self, exact: u64, run: Run) -> u64 {
-        let tolerance = self.applied.limit.tolerance().map_or(0, |share| {
+        let terms = [
+            self.lost_in_crashes(),
+            self.two_owners(),
+            self.tolerance(exact, run),
+            self.timing(run),
+        ];
+        terms.into_iter().fold(0, u64::saturating_add)
+    }
+
+    /// The shortfall that checks which count twice, rollbacks and timing can explain.
+    fn shortfall_bound(&self, exact: u64, run: Run) -> u64 {
+        // The owner may have charged the checks that were on their way when it failed.
+        let in_flight = self.peak(REPLICATION_LAG);
+        let in_doubt = self.failovers() + u64::from(self.has_rollbacks);
+        let terms = [
+            self.lost_attempts.saturating_mul(self.applied.cost.units()),
+            in_flight.saturating_mul(in_doubt),
+            self.tolerance(exact, run),
+            self.timing(run),
+        ];
+        terms.into_iter().fold(0, u64::saturating_add)
+    }
+
+    fn tolerance(&self, exact: u64, run: Run) -> u64 {
+        self.applied.limit.tolerance().map_or(0, |share| {
             // A fault can lose the credit that was in use.
             let at_risk = if run.has_fault {
                 self.applied.rule.capacity()
@@ -151,22 +219,27 @@ impl Counter {
                 0
             };
             share.floor_of(exact.saturating_add(at_risk))
-        });
-        let terms = [
-            self.lost_in_crashes(),
-            self.two_owners(),
-            tolerance,
-            self.timing(run),
-        ];
-        terms.into_iter().fold(0, u64::saturating_add)
+        })
     }
 
-    /// A client cannot see a crash, so each further node that decided the key counts as one.
+    /// How often a standby or a fallback began to decide the key.
+    fn failovers(&self) -> u64 {
+        let checks = self.checks.iter();
+        let without_owner =
+            checks.filter(|check| matches!(check.decider, Decider::Standby(_) | Decider::Fallback));
+        let times = Vec::from_iter(without_owner.map(|check| check.unix));
+        let failovers =
+            times.chunk_by(|earlier, later| later.saturating_sub(*earlier) < FAILOVER_GAP);
+        failovers.count() as u64
+    }
+
+    /// A client cannot see a crash, so each further node that decided the key counts as one, or each failover if
+    /// there were more of those.
     fn lost_in_crashes(&self) -> u64 {
         let deciders =
             BTreeSet::from_iter(self.checks.iter().filter_map(|check| match check.decider {
                 Decider::Owner(node) | Decider::Standby(node) => Some(node),
-                Decider::EntryNode => None,
+                Decider::Fallback | Decider::EntryNode => None,
             }));
         let rule = &self.applied.rule;
         let each = match rule.window().span() < MIN_REPLICATED_WINDOW {
@@ -175,7 +248,8 @@ impl Counter {
                 .max(1)
                 .saturating_add(self.peak(REPLICATION_LAG)),
         };
-        each.saturating_mul(deciders.len().saturating_sub(1) as u64)
+        let further_nodes = deciders.len().saturating_sub(1) as u64;
+        each.saturating_mul(further_nodes.max(self.failovers()))
     }
 
     /// What a standby admitted unmarked while the owner turned out to be running.

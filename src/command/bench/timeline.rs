@@ -29,7 +29,7 @@ pub(super) struct Second {
 impl Second {
     pub(super) fn count(&mut self, outcome: &Outcome, took: Nanos) {
         self.slowest_ms = self.slowest_ms.max(took.ceil_millis());
-        self.repeated += u64::from(outcome.is_repeated);
+        self.repeated += u64::from(outcome.lost_attempts > 0);
         let Ok(response) = &outcome.response else {
             self.failed += 1;
             return;

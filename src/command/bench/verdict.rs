@@ -51,6 +51,8 @@ const SWITCHED: &str =
     "the kill switch, the shadow switch or an override decided checks; see `tollgate status`";
 const NOT_JOINED: &str =
     "the nodes may not have joined one cluster, so compare `tollgate status` on each";
+const OVER_COUNTED: &str =
+    "their counters are too high, or an override or a reload has lowered the limit";
 
 pub(super) async fn run(
     arguments: &BenchArguments,
@@ -248,7 +250,7 @@ impl Load<'_> {
                     match outcome.response {
                         Ok(response) => {
                             is_switched |= was_switched(&self.clients[client], &response);
-                            judge.record(&self.clients[client], unix, &response);
+                            judge.record(&self.clients[client], unix, &response, outcome.lost_attempts);
                         }
                         Err(error) => last_error = Some(error),
                     }
@@ -298,16 +300,19 @@ impl Load<'_> {
             )
         }));
         problems.extend(is_switched.then(|| SWITCHED.to_owned()));
-        for limit in report
-            .limits
-            .iter()
-            .filter(|limit| limit.keys_over_bound > 0)
-        {
-            let (keys, name) = (limit.keys_over_bound, &limit.name);
-            let cause = if is_switched { SWITCHED } else { NOT_JOINED };
-            problems.push(format!(
-                "{keys} keys of limit {name} were admitted unmarked beyond their bound; {cause}"
-            ));
+        for limit in &report.limits {
+            let name = &limit.name;
+            if let keys @ 1.. = limit.keys_over_bound {
+                let cause = if is_switched { SWITCHED } else { NOT_JOINED };
+                problems.push(format!(
+                    "{keys} keys of limit {name} were admitted unmarked beyond their bound; {cause}"
+                ));
+            }
+            if let keys @ 1.. = limit.keys_over_shortfall_bound {
+                problems.push(format!(
+                    "{keys} keys of limit {name} were refused within their limit; {OVER_COUNTED}"
+                ));
+            }
         }
         if report.limits.iter().all(|limit| limit.keys_tested == 0) {
             problems.push(self.too_small());
@@ -430,10 +435,13 @@ impl fmt::Display for Report {
             "degraded",
             "unmarked excess",
             "bound",
+            "shortfall",
+            "bound",
             "result",
         ]);
         for limit in &self.limits {
-            let result = match (limit.keys_over_bound, limit.keys_tested) {
+            let failed_keys = limit.keys_over_bound + limit.keys_over_shortfall_bound;
+            let result = match (failed_keys, limit.keys_tested) {
                 (0, 0) => "not reached",
                 (0, _) => "pass",
                 _ => "FAIL",
@@ -444,6 +452,8 @@ impl fmt::Display for Report {
                 limit.degraded,
                 limit.unmarked_excess,
                 limit.bound,
+                limit.shortfall,
+                limit.shortfall_bound,
             ];
             let cells = iter::once(limit.name.clone()).chain(units.map(|units| units.to_string()));
             table.row(cells.chain([result.to_owned()]));

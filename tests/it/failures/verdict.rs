@@ -122,6 +122,27 @@ fn a_healthy_cluster_admits_what_an_exact_limiter_would() {
     });
 }
 
+/// Units that the load never sent look the same as units that a fault has invented.
+#[test]
+fn a_key_that_is_refused_within_its_limit_fails_the_verdict() {
+    let dev = cluster(HOURLY, &PATIENT);
+    let charged = run(&[
+        "check",
+        "user=alice",
+        "--cost",
+        "8",
+        "--to",
+        &dev.nodes[0].http,
+    ]);
+    assert!(charged.status.success(), "{charged:?}");
+    let report = verdict(
+        &dev,
+        "--seconds 1 --rate 30 --clients 1 --allow-shared user=alice",
+    );
+    assert_fails(&report, "1 keys of limit a were refused within their limit");
+    assert_eq!(report["limits"][0]["shortfall"], 8, "{report}");
+}
+
 #[test]
 fn a_load_that_proves_nothing_does_not_pass() {
     let policies = "limit = [

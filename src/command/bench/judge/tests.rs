@@ -26,6 +26,8 @@ struct Phase {
     decided_by: &'static str,
     node: &'static str,
     is_degraded: bool,
+    reason: Option<&'static str>,
+    lost_attempts: u64,
 }
 
 const fn admits(checks: u64, decided_by: &'static str, node: &'static str) -> Phase {
@@ -35,6 +37,8 @@ const fn admits(checks: u64, decided_by: &'static str, node: &'static str) -> Ph
         decided_by,
         node,
         is_degraded: false,
+        reason: None,
+        lost_attempts: 0,
     }
 }
 
@@ -73,12 +77,14 @@ fn judge(settings: &str, phases: &[Phase]) -> LimitVerdict {
             };
             let response = Response {
                 allowed: phase.is_admitted,
+                reason: phase.reason.map(str::to_owned),
                 limits: vec![limit],
             };
             judge.record(
                 &client,
                 Nanos::from_millis(1_800_000_000_000 + elapsed_ms),
                 &response,
+                phase.lost_attempts,
             );
             elapsed_ms += STEP_MS;
         }
@@ -166,4 +172,67 @@ fn a_tolerance_and_expiring_charges_widen_the_bound() {
 fn a_key_that_could_not_have_passed_its_bound_is_not_tested() {
     let phases = [admits(320, "owner", "n1"), refuses(12, "n2")];
     assert_eq!(judge(HOURLY, &phases).keys_tested, 0);
+}
+
+fn shortfall_and_bound(phases: &[Phase]) -> (u64, u64) {
+    let verdict = judge(HOURLY, phases);
+    assert_eq!(
+        verdict.keys_over_shortfall_bound > 0,
+        verdict.shortfall > verdict.shortfall_bound
+    );
+    (verdict.shortfall, verdict.shortfall_bound)
+}
+
+#[test]
+fn a_healthy_cluster_may_not_refuse_one_unit_too_many() {
+    let with = |admitted| [admits(admitted, "owner", "n1"), refuses(200, "n1")];
+    assert_eq!(shortfall_and_bound(&with(320)), (0, 0));
+    assert_eq!(shortfall_and_bound(&with(319)), (1, 0));
+}
+
+#[test]
+fn a_fault_excuses_only_the_checks_that_may_count_twice() {
+    let repeated = Phase {
+        lost_attempts: 1,
+        ..admits(3, "owner", "n1")
+    };
+    let marked = Phase {
+        is_degraded: true,
+        ..refuses(200, "n2")
+    };
+    let doubled = [
+        admits(127, "owner", "n1"),
+        repeated,
+        admits(30, "standby", "n2"),
+        marked,
+    ];
+    assert_eq!(shortfall_and_bound(&doubled), (160, 3 + 2));
+}
+
+#[test]
+fn a_ban_a_fair_share_and_a_fallback_may_refuse_within_the_limit() {
+    for (decided_by, reason) in [
+        ("owner", "banned"),
+        ("owner", "set_aside"),
+        ("fallback", "undecided"),
+    ] {
+        let refusals = Phase {
+            decided_by,
+            reason: Some(reason),
+            ..refuses(300, "n1")
+        };
+        let (shortfall, _) = shortfall_and_bound(&[admits(100, "owner", "n1"), refusals]);
+        assert_eq!(shortfall, 0, "{reason}");
+    }
+}
+
+#[test]
+fn each_of_repeated_crashes_may_lose_what_was_not_replicated() {
+    let crash = [
+        admits(60, "owner", "n1"),
+        admits(30, "standby", "n2"),
+        admits(25, "owner", "n2"),
+    ];
+    let phases = [&crash.repeat(3)[..], &[refuses(200, "n2")]].concat();
+    assert_eq!(excess_and_bound(HOURLY, &phases), (25, 3 * 12));
 }
