@@ -21,7 +21,7 @@ use tollgate_limit::{
 use tollgate_ratelimit::{Credentials, Fault};
 use tollgate_wire::{
     ALPN_CLIENT,
-    client::{put_decision, put_fault, read_check},
+    client::{LONG_TIMEOUT_ID, put_decision, put_fault, read_check},
     frame::{self, MAX_CLIENT_FRAME},
 };
 
@@ -53,6 +53,13 @@ pub(crate) enum Behaviour {
 struct Received {
     id: u64,
     cost: u64,
+}
+
+impl Received {
+    /// The call's number on its client, from 1.
+    const fn number(self) -> u64 {
+        self.id & !LONG_TIMEOUT_ID
+    }
 }
 
 pub(crate) struct Node {
@@ -220,7 +227,7 @@ fn respond(
             frame::put(out, received.id, |body| put_fault(body, fault)).unwrap();
         }
         Behaviour::Raw(bytes) => {
-            if received.id == 1 {
+            if received.number() == 1 {
                 out.extend_from_slice(bytes);
             }
         }
@@ -247,7 +254,7 @@ fn put_limits(out: &mut Vec<u8>, received: Received, limits: Vec<LimitDecision>)
     let decision = Decision {
         id: CheckId {
             boot: 1,
-            number: received.id,
+            number: received.number(),
         },
         limits,
     };
