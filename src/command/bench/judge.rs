@@ -153,9 +153,7 @@ impl Judge {
             let degraded = counter.units(|check| check.is_admitted && check.is_degraded);
             let excess = (admitted - degraded).saturating_sub(exact);
             let bound = counter.bound(exact, run);
-            let due = counter
-                .units(|check| !check.is_excused && unexcused_limiter.admits(check.unix, applied));
-            let shortfall = due.saturating_sub(admitted);
+            let shortfall = counter.shortfall(&unexcused_limiter, run);
             let shortfall_bound = counter.shortfall_bound(exact, run);
             let sum = limits.entry(name.clone()).or_default();
             sum.name = name;
@@ -194,6 +192,27 @@ impl Counter {
             self.timing(run),
         ];
         terms.into_iter().fold(0, u64::saturating_add)
+    }
+
+    /// The most that the cluster was ever behind `limiter`. The final totals could hide that behind a later excess.
+    fn shortfall(&self, limiter: &ExactLimiter, run: Run) -> u64 {
+        let applied = slice::from_ref(&self.applied);
+        let admissions = self.checks.iter().filter(|check| check.is_admitted);
+        let admitted_at = Vec::from_iter(admissions.map(|check| check.unix));
+        let due = self
+            .checks
+            .iter()
+            .filter(|check| !check.is_excused && limiter.admits(check.unix, applied));
+        let behind = due.enumerate().map(|(index, check)| {
+            // A check that was sent later may have overtaken this one.
+            let decided_by = check.unix.saturating_add(run.slowest);
+            let admitted = admitted_at.partition_point(|unix| *unix <= decided_by);
+            (index + 1).saturating_sub(admitted) as u64
+        });
+        behind
+            .max()
+            .unwrap_or(0)
+            .saturating_mul(self.applied.cost.units())
     }
 
     /// The shortfall that checks which count twice, rollbacks and timing can explain.

@@ -236,3 +236,13 @@ fn each_of_repeated_crashes_may_lose_what_was_not_replicated() {
     let phases = [&crash.repeat(3)[..], &[refuses(200, "n2")]].concat();
     assert_eq!(excess_and_bound(HOURLY, &phases), (25, 3 * 12));
 }
+
+#[test]
+fn a_later_excess_does_not_hide_a_shortfall() {
+    let marked = Phase {
+        is_degraded: true,
+        ..admits(320, "owner", "n3")
+    };
+    let phases = [admits(160, "owner", "n1"), refuses(100, "n1"), marked];
+    assert_eq!(shortfall_and_bound(&phases), (100, 0));
+}
