@@ -36,11 +36,16 @@ class Chaos(unittest.TestCase):
         folders = self.environment["PATH"].split(":")
         self.environment["PATH"] = ":".join(folder for folder in folders if not shutil.which("rustc", path=folder))
 
-    def test_a_killed_node_passes(self) -> None:
-        with self.start("--binary", str(BINARY)) as chaos:
+    def test_a_kill_a_cut_and_a_pause_pass(self) -> None:
+        with self.start("--binary", str(BINARY), "--faults", "3") as chaos:
             output, _ = chaos.communicate()
         self.assertEqual(chaos.returncode, 0, output)
-        self.assertRegex(output, r"(?s)== docker kill node1\n.*== docker start node1\n.*\nper-ip .* pass\n.*\nPASS\n$")
+        steps = [line.removeprefix("== ") for line in output.splitlines() if line.startswith("== ")]
+        kill = ["docker kill node1", "docker start node1"]
+        cut = ["cutting the links between all nodes", "restoring the links"]
+        self.assertEqual(steps[2:], [*kill, *cut, "docker pause node2", "docker unpause node2"])
+        # Only the cut leaves keys without both owner and standby, so a marked admission shows that it worked.
+        self.assertRegex(output, r"\nper-ip +\d+ +\d+ +[1-9].* pass\n\n.*\nPASS\n$")
 
     def test_without_rust_ctrl_c_leaves_nothing_behind(self) -> None:
         self.hide_rust()
