@@ -48,6 +48,7 @@ pub(super) fn add_limit(
         .flat_map(|it| it.get_ref().0.clone())
         .collect();
     options.falls_back_in_minority = falls_back_in_minority(source, raw.minority.as_ref())?;
+    options.decides_in_minority = raw.minority.is_some() && !options.falls_back_in_minority;
     options.rules = Arc::clone(rules);
     options.ipv4_prefix = prefix_of(source, raw, ("ipv4_prefix", 32), raw.ipv4_prefix.as_ref())?;
     if let Some(ban) = raw.ban.as_ref().map(Spanned::get_ref) {

@@ -227,7 +227,8 @@ impl Limit {
             cost: spec.cost,
             counted: spec.count,
             fallback: spec.fallback,
-            falls_back_in_minority: options.falls_back_in_minority,
+            falls_back_in_minority: options.falls_back_in_minority
+                || (spec.fallback == Fallback::Deny && !options.decides_in_minority),
             tally: Arc::default(),
             check: None,
         })

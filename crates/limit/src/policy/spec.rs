@@ -56,6 +56,8 @@ pub struct LimitOptions {
     pub rules: Arc<AttributeRules>,
     /// Whether a node on the minority side of a partition applies the fallback instead of deciding.
     pub falls_back_in_minority: bool,
+    /// Whether a minority keeps deciding although the fallback is [`Fallback::Deny`]. The fingerprint omits this.
+    pub decides_in_minority: bool,
     /// Takes the limit from an attribute. [`LimitNumber::One`] is then the default.
     pub limit_from: Option<NumberSource>,
     /// Takes a token bucket's burst from an attribute. The spec's burst is then the default.

@@ -1,7 +1,7 @@
 //! Applies a limit's `fallback` setting, always with a degraded verdict.
 //!
-//! It applies when neither the key's owner nor its standby can decide, or when the limit has `minority = "fallback"`
-//! and this node cannot reach a majority of the cluster.
+//! It applies when neither the key's owner nor its standby can decide, or when the limit has `minority = "fallback"`,
+//! which `fallback = "deny"` implies, and this node has lost the majority of the cluster in the last five minutes.
 
 use std::sync::Arc;
 
@@ -103,5 +103,9 @@ impl FallbackDecider {
 
 /// Whether a limit uses its fallback because this node is on the minority side of a partition.
 pub(super) fn lacks_majority(local: &LocalNode, applied: &LimitCheck) -> bool {
-    local.degradation.is_minority() && applied.limit.falls_back_in_minority()
+    let degradation = &local.degradation;
+    // A claim denies if its owner is unreachable, but a minority must still accept receipts.
+    degradation.is_minority()
+        && applied.limit.falls_back_in_minority()
+        && !degradation.is_receipt_rule(&applied.rule)
 }

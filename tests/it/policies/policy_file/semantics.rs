@@ -253,3 +253,15 @@ fn the_minority_falls_back_only_on_request() {
     let [unset, decide, fallback] = files.map(|file| file.policies.fingerprint());
     assert!(unset == decide && decide != fallback);
 }
+
+#[test]
+fn deny_holds_in_a_minority_unless_the_limit_opts_out() {
+    let head = format!("{HEAD}limit = 10\nwindow = \"1m\"\nfallback = \"deny\"\n");
+    let files = ["", "minority = \"decide\""].map(|line| accepted(&format!("{head}{line}")));
+    let falls_back = files
+        .each_ref()
+        .map(|file| limit(file).falls_back_in_minority());
+    assert_eq!(falls_back, [true, false]);
+    let [unset, decide] = files.map(|file| file.policies.fingerprint());
+    assert_eq!(unset, decide);
+}
