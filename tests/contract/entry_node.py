@@ -52,7 +52,7 @@ class EntryNode:
         return self.limit_prefix in call(self.port, "/v1/explain", policy=ORACLE).body
 
     def lose_majority(self) -> None:
-        """The peer joins and crashes. It has the lower id, so this node is the minority for five minutes."""
+        """The peer joins and crashes. It has the lower id, so this node applies `minority` for five minutes."""
         self.load(Row("minority", [f'minority = "fallback"; fallback = "deny"; {ONCE}'], []))
         # A node does not show when it has made a member a voter. A crash before that leaves it a majority.
         for _ in range(5):

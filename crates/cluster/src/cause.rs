@@ -34,7 +34,7 @@ macro_rules! causes {
 causes! {
     Minority = "minority",
         "the node cannot reach a majority",
-        "when it reaches one, when you forget the missing members, or after five minutes";
+        "when it reaches one, or the missing members are forgotten or leave DNS";
     Restore = "restore",
         "saved counters have yet to return after a restart",
         "when the former members have restored theirs, when you forget them, or after five minutes";

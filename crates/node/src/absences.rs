@@ -32,7 +32,7 @@ const MAJORITY_PRESUMED_STOPPED_AFTER: Nanos = Nanos::from_millis(24 * HOUR_MS);
 /// How long this node is in a minority before it records that the absent nodes are the majority.
 ///
 /// Say that C is cut off from A and B. C must not take over records, because A and B will. But the quorum only counts
-/// nodes that were lost in the last five minutes, so the minority ends while C is still cut off. Shortly before that,
+/// nodes that were lost in the last five minutes, so C stops acting as a minority while it is still cut off. Shortly before that,
 /// C therefore marks A and B as the majority. C then holds back while they are absent, for up to 24 hours.
 const LASTING_MINORITY: Nanos = Nanos::from_millis(240_000);
 /// How long an entry stays, so that its return is noticed.
@@ -129,6 +129,11 @@ impl Absences {
         let entries = self.entries.lock();
         let entry = entries.values().find(|it| it.absence.boot == Some(boot))?;
         Some(entry.age(now))
+    }
+
+    /// How long the node with this id has been absent, if it is.
+    pub(crate) fn age_of_node(&self, now: Nanos, node: &NodeId) -> Option<Nanos> {
+        self.entries.lock().get(node).map(|entry| entry.age(now))
     }
 
     /// The entries to send to a peer.

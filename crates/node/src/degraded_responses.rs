@@ -38,8 +38,9 @@ const TIMED_CAUSES: [Cause; 4] = [
 
 #[derive(Debug, Default)]
 pub(crate) struct Degradation {
-    /// While this node is cut off from the majority, the size of the whole cluster. Otherwise zero.
+    /// While this node acts as a minority, the size of the whole cluster. Otherwise zero.
     cluster_size_if_minority: AtomicUsize,
+    is_cut_off: AtomicBool,
     /// The deadline of each of [`TIMED_CAUSES`].
     marked_until: [AtomicU64; TIMED_CAUSES.len()],
     pub(crate) counts: CauseCounts,
@@ -103,7 +104,7 @@ impl Degradation {
         let timed = TIMED_CAUSES.into_iter().zip(&self.marked_until);
         let current =
             timed.filter(move |(_, until)| now.as_nanos() < until.load(Ordering::Relaxed));
-        let minority = self.is_minority().then_some(Cause::Minority);
+        let minority = self.is_cut_off().then_some(Cause::Minority);
         minority.into_iter().chain(current.map(|(cause, _)| cause))
     }
 
@@ -180,6 +181,17 @@ impl Degradation {
             .store(is_incomplete, Ordering::Relaxed);
     }
 
+    /// Whether this node cannot reach a majority of the cluster, however long ago it lost it.
+    #[inline]
+    pub(crate) fn is_cut_off(&self) -> bool {
+        self.is_cut_off.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_cut_off(&self, is_cut_off: bool) {
+        self.is_cut_off.store(is_cut_off, Ordering::Relaxed);
+    }
+
+    /// Whether this node is cut off and still waits for the majority, which it does for five minutes.
     pub(crate) fn is_minority(&self) -> bool {
         self.cluster_size_if_minority() > 0
     }

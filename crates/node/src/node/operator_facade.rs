@@ -43,7 +43,7 @@ impl Node {
     #[must_use]
     pub fn reach_warning(&self) -> Option<&'static str> {
         self.operator_state
-            .reach_warning(self.local.degradation.is_minority())
+            .reach_warning(self.local.degradation.is_cut_off())
     }
 
     /// Why a new block of an address may refuse more callers, or fewer, than the operator expects.

@@ -195,7 +195,7 @@ impl Node {
             MemberDetails::of(&statuses.base_status()),
         );
         Connectivity {
-            minority: self.local.degradation.is_minority(),
+            minority: self.local.degradation.is_cut_off(),
             peers: peers.collect(),
             missing: self.missing_voters(view).into_iter().collect(),
             is_refused: self.control.discovery().is_refused,

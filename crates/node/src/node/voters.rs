@@ -12,6 +12,10 @@
 //! sooner if DNS no longer lists its address, or another member has taken that address. No voter times out while this
 //! node's certificate is expired, so a minority with an expired certificate does not become the new cluster by waiting.
 //!
+//! After its timeout, a minority stops waiting for the others and acts as the cluster. They may still be running, so it
+//! remains *cut off* and keeps marking its responses. A second [`Quorum`], in which a minority expires no voter, decides
+//! that.
+//!
 //! DNS counts only if its answers have room for the whole cluster. If a server returns three random records of five, D
 //! would otherwise remove A, B and C one by one, and both sides would be a majority.
 
@@ -20,7 +24,7 @@ use std::{
     net::SocketAddr,
 };
 
-use tollgate_cluster::Quorum;
+use tollgate_cluster::{MINORITY_TIMEOUT, Quorum};
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::identity::{BootId, Identity, Phase};
 use tracing::{info, warn};
@@ -31,6 +35,8 @@ use crate::{routes::Routes, status::StatusBoard, view::View};
 #[derive(Debug, Default)]
 pub(super) struct Voters {
     quorum: Quorum,
+    /// Differs from `quorum` only once that has expired the voters of a lost majority.
+    lasting_quorum: Quorum,
     /// The last address of each member, including this node, and of each missing voter.
     addresses: BTreeMap<NodeId, SocketAddr>,
     /// The number of nodes that DNS may have to list: the most voters that were present at once, as long as the missing
@@ -56,6 +62,8 @@ enum Side {
     Minority {
         cluster_size: usize,
     },
+    /// A minority that no longer waits for the majority.
+    CutOff,
 }
 
 impl Voters {
@@ -76,11 +84,11 @@ impl Voters {
         self.prior_members.observe(view);
         self.recount(node, now, view);
 
-        let unreachable: Vec<_> = self.quorum.unreachable_voters(now).cloned().collect();
+        let unreachable = self.unreachable_voters(now);
         self.prune_addresses(view, &unreachable);
-        publish_side(node, now, view, self.side(&node.statuses, view));
+        publish_side(node, now, view, self.side(now, &node.statuses, view));
         // A node that has only inherited the minority has no missing voters of its own.
-        let missing = match self.quorum.is_minority() {
+        let missing = match self.quorum.is_minority() || self.lasting_quorum.is_minority() {
             true => unreachable,
             false => Vec::new(),
         };
@@ -92,11 +100,18 @@ impl Voters {
         }
     }
 
+    fn unreachable_voters(&self, now: Nanos) -> Vec<NodeId> {
+        let quorums = [&self.quorum, &self.lasting_quorum].into_iter();
+        let voters = quorums.flat_map(|quorum| quorum.unreachable_voters(now));
+        BTreeSet::from_iter(voters).into_iter().cloned().collect()
+    }
+
     /// Drops the voters that an operator has told the cluster to forget, unless they are members again.
     fn drop_forgotten_voters(&mut self, node: &Node, view: &View) {
         for id in node.statuses.voters_to_forget.take() {
             if view.member(&id).is_none() {
                 self.quorum.forget(&id);
+                self.lasting_quorum.forget(&id);
                 if let Some(persister) = &node.persister {
                     persister.forget(&id);
                 }
@@ -105,8 +120,9 @@ impl Voters {
     }
 
     fn record_member(&mut self, now: Nanos, member: &Identity, is_reachable: bool) {
-        self.quorum
-            .handle_member(now, &member.node, member.phase, is_reachable);
+        for quorum in [&mut self.quorum, &mut self.lasting_quorum] {
+            quorum.handle_member(now, &member.node, member.phase, is_reachable);
+        }
         let address = member.address();
         if self.addresses.get(&member.node) != Some(&address) {
             self.addresses.insert(member.node.clone(), address);
@@ -118,7 +134,7 @@ impl Voters {
     fn recount(&mut self, node: &Node, now: Nanos, view: &View) {
         let discovery = node.control.discovery();
         let present = self.quorum.present_count(now);
-        let missing = self.quorum.unreachable_voters(now).count();
+        let missing = self.unreachable_voters(now).len();
         self.cluster_size = self.cluster_size.clamp(present, present + missing);
         let is_dns_complete = self.cluster_size <= discovery.dns_complete_up_to;
         let has_lost_address = |id: &NodeId| {
@@ -128,9 +144,13 @@ impl Voters {
             })
         };
         self.quorum.update_with_dns(now, has_lost_address);
+        self.lasting_quorum.update_with_dns(now, has_lost_address);
         // With an expired certificate this node cannot connect, so silence does not show that a voter is gone.
         if !node.transport.is_expired(&node.clock) {
             self.quorum.expire_down_voters(now);
+            if !self.lasting_quorum.is_minority() {
+                self.lasting_quorum.expire_down_voters(now);
+            }
         }
     }
 
@@ -144,18 +164,26 @@ impl Voters {
         }
     }
 
-    fn side(&self, statuses: &StatusBoard, view: &View) -> Side {
+    fn side(&self, now: Nanos, statuses: &StatusBoard, view: &View) -> Side {
         let known_voters = self.quorum.voters();
         if self.quorum.is_minority() {
             return Side::Minority {
                 cluster_size: known_voters,
             };
         }
-        match self.prior_members.missing_voter_count(statuses, view) {
-            0 => Side::Majority,
-            unseen_voters => Side::Minority {
-                cluster_size: known_voters + unseen_voters,
-            },
+        let unseen_voters = self.prior_members.missing_voters(statuses, view);
+        let is_awaited = |id| {
+            let absence = statuses.absences.age_of_node(now, id);
+            absence.is_some_and(|age| age < MINORITY_TIMEOUT)
+        };
+        if unseen_voters.iter().any(is_awaited) {
+            Side::Minority {
+                cluster_size: known_voters + unseen_voters.len(),
+            }
+        } else if self.lasting_quorum.is_minority() || !unseen_voters.is_empty() {
+            Side::CutOff
+        } else {
+            Side::Majority
         }
     }
 }
@@ -169,23 +197,30 @@ fn is_address_reused(view: &View, id: &NodeId, address: SocketAddr) -> bool {
 fn publish_side(node: &Node, now: Nanos, view: &View, side: Side) {
     let degradation = &node.local.degradation;
     let was_minority = degradation.is_minority();
-    let is_minority = side != Side::Majority;
+    let was_cut_off = degradation.is_cut_off();
+    let is_minority = matches!(side, Side::Minority { .. });
+    let is_cut_off = side != Side::Majority;
     if is_minority != was_minority {
         node.local
             .token_event(|tokens, _now| tokens.ownership.tokens.handle_minority(is_minority));
+    } else if was_cut_off && !is_cut_off {
+        // The roll calls that gave this node its tokens did not reach the members that are back.
+        node.local
+            .token_event(|tokens, _now| tokens.ownership.handle_rejoin());
     }
     if is_minority && !was_minority {
         node.local.outages.record_minority(now);
     }
     // A leaving node outlives its connections by a moment, and would log a false loss of the majority.
-    if is_minority != was_minority && view.phase() != Phase::Leaving {
-        match is_minority {
+    if is_cut_off != was_cut_off && view.phase() != Phase::Leaving {
+        match is_cut_off {
             true => warn!("lost the majority of the cluster: responses are degraded"),
             false => info!("regained the majority of the cluster"),
         }
     }
+    degradation.set_cut_off(is_cut_off);
     degradation.set_cluster_size_if_minority(match side {
-        Side::Majority => 0,
+        Side::Majority | Side::CutOff => 0,
         Side::Minority { cluster_size } => cluster_size,
     });
 }
@@ -206,9 +241,9 @@ impl PriorMembers {
         self.has_joined = view.phase() != Phase::Joining;
     }
 
-    /// The largest number of missing voters that one of these members announces.
-    fn missing_voter_count(&self, statuses: &StatusBoard, view: &View) -> usize {
-        let mut largest = 0;
+    /// The longest list of missing voters that one of these members announces.
+    fn missing_voters(&self, statuses: &StatusBoard, view: &View) -> Vec<NodeId> {
+        let mut longest = Vec::new();
         for member in view
             .members
             .iter()
@@ -217,11 +252,11 @@ impl PriorMembers {
             statuses.read(member, |status| {
                 // If this node sees one of those voters as a member, it is not cut off from them.
                 let is_cut_off_too = status.missing.iter().all(|id| view.member(id).is_none());
-                if is_cut_off_too {
-                    largest = largest.max(status.missing.len());
+                if is_cut_off_too && status.missing.len() > longest.len() {
+                    longest.clone_from(&status.missing);
                 }
             });
         }
-        largest
+        longest
     }
 }

@@ -342,7 +342,7 @@ fn a_failed_lookup_removes_no_voter() {
     });
 }
 
-/// Starts five nodes behind a name that returns three of them, and cuts `side` off until its voters expire.
+/// Starts five nodes behind a name that returns three of them, and cuts `side` off until after its voters expire.
 fn assert_partial_answers_remove_no_voter(dns_ttl: Option<Duration>, side: &[u8]) {
     run(async |rig| {
         let seats = [1, 2, 3, 4, 5];
@@ -358,13 +358,10 @@ fn assert_partial_answers_remove_no_voter(dns_ttl: Option<Duration>, side: &[u8]
         let others: Vec<_> = seats.into_iter().filter(|it| !side.contains(it)).collect();
         separate(rig, side, &others);
         sleep(Duration::from_secs(10)).await;
-        for second in 10..300 {
+        for second in 10..400 {
             assert_eq!(minority(rig), side, "after {second} s");
             sleep(Duration::from_secs(1)).await;
         }
-        let has_expired = || minority(rig).is_empty();
-        let expired = rig.wait_until("the voters expire", PATIENCE, has_expired);
-        expired.await.unwrap();
     });
 }
 

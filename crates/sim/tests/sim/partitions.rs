@@ -245,7 +245,7 @@ fn a_limit_can_apply_its_fallback_in_a_minority() {
 }
 
 #[test]
-fn survivors_of_a_crash_become_the_cluster_and_those_of_a_scale_down_already_are() {
+fn survivors_of_a_crash_stay_a_minority_and_those_of_a_scale_down_are_the_cluster() {
     run(5, Timeouts::adaptive(), async |rig| {
         tokio::join!(rig.leave(Seat(1)), rig.leave(Seat(2)), rig.leave(Seat(3)));
         rig.settle(PATIENCE).await.unwrap();
@@ -255,6 +255,10 @@ fn survivors_of_a_crash_become_the_cluster_and_those_of_a_scale_down_already_are
         sleep(Duration::from_secs(290)).await;
         assert_eq!(minority(rig), [5]);
         sleep(Duration::from_secs(20)).await;
+        assert_eq!(minority(rig), [5]);
+        rig.start(Seat(4)).unwrap();
+        rig.settle(PATIENCE).await.unwrap();
+        sleep(Duration::from_secs(2)).await;
         assert_eq!(clients.send(rig, 1).await, 0);
     });
 }

@@ -5,7 +5,7 @@ use std::{cell::Cell, collections::BTreeMap, ops::Range, time::Duration};
 
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
 use tokio::{task::JoinSet, time::sleep};
-use tollgate_limit::{SLOT_COUNT, SlotSet};
+use tollgate_limit::{NodeId, SLOT_COUNT, SlotSet};
 use tollgate_sim::{
     Simulation,
     rig::{Launch, Rig, Seat},
@@ -66,13 +66,21 @@ async fn run(simulation: &Simulation) -> Result<(), String> {
         }
         rig.network().heal_all();
         rig.network().reset_links();
-        // A minority can be left without the voters that have since departed, and then waits five minutes.
         while !rig.is_settled()
             || rig
                 .nodes()
                 .iter()
                 .any(|(_, node)| node.connectivity().minority)
         {
+            // A minority can be left without the voters that have since departed.
+            for (_, node) in rig.nodes() {
+                let missing = node.connectivity().missing;
+                let has_departed = |id: &&NodeId| rig.node(Seat::of(id).unwrap()).is_none();
+                for id in missing.iter().filter(has_departed) {
+                    // This fails while the node still lists it as a member.
+                    let _ = node.forget_member(id);
+                }
+            }
             sleep(SECOND).await;
         }
         sleep(3 * SECOND).await;
