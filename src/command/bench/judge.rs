@@ -219,7 +219,7 @@ impl Counter {
     fn shortfall_bound(&self, exact: u64, run: Run) -> u64 {
         // The owner may have charged the checks that were on their way when it failed.
         let in_flight = self.peak(REPLICATION_LAG);
-        let in_doubt = self.failovers() + u64::from(self.has_rollbacks);
+        let in_doubt = failovers(&self.checks) + u64::from(self.has_rollbacks);
         let terms = [
             self.lost_attempts.saturating_mul(self.applied.cost.units()),
             in_flight.saturating_mul(in_doubt),
@@ -241,17 +241,6 @@ impl Counter {
         })
     }
 
-    /// How often a standby or a fallback began to decide the key.
-    fn failovers(&self) -> u64 {
-        let checks = self.checks.iter();
-        let without_owner =
-            checks.filter(|check| matches!(check.decider, Decider::Standby(_) | Decider::Fallback));
-        let times = Vec::from_iter(without_owner.map(|check| check.unix));
-        let failovers =
-            times.chunk_by(|earlier, later| later.saturating_sub(*earlier) < FAILOVER_GAP);
-        failovers.count() as u64
-    }
-
     /// A client cannot see a crash, so each further node that decided the key counts as one, or each failover if
     /// there were more of those.
     fn lost_in_crashes(&self) -> u64 {
@@ -268,7 +257,14 @@ impl Counter {
                 .saturating_add(self.peak(REPLICATION_LAG)),
         };
         let further_nodes = deciders.len().saturating_sub(1) as u64;
-        each.saturating_mul(further_nodes.max(self.failovers()))
+        // What a crash loses can become an unmarked excess only by a later unmarked admission.
+        let is_unmarked = |check: &Check| check.is_admitted && !check.is_degraded;
+        let end = self
+            .checks
+            .iter()
+            .rposition(is_unmarked)
+            .map_or(0, |last| last + 1);
+        each.saturating_mul(further_nodes.max(failovers(&self.checks[..end])))
     }
 
     /// What a standby admitted unmarked while the owner turned out to be running.
@@ -327,6 +323,16 @@ impl Counter {
         let count = self.checks.iter().filter(|check| select(check)).count() as u64;
         count.saturating_mul(self.applied.cost.units())
     }
+}
+
+/// How often a standby or a fallback began to decide the key.
+fn failovers(checks: &[Check]) -> u64 {
+    let without_owner = checks
+        .iter()
+        .filter(|check| matches!(check.decider, Decider::Standby(_) | Decider::Fallback));
+    let times = Vec::from_iter(without_owner.map(|check| check.unix));
+    let failovers = times.chunk_by(|earlier, later| later.saturating_sub(*earlier) < FAILOVER_GAP);
+    failovers.count() as u64
 }
 
 #[cfg(test)]

@@ -233,7 +233,11 @@ fn each_of_repeated_crashes_may_lose_what_was_not_replicated() {
         admits(30, "standby", "n2"),
         admits(25, "owner", "n2"),
     ];
-    let phases = [&crash.repeat(3)[..], &[refuses(200, "n2")]].concat();
+    let harmless = Phase {
+        decided_by: "standby",
+        ..refuses(30, "n1")
+    };
+    let phases = [&crash.repeat(3)[..], &[refuses(200, "n2"), harmless]].concat();
     assert_eq!(excess_and_bound(HOURLY, &phases), (25, 3 * 12));
 }
 
