@@ -62,10 +62,9 @@ pub use self::{
         combiner::{Combiner, LimitVerdict},
         dedup_ring::{DedupRing, MAX_RING, MIN_RING},
         disposition::{AskedAs, Disposition, OwnerStatus},
-        fallback_verdict::{
-            LastAnswers, MAX_LAST_ANSWERS, Substitute, UNDECIDED_RETRY_AFTER, substitute_for,
-        },
+        fallback_verdict::{Substitute, UNDECIDED_RETRY_AFTER, substitute_for},
         in_flight::{Full, InFlight, MAX_IN_FLIGHT, Pending},
+        last_answers::{LastAnswers, MAX_LAST_ANSWERS},
         negative_cache::{
             CacheLookup, MAX_CACHED_REFUSALS, MAX_REFUSAL_TTL, NegativeCache,
             PROVISIONAL_REFUSAL_TTL, ProbeTicket,

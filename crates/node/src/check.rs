@@ -17,6 +17,7 @@ mod dispatcher;
 mod fallback;
 mod finish;
 mod forward;
+mod known_usage;
 mod own_counters;
 mod pipeline;
 mod probe_waiters;
@@ -33,10 +34,11 @@ use std::sync::{
 };
 
 use arc_swap::ArcSwap;
-use tollgate_cluster::SwitchBoard;
+use tollgate_cluster::{Adjustment, SwitchBoard};
 use tollgate_limit::{
-    CallerTimeout, CheckError, CheckId, CheckOptions, Checking, Cost, Counted, DecidedCheck,
-    DelayCap, DirectCounter, Enforcement, LimitCheck, Mode, Nanos, Policies, Question,
+    Ask, CallerTimeout, Change, CheckError, CheckId, CheckOptions, Checking, Cost, Counted,
+    DecidedCheck, DelayCap, DirectCounter, Enforcement, LimitCheck, Mode, Nanos, Policies,
+    Question, Verdict,
 };
 use tollgate_wire::identity::BootId;
 
@@ -124,6 +126,29 @@ impl Checker {
     /// The counters that this node charges while a key's owner is unreachable.
     pub(crate) fn fallback_counters(&self) -> &FallbackCounters {
         &self.pipeline.fallback_counters
+    }
+
+    /// Applies an adjustment to the usage that this node remembers. Call it before the adjustment is sent.
+    pub(crate) fn remember_adjustment(&self, now: Nanos, Adjustment { ask, change }: &Adjustment) {
+        let answers = &self.fallback_counters().last_answers;
+        match change {
+            Change::GiveBack { .. } | Change::Refund | Change::RefundOf { .. } => {
+                answers.refund(now, ask.key, ask.cost);
+            }
+            Change::Charge => answers.charge(now, ask.key, ask.cost),
+            Change::Reset => answers.forget(ask.key),
+            Change::Failure => {}
+        }
+    }
+
+    /// Remembers a counter's state as its owner has reported it after an adjustment.
+    pub(crate) fn remember_reading(&self, now: Nanos, ask: &Ask, verdict: &Verdict) {
+        let answers = &self.fallback_counters().last_answers;
+        let lost = &self.pipeline.local.degradation.lost;
+        match lost.was_lost(now, ask.key.slot()) {
+            true => answers.record_partial_verdict(now, ask, verdict, Cost::ZERO),
+            false => answers.record_verdict(now, ask, verdict),
+        }
     }
 
     /// The deadline of a check or an adjustment that starts now.

@@ -222,6 +222,7 @@ impl DirectCounters {
     async fn deliver_refund(&self, deadline: Nanos, ask: Ask, change: Change) -> Option<Verdict> {
         let now = self.now();
         let refund = Adjustment { ask, change };
+        self.checker.remember_adjustment(now, &refund);
         // A late refund must not reduce the next window's count.
         let window_left = ask.rule.window_left(self.unix_time(now));
         let expires = now.saturating_add(window_left.unwrap_or_else(|| refund.lifetime()));
@@ -241,8 +242,7 @@ impl DirectCounters {
     fn accept_confirmed_state(&self, ask: &Ask, verdict: &Verdict) -> CounterState {
         let now = self.now();
         // If the owner fails later, the fallback counter starts from this count.
-        let fallback_counters = self.checker.fallback_counters();
-        fallback_counters.record_owner_usage(now, ask, verdict.used);
+        self.checker.remember_reading(now, ask, verdict);
         let mut state = CounterState::new(ask, verdict, self.unix_time(now));
         let local = &self.adjuster.local;
         let cause = match local.slot_states.holds(ask.key.slot()) {

@@ -17,7 +17,7 @@
 //! counts that is available:
 //!
 //! 1. For `LocalFull` and `LocalFair`, a count that this node has in its main store: [`FallbackCounters::start_from`].
-//! 2. For `LocalFull` only, the count in the owner's last answer to this node.
+//! 2. For `LocalFull` only, what is left of the count in the owner's last answer to this node.
 //!
 //! The counters have a store of their own, so that they are never mistaken for an owner's counts. That store has a
 //! fixed budget, above which the least used counters are evicted.
@@ -42,7 +42,7 @@ const MAX_STORE_BYTES: u64 = 16 * 1024 * 1024;
 #[derive(Debug)]
 pub(crate) struct FallbackCounters {
     counters: Store,
-    last_answers: LastAnswers,
+    pub(crate) last_answers: LastAnswers,
     /// Set by the first fallback, so that a healthy node never scans the store.
     in_use: AtomicBool,
 }
@@ -60,12 +60,6 @@ impl FallbackCounters {
             last_answers: LastAnswers::new(),
             in_use: AtomicBool::new(false),
         }
-    }
-
-    /// Records an owner's count as the starting value of a future counter. A charged counter keeps its own count.
-    pub(crate) fn record_owner_usage(&self, now: Nanos, ask: &Ask, used: u64) {
-        self.last_answers
-            .record(now, ask.key, used, ask.rule.window());
     }
 
     pub(crate) fn has_last_answer(&self, now: Nanos, key: KeyHash) -> bool {
@@ -137,16 +131,6 @@ impl FallbackCounters {
         self.counters.set_unix_origin(now, origin);
     }
 
-    /// Removes the owners' answers that are older than their window.
-    pub(crate) fn sweep_answers(&self, now: Nanos) {
-        self.last_answers.sweep(now);
-    }
-
-    #[cfg(test)]
-    pub(crate) fn last_answers(&self) -> usize {
-        self.last_answers.len()
-    }
-
     /// Whether this process has ever decided a check here.
     pub(crate) fn is_in_use(&self) -> bool {
         self.in_use.load(Ordering::Relaxed)
@@ -183,13 +167,6 @@ impl FallbackCounters {
         let Some(answered_at) = self.last_answers.answered_at(ask.key) else {
             return;
         };
-        // A fixed window starts again at zero, so an answer from an earlier window is useless. Find when the answer's
-        // window ends; other algorithms give `None`. Windows follow Unix time, but the other times are monotonic.
-        let unix = self.counters.unix_origin().saturating_add(answered_at);
-        let window_left = ask.rule.window_left(unix);
-        if window_left.is_some_and(|left| answered_at.saturating_add(left) <= now) {
-            return;
-        }
         if let Some(used) = self.last_answers.used(now, ask.key) {
             self.counters
                 .renew_baseline(now, ask.key, &ask.rule, used, answered_at);

@@ -39,6 +39,9 @@ const OVERFLOW_BOOT: BootId = BootId(u64::MAX);
 pub(crate) struct LostSlots {
     /// No slot is marked after this instant, so a healthy node takes no lock.
     marked_until: AtomicU64,
+    /// The slots of all losses, including retracted ones, until `history_until`.
+    history: RwLock<SlotSet>,
+    history_until: AtomicU64,
     /// At most one for each boot, and at most [`MemberStatus::MAX_ENTRIES`].
     entries: RwLock<Vec<Entry>>,
     detector: Mutex<LossDetector>,
@@ -54,6 +57,27 @@ impl LostSlots {
                     && entry.loss.slots.contains(slot)
                     && entry.age(now) < window().min(MARKED_FOR)
             })
+    }
+
+    /// Whether the slot was lost in the last five minutes, or in a partition that ended since then or still lasts.
+    ///
+    /// This outlasts [`affects`](Self::affects), because a member returns a moment before its counts do.
+    #[inline]
+    pub(crate) fn was_lost(&self, now: Nanos, slot: SlotId) -> bool {
+        self.has_history(now) && self.history.read().contains(slot)
+    }
+
+    /// Keeps [`was_lost`](Self::was_lost) true for another five minutes.
+    pub(crate) fn prolong(&self, now: Nanos) {
+        if self.has_history(now) {
+            let until = now.saturating_add(MARKED_FOR).as_nanos();
+            self.history_until.fetch_max(until, Ordering::Relaxed);
+        }
+    }
+
+    #[inline]
+    fn has_history(&self, now: Nanos) -> bool {
+        now.as_nanos() < self.history_until.load(Ordering::Relaxed)
     }
 
     /// The number of marked slots, and the members that were lost with them.
@@ -104,12 +128,19 @@ impl LostSlots {
     /// Records losses and retractions that this node has detected or received.
     pub(crate) fn merge(&self, now: Nanos, losses: Vec<Loss>, view: &View) {
         let mut entries = self.entries.write();
+        let mut history = self.history.write();
+        if !self.has_history(now) {
+            *history = SlotSet::new();
+        }
         for loss in losses {
+            history.extend(&loss.slots);
             let marked_until = now.saturating_add(MARKED_FOR.saturating_sub(loss.age));
-            self.marked_until
-                .fetch_max(marked_until.as_nanos(), Ordering::Relaxed);
+            for until in [&self.marked_until, &self.history_until] {
+                until.fetch_max(marked_until.as_nanos(), Ordering::Relaxed);
+            }
             insert(&mut entries, now, loss);
         }
+        drop(history);
         for entry in entries.iter_mut() {
             entry.update_status(view);
         }

@@ -89,7 +89,7 @@ extraVolumeMounts: []
 # Extra seeds for a cluster that spans namespaces: "dns:tollgate.OTHER-NAMESPACE.svc:7601". List every other namespace.
 seeds: []
 # How old a DNS answer can be, at most 4m. A new pod that meets no peer stays unready for this long.
-# Set it to "" if some nodes are not behind any of the seeds' DNS names. Lost pods then count as voters for five minutes.
+# Set it to "" if some nodes are not behind any of the seeds' DNS names. A minority must then be told to forget lost pods.
 dnsTtl: 30s
 # A key's standby is in another zone than its owner. By default each host is a zone. Set at most one of these.
 zone:

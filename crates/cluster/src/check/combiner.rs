@@ -111,6 +111,27 @@ impl Combiner {
         self.refused
     }
 
+    /// Whether any verdict so far is degraded.
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn is_degraded(&self) -> bool {
+        let mut answers = self.limits.iter().flat_map(|state| &state.answer);
+        answers.any(|answer| answer.degraded)
+    }
+
+    /// A limit's verdict. A caller that turns it into a refusal must also call [`refuse`](Self::refuse).
+    #[doc(hidden)]
+    pub fn answer_mut(&mut self, limit: usize) -> Option<&mut LimitVerdict> {
+        self.limits.get_mut(limit)?.answer.as_mut()
+    }
+
+    /// Refuses the check, so that all its charges are rolled back.
+    #[doc(hidden)]
+    pub const fn refuse(&mut self) {
+        self.refused = true;
+    }
+
     /// Writes the verdicts into the check's `limits`, and removes those that have none. Passes each charge to
     /// `on_charge`. If the check [is refused](Self::is_refused), the caller must roll them all back.
     #[doc(hidden)]

@@ -2,14 +2,11 @@
 //!
 //! [`substitute_for`] applies the limit's `fallback` setting. `LocalFull` enforces the whole limit on this node, and
 //! `LocalFair` the limit divided by the number of members. `Allow` admits but still counts, and `Deny` refuses.
-//! [`LastAnswers`] keeps the usage that owners last reported, so that `LocalFull` does not start from zero.
 
 use tollgate_limit::{
-    Algorithm, Concurrency, Fallback, FixedWindow, KeyHash, LeakyBucket, Nanos, Outcome, Reason,
-    Rule, SlidingLog, SlidingWindow, TokenBucket, Verdict, Window,
+    Algorithm, Concurrency, Fallback, FixedWindow, LeakyBucket, Nanos, Outcome, Reason, Rule,
+    SlidingLog, SlidingWindow, TokenBucket, Verdict,
 };
-
-use super::key_map::KeyMap;
 
 /// The retry delay of a refusal by `fallback = "deny"`.
 pub const UNDECIDED_RETRY_AFTER: Nanos = Nanos::from_millis(1_000);
@@ -123,84 +120,6 @@ fn fair_share(rule: &Rule, members: usize) -> Rule {
         set_aside: algorithm.capacity().saturating_sub(usable),
         ceiling: share_of(rule.ceiling),
         ..*rule
-    }
-}
-
-/// The most keys in [`LastAnswers`]. Further keys are not stored, and their fallback starts from zero.
-pub const MAX_LAST_ANSWERS: usize = 65_536;
-
-/// The usage that owners last reported for each key, from which `LocalFull` starts. Thread-safe.
-#[derive(Debug)]
-pub struct LastAnswers {
-    answers: KeyMap<LastAnswer>,
-}
-
-#[derive(Clone, Copy, Debug)]
-struct LastAnswer {
-    used: u64,
-    at: Nanos,
-    expires: Nanos,
-}
-
-impl LastAnswers {
-    /// An empty cache.
-    #[must_use]
-    pub fn new() -> Self {
-        Self {
-            answers: KeyMap::new(MAX_LAST_ANSWERS),
-        }
-    }
-
-    /// Records the usage in an owner's response, unless a newer one is stored.
-    pub fn record(&self, now: Nanos, key: KeyHash, used: u64, window: Window) {
-        let answer = LastAnswer {
-            used,
-            at: now,
-            expires: now.saturating_add(window.span()),
-        };
-        self.answers
-            .set(key, answer, |old, new| (old.at <= new.at).then_some(new));
-    }
-
-    /// The usage in the owner's last response; `None` if there was none within the last window.
-    #[must_use]
-    pub fn used(&self, now: Nanos, key: KeyHash) -> Option<u64> {
-        let answer = self.answers.read(key, |answer| *answer)?;
-        (now < answer.expires).then_some(answer.used)
-    }
-
-    /// When the key's owner last answered.
-    #[must_use]
-    pub fn answered_at(&self, key: KeyHash) -> Option<Nanos> {
-        self.answers.read(key, |answer| answer.at)
-    }
-
-    /// Forgets the answer for one key.
-    pub fn forget(&self, key: KeyHash) {
-        self.answers.remove_if(key, |_answer| true);
-    }
-
-    /// Removes expired entries. Scans the whole map, one shard at a time.
-    pub fn sweep(&self, now: Nanos) {
-        self.answers.retain(|answer| now < answer.expires);
-    }
-
-    /// How many keys are kept.
-    #[must_use]
-    pub fn len(&self) -> usize {
-        self.answers.len()
-    }
-
-    /// Whether no key is stored.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.answers.is_empty()
-    }
-}
-
-impl Default for LastAnswers {
-    fn default() -> Self {
-        Self::new()
     }
 }
 

@@ -29,6 +29,17 @@ impl<V> KeyMap<V> {
     /// Inserts a value. If the key exists, `replacement(old, new)` returns the value to store, or `None` to keep `old`.
     /// If the key is new and the map is full, the value is dropped.
     pub(crate) fn set(&self, key: KeyHash, value: V, replacement: impl FnOnce(&V, V) -> Option<V>) {
+        self.set_within(self.capacity, key, value, replacement);
+    }
+
+    /// As [`set`](Self::set), but the map also counts as full once it has `max_keys`.
+    pub(crate) fn set_within(
+        &self,
+        max_keys: usize,
+        key: KeyHash,
+        value: V,
+        replacement: impl FnOnce(&V, V) -> Option<V>,
+    ) {
         match self.map.entry(key) {
             Entry::Occupied(mut entry) => {
                 if let Some(value) = replacement(entry.get(), value) {
@@ -36,7 +47,7 @@ impl<V> KeyMap<V> {
                 }
             }
             Entry::Vacant(entry) => {
-                if self.count.fetch_add(1, Ordering::Relaxed) < self.capacity {
+                if self.count.fetch_add(1, Ordering::Relaxed) < self.capacity.min(max_keys) {
                     entry.insert(value);
                 } else {
                     self.count.fetch_sub(1, Ordering::Relaxed);

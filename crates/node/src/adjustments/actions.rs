@@ -306,6 +306,7 @@ impl Actions {
         let (adjuster, Timing { now, deadline, .. }) = (&self.adjuster, timing);
         // A refusal that this node has cached may no longer be true.
         self.checker.negative_cache().forget(adjustment.ask.key);
+        self.checker.remember_adjustment(now, &adjustment);
         let expires = now.saturating_add(adjustment.life_left(timing.min_charge_age));
         if let Some(tenant) = update.tenant.filter(|_| expires > now) {
             self.checker
@@ -331,7 +332,8 @@ impl Actions {
         // A later fallback must not start from the count before this change.
         let (fallback, key) = (self.checker.fallback_counters(), adjustment.ask.key);
         if fallback.has_last_answer(now, key) {
-            fallback.record_owner_usage(now, &update.charge, reading.verdict.used);
+            self.checker
+                .remember_reading(self.clock.now(), &update.charge, &reading.verdict);
         }
         Some(reading)
     }

@@ -45,6 +45,7 @@ pub(crate) fn count_refusals(
             {
                 // The cached refusal dates from before the ban.
                 checker.negative_cache().forget(limit.key);
+                checker.remember_reading(adjuster.local.clock.now(), &limit.ask(), &banned);
                 // `banned` is the verdict for a cost of one. The check's own cost may wait longer, or never fit.
                 let waits = limit.verdict.retry_after.zip(banned.retry_after);
                 let retry_after = waits.map(|(own, ban)| own.max(ban));
@@ -77,6 +78,7 @@ pub(crate) async fn ban_if_exhausted(
         let deadline = checker.deadline(adjuster.local.clock.now());
         if let Some(banned) = send_failure(&adjuster, &limit, failure, room, deadline).await {
             checker.negative_cache().forget(limit.key);
+            checker.remember_reading(adjuster.local.clock.now(), &limit.ask(), &banned);
             limit.verdict = banned;
         }
     }

@@ -309,8 +309,11 @@ impl Credit {
             .handle_charged(charge, visible_after, &response);
         self.cache_excess(&one_unit_of(charge), &response, is_provisional);
         if let Some(verdict) = response.verdict {
-            self.fallback_counters
-                .record_owner_usage(response.received_at, charge, verdict.used);
+            self.fallback_counters.last_answers.record_verdict(
+                response.received_at,
+                charge,
+                &verdict,
+            );
         }
     }
 

@@ -11,6 +11,7 @@ use tollgate_limit::{Charge, DecidedCheck, Decider, LimitCheck, Mode, Nanos};
 
 use super::{
     credit::Credit,
+    known_usage::KnownUsage,
     probe_waiters::SharedNegativeCache,
     running_check::{CheckParams, Purpose, RunningCheck},
 };
@@ -28,11 +29,16 @@ pub(super) struct Finisher {
     pub(super) router: Arc<AdjustmentRouter>,
     pub(super) credit: Arc<Credit>,
     pub(super) cache: Arc<SharedNegativeCache>,
+    pub(super) known_usage: KnownUsage,
     pub(super) traffic: Arc<Traffic>,
 }
 
 impl Finisher {
-    pub(super) fn finish(&self, now: Nanos, check: RunningCheck) -> DecidedCheck {
+    pub(super) fn finish(&self, now: Nanos, mut check: RunningCheck) -> DecidedCheck {
+        if check.combiner.is_degraded() {
+            let has_peers = !self.routes.load().view.members.is_empty();
+            self.known_usage.reconcile(now, &mut check, has_peers);
+        }
         let is_refused = check.is_refused();
         let RunningCheck {
             params,
@@ -55,6 +61,10 @@ impl Finisher {
             (ChargeSource::Peer, true) => {
                 // The rollback frees capacity, so a cached refusal of the key may no longer be true.
                 self.cache.forget(charge.key);
+                if !limit.degraded && params.purpose != Purpose::Reserve {
+                    let answers = &self.router.fallback_counters.last_answers;
+                    answers.refund(now, charge.key, charge.cost);
+                }
                 self.router
                     .roll_back(now, &self.routes.load(), &charge, age);
                 self.roll_back_use(now, limit, &charge);

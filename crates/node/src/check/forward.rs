@@ -7,7 +7,7 @@
 use std::{borrow::Cow, sync::Arc};
 
 use tollgate_cluster::{ChargeSource, Failure, LimitVerdict, OwnerResponse};
-use tollgate_limit::{Algorithm, Ask, DecidedBy, Mode, Nanos, NodeId, Tenants, Verdict};
+use tollgate_limit::{DecidedBy, Nanos, NodeId, Tenants, Verdict};
 use tollgate_wire::{
     identity::BootId,
     peer::{Decider, Route},
@@ -16,6 +16,7 @@ use tollgate_wire::{
 use super::{
     credit::Credit,
     deadline::{LOCAL_DECISION_RESERVE, attempt_timeout},
+    known_usage::without_estimate,
     probe_waiters::SharedNegativeCache,
     retry_loop::Retry,
     running_check::{Asks, CheckParams, Finality, GroupOutcome, Purpose},
@@ -183,11 +184,12 @@ impl Forwarder {
             refusals.handle_answers(sent_at, now, (asks, verdicts), by.is_provisional);
         }
         for (ask, verdict) in asks.iter().zip(verdicts) {
-            self.fallback_counters.record_owner_usage(
-                now,
-                ask,
-                lasting_usage(&forward.params, ask, verdict),
-            );
+            // `KnownUsage` records the degraded verdicts.
+            if !by.is_degraded {
+                let verdict = without_estimate(&forward.params, ask.cost, *verdict);
+                let answers = &self.fallback_counters.last_answers;
+                answers.record_verdict(now, ask, &verdict);
+            }
             let response = OwnerResponse {
                 sent_at,
                 received_at: now,
@@ -196,20 +198,6 @@ impl Forwarder {
             self.credit
                 .handle_forwarded(ask, &response, by.is_provisional);
         }
-    }
-}
-
-/// The part of a key's usage that a later fallback can rely on. A client releases its permits and settles its estimate
-/// at any node, so a fallback that started from those would refuse a client that holds nothing.
-fn lasting_usage(params: &CheckParams, ask: &Ask, verdict: &Verdict) -> u64 {
-    if !verdict.is_allowed() {
-        verdict.used
-    } else if matches!(ask.rule.algorithm, Algorithm::Concurrency(_)) {
-        0
-    } else if params.mode == Mode::Consume && params.purpose == Purpose::Reserve {
-        verdict.used.saturating_sub(ask.cost.units())
-    } else {
-        verdict.used
     }
 }
 

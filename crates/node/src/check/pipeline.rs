@@ -9,6 +9,8 @@
 //! 5. The [`Dispatcher`] sends all other limits to their owners at once.
 //! 6. The [`Finisher`] builds the decision. If a limit has refused, it rolls back the charges of the others.
 //!
+//! While counts may be missing, [`KnownUsage`] can also refuse a check, before the first stage or in the last.
+//!
 //! The limits that only [need room](LimitRole::NeedsRoom) pass stages 2 and 4 first, so that a key which is known to be
 //! banned charges nothing.
 //!
@@ -30,6 +32,7 @@ use super::{
     fallback::FallbackDecider,
     finish::Finisher,
     forward::Forwarder,
+    known_usage::KnownUsage,
     own_counters::{decide_as_owner, empty_verdict, exact_verdict},
     probe_waiters::{Probe, SharedNegativeCache},
     running_check::{Asks, CheckParams, Finality, RunningCheck, tenants_of},
@@ -81,6 +84,10 @@ impl Pipeline {
             router,
             credit: Arc::clone(&forwarder.credit),
             cache: Arc::clone(&forwarder.cache),
+            known_usage: KnownUsage {
+                local: Arc::clone(&forwarder.local),
+                fallback_counters: Arc::clone(&forwarder.fallback_counters),
+            },
             traffic,
         };
         Self {
@@ -196,6 +203,10 @@ impl Pipeline {
     ) -> Checking {
         let routes = self.routes.load();
         let mut check = RunningCheck::new(params, applied);
+        self.finisher.known_usage.refuse_lost_keys(&mut check);
+        if check.is_refused() {
+            return Checking::Now(self.finisher.finish(params.now, check));
+        }
         // There is no plan while a counter of the check is still on its way to this node.
         let Some(mut plan) = CheckPlan::new(&self.local, &routes, &check) else {
             return self.restart_after(Wait::Handoff, check);

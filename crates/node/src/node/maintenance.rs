@@ -163,7 +163,7 @@ impl Maintenance {
         if is_cache_sweep_due {
             self.next_cache_sweep = now.saturating_add(CACHE_SWEEP_INTERVAL);
             node.server.callers.sweep(now);
-            node.fallback.sweep_answers(now);
+            node.fallback.last_answers.sweep(now);
             node.checker.pipeline.cache.refusals.sweep(now);
             node.checker.credit().accounts.sweep(now);
         }
@@ -209,6 +209,9 @@ fn follow_wall_clock(node: &Node) {
 /// and tells the peers about those whose member has returned, or has restored the counters from its disk.
 fn retract_losses(node: &Node, now: Nanos) {
     let (degradation, routes) = (&node.local.degradation, node.routes.load());
+    if degradation.is_cut_off() {
+        degradation.lost.prolong(now);
+    }
     let retractions = degradation.lost.update(now, &routes.view, |member| {
         let persistence = degradation.persistence.get();
         persistence.is_some_and(|it| it.recovery.has_restored(member))

@@ -14,6 +14,7 @@ mod claims;
 mod cluster;
 mod congestion;
 mod credentials;
+mod cut_off;
 mod deadline;
 mod decided_once;
 mod deploys;

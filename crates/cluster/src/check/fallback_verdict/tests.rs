@@ -1,12 +1,12 @@
-//! Tests of the fallback and of the last answers.
+//! Tests of the fallback.
 
 use proptest::prelude::*;
 use tollgate_limit::{
     Algorithm, Alignment, Ban, CalendarUnit, Concurrency, Enforcement, Fallback, FixedWindow,
-    KeyHash, LeakyBucket, Outcome, Reason, Rule, SlidingLog, TokenBucket, Verdict, Zone,
+    LeakyBucket, Outcome, Reason, Rule, SlidingLog, TokenBucket, Verdict, Zone,
 };
 
-use super::{LastAnswers, MAX_LAST_ANSWERS, Substitute, UNDECIDED_RETRY_AFTER, substitute_for};
+use super::{Substitute, UNDECIDED_RETRY_AFTER, substitute_for};
 use crate::testing::{at, rule, window};
 
 fn token_bucket(limit: u64, burst: u64) -> Algorithm {
@@ -66,11 +66,6 @@ const fn rate(algorithm: &Algorithm) -> u64 {
         Algorithm::LeakyBucket(rule) => rule.limit,
         Algorithm::Concurrency(rule) => rule.limit,
     }
-}
-
-fn key(number: usize) -> KeyHash {
-    let number = u64::try_from(number).unwrap();
-    KeyHash::from_halves(number << 40, number)
 }
 
 #[test]
@@ -216,83 +211,4 @@ fn allow_admits_and_counts_with_the_full_rule() {
     let decided = Substitute::Decide(rule(10));
     assert_eq!(decided.said(Some(refused)), Some(refused));
     assert_eq!(decided.said(None), None);
-}
-
-#[test]
-fn the_last_answer_is_kept_for_one_window() {
-    let answers = LastAnswers::new();
-    assert_eq!(answers.used(at(0), key(1)), None);
-    answers.record(at(100), key(1), 7, window(1_000));
-    answers.record(at(100), key(2), 9, window(1_000));
-    assert_eq!(answers.used(at(1_099), key(1)), Some(7));
-    assert_eq!(answers.used(at(1_100), key(1)), None);
-    answers.record(at(500), key(1), 3, window(1_000));
-    answers.record(at(400), key(1), 99, window(1_000));
-    assert_eq!(
-        answers.used(at(1_100), key(1)),
-        Some(3),
-        "the newest counts"
-    );
-    answers.sweep(at(1_100));
-    assert_eq!(answers.len(), 1);
-    answers.sweep(at(1_500));
-    assert!(answers.is_empty());
-}
-
-#[test]
-fn an_answer_can_be_forgotten() {
-    let answers = LastAnswers::new();
-    answers.record(at(0), key(1), 7, window(1_000));
-    answers.record(at(0), key(2), 9, window(1_000));
-    answers.forget(key(1));
-    answers.forget(key(1));
-    answers.forget(key(3));
-    assert_eq!(answers.used(at(1), key(1)), None);
-    assert_eq!(answers.used(at(1), key(2)), Some(9));
-    assert_eq!(answers.len(), 1);
-    // A forgotten key can be recorded again, whatever the time of its old entry.
-    answers.record(at(0), key(1), 3, window(1_000));
-    assert_eq!(answers.used(at(1), key(1)), Some(3));
-    assert_eq!(answers.len(), 2);
-}
-
-#[test]
-fn a_full_cache_keeps_its_keys_and_drops_new_ones() {
-    let answers = LastAnswers::new();
-    for number in 0..MAX_LAST_ANSWERS + 10 {
-        answers.record(at(0), key(number), 1, window(1_000));
-    }
-    assert_eq!(answers.len(), MAX_LAST_ANSWERS);
-    assert_eq!(answers.answers.exact_len(), MAX_LAST_ANSWERS);
-    assert_eq!(answers.used(at(0), key(MAX_LAST_ANSWERS)), None);
-    answers.record(at(1), key(0), 2, window(1_000));
-    assert_eq!(
-        answers.used(at(1), key(0)),
-        Some(2),
-        "stored keys are still updated"
-    );
-    answers.sweep(at(1_000));
-    answers.record(at(1_000), key(MAX_LAST_ANSWERS), 5, window(1_000));
-    assert_eq!(answers.used(at(1_000), key(MAX_LAST_ANSWERS)), Some(5));
-}
-
-/// Racing threads keep the count exact and within the cap.
-#[test]
-fn concurrent_writers_keep_the_cache_size_exact() {
-    let answers = LastAnswers::new();
-    std::thread::scope(|scope| {
-        for thread in 0..4 {
-            let answers = &answers;
-            scope.spawn(move || {
-                for number in 0..20_000 {
-                    answers.record(at(0), key(number + thread * 15_000), 1, window(1_000));
-                    if number % 5_000 == 0 {
-                        answers.sweep(at(0));
-                    }
-                }
-            });
-        }
-    });
-    assert_eq!(answers.len(), MAX_LAST_ANSWERS.min(65_000));
-    assert_eq!(answers.answers.exact_len(), answers.len());
 }

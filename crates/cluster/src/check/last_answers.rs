@@ -1,0 +1,313 @@
+//! Remembers each key's usage on the entry node, for the time when no reachable node has its counter.
+//!
+//! Say that the owner reports 40 of 100 units, and a partition then hides the owner and its standby. The fallback, or a
+//! new owner that counts from zero, would admit 100 more. The entry node adds what it admits to the 40, and refuses
+//! after 60.
+//!
+//! An entry is a lower bound: it falls as early and as fast as the counter could. It is compared with counters and never
+//! added to one, so it cannot invent units. Only a refund or reset through another node makes it too high, until the
+//! owner's next response.
+
+use tollgate_limit::{
+    Algorithm, Ask, Cost, KeyHash, LeakyBucket, Nanos, OldestSlice, Outcome, Reason, Rule,
+    TokenBucket, Verdict, Window,
+};
+
+use super::key_map::KeyMap;
+
+/// The most keys in [`LastAnswers`], not counting room for half as many that are spent or banned. Further keys are not
+/// stored, and start from zero.
+pub const MAX_LAST_ANSWERS: usize = 65_536;
+
+/// The usage that owners last reported for each key. Thread-safe.
+#[derive(Debug)]
+pub struct LastAnswers {
+    answers: KeyMap<LastAnswer>,
+}
+
+impl LastAnswers {
+    /// An empty cache.
+    #[must_use]
+    pub fn new() -> Self {
+        Self {
+            answers: KeyMap::new(MAX_LAST_ANSWERS.saturating_add(MAX_LAST_ANSWERS / 2)),
+        }
+    }
+
+    /// Records a usage that lasts for one window, unless a newer one is stored.
+    pub fn record(&self, now: Nanos, key: KeyHash, used: u64, window: Window) {
+        self.replace(key, LastAnswer::constant(now, used, window));
+    }
+
+    /// Records the verdict of a node that has the key's counts, unless a newer one is stored.
+    #[doc(hidden)]
+    pub fn record_verdict(&self, now: Nanos, ask: &Ask, verdict: &Verdict) {
+        self.replace(ask.key, LastAnswer::of(now, &ask.rule, verdict));
+    }
+
+    /// Records the verdict of a node that may lack counts, and has `charged` these units. It never lowers the usage.
+    #[doc(hidden)]
+    pub fn record_partial_verdict(&self, now: Nanos, ask: &Ask, verdict: &Verdict, charged: Cost) {
+        if holds_permits(&ask.rule) {
+            return;
+        }
+        let answer = LastAnswer::of(now, &ask.rule, verdict);
+        self.insert(ask.key, answer, |old, new| {
+            let old = old.charge(now, charged);
+            let is_old_higher = old.used_at(now) >= new.used_at(now).max(1);
+            let keeps_old = old.is_banned(now) || (is_old_higher && !new.is_banned(now));
+            Some(if keeps_old { old } else { new })
+        });
+    }
+
+    /// Raises a key's usage by a charge that had no verdict.
+    #[doc(hidden)]
+    pub fn charge(&self, now: Nanos, key: KeyHash, cost: Cost) {
+        self.answers
+            .update(key, |answer| *answer = answer.charge(now, cost));
+    }
+
+    /// Lowers a key's usage by a refund or a rollback.
+    #[doc(hidden)]
+    pub fn refund(&self, now: Nanos, key: KeyHash, cost: Cost) {
+        self.answers
+            .update(key, |answer| *answer = answer.refund(now, cost));
+    }
+
+    /// The verdict that the remembered usage gives, before any charge. `None` if no usage or ban is left.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn verdict(&self, now: Nanos, ask: &Ask) -> Option<Verdict> {
+        let answer = self.answers.read(ask.key, |answer| *answer)?;
+        // A permit can be released through any node.
+        let has_usage = answer.used_at(now) > 0 && !holds_permits(&ask.rule);
+        (has_usage || answer.is_banned(now)).then(|| answer.verdict(now, ask))
+    }
+
+    /// What is left of the usage in the owner's last response; `None` if there was none within the last window.
+    #[must_use]
+    pub fn used(&self, now: Nanos, key: KeyHash) -> Option<u64> {
+        let answer = self.answers.read(key, |answer| *answer)?;
+        (now < answer.expires).then(|| answer.used_at(now))
+    }
+
+    /// When the key's owner last answered.
+    #[must_use]
+    pub fn answered_at(&self, key: KeyHash) -> Option<Nanos> {
+        self.answers.read(key, |answer| answer.at)
+    }
+
+    /// Forgets the answer for one key.
+    pub fn forget(&self, key: KeyHash) {
+        self.answers.remove_if(key, |_answer| true);
+    }
+
+    /// Removes expired entries, and evicts others in favour of spent and banned keys. Scans the whole map, one shard at
+    /// a time.
+    pub fn sweep(&self, now: Nanos) {
+        self.answers.retain(|answer| {
+            now < answer.expires && (answer.is_closed(now) || self.len() <= MAX_LAST_ANSWERS)
+        });
+    }
+
+    /// How many keys are kept.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.answers.len()
+    }
+
+    /// Whether no key is stored.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.answers.is_empty()
+    }
+
+    fn replace(&self, key: KeyHash, answer: LastAnswer) {
+        self.insert(key, answer, |old, new| (old.at <= new.at).then_some(new));
+    }
+
+    fn insert(
+        &self,
+        key: KeyHash,
+        answer: LastAnswer,
+        replacement: impl FnOnce(&LastAnswer, LastAnswer) -> Option<LastAnswer>,
+    ) {
+        let max_keys = match answer.state {
+            KeyState::Open => MAX_LAST_ANSWERS,
+            KeyState::Spent | KeyState::Banned => usize::MAX,
+        };
+        self.answers.set_within(max_keys, key, answer, replacement);
+    }
+}
+
+impl Default for LastAnswers {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+/// A usage that stays at `used`, and then loses a unit every `unit_time` so as to reach zero at `empty_at`.
+#[derive(Clone, Copy, Debug)]
+struct LastAnswer {
+    state: KeyState,
+    used: u64,
+    /// Zero if all units can expire at once.
+    unit_time: Nanos,
+    /// Also the end of a ban.
+    empty_at: Nanos,
+    at: Nanos,
+    expires: Nanos,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum KeyState {
+    Open,
+    Spent,
+    /// Banned or paused. The verdict then hides the usage.
+    Banned,
+}
+
+impl LastAnswer {
+    const fn constant(now: Nanos, used: u64, window: Window) -> Self {
+        let expires = now.saturating_add(window.span());
+        Self {
+            state: KeyState::Open,
+            used,
+            unit_time: Nanos::ZERO,
+            empty_at: expires,
+            at: now,
+            expires,
+        }
+    }
+
+    fn of(now: Nanos, rule: &Rule, verdict: &Verdict) -> Self {
+        let mut answer = Self::constant(now, 0, rule.window());
+        if verdict.outcome == Outcome::Refuse(Reason::Banned) {
+            if rule.is_enforced() {
+                answer.state = KeyState::Banned;
+                answer.empty_at = now.saturating_add(verdict.more_after);
+            }
+        } else if holds_permits(rule) {
+            // A client that got a permit releases it at any node, so a fallback must not start from it.
+            if !verdict.is_allowed() {
+                answer.used = verdict.used;
+            }
+        } else {
+            if verdict.remaining == 0 || !verdict.is_allowed() {
+                answer.state = KeyState::Spent;
+            }
+            // `more_after` is the time until the first of these units is free.
+            answer.used = verdict.used.min(rule.open_capacity());
+            answer.unit_time = shortest_unit_time(rule, verdict.used);
+            let rest = answer.drain_time(answer.used.saturating_sub(1));
+            let lasts = verdict.more_after.saturating_add(rest);
+            answer.empty_at = now.saturating_add(lasts.min(verdict.reset_after));
+        }
+        answer.expires = answer.expires.max(answer.empty_at);
+        answer
+    }
+
+    fn used_at(&self, now: Nanos) -> u64 {
+        let time_left = self.empty_at.saturating_sub(now).as_nanos();
+        match (time_left, self.unit_time.as_nanos()) {
+            (0, _) => 0,
+            (_, 0) => self.used,
+            (_, unit_time) => self.used.min(time_left.div_ceil(unit_time)),
+        }
+    }
+
+    fn is_banned(&self, now: Nanos) -> bool {
+        self.state == KeyState::Banned && now < self.empty_at
+    }
+
+    fn is_closed(&self, now: Nanos) -> bool {
+        self.state != KeyState::Open && now < self.empty_at
+    }
+
+    const fn drain_time(&self, units: u64) -> Nanos {
+        Nanos::new(self.unit_time.as_nanos().saturating_mul(units))
+    }
+
+    fn charge(mut self, now: Nanos, cost: Cost) -> Self {
+        let used = self.used_at(now);
+        if used > 0 && cost > Cost::ZERO {
+            self.used = used.saturating_add(cost.units());
+            self.empty_at = self.empty_at.saturating_add(self.drain_time(cost.units()));
+            self.expires = self.expires.max(self.empty_at);
+            self.at = self.at.max(now);
+        }
+        self
+    }
+
+    fn refund(mut self, now: Nanos, cost: Cost) -> Self {
+        self.used = self.used_at(now).saturating_sub(cost.units());
+        self.empty_at = self.empty_at.saturating_sub(self.drain_time(cost.units()));
+        self.at = self.at.max(now);
+        self
+    }
+
+    fn verdict(&self, now: Nanos, ask: &Ask) -> Verdict {
+        let (rule, used) = (&ask.rule, self.used_at(now));
+        let reset_after = self.empty_at.saturating_sub(now);
+        let wait_until_within = |room| match used <= room {
+            true => Nanos::ZERO,
+            false => reset_after.saturating_sub(self.drain_time(room)),
+        };
+        let room = rule.open_capacity().checked_sub(ask.cost.units());
+        // The counter itself refuses a cost that never fits, and an overdraft is charged whatever the usage.
+        let fits =
+            ask.cost == Cost::ZERO || rule.has_overdraft() || room.is_none_or(|room| used <= room);
+        let outcome = match rule.algorithm {
+            _ if fits => Outcome::Allow,
+            _ if rule.set_aside > 0 => Outcome::Refuse(Reason::SetAside),
+            Algorithm::LeakyBucket(_) => Outcome::Refuse(Reason::QueueFull),
+            Algorithm::SlidingWindow(_)
+            | Algorithm::SlidingLog(_)
+            | Algorithm::FixedWindow(_)
+            | Algorithm::TokenBucket(_)
+            | Algorithm::Concurrency(_) => Outcome::Refuse(Reason::LimitExceeded),
+        };
+        let verdict = Verdict {
+            outcome,
+            used,
+            remaining: rule.open_capacity().saturating_sub(used),
+            retry_after: room.map(wait_until_within),
+            more_after: wait_until_within(used.min(rule.open_capacity()).saturating_sub(1)),
+            reset_after,
+            delay: Nanos::ZERO,
+            charged_slice: 0,
+        };
+        match self.is_banned(now) {
+            true => Verdict {
+                used: rule.capacity(),
+                ..verdict.banned_for(reset_after)
+            },
+            false => verdict,
+        }
+    }
+}
+
+const fn holds_permits(rule: &Rule) -> bool {
+    matches!(rule.algorithm, Algorithm::Concurrency(_))
+}
+
+/// The least time in which a counter of this rule loses a unit.
+fn shortest_unit_time(rule: &Rule, used: u64) -> Nanos {
+    let units_per_window = match rule.algorithm {
+        Algorithm::TokenBucket(TokenBucket { limit, .. })
+        | Algorithm::LeakyBucket(LeakyBucket { limit, .. }) => limit,
+        // One slice can hold all units.
+        Algorithm::SlidingWindow(params) if params.oldest == OldestSlice::Weighted => {
+            used.max(params.limit).saturating_mul(params.slices.into())
+        }
+        Algorithm::SlidingWindow(_)
+        | Algorithm::SlidingLog(_)
+        | Algorithm::FixedWindow(_)
+        | Algorithm::Concurrency(_) => return Nanos::ZERO,
+    };
+    let window = rule.window().span().as_nanos();
+    Nanos::new(window.checked_div(units_per_window).unwrap_or(0))
+}
+
+#[cfg(test)]
+mod tests;

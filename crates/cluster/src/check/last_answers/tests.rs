@@ -1,0 +1,184 @@
+//! Tests of the remembered usage.
+
+use proptest::prelude::*;
+use tollgate_limit::{
+    Algorithm, Alignment, Ask, Cost, FixedWindow, KeyHash, LeakyBucket, Mode, OldestSlice, Rule,
+    SlidingLog, SlidingWindow, Store, StoreConfig, TokenBucket,
+};
+
+use super::{LastAnswers, MAX_LAST_ANSWERS};
+use crate::testing::{at, rule, window};
+
+fn key(number: usize) -> KeyHash {
+    let number = u64::try_from(number).unwrap();
+    KeyHash::from_halves(number << 40, number)
+}
+
+fn store() -> Store {
+    Store::new(&StoreConfig {
+        max_bytes: 1 << 24,
+        ..StoreConfig::default()
+    })
+}
+
+fn ask(number: usize, rule: Rule, units: u64) -> Ask {
+    Ask {
+        key: key(number),
+        rule,
+        cost: Cost::new(units).unwrap(),
+    }
+}
+
+/// A limit of 20 in 10 s under each algorithm that is remembered.
+fn any_rule() -> impl Strategy<Value = Rule> {
+    let (limit, window) = (20, window(10_000));
+    let sliding = |oldest| {
+        Algorithm::SlidingWindow(SlidingWindow {
+            limit,
+            window,
+            slices: 5,
+            oldest,
+        })
+    };
+    let algorithms = [
+        sliding(OldestSlice::Weighted),
+        sliding(OldestSlice::Full),
+        Algorithm::SlidingLog(SlidingLog { limit, window }),
+        Algorithm::FixedWindow(FixedWindow {
+            limit,
+            alignment: Alignment::Epoch(window),
+        }),
+        Algorithm::TokenBucket(TokenBucket {
+            limit,
+            window,
+            burst: 30,
+        }),
+        Algorithm::LeakyBucket(LeakyBucket {
+            limit,
+            window,
+            queue: 9,
+        }),
+    ];
+    prop::sample::select(algorithms.map(Rule::new).to_vec())
+}
+
+proptest! {
+    /// `whole` sees every charge, and `new_owner` only those after the loss.
+    #[test]
+    fn the_remembered_usage_never_exceeds_the_counter(
+        rule in any_rule(),
+        checks in prop::collection::vec((0..1_500_u64, 1..8_u64), 1..60),
+        lost_after in 1..30_usize,
+    ) {
+        let (answers, whole, new_owner) = (LastAnswers::new(), store(), store());
+        let mut millis = 0;
+        for (index, (pause, units)) in checks.into_iter().enumerate() {
+            millis += pause;
+            let (now, ask) = (at(millis), ask(1, rule, units));
+            let used = whole.read(now, ask.key, &rule).map_or(0, |verdict| verdict.used);
+            let known = answers.verdict(now, &ask).map_or(0, |verdict| verdict.used);
+            prop_assert!(known <= used, "{known} > {used} at check {index}");
+            let verdict = whole.decide(now, &ask, Mode::Consume);
+            if index < lost_after {
+                answers.record_verdict(now, &ask, &verdict);
+                prop_assert_eq!(answers.used(now, ask.key), Some(verdict.used));
+            } else if verdict.is_allowed() && new_owner.decide(now, &ask, Mode::Peek).is_allowed() {
+                let partial = new_owner.decide(now, &ask, Mode::Consume);
+                answers.record_partial_verdict(now, &ask, &partial, ask.cost);
+            }
+        }
+    }
+}
+
+#[test]
+fn a_spent_key_displaces_an_open_one() {
+    let answers = LastAnswers::new();
+    for number in 0..MAX_LAST_ANSWERS {
+        answers.record(at(0), key(number), 1, window(1_000));
+    }
+    let spent = ask(MAX_LAST_ANSWERS, rule(10), 10);
+    let verdict = store().decide(at(0), &spent, Mode::Consume);
+    answers.record_verdict(at(0), &spent, &verdict);
+    answers.sweep(at(1));
+    assert_eq!(answers.len(), MAX_LAST_ANSWERS);
+    assert!(!answers.verdict(at(1), &spent).unwrap().is_allowed());
+}
+
+#[test]
+fn the_last_answer_is_kept_for_one_window() {
+    let answers = LastAnswers::new();
+    assert_eq!(answers.used(at(0), key(1)), None);
+    answers.record(at(100), key(1), 7, window(1_000));
+    answers.record(at(100), key(2), 9, window(1_000));
+    assert_eq!(answers.used(at(1_099), key(1)), Some(7));
+    assert_eq!(answers.used(at(1_100), key(1)), None);
+    answers.record(at(500), key(1), 3, window(1_000));
+    answers.record(at(400), key(1), 99, window(1_000));
+    assert_eq!(
+        answers.used(at(1_100), key(1)),
+        Some(3),
+        "the newest counts"
+    );
+    answers.sweep(at(1_100));
+    assert_eq!(answers.len(), 1);
+    answers.sweep(at(1_500));
+    assert!(answers.is_empty());
+}
+
+#[test]
+fn an_answer_can_be_forgotten() {
+    let answers = LastAnswers::new();
+    answers.record(at(0), key(1), 7, window(1_000));
+    answers.record(at(0), key(2), 9, window(1_000));
+    answers.forget(key(1));
+    answers.forget(key(1));
+    answers.forget(key(3));
+    assert_eq!(answers.used(at(1), key(1)), None);
+    assert_eq!(answers.used(at(1), key(2)), Some(9));
+    assert_eq!(answers.len(), 1);
+    // A forgotten key can be recorded again, whatever the time of its old entry.
+    answers.record(at(0), key(1), 3, window(1_000));
+    assert_eq!(answers.used(at(1), key(1)), Some(3));
+    assert_eq!(answers.len(), 2);
+}
+
+#[test]
+fn a_full_cache_keeps_its_keys_and_drops_new_ones() {
+    let answers = LastAnswers::new();
+    for number in 0..MAX_LAST_ANSWERS + 10 {
+        answers.record(at(0), key(number), 1, window(1_000));
+    }
+    assert_eq!(answers.len(), MAX_LAST_ANSWERS);
+    assert_eq!(answers.answers.exact_len(), MAX_LAST_ANSWERS);
+    assert_eq!(answers.used(at(0), key(MAX_LAST_ANSWERS)), None);
+    answers.record(at(1), key(0), 2, window(1_000));
+    assert_eq!(
+        answers.used(at(1), key(0)),
+        Some(2),
+        "stored keys are still updated"
+    );
+    answers.sweep(at(1_000));
+    answers.record(at(1_000), key(MAX_LAST_ANSWERS), 5, window(1_000));
+    assert_eq!(answers.used(at(1_000), key(MAX_LAST_ANSWERS)), Some(5));
+}
+
+/// Racing threads keep the count exact and within the cap.
+#[test]
+fn concurrent_writers_keep_the_cache_size_exact() {
+    let answers = LastAnswers::new();
+    std::thread::scope(|scope| {
+        for thread in 0..4 {
+            let answers = &answers;
+            scope.spawn(move || {
+                for number in 0..20_000 {
+                    answers.record(at(0), key(number + thread * 15_000), 1, window(1_000));
+                    if number % 5_000 == 0 {
+                        answers.sweep(at(0));
+                    }
+                }
+            });
+        }
+    });
+    assert_eq!(answers.len(), MAX_LAST_ANSWERS.min(65_000));
+    assert_eq!(answers.answers.exact_len(), answers.len());
+}

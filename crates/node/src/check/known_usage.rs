@@ -1,0 +1,169 @@
+//! Holds a key to the usage that this entry node remembers, while the node that decides it may lack its counts.
+//!
+//! A partition can hide both copies of a counter, and its new owner then counts from zero. If this node knows that a
+//! key's slot was lost, it refuses a check that does not fit the remembered usage before any counter is charged.
+//! Otherwise only the verdict shows that counts may be missing, as after a failover. This node then overrules an
+//! admission, and the charge is rolled back.
+
+use std::sync::Arc;
+
+use tollgate_cluster::{LastAnswers, LimitVerdict};
+use tollgate_limit::{
+    Cost, Counted, DecidedBy, Fallback, LimitCheck, LimitRole, Mode, Nanos, Outcome, Reason,
+    Verdict,
+};
+
+use super::{
+    fallback::lacks_majority,
+    own_counters::own_verdict,
+    running_check::{CheckParams, Purpose, RunningCheck},
+};
+use crate::{fallback_counters::FallbackCounters, owner::LocalNode};
+
+#[derive(Clone, Debug)]
+pub(super) struct KnownUsage {
+    pub(super) local: Arc<LocalNode>,
+    pub(super) fallback_counters: Arc<FallbackCounters>,
+}
+
+impl KnownUsage {
+    /// Records the first refusal by the remembered usage of a key whose slot was lost.
+    #[inline]
+    pub(super) fn refuse_lost_keys(&self, check: &mut RunningCheck) {
+        let (local, now) = (&self.local, check.params.now);
+        let degradation = &local.degradation;
+        for (index, limit) in check.applied.iter().enumerate() {
+            if degradation.lost.was_lost(now, limit.key.slot())
+                && let Some(cause) = degradation.cause(now, &limit.ask())
+                && !(lacks_majority(local, limit) && limit.limit.fallback() == Fallback::Allow)
+                && let Some(known) = self.verdict(now, &check.params, limit)
+                && !known.is_allowed()
+            {
+                degradation.count(now, Some(cause), &[limit.ask()]);
+                check.record_uncharged(index, own_verdict(local, known, DecidedBy::Cached, true));
+                return;
+            }
+        }
+    }
+
+    /// Corrects the degraded verdicts of a check by the remembered usage, and then remembers them.
+    #[cold]
+    pub(super) fn reconcile(&self, now: Nanos, check: &mut RunningCheck, has_peers: bool) {
+        let (params, combiner) = (&check.params, &mut check.combiner);
+        for (index, limit) in check.applied.iter().enumerate() {
+            if let Some(answer) = combiner.answer_mut(index)
+                && self.may_lack_counts(now, limit, answer)
+                && !is_admitted_by_setting(limit, answer)
+                && let Some(known) = self.verdict(now, params, limit)
+                && is_stricter(&known, &answer.verdict)
+            {
+                // The rollback needs the position of the charge, and the boot that made it.
+                answer.verdict = Verdict {
+                    charged_slice: answer.verdict.charged_slice,
+                    ..known
+                };
+                answer.decided_by = DecidedBy::Cached;
+                combiner.refuse();
+            }
+        }
+        let is_refused = combiner.is_refused();
+        for (index, limit) in check.applied.iter().enumerate() {
+            let Some(answer) = combiner.answer_mut(index) else {
+                continue;
+            };
+            // The usage in an admission includes a charge that the refusal rolls back.
+            let is_obsolete = is_refused && answer.verdict.is_allowed();
+            if answer.degraded && !is_obsolete && params.purpose != Purpose::Claim {
+                self.remember(now, params, limit, answer, has_peers);
+            }
+        }
+    }
+
+    fn remember(
+        &self,
+        now: Nanos,
+        params: &CheckParams,
+        limit: &LimitCheck,
+        answer: &mut LimitVerdict,
+        has_peers: bool,
+    ) {
+        let (ask, mut verdict) = (limit.ask(), answer.verdict);
+        if !self.may_lack_counts(now, limit, answer) {
+            if answer.decided_by == DecidedBy::Owner {
+                let verdict = without_estimate(params, ask.cost, verdict);
+                self.answers().record_verdict(now, &ask, &verdict);
+            }
+            return;
+        }
+        let is_charged =
+            verdict.is_allowed() && params.mode == Mode::Consume && limit.role == LimitRole::Charge;
+        // A client gives these charges back through any node, which this one would not see.
+        let is_temporary =
+            params.purpose == Purpose::Reserve || limit.limit.counted() == Counted::Failures;
+        let charged = match is_charged && !(is_temporary && has_peers) {
+            true => limit.cost,
+            false => Cost::ZERO,
+        };
+        if answer.decided_by == DecidedBy::Fallback {
+            if charged == Cost::ZERO {
+                return;
+            }
+            // The rest of a fallback's count comes from an earlier answer, and must not be prolonged.
+            verdict.used = charged.units();
+        } else if is_charged && charged == Cost::ZERO {
+            verdict.used = verdict.used.saturating_sub(limit.cost.units());
+        }
+        self.answers()
+            .record_partial_verdict(now, &ask, &verdict, charged);
+        if !is_admitted_by_setting(limit, answer)
+            && let Some(known) = self.verdict(now, params, limit)
+            && known.used > answer.verdict.used
+        {
+            answer.verdict.used = known.used;
+            answer.verdict.remaining = known.remaining.min(answer.verdict.remaining);
+        }
+    }
+
+    fn may_lack_counts(&self, now: Nanos, limit: &LimitCheck, answer: &LimitVerdict) -> bool {
+        answer.degraded
+            && match answer.decided_by {
+                DecidedBy::Owner => self.local.degradation.lost.was_lost(now, limit.key.slot()),
+                DecidedBy::Standby | DecidedBy::Fallback => true,
+                DecidedBy::Cached | DecidedBy::Switch => false,
+            }
+    }
+
+    /// The verdict by the remembered usage, if that applies to the limit.
+    fn verdict(&self, now: Nanos, params: &CheckParams, limit: &LimitCheck) -> Option<Verdict> {
+        // A report must reach its counter, and a tenant's verdict says nothing about other tenants.
+        let applies = matches!(params.purpose, Purpose::Check | Purpose::Reserve)
+            && limit.rule.is_enforced()
+            && limit.tenant.is_none()
+            && !limit.is_uncounted();
+        applies.then(|| self.answers().verdict(now, &limit.ask()))?
+    }
+
+    fn answers(&self) -> &LastAnswers {
+        &self.fallback_counters.last_answers
+    }
+}
+
+/// Leaves an admitted estimate out of the usage, because the client settles it through any node.
+pub(super) fn without_estimate(params: &CheckParams, cost: Cost, mut verdict: Verdict) -> Verdict {
+    if verdict.is_allowed() && params.mode == Mode::Consume && params.purpose == Purpose::Reserve {
+        verdict.used = verdict.used.saturating_sub(cost.units());
+    }
+    verdict
+}
+
+fn is_admitted_by_setting(limit: &LimitCheck, answer: &LimitVerdict) -> bool {
+    answer.decided_by == DecidedBy::Fallback && limit.limit.fallback() == Fallback::Allow
+}
+
+fn is_stricter(known: &Verdict, decided: &Verdict) -> bool {
+    match decided.outcome {
+        Outcome::Allow => !known.is_allowed(),
+        Outcome::Refuse(Reason::Banned | Reason::Undecided) => false,
+        Outcome::Refuse(_) => known.outcome == Outcome::Refuse(Reason::Banned),
+    }
+}
