@@ -9,6 +9,7 @@ mod faults;
 mod idle;
 pub(crate) mod network;
 mod regions;
+mod repeated_faults;
 mod scale;
 
 use std::{ops::Range, time::Duration};

@@ -1,4 +1,4 @@
-//! A UDP proxy between the nodes that delays packets and breaks links, without root or kernel modules.
+//! A UDP proxy between the nodes that delays or loses packets and breaks links, without root or kernel modules.
 //!
 //! Each node advertises a socket of the proxy. A packet leaves through its sender's socket, so nodes see only
 //! advertised addresses.
@@ -11,6 +11,8 @@ use std::{
     time::Duration,
 };
 
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
+
 use super::PATIENCE;
 use crate::harness::{Dev, Signal, Workers, hold, is_node, now, send_signal, until};
 
@@ -20,9 +22,21 @@ const MAX_QUEUED: usize = 4_096;
 const WAKE_UP: Duration = Duration::from_millis(100);
 
 pub(crate) struct Network {
-    /// Pairs of sender and receiver.
-    broken: Arc<Mutex<BTreeSet<(usize, usize)>>>,
+    faults: Arc<Mutex<Faults>>,
     _workers: Workers,
+}
+
+struct Faults {
+    /// Pairs of sender and receiver.
+    broken: BTreeSet<(usize, usize)>,
+    loss_percent: u32,
+    random: StdRng,
+}
+
+impl Faults {
+    fn drops(&mut self, from: usize, to: usize) -> bool {
+        self.broken.contains(&(from, to)) || self.random.random_ratio(self.loss_percent, 100)
+    }
 }
 
 impl Network {
@@ -67,7 +81,17 @@ impl Network {
         let pairs = left
             .iter()
             .flat_map(|&a| right.iter().flat_map(move |&b| [(a, b), (b, a)]));
-        self.broken.lock().unwrap().extend(pairs);
+        self.faults.lock().unwrap().broken.extend(pairs);
+    }
+
+    /// Drops this share of the packets on every link.
+    pub(crate) fn lose(&self, percent: u32) {
+        self.faults.lock().unwrap().loss_percent = percent;
+    }
+
+    pub(crate) fn heal(&self) {
+        self.faults.lock().unwrap().broken.clear();
+        self.lose(0);
     }
 
     fn start(
@@ -76,7 +100,11 @@ impl Network {
         delay: Duration,
         region_size: usize,
     ) -> Self {
-        let broken = Arc::new(Mutex::new(BTreeSet::new()));
+        let faults = Arc::new(Mutex::new(Faults {
+            broken: BTreeSet::new(),
+            loss_percent: 0,
+            random: StdRng::seed_from_u64(1),
+        }));
         let mut workers = Workers::default();
         for (to, socket) in sockets.iter().enumerate() {
             let socket = socket.try_clone().unwrap();
@@ -84,9 +112,9 @@ impl Network {
             let (queue, queued) = mpsc::sync_channel(MAX_QUEUED);
             let mut buffer = vec![0; usize::from(u16::MAX)];
             let (senders, nodes) = (Arc::clone(sockets), Arc::clone(nodes));
-            let (receiver, broken) = (nodes[to], Arc::clone(&broken));
+            let (receiver, faults) = (nodes[to], Arc::clone(&faults));
             let deliver = move |from: usize, packet: &[u8]| {
-                if !broken.lock().unwrap().contains(&(from, to)) {
+                if !faults.lock().unwrap().drops(from, to) {
                     senders[from].send_to(packet, receiver).unwrap();
                 }
             };
@@ -109,7 +137,7 @@ impl Network {
             });
         }
         Self {
-            broken,
+            faults,
             _workers: workers,
         }
     }

@@ -54,7 +54,7 @@ fn run(tolerance: f64) -> Totals {
         policies: &format!(
             "[[limit]]\nname = 'per-ip'\nkey = ['ip']\nlimit = 600\nwindow = '10s'\ntolerance = {tolerance}\n"
         ),
-        more: &["--check-deadline", "340ms"],
+        more: &[],
     });
     let _network = Network::with_regions(&cluster, ROUND_TRIP, 3);
     for node in 0..6 {

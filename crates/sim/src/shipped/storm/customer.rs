@@ -68,7 +68,11 @@ struct Ledger {
 
 impl Ledger {
     const fn most(&self) -> u64 {
-        self.opening + self.admitted + self.lost_responses + self.lost_refunds + self.unsaved_refunds
+        self.opening
+            + self.admitted
+            + self.lost_responses
+            + self.lost_refunds
+            + self.unsaved_refunds
     }
 
     const fn least(&self) -> u64 {
