@@ -196,11 +196,13 @@ impl LastAnswer {
             if verdict.remaining == 0 || !verdict.is_allowed() {
                 answer.state = KeyState::Spent;
             }
-            // `more_after` is the time until the first of these units is free.
             answer.used = verdict.used.min(rule.open_capacity());
             answer.unit_time = shortest_unit_time(rule, verdict.used);
             let rest = answer.drain_time(answer.used.saturating_sub(1));
-            let lasts = verdict.more_after.saturating_add(rest);
+            // Further charges of a weighted slice make it lose its first unit sooner.
+            let soonest = verdict.more_after.saturating_sub(weighted_slice(rule));
+            let first = soonest.saturating_add(answer.unit_time);
+            let lasts = first.min(verdict.more_after).saturating_add(rest);
             answer.empty_at = now.saturating_add(lasts.min(verdict.reset_after));
         }
         answer.expires = answer.expires.max(answer.empty_at);
@@ -291,22 +293,33 @@ const fn holds_permits(rule: &Rule) -> bool {
     matches!(rule.algorithm, Algorithm::Concurrency(_))
 }
 
-/// The least time in which a counter of this rule loses a unit.
-fn shortest_unit_time(rule: &Rule, used: u64) -> Nanos {
-    let units_per_window = match rule.algorithm {
-        Algorithm::TokenBucket(TokenBucket { limit, .. })
-        | Algorithm::LeakyBucket(LeakyBucket { limit, .. }) => limit,
-        // One slice can hold all units.
-        Algorithm::SlidingWindow(params) if params.oldest == OldestSlice::Weighted => {
-            used.max(params.limit).saturating_mul(params.slices.into())
-        }
+/// The time over which a slice loses its units; zero unless the rule weights its oldest slice.
+fn weighted_slice(rule: &Rule) -> Nanos {
+    let slices = match rule.algorithm {
+        Algorithm::SlidingWindow(params) if params.oldest == OldestSlice::Weighted => params.slices,
         Algorithm::SlidingWindow(_)
         | Algorithm::SlidingLog(_)
         | Algorithm::FixedWindow(_)
+        | Algorithm::TokenBucket(_)
+        | Algorithm::LeakyBucket(_)
         | Algorithm::Concurrency(_) => return Nanos::ZERO,
     };
     let window = rule.window().span().as_nanos();
-    Nanos::new(window.checked_div(units_per_window).unwrap_or(0))
+    Nanos::new(window.checked_div(slices.into()).unwrap_or(0))
+}
+
+/// The least time in which a counter of this rule loses a unit.
+fn shortest_unit_time(rule: &Rule, used: u64) -> Nanos {
+    let (span, units) = match rule.algorithm {
+        Algorithm::TokenBucket(TokenBucket { limit, window, .. })
+        | Algorithm::LeakyBucket(LeakyBucket { limit, window, .. }) => (window.span(), limit),
+        // One slice can hold all units.
+        Algorithm::SlidingWindow(params) => (weighted_slice(rule), used.max(params.limit)),
+        Algorithm::SlidingLog(_) | Algorithm::FixedWindow(_) | Algorithm::Concurrency(_) => {
+            return Nanos::ZERO;
+        }
+    };
+    Nanos::new(span.as_nanos().checked_div(units).unwrap_or(0))
 }
 
 #[cfg(test)]
