@@ -615,9 +615,10 @@ fn the_final_count_may_lack_crash_losses_and_include_unanswered_checks() {
         until: at(12_000),
     };
     history().fault(paused).end(24).violates(invented);
-    history().cut(9, 1, 10_940, 12_000).end(26).passes();
-    history()
-        .cut(9, 1, 10_940, 12_000)
-        .end(27)
-        .violates(invented);
+    // Only a check that has waited can have lost a response.
+    let cut = |history: Builder| history.cut(9, 1, 10_940, 12_000);
+    let waited = || history().but(|it| it.answered = Some(at(10_970)));
+    cut(history()).end(24).violates(invented);
+    cut(waited()).end(26).passes();
+    cut(waited()).end(27).violates(invented);
 }

@@ -196,6 +196,8 @@ fn failover_is_quick_again_once_the_links_are_fast() {
             })
         })
         .await;
+        // The deadline falls when the node next examines its links.
+        sleep(Duration::from_secs(1)).await;
         cluster.rig.crash(Seat(2));
         cluster.rig.crash(Seat(3));
         let (_, took) = timed_check(entry, &key, CallerTimeout::Patient).await;

@@ -42,6 +42,8 @@ const STALL_AT_MS: u64 = 2_000;
 const PATIENCE: Duration = Duration::from_secs(16);
 /// A call that takes longer than two round trips of the quiet network has waited for a response in vain.
 const PROMPT: Duration = Duration::from_millis(10);
+/// A refund waits this long for its charge.
+const LONGEST_REFUND_WAIT: Duration = Duration::from_secs(300);
 /// Long enough for the cluster to compact the series of the failover.
 const RECOVERY: Duration = Duration::from_secs(35);
 
@@ -189,7 +191,8 @@ async fn audit(rig: &Rig, entries: &[Entry], fault: Fault<'_>, jobs: Vec<Job>) -
     for Entry { node, .. } in entries {
         node.enable_events(bill.clone(), Box::new(String::new));
     }
-    let run = |job: Job| job.run(rig.network().clone(), Arc::clone(&bill));
+    let loses_refunds = matches!(fault, Fault::Split(_, length) if length > LONGEST_REFUND_WAIT);
+    let run = |job: Job| job.run(rig.network().clone(), Arc::clone(&bill), loses_refunds);
     let jobs = JoinSet::from_iter(jobs.into_iter().map(run));
 
     sleep(Duration::from_millis(STALL_AT_MS)).await;
@@ -406,7 +409,7 @@ impl Job {
         }
     }
 
-    async fn run(self, network: Network, bill: Arc<Bill>) -> FinishedJob {
+    async fn run(self, network: Network, bill: Arc<Bill>, loses_refunds: bool) -> FinishedJob {
         sleep(self.starts_after).await;
         let is_late = |asked| network.now().saturating_sub(asked) > PROMPT;
         let asked = network.now();
@@ -457,7 +460,10 @@ impl Job {
             match timeout(PATIENCE, acting).await.unwrap().unwrap() {
                 Ok(limits) => {
                     let is_pending = limits.iter().any(|it| it.now.is_none());
-                    return finish(Some(self.actual), is_pending || is_late(asked));
+                    return finish(
+                        Some(self.actual),
+                        is_pending || is_late(asked) || loses_refunds,
+                    );
                 }
                 Err(ActionError::Unreachable) => drop(bill.declined.fetch_add(1, Relaxed)),
                 Err(ActionError::Unknown) if self.counter.expires() => break,
