@@ -75,7 +75,8 @@ impl Recovery {
                 0 => Placement::new(&[]),
                 _ => roster.placement(),
             };
-            FormerCluster::new(roster.manifest.clone(), placement, stopped_at_ms)
+            let log_ms = replay.begun_at.ceil_millis()..=stopped_at_ms;
+            FormerCluster::new(roster.manifest.clone(), placement, log_ms)
         });
         Self {
             stage: Stage::AwaitingStatuses { active_since: None },

@@ -44,6 +44,8 @@ pub struct Replay {
     pub(super) is_damaged: bool,
     /// `None` if the log is empty.
     pub(super) last_record_at: Option<Timestamp>,
+    /// The earliest Unix time of a record.
+    pub(super) begun_at: Nanos,
     max_bytes: u64,
     swept_at: Nanos,
     series_since_sweep: u64,
@@ -68,6 +70,7 @@ impl Replay {
             departures: Vec::new(),
             is_damaged: false,
             last_record_at: None,
+            begun_at: Nanos::MAX,
             max_bytes,
             swept_at: Nanos::ZERO,
             series_since_sweep: 0,
@@ -84,6 +87,7 @@ impl Replay {
             let Ok((at, record)) = Record::take(&mut block) else {
                 return false;
             };
+            self.begun_at = self.begun_at.min(at.unix);
             if self.last_record_at.is_none_or(|last| last.log <= at.log) {
                 self.align_wall_clock(at);
                 self.last_record_at = Some(at);

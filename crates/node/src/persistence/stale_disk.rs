@@ -18,8 +18,8 @@
 //! Three fields of a departure limit what A discards:
 //!
 //! - `lost_with` lists the boots that crashed together with A, here B's. Their copies were lost too.
-//! - `saved_before_ms` is a cutoff. A ignores the departure if it saved its member list at or after that time, because
-//!   A was then still part of the cluster.
+//! - `saved_before_ms` is a cutoff. A ignores the departure if it saved its member list, or began its log, at or after
+//!   that time, because A was then still part of the cluster.
 //! - `effective_at_ms` ends a grace period. A ignores the departure until then.
 //!
 //! A node creates departures, saves them and sends them to its peers on two occasions:
@@ -27,7 +27,10 @@
 //! - A peer has vanished from the member list: [`DepartureTracker`].
 //! - The node itself has restarted, and has finished restoring counters: [`announce_after_recovery`].
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::RangeInclusive,
+};
 
 use tollgate_cluster::Placement;
 use tollgate_limit::{Nanos, NodeId, SlotSet};
@@ -55,8 +58,8 @@ const EFFECTIVE_AT_ONCE: u64 = 0;
 /// The cluster as this node last saved it. A member that is in neither `survivors` nor `restored` is missing.
 #[derive(Debug)]
 pub(super) struct FormerCluster {
-    /// The Unix time of the last record that this node saved.
-    stopped_at_ms: u64,
+    /// The Unix times of the first and the last record on this node's disk.
+    log_ms: RangeInclusive<u64>,
     /// The member list that this node saved.
     pub(super) manifest: Manifest,
     /// Which members held each slot at that time.
@@ -66,9 +69,13 @@ pub(super) struct FormerCluster {
 }
 
 impl FormerCluster {
-    pub(super) const fn new(manifest: Manifest, placement: Placement, stopped_at_ms: u64) -> Self {
+    pub(super) const fn new(
+        manifest: Manifest,
+        placement: Placement,
+        log_ms: RangeInclusive<u64>,
+    ) -> Self {
         Self {
-            stopped_at_ms,
+            log_ms,
             manifest,
             placement,
             survivors: BTreeSet::new(),
@@ -94,9 +101,11 @@ impl FormerCluster {
         // A departure says that the boot was gone by `saved_before_ms`. If the boot saved a manifest after that, it had
         // only been cut off and has rejoined, so the departure is out of date.
         let has_rejoined_since = self.manifest.saved_at_ms >= departure.saved_before_ms;
+        // A later boot can crash after it has replaced the log, but before it has saved its own manifest.
+        let is_log_newer = *self.log_ms.start() >= departure.saved_before_ms;
         // If the whole cluster stopped and the others restarted first, they accept this node's counters for a while.
         let is_in_grace_period = unix_ms < departure.effective_at_ms;
-        (!has_rejoined_since && !is_in_grace_period).then_some(departure)
+        (!has_rejoined_since && !is_log_newer && !is_in_grace_period).then_some(departure)
     }
 
     /// Looks for survivors and restored members. Returns whether it found a new survivor.
@@ -309,14 +318,11 @@ pub(super) fn announce_after_recovery(
     persistence: &PersistenceState,
 ) {
     let missing: Vec<BootId> = former.missing().map(|it| it.boot).collect();
-    // The cutoff is the time at which the cluster stopped. This node knows only when it stopped itself, and the other
+    // The cutoff is the time at which a boot stopped. This node knows only when it stopped itself, and the other
     // members may have run a little longer.
-    let saved_before_ms = former
-        .stopped_at_ms
-        .saturating_add(CRASH_WINDOW.ceil_millis());
-    let departure = |boot, effective_at_ms| Departure {
+    let departure = |boot, margin_ms, effective_at_ms| Departure {
         boot,
-        saved_before_ms,
+        saved_before_ms: former.log_ms.end().saturating_add(margin_ms),
         effective_at_ms,
         // The cluster never received the copies that the missing members held, so no restarted node may rely on them.
         // A missing boot also appears in its own list. That is harmless, because a node looks up only its peers there.
@@ -325,9 +331,9 @@ pub(super) fn announce_after_recovery(
     let grace_ends_ms = local.clock.unix_millis(now.saturating_add(MISSING_TIMEOUT));
     let mut departures = Vec::new();
     for boot in &missing {
-        departures.push(departure(*boot, grace_ends_ms));
+        departures.push(departure(*boot, CRASH_WINDOW.ceil_millis(), grace_ends_ms));
     }
-    departures.push(departure(former.previous_boot(), EFFECTIVE_AT_ONCE));
+    departures.push(departure(former.previous_boot(), 1, EFFECTIVE_AT_ONCE));
     announce_and_save(now, departures, persistence);
 }
 

@@ -257,6 +257,34 @@ fn an_owner_and_its_standby_are_killed_and_return_at_once_or_later() {
     });
 }
 
+/// A peer can save the news of a node's recovery before that node has saved its new member list.
+#[test]
+fn all_nodes_crash_again_at_any_moment_of_their_recovery() {
+    run(3, async |cluster| {
+        cluster.count_to(1).await;
+        for (used, millis) in (2..).zip((0..6_000).step_by(400)) {
+            seconds(15).await;
+            cluster.kill(1..=3).await;
+            for seat in (1..=3).map(Seat) {
+                cluster.0.start(seat).unwrap();
+            }
+            sleep(Duration::from_millis(millis)).await;
+            let slow_disks = [1, 3].map(|seat| cluster.0.disk(Seat(seat)));
+            for disk in &slow_disks {
+                disk.set_fault(Some(DiskFault::Hang));
+            }
+            seconds(1).await;
+            cluster.kill(1..=3).await;
+            for disk in &slow_disks {
+                disk.set_fault(None);
+            }
+            cluster.start(1..=3).await;
+            seconds(20).await;
+            cluster.count_to(used).await;
+        }
+    });
+}
+
 #[test]
 fn five_nodes_restart_as_four_or_as_six() {
     for seats in [&[2, 3, 4, 5][..], &[6, 1, 2, 3, 4, 5]] {
