@@ -15,6 +15,7 @@ mod inspection;
 mod operator_state;
 mod reply;
 mod request;
+pub mod reset_notice;
 #[doc(hidden)]
 pub mod sharing;
 mod status;

@@ -18,7 +18,8 @@ pub const CLIENT: Protocol = Protocol {
 /// [`MemberStatus`](crate::peer::MemberStatus), [interim responses](crate::peer::put_pending), the
 /// [operator state](crate::peer::StateMessage), [traffic reports](crate::peer::Inspection) and
 /// [exclusive slots](crate::replica::put_exclusive). Version 4 adds tenants and pauses. Version 5 adds the limit of
-/// each key, and packed receipts. Version 6 adds slot tokens. Since version 7, a sum of series supersedes its parts.
+/// each key, and packed receipts. Version 6 adds slot tokens. Version 7 adds the notice of a reset, and lets a sum of
+/// series supersede its parts.
 pub const PEER: Protocol = Protocol {
     name: "tollgate-peer",
     oldest: 1,

@@ -5,8 +5,8 @@
 //! after 60.
 //!
 //! An entry is a lower bound: it falls as early and as fast as the counter could. It is compared with counters and never
-//! added to one, so it cannot invent units. Only a refund or reset through another node makes it too high, until the
-//! owner's next response.
+//! added to one, so it cannot invent units. Only a refund through another node, or a reset that this node has missed,
+//! makes it too high, until the owner's next response.
 
 use tollgate_limit::{
     Algorithm, Ask, Cost, KeyHash, LeakyBucket, Nanos, OldestSlice, Outcome, Reason, Rule,

@@ -221,6 +221,10 @@ impl Actions {
         let reading = self.after_credit(reset.ask, delivery).await;
         // A refusal that was in flight may have been cached meanwhile.
         self.checker.negative_cache().forget(key);
+        // Otherwise a peer that is cut off later would hold the key to the usage that it remembers.
+        for link in self.adjuster.routes.load().links() {
+            link.notify_reset(key);
+        }
         reading.map(drop)
     }
 

@@ -21,7 +21,7 @@ use tollgate_wire::{
     CodecError,
     identity::BootId,
     peer::{
-        CheckHead, Decider, PENDING_VERSION, PeerAsk, Request, Route, put_check,
+        CheckHead, Decider, PENDING_VERSION, PeerAsk, Request, Route, put_check, reset_notice,
         sharing::{self, SharingRequest},
     },
 };
@@ -192,6 +192,16 @@ impl Link {
             let put = |body: &mut Vec<u8>| SharingRequest::CorrectUse(correction).put(body);
             let _best_effort = self.send_queue.put(|writer| {
                 writer.versioned_frame(sharing::VERSION, FrameId::NO_REPLY, Nanos::MAX, put)
+            });
+        }
+    }
+
+    /// Tells the peer once that a key was reset, if the link can take it.
+    pub(crate) fn notify_reset(&self, key: KeyHash) {
+        if self.send_queue.peer_supports(reset_notice::VERSION) {
+            let put = |body: &mut Vec<u8>| reset_notice::put(body, key);
+            let _best_effort = self.send_queue.put(|writer| {
+                writer.versioned_frame(reset_notice::VERSION, FrameId::NO_REPLY, Nanos::MAX, put)
             });
         }
     }

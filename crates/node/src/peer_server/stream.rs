@@ -14,7 +14,7 @@ use tollgate_wire::{
     limit_ids,
     peer::{
         Amend, CheckHead, Hello, Inspection, MemberStatus, PeerAsk, Reply, Request, StateMessage,
-        is_unknown_request, put_reply, read_ask, read_request, shape_number,
+        is_unknown_request, put_reply, read_ask, read_request, reset_notice, shape_number,
         sharing::{self, SharingRequest},
         throttled,
     },
@@ -197,6 +197,14 @@ impl Stream {
             && let Some(request) = SharingRequest::take(&mut body)?
         {
             self.handle_sharing(batch, Frame { body, ..frame }, &request, out)?;
+            return Ok(StreamKind::Requests);
+        }
+        if frame.version == reset_notice::VERSION
+            && let Some(key) = reset_notice::read(body)?
+        {
+            if let Some(router) = server.router.upgrade() {
+                router.fallback_counters.last_answers.forget(key);
+            }
             return Ok(StreamKind::Requests);
         }
         let request = match read_request(&mut body) {

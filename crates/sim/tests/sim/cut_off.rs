@@ -214,6 +214,25 @@ fn a_refund_or_reset_frees_remembered_usage() {
 }
 
 #[test]
+fn a_reset_through_another_node_frees_remembered_usage() {
+    run(3, async |rig| {
+        let (node, other) = (rig.node(Seat(3)).unwrap(), rig.node(Seat(1)).unwrap());
+        let keys = Key::all(&QUOTAS, 12);
+        for key in &keys {
+            assert_eq!(key.spend(&node).await, UNITS);
+            let (hash, rule) = rig.counter(key.limit, &key.value).unwrap();
+            other.reset(hash, rule).await.unwrap();
+        }
+        sleep(SECOND).await;
+        separate(rig, &[3], &[1, 2]);
+        sleep(20 * SECOND).await;
+        for key in &keys {
+            assert_eq!(key.spend(&node).await, UNITS, "{key:?}");
+        }
+    });
+}
+
+#[test]
 fn a_split_of_ten_minutes_stays_marked_and_merges() {
     run(3, async |rig| {
         let (major, minor) = (rig.node(Seat(1)).unwrap(), rig.node(Seat(3)).unwrap());

@@ -143,7 +143,7 @@ enum RawMode {
 /// The wire form of a [`Request`]. Only append variants. Variant 11 is taken by
 /// [`MemberStatus`](super::MemberStatus), 12 by [`StateMessage`](super::StateMessage), and 13 and 14 by
 /// [`Inspection`](super::Inspection). Version 4 takes 22 for its `SharingRequest`, and 23 for the report of tenants.
-/// The announcement in `throttled` takes 47.
+/// The announcement in `throttled` takes 47, and the `reset_notice` 48.
 #[derive(Serialize, Deserialize)]
 enum RawRequest<'a> {
     Hello(Cow<'a, Hello>),
