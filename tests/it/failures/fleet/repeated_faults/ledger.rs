@@ -1,6 +1,7 @@
 //! Customers who have used 6,000 of 10,000 units under each algorithm, and what the nodes have admitted to them.
 
 use std::{
+    collections::BTreeMap,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -73,10 +74,7 @@ impl Ledger {
         };
         let mut node = cluster.node(0);
         for account in &*ledger.accounts {
-            let (calls, cost) = match account.limit {
-                PERMITS => (OPENING_PERMITS, 1),
-                _ => (1, OPENING_UNITS),
-            };
+            let (calls, cost) = account.opening_calls();
             // A charge of 6,000 units whose response was lost would count twice.
             account.used(&mut node);
             for _ in 0..calls {
@@ -114,16 +112,18 @@ impl Ledger {
     /// Asserts that no key was refused, is over 1% too high, or has lost its opening usage.
     pub(super) fn audit(&self, name: &str, cluster: &Dev) {
         let counts = self.final_counts(cluster);
-        let (mut admitted, mut excess, mut lost) = (0, 0, 0);
+        let (mut admitted, mut excess, mut lost) = (0, 0, BTreeMap::new());
         let mut wrong = Vec::new();
         for (account, used) in self.accounts.iter().zip(&counts) {
             let tally = *account.tally.lock().unwrap();
             let expected = tally.opening + tally.admitted;
             admitted = admitted.max(tally.admitted);
             excess = excess.max(used.saturating_sub(expected));
-            lost = lost.max(expected.saturating_sub(*used));
+            *lost.entry(account.limit).or_insert(0) += expected.saturating_sub(*used);
+            // A fault may also lose what was admitted during an earlier one.
+            let (calls, cost) = account.opening_calls();
             let is_refused = tally.refused > 0 && tally.opening < NEARLY_SPENT;
-            if is_refused || !(tally.opening..=expected + MAX_EXCESS).contains(used) {
+            if is_refused || !(calls * cost..=expected + MAX_EXCESS).contains(used) {
                 wrong.push(format!(
                     "{}/{}: {used} for {tally:?}",
                     account.limit, account.user
@@ -131,7 +131,7 @@ impl Ledger {
             }
         }
         println!(
-            "{name}: a key got up to {admitted} units, is up to {excess} too high and {lost} too low"
+            "{name}: a key got up to {admitted} units and is up to {excess} too high; {KEYS_PER_LIMIT} keys lost {lost:?}"
         );
         assert!(wrong.is_empty(), "{name}: {wrong:#?}");
         assert!(admitted > 0);
@@ -167,6 +167,14 @@ impl Ledger {
 }
 
 impl Account {
+    /// The number and the cost of the calls that charge the opening usage.
+    fn opening_calls(&self) -> (u64, u64) {
+        match self.limit {
+            PERMITS => (OPENING_PERMITS, 1),
+            _ => (1, OPENING_UNITS),
+        }
+    }
+
     /// `None` if the node is down.
     fn charge(&self, node: &mut Node, cost: u64) -> Option<Answered> {
         let path = match self.limit {
