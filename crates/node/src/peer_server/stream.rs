@@ -203,7 +203,7 @@ impl Stream {
             && let Some(key) = reset_notice::read(body)?
         {
             if let Some(router) = server.router.upgrade() {
-                router.fallback_counters.last_answers.forget(key);
+                router.fallback_counters.reset(key);
             }
             return Ok(StreamKind::Requests);
         }

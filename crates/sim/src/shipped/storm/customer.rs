@@ -133,7 +133,7 @@ impl Customer {
     pub(super) async fn audit(mut self, report: &mut Report) {
         match self.rig.read(Seat(1), &self.limit, &self.value).await {
             Ok(verdict) if verdict.used < self.ledger.least() => self.fail("lost", verdict.used),
-            Ok(verdict) => self.compare(verdict.used),
+            Ok(verdict) => self.compare(verdict.used, "at the end"),
             Err(_) => self.fail("unreachable", 0),
         }
         report.checks += self.checks;
@@ -184,7 +184,8 @@ impl Customer {
                 (false, _) => 0,
             };
             self.degraded += u64::from(limit.degraded);
-            self.compare(limit.verdict.used);
+            let by = format!("at {seat:?} by {:?}", limit.decided_by);
+            self.compare(limit.verdict.used, &by);
         }
         match decision.is_allowed() {
             true => self.receipts.push(ask::receipt(&node, &decision)),
@@ -232,11 +233,11 @@ impl Customer {
         self.charge_opening().await;
     }
 
-    fn compare(&mut self, used: u64) {
+    fn compare(&mut self, used: u64, source: &str) {
         // A bucket keeps the fraction of a unit that may have drained before a refund, and a reading rounds it up.
         let rounding = u64::from(is_bucket(&self.limit));
         if used > self.ledger.most() + rounding {
-            self.fail("too high", used);
+            self.fail(&format!("too high {source}"), used);
         }
     }
 
