@@ -33,6 +33,8 @@ struct Weather {
     /// The cluster is settled, and stays so for [`SAVED_AFTER`] after this becomes false.
     is_calm: bool,
     crashes: u64,
+    /// Since the last calm, all nodes have crashed and one has got an earlier copy of its disk.
+    has_old_disk: bool,
     is_over: bool,
 }
 
@@ -194,6 +196,7 @@ impl Storm {
         let settled = settle(&self.rig).await?;
         sleep(SAVED_AFTER).await;
         self.weather.lock().is_calm = true;
+        self.weather.lock().has_old_disk = false;
         sleep(length).await;
         self.weather.lock().is_calm = false;
         sleep(SAVED_AFTER).await;
@@ -263,6 +266,7 @@ impl Storm {
             self.rest(Duration::ZERO).await;
         }
         self.weather.lock().crashes += 1;
+        self.weather.lock().has_old_disk |= stale.is_some() && seats.len() > 1;
         for seat in seats {
             self.rig.crash(*seat);
         }

@@ -44,6 +44,9 @@ pub(super) struct Customer {
     habit: Habit,
     random: StdRng,
     ledger: Ledger,
+    /// The most that the key had before any reset.
+    most_before_reset: u64,
+    has_old_disk: bool,
     receipts: Vec<Receipt>,
     checks: u64,
     degraded: u64,
@@ -95,6 +98,8 @@ impl Customer {
             habit,
             random,
             ledger: Ledger::default(),
+            most_before_reset: 0,
+            has_old_disk: false,
             receipts: Vec::new(),
             checks: 0,
             degraded: 0,
@@ -112,6 +117,7 @@ impl Customer {
         while !before.is_over {
             sleep(Duration::from_millis(self.random.random_range(0..1_000))).await;
             let now = *weather.lock();
+            self.has_old_disk = now.has_old_disk;
             if now.crashes > before.crashes {
                 self.ledger.lost_refunds += std::mem::take(&mut self.ledger.unsaved_refunds);
             } else if now.is_calm {
@@ -184,6 +190,11 @@ impl Customer {
                 (false, _) => 0,
             };
             self.degraded += u64::from(limit.degraded);
+            // A node with an old disk lacks the reset until the others have restored theirs.
+            let lacks_reset = self.has_old_disk && limit.degraded;
+            if lacks_reset && limit.verdict.used <= self.most_before_reset + self.ledger.admitted {
+                continue;
+            }
             let by = format!("at {seat:?} by {:?}", limit.decided_by);
             self.compare(limit.verdict.used, &by);
         }
@@ -227,7 +238,10 @@ impl Customer {
             return;
         };
         match node.reset(key, rule).await {
-            Ok(()) => self.ledger = Ledger::default(),
+            Ok(()) => {
+                let before = std::mem::take(&mut self.ledger).most();
+                self.most_before_reset = self.most_before_reset.max(before);
+            }
             Err(_) => return self.fail("not reset", 0),
         }
         self.charge_opening().await;
