@@ -12,6 +12,7 @@ mod interop;
 pub(crate) mod page;
 mod proxies;
 mod redis;
+mod stored_data;
 mod tls;
 mod top;
 

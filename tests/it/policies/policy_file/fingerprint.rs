@@ -4,49 +4,60 @@
 //! The fingerprint hashes `Debug` output. If this test fails, restore that output and leave the values alone: a new
 //! field must appear only when it is set, as in the `Debug` of `LimitOptions`.
 
-use std::fs;
+use std::path::{Path, PathBuf};
 
-use super::accepted;
+use tollgate_config::PolicyFile;
+use tollgate_embedded::warnings::policy_fingerprints;
+use tollgate_limit::HashKey;
 
-/// Each file has the settings that a release added. The value is `policies` in that release's `/v1/cluster`.
-const RELEASED: [(&str, &str); 5] = [
-    ("0.1.0", "b4d7cbaf33300fe9"),
-    ("0.2.0", "4ac0aef90e3bf85a"),
-    ("0.3.0", "d5d90308d9d97f0f"),
-    ("0.4.0", "f24c52d6aa3b9b94"),
-    ("0.8.0", "a64c1d2263768dcb"),
+/// `policies` in 0.10.0's `/v1/cluster`.
+const WHOLE_FILE: &str = "dd52ab30a97f635c";
+/// A member's `policies` in 0.10.0's `/v1/cluster/warnings`. These also cover the response settings.
+const POLICIES: [(&str, &str); 6] = [
+    ("default", "b8239ee54e90a5cf"),
+    ("join", "f5b9754e2db3fcf3"),
+    ("last", "5b6526470f0870c6"),
+    ("login", "feedf872e8455a12"),
+    ("site", "70a582dce052687a"),
+    ("vendor", "1044692e7bce515c"),
 ];
 
-fn policies_of(release: &str) -> String {
-    let root = env!("CARGO_MANIFEST_DIR");
-    fs::read_to_string(format!("{root}/tests/data/fingerprints/{release}.toml")).unwrap()
+fn every_setting() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/fingerprints/0.10.0.toml")
 }
 
 #[test]
-fn the_fingerprint_never_changes_between_releases() {
-    for (release, expected) in RELEASED {
-        let fingerprint = accepted(&policies_of(release)).policies.fingerprint();
-        assert_eq!(format!("{fingerprint:016x}"), expected, "{release}");
-    }
+fn the_fingerprints_are_those_of_the_previous_release() {
+    let file = PolicyFile::load(&every_setting(), &HashKey::new([0; 16])).unwrap();
+    assert_eq!(format!("{:016x}", file.policies.fingerprint()), WHOLE_FILE);
+    let policies = policy_fingerprints(&file.policies, &file.settings);
+    let policies = policies.iter().map(|(name, hash)| (&**name, &**hash));
+    assert_eq!(Vec::from_iter(policies), POLICIES);
 }
 
 /// `.ci/long` selects tests by this module's name.
 mod upgrade {
-    use super::{RELEASED, policies_of};
-    use crate::harness::{Dev, DevOptions, PATIENT, previous_is_at_least, previous_release};
+    use super::{POLICIES, WHOLE_FILE, every_setting};
+    use crate::harness::{Dev, DevOptions, previous_release};
 
     #[test]
     #[ignore = "long tier"]
     fn the_previous_release_reports_the_pinned_fingerprints() {
-        for (release, expected) in RELEASED.into_iter().filter(|it| previous_is_at_least(it.0)) {
-            let options = DevOptions {
-                nodes: 1,
-                policies: &policies_of(release),
-                more: &PATIENT,
-            };
-            let dev = Dev::start_program(previous_release().as_ref(), &options);
-            let cluster = dev.node(0).get("/v1/cluster").unwrap().body;
-            assert_eq!(cluster["policies"], expected, "{release}");
+        let path = every_setting();
+        let options = DevOptions {
+            nodes: 1,
+            policies: "",
+            more: &["--policies", path.to_str().unwrap()],
+        };
+        let dev = Dev::start_program(previous_release().as_ref(), &options);
+        let mut node = dev.node(0);
+        assert_eq!(
+            node.get("/v1/cluster").unwrap().body["policies"],
+            WHOLE_FILE
+        );
+        let report = node.get("/v1/cluster/warnings").unwrap().body;
+        for (name, hash) in POLICIES {
+            assert_eq!(report["members"][0]["policies"][name], hash);
         }
     }
 }
