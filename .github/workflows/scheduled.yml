@@ -39,7 +39,7 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
-          # The tests build earlier releases from the history.
+          # The tests build released binaries from the history.
           fetch-depth: 0
       - run: .ci/hosted bash -c ".ci/install && .ci/long --full $PART"
         env:

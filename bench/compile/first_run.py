@@ -38,7 +38,7 @@ def start_and_stop_dev(options: list[str]) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("checkout")
-    parser.add_argument("--release", action="store_true", help="run `dev` optimised, as the README did up to 0.4.0")
+    parser.add_argument("--release", action="store_true", help="run `dev` optimised")
     arguments = parser.parse_args()
     os.chdir(arguments.checkout)
     os.environ["CARGO_TARGET_DIR"] = os.path.abspath("target")

@@ -308,7 +308,7 @@ def with_statuses(binary: str, nodes: int, keys: int = KEYS, limit: int = LIMIT)
 
 @contextmanager
 def with_paid_quota(binary: str, nodes: int, refunds: str = "") -> Iterator[Server]:
-    """A rate and a monthly quota, checked as middleware of 0.9.0 does."""
+    """A rate and a monthly quota, checked as middleware does."""
     request = CHECK_REQUEST.replace("\r\n", "\r\ntollgate-report: refund\r\n", 1)
     quota = policies(settings=f'algorithm = "fixed-window"\ncalendar = "month"\n{refunds}').replace("per-key", "quota")
     with servers.with_quota(binary, nodes, text=policies() + quota) as cluster:
@@ -427,12 +427,10 @@ def comparisons_with_earlier(binary: str, earlier: str) -> dict[str, dict[str, t
     sides["one with statuses"] = partial(with_statuses, nodes=1)
     sides["three with statuses"] = partial(with_statuses, nodes=3)
     sides["refused flood on three with statuses"] = partial(with_statuses, nodes=3, **REFUSED_FLOOD)
-    rows: dict[str, tuple[Side, Side]] = {name: (partial(side, earlier), partial(side, binary)) for name, side in sides.items()}
-    # The baseline never has the field, which releases before 0.9.0 reject.
     for name, refunds in [("with", 'refund_statuses = ["5xx", 422]'), ("without", "")]:
         for nodes in (1, 3):
-            measured = partial(with_paid_quota, binary, nodes, refunds)
-            rows[f"quota {name} refund_statuses, {nodes} node(s)"] = (partial(with_paid_quota, earlier, nodes), measured)
+            sides[f"quota {name} refund_statuses, {nodes} node(s)"] = partial(with_paid_quota, nodes=nodes, refunds=refunds)
+    rows: dict[str, tuple[Side, Side]] = {name: (partial(side, earlier), partial(side, binary)) for name, side in sides.items()}
     return {"the earlier binary": rows}
 
 

@@ -6,8 +6,6 @@ from statistics import median
 
 from harness.fleet import empty_fleet
 
-# Older releases settle only if the cluster grows in small steps.
-LINKS_PER_STEP = 200
 # Gossip, the handoff and the dropping of old replicas all end within this time of a join.
 WINDOW_SECONDS = 14
 
@@ -15,9 +13,8 @@ WINDOW_SECONDS = 14
 def measure(binary: str, nodes: int, rounds: int) -> tuple[float, float]:
     """Returns the millicores of an idle node, and the CPU seconds of a join beyond those."""
     with empty_fleet(binary) as fleet:
-        while (size := len(fleet.members)) < nodes:
-            fleet.start(range(size, min(size + max(1, LINKS_PER_STEP // max(size, 16)), nodes)))
-            fleet.settle()
+        fleet.start(range(nodes))
+        fleet.settle()
         fleet.cores_used(2 * WINDOW_SECONDS)
         idle, joins = [], []
         for joiner in range(nodes, nodes + rounds):

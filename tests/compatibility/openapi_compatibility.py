@@ -1,4 +1,4 @@
-"""Fails if the OpenAPI document has lost something that an earlier release's document has.
+"""Fails if the OpenAPI document has lost something that the previous release's document has.
 
 Usage: openapi_compatibility.py OLD NEW, two tollgate binaries.
 

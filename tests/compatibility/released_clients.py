@@ -1,10 +1,11 @@
 #!/usr/bin/env python3
-"""Runs each release's own client tests against the packages of this checkout.
+"""Runs a release's own client tests against today's node: with that release's packages, and with today's.
 
-    TOLLGATE_BINARY=target/debug/tollgate tests/compatibility/released_clients.py COMMIT... [--only LANGUAGE]
+    TOLLGATE_BINARY=target/debug/tollgate tests/compatibility/released_clients.py COMMIT [--only LANGUAGE]
 
-released_clients.toml lists and explains the tests that must fail. Exits with 1 if any other test fails, or if an entry
-does not match its number of failures. Requires the git history and the tools of .ci/install. It uses no registry.
+With the release's packages, every test must pass. released_clients.toml lists and explains the tests that must fail with
+today's. Exits with 1 if any other test fails, or if an entry does not match its number of failures. Requires the git
+history and the tools of .ci/install. It uses no registry.
 """
 
 import argparse
@@ -60,24 +61,25 @@ def read_junit(path):
     return results
 
 
-def run_python(folder):
-    shutil.rmtree(folder / "src")
-    shutil.copytree(CLIENTS / "python/src", folder / "src")
+def run_python(folder, package):
+    if package != folder:
+        shutil.rmtree(folder / "src")
+        shutil.copytree(package / "src", folder / "src")
     python = ["frameworks-python", "-m"]
-    run([*python, "pip", "install", "--no-index", "--no-build-isolation", "--target=site", CLIENTS / "python"], folder)
+    run([*python, "pip", "install", "--no-index", "--no-build-isolation", "--target=site", package], folder)
     (folder / "site/flush_log.py").write_text(PYTEST_PLUGIN)
     options = ["-p", "flush_log", "--tb=short", "--junit-xml=report.xml", f"--basetemp={folder.parents[1] / 'tmp'}"]
     run([*python, "pytest", *options, "tests"], folder, (0, 1), PYTHONPATH=str(folder / "site"))
     return read_junit(folder / "report.xml")
 
 
-def run_node(folder):
+def run_node(folder, package):
     root = folder.parents[1]
+    archive = run(["npm", "pack", "--offline", "--pack-destination", root], package).strip()
     # Inside a package, its name would resolve to the released code.
     (folder / "package.json").unlink()
     shutil.rmtree(folder / "lib")
     (root / "package.json").write_text('{"private": true}')
-    archive = run(["npm", "pack", "--offline", "--pack-destination", root], CLIENTS / "node").strip()
     run(["npm", "install", "--offline", "--no-audit", "--no-fund", f"./{archive}"], root)
     options = ["--noEmit", "--strict", "--target", "es2022", "--lib", "es2022", "--module", "node16"]
     run(["tsc", *options, folder / "test/types/usage.ts"], root)
@@ -87,13 +89,14 @@ def run_node(folder):
     return [json.loads(line) for line in report.split("\n") if line]
 
 
-def run_go(folder):
-    for source in folder.glob("*.go"):
-        if not source.name.endswith("_test.go"):
-            source.unlink()
-    for source in (CLIENTS / "go").glob("*.go"):
-        if not source.name.endswith("_test.go"):
-            shutil.copy(source, folder)
+def run_go(folder, package):
+    if package != folder:
+        for source in folder.glob("*.go"):
+            if not source.name.endswith("_test.go"):
+                source.unlink()
+        for source in package.glob("*.go"):
+            if not source.name.endswith("_test.go"):
+                shutil.copy(source, folder)
     command = ["go", "test", "-json", "-vet=off", "-count=1", "-parallel=8", "."]
     outputs = defaultdict(str)
     states = {}
@@ -127,17 +130,18 @@ def compare(results, differences):
 SUITES = {"python": run_python, "node": run_node, "go": run_go}
 
 
-def run_suite(commit: str, language: str) -> list[tuple[str, str | None]]:
+def run_suite(commit: str, language: str, is_released: bool) -> list[tuple[str, str | None]]:
     """Each suite changes its own copy of the release."""
     with tempfile.TemporaryDirectory() as root:
         run(["git", "archive", f"--output={root}/release.tar", commit], CLIENTS.parent)
         run(["tar", "-xf", "release.tar"], root)
-        return SUITES[language](Path(root, "clients", language))
+        folder = Path(root, "clients", language)
+        return SUITES[language](folder, folder if is_released else CLIENTS / language)
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("commits", nargs="+")
+    parser.add_argument("commit")
     parser.add_argument("--only", choices=SUITES)
     arguments = parser.parse_args()
     if not os.path.isfile(binary := os.environ.get("TOLLGATE_BINARY", "")):
@@ -145,21 +149,16 @@ def main():
     os.environ.update(TOLLGATE_BINARY=os.path.abspath(binary), NODE_PATH="/usr/share/nodejs")
     differences = tomllib.loads(Path(__file__).with_suffix(".toml").read_text())
     has_problems = False
-    suites = [
-        (commit, language)
-        for language in ([arguments.only] if arguments.only else SUITES)
-        for commit in arguments.commits
-        if run(["git", "ls-tree", commit, language], CLIENTS)
-    ]
-    if lacking := set(arguments.commits) - {commit for commit, _ in suites}:
-        parser.error(f"there is no package to test in {', '.join(lacking)}")
+    languages = [arguments.only] if arguments.only else SUITES
+    suites = [(language, is_released) for language in languages for is_released in (True, False)]
     # The suites mostly wait.
     with ThreadPoolExecutor(3) as pool:
-        for (commit, language), results in zip(suites, pool.map(run_suite, *zip(*suites))):
-            expected = [entry for entry in differences.get(language, ()) if commit in entry["releases"]]
-            problems = compare(results, expected)
+        all_results = pool.map(lambda suite: run_suite(arguments.commit, *suite), suites)
+        for (language, is_released), results in zip(suites, all_results):
+            problems = compare(results, [] if is_released else differences.get(language, []))
             passed = sum(failure is None for _, failure in results)
-            summary = f"{commit} {language}: {passed} of {len(results)} tests pass, {len(problems)} problems"
+            package = f"the released {language} package" if is_released else f"today's {language} package"
+            summary = f"{package}: {passed} of {len(results)} tests pass, {len(problems)} problems"
             print(*problems, summary, sep="\n", flush=True)
             has_problems |= bool(problems)
     return int(has_problems)

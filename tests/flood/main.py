@@ -27,7 +27,6 @@ def parse_arguments():
     parser.add_argument("--case", action="append", choices=CASES, help="also runs it on variants that leave it out")
     parser.add_argument("--seconds", type=float, default=10, help="the length of a flood in rows 1 and 2 (default: 10)")
     parser.add_argument("--patient", action="store_true", help="for a busy machine: nodes never give up on an owner")
-    parser.add_argument("--unmetered", action="store_true", help="for the case `survey` with nodes before 0.4.0")
     parser.add_argument("--sample", type=int, metavar="ROTATION", help="runs only a sample of the cells")
     parser.add_argument("--since", default="HEAD", metavar="COMMIT", help="a sample includes what has changed since")
     arguments = parser.parse_args()
@@ -71,7 +70,7 @@ def run_lane(arguments: argparse.Namespace, cells: list[Cell]) -> dict[Cell, Ver
         return {}
     folder = Path(tempfile.mkdtemp(prefix="tollgate-flood-"))
     verdicts = {}
-    with start_nodes(folder, arguments.patient, not arguments.unmetered) as nodes:
+    with start_nodes(folder, arguments.patient) as nodes:
         for cell in cells:
             test = partial(run_cell, cell, nodes, folder, arguments.seconds)
             verdicts[cell] = judge(f"{cell[0]:18}{cell[1]:20}", test, attempts=1)

@@ -1,4 +1,4 @@
-"""Stalls a node behind a balancer, with a release's packages and today's node, and the reverse.
+"""Stalls a node behind a balancer, with the previous release's packages and today's node, and the reverse.
 
 TOLLGATE_BINARY=TODAYS_BINARY tests/flood/releases.py RELEASE_CHECKOUT RELEASE_BINARY
 """
@@ -19,7 +19,7 @@ NOISE = {"repeats": 0, "errors": 0, "slowest": 0.5, "passed": 10}
 
 
 def survey(integration, **environment):
-    command = [Path(__file__).with_name("run"), integration, "--case=survey", "--unmetered"]
+    command = [Path(__file__).with_name("run"), integration, "--case=survey"]
     result = subprocess.run(command, env=os.environ | environment, stdout=subprocess.PIPE, text=True, check=False)
     if result.returncode:
         print(result.stdout)
@@ -33,17 +33,14 @@ def compare(checkout: Path, binary: Path, package: str) -> None:
     newer = survey(integration, TOLLGATE_BINARY=binary)
     print(f"today's {package} package, node {checkout.name}: {newer}", flush=True)
     assert not newer["repeats"] and not newer["errors"] and newer["slowest"] < 10
-    if (clients / package).exists():
-        own = survey(integration, TOLLGATE_CLIENTS=clients, TOLLGATE_BINARY=binary)
-        older = survey(integration, TOLLGATE_CLIENTS=clients)
-        print(f"{package} package {checkout.name}, today's node: {older}; its own: {own}", flush=True)
-        assert all(older[name] <= own[name] + noise for name, noise in NOISE.items())
+    own = survey(integration, TOLLGATE_CLIENTS=clients, TOLLGATE_BINARY=binary)
+    older = survey(integration, TOLLGATE_CLIENTS=clients)
+    print(f"{package} package {checkout.name}, today's node: {older}; its own: {own}", flush=True)
+    assert all(older[name] <= own[name] + noise for name, noise in NOISE.items())
 
 
 def main():
     checkout, binary = (Path(argument).resolve() for argument in sys.argv[1:])
-    if not (checkout / "clients").exists():
-        sys.exit(f"{checkout} has no packages; the first release with them is 0.3.0")
 
     def compare_all() -> str:
         with ThreadPoolExecutor(len(PACKAGES)) as pool:

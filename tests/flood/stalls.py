@@ -303,7 +303,7 @@ def disconnects_pass_nothing(trial):
 
 
 def survey(trial):
-    """Asserts only what holds for a package and a node of any release, and returns the figures as JSON."""
+    """Returns the figures of a stall as JSON, for releases.py to compare."""
     balancer = trial.site.balancer
     traffic = Traffic(trial, 6)
     balancer.checks = 0

@@ -2,7 +2,6 @@
 package main
 
 import (
-	"encoding/json"
 	"errors"
 	"fmt"
 	"log"
@@ -68,8 +67,14 @@ func configureContract(config *tollgate.Config, options *tollgate.Options) (err 
 	options.Attributes = func(r *http.Request) tollgate.Attributes {
 		return tollgate.Attributes{"user": r.Header.Get("X-Attribute-User")}
 	}
-	// This file must also compile with released modules, which lack the field.
-	return json.Unmarshal([]byte(`{"FailureStatuses": [`+os.Getenv("FAILURE_STATUSES")+`]}`), options)
+	for _, text := range strings.Split(os.Getenv("FAILURE_STATUSES"), ",") {
+		status, err := strconv.Atoi(text)
+		if err != nil {
+			return err
+		}
+		options.FailureStatuses = append(options.FailureStatuses, status)
+	}
+	return nil
 }
 
 func reserving(client *tollgate.Client, waits bool, next http.Handler) http.Handler {
