@@ -23,7 +23,6 @@ REMEDIES = {
     "limit_skipped": "send that attribute",
     "permits_not_taken": "/v1/acquire",
     "policies check": '["GET", "HEAD"]',
-    "probable_proxy": "trusted proxies",
     "settings_ignored": "middleware",
     "tier_missing": "send that attribute",
 }
@@ -88,7 +87,7 @@ class Trial:
             output = policies_check(self.entry.node.folder / "policies.toml")
             assert REMEDIES[kind] in output, f"{'; '.join(differences)}; policies check names no remedy"
             return
-        remedy = "middleware of 0.9.0" if self.row.direct == REFUNDS else REMEDIES[kind]
+        remedy = "the role `service`" if self.row.direct == REFUNDS else REMEDIES[kind]
         steps = itertools.cycle(self.row.steps)
         for count in WARNING_CHECKS:
             for step in itertools.islice(steps, count):

@@ -17,7 +17,7 @@ from nodes import Nodes
 TRUSTED_PROXIES = [f"{PROXY_ADDRESS}/32", "10.0.0.0/8"]
 PYTHON = ["asgi", "wsgi", "django", "django-asgi", "fastapi-view", "flask-view", "django-view", "rest-framework"]
 PROXIES = {"nginx": "nginx", "caddy": "Caddy", "traefik": "Traefik", "haproxy": "HAProxy", "envoy": "Envoy"}
-HEADINGS = dict.fromkeys([*PYTHON, "express", "go", "axum"], "Middleware") | {"tower": "Tower layer"} | PROXIES
+HEADINGS = dict.fromkeys([*PYTHON, "express", "go", "axum"], "Middleware") | PROXIES
 """Each column's heading in the manual's table."""
 MCP = ["mcp", "fastmcp"]
 HEADINGS |= dict.fromkeys(MCP, "MCP")
@@ -27,10 +27,6 @@ ENVIRONMENT = {
     "TRUSTED_PROXIES": ",".join(TRUSTED_PROXIES),
     "FAILURE_STATUSES": "401",
     "GUNICORN_CMD_ARGS": "--limit-request-line=8190 --timeout=0",
-    # The tower layer sends only these.
-    "HEADERS": "accept,authorization,content-length,user-agent,x-api-key,x-case,x-number,x-plan",
-    "QUERY": "key",
-    "COOKIES": "session",
 }
 # Like a CDN, it passes on every header that it does not set, including forged ones.
 OUTER_PROXY = f"""

@@ -216,13 +216,8 @@ def application(command, cases=(*ALL, "work"), **options):
     return Integration(partial(start_application, command), cases, hang_seconds=1, **options)
 
 
-def tower_app(site):
-    site.unchecked_line = r"admitted unchecked.*?count\S*?=(?:\x1b\[0m)?(?P<count>\d+)"
-    return [os.environ["TOLLGATE_TOWER_APP"]]
-
-
 def axum_app(_site: Site) -> list[str]:
-    return ["env", "MIDDLEWARE=sidecar", os.environ["TOLLGATE_TOWER_APP"]]
+    return ["env", "MIDDLEWARE=sidecar", os.environ["TOLLGATE_AXUM_APP"]]
 
 
 # A variant shares its handling of failures with another entry, so it runs only the cases in which it could differ.
@@ -256,6 +251,5 @@ INTEGRATIONS = {
     "limits-aio": application(uvicorn("limits_aio_app"), ("work", "descriptors", "disconnect"), is_billed=False),
     "express": application(lambda _: ["node", APPS / "app.js"], PACKAGE),
     "go": application(lambda site: [build_go(site.folder.parent)], PACKAGE),
-    "tower": application(tower_app, (*ALL, "work", "failover", "starved")),
     "axum": application(axum_app, (*ALL, "work", "failover", "starved")),
 }

@@ -14,7 +14,7 @@ TRANSPORTS = {
     "wsgi": PYTHON,
     "express": [f"clients/node/lib/{name}.js" for name in ("connection", "health", "pool", "transport")],
     "go": [f"clients/go/{name}.go" for name in ("attempt", "health", "node", "probe", "transport")],
-    "tower": [f"crates/ratelimit/src/{name}*" for name in ("link", "liveness", "shared")],
+    "axum": [f"crates/ratelimit/src/{name}*" for name in ("link", "liveness", "shared")],
 }
 """Each distinct way to reach a node, with its source files."""
 CORE_CASES = ("2000", "descriptors", "kill-flood", "long-stall", "disconnect")

@@ -31,7 +31,14 @@ from containers import (
     removals,
     start_containers,
 )
-from integrations import INTEGRATIONS, Conditions, application, start_site, tower_app
+from integrations import (
+    INTEGRATIONS,
+    Conditions,
+    Site,
+    application,
+    axum_app,
+    start_site,
+)
 from load import ADDRESSES, expect
 from nodes import LIMIT, Node, Nodes
 from verdicts import exit_code, judge
@@ -39,10 +46,17 @@ from verdicts import exit_code, judge
 T = TypeVar("T")
 BINARY = Path(os.environ["TOLLGATE_BINARY"])
 KEYS = 40
-SITES = {
-    name: INTEGRATIONS[name] for name in ("nginx", "envoy", "envoy-ratelimit", "asgi", "wsgi", "express", "go", "tower")
-}
-SITES["tower-500ms"] = application(lambda site: ["env", "DEADLINE_MS=500", *tower_app(site)])
+
+
+def logging_axum_app(site: Site) -> list[str]:
+    """Takes the unchecked requests from the site's log, because the cluster's count covers all sites."""
+    site.unchecked_line = r"admitted unchecked.*?count\S*?=(?:\x1b\[0m)?(?P<count>\d+)"
+    return axum_app(site)
+
+
+SITES = {name: INTEGRATIONS[name] for name in ("nginx", "envoy", "envoy-ratelimit", "asgi", "wsgi", "express", "go")}
+SITES["axum"] = application(logging_axum_app)
+SITES["axum-500ms"] = application(lambda site: ["env", "DEADLINE_MS=500", *axum_app(site)])
 
 
 class Result(NamedTuple):
@@ -143,12 +157,12 @@ def sites_hold(first: int, folder: Path, cpus: float, names: list[str]) -> str:
         slowest = max(result.seconds for result in direct.result())
         figures = ", ".join(f"{name} {dict(counts)}" for name, counts in statuses.items())
         figures += f"; the slowest check after the kill took {slowest * 1000:.0f} ms"
-        # By default, the tower layer takes its own node for down within one period of the CPU limit. It must say so.
-        if first == 0 and "tower" in sites:
-            passed = statuses["tower"].pop(200, 0)
+        # By default, Rust's middleware takes its own node for down within one period of the CPU limit. It must say so.
+        if first == 0 and "axum" in sites:
+            passed = statuses["axum"].pop(200, 0)
             expect(
-                lambda: f"tower logs what it passed, not {sites['tower'].unchecked()}; {figures}",
-                lambda: dict(clients)["tower"].send() == 429 and sites["tower"].unchecked() >= passed,
+                lambda: f"axum logs what it passed, not {sites['axum'].unchecked()}; {figures}",
+                lambda: dict(clients)["axum"].send() == 429 and sites["axum"].unchecked() >= passed,
             )
     assert all(set(counts) == {429} for counts in statuses.values()), figures
     return figures
