@@ -75,26 +75,7 @@ data:
     # Must be identical on all nodes. Stop every node before changing it.
     name = "prod"
     hash_key_file = "/etc/tollgate/cluster/hash.key"
-  # Pods from before 0.10.0 read this file if they restart during a rollout. They lack the volumes
-  # that node-2.toml needs, which newer pods mount in its place.
-  node.toml: |
-    # node_id and quic.advertise come from the pod: TOLLGATE_NODE_ID and TOLLGATE_QUIC_ADVERTISE.
-    data_dir = "/var/lib/tollgate"
-    policies = "/etc/tollgate/policies/policies.toml"
-    seeds = ["dns:tollgate.tollgate.svc:7601"]
-    max_memory_mb = 256
-    workers = 1
-
-    http.listen = "0.0.0.0:7600"
-    # Checks need no authentication. Operator calls need this token.
-    http.token_file = "/etc/tollgate/cluster/token"
-
-    quic.listen = "0.0.0.0:7601"
-    quic.authority = "/etc/tollgate/cluster/authority.pem"
-    quic.certificate = "/run/tollgate/tls.crt"
-    quic.key = "/run/tollgate/tls.key"
-
-    log.format = "json"
+  # Pods mount this file as node.toml.
   node-2.toml: |
     # node_id and quic.advertise come from the pod: TOLLGATE_NODE_ID and TOLLGATE_QUIC_ADVERTISE.
     data_dir = "/var/lib/tollgate"
@@ -177,7 +158,7 @@ spec:
         tollgate/cluster: prod
       annotations:
         kubectl.kubernetes.io/default-container: service
-        checksum/node: "ec6cf6fd0393d874"
+        checksum/node: "8640aefb9008007a"
     spec:
       automountServiceAccountToken: false
       # Covers 30 s for the service, which stops first, and up to 10 s of handoff.

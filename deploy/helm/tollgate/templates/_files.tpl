@@ -7,11 +7,8 @@ cluster.toml: |
   name = "{{ .Values.cluster }}"
   hash_key_file = "/etc/tollgate/cluster/hash.key"
 {{ end -}}
-{{- if include "tollgate.needsSecondNodeFile" . -}}
-# Pods from before 0.10.0 read this file if they restart during a rollout. They lack the volumes
-# that node-2.toml needs, which newer pods mount in its place.
-node.toml: |
-  {{- include "tollgate.nodeFile" (dict "Values" .Values "Release" .Release "forOlderPods" true) }}
+{{- if include "tollgate.usesSecondKey" . -}}
+# Pods mount this file as node.toml.
 node-2.toml: |
 {{- else -}}
 node.toml: |
@@ -19,7 +16,8 @@ node.toml: |
   {{- include "tollgate.nodeFile" . }}
 {{- end }}
 
-{{- define "tollgate.needsSecondNodeFile" -}}
+{{/* Pods of 0.10.0 mount the key node-2.toml under this condition, and may restart during a rollout. */}}
+{{- define "tollgate.usesSecondKey" -}}
 {{ include "tollgate.serviceTokenSecret" . }}{{ include "tollgate.sidecarDiskMb" . }}
 {{- end }}
 
@@ -55,7 +53,7 @@ max_memory_mb = {{ int .Values.maxMemoryMb }}
 {{- with int .Values.workers }}
 workers = {{ . }}
 {{- end }}
-{{- $sidecarDiskMb := and (not .forOlderPods) (include "tollgate.sidecarDiskMb" .) }}
+{{- $sidecarDiskMb := include "tollgate.sidecarDiskMb" . }}
 {{- if or (eq .Values.mode "statefulset") $sidecarDiskMb }}
 
 persistence.interval = "{{ (.Values.persistence).interval | default "1s" }}"
@@ -66,7 +64,7 @@ persistence.max_disk_mb = {{ $sidecarDiskMb | default (.Values.persistence).maxD
 http.listen = "{{ $host }}:7600"
 # Checks need no authentication. Operator calls need this token.
 http.token_file = "/etc/tollgate/cluster/token"
-{{- if and (not .forOlderPods) (include "tollgate.serviceTokenSecret" .) }}
+{{- if include "tollgate.serviceTokenSecret" . }}
 http.service_token_file = "/etc/tollgate/service-token/token"
 {{- end }}
 {{- include "tollgate.tls" (list "http" .Values.http) }}

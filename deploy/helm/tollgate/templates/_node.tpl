@@ -149,7 +149,6 @@ env:
     valueFrom:
       fieldRef:
         fieldPath: status.podIP
-  {{- /* These are not in node.toml, because older releases reject unknown keys and must still start from the ConfigMap. */}}
   {{- /* `helm upgrade --reuse-values` from an older chart leaves both values unset. */}}
   {{- /* A variable would override the same key in `settings`. */}}
   {{- $settings := .Values.settings | default "" }}
@@ -319,7 +318,7 @@ volumeMounts:
 - name: tollgate-node
   configMap:
     name: {{ .Values.name }}-node
-    {{- if include "tollgate.needsSecondNodeFile" . }}
+    {{- if include "tollgate.usesSecondKey" . }}
     items:
       - { key: node-2.toml, path: node.toml }
       {{- if ne .Values.certificates.from "secret" }}
