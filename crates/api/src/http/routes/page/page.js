@@ -77,7 +77,7 @@ function showWouldRefuse({ per_second: now, total, limits, unseparated }, isSwit
   setText(byId("would-refuse-rate"), rate(now));
   setText(byId("would-refuse-total"), grouped(total));
   byId("unseparated").hidden = !isInUse || !unseparated.length;
-  setText(byId("unseparated"), `The lists show the shadow refusals on ${listed(unseparated)} as refused. Releases before 0.7.0 do not record the mode.`);
+  setText(byId("unseparated"), `The lists show the shadow refusals on ${listed(unseparated)} as refused. Their full reports are too large.`);
 }
 
 function limitRule(limit) {
@@ -184,8 +184,7 @@ function showKeys(traffic, bans) {
         Boolean(limit && attributes) && keyActions({ ...limit, attributes, tier: key.tier, block, isBanned })),
     ];
   }), isByRefusals ? `No key ${isShadow ? "would have been" : "was"} refused in the last ${period}.` : "There were no checks.");
-  const partial = traffic.partial.length ? ` Only 10 to 20 seconds are known of ${listed(traffic.partial)} (release 0.3.0).` : "";
-  setText(byId("keys-help"), isByRefusals ? `Estimated. Select a key to look it up.${partial}` : "Estimated over the last 10 to 20 seconds.");
+  setText(byId("keys-help"), isByRefusals ? "Estimated. Select a key to look it up." : "Estimated over the last 10 to 20 seconds.");
   byId("all-keys").hidden = keys.length <= SHOWN.keys;
   setText(byId("all-keys"), choices.allKeys ? "Show fewer" : `Show ${keys.length}`);
 }
@@ -339,8 +338,7 @@ async function load() {
   const [cluster, { warnings, advice = [], unmatched = [], pauses, bans = [] }, traffic, { protocols }, overrides] = await Promise.all([
     call("/v1/cluster"),
     call("/v1/cluster/warnings"),
-    // Behind a balancer, the response may come from an older node, which lacks `enforced` and `would_refuse`.
-    call(`/v1/cluster/traffic?period=${choices.period}`).then((body) => ({ would_refuse: { per_second: 0, total: 0, limits: [], keys: [], unseparated: [] }, ...body, ...body.enforced })),
+    call(`/v1/cluster/traffic?period=${choices.period}`).then((body) => ({ ...body, ...body.enforced })),
     call("/v1/traffic"),
     // A joining node has no overrides yet, but can show everything else.
     call(`/v1/overrides?page_size=${SHOWN.overrides}`).catch((error) => ({ overrides: [], error: `Unknown: ${error.message}.` })),
