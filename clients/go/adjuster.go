@@ -61,14 +61,9 @@ func (a *adjuster) adjust(ctx context.Context, name string, body adjustment) err
 	return response.requestError()
 }
 
-// withdraw is a refund that lets a leaky bucket's turn pass. Nodes before 0.7.0 reject the field, and can only refund.
+// withdraw is a refund that lets a leaky bucket's turn pass.
 func (a *adjuster) withdraw(id string) error {
-	err := a.adjust(context.Background(), "refund", adjustment{ID: id, Withdraw: true})
-	var rejection *RequestError
-	if errors.As(err, &rejection) && rejection.Status == http.StatusBadRequest {
-		return a.adjust(context.Background(), "refund", adjustment{ID: id})
-	}
-	return err
+	return a.adjust(context.Background(), "refund", adjustment{ID: id, Withdraw: true})
 }
 
 // deliver repeats an adjustment at each node in turn.

@@ -93,7 +93,7 @@ func (t *transport) sendBatch(b *batch, node *node) {
 	b.call.header = t.header.Clone()
 	b.call.header.Set("Content-Type", "application/http")
 	var whole *response
-	// Another status is from an older node behind a balancer, or from one without room for the batch.
+	// Another status is from a proxy, or from a node without room for the batch.
 	if whole, b.isSent, b.err = t.try(b.ctx, &b.call, node, b.body); b.err == nil && whole.status == http.StatusOK {
 		b.responses = splitResponses(whole, b.size)
 	}

@@ -27,7 +27,6 @@ type batchRelay struct {
 	batches      atomic.Int64
 	refundStatus atomic.Int32                                                  // if set, refunds fail with it
 	refunds      atomic.Int64                                                  // those that the node has responded to
-	isOlder      atomic.Bool                                                   // if set, the node does not know the field "withdraw"
 	onCheck      atomic.Pointer[func(http.ResponseWriter, *http.Request) bool] // as onBatch, also for single checks
 }
 
@@ -44,9 +43,6 @@ func newBatchRelay(t *testing.T, withdraws bool, onBatch func(http.ResponseWrite
 		}
 		if r.URL.Path == "/v1/refund" {
 			defer relay.refunds.Add(1)
-			if relay.isOlder.Load() {
-				r.Body = io.NopCloser(strings.NewReader(strings.Replace(string(must(io.ReadAll(r.Body))), `"withdraw"`, `"unknown_"`, 1)))
-			}
 		}
 		if r.Header.Get("Content-Type") == "application/http" {
 			if relay.batches.Add(1); onBatch != nil && onBatch(w, r) {
@@ -109,7 +105,7 @@ func TestMiddlewareGetsItsStatusesAndHeadersFromABatch(t *testing.T) {
 	equal(t, "has batches", relay.batches.Load() > 0, true)
 }
 
-func TestAnOlderNodeGetsSingleCalls(t *testing.T) {
+func TestANodeThatConfirmsNoWithdrawalGetsSingleCalls(t *testing.T) {
 	relay, request := newBatchRelay(t, false, nil), hourly(50)
 	equal(t, "outcomes", together(30, func(int) string { return relay.outcome(request) }), map[string]int{"allowed": 30})
 	equal(t, "batches", relay.batches.Load(), 0)
@@ -192,14 +188,6 @@ func TestACheckWhoseCallerLeavesItsBatchGivesNoTurnOutTwice(t *testing.T) {
 	equal(t, "has cancelled checks with a turn", decided > 10, true)
 	waitFor(t, "the withdrawals", func() bool { return relay.refunds.Load() >= decided-10 })
 	equal(t, "next turn", must(relay.Check(ctx, request)).Delay.Round(time.Hour), time.Duration(decided)*time.Hour)
-}
-
-func TestAnOlderNodeRefundsACheckWhoseCallerLeavesItsBatch(t *testing.T) {
-	relay, request := newBatchRelay(t, true, nil), hourly(50)
-	relay.isOlder.Store(true)
-	relay.leaveDuringAStall(t, request, isEven)
-	waitFor(t, "the refunds", func() bool { return relay.peek(request).Used == 10 })
-	equal(t, "warnings that batches end", relay.logged("no more batches"), 0)
 }
 
 func TestAClientThatMayNotRefundWarnsAndStopsBatching(t *testing.T) {

@@ -166,11 +166,7 @@ func (c *Client) ask(ctx context.Context, call call, request Request) (*Decision
 		return nil, &RequestError{Detail: err.Error()}
 	}
 	call.body, call.maxWait, call.isPeek = body, request.MaxWait, request.Peek
-	decision, err := c.decide(ctx, call)
-	if err == nil && request.MaxWait > 0 && !request.Peek && decision.Allowed && decision.Delay > 0 {
-		return nil, &RequestError{Status: decision.Status, Detail: "MaxWait needs nodes of 0.3.0 or later"}
-	}
-	return decision, err
+	return c.decide(ctx, call)
 }
 
 func (c *Client) decide(ctx context.Context, call call) (*Decision, error) {

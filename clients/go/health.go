@@ -41,8 +41,8 @@ type health struct {
 	stale     atomic.Bool // a local shortage prevented the last probe, so a node that is marked down may be back
 	withdraws atomic.Bool // the node rolls back a check whose connection is closed
 
-	heardAt, answeredAt, olderReleaseAt instant // the last response: any, to a call, and without support for withdrawal
-	lostBefore                          instant // no backlog explains a call that was late before this
+	heardAt, answeredAt, unconfirmedAt instant // the last response: any, to a call, and without support for withdrawal
+	lostBefore                         instant // no backlog explains a call that was late before this
 
 	mu                    sync.Mutex
 	waiters               []chan<- bool
@@ -59,16 +59,16 @@ func (h *health) hear(status int, header http.Header) int64 {
 	h.heardAt.Store(int64(now))
 	if status < 500 && header != nil {
 		if header[withdrawHeader] == nil {
-			h.olderReleaseAt.Store(int64(now))
+			h.unconfirmedAt.Store(int64(now))
 		}
-		// During an upgrade, a balancer's pooled connections may reach either release.
-		h.withdraws.Store(!h.olderReleaseAt.after(now - idleTimeout))
+		// Behind an HTTP proxy, some nodes may confirm withdrawal while others do not.
+		h.withdraws.Store(!h.unconfirmedAt.after(now - idleTimeout))
 	}
 	return int64(now)
 }
 
 // mayWithdraw, unlike withdraws, also holds before the node's first response.
-func (h *health) mayWithdraw() bool { return h.withdraws.Load() || !h.olderReleaseAt.after(0) }
+func (h *health) mayWithdraw() bool { return h.withdraws.Load() || !h.unconfirmedAt.after(0) }
 
 // suspect probes the node, unless that is under way or has just been done.
 func (h *health) suspect() {

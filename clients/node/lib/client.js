@@ -3,7 +3,7 @@
 
 const { Adjuster } = require('./adjuster');
 const { toDecision, waitOutDelay } = require('./decision');
-const { RateLimited, RequestError } = require('./errors');
+const { RateLimited } = require('./errors');
 const { Lease, checkUntil } = require('./lease');
 const { secureContext } = require('./tls');
 const { Transport } = require('./transport');
@@ -48,9 +48,7 @@ class Client {
 
   async check(attributes = {}, options = {}) {
     checkOptions(options, CHECK_OPTIONS);
-    const decision = toDecision(await this.#ask('/v1/check', attributes, options), this.#sender().failClosed);
-    if (mustWait(decision, options)) await waitOutDelay(decision);
-    return decision;
+    return toDecision(await this.#ask('/v1/check', attributes, options), this.#sender().failClosed);
   }
 
   async reserve(attributes, ...rest) {
@@ -132,7 +130,6 @@ class Client {
 
   /** Decides the described HTTP request. Also returns the node's response, which is null if there was none. */
   async [checkRequest](fields, reading) {
-    // Older nodes reject an unknown field, but ignore an unknown header.
     const headers = `${reading ? `tollgate-reading: ${reading}\r\n` : ''}tollgate-report: refund\r\n`;
     // Like a peek, the report of a response admits no request, so a lost one does not count as unchecked.
     const peek = fields.status !== undefined;
@@ -172,7 +169,7 @@ class Client {
     const response = await this.#ask(path, attributes, options);
     const decision = toDecision(response, this.#sender().failClosed);
     if (!decision.allowed) throw new RateLimited(decision);
-    if (mustWait(decision, options) || decision.delayMs > 0) await waitOutDelay(decision);
+    if (decision.delayMs > 0) await waitOutDelay(decision);
     const lease = new Lease();
     lease.closeAfter(options.until, (error) => this[warn](`a reservation or permit could not be closed: ${error.message}`));
     return { decision, lease, permitId: response?.json.permit_id };
@@ -209,13 +206,6 @@ function checkBody(attributes, { policy, limit, cost, peek, ttlMs }) {
 function toJson(value) {
   if (typeof value !== 'string') return `${value}`;
   return NEEDS_NO_ESCAPE.test(value) ? `"${value}"` : JSON.stringify(value);
-}
-
-/** With `maxWaitMs`, admitted means "proceed now". A node older than 0.3.0 ignores the option and returns a delay. */
-function mustWait(decision, { maxWaitMs, peek }) {
-  if (maxWaitMs === undefined || peek || !decision.allowed) return false;
-  if (decision.delayMs > maxWaitMs) throw new RequestError(200, 'the node ignored maxWaitMs, which needs version 0.3.0');
-  return decision.delayMs > 0;
 }
 
 /** Accepts a token as read from its file, with a final newline or a byte order mark. */

@@ -162,10 +162,8 @@ class Limiter {
     try {
       result = await this.#client[checkRequest](description, reading);
     } catch (error) {
-      if (!(error instanceof RequestError)) throw error;
-      if (error.status === 413) return null;
-      const [, option] = /unknown field `(limit|cost)`, expected one of `policy`/.exec(error.detail) ?? [];
-      throw option ? new RequestError(error.status, `the option ${option} needs nodes of 0.4.0 or later`) : error;
+      if (error instanceof RequestError && error.status === 413) return null;
+      throw error;
     }
     const warning = result.response && warningOf(result.response.head);
     if (warning) this.#warnOnce(warning);

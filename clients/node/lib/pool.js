@@ -43,7 +43,7 @@ class Pool {
   #gathered = [];
   #inFlight = 0;
   #timer = null;
-  #olderReleaseAt = -Infinity;
+  #unconfirmedAt = -Infinity;
   // When the last request that got a response began.
   #heardAt = -Infinity;
 
@@ -62,7 +62,7 @@ class Pool {
 
   /** Unlike `withdraws`, this also holds before the node's first response. */
   get mayWithdraw() {
-    return this.withdraws || this.#olderReleaseAt === -Infinity;
+    return this.withdraws || this.#unconfirmedAt === -Infinity;
   }
 
   /** Sends the `request` of a transport's `call`, and calls `done` as `Connection.send` does. */
@@ -96,9 +96,9 @@ class Pool {
   putIdle(connection, response) {
     if (response) this.#heardAt = Math.max(this.#heardAt, connection.usedAt);
     if (response?.status < 500) {
-      if (!WITHDRAWS.test(response.head)) this.#olderReleaseAt = connection.usedAt;
-      // During an upgrade, a balancer's pooled connections may reach either release.
-      this.withdraws = connection.usedAt > this.#olderReleaseAt + MAX_IDLE_MS;
+      if (!WITHDRAWS.test(response.head)) this.#unconfirmedAt = connection.usedAt;
+      // Behind an HTTP proxy, some nodes may confirm withdrawal while others do not.
+      this.withdraws = connection.usedAt > this.#unconfirmedAt + MAX_IDLE_MS;
     }
     if (!connection.open || this.health.down || this.#idle.length === MAX_IDLE_CONNECTIONS) connection.close();
     else if (this.#parked.length > 0) this.#dispatch(this.#parked.shift(), connection);
@@ -173,7 +173,7 @@ class Pool {
     if (status >= 500 && typeof json?.allowed !== 'boolean' && !isDeclined && !lacksPolicy) {
       this.#lose(attempt, new TransportError(`status ${status}`, true));
     } else if (attempt.members) {
-      // An older node behind a balancer, or one without room for the batch, has decided nothing.
+      // A proxy that rejects the batch, or a node without room for it, has decided nothing.
       for (const member of attempt.members) this.#dispatch(member);
     } else {
       this.health.answers += 1;

@@ -95,10 +95,10 @@ test('middleware gets its statuses and headers from a batch', async (t) => {
   assert.equal(new Set(responses.map(({ headers }) => headers['x-ratelimit-remaining'])).size, 10);
 });
 
-test('an older node gets single calls', async (t) => {
+test('a node that confirms no withdrawal gets single calls', async (t) => {
   const relay = await startRelay(t, { edit: (text) => text.replace('tollgate-withdraw', 'x') });
   const client = await warmClient(t, relay);
-  await Promise.all(times(10, () => client.check({ user: 'older' })));
+  await Promise.all(times(10, () => client.check({ user: 'single' })));
   assert.deepEqual(relay.paths, times(10, () => '/v1/check'));
 });
 
@@ -110,7 +110,7 @@ test('batches can be turned off', async (t) => {
 });
 
 for (const [fault, onBatch] of Object.entries({
-  'an older node behind a balancer rejects': (socket) => socket.write(jsonResponse(415, { detail: 'send JSON' })),
+  'a proxy rejects': (socket) => socket.write(jsonResponse(415, { detail: 'send JSON' })),
   'finds the request budget exhausted': (socket) => socket.end(jsonResponse(503, { detail: 'exhausted' })),
   'a proxy fails': (socket) => socket.write(jsonResponse(502, {})),
   'loses its connection': (socket) => socket.destroy(),

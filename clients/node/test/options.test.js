@@ -154,13 +154,6 @@ test("the handler does not run if the end user left during a leaky bucket's dela
   assert.deepEqual([mock.requests.length, handler.mock.callCount()], [1, 0]);
 });
 
-test("an older node's rejection of an option names the version", async (t) => {
-  const detail = 'body: unknown field `cost`, expected one of `policy`, `peer`, `method`';
-  const mock = await startMock(t, (socket) => socket.write(jsonResponse(400, { detail })));
-  const middleware = rateLimit({ client: newClient(t, mock.url), cost: 2 });
-  await assert.rejects(callDirectly(middleware, '203.0.113.7', {}), /the option cost needs nodes of 0\.4\.0/);
-});
-
 test('invalid options fail when the middleware is created', () => {
   assert.throws(() => rateLimit({ limit: 100 }), /limit must be an object/);
   assert.throws(() => rateLimit({ limit: perHour(1), policy: 'api' }), /either policy or limit/);

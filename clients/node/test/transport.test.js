@@ -199,18 +199,6 @@ test('maxWaitMs goes to the node and extends the deadline', async (t) => {
   );
 });
 
-test('with maxWaitMs, the client waits out a delay that the node left, unless it is too long', async (t) => {
-  const mock = await startMock(t, (socket) => socket.write(jsonResponse(200, { ...ADMITTED, delay_ms: 50 })));
-  const client = newClient(t, mock.url);
-  assert.equal((await client.check()).delayMs, 50);
-  await assert.rejects(client.check({}, { maxWaitMs: 49 }), /ignored maxWaitMs/);
-  const order = [];
-  const waiting = client.check({}, { maxWaitMs: 1000 }).finally(() => order.push('admitted'));
-  setTimeout(() => order.push('40 ms'), 40);
-  assert.equal((await waiting).delayMs, 0);
-  assert.deepEqual(order, ['40 ms', 'admitted']);
-});
-
 test("a block runs only after a leaky bucket's delay", async (t) => {
   const order = [];
   const mock = await startMock(t, (socket) => {

@@ -9,7 +9,7 @@ import anyio
 import pytest
 from cluster import PATIENCE, free_port, send, single_node, wait_until
 
-from tollgate_ratelimit import AsyncClient, Client, RequestError, _batch, _calls
+from tollgate_ratelimit import AsyncClient, Client, RequestError, _batch
 from tollgate_ratelimit.asgi import TollgateMiddleware
 
 FIFTY = '[[limit]]\nname = "fifty"\nkey = ["user"]\nlimit = 50\nwindow = "1h"\n'
@@ -117,7 +117,7 @@ def test_middleware_gets_its_statuses_and_headers_from_a_batch(node):
     assert Counter(starts) == Counter([(200, b"%d" % left) for left in range(50)] + [(429, b"0")] * 10)
 
 
-def test_an_older_node_gets_single_calls(relay, unique):
+def test_a_node_that_confirms_no_withdrawal_gets_single_calls(relay, unique):
     async def main():
         client = await warm_client(relay.url)
         await together(*(client.check({"user": unique}) for _ in range(10)))
@@ -185,18 +185,6 @@ def test_a_cancelled_check_gives_no_turn_out_twice(tmp_path):
     with single_node(tmp_path, port, policies=FIFTY + paced) as node:
         decision = asyncio.run(main())
     assert (round(decision.delay / 3600), decision.limits[0]["used"]) == (10, 8)
-
-
-def test_a_node_that_cannot_withdraw_by_id_refunds_a_cancelled_check(node, monkeypatch, caplog):
-    encode = _calls._encode
-    monkeypatch.setattr(_calls, "_encode", lambda fields: encode(fields).replace(b'"withdraw"', b'"unknown"'))
-
-    async def main():
-        await cancel_during_a_stall(await warm_client(node.url), node, 3)
-
-    asyncio.run(main())
-    assert used(node.url, "u") == 7
-    assert "cannot refund" not in caplog.text
 
 
 def test_a_check_that_is_cancelled_just_after_its_response_is_not_charged(node, monkeypatch):

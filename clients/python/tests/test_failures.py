@@ -165,15 +165,6 @@ def test_an_id_that_one_node_does_not_know_is_sent_to_the_next(new_client):
         assert client.refund(decision)
 
 
-def test_a_node_that_ignores_max_wait(new_client):
-    body = '{"id":"a","allowed":true,"delay_ms":50,"limits":[]}'
-    with mock_node({"send": f"HTTP/1.1 200 OK\r\ncontent-length: {len(body)}\r\n\r\n{body}"}) as (url, _):
-        client = new_client(url)
-        assert (client.check().delay, client.check(max_wait=1).delay) == (0.05, 0)
-        with pytest.raises(RequestError, match="ignored max_wait"):
-            client.check(max_wait=0.04)
-
-
 def test_a_loop_that_is_blocked_while_connecting_is_no_outage():
     async def scenario(listener):
         client = AsyncClient(f"http://127.0.0.1:{listener.getsockname()[1]}", timeout=1)

@@ -18,7 +18,7 @@ from test_refunds import paid_units
 from websockets.exceptions import InvalidStatus
 from websockets.sync.client import connect
 
-from tollgate_ratelimit import Client, RequestError, asgi, fastapi, wsgi
+from tollgate_ratelimit import Client, asgi, fastapi, wsgi
 
 UVICORN = "uvicorn --factory --lifespan off --log-level warning --port {port} views:"
 COMMANDS = {
@@ -286,16 +286,14 @@ def test_invalid_options_are_rejected_at_once(options, message):
 def mock_node():
     """Yields a function that calls new WSGI middleware with environs, and returns the responses' headers.
 
-    The node warns with the request's query. Like release 0.3.0, it rejects the fields `cost` and `limit`.
+    The node warns with the request's query.
     """
 
     class Node(BaseHTTPRequestHandler):
         def do_POST(self):
             fields = json.loads(self.rfile.read(int(self.headers["content-length"])))
-            unknown = fields.keys() & {"cost", "limit"}
-            detail = unknown and f"body: unknown field `{min(unknown)}`, expected one of `policy`, `peer`"
-            body = json.dumps({"detail": detail} if unknown else {"allowed": True}).encode()
-            self.send_response_only(400 if unknown else 200)
+            body = b'{"allowed": true}'
+            self.send_response_only(200)
             if warning := fields["target"].partition("?")[2]:
                 self.send_header("tollgate-warning", warning)
             self.send_header("connection", "close")
@@ -331,12 +329,6 @@ def test_which_peers_look_like_an_unlisted_proxy(mock_node, caplog, peer, warnin
     forwarded = {"REMOTE_ADDR": peer, "HTTP_X_FORWARDED_FOR": "203.0.113.7, 10.9.9.9"}
     mock_node([{"REMOTE_ADDR": peer}, forwarded, forwarded], trusted_proxies=["10.0.0.0/24"])
     assert len(caplog.messages) == warnings
-
-
-def test_an_older_node_rejects_the_new_options_clearly(mock_node):
-    for name, value in [("cost", 2), ("limit", {"name": "a", "limit": 1, "window": "1h"})]:
-        with pytest.raises(RequestError, match=f"the option {name} needs nodes of 0.4.0"):
-            mock_node([{}], **{name: value})
 
 
 def test_a_coroutine_does_not_skip_a_synchronous_limiter(mock_node):

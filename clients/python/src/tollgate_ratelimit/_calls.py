@@ -78,7 +78,7 @@ class Calls:
             return self.decide_once(path, body)
         if not 0 <= max_wait < math.inf:
             raise ValueError(f"max_wait must be a number of seconds, not {max_wait!r}")
-        return self._wait_for_turn(path, body, max_wait, withdrawal)
+        return self.decide_once(path, body, max_wait, withdrawal=withdrawal)
 
     def admit(
         self, path: bytes, body: bytes, max_wait: float | None, withdrawal: Withdrawal | None = None
@@ -111,13 +111,8 @@ class Calls:
         return self._adjust_by_id(b"/v1/refund", decision, {"limits": limits})
 
     def withdraw(self, decision: Decision) -> Operation[bool]:
-        """A refund that lets a leaky bucket's turn pass. Nodes before 0.7.0 reject the field, and can only refund."""
-        try:
-            return (yield from self._adjust_by_id(b"/v1/refund", decision, {"withdraw": True}))
-        except RequestError as error:
-            if error.status != 400:
-                raise
-        return (yield from self.refund(decision))
+        """A refund that lets a leaky bucket's turn pass."""
+        return self._adjust_by_id(b"/v1/refund", decision, {"withdraw": True})
 
     def report(self, decision: Decision, success: bool) -> Operation[bool]:
         return self._adjust_by_id(b"/v1/report", decision, {"outcome": "success" if success else "failure"})
@@ -267,15 +262,6 @@ class Calls:
                 uses.add(call.path + call.body)
         return declined
 
-    def _wait_for_turn(
-        self, path: bytes, request: bytes, max_wait: float, withdrawal: Withdrawal | None
-    ) -> Operation[Decision]:
-        decision = yield from self.decide_once(path, request, max_wait, withdrawal=withdrawal)
-        # An older node ignores the parameter, and returns a leaky bucket's delay.
-        if decision.allowed and decision.delay > max_wait:
-            raise RequestError("the node ignored max_wait, which needs version 0.3.0", decision.status)
-        return (yield from _after_delay(decision))
-
 
 def check_body(
     attributes: Attributes | None, policy: str | None, limit: InlineLimit | None, cost: int, peek: bool = False
@@ -371,7 +357,7 @@ def _encode(fields: dict[str, Any]) -> bytes:
 
 
 def _encode_request(fields: dict[str, Any]) -> tuple[bytes, bytes]:
-    """The body and the headers. `reading` is sent as a header, because older nodes reject unknown fields."""
+    """The body and the headers. `reading` is sent as a header."""
     fields = fields.copy()
     reading = fields.pop("reading", None)
     headers = b"tollgate-reading: %b\r\n" % reading.encode() if reading else b""

@@ -218,13 +218,7 @@ class RequestChecker:
             description["attributes"] = present(attributes)  # type: ignore[arg-type]
         if cost is not None:
             description["cost"] = _valid_cost(cost)
-        try:
-            decision = yield from self._calls.decide_request(description)
-        except RequestError as error:
-            for name in ("limit", "cost"):
-                if f"unknown field `{name}`, expected one of `policy`" in str(error):
-                    raise RequestError(f"the option {name} needs nodes of 0.4.0 or later", error.status) from error
-            raise
+        decision = yield from self._calls.decide_request(description)
         if warning := decision._warning():
             self.warn_once(warning)
         if decision and (wanted := decision._wanted_reports()):

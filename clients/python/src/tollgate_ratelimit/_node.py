@@ -119,7 +119,7 @@ class Node:
         """The connections of the calls that wait for a turn and could move to another node."""
         self.is_down = self.is_slow = self.withdraws = self._is_watched = self._is_ready = False
         self.responded_at = self._answered_at = self._probed_at = self._examined_at = self._late_at = 0.0
-        self._older_release_at = -math.inf
+        self._unconfirmed_at = -math.inf
         self._late_calls = self._quick_trials = 0
         self._clear_probes = deque([0.0] * _CLEAR_PROBES, _CLEAR_PROBES)
         """When the last probes began, if they reported no backlog."""
@@ -128,7 +128,7 @@ class Node:
 
     def may_withdraw(self) -> bool:
         """Unlike `withdraws`, this also holds before the node's first response."""
-        return self.withdraws or self._older_release_at == -math.inf
+        return self.withdraws or self._unconfirmed_at == -math.inf
 
     def resolve(self) -> None:
         """Looks up the host name. Keeps the previous addresses if that fails."""
@@ -261,9 +261,9 @@ class Node:
         now = self.responded_at = monotonic()
         if response[0] < 500:
             if b"\ntollgate-withdraw:" not in response[1].lower():
-                self._older_release_at = now
-            # During an upgrade, a balancer's pooled connections may reach either release.
-            self.withdraws = now > self._older_release_at + MAX_IDLE_SECONDS
+                self._unconfirmed_at = now
+            # Behind an HTTP proxy, some nodes may confirm withdrawal while others do not.
+            self.withdraws = now > self._unconfirmed_at + MAX_IDLE_SECONDS
         return now
 
     def _watch_while_held(self, connection: Connection, hold: float, nodes: Sequence[Node]) -> Operation[None]:
