@@ -1,6 +1,5 @@
 //! The command line.
 
-mod compat;
 mod connection;
 mod events;
 mod help;
@@ -17,9 +16,16 @@ use std::{net::SocketAddr, path::PathBuf, time::Duration};
 use clap::{ArgGroup, ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use tollgate_api::duration;
 
+pub(crate) use self::{
+    events::{EventsArguments, UsageArguments},
+    logs::{FollowArguments, SuggestArguments},
+    overrides::pair_or_address,
+    policies::PoliciesAction,
+    tap::TapArguments,
+    verdict::VerdictOptions,
+};
 pub use self::{
-    compat::{Arguments, Command, PoliciesCommand},
-    logs::{BacktestArguments, LogMapping, MoreLogs, ReplayArguments},
+    logs::{BacktestArguments, LogMapping, ReplayArguments},
     node::NodeArguments,
     operator::{
         KeyArguments, KeysCommand, MembersCommand, OperatorTarget, SwitchArguments, SwitchName,
@@ -30,18 +36,9 @@ pub use self::{
     },
     policies::{PoliciesCheckArguments, PoliciesShowArguments},
 };
-pub(crate) use self::{
-    events::{EventsArguments, UsageArguments},
-    logs::{BacktestOptions, FollowArguments, SuggestArguments},
-    overrides::pair_or_address,
-    policies::PoliciesAction,
-    tap::TapArguments,
-    verdict::VerdictOptions,
-};
-use crate::config::{ClientTls, NodeUrl, UrlError};
+use tollgate_config::{ClientTls, NodeUrl, UrlError};
 
 /// The parsed command line.
-#[doc(hidden)]
 #[derive(Debug, Parser)]
 #[command(name = "tollgate", version)]
 #[command(about = "A distributed rate limiter with no central store")]
@@ -60,7 +57,7 @@ impl CommandLine {
         let parser = parser.mut_subcommand("overrides", |overrides| {
             overrides.mut_subcommand("export", |export| export.arg(json))
         });
-        connection::add_flags(parser.mut_subcommand("bench", verdict::adapt_flags))
+        connection::add_flags(parser)
     }
 
     /// Also reads the files that the TLS flags name.
@@ -73,7 +70,7 @@ impl CommandLine {
     }
 }
 
-/// The subcommand to run. A new flag is a field of its variant, beside the released arguments.
+/// The subcommand to run.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Action {
     /// Run a local cluster for development
@@ -83,45 +80,15 @@ pub(crate) enum Action {
     /// Print a new cluster secret
     Keygen(KeygenArguments),
     /// Send one check; exit with 0 if admitted, 1 if refused, 2 on error
-    Check {
-        #[command(flatten)]
-        arguments: CheckArguments,
-        /// File containing a token, if the node requires one for checks
-        #[arg(id = "token-file", long = "token-file", value_name = "FILE")]
-        token: Option<PathBuf>,
-        /// Print the JSON on one line
-        #[arg(long)]
-        json: bool,
-    },
+    Check(CheckArguments),
     /// Send logged requests to a running cluster and report what it refuses
-    Replay {
-        #[command(flatten)]
-        arguments: ReplayArguments,
-        /// File containing a token, if the node requires one for checks
-        #[arg(id = "token-file", long = "token-file", value_name = "FILE")]
-        token: Option<PathBuf>,
-    },
+    Replay(ReplayArguments),
     /// Evaluate a policy file against logs, without a cluster
-    Backtest {
-        #[command(flatten)]
-        arguments: BacktestArguments,
-        #[command(flatten)]
-        options: BacktestOptions,
-    },
+    Backtest(BacktestArguments),
     /// Show the cluster's members and warnings
-    Status {
-        #[command(flatten)]
-        arguments: StatusArguments,
-        #[command(flatten)]
-        options: StatusOptions,
-    },
+    Status(StatusArguments),
     /// Show live cluster traffic and the busiest keys
-    Top {
-        #[command(flatten)]
-        arguments: TopArguments,
-        #[command(flatten)]
-        options: TopOptions,
-    },
+    Top(TopArguments),
     /// Show a customer's usage, or reset a counter
     #[command(subcommand)]
     Keys(KeysCommand),
@@ -135,25 +102,9 @@ pub(crate) enum Action {
     Members(MembersCommand),
     /// Probe a node; exit with 0 if it is ready, 1 otherwise
     #[command(arg = connection::unread_token_flag())]
-    Health {
-        #[command(flatten)]
-        arguments: HealthArguments,
-        /// Print one line of JSON instead of text
-        #[arg(long)]
-        json: bool,
-    },
+    Health(HealthArguments),
     /// Load-test a running cluster, or test its counts under a fault
-    Bench {
-        // It comes first, because `arguments` takes `--to` out of the parsed flags.
-        #[command(flatten)]
-        options: VerdictOptions,
-        #[command(flatten)]
-        arguments: BenchArguments,
-        /// File containing a token, if the node requires one for checks
-        #[arg(id = "token-file", long = "token-file", value_name = "FILE")]
-        #[arg(conflicts_with = "quic")]
-        token: Option<PathBuf>,
-    },
+    Bench(BenchArguments),
     /// Create a cluster's CA and issue certificates
     #[command(subcommand)]
     Certs(CertsCommand),
@@ -239,14 +190,23 @@ pub struct CheckArguments {
     /// Attributes of the request
     #[arg(value_name = "NAME=VALUE", value_parser = pair)]
     pub attributes: Vec<(String, String)>,
+    /// File containing a token, if the node requires one for checks
+    #[arg(id = "token-file", long = "token-file", value_name = "FILE")]
+    pub token_file: Option<PathBuf>,
+    /// Print the JSON on one line
+    #[arg(long)]
+    pub json: bool,
 }
 
 /// Arguments of `tollgate bench`.
 #[derive(Debug, Args)]
 pub struct BenchArguments {
+    #[command(flatten)]
+    pub(crate) verdict: VerdictOptions,
     /// URL or HOST:PORT of the node to test over HTTP; with --verdict, a comma-separated list
     #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7600", value_parser = node_url)]
-    pub to: NodeUrl,
+    #[arg(value_delimiter = ',')]
+    pub to: Vec<NodeUrl>,
     /// Test this QUIC address instead of HTTP
     #[arg(long, value_name = "ADDRESS", requires = "authority")]
     pub quic: Option<SocketAddr>,
@@ -265,9 +225,9 @@ pub struct BenchArguments {
     /// Policy to check; without --verdict, its limits should be keyed by `ip`
     #[arg(long, default_value = "default")]
     pub policy: String,
-    /// Number of distinct `ip` values to cycle through; --verdict chooses a number that reaches a limit
-    #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
-    pub clients: u32,
+    /// Number of distinct `ip` values to cycle through (default: 10000, or with --verdict a number that reaches a limit)
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    pub clients: Option<u32>,
     /// Number of connections (default: 32 for HTTP, 1 for QUIC)
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=4096))]
     pub connections: Option<u16>,
@@ -279,10 +239,19 @@ pub struct BenchArguments {
     pub rate: Option<u32>,
     /// Test duration in seconds, by default 30 with --verdict
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..=3600))]
+    #[arg(default_value_if("verdict", "true", "30"))]
     pub seconds: u16,
     /// Print one line of JSON instead of a table
     #[arg(long)]
     pub json: bool,
+    /// File containing a token, if the node requires one for checks
+    #[arg(
+        id = "token-file",
+        long = "token-file",
+        value_name = "FILE",
+        conflicts_with = "quic"
+    )]
+    pub token_file: Option<PathBuf>,
 }
 
 /// Arguments of `tollgate status`.
@@ -297,11 +266,6 @@ pub struct StatusArguments {
     /// Print the node's JSON instead of a table
     #[arg(long)]
     pub json: bool,
-}
-
-// The flags that `tollgate status` gained after `StatusArguments` was released as an exhaustive struct.
-#[derive(Debug, Default, Args)]
-pub(crate) struct StatusOptions {
     /// Exit with 1 if the cluster has a warning, other than advice about what no caller has done yet
     #[arg(long)]
     pub(crate) strict: bool,
@@ -328,11 +292,6 @@ pub struct TopArguments {
     /// Exit after N refreshes; the first shows no rates
     #[arg(long, value_name = "N")]
     pub count: Option<u32>,
-}
-
-// The flags that `tollgate top` gained after `TopArguments` was released as an exhaustive struct.
-#[derive(Debug, Default, Args)]
-pub(crate) struct TopOptions {
     /// Period of the totals and the most refused keys
     #[arg(long, default_value = "5m")]
     pub(crate) period: TopPeriod,
@@ -358,6 +317,9 @@ pub struct HealthArguments {
     /// URL or HOST:PORT of the node
     #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7600", value_parser = node_url)]
     pub to: NodeUrl,
+    /// Print one line of JSON instead of text
+    #[arg(long)]
+    pub json: bool,
 }
 
 /// Subcommands of `tollgate certs`.

@@ -27,11 +27,11 @@ use std::{io, process::ExitCode};
 
 use clap_complete::Shell;
 use thiserror::Error;
+use tollgate_config::ConfigError;
 use tollgate_logs::LogError;
 
 use crate::{
-    arguments::{Action, CertsCommand, Command, CommandLine, PoliciesAction},
-    config::ConfigError,
+    arguments::{Action, CertsCommand, CommandLine, PoliciesAction},
     output,
 };
 
@@ -107,15 +107,6 @@ impl From<LogError> for Failure {
 }
 
 /// Runs one command.
-///
-/// # Errors
-/// See [`Failure`].
-pub fn run(command: Command) -> Result<Exit, Failure> {
-    execute(command.into())
-}
-
-/// As [`run`], for the whole command line.
-#[doc(hidden)]
 pub fn execute(CommandLine { action, tls }: CommandLine) -> Result<Exit, Failure> {
     match action {
         Action::Dev(arguments) => on_runtime(dev::run(arguments)),
@@ -126,21 +117,13 @@ pub fn execute(CommandLine { action, tls }: CommandLine) -> Result<Exit, Failure
         Action::Overrides(command) => on_runtime(overrides::run(command, &tls)),
         Action::Switch(arguments) => on_runtime(operator::switch(arguments, &tls)),
         Action::Completions { shell } => completions(shell),
-        Action::Check {
-            arguments,
-            token,
-            json,
-        } => on_runtime(check::run(arguments, token, json, &tls)),
-        Action::Replay { arguments, token } => on_runtime(replay::run(arguments, token, &tls)),
-        Action::Backtest { arguments, options } => backtest::run(&arguments, options),
-        Action::Bench {
-            options,
-            arguments,
-            token,
-        } => on_runtime(bench::run(arguments, options, token, &tls)),
-        Action::Status { arguments, options } => on_runtime(status::run(arguments, &options, &tls)),
-        Action::Top { arguments, options } => on_runtime(top::run(arguments, &options, &tls)),
-        Action::Health { arguments, json } => on_runtime(status::health(arguments, json, &tls)),
+        Action::Check(arguments) => on_runtime(check::run(arguments, &tls)),
+        Action::Replay(arguments) => on_runtime(replay::run(arguments, &tls)),
+        Action::Backtest(arguments) => backtest::run(&arguments),
+        Action::Bench(arguments) => on_runtime(bench::run(arguments, &tls)),
+        Action::Status(arguments) => on_runtime(status::run(arguments, &tls)),
+        Action::Top(arguments) => on_runtime(top::run(arguments, &tls)),
+        Action::Health(arguments) => on_runtime(status::health(arguments, &tls)),
         Action::Certs(CertsCommand::Init(arguments)) => certs::init(&arguments),
         Action::Certs(CertsCommand::Issue(arguments)) => certs::issue(&arguments),
         Action::Policies(PoliciesAction::Check(arguments)) => policies::check(&arguments),

@@ -12,8 +12,8 @@ use reqwest::Client;
 use thiserror::Error;
 use tokio::time::timeout;
 
-use crate::config::{ClientTls, TlsFailure, TokenFile, client_builder, root_cause};
-pub use crate::config::{NodeUrl, UrlError};
+use tollgate_config::{ClientTls, TlsFailure, TokenFile, client_builder, root_cause};
+pub use tollgate_config::{NodeUrl, UrlError};
 
 /// The longest that one call may take.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -173,8 +173,7 @@ impl Connection {
     }
 
     fn new_client(&self, headers: HeaderMap) -> Result<Client, CallError> {
-        let tls = self.tls.as_ref().unwrap_or(&self.url.compat.0);
-        let builder = client_builder(self.url.url(), || tls.clone())
+        let builder = client_builder(self.url.url(), || self.tls.clone().unwrap_or_default())
             .map_err(|error| self.unreachable(&error))?;
         builder
             .default_headers(headers)

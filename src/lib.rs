@@ -8,6 +8,3 @@ pub mod command;
 pub mod http_client;
 mod log;
 mod output;
-
-pub use tollgate_config as config;
-pub use tollgate_logs::access_log;

@@ -19,9 +19,7 @@ use parking_lot::{Condvar, Mutex};
 use tracing::warn;
 use tracing_subscriber::{EnvFilter, fmt};
 
-use crate::config::{LogFormat, LogSettings};
-
-const LOG_TARGET: &str = "tollgate::telemetry::log";
+use tollgate_config::{LogFormat, LogSettings};
 
 /// How long the process waits at exit for the last lines to be written.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
@@ -116,7 +114,7 @@ impl LogQueue {
             self.changed.notify_all();
             let dropped = self.dropped();
             if written.is_ok() && dropped > reported {
-                warn!(target: LOG_TARGET, lines = dropped - reported, "lines of this log were dropped");
+                warn!(lines = dropped - reported, "lines of this log were dropped");
                 reported = dropped;
             }
         }

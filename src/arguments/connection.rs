@@ -9,7 +9,7 @@ use std::{
 
 use clap::{Arg, ArgMatches, Error, error::ErrorKind, value_parser};
 
-use crate::config::{ClientTls, ConfigError, NodeUrl, Pem};
+use tollgate_config::{ClientTls, ConfigError, NodeUrl, Pem};
 
 const CA: &str = "ca-file";
 const CERTIFICATE: &str = "cert-file";

@@ -1,27 +1,20 @@
 //! The options that `backtest`, `replay`, `follow` and `policies suggest` share for reading logs.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use clap::{ArgMatches, Args, Command, Error, FromArgMatches};
+use clap::Args;
 use ipnet::IpNet;
 use tollgate_limit::{Nanos, parse_address};
-use tollgate_logs::{
-    LogOptions,
-    access_log::{Form, TimeFormat, live::LiveOptions},
-    backtest::Options,
-};
+use tollgate_logs::{LogOptions, backtest::Options};
 
 use crate::http_client::NodeUrl;
 
 /// Arguments of `tollgate replay`.
 #[derive(Debug, Args)]
 pub struct ReplayArguments {
-    /// The logs after the first.
-    #[command(flatten)]
-    pub more_logs: MoreLogs,
     /// Logs to read: access logs, JSON lines or CSV, plain or gzipped; `-` is standard input
-    #[arg(long, value_name = "FILE", num_args = 1.., action = clap::ArgAction::Append)]
-    pub log: PathBuf,
+    #[arg(long, value_name = "FILE", num_args = 1.., required = true)]
+    pub log: Vec<PathBuf>,
     /// Nodes to send checks to, round-robin
     #[arg(
         long,
@@ -49,29 +42,23 @@ pub struct ReplayArguments {
     /// Print the report as one line of JSON
     #[arg(long)]
     pub json: bool,
+    /// File containing a token, if the node requires one for checks
+    #[arg(id = "token-file", long = "token-file", value_name = "FILE")]
+    pub token_file: Option<PathBuf>,
 }
 
 impl ReplayArguments {
     pub(crate) fn logs(&self) -> LogOptions {
-        log_options(
-            &self.log,
-            &self.more_logs,
-            self.format,
-            &self.mapping,
-            &self.cost,
-        )
+        log_options(&self.log, self.format, &self.mapping, &self.cost)
     }
 }
 
 /// Arguments of `tollgate backtest`.
 #[derive(Debug, Args)]
 pub struct BacktestArguments {
-    /// The logs after the first.
-    #[command(flatten)]
-    pub more_logs: MoreLogs,
     /// Logs to read: access logs, JSON lines or CSV, plain or gzipped; `-` is standard input
-    #[arg(long, value_name = "FILE", num_args = 1.., action = clap::ArgAction::Append)]
-    pub log: PathBuf,
+    #[arg(long, value_name = "FILE", num_args = 1.., required = true)]
+    pub log: Vec<PathBuf>,
     /// Policy file or folder to evaluate
     #[arg(long, value_name = "PATH")]
     pub policies: PathBuf,
@@ -103,23 +90,6 @@ pub struct BacktestArguments {
     /// Print the report as one line of JSON
     #[arg(long)]
     pub json: bool,
-}
-
-impl BacktestArguments {
-    pub(crate) fn logs(&self) -> LogOptions {
-        log_options(
-            &self.log,
-            &self.more_logs,
-            self.format,
-            &self.mapping,
-            &self.cost,
-        )
-    }
-}
-
-// The flags that `tollgate backtest` gained after `BacktestArguments` was released as an exhaustive struct.
-#[derive(Debug, Default, Args)]
-pub(crate) struct BacktestOptions {
     /// Exit with 1 unless each row gets the decision in this column: admitted, refused, refused by LIMIT or
     /// invalid [default column: expect]
     #[arg(long, value_name = "COLUMN", num_args = 0..=1, default_missing_value = "expect")]
@@ -128,6 +98,12 @@ pub(crate) struct BacktestOptions {
     #[arg(long, value_name = "STATUS[,STATUS..]", value_delimiter = ',')]
     #[arg(value_parser = clap::value_parser!(u16).range(200..600))]
     pub(crate) failure_statuses: Vec<u16>,
+}
+
+impl BacktestArguments {
+    pub(crate) fn logs(&self) -> LogOptions {
+        log_options(&self.log, self.format, &self.mapping, &self.cost)
+    }
 }
 
 /// Arguments of `tollgate follow`.
@@ -160,13 +136,7 @@ impl FollowArguments {
     pub(crate) fn options(&self, start: Nanos) -> LiveOptions {
         LiveOptions {
             policy: self.policy.clone(),
-            logs: log_options(
-                Path::new("-"),
-                &MoreLogs::default(),
-                self.format,
-                &self.mapping,
-                &[],
-            ),
+            logs: log_options(&["-".into()], self.format, &self.mapping, &[]),
             time: self.time.clone(),
             time_format: self.time_format.clone(),
             start,
@@ -178,11 +148,9 @@ impl FollowArguments {
 /// Arguments of `tollgate policies suggest`.
 #[derive(Debug, Args)]
 pub(crate) struct SuggestArguments {
-    #[command(flatten)]
-    more_logs: MoreLogs,
     /// Logs to read: access logs, JSON lines or CSV, plain or gzipped; `-` is standard input
-    #[arg(long, value_name = "FILE", num_args = 1.., action = clap::ArgAction::Append)]
-    log: PathBuf,
+    #[arg(long, value_name = "FILE", num_args = 1.., required = true)]
+    log: Vec<PathBuf>,
     /// Write the policy to this new file instead of standard output
     #[arg(long, value_name = "FILE")]
     pub(crate) out: Option<PathBuf>,
@@ -205,30 +173,16 @@ pub(crate) struct SuggestArguments {
 impl SuggestArguments {
     pub(crate) fn options(&self) -> Options {
         let mut options = Options::default();
-        options.logs = log_options(&self.log, &self.more_logs, self.format, &self.mapping, &[]);
+        options.logs = log_options(&self.log, self.format, &self.mapping, &[]);
         options.time.clone_from(&self.time);
         options.time_format.clone_from(&self.time_format);
         options
     }
 }
 
-/// How log fields map to request attributes.
-#[derive(Debug, Default)]
+// How log fields map to request attributes. A doc comment would replace the commands' descriptions.
+#[derive(Debug, Args)]
 pub struct LogMapping {
-    /// Pairs of an attribute and the field that holds it. The empty attribute marks the value of `--log-format`,
-    /// because this struct cannot gain a field.
-    pub renames: Vec<(String, String)>,
-    /// The logged header that holds the client address.
-    pub client_ip_header: Option<String>,
-    /// The proxies that are skipped in a list of forwarded addresses.
-    pub trusted_proxies: Vec<IpNet>,
-    /// Whether logged values are used without normalisation.
-    pub as_given: bool,
-}
-
-/// The options of [`LogMapping`] as clap parses them.
-#[derive(Args)]
-struct RawMapping {
     /// Layout of any other text log, in the syntax of nginx's `log_format`
     #[arg(
         long,
@@ -251,60 +205,6 @@ struct RawMapping {
     as_given: bool,
 }
 
-impl Args for LogMapping {
-    fn augment_args(command: Command) -> Command {
-        RawMapping::augment_args(command)
-    }
-
-    fn augment_args_for_update(command: Command) -> Command {
-        RawMapping::augment_args_for_update(command)
-    }
-}
-
-impl FromArgMatches for LogMapping {
-    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, Error> {
-        let raw = RawMapping::from_arg_matches(matches)?;
-        let log_format = raw.log_format.map(|format| (String::new(), format));
-        Ok(Self {
-            renames: raw.renames.into_iter().chain(log_format).collect(),
-            client_ip_header: raw.client_ip_header,
-            trusted_proxies: raw.trusted_proxies,
-            as_given: raw.as_given,
-        })
-    }
-
-    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), Error> {
-        *self = Self::from_arg_matches(matches)?;
-        Ok(())
-    }
-}
-
-/// The values of `--log` after the first. Must be declared before the `log` field, which consumes them.
-#[derive(Debug, Default)]
-pub struct MoreLogs(pub Vec<PathBuf>);
-
-impl FromArgMatches for MoreLogs {
-    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, Error> {
-        let paths = matches.get_many::<PathBuf>("log").into_iter().flatten();
-        Ok(Self(paths.skip(1).cloned().collect()))
-    }
-
-    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), Error> {
-        *self = Self::from_arg_matches(matches)?;
-        Ok(())
-    }
-}
-
-impl Args for MoreLogs {
-    fn augment_args(command: Command) -> Command {
-        command
-    }
-
-    fn augment_args_for_update(command: Command) -> Command {
-        command
-    }
-}
-
 fn rename(text: &str) -> Result<(String, String), &'static str> {
     text.split_once('=')
         .filter(|(attribute, field)| !attribute.is_empty() && !field.is_empty())
@@ -322,22 +222,16 @@ fn network(text: &str) -> Result<IpNet, &'static str> {
 }
 
 fn log_options(
-    first: &Path,
-    more: &MoreLogs,
+    paths: &[PathBuf],
     form: Option<Form>,
     mapping: &LogMapping,
     cost: &[String],
 ) -> LogOptions {
     let mut options = LogOptions::default();
-    options.paths = [&[first.to_owned()], more.0.as_slice()].concat();
+    options.paths = paths.to_vec();
     options.form = form;
-    for (attribute, value) in mapping.renames.iter().cloned() {
-        if attribute.is_empty() {
-            options.log_format = Some(value);
-        } else {
-            options.renames.push((attribute, value));
-        }
-    }
+    options.log_format.clone_from(&mapping.log_format);
+    options.renames.clone_from(&mapping.renames);
     options.cost = cost.to_vec();
     options
         .client_ip_header
@@ -354,3 +248,4 @@ fn share(text: &str) -> Result<f64, String> {
         .filter(|share| (0.0..=1.0).contains(share));
     share.ok_or_else(|| "expected a number from 0 to 1".to_owned())
 }
+use tollgate_logs::access_log::{Form, TimeFormat, live::LiveOptions};

@@ -4,10 +4,9 @@ use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 use clap::Args;
 use tollgate_cluster::Zone;
+use tollgate_config::{Advertised, NodeOverrides};
 use tollgate_limit::NodeId;
 use tollgate_node::Seed;
-
-use crate::config::{self, Advertised, NodeOverrides};
 
 /// Arguments of `tollgate node`.
 #[derive(Debug, Args)]
@@ -23,28 +22,28 @@ pub struct NodeArguments {
     #[arg(long, value_name = "FILE")]
     pub secret_file: Option<PathBuf>,
     /// Nodes to join, separated by commas; the list may include this node
-    #[arg(long, value_name = "HOST[:PORT]", value_delimiter = ',', value_parser = config::seed)]
+    #[arg(long, value_name = "HOST[:PORT]", value_delimiter = ',', value_parser = tollgate_config::seed)]
     pub join: Option<Vec<Seed>>,
     /// HTTP listen address [default: 127.0.0.1:7600]
-    #[arg(long, value_name = "IP:PORT", value_parser = config::listen)]
+    #[arg(long, value_name = "IP:PORT", value_parser = tollgate_config::listen)]
     pub http: Option<SocketAddr>,
     /// QUIC listen address [default: 127.0.0.1:7601, or all interfaces with a secret file]
-    #[arg(long, value_name = "IP:PORT", value_parser = config::listen)]
+    #[arg(long, value_name = "IP:PORT", value_parser = tollgate_config::listen)]
     pub quic: Option<SocketAddr>,
     /// QUIC address that peers connect to [default: detected]
-    #[arg(long, value_name = "IP[:PORT]", value_parser = config::advertised)]
+    #[arg(long, value_name = "IP[:PORT]", value_parser = tollgate_config::advertised)]
     pub advertise: Option<Advertised>,
     /// Directory for this node's state [default: tollgate-data, or data beside node.toml]
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
     /// Unique name of this node [default: generated once]
-    #[arg(long, value_name = "ID", value_parser = config::node_id)]
+    #[arg(long, value_name = "ID", value_parser = tollgate_config::node_id)]
     pub node_id: Option<NodeId>,
     /// Failure domain of this node, such as a host or zone name; standbys are placed outside it
-    #[arg(long, value_name = "NAME", value_parser = config::zone)]
+    #[arg(long, value_name = "NAME", value_parser = tollgate_config::zone)]
     pub zone: Option<Zone>,
     /// How long DNS caches the seeds' addresses; set it only if their names list every node
-    #[arg(long, value_name = "DURATION", value_parser = config::dns_ttl)]
+    #[arg(long, value_name = "DURATION", value_parser = tollgate_config::dns_ttl)]
     pub dns_ttl: Option<Duration>,
     /// File containing the token that operator calls must present
     #[arg(long, value_name = "FILE")]

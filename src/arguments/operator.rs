@@ -6,7 +6,7 @@ use clap::{Args, Subcommand, ValueEnum, builder::ArgPredicate};
 use tollgate_limit::{DEFAULT_POLICY, NodeId};
 
 use super::{node_url, pair};
-use crate::{config, http_client::NodeUrl};
+use crate::http_client::NodeUrl;
 
 /// The node that an operator command calls.
 #[derive(Debug, Args)]
@@ -127,7 +127,7 @@ pub enum SwitchState {
 fn member_name(text: &str) -> Result<NodeId, String> {
     let of_address = tollgate_node::id_of_address(text).filter(|_| text.contains(':'));
     of_address.map_or_else(
-        || config::node_id(text).map_err(|error| error.to_string()),
+        || tollgate_config::node_id(text).map_err(|error| error.to_string()),
         Ok,
     )
 }

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use tollgate_limit::{OverrideId, TierNumber, parse_network};
+use tollgate_limit::{TierNumber, parse_network};
 
 use super::{OperatorTarget, pair};
 
@@ -53,22 +53,13 @@ pub enum OverridesCommand {
     /// Lift a block, by its attributes or its id
     Unblock(RemoveArguments),
     /// Remove an override or a block, by its id or its key
-    #[command(name = "remove")]
-    RemoveSelected {
+    Remove {
         /// Name of the limit, or POLICY/LIMIT; without a key, removes its override of all keys
         #[arg(long, value_name = "NAME")]
         limit: Option<String>,
         /// What to remove.
         #[command(flatten)]
         arguments: RemoveArguments,
-    },
-    /// Removes by id. The command line yields [`RemoveSelected`](Self::RemoveSelected) instead.
-    #[command(skip)]
-    Remove {
-        /// Its id.
-        id: OverrideId,
-        /// The node to call.
-        target: OperatorTarget,
     },
     /// Print the overrides and blocks as JSON, one on each line
     Export {
@@ -77,16 +68,7 @@ pub enum OverridesCommand {
         target: OperatorTarget,
     },
     /// Set the overrides and blocks in an export, an address list or a CSV file, and keep all others
-    #[command(name = "import")]
-    ImportFile(ImportArguments),
-    /// Imports without options. The command line yields [`ImportFile`](Self::ImportFile) instead.
-    #[command(skip)]
-    Import {
-        /// The file.
-        file: PathBuf,
-        /// The node to call.
-        target: OperatorTarget,
-    },
+    Import(ImportArguments),
 }
 
 /// The arguments that `remove` and `unblock` share.

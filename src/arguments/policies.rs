@@ -141,14 +141,14 @@ mod tests {
     use clap::{Error, Parser as _, error::ErrorKind};
 
     use super::PoliciesCheckArguments;
-    use crate::arguments::{Arguments, Command, PoliciesCommand};
+    use crate::arguments::{Action, CommandLine, PoliciesAction};
 
     fn parse(line: &str) -> Result<PoliciesCheckArguments, Error> {
         let words = ["tollgate", "policies", "check"]
             .into_iter()
             .chain(line.split_whitespace());
-        let Command::Policies(PoliciesCommand::Check(arguments)) =
-            Arguments::try_parse_from(words)?.command
+        let Action::Policies(PoliciesAction::Check(arguments)) =
+            CommandLine::try_parse_from(words)?.action
         else {
             panic!("not `policies check`: {line}");
         };

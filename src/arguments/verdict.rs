@@ -2,10 +2,9 @@
 
 use std::path::PathBuf;
 
-use clap::{ArgAction, ArgMatches, Args, Command, Error, FromArgMatches};
+use clap::Args;
 
 use super::pair;
-use crate::config::NodeUrl;
 
 #[derive(Debug, Default, Args)]
 #[expect(clippy::struct_excessive_bools, reason = "they are flags")]
@@ -25,55 +24,4 @@ pub(crate) struct VerdictOptions {
     /// Attributes of every check. Missing key attributes are invented, and so is `{}` in a value
     #[arg(value_name = "NAME=VALUE", value_parser = pair, requires = "verdict")]
     pub(crate) attributes: Vec<(String, String)>,
-    #[command(flatten)]
-    pub(crate) bench: BenchFlags,
-}
-
-/// What the released `BenchArguments` cannot hold of its own flags.
-#[derive(Debug, Default)]
-pub(crate) struct BenchFlags {
-    /// The values of `--to` after the first.
-    pub(crate) more_nodes: Vec<NodeUrl>,
-    /// `--clients`, unless it has its default.
-    pub(crate) clients: Option<u32>,
-}
-
-/// Adapts the released flags of `bench`.
-pub(super) fn adapt_flags(bench: Command) -> Command {
-    bench
-        .mut_arg("to", |to| to.action(ArgAction::Append).value_delimiter(','))
-        .mut_arg("seconds", |flag| {
-            flag.default_value_if("verdict", "true", "30")
-        })
-}
-
-impl FromArgMatches for BenchFlags {
-    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, Error> {
-        let is_given =
-            matches.value_source("clients") == Some(clap::parser::ValueSource::CommandLine);
-        Ok(Self {
-            more_nodes: matches
-                .get_many("to")
-                .into_iter()
-                .flatten()
-                .skip(1)
-                .cloned()
-                .collect(),
-            clients: matches.get_one("clients").copied().filter(|_| is_given),
-        })
-    }
-
-    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), Error> {
-        Self::from_arg_matches(matches).map(|flags| *self = flags)
-    }
-}
-
-impl Args for BenchFlags {
-    fn augment_args(command: Command) -> Command {
-        command
-    }
-
-    fn augment_args_for_update(command: Command) -> Command {
-        command
-    }
 }

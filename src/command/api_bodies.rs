@@ -3,14 +3,11 @@
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
-use tollgate_api::{ClusterWarnings, Switches, duration};
+use tollgate_api::{ClusterWarnings, duration};
 use tollgate_limit::Nanos;
 use tollgate_logs::format::format_time;
 
 use super::operator::printable;
-use tollgate_embedded::warnings::{
-    certificate_expiry, policy_difference, rejected_files, switch_warnings,
-};
 
 /// The request body of `POST /v1/check`.
 #[derive(Debug, Serialize)]
@@ -69,36 +66,29 @@ pub(super) struct ClusterResponse {
     pub(super) this: String,
     pub(super) placement: String,
     pub(super) policies: String,
-    #[serde(default)]
-    pub(super) policies_error: Option<String>,
-    #[serde(default)]
-    pub(super) certificates_error: Option<String>,
-    #[serde(default)]
-    pub(super) certificate_remaining_ms: Option<u64>,
-    #[serde(default)]
-    certificate_renews: bool,
-    // Older nodes omit the following fields.
-    #[serde(default)]
-    pub(super) switches: SwitchStates,
     #[serde(default, rename = "motion")]
     pub(super) handoff: HandoffProgress,
-    #[serde(default)]
-    pub(super) warnings: Vec<String>,
     pub(super) persistence: Option<PersistenceStatus>,
     pub(super) members: Vec<Member>,
 }
 
+/// One line for each warning, escaped for a terminal.
+pub(super) fn warning_lines(list: &ClusterWarnings) -> Vec<String> {
+    let warnings = list.warnings.iter();
+    warnings.map(|it| printable(&it.message)).collect()
+}
+
 /// One line for each piece of advice, escaped for a terminal.
-pub(super) fn advice_lines(list: Option<&ClusterWarnings>) -> Vec<String> {
-    let advice = list.into_iter().flat_map(|list| &list.advice);
+pub(super) fn advice_lines(list: &ClusterWarnings) -> Vec<String> {
+    let advice = list.advice.iter();
     advice
         .map(|finding| format!("advice: {}", printable(&finding.message)))
         .collect()
 }
 
 /// One line for each paused key, escaped for a terminal.
-pub(super) fn pause_lines(list: Option<&ClusterWarnings>) -> Vec<String> {
-    let pauses = list.into_iter().flat_map(|list| &list.pauses);
+pub(super) fn pause_lines(list: &ClusterWarnings) -> Vec<String> {
+    let pauses = list.pauses.iter();
     let lines = pauses.map(|pause| {
         let name = format!("{}/{} {}", pause.policy, pause.limit, pause.key);
         printable(&format!(
@@ -111,15 +101,6 @@ pub(super) fn pause_lines(list: Option<&ClusterWarnings>) -> Vec<String> {
         ))
     });
     lines.collect()
-}
-
-/// The state of the cluster's switches.
-#[derive(Debug, Default, Deserialize)]
-pub(super) struct SwitchStates {
-    #[serde(default)]
-    pub(super) kill: bool,
-    #[serde(default)]
-    pub(super) shadow: bool,
 }
 
 /// The slots that are being handed off to and from the responding node.
@@ -167,28 +148,6 @@ pub(super) struct PersistenceStatus {
 }
 
 impl ClusterResponse {
-    /// The cluster's warnings, escaped for a terminal. A node before 0.4.0 has no `list`, and knows only its own.
-    pub(super) fn warning_lines(&self, list: Option<&ClusterWarnings>) -> Vec<String> {
-        if let Some(list) = list {
-            return (list.warnings.iter().map(|it| printable(&it.message))).collect();
-        }
-        let (this, &SwitchStates { kill, shadow }) = (&self.this, &self.switches);
-        let members = self.members.iter();
-        let known = members.filter_map(|it| Some((it.id.as_str(), it.policies.as_deref()?)));
-        let rejected = |files, error: Option<&str>| Some(rejected_files(files, this, error?));
-        let others = [
-            rejected("policies", self.policies_error.as_deref()),
-            rejected("certificates", self.certificates_error.as_deref()),
-            policy_difference(this, known).map(|it| it.message),
-            (self.certificate_remaining_ms)
-                .and_then(|it| certificate_expiry(this, it, self.certificate_renews)),
-        ];
-        let switches = switch_warnings(Switches { kill, shadow });
-        let lines = switches.iter().map(|it| &it.message).chain(&self.warnings);
-        let lines = lines.chain(others.iter().flatten());
-        lines.map(|it| printable(it)).collect()
-    }
-
     /// One line for a handoff in progress, and one for incomplete replicas.
     pub(super) fn notices(&self) -> Vec<String> {
         let HandoffProgress {
@@ -241,23 +200,14 @@ mod tests {
     }
 
     #[test]
-    fn switches_cause_warnings_and_handoffs_cause_notices() {
+    fn handoffs_cause_notices() {
         let notices = |more| cluster(more).notices();
         let still = json!({"slots_in": 0, "slots_out": 0, "warm": true});
         assert_eq!(notices(json!({})), [""; 0]);
-        let off = json!({"kill": false, "shadow": false});
-        assert_eq!(notices(json!({"switches": off, "motion": still})), [""; 0]);
-        let on = json!({"kill": true, "shadow": true});
-        assert_eq!(
-            cluster(json!({"switches": on})).warning_lines(None),
-            [
-                "the kill switch is ON: everything is admitted, nothing is counted; `tollgate switch kill off` ends that",
-                "the shadow switch is ON: nothing is denied; `tollgate switch shadow off` ends that"
-            ]
-        );
+        assert_eq!(notices(json!({"motion": still})), [""; 0]);
         let moving = json!({"slots_in": 7, "slots_out": 0, "warm": false});
         assert_eq!(
-            notices(json!({"switches": off, "motion": moving})),
+            notices(json!({"motion": moving})),
             [
                 "slots are moving: 7 on their way to n1, 0 away from it",
                 "n1 still copies the counts of its slots"
@@ -271,33 +221,16 @@ mod tests {
     }
 
     #[test]
-    fn members_whose_policies_differ_are_named_and_unknown_ones_are_not() {
-        let member = |id: &str, policies: Option<&str>| {
+    fn members_are_sorted_by_their_numbers() {
+        let members = ["h10", "h2", "h1"].map(|id| {
             json!({
                 "id": id, "phase": "active", "reachable": true, "peer": "127.0.0.1:1",
-                "api": "127.0.0.1:2", "weight": 1, "slots": 1, "placement": "p",
-                "policies": policies,
+                "api": "127.0.0.1:2", "weight": 1, "slots": 1,
             })
-        };
-        let members = [
-            member("n1", Some("a")),
-            member("n2", Some("b")),
-            member("n3", None),
-        ];
-        let response = json!({"self": "n1", "placement": "p", "policies": "a", "members": members});
-        let cluster: ClusterResponse = serde_json::from_value(response).unwrap();
-        let expected =
-            "the policies differ: n2 does not have those of n1; give every node the same files";
-        assert_eq!(cluster.warning_lines(None), [expected]);
-
-        // Only the responding node has changed.
-        let members = [("h1", "a"), ("h10", "b"), ("h2", "b"), ("h9", "b")];
-        let members = members.map(|(id, policies)| member(id, Some(policies)));
-        let mut cluster = self::cluster(json!({"self": "h1", "members": members}));
+        });
+        let mut cluster = cluster(json!({"members": members}));
         cluster.sort_members();
-        let expected = "the policies differ: h1 does not have those of h2 and 2 more; give every node the same files";
-        assert_eq!(cluster.warning_lines(None), [expected]);
-        cluster.members.remove(0);
-        assert_eq!(cluster.warning_lines(None), [""; 0]);
+        let ids = Vec::from_iter(cluster.members.iter().map(|it| &it.id));
+        assert_eq!(ids, ["h1", "h2", "h10"]);
     }
 }

@@ -2,18 +2,15 @@
 
 use std::{fs, path::Path};
 
+use tollgate_config::PolicyFile;
 use tollgate_limit::HashKey;
 use tollgate_logs::backtest::{Backtest, Options, Report, SortBounds};
 
 use super::{Exit, Failure};
-use crate::{
-    arguments::{BacktestArguments, BacktestOptions},
-    config::PolicyFile,
-    output,
-};
+use crate::{arguments::BacktestArguments, output};
 
-pub(super) fn run(arguments: &BacktestArguments, flags: BacktestOptions) -> Result<Exit, Failure> {
-    let mut report = backtest(arguments, flags, SortBounds::default())?;
+pub(super) fn run(arguments: &BacktestArguments) -> Result<Exit, Failure> {
+    let mut report = backtest(arguments, SortBounds::default())?;
     if let Some(path) = &arguments.html {
         fs::write(path, report.html()).map_err(|error| file_error(path, &error))?;
     }
@@ -42,11 +39,7 @@ pub(super) fn run(arguments: &BacktestArguments, flags: BacktestOptions) -> Resu
     })
 }
 
-fn backtest(
-    arguments: &BacktestArguments,
-    flags: BacktestOptions,
-    sort: SortBounds,
-) -> Result<Report, Failure> {
+fn backtest(arguments: &BacktestArguments, sort: SortBounds) -> Result<Report, Failure> {
     // The hash key does not affect decisions, and a fixed one makes reports reproducible.
     let file = PolicyFile::load(&arguments.policies, &HashKey::new([0; 16]))?;
     super::policies::print_warnings(&file);
@@ -58,8 +51,10 @@ fn backtest(
     options.time_format.clone_from(&arguments.time_format);
     options.max_refused_share = arguments.max_refused_share;
     options.sort = sort;
-    options.expect = flags.expect;
-    options.failure_statuses = flags.failure_statuses;
+    options.expect.clone_from(&arguments.expect);
+    options
+        .failure_statuses
+        .clone_from(&arguments.failure_statuses);
     Ok(backtest.run(&options, &output::spinner("reading"))?)
 }
 
@@ -76,7 +71,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::{SortBounds, backtest};
-    use crate::arguments::{Arguments, Command};
+    use crate::arguments::{Action, CommandLine};
 
     const ACCESS_LOG: &str = include_str!("../../tests/data/access-excerpt.log");
     const TOKENS: &str = include_str!("../../tests/data/llm-tokens-excerpt.csv");
@@ -95,13 +90,10 @@ mod tests {
             format!("--{name}={}", path.display())
         });
         let line = [&["tollgate", "backtest", &files[0], &files[1]], options].concat();
-        let Command::Backtest(arguments) = Arguments::parse_from(line).command else {
+        let Action::Backtest(arguments) = CommandLine::parse_from(line).action else {
             panic!("not a backtest");
         };
-        serde_json::to_value(
-            backtest(&arguments, super::BacktestOptions::default(), bounds).unwrap(),
-        )
-        .unwrap()
+        serde_json::to_value(backtest(&arguments, bounds).unwrap()).unwrap()
     }
 
     fn counts(section: &Value) -> [u64; 2] {

@@ -1,12 +1,13 @@
 //! `tollgate bans`: the cluster's banned keys, each with the command that lifts its ban.
 
 use tollgate_api::{BannedKey, ClusterWarnings, WarningKind};
+use tollgate_config::ClientTls;
 use tollgate_limit::{Nanos, text::format_time};
 use tollgate_logs::format::printable;
 use tollgate_wire::peer::health::MAX_LISTED_BANS;
 
 use super::{Exit, Failure, operator};
-use crate::{arguments::EventsArguments, config::ClientTls, http_client::Call, output};
+use crate::{arguments::EventsArguments, http_client::Call, output};
 
 pub(super) async fn run(arguments: EventsArguments, tls: &ClientTls) -> Result<Exit, Failure> {
     let response =
@@ -17,9 +18,6 @@ pub(super) async fn run(arguments: EventsArguments, tls: &ClientTls) -> Result<E
         warnings,
         ..
     } = operator::parse(&response)?;
-    let bans = bans.ok_or_else(|| {
-        Failure::Usage("the node does not list bans; that needs release 0.8.0 or later".to_owned())
-    })?;
     if arguments.json {
         output::json(&serde_json::json!({"bans": bans, "shadow_bans": shadow_bans}))?;
     } else {

@@ -9,7 +9,7 @@ mod judge;
 mod timeline;
 mod verdict;
 
-use std::{fmt, io, net::SocketAddr, path::PathBuf, sync::Arc};
+use std::{fmt, io, net::SocketAddr, sync::Arc};
 
 use bytes::Bytes;
 use rustls::pki_types::ServerName;
@@ -20,33 +20,30 @@ use tollgate_bench::load::{
     Answers, HttpLoad, LatencySummary, LoadError, QuicLoad, Report, Volume, http_request, run_http,
     run_http_over, run_quic,
 };
+use tollgate_config::ClientTls;
 use tollgate_logs::format::Table;
 use tollgate_ratelimit::{Check, ClientConfig, Credentials, Pairs, Subject, Trust};
 use tollgate_wire::client::put_check;
 
 use super::{Exit, Failure, api_bodies::CheckBody, files};
 use crate::{
-    arguments::{BenchArguments, VerdictOptions},
-    config::ClientTls,
+    arguments::BenchArguments,
     http_client::{CALL_TIMEOUT, NodeUrl, with_advice},
     output,
 };
 
-pub(super) async fn run(
-    arguments: BenchArguments,
-    options: VerdictOptions,
-    token_file: Option<PathBuf>,
-    tls: &ClientTls,
-) -> Result<Exit, Failure> {
-    if let Some(policies) = &options.policies {
-        let token = super::operator::read_token(token_file.as_deref())?;
-        return Box::pin(verdict::run(&arguments, &options, policies, token, tls)).await;
+const DEFAULT_CLIENTS: u32 = 10_000;
+
+pub(super) async fn run(arguments: BenchArguments, tls: &ClientTls) -> Result<Exit, Failure> {
+    if let Some(policies) = &arguments.verdict.policies {
+        let token = super::operator::read_token(arguments.token_file.as_deref())?;
+        return Box::pin(verdict::run(&arguments, policies, token, tls)).await;
     }
-    if !options.bench.more_nodes.is_empty() {
+    let [node] = &arguments.to[..] else {
         return Err(Failure::Usage(
             "several nodes in --to need --verdict".to_owned(),
         ));
-    }
+    };
     let seconds = arguments.seconds;
     let message = || format!("{seconds} s of load");
     let report = match arguments.quic {
@@ -54,8 +51,8 @@ pub(super) async fn run(
             output::with_spinner(run_quic(quic_load(address, &arguments)?), message).await
         }
         None => {
-            let load = http_load(&arguments, token_file).await?;
-            output::with_spinner(Box::pin(run_on(load, &arguments.to, tls)), message).await
+            let load = http_load(&arguments, node).await?;
+            output::with_spinner(Box::pin(run_on(load, node, tls)), message).await
         }
     };
     let report = report.map_err(|error| failed(&error))?;
@@ -82,20 +79,17 @@ async fn run_on(load: HttpLoad, node: &NodeUrl, tls: &ClientTls) -> Result<Repor
     run_http_over(load, handshake).await
 }
 
-async fn http_load(
-    arguments: &BenchArguments,
-    token_file: Option<PathBuf>,
-) -> Result<HttpLoad, Failure> {
-    let unknown = |reason: &dyn fmt::Display| Failure::Usage(format!("{}: {reason}", arguments.to));
-    if arguments.to.url().path() != "/" {
+async fn http_load(arguments: &BenchArguments, node: &NodeUrl) -> Result<HttpLoad, Failure> {
+    let unknown = |reason: &dyn fmt::Display| Failure::Usage(format!("{node}: {reason}"));
+    if node.url().path() != "/" {
         return Err(unknown(&"bench requires a URL without a path"));
     }
-    let mut addresses = lookup_host(arguments.to.target())
+    let mut addresses = lookup_host(node.target())
         .await
         .map_err(|error| unknown(&error))?;
-    let token = super::operator::read_token(token_file.as_deref())?;
+    let token = super::operator::read_token(arguments.token_file.as_deref())?;
     let header = token.map_or_else(String::new, |it| format!("authorization: Bearer {it}\r\n"));
-    let requests = (0..arguments.clients).map(|number| {
+    let requests = (0..arguments.clients.unwrap_or(DEFAULT_CLIENTS)).map(|number| {
         let body = CheckBody::new(&arguments.policy, [("ip", client(number))]).bytes();
         let request = http_request("POST", "/v1/check", &String::from_utf8_lossy(&body));
         String::from_utf8_lossy(&request)
@@ -125,7 +119,7 @@ fn quic_load(address: SocketAddr, arguments: &BenchArguments) -> Result<QuicLoad
         let credentials = Credentials::from_pem(certificate.as_bytes(), key.as_bytes());
         config.credentials = Some(credentials.map_err(|error| refused(&error))?);
     }
-    let bodies: Result<Vec<_>, _> = (0..arguments.clients)
+    let bodies: Result<Vec<_>, _> = (0..arguments.clients.unwrap_or(DEFAULT_CLIENTS))
         .map(|number| {
             let mut body = Vec::new();
             let check = Check {

@@ -9,6 +9,7 @@ use std::{
 
 use rand::{TryRng as _, rngs::SysRng};
 use tollgate_cluster::ClusterName;
+use tollgate_config::SecretFile;
 use tollgate_limit::NodeId;
 use tollgate_node::{
     TokioClock,
@@ -23,7 +24,6 @@ use super::{
 };
 use crate::{
     arguments::{CertsInitArguments, CertsIssueArguments, KeygenArguments},
-    config::SecretFile,
     output,
 };
 

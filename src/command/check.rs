@@ -5,12 +5,12 @@
 use std::{
     collections::HashSet,
     io::{self, IsTerminal as _},
-    path::PathBuf,
 };
 
 use http::StatusCode;
 use serde::Deserialize;
 use serde_json::Value;
+use tollgate_config::ClientTls;
 
 use super::{
     Exit, Failure,
@@ -19,7 +19,6 @@ use super::{
 };
 use crate::{
     arguments::CheckArguments,
-    config::ClientTls,
     http_client::{Answer, Call, Connection},
     output,
 };
@@ -37,12 +36,7 @@ struct LimitExplanation {
     reason: Option<String>,
 }
 
-pub(super) async fn run(
-    arguments: CheckArguments,
-    token_file: Option<PathBuf>,
-    is_one_line: bool,
-    tls: &ClientTls,
-) -> Result<Exit, Failure> {
+pub(super) async fn run(arguments: CheckArguments, tls: &ClientTls) -> Result<Exit, Failure> {
     let mut names = HashSet::new();
     for (name, _) in &arguments.attributes {
         if !names.insert(name.as_str()) {
@@ -55,7 +49,7 @@ pub(super) async fn run(
     let mut body = CheckBody::new(&arguments.policy, arguments.attributes);
     body.cost = arguments.cost;
     body.peek = arguments.peek;
-    let token = read_token(token_file.as_deref())?;
+    let token = read_token(arguments.token_file.as_deref())?;
     let mut node = Connection::with_tls(arguments.to, tls);
     let call = Call::post("/v1/check", body.bytes()).with_token(token.as_deref());
     let response = node
@@ -73,7 +67,7 @@ pub(super) async fn run(
         )));
     };
     let decision = json(&response);
-    match is_one_line {
+    match arguments.json {
         true => output::json(&decision)?,
         false => output::line(format_args!("{decision:#}"))?,
     }
@@ -94,7 +88,7 @@ pub(super) async fn run(
     }
 }
 
-/// Asks which limits apply. Nodes before 0.3.0 respond with 404.
+/// Asks which limits apply.
 async fn explain(node: &mut Connection, check: Call<'_>) -> Option<Answer> {
     let call = Call {
         path: "/v1/explain",

@@ -1,20 +1,15 @@
 //! `tollgate events`: the cluster's recent thresholds, bans and changes, oldest first.
 
-use http::StatusCode;
 use tollgate_api::ClusterEvents;
+use tollgate_config::ClientTls;
 use tollgate_logs::format::printable;
 
 use super::{Exit, Failure, operator};
-use crate::{arguments::EventsArguments, config::ClientTls, http_client::Call, output};
+use crate::{arguments::EventsArguments, http_client::Call, output};
 
 pub(super) async fn run(arguments: EventsArguments, tls: &ClientTls) -> Result<Exit, Failure> {
-    let response =
-        operator::exchange(&arguments.target, Call::read("/v1/cluster/events"), tls).await?;
-    if response.status == StatusCode::NOT_FOUND {
-        let message = "the node does not list events; that needs release 0.4.0 or later";
-        return Err(Failure::Usage(message.to_owned()));
-    }
-    let list: ClusterEvents = operator::parse(&operator::require_success(response)?)?;
+    let response = operator::send(&arguments.target, Call::read("/v1/cluster/events"), tls).await?;
+    let list: ClusterEvents = operator::parse(&response)?;
     if arguments.json {
         output::json(&list)?;
     } else if list.events.is_empty() {

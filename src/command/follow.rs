@@ -13,6 +13,7 @@ use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch},
     time::sleep,
 };
+use tollgate_config::ClientTls;
 use tollgate_limit::Nanos;
 use tollgate_logs::{
     access_log::{
@@ -25,7 +26,6 @@ use tollgate_logs::{
 use super::{Exit, Failure, operator};
 use crate::{
     arguments::FollowArguments,
-    config::ClientTls,
     http_client::{Call, CallError, Connection},
     output,
 };
@@ -175,9 +175,13 @@ impl Follower<'_> {
         let response = operator::require_success(
             response.map_err(|error| Failure::Runtime(error.to_string()))?,
         )?;
-        let counted = operator::parse::<Explanation>(&response)?.responses.ok_or_else(|| {
-            Failure::Usage(format!("no limit of policy `{policy}` has `statuses` on this node; they need release 0.8.0"))
-        })?;
+        let counted = operator::parse::<Explanation>(&response)?
+            .responses
+            .ok_or_else(|| {
+                Failure::Usage(format!(
+                    "no limit of policy `{policy}` has `statuses` on this node"
+                ))
+            })?;
         if self.counted.borrow().as_ref() != Some(&counted) {
             self.counted.send_replace(Some(counted.clone()));
             output::note(format_args!(

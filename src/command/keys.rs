@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use http::Method;
 use serde_json::Value;
 use tollgate_api::duration;
+use tollgate_config::ClientTls;
 use tollgate_limit::{DEFAULT_POLICY, Nanos};
 use tollgate_logs::format::{Table, format_time, grouped, printable};
 
@@ -15,7 +16,6 @@ use super::{
 };
 use crate::{
     arguments::{KeyArguments, KeysCommand},
-    config::ClientTls,
     http_client::Call,
     output,
 };
@@ -514,12 +514,8 @@ fn unlisted_tier(tier: &Value) -> Option<String> {
 
 /// The attributes that decide a limit's size, and that the query lacks.
 fn unknown_attributes(limit: &Value) -> Vec<String> {
-    match limit["depends_on"].as_array() {
-        Some(names) => names.iter().map(text).collect(),
-        // A node before 0.9.0 marks only the tier.
-        None if limit["tier"]["assumed"] == true => vec![text(&limit["tier"]["attribute"])],
-        None => Vec::new(),
-    }
+    let names = limit["depends_on"].as_array().into_iter().flatten();
+    names.map(text).collect()
 }
 
 fn unknown_size(attribute: &str) -> String {

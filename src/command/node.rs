@@ -2,6 +2,7 @@
 
 mod process;
 
+use tollgate_config::NodeSettings;
 use tollgate_embedded::{
     StartError,
     assembly::{Runtimes, Startup},
@@ -11,7 +12,7 @@ use super::{
     Exit, Failure,
     signals::{ReloadSignal, StopSignal},
 };
-use crate::{arguments::NodeArguments, config::NodeSettings, log::Log};
+use crate::{arguments::NodeArguments, log::Log};
 
 pub(super) fn run(arguments: &NodeArguments) -> Result<Exit, Failure> {
     let settings = NodeSettings::from_overrides(&arguments.overrides().or_variables()?)?;

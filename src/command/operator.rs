@@ -5,11 +5,11 @@ use std::path::Path;
 use http::{Method, StatusCode};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
+use tollgate_config::{ClientTls, TokenFile};
 
 use super::{Exit, Failure};
 use crate::{
     arguments::{MembersCommand, OperatorTarget, SwitchArguments, SwitchName, SwitchState},
-    config::{ClientTls, TokenFile},
     http_client::{Answer, Call, Connection},
     output,
 };

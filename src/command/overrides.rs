@@ -6,24 +6,22 @@ mod import;
 mod import_file;
 mod period;
 
-use http::{Method, StatusCode};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use tollgate_api::duration;
+use tollgate_config::ClientTls;
 use tollgate_limit::{Nanos, OverrideId, TierNumber};
 use tollgate_logs::format::{Table, grouped};
 use tollgate_node::TokioClock;
 
 use super::{
     Exit, Failure,
-    operator::{exchange, parse, printable, require_success, send, with_policy_advice},
+    operator::{parse, printable, send, with_policy_advice},
 };
 use crate::{
     arguments::{
-        ImportDefaults, OperatorTarget, OverrideOptions, OverridesCommand, RemoveArguments,
-        pair_or_address,
+        OperatorTarget, OverrideOptions, OverridesCommand, RemoveArguments, pair_or_address,
     },
-    config::ClientTls,
     http_client::Call,
     output,
 };
@@ -75,8 +73,7 @@ pub(super) async fn run(command: OverridesCommand, tls: &ClientTls) -> Result<Ex
                 false => output::line(table(&overrides))?,
             }
         }
-        OverridesCommand::Remove { id, target } => remove_id(id, &target, tls).await?,
-        OverridesCommand::RemoveSelected { limit, arguments } => {
+        OverridesCommand::Remove { limit, arguments } => {
             let policy = arguments.policy.as_deref();
             let body = match limit.as_deref().map(|it| split_limit(it, policy)) {
                 Some((policy, limit)) => json!({"policy": policy, "limit": limit}),
@@ -92,10 +89,7 @@ pub(super) async fn run(command: OverridesCommand, tls: &ClientTls) -> Result<Ex
             let overrides = list(&target, tls).await?;
             overrides.iter().try_for_each(output::json)?;
         }
-        OverridesCommand::Import { file, target } => {
-            import::run(&file, &ImportDefaults::default(), &target, tls).await?;
-        }
-        OverridesCommand::ImportFile(it) => {
+        OverridesCommand::Import(it) => {
             import::run(&it.file, &it.defaults, &it.target, tls).await?;
         }
     }
@@ -153,37 +147,13 @@ async fn remove(
         body["attributes"] = attributes_json(pairs.ok_or_else(expected)?)?;
     }
     let call = Call::post("/v1/overrides/remove", body.to_string().into());
-    let response = exchange(&arguments.target, call, tls).await?;
-    if response.status == StatusCode::METHOD_NOT_ALLOWED {
-        let too_old = || {
-            Failure::Usage(
-                "this node's release removes only by id; `list` shows the ids".to_owned(),
-            )
-        };
-        return remove_id(id.ok_or_else(too_old)?, &arguments.target, tls).await;
-    }
-    let removed: Page = parse(&require_success(response)?)?;
+    let removed: Page = parse(&send(&arguments.target, call, tls).await?)?;
     for one in &removed.overrides {
         let id = printable(one["id"].as_str().unwrap_or_default());
         output::line(format_args!("removed {id}"))?;
         warnings(one).for_each(|it| output::note(format_args!("warning: {it}")));
     }
     Ok(())
-}
-
-/// Removes by the call that release 0.3.0 has, whose response has no warnings.
-async fn remove_id(
-    id: OverrideId,
-    target: &OperatorTarget,
-    tls: &ClientTls,
-) -> Result<(), Failure> {
-    let path = format!("{PATH}/{id}");
-    let call = Call {
-        method: Method::DELETE,
-        ..Call::read(&path)
-    };
-    send(target, call, tls).await?;
-    Ok(output::line(format_args!("removed {id}"))?)
 }
 
 async fn set(

@@ -6,16 +6,13 @@ mod show;
 
 use std::{borrow::Cow, path::Path};
 
+use tollgate_config::{FolderTexts, PolicyFile, PolicyFolder};
 use tollgate_limit::{Attributes, HashKey, Policies, Policy, client_address};
 
 use self::explain::Explanation;
 pub(super) use self::show::{rule_details, rule_text, show};
 use super::{Exit, Failure};
-use crate::{
-    arguments::PoliciesCheckArguments,
-    config::{FolderTexts, PolicyFile, PolicyFolder},
-    output,
-};
+use crate::{arguments::PoliciesCheckArguments, output};
 
 pub(super) fn check(arguments: &PoliciesCheckArguments) -> Result<Exit, Failure> {
     if arguments.envoy {

@@ -4,12 +4,13 @@
 
 mod report;
 
-use std::{path::PathBuf, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use tokio::{
     sync::{Mutex, mpsc},
     task::{JoinError, JoinSet},
 };
+use tollgate_config::{ClientTls, PolicyFile};
 use tollgate_limit::{HashKey, Policies};
 use tollgate_logs::{LogError, replay::CheckReader};
 use tollgate_node::{Clock as _, TokioClock};
@@ -21,7 +22,6 @@ use super::{
 };
 use crate::{
     arguments::ReplayArguments,
-    config::{ClientTls, PolicyFile},
     http_client::{Call, Connection, NodeUrl},
     output,
 };
@@ -39,12 +39,8 @@ struct Check {
     body: Vec<u8>,
 }
 
-pub(super) async fn run(
-    arguments: ReplayArguments,
-    token_file: Option<PathBuf>,
-    tls: &ClientTls,
-) -> Result<Exit, Failure> {
-    let token = super::operator::read_token(token_file.as_deref())?;
+pub(super) async fn run(arguments: ReplayArguments, tls: &ClientTls) -> Result<Exit, Failure> {
+    let token = super::operator::read_token(arguments.token_file.as_deref())?;
     let progress = output::spinner("replaying");
     let policy = arguments.policy.clone();
     let reader = CheckReader::open(&arguments.logs(), &policy, policies(&arguments)?, &progress)?;

@@ -8,17 +8,19 @@ use http::StatusCode;
 use serde::{Deserialize, de::DeserializeOwned};
 use tokio::time::{sleep, timeout};
 use tollgate_api::ClusterWarnings;
+use tollgate_config::ClientTls;
 use tollgate_logs::format::Table;
 
 use self::expectation::Expectation;
 use super::{
     Exit, Failure,
-    api_bodies::{ClusterResponse, Member, PersistenceStatus, advice_lines, pause_lines},
+    api_bodies::{
+        ClusterResponse, Member, PersistenceStatus, advice_lines, pause_lines, warning_lines,
+    },
     operator::{describe_error, printable, read_token},
 };
 use crate::{
-    arguments::{HealthArguments, StatusArguments, StatusOptions},
-    config::ClientTls,
+    arguments::{HealthArguments, StatusArguments},
     http_client::{Call, Connection},
     output,
 };
@@ -26,22 +28,18 @@ use crate::{
 /// The pause between the attempts of `--wait`. Each one queries every member.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-pub(super) async fn run(
-    arguments: StatusArguments,
-    options: &StatusOptions,
-    tls: &ClientTls,
-) -> Result<Exit, Failure> {
+pub(super) async fn run(arguments: StatusArguments, tls: &ClientTls) -> Result<Exit, Failure> {
     let token = read_token(arguments.token_file.as_deref())?;
-    let expected = options
+    let expected = arguments
         .expect
         .as_deref()
         .map(Expectation::load)
         .transpose()?;
     let mut node = Connection::with_tls(arguments.to, tls);
     let holds =
-        |it: &Status| it.differences.is_empty() && (!options.strict || it.warnings.is_empty());
-    let mut deadline = std::pin::pin!(sleep(options.wait.unwrap_or_default()));
-    let mut is_last = options.wait.is_none();
+        |it: &Status| it.differences.is_empty() && (!arguments.strict || it.warnings.is_empty());
+    let mut deadline = std::pin::pin!(sleep(arguments.wait.unwrap_or_default()));
+    let mut is_last = arguments.wait.is_none();
     let status = loop {
         let status = Status::fetch(&mut node, token.as_deref(), expected.as_ref()).await;
         if is_last || status.as_ref().is_ok_and(holds) {
@@ -50,13 +48,10 @@ pub(super) async fn run(
         is_last = timeout(RETRY_INTERVAL, &mut deadline).await.is_ok();
     };
     match arguments.json {
-        true => output::line(with_warnings(&status.json, status.list.as_ref()))?,
+        true => output::line(with_warnings(&status.json, &status.list))?,
         false => print(&status)?,
     }
-    if options.strict && status.list.is_none() {
-        output::note("this node runs a release before 0.4.0, and knows only its own warnings");
-    }
-    if let Some(path) = options.expect.as_ref().map(|it| it.display()) {
+    if let Some(path) = arguments.expect.as_ref().map(|it| it.display()) {
         output::note(match status.differences.is_empty() {
             true => format!("\nevery member runs the policies of {path}"),
             false => format!("\nthe cluster does not match {path}:"),
@@ -75,7 +70,7 @@ pub(super) async fn run(
 struct Status {
     json: String,
     cluster: ClusterResponse,
-    list: Option<ClusterWarnings>,
+    list: ClusterWarnings,
     warnings: Vec<String>,
     /// Empty without `--expect`.
     differences: Vec<String>,
@@ -96,13 +91,12 @@ impl Status {
         let mut cluster: ClusterResponse = serde_json::from_slice(&response.body)
             .map_err(|error| format!("invalid response from the node: {error}"))?;
         cluster.sort_members();
-        let body: Option<ScopedWarnings> = fetch_warnings(node, token).await?;
-        let (list, scope) = body.map_or((None, None), |it| (Some(it.list), it.scope));
+        let ScopedWarnings { list, scope } = fetch_warnings(node, token).await?;
         Ok(Self {
             json: String::from_utf8_lossy(&response.body).trim().to_owned(),
-            warnings: cluster.warning_lines(list.as_ref()),
+            warnings: warning_lines(&list),
             differences: expected.map_or_else(Vec::new, |it| {
-                it.differences(&cluster, list.as_ref(), scope.as_ref())
+                it.differences(&cluster, &list, scope.as_ref())
             }),
             cluster,
             list,
@@ -118,15 +112,14 @@ struct ScopedWarnings {
     scope: Option<BTreeSet<String>>,
 }
 
-/// The warnings of all members; `None` from a node before release 0.4.0. The error is a message for the user.
+/// The warnings of all members. The error is a message for the user.
 pub(super) async fn fetch_warnings<T: DeserializeOwned>(
     node: &mut Connection,
     token: Option<&str>,
-) -> Result<Option<T>, String> {
+) -> Result<T, String> {
     let call = Call::read("/v1/cluster/warnings").with_token(token);
     let response = node.call(call).await.map_err(|error| error.to_string())?;
     match response.status {
-        StatusCode::NOT_FOUND => Ok(None),
         StatusCode::OK => serde_json::from_slice(&response.body)
             .map_err(|error| format!("invalid response from the node: {error}")),
         _ => Err(describe_error(&response)),
@@ -134,9 +127,9 @@ pub(super) async fn fetch_warnings<T: DeserializeOwned>(
 }
 
 /// Appends `cluster_warnings`, `pauses` and `advice` to the node's JSON object, whose members keep their order.
-fn with_warnings(object: &str, list: Option<&ClusterWarnings>) -> String {
-    match object.strip_suffix('}').zip(list) {
-        Some((open, list)) => {
+fn with_warnings(object: &str, list: &ClusterWarnings) -> String {
+    match object.strip_suffix('}') {
+        Some(open) => {
             format!(
                 "{open},\"cluster_warnings\":{},\"pauses\":{},\"advice\":{}}}",
                 serde_json::json!(list.warnings),
@@ -169,10 +162,10 @@ fn print(status: &Status) -> Result<(), Failure> {
     for warning in warnings {
         output::line(format_args!("\nwarning: {warning}"))?;
     }
-    for line in pause_lines(list.as_ref())
+    for line in pause_lines(list)
         .into_iter()
         .chain(cluster.notices())
-        .chain(advice_lines(list.as_ref()))
+        .chain(advice_lines(list))
     {
         output::line(format_args!("\n{line}"))?;
     }
@@ -254,11 +247,7 @@ fn lag(millis: Option<u64>) -> String {
 }
 
 /// `tollgate health`: reports through the exit code whether a node is ready.
-pub(super) async fn health(
-    arguments: HealthArguments,
-    json: bool,
-    tls: &ClientTls,
-) -> Result<Exit, Failure> {
+pub(super) async fn health(arguments: HealthArguments, tls: &ClientTls) -> Result<Exit, Failure> {
     let mut node = Connection::with_tls(arguments.to, tls);
     let problem = match node.call(Call::read("/readyz")).await {
         Ok(response) if response.status.is_success() => None,
@@ -269,7 +258,7 @@ pub(super) async fn health(
         Err(error) => Some(error.to_string()),
     };
     match &problem {
-        _ if json => {
+        _ if arguments.json => {
             output::json(&serde_json::json!({"ready": problem.is_none(), "reason": problem}))?;
         }
         None => output::line("ready")?,

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use tollgate_config::PolicyFile;
 use tollgate_limit::HashKey;
 use tollgate_logs::{LogError, backtest::Suggestion};
 
@@ -9,7 +10,7 @@ use super::{
     Exit, Failure,
     files::{self, Readers},
 };
-use crate::{arguments::SuggestArguments, config::PolicyFile, output};
+use crate::{arguments::SuggestArguments, output};
 
 pub(super) fn run(arguments: &SuggestArguments) -> Result<Exit, Failure> {
     files::refuse_existing(&arguments.out)?;

@@ -4,14 +4,14 @@ mod wiring;
 
 use std::{collections::BTreeMap, fmt::Write as _, future::pending, pin::pin, time::Duration};
 
-use http::StatusCode;
 use jiff::Timestamp;
 use tokio::time::sleep;
 use tollgate_api::{TappedCheck, TappedChecks};
+use tollgate_config::ClientTls;
 use tollgate_logs::format::{grouped, printable};
 
 use super::{Exit, Failure, operator};
-use crate::{arguments::TapArguments, config::ClientTls, http_client::Call, output};
+use crate::{arguments::TapArguments, http_client::Call, output};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -85,12 +85,8 @@ impl<'a> Session<'a> {
 
     async fn poll(&mut self) -> Result<Vec<TappedCheck>, Failure> {
         let call = Call::read(&self.path);
-        let response = operator::exchange(&self.arguments.target, call, self.tls).await?;
-        if response.status == StatusCode::NOT_FOUND {
-            let message = "the node has no tap; that needs release 0.6.0 or later";
-            return Err(Failure::Usage(message.to_owned()));
-        }
-        let tapped: TappedChecks = operator::parse(&operator::require_success(response)?)?;
+        let response = operator::send(&self.arguments.target, call, self.tls).await?;
+        let tapped: TappedChecks = operator::parse(&response)?;
         for (node, reason) in &tapped.missing {
             if self.missing.get(node) != Some(reason) {
                 let warning = format!("warning: cannot see the checks of {node}: {reason}");

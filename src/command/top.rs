@@ -18,6 +18,7 @@ use http::StatusCode;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::time::{Interval, MissedTickBehavior, timeout};
+use tollgate_config::ClientTls;
 
 use self::{frame::Frame, snapshot::Snapshot};
 use super::{
@@ -26,8 +27,7 @@ use super::{
     status::fetch_warnings,
 };
 use crate::{
-    arguments::{TopArguments, TopOptions, TopPeriod as Period},
-    config::ClientTls,
+    arguments::{TopArguments, TopPeriod as Period},
     http_client::{Call, Connection},
     output,
 };
@@ -45,16 +45,12 @@ struct Poller {
     is_verbatim: bool,
 }
 
-pub(super) async fn run(
-    arguments: TopArguments,
-    options: &TopOptions,
-    tls: &ClientTls,
-) -> Result<Exit, Failure> {
+pub(super) async fn run(arguments: TopArguments, tls: &ClientTls) -> Result<Exit, Failure> {
     let mut poller = Poller {
         token: read_token(arguments.token_file.as_deref())?,
         node: Connection::with_tls(arguments.to, tls),
         ticks: tokio::time::interval(arguments.interval),
-        is_verbatim: options.json,
+        is_verbatim: arguments.json,
     };
     (poller.ticks).set_missed_tick_behavior(MissedTickBehavior::Delay);
     // The view leaves nothing on the screen when it ends, so a fixed number of frames is printed instead.
@@ -62,14 +58,14 @@ pub(super) async fn run(
     let mut shown = 0_u32;
     while arguments.count.is_none_or(|count| shown < count) {
         poller.tick().await;
-        let printed = match options.json {
+        let printed = match arguments.json {
             true => poller
-                .poll::<Value>(options.period)
+                .poll::<Value>(arguments.period)
                 .await
                 .map(|responses| output::json(&responses)),
-            false => match poller.poll::<Snapshot>(options.period).await {
+            false => match poller.poll::<Snapshot>(arguments.period).await {
                 Ok(snapshot) if is_interactive => {
-                    terminal::run(poller, snapshot, options.period).await?;
+                    terminal::run(poller, snapshot, arguments.period).await?;
                     break;
                 }
                 result => result.map(|snapshot| print(&Frame::new(&snapshot).to_string())),
@@ -81,7 +77,7 @@ pub(super) async fn run(
                 shown = shown.saturating_add(1);
             }
             // A node that has responded before may come back. Otherwise the URL is probably wrong.
-            Err(error) if shown > 0 && options.json => {
+            Err(error) if shown > 0 && arguments.json => {
                 output::note(format_args!("{error}; retrying"));
             }
             Err(error) if shown > 0 => print(&format!("{error}; retrying"))?,
@@ -113,7 +109,6 @@ impl Poller {
         let warnings = timeout(REQUEST_TIMEOUT, fetch_warnings::<Value>(node, token))
             .await
             .map_err(|_elapsed| NO_RESPONSE)??;
-        // Releases before 0.5.0 lack this route.
         let tenants = fetch::<Value>(node, "/v1/cluster/tenants", token)
             .await
             .ok();
@@ -143,7 +138,7 @@ async fn fetch<T: DeserializeOwned>(
     if response.status == StatusCode::NOT_FOUND {
         let path = path.split('?').next().unwrap_or(path);
         return Err(format!(
-            "{path} is not found; --to must name a node of release 0.3.0 or later"
+            "{path} is not found; --to must name a node of release 0.10.0 or later"
         ));
     }
     if !response.status.is_success() {

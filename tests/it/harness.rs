@@ -39,14 +39,6 @@ pub(crate) fn previous_release() -> OsString {
         .expect("set TOLLGATE_PREVIOUS to the binary of the previous release")
 }
 
-/// Whether the [`previous_release`] is `version` or later.
-pub(crate) fn previous_is_at_least(version: &str) -> bool {
-    let output = Command::new(previous_release()).arg("--version").output();
-    let printed = text(&output.unwrap().stdout);
-    let numbers = |it: &str| -> Vec<u32> { it.split('.').map(|it| it.parse().unwrap()).collect() };
-    numbers(printed.split_whitespace().nth(1).unwrap()) >= numbers(version)
-}
-
 /// Runs the program to its end.
 pub(crate) fn run(arguments: &[&str]) -> Output {
     tollgate().args(arguments).output().unwrap()

@@ -5,4 +5,5 @@ mod links;
 pub(crate) mod manifests;
 mod readme;
 mod reference_tables;
+mod rust_examples;
 mod tidy;

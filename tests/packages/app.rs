@@ -1,15 +1,9 @@
-//! A project that uses the Rust client and its `tower` feature under the former name.
+//! A project that uses the Rust client and its `tower` feature.
 
-use tollgate_client::{
-    Check, Trust,
-    tower::{Description, LayerConfig},
-};
+use tollgate_ratelimit::{Check, Client, Trust, tower::RateLimitLayer};
 
 fn main() {
-    let _check: tollgate_ratelimit::Check = Check::policy("default").attribute("ip", "203.0.113.7");
-    let _config: tollgate_ratelimit::tower::LayerConfig = LayerConfig {
-        question: Description::new("api").into(),
-        ..LayerConfig::default()
-    };
+    let _check = Check::policy("default").attribute("ip", "203.0.113.7");
+    let _layer = |client: Client| RateLimitLayer::new(client, "api");
     assert!(Trust::from_pem(b"no certificate").is_err());
 }

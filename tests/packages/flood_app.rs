@@ -1,6 +1,6 @@
 //! The tower application of the flood and contract tests. Prints a line for each `/flood` that passes.
 //!
-//! `MIDDLEWARE=sidecar` or `embedded` selects `RateLimitLayer` in place of `TollgateLayer`. A request chooses its
+//! `MIDDLEWARE=embedded` selects an embedded node in place of a sidecar. A request chooses its
 //! status with `X-Status`, its cost with `X-Cost`, and the application's attributes with `X-Attribute-NAME`.
 //! `X-Delay-Ms` makes its handler slow.
 #![expect(
@@ -13,22 +13,18 @@ use std::{
     env,
     error::Error,
     fs,
-    net::SocketAddr,
     path::PathBuf,
     time::{Duration, Instant},
 };
 
 use axum::{Router, extract::ConnectInfo};
-use http::{HeaderName, Request, StatusCode, request::Parts};
+use http::{Request, StatusCode, request::Parts};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use tokio::{net::TcpSocket, time::sleep};
 use tollgate_embedded::Builder;
 use tollgate_limit::header_text;
-use tollgate_ratelimit::{
-    Client, ClientConfig, Credentials, Trust,
-    tower::{Description, LayerConfig, RateLimitLayer, TollgateLayer},
-};
+use tollgate_ratelimit::{Client, ClientConfig, Credentials, Trust, tower::RateLimitLayer};
 use tower_service::Service as _;
 
 #[tokio::main]
@@ -73,8 +69,7 @@ async fn router() -> Result<Router, Box<dyn Error>> {
     });
     let router = match env::var("MIDDLEWARE").as_deref() {
         Ok("embedded") => router.layer(middleware(embedded().await?, policy)?),
-        Ok(_) => router.layer(middleware(sidecar().await?, policy)?),
-        Err(_) => router.layer(layer(sidecar().await?, policy)?),
+        _ => router.layer(middleware(sidecar().await?, policy)?),
     };
     let router = match env::var("NEST") {
         Ok(prefix) => router.clone().nest(&prefix, router),
@@ -129,24 +124,6 @@ fn middleware(client: Client, policy: String) -> Result<RateLimitLayer, Box<dyn 
                 Some((name.to_owned(), header_text(value.as_bytes()).into_owned()))
             }))
         }))
-}
-
-fn layer(client: Client, policy: String) -> Result<TollgateLayer, Box<dyn Error>> {
-    let headers: Result<Vec<HeaderName>, _> =
-        list("HEADERS").iter().map(|name| name.parse()).collect();
-    let description = Description::new(policy)
-        .with_headers(headers?)?
-        .with_query(list("QUERY").iter().map(String::as_str))?
-        .with_cookies(list("COOKIES").iter().map(String::as_str))?
-        .with_whole_query()?
-        .with_bearer_token()?
-        .with_peer(|extensions| Some(extensions.get::<ConnectInfo<SocketAddr>>()?.0.ip()));
-    let mut config = LayerConfig {
-        question: description.into(),
-        ..LayerConfig::default()
-    };
-    config.deadline = duration("DEADLINE_MS")?.unwrap_or(config.deadline);
-    Ok(TollgateLayer::new(client, config)?)
 }
 
 fn number(request: &Parts, header: &str) -> Option<u16> {

@@ -17,8 +17,8 @@ use std::{
 };
 
 use tollgate_limit::{
-    AlgorithmSpec, Attributes, CallKind, Cost, HashKey, Limit, LimitNumber, LimitSpec, Mode, Nanos,
-    Policies, Store, StoreConfig,
+    AlgorithmSpec, Ask, Attributes, CallKind, Cost, CounterSelection, HashKey, Limit, LimitNumber,
+    LimitSpec, MissingCost, Mode, Nanos, Policies, Store, StoreConfig,
 };
 
 const NETWORKS: u32 = 10_000;
@@ -47,12 +47,19 @@ fn compare(everything: &str, length: u8, address: fn(u32) -> IpAddr) {
         for client in &clients {
             let mut attributes = Attributes::new();
             attributes.insert("ip", client).unwrap();
-            let applied = policies
-                .policy("p")
-                .unwrap()
-                .select(&attributes, Cost::ONE, CallKind::Check)
+            let decide = |_: &_, CounterSelection { key, rule, cost }| {
+                black_box(store.decide(Nanos::ZERO, &Ask { key, rule, cost }, Mode::Consume));
+            };
+            let policy = policies.policy("p").unwrap();
+            policy
+                .select_each(
+                    &attributes,
+                    Cost::ONE,
+                    CallKind::Check,
+                    MissingCost::SkipLimit,
+                    decide,
+                )
                 .unwrap();
-            black_box(store.decide(Nanos::ZERO, &applied[0].ask(), Mode::Consume));
         }
         start.elapsed().as_secs_f64()
     };

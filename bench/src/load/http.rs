@@ -62,7 +62,6 @@ pub async fn run_http(load: HttpLoad) -> Result<Report, LoadError> {
 }
 
 /// As [`run_http`], after `handshake` has wrapped each connection, as in TLS.
-#[doc(hidden)]
 pub async fn run_http_over<S, F>(
     load: HttpLoad,
     handshake: impl Fn(TcpStream) -> F,

@@ -7,7 +7,6 @@
 //! stops reading, the node stops reading too.
 
 mod input;
-#[doc(hidden)]
 mod local;
 mod output;
 mod request;
@@ -32,7 +31,7 @@ use self::{
     request::Started,
     response::{Response, fault, fault_of_frame},
 };
-use crate::{front_end::RequestBudget, limiter::Limiter};
+use crate::{front_end::RequestBudget, limiter::Checker};
 
 /// The most checks of one stream that may wait for a peer. At this bound, the node stops reading
 /// the stream.
@@ -65,51 +64,12 @@ pub enum ClientAccess {
 /// Yields the frame id and response of a request that waits for a peer.
 type PendingResponse = Pin<Box<dyn Future<Output = (u64, Response)> + Send>>;
 
-/// Serves the checks of one client stream until it ends.
-///
-/// # Errors
-/// [`StreamError`] if it did not end between two frames.
-pub async fn serve_stream<L: Limiter>(
-    reader: impl AsyncRead + Unpin,
-    writer: impl AsyncWrite + Unpin,
-    limiter: Arc<L>,
-) -> Result<(), StreamError> {
-    serve_stream_with(reader, writer, limiter, ClientAccess::Check).await
-}
-
-/// Serves the requests that `access` permits until the stream ends.
-///
-/// # Errors
-/// [`StreamError`] if it did not end between two frames.
-pub async fn serve_stream_with<L: Limiter>(
-    reader: impl AsyncRead + Unpin,
-    writer: impl AsyncWrite + Unpin,
-    limiter: Arc<L>,
-    access: ClientAccess,
-) -> Result<(), StreamError> {
-    serve_stream_within(reader, writer, limiter, access, RequestBudget::default()).await
-}
-
-/// As [`serve_stream_with`], but incomplete frames draw on a budget that other streams share.
+/// Serves the requests that `access` permits until the stream ends. Incomplete frames draw on a budget that other
+/// streams share. Once the client has withdrawn its checks, `withdrawal` tells which.
 ///
 /// # Errors
 /// [`StreamError`] if the stream did not end between two frames.
-pub async fn serve_stream_within<L: Limiter>(
-    reader: impl AsyncRead + Unpin,
-    writer: impl AsyncWrite + Unpin,
-    limiter: Arc<L>,
-    access: ClientAccess,
-    budget: RequestBudget,
-) -> Result<(), StreamError> {
-    serve_withdrawable_stream(reader, writer, limiter, access, budget, || None).await
-}
-
-/// As [`serve_stream_within`]. Once the client has withdrawn its checks, `withdrawal` tells which.
-///
-/// # Errors
-/// [`StreamError`] if the stream did not end between two frames.
-#[doc(hidden)]
-pub async fn serve_withdrawable_stream<L: Limiter>(
+pub async fn serve_stream<L: Checker>(
     mut reader: impl AsyncRead + Unpin,
     mut writer: impl AsyncWrite + Unpin,
     limiter: Arc<L>,
@@ -188,7 +148,7 @@ struct Batch {
 
 impl Batch {
     /// Starts the requests in `input` until a bound is reached or no complete frame is left.
-    fn decide<L: Limiter>(
+    fn decide<L: Checker>(
         limiter: &L,
         access: ClientAccess,
         input: &[u8],

@@ -82,7 +82,6 @@ pub fn render(span: Nanos) -> String {
 }
 
 /// As [`render`], rounded to two units for people: `2d5h` or `1h30m`.
-#[doc(hidden)]
 #[must_use]
 pub fn render_rounded(span: Nanos) -> String {
     let millis = span.ceil_millis();

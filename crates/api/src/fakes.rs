@@ -12,18 +12,20 @@ use std::{
     },
 };
 
+use futures_util::future::BoxFuture;
 use http::StatusCode;
 use tokio::sync::Semaphore;
 use tollgate_limit::{
-    Action, ActionError, AlgorithmSpec, AmendedLimit, AppliedLimit, AppliedLimits, CallKind,
-    ChargedAt, CheckError, CheckId, Cost, CostSource, DecidedBy, DecidedCheck, Decision, HashKey,
-    KeyHash, Limit, LimitDecision, LimitNumber, LimitSpec, MAX_LIMITS_PER_POLICY, Mode, Nanos,
-    NodeId, Outcome, Policies, Question, Reason, Receipt, Subject, Verdict,
+    Action, ActionError, AlgorithmSpec, AmendedLimit, CallKind, ChargedAt, CheckError, CheckId,
+    CheckOptions, Checking, Cost, CostSource, CounterSelection, DecidedBy, DecidedCheck, Decider,
+    HashKey, KeyHash, Limit, LimitCheck, LimitNumber, LimitSpec, MAX_LIMITS_PER_POLICY,
+    MissingCost, Mode, Nanos, NodeId, Outcome, PauseError, Policies, Question, Reason, Receipt,
+    ReceiptTerms, Subject, Verdict,
 };
 
 pub(crate) use self::operator::FakeOperator;
 use crate::{
-    Checked,
+    PauseTarget, RequestChecker, Tap,
     header_families::HeaderFamilies,
     limiter::{Acted, Checker},
 };
@@ -210,19 +212,21 @@ impl FakeChecker {
     }
 
     /// Charges one unit to a limit and returns its decision.
-    pub(crate) fn decided(&self, policy: &str, limit: &str) -> LimitDecision {
+    pub(crate) fn decided(&self, policy: &str, limit: &str) -> LimitCheck {
         let policy = self.policies.policy(policy).unwrap();
         let limit = policy.limit(limit).unwrap();
-        let applied = AppliedLimit {
-            limit: Arc::clone(limit),
+        let selection = CounterSelection {
             key: KeyHash::from_halves(0, 0),
             rule: *limit.representative_rule().unwrap(),
             cost: Cost::ONE,
         };
-        self.decide(&applied, Mode::Consume)
+        self.decide(
+            &LimitCheck::new(limit, selection, &node("n2")),
+            Mode::Consume,
+        )
     }
 
-    fn applied(&self, question: &Question<'_>) -> Result<AppliedLimits, CheckError> {
+    fn applied(&self, question: &Question<'_>) -> Result<Vec<LimitCheck>, CheckError> {
         match &question.subject {
             Subject::Policy { name, attributes } => {
                 let policy = self.policies.policy(name);
@@ -230,25 +234,28 @@ impl FakeChecker {
                     name: (*name).to_owned(),
                 };
                 let policy = policy.ok_or_else(unknown)?;
-                policy.select(attributes, question.cost, question.call)
+                let mut selected = Vec::new();
+                let push = |limit: &_, it| selected.push(LimitCheck::new(limit, it, &node("n2")));
+                policy.select_each(
+                    attributes,
+                    question.cost,
+                    question.call,
+                    MissingCost::SkipLimit,
+                    push,
+                )?;
+                Ok(selected)
             }
             Subject::Inline { limit, key } => {
                 if question.call == CallKind::Check && limit.is_concurrency() {
                     return Err(CheckError::OnlyConcurrency);
                 }
-                let application = limit.apply(key, question.cost)?.unwrap();
-                let applied = AppliedLimit {
-                    limit: Arc::clone(limit),
-                    key: application.key,
-                    rule: application.rule,
-                    cost: application.cost,
-                };
-                Ok([applied].into_iter().collect())
+                let selection = limit.apply(key, question.cost)?.unwrap();
+                Ok(vec![LimitCheck::new(limit, selection, &node("n2"))])
             }
         }
     }
 
-    fn decide(&self, applied: &AppliedLimit, mode: Mode) -> LimitDecision {
+    fn decide(&self, applied: &LimitCheck, mode: Mode) -> LimitCheck {
         let stubs = self
             .stubs
             .lock()
@@ -264,16 +271,13 @@ impl FakeChecker {
             )
         });
         let is_charged = verdict.is_allowed() && mode == Mode::Consume;
-        LimitDecision {
-            limit: Arc::clone(&applied.limit),
-            key: applied.key,
-            rule: applied.rule,
+        LimitCheck {
             charged: if is_charged { applied.cost } else { Cost::ZERO },
             verdict,
-            decided_by,
-            node: node("n2"),
+            decider: Decider::of(decided_by, &verdict),
             boot: 1,
             degraded: decided_by == DecidedBy::Fallback,
+            ..applied.clone()
         }
     }
 }
@@ -315,22 +319,27 @@ impl Checker for FakeChecker {
         (ORIGIN_MILLIS * 1_000_000 + now.as_nanos()) / 1_000_000_000
     }
 
-    fn check(&self, _now: Nanos, question: &Question<'_>) -> Result<Checked, CheckError> {
+    fn check(
+        &self,
+        _now: Nanos,
+        question: &Question<'_>,
+        _: CheckOptions,
+    ) -> Result<Checking, CheckError> {
         let applied = self.applied(question)?;
         self.started.fetch_add(1, Ordering::Relaxed);
         let limits = applied.iter().map(|one| self.decide(one, question.mode));
-        let decision = Decision {
-            id: CheckId {
+        let decision = DecidedCheck::new(
+            CheckId {
                 boot: 0xb007,
                 number: self.number.fetch_add(1, Ordering::Relaxed),
             },
-            limits: limits.collect(),
-        };
+            limits.collect(),
+        );
         if !matches!(question.subject, Subject::Policy { name: "later", .. }) {
-            return Ok(Checked::Now(decision));
+            return Ok(Checking::Now(decision));
         }
         let gate = Arc::clone(&self.gate);
-        Ok(Checked::Later(Box::pin(async move {
+        Ok(Checking::Later(Box::pin(async move {
             gate.acquire().await.unwrap().forget();
             decision
         })))
@@ -347,7 +356,7 @@ impl Checker for FakeChecker {
         &self.hash_key
     }
 
-    fn act(&self, _now: Nanos, receipt: Receipt, action: Action) -> Acted {
+    fn act(&self, _now: Nanos, receipt: Receipt, _: ReceiptTerms, action: Action) -> Acted {
         let action_error = *self.action_error.lock().unwrap();
         // An adjustment of a fallback counter is reported as pending.
         let amended = receipt.items.iter().map(|item| {
@@ -413,5 +422,43 @@ impl Checker for FakeChecker {
 
     fn headers(&self, _policy: &str) -> HeaderFamilies {
         self.families
+    }
+
+    fn lacks_policy_files(&self) -> bool {
+        false
+    }
+
+    fn pause(
+        &self,
+        _target: PauseTarget,
+        _length: Nanos,
+    ) -> BoxFuture<'static, Result<Nanos, PauseError>> {
+        Box::pin(async { Err(PauseError::Unreachable) })
+    }
+
+    fn confirm_turn<'a>(
+        &'a self,
+        _decided_at: Nanos,
+        _decision: &'a mut DecidedCheck,
+    ) -> BoxFuture<'a, ()> {
+        Box::pin(async {})
+    }
+
+    fn abandon(&self, _decision: &DecidedCheck) {}
+
+    fn tap(&self) -> Option<&Arc<Tap>> {
+        None
+    }
+
+    fn block_attributes(&self) -> Option<Arc<[String]>> {
+        None
+    }
+
+    fn undecided_status(&self, _policy: &str) -> StatusCode {
+        StatusCode::SERVICE_UNAVAILABLE
+    }
+
+    fn request_checker(&self) -> Option<&dyn RequestChecker> {
+        None
     }
 }

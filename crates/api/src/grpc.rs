@@ -63,7 +63,6 @@ pub struct GrpcConfig {
     /// The bearer token that all calls except health checks must present.
     pub token: Option<Token>,
     /// Reloadable values, which replace that of `token` if it is set.
-    #[doc(hidden)]
     pub tokens: Option<TokenSet>,
     /// TLS for TCP connections. A replacement applies to new connections.
     pub tls: Option<Arc<ArcSwap<ServerConfig>>>,

@@ -29,14 +29,11 @@ use std::sync::Arc;
 
 use http::{Response, StatusCode, Version};
 
-pub use self::config::{HttpConfig, HttpOptions};
+pub use self::config::HttpConfig;
 #[cfg(test)]
 pub(crate) use self::response::decision::write_limit_members;
 #[cfg(feature = "http")]
-pub use self::{
-    dispatch::Http,
-    server::{Multiplexed, ServeError, serve},
-};
+pub use self::{dispatch::Http, server::Multiplexed};
 use self::{
     request::BodyLimits,
     response::{ResponseBody, problem::Problem},
@@ -60,7 +57,6 @@ pub const MAX_CHECKS: usize = 1000;
 /// The state that all handlers share.
 struct Shared<C, O> {
     config: HttpConfig,
-    options: HttpOptions,
     tokens: TokenSet,
     checker: Arc<C>,
     operator: Arc<O>,
@@ -78,7 +74,7 @@ impl<C, O> Shared<C, O> {
     const fn body_limits(&self) -> BodyLimits<'_> {
         BodyLimits {
             timeout: self.config.body_timeout,
-            budget: &self.options.budget,
+            budget: &self.config.budget,
             pacer: &self.pacer,
         }
     }

@@ -2,8 +2,10 @@
 //! for adding another.
 //!
 //! A check is parsed, decided and rendered in one pass. This crate reaches the node only through
-//! the traits [`Checker`], [`front_end::Limiter`], [`front_end::DirectLimiter`] and [`Operator`].
+//! the traits [`Checker`], [`front_end::DirectLimiter`] and [`Operator`].
 //! It is independent of placement, peers and QUIC, and takes the time from the limiter.
+//!
+//! Internal to Tollgate: any release may change this crate. Use `tollgate-ratelimit` or `tollgate-embedded`.
 
 #![cfg_attr(
     not(feature = "all-protocols"),
@@ -19,7 +21,6 @@
 extern crate tollgate_no_schema as utoipa;
 
 mod client_stream;
-mod compat;
 pub mod duration;
 mod endpoint;
 #[cfg(feature = "all-protocols")]
@@ -51,43 +52,32 @@ mod request_checker;
 mod tap;
 mod token;
 
-#[doc(hidden)]
-pub use self::{
-    envoy_headers::HeaderNames,
-    limiter::PauseTarget,
-    refusal::RefusalStyle,
-    request_checker::{RequestChecker, StartedRequest},
-    tap::{Tap, TapQuery, TappedCheck, TappedChecks, TappedLimit},
-    token::{Grant, Role, TokenSet},
-};
-pub use tollgate_limit::Checked;
-
 pub use self::{
     client_stream::{
         ClientAccess, Completed, LocalCall, MAX_WAITING, PendingCall, StreamError, serve_stream,
-        serve_stream_with, serve_stream_within, serve_withdrawable_stream,
     },
+    envoy_headers::HeaderNames,
     front_end::Reach,
     header_families::{FamiliesCollide, Family, FamilyNameError, HeaderFamilies},
+    limiter::PauseTarget,
     limiter::{Acted, Checker},
     operator::{
         BannedKey, Breaker, BucketBody, ClusterEvents, ClusterRefusals, ClusterView,
         ClusterWarning, ClusterWarnings, ConnectivityView, CounterError, CounterQuery, CounterView,
-        EventMetrics, FollowerMetrics, ForgetError, HandoffView, Inspector, KeyTraffic,
-        LatencyHistogram, LimitMetrics, LimitTraffic, MemberPolicies, MemberTraffic, MemberView,
-        Metrics, MetricsSnapshot, Operator, OverrideMetrics, OverrideStore, OwnerMetrics, PathView,
+        EventMetrics, FollowerMetrics, ForgetError, HandoffView, IdentifiedCounter, Inspector,
+        KeyTraffic, LatencyHistogram, LimitMetrics, LimitTraffic, MemberPolicies, MemberTraffic,
+        MemberView, Metrics, Operator, OverrideMetrics, OverrideStore, OwnerMetrics, PathView,
         PausedKey, PeerMetrics, PersistenceView, Readiness, RecentEvent, ReloadMetrics,
         ReplicaMetrics, ShortTimeout, StoreMetrics, Switch, Switches, TenantBody, TenantReports,
         TenantsBody, TrafficView, UnmatchedChecks, WarningKind,
     },
+    refusal::RefusalStyle,
     repeated_member::repeated_member,
+    request_checker::{RequestChecker, StartedRequest},
+    tap::{Tap, TapQuery, TappedCheck, TappedChecks, TappedLimit},
+    token::{Grant, Role, TokenSet},
     token::{Token, TokenError},
 };
 
 #[cfg(feature = "http")]
-pub use self::http::{
-    Http, HttpConfig, HttpOptions, MAX_BODY, MAX_CHECKS, Multiplexed, ServeError, serve,
-};
-
-#[expect(deprecated, reason = "released names stay exported")]
-pub use self::compat::MotionView;
+pub use self::http::{Http, HttpConfig, MAX_BODY, MAX_CHECKS, Multiplexed};

@@ -97,7 +97,7 @@ pub(crate) fn render(
 ) -> String {
     let mut registry = Registry::default();
     registry.register_collector(Box::new(Scrape {
-        node: operator.all_metrics(),
+        node: operator.metrics(),
         counts,
         envoy,
         budget,
@@ -128,7 +128,7 @@ impl Collector for Scrape {
         self.encode_cluster(&mut encoder)?;
         self.encode_reloads(&mut encoder)?;
         self.encode_owner(&mut encoder)?;
-        cluster::encode_replication(&self.node.base, &mut encoder)?;
+        cluster::encode_replication(&self.node, &mut encoder)?;
         self.encode_peers(&mut encoder)?;
         cluster::encode_connectivity(&self.node.connectivity, &mut encoder)?;
         if let Some(view) = &self.node.persistence {
@@ -161,7 +161,7 @@ impl Collector for Scrape {
             "tollgate_build_info",
             "Always 1; the label holds the Tollgate version",
         )?;
-        build.value(&[("version", self.node.base.version)], 1)
+        build.value(&[("version", self.node.version)], 1)
     }
 }
 
@@ -172,7 +172,7 @@ impl Scrape {
             "tollgate_limit_checks",
             "Limit decisions, by policy, limit, outcome and source of the decision",
         )?;
-        for limit in &self.node.base.limits {
+        for limit in &self.node.limits {
             let outcomes = [("allowed", &limit.allowed), ("refused", &limit.refused)];
             for (outcome, counts) in outcomes {
                 for (decided_by, count) in counts {
@@ -187,7 +187,7 @@ impl Scrape {
             "tollgate_limit_refusals",
             "Refused checks, by policy, limit and reason",
         )?;
-        for limit in &self.node.base.limits {
+        for limit in &self.node.limits {
             for (reason, count) in &limit.reasons {
                 let [policy, name] = labels_of(limit);
                 refusals.value(&[policy, name, ("reason", reason.as_str())], *count)?;
@@ -198,7 +198,7 @@ impl Scrape {
             "tollgate_limit_skipped",
             "Checks that skipped a limit because a key attribute was absent",
         )?;
-        for limit in &self.node.base.limits {
+        for limit in &self.node.limits {
             skipped.value(&labels_of(limit), limit.skipped)?;
         }
         for (family, help, counts) in [
@@ -214,7 +214,7 @@ impl Scrape {
             ),
         ] {
             let mut family = Family::counter(encoder, family, help)?;
-            for limit in &self.node.base.limits {
+            for limit in &self.node.limits {
                 let labels @ [(_, policy), (_, name)] = labels_of(limit);
                 let count = counts.get(&(policy.to_owned(), name.to_owned()));
                 family.value(&labels, count.copied().unwrap_or(0))?;
@@ -252,7 +252,7 @@ impl Scrape {
     }
 
     fn encode_store(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let store = &self.node.base.store;
+        let store = &self.node.store;
         for (name, help, value) in [
             ("tollgate_store_keys", "Counters in the store", store.keys),
             (
@@ -307,10 +307,10 @@ impl Scrape {
             "tollgate_cluster_members",
             "Cluster members known to this node, by phase",
         )?;
-        members.value(&[("phase", "joining")], self.node.base.members_joining)?;
-        members.value(&[("phase", "active")], self.node.base.members_active)?;
-        members.value(&[("phase", "leaving")], self.node.base.members_leaving)?;
-        let switches = self.node.base.switches;
+        members.value(&[("phase", "joining")], self.node.members_joining)?;
+        members.value(&[("phase", "active")], self.node.members_active)?;
+        members.value(&[("phase", "leaving")], self.node.members_leaving)?;
+        let switches = self.node.switches;
         let name = "tollgate_switch_on";
         let help = "1 if the cluster-wide switch is on, by switch";
         let mut on = Family::gauge(encoder, name, help)?;
@@ -319,7 +319,7 @@ impl Scrape {
     }
 
     fn encode_reloads(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let node = &self.node.base;
+        let node = &self.node;
         for (names, help, file) in [
             (POLICY_RELOADS, POLICY_RELOADS_HELP, &node.policies),
             (
@@ -347,12 +347,12 @@ impl Scrape {
         }
         let name = "tollgate_certificate_remaining_seconds";
         let help = "Time until this node's certificate expires; negative after expiry";
-        let remaining = self.node.base.certificate_remaining_seconds;
+        let remaining = self.node.certificate_remaining_seconds;
         Family::gauge(encoder, name, help)?.float(&[], remaining)
     }
 
     fn encode_owner(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let owner = &self.node.base.owner;
+        let owner = &self.node.owner;
         let name = "tollgate_owner_checks";
         let help = "Forwarded checks received as the key's owner, by outcome";
         let mut checks = Family::counter(encoder, name, help)?;
@@ -369,7 +369,7 @@ impl Scrape {
         Family::counter(encoder, name, help)?.value(&[], owner.given_back)?;
         let name = "tollgate_degraded_admissions";
         let help = "Limit decisions that admitted a request with possibly incomplete counts";
-        Family::counter(encoder, name, help)?.value(&[], self.node.base.degraded_admissions)?;
+        Family::counter(encoder, name, help)?.value(&[], self.node.degraded_admissions)?;
         let name = "tollgate_degraded_decisions";
         let help = "Limit decisions that this node made and marked degraded, by cause";
         let mut degraded = Family::counter(encoder, name, help)?;
@@ -378,17 +378,17 @@ impl Scrape {
         }
         let name = "tollgate_fallback_keys";
         let help = "Local fallback counters, for keys decided without their owner";
-        Family::gauge(encoder, name, help)?.value(&[], self.node.base.local_shares)?;
+        Family::gauge(encoder, name, help)?.value(&[], self.node.local_shares)?;
         let name = "tollgate_node_pauses";
         let help = "Process pauses detected";
-        Family::counter(encoder, name, help)?.value(&[], self.node.base.pauses)?;
+        Family::counter(encoder, name, help)?.value(&[], self.node.pauses)?;
         let name = "tollgate_log_dropped_lines";
         let help = "Log lines dropped because the log buffer was full";
-        Family::counter(encoder, name, help)?.value(&[], self.node.base.dropped_log_lines)
+        Family::counter(encoder, name, help)?.value(&[], self.node.dropped_log_lines)
     }
 
     fn encode_peers(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let peers = &self.node.base.peers;
+        let peers = &self.node.peers;
         let name = "tollgate_peer_breaker_open";
         let help = "1 if the circuit breaker is open, by peer";
         let mut breakers = Family::gauge(encoder, name, help)?;
@@ -413,7 +413,7 @@ impl Scrape {
         let help = "Time from queueing a check for a peer to reading its reply";
         let kind = MetricType::Histogram;
         let mut encoder = encoder.encode_descriptor(name, help, None, kind)?;
-        let latency = &self.node.base.forward_latency;
+        let latency = &self.node.forward_latency;
         let bucketed: u64 = latency.buckets.iter().map(|(_, count)| count).sum();
         let mut buckets = latency.buckets.clone();
         buckets.push((f64::INFINITY, latency.count.saturating_sub(bucketed)));

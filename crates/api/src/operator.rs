@@ -17,7 +17,7 @@ pub(crate) mod warnings;
 use std::pin::Pin;
 
 use thiserror::Error;
-use tollgate_limit::{AttributeError, LimitDecision, NodeId};
+use tollgate_limit::{AttributeError, LimitCheck, NodeId};
 
 pub(crate) use self::metrics::ProtocolCount;
 pub use self::{
@@ -26,11 +26,11 @@ pub use self::{
         ShortTimeout,
     },
     events::{ClusterEvents, EventMetrics, RecentEvent},
-    inspector::{ClusterRefusals, Inspector, MemberTraffic},
+    inspector::{ClusterRefusals, IdentifiedCounter, Inspector, MemberTraffic},
     metrics::{
         Breaker, FollowerMetrics, KeyTraffic, LatencyHistogram, LimitMetrics, LimitTraffic,
-        Metrics, MetricsSnapshot, OwnerMetrics, PeerMetrics, ReloadMetrics, ReplicaMetrics,
-        StoreMetrics, TrafficView,
+        Metrics, OwnerMetrics, PeerMetrics, ReloadMetrics, ReplicaMetrics, StoreMetrics,
+        TrafficView,
     },
     overrides::{OverrideMetrics, OverrideStore},
     tenants::{BucketBody, TenantBody, TenantReports, TenantsBody},
@@ -45,20 +45,14 @@ pub trait Operator: Send + Sync + 'static {
     /// The cluster as this node sees it: `GET /v1/cluster`.
     fn cluster(&self) -> ClusterView;
 
-    /// Round trips and partitions, for `GET /v1/cluster` and `GET /metrics`. Empty by default.
-    fn connectivity(&self) -> ConnectivityView {
-        ConnectivityView::default()
-    }
+    /// Round trips and partitions, for `GET /v1/cluster` and `GET /metrics`.
+    fn connectivity(&self) -> ConnectivityView;
 
     /// Whether the node renews its own certificate, so that a near expiry needs no action.
-    fn renews_certificate(&self) -> bool {
-        false
-    }
+    fn renews_certificate(&self) -> bool;
 
-    /// The health of persistence, for `GET /v1/cluster` and `GET /metrics`. Disabled by default.
-    fn persistence(&self) -> Option<PersistenceView> {
-        None
-    }
+    /// The health of persistence, for `GET /v1/cluster` and `GET /metrics`.
+    fn persistence(&self) -> Option<PersistenceView>;
 
     /// The checks that this node has received: `GET /v1/traffic`.
     fn traffic(&self) -> TrafficView;
@@ -79,35 +73,23 @@ pub trait Operator: Send + Sync + 'static {
     /// applies on this node at once, and on the others within a second.
     fn set_switch(&self, switch: Switch, on: bool) -> Switches;
 
-    /// The overrides and blocks: `/v1/overrides`. There are none by default.
-    fn overrides(&self) -> Option<&dyn OverrideStore> {
-        None
-    }
+    /// The overrides and blocks: `/v1/overrides`.
+    fn overrides(&self) -> Option<&dyn OverrideStore>;
 
-    /// The view of all members: `/v1/cluster/traffic`, `/v1/usage`, and masked keys. There is none by default.
-    fn inspector(&self) -> Option<&dyn Inspector> {
-        None
-    }
+    /// The view of all members: `/v1/cluster/traffic`, `/v1/usage`, and masked keys.
+    fn inspector(&self) -> Option<&dyn Inspector>;
 
     /// Stops counting a node that is down as a voter: `DELETE /v1/members/{id}`.
     ///
     /// # Errors
-    /// [`ForgetError`]; by default no node is missing.
-    fn forget_member(&self, _id: &NodeId) -> Result<(), ForgetError> {
-        Err(ForgetError::NotMissing)
-    }
+    /// [`ForgetError`].
+    fn forget_member(&self, id: &NodeId) -> Result<(), ForgetError>;
 
     /// Whether the node accepts checks: `GET /readyz`.
     fn readiness(&self) -> Readiness;
 
     /// The node's metrics: `GET /metrics`.
-    fn metrics(&self) -> MetricsSnapshot;
-
-    /// Everything that `GET /metrics` reads from the node.
-    #[doc(hidden)]
-    fn all_metrics(&self) -> Metrics {
-        Metrics::from_released(self)
-    }
+    fn metrics(&self) -> Metrics;
 }
 
 /// One of the cluster's switches.
@@ -143,7 +125,7 @@ pub struct CounterQuery {
 #[derive(Clone, Debug)]
 pub struct CounterView {
     /// The result of a peek for one unit.
-    pub state: LimitDecision,
+    pub state: LimitCheck,
     /// The owner in this node's placement; `None` if no member is active.
     pub owner: Option<NodeId>,
     /// The standby, if there is a second member.

@@ -11,7 +11,7 @@ use tollgate_wire::receipt::{self, Contents, NotAReceipt};
 
 use crate::{
     fault::{Fault, UNITS},
-    limiter::{Acted, Limiter},
+    limiter::{Acted, Checker},
 };
 
 /// The most characters of an invalid cost that an error quotes.
@@ -25,7 +25,7 @@ pub(crate) struct ReceiptSealer<'a> {
 }
 
 impl<'a> ReceiptSealer<'a> {
-    pub(crate) fn at<L: Limiter>(now: Nanos, limiter: &'a L) -> Self {
+    pub(crate) fn at<L: Checker>(now: Nanos, limiter: &'a L) -> Self {
         Self {
             key: limiter.receipt_key(),
             unix_seconds: limiter.wall_seconds(now),
@@ -47,8 +47,7 @@ impl<'a> ReceiptSealer<'a> {
     }
 
     fn seal(self, decision: &DecidedCheck, contents: Contents, mut write: impl FnMut(&str)) {
-        if receipt::seal_check(decision, contents, self.unix_seconds, self.key, &mut write).is_err()
-        {
+        if receipt::seal(decision, contents, self.unix_seconds, self.key, &mut write).is_err() {
             debug_assert!(false, "a policy has fewer limits than a receipt holds");
             write(&decision.id.to_string());
         }
@@ -56,7 +55,7 @@ impl<'a> ReceiptSealer<'a> {
 }
 
 /// Verifies a receipt and applies an action to its charge. After a fault, the receipt is still valid.
-pub(crate) fn redeem<L: Limiter>(
+pub(crate) fn redeem<L: Checker>(
     limiter: &L,
     now: Nanos,
     id: &str,
@@ -70,22 +69,22 @@ pub(crate) fn redeem<L: Limiter>(
     {
         return Ok(Err(fault));
     }
-    Ok(Ok(limiter.act_with_terms(now, receipt, terms, action)))
+    Ok(Ok(limiter.act(now, receipt, terms, action)))
 }
 
 /// Verifies a receipt and withdraws its check, whose request will not run.
-pub(crate) fn withdraw<L: Limiter>(
+pub(crate) fn withdraw<L: Checker>(
     limiter: &L,
     now: Nanos,
     id: &str,
 ) -> Result<Acted, NotAReceipt> {
     let (mut receipt, mut terms) = receipt::open_with_terms(id, limiter.receipt_key())?;
     receipt.forfeit_turns(&mut terms);
-    Ok(limiter.act_with_terms(now, receipt, terms, Action::Refund))
+    Ok(limiter.act(now, receipt, terms, Action::Refund))
 }
 
 /// Verifies a receipt and refunds its charges to these limits. That is the receipt's one use.
-pub(crate) fn refund_limits<L: Limiter>(
+pub(crate) fn refund_limits<L: Checker>(
     limiter: &L,
     now: Nanos,
     id: &str,
@@ -94,7 +93,7 @@ pub(crate) fn refund_limits<L: Limiter>(
     let (mut receipt, mut terms) = receipt::open_with_terms(id, limiter.receipt_key())?;
     receipt.keep_limits(&mut terms, limits);
     terms.caller_timeout = CallerTimeout::Patient;
-    Ok(limiter.act_with_terms(now, receipt, terms, Action::Refund))
+    Ok(limiter.act(now, receipt, terms, Action::Refund))
 }
 
 /// Names the first term that a settle request leaves out of a sum.

@@ -44,15 +44,12 @@ pub struct RedisConfig {
     /// The password that `AUTH` must present. Default none.
     pub token: Option<Token>,
     /// Reloadable values, which replace that of `token` if it is set.
-    #[doc(hidden)]
     pub tokens: Option<TokenSet>,
     /// Whether callers on a network listener may refund without a token. Default `false`.
     pub open_refunds: bool,
     /// TLS for TCP connections. A replacement applies to new connections. Default none.
-    #[doc(hidden)]
     pub tls: Option<Arc<ArcSwap<ServerConfig>>>,
     /// Whether `tls` requires client certificates. Being local then does not make a caller trusted.
-    #[doc(hidden)]
     pub verifies_clients: bool,
     /// The memory for incomplete commands, transactions and unread replies.
     pub budget: RequestBudget,

@@ -5,7 +5,6 @@ use std::{collections::HashSet, fmt};
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 
 /// The path of the first repeated member, such as `overrides[2].attributes.user`; `None` also for invalid JSON.
-#[doc(hidden)]
 #[must_use]
 pub fn repeated_member(json: &[u8]) -> Option<String> {
     let Repeated(path) = serde_json::from_slice(json).ok()?;

@@ -7,7 +7,6 @@ use tollgate_limit::{CheckError, Checking, Cost, DecidedCheck, Limit, Nanos};
 use tollgate_wire::client::{Fault, HttpRequest, HttpResponse, Subject};
 
 /// Decides an HTTP request that middleware describes. It needs the policies' HTTP settings, which a `Limiter` lacks.
-#[doc(hidden)]
 pub trait RequestChecker {
     /// Derives the request's attributes and starts its check. `inline` is the subject's limit, if it has one.
     /// With a status, `request` is the report of a response. After a fault, no check was attempted.
@@ -30,7 +29,6 @@ pub trait RequestChecker {
 }
 
 /// A request's check, and the headers that its middleware gets besides the decision.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct StartedRequest {
     pub(crate) checked: Result<Checking, CheckError>,

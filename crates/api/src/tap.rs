@@ -39,7 +39,6 @@ const MAX_SESSIONS: usize = 16;
 const MAX_SESSION_BYTES: usize = 128 << 10;
 
 /// The checks that a caller wants to see. Polls with equal queries belong to one session.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Eq, Serialize)]
 pub struct TapQuery {
     /// Chosen by the caller, to tell its session from others.
@@ -55,7 +54,6 @@ pub struct TapQuery {
 }
 
 /// The checks of one member, or of all, since the previous poll.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, Deserialize, Serialize, ToSchema)]
 pub struct TappedChecks {
     /// Oldest first.
@@ -75,7 +73,6 @@ pub struct TappedChecks {
 }
 
 /// One check, or one rejected call. Credentials are masked, and long values are shortened.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, Deserialize, Serialize, ToSchema)]
 pub struct TappedCheck {
     pub unix_ms: u64,
@@ -101,7 +98,6 @@ pub struct TappedCheck {
 }
 
 /// One limit of the policy, an Envoy descriptor, or a Redis key.
-#[doc(hidden)]
 #[derive(Clone, Debug, Deserialize, Serialize, ToSchema)]
 pub struct TappedLimit {
     pub name: String,
@@ -111,7 +107,6 @@ pub struct TappedLimit {
 }
 
 /// The sessions of one node.
-#[doc(hidden)]
 pub struct Tap {
     node: String,
     /// Masks the credentials of checks without a policy.

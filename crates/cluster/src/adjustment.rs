@@ -86,7 +86,6 @@ impl Adjustment {
     }
 
     /// The time until an adjustment expires that a peer has just delivered. The age that it states includes a margin.
-    #[doc(hidden)]
     #[must_use]
     pub fn life_left_on_delivery(&self) -> Nanos {
         match self.change {

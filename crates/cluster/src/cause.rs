@@ -50,9 +50,6 @@ causes! {
     Starvation = "starvation",
         "the process stalled for longer than the check deadline twice within 0.5 s",
         "0.5 s after the last stall, so give it more CPU";
-    Application = "application",
-        "the program that embeds the node asked for it",
-        "after the time that the program gave";
     SilentSeed = "silent_seed",
         "the node has met no running cluster, and a seed is silent",
         "when that seed responds, when you forget it, or five minutes after the start";

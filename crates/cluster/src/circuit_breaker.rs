@@ -37,7 +37,7 @@ pub enum BreakerTransition {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     Closed { timeouts: u8 },
-    Open { next_ping: Nanos },
+    Open,
 }
 
 /// The circuit breaker of one peer, initially closed. The `handle_*` methods report events. Those that can open or
@@ -86,10 +86,6 @@ impl Breaker {
         None
     }
 
-    /// Ignores a timeout that is not the peer's fault, such as one that this node noticed late. It deliberately
-    /// does nothing: such a timeout neither counts towards opening the breaker nor resets the count.
-    pub const fn handle_late_timeout(&mut self) {}
-
     /// A check got a response. This does not close the breaker, because a response that was already in
     /// flight does not show that the peer has recovered.
     pub const fn handle_answer(&mut self) {
@@ -102,7 +98,7 @@ impl Breaker {
     pub const fn handle_pong(&mut self) -> Option<BreakerTransition> {
         let transition = match self.state {
             State::Closed { .. } => None,
-            State::Open { .. } => Some(BreakerTransition::Closed),
+            State::Open => Some(BreakerTransition::Closed),
         };
         self.state = State::Closed { timeouts: 0 };
         transition
@@ -111,54 +107,21 @@ impl Breaker {
     /// Whether checks must bypass the peer.
     #[must_use]
     pub const fn is_open(&self) -> bool {
-        matches!(self.state, State::Open { .. })
-    }
-
-    /// Whether to ping now: as soon as the breaker opens, then every [`PING_INTERVAL`]. Returning true
-    /// counts as sending the ping.
-    #[cfg_attr(not(released_api), doc(hidden))]
-    #[deprecated(
-        since = "0.3.0",
-        note = "schedule pings yourself while `is_open` is true"
-    )]
-    pub fn ping_due(&mut self, now: Nanos) -> bool {
-        match &mut self.state {
-            State::Open { next_ping } if *next_ping <= now => {
-                *next_ping = now.saturating_add(PING_INTERVAL);
-                true
-            }
-            State::Open { .. } | State::Closed { .. } => false,
-        }
-    }
-
-    /// When to ask [`ping_due`](Self::ping_due) next; `None` while closed.
-    #[cfg_attr(not(released_api), doc(hidden))]
-    #[deprecated(
-        since = "0.3.0",
-        note = "schedule pings yourself while `is_open` is true"
-    )]
-    #[must_use]
-    pub const fn poll_timeout(&self) -> Option<Nanos> {
-        match self.state {
-            State::Open { next_ping } => Some(next_ping),
-            State::Closed { .. } => None,
-        }
+        matches!(self.state, State::Open)
     }
 
     const fn open(&mut self, why: OpenReason) -> Option<BreakerTransition> {
         if self.is_open() {
             return None;
         }
-        self.state = State::Open {
-            next_ping: Nanos::ZERO,
-        };
+        self.state = State::Open;
         Some(BreakerTransition::Opened(why))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Breaker, BreakerTransition, OpenReason, PING_INTERVAL};
+    use super::{Breaker, BreakerTransition, OpenReason};
     use crate::testing::at;
 
     #[test]
@@ -199,23 +162,6 @@ mod tests {
     }
 
     #[test]
-    fn timeouts_detected_late_do_not_count() {
-        let mut breaker = Breaker::new();
-        for _ in 0..100 {
-            breaker.handle_late_timeout();
-        }
-        assert!(!breaker.is_open());
-        for _ in 0..2 {
-            assert_eq!(breaker.handle_timeout(at(10), at(11)), None);
-            breaker.handle_late_timeout();
-        }
-        assert!(
-            breaker.handle_timeout(at(10), at(11)).is_some(),
-            "a late timeout does not reset the count"
-        );
-    }
-
-    #[test]
     fn only_a_pong_closes_the_breaker() {
         let mut breaker = Breaker::new();
         breaker.handle_lost();
@@ -242,23 +188,5 @@ mod tests {
             assert!(breaker.is_open());
             assert_eq!(breaker.handle_pong(), Some(BreakerTransition::Closed));
         }
-    }
-
-    #[test]
-    #[expect(deprecated, reason = "released methods must keep working")]
-    fn the_deprecated_ping_schedule_still_works() {
-        let mut breaker = Breaker::new();
-        assert!(!breaker.ping_due(at(0)));
-        assert_eq!(breaker.poll_timeout(), None);
-        breaker.handle_lost();
-        assert!(breaker.ping_due(at(5)));
-        assert!(!breaker.ping_due(at(104)));
-        assert_eq!(
-            breaker.poll_timeout(),
-            Some(at(5).saturating_add(PING_INTERVAL))
-        );
-        assert!(breaker.ping_due(at(105)));
-        breaker.handle_pong();
-        assert!(!breaker.ping_due(at(500)));
     }
 }

@@ -48,7 +48,6 @@
 //!
 //! Checks do not call the machine, unless they time out. They read each slot's [`SlotState`], which the machine sets.
 
-mod compat;
 mod give_handler;
 mod incoming;
 mod ledger;
@@ -139,14 +138,7 @@ impl Handoff {
         self.backoff = backoff;
     }
 
-    /// Sets whether every member marks its responses while it lacks a slot's token.
-    #[doc(hidden)]
-    pub const fn set_has_tokens(&mut self, has_tokens: bool) {
-        self.ledger.long_delays.has_tokens = has_tokens;
-    }
-
     /// Tells `tokens` which slots this node has.
-    #[doc(hidden)]
     pub fn update_tokens(&self, tokens: &mut SlotTokens) {
         tokens.handle_slots(self.ledger.held(), self.ledger.undelivered());
     }
@@ -344,7 +336,6 @@ impl Handoff {
     }
 
     /// The slots that another node owns, and whose counters this node has yet to send to it.
-    #[doc(hidden)]
     #[must_use]
     pub fn outgoing(&self) -> SlotSet {
         self.ledger.outgoing(self.view.as_ref())
@@ -393,9 +384,8 @@ impl Handoff {
         let backoff = self.backoff;
         // A slow recipient may pass a slot on before a repeated `Final` arrives, so a resend waits as long as a replica
         // would. A `Final` that was lost with its stream is sent again as soon as the recipient reconnects.
-        let ack_timeout = self.give_handler().delay(now);
         self.recovery_handler()
-            .apply_timeouts(now, ack_timeout, backoff);
+            .apply_timeouts(now, give_handler::SHORT_DELAY, backoff);
         self.ledger
             .incoming
             .repeat_requests(&mut self.ledger.output);

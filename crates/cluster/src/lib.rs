@@ -12,6 +12,8 @@
 //! INV-SWITCHES-CONVERGE ([`SwitchBoard`]), INV-STATE-CONVERGES ([`StateMap`]),
 //! INV-OWED-UNTIL-ACKNOWLEDGED ([`ReportScheduler`]), INV-CREDIT-BOUNDED (`CreditAccounts`),
 //! INV-ONE-TOKEN (`SlotTokens`).
+//!
+//! Internal to Tollgate: any release may change this crate. Use `tollgate-ratelimit` or `tollgate-embedded`.
 
 #![warn(
     clippy::arithmetic_side_effects,
@@ -33,7 +35,6 @@ mod adjustment_delivery;
 mod cause;
 mod check;
 mod circuit_breaker;
-mod compat;
 mod failover_reports;
 mod handoff;
 mod membership;
@@ -53,11 +54,16 @@ mod timeout_slack;
 
 pub use tollgate_wire::name::{ClusterName, Role, cluster_fingerprint};
 
+pub use self::check::{
+    combiner::ChargeSource,
+    credit::{ChargeDue, CreditAccounts, CreditTerms, MAX_CREDIT_ACCOUNTS, OwnerResponse},
+};
 pub use self::{
     adjustment::{Adjustment, AdjustmentEnvelope},
     adjustment_delivery::{
         ADJUSTMENT_WINDOW, Acceptance, AdjustmentQueue, AdjustmentWindow, QueueFull,
     },
+    cause::Cause,
     check::{
         combiner::{Combiner, LimitVerdict},
         dedup_ring::{DedupRing, MAX_RING, MIN_RING},
@@ -76,7 +82,6 @@ pub use self::{
         },
     },
     circuit_breaker::{Breaker, BreakerTransition, OpenReason, PING_INTERVAL, TIMEOUTS_IN_A_ROW},
-    compat::{ChargeSite, Combined, Rollback},
     failover_reports::{
         MAX_REPORTS, MAX_WITHDRAWN, REPORT_INTERVAL, REPORT_SLOTS, REPORT_TIMEOUT, Report,
         ReportScheduler, ReportTo, UnreportedSlots,
@@ -89,33 +94,14 @@ pub use self::{
         },
         quorum::{MINORITY_TIMEOUT, Quorum},
     },
+    ownership::Ownership,
     pause::{HEARTBEAT, Pause, PauseWatch, REPLACED_AFTER},
     placement::{MAX_MEMBERS, Member, MemberIndex, Placement, Zone},
     replication_stream::{MAX_QUEUED, MAX_QUEUED_BYTES, ReplicationSender},
     series_transfer::{MergeCounts, merge_series},
+    slot_tokens::SlotTokens,
+    stall_rules::{StallActions, StallRules},
     state_map::{Author, MAX_TOMBSTONES, StateChange, StateMap},
     switch_board::{Switch, SwitchBoard},
     timeout_slack::TimeoutSlack,
-};
-
-#[doc(hidden)]
-pub use self::check::{
-    combiner::ChargeSource,
-    credit::{ChargeDue, CreditAccounts, CreditTerms, MAX_CREDIT_ACCOUNTS, OwnerResponse},
-};
-#[doc(hidden)]
-pub use self::{
-    cause::Cause,
-    ownership::Ownership,
-    slot_tokens::SlotTokens,
-    stall_rules::{StallActions, StallRules},
-};
-
-#[expect(deprecated, reason = "released names stay exported")]
-pub use self::compat::{
-    AMEND_WINDOW, AmendQueue, AmendWindow, Amendment, Answer, Behind, Course, DecidedRing, Denials,
-    GiveBackTo, Gone, HOLD, Hold, JoinNews, KEPT_AT_MOST, Known, LocalHealth, MAX_DENIALS,
-    MAX_KEPT, Motion, MotionAction, MotionView, Opening, OwedSlots, PROVISIONAL_FOR,
-    PROVISIONAL_KEPT, Reports, Returned, Settled, Settlement, Source, Step, TakenIn, Turn,
-    stand_in, take_in,
 };

@@ -93,7 +93,6 @@ impl PauseWatch {
     }
 
     /// Assumes that peers wait this long before they fail over.
-    #[doc(hidden)]
     #[must_use]
     pub const fn with_forward_timeout(mut self, forward_timeout: Nanos) -> Self {
         self.forward_timeout = forward_timeout;
@@ -153,7 +152,6 @@ impl PauseWatch {
     }
 
     /// Whether the next heartbeat will end a stall in which standbys have decided in this node's place.
-    #[doc(hidden)]
     #[inline]
     #[must_use]
     pub fn have_peers_failed_over(&self, now: Nanos) -> bool {
@@ -161,14 +159,12 @@ impl PauseWatch {
     }
 
     /// How long a client's request that is read at `now` may have waited through a stall; zero if there was none.
-    #[doc(hidden)]
     #[must_use]
     pub fn recent_stall(&self, now: Nanos) -> Nanos {
         Nanos::new(self.current_stall(now).max(self.last_stall(now)))
     }
 
     /// Sets how much longer than the configured deadline peers now wait. A gap within that time is no pause.
-    #[doc(hidden)]
     pub fn set_deadline_extension(&self, extension: Nanos) {
         let threshold = self.drain_time.saturating_add(extension).as_nanos();
         self.pause_threshold.store(threshold, Ordering::Relaxed);

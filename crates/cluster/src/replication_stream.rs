@@ -164,7 +164,6 @@ impl ReplicationSender {
     }
 
     /// The subscribed slots whose full copy, and every later change, is sent or queued.
-    #[doc(hidden)]
     #[must_use]
     pub const fn in_sync(&self) -> &SlotSet {
         self.progress.in_sync()

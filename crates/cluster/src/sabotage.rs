@@ -114,12 +114,10 @@ mod switch {
 
     const DISABLED: &str = "mutants need a debug build or the feature tollgate-cluster/sabotage";
 
-    #[doc(hidden)]
     pub fn set_node(mutant: Option<NodeMutant>) {
         assert!(mutant.is_none(), "{DISABLED}");
     }
 
-    #[doc(hidden)]
     pub fn set(mutant: Option<Sabotage>) {
         assert!(mutant.is_none(), "{DISABLED}");
     }

@@ -123,16 +123,6 @@ impl SlotTokens {
         self.start_version();
     }
 
-    /// Takes the tokens of the held slots without proof, because a member of an older release cannot provide any.
-    pub fn presume(&mut self) {
-        self.standing = Standing::Established;
-        if !self.is_minority {
-            self.is_known = true;
-            self.roll_call = None;
-            self.tokens.extend(&self.held);
-        }
-    }
-
     /// The slots whose token this node has.
     #[must_use]
     pub const fn tokens(&self) -> &SlotSet {

@@ -242,15 +242,8 @@ impl StateMap {
         entries.map(|(_, stored)| &stored.entry)
     }
 
-    /// The entries that were stored after the change with this [`sequence`](Self::sequence) number.
-    pub fn changed_since(&self, sequence: u64) -> impl Iterator<Item = &Arc<StateEntry>> {
-        let entries = self.entries.values();
-        entries.filter_map(move |stored| (stored.sequence > sequence).then_some(&stored.entry))
-    }
-
-    /// As [`changed_since`](Self::changed_since), in the order of the changes and with the number of each. It reads no
-    /// other entries.
-    #[doc(hidden)]
+    /// The entries that were stored after the change with this [`sequence`](Self::sequence) number, in the order of the
+    /// changes and with the number of each. It reads no other entries.
     pub fn changes_after(&self, sequence: u64) -> impl Iterator<Item = (u64, &Arc<StateEntry>)> {
         let later = (Bound::Excluded(sequence), Bound::Unbounded);
         let ids = self.ids_by_sequence.range(later);

@@ -108,7 +108,6 @@ impl DataDir {
         Ok(name)
     }
 
-    #[doc(hidden)]
     #[must_use]
     pub fn generated_id(random: u64) -> Option<NodeId> {
         NodeId::new(&format!("node-{random:016x}"))
@@ -139,35 +138,29 @@ impl DataDir {
     }
 
     /// Whether a node without seeds was in a cluster when it last ran. An unreadable file counts as yes.
-    #[doc(hidden)]
     pub fn had_peers(&self) -> bool {
         let text = self.read(HAD_PEERS);
         text.map_or(true, |text| text.is_some_and(|it| it.trim() != "false"))
     }
 
-    #[doc(hidden)]
     pub fn set_had_peers(&self, had_peers: bool) -> Result<(), DataDirError> {
         self.write(HAD_PEERS, &had_peers.to_string())
     }
 
     /// Whether a run has [recorded](Self::set_was_active) that it was an active member.
-    #[doc(hidden)]
     pub fn was_active(&self) -> bool {
         self.path.join(WAS_ACTIVE).exists()
     }
 
-    #[doc(hidden)]
     pub fn set_was_active(&self) -> Result<(), DataDirError> {
         self.write(WAS_ACTIVE, "true")
     }
 
     /// The saved list of the limits with a long window; `None` if it is missing or unreadable.
-    #[doc(hidden)]
     pub fn long_limits(&self) -> Option<String> {
         self.read(LONG_LIMITS).ok()?
     }
 
-    #[doc(hidden)]
     pub fn set_long_limits(&self, list: &str) -> Result<(), DataDirError> {
         self.write(LONG_LIMITS, list)
     }
@@ -178,7 +171,6 @@ impl DataDir {
     }
 
     /// Stores the secret of a single node, whose counters depend on it.
-    #[doc(hidden)]
     pub fn keep_secret(&self, secret: &ClusterSecret) -> Result<(), DataDirError> {
         self.write(SECRET, &secret.reveal())
     }

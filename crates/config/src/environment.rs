@@ -17,7 +17,6 @@ use super::{
 };
 
 /// Overrides of `node.toml`. Relative paths start at the working directory.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeOverrides {
     /// `TOLLGATE_CONFIG`.

@@ -27,7 +27,6 @@ pub struct EnvoyTexts {
 
 /// A file or folder below the top level that is not part of the configuration.
 #[derive(Clone, Debug)]
-#[doc(hidden)]
 pub struct SkippedFile {
     pub path: PathBuf,
     pub error: ConfigError,
@@ -80,7 +79,6 @@ impl EnvoyTexts {
     }
 
     /// As [`Self::files`], with paths that start at the folder.
-    #[doc(hidden)]
     pub fn relative_files(&self) -> impl Iterator<Item = (&Path, &str)> {
         self.files()
             .map(|(path, text)| (path.strip_prefix(&self.folder).unwrap_or(path), text))
@@ -106,7 +104,6 @@ impl EnvoyTexts {
     }
 
     /// As [`Self::parse`], and also returns what was left out.
-    #[doc(hidden)]
     pub fn parse_and_report(
         &self,
         merge_domains: bool,

@@ -1,6 +1,6 @@
 //! The URL of a server, and the TLS and proxy settings that commands, webhooks and trace export share.
 
-use std::{error::Error as StdError, fmt, io, net::IpAddr, path::PathBuf, str::FromStr};
+use std::{error::Error as StdError, fmt, io, net::IpAddr, str::FromStr};
 
 use reqwest::{Client, ClientBuilder, Url, redirect, retry};
 use rustls::{AlertDescription, CertificateError, InvalidMessage};
@@ -13,9 +13,6 @@ use crate::ClientTls;
 pub struct NodeUrl {
     url: Url,
     target: String,
-    /// The TLS settings and token file of a URL from the released `Arguments`. The program leaves them empty.
-    #[doc(hidden)]
-    pub compat: Box<(ClientTls, Option<PathBuf>)>,
 }
 
 impl NodeUrl {
@@ -25,12 +22,10 @@ impl NodeUrl {
         &self.target
     }
 
-    #[doc(hidden)]
     pub fn is_https(&self) -> bool {
         self.url.scheme() == "https"
     }
 
-    #[doc(hidden)]
     pub const fn url(&self) -> &Url {
         &self.url
     }
@@ -50,11 +45,7 @@ impl FromStr for NodeUrl {
         let host = url.host_str().ok_or(UrlError)?;
         let port = url.port_or_known_default().ok_or(UrlError)?;
         let target = format!("{host}:{port}");
-        Ok(Self {
-            url,
-            target,
-            compat: Box::default(),
-        })
+        Ok(Self { url, target })
     }
 }
 
@@ -81,7 +72,6 @@ pub(crate) const URL_FORM: &str = "use an http:// or https:// URL without creden
 ///
 /// Plain HTTP needs no CA store and never uses a proxy, which would see the bearer token. HTTPS uses `HTTPS_PROXY`
 /// unless the server is on loopback.
-#[doc(hidden)]
 pub fn client_builder(
     url: &Url,
     tls: impl FnOnce() -> ClientTls,
@@ -116,7 +106,6 @@ fn is_loopback(url: &Url) -> bool {
 }
 
 /// The innermost error, such as "Connection refused". The outer ones only say that a request failed.
-#[doc(hidden)]
 pub fn root_cause(mut error: &dyn StdError) -> String {
     while let Some(source) = error.source() {
         error = source;
@@ -125,7 +114,6 @@ pub fn root_cause(mut error: &dyn StdError) -> String {
 }
 
 /// A TLS failure that has a known remedy.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TlsFailure {
     UnknownIssuer,

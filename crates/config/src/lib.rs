@@ -1,21 +1,21 @@
 //! Reads and validates the configuration files and `TOLLGATE_*` variables.
 //!
 //! There are two layers: cluster-wide settings ([`ClusterFile`], [`PolicyFile`]) and per-node settings
-//! (`NodeSettings`, released as [`NodeFile`]). Each file is deserialized into a raw struct and then converted
+//! ([`NodeSettings`]). Each file is deserialized into a raw struct and then converted
 //! to a validated one. A [`ConfigError`] names the file, line, column, field and expected form. All files are
 //! read before any port is bound.
+//!
+//! Internal to Tollgate: any release may change this crate. Use `tollgate-ratelimit` or `tollgate-embedded`.
 
 #![cfg_attr(
     not(feature = "default"),
     allow(dead_code, unused_imports, reason = "the full build reports these")
 )]
 
-#[doc(hidden)]
 #[cfg(feature = "http-client")]
 mod client_tls;
 mod cluster_file;
 #[cfg(feature = "http-client")]
-mod compat;
 mod credential_files;
 mod data_dir;
 mod environment;
@@ -25,18 +25,14 @@ mod error;
 mod folder;
 #[cfg(feature = "http-client")]
 mod http_client;
-#[doc(hidden)]
 mod listener_tls;
-#[doc(hidden)]
 pub mod network_list;
 mod node_file;
-#[doc(hidden)]
 mod pem;
 mod policy_file;
 mod raw;
 mod secret_file;
 mod source;
-#[doc(hidden)]
 mod token_file;
 mod values;
 
@@ -51,10 +47,10 @@ use tollgate_cluster::JOIN_TIMEOUT;
 #[cfg(feature = "envoy")]
 pub use self::envoy_folder::EnvoyTexts;
 #[cfg(feature = "envoy")]
-#[doc(hidden)]
 pub use self::envoy_folder::SkippedFile;
 #[cfg(feature = "http-client")]
-#[doc(hidden)]
+pub use self::http_client::{NodeUrl, UrlError};
+#[cfg(feature = "http-client")]
 pub use self::{
     client_tls::ClientTls,
     http_client::{TlsFailure, client_builder, root_cause},
@@ -66,28 +62,20 @@ pub use self::{
     data_dir::{DataDir, DataDirError},
     environment::NodeOverrides,
     error::{ConfigError, Mistake},
+    listener_tls::{Listener, ListenerTls, TlsTexts},
+    node_file::{AbsentSetting, Embedding, EventType, own_address},
     node_file::{
         Addresses, ChargeRefused, EnvoySettings, FrontEndOptions, GrpcSettings, GrpcTlsFiles,
         HttpSettings, Identity, LogFormat, LogSettings, NodeSettings, PersistenceSettings,
         QuicSettings, RedisSettings, SecretOrigin, SocketSettings,
     },
+    pem::Pem,
+    policy_file::{FolderTexts, NetworkFiles, PolicyFolder, RejectedFile},
     policy_file::{PolicyFile, PolicySettings, PolicyText, Settings},
     secret_file::SecretFile,
     source::{Digest, Secret, check_no_pipe},
-    values::{Advertised, NotReachable},
-};
-#[cfg(feature = "http-client")]
-pub use self::{
-    compat::{Environment, NodeFile},
-    http_client::{NodeUrl, UrlError},
-};
-#[doc(hidden)]
-pub use self::{
-    listener_tls::{Listener, ListenerTls, TlsTexts},
-    node_file::{AbsentSetting, Embedding, EventType, own_address},
-    pem::Pem,
-    policy_file::{FolderTexts, NetworkFiles, PolicyFolder, RejectedFile},
     token_file::{ListenerTokens, TokenFile, TokenText},
+    values::{Advertised, NotReachable},
     values::{ValueError, advertised, dns_ttl, listen, node_id, seed, zone},
 };
 

@@ -80,7 +80,7 @@ impl ListenerTls {
             && let Some(clients) = without_ed25519
         {
             tracing::warn!(
-                target: "tollgate::config::listener_tls",
+                target: "tollgate_config::listener_tls",
                 "`{table}.key` is an Ed25519 key, which {clients} reject by default; use ECDSA or RSA"
             );
         }

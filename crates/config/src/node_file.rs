@@ -1,14 +1,11 @@
 //! `node.toml`: the settings of one node.
 
-#[doc(hidden)]
 mod absent;
-#[doc(hidden)]
 #[cfg(feature = "http-client")]
 pub(super) mod events;
 mod fields;
 mod front_ends;
 mod identity;
-#[doc(hidden)]
 pub mod own_address;
 mod persistence;
 mod raw;
@@ -48,7 +45,6 @@ use crate::http_client::NodeUrl;
 const BUILT_IN: &str = "data_dir = 'tollgate-data'\n[persistence]";
 
 /// The validated `node.toml`, and the files that it names. A new setting is a field here.
-#[doc(hidden)]
 #[derive(Debug)]
 #[expect(
     clippy::struct_excessive_bools,
@@ -106,6 +102,8 @@ pub struct NodeSettings {
     pub envoy: Option<EnvoySettings>,
     /// Further settings of the listeners and of Envoy's service.
     pub front_ends: FrontEndOptions,
+    /// The settings in the file that no longer have an effect.
+    pub retired: Vec<&'static str>,
     /// Whether untrusted Envoy and Redis callers may refund.
     pub open_refunds: bool,
     /// The log's filter and format.
@@ -116,7 +114,6 @@ pub struct NodeSettings {
 }
 
 /// What a service gives its embedded node as text instead of as files, and what its build lacks.
-#[doc(hidden)]
 #[derive(Clone)]
 #[expect(missing_debug_implementations, reason = "it holds the secret")]
 pub struct Embedding {
@@ -161,13 +158,18 @@ pub enum LogFormat {
 }
 
 impl NodeSettings {
+    /// Loads a `node.toml` and the files that it names.
+    pub fn load(file: &Path, overrides: &NodeOverrides) -> Result<Self, ConfigError> {
+        Self::parse(Source::read(file)?, overrides)
+    }
+
     /// Loads the `node.toml` that the overrides name, or else applies them to the built-in one.
     ///
     /// # Errors
     /// A file is unreadable or invalid.
     pub fn from_overrides(overrides: &NodeOverrides) -> Result<Self, ConfigError> {
         match (&overrides.config, &overrides.policies) {
-            (Some(file), _) => Self::parse(Source::read(file)?, overrides),
+            (Some(file), _) => Self::load(file, overrides),
             (None, Some(_)) => Self::parse(Source::new(Path::new(""), BUILT_IN), overrides),
             (None, None) => Err(ConfigError::NoPolicies),
         }
@@ -275,6 +277,7 @@ impl NodeSettings {
             #[cfg(feature = "http-client")]
             events: events::validate(source, raw.events.as_ref())?,
             front_ends: front_ends::options(source, raw, environment, &http, &grpc, &redis)?,
+            retired: raw.retired_settings(),
             http_port: Some(http.listen),
             http,
             grpc,

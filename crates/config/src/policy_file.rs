@@ -5,11 +5,9 @@
 
 mod algorithm;
 mod attributes;
-#[doc(hidden)]
 mod folder;
 mod limit;
 mod lint;
-#[doc(hidden)]
 mod network_files;
 mod raw_amount;
 mod raw_limit;
@@ -70,7 +68,6 @@ impl PolicyText {
     }
 
     /// Replaces each broken file of networks that has a version in `last_good`, and returns those files.
-    #[doc(hidden)]
     pub fn fall_back(&mut self, last_good: &NetworkFiles) -> Vec<RejectedFile> {
         self.1.fall_back(&self.0, last_good)
     }

@@ -31,7 +31,6 @@ pub struct SecretFile {
     others: Vec<ClusterSecret>,
 }
 
-#[doc(hidden)]
 impl SecretFile {
     pub fn read(path: &Path) -> Result<Self, ConfigError> {
         let mut bytes = Vec::new();

@@ -55,13 +55,11 @@ impl FromStr for Advertised {
 /// A value that cannot be parsed.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[error("{wrong}; {right}")]
-#[doc(hidden)]
 pub struct ValueError {
     pub(super) wrong: String,
     pub(super) right: &'static str,
 }
 
-#[doc(hidden)]
 pub fn node_id(text: &str) -> Result<NodeId, ValueError> {
     NodeId::new(text).ok_or_else(|| ValueError {
         wrong: format!("{text:?} is not a node id"),
@@ -69,7 +67,6 @@ pub fn node_id(text: &str) -> Result<NodeId, ValueError> {
     })
 }
 
-#[doc(hidden)]
 pub fn zone(text: &str) -> Result<Zone, ValueError> {
     Zone::new(text.trim()).ok_or_else(|| ValueError {
         wrong: format!("{text:?} is not a zone"),
@@ -77,7 +74,6 @@ pub fn zone(text: &str) -> Result<Zone, ValueError> {
     })
 }
 
-#[doc(hidden)]
 pub fn dns_ttl(text: &str) -> Result<Duration, ValueError> {
     let ttl = duration::parse(text.trim()).ok().map(Duration::from);
     ttl.filter(|ttl| *ttl <= MAX_DNS_TTL)
@@ -87,7 +83,6 @@ pub fn dns_ttl(text: &str) -> Result<Duration, ValueError> {
         })
 }
 
-#[doc(hidden)]
 pub fn listen(text: &str) -> Result<SocketAddr, ValueError> {
     let address = text.parse::<SocketAddr>().ok();
     address
@@ -98,7 +93,6 @@ pub fn listen(text: &str) -> Result<SocketAddr, ValueError> {
         })
 }
 
-#[doc(hidden)]
 pub fn advertised(text: &str) -> Result<Advertised, ValueError> {
     text.parse().map_err(|NotReachable| ValueError {
         wrong: format!("{text:?} is not an address that peers can reach"),
@@ -107,7 +101,6 @@ pub fn advertised(text: &str) -> Result<Advertised, ValueError> {
 }
 
 /// Parses `HOST[:PORT]`.
-#[doc(hidden)]
 pub fn seed(text: &str) -> Result<Seed, ValueError> {
     parse_seed(text.trim()).ok_or_else(|| ValueError {
         wrong: format!("{text:?} is not a host"),

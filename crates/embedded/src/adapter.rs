@@ -28,8 +28,8 @@ use std::{
 use http::StatusCode;
 use parking_lot::Mutex;
 use tollgate_api::{
-    Acted, Checked, Checker, CounterError, CounterView, HeaderFamilies, PauseTarget, RefusalStyle,
-    RequestChecker, Switches, Tap,
+    Acted, Checker, CounterError, CounterView, HeaderFamilies, IdentifiedCounter, PauseTarget,
+    RefusalStyle, RequestChecker, Switches, Tap,
     front_end::{Counting, DirectLimiter},
 };
 use tollgate_config::{
@@ -38,9 +38,9 @@ use tollgate_config::{
 };
 use tollgate_events::Events;
 use tollgate_limit::{
-    Action, CheckError, CheckOptions, Checking, Cost, CounterOperation, DecidedBy, DecidedCheck,
-    DirectCounter, HashKey, KeyHash, Limit, LimitDecision, LimitSpec, Nanos, Outcome, PauseError,
-    Policies, Question, Reason, Receipt, ReceiptTerms, Rule,
+    Action, CheckError, CheckOptions, Checking, CounterOperation, DecidedCheck, DirectCounter,
+    HashKey, Limit, LimitCheck, LimitSpec, Nanos, Outcome, PauseError, Policies, Question, Reason,
+    Receipt, ReceiptTerms, Rule,
 };
 use tollgate_node::{
     Clock as _, EssentialTasks, InlineLimits, Node, TokioClock,
@@ -59,8 +59,6 @@ use crate::{
     cpu_limit::CgroupCpu,
     warnings::{RejectedCommands, UncheckedRequests, duties},
 };
-
-const LOG_TARGET: &str = "tollgate::adapter";
 
 /// Returns how many lines the process's log has dropped.
 pub type DroppedLogLines = Box<dyn Fn() -> u64 + Send + Sync>;
@@ -169,7 +167,7 @@ impl NodeAdapter {
             .filter(|name| file.policies.policy(name).is_none())
             .collect();
         if !gone.is_empty() {
-            warn!(target: LOG_TARGET,
+            warn!(
                 ?gone,
                 "policies are gone: checks that name them are errors now"
             );
@@ -183,7 +181,7 @@ impl NodeAdapter {
         self.policies.replace(file.settings);
         self.node.replace_policies(file.policies);
         let (old, new) = (format!("{old:016x}"), format!("{new:016x}"));
-        info!(target: LOG_TARGET, %old, %new, "new policies are in force");
+        info!(%old, %new, "new policies are in force");
         self.log_unreported_limits();
     }
 
@@ -237,7 +235,7 @@ impl NodeAdapter {
     /// Uses a certificate that this node issued. This is not a reload, so a rejected file stays reported.
     pub(crate) fn renew_credentials(&self, credentials: &Credentials) {
         if self.activate(credentials) {
-            info!(target: LOG_TARGET, "renewed this node's certificate");
+            info!("renewed this node's certificate");
         }
     }
 
@@ -245,7 +243,7 @@ impl NodeAdapter {
     fn activate(&self, credentials: &Credentials) -> bool {
         if let Err(error) = self.node.replace_credentials(credentials) {
             // The credentials were validated, so this is a bug, but it must not stop the node.
-            error!(target: LOG_TARGET, %error, "cannot activate the validated certificates");
+            error!(%error, "cannot activate the validated certificates");
             return false;
         }
         self.certificates
@@ -261,13 +259,13 @@ impl NodeAdapter {
         }
         self.certificates.reloads.record_success();
         let days = self.certificates.remaining().as_secs() / 86_400;
-        info!(target: LOG_TARGET, days, "new certificates are in force");
+        info!(days, "new certificates are in force");
     }
 
     /// Records and logs credentials that failed to reload.
     pub(crate) fn reject_credentials(&self, error: &ConfigError) {
         self.certificates.reloads.record_failure(error);
-        error!(target: LOG_TARGET, %error, "the new certificates are wrong: the last good ones stay in force");
+        error!(%error, "the new certificates are wrong: the last good ones stay in force");
     }
 }
 
@@ -280,18 +278,13 @@ impl Checker for NodeAdapter {
         self.node.clock().unix_seconds(now)
     }
 
-    fn check(&self, now: Nanos, question: &Question<'_>) -> Result<Checked, CheckError> {
-        self.start_check(now, question, CheckOptions::default())
-            .map(Into::into)
-    }
-
-    fn start_check(
+    fn check(
         &self,
         now: Nanos,
         question: &Question<'_>,
         options: CheckOptions,
     ) -> Result<Checking, CheckError> {
-        let checked = self.node.start_check(now, question, options);
+        let checked = self.node.check(now, question, options);
         match self.events.get().filter(|events| events.watches_checks()) {
             None => checked,
             Some(events) => Ok(self.observe(events, now, question, options, checked?)),
@@ -306,17 +299,7 @@ impl Checker for NodeAdapter {
         &self.node.config().hash_key
     }
 
-    fn act(&self, now: Nanos, receipt: Receipt, action: Action) -> Acted {
-        self.act_with_terms(now, receipt, ReceiptTerms::default(), action)
-    }
-
-    fn act_with_terms(
-        &self,
-        now: Nanos,
-        receipt: Receipt,
-        terms: ReceiptTerms,
-        action: Action,
-    ) -> Acted {
+    fn act(&self, now: Nanos, receipt: Receipt, terms: ReceiptTerms, action: Action) -> Acted {
         duties::record_action(&self.node, &receipt, &action);
         let node = Arc::clone(&self.node);
         Box::pin(async move { node.act_with_terms(now, receipt, &terms, action).await })
@@ -411,14 +394,13 @@ impl Checker for NodeAdapter {
 
 async fn read_counter(
     node: &Arc<Node>,
-    limit: Arc<Limit>,
-    key: KeyHash,
-    rule: Rule,
+    counter: IdentifiedCounter,
 ) -> Result<CounterView, CounterError> {
+    let IdentifiedCounter { key, rule, .. } = counter;
     // The mark is asked for first, because counts that arrive after the read do not make it exact.
     let (degraded, reading) = tokio::join!(
         biased;
-        node.is_counter_degraded(&limit, key, rule),
+        node.is_counter_degraded(&counter.limit, key, rule),
         node.counter(key, rule)
     );
     let mut reading = reading.map_err(|_unreachable| CounterError::Unreachable)?;
@@ -429,17 +411,9 @@ async fn read_counter(
         reading.verdict.used = unbanned.verdict.used;
     }
     Ok(CounterView {
-        state: LimitDecision {
-            limit,
-            key,
-            rule,
-            charged: Cost::ZERO,
-            verdict: reading.verdict,
-            decided_by: DecidedBy::Owner,
-            // The boot id is only needed to adjust a charge, and a read charges nothing.
-            boot: 0,
-            node: reading.owner.clone(),
+        state: LimitCheck {
             degraded,
+            ..counter.reading(reading.verdict, &reading.owner)
         },
         owner: Some(reading.owner),
         standby: reading.standby,
@@ -466,10 +440,14 @@ impl DirectLimiter for NodeAdapter {
         &self,
         counter: &DirectCounter<'_>,
     ) -> Pin<Box<dyn Future<Output = Result<CounterView, CounterError>> + Send>> {
-        let (key, rule) = (counter.key(self.hash_key()), counter.rule());
-        let limit = Arc::clone(self.node.direct_limit(counter.space()));
+        let counter = IdentifiedCounter {
+            limit: Arc::clone(self.node.direct_limit(counter.space())),
+            key: counter.key(self.hash_key()),
+            rule: counter.rule(),
+            override_id: None,
+        };
         let node = Arc::clone(&self.node);
-        Box::pin(async move { read_counter(&node, limit, key, rule).await })
+        Box::pin(async move { read_counter(&node, counter).await })
     }
 
     fn reset_counter(

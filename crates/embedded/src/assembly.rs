@@ -52,8 +52,6 @@ use crate::{
     warnings::durability::Durability,
 };
 
-const LOG_TARGET: &str = "tollgate::command::node";
-
 /// The longest that startup waits for the owners of keys. It usually takes a tenth of this.
 const WARM_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The longest that startup waits for saved counters. A larger restore continues while the node serves checks.
@@ -94,8 +92,20 @@ impl Startup {
         };
         let credentials = file.quic.identity.credentials(&holder)?;
         let last_generation = data.as_ref().map(|data| open_data(&file, data)).transpose();
+        if !file.retired.is_empty() {
+            warn!(
+                settings = file.retired.join(", "),
+                "ignoring retired settings: remove them, and see CHANGELOG.md"
+            );
+        }
         if file.policies.policies.is_empty() {
-            warn!(target: LOG_TARGET, file = file.policies_path.as_deref().map(|path| display(path.display())), "the policy file has no limits, so checks that name a policy fail");
+            warn!(
+                file = file
+                    .policies_path
+                    .as_deref()
+                    .map(|path| display(path.display())),
+                "the policy file has no limits, so checks that name a policy fail"
+            );
         }
         let config = NodeConfig {
             cluster: file.cluster.name.clone(),
@@ -162,7 +172,7 @@ impl Startup {
             workers: workers.clone(),
             surroundings,
         };
-        let node = Node::launch(setup, policies).map_err(StartError::system)?;
+        let node = Node::start(setup, policies).map_err(StartError::system)?;
         log_start(&node, file, self.seed);
         let adapter = Arc::new(NodeAdapter::new(
             Arc::clone(&node),
@@ -197,7 +207,11 @@ impl Startup {
             }
             record_for_next_start(file, &node, &adapter, data);
         }
-        warm_up(&node).await;
+        tokio::select! {
+            biased;
+            cause = node.join_failure() => return Err(StartError::system(cause)),
+            () = warm_up(&node) => {}
+        }
         let _context = workers.enter();
         let front_ends = http::start(file, &adapter, bound, self.protocols)?;
         let budget = front_ends.budget.clone();
@@ -250,7 +264,7 @@ fn record_for_next_start(
 }
 
 fn log_start(node: &Node, file: &NodeSettings, seed: u64) {
-    info!(target: LOG_TARGET, node_id = %node.config().node, cluster = %file.cluster.name, http = file.http_port.map(display),
+    info!(node_id = %node.config().node, cluster = %file.cluster.name, http = file.http_port.map(display),
         quic = %file.quic.listen, grpc = file.grpc.advertise.map(display),
         redis = file.redis.addresses.listen.map(display), advertise = %file.quic.advertise, seed,
         "the node has started");
@@ -287,7 +301,7 @@ async fn warm_up(node: &Node) {
             .await
             .is_err()
     {
-        info!(target: LOG_TARGET, node_id = %config.node, "serving before all owners of keys could be reached");
+        info!(node_id = %config.node, "serving before all owners of keys could be reached");
     }
     drop(restored.await);
     drop(has_operator_state.await);

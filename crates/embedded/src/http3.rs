@@ -28,8 +28,6 @@ use tracing::debug;
 use self::bounded::{BoundedConnection, BoundedStream};
 use crate::adapter::NodeAdapter;
 
-const LOG_TARGET: &str = "tollgate::http3";
-
 /// The most concurrent requests of one connection.
 const MAX_STREAMS: u16 = 128;
 /// The most bytes of a request's headers.
@@ -68,7 +66,7 @@ pub(crate) async fn serve(
         let serving = serve_connection(accepted, Arc::clone(&http), draining.clone());
         tasks.spawn(async move {
             if let Err(error) = serving.await {
-                debug!(target: LOG_TARGET, %error, "an HTTP/3 connection ended");
+                debug!(%error, "an HTTP/3 connection ended");
             }
             drop(permit);
         });
@@ -105,7 +103,7 @@ async fn serve_connection(
             }
             Some(result) = requests.join_next() => {
                 if let Err(error) = result? {
-                    debug!(target: LOG_TARGET, %error, "an HTTP/3 request failed");
+                    debug!(%error, "an HTTP/3 request failed");
                     failures += 1;
                 }
             }
@@ -133,7 +131,7 @@ async fn reject_requests(quic: &Connection) {
     let code = varint(Code::H3_REQUEST_REJECTED);
     while let Ok((mut send, mut receive)) = quic.accept_bi().await {
         if let Err(error) = send.reset(code).and_then(|()| receive.stop(code)) {
-            debug!(target: LOG_TARGET, %error, "cannot reject an HTTP/3 request");
+            debug!(%error, "cannot reject an HTTP/3 request");
         }
     }
 }

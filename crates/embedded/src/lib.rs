@@ -32,6 +32,7 @@
 //! | `events` | Event files and the webhook |
 //! | `traces` | Trace export over OTLP |
 
+#![warn(missing_docs, clippy::missing_errors_doc, clippy::missing_panics_doc)]
 #![cfg_attr(
     not(feature = "default"),
     allow(dead_code, unused_imports, reason = "the full build reports these")

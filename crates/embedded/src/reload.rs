@@ -33,8 +33,6 @@ use self::{
 pub(crate) use self::{listener_tls::TlsListeners, watcher::Watcher};
 use crate::adapter::NodeAdapter;
 
-const LOG_TARGET: &str = "tollgate::reload";
-
 /// The polling interval while the files are unchanged.
 const POLL_INTERVAL: Duration = Duration::from_millis(750);
 /// The polling interval after a change, when the files may be half written.
@@ -140,7 +138,7 @@ fn poll<S: Source>(source: &mut S, debouncer: &mut Debouncer, is_complete: bool)
         Poll::Unconfirmed => CONFIRM_INTERVAL,
         Poll::KeepsChanging => {
             let files = S::NAME;
-            tracing::warn!(target: LOG_TARGET,
+            tracing::warn!(
                 files,
                 "files change all the time: nothing new of them is taken"
             );

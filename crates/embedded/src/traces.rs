@@ -19,8 +19,6 @@ use tracing::warn;
 
 use self::{exporter::Exporter, settings::Settings};
 
-const LOG_TARGET: &str = "tollgate::telemetry::traces";
-
 /// The most spans in one request.
 const MAX_BATCH: usize = 512;
 /// The shortest time between two warnings about lost spans.
@@ -43,7 +41,7 @@ impl Traces {
     /// pod or host, with other programs in mind.
     pub(crate) fn start(node: &NodeId, file: &NodeSettings) -> Option<Self> {
         Self::try_start(node, file.collector.as_ref()).unwrap_or_else(|error| {
-            warn!(target: LOG_TARGET, %error, "trace export is disabled");
+            warn!(%error, "trace export is disabled");
             None
         })
     }
@@ -76,7 +74,7 @@ impl Traces {
     pub(crate) async fn flush(self) {
         self.stop.send_replace(true);
         if timeout(FLUSH_TIMEOUT, self.stop.closed()).await.is_err() {
-            warn!(target: LOG_TARGET, "timed out exporting the last spans");
+            warn!("timed out exporting the last spans");
         }
     }
 }
@@ -102,7 +100,7 @@ async fn run(
             && warned.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL)
         {
             warned = Some(now());
-            warn!(target: LOG_TARGET, %collector, %error, spans = batch.len(), "the collector does not take spans: they are lost");
+            warn!(%collector, %error, spans = batch.len(), "the collector does not take spans: they are lost");
         }
         if queue.is_closed() && queue.is_empty() {
             return;

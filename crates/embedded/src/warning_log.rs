@@ -5,7 +5,6 @@ use std::{collections::BTreeSet, time::Duration};
 use tollgate_api::{ClusterWarning, Inspector, WarningKind};
 use tracing::warn;
 
-const LOG_TARGET: &str = "tollgate::warnings";
 /// Each survey asks every member. The interval grows with the cluster, so that a member's load does not.
 const INTERVAL_PER_MEMBER: Duration = Duration::from_secs(5);
 
@@ -20,7 +19,6 @@ pub(crate) async fn log_warnings(inspector: &dyn Inspector) {
         for warning in findings() {
             if !logged.contains(&identity(warning)) {
                 warn!(
-                    target: LOG_TARGET,
                     kind = warning.kind,
                     warning = warning.message,
                     members = ?warning.members,

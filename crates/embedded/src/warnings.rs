@@ -48,8 +48,8 @@ pub(crate) struct Survey {
     pub(crate) reports: Vec<(String, HealthReport)>,
     /// The active members that did not report, and why.
     pub(crate) silent: Vec<(String, String)>,
-    /// The members whose release cannot report, with the fingerprints of their policies.
-    pub(crate) older: Vec<(String, Option<String>)>,
+    /// The members that run a release before 0.10.0.
+    pub(crate) older: Vec<String>,
     /// Whether the node had too many queries in progress to ask the others.
     pub(crate) is_busy: bool,
     pub(crate) switches: Switches,
@@ -95,7 +95,7 @@ impl Survey {
             members,
             unmatched,
             pauses,
-            bans: None,
+            bans: Vec::new(),
             shadow_bans: Vec::new(),
         }
     }
@@ -142,7 +142,7 @@ impl Survey {
     }
 
     fn too_many_members(&self) -> Option<ClusterWarning> {
-        let count = self.reports.len() + self.silent.len() + self.older.len();
+        let count = self.reports.len() + self.silent.len();
         let (kind, effect) = match count {
             0..=TESTED_MEMBERS => return None,
             MAX_MEMBERS.. => (
@@ -175,11 +175,10 @@ impl Survey {
                            warnings may be missing; try again, or ask another node";
             warnings.push(warning(WarningKind::Node, message, &[]));
         }
-        let older: Vec<_> = self.older.iter().map(|(id, _)| id.as_str()).collect();
+        let older: Vec<_> = self.older.iter().map(String::as_str).collect();
         if !older.is_empty() {
             let message = format!(
-                "releases before 0.4.0 do not share their warnings; upgrade {}, or run \
-                 `tollgate status` there",
+                "releases before 0.10.0 are not supported beside this one, and can lose refunds; upgrade {}",
                 names(&older)
             );
             warnings.push(warning(WarningKind::OlderRelease, &message, &older));
@@ -217,15 +216,13 @@ impl Survey {
 
     fn different_policies(&self) -> Option<ClusterWarning> {
         let reported = (self.reports.iter()).map(|(id, it)| (id.as_str(), it.fingerprint.as_str()));
-        let older = (self.older.iter()).filter_map(|(id, it)| Some((id.as_str(), it.as_deref()?)));
         let this = &self.reports.first()?.0;
         // Only the fingerprints of single policies cover their response settings.
         let with_settings = self
             .reports
             .iter()
             .map(|(id, report)| (id.as_str(), &report.policies));
-        policy_difference(this, reported.chain(older))
-            .or_else(|| policy_difference(this, with_settings))
+        policy_difference(this, reported).or_else(|| policy_difference(this, with_settings))
     }
 
     /// Compares each clock with the one that most others agree with. The node that asked wins a tie.

@@ -2,6 +2,8 @@
 //! configuration of envoyproxy/ratelimit with its descriptor matching.
 //!
 //! This crate does no I/O and no counting, and depends on no other Tollgate crate.
+//!
+//! Internal to Tollgate: any release may change this crate. Use `tollgate-ratelimit` or `tollgate-embedded`.
 
 mod config;
 pub mod json;

@@ -7,6 +7,8 @@
 //! The crate is only for Tollgate's own use. Its log lines keep their released targets.
 //!
 //! Invariants: a check never waits for I/O, and every event that is dropped is counted in [`Status`].
+//!
+//! Internal to Tollgate: any release may change this crate. Use `tollgate-ratelimit` or `tollgate-embedded`.
 
 #![doc(hidden)]
 #![cfg_attr(
@@ -75,8 +77,6 @@ pub use self::{
 
 /// The number of locks over which the tables spread their keys.
 const SHARDS: usize = 64;
-/// The seconds within which all members learn that the last node of an older release has left.
-const GOSSIP_SECONDS: u64 = 10;
 /// In every time zone, a month starts at a multiple of this.
 const QUARTER_HOUR_MS: u64 = 900_000;
 
@@ -85,8 +85,6 @@ const QUARTER_HOUR_MS: u64 = 900_000;
 pub struct Events {
     pub status: Status,
     pub recent: Recent,
-    /// The setting `events.cutoff_as_threshold`.
-    pub sends_cutoff_as_threshold: bool,
     process: Process,
     envelope: Envelope,
     audits: AtomicU64,
@@ -100,10 +98,6 @@ pub struct Events {
     meters_unlimited_tier: AtomicBool,
     /// Whether this process has ever had a limit that it [`watches`](Self::watches).
     watches_any: AtomicBool,
-    /// Whether a member would reject a receipt that carries usage.
-    has_older_member: AtomicBool,
-    /// The last Unix second in which that may have been so.
-    older_member_until: AtomicU64,
     /// Checks and corrections whose units are in no record, since the recorder's last step.
     unrecorded: AtomicU64,
     /// The requests that clients have reported as admitted without a check, since that step.
@@ -122,9 +116,7 @@ impl Events {
         Self {
             status: Status::new(clock.clone()),
             recent: Recent::default(),
-            sends_cutoff_as_threshold: false,
             envelope: Envelope::new(&process.cluster, &process.node),
-            older_member_until: AtomicU64::new(process.started / 1000),
             interval_start: AtomicU64::new(process.started),
             process,
             audits: AtomicU64::new(1),
@@ -136,7 +128,6 @@ impl Events {
             is_metering: AtomicBool::new(false),
             meters_unlimited_tier: AtomicBool::new(false),
             watches_any: AtomicBool::new(false),
-            has_older_member: AtomicBool::new(false),
             unrecorded: AtomicU64::new(0),
             unchecked: AtomicU64::new(0),
             undelivered: AtomicU64::new(0),
@@ -181,13 +172,7 @@ impl Events {
         self.has_work.notify_one();
     }
 
-    pub fn handle_members(&self, current: BTreeMap<u64, String>, has_older_member: bool) {
-        if self.has_older_member.load(Ordering::Relaxed) {
-            self.older_member_until
-                .store(self.unix_ms() / 1000 + GOSSIP_SECONDS, Ordering::Relaxed);
-        }
-        self.has_older_member
-            .store(has_older_member, Ordering::Relaxed);
+    pub fn handle_members(&self, current: BTreeMap<u64, String>) {
         self.members.lock().replace(current);
     }
 
@@ -287,12 +272,7 @@ impl Events {
         self.add_usage(Record::Checks, usage, counts, || {
             format::label(limit, limit.metered_key(check.attributes))
         });
-        let has_older_member = self.has_older_member.load(Ordering::Relaxed);
-        if has_older_member && check.is_reservation && !usage.is_counted {
-            // Its settlement will find nothing in the receipt.
-            self.unrecorded.fetch_add(1, Ordering::Relaxed);
-        }
-        is_admitted && !has_older_member && !limit.is_concurrency()
+        is_admitted && !limit.is_concurrency()
     }
 
     /// Publishes the new thresholds and bans of a key that has `used` this much.
@@ -307,15 +287,7 @@ impl Events {
             let label = format::label(&decided.limit, decided.limit.display_key(attributes));
             let data = format::key_data(&label, decided.key, &notice.members).to_string();
             let subject = format::subject(&decided.limit.subject(attributes), decided.key);
-            let publish = |kind, id: &str| self.publish(kind, id, unix_ms, &subject, &data);
-            let queued = publish(notice.kind, &notice.id);
-            match notice
-                .id_as_threshold()
-                .filter(|_| self.sends_cutoff_as_threshold)
-            {
-                Some(id) if publish(EventType::Threshold, &id) == Queued::Partly => Queued::Partly,
-                Some(_) | None => queued,
-            }
+            self.publish(notice.kind, &notice.id, unix_ms, &subject, &data)
         });
     }
 
@@ -340,7 +312,6 @@ impl Events {
         self.unchecked.fetch_add(requests, Ordering::Relaxed);
     }
 
-    #[doc(hidden)]
     pub fn count_undelivered(&self, adjustments: u64) {
         self.undelivered.fetch_add(adjustments, Ordering::Relaxed);
     }
@@ -427,11 +398,6 @@ impl CorrectionObserver for Events {
             };
             self.add_usage(Record::Corrections { checked }, usage, counts, label);
         }
-    }
-
-    fn may_lack_usage(&self, made: u64) -> bool {
-        self.has_older_member.load(Ordering::Relaxed)
-            || made <= self.older_member_until.load(Ordering::Relaxed)
     }
 
     fn abandon_pending(&self) {

@@ -35,13 +35,6 @@ pub(super) struct Notice {
     pub(super) members: String,
 }
 
-impl Notice {
-    /// The id with which release 0.5.0 sent a cutoff, as a threshold. `None` for other notices.
-    pub(super) fn id_as_threshold(&self) -> Option<String> {
-        Some(format!("{}-refused", self.id.strip_suffix(CUTOFF_SUFFIX)?))
-    }
-}
-
 /// Which of its destinations had room for an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Queued {

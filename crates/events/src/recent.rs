@@ -63,7 +63,6 @@ pub fn merge(
                     .to_owned()
             }
             Ok(Err(_)) => "invalid response".to_owned(),
-            Err(InspectionError::OlderRelease) => "runs a release before 0.4.0".to_owned(),
             Err(error) => error.to_string(),
         };
         missing.insert(node.to_string(), reason);

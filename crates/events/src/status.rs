@@ -11,7 +11,6 @@ use tollgate_limit::Nanos;
 use tollgate_node::{Clock as _, TokioClock};
 use tracing::{info, warn};
 
-const LOG_TARGET: &str = "tollgate::events::status";
 /// How long a drop stays among the warnings.
 const WARNING_TIME: Nanos = Nanos::from_millis(3_600_000);
 
@@ -66,7 +65,6 @@ impl Status {
         let drops = all.entry(reason).or_default();
         if drops.warn_until <= now {
             warn!(
-                target: LOG_TARGET,
                 reason = reason.name(),
                 cause = reason.advice(),
                 "dropping events"
@@ -81,11 +79,11 @@ impl Status {
         let mut failures = self.failures.lock();
         if let Some(error) = error.map(|it| it.to_string()) {
             if !failures.contains_key(activity) {
-                warn!(target: LOG_TARGET, activity, error, "cannot deliver events");
+                warn!(activity, error, "cannot deliver events");
             }
             failures.insert(activity, error);
         } else if failures.remove(activity).is_some() {
-            info!(target: LOG_TARGET, activity, "delivering events again");
+            info!(activity, "delivering events again");
         }
     }
 
@@ -95,7 +93,7 @@ impl Status {
         if bytes <= max_bytes / 4 * 3 {
             nearly_full.remove(advice);
         } else if nearly_full.insert(advice) {
-            warn!(target: LOG_TARGET, problem = advice, "events are near their disk cap");
+            warn!(problem = advice, "events are near their disk cap");
         }
     }
 

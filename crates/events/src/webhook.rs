@@ -125,7 +125,10 @@ impl Webhook {
         let _elapsed = timeout(LAST_DELIVERY, last).await;
         let bytes = self.spool.lock().bytes();
         if bytes > 0 {
-            warn!(target: "tollgate::events::writer", bytes, "undelivered events stay in the spool until the next start");
+            warn!(
+                bytes,
+                "undelivered events stay in the spool until the next start"
+            );
         }
     }
 

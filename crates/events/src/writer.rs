@@ -46,7 +46,6 @@ pub struct Sinks {
     webhook: Option<(Arc<Outbox>, Arc<Webhook>)>,
     data_dir: PathBuf,
     usage_interval_ms: u64,
-    pub sends_cutoff_as_threshold: bool,
 }
 
 #[derive(Debug)]
@@ -158,7 +157,6 @@ impl Sinks {
             webhook: webhook.transpose()?,
             data_dir: data_dir.to_owned(),
             usage_interval_ms: settings.usage_interval_ms,
-            sends_cutoff_as_threshold: settings.sends_cutoff_as_threshold,
         })
     }
 

@@ -8,7 +8,6 @@ use std::{cmp::Reverse, fmt, pin::Pin, sync::Arc};
 use crate::{CheckId, Cost, Counted, Duty, Limit, LimitCheck, Nanos, Usage};
 
 /// A check whose limits have their verdicts.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct DecidedCheck {
     pub id: CheckId,
@@ -18,7 +17,6 @@ pub struct DecidedCheck {
 }
 
 /// The usage of a metered limit that did not apply because the check's tier is unlimited.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct UnlimitedUsage {
     pub limit: Arc<Limit>,
@@ -111,7 +109,6 @@ impl DecidedCheck {
 }
 
 /// The result of starting a check.
-#[doc(hidden)]
 pub enum Checking {
     Now(DecidedCheck),
     /// The check waits for another node. The future completes within the check's deadline.
@@ -155,29 +152,27 @@ mod tests {
     use std::sync::Arc;
 
     use crate::{
-        CheckId, Decision, LimitDecision, NodeId,
+        CheckId, CounterSelection, DecidedCheck, LimitCheck,
         key::KeyHash,
         policy::{
             Limit,
-            tests::{HASH_KEY, spec},
+            tests::{HASH_KEY, entry, spec},
         },
         rule::Enforcement,
         units::{Cost, Nanos},
-        verdict::{DecidedBy, Outcome, Reason, Verdict},
+        verdict::{Outcome, Reason, Verdict},
     };
 
-    fn limit(name: &str, verdict: Verdict) -> LimitDecision {
-        let limit = Limit::new("p", spec(name, &[]), &HASH_KEY).unwrap();
-        LimitDecision {
+    fn limit(name: &str, verdict: Verdict) -> LimitCheck {
+        let limit = Arc::new(Limit::new("p", spec(name, &[]), &HASH_KEY).unwrap());
+        let selection = CounterSelection {
             key: KeyHash::from_halves(0, 0),
             rule: *limit.representative_rule().unwrap(),
-            charged: Cost::ZERO,
-            limit: Arc::new(limit),
+            cost: Cost::ONE,
+        };
+        LimitCheck {
             verdict,
-            decided_by: DecidedBy::Owner,
-            node: NodeId::new("n1").unwrap(),
-            boot: 1,
-            degraded: false,
+            ..LimitCheck::new(&limit, selection, &entry())
         }
     }
 
@@ -193,10 +188,10 @@ mod tests {
 
     fn check(verdicts: &[Verdict], headline: Option<&str>) {
         let names = ["a", "b", "c"].iter().zip(verdicts);
-        let decision = Decision {
-            id: CheckId { boot: 0, number: 0 },
-            limits: names.map(|(name, verdict)| limit(name, *verdict)).collect(),
-        };
+        let decision = DecidedCheck::new(
+            CheckId { boot: 0, number: 0 },
+            names.map(|(name, verdict)| limit(name, *verdict)).collect(),
+        );
         let found = decision.headline().map(|limit| limit.limit.name());
         assert_eq!(found, headline, "{verdicts:?}");
     }
@@ -220,10 +215,7 @@ mod tests {
         let mut shadow = limit("shadow", refused);
         shadow.rule.enforcement = Enforcement::Shadow;
         let other = limit("other", verdict(Outcome::Allow, 50, Some(0), 1));
-        let mut decision = Decision {
-            id: CheckId { boot: 0, number: 0 },
-            limits: vec![shadow, other],
-        };
+        let mut decision = DecidedCheck::new(CheckId { boot: 0, number: 0 }, vec![shadow, other]);
         assert!(decision.is_allowed());
         let headline = decision.headline().map(|limit| limit.limit.name());
         assert_eq!(headline, Some("other"));

@@ -30,7 +30,6 @@ struct ShortenedQueue {
 impl DelayCap {
     /// Shortens the queue of each enforced leaky bucket to the units that drain within the options' `max_delay`. With
     /// [`CheckOptions::yields`], the check also leaves the queue's last place to other callers.
-    #[doc(hidden)]
     #[must_use]
     pub fn shorten(limits: &mut [LimitCheck], options: CheckOptions) -> Self {
         let mut shortened = SmallVec::new();
@@ -54,8 +53,7 @@ impl DelayCap {
     }
 
     /// Makes the decision describe the configured queues. A turn that is too late is refused as `queue_full`.
-    #[doc(hidden)]
-    pub fn restore_in(&self, decision: &mut DecidedCheck) {
+    pub fn restore(&self, decision: &mut DecidedCheck) {
         for limit in &mut decision.limits {
             let Some(queue) = self.0.iter().find(|queue| queue.key == limit.key) else {
                 continue;

@@ -238,7 +238,6 @@ pub struct CounterOperation<'a> {
     /// Whether the units are refunded.
     pub is_refund: bool,
     /// Confines a refund to the window of the charge that it undoes.
-    #[doc(hidden)]
     pub charged_window: Option<u64>,
 }
 
@@ -263,7 +262,6 @@ pub struct CounterState {
     /// Whether counts may be missing.
     pub degraded: bool,
     /// Identifies the window in which an Envoy counter was charged.
-    #[doc(hidden)]
     pub charged_window: Option<u64>,
 }
 

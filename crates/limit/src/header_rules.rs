@@ -5,19 +5,16 @@
 use crate::{Nanos, Outcome, Reason, Verdict, Window};
 
 /// The largest integer of a structured field: 15 digits.
-#[doc(hidden)]
 pub const MAX_HEADER_INTEGER: u64 = 999_999_999_999_999;
 const SECOND: Nanos = Nanos::from_millis(1000);
 
 /// A window in seconds. A shorter one is omitted, because the draft has only whole seconds.
-#[doc(hidden)]
 #[inline]
 #[must_use]
 pub fn header_window(window: Nanos) -> Option<u64> {
     (window >= SECOND).then(|| window.ceil_seconds())
 }
 
-#[doc(hidden)]
 impl Verdict {
     /// The wait that a response states. `None` where waiting does not help.
     #[inline]

@@ -18,11 +18,6 @@ impl NodeId {
         (fits && name.bytes().all(legal)).then(|| Self(name.into()))
     }
 
-    /// Stands in for the entry node where a released function has none.
-    pub(crate) fn placeholder() -> Self {
-        Self(Arc::default())
-    }
-
     /// The name.
     #[must_use]
     pub fn as_str(&self) -> &str {

@@ -50,13 +50,11 @@ impl KeyHash {
     }
 
     /// The same key, labelled with the limit that its counter belongs to.
-    #[doc(hidden)]
     #[must_use]
     pub const fn with_limit(self, limit: LimitId) -> Self {
         Self { limit, ..self }
     }
 
-    #[doc(hidden)]
     #[must_use]
     pub const fn limit(self) -> LimitId {
         self.limit
@@ -124,7 +122,6 @@ impl fmt::Debug for KeyHash {
 /// The limit that a counter's memory counts against. The number is sent to peers and saved.
 ///
 /// Callers choose the names of inline, Envoy and Redis limits, so all limits of each of those kinds have one id.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LimitId(pub u32);
 
@@ -152,7 +149,6 @@ impl LimitId {
 }
 
 /// What a limit's settings say about the cost of forgetting its counters.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LimitWorth {
     /// It refuses nothing.

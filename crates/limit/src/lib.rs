@@ -7,6 +7,8 @@
 //!
 //! A [`Policy`] selects the limits that apply to a check and hashes their keys, the [`Store`] on the node that owns
 //! each key returns a [`Verdict`], and a [`Decision`] combines the verdicts.
+//!
+//! Internal to Tollgate: any release may change this crate. Use `tollgate-ratelimit` or `tollgate-embedded`.
 
 #![warn(
     clippy::arithmetic_side_effects,
@@ -29,7 +31,6 @@
 
 mod algorithm;
 mod calendar;
-mod compat;
 mod counter;
 mod decided_check;
 mod delay_cap;
@@ -53,11 +54,22 @@ mod verdict;
 
 pub use self::{
     calendar::{CalendarUnit, PeriodStart, Zone},
-    compat::{AppliedLimit, AppliedLimits, Checked, Decision, FixedVerdict, LimitDecision},
+    decided_check::{Checking, DecidedCheck, UnlimitedUsage},
     delay_cap::DelayCap,
     direct_counter::{CounterOperation, CounterState, DirectCounter, KeySpace},
+    header_rules::{MAX_HEADER_INTEGER, header_window},
     ids::{CheckId, NodeId},
     key::{HashKey, KeyHash, KeyHasher, SLOT_COUNT, SlotId},
+    key::{LimitId, LimitWorth},
+    policy::{
+        AlgorithmFields, Decider, FairShare, LimitCheck, LimitRole, MeteredCheck, NetworkList,
+        Overridden, RefusalCause, Usage,
+        cost_terms::MissingCost,
+        duties::{Duty, DutyRecord},
+        is_private,
+        share::Share,
+        spec::{StatusSpec, TableId},
+    },
     policy::{
         CallKind, ChargedAt, CheckError, CounterSelection, DEFAULT_POLICY, DEFAULT_SLICES, Limit,
         LimitDescription, MAX_LIMITS_PER_POLICY, MatchReport, MiscasedTier, Mismatch,
@@ -77,11 +89,13 @@ pub use self::{
         Action, ActionError, ActualCosts, AmendedLimit, Charge, Ending, Receipt, ReceiptItem,
         ReceiptItems,
     },
+    receipt::{MAX_RECEIPT_TTL, ReceiptTerms, UsageItem},
     request::{
         AMBIGUOUS_PATH, AttributeError, AttributeRules, Attributes, DEFAULT_IPV6_PREFIX,
         MAX_ATTRIBUTES, MAX_NAME_LENGTH, MAX_VALUE_LENGTH, Reading, Repeated, StatedDefaults,
         client_address, header_text, is_credential, is_mask, is_masked_query, parse_address,
     },
+    rule::RuleKind,
     rule::{
         Algorithm, AlgorithmKind, Alignment, Ban, Concurrency, Enforcement, FixedWindow,
         LeakyBucket, MAX_ESCALATION, MAX_LOG_LIMIT, MAX_SLICES, OldestSlice, Rule, SlidingLog,
@@ -89,37 +103,16 @@ pub use self::{
     },
     series::{Body, CounterKind, MergeOutcome, Series, SeriesWords, WriterId},
     slot_set::SlotSet,
+    space_saving::{SpaceSaving, Tracked},
     store::{
         Ask, Change, ClusterState, MIN_REPLICATED_WINDOW, SEND_AFTER, SHARD_COUNT, Store,
         StoreConfig, StoreStats,
     },
-    units::{Cost, MAX_UNITS, Nanos, OutOfRange, Window},
-    verdict::{DecidedBy, Mode, Outcome, Reason, Verdict},
-};
-
-#[doc(hidden)]
-pub use self::{
-    decided_check::{Checking, DecidedCheck, UnlimitedUsage},
-    header_rules::{MAX_HEADER_INTEGER, header_window},
-    key::{LimitId, LimitWorth},
-    policy::{
-        AlgorithmFields, Decider, FairShare, LimitCheck, LimitRole, MeteredCheck, NetworkList,
-        Overridden, RefusalCause, Usage,
-        cost_terms::MissingCost,
-        duties::{Duty, DutyRecord},
-        is_private,
-        share::Share,
-        spec::{StatusSpec, TableId},
-    },
-    receipt::{MAX_RECEIPT_TTL, ReceiptTerms, UsageItem},
-    rule::RuleKind,
-    space_saving::{SpaceSaving, Tracked},
     store::{
         LimitMemory, MAX_PAUSE, PauseError, RECEIPT_CLOCK_SKEW, RECEIPT_LIFETIMES, ReceiptMemory,
         Slots,
     },
     tenant::{SharedBucket, Tenant, TenantShare, Tenants, UseCorrection},
+    units::{Cost, MAX_UNITS, Nanos, OutOfRange, Window},
+    verdict::{DecidedBy, Mode, Outcome, Reason, Verdict},
 };
-
-#[expect(deprecated, reason = "released names stay exported")]
-pub use self::compat::{Application, Applied, Call, Counter, Merged, Settling, Writer};

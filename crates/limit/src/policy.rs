@@ -105,7 +105,6 @@ impl Policy {
     }
 
     /// Whether a limit counts responses or failures.
-    #[doc(hidden)]
     #[must_use]
     pub const fn takes_reports(&self) -> bool {
         self.takes_reports
@@ -166,7 +165,6 @@ impl Policies {
     }
 
     /// Whether any limit has `refund_statuses`.
-    #[doc(hidden)]
     #[must_use]
     pub const fn refunds_responses(&self) -> bool {
         self.refunds_responses

@@ -42,18 +42,14 @@ pub struct CheckOptions {
     /// is room for one unit, and can be corrected like any other.
     pub is_reservation: bool,
     /// The least time for which the check's receipt stays valid, up to an hour.
-    #[doc(hidden)]
     pub receipt_ttl: Option<Nanos>,
     /// How the caller decides to stop waiting.
-    #[doc(hidden)]
     pub caller_timeout: CallerTimeout,
     /// Makes the check the report of a response, which charges only the limits that count this status.
-    #[doc(hidden)]
     pub response_status: Option<u16>,
 }
 
 /// Whether a caller can wait for a throttled owner.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum CallerTimeout {
     /// The caller's timeout is long, or it waits while the node responds to probes.
@@ -84,7 +80,6 @@ pub enum Subject<'a> {
 
 impl<'a> Subject<'a> {
     /// The attributes of a policy's check, or the key of an inline limit.
-    #[doc(hidden)]
     #[must_use]
     pub const fn attributes(&self) -> &Attributes<'a> {
         match self {

@@ -102,9 +102,8 @@ pub struct Receipt {
 
 impl Receipt {
     /// The receipt for a decision made at Unix second `made`.
-    #[doc(hidden)]
     #[must_use]
-    pub fn of_check(decision: &DecidedCheck, made: u64) -> Self {
+    pub fn of(decision: &DecidedCheck, made: u64) -> Self {
         let items = decision.limits.iter().filter_map(ReceiptItem::of);
         Self {
             id: decision.id,
@@ -117,7 +116,6 @@ impl Receipt {
     ///
     /// A receipt does not name its policy. If several have a limit of that name and window, the counter gets its id
     /// from the key's next check.
-    #[doc(hidden)]
     pub fn find_limits(&mut self, policies: &Policies) {
         for item in self
             .items
@@ -139,7 +137,6 @@ impl Receipt {
 
     /// Leaves out the charges that a withdrawal does not return: those of leaky buckets. The queued checks keep their
     /// turns, so a refund would give one out twice. `terms` keeps the receipt valid for as long as before.
-    #[doc(hidden)]
     pub fn forfeit_turns(&mut self, terms: &mut ReceiptTerms) {
         terms.ttl = Some(terms.lifetime_of(self));
         self.items
@@ -148,7 +145,6 @@ impl Receipt {
 
     /// Leaves out the charges and usage of all other limits. `terms` keeps the receipt valid for as long as before, and
     /// so keeps the record of its use in the same place.
-    #[doc(hidden)]
     pub fn keep_limits(&mut self, terms: &mut ReceiptTerms, names: &[&str]) {
         terms.ttl = Some(terms.lifetime_of(self));
         self.items.retain(|item| names.contains(&&*item.limit));
@@ -168,7 +164,6 @@ impl Receipt {
 }
 
 /// What a receipt states besides its charges.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReceiptTerms {
     /// The lifetime that the check asked for.

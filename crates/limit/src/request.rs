@@ -62,7 +62,6 @@ pub struct AttributeRules {
     pub mask: Vec<String>,
     /// Attributes that are shown in full even though their names suggest a credential.
     pub unmask: Vec<String>,
-    #[doc(hidden)]
     pub stated_defaults: StatedDefaults,
 }
 
@@ -124,7 +123,6 @@ impl AttributeRules {
     }
 
     /// As [`extract`](Self::extract), for a request that a framework reads in the declared way.
-    #[doc(hidden)]
     pub fn extract_as<'a, I>(
         &self,
         reading: Option<Reading>,
@@ -186,7 +184,6 @@ impl AttributeRules {
 
     /// As [`extract_as`](Self::extract_as), but keeps the `wanted` attributes beyond [`MAX_ATTRIBUTES`]. A node uses it for the
     /// requests that it decides itself, so that a client cannot displace an attribute by sending many others.
-    #[doc(hidden)]
     pub fn extract_all<'a, I>(
         &self,
         reading: Option<Reading>,
@@ -316,7 +313,6 @@ impl AttributeRules {
 
     /// Extends `mask`, `ignore_case` and `trim` from one of a key's alternatives to the others, because they carry the
     /// same values. Addresses are left out. Returns whether anything changed.
-    #[doc(hidden)]
     pub fn share_settings(&mut self, alternatives: &[String]) -> bool {
         let names = Vec::from_iter(alternatives.iter().filter(|name| !self.is_address(name)));
         let masked = names.iter().filter(|name| self.is_masked(name)).count();

@@ -323,7 +323,6 @@ pub struct FixedWindow {
 
 impl FixedWindow {
     /// The start and end of the window that contains Unix time `unix`.
-    #[doc(hidden)]
     #[must_use]
     pub fn window_at(&self, unix: Nanos) -> (Nanos, Nanos) {
         match self.alignment {

@@ -9,7 +9,6 @@ use std::collections::{BTreeSet, HashMap};
 use crate::KeyHash;
 
 /// The most frequent keys, each with a `T`.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct SpaceSaving<T> {
     capacity: usize,
@@ -18,7 +17,6 @@ pub struct SpaceSaving<T> {
 }
 
 /// What a [`SpaceSaving`] knows of one key.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct Tracked<T> {
     pub key: KeyHash,

@@ -116,7 +116,6 @@ impl StoreConfig {
     /// The largest budget: a shard's index cannot address more counters.
     pub const MAX_BYTES: u64 = 64 * 1024 * 1024 * 1024;
     /// The part of any budget that holds no counters: the shards themselves, and the spare capacity of each size of cell.
-    #[doc(hidden)]
     pub const OVERHEAD_BYTES: u64 = 8 * 1024 * 1024;
 }
 
@@ -247,7 +246,6 @@ impl Store {
     }
 
     /// Charges the cost even if it exceeds the limit. Returns its [`Verdict::charged_slice`].
-    #[doc(hidden)]
     pub fn force_charge(&self, now: Nanos, ask: &Ask) -> u64 {
         let permit = self.issue_permit(&ask.rule);
         adjust::charge(&mut self.lock_to_write(now, ask.key), now, ask, permit)
@@ -273,7 +271,6 @@ impl Store {
 
     /// As [`set_baseline`](Self::set_baseline), but also replaces a baseline from before `counted_at`, unless this
     /// store has charged the counter. A concurrent check never finds the counter missing.
-    #[doc(hidden)]
     pub fn renew_baseline(
         &self,
         now: Nanos,
@@ -371,27 +368,23 @@ impl Store {
     }
 
     /// The limits that hold memory or have lost counters.
-    #[doc(hidden)]
     #[must_use]
     pub fn memory_by_limit(&self) -> BTreeMap<LimitId, LimitMemory> {
         self.budget.accounts.by_limit()
     }
 
     /// Sets what eviction knows of the configured limits.
-    #[doc(hidden)]
     pub fn set_limit_worths(&self, worths: BTreeMap<LimitId, LimitWorth>) {
         self.budget.accounts.set_worths(worths);
     }
 
     /// The bytes of the quotas and bans that eviction protects.
-    #[doc(hidden)]
     #[must_use]
     pub fn lasting_bytes(&self) -> usize {
         self.budget.accounts.lasting_bytes()
     }
 
     /// Whether the store holds a counter of a quota that eviction protects.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_quotas(&self) -> bool {
         self.budget.accounts.has_quotas()

@@ -7,7 +7,6 @@ use smallvec::SmallVec;
 use crate::key::KeyHash;
 
 /// One of the callers that share a bucket.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Tenant {
     /// A keyed hash of the values of the `fair_by` attributes.
@@ -24,11 +23,9 @@ impl Tenant {
 }
 
 /// The tenant of each limit of a check, or empty if none has one.
-#[doc(hidden)]
 pub type Tenants = SmallVec<[Option<Tenant>; 2]>;
 
 /// A change of a tenant's recent use, which accompanies a rollback, refund or settlement.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UseCorrection {
     pub key: KeyHash,
@@ -38,7 +35,6 @@ pub struct UseCorrection {
 }
 
 /// A tenant's part of the recent use of one bucket.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TenantShare {
     pub key: KeyHash,
@@ -47,7 +43,6 @@ pub struct TenantShare {
 }
 
 /// A shared bucket, as its owner sees it.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SharedBucket {
     pub key: KeyHash,

@@ -18,7 +18,6 @@ pub fn grouped(number: u64) -> String {
 }
 
 /// Words a wait in one unit, such as `29 days`. It rounds up, so that a reader who waits that long is not early.
-#[doc(hidden)]
 #[must_use]
 pub fn rounded_wait(seconds: u64) -> String {
     let (count, unit) = match seconds {
@@ -33,7 +32,6 @@ pub fn rounded_wait(seconds: u64) -> String {
 
 /// What follows the seconds of a wait in a refusal, such as ` (about 29 days)`. Empty below two hours, so that
 /// an hourly sliding window, whose wait can exceed an hour, keeps its released message.
-#[doc(hidden)]
 #[must_use]
 pub fn long_wait_note(seconds: u64) -> String {
     match seconds {
@@ -56,7 +54,6 @@ pub fn printable(text: &str) -> String {
 }
 
 /// Whether a character is a control, breaks a line, or changes the direction of text.
-#[doc(hidden)]
 #[must_use]
 pub fn is_unprintable(character: char) -> bool {
     character.is_control()

@@ -114,7 +114,6 @@ impl Verdict {
     }
 
     /// This verdict during a ban or pause: nothing remains, and every wait lasts at least `left`.
-    #[doc(hidden)]
     #[must_use]
     pub fn banned_for(self, left: Nanos) -> Self {
         // `more_after` is the wait until `remaining` grows. If units are left, that happens as the ban ends.

@@ -7,8 +7,8 @@
 use allocation_counter::measure;
 use tollgate_limit::{
     Algorithm, Alignment, Ask, Ban, CalendarUnit, Change, Concurrency, Cost, FixedWindow, KeyHash,
-    LeakyBucket, Mode, Nanos, OldestSlice, Rule, SlidingLog, SlidingWindow, Store, StoreConfig,
-    TokenBucket, Verdict, Window, Zone,
+    LeakyBucket, Mode, Nanos, OldestSlice, Rule, SlidingLog, SlidingWindow, Slots, Store,
+    StoreConfig, TokenBucket, Verdict, Window, Zone,
 };
 
 const MINUTE: Nanos = Nanos::from_millis(60_000);
@@ -86,7 +86,7 @@ fn check_all(store: &Store, from: Nanos, asks: &[Ask], verdicts: &mut Vec<Verdic
             verdicts.push(store.decide(now, ask, Mode::Peek));
         }
         for four in asks.chunks(4) {
-            store.decide_all(now, four, Mode::Consume, verdicts);
+            store.decide_group(now, four, &[], Mode::Consume, Slots::Any, verdicts);
         }
     }
 }

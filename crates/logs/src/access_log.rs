@@ -15,7 +15,6 @@ mod form;
 mod input;
 mod json_line;
 mod line_parser;
-#[doc(hidden)]
 pub mod live;
 mod log;
 pub(crate) mod log_set;

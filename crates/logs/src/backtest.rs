@@ -25,8 +25,10 @@ use self::{
     plan::Plans,
     tally::PolicyTally,
 };
-#[doc(hidden)]
-pub use self::{exact::ExactLimiter, suggestion::Suggestion};
+pub use self::{
+    exact::{ExactLimiter, SelectedLimit},
+    suggestion::Suggestion,
+};
 pub use self::{plan::PlanError, report::Report};
 pub use crate::sort::SortBounds;
 use crate::{LogError, LogOptions, access_log::TimeFormat, format::restart_as_bar};
@@ -54,10 +56,8 @@ pub struct Options {
     /// The resources for sorting the requests by time.
     pub sort: SortBounds,
     /// The field in which each row says what decision it expects.
-    #[doc(hidden)]
     pub expect: Option<String>,
     /// As the middleware's option. If it is empty, every request is a failure to the limits that count those.
-    #[doc(hidden)]
     pub failure_statuses: Vec<u16>,
 }
 

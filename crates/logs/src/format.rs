@@ -5,7 +5,6 @@ use std::fmt;
 use indicatif::{ProgressBar, ProgressStyle};
 use jiff::SignedDuration;
 use tollgate_limit::Nanos;
-#[doc(hidden)]
 pub use tollgate_limit::text::is_unprintable;
 pub use tollgate_limit::text::{format_time, grouped, printable};
 

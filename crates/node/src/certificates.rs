@@ -127,7 +127,6 @@ impl Authority {
 
     /// As [`new`](Self::new), with an ECDSA P-256 key. Verifiers that follow the web's rules, such
     /// as aioquic's, reject a certificate that an Ed25519 key has signed.
-    #[doc(hidden)]
     pub fn with_p256_key(cluster: &ClusterName, validity: Validity) -> Result<Self, IssueError> {
         let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         Self::with_key(cluster, key, validity)

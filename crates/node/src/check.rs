@@ -242,7 +242,7 @@ impl Checker {
         };
         checked.on_decision(move |decision| {
             // The decision shows the configured queue.
-            delay_cap.restore_in(decision);
+            delay_cap.restore(decision);
             // The client can still report the actual cost of a limit that was charged zero.
             if charges_zero {
                 decision.mark_costs_pending();

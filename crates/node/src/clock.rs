@@ -60,7 +60,6 @@ struct Origin {
 }
 
 /// How far the wall clock has been behind and ahead of its present setting.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug)]
 pub struct ClockExcursion {
     pub behind_ms: u64,
@@ -123,7 +122,6 @@ impl TokioClock {
     }
 
     /// The effect of the steps since the last call.
-    #[doc(hidden)]
     #[must_use]
     pub fn take_excursion(&self) -> ClockExcursion {
         let lowest = self.origin.lowest.swap(u64::MAX, Ordering::Relaxed);

@@ -29,12 +29,7 @@ pub(crate) use self::token_flags::TokenFlags;
 use crate::{lost_slots::LostSlots, persistence_state::PersistenceState};
 
 /// The causes that mark all keys until a deadline, which their detector extends for as long as they last.
-const TIMED_CAUSES: [Cause; 4] = [
-    Cause::RefusedBySeed,
-    Cause::AddressLost,
-    Cause::Starvation,
-    Cause::Application,
-];
+const TIMED_CAUSES: [Cause; 3] = [Cause::RefusedBySeed, Cause::AddressLost, Cause::Starvation];
 
 #[derive(Debug, Default)]
 pub(crate) struct Degradation {

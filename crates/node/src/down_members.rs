@@ -11,7 +11,6 @@ use tollgate_wire::peer::MemberStatus;
 const REMEMBERED_FOR: Nanos = Nanos::from_millis(3_600_000);
 
 /// The members that are down, oldest first.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default)]
 pub struct DownMembers {
     /// At most [`MemberStatus::MAX_VOTERS`].

@@ -74,7 +74,6 @@ pub trait LastHeard: Send + Sync + 'static {
     fn probe(&self, _node: &NodeId) {}
 
     /// Reports that `node` has not acknowledged a direct probe in time. Gossip does not suspect it yet.
-    #[doc(hidden)]
     fn handle_missed_probe(&self, _node: &NodeId) {}
 
     /// How long `node` has left requests unanswered: zero if it responds, `None` if there is no link to it.
@@ -223,6 +222,14 @@ impl Control {
     #[must_use]
     pub fn changes(&self) -> watch::Receiver<Arc<View>> {
         self.published.view_updates.clone()
+    }
+
+    /// Completes with the cause if this node can never join the cluster that it has found.
+    pub(crate) async fn join_failure(&self) -> String {
+        let mut failures = self.published.join_failure.subscribe();
+        // `self` holds the sender, so the channel stays open.
+        let failure = failures.wait_for(Option::is_some).await;
+        failure.ok().and_then(|it| it.clone()).unwrap_or_default()
     }
 
     /// The result of the latest discovery round.

@@ -10,7 +10,7 @@
 //!
 //! Each module imports only from the layers below it:
 //!
-//! 1. `compat`, then `node`
+//! 1. `node`
 //! 2. `direct_counters`
 //! 3. `adjustments` apart from its three modules below, `peer_server`
 //! 4. `check`, then `operator_state`, then `persistence` and `replication`
@@ -23,6 +23,8 @@
 //! 11. `activity`, `adjustments::backlog`, `certificates`, `clock`, `credentials`,
 //!     `fallback_counters`, `seeds`, `view`
 //! 12. `throttling`
+//!
+//! Internal to Tollgate: any release may change this crate. Use `tollgate-ratelimit` or `tollgate-embedded`.
 
 mod absences;
 mod activity;
@@ -30,7 +32,6 @@ mod adjustments;
 pub mod certificates;
 mod check;
 mod clock;
-mod compat;
 mod config;
 mod congestion;
 pub mod credentials;
@@ -58,18 +59,10 @@ mod throttling;
 pub mod transport;
 mod view;
 
-#[doc(hidden)]
-pub use self::{
-    owner::{FORMER_PEERS_WAIT, id_of_address},
-    task::{EssentialTasks, TaskFailure, spawn_boxed},
-};
-pub use tollgate_limit::Checked;
-
 pub use self::{
     adjustments::{CorrectionObserver, CounterReading, CounterUnreachable},
     check::TimeoutAdvice,
     clock::{Clock, ClockExcursion, TokioClock},
-    compat::{Did, NodeOptions},
     config::{Clients, ControlHost, InlineLimits, NodeConfig, Seed, Surroundings, Timeouts},
     credentials::RoleError,
     direct_counters::Counting,
@@ -79,8 +72,10 @@ pub use self::{
         NodeSetup, PeerPath, PeerReport, StartError,
     },
     operator_state::OverridesReport,
+    owner::{FORMER_PEERS_WAIT, id_of_address},
     owner::{FollowerReport, ReplicaReport},
     persistence::{Persistence, PersistenceReport, Replay, SavedOperatorState, Storage},
+    task::{EssentialTasks, TaskFailure, spawn_boxed},
     telemetry::{
         hot_keys::{HotKey, HotReport},
         metrics::{LATENCY_BOUNDS_MICROS, LatencyReading},

@@ -36,7 +36,7 @@ use std::sync::{
 use parking_lot::Mutex;
 use quinn::Connection;
 use tokio::sync::Notify;
-use tollgate_cluster::{Breaker, BreakerTransition, SwitchBoard};
+use tollgate_cluster::{Breaker, BreakerTransition};
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::identity::BootId;
 use tracing::{info, warn};
@@ -111,7 +111,6 @@ struct State {
 pub(crate) struct LinkContext {
     pub(crate) clock: TokioClock,
     pub(crate) adjustments: Arc<AdjustmentBacklog>,
-    pub(crate) switches: Arc<SwitchBoard>,
     pub(crate) statuses: Arc<StatusBoard>,
     pub(crate) activity: Arc<Activity>,
 }
@@ -140,7 +139,7 @@ impl Link {
     pub(crate) fn new(peer: NodeId, boot: BootId, id: u64, context: LinkContext) -> Self {
         Self {
             inspections: tokio::sync::Semaphore::new(Self::MAX_INSPECTIONS),
-            announcer: Announcer::new(context.switches, context.statuses),
+            announcer: Announcer::new(context.statuses),
             peer,
             id,
             clock: context.clock,

@@ -69,9 +69,7 @@ use crate::{
     telemetry::{hot_keys::HotReport, limit_memory::limit_worths, traffic::Traffic},
     throttling::CpuLimit,
     transport::{
-        Http3Connection, Transport,
-        client_queues::{AuthorizedStream, ClientStream},
-        tls_config::TlsError,
+        Http3Connection, Transport, client_queues::AuthorizedStream, tls_config::TlsError,
     },
     view::View,
 };
@@ -116,8 +114,7 @@ pub struct Node {
 /// Checks, and other operations on counters.
 impl Node {
     /// Starts a check. `now` comes from [`Node::now`], and one reading may serve a whole batch.
-    #[doc(hidden)]
-    pub fn start_check(
+    pub fn check(
         self: &Arc<Self>,
         now: Nanos,
         question: &Question<'_>,
@@ -199,7 +196,6 @@ impl Node {
     }
 
     /// As [`act`](Self::act), for a receipt with a TTL or tenants.
-    #[doc(hidden)]
     pub async fn act_with_terms(
         &self,
         now: Nanos,
@@ -211,25 +207,21 @@ impl Node {
     }
 
     /// Refuses a key's checks for at least `length`. Returns the time until its pause ends, within the check deadline.
-    #[doc(hidden)]
     pub async fn pause(&self, key: KeyHash, length: Nanos) -> Result<Nanos, PauseError> {
         self.actions.pause(key, length).await
     }
 
     /// Turns a delayed admission into a refusal if one of its keys has been paused since `decided_at`.
-    #[doc(hidden)]
     pub async fn confirm_turn(&self, decided_at: Nanos, decision: &mut DecidedCheck) {
         self.actions.confirm_turn(decided_at, decision).await;
     }
 
     /// Rolls back the charges, permits and usage of an admission whose response was never sent.
-    #[doc(hidden)]
     pub async fn withdraw(&self, decided_at: Nanos, decision: &DecidedCheck) {
         self.actions.withdraw(decided_at, decision).await;
     }
 
     /// How long a client's request that is read now may have waited because this process was stalled.
-    #[doc(hidden)]
     pub fn recent_stall(&self) -> Nanos {
         self.local.pause.recent_stall(self.now())
     }
@@ -283,12 +275,16 @@ impl Node {
 /// The node's state and settings.
 impl Node {
     /// Makes the node tell its peers when `limit` throttles it, and wait for throttled members.
-    #[doc(hidden)]
     pub fn watch_cpu_limit(&self, limit: Arc<dyn CpuLimit>) {
         let activity = &self.local.activity;
         let is_adaptive = activity.distance.is_enabled();
         let extension = self.config.timeouts.throttled_extension(is_adaptive);
         activity.throttling.enable(limit, extension);
+    }
+
+    /// Completes with the cause if the cluster has a member that is too old for this node, which must then stop.
+    pub async fn join_failure(&self) -> String {
+        self.control.join_failure().await
     }
 
     /// The setting that is too short for this round trip to a peer, if there is one.
@@ -464,7 +460,6 @@ impl Node {
     }
 
     /// The slots whose token this node has.
-    #[doc(hidden)]
     #[must_use]
     pub fn slot_tokens(&self) -> SlotSet {
         self.local
@@ -473,7 +468,6 @@ impl Node {
     }
 
     /// How many adjustments this node has dropped or failed to acknowledge, and about when it last did.
-    #[doc(hidden)]
     pub fn lost_adjustments(&self) -> (u64, Option<Nanos>) {
         let losses = self.adjuster.backlog.losses.lock();
         (losses.count, losses.logged_at)
@@ -497,13 +491,6 @@ impl Node {
         credentials: &Credentials,
     ) -> Result<mpsc::Receiver<Http3Connection>, TlsError> {
         self.transport.offer_http3(credentials)
-    }
-
-    /// As [`Self::next_authorized_stream`], without the client's rights.
-    #[cfg_attr(not(released_api), doc(hidden))]
-    #[deprecated(since = "0.3.0", note = "use `next_authorized_stream`")]
-    pub async fn next_client_stream(&self) -> Option<ClientStream> {
-        Some(self.next_authorized_stream().await?.stream)
     }
 
     /// The next stream of a client of the QUIC protocol, with the client's rights; `None` when the node has stopped.

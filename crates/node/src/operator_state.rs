@@ -12,7 +12,6 @@ mod expiry_clock;
 mod override_edits;
 mod pull;
 mod reindex;
-mod saved_switches;
 mod saver;
 
 use std::{
@@ -26,29 +25,24 @@ use std::{
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::watch;
 use tollgate_cluster::{Author, StateChange, StateMap, Switch, SwitchBoard};
-use tollgate_limit::{Nanos, NodeId, OverrideIndex};
+use tollgate_limit::{NodeId, OverrideIndex};
 use tollgate_wire::{
     identity::BootId,
-    peer::{Register, StateEntry, StateMessage, StateValue, StateVersion, Switches},
+    peer::{Register, StateEntry, StateValue, Switches},
 };
 use tracing::{info, warn};
 
-use self::{
-    expiry_clock::ExpiryClock, pull::PullQueue, reindex::Reindexing, saved_switches::SavedSwitches,
-    saver::DiskStatus,
-};
+use self::{expiry_clock::ExpiryClock, pull::PullQueue, reindex::Reindexing, saver::DiskStatus};
 use crate::{
     clock::{Clock as _, TokioClock},
     routes::RouteTable,
     status::StatusBoard,
-    view::View,
 };
 
 /// The ids of the switches' entries in the map.
 const KILL_ID: u64 = 0;
 const SHADOW_ID: u64 = 1;
-/// An entry's version includes the boot id of the node that wrote it. Older releases drop that id when they pass a
-/// switch on. Every switch therefore uses this id, so that its version survives the trip.
+/// An entry's version includes the boot id of the node that wrote it. Switches are saved with this id instead.
 const SWITCH_BOOT: u64 = 0;
 /// The most overrides that expire in one call, to keep it short. Checks ignore expired overrides that remain.
 const MAX_EXPIRED_AT_ONCE: usize = 2_000;
@@ -68,7 +62,6 @@ pub(crate) struct OperatorState {
     replicated_up_to: watch::Sender<u64>,
     /// Whether the last change that was committed timed out waiting for a peer.
     is_unconfirmed: AtomicBool,
-    saved_switches: SavedSwitches,
     reindexing: Reindexing,
     expiry_clock: Mutex<ExpiryClock>,
     /// Set if the node has persistence.
@@ -81,9 +74,6 @@ pub(crate) struct OperatorState {
 pub(crate) struct Context {
     pub(crate) node: NodeId,
     pub(crate) boot: BootId,
-    /// The generation with which this run of the node started.
-    pub(crate) first_generation: u64,
-    pub(crate) started_at: Nanos,
     pub(crate) clock: TokioClock,
     pub(crate) routes: Arc<RouteTable>,
     pub(crate) statuses: Arc<StatusBoard>,
@@ -105,8 +95,6 @@ pub struct OverridesReport {
     pub save_error: Option<String>,
     /// A damaged file of overrides that was set aside, until the operator deletes it.
     pub damaged_file: Option<PathBuf>,
-    /// The members whose release is too old to apply overrides. While any exist, none can be set.
-    pub older_members: Vec<NodeId>,
 }
 
 impl OperatorState {
@@ -119,7 +107,6 @@ impl OperatorState {
             sequence: watch::Sender::new(0),
             replicated_up_to: watch::Sender::new(0),
             is_unconfirmed: AtomicBool::new(false),
-            saved_switches: SavedSwitches::default(),
             reindexing: Reindexing::default(),
             expiry_clock: Mutex::default(),
             disk: OnceLock::new(),
@@ -152,14 +139,6 @@ impl OperatorState {
         let mut map = self.map.lock();
         let change = map.write(self.unix_ms(), author, id, StateValue::Switch(on));
         self.publish(&map, change);
-    }
-
-    /// Merges the switches of a peer whose release has no operator state.
-    pub(crate) fn merge_switches(&self, peer: &NodeId, switches: Switches) {
-        let kill = entry_of_register(KILL_ID, switches.kill.clone());
-        let shadow = entry_of_register(SHADOW_ID, switches.shadow.clone());
-        self.merge(kill.into_iter().chain(shadow));
-        self.handle_older_members_switches(peer, switches);
     }
 
     fn merge(&self, entries: impl IntoIterator<Item = Arc<StateEntry>>) {
@@ -217,14 +196,12 @@ impl OperatorState {
 
     fn publish_switches(&self, switches: &Switches) {
         self.switches.merge(switches);
-        self.saved_switches.record(switches);
         let (kill, shadow) = (self.switches.is_killed(), self.switches.is_shadow());
         warn!(kill, shadow, "the switches of the cluster were set");
-        // Every node passes a switch on, because older members cannot pull it.
         self.announce();
     }
 
-    /// Sends the map's digest to every peer, or the switches themselves to one of an older release.
+    /// Sends the map's digest to every peer.
     fn announce(&self) {
         for link in self.context.routes.load().links() {
             link.send_operator_state();
@@ -245,25 +222,11 @@ impl OperatorState {
             tombstones: map.tombstone_count(),
             save_error: self.disk.get().and_then(DiskStatus::error),
             damaged_file: self.disk.get().and_then(DiskStatus::damaged_file),
-            older_members: older_members(&self.context.routes.load().view),
         }
     }
 }
 
-/// Converts a switch from the format of older releases. `None` if it was never set.
-fn entry_of_register(id: u64, register: Register) -> Option<Arc<StateEntry>> {
-    if register.counter == 0 {
-        return None;
-    }
-    let version = StateVersion::new(register.counter, register.node, SWITCH_BOOT);
-    Some(Arc::new(StateEntry::new(
-        id,
-        version,
-        StateValue::Switch(register.on),
-    )))
-}
-
-/// Converts a switch to the format of older releases, which the switch board also uses. `None` for any other entry.
+/// Converts a switch to the form that the switch board uses. `None` for any other entry.
 fn switches_of_entry(entry: &StateEntry) -> Option<Switches> {
     let StateValue::Switch(on) = entry.value else {
         return None;
@@ -280,15 +243,4 @@ fn switches_of_entry(entry: &StateEntry) -> Option<Switches> {
         _ => return None,
     }
     Some(switches)
-}
-
-/// Whether a peer whose newest protocol version is this one holds the map. Older releases know only the switches.
-const fn replicates_operator_state(newest_version: u8) -> bool {
-    newest_version >= StateMessage::VERSION
-}
-
-fn older_members(view: &View) -> Vec<NodeId> {
-    let members = view.members.iter();
-    let older = members.filter(|it| !replicates_operator_state(it.newest_version));
-    older.map(|it| it.node.clone()).collect()
 }

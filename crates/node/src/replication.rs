@@ -27,11 +27,9 @@ use tokio::time::sleep_until;
 use tollgate_cluster::{Report, ReportScheduler, ReportTo, SlotState};
 use tollgate_limit::{Nanos, NodeId, Series, SlotId};
 use tollgate_wire::{
-    PROTOCOL_VERSION,
     identity::Phase,
     limit_ids,
     replica::{BATCH_BYTES, MAX_BATCH, Order, size_of},
-    version::Protocol,
 };
 
 pub(crate) use self::source_task::serve_follower;
@@ -263,14 +261,9 @@ fn split_into_frames(series: Vec<Series>) -> Vec<Vec<Series>> {
     frames
 }
 
-/// Prepares a batch or a report for a peer. Returns the version of its frame, and the bytes that precede the message.
-fn prepare_series(protocol: Protocol, series: &mut Vec<Series>) -> (u8, Vec<u8>) {
+/// Returns the version of the frame of a batch or a report, and the bytes that precede the message.
+fn prepare_series(series: &[Series]) -> (u8, Vec<u8>) {
     let mut ids = Vec::new();
-    if !protocol.supports(limit_ids::VERSION) {
-        // The peer would report them as lost counts.
-        series.retain(|series| !series.is_packed_receipts());
-        return (PROTOCOL_VERSION, ids);
-    }
     limit_ids::put(&mut ids, series.iter().map(|series| series.key.limit()));
     (limit_ids::VERSION, ids)
 }

@@ -86,8 +86,6 @@ pub(crate) struct Routes {
     pub(crate) view: Arc<View>,
     /// When the active members last changed.
     pub(crate) placement_since: Nanos,
-    /// Caches [`View::cluster_version`], which visits every member.
-    pub(crate) cluster_version: u8,
     /// Indexed like the placement's members; `None` for this node.
     by_index: Vec<Option<Arc<Link>>>,
     /// All other members, in any phase.
@@ -105,7 +103,6 @@ impl Routes {
             .map(|member| by_node.get(&member.node).cloned())
             .collect();
         Self {
-            cluster_version: view.cluster_version(),
             view,
             placement_since: Nanos::ZERO,
             by_index,

@@ -37,30 +37,10 @@ use crate::{
 /// The most statuses that are kept of nodes outside the current view.
 const MAX_NON_MEMBERS: usize = 64;
 
-/// The charges whose refunds a member adopts, although it does not own their key. Each variant
-/// includes those before it. That needs no new message, so the protocol's version does not show it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Adoption {
-    Nothing,
-    Fallback,
-    Credit,
-}
-
-impl Adoption {
-    fn of_release(release: &str) -> Self {
-        let mut numbers = release.split('.').map(|part| part.parse::<u32>().ok());
-        match (numbers.next().flatten(), numbers.next().flatten()) {
-            (None, _) | (Some(0), None | Some(..9)) => Self::Nothing,
-            (Some(0), Some(9)) => Self::Fallback,
-            (Some(_), _) => Self::Credit,
-        }
-    }
-}
-
 #[derive(Debug)]
 pub(crate) struct StatusBoard {
     own: Mutex<MemberStatus>,
-    peers: Mutex<BTreeMap<NodeId, (MemberStatus, Adoption)>>,
+    peers: Mutex<BTreeMap<NodeId, MemberStatus>>,
     pub(crate) voters_to_forget: ForgetQueue,
     losses: Arc<LostSlots>,
     pub(crate) absences: Absences,
@@ -190,8 +170,7 @@ impl StatusBoard {
         if peers.len() >= view.members.len() + MAX_NON_MEMBERS {
             peers.retain(|node, _| view.peer(node).is_some());
         }
-        let adoption = Adoption::of_release(&status.release);
-        peers.insert(status.identity.node.clone(), (status, adoption));
+        peers.insert(status.identity.node.clone(), status);
     }
 
     /// Reads a member's status, if its current boot has sent one.
@@ -201,25 +180,15 @@ impl StatusBoard {
         read: impl FnOnce(&MemberStatus) -> T,
     ) -> Option<T> {
         let peers = self.peers.lock();
-        let (status, _) = peers.get(&member.node)?;
+        let status = peers.get(&member.node)?;
         (status.identity.boot == member.boot).then(|| read(status))
     }
 
-    /// A member adopts nothing until its current boot has sent a status.
-    pub(crate) fn adoption_by(&self, member: &Identity) -> Adoption {
-        match self.peers.lock().get(&member.node) {
-            Some((status, adoption)) if status.identity.boot == member.boot => *adoption,
-            _ => Adoption::Nothing,
-        }
-    }
-
-    /// Whether every member has sent a status, and so reaches this node. Leaving members and old releases are exempt.
+    /// Whether every member has sent a status, and so reaches this node. Leaving members are exempt.
     pub(crate) fn has_heard_from_all(&self, view: &View) -> bool {
-        view.members.iter().all(|member| {
-            member.newest_version < MemberStatus::VERSION
-                || member.phase == Phase::Leaving
-                || self.read(member, |_| ()).is_some()
-        })
+        view.members
+            .iter()
+            .all(|member| member.phase == Phase::Leaving || self.read(member, |_| ()).is_some())
     }
 
     /// The members that could not open a new connection to this node, because one side does not trust the other's CA.
@@ -250,21 +219,5 @@ impl ForgetQueue {
 
     pub(crate) fn take(&self) -> Vec<NodeId> {
         std::mem::take(&mut *self.0.lock())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::Adoption;
-
-    #[test]
-    fn releases_are_ordered_as_numbers() {
-        for (releases, adoption) in [
-            (["0.8.0", "0.8.10", ""], Adoption::Nothing),
-            (["0.9.0", "0.9.1", "0.9.10"], Adoption::Fallback),
-            (["0.10.0", "0.100.1", "1.0.0"], Adoption::Credit),
-        ] {
-            assert_eq!(releases.map(Adoption::of_release), [adoption; 3]);
-        }
     }
 }

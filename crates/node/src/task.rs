@@ -9,7 +9,6 @@ type BoxedTask = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// Like [`tokio::spawn`], which compiles about 20 kB of code for each type of future. Costs one more allocation, so
 /// checks do not use it.
-#[doc(hidden)]
 pub fn spawn_boxed(task: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
     tokio::spawn(Box::pin(task) as BoxedTask)
 }
@@ -18,7 +17,6 @@ pub fn spawn_boxed(task: impl Future<Output = ()> + Send + 'static) -> JoinHandl
 /// correctly. Clones share the record.
 ///
 /// The tasks also end when the node stops, so the record means nothing once a stop has begun.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default)]
 pub struct EssentialTasks(watch::Sender<Option<TaskFailure>>);
 
@@ -72,7 +70,6 @@ impl EssentialTasks {
 }
 
 /// An essential task has stopped. The node must stop too, and can be restarted.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 #[error("the {name} task stopped unexpectedly; this is a bug in Tollgate, see the log")]
 pub struct TaskFailure {

@@ -26,7 +26,6 @@ const SAMPLE_INTERVAL: Nanos = Nanos::from_millis(20);
 const THROTTLED_SAMPLE_INTERVAL: Nanos = Nanos::from_millis(1_000);
 
 /// The kernel's account of this process's CPU limit.
-#[doc(hidden)]
 pub trait CpuLimit: fmt::Debug + Send + Sync {
     /// Whether the process was throttled since the previous call.
     fn was_throttled(&self, now: Nanos) -> bool;

@@ -33,7 +33,7 @@ use crate::{
     shared::Shared,
 };
 
-/// Applications filter logs by the crate's former name.
+/// The manual documents this prefix.
 const LOG_TARGET: &str = "tollgate_client::client";
 
 const INVALID_CHECK: &str = "a check was invalid, so nothing was counted; pass end users' values through `fit_value`, \
@@ -175,7 +175,7 @@ impl Client {
     /// As [`Self::reserve`], but the receipt lasts at least `ttl`, even if the limits' windows are shorter.
     ///
     /// # Errors
-    /// [`CallError`], also if `ttl` is zero or over an hour, or the node is older than 0.6.0.
+    /// [`CallError`], also if `ttl` is zero or over an hour.
     pub async fn reserve_for(
         &self,
         check: &Check<'_>,
@@ -189,7 +189,7 @@ impl Client {
     /// Makes all nodes refuse the check's keys for `length`, at most an hour. `limit` names the only limit to pause.
     ///
     /// # Errors
-    /// [`CallError`], also if the node is older than 0.6.0. Retrying is safe, because the later end wins.
+    /// [`CallError`]. Retrying is safe, because the later end wins.
     pub async fn pause(
         &self,
         check: &Check<'_>,

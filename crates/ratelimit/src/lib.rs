@@ -39,6 +39,8 @@
 //!
 //! The `tower` feature adds middleware for axum and a load shedder.
 
+#![warn(missing_docs, clippy::missing_errors_doc, clippy::missing_panics_doc)]
+
 mod backoff;
 mod bounds;
 mod calls;

@@ -34,7 +34,7 @@ use crate::{
     shared::{Expiry, Shared},
 };
 
-/// Applications filter logs by the crate's former name.
+/// The manual documents this prefix.
 const LOG_TARGET: &str = "tollgate_client::link";
 
 const UNRESPONSIVE: &str = "the node stopped responding";

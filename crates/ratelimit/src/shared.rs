@@ -194,7 +194,7 @@ impl Shared {
             return Err(CheckError::Fault(Fault {
                 kind: FaultKind::UnsupportedVersion,
                 field: None,
-                message: String::new(),
+                message: "the node is older than 0.10.0; upgrade it".to_owned(),
             }));
         }
         let room = state.unsent.len() < MAX_UNSENT;

@@ -32,7 +32,6 @@ pub fn check(history: &History) -> Vec<Violation> {
     check_with(history, &Evidence::default())
 }
 
-#[doc(hidden)]
 #[must_use]
 pub fn check_with(history: &History, evidence: &Evidence) -> Vec<Violation> {
     let mut violations = Vec::new();

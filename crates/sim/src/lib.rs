@@ -6,6 +6,8 @@
 //! Invariant: a seed determines the packet trace (time, sender, receiver, length), also across processes. This relies
 //! on one thread, tokio's paused clock, one queue of datagrams ordered by (time, sequence number), random numbers that
 //! all derive from the seed, and no iteration over a randomly hashed map. Scenarios must follow these rules too.
+//!
+//! Internal to Tollgate: any release may change this crate. Use `tollgate-ratelimit` or `tollgate-embedded`.
 
 mod checker;
 pub mod history;

@@ -17,7 +17,8 @@ use parking_lot::Mutex;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::{task::JoinSet, time::sleep};
 use tollgate_limit::{
-    Action, AmendedLimit, CallKind, Cost, Decision, Ending, LimitDecision, Mode, Receipt,
+    Action, AmendedLimit, CallKind, CheckOptions, Cost, DecidedCheck, Ending, LimitCheck, Mode,
+    Receipt,
 };
 use tollgate_node::Node;
 
@@ -86,7 +87,7 @@ pub struct Answered {
     /// When it was answered.
     pub answered: Duration,
     /// The decisions of its limits. Empty if no response arrived.
-    pub heard: Vec<LimitDecision>,
+    pub heard: Vec<LimitCheck>,
     /// The request that followed it, if any.
     pub follow_up: Option<SentFollowUp>,
 }
@@ -106,7 +107,7 @@ impl Answered {
     /// Whether it was admitted.
     #[must_use]
     pub fn is_admitted(&self) -> bool {
-        !self.heard.is_empty() && !self.heard.iter().any(LimitDecision::refuses)
+        !self.heard.is_empty() && !self.heard.iter().any(LimitCheck::refuses)
     }
 
     /// The admitted units, net of an acknowledged refund, release or reset.
@@ -265,10 +266,12 @@ async fn send_check(
     values: ask::Values<'_>,
     cost: u64,
     mode: Mode,
-) -> Option<Decision> {
+) -> Option<DecidedCheck> {
     let mut question = ask::question(CallKind::Acquire, values, Cost::new(cost).ok()?).ok()?;
     question.mode = mode;
-    let checked = node.check(node.now(), &question).ok()?;
+    let checked = node
+        .check(node.now(), &question, CheckOptions::default())
+        .ok()?;
     Some(checked.decision().await)
 }
 

@@ -9,7 +9,7 @@ use std::{
     thread,
 };
 
-use clap::{ArgAction, Parser};
+use clap::Parser;
 use tollgate_limit::Nanos;
 use tollgate_sim::{
     Report,
@@ -31,12 +31,6 @@ struct Arguments {
     /// Number of seeds to run.
     #[arg(long, default_value_t = 24)]
     seeds: u64,
-    /// The name of `--seeds` in 0.1.0; takes precedence.
-    #[arg(long, hide = true)]
-    quinn_seeds: Option<u64>,
-    /// Flags of 0.1.0 without effect: every run uses real nodes and checks safety and liveness.
-    #[arg(long = "quinn", aliases = ["pure", "liveness"], hide = true, action = ArgAction::Count)]
-    _level: u8,
     /// Use this fault profile for every seed.
     #[arg(long)]
     profile: Option<Profile>,
@@ -78,7 +72,7 @@ fn main() -> io::Result<ExitCode> {
 
 /// Runs the seeds and prints a summary. Returns whether all of them passed.
 fn run_seeds(out: &mut impl Write, arguments: &Arguments) -> io::Result<bool> {
-    let seeds = arguments.quinn_seeds.unwrap_or(arguments.seeds);
+    let seeds = arguments.seeds;
     let run = |seed: u64| match arguments.profile {
         Some(profile) => shipped::run_profile(seed, profile),
         None => shipped::run(seed),

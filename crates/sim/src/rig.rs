@@ -298,7 +298,6 @@ impl Rig {
     }
 
     /// Gives a limit a tolerance on the nodes that start from now on.
-    #[doc(hidden)]
     pub fn set_tolerance(&self, limit: &str, tolerance: f64) {
         let entry = Share::new(tolerance).map(|it| (limit.to_owned(), it));
         self.shared.tolerances.lock().extend(entry);

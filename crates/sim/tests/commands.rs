@@ -11,11 +11,10 @@ fn simulate(arguments: &str) -> String {
 }
 
 #[test]
-fn the_flags_of_0_1_0_select_the_same_run() {
+fn a_range_of_one_seed_is_that_seed() {
     let expected = simulate("--seed 7");
     assert!(expected.contains("1 seeds"), "{expected}");
-    assert_eq!(simulate("--quinn --first 7 --quinn-seeds 1"), expected);
-    assert_eq!(simulate("--pure --liveness --first 7 --seeds 1"), expected);
+    assert_eq!(simulate("--first 7 --seeds 1"), expected);
 }
 
 #[test]

@@ -2,6 +2,8 @@
 //!
 //! Independent of counting and async: every call blocks. A segment's name holds the format version
 //! and the cluster, so that incompatible data is refused without being opened.
+//!
+//! Internal to Tollgate: any release may change this crate. Use `tollgate-ratelimit` or `tollgate-embedded`.
 
 mod block;
 mod capped_file;
@@ -269,7 +271,6 @@ impl Log {
     }
 
     /// Whether a segment has been removed behind this log's back, so that the next start would not find its blocks.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_lost_segments(&self) -> bool {
         let current = self.current.as_ref().map(|it| &it.path);
@@ -277,7 +278,6 @@ impl Log {
     }
 
     /// A damaged segment that this run or an earlier one set aside, and that the operator has not deleted yet.
-    #[doc(hidden)]
     #[must_use]
     pub fn damaged_file(&self) -> Option<PathBuf> {
         let mut segments = self.entries_named("v").ok()?.into_iter();

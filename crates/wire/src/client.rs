@@ -5,7 +5,6 @@
 
 mod answer;
 mod check;
-mod compat;
 mod fault;
 mod http_request;
 mod inline;
@@ -17,9 +16,8 @@ use serde::Serialize;
 pub use tollgate_limit::{CalendarUnit, Fallback};
 
 pub use self::{
-    answer::{Algorithm, Answer, LimitAnswer, answer_of, put_decided},
+    answer::{Algorithm, Answer, LimitAnswer, answer_of, put_decision},
     check::{Check, Subject},
-    compat::{put_decision, put_receipted},
     fault::{Fault, FaultKind, put_fault},
     http_request::{
         HTTP_REQUEST_VERSION, HttpAnswer, HttpRequest, HttpResponse, header_pairs,
@@ -32,8 +30,8 @@ pub use self::{
         read_request,
     },
     response::{
-        AdjustedLimit, ReceiptedAnswer, Rejection, Response, put_adjusted,
-        put_decided_with_receipts, put_rejection, read_answer, read_response,
+        AdjustedLimit, ReceiptedAnswer, Rejection, Response, put_adjusted, put_receipted,
+        put_rejection, read_answer, read_response,
     },
 };
 use crate::{
@@ -42,24 +40,18 @@ use crate::{
 };
 
 /// The version that lets a client withdraw checks, pause keys and give a reservation a TTL.
-#[doc(hidden)]
 pub const WITHDRAWAL_VERSION: u8 = 3;
 /// A check can be withdrawn if its request id is at least this.
-#[doc(hidden)]
 pub const WITHDRAWABLE_ID: u64 = 1 << 63;
 /// A client sets this bit of a request id if it can wait for [`LONG_TIMEOUT_MS`]. Nodes before 0.11.0 only echo it.
-#[doc(hidden)]
 pub const LONG_TIMEOUT_ID: u64 = 1 << 62;
 /// A timeout that allows for the longest deadline that a node chooses by itself, 400 ms.
-#[doc(hidden)]
 pub const LONG_TIMEOUT_MS: u64 = 450;
 /// The close code with which a client withdraws the unanswered checks of its connection's first stream. The reason is the
 /// number of responses that it has read there, in decimal.
-#[doc(hidden)]
 pub const CLOSE_WITHDRAWN: u32 = 6;
 
 /// The checks that the end of a connection withdraws.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Withdrawn {
     /// All but this many, whose responses the client has read.

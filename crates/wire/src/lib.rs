@@ -9,12 +9,13 @@
 //! - The version byte determines a message's layout, and enums only gain variants at the end.
 //! - Every decode is bounded and must consume all its bytes.
 //! - Every message has a test of its exact bytes.
+//!
+//! Internal to Tollgate: any release may change this crate. Use `tollgate-ratelimit` or `tollgate-embedded`.
 
 pub mod client;
 mod codec;
 pub mod frame;
 pub mod identity;
-#[doc(hidden)]
 pub mod limit_ids;
 pub mod name;
 pub mod peer;
@@ -29,13 +30,7 @@ pub use self::codec::{CodecError, decode_gossip, encode_gossip};
 
 /// The version byte that [`frame::put`] writes. [`version`] has the range of each protocol.
 pub const PROTOCOL_VERSION: u8 = 1;
-/// The oldest version byte that is accepted.
-#[cfg_attr(not(released_api), doc(hidden))]
-#[deprecated(since = "0.3.0", note = "use `version::PEER` or `version::CLIENT`")]
-pub const OLDEST_PROTOCOL_VERSION: u8 = 1;
 
-/// ALPN of version 1 of [`version::PEER`].
-pub const ALPN_PEER: &[u8] = b"tollgate-peer/1";
 /// ALPN of the gossip connections between peers.
 pub const ALPN_GOSSIP: &[u8] = b"tollgate-gossip/1";
 /// ALPN of version 1 of [`version::CLIENT`].

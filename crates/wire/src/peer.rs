@@ -9,18 +9,15 @@
 //! A check is a header followed by one *ask* per limit in the same body, so neither side allocates a list.
 
 mod check;
-#[doc(hidden)]
 pub mod health;
 mod inspection;
 mod operator_state;
 mod reply;
 mod request;
 pub mod reset_notice;
-#[doc(hidden)]
 pub mod sharing;
 mod status;
 mod switches;
-#[doc(hidden)]
 pub mod throttled;
 
 pub use self::{
@@ -41,12 +38,3 @@ pub use self::{
     status::{Absence, Loss, MemberStatus},
     switches::{Register, Switches},
 };
-
-/// The former name of [`Decider`].
-#[cfg_attr(not(released_api), doc(hidden))]
-#[deprecated(since = "0.3.0", note = "renamed to `Decider`")]
-pub type Said = Decider;
-
-#[cfg_attr(not(released_api), doc(hidden))]
-#[deprecated(since = "0.3.0", note = "renamed to `Route`")]
-pub use self::Route as Way;

@@ -14,9 +14,9 @@ use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use tollgate_limit::{
-    Charge, ChargedAt, CheckId, Cost, CostSource, Counted, DecidedCheck, Decision, HashKey,
-    KeyHash, KeyHasher, LimitCheck, MAX_LIMITS_PER_POLICY, Nanos, Receipt, ReceiptItem,
-    ReceiptItems, ReceiptTerms,
+    Charge, ChargedAt, CheckId, Cost, CostSource, Counted, DecidedCheck, HashKey, KeyHash,
+    KeyHasher, LimitCheck, MAX_LIMITS_PER_POLICY, Nanos, Receipt, ReceiptItem, ReceiptItems,
+    ReceiptTerms,
 };
 
 use crate::{
@@ -146,18 +146,6 @@ thread_local! {
 /// [`CodecError::TooLarge`] if the decision has more limits, or longer attribute names, than a valid
 /// check can. `write` is not called.
 pub fn seal(
-    decision: &Decision,
-    contents: Contents,
-    made: u64,
-    key: &HashKey,
-    write: impl FnOnce(&str),
-) -> Result<(), CodecError> {
-    seal_check(&decision.into(), contents, made, key, write)
-}
-
-/// As [`seal`], without converting the decision.
-#[doc(hidden)]
-pub fn seal_check(
     decision: &DecidedCheck,
     contents: Contents,
     made: u64,
@@ -251,7 +239,6 @@ pub fn open(text: &str, key: &HashKey) -> Result<Receipt, NotAReceipt> {
 ///
 /// # Errors
 /// Those of [`open`].
-#[doc(hidden)]
 pub fn open_with_terms(text: &str, key: &HashKey) -> Result<(Receipt, ReceiptTerms), NotAReceipt> {
     if text.len() > MAX_RECEIPT_TEXT {
         return Err(NotAReceipt);

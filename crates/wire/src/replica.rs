@@ -9,7 +9,6 @@
 mod batch;
 pub mod saved;
 pub(crate) mod slots;
-#[doc(hidden)]
 pub mod tokens;
 
 use serde::{Deserialize, Serialize};

@@ -13,16 +13,12 @@ pub const CLIENT: Protocol = Protocol {
     newest: 6,
 };
 
-/// The protocol between nodes. Since version 2, an unknown request or algorithm gets an
-/// "unsupported" response and leaves the connection open. Version 3 adds zones, billing periods, the
-/// [`MemberStatus`](crate::peer::MemberStatus), [interim responses](crate::peer::put_pending), the
-/// [operator state](crate::peer::StateMessage), [traffic reports](crate::peer::Inspection) and
-/// [exclusive slots](crate::replica::put_exclusive). Version 4 adds tenants and pauses. Version 5 adds the limit of
-/// each key, and packed receipts. Version 6 adds slot tokens. Version 7 adds the notice of a reset, and lets a sum of
-/// series supersede its parts.
+/// The protocol between nodes. An unknown request or algorithm gets an "unsupported" response and leaves the
+/// connection open. Release 0.10.0 speaks version 6. Version 7 adds the notice of a reset, and lets a sum of series
+/// supersede its parts.
 pub const PEER: Protocol = Protocol {
     name: "tollgate-peer",
-    oldest: 1,
+    oldest: 6,
     newest: 7,
 };
 
@@ -47,10 +43,10 @@ impl Protocol {
         self.newest
     }
 
-    /// Whether a frame of this version can be read.
+    /// Whether a frame of this version can be read. Its layout may be older than the oldest version that is offered.
     #[must_use]
     pub const fn supports(self, version: u8) -> bool {
-        self.oldest <= version && version <= self.newest
+        1 <= version && version <= self.newest
     }
 
     /// The ALPN identifiers in order of preference: newest first.

@@ -8,10 +8,7 @@ use std::{fs, net::SocketAddr, path::PathBuf};
 use axum::{Router, routing::get};
 use clap::Parser;
 use tokio::{net::TcpListener, signal::unix};
-use tollgate_ratelimit::{
-    Client, ClientConfig, Credentials, Trust,
-    tower::{LayerConfig, TollgateLayer},
-};
+use tollgate_ratelimit::{Client, ClientConfig, Credentials, Trust, tower::RateLimitLayer};
 
 #[derive(Debug, Parser)]
 struct Arguments {
@@ -37,7 +34,7 @@ async fn main() -> anyhow::Result<()> {
     let credentials = Credentials::from_pem(&read("client.pem")?, &read("client.key")?)?;
     let mut config = ClientConfig::new("demo", vec![arguments.node], trust);
     config.credentials = Some(credentials);
-    let limits = TollgateLayer::new(Client::start(config)?, LayerConfig::default())?;
+    let limits = RateLimitLayer::new(Client::start(config)?, "default");
 
     let greeting = format!("served by {}\n", arguments.name);
     let router = Router::new()
@@ -47,8 +44,11 @@ async fn main() -> anyhow::Result<()> {
         .route("/unchecked", get(|| async { "served without a check\n" }));
     let mut terminated = unix::signal(unix::SignalKind::terminate())?;
     let listener = TcpListener::bind(arguments.listen).await?;
-    axum::serve(listener, router)
-        .with_graceful_shutdown(async move { terminated.recv().await.unwrap_or_default() })
-        .await?;
+    axum::serve(
+        listener,
+        router.into_make_service_with_connect_info::<SocketAddr>(),
+    )
+    .with_graceful_shutdown(async move { terminated.recv().await.unwrap_or_default() })
+    .await?;
     Ok(())
 }

@@ -1,9 +1,11 @@
 //! Invents the clients of a verdict's load, and keeps them apart from real users.
 
-use std::{collections::BTreeMap, net::Ipv6Addr};
+use std::{collections::BTreeMap, net::Ipv6Addr, sync::Arc};
 
-use tollgate_limit::{AppliedLimit, Attributes, CallKind, CheckError, Cost, Limit, Nanos, Policy};
-use tollgate_logs::backtest::ExactLimiter;
+use tollgate_limit::{
+    Attributes, CallKind, CheckError, Cost, CounterSelection, Limit, MissingCost, Nanos, Policy,
+};
+use tollgate_logs::backtest::{ExactLimiter, SelectedLimit};
 
 use crate::{
     arguments::VerdictOptions,
@@ -18,7 +20,7 @@ const DEFAULT_CLIENTS: u16 = 100;
 pub(super) struct Client {
     attributes: BTreeMap<String, String>,
     /// The limits that its checks charge, and that can be judged.
-    pub(super) limits: Vec<AppliedLimit>,
+    pub(super) limits: Vec<SelectedLimit>,
     /// The names of the other limits that decide its checks.
     pub(super) unjudged: Vec<String>,
 }
@@ -145,16 +147,29 @@ impl Inventor<'_> {
                 }
             }
         }
-        let limits =
-            match self
-                .policy
-                .select(&to_attributes(&attributes)?, Cost::ONE, CallKind::Check)
-            {
-                Ok(limits) => Vec::from_iter(limits),
-                Err(CheckError::OnlyConcurrency) => Vec::new(),
-                Err(error) => return Err(Failure::Usage(error.to_string())),
-            };
-        let is_judged = |applied: &AppliedLimit| why_unjudged(&applied.limit).is_none();
+        let mut limits = Vec::new();
+        let select = |limit, CounterSelection { key, rule, cost }| {
+            let limit = Arc::clone(limit);
+            limits.push(SelectedLimit {
+                limit,
+                key,
+                rule,
+                cost,
+            });
+        };
+        let given = to_attributes(&attributes)?;
+        match self.policy.select_each(
+            &given,
+            Cost::ONE,
+            CallKind::Check,
+            MissingCost::SkipLimit,
+            select,
+        ) {
+            Ok(()) | Err(CheckError::OnlyConcurrency) => {}
+            Err(error) => return Err(Failure::Usage(error.to_string())),
+        }
+        drop(given);
+        let is_judged = |applied: &SelectedLimit| why_unjudged(&applied.limit).is_none();
         let (limits, others): (Vec<_>, Vec<_>) = limits.into_iter().partition(is_judged);
         let unjudged = others
             .iter()

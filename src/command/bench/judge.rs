@@ -11,8 +11,8 @@ use std::{
 };
 
 use serde::Serialize;
-use tollgate_limit::{Algorithm, AppliedLimit, KeyHash, MIN_REPLICATED_WINDOW, Nanos};
-use tollgate_logs::backtest::ExactLimiter;
+use tollgate_limit::{Algorithm, KeyHash, MIN_REPLICATED_WINDOW, Nanos};
+use tollgate_logs::backtest::{ExactLimiter, SelectedLimit};
 
 use super::{clients::Client, failover::Response};
 
@@ -59,7 +59,7 @@ pub(super) struct Run {
 
 #[derive(Debug)]
 struct Counter {
-    applied: AppliedLimit,
+    applied: SelectedLimit,
     checks: Vec<Check>,
     /// The earliest time at which, by the cluster's own clocks, a charge has expired.
     first_expiry: Nanos,

@@ -19,6 +19,7 @@ use tokio::{
     time::{sleep, sleep_until},
 };
 use tollgate_api::ClusterWarnings;
+use tollgate_config::ClientTls;
 use tollgate_embedded::warnings::policy_fingerprints;
 use tollgate_limit::{Nanos, Policy};
 use tollgate_logs::format::{Table, printable};
@@ -31,9 +32,8 @@ use super::{
     timeline::{HEADER, Second},
 };
 use crate::{
-    arguments::{BenchArguments, VerdictOptions},
+    arguments::BenchArguments,
     command::{Exit, Failure, policies, status::fetch_warnings},
-    config::ClientTls,
     http_client::{CALL_TIMEOUT, Connection, Pool},
     output,
 };
@@ -56,12 +56,11 @@ const OVER_COUNTED: &str =
 
 pub(super) async fn run(
     arguments: &BenchArguments,
-    options: &VerdictOptions,
     policies: &Path,
     token: Option<String>,
     tls: &ClientTls,
 ) -> Result<Exit, Failure> {
-    let file = policies::load(policies)?;
+    let (options, file) = (&arguments.verdict, policies::load(policies)?);
     let policy = file.policies.policy(&arguments.policy).ok_or_else(|| {
         let names = BTreeSet::from_iter(file.policies.iter().map(|(name, _)| name));
         let (name, names) = (&arguments.policy, Vec::from_iter(names).join(", "));
@@ -87,8 +86,8 @@ pub(super) async fn run(
     }
     let offsets = (0..checks).map(move |number| Nanos::new(number * SECOND / rate));
     let times = offsets.clone().map(|offset| unix(&clock, offset));
-    let count = client_count(&inventor, times)?;
-    let urls = iter::once(&arguments.to).chain(&options.bench.more_nodes);
+    let count = client_count(arguments.clients, &inventor, times)?;
+    let urls = arguments.to.iter();
     let pools: Result<_, _> = urls
         .clone()
         .map(|url| Pool::new(url.clone(), tls))
@@ -134,10 +133,11 @@ pub(super) async fn run(
 
 /// `None` if no number of clients reaches a limit with checks at these times.
 fn client_count(
+    given: Option<u32>,
     inventor: &Inventor<'_>,
     times: impl Iterator<Item = Nanos> + Clone,
 ) -> Result<Option<u16>, Failure> {
-    match inventor.options.bench.clients.map(u16::try_from) {
+    match given.map(u16::try_from) {
         Some(Ok(count @ ..=MAX_CLIENTS)) => Ok(Some(count)),
         Some(_) => Err(Failure::Usage(format!(
             "--clients must be at most {MAX_CLIENTS}"
@@ -347,7 +347,6 @@ async fn other_policy(
 ) -> Result<Option<String>, Failure> {
     for mut node in nodes {
         let list = fetch_warnings::<ClusterWarnings>(&mut node, token).await;
-        let list = list.and_then(|list| list.ok_or_else(|| "the node is too old".to_owned()));
         let list = list.map_err(|error| {
             Failure::Usage(format!(
                 "cannot confirm that the cluster runs the policy of --policies, so the load might \

@@ -6,7 +6,9 @@
 use std::collections::BTreeMap;
 
 use serde::Serialize;
-use tollgate_limit::{Attributes, CallKind, Cost, DEFAULT_POLICY, Limit, Policies, Policy};
+use tollgate_limit::{
+    Attributes, CallKind, Cost, DEFAULT_POLICY, Limit, MissingCost, Policies, Policy,
+};
 
 /// The placeholder for `ip`, from a range that RFC 5737 reserves for documentation.
 const ADDRESS: &str = "203.0.113.7";
@@ -70,8 +72,12 @@ fn applies(policy: &Policy, body: &Body<'_>) -> bool {
             return false;
         }
     }
-    let applied = policy.select(&attributes, Cost::ONE, CallKind::Check);
-    applied.is_ok_and(|applied| !applied.is_empty())
+    let mut has_limit = false;
+    let (call, missing_cost) = (CallKind::Check, MissingCost::SkipLimit);
+    let selected = policy.select_each(&attributes, Cost::ONE, call, missing_cost, |_, _| {
+        has_limit = true
+    });
+    selected.is_ok() && has_limit
 }
 
 #[cfg(test)]
@@ -81,7 +87,7 @@ mod tests {
     use tollgate_limit::HashKey;
 
     use super::first_check;
-    use crate::config::PolicyFile;
+    use tollgate_config::PolicyFile;
 
     fn check_of(text: &str) -> String {
         let file = PolicyFile::parse(Path::new("policies.toml"), text, &HashKey::new([0; 16]));

@@ -7,6 +7,7 @@ use std::{
 
 use tempfile::TempDir;
 use tollgate_cluster::ClusterName;
+use tollgate_config::{DataDir, EnvoyTexts};
 
 use super::{
     first_check::first_check,
@@ -19,7 +20,6 @@ use crate::{
         Failure, certs,
         files::{self, Readers},
     },
-    config::{DataDir, EnvoyTexts},
 };
 
 /// The name of the client certificate that is issued with those of the nodes.

@@ -9,11 +9,11 @@ use std::{
     time::Duration,
 };
 
+use tollgate_config::{Digest, FolderTexts, PolicyFile, PolicyText};
 use tollgate_limit::HashKey;
 
 use crate::{
     command::{Failure, files, policies::print_warnings},
-    config::{Digest, FolderTexts, PolicyFile, PolicyText},
     output,
 };
 

@@ -15,9 +15,10 @@ use tokio::{
     task::JoinSet,
     time::timeout,
 };
+use tollgate_config::NodeOverrides;
 
 use super::layout::{Layout, NodePlan};
-use crate::{command::Failure, config::NodeOverrides};
+use crate::command::Failure;
 
 /// How long a node may take to shut down before it is killed.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -7,8 +7,6 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::{runtime::Handle, time::sleep};
 use tracing::debug;
 
-const LOG_TARGET: &str = "tollgate::command::node::resource_limits";
-
 /// The soft limit on open files where there is no hard one, as on macOS, which may reject a higher value.
 const OPEN_MAX: u64 = 10_240;
 /// Half of the time for which mimalloc keeps unused pages.
@@ -79,7 +77,7 @@ pub(super) fn raise_open_file_limit() {
         ..limit
     };
     if let Err(error) = setrlimit(Resource::Nofile, raised) {
-        debug!(target: LOG_TARGET, %error, "cannot raise the limit on open files");
+        debug!(%error, "cannot raise the limit on open files");
     }
 }
 

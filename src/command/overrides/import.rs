@@ -8,6 +8,7 @@ use std::{collections::BTreeMap, mem, path::Path};
 use http::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use tollgate_config::ClientTls;
 use tollgate_limit::{OverrideId, is_mask};
 use tollgate_node::TokioClock;
 
@@ -23,7 +24,6 @@ use crate::{
         Exit, Failure,
         operator::{describe_error, exchange, parse, printable, require_success, send},
     },
-    config::ClientTls,
     http_client::{Answer, Call},
     output,
 };

@@ -1,6 +1,7 @@
 //! `--for period`: asks a node when a key's billing period ends.
 
 use serde_json::Value;
+use tollgate_config::ClientTls;
 use tollgate_limit::DEFAULT_POLICY;
 
 use crate::{
@@ -9,7 +10,6 @@ use crate::{
         Failure,
         operator::{parse, printable, send},
     },
-    config::ClientTls,
     http_client::Call,
 };
 

@@ -1,11 +1,11 @@
 //! `tollgate policies check --envoy`: validates a folder and explains which rule a descriptor matches.
 
+use tollgate_config::EnvoyTexts;
 use tollgate_envoy::{Config, Entry, Match};
 
 use crate::{
     arguments::PoliciesCheckArguments,
     command::{Exit, Failure},
-    config::EnvoyTexts,
     output,
 };
 

@@ -1,6 +1,7 @@
 //! `tollgate policies show`: prints the limits that a running node has loaded.
 
 use serde_json::Value;
+use tollgate_config::ClientTls;
 use tollgate_logs::format::{grouped, printable};
 
 use crate::{
@@ -9,7 +10,6 @@ use crate::{
         Exit, Failure,
         operator::{note_missing_policies, parse, send},
     },
-    config::ClientTls,
     http_client::Call,
     output,
 };
@@ -39,8 +39,7 @@ pub(in crate::command) fn rule_text(rule: &Value) -> String {
     } else {
         ""
     };
-    // A node before 0.9.0 has only the text.
-    match rule["summary"].as_str().or_else(|| rule["text"].as_str()) {
+    match rule["summary"].as_str() {
         Some(text) => {
             let text = printable(text);
             let terms = text.split(", ").map(|term| {

@@ -9,18 +9,12 @@ use tollgate_api::{ClusterWarnings, WarningKind};
 
 use tollgate_embedded::warnings::policy_fingerprints;
 
-use crate::command::{
-    Failure,
-    api_bodies::{ClusterResponse, Member},
-    policies,
-};
+use crate::command::{Failure, api_bodies::ClusterResponse, policies};
 
 /// The policies that every member should run.
 pub(super) struct Expectation {
     /// The fingerprint of each policy's limits and response settings.
     policies: BTreeMap<String, String>,
-    /// The fingerprint of all limits, as a member without Envoy rules shows it.
-    limits: String,
 }
 
 impl Expectation {
@@ -28,7 +22,6 @@ impl Expectation {
         let file = policies::load(path)?;
         Ok(Self {
             policies: policy_fingerprints(&file.policies, &file.settings),
-            limits: format!("{:016x}", file.policies.fingerprint()),
         })
     }
 
@@ -36,11 +29,11 @@ impl Expectation {
     pub(super) fn differences(
         &self,
         cluster: &ClusterResponse,
-        list: Option<&ClusterWarnings>,
+        list: &ClusterWarnings,
         scope: Option<&BTreeSet<String>>,
     ) -> Vec<String> {
         let is_visible = |name: &str| scope.is_none_or(|it| it.contains(name));
-        let reports = list.iter().flat_map(|it| &it.members);
+        let reports = list.members.iter();
         let reports: BTreeMap<_, _> = reports.map(|it| (&it.id, &it.policies)).collect();
         let mut members = BTreeMap::<String, Vec<&str>>::new();
         for (id, policies) in &reports {
@@ -54,11 +47,11 @@ impl Expectation {
             .filter(|it| !reports.contains_key(&it.id))
         {
             members
-                .entry(self.unverified(member, list))
+                .entry("no report, so the policies are unknown".to_owned())
                 .or_default()
                 .push(&member.id);
         }
-        let warnings = list.iter().flat_map(|it| &it.warnings);
+        let warnings = list.warnings.iter();
         let failing = warnings.filter(|it| match WarningKind::from_name(&it.kind) {
             // It may be running other policies behind a partition.
             Some(WarningKind::MemberDown) => true,
@@ -95,23 +88,5 @@ impl Expectation {
         let extra = running.keys().filter(|it| !self.policies.contains_key(*it));
         differences.extend(extra.map(|name| format!("policy {name} is not expected")));
         differences
-    }
-
-    /// What is known of a member that sent no report.
-    fn unverified(&self, member: &Member, list: Option<&ClusterWarnings>) -> String {
-        let mut warnings = list.iter().flat_map(|it| &it.warnings);
-        let is_older = warnings.any(|it| {
-            it.kind == WarningKind::OlderRelease.name() && it.members.contains(&member.id)
-        });
-        let limits = match member
-            .policies
-            .as_ref()
-            .filter(|_| is_older || list.is_none())
-        {
-            None => return "no report, so the policies are unknown".to_owned(),
-            Some(found) if *found == self.limits => "the limits match",
-            Some(_) => "the limits differ, unless the member also has Envoy rules",
-        };
-        format!("{limits}; a full comparison needs release 0.4.0 there and on the node of --to")
     }
 }

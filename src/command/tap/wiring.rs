@@ -8,16 +8,12 @@ use http::{HeaderMap, StatusCode, header};
 use reqwest::Url;
 use tokio::time::sleep;
 use tollgate_api::TappedCheck;
+use tollgate_config::{ClientTls, client_builder, root_cause};
 use tollgate_limit::{AttributeRules, header_text};
 use tollgate_logs::format::printable;
 
 use super::{Exit, Failure, POLL_INTERVAL, Session, print, random_id};
-use crate::{
-    arguments::TapArguments,
-    config::{ClientTls, client_builder, root_cause},
-    http_client::CALL_TIMEOUT,
-    output,
-};
+use crate::{arguments::TapArguments, http_client::CALL_TIMEOUT, output};
 
 const REQUESTS: usize = 3;
 

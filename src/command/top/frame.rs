@@ -206,7 +206,9 @@ mod tests {
         let members = [member("n1"), member("n2")];
         let cluster = json!({"self": "n1", "placement": "p", "policies": "a", "members": members});
         let rates = json!({"admitted": 100, "refused": 20, "by_fallback": 0});
+        let warnings = json!({"warnings": [], "members": [], "bans": []});
         let traffic = json!({
+            "refused_keys": [],
             "members": [{"id": "n1", "per_second": rates}],
             "missing": [{"id": "n2", "reason": "unreachable"}],
             "per_second": rates,
@@ -214,8 +216,10 @@ mod tests {
             "hottest": [{"policy": "api", "limit": "per-ip", "key": "ip=\u{1b}[2J",
                          "checks_per_second": 40, "refused_per_second": 10}],
         });
-        let frame =
-            Frame::new(&from_value(json!({"cluster": cluster, "traffic": traffic})).unwrap());
+        let frame = Frame::new(
+            &from_value(json!({"cluster": cluster, "traffic": traffic, "warnings": warnings}))
+                .unwrap(),
+        );
         let frame = frame.to_string();
         let rows: Vec<Vec<_>> = frame
             .lines()

@@ -42,9 +42,7 @@ struct Cell {
 impl Panel {
     pub(super) fn refused_keys(traffic: &Traffic, period: &str) -> Self {
         const NONE: &str = "no key was refused";
-        let Some(keys) = &traffic.refused_keys else {
-            return Self::key_rates("most refused, last 10 to 20 s", &traffic.most_refused, NONE);
-        };
+        let keys = &traffic.refused_keys;
         let rows = keys.iter().map(|it| refused_key_row(it, true));
         let title = format!("most refused in {period}");
         Self::new(&[&title, "limit", "refused", "last"], 2, rows, NONE)

@@ -4,7 +4,7 @@ use serde::Deserialize;
 use tollgate_api::{ClusterWarnings, TenantsBody, UnmatchedChecks};
 use tollgate_logs::format::{grouped, printable};
 
-use crate::command::api_bodies::{ClusterResponse, advice_lines, pause_lines};
+use crate::command::api_bodies::{ClusterResponse, advice_lines, pause_lines, warning_lines};
 
 pub(super) const WOULD_REFUSE_HEADING: &str = "would refuse in 24h";
 pub(super) const TENANT_HEADINGS: [&str; 5] = [
@@ -20,8 +20,7 @@ pub(super) const TENANT_HEADINGS: [&str; 5] = [
 pub(super) struct Snapshot {
     pub(super) cluster: ClusterResponse,
     pub(super) traffic: Traffic,
-    /// `None` from a node of release 0.3.0.
-    pub(super) warnings: Option<ClusterWarnings>,
+    pub(super) warnings: ClusterWarnings,
     pub(super) tenants: Option<TenantsBody>,
 }
 
@@ -33,15 +32,9 @@ pub(super) struct Traffic {
     pub(super) per_second: Rates,
     pub(super) limits: Vec<LimitRates>,
     pub(super) hottest: Vec<KeyRates>,
-    #[serde(default)]
-    pub(super) most_refused: Vec<KeyRates>,
-    // A node of release 0.3.0 omits the following fields.
-    pub(super) refused_keys: Option<Vec<RefusedKey>>,
+    pub(super) refused_keys: Vec<RefusedKey>,
     #[serde(default)]
     pub(super) skipped: Vec<SkippedChecks>,
-    #[serde(default)]
-    pub(super) partial: Vec<String>,
-    /// Empty from a node before release 0.7.0.
     #[serde(default)]
     pub(super) would_refuse: WouldRefuse,
 }
@@ -119,15 +112,15 @@ pub(super) struct Totals {
 
 impl Snapshot {
     pub(super) fn unmatched(&self) -> impl Iterator<Item = &UnmatchedChecks> {
-        self.warnings.iter().flat_map(|list| &list.unmatched)
+        self.warnings.unmatched.iter()
     }
 
     pub(super) fn advice(&self) -> Vec<String> {
-        advice_lines(self.warnings.as_ref())
+        advice_lines(&self.warnings)
     }
 
     pub(super) fn pauses(&self) -> Vec<String> {
-        pause_lines(self.warnings.as_ref())
+        pause_lines(&self.warnings)
     }
 
     /// A row for each shared bucket, followed by those of its tenants. The names are not escaped.
@@ -163,7 +156,7 @@ impl Snapshot {
 
     /// The problems that the node reports, escaped for a terminal.
     pub(super) fn warnings(&self) -> Vec<String> {
-        self.cluster.warning_lines(self.warnings.as_ref())
+        warning_lines(&self.warnings)
     }
 }
 

@@ -164,23 +164,10 @@ impl View {
     /// Everything that is wrong or unusual, most urgent first.
     fn warnings(&self) -> Vec<String> {
         let Snapshot {
-            cluster,
-            traffic,
-            warnings,
-            ..
+            cluster, traffic, ..
         } = &self.snapshot;
-        let by_fallback = traffic.per_second.by_fallback;
-        let fallbacks = (by_fallback > 0.0 && warnings.is_none()).then(|| {
-            let rate = format_rate(by_fallback);
-            format!("fallbacks decide {rate} checks/s, so counts are not exact")
-        });
-        let partial = (!traffic.partial.is_empty()).then(|| {
-            let members = traffic.partial.join(", ");
-            format!("no skipped checks and only recent refused keys from {members} (release 0.3.0)")
-        });
-        let others = [fallbacks, traffic.exclusions(), partial].into_iter();
         let listed = self.snapshot.warnings().into_iter();
-        let all = listed.chain(cluster.notices()).chain(others.flatten());
+        let all = listed.chain(cluster.notices()).chain(traffic.exclusions());
         all.map(|it| printable(&it)).collect()
     }
 
@@ -338,6 +325,7 @@ mod tests {
         });
         json!({
             "cluster": {"self": "n1", "placement": "p", "policies": "a", "members": members},
+            "warnings": {"warnings": [], "members": [], "bans": []},
             "traffic": {"members": [], "missing": [], "per_second": rates, "limits": limits, "hottest": [],
                         "refused_keys": keys, "skipped": [{"policy": "api", "name": "per-key", "share": 1.0}]},
         })
@@ -389,21 +377,13 @@ mod tests {
     #[test]
     fn warnings_replace_healthy_and_have_a_tab() {
         let mut new = responses();
-        new["cluster"]["warnings"] = (1..=5).map(|it| format!("n{it} went down")).collect();
+        let down = |it| json!({"kind": "member_down", "members": [], "message": format!("n{it} went down")});
+        new["warnings"]["warnings"] = (1..=5).map(down).collect();
         let mut view = View::new(from_value(new).unwrap(), Period::default());
         assert_shows(&mut view, &["5 warnings", "n1 went down", "press w"]);
         assert!(!screen(&mut view, 80, 24).contains("healthy"));
         view.handle_key(KeyCode::Char('w'));
         assert_shows(&mut view, &["n5 went down"]);
-
-        let mut old = responses();
-        old["cluster"]["warnings"] = json!(["counter memory is 90% full"]);
-        old["traffic"]["refused_keys"] = Value::Null;
-        let mut view = View::new(from_value(old).unwrap(), Period::default());
-        assert_shows(
-            &mut view,
-            &["1 warning", "90% full", "most refused, last 10 to 20 s"],
-        );
     }
 
     #[test]
@@ -433,7 +413,7 @@ mod tests {
         let mut responses = responses();
         responses["traffic"]["limits"] = json!([]);
         let unmatched = json!([{"policy": "api", "name": "export", "checks": 762}]);
-        responses["warnings"] = json!({"warnings": [], "members": [], "unmatched": unmatched});
+        responses["warnings"]["unmatched"] = unmatched;
         let mut view = View::new(from_value(responses).unwrap(), Period::Hour);
         assert_shows(
             &mut view,
@@ -445,7 +425,7 @@ mod tests {
     fn a_pause_and_the_tenants_fit_80_by_24() {
         let mut responses = responses();
         let pause = json!({"policy": "llm", "limit": "tokens", "key": "", "until_ms": 60_000, "remaining_ms": 29_500});
-        responses["warnings"] = json!({"warnings": [], "members": [], "pauses": [pause]});
+        responses["warnings"]["pauses"] = json!([pause]);
         let tenant = json!({"tenant": "tenant=acme", "weight": 3, "share": 0.75, "units_per_minute": 90_000, "refused": 27});
         let bucket = json!({"policy": "llm", "limit": "tokens", "key": "", "units_per_minute": 120_000,
                             "capacity": 60_000, "remaining": 1_500, "tenants": [tenant]});

@@ -10,12 +10,11 @@ use std::{
     time::Duration,
 };
 
-use clap::CommandFactory as _;
 use rustls::{
     ClientConfig, ClientConnection, RootCertStore, StreamOwned,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
 };
-use tollgate::arguments::{Arguments, CommandLine};
+use tollgate::arguments::CommandLine;
 
 use crate::{
     harness::{Dev, assert_exit, run_in, tollgate, until},
@@ -110,7 +109,7 @@ fn every_command_works_over_mutual_tls_and_explains_a_failure() {
     ];
     assert_eq!(
         commands.len(),
-        commands_that_call_a_node(&Arguments::command())
+        commands_that_call_a_node(&CommandLine::parser())
     );
     for (command, code, words) in commands {
         assert_exit(

@@ -7,7 +7,7 @@ use std::{
 };
 
 use tempfile::TempDir;
-use tollgate::config::{Environment, HttpSettings, Identity, NodeFile, PolicyFile};
+use tollgate_config::{HttpSettings, Identity, NodeOverrides, NodeSettings, PolicyFile};
 use tollgate_limit::{HashKey, NodeId};
 use tollgate_node::certificates::{Authority, Pem, Validity};
 
@@ -62,7 +62,8 @@ fn the_samples_are_valid() {
     let folder = node_folder();
     let cluster = Path::new(SAMPLES).join("cluster.toml");
     fs::copy(cluster, folder.path().join("cluster.toml")).unwrap();
-    let node = NodeFile::load(&folder.path().join("node.toml"), &Environment::default()).unwrap();
+    let node =
+        NodeSettings::load(&folder.path().join("node.toml"), &NodeOverrides::default()).unwrap();
     assert_eq!(node.node_id.unwrap().as_str(), "n1");
     assert!(node.policies.policies.policy("api").is_some());
 }
@@ -96,7 +97,11 @@ fn limits_shown_in(page: &str) -> PolicyFile {
 fn only_loopback_proxies_are_trusted_by_default() {
     let folder = node_folder();
     let file = folder.path().join("node.toml");
-    let load = || NodeFile::load(&file, &Environment::default()).unwrap().http;
+    let load = || {
+        NodeSettings::load(&file, &NodeOverrides::default())
+            .unwrap()
+            .http
+    };
     let networks = |http: HttpSettings| {
         let all = http.trusted_proxies.iter().map(ToString::to_string);
         all.collect::<Vec<_>>()
@@ -135,11 +140,11 @@ fn nodes_with_their_own_certificates_can_share_one_file() {
     assert_ne!(own, shared);
     fs::write(&file, shared).unwrap();
     let load = |name| {
-        let environment = Environment {
+        let environment = NodeOverrides {
             node_id: NodeId::new(name),
-            ..Environment::default()
+            ..NodeOverrides::default()
         };
-        NodeFile::load(&file, &environment).map_err(|error| error.to_string())
+        NodeSettings::load(&file, &environment).map_err(|error| error.to_string())
     };
     let Identity::Certificates(texts) = load("n1").unwrap().quic.identity else {
         panic!("the certificate files were ignored");
@@ -153,12 +158,12 @@ fn nodes_with_their_own_certificates_can_share_one_file() {
 #[test]
 fn the_environment_overrides_the_file() {
     let folder = node_folder();
-    let environment = Environment {
+    let environment = NodeOverrides {
         node_id: NodeId::new("other"),
         log_level: Some("debug".to_owned()),
-        ..Environment::default()
+        ..NodeOverrides::default()
     };
-    let node = NodeFile::load(&folder.path().join("node.toml"), &environment).unwrap();
+    let node = NodeSettings::load(&folder.path().join("node.toml"), &environment).unwrap();
     assert_eq!(node.node_id.unwrap().as_str(), "other");
     assert_eq!(node.log.level, "debug");
     assert_eq!(node.quic.advertise.to_string(), "10.0.0.1:7601");
@@ -167,11 +172,11 @@ fn the_environment_overrides_the_file() {
         ("10.0.0.9:77", "10.0.0.9:77"),
         ("fd00::9", "[fd00::9]:7601"),
     ] {
-        let environment = Environment {
+        let environment = NodeOverrides {
             quic_advertise: Some(setting.parse().unwrap()),
-            ..Environment::default()
+            ..NodeOverrides::default()
         };
-        let node = NodeFile::load(&folder.path().join("node.toml"), &environment).unwrap();
+        let node = NodeSettings::load(&folder.path().join("node.toml"), &environment).unwrap();
         assert_eq!(node.quic.advertise.to_string(), advertised);
     }
 }
@@ -233,7 +238,7 @@ fn an_error_in_node_toml_names_the_line_field_and_valid_form() {
     ] {
         assert!(right.contains(sound), "the sample has no {sound}");
         fs::write(&file, right.replace(sound, mistaken)).unwrap();
-        let error = NodeFile::load(&file, &Environment::default())
+        let error = NodeSettings::load(&file, &NodeOverrides::default())
             .unwrap_err()
             .to_string();
         assert!(error.contains("node.toml:"), "{mistaken}: {error}");
@@ -298,9 +303,9 @@ fn an_unknown_log_level_does_not_silence_the_log() {
 
 #[test]
 fn a_missing_file_is_named() {
-    let error = NodeFile::load(
+    let error = NodeSettings::load(
         &PathBuf::from("/nonexistent/node.toml"),
-        &Environment::default(),
+        &NodeOverrides::default(),
     );
     assert!(
         error

@@ -155,26 +155,3 @@ fn the_history_reaches_back_only_to_the_last_departure() {
         (covered <= before.elapsed()).then_some(())
     });
 }
-
-/// `.ci/long` selects tests by this module's name.
-mod upgrade {
-    use super::{Dev, Duration, OPTIONS, assert_exit, refuse, restart_with, until};
-    use crate::harness::{previous_release, tollgate};
-
-    #[test]
-    #[ignore = "long tier"]
-    fn older_members_are_named_and_stay_connected() {
-        let mut cluster = Dev::start_program(previous_release().as_ref(), &OPTIONS);
-        cluster.program = tollgate().get_program().into();
-        restart_with(&mut cluster, "");
-        refuse(&cluster, 0, "shop", false);
-        let show = format!("keys show ada --to {}", cluster.nodes[0].http);
-        until("the older member is named", Duration::from_secs(60), || {
-            let printed = assert_exit(&cluster.folder, &show, 0, "refused 1 check,");
-            printed
-                .contains("n2 are missing: runs a release before 0.5.0")
-                .then_some(())
-        });
-        assert!(!cluster.log(1).contains("closing peer connection"));
-    }
-}

@@ -352,35 +352,3 @@ fn data_commands_on_the_redis_port_cause_a_warning() {
         &["n1 keeps rejecting EXPIRE, INCRBY"],
     );
 }
-
-mod upgrade {
-    use super::*;
-    use crate::{harness::previous_release, protocols::listeners::restart_with};
-
-    #[test]
-    #[ignore = "long tier"]
-    fn members_without_a_tap_are_named() {
-        let options = DevOptions {
-            nodes: 2,
-            policies: POLICIES,
-            more: &PATIENT,
-        };
-        let mut dev = Dev::start_program(previous_release().as_ref(), &options);
-        let command = |node: &str| format!("tap --for 1ms --to {node}");
-        assert_exit(
-            &dev.folder,
-            &command(&dev.nodes[1].http),
-            2,
-            "needs release 0.6.0",
-        );
-        dev.program = tollgate().get_program().into();
-        restart_with(&mut dev, "");
-        until("the older member is named", Duration::from_secs(60), || {
-            let printed = assert_exit(&dev.folder, &command(&dev.nodes[0].http), 0, "");
-            printed
-                .contains("checks of n2: runs a release before 0.6.0")
-                .then_some(())
-        });
-        assert!(!dev.log(1).contains("closing peer connection"));
-    }
-}

@@ -11,8 +11,10 @@ mod warnings;
 
 use std::path::Path;
 
-use tollgate::config::PolicyFile;
-use tollgate_limit::HashKey;
+use tollgate_config::PolicyFile;
+use tollgate_limit::{
+    Attributes, CallKind, CheckError, Cost, HashKey, LimitCheck, MissingCost, NodeId, Policy,
+};
 
 /// What comes before each example: lines 1 and 2.
 const HEAD: &str = "[[limit]]\nname = \"a\"\n";
@@ -20,6 +22,24 @@ const HEAD: &str = "[[limit]]\nname = \"a\"\n";
 fn parse(policies: &str) -> Result<PolicyFile, String> {
     let parsed = PolicyFile::parse(Path::new("p.toml"), policies, &HashKey::new([0; 16]));
     parsed.map_err(|error| error.to_string())
+}
+
+/// The limits that apply to a check.
+fn select(
+    policy: &Policy,
+    attributes: &Attributes<'_>,
+    cost: Cost,
+) -> Result<Vec<LimitCheck>, CheckError> {
+    let (mut selected, entry) = (Vec::new(), NodeId::new("n1").unwrap());
+    let push = |limit: &_, selection| selected.push(LimitCheck::new(limit, selection, &entry));
+    policy.select_each(
+        attributes,
+        cost,
+        CallKind::Check,
+        MissingCost::SkipLimit,
+        push,
+    )?;
+    Ok(selected)
 }
 
 fn accepted(policies: &str) -> PolicyFile {

@@ -309,10 +309,8 @@ fn a_scoped_token_compares_only_its_own_policies() {
 
 /// `.ci/long` selects tests by this module's name.
 mod upgrade {
-    use super::{
-        Dev, DevOptions, PATIENCE, PATIENT, assert_exit, policy, restart_with, teams, until,
-    };
-    use crate::harness::{previous_is_at_least, previous_release, tollgate};
+    use super::{Dev, DevOptions, PATIENT, assert_exit, policy, restart_with, teams};
+    use crate::harness::{previous_release, tollgate};
 
     #[test]
     #[ignore = "long tier"]
@@ -326,18 +324,9 @@ mod upgrade {
         let folder = teams(2);
         cluster.program = tollgate().get_program().into();
         restart_with(&mut cluster, &format!("policies = {:?}", folder.path()));
-        for (node, members) in cluster.nodes.iter().zip(["n2", "n1, n2"]) {
-            let expect = format!("status --to {} --expect .", node.http);
-            if previous_is_at_least("0.4.0") {
-                assert_exit(folder.path(), &format!("{expect} --wait 60s"), 0, "");
-                continue;
-            }
-            until("the limits match", PATIENCE, || {
-                let printed = assert_exit(folder.path(), &expect, 1, "");
-                printed
-                    .contains(&format!("  {members}: the limits match"))
-                    .then_some(())
-            });
+        for node in &cluster.nodes {
+            let expect = format!("status --to {} --expect . --wait 60s", node.http);
+            assert_exit(folder.path(), &expect, 0, "");
         }
     }
 }

@@ -16,7 +16,6 @@ use tokio::runtime::Runtime;
 use tollgate_ratelimit::{Check, CheckError, Outcome};
 
 use crate::{
-    failures::survival::until_settled,
     harness::{Dev, DevOptions, PATIENT, run, text},
     protocols::client::connect,
 };
@@ -347,59 +346,6 @@ fn backtest_decides_as_a_cluster_does() {
             invalid
                 .first()
                 .is_none_or(|it| report["fault"].to_string().contains(it))
-        );
-    }
-}
-
-mod upgrade {
-    use super::{
-        Dev, DevOptions, OK, PATIENT, POLICIES, SCRIPTS, attributes, check, fs, result_of,
-        until_settled,
-    };
-    use crate::harness::{tollgate, until};
-
-    #[test]
-    #[ignore = "long tier"]
-    fn beside_older_members_a_form_works_or_is_refused_with_the_reason() {
-        let previous = std::env::var_os("TOLLGATE_PREVIOUS")
-            .expect("set TOLLGATE_PREVIOUS to the binary of the previous release");
-        let options = DevOptions {
-            nodes: 3,
-            policies: "[[limit]]\nname = 'a'\nlimit = 1\nwindow = '1m'\n",
-            more: &PATIENT,
-        };
-        let mut cluster = Dev::start_program(previous.as_ref(), &options);
-        // The older nodes reject this file and keep their policies.
-        fs::write(cluster.folder.join("policies.toml"), POLICIES).unwrap();
-        cluster.stop(0);
-        cluster.program = tollgate().get_program().into();
-        cluster.restart(0);
-        until_settled(&cluster, &[0, 1, 2]);
-        // With this many users, each form has keys on the older members.
-        for user in (0..12).map(|it| it.to_string()) {
-            for (policy, script) in SCRIPTS.iter().filter(|(policy, _)| *policy != "billing") {
-                for (request, expected) in *script {
-                    let body = check(&cluster, 0, policy, &attributes(request, &user));
-                    assert_eq!(result_of(&body), *expected, "{policy}: {body}");
-                    assert_ne!(body["limits"][0]["degraded"], true, "{body}");
-                }
-            }
-        }
-        let refused = check(&cluster, 0, "billing", &attributes("", "a"));
-        assert!(
-            refused["detail"].to_string().contains("older than 0.3.0"),
-            "{refused}"
-        );
-        for node in [1, 2] {
-            cluster.stop(node);
-            cluster.restart(node);
-            until_settled(&cluster, &[0, 1, 2]);
-        }
-        let billing = || result_of(&check(&cluster, 0, "billing", &attributes("", "a")));
-        until(
-            "the cluster version rises",
-            std::time::Duration::from_secs(30),
-            || (billing() == OK).then_some(()),
         );
     }
 }

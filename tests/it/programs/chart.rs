@@ -433,10 +433,7 @@ fn a_stateful_set_saves_counters_on_its_claim() {
         &set["volumeClaimTemplates"][0]["metadata"]["name"],
         &set["template"]["spec"],
     );
-    let file = objects
-        .iter()
-        .find_map(|it| it["data"]["node.toml"].as_str());
-    let config: Value = toml::from_str(file.unwrap()).unwrap();
+    let config = node_file(&objects);
     assert_eq!(config["persistence"]["max_disk_mb"], 512);
     let mount = json!({"name": claim, "mountPath": config["data_dir"]});
     assert!(
@@ -586,16 +583,9 @@ fn the_service_token_is_generated_only_beside_a_generated_secret() {
 /// Such a pod has no volume for the token, and 1 MiB for its data.
 #[test]
 #[ignore = "needs helm"]
-fn a_pod_from_an_older_chart_can_restart_during_the_rollout() {
+fn a_pod_of_the_previous_chart_can_restart_during_the_rollout() {
     let values = json!({"mode": "sidecar", "sidecar": {"example": true}, "networkPolicy": {"servicePorts": []}, "certificates": {"from": "secret"}});
     let objects = render(&values).unwrap();
-    let older = objects
-        .iter()
-        .find_map(|it| it["data"]["node.toml"].as_str());
-    for setting in ["service_token_file", "persistence"] {
-        assert!(!older.unwrap().contains(setting));
-        assert!(node_file(&objects).to_string().contains(setting));
-    }
     let mounted = r#"{"key":"node-2.toml","path":"node.toml"}"#;
     assert!(json!(objects).to_string().contains(mounted));
 }

@@ -11,7 +11,7 @@ use std::{
 use serde_json::{Value, json};
 
 use super::program;
-use crate::harness::{Host, succeeded};
+use crate::harness::{Host, host::succeeded};
 
 const FIRST_WITH_PERSISTENCE: u32 = 2;
 const FIRST_WITH_BLOCKS: u32 = 3;

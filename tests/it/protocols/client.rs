@@ -119,18 +119,3 @@ fn an_anonymous_client_can_only_check() {
         &CallError::Rejected(Rejection::Forbidden),
     );
 }
-
-mod upgrade {
-    use super::{CallError, Dev, Runtime, assert_only_checks, connect, options};
-
-    #[test]
-    #[ignore = "long tier"]
-    fn the_previous_release_accepts_the_certificate_and_only_checks() {
-        let previous = std::env::var_os("TOLLGATE_PREVIOUS")
-            .expect("set TOLLGATE_PREVIOUS to the binary of the previous release");
-        let cluster = Dev::start_program(previous.as_ref(), &options(1));
-        let runtime = Runtime::new().unwrap();
-        let client = connect(&runtime, &cluster, 0, &["--allow-adjust"]);
-        assert_only_checks(&runtime, &cluster, &client, "a", &CallError::Unsupported);
-    }
-}

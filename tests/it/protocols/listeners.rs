@@ -183,7 +183,6 @@ fn invalid_token_settings_stop_the_node_with_their_cause() {
     let cluster = cluster(1);
     for (settings, cause) in [
         ("http.require_token = true", "no token may check"),
-        ("http.unloaded_policy_status = 500", "expected 503 or 404"),
         (
             "http.token = [{ name = 'a', file = 'token', role = 'admin' }]",
             "`operator`",

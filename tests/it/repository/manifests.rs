@@ -7,7 +7,7 @@ pub(crate) mod pod;
 use std::{fs, path::Path};
 
 use serde_json::{Value, json};
-use tollgate::config::{Environment, NodeFile};
+use tollgate_config::{NodeOverrides, NodeSettings};
 use tollgate_limit::NodeId;
 
 use self::pod::Pod;
@@ -120,16 +120,17 @@ fn the_files_in_the_manifests_are_valid() {
         let text = fs::read_to_string(&file).unwrap();
         let advertised = text + "quic.advertise = \"10.0.0.1:7601\"\n";
         fs::write(&file, advertised).unwrap();
-        let environment = Environment {
+        let environment = NodeOverrides {
             node_id: NodeId::new("pod-1"),
-            ..Environment::default()
+            ..NodeOverrides::default()
         };
-        let node = NodeFile::load(&file, &environment).unwrap_or_else(|error| panic!("{error}"));
+        let node =
+            NodeSettings::load(&file, &environment).unwrap_or_else(|error| panic!("{error}"));
         assert_eq!(node.cluster.name.as_str(), "prod");
         assert_eq!(node.seeds.len(), 1);
         assert!(node.http.token.is_some());
         assert!(node.policies.policies.policy("default").is_some());
-        assert!(node.data_dir.starts_with(folder.path()));
+        assert!(node.data_dir.unwrap().starts_with(folder.path()));
     }
 }
 

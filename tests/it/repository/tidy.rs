@@ -62,7 +62,7 @@ fn no_file_name_lists_topics() {
 }
 
 /// The workspace crates that each crate may depend on.
-const EDGES: [(&str, &[&str]); 18] = [
+const EDGES: [(&str, &[&str]); 17] = [
     ("crates/limit", &[]),
     ("crates/wire", &["limit"]),
     ("crates/cluster", &["limit", "wire"]),
@@ -74,7 +74,6 @@ const EDGES: [(&str, &[&str]); 18] = [
     ("crates/no-schema", &[]),
     ("crates/api", &["limit", "wire", "envoy", "no-schema"]),
     ("crates/ratelimit", &["limit", "wire", "tls"]),
-    ("crates/client", &["ratelimit"]),
     (
         "crates/config",
         &["limit", "cluster", "tls", "node", "envoy", "api"],
@@ -141,12 +140,39 @@ fn only_permitted_crates_depend_on_bincode_and_quinn() {
     }
 }
 
+const PUBLIC_CRATES: [&str; 2] = ["ratelimit", "embedded"];
+
 #[test]
-fn the_former_client_package_has_every_feature() {
-    let mut features = dependencies("crates/ratelimit", &["features"]);
-    // It always has ring, so that a manifest with `default-features = false` still builds.
-    features.retain(|name| !["default", "ring", "aws-lc-rs"].contains(&name.as_str()));
-    assert_eq!(dependencies("crates/client", &["features"]), features);
+fn every_other_crate_says_that_it_is_internal() {
+    for entry in fs::read_dir(Path::new(ROOT).join("crates")).unwrap() {
+        let folder = entry.unwrap().path();
+        let is_public = PUBLIC_CRATES.iter().any(|name| folder.ends_with(name));
+        for file in ["Cargo.toml", "src/lib.rs"] {
+            let text = fs::read_to_string(folder.join(file)).unwrap();
+            assert_eq!(
+                text.contains("Internal to Tollgate"),
+                !is_public,
+                "{folder:?}: {file}"
+            );
+        }
+    }
+}
+
+#[test]
+fn nothing_is_kept_for_old_programs() {
+    let mut faults = sources();
+    faults.retain(|path| {
+        let is_public = PUBLIC_CRATES
+            .iter()
+            .any(|name| path.starts_with(Path::new(ROOT).join("crates").join(name)));
+        let text = fs::read_to_string(path).unwrap();
+        let has = |start| {
+            text.lines()
+                .any(|line| line.trim_start().starts_with(start))
+        };
+        path.ends_with("compat.rs") || has("#[deprecated") || (has("#[doc(hidden") && !is_public)
+    });
+    assert!(faults.is_empty(), "{faults:#?}");
 }
 
 #[test]

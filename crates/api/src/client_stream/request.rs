@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     fault::{Fault, UNITS},
-    limiter::{Acted, Limiter},
+    limiter::{Acted, Checker},
     pause, receipts,
     refunds::RefundSupport,
     refusal,
@@ -39,7 +39,7 @@ pub(super) enum Started {
 }
 
 /// Starts the request in a frame. After a fault, nothing has changed.
-pub(super) fn start<L: Limiter>(
+pub(super) fn start<L: Checker>(
     limiter: &L,
     access: ClientAccess,
     now: Nanos,
@@ -50,7 +50,7 @@ pub(super) fn start<L: Limiter>(
 
 /// Starts a request from the node's own process, which has every right.
 #[inline]
-pub(super) fn start_local<L: Limiter>(
+pub(super) fn start_local<L: Checker>(
     limiter: &L,
     id: u64,
     request: &Request<'_, &Check<'_>>,
@@ -67,7 +67,7 @@ pub(super) fn start_local<L: Limiter>(
     .inspect_err(|fault| tap_fault(limiter, SOURCE, fault))
 }
 
-fn tap_fault<L: Limiter>(limiter: &L, source: &'static str, fault: &client::Fault) {
+fn tap_fault<L: Checker>(limiter: &L, source: &'static str, fault: &client::Fault) {
     if let Some(tap) = limiter.tap() {
         // The message may quote a value.
         let field = fault.field.as_deref().unwrap_or("request");
@@ -76,7 +76,7 @@ fn tap_fault<L: Limiter>(limiter: &L, source: &'static str, fault: &client::Faul
 }
 
 #[inline]
-fn start_frame<L: Limiter>(
+fn start_frame<L: Checker>(
     limiter: &L,
     access: ClientAccess,
     now: Nanos,
@@ -106,7 +106,7 @@ const fn caller_timeout(id: u64) -> CallerTimeout {
 
 /// `source` names the protocol for a tap.
 #[inline]
-fn dispatch<'a, L: Limiter>(
+fn dispatch<'a, L: Checker>(
     limiter: &L,
     (source, id, sender): (&'static str, u64, Sender),
     access: ClientAccess,
@@ -133,7 +133,7 @@ fn dispatch<'a, L: Limiter>(
     };
     match request {
         Request::Check(check) => handler.decide(check.borrow(), CallKind::Check, Response::Answer),
-        // This is `TollgateLayer`, which ignores delays and the policy's settings, and reports no outcome.
+        // This is the `TollgateLayer` of 0.10.0, which ignores delays and the policy's settings, and reports no outcome.
         Request::CheckWithReceipt(check) if sender == Sender::TowerLayer => {
             handler.decide(check.borrow(), CallKind::Check, |decision| {
                 decision.record_no_follow_up();
@@ -202,7 +202,7 @@ fn unsupported_request() -> client::Fault {
 enum Sender {
     /// A direct call of the Rust client.
     Application,
-    /// `TollgateLayer` or the middleware.
+    /// The middleware, or the `TollgateLayer` of 0.10.0.
     TowerLayer,
 }
 
@@ -243,7 +243,7 @@ struct Handler<'a, L> {
     id: u64,
 }
 
-impl<L: Limiter> Handler<'_, L> {
+impl<L: Checker> Handler<'_, L> {
     fn decide(
         &self,
         check: &Check<'_>,
@@ -254,7 +254,7 @@ impl<L: Limiter> Handler<'_, L> {
             if question.cost == Cost::ZERO && !self.options.is_reservation {
                 (question.cost, question.mode) = (Cost::ONE, Mode::Peek);
             }
-            let checking = self.limiter.start_check(self.now, question, self.options)?;
+            let checking = self.limiter.check(self.now, question, self.options)?;
             match self.limiter.tap() {
                 None => Ok(checking),
                 Some(tap) => tap.observe(

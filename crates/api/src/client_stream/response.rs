@@ -9,7 +9,7 @@ use tollgate_wire::{
 
 use crate::{
     fault::{Cause, Fault},
-    limiter::Limiter,
+    limiter::Checker,
     receipts::ReceiptSealer,
     request_checker::REPORT,
 };
@@ -58,7 +58,7 @@ impl Response {
     }
 
     /// Appends the frame that responds to request `id`.
-    pub(super) fn write<L: Limiter>(&self, limiter: &L, id: u64, output: &mut Vec<u8>) {
+    pub(super) fn write<L: Checker>(&self, limiter: &L, id: u64, output: &mut Vec<u8>) {
         if self.put(limiter, id, output).is_err() {
             let message = "the response exceeds the maximum frame size".to_owned();
             let written =
@@ -67,7 +67,7 @@ impl Response {
         }
     }
 
-    fn put<L: Limiter>(
+    fn put<L: Checker>(
         &self,
         limiter: &L,
         id: u64,
@@ -75,7 +75,7 @@ impl Response {
     ) -> Result<(), CodecError> {
         match self {
             Self::Answer(decision) => {
-                frame::put(output, id, |body| client::put_decided(body, decision))
+                frame::put(output, id, |body| client::put_decision(body, decision))
             }
             Self::Fault(fault) => frame::put(output, id, |body| client::put_fault(body, fault)),
             Self::Rejected(rejection) => {
@@ -112,7 +112,7 @@ impl Response {
     }
 }
 
-fn put_receipted<L: Limiter>(
+fn put_receipted<L: Checker>(
     limiter: &L,
     decision: &DecidedCheck,
     body: &mut Vec<u8>,
@@ -121,7 +121,7 @@ fn put_receipted<L: Limiter>(
     let (mut receipt, mut permit_id) = (String::new(), None);
     sealer.id(decision, |text| receipt.push_str(text));
     sealer.permit_id(decision, |text| permit_id = Some(text.to_owned()));
-    client::put_decided_with_receipts(body, decision, &receipt, permit_id.as_deref())
+    client::put_receipted(body, decision, &receipt, permit_id.as_deref())
 }
 
 /// The most bytes of each text in a fault. Faults quote client input and must fit in a frame.

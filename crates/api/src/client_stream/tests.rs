@@ -24,7 +24,7 @@ use self::inline::inline;
 use super::{
     Batch, ClientAccess, MAX_WAITING, StreamError,
     output::{MAX_OUTPUT, Output},
-    serve_withdrawable_stream,
+    serve_stream,
 };
 use crate::{
     fakes::{FakeChecker, REFUSED},
@@ -54,7 +54,7 @@ impl Client {
         let checker = Arc::new(FakeChecker::new());
         let withdrawal = Arc::<OnceLock<Withdrawn>>::default();
         let read = Arc::clone(&withdrawal);
-        let served = tokio::spawn(serve_withdrawable_stream(
+        let served = tokio::spawn(serve_stream(
             reader,
             writer,
             Arc::clone(&checker),

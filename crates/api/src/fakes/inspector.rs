@@ -1,19 +1,24 @@
 //! An [`Inspector`] of three members, one of them missing. Every counter is exhausted, and no mask is known.
 //! The `ip` values `blocked` and `unlimited` have such an override.
 
-use std::{collections::BTreeMap, future::ready, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    future::ready,
+    sync::Arc,
+};
 
 use futures_util::future::BoxFuture;
-use tollgate_limit::{
-    AppliedLimit, Attributes, Cost, DecidedBy, KeyHash, Limit, LimitDecision, Override, OverrideId,
-    TierNumber,
-};
+use serde_json::Value;
+use tollgate_limit::{Attributes, KeyHash, Limit, Override, OverrideId, TierNumber};
 use tollgate_wire::peer::{
     CheckCounts, KeyCounts, LimitChecks, LimitCounts, PeriodReport, RefusedKey, TrafficReport,
 };
 
 use super::{REFUSED, node};
-use crate::{CounterError, CounterView, Inspector, MemberTraffic};
+use crate::{
+    ClusterEvents, ClusterRefusals, ClusterWarnings, CounterError, CounterView, IdentifiedCounter,
+    Inspector, MemberTraffic, Tap, TapQuery, TappedChecks, TenantReports,
+};
 
 pub(crate) struct FakeInspector;
 
@@ -89,18 +94,8 @@ impl Inspector for FakeInspector {
         (attributes.value("ip") == Some("blocked")).then(|| Arc::new(block))
     }
 
-    fn read(&self, counter: AppliedLimit) -> BoxFuture<'_, Result<CounterView, CounterError>> {
-        let state = LimitDecision {
-            limit: counter.limit,
-            key: counter.key,
-            rule: counter.rule,
-            charged: Cost::ZERO,
-            verdict: REFUSED,
-            decided_by: DecidedBy::Owner,
-            node: node("n2"),
-            boot: 0,
-            degraded: false,
-        };
+    fn read(&self, counter: IdentifiedCounter) -> BoxFuture<'_, Result<CounterView, CounterError>> {
+        let state = counter.reading(REFUSED, &node("n2"));
         let (owner, standby) = (Some(node("n2")), None);
         Box::pin(ready(Ok(CounterView {
             state,
@@ -109,7 +104,41 @@ impl Inspector for FakeInspector {
         })))
     }
 
-    fn clear(&self, _: AppliedLimit) -> BoxFuture<'_, Result<(), CounterError>> {
+    fn clear(&self, _: IdentifiedCounter) -> BoxFuture<'_, Result<(), CounterError>> {
         Box::pin(ready(Ok(())))
     }
+
+    fn cluster_tenants(&self) -> BoxFuture<'_, TenantReports> {
+        Box::pin(async { TenantReports::default() })
+    }
+
+    fn cluster_warnings(&self) -> BoxFuture<'_, ClusterWarnings> {
+        Box::pin(async { ClusterWarnings::default() })
+    }
+
+    fn warning_counts(&self) -> BoxFuture<'_, Vec<(&'static str, u64)>> {
+        Box::pin(async { Vec::new() })
+    }
+
+    fn cluster_events(&self, _policies: Option<BTreeSet<String>>) -> BoxFuture<'_, ClusterEvents> {
+        Box::pin(async { ClusterEvents::default() })
+    }
+
+    fn cluster_tap(&self, _query: TapQuery) -> BoxFuture<'_, TappedChecks> {
+        Box::pin(async { TappedChecks::default() })
+    }
+
+    fn tap(&self) -> Option<&Arc<Tap>> {
+        None
+    }
+
+    fn cluster_refusals(&self, _keys: Vec<KeyHash>) -> BoxFuture<'_, ClusterRefusals> {
+        Box::pin(async { ClusterRefusals::default() })
+    }
+
+    fn count_unchecked(&self, _requests: u32) {}
+
+    fn count_undelivered(&self, _adjustments: u32) {}
+
+    fn audit(&self, _data: &dyn Fn() -> Value) {}
 }

@@ -10,18 +10,16 @@ use std::{
     time::Duration,
 };
 
-use tollgate_limit::{
-    Cost, DecidedBy, HashKey, KeyHash, Limit, LimitDecision, Nanos, NodeId, Outcome, Reason,
-};
+use tollgate_limit::{HashKey, KeyHash, Limit, Nanos, NodeId, Outcome, Reason};
 use tollgate_wire::identity::Phase;
 
 use super::{REFUSED, node, spec};
 use crate::operator::{
     Breaker, ClusterView, ConnectivityView, CounterError, CounterQuery, CounterView,
-    FollowerMetrics, ForgetError, HandoffView, KeyTraffic, LatencyHistogram, LimitMetrics,
-    LimitTraffic, MemberView, MetricsSnapshot, Operator, OwnerMetrics, PathView, PeerMetrics,
-    PersistenceView, Readiness, ReloadMetrics, ReplicaMetrics, ShortTimeout, StoreMetrics, Switch,
-    Switches, TrafficView,
+    FollowerMetrics, ForgetError, HandoffView, IdentifiedCounter, KeyTraffic, LatencyHistogram,
+    LimitMetrics, LimitTraffic, MemberView, Metrics, Operator, OverrideStore as _, OwnerMetrics,
+    PathView, PeerMetrics, PersistenceView, Readiness, ReloadMetrics, ReplicaMetrics, ShortTimeout,
+    StoreMetrics, Switch, Switches, TrafficView,
 };
 
 pub(crate) struct FakeOperator {
@@ -61,6 +59,10 @@ impl FakeOperator {
 impl Operator for FakeOperator {
     fn persistence(&self) -> Option<PersistenceView> {
         self.persistence.lock().unwrap().clone()
+    }
+
+    fn renews_certificate(&self) -> bool {
+        false
     }
 
     fn cluster(&self) -> ClusterView {
@@ -193,12 +195,12 @@ impl Operator for FakeOperator {
         self.readiness.lock().unwrap().clone()
     }
 
-    fn metrics(&self) -> MetricsSnapshot {
+    fn metrics(&self) -> Metrics {
         self.gathered.fetch_add(1, Ordering::Relaxed);
         self.pass_metrics_gate();
         let mut odd = LimitMetrics::new("we\"ird\\pol\nicy", "per-key");
         odd.skipped = 3;
-        MetricsSnapshot {
+        Metrics {
             limits: vec![odd, LimitMetrics::inline()],
             store: StoreMetrics {
                 keys: 5,
@@ -263,6 +265,10 @@ impl Operator for FakeOperator {
             members_active: 3,
             members_leaving: 0,
             version: "0.1.0",
+            connectivity: self.connectivity(),
+            persistence: self.persistence(),
+            overrides: Some(self.overrides.override_metrics()),
+            ..Metrics::default()
         }
     }
 }
@@ -281,18 +287,14 @@ fn counter(query: &CounterQuery) -> Result<CounterView, CounterError> {
             let hash_key = HashKey::new([7; 16]);
             let spec = spec("per-key", 100, 60_000, &["api_key"]);
             let limit = Limit::new("api", spec, &hash_key).unwrap();
+            let counter = IdentifiedCounter {
+                key: KeyHash::from_halves(0, 0),
+                rule: *limit.representative_rule().unwrap(),
+                limit: Arc::new(limit),
+                override_id: None,
+            };
             Ok(CounterView {
-                state: LimitDecision {
-                    key: KeyHash::from_halves(0, 0),
-                    rule: *limit.representative_rule().unwrap(),
-                    charged: Cost::ZERO,
-                    limit: Arc::new(limit),
-                    verdict,
-                    decided_by: DecidedBy::Owner,
-                    node: node("n2"),
-                    boot: 1,
-                    degraded: false,
-                },
+                state: counter.reading(verdict, &node("n2")),
                 owner: Some(node("n2")),
                 standby: None,
             })

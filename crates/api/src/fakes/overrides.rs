@@ -8,9 +8,9 @@ use std::{
 use bytes::BytesMut;
 use futures_util::future::BoxFuture;
 use tollgate_limit::{
-    AlgorithmSpec, Attributes, Ban, DecidedBy, Enforcement, HashKey, Limit, LimitDecision,
-    LimitNumber, LimitSpec, Nanos, NodeId, Override, OverrideError, OverrideId, OverrideIndex,
-    OverrideSpec, Policies, Rule, SpecError,
+    AlgorithmSpec, Attributes, Ban, Enforcement, HashKey, Limit, LimitCheck, LimitNumber,
+    LimitSpec, Nanos, NodeId, Override, OverrideError, OverrideId, OverrideIndex, OverrideSpec,
+    Policies, Rule, SpecError,
 };
 
 use crate::{OverrideMetrics, OverrideStore, http::write_limit_members};
@@ -51,10 +51,10 @@ pub(crate) fn blocked_limit_state() -> serde_json::Value {
     index.insert(&compile(vec![block("a")]).unwrap()[0]);
     attributes.insert("user", "a").unwrap();
     let policy = ("default", policies.policy("default").unwrap());
-    let block = index.find_block(policy, &attributes, 0).unwrap();
-    let decision = LimitDecision {
-        limit: block.applied.limit,
-        key: block.applied.key,
+    let block = index
+        .block_check(policy, &attributes, 0, &NodeId::new("n1").unwrap())
+        .unwrap();
+    let decision = LimitCheck {
         rule: Rule {
             enforcement: Enforcement::Shadow,
             ban: Some(Ban {
@@ -62,17 +62,12 @@ pub(crate) fn blocked_limit_state() -> serde_json::Value {
                 escalation: 1_000,
                 longest: Nanos::MAX,
             }),
-            ..block.applied.rule
+            ..block.rule
         },
-        charged: tollgate_limit::Cost::ZERO,
-        verdict: block.verdict,
-        decided_by: DecidedBy::Switch,
-        node: NodeId::new("n1").unwrap(),
-        boot: 1,
-        degraded: false,
+        ..block
     };
     let mut json = BytesMut::from("{");
-    write_limit_members(&mut json, &(&decision).into());
+    write_limit_members(&mut json, &decision);
     json.extend_from_slice(b"}");
     serde_json::from_slice(&json).unwrap()
 }

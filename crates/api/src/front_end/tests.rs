@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     fakes::{FakeChecker, FakeOperator},
-    http::{Http, HttpConfig, HttpOptions},
+    http::{Http, HttpConfig},
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -70,13 +70,13 @@ async fn http_runs_on_any_stream_and_trusts_by_origin() {
 async fn an_evicted_http_connection_stays_open_if_its_request_follows_soon() {
     let mut listener = InMemory(Vec::new());
     let [_newest, mut oldest] = [Reach::Network; 2].map(|reach| listener.connect(reach));
-    let options = HttpOptions {
+    let config = HttpConfig {
         unauthenticated: Unauthenticated::new(1),
-        ..HttpOptions::default()
+        ..HttpConfig::default()
     };
     let checker = Arc::new(FakeChecker::new());
     let operator = Arc::new(FakeOperator::new());
-    let http = Http::with_options(HttpConfig::default(), options, checker, operator);
+    let http = Http::new(config, checker, operator);
     tokio::spawn(serve(listener, Arc::new(http), sleep(5 * SECOND)));
     for delay in [SECOND / 2, 2 * SECOND] {
         sleep(delay).await;

@@ -37,6 +37,7 @@ use super::{
     parse_timeout,
 };
 use crate::{
+    Tap,
     envoy::{Options, RateLimitService},
     fakes::FakeOperator,
     front_end::{FrontEnd as _, Origin, Reach, RequestBudget, Stage, Unauthenticated},
@@ -390,6 +391,16 @@ impl DirectLimiter for Timeouts {
 
     fn count_withdrawal(&self) {
         *self.2.lock().unwrap() += 1;
+    }
+
+    fn tap(&self) -> Option<&Arc<Tap>> {
+        None
+    }
+
+    fn count_rejected_command(&self, _name: &'static str) {}
+
+    fn monotonic_time(&self) -> Nanos {
+        Nanos::ZERO
     }
 }
 

@@ -49,10 +49,10 @@ pub(super) fn authorize<C, O, B>(
     };
     match access.role() {
         None => {}
-        Some(_) if endpoint == Endpoint::EnvoyJson && shared.options.grpc_token.is_some() => {
+        Some(_) if endpoint == Endpoint::EnvoyJson && shared.config.grpc_token.is_some() => {
             require_grpc_token(shared, request)?;
         }
-        Some(Role::Check) if !shared.options.require_token => {
+        Some(Role::Check) if !shared.config.require_token => {
             reject_rebinding(shared, origin, request)?;
         }
         Some(role) => caller.grant = require_role(shared, role, origin, request)?,
@@ -89,7 +89,7 @@ pub(super) fn may_refund_envoy<C, O, B>(
     origin: Origin,
     request: &Request<B>,
 ) -> bool {
-    shared.options.grpc_token.is_some()
+    shared.config.grpc_token.is_some()
         || authorize(shared, Endpoint::Refund, origin, request).is_ok_and(|it| it.scope().is_all())
 }
 
@@ -114,7 +114,7 @@ fn require_role<C, O, B>(
         }
         None => match why_untrusted(shared, origin, request) {
             None => Ok(None),
-            Some(_) if role == Role::Service && shared.options.service_token.is_some() => {
+            Some(_) if role == Role::Service && shared.config.service_token.is_some() => {
                 unauthorized(
                     "missing or wrong token; send the service or operator token as `Authorization: Bearer <token>`",
                 )
@@ -130,7 +130,7 @@ fn why_untrusted<C, O, B>(
     origin: Origin,
     request: &Request<B>,
 ) -> Option<&'static str> {
-    if shared.options.require_token || !shared.tokens.trusts_local_callers() {
+    if shared.config.require_token || !shared.tokens.trusts_local_callers() {
         Some(match bearer(request.headers()) {
             Some(_) => "the token is wrong",
             None => "this endpoint requires the node's token: `Authorization: Bearer <token>`",
@@ -148,11 +148,11 @@ fn why_untrusted<C, O, B>(
 
 fn require_grpc_token<C, O, B>(shared: &Shared<C, O>, request: &Request<B>) -> Result<(), Problem> {
     let tokens = shared
-        .options
+        .config
         .grpc_token
         .as_ref()
         .zip(bearer(request.headers()));
-    let reloaded = shared.options.grpc_tokens.as_ref();
+    let reloaded = shared.config.grpc_tokens.as_ref();
     if tokens.is_some_and(|(token, presented)| token.accepts(reloaded, presented))
         || grant_of(shared, request)
             .is_some_and(|it| it.role == Role::Operator && it.policies.is_none())

@@ -7,7 +7,6 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use http::StatusCode;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use tokio_rustls::rustls::ServerConfig;
 
@@ -39,6 +38,25 @@ pub struct HttpConfig {
     pub idle_timeout: Duration,
     /// The time allowed for requests in flight at shutdown. Default 5 s.
     pub shutdown_timeout: Duration,
+    /// A token that may reserve, settle, refund, report and hold permits, but use no other protected endpoint.
+    /// Default none.
+    pub service_token: Option<Token>,
+    /// Reloadable tokens, which replace `token` and `service_token`.
+    pub tokens: Option<TokenSet>,
+    /// Whether checks need a token too. Default false.
+    pub require_token: bool,
+    /// Whether packages may withdraw checks through an HTTP proxy. Default false.
+    pub proxy_passes_close: bool,
+    /// The token of the gRPC listener. If it is set, `/json` requires it or the operator token. Default none.
+    pub grpc_token: Option<Token>,
+    /// Reloadable values, which replace that of `grpc_token` if it is set.
+    pub grpc_tokens: Option<TokenSet>,
+    /// The memory for request bodies and large heads.
+    pub budget: RequestBudget,
+    /// TLS for TCP connections. A replacement applies to new connections. Default none.
+    pub tls: Option<Arc<ArcSwap<ServerConfig>>>,
+    /// The limit on connections that have yet to send their first request.
+    pub unauthenticated: Unauthenticated,
 }
 
 impl Default for HttpConfig {
@@ -52,53 +70,25 @@ impl Default for HttpConfig {
             body_timeout: Duration::from_secs(10),
             idle_timeout: Duration::from_secs(75),
             shutdown_timeout: Duration::from_secs(5),
+            service_token: None,
+            tokens: None,
+            require_token: false,
+            proxy_passes_close: false,
+            grpc_token: None,
+            grpc_tokens: None,
+            budget: RequestBudget::default(),
+            tls: None,
+            unauthenticated: Unauthenticated::default(),
         }
     }
 }
 
-/// Further settings of the HTTP API.
-#[derive(Clone, Debug, Default)]
-#[non_exhaustive]
-pub struct HttpOptions {
-    /// A token that may reserve, settle, refund, report and hold permits, but use no other protected endpoint.
-    /// Default none.
-    pub service_token: Option<Token>,
-    /// Reloadable tokens, which replace [`HttpConfig::token`] and `service_token`.
-    #[doc(hidden)]
-    pub tokens: Option<TokenSet>,
-    /// Whether checks need a token too. Default false.
-    #[doc(hidden)]
-    pub require_token: bool,
-    /// Replaces the 503 for a policy that is not loaded, unless the caller names its package. Default none.
-    #[doc(hidden)]
-    pub unloaded_policy_status: Option<StatusCode>,
-    /// Whether packages may withdraw checks through an HTTP proxy. Default false.
-    #[doc(hidden)]
-    pub proxy_passes_close: bool,
-    /// The token of the gRPC listener. If it is set, `/json` requires it or the operator token. Default none.
-    pub grpc_token: Option<Token>,
-    /// Reloadable values, which replace that of `grpc_token` if it is set.
-    #[doc(hidden)]
-    pub grpc_tokens: Option<TokenSet>,
-    /// The memory for request bodies and large heads.
-    pub budget: RequestBudget,
-    /// TLS for TCP connections. A replacement applies to new connections. Default none.
-    #[doc(hidden)]
-    pub tls: Option<Arc<ArcSwap<ServerConfig>>>,
-    /// The limit on connections that have yet to send their first request.
-    pub unauthenticated: Unauthenticated,
-}
-
-// Released as unwind-safe. The shared settings are replaced whole, so a panic cannot leave them half changed.
-impl std::panic::UnwindSafe for HttpOptions {}
-impl std::panic::RefUnwindSafe for HttpOptions {}
-
-impl HttpOptions {
+impl HttpConfig {
     /// The tokens that these settings accept.
-    pub(super) fn token_set(&self, config: &HttpConfig) -> TokenSet {
+    pub(super) fn token_set(&self) -> TokenSet {
         self.tokens.clone().unwrap_or_else(|| {
             let fixed = [
-                (Grant::operator_token(), config.token.clone()),
+                (Grant::operator_token(), self.token.clone()),
                 (Grant::service_token(), self.service_token.clone()),
             ];
             let (set, fixed) = (TokenSet::default(), fixed.into_iter());

@@ -92,10 +92,10 @@ pub(super) async fn serve<C: Checker, O: Operator>(
     origin: Origin,
     stages: watch::Receiver<Stage>,
 ) {
-    let first_request = Arc::new(http.shared.options.unauthenticated.register(true));
+    let first_request = Arc::new(http.shared.config.unauthenticated.register(true));
     let activity = Arc::new(Activity::new(Arc::clone(&first_request)));
     let (stream, watch) = WatchedStream::new(stream, Arc::clone(&http.shared.checker) as _);
-    let config = http.shared.options.tls.clone();
+    let config = http.shared.config.tls.clone();
     let Some(config) = config.filter(|_| !origin.is_unix_socket) else {
         let serving = Box::pin(serve_requests(
             stream, http, origin, stages, activity, watch,
@@ -191,7 +191,7 @@ async fn serve_requests<C: Checker, O: Operator>(
             }
         }
         Ok(Version::Http2) => {
-            let is_tls = http.shared.options.tls.is_some() && !origin.is_unix_socket;
+            let is_tls = http.shared.config.tls.is_some() && !origin.is_unix_socket;
             let builder = http2_builder(if is_tls { MAX_TLS_STREAMS } else { MAX_STREAMS });
             let budget = Arc::new(ResponseBudget::new());
             let service = service_fn(move |request: Request<Incoming>| {
@@ -243,7 +243,7 @@ fn handle_stream<C: Checker, O: Operator>(
     budget: Arc<ResponseBudget>,
     mut request: Request<Incoming>,
 ) -> impl Future<Output = Result<Response<ResponseBody>, Infallible>> {
-    head::reserve(&http.shared.options.budget, &mut request);
+    head::reserve(&http.shared.config.budget, &mut request);
     // Each request in progress has a clone. While they are few, so are the buffers that their URIs keep alive.
     if Arc::strong_count(&budget) > MAX_STREAMS as usize {
         head::copy_uri(&mut request);

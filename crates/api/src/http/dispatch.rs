@@ -25,7 +25,7 @@ use tollgate_limit as limit;
 use tracing::warn;
 
 use super::{
-    HttpConfig, HttpOptions, Shared,
+    HttpConfig, Shared,
     auth::{self, Caller},
     request::{self, IncomingBody, Wait, head},
     response::{ResponseBody, problem::Problem},
@@ -75,21 +75,10 @@ impl<'h, B> Dispatch<'h, B> {
 impl<C: Checker, O: Operator> Http<C, O> {
     /// Creates the API. `checker` decides checks, and `operator` serves the operator endpoints.
     pub fn new(config: HttpConfig, checker: Arc<C>, operator: Arc<O>) -> Self {
-        Self::with_options(config, HttpOptions::default(), checker, operator)
-    }
-
-    /// As [`Self::new`], with further settings.
-    pub fn with_options(
-        config: HttpConfig,
-        options: HttpOptions,
-        checker: Arc<C>,
-        operator: Arc<O>,
-    ) -> Self {
         let max_connections = config.max_connections.min(Semaphore::MAX_PERMITS);
         let shared = Arc::new(Shared {
-            tokens: options.token_set(&config),
+            tokens: config.token_set(),
             config,
-            options,
             checker,
             operator,
             tally: RequestTally::default(),
@@ -148,7 +137,7 @@ impl<C: Checker, O: Operator> Http<C, O> {
 
     /// Whether the close of the caller that sent these headers can be relied on to reach this node.
     fn sees_close(&self, headers: &HeaderMap) -> bool {
-        if self.shared.options.proxy_passes_close || !withdrawal::is_indirect(headers) {
+        if self.shared.config.proxy_passes_close || !withdrawal::is_indirect(headers) {
             return true;
         }
         self.proxy_warning.call_once(|| {
@@ -186,9 +175,6 @@ impl<C: Checker, O: Operator> Http<C, O> {
             endpoint != Endpoint::ForwardAuth && request::is_read_before_pacing(request.body());
         // A probe that waited behind a flood would make a busy node look down.
         let waits_for_turn = !reads_first && !endpoint.is_probe();
-        let unloaded_status = self.shared.options.unloaded_policy_status.filter(|_| {
-            endpoint != Endpoint::ForwardAuth && !request::names_package(request.headers())
-        });
         // A proxy would pass forward-auth's confirmation on to the end user.
         let confirms_withdrawal = on_close.is_requested()
             && endpoint != Endpoint::ForwardAuth
@@ -214,9 +200,6 @@ impl<C: Checker, O: Operator> Http<C, O> {
                 Dispatch::Other(handling) => handling.await,
             };
             self.shared.tap_rejection(endpoint, &response);
-            if let Some(status) = unloaded_status {
-                Problem::set_unloaded_policy_status(&mut response, status);
-            }
             if confirms_withdrawal {
                 let headers = response.headers_mut();
                 headers.insert(&withdrawal::HEADER, withdrawal::ON_CLOSE);
@@ -257,7 +240,7 @@ impl<C: Checker, O: Operator> Http<C, O> {
             return Err(unknown_path());
         }
         if endpoint == Endpoint::ForwardAuth {
-            let tokens = shared.options.require_token.then_some(&shared.tokens);
+            let tokens = shared.config.require_token.then_some(&shared.tokens);
             let checker = &*shared.checker;
             let config = &shared.config;
             let handling =

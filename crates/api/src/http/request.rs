@@ -246,12 +246,6 @@ pub(super) fn has_header(headers: &HeaderMap, name: &HeaderName) -> bool {
     headers.keys().any(|present| present == name)
 }
 
-/// Whether the request is from one of Tollgate's packages, which name themselves since release 0.6.0.
-pub(super) fn names_package(headers: &HeaderMap) -> bool {
-    let agent = headers.get(header::USER_AGENT);
-    agent.is_some_and(|agent| agent.as_bytes().starts_with(b"tollgate-"))
-}
-
 /// Whether the first `return` preference (RFC 7240) is `minimal`.
 fn prefers_minimal(headers: &HeaderMap) -> bool {
     static PREFER: HeaderName = HeaderName::from_static("prefer");

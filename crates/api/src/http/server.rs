@@ -10,11 +10,7 @@ use std::{
 use bytes::Bytes;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::Full;
-use thiserror::Error;
-use tokio::{
-    net::TcpListener,
-    sync::{OwnedSemaphorePermit, Semaphore, watch},
-};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use super::{
     Http, HttpConfig,
@@ -25,33 +21,10 @@ use super::{
 };
 use crate::{
     endpoint::Endpoint,
-    front_end::{self, BudgetExhausted, ByteStream, FrontEnd, Origin, RequestBudget, Stage, Tcp},
+    front_end::{BudgetExhausted, ByteStream, FrontEnd, Origin, RequestBudget, Stage},
     limiter::Checker,
     operator::Operator,
 };
-
-/// A listener that cannot be served.
-#[derive(Debug, Error)]
-pub enum ServeError {
-    /// The listener has no address.
-    #[error("the listener has no address")]
-    NoAddress(#[source] io::Error),
-}
-
-/// Serves a listener until `shutdown` completes, then drains its connections. May run for several
-/// listeners and runtimes at once; the configured limits apply to all of them together.
-///
-/// # Errors
-/// [`ServeError`] if the listener is unusable.
-pub async fn serve<C: Checker, O: Operator>(
-    listener: TcpListener,
-    http: Arc<Http<C, O>>,
-    shutdown: impl Future<Output = ()> + Send,
-) -> Result<(), ServeError> {
-    let listener = Tcp::new(listener).map_err(ServeError::NoAddress)?;
-    front_end::serve(listener, http, shutdown).await;
-    Ok(())
-}
 
 impl<C: Checker, O: Operator> FrontEnd for Http<C, O> {
     fn serve_connection(
@@ -108,12 +81,11 @@ impl<C: Checker, O: Operator> Multiplexed<C, O> {
     /// The budget in which the server must reserve what it reads.
     #[must_use]
     pub fn request_budget(&self) -> &RequestBudget {
-        &self.http.shared.options.budget
+        &self.http.shared.config.budget
     }
 
     /// Counts a request's head against the budget. Call it before reading the body. If the head does not fit,
     /// [`respond`](Self::respond) refuses the request.
-    #[doc(hidden)]
     pub fn reserve_head(&self, request: &mut Request<()>) {
         head::reserve(self.request_budget(), request);
     }

@@ -37,7 +37,7 @@ use serde_json::Value;
 use tollgate_limit::Receipt;
 use tollgate_wire::receipt;
 
-use super::{Http, HttpConfig, HttpOptions, withdrawal::OnClose};
+use super::{Http, HttpConfig, withdrawal::OnClose};
 use crate::{
     fakes::{FakeChecker, FakeOperator},
     front_end::{Origin, Reach},
@@ -64,12 +64,8 @@ impl Tester {
     }
 
     pub(crate) fn with(config: HttpConfig, checker: FakeChecker) -> Self {
-        Self::with_options(config, HttpOptions::default(), checker)
-    }
-
-    fn with_options(config: HttpConfig, options: HttpOptions, checker: FakeChecker) -> Self {
         let (checker, operator) = (Arc::new(checker), Arc::new(FakeOperator::new()));
-        let http = Http::with_options(config, options, Arc::clone(&checker), Arc::clone(&operator));
+        let http = Http::new(config, Arc::clone(&checker), Arc::clone(&operator));
         Self {
             http: Arc::new(http),
             checker,
@@ -144,11 +140,11 @@ impl Tester {
         };
         let tokens = TokenSet::default();
         tokens.replace([(grant, vec![Token::new(TOKEN).unwrap()])]);
-        let options = HttpOptions {
+        let config = HttpConfig {
             tokens: Some(tokens),
-            ..HttpOptions::default()
+            ..HttpConfig::default()
         };
-        let tester = Self::with_options(HttpConfig::default(), options, FakeChecker::new());
+        let tester = Self::with(config, FakeChecker::new());
         let request = Request::get(path).header(header::AUTHORIZATION, format!("Bearer {TOKEN}"));
         tester.send(request.body(Full::default()).unwrap()).await
     }

@@ -263,13 +263,13 @@ fn next_attempt(decision: &DecidedCheck, left: Nanos) -> Option<(KeyHash, Nanos)
 /// Turns an admitted check into a refusal, because the node stops before its turn. Returns its charges and permits.
 async fn withdraw<C: Checker>(checker: &C, decision: &mut DecidedCheck) {
     let now = checker.now();
-    let receipt = Receipt::of_check(decision, checker.wall_seconds(now));
+    let receipt = Receipt::of(decision, checker.wall_seconds(now));
     let terms = ReceiptTerms::with_usage(decision);
     for action in [Action::Release, Action::Refund] {
         // A check without permits has nothing to release. A refund that fails only over-counts.
         drop(
             checker
-                .act_with_terms(now, receipt.clone(), terms.clone(), action)
+                .act(now, receipt.clone(), terms.clone(), action)
                 .await,
         );
     }

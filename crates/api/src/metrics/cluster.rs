@@ -5,9 +5,9 @@ use std::{fmt, time::Duration};
 use prometheus_client::encoding::DescriptorEncoder;
 
 use super::Family;
+use crate::Metrics;
 use crate::operator::{
-    ConnectivityView, EventMetrics, FollowerMetrics, MetricsSnapshot, OverrideMetrics,
-    PersistenceView, WarningKind,
+    ConnectivityView, EventMetrics, FollowerMetrics, OverrideMetrics, PersistenceView, WarningKind,
 };
 
 /// A per-follower gauge's name, help text and accessor.
@@ -71,7 +71,7 @@ pub(super) fn encode_events(
 }
 
 pub(super) fn encode_replication(
-    node: &MetricsSnapshot,
+    node: &Metrics,
     encoder: &mut DescriptorEncoder<'_>,
 ) -> Result<(), fmt::Error> {
     encode_transfers(node, encoder)?;
@@ -81,10 +81,7 @@ pub(super) fn encode_replication(
     Family::gauge(encoder, name, help)?.value(&[], node.known_denials)
 }
 
-fn encode_transfers(
-    node: &MetricsSnapshot,
-    encoder: &mut DescriptorEncoder<'_>,
-) -> Result<(), fmt::Error> {
+fn encode_transfers(node: &Metrics, encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
     let replicas = &node.replicas;
     let name = "tollgate_cluster_moving_slots";
     let help = "Slots being rebalanced to or from this node, by direction";
@@ -128,10 +125,7 @@ fn encode_transfers(
     Family::gauge(encoder, name, help)?.value(&[], replicas.foreign_counters)
 }
 
-fn encode_followers(
-    node: &MetricsSnapshot,
-    encoder: &mut DescriptorEncoder<'_>,
-) -> Result<(), fmt::Error> {
+fn encode_followers(node: &Metrics, encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
     let followers = || {
         let peers = node.peers.iter();
         peers.filter_map(|peer| Some((peer.node.as_str(), peer.follower.as_ref()?)))

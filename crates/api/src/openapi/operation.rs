@@ -362,10 +362,12 @@ fn problem(status: u16, endpoint: &Endpoint) -> Response {
         404 if is_member => "No member is waiting for this node.",
         409 if is_member => "The node is still a member.",
         409 if endpoint.path == "/v1/overrides" => {
-            "The cluster has the maximum number of overrides, or a member of an older release."
+            "The cluster has the maximum number of overrides."
         }
         409 if endpoint.path == "/v1/overrides/remove" => "The key matches several overrides.",
-        409 if endpoint.path == "/v1/pause" => "A member is older than 0.5.0.",
+        409 if endpoint.path == "/v1/pause" => {
+            "Only from a node of 0.10.0: a member would ignore the pause."
+        }
         400 => "The body, a parameter or a field is invalid. Nothing was changed.",
         401 => "The bearer token is missing or invalid, or does not open this endpoint.",
         403 if is_envoy => {

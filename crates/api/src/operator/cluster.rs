@@ -123,7 +123,6 @@ impl ShortTimeout {
 
 impl ConnectivityView {
     /// One sentence for each problem. A short setting is reported once, for the peer that needs the most.
-    #[doc(hidden)]
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = self.problems.clone();
@@ -183,14 +182,12 @@ pub struct PersistenceView {
     /// Whether the cluster may still lack saved counters.
     pub incomplete: bool,
     /// The stopped nodes that have those counters.
-    #[doc(hidden)]
     pub awaited: Vec<String>,
 }
 
 impl PersistenceView {
     /// One sentence for each problem. A node that `is_refused` gets no warning about missing
     /// counters, because the refusal causes that and has its own warning.
-    #[doc(hidden)]
     #[must_use]
     pub fn warnings(&self, is_refused: bool) -> Vec<String> {
         let mut warnings = Vec::new();

@@ -7,7 +7,6 @@ use serde_json::Value;
 use utoipa::ToSchema;
 
 /// The cluster's recent thresholds, bans and changes, as far as the caller may see them.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, Deserialize, Serialize, ToSchema)]
 pub struct ClusterEvents {
     /// Newest first.
@@ -17,7 +16,6 @@ pub struct ClusterEvents {
 }
 
 /// One event.
-#[doc(hidden)]
 #[derive(Clone, Debug, Deserialize, Serialize, ToSchema)]
 pub struct RecentEvent {
     pub id: String,
@@ -37,7 +35,6 @@ pub struct RecentEvent {
 }
 
 /// One node's counts since it started.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct EventMetrics {
     pub created: u64,

@@ -7,7 +7,10 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use serde_json::Value;
-use tollgate_limit::{AppliedLimit, Attributes, KeyHash, Limit, NodeId, Override};
+use tollgate_limit::{
+    Attributes, Cost, CounterSelection, KeyHash, Limit, LimitCheck, NodeId, Overridden, Override,
+    OverrideId, Rule, Verdict,
+};
 use tollgate_wire::peer::{KeyRefusals, TrafficReport};
 
 use super::{ClusterEvents, ClusterWarnings, CounterError, CounterView, TenantReports};
@@ -17,13 +20,39 @@ use crate::tap::{Tap, TapQuery, TappedChecks};
 pub type MemberTraffic = (NodeId, Result<TrafficReport, String>);
 
 /// The recent refusals of some counters.
-#[doc(hidden)]
 #[derive(Debug, Default)]
 pub struct ClusterRefusals {
     /// One entry from each member that responded.
     pub by_key: BTreeMap<KeyHash, Vec<KeyRefusals>>,
     /// The other members, each with the reason.
     pub missing: BTreeMap<String, String>,
+}
+
+/// A counter that an operator reads or resets.
+#[derive(Clone, Debug)]
+pub struct IdentifiedCounter {
+    pub limit: Arc<Limit>,
+    pub key: KeyHash,
+    pub rule: Rule,
+    /// The override that gave the rule its number.
+    pub override_id: Option<OverrideId>,
+}
+
+impl IdentifiedCounter {
+    /// The counter as a peek for one unit at `owner` shows it.
+    #[must_use]
+    pub fn reading(&self, verdict: Verdict, owner: &NodeId) -> LimitCheck {
+        let selection = CounterSelection {
+            key: self.key,
+            rule: self.rule,
+            cost: Cost::ZERO,
+        };
+        LimitCheck {
+            verdict,
+            overridden: self.override_id.map(Overridden::Number),
+            ..LimitCheck::new(&self.limit, selection, owner)
+        }
+    }
 }
 
 /// The whole cluster, through one node.
@@ -36,58 +65,34 @@ pub trait Inspector: Send + Sync {
     fn cluster_traffic(&self, step_ms: u32, lag_ms: u32) -> BoxFuture<'_, Vec<MemberTraffic>>;
 
     /// Asks every member who uses its shared buckets.
-    #[doc(hidden)]
-    fn cluster_tenants(&self) -> BoxFuture<'_, TenantReports> {
-        Box::pin(async { TenantReports::default() })
-    }
+    fn cluster_tenants(&self) -> BoxFuture<'_, TenantReports>;
 
     /// Asks every member for its problems.
-    #[doc(hidden)]
-    fn cluster_warnings(&self) -> BoxFuture<'_, ClusterWarnings> {
-        Box::pin(async { ClusterWarnings::default() })
-    }
+    fn cluster_warnings(&self) -> BoxFuture<'_, ClusterWarnings>;
 
     /// The recent number of warnings of each kind. It does not wait for slow members.
-    #[doc(hidden)]
-    fn warning_counts(&self) -> BoxFuture<'_, Vec<(&'static str, u64)>> {
-        Box::pin(async { Vec::new() })
-    }
+    fn warning_counts(&self) -> BoxFuture<'_, Vec<(&'static str, u64)>>;
 
     /// Asks every member for its recent events: those of `policies`, or else all.
-    #[doc(hidden)]
-    fn cluster_events(&self, _policies: Option<BTreeSet<String>>) -> BoxFuture<'_, ClusterEvents> {
-        Box::pin(async { ClusterEvents::default() })
-    }
+    fn cluster_events(&self, policies: Option<BTreeSet<String>>) -> BoxFuture<'_, ClusterEvents>;
 
     /// Asks every member for the checks that it has sampled for a tap.
-    #[doc(hidden)]
-    fn cluster_tap(&self, _query: TapQuery) -> BoxFuture<'_, TappedChecks> {
-        Box::pin(async { TappedChecks::default() })
-    }
+    fn cluster_tap(&self, query: TapQuery) -> BoxFuture<'_, TappedChecks>;
 
     /// The node's tap, while it is in use.
-    #[doc(hidden)]
-    fn tap(&self) -> Option<&Arc<Tap>> {
-        None
-    }
+    fn tap(&self) -> Option<&Arc<Tap>>;
 
     /// Asks every member for its recent refusals of these counters.
-    #[doc(hidden)]
-    fn cluster_refusals(&self, _keys: Vec<KeyHash>) -> BoxFuture<'_, ClusterRefusals> {
-        Box::pin(async { ClusterRefusals::default() })
-    }
+    fn cluster_refusals(&self, keys: Vec<KeyHash>) -> BoxFuture<'_, ClusterRefusals>;
 
     /// Records that a client admitted this many requests without a check.
-    #[doc(hidden)]
-    fn count_unchecked(&self, _requests: u32) {}
+    fn count_unchecked(&self, requests: u32);
 
     /// Records that a client gave up on this many refunds and settlements.
-    #[doc(hidden)]
-    fn count_undelivered(&self, _adjustments: u32) {}
+    fn count_undelivered(&self, adjustments: u32);
 
     /// Publishes an operator's change. `data` is called only if events are on.
-    #[doc(hidden)]
-    fn audit(&self, _data: &dyn Fn() -> Value) {}
+    fn audit(&self, data: &dyn Fn() -> Value);
 
     /// The counters of those [aliases](Limit::alias_of) that a member knows.
     fn resolve_aliases(&self, aliases: Vec<KeyHash>) -> BoxFuture<'_, BTreeMap<KeyHash, KeyHash>>;
@@ -102,8 +107,8 @@ pub trait Inspector: Send + Sync {
     fn block_for(&self, policy: &str, attributes: &Attributes<'_>) -> Option<Arc<Override>>;
 
     /// Reads a counter at its owner.
-    fn read(&self, counter: AppliedLimit) -> BoxFuture<'_, Result<CounterView, CounterError>>;
+    fn read(&self, counter: IdentifiedCounter) -> BoxFuture<'_, Result<CounterView, CounterError>>;
 
     /// Resets a counter and lifts its ban.
-    fn clear(&self, counter: AppliedLimit) -> BoxFuture<'_, Result<(), CounterError>>;
+    fn clear(&self, counter: IdentifiedCounter) -> BoxFuture<'_, Result<(), CounterError>>;
 }

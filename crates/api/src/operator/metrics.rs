@@ -21,39 +21,8 @@ const DECIDERS: [DecidedBy; 5] = [
 ];
 
 /// Everything that a scrape reads from the node. A new metric is a field here.
-#[doc(hidden)]
 #[derive(Debug, Default)]
 pub struct Metrics {
-    /// The metrics of the first release, which every `Operator` must also provide on their own.
-    pub base: MetricsSnapshot,
-    pub connectivity: ConnectivityView,
-    pub persistence: Option<PersistenceView>,
-    pub overrides: Option<OverrideMetrics>,
-    pub renews_certificate: bool,
-    /// The seconds until the certificate of each listener with TLS expires.
-    pub listener_certificates: Vec<(String, f64)>,
-    /// By policy and limit.
-    pub limit_memory: BTreeMap<(String, String), LimitMemory>,
-    pub receipt_memory: ReceiptMemory,
-    /// The checks that another node decided, by policy and limit.
-    pub remote_checks: BTreeMap<(String, String), u64>,
-    /// The refusals in shadow mode, by policy and limit.
-    pub shadow_refusals: BTreeMap<(String, String), u64>,
-    /// The requests that clients admitted without a check.
-    pub unchecked_requests: u64,
-    /// The admissions that were rolled back because the caller withdrew the check.
-    pub withdrawn_admissions: u64,
-    /// The adjustments that were dropped, or may have been applied twice.
-    pub lost_adjustments: u64,
-    /// The degraded decisions that this node has made, by the name of their cause.
-    pub degraded_decisions: Vec<(&'static str, u64)>,
-    /// `None` if events are off.
-    pub events: Option<EventMetrics>,
-}
-
-/// A node's metrics. Totals count from its start.
-#[derive(Clone, Debug, Default)]
-pub struct MetricsSnapshot {
     /// One entry per limit.
     pub limits: Vec<LimitMetrics>,
     /// The counter store.
@@ -92,6 +61,29 @@ pub struct MetricsSnapshot {
     pub dropped_log_lines: u64,
     /// The program's version.
     pub version: &'static str,
+    pub connectivity: ConnectivityView,
+    pub persistence: Option<PersistenceView>,
+    pub overrides: Option<OverrideMetrics>,
+    pub renews_certificate: bool,
+    /// The seconds until the certificate of each listener with TLS expires.
+    pub listener_certificates: Vec<(String, f64)>,
+    /// By policy and limit.
+    pub limit_memory: BTreeMap<(String, String), LimitMemory>,
+    pub receipt_memory: ReceiptMemory,
+    /// The checks that another node decided, by policy and limit.
+    pub remote_checks: BTreeMap<(String, String), u64>,
+    /// The refusals in shadow mode, by policy and limit.
+    pub shadow_refusals: BTreeMap<(String, String), u64>,
+    /// The requests that clients admitted without a check.
+    pub unchecked_requests: u64,
+    /// The admissions that were rolled back because the caller withdrew the check.
+    pub withdrawn_admissions: u64,
+    /// The adjustments that were dropped, or may have been applied twice.
+    pub lost_adjustments: u64,
+    /// The degraded decisions that this node has made, by the name of their cause.
+    pub degraded_decisions: Vec<(&'static str, u64)>,
+    /// `None` if events are off.
+    pub events: Option<EventMetrics>,
 }
 
 /// The outcomes of one limit's checks.

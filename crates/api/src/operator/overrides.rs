@@ -43,7 +43,6 @@ pub trait OverrideStore: Send + Sync {
     fn override_metrics(&self) -> OverrideMetrics;
 
     /// As [`set`](Self::set), and also returns what each override replaced.
-    #[doc(hidden)]
     fn change(
         &self,
         specs: Vec<OverrideSpec>,
@@ -56,19 +55,16 @@ pub trait OverrideStore: Send + Sync {
     }
 
     /// What the operator should know about an override that was just set, in addition to its [`warnings`](Self::warnings).
-    #[doc(hidden)]
     fn change_warnings(&self, _value: &Override) -> Vec<String> {
         Vec::new()
     }
 
     /// Why the change that was just made may be missing on most of the cluster.
-    #[doc(hidden)]
     fn reach_warning(&self) -> Option<&'static str> {
         None
     }
 
     /// Whether an override has exactly these attributes, in any spelling.
-    #[doc(hidden)]
     fn has_attributes(&self, _value: &Override, _given: &[(String, String)]) -> bool {
         false
     }

@@ -8,7 +8,6 @@ use tollgate_wire::peer::sharing::{BucketReport, TenantName, TenantReport};
 use utoipa::ToSchema;
 
 /// What the members know of tenants.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default)]
 pub struct TenantReports {
     pub reports: Vec<TenantReport>,
@@ -19,7 +18,6 @@ pub struct TenantReports {
 }
 
 /// Who uses the buckets of the limits with `fair_by`.
-#[doc(hidden)]
 #[derive(Debug, Default, Deserialize, Serialize, ToSchema)]
 #[schema(as = ClusterTenants)]
 pub struct TenantsBody {
@@ -29,7 +27,6 @@ pub struct TenantsBody {
     pub missing: BTreeMap<String, String>,
 }
 
-#[doc(hidden)]
 #[derive(Debug, Deserialize, Serialize, ToSchema)]
 #[schema(as = SharedBucket)]
 pub struct BucketBody {
@@ -46,7 +43,6 @@ pub struct BucketBody {
     pub tenants: Vec<TenantBody>,
 }
 
-#[doc(hidden)]
 #[derive(Debug, Deserialize, Serialize, ToSchema)]
 #[schema(as = TenantShare)]
 pub struct TenantBody {

@@ -14,16 +14,15 @@ use futures_util::future::{OptionFuture, join, join_all};
 use serde::Serialize;
 use thiserror::Error;
 use tollgate_limit::{
-    AppliedLimit, AttributeError, Attributes, Cost, FairShare, KeyHash, Limit, MismatchCause,
-    Nanos, NodeId, Outcome, Override, Policy, RefusalCause, Rule, Tenant, TierNumber, is_mask,
-    parse_network,
+    AttributeError, Attributes, FairShare, KeyHash, Limit, MismatchCause, Nanos, NodeId, Outcome,
+    Override, OverrideId, Policy, RefusalCause, Rule, Tenant, TierNumber, is_mask, parse_network,
 };
 use tollgate_wire::peer::Inspection;
 use utoipa::ToSchema;
 
 use self::tiers::{TierView, TierViewBody};
 use super::{
-    CounterError, CounterView, Inspector, OverrideStore,
+    CounterError, CounterView, IdentifiedCounter, Inspector, OverrideStore,
     overrides::OverrideBody,
     policies::RuleBody,
     refusals::{RefusalHistoryBody, RefusalsBody},
@@ -71,8 +70,8 @@ pub(crate) struct Usage<'p> {
 struct Found<'p> {
     limit: &'p Arc<Limit>,
     by: Option<Arc<Override>>,
-    /// A copy of the limit with the override's number.
-    changed: Option<Arc<Limit>>,
+    /// The id of `by`, if that gives the rule its number.
+    override_id: Option<OverrideId>,
     /// `None` is unlimited.
     rule: Option<Rule>,
     /// Set by the read, even if the rule is now unlimited.
@@ -181,7 +180,10 @@ impl<'a> Customer<'a> {
     }
 
     /// The customer's counter of one limit. If an override lifts the limit, the counter has the policy's rule.
-    pub(crate) async fn counter(&self, limit: &Arc<Limit>) -> Result<AppliedLimit, UsageError> {
+    pub(crate) async fn counter(
+        &self,
+        limit: &Arc<Limit>,
+    ) -> Result<IdentifiedCounter, UsageError> {
         if let Some([attribute, ..]) = self.missing_key(limit) {
             let attribute = attribute.clone();
             return Err(CounterError::MissingAttribute { attribute }.into());
@@ -324,16 +326,9 @@ impl<'a> Customer<'a> {
 
     fn find<'p>(&self, limit: &'p Arc<Limit>) -> Found<'p> {
         let by = self.inspector.override_for(limit, &self.attributes);
-        let of_tier = limit.rule_of(&self.attributes);
-        let base = of_tier.or_else(|| limit.representative_rule().copied());
-        let changed = by.as_ref().zip(base);
-        let changed =
-            changed.and_then(|(by, rule)| limit.with_override(by, &rule, &self.attributes));
-        let rule = match by {
-            Some(_) => changed
-                .as_ref()
-                .and_then(|it| it.representative_rule().copied()),
-            None => of_tier,
+        let rule = match &by {
+            Some(by) => limit.rule_under(by, &self.attributes),
+            None => limit.rule_of(&self.attributes),
         };
         let given = &self.attributes;
         let sizes = limit.size_attributes(by.is_some());
@@ -342,8 +337,8 @@ impl<'a> Customer<'a> {
             depends_on: Vec::from_iter(BTreeSet::from_iter(unknown)),
             tiers: Vec::new(),
             limit,
+            override_id: rule.and(by.as_ref()).map(|by| by.id),
             by,
-            changed: changed.map(Arc::new),
             rule,
             key: None,
         }
@@ -370,8 +365,8 @@ impl<'a> Customer<'a> {
         &self,
         found: &Found<'_>,
         keys: &BTreeMap<KeyHash, KeyHash>,
-    ) -> Result<AppliedLimit, UsageError> {
-        let limit = found.changed.as_ref().unwrap_or(found.limit);
+    ) -> Result<IdentifiedCounter, UsageError> {
+        let limit = found.limit;
         let unlimited = || CounterError::Unlimited {
             name: limit.name().to_owned(),
         };
@@ -384,11 +379,11 @@ impl<'a> Customer<'a> {
                 .to_owned();
             UsageError::UnknownMask { attribute }
         })?;
-        Ok(AppliedLimit {
+        Ok(IdentifiedCounter {
             limit: Arc::clone(limit),
             key,
             rule,
-            cost: Cost::ONE,
+            override_id: found.override_id,
         })
     }
 }

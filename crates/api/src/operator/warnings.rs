@@ -6,7 +6,6 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 /// The problems of the whole cluster.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 pub struct ClusterWarnings {
     /// Most urgent first.
@@ -19,8 +18,7 @@ pub struct ClusterWarnings {
     pub unmatched: Vec<UnmatchedChecks>,
     #[serde(default)]
     pub pauses: Vec<PausedKey>,
-    /// `None` from a node before release 0.8.0.
-    pub bans: Option<Vec<BannedKey>>,
+    pub bans: Vec<BannedKey>,
     #[serde(default)]
     pub shadow_bans: Vec<BannedKey>,
 }
@@ -49,7 +47,6 @@ pub(crate) struct ClusterWarningsBody {
 }
 
 /// One problem.
-#[doc(hidden)]
 #[derive(Clone, Debug, Deserialize, Serialize, ToSchema)]
 pub struct ClusterWarning {
     /// A stable name, such as `limit_skipped`. Later releases may add others.
@@ -67,7 +64,6 @@ pub struct ClusterWarning {
 }
 
 /// A limit, and the checks of its policy, none of which it has matched.
-#[doc(hidden)]
 #[derive(Clone, Debug, Deserialize, Serialize, ToSchema)]
 pub struct UnmatchedChecks {
     pub policy: String,
@@ -76,7 +72,6 @@ pub struct UnmatchedChecks {
 }
 
 /// A key that a caller has paused.
-#[doc(hidden)]
 #[derive(Clone, Debug, Deserialize, Serialize, ToSchema)]
 pub struct PausedKey {
     /// Empty for an inline limit.
@@ -90,7 +85,6 @@ pub struct PausedKey {
 }
 
 /// A key that a limit has banned.
-#[doc(hidden)]
 #[derive(Clone, Debug, Deserialize, Serialize, ToSchema)]
 pub struct BannedKey {
     pub policy: String,
@@ -105,7 +99,6 @@ pub struct BannedKey {
 }
 
 /// The policies that one member runs.
-#[doc(hidden)]
 #[derive(Clone, Debug, Deserialize, Serialize, ToSchema)]
 pub struct MemberPolicies {
     pub id: String,
@@ -116,7 +109,6 @@ pub struct MemberPolicies {
 macro_rules! warning_kinds {
     ($($variant:ident = $name:literal, public: $is_public:literal;)*) => {
         /// The kinds of warnings, most urgent first.
-        #[doc(hidden)]
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub enum WarningKind { $($variant),* }
 

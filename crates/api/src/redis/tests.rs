@@ -24,6 +24,7 @@ use tollgate_limit::{
 
 use super::{Redis, RedisConfig};
 use crate::{
+    Tap,
     front_end::{FrontEnd as _, Origin, Reach, Stage},
     limiter::{Counting, DirectLimiter},
     operator::{CounterError, CounterView, Switches},
@@ -95,6 +96,18 @@ impl DirectLimiter for FakeLimiter {
     fn allows_inline_limits(&self) -> bool {
         self.allows_inline_limits
     }
+
+    fn tap(&self) -> Option<&Arc<Tap>> {
+        None
+    }
+
+    fn count_rejected_command(&self, _name: &'static str) {}
+
+    fn monotonic_time(&self) -> Nanos {
+        Nanos::ZERO
+    }
+
+    fn count_withdrawal(&self) {}
 }
 
 struct Server {

@@ -13,7 +13,6 @@ use utoipa::ToSchema;
 use super::Token;
 
 /// The valid tokens. Clones share them, so a replacement applies to the next request of every connection.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default)]
 pub struct TokenSet(Arc<ArcSwap<Index>>);
 
@@ -26,7 +25,6 @@ struct Index {
 }
 
 /// What the holder of a token may do.
-#[doc(hidden)]
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct Grant {
     /// The token's name.
@@ -38,7 +36,6 @@ pub struct Grant {
 }
 
 /// A group of endpoints. `service` includes `check`, and `operator` includes all roles.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {

@@ -27,7 +27,6 @@ pub struct LimitVerdict {
 }
 
 /// What a group's cost was charged to.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChargeSource {
     /// This node's store, as owner or as standby.
@@ -60,9 +59,8 @@ struct LimitState {
 
 impl Combiner {
     /// Starts with no verdict for any limit.
-    #[doc(hidden)]
     #[must_use]
-    pub fn for_limits(limits: &[LimitCheck]) -> Self {
+    pub fn new(limits: &[LimitCheck]) -> Self {
         let states = limits.iter().map(|limit| LimitState {
             enforced: limit.rule.is_enforced(),
             answer: None,
@@ -76,7 +74,6 @@ impl Combiner {
     }
 
     /// Records the verdicts of one group. `answers` are in the order of `limits`.
-    #[doc(hidden)]
     pub fn record_group(
         &mut self,
         source: ChargeSource,
@@ -112,7 +109,6 @@ impl Combiner {
     }
 
     /// Whether any verdict so far is degraded.
-    #[doc(hidden)]
     #[inline]
     #[must_use]
     pub fn is_degraded(&self) -> bool {
@@ -121,20 +117,17 @@ impl Combiner {
     }
 
     /// A limit's verdict. A caller that turns it into a refusal must also call [`refuse`](Self::refuse).
-    #[doc(hidden)]
     pub fn answer_mut(&mut self, limit: usize) -> Option<&mut LimitVerdict> {
         self.limits.get_mut(limit)?.answer.as_mut()
     }
 
     /// Refuses the check, so that all its charges are rolled back.
-    #[doc(hidden)]
     pub const fn refuse(&mut self) {
         self.refused = true;
     }
 
     /// Writes the verdicts into the check's `limits`, and removes those that have none. Passes each charge to
     /// `on_charge`. If the check [is refused](Self::is_refused), the caller must roll them all back.
-    #[doc(hidden)]
     #[inline]
     pub fn write_verdicts(
         self,

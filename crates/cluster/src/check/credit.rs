@@ -133,7 +133,6 @@ impl CreditAccounts {
     }
 
     /// Whether the owner may lack units that this node has admitted for the key.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_undelivered(&self, key: KeyHash) -> bool {
         !self.0.is_empty() && self.0.read(key, |it| it.unread > 0) == Some(true)

@@ -51,7 +51,6 @@ impl DedupRing {
     }
 
     /// Changes for how long verdicts are kept.
-    #[doc(hidden)]
     pub const fn set_retention(&mut self, retention: Nanos) {
         self.retention = retention;
     }

@@ -40,13 +40,11 @@ impl LastAnswers {
     }
 
     /// Records the verdict of a node that has the key's counts, unless a newer one is stored.
-    #[doc(hidden)]
     pub fn record_verdict(&self, now: Nanos, ask: &Ask, verdict: &Verdict) {
         self.replace(ask.key, LastAnswer::of(now, &ask.rule, verdict));
     }
 
     /// Records the verdict of a node that may lack counts, and has `charged` these units. It never lowers the usage.
-    #[doc(hidden)]
     pub fn record_partial_verdict(&self, now: Nanos, ask: &Ask, verdict: &Verdict, charged: Cost) {
         if holds_permits(&ask.rule) {
             return;
@@ -61,21 +59,18 @@ impl LastAnswers {
     }
 
     /// Raises a key's usage by a charge that had no verdict.
-    #[doc(hidden)]
     pub fn charge(&self, now: Nanos, key: KeyHash, cost: Cost) {
         self.answers
             .update(key, |answer| *answer = answer.charge(now, cost));
     }
 
     /// Lowers a key's usage by a refund or a rollback.
-    #[doc(hidden)]
     pub fn refund(&self, now: Nanos, key: KeyHash, cost: Cost) {
         self.answers
             .update(key, |answer| *answer = answer.refund(now, cost));
     }
 
     /// The verdict that the remembered usage gives, before any charge. `None` if no usage or ban is left.
-    #[doc(hidden)]
     #[must_use]
     pub fn verdict(&self, now: Nanos, ask: &Ask) -> Option<Verdict> {
         let answer = self.answers.read(ask.key, |answer| *answer)?;

@@ -6,7 +6,7 @@
 //! Invariant: every applied limit is in exactly one group, and groups keep the order of the limits.
 
 use smallvec::SmallVec;
-use tollgate_limit::{AppliedLimits, Mode, SlotId};
+use tollgate_limit::Mode;
 
 /// Indices into a check's *applied limits* (the limits that match the request), in ascending order.
 pub type Indices = SmallVec<[usize; 2]>;
@@ -18,7 +18,7 @@ pub enum Place {
     Here,
     /// Nowhere: no member is active.
     Nobody,
-    /// On the peer with this index. The caller of [`Plan::new`] chooses how to number its peers.
+    /// On the peer with this index. The caller of [`Plan::add`] chooses how to number its peers.
     At(usize),
 }
 
@@ -41,20 +41,6 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Plans a check; `place_of` says where a slot is decided, and is called for each limit in order.
-    #[must_use]
-    pub fn new(
-        applied: &AppliedLimits,
-        mode: Mode,
-        mut place_of: impl FnMut(SlotId) -> Place,
-    ) -> Self {
-        let mut plan = Self::empty(mode);
-        for (limit, applied) in applied.iter().enumerate() {
-            plan.add(limit, place_of(applied.key.slot()));
-        }
-        plan
-    }
-
     /// A plan without limits, to be filled with [`add`](Self::add).
     #[must_use]
     #[inline]
@@ -88,7 +74,6 @@ impl Plan {
     }
 
     /// Keeps the remote limits for which `keep(owner, limit)` holds.
-    #[doc(hidden)]
     pub fn retain_remote(&mut self, mut keep: impl FnMut(usize, usize) -> bool) {
         self.remote.retain(|group| {
             group.limits.retain(|limit| keep(group.owner, *limit));
@@ -127,7 +112,7 @@ pub(crate) mod tests {
     use std::sync::Arc;
 
     use tollgate_limit::{
-        AlgorithmSpec, AppliedLimit, AppliedLimits, Cost, HashKey, Limit, LimitNumber, LimitSpec,
+        AlgorithmSpec, Cost, CounterSelection, HashKey, Limit, LimitCheck, LimitNumber, LimitSpec,
         Mode, Nanos, SlotId,
     };
 
@@ -147,15 +132,15 @@ pub(crate) mod tests {
     }
 
     /// Limits with keys in these slots, of a cost of one each.
-    pub(crate) fn applied_in(slots: &[u16]) -> AppliedLimits {
+    pub(crate) fn applied_in(slots: &[u16]) -> Vec<LimitCheck> {
         let applied = slots.iter().enumerate().map(|(number, slot)| {
             let limit = limit(&format!("l{number}"));
-            AppliedLimit {
+            let selection = CounterSelection {
                 key: key_in(*slot, 0),
                 rule: *limit.representative_rule().unwrap(),
                 cost: Cost::ONE,
-                limit,
-            }
+            };
+            LimitCheck::new(&limit, selection, &nth_node(0))
         });
         applied.collect()
     }
@@ -165,7 +150,7 @@ pub(crate) mod tests {
     }
 
     /// Limits in five different slots, which nodes 2, 0, 1, 2 and 0 own.
-    pub(crate) fn five_limits_of_three_owners(placement: &Placement) -> AppliedLimits {
+    pub(crate) fn five_limits_of_three_owners(placement: &Placement) -> Vec<LimitCheck> {
         let first_slot_of = |(owner, from): (usize, u16)| {
             let owner = placement.index_of(&nth_node(owner));
             let is_owned = |slot: &u16| placement.owner(SlotId::new(*slot)) == owner;
@@ -174,23 +159,28 @@ pub(crate) mod tests {
         applied_in(&[(2, 0), (0, 0), (1, 0), (2, 500), (0, 500)].map(first_slot_of))
     }
 
-    pub(crate) fn plan_at(applied: &AppliedLimits, placement: &Placement, own: usize) -> Plan {
+    pub(crate) fn plan_at(applied: &[LimitCheck], placement: &Placement, own: usize) -> Plan {
         plan_of(applied, Mode::Consume, placement, own)
     }
 
     /// Plans from the placement alone; a peer's index is its member index.
     pub(crate) fn plan_of(
-        applied: &AppliedLimits,
+        applied: &[LimitCheck],
         mode: Mode,
         placement: &Placement,
         own: usize,
     ) -> Plan {
         let own = placement.index_of(&nth_node(own));
-        Plan::new(applied, mode, |slot| match placement.owner(slot) {
+        let place_of = |slot| match placement.owner(slot) {
             None => Place::Nobody,
             owner if owner == own => Place::Here,
             Some(owner) => Place::At(owner.index()),
-        })
+        };
+        let mut plan = Plan::empty(mode);
+        for (limit, check) in applied.iter().enumerate() {
+            plan.add(limit, place_of(check.key.slot()));
+        }
+        plan
     }
 
     #[test]

@@ -24,12 +24,13 @@
 use std::collections::BTreeMap;
 
 use tollgate_limit::{Nanos, NodeId, SlotSet};
-use tollgate_wire::identity::{BootId, Phase};
+use tollgate_wire::identity::BootId;
 
 use super::{HandoffAction, ledger::Ledger, transfers::Transfers, view::View};
 use crate::placement::MAX_MEMBERS;
 
-/// How long a doubt delays the answer.
+/// How long a doubt delays the answer, from when the requester last added a slot to its `Take`. An event that is older
+/// than this has not "just" happened.
 pub(super) const SHORT_DELAY: Nanos = Nanos::from_millis(1_000);
 
 /// A request that is not repeated expires after one to two periods. This is a period's length without backoff.
@@ -113,18 +114,10 @@ impl GiveHandler<'_> {
             return;
         }
         self.takes.expire(now, self.backoff);
-        let short_doubts = Doubts::collect(now, SHORT_DELAY, self.ledger);
-        let mut doubts = Doubts::collect(now, self.delay(now), self.ledger);
-        let mut unsent = self.ledger.unsent();
+        let mut doubts = Doubts::collect(now, self.ledger);
         for (requester, take) in self.takes.pending.clone() {
             let transfers = &self.ledger.transfers;
             let mut ready = doubts.undoubted_slots(now, &requester, &take, transfers);
-            // No holder will bring the undelivered counters that no other member has, so their delay is always short.
-            let mut owed = transfers.slots_of(&requester);
-            owed.intersect(self.ledger.undelivered());
-            owed.extend(&unsent);
-            owed.intersect(&short_doubts.undoubted_slots(now, &requester, &take, transfers));
-            ready.extend(&owed);
             // This node may have become the holder since the request came. No doubt applies to a slot that it holds.
             ready.extend(&take.slots.intersection(self.ledger.held()));
             // The view may also have changed since then. Leave out the slots that another member now owns.
@@ -140,17 +133,7 @@ impl GiveHandler<'_> {
             }
             // If the next requester in this loop wants the same slots, it must wait.
             doubts.recently_given.extend(&ready);
-            unsent.subtract(&ready);
         }
-    }
-
-    /// How long a doubt delays the answer now.
-    pub(super) fn delay(&self, now: Nanos) -> Nanos {
-        let is_leaving = self.view.is_some_and(|view| view.phase == Phase::Leaving);
-        self.ledger
-            .long_delays
-            .delay(now, is_leaving)
-            .unwrap_or(SHORT_DELAY)
     }
 
     /// The requester's boot: the one that opened its replication stream to this node, or else the one in the view.
@@ -161,7 +144,7 @@ impl GiveHandler<'_> {
     }
 
     fn just_delivered_to(&self, now: Nanos, requester: &NodeId) -> SlotSet {
-        let mut recent = self.ledger.transfers.updated_within(now, self.delay(now));
+        let mut recent = self.ledger.transfers.updated_within(now, SHORT_DELAY);
         match recent.find(|(recipient, _)| *recipient == requester) {
             Some((_, slots)) => slots.without(self.ledger.undelivered()),
             None => SlotSet::new(),
@@ -186,9 +169,6 @@ impl GiveHandler<'_> {
 
 /// The doubtful slots, with one set for each row of the table above.
 struct Doubts {
-    /// How long the answer waits, from when the requester last added a slot to its `Take`. An event that is older than
-    /// this has not "just" happened.
-    delay: Nanos,
     awaited: SlotSet,
     requested: SlotSet,
     recently_moved: SlotSet,
@@ -196,17 +176,16 @@ struct Doubts {
 }
 
 impl Doubts {
-    fn collect(now: Nanos, delay: Nanos, ledger: &Ledger) -> Self {
+    fn collect(now: Nanos, ledger: &Ledger) -> Self {
         let mut recently_given = SlotSet::new();
-        for (_recipient, slots) in ledger.transfers.updated_within(now, delay) {
+        for (_recipient, slots) in ledger.transfers.updated_within(now, SHORT_DELAY) {
             recently_given.extend(slots);
         }
         let mut recently_moved = SlotSet::new();
-        if now < ledger.held_elsewhere_at.saturating_add(delay) {
+        if now < ledger.held_elsewhere_at.saturating_add(SHORT_DELAY) {
             recently_moved.extend(&ledger.held_elsewhere);
         }
         Self {
-            delay,
             awaited: ledger.incoming.all_awaited(),
             requested: ledger.incoming.all_requested(),
             recently_moved,
@@ -227,7 +206,7 @@ impl Doubts {
             return SlotSet::new();
         }
         let mut undoubted = take.slots.without(&self.awaited);
-        let has_waited = now >= take.last_slot_added_at.saturating_add(self.delay);
+        let has_waited = now >= take.last_slot_added_at.saturating_add(SHORT_DELAY);
         if !has_waited {
             // Sending a slot to the same member again cannot create a second holder.
             let given_to_others = self.recently_given.without(&transfers.slots_of(requester));

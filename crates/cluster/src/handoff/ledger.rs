@@ -19,7 +19,7 @@ use tollgate_limit::{Nanos, NodeId, SlotSet};
 use tollgate_wire::identity::BootId;
 
 use super::{
-    HandoffAction, Output, compat::LongDelays, incoming::Incoming, slot_states::NewState,
+    HandoffAction, Output, incoming::Incoming, slot_states::NewState,
     slots_by_member::SlotsByMember, transfers::Transfers, view::View,
 };
 use crate::sabotage::{self, Sabotage};
@@ -37,7 +37,6 @@ pub(super) struct Ledger {
     pub(super) held_elsewhere: SlotSet,
     /// When slots were last added to `held_elsewhere`. All share this time, so new slots also renew the older ones.
     pub(super) held_elsewhere_at: Nanos,
-    pub(super) long_delays: LongDelays,
     /// The member that last offered each slot that this node does not own: see [`Self::route_to_holders_if_vacant`].
     pub(super) holders: SlotsByMember,
     pub(super) output: Output,
@@ -55,13 +54,6 @@ impl Ledger {
 
     pub(super) const fn offered(&self) -> &SlotSet {
         &self.offered
-    }
-
-    /// The undelivered slots whose latest counters this node has sent to no current member.
-    pub(super) fn unsent(&self) -> SlotSet {
-        let mut sent = self.transfers.all_slots();
-        sent.subtract(&self.transfers.all_outdated());
-        self.undelivered.without(&sent)
     }
 
     /// The held or undelivered slots that this node has yet to send to another owner. Slots *in flight* (sent, but not

@@ -300,7 +300,6 @@ fn an_abandoned_request_gets_no_replica() {
     };
     for backoff in [130, 1_000] {
         let mut machine = Handoff::new();
-        machine.set_has_tokens(true);
         machine.set_backoff(Nanos::from_millis(backoff));
         machine.handle_take(Nanos::ZERO, &name(1), &slots);
         machine.handle_take(Nanos::ZERO, &name(2), &slots);

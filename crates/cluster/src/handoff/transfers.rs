@@ -171,10 +171,6 @@ impl Transfers {
         self.union_of(|transfer| &transfer.in_flight)
     }
 
-    pub(super) fn all_outdated(&self) -> SlotSet {
-        self.union_of(|transfer| &transfer.outdated)
-    }
-
     pub(super) fn all_relayed(&self) -> SlotSet {
         self.union_of(|transfer| &transfer.relayed)
     }

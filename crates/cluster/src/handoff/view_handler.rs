@@ -48,8 +48,8 @@ impl ViewHandler<'_> {
         self.clear_outdated_offers();
         // Repairs. They come before B's part, which skips the slots that they have opened or requested.
         self.close_all_if_joining();
-        self.forget_departed_members(now);
-        self.reclaim_from_rejoining_members(now);
+        self.forget_departed_members();
+        self.reclaim_from_rejoining_members();
         self.stop_awaiting_unowned(now);
         // The part of any other node.
         self.note_slots_still_on_peers(now);
@@ -76,13 +76,10 @@ impl ViewHandler<'_> {
     }
 
     /// Forgets each boot that has left the view, and recovers its handoffs.
-    fn forget_departed_members(&mut self, now: Nanos) {
+    fn forget_departed_members(&mut self) {
         let Some(before) = self.before else { return };
         for (member, boot) in before.peer_boots() {
             if self.after.boot(member) != Some(boot) {
-                if !before.is_leaving(member) {
-                    self.ledger.long_delays.last_failure_at = Some(now);
-                }
                 self.ledger.holders.remove(member);
                 self.recovery().handle_member_gone(member, boot);
                 self.subscriptions
@@ -93,12 +90,11 @@ impl ViewHandler<'_> {
     }
 
     /// A member that was declared down joins again with the same boot. It decides no slots, but still has its counters.
-    fn reclaim_from_rejoining_members(&mut self, now: Nanos) {
+    fn reclaim_from_rejoining_members(&mut self) {
         let Some(before) = self.before else { return };
         for (member, boot) in before.peer_boots() {
             let is_same_boot = self.after.boot(member) == Some(boot);
             if is_same_boot && !before.is_joining(member) && self.after.is_joining(member) {
-                self.ledger.long_delays.last_failure_at = Some(now);
                 self.recovery().handle_member_rejoining(member);
             }
         }

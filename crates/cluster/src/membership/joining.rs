@@ -115,7 +115,6 @@ impl Joining {
     }
 
     /// The seeds' addresses have only now become known, so the join timeout restarts.
-    #[doc(hidden)]
     pub fn restart_search_timeout(&mut self, now: Nanos) {
         if matches!(self.state, State::NoResponse | State::Accepted) {
             self.deadline = self.deadline.max(now.saturating_add(self.join_timeout));

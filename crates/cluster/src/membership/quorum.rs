@@ -189,7 +189,6 @@ impl Quorum {
     }
 
     /// The number of voters that are present in the roll call at `now`.
-    #[doc(hidden)]
     #[must_use]
     pub fn present_count(&self, now: Nanos) -> usize {
         self.present_voters(now).count()

@@ -22,8 +22,6 @@ use super::{
     indexed,
 };
 
-/// The first version of the peer protocol whose members place standbys by zone.
-const ZONES_VERSION: u8 = 3;
 /// The SipHash key that turns a zone's name into its id. Never change it: all nodes must compute the same ids.
 const ZONE_KEY: u64 = 0x7a6f_6e65_206e_616d;
 
@@ -143,12 +141,8 @@ impl Placement {
     }
 }
 
-/// The zones of those `members` that have one. Empty while a member runs a release before 0.3.0: that member ignores
-/// zones, and all members must place replicas alike.
+/// The zones of those `members` that have one.
 pub(super) fn zones_in_use<'a>(members: &[&'a Identity]) -> BTreeMap<&'a NodeId, ZoneId> {
-    if members.iter().any(|it| it.newest_version < ZONES_VERSION) {
-        return BTreeMap::new();
-    }
     members
         .iter()
         .filter_map(|it| Some((&it.node, it.zone()?)))

@@ -1,7 +1,7 @@
 //! Tests of the replication stream to one follower.
 
 use tollgate_limit::{
-    Algorithm, Ask, Cost, KeyHash, Mode, Nanos, Outcome, Rule, SlidingLog, SlotSet, Store,
+    Algorithm, Ask, Cost, KeyHash, Mode, Nanos, Outcome, Rule, SlidingLog, SlotSet, Slots, Store,
     StoreConfig,
 };
 use tollgate_wire::replica::{Delivery, MAX_BATCH};
@@ -27,7 +27,7 @@ fn ask(key: KeyHash, cost: u64) -> Ask {
 }
 
 fn charge(store: &Store, now: Nanos, key: KeyHash, cost: u64) -> bool {
-    let verdict = store.decide_if_open(now, &ask(key, cost), Mode::Consume);
+    let verdict = store.decide_one(now, &ask(key, cost), None, Mode::Consume, Slots::Open);
     verdict.is_some_and(|verdict| verdict.outcome == Outcome::Allow)
 }
 
@@ -219,7 +219,9 @@ fn the_queue_is_bounded_in_bytes() {
     let mut change = |sender: &mut ReplicationSender, times| {
         for _ in 0..times {
             now = now.saturating_add(at(1));
-            let verdict = owner.decide_if_open(now, &log, Mode::Consume).unwrap();
+            let verdict = owner
+                .decide_one(now, &log, None, Mode::Consume, Slots::Open)
+                .unwrap();
             assert_eq!(verdict.outcome, Outcome::Allow);
         }
         now = now.saturating_add(at(300));

@@ -40,8 +40,6 @@ pub struct EventSettings {
     pub compresses: bool,
     /// Divides a day.
     pub usage_interval_ms: u64,
-    /// Whether each cutoff is also sent as a threshold, as release 0.5.0 did.
-    pub sends_cutoff_as_threshold: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -74,8 +72,8 @@ pub(super) struct RawEvents {
     webhook_batch: Option<Spanned<bool>>,
     #[serde(default)]
     compress: bool,
-    #[serde(default)]
-    cutoff_as_threshold: bool,
+    /// Retired.
+    pub(super) cutoff_as_threshold: Option<serde::de::IgnoredAny>,
     max_disk_mb: Option<Spanned<Whole>>,
     usage_interval: Option<Spanned<Span>>,
 }
@@ -137,7 +135,6 @@ impl RawEvents {
             max_disk_bytes: megabytes << 20,
             compresses: self.compress,
             usage_interval_ms: millis,
-            sends_cutoff_as_threshold: self.cutoff_as_threshold,
         })
     }
 

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use http::{HeaderName, StatusCode};
+use http::HeaderName;
 use ipnet::IpNet;
 use rustls::pki_types::ServerName;
 use tollgate_api::{HeaderNames, Token};
@@ -15,7 +15,7 @@ use toml::Spanned;
 
 use super::{
     fields,
-    raw::{ChargeRefused, RawEnvoy, RawGrpc, RawHttp, RawNode, RawRedis},
+    raw::{ChargeRefused, RawEnvoy, RawGrpc, RawNode, RawRedis},
     tokens,
 };
 use crate::{
@@ -122,20 +122,12 @@ pub struct EnvoySettings {
 pub struct FrontEndOptions {
     /// The token that may reserve, settle, refund, report and hold permits.
     pub service_token: Option<Token>,
-    #[doc(hidden)]
     pub http_tokens: ListenerTokens,
-    #[doc(hidden)]
     pub grpc_tokens: ListenerTokens,
-    #[doc(hidden)]
     pub redis_tokens: ListenerTokens,
     /// Whether HTTP checks need a token.
-    #[doc(hidden)]
     pub require_token: bool,
-    /// `http.unloaded_policy_status`, unless it is the default.
-    #[doc(hidden)]
-    pub unloaded_policy_status: Option<StatusCode>,
     /// Whether packages may withdraw checks through an HTTP proxy.
-    #[doc(hidden)]
     pub proxy_passes_close: bool,
     /// A gRPC client's certificate must have one of these names. Empty admits every name.
     pub grpc_client_names: Vec<String>,
@@ -147,9 +139,7 @@ pub struct FrontEndOptions {
     pub envoy_near_limit_ratio: Option<f64>,
     /// The rate limit headers of Envoy's responses, if they are on.
     pub envoy_headers: Option<HeaderNames>,
-    #[doc(hidden)]
     pub http_tls: Option<GrpcTlsFiles>,
-    #[doc(hidden)]
     pub redis_tls: Option<GrpcTlsFiles>,
 }
 
@@ -199,7 +189,6 @@ pub(super) fn options(
             .require_token
             .as_ref()
             .is_some_and(|it| *it.get_ref()),
-        unloaded_policy_status: unloaded_policy_status(source, &raw.http)?,
         proxy_passes_close: raw.http.proxy_passes_close,
         service_token,
         grpc_client_names: client_names(source, &raw.grpc)?,
@@ -218,24 +207,6 @@ pub(super) fn options(
             [&raw.redis.certificate, &raw.redis.key, &raw.redis.authority],
         )?,
     })
-}
-
-fn unloaded_policy_status(
-    source: &Source,
-    raw: &RawHttp,
-) -> Result<Option<StatusCode>, ConfigError> {
-    let Some(status) = &raw.unloaded_policy_status else {
-        return Ok(None);
-    };
-    match status.get_ref().0 {
-        404 => Ok(Some(StatusCode::NOT_FOUND)),
-        503 => Ok(None),
-        other => {
-            let field = "http.unloaded_policy_status";
-            let wrong = format!("{other} is not supported");
-            Err(source.mistake(&status.span(), field, wrong, "expected 503 or 404"))
-        }
-    }
 }
 
 fn client_names(source: &Source, raw: &RawGrpc) -> Result<Vec<String>, ConfigError> {

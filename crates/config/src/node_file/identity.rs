@@ -110,7 +110,6 @@ impl Identity {
     }
 
     /// The node's first credentials.
-    #[doc(hidden)]
     pub fn credentials(&self, holder: &Holder<'_>) -> Result<Credentials, ConfigError> {
         match self {
             Self::Certificates(texts) => texts.check(holder),

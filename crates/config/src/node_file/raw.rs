@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use serde::Deserialize;
+use serde::{Deserialize, de::IgnoredAny};
 use toml::Spanned;
 
 use super::{persistence::RawPersistence, tokens::RawToken};
@@ -48,6 +48,27 @@ pub(super) struct RawNode {
     pub(super) traces: Option<RawTraces>,
 }
 
+impl RawNode {
+    /// The settings in the file that no longer have an effect. They still load, so that an upgrade stops no node.
+    pub(super) fn retired_settings(&self) -> Vec<&'static str> {
+        let settings = [
+            (
+                "http.unloaded_policy_status",
+                self.http.unloaded_policy_status,
+            ),
+            #[cfg(feature = "http-client")]
+            (
+                "events.cutoff_as_threshold",
+                self.events
+                    .as_ref()
+                    .and_then(|events| events.cutoff_as_threshold),
+            ),
+        ];
+        let present = settings.into_iter().filter(|(_, value)| value.is_some());
+        present.map(|(name, _)| name).collect()
+    }
+}
+
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RawHttp {
@@ -61,7 +82,8 @@ pub(super) struct RawHttp {
     #[serde(default)]
     pub(super) token: Vec<RawToken>,
     pub(super) require_token: Option<Spanned<bool>>,
-    pub(super) unloaded_policy_status: Option<Spanned<Whole>>,
+    /// Retired.
+    unloaded_policy_status: Option<IgnoredAny>,
     #[serde(default)]
     pub(super) proxy_passes_close: bool,
     pub(super) trusted_proxies: Option<Vec<Spanned<String>>>,
@@ -164,7 +186,6 @@ pub enum ChargeRefused {
 }
 
 /// The values of `events.webhook_types`.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum EventType {

@@ -38,15 +38,11 @@ pub struct Settings {
     refusal_styles: BTreeMap<String, Arc<RefusalStyle>>,
     pub(super) warnings: Vec<ConfigError>,
     /// Advice on limits that may well work as intended, which `--strict` accepts; at most 100.
-    #[doc(hidden)]
     pub notes: Vec<ConfigError>,
     /// The files that the policies came from, if that was a folder.
-    #[doc(hidden)]
     pub folder: Option<PolicyFolder>,
     /// The files of networks that the policies were compiled with.
-    #[doc(hidden)]
     pub networks: NetworkFiles,
-    #[doc(hidden)]
     pub rejected_at_startup: Vec<RejectedFile>,
 }
 
@@ -58,7 +54,6 @@ impl Settings {
     }
 
     /// `None` unless the policy sets `refusal_message` or `refusal_page`.
-    #[doc(hidden)]
     #[must_use]
     pub fn refusal_style(&self, policy: &str) -> Option<&Arc<RefusalStyle>> {
         self.refusal_styles.get(policy)

@@ -19,10 +19,6 @@ use tracing::{info, warn};
 use super::NodeAdapter;
 use crate::warnings::policy_fingerprints;
 
-const LOG_TARGET: &str = "tollgate::adapter::events";
-
-/// The peer protocol version whose nodes read the usage in a receipt.
-const USAGE_RECEIPT_VERSION: u8 = 4;
 /// Bounds the estimates that wait for their owners. A later check of the key makes up for one that finds no room.
 static CONFIRMATIONS: Semaphore = Semaphore::const_new(1_024);
 
@@ -133,7 +129,7 @@ impl NodeAdapter {
 
     pub(crate) fn log_unreported_limits(&self) {
         if let Some(problem) = self.unreported_limits() {
-            warn!(target: LOG_TARGET, problem, "the events of some limits have no destination");
+            warn!(problem, "the events of some limits have no destination");
         }
     }
 
@@ -202,7 +198,7 @@ pub(super) fn announce_pause(
     };
     let end = node.clock().unix_millis(node.now().saturating_add(left));
     let until = format_time(Nanos::from_millis(end));
-    info!(target: LOG_TARGET,
+    info!(
         policy = name.policy,
         limit = name.limit,
         key = name.key,
@@ -251,10 +247,7 @@ async fn follow_members(node: Arc<Node>, events: Arc<Events>) {
             .members
             .iter()
             .map(|member| (member.boot.0, member.node.to_string()));
-        events.handle_members(
-            members.collect(),
-            view.cluster_version() < USAGE_RECEIPT_VERSION,
-        );
+        events.handle_members(members.collect());
     }
 }
 

@@ -254,11 +254,20 @@ async fn ask_members(node: &Arc<Node>) -> (ClusterWarnings, ListedBans) {
     })
 }
 
+/// Releases 0.8.0 and 0.9.0 speak the protocol of 0.10.0, so only their statuses tell them apart.
+fn older_members(node: &Node) -> Vec<String> {
+    let members = node.connectivity().members.into_iter();
+    let is_older = |release: &String| ["0.8.", "0.9."].iter().any(|it| release.starts_with(it));
+    let older = members.filter(|(_, member)| member.version.as_ref().is_some_and(is_older));
+    older.map(|(id, _)| id.to_string()).collect()
+}
+
 fn survey(node: &Node, responses: Vec<(NodeId, Result<String, InspectionError>)>) -> Survey {
     let members = node.report().members;
     let mut survey = Survey {
         switches: switches(node),
         of_policies: credit::small_limits(node),
+        older: older_members(node),
         ..Survey::default()
     };
     for (id, response) in responses {
@@ -267,13 +276,6 @@ fn survey(node: &Node, responses: Vec<(NodeId, Result<String, InspectionError>)>
         let cause = match response.map(|json| serde_json::from_str(&json)) {
             Ok(Ok(report)) => {
                 survey.reports.push((id, report));
-                continue;
-            }
-            Err(InspectionError::OlderRelease) => {
-                let fingerprint = member.and_then(|it| it.policies);
-                survey
-                    .older
-                    .push((id, fingerprint.map(|it| format!("{it:016x}"))));
                 continue;
             }
             Err(InspectionError::Busy) => {

@@ -7,11 +7,11 @@ use std::{
 
 use serde_json::Value;
 use tollgate_api::{
-    ClusterEvents, ClusterRefusals, ClusterWarnings, CounterError, CounterView, Inspector,
-    MemberTraffic, Tap, TapQuery, TappedChecks, TenantReports,
+    ClusterEvents, ClusterRefusals, ClusterWarnings, CounterError, CounterView, IdentifiedCounter,
+    Inspector, MemberTraffic, Tap, TapQuery, TappedChecks, TenantReports,
 };
-use tollgate_limit::{AppliedLimit, Attributes, KeyHash, Limit, Override, OverrideId};
-use tollgate_node::{Clock as _, InspectionError};
+use tollgate_limit::{Attributes, KeyHash, Limit, Override, OverrideId};
+use tollgate_node::Clock as _;
 
 use super::{NodeAdapter, events, health, overrides::Pending, read_counter, tap};
 use crate::warnings::fair_share;
@@ -88,7 +88,6 @@ impl Inspector for NodeAdapter {
                         }
                         continue;
                     }
-                    Err(InspectionError::OlderRelease) => "runs a release before 0.5.0".to_owned(),
                     Err(error) => error.to_string(),
                 };
                 found.missing.insert(member.to_string(), reason);
@@ -130,22 +129,17 @@ impl Inspector for NodeAdapter {
 
     fn block_for(&self, policy: &str, attributes: &Attributes<'_>) -> Option<Arc<Override>> {
         let block = self.node.block_for(policy, attributes)?;
-        let id = block.applied.limit.override_id()?;
+        let id = block.override_id()?;
         let previous = OverrideId::new(id.number().saturating_sub(1));
         let next = self.node.overrides(Some(previous), 1).ok()?.pop();
         next.filter(|it| it.id == id)
     }
 
-    fn read(&self, counter: AppliedLimit) -> Pending<'_, Result<CounterView, CounterError>> {
-        Box::pin(read_counter(
-            &self.node,
-            counter.limit,
-            counter.key,
-            counter.rule,
-        ))
+    fn read(&self, counter: IdentifiedCounter) -> Pending<'_, Result<CounterView, CounterError>> {
+        Box::pin(read_counter(&self.node, counter))
     }
 
-    fn clear(&self, counter: AppliedLimit) -> Pending<'_, Result<(), CounterError>> {
+    fn clear(&self, counter: IdentifiedCounter) -> Pending<'_, Result<(), CounterError>> {
         Box::pin(async move {
             let reset = self.node.reset(counter.key, counter.rule).await;
             reset.map_err(|_unreachable| CounterError::Unreachable)

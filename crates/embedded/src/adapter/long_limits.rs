@@ -17,8 +17,6 @@ use tracing::warn;
 
 use crate::warnings::MEMBERS;
 
-const LOG_TARGET: &str = "tollgate::adapter::long_limits";
-
 /// Losing the counts of a shorter window is not worth a warning.
 const LONG_WINDOW: Nanos = Nanos::from_millis(3_600_000);
 /// How long the node's status shows the limits whose counts a start or a reload discarded.
@@ -79,7 +77,7 @@ impl LongLimits {
         state.replacements = &state.all() - &previous;
         let limits = names(&state.discarded_at_start);
         if !limits.is_empty() {
-            warn!(target: LOG_TARGET,
+            warn!(
                 ?limits,
                 "the start discards the saved counts of limits with a long window"
             );
@@ -136,7 +134,7 @@ impl LongLimits {
         state.record_reload(now, &old, &new);
         let limits = names(old.difference(&new));
         if !limits.is_empty() {
-            warn!(target: LOG_TARGET,
+            warn!(
                 ?limits,
                 "the reload discards the counts of limits with a long window"
             );
@@ -154,7 +152,7 @@ impl LongLimits {
         let data = data.lock();
         let list = serde_json::to_string(&self.0.lock().all()).unwrap_or_default();
         if let Err(error) = data.set_long_limits(&list) {
-            warn!(target: LOG_TARGET, %error, "cannot save the list of limits with a long window");
+            warn!(%error, "cannot save the list of limits with a long window");
         }
     }
 }

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use tollgate_api::{
-    Breaker, FollowerMetrics, LatencyHistogram, LimitMetrics, MetricsSnapshot, OwnerMetrics,
-    PeerMetrics, ReloadMetrics, ReplicaMetrics, StoreMetrics,
+    Breaker, FollowerMetrics, LatencyHistogram, LimitMetrics, Metrics, OwnerMetrics, PeerMetrics,
+    ReloadMetrics, ReplicaMetrics, StoreMetrics,
 };
 use tollgate_cluster::Cause;
 use tollgate_limit::{KeySpace, StoreStats, Tally};
@@ -15,10 +15,10 @@ use tollgate_node::{
 use tollgate_wire::identity::Phase;
 
 /// The node's current metrics.
-pub(super) fn snapshot(node: &Node) -> MetricsSnapshot {
+pub(super) fn snapshot(node: &Node) -> Metrics {
     let report = node.report();
     let members = |phase| count(&report.members, phase);
-    MetricsSnapshot {
+    Metrics {
         limits: limits(node),
         store: store(report.store),
         forward_latency: forward_latency(&report.peers),
@@ -45,6 +45,7 @@ pub(super) fn snapshot(node: &Node) -> MetricsSnapshot {
         certificate_remaining_seconds: 0.0,
         dropped_log_lines: 0,
         version: env!("CARGO_PKG_VERSION"),
+        ..Metrics::default()
     }
 }
 

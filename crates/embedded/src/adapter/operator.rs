@@ -7,11 +7,11 @@ use std::{
 
 use tollgate_api::{
     ClusterView, ConnectivityView, CounterError, CounterQuery, CounterView, ForgetError,
-    HandoffView, Inspector, KeyTraffic, LimitMetrics, LimitTraffic, MemberView, Metrics,
-    MetricsSnapshot, Operator, OverrideStore, PathView, PersistenceView, Readiness, ShortTimeout,
-    Switch, Switches, TrafficView,
+    HandoffView, IdentifiedCounter, Inspector, KeyTraffic, LimitMetrics, LimitTraffic, MemberView,
+    Metrics, Operator, OverrideStore, PathView, PersistenceView, Readiness, ShortTimeout, Switch,
+    Switches, TrafficView,
 };
-use tollgate_limit::{Attributes, DecidedBy, KeyHash, Limit, NodeId, Rule, Tally};
+use tollgate_limit::{Attributes, DecidedBy, Limit, NodeId, Tally};
 use tollgate_node::{
     Connectivity, HotKey, MemberReport, Node, PeerReport, PersistenceReport, TokioClock,
 };
@@ -98,7 +98,7 @@ impl Operator for NodeAdapter {
     ) -> Pin<Box<dyn Future<Output = Result<CounterView, CounterError>> + Send>> {
         let limit = limit_of(&self.node, &query);
         let node = Arc::clone(&self.node);
-        Box::pin(async move { counter(&node, limit?, query).await })
+        Box::pin(async move { read_counter(&node, identify(&node, limit?, query)?).await })
     }
 
     fn reset(
@@ -108,8 +108,8 @@ impl Operator for NodeAdapter {
         let limit = limit_of(&self.node, &query);
         let node = Arc::clone(&self.node);
         Box::pin(async move {
-            let (_, key, rule) = counter_key(&node, limit?, query)?;
-            let reset = node.reset(key, rule).await;
+            let counter = identify(&node, limit?, query)?;
+            let reset = node.reset(counter.key, counter.rule).await;
             reset.map_err(|_unreachable| CounterError::Unreachable)
         })
     }
@@ -140,7 +140,7 @@ impl Operator for NodeAdapter {
         }
     }
 
-    fn all_metrics(&self) -> Metrics {
+    fn metrics(&self) -> Metrics {
         let unchecked_requests = self.unchecked.lock().total();
         let now = TokioClock::system_unix_seconds().cast_signed();
         let certificates = self.listener_certificates.lock().clone().into_iter();
@@ -161,12 +161,10 @@ impl Operator for NodeAdapter {
             lost_adjustments: self.node.lost_adjustments().0,
             withdrawn_admissions: self.withdrawn_admissions.load(Ordering::Relaxed),
             events: self.events.get().map(|events| events.status.metrics()),
-            ..Metrics::from_released(self)
-        }
-    }
-
-    fn metrics(&self) -> MetricsSnapshot {
-        MetricsSnapshot {
+            connectivity: self.connectivity(),
+            persistence: self.persistence(),
+            overrides: Some(self.override_metrics()),
+            renews_certificate: self.certificates.renews,
             policies: self.policies.reloads.metrics([&self.envoy_reloads]),
             certificates: self.certificates.reloads.metrics(&self.tls_reloads),
             certificate_remaining_seconds: seconds(self.certificates.remaining_seconds()),
@@ -193,12 +191,12 @@ fn limit_of(node: &Node, query: &CounterQuery) -> Result<Arc<Limit>, CounterErro
     })
 }
 
-/// The counter that a query names: its limit under any override, its key and its rule.
-fn counter_key(
+/// The counter that a query names, under any override.
+fn identify(
     node: &Node,
     limit: Arc<Limit>,
     query: CounterQuery,
-) -> Result<(Arc<Limit>, KeyHash, Rule), CounterError> {
+) -> Result<IdentifiedCounter, CounterError> {
     let mut attributes = Attributes::new();
     for (name, value) in query.attributes {
         attributes.insert(name, value)?;
@@ -211,32 +209,20 @@ fn counter_key(
             attribute: attribute.clone(),
         });
     }
-    let overridden = node.override_for(&limit, &attributes).and_then(|by| {
-        let rule = limit.rule_of(&attributes);
-        limit.with_override(
-            &by,
-            rule.as_ref().or_else(|| limit.representative_rule())?,
-            &attributes,
-        )
-    });
-    let limit = overridden.map_or(limit, Arc::new);
+    let by = node.override_for(&limit, &attributes);
+    let overridden = by.as_ref().and_then(|by| limit.rule_under(by, &attributes));
     let unlimited = || CounterError::Unlimited {
         name: limit.name().to_owned(),
     };
     // All key attributes have a value, so there is a key.
     let key = limit.key_of(&attributes).ok().flatten();
-    let rule = limit.rule_of(&attributes).ok_or_else(unlimited)?;
-    let key = key.ok_or_else(unlimited)?;
-    Ok((limit, key, rule))
-}
-
-async fn counter(
-    node: &Arc<Node>,
-    limit: Arc<Limit>,
-    query: CounterQuery,
-) -> Result<CounterView, CounterError> {
-    let (limit, key, rule) = counter_key(node, limit, query)?;
-    read_counter(node, limit, key, rule).await
+    let rule = overridden.or_else(|| limit.rule_of(&attributes));
+    Ok(IdentifiedCounter {
+        rule: rule.ok_or_else(unlimited)?,
+        key: key.ok_or_else(unlimited)?,
+        override_id: overridden.and(by).map(|by| by.id),
+        limit,
+    })
 }
 
 fn member_view(member: &MemberReport, peers: &[PeerReport]) -> MemberView {
@@ -296,14 +282,9 @@ fn limit_traffic(metrics: LimitMetrics) -> LimitTraffic {
 }
 
 fn key_traffic(hot: HotKey) -> KeyTraffic {
-    let policy = if hot.limit.is_inline() {
-        ""
-    } else {
-        hot.limit.policy()
-    };
     KeyTraffic {
-        policy: policy.to_owned(),
-        limit: hot.limit.name().to_owned(),
+        policy: hot.policy,
+        limit: hot.limit,
         key: hot.name,
         checks: hot.checks,
         refused: hot.refused,

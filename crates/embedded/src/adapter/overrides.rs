@@ -4,7 +4,7 @@ use std::{pin::Pin, sync::Arc};
 
 use tollgate_api::{OverrideMetrics, OverrideStore};
 use tollgate_limit::{
-    DecidedBy, NodeId, Override, OverrideChange, OverrideError, OverrideId, OverrideSpec, SpecError,
+    DecidedBy, Override, OverrideChange, OverrideError, OverrideId, OverrideSpec, SpecError,
 };
 use tollgate_node::Node;
 
@@ -107,13 +107,6 @@ pub(super) fn warnings(node: &Node) -> Vec<String> {
         warnings.push(format!(
             "{} of the overrides may no longer match their credential after a reload; `tollgate overrides list` marks them",
             report.stale_masks
-        ));
-    }
-    if report.overrides > 0 && !report.older_members.is_empty() {
-        let names: Vec<_> = report.older_members.iter().map(NodeId::as_str).collect();
-        warnings.push(format!(
-            "members of an older release ignore the overrides and blocks: {}; upgrade them",
-            names.join(", ")
         ));
     }
     if let Some(file) = &report.damaged_file {

@@ -13,8 +13,6 @@ use tollgate_api::{RefusalStyle, ReloadMetrics};
 use tollgate_config::{Identity, PolicyFolder, PolicySettings, RejectedFile, Settings};
 use tollgate_node::{TokioClock, credentials::Lifetime};
 
-const LOG_TARGET: &str = "tollgate::adapter::reload_state";
-
 /// Counts the reloads of a set of files, and keeps the error of the latest one.
 #[derive(Debug, Default)]
 pub(crate) struct Reloads {
@@ -105,9 +103,9 @@ impl ActivePolicies {
             ..
         } in &*rejected
         {
-            tracing::error!(target: LOG_TARGET, %error, "the new policies are wrong: the last good ones stay in force");
+            tracing::error!(%error, "the new policies are wrong: the last good ones stay in force");
             if *is_missing {
-                tracing::error!(target: LOG_TARGET, file = %path.display(), "a rejected policy file has no last good version");
+                tracing::error!(file = %path.display(), "a rejected policy file has no last good version");
             }
         }
     }
@@ -136,10 +134,10 @@ impl ActivePolicies {
 
 fn log_warnings(settings: &Settings) {
     for warning in settings.warnings() {
-        tracing::warn!(target: LOG_TARGET, %warning, "policy may not work as intended");
+        tracing::warn!(%warning, "policy may not work as intended");
     }
     for note in &settings.notes {
-        tracing::info!(target: LOG_TARGET, %note, "advice on a policy");
+        tracing::info!(%note, "advice on a policy");
     }
 }
 

@@ -59,7 +59,6 @@ fn merge(responses: Vec<(NodeId, Result<String, InspectionError>)>) -> TappedChe
                 continue;
             }
             Ok(Err(_)) => "invalid response".to_owned(),
-            Err(InspectionError::OlderRelease) => "runs a release before 0.6.0".to_owned(),
             Err(error) => error.to_string(),
         };
         all.missing.insert(node.to_string(), reason);

@@ -13,8 +13,6 @@ use tracing::warn;
 
 use crate::adapter::NodeAdapter;
 
-const LOG_TARGET: &str = "tollgate::command::node::address_watch";
-
 const PERIOD: Duration = Duration::from_secs(3);
 /// How many periods `status` mentions a change of address.
 const NOTICE_PERIODS: u32 = 20;
@@ -36,7 +34,7 @@ pub(super) async fn run(node: Arc<Node>, edge: Arc<NodeAdapter>, quic: QuicSetti
             continue;
         }
         if let Some(new) = detect(&node, &quic).await.filter(|new| *new != ip) {
-            warn!(target: LOG_TARGET, old = %ip, %new, "the advertised address is no longer local: rejoining at the new address");
+            warn!(old = %ip, %new, "the advertised address is no longer local: rejoining at the new address");
             edge.set_address_warning(Some(format!(
                 "the advertised address {ip} is no longer local, so this node has rejoined at {new}; \
                  update any seeds that name the old address"
@@ -45,7 +43,7 @@ pub(super) async fn run(node: Arc<Node>, edge: Arc<NodeAdapter>, quic: QuicSetti
             (ip, notice_periods) = (new, NOTICE_PERIODS);
         } else {
             if !std::mem::replace(&mut is_logged, true) {
-                warn!(target: LOG_TARGET, address = %ip, "the advertised address is no longer local");
+                warn!(address = %ip, "the advertised address is no longer local");
             }
             notice_periods = 0;
             node.mark_degraded_for(Cause::AddressLost, 2 * PERIOD);

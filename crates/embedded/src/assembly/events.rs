@@ -22,8 +22,7 @@ pub(super) fn start(sinks: Sinks, node: &Node, adapter: &NodeAdapter) -> io::Res
         boot: node.view().identity.boot.0,
         started: node.clock().unix_millis(node.now()),
     };
-    let mut events = Events::new(process, node.clock().clone(), sinks.outboxes());
-    events.sends_cutoff_as_threshold = sinks.sends_cutoff_as_threshold;
+    let events = Events::new(process, node.clock().clone(), sinks.outboxes());
     let events = Arc::new(events);
     adapter.enable_events(&events);
     Writer::start(events, sinks, node.essential_tasks())

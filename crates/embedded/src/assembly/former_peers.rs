@@ -9,8 +9,6 @@ use tollgate_config::DataDir;
 use tollgate_node::{FORMER_PEERS_WAIT, Node, NodeConfig};
 use tracing::{error, warn};
 
-const LOG_TARGET: &str = "tollgate::command::node::former_peers";
-
 pub(super) fn had_peers(config: &NodeConfig, data: Option<&DataDir>) -> bool {
     config.seeds.len() <= 1 && data.is_some_and(DataDir::had_peers)
 }
@@ -23,9 +21,13 @@ pub(super) fn start(node: Arc<Node>, data: Arc<DataDir>) {
     tollgate_node::spawn_boxed(async move {
         if had_peers && becomes_active_alone(&node).await {
             if node.config().seeds.is_empty() {
-                warn!(target: LOG_TARGET, "this node had peers and has no seeds: responses are degraded until a peer finds it");
+                warn!(
+                    "this node had peers and has no seeds: responses are degraded until a peer finds it"
+                );
             } else {
-                warn!(target: LOG_TARGET, "this node had peers and its seed leads to none: responses are degraded until a peer finds it");
+                warn!(
+                    "this node had peers and its seed leads to none: responses are degraded until a peer finds it"
+                );
             }
             if timeout(FORMER_PEERS_WAIT, meets_peer(&node)).await.is_ok() {
                 return;
@@ -55,6 +57,6 @@ async fn meets_peer(node: &Node) -> bool {
 async fn save(data: &Arc<DataDir>, has_peers: bool) {
     let data = Arc::clone(data);
     if let Ok(Err(error)) = spawn_blocking(move || data.set_had_peers(has_peers)).await {
-        error!(target: LOG_TARGET, %error, "cannot record whether this node has peers");
+        error!(%error, "cannot record whether this node has peers");
     }
 }

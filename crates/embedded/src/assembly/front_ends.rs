@@ -10,14 +10,11 @@ use tokio::{
 use tollgate_api::{
     ClientAccess,
     front_end::{FrontEnd, Listener, RequestBudget, Unauthenticated, serve_within},
-    serve_withdrawable_stream,
+    serve_stream,
 };
 use tollgate_node::{EssentialTasks, Node};
 
-use super::{
-    LOG_TARGET,
-    sockets::{SocketFile, Sockets},
-};
+use super::sockets::{SocketFile, Sockets};
 use crate::{StartError, adapter::NodeAdapter};
 
 /// Delayed responses are released this long after the node begins to leave, even if handoff takes longer.
@@ -144,7 +141,7 @@ pub(super) async fn serve_clients(
         };
         let withdrawal = authorized.withdrawal();
         let stream = authorized.stream;
-        let serving = serve_withdrawable_stream(
+        let serving = serve_stream(
             stream.receive,
             stream.send,
             Arc::clone(&adapter),
@@ -154,7 +151,7 @@ pub(super) async fn serve_clients(
         );
         tollgate_node::spawn_boxed(async move {
             if let Err(error) = serving.await {
-                tracing::debug!(target: LOG_TARGET, %error, client = stream.client, "a client's stream ended early");
+                tracing::debug!(%error, client = stream.client, "a client's stream ended early");
             }
         });
     }

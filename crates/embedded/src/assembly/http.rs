@@ -3,7 +3,7 @@
 use std::{mem, sync::Arc};
 
 use rustix::process::{Resource, getrlimit};
-use tollgate_api::{Http, HttpConfig, HttpOptions};
+use tollgate_api::{Http, HttpConfig};
 use tollgate_config::{Listener, NodeSettings};
 
 use super::{front_ends::FrontEnds, protocols::Protocols, sockets::BoundSockets};
@@ -20,27 +20,23 @@ pub(super) fn start(
 ) -> Result<FrontEnds, StartError> {
     let descriptors = descriptors_for_clients();
     let mut front_ends = FrontEnds::new(descriptors, adapter.essential_tasks().clone());
-    let defaults = HttpConfig::default();
+    let (defaults, settings) = (HttpConfig::default(), &file.front_ends);
     let config = HttpConfig {
         trusted_proxies: file.http.trusted_proxies.clone(),
         max_wait: file.http.max_wait,
         max_connections: defaults.max_connections.min(descriptors),
+        service_token: settings.service_token.clone(),
+        tokens: Some(settings.http_tokens.active.clone()),
+        require_token: settings.require_token,
+        proxy_passes_close: settings.proxy_passes_close,
+        grpc_token: file.grpc.token.clone(),
+        grpc_tokens: Some(settings.grpc_tokens.active.clone()),
+        budget: front_ends.budget.clone(),
+        tls: bound.tls.config(Listener::Http),
+        unauthenticated: front_ends.unauthenticated.clone(),
         ..defaults
     };
-    let settings = &file.front_ends;
-    let mut options = HttpOptions::default();
-    options.service_token.clone_from(&settings.service_token);
-    options.tokens = Some(settings.http_tokens.active.clone());
-    options.grpc_tokens = Some(settings.grpc_tokens.active.clone());
-    options.require_token = settings.require_token;
-    options.unloaded_policy_status = settings.unloaded_policy_status;
-    options.proxy_passes_close = settings.proxy_passes_close;
-    options.grpc_token.clone_from(&file.grpc.token);
-    options.tls = bound.tls.config(Listener::Http);
-    options.budget = front_ends.budget.clone();
-    options.unauthenticated = front_ends.unauthenticated.clone();
-    let http = Http::with_options(config, options, Arc::clone(adapter), Arc::clone(adapter));
-    let http = Arc::new(http);
+    let http = Arc::new(Http::new(config, Arc::clone(adapter), Arc::clone(adapter)));
     let sockets = mem::take(&mut bound.http);
     protocols.start(&mut front_ends, file, adapter, bound, &http)?;
     // Last, so that every listener accepts by the time `/readyz` responds.

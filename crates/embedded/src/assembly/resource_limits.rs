@@ -6,8 +6,6 @@ use tracing::warn;
 
 use crate::cgroup;
 
-const LOG_TARGET: &str = "tollgate::command::node::resource_limits";
-
 const MIB: u64 = 1 << 20;
 /// Recommended memory for everything but the counters.
 const HEADROOM_BYTES: u64 = 128 * MIB;
@@ -23,14 +21,14 @@ pub(super) fn counter_budget(configured: u64) -> u64 {
     let budget = fit(configured, limit);
     let (max_memory_mb, limit_mb) = (configured / MIB, limit / MIB);
     if budget < configured {
-        warn!(target: LOG_TARGET,
+        warn!(
             max_memory_mb,
             limit_mb,
             budget_mb = budget / MIB,
             "max_memory_mb does not fit in the cgroup memory limit; using a smaller budget"
         );
     } else if limit.saturating_sub(budget) < HEADROOM_BYTES {
-        warn!(target: LOG_TARGET,
+        warn!(
             max_memory_mb,
             limit_mb, "max_memory_mb is less than 128 MiB below the cgroup memory limit"
         );

@@ -10,7 +10,7 @@ use tollgate_config::DataDir;
 use tollgate_node::Node;
 use tracing::{error, info, warn};
 
-use super::{LOG_TARGET, events::Writer, front_ends::FrontEnds, traces::Traces};
+use super::{events::Writer, front_ends::FrontEnds, traces::Traces};
 use crate::{StartError, adapter::NodeAdapter, reload::Watcher};
 
 /// The time limit for leaving the cluster.
@@ -42,12 +42,17 @@ impl Running {
         move || watcher.reload_now()
     }
 
-    /// Leaves the cluster once `stop` completes, or an essential task fails.
+    /// Leaves the cluster once `stop` completes, an essential task fails, or the cluster is too old to join.
     pub async fn serve_until(self, stop: impl Future<Output = ()>) -> Result<(), StartError> {
         let (node, adapter) = (&self.node, &self.adapter);
         let tasks = node.essential_tasks();
+        let mut join_failure = None;
         let has_failed = tokio::select! {
             biased;
+            cause = node.join_failure() => {
+                join_failure = Some(cause);
+                false
+            }
             () = tasks.failed() => true,
             () = stop => false,
             () = save_generations(node, self.data.as_ref()) => true,
@@ -55,12 +60,15 @@ impl Running {
         let name = &node.config().node;
         if has_failed {
             let task = tasks.failure().map(|failure| failure.name);
-            error!(target: LOG_TARGET, node_id = %name, task, "an essential task has stopped");
+            error!(node_id = %name, task, "an essential task has stopped");
         }
-        info!(target: LOG_TARGET, node_id = %name, "the node leaves");
+        info!(node_id = %name, "the node leaves");
         adapter.leave();
         shut_down(node, self.front_ends, self.traces, self.events).await;
-        info!(target: LOG_TARGET, node_id = %name, "the node has left");
+        info!(node_id = %name, "the node has left");
+        if let Some(cause) = join_failure {
+            return Err(StartError::system(cause));
+        }
         // By now, a panic has replaced the failures that it caused.
         let failure = tasks.failure().filter(|_| has_failed);
         failure.map_or(Ok(()), |failure| Err(StartError::system(failure)))
@@ -90,14 +98,14 @@ async fn shut_down(
         .await
         .is_err()
     {
-        error!(target: LOG_TARGET, node_id = %node.config().node, "leaving has taken too long");
+        error!(node_id = %node.config().node, "leaving has taken too long");
     }
     let (saved, written) = tokio::join!(saved, async { Some(written?.await) });
     if matches!(written, Some(Err(_))) {
-        error!(target: LOG_TARGET, "stopping before the last events were written");
+        error!("stopping before the last events were written");
     }
     if saved.is_err() {
-        error!(target: LOG_TARGET, "stopping before the last counters were saved");
+        error!("stopping before the last counters were saved");
     }
 }
 
@@ -109,7 +117,7 @@ async fn leave(node: &Node, front_ends: FrontEnds, traces: Option<Traces>) {
     // Drain before disconnecting from peers, so that the last checks still reach their owners.
     tokio::select! {
         () = front_ends.drain() => {}
-        () = drain_deadline => warn!(target: LOG_TARGET, "leaving before all clients have taken their answers"),
+        () = drain_deadline => warn!("leaving before all clients have taken their answers"),
     }
     node.depart().await;
     if let Some(traces) = traces {
@@ -131,7 +139,7 @@ async fn save_generations(node: &Node, data: Option<&Arc<DataDir>>) {
             // A write can take seconds, and this thread may be serving checks.
             let saving = spawn_blocking(move || data.keep_generation(generation));
             if let Ok(Err(error)) = saving.await {
-                error!(target: LOG_TARGET, %error, "the generation cannot be kept: a restart may be taken for the old node");
+                error!(%error, "the generation cannot be kept: a restart may be taken for the old node");
             }
         }
         if changes.changed().await.is_err() {

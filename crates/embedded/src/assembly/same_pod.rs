@@ -11,8 +11,6 @@ use tollgate_node::Node;
 use tollgate_wire::identity::Phase;
 use tracing::warn;
 
-use super::LOG_TARGET;
-
 pub(super) fn was_active(file: &NodeSettings, data: Option<&DataDir>) -> bool {
     file.is_data_dir_temporary && data.is_some_and(DataDir::was_active)
 }
@@ -25,6 +23,6 @@ pub(super) async fn mark_when_active(node: Arc<Node>, data: Arc<DataDir>) {
         .await
         .is_ok();
     if is_active && let Ok(Err(error)) = spawn_blocking(move || data.set_was_active()).await {
-        warn!(target: LOG_TARGET, %error, "cannot record that this node is active");
+        warn!(%error, "cannot record that this node is active");
     }
 }

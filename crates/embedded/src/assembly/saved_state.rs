@@ -11,8 +11,6 @@ use tracing::{error, warn};
 
 use crate::StartError;
 
-const LOG_TARGET: &str = "tollgate::command::node::saved_state";
-
 const DIRECTORY: &str = "state";
 /// The log of overrides and switches, inside [`DIRECTORY`]. Release 0.2.0 ignores it.
 const OPERATOR_DIRECTORY: &str = "operator";
@@ -26,14 +24,14 @@ pub(super) fn load(
     };
     let Some(settings) = file.persistence else {
         if Log::exists(&directory) {
-            warn!(target: LOG_TARGET, directory = %directory.display(), "ignoring saved counters, because [persistence] is not set");
+            warn!(directory = %directory.display(), "ignoring saved counters, because [persistence] is not set");
         }
         return Ok(None);
     };
     let cluster = cluster_fingerprint(&config.cluster, &config.hash_key);
     let log = Log::open(&directory, cluster, settings.max_disk_bytes).map_err(refusal)?;
     if log.has_older_segments() {
-        warn!(target: LOG_TARGET, "found older state files beside newer ones; the newer counts apply");
+        warn!("found older state files beside newer ones; the newer counts apply");
     }
     let (disk, max_bytes) = (Box::new(Disk(log)), config.max_memory_bytes);
     let mut persistence = match Log::exists(&directory) {
@@ -66,7 +64,7 @@ pub(super) fn exists(file: &NodeSettings) -> bool {
 fn read(log: &Log, visit: &mut dyn FnMut(&[u8]) -> bool) -> Result<bool, OpenError> {
     let damaged = log.replay(visit)?;
     for damage in &damaged {
-        error!(target: LOG_TARGET, file = %damage.kept_at.display(), error = %damage.cause, salvaged_blocks = damage.salvaged,
+        error!(file = %damage.kept_at.display(), error = %damage.cause, salvaged_blocks = damage.salvaged,
             "set aside a damaged state file");
     }
     Ok(damaged.is_empty())
@@ -113,7 +111,7 @@ impl Storage for Disk {
     fn keep(&mut self) -> io::Result<Option<PathBuf>> {
         let kept = self.0.keep()?;
         for directory in kept.deleted {
-            warn!(target: LOG_TARGET, directory = %directory.display(), "deleted a kept copy of saved counters");
+            warn!(directory = %directory.display(), "deleted a kept copy of saved counters");
         }
         Ok(Some(kept.directory))
     }

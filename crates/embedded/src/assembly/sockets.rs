@@ -17,8 +17,6 @@ use tracing::warn;
 
 use crate::{StartError, reload::TlsListeners};
 
-const LOG_TARGET: &str = "tollgate::command::node::sockets";
-
 /// The most connections that wait to be accepted. Linux lowers it to `net.core.somaxconn`.
 const LISTEN_BACKLOG: i32 = 16_384;
 
@@ -131,7 +129,7 @@ impl Drop for SocketFile {
     fn drop(&mut self) {
         let is_ours = fs::symlink_metadata(&self.path).is_ok_and(|file| file.ino() == self.inode);
         if is_ours && let Err(error) = fs::remove_file(&self.path) {
-            warn!(target: LOG_TARGET, %error, path = %self.path.display(), "cannot remove the unix socket");
+            warn!(%error, path = %self.path.display(), "cannot remove the unix socket");
         }
     }
 }
@@ -187,11 +185,11 @@ pub(super) fn check_address_family(
                 listen.port()
             )));
         }
-        warn!(target: LOG_TARGET, %listen, %advertise,
+        warn!(%listen, %advertise,
             "quic.listen and the advertised address use different address families; listen on [::] for both");
     }
     for seed in unreachable {
-        warn!(target: LOG_TARGET, %listen, %seed,
+        warn!(%listen, %seed,
             "quic.listen and a seed use different address families; listen on [::] for both");
     }
     Ok(())

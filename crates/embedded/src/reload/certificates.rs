@@ -11,8 +11,6 @@ use tollgate_node::{
 use super::Source;
 use crate::adapter::NodeAdapter;
 
-const LOG_TARGET: &str = "tollgate::reload::certificates";
-
 /// The certificate files of a running node.
 #[derive(Debug)]
 pub(crate) struct CertificateSource {
@@ -86,12 +84,12 @@ impl Source for CertificateSource {
         } = lifetime;
         let now = TokioClock::system_unix_seconds();
         match self.expiry.due(now, lifetime) {
-            Some(Warning::Soon { days }) => tracing::warn!(target: LOG_TARGET,
+            Some(Warning::Soon { days }) => tracing::warn!(
                 days,
                 until_unix_seconds,
                 "this node's certificate expires soon: issue a new one"
             ),
-            Some(Warning::Expired) => tracing::error!(target: LOG_TARGET,
+            Some(Warning::Expired) => tracing::error!(
                 until_unix_seconds,
                 "this node's certificate has expired: no new connection is made with it"
             ),

@@ -16,8 +16,6 @@ use tracing::{error, info, warn};
 use super::{Source, Watch};
 use crate::adapter::NodeAdapter;
 
-const LOG_TARGET: &str = "tollgate::reload::grpc";
-
 /// The validated files, loaded before any port is bound.
 #[derive(Debug, Default)]
 pub(crate) struct GrpcFiles {
@@ -62,7 +60,7 @@ fn service(
     adapter: &Arc<NodeAdapter>,
 ) -> RateLimitService {
     for (variable, instead) in NodeOverrides::ratelimit_variables() {
-        warn!(target: LOG_TARGET,
+        warn!(
             variable,
             instead, "ignoring a variable of envoyproxy/ratelimit"
         );
@@ -74,7 +72,7 @@ fn service(
     options.shadow_mode = file.front_ends.envoy_shadow_mode;
     options.near_limit_ratio = file.front_ends.envoy_near_limit_ratio;
     if options.shadow_mode {
-        warn!(target: LOG_TARGET, "envoy.shadow_mode is on: this node refuses no request of Envoy");
+        warn!("envoy.shadow_mode is on: this node refuses no request of Envoy");
     }
     RateLimitService::new(Config::default(), options, adapter.clone())
         .with_response_headers(file.front_ends.envoy_headers.clone())
@@ -121,7 +119,7 @@ impl EnvoySource {
         adapter: Arc<NodeAdapter>,
     ) -> Self {
         if folder.loaded.is_empty() {
-            warn!(target: LOG_TARGET, folder = %settings.config.display(), "the Envoy configuration folder has no files");
+            warn!(folder = %settings.config.display(), "the Envoy configuration folder has no files");
         }
         let mut source = Self {
             service: Arc::new(service),
@@ -154,7 +152,7 @@ impl EnvoySource {
 
     fn activate(&mut self, folder: EnvoyFolder) {
         for SkippedFile { error, .. } in folder.skipped {
-            warn!(target: LOG_TARGET, %error, "skipping an invalid file in a subfolder of the Envoy configuration");
+            warn!(%error, "skipping an invalid file in a subfolder of the Envoy configuration");
         }
         self.loaded = folder.loaded;
         let config = folder.config;
@@ -197,11 +195,11 @@ impl Source for EnvoySource {
             Ok(folder) => {
                 self.activate(folder);
                 self.adapter.envoy_reloads.record_success();
-                info!(target: LOG_TARGET, domains = self.domains, "reloaded the Envoy configuration");
+                info!(domains = self.domains, "reloaded the Envoy configuration");
             }
             Err(error) => {
                 self.adapter.envoy_reloads.record_failure(&error);
-                error!(target: LOG_TARGET, %error, "invalid Envoy configuration; keeping the previous one");
+                error!(%error, "invalid Envoy configuration; keeping the previous one");
             }
         }
     }

@@ -11,8 +11,6 @@ use tracing::{error, info, warn};
 use super::{Source, Watch};
 use crate::{adapter::NodeAdapter, warnings::certificate_invalidity};
 
-const LOG_TARGET: &str = "tollgate::reload::listener_tls";
-
 /// The listeners that use TLS, loaded before any port is bound.
 #[derive(Clone, Debug)]
 pub(crate) struct TlsListeners(Vec<Arc<Loaded>>);
@@ -105,7 +103,7 @@ impl TlsSource {
         if let Some(problem) =
             certificate_invalidity(self.lifetime, TokioClock::system_unix_seconds())
         {
-            warn!(target: LOG_TARGET,
+            warn!(
                 listener = listener.name(),
                 problem, "clients will refuse a listener's certificate"
             );
@@ -148,11 +146,11 @@ impl Source for TlsSource {
         match result {
             Ok(()) => {
                 reloads.record_success();
-                info!(target: LOG_TARGET, "reloaded the {name} certificates");
+                info!("reloaded the {name} certificates");
             }
             Err(error) => {
                 reloads.record_failure(&error);
-                error!(target: LOG_TARGET, %error, "invalid {name} certificates; keeping the previous ones");
+                error!(%error, "invalid {name} certificates; keeping the previous ones");
             }
         }
     }

@@ -9,8 +9,6 @@ use tracing::{info, warn};
 use super::{Source, Watch};
 use crate::adapter::NodeAdapter;
 
-const LOG_TARGET: &str = "tollgate::reload::tokens";
-
 /// The token files of one listener.
 pub(crate) struct TokenSource {
     listener: Listener,
@@ -60,7 +58,7 @@ impl TokenSource {
             (file.grant.clone(), tokens)
         }));
         for warning in &warnings {
-            warn!(target: LOG_TARGET, warning, "a token file is unusable");
+            warn!(warning, "a token file is unusable");
         }
         self.adapter
             .token_warnings
@@ -88,7 +86,7 @@ impl Source for TokenSource {
         self.activate(read.unwrap_or_default());
         for (old, new) in before.iter().zip(&self.files) {
             if old.tokens != new.tokens {
-                info!(target: LOG_TARGET,
+                info!(
                     token = new.grant.name,
                     values = new.tokens.len(),
                     "reloaded a token"

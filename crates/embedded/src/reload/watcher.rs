@@ -19,7 +19,7 @@ use std::{
 use parking_lot::{Condvar, Mutex};
 use tracing::{error, warn};
 
-use super::{CONFIRM_INTERVAL, LOG_TARGET, POLL_INTERVAL, Watch};
+use super::{CONFIRM_INTERVAL, POLL_INTERVAL, Watch};
 
 /// The most threads that wait for a turn. Any other ends after its round.
 const MAX_WAITING: usize = 2;
@@ -148,7 +148,7 @@ impl Shared {
             && state.waiting == 0
             && let Err(error) = self.start_thread()
         {
-            error!(target: LOG_TARGET, %error, "files are not watched any more: restart the node");
+            error!(%error, "files are not watched any more: restart the node");
         }
         !state.is_stopped
     }
@@ -196,10 +196,10 @@ impl SharedSource {
         let files = self.name;
         match cause {
             TryLockError::Poisoned(_) => {
-                error!(target: LOG_TARGET, files, "files are not watched any more: restart the node");
+                error!(files, "files are not watched any more: restart the node");
             }
             TryLockError::WouldBlock => {
-                warn!(target: LOG_TARGET, files, "files take long to load; still watching the others");
+                warn!(files, "files take long to load; still watching the others");
             }
         }
     }

@@ -11,8 +11,6 @@ use reqwest::Url;
 use thiserror::Error;
 use tollgate_config::NodeUrl;
 
-const LOG_TARGET: &str = "tollgate::telemetry::traces::settings";
-
 const TRACES_PATH: &str = "/v1/traces";
 /// Stands for a timeout of 0, which means none.
 const NO_TIMEOUT: Duration = Duration::from_secs(365 * 86_400);
@@ -150,7 +148,7 @@ fn duration(variable: Option<Variable>, default_ms: u32) -> Duration {
         let millis = variable.value.parse().ok();
         if millis.is_none() {
             let error = variable.invalid("a whole number of milliseconds");
-            tracing::warn!(target: LOG_TARGET, %error, default_ms, "ignoring an invalid environment variable");
+            tracing::warn!(%error, default_ms, "ignoring an invalid environment variable");
         }
         millis
     });

@@ -48,7 +48,7 @@ impl ListedBans {
         let name = |ban: &BannedKey| (ban.policy.clone(), ban.limit.clone(), ban.key.clone());
         let real = BTreeSet::from_iter(bans.iter().map(name));
         shadow_bans.retain(|ban| !real.contains(&name(ban)));
-        warnings.bans = Some(bans);
+        warnings.bans = bans;
         warnings.shadow_bans = shadow_bans;
     }
 }

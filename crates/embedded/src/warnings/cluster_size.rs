@@ -4,8 +4,6 @@ use std::time::Duration;
 
 use tokio::{sync::watch, time::timeout};
 
-const LOG_TARGET: &str = "tollgate::warnings::cluster_size";
-
 /// Longer than the restart of one node.
 const GRACE: Duration = Duration::from_secs(60);
 
@@ -27,7 +25,7 @@ pub(crate) async fn watch<V>(
             views.has_changed()?;
             continue;
         }
-        tracing::warn!(target: LOG_TARGET, min_members, "the cluster has too few members");
+        tracing::warn!(min_members, "the cluster has too few members");
         set_warning(Some(format!(
             "the cluster has had fewer than {min_members} active members for over a minute; start the \
              missing nodes, or lower min_members"

@@ -24,14 +24,14 @@ const MIN_MISSES: u64 = 5;
 pub(super) const BODY_SIZE_REMEDY: &str = "a proxy's check has no body, so its Content-Length is absent or 0: \
     take the current recipe and write cost = \"header.x-forwarded-content-length\", or use middleware, as Traefik requires";
 const NO_RESPONSES: &str = "counts responses, but no caller has reported one with its `statuses`, so it refuses no one; \
-    use middleware of 0.8.0 or later, or run `tollgate follow` on the proxy's log, and test it with a failing request";
+    use middleware, or run `tollgate follow` on the proxy's log, and test it with a failing request";
 const NO_FAILURES: &str = "counts failures, but its callers report only successes; many forms respond to a wrong password \
     with 200 or a redirect, so try one, and compare its status with `failure_statuses`";
 const NO_CHECKS: &str = "waits for failures, but its policy gets no checks; see that the limiter names this policy, and \
     that no earlier route takes its requests";
 
 const NO_REFUNDS: &str = "has `refund_statuses`, but a caller cannot refund, so its failed requests stay charged; \
-    a proxy or TollgateLayer never sees the response, so use middleware of 0.9.0 or later with the role `service` \
+    a proxy never sees the response, so use middleware with the role `service` \
     (in Rust, the adjust right), or call /v1/refund";
 
 /// Records a report, a refund or a settlement.
@@ -162,7 +162,6 @@ pub(super) fn unmet(survey: &Survey) -> Vec<ClusterWarning> {
     let reports = || survey.reports.iter().map(|(_, report)| report);
     let has_all_reports = !survey.is_busy
         && survey.silent.is_empty()
-        && survey.older.is_empty()
         && reports().all(|report| report.met_duties.is_some());
     let mut met = BTreeSet::<u64>::new();
     let mut checks = BTreeMap::<u64, u64>::new();

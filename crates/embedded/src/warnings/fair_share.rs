@@ -3,9 +3,9 @@
 use tollgate_api::{ClusterWarning, WarningKind};
 use tollgate_limit::{FairShare, Limit, Nanos, Policies};
 use tollgate_node::Node;
-use tollgate_wire::peer::{health::HealthReport, sharing};
+use tollgate_wire::peer::health::HealthReport;
 
-use super::{MEMBERS, callers::policy_warning, group, names};
+use super::{MEMBERS, callers::policy_warning, group};
 
 /// A limit that has seen no tenant causes a warning after this many checks.
 const MIN_ANONYMOUS: u64 = 100;
@@ -19,17 +19,11 @@ pub(crate) fn anonymous_checks(policies: &Policies) -> Vec<(u64, Option<u64>)> {
         .collect()
 }
 
-/// The limits that act as plain buckets, because a member is too old or no check names a tenant.
+/// The limits that act as plain buckets, because no check names a tenant.
 pub(crate) fn plain_buckets(
     node: &Node,
     reports: &[(String, HealthReport)],
 ) -> Vec<ClusterWarning> {
-    let view = node.view();
-    let older = view
-        .members
-        .iter()
-        .filter(|member| member.newest_version < sharing::VERSION);
-    let older: Vec<_> = older.map(|member| member.node.as_str()).collect();
     let anonymous = group(
         reports
             .iter()
@@ -38,17 +32,17 @@ pub(crate) fn plain_buckets(
     );
     let policies = node.policies();
     let warnings = shared_limits(&policies).filter_map(|(limit, share)| {
-let cause = if older.is_empty() {
-let mut counts = anonymous.get(&limit.counters_id())?.iter();
-let checks = counts.try_fold(0_u64, |sum, count| Some(sum.saturating_add((*count)?))).filter(|checks| *checks >= MIN_ANONYMOUS)?;
-let attributes = share.names().join("` or `");
-format!("none of its {checks} checks had `{attributes}`; send that attribute, or correct fair_by")
-} else {
-format!("fair_by needs release 0.5.0 on every member; upgrade {}", names(&older))
-};
-let message = format!("limit {}/{} is first come, first served, because {cause}", limit.policy(), limit.name());
-Some(policy_warning(WarningKind::FairShare, limit.policy(), &message))
-});
+        let mut counts = anonymous.get(&limit.counters_id())?.iter();
+        let checks = counts.try_fold(0_u64, |sum, count| Some(sum.saturating_add((*count)?)));
+        let checks = checks.filter(|checks| *checks >= MIN_ANONYMOUS)?;
+        let (policy, name) = (limit.policy(), limit.name());
+        let attributes = share.names().join("` or `");
+        let message = format!(
+            "limit {policy}/{name} is first come, first served, because none of its {checks} checks had \
+             `{attributes}`; send that attribute, or correct fair_by"
+        );
+        Some(policy_warning(WarningKind::FairShare, policy, &message))
+    });
     warnings.collect()
 }
 

@@ -108,8 +108,7 @@ pub(crate) fn add_rejected_files(report: &mut HealthReport, files: &[RejectedFil
             false => rejected_files("policies", MEMBERS, &error),
             true => format!(
                 "the newest policies of {MEMBERS} are not in force: {error}; there is no last good version, so \
-                 its limits do not apply, and checks of unknown policies get 503 until you fix the file; packages before \
-                 0.5.0 then skip their other limits too, unless you set http.unloaded_policy_status = 404"
+                 its limits do not apply, and checks of unknown policies get 503 until you fix the file"
             ),
         };
         report

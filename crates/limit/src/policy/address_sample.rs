@@ -25,7 +25,6 @@ const MAX_QUOTED_CHARS: usize = 60;
 const FIBONACCI_HASH_FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// The `ip` of a policy's last checks on one node, within an hour.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecentAddresses {
     /// The number of checks that the samples stand for.
@@ -63,7 +62,6 @@ struct Sample<T> {
 
 impl Policy {
     /// Records the `ip` of a check, if one of the limits uses that attribute.
-    #[doc(hidden)]
     #[inline]
     pub fn sample_address(&self, at: Nanos, attributes: &Attributes<'_>) {
         let Some(sampler) = &self.addresses else {
@@ -96,7 +94,6 @@ impl Policy {
     }
 
     /// `None` if no limit uses `ip`, or no check is recent.
-    #[doc(hidden)]
     #[must_use]
     pub fn recent_addresses(&self, now: Nanos) -> Option<RecentAddresses> {
         let (sampler, limit) = (self.addresses.as_ref()?, self.limits.first()?);

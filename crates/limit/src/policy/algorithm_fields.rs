@@ -3,7 +3,6 @@
 use crate::{AlgorithmKind, AlgorithmSpec, CalendarUnit, DEFAULT_SLICES, Nanos};
 
 /// The fields of [`AlgorithmKind::ALL_FIELDS`], as written.
-#[doc(hidden)]
 #[derive(Debug, Default)]
 pub struct AlgorithmFields {
     pub window: Option<Nanos>,

@@ -39,7 +39,6 @@ pub(super) struct InvalidTerm<'a> {
 
 /// What happens to a check that has none of a limit's cost attributes.
 #[derive(Clone, Copy, Debug)]
-#[doc(hidden)]
 pub enum MissingCost {
     SkipLimit,
     /// The limit applies at no cost, so that the caller can report the actual cost later.

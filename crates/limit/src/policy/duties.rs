@@ -13,7 +13,6 @@ const MISSED_TICKS: u16 = 7;
 const MET_TICKS: u16 = 7 * 24 * 6 + 1;
 
 /// What a caller must do, beside checking, for a limit to work. Members exchange the numbers.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Duty {
     /// Take the permits of a concurrency limit.
@@ -62,7 +61,6 @@ impl Duty {
 }
 
 /// How callers have treated one duty of one limit on this node.
-#[doc(hidden)]
 #[derive(Debug, Default)]
 pub struct DutyRecord {
     misses: AtomicU16,
@@ -100,7 +98,6 @@ fn refresh(ticks: &AtomicU16, full: u16) {
 }
 
 impl Limit {
-    #[doc(hidden)]
     #[must_use]
     #[expect(
         clippy::as_conversions,
@@ -112,7 +109,6 @@ impl Limit {
     }
 
     /// Records a call that is about to charge this limit.
-    #[doc(hidden)]
     #[inline]
     pub fn record_call(&self, call: CallKind) {
         if self.counted() == Counted::Failures || self.refunds_responses() {
@@ -139,7 +135,6 @@ impl Limit {
     }
 
     /// The attribute that selects its number, or else its cost.
-    #[doc(hidden)]
     #[inline]
     #[must_use]
     pub fn selecting_attribute(&self) -> Option<&str> {
@@ -177,7 +172,6 @@ impl Limit {
         }
     }
 
-    #[doc(hidden)]
     #[must_use]
     pub fn charges_body_size(&self) -> bool {
         self.cost_attributes()

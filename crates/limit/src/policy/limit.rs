@@ -9,7 +9,6 @@
 //!
 //! A limit is *configured* in the policy file, sent *inline* with a check, or *internal* to the node.
 
-mod compat;
 mod fair_share;
 mod fingerprint;
 mod inspection;
@@ -45,7 +44,7 @@ pub(super) use self::{
 use crate::{
     key::{HashKey, KeyHash},
     policy::{
-        CheckError, LimitCheck, Tally,
+        CheckError, Tally,
         cost_terms::{CostTerms, CostTiers, MissingCost},
         matcher::{Matcher, Mismatch},
         per_check_rule::{InvalidValue, PerCheckRule},
@@ -64,7 +63,6 @@ use crate::{
 /// A compiled limit.
 #[derive(Debug)]
 pub struct Limit {
-    shared: Arc<Shared>,
     policy: Arc<str>,
     rules: RuleSelector,
     cost: CostSource,
@@ -72,13 +70,6 @@ pub struct Limit {
     fallback: Fallback,
     falls_back_in_minority: bool,
     tally: Arc<Tally>,
-    /// Set only in a copy that [`compat`] makes for a released type.
-    check: Option<Box<LimitCheck>>,
-}
-
-/// The parts of a limit that its copies in [`compat`] share.
-#[derive(Debug)]
-struct Shared {
     name: String,
     origin: Origin,
     on_missing: OnMissing,
@@ -200,7 +191,7 @@ impl Limit {
             attribute_rules: Arc::clone(&options.rules),
         };
         let key_builder = KeyBuilder::new(&identity, key_settings, hash_key);
-        let shared = Shared {
+        Ok(Self {
             fair_share: FairShare::compile(&options, &key_builder)?,
             name: spec.name,
             origin,
@@ -219,9 +210,6 @@ impl Limit {
             tolerance: options.tolerance,
             notify_at: options.notify_at,
             metering,
-        };
-        Ok(Self {
-            shared: Arc::new(shared),
             policy: policy.into(),
             rules,
             cost: spec.cost,
@@ -230,7 +218,6 @@ impl Limit {
             falls_back_in_minority: options.falls_back_in_minority
                 || (spec.fallback == Fallback::Deny && !options.decides_in_minority),
             tally: Arc::default(),
-            check: None,
         })
     }
 
@@ -250,7 +237,7 @@ impl Limit {
     /// Its name, unique in its policy.
     #[must_use]
     pub fn name(&self) -> &str {
-        &self.shared.name
+        &self.name
     }
 
     /// Its policy; empty for an inline limit.
@@ -262,7 +249,7 @@ impl Limit {
     /// Whether it came with a check.
     #[must_use]
     pub fn is_inline(&self) -> bool {
-        self.shared.origin == Origin::InlineOrInternal && self.policy.is_empty()
+        self.origin == Origin::InlineOrInternal && self.policy.is_empty()
     }
 
     /// Whether a check that it matches is exempt from the whole policy.
@@ -274,32 +261,30 @@ impl Limit {
     /// The names of the attributes that it counts by, such as `user`. Of a list of alternatives, this has the first.
     #[must_use]
     pub fn key(&self) -> &[String] {
-        self.shared.key_builder.names()
+        self.key_builder.names()
     }
 
     /// For each name in [`key`](Self::key), the attributes that can supply its value. The first that is present counts.
-    #[doc(hidden)]
     pub fn key_parts(&self) -> impl Iterator<Item = &[String]> {
-        self.shared.key_builder.parts()
+        self.key_builder.parts()
     }
 
     /// The attribute that selects a fixed cost, such as `method`.
-    #[doc(hidden)]
     #[must_use]
     pub fn cost_tier_attribute(&self) -> Option<&str> {
-        Some(self.shared.cost_tiers.as_ref()?.listed.attribute())
+        Some(self.cost_tiers.as_ref()?.listed.attribute())
     }
 
     /// The attributes that it uses, in arbitrary order and possibly repeated.
     pub fn attributes(&self) -> impl Iterator<Item = &str> {
-        let matched = self.shared.matcher.attributes();
-        let statuses = self.shared.statuses.iter();
+        let matched = self.matcher.attributes();
+        let statuses = self.statuses.iter();
         matched
             .chain(statuses.flat_map(CountedStatus::attributes))
             .chain(self.rules.attributes())
             .chain(self.cost_attributes())
             .chain(self.cost_tier_attribute())
-            .chain(self.shared.lists_templates.then_some("path"))
+            .chain(self.lists_templates.then_some("path"))
             .chain(self.key_parts().flatten().map(String::as_str))
             .chain(
                 self.fair_share()
@@ -310,8 +295,7 @@ impl Limit {
 
     /// The attributes that its cost is made of.
     pub fn cost_attributes(&self) -> impl Iterator<Item = &str> {
-        self.shared
-            .cost_terms
+        self.cost_terms
             .iter()
             .flat_map(|it| &it.attributes)
             .map(String::as_str)
@@ -325,16 +309,15 @@ impl Limit {
     }
 
     /// What an end user whom it refuses reads in place of the policy's message.
-    #[doc(hidden)]
     #[must_use]
     pub fn refusal_message(&self) -> Option<&str> {
-        self.shared.refusal_message.as_deref()
+        self.refusal_message.as_deref()
     }
 
     /// Whether repeated refusals lead to a ban.
     #[must_use]
     pub fn bans_for_refusals(&self) -> bool {
-        self.shared.refusal_ban_rule.is_some()
+        self.refusal_ban_rule.is_some()
     }
 
     /// The rule that describes the limit outside a check: that of the default tier, or of the largest tier if the
@@ -376,72 +359,65 @@ impl Limit {
     }
 
     /// The share of the capacity that entry nodes may admit on credit.
-    #[doc(hidden)]
     #[must_use]
     pub fn tolerance(&self) -> Option<Share> {
-        self.shared.tolerance
+        self.tolerance
     }
 
     /// The least that a check costs if it costs anything.
-    #[doc(hidden)]
     #[must_use]
     pub fn smallest_cost(&self) -> u64 {
-        if let Some(tiers) = &self.shared.cost_tiers {
+        if let Some(tiers) = &self.cost_tiers {
             return tiers.smallest;
         }
-        let terms = self.shared.cost_terms.as_ref();
+        let terms = self.cost_terms.as_ref();
         terms.map_or(1, |it| it.fixed.max(1))
     }
 
     /// The least capacity of its tiers, apart from those that admit nothing.
-    #[doc(hidden)]
     #[must_use]
     pub fn smallest_capacity(&self) -> Option<u64> {
         self.rules.tiers.smallest_capacity()
     }
 
     /// The shares of the capacity at which a key causes an event, in ascending order.
-    #[doc(hidden)]
     #[must_use]
     pub fn notify_at(&self) -> &[Share] {
-        &self.shared.notify_at
+        &self.notify_at
     }
 
     /// Its `fair_by` and `fair_weight` settings.
-    #[doc(hidden)]
     #[inline]
     #[must_use]
     pub fn fair_share(&self) -> Option<&FairShare> {
-        self.shared.fair_share.as_deref()
+        self.fair_share.as_deref()
     }
 
     /// Whether events report each key's usage.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_metered(&self) -> bool {
-        self.shared.metering.is_some()
+        self.metering.is_some()
     }
 
     pub(super) fn attribute_rules(&self) -> &Arc<AttributeRules> {
-        self.shared.key_builder.attribute_rules()
+        self.key_builder.attribute_rules()
     }
 
     pub(super) fn key_builder(&self) -> &KeyBuilder {
-        &self.shared.key_builder
+        &self.key_builder
     }
 
     pub(super) fn matcher(&self) -> &Matcher {
-        &self.shared.matcher
+        &self.matcher
     }
 
     pub(super) fn route_templates(&self) -> impl Iterator<Item = &str> {
-        self.shared.matcher.route_templates()
+        self.matcher.route_templates()
     }
 
-    #[doc(hidden)]
     #[must_use]
     pub fn fingerprint(&self) -> u64 {
-        self.shared.fingerprint
+        self.fingerprint
     }
 
     /// The outcomes of its checks on this node.
@@ -453,7 +429,7 @@ impl Limit {
     /// Identifies the limit's whole set of counters. If a reload leaves this id unchanged, the limit keeps its counts.
     #[must_use]
     pub fn counters_id(&self) -> u64 {
-        self.shared.key_builder.counters_id()
+        self.key_builder.counters_id()
     }
 }
 
@@ -474,15 +450,15 @@ impl Limit {
     /// Why the limit does not select these attributes; `None` if it does.
     #[must_use]
     pub fn explain_mismatch(&self, attributes: &Attributes<'_>) -> Option<Mismatch<'_>> {
-        self.shared.matcher.mismatch(attributes)
+        self.matcher.mismatch(attributes)
     }
 
     /// Whether a check has an attribute, or the limit can derive it from the path.
     #[must_use]
     pub fn has_attribute(&self, name: &str, attributes: &Attributes<'_>) -> bool {
         attributes.value(name).is_some()
-            || self.shared.matcher.can_derive(name, attributes)
-            || (name == ROUTE && self.shared.lists_templates && attributes.value("path").is_some())
+            || self.matcher.can_derive(name, attributes)
+            || (name == ROUTE && self.lists_templates && attributes.value("path").is_some())
     }
 
     /// Whether the check gives an estimate of its cost on this limit, which the client may correct afterwards.
@@ -491,7 +467,7 @@ impl Limit {
     /// the limit's cost attributes. A cost that is a fixed number is not an estimate.
     #[must_use]
     pub fn has_estimate(&self, attributes: &Attributes<'_>) -> bool {
-        self.shared.cost_terms.is_none()
+        self.cost_terms.is_none()
             || self
                 .cost_attributes()
                 .any(|it| attributes.value(it).is_some())
@@ -501,22 +477,22 @@ impl Limit {
     /// the policy's attribute rules.
     #[must_use]
     pub fn counted_value<'v>(&self, attribute: &str, value: &'v str) -> Cow<'v, str> {
-        self.shared.key_builder.canonicalize(attribute, value)
+        self.key_builder.canonicalize(attribute, value)
     }
 
     /// The key in readable form: the names and values that [`key_of`](Self::key_of) hashes.
     pub fn counted_key(&self, attributes: &Attributes<'_>) -> impl Iterator<Item = (&str, String)> {
-        self.shared.key_builder.canonical_values(attributes)
+        self.key_builder.canonical_values(attributes)
     }
 
     /// [`counted_key`](Self::counted_key) for reports: credentials are masked.
     pub fn display_key(&self, attributes: &Attributes<'_>) -> impl Iterator<Item = (&str, String)> {
-        self.shared.key_builder.masked_values(attributes)
+        self.key_builder.masked_values(attributes)
     }
 
     /// The redacted form in which reports show a credential.
     pub(crate) fn mask(&self, secret: &str) -> String {
-        self.shared.key_builder.mask(secret)
+        self.key_builder.mask(secret)
     }
 
     /// The rule for these attributes; `None` if their tier is unlimited.
@@ -531,7 +507,6 @@ impl Limit {
     }
 
     /// Whether the limit has tiers, and the value that selects one is missing or not listed.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_no_tier_for(&self, attributes: &Attributes<'_>) -> bool {
         let mut is_unlisted = false;
@@ -598,7 +573,7 @@ impl Limit {
         check_cost: Cost,
         missing_cost: MissingCost,
     ) -> Result<Option<Cost>, CheckError> {
-        match &self.shared.cost_terms {
+        match &self.cost_terms {
             Some(terms) => self.cost_of(terms, attributes, missing_cost),
             None if self.counts_responses() => Ok(Some(Cost::ONE)),
             None => Ok(Some(check_cost)),

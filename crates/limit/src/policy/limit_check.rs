@@ -11,7 +11,6 @@ use crate::{
 };
 
 /// One limit's part of a check.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct LimitCheck {
     pub limit: Arc<Limit>,
@@ -158,7 +157,6 @@ impl LimitCheck {
 }
 
 /// What a check asks of one of its limits.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LimitRole {
     /// To admit the cost, and to charge it unless the check is a peek.
@@ -180,7 +178,6 @@ pub enum ChargedAt {
 
 impl ChargedAt {
     /// `None` if no counter was involved, or if the limit has charged nothing and expects no cost later.
-    #[doc(hidden)]
     #[inline]
     pub fn of(decision: &LimitCheck) -> Option<Self> {
         if decision.charged == Cost::ZERO && !decision.awaits_cost() {
@@ -198,7 +195,6 @@ impl ChargedAt {
 }
 
 /// The operator's override that applies to a limit.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 pub enum Overridden {
     /// The rule has the override's number.
@@ -212,7 +208,6 @@ pub enum Overridden {
 }
 
 /// The source of a verdict.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decider {
     Owner,
@@ -257,7 +252,6 @@ impl Decider {
 }
 
 /// A special case of a [`Reason`].
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RefusalCause {
     /// The rest of the bucket is set aside for tenants that have used less.

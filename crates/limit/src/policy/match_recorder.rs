@@ -16,7 +16,6 @@ const VALUE_TICKS: u8 = 2;
 const MAX_VALUE_CHARS: usize = 64;
 
 /// How a limit's conditions and tiers have fared on one node.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct MatchReport {
     /// The checks since the limit was loaded or its last match was forgotten; `None` if one has matched.
@@ -34,7 +33,6 @@ impl MatchReport {
 }
 
 /// A value that got the default tier, although it differs from a listed one only by case.
-#[doc(hidden)]
 #[derive(Clone, Debug, thiserror::Error)]
 #[error(
     "{attribute}={sent} gets the default tier, because the tier is spelt `{listed}`; send that, or list `{attribute}` in ignore_case under [attributes]"
@@ -84,7 +82,6 @@ impl Limit {
         is_match
     }
 
-    #[doc(hidden)]
     #[inline]
     pub fn record_match(&self) {
         let ticks = &self.tally().matches.match_ticks;
@@ -144,7 +141,6 @@ impl Limit {
     }
 
     /// Lets one [`MatchReport::TICK`] pass.
-    #[doc(hidden)]
     pub fn age_matches(&self) {
         self.age_duties();
         let recorder = &self.tally().matches;
@@ -161,7 +157,6 @@ impl Limit {
         }
     }
 
-    #[doc(hidden)]
     #[must_use]
     pub fn match_report(&self) -> MatchReport {
         let recorder = &self.tally().matches;

@@ -45,16 +45,15 @@ pub enum CallKind {
 }
 
 impl Policy {
-    /// Passes on each limit that applies to a check, in the order of the file. The errors are those of `select`.
-    #[doc(hidden)]
+    /// Passes on each limit that applies to a check, in the order of the file. There are none if an exemption matches.
     #[inline]
-    pub fn select_each(
-        &self,
+    pub fn select_each<'a>(
+        &'a self,
         attributes: &Attributes<'_>,
         cost: Cost,
         call: CallKind,
         missing_cost: MissingCost,
-        mut on_selected: impl FnMut(&Arc<Limit>, CounterSelection),
+        mut on_selected: impl FnMut(&'a Arc<Limit>, CounterSelection),
     ) -> Result<(), CheckError> {
         // An exemption wins wherever it is in the file, so an exempt check need not have required attributes.
         if self.exemption(attributes).is_some() {

@@ -28,7 +28,6 @@ pub fn parse_network(text: &str) -> Option<IpNet> {
 }
 
 /// The networks of one file. All conditions that name the file share them.
-#[doc(hidden)]
 pub struct NetworkList {
     /// Sorted and distinct. Nested networks stay, because they count in a limit's fingerprint.
     networks: Box<[IpNet]>,

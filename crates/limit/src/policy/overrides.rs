@@ -210,7 +210,6 @@ impl OverrideAttribute {
 }
 
 /// An override that was set.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct OverrideChange {
     /// The new override.
@@ -299,12 +298,6 @@ pub enum OverrideError {
     /// The change would exceed [`MAX_OVERRIDES`].
     #[error("a cluster holds at most {MAX_OVERRIDES} overrides and blocks; remove some first")]
     Full,
-    /// These members would not apply the override.
-    #[error(
-        "overrides need release 0.3.0 or later on every member; upgrade {}",
-        .0.join(", ")
-    )]
-    OlderMembers(Vec<String>),
     /// The node is joining. Retry, or use another node.
     #[error("this node has not received the cluster's overrides yet")]
     CatchingUp,

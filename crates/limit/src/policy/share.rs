@@ -9,7 +9,6 @@ const MILLION: u32 = 1_000_000;
 const MAX_THRESHOLDS: usize = 8;
 
 /// A fraction above 0 and at most 1, in millionths.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Share(u32);
 

@@ -13,7 +13,6 @@ const STRIDE: u64 = 32;
 const MAX_NAMES: usize = 128;
 
 /// Why a limit has skipped checks.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SkipCause {
     /// The attribute that was missing or invalid.
@@ -43,7 +42,6 @@ impl SkipRecorder {
 
 impl Limit {
     /// Why the limit skipped a recent check; `None` if it has skipped none.
-    #[doc(hidden)]
     #[must_use]
     pub fn skip_cause(&self) -> Option<SkipCause> {
         self.tally().skips.cause.lock().clone()
@@ -87,7 +85,6 @@ impl Limit {
 
 impl Policy {
     /// Offers the names of all attributes that an HTTP request could supply. Calls `names` only after a skipped check.
-    #[doc(hidden)]
     pub fn offer_names<I: Iterator<Item = String>>(&self, names: impl Fn() -> I) {
         for limit in self.limits() {
             let recorder = &limit.tally().skips;

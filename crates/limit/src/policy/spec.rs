@@ -75,45 +75,32 @@ pub struct LimitOptions {
     /// The length of the prefix that groups IPv4 addresses in the key, 1 to 32. `None` is 32.
     pub ipv4_prefix: Option<u8>,
     /// The share of the capacity that entry nodes may admit on credit.
-    #[doc(hidden)]
     pub tolerance: Option<Share>,
     /// The shares of the capacity at which a key causes an event, sorted and distinct.
-    #[doc(hidden)]
     pub notify_at: Vec<Share>,
     /// Whether events report each key's usage.
-    #[doc(hidden)]
     pub is_metered: bool,
     /// Whether events report each tenant's usage instead. It implies `is_metered`.
-    #[doc(hidden)]
     pub meters_tenants: bool,
     /// The attributes that identify a tenant, if tenants share the limit fairly.
-    #[doc(hidden)]
     pub fair_by: Option<Vec<String>>,
     /// The tenants' weights. Only [`LimitNumber::By`] is valid.
-    #[doc(hidden)]
     pub fair_weight: Option<LimitNumber>,
     /// Replaces [`LimitSpec::matches`] with several tables, of which one must match.
-    #[doc(hidden)]
     pub match_any: Vec<Vec<(String, Vec<String>)>>,
     /// For each name in [`LimitSpec::key`], the attributes that can supply its value, including itself. The first that
     /// is present counts. Empty if no name has an alternative.
-    #[doc(hidden)]
     pub key_alternatives: Vec<Vec<String>>,
     /// Selects a fixed cost by an attribute. Only [`LimitNumber::By`] is valid, and [`LimitSpec::cost`] is its default.
-    #[doc(hidden)]
     pub cost_tiers: Option<LimitNumber>,
     /// The responses that the limit counts in place of requests.
-    #[doc(hidden)]
     pub statuses: Option<Vec<StatusSpec>>,
     /// The responses that cost nothing under the limit, each a status such as `422` or a class such as `5xx`.
-    #[doc(hidden)]
     pub refund_statuses: Option<Vec<String>>,
     /// Replaces the policy's message in the limit's refusals. It must be valid as a policy's.
-    #[doc(hidden)]
     pub refusal_message: Option<String>,
     /// The networks of the conditions that name files, by table and attribute. Those conditions
     /// have no values of their own, and their tables are sorted by attribute.
-    #[doc(hidden)]
     pub network_lists: BTreeMap<(TableId, String), Vec<Arc<NetworkList>>>,
 }
 
@@ -126,7 +113,6 @@ impl LimitOptions {
 }
 
 /// One of a limit's tables of conditions. The order is that in which the fingerprint hashes them.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TableId {
     /// [`LimitSpec::matches`].
@@ -190,7 +176,6 @@ impl fmt::Debug for LimitOptions {
 }
 
 /// One entry of `statuses`, before validation. Its tables have the form of [`LimitSpec::matches`].
-#[doc(hidden)]
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct StatusSpec {
     pub status: u64,

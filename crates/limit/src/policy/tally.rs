@@ -34,7 +34,6 @@ impl Tally {
     }
 
     /// Counts one verdict of a limit that may be in shadow mode.
-    #[doc(hidden)]
     pub fn count_as(&self, verdict: &Verdict, decided_by: DecidedBy, is_enforced: bool) {
         match verdict.outcome {
             Outcome::Allow => increment(&self.allowed, decider_index(decided_by)),
@@ -50,13 +49,11 @@ impl Tally {
     }
 
     /// Records that another node gave the verdict that was just counted.
-    #[doc(hidden)]
     pub fn count_remote(&self) {
         self.remote.fetch_add(1, Ordering::Relaxed);
     }
 
     /// The number of verdicts that another node gave.
-    #[doc(hidden)]
     #[must_use]
     pub fn remote(&self) -> u64 {
         self.remote.load(Ordering::Relaxed)
@@ -81,14 +78,12 @@ impl Tally {
     }
 
     /// The number of refusals outside shadow mode.
-    #[doc(hidden)]
     #[must_use]
     pub fn enforced_refusals(&self) -> u64 {
         sum(&self.refused)
     }
 
     /// The number of refusals in shadow mode.
-    #[doc(hidden)]
     #[must_use]
     pub fn shadow_refusals(&self) -> u64 {
         sum(&self.shadow_refused)

@@ -7,6 +7,7 @@ mod switching_tiers;
 
 use super::{Limit, MAX_LIMITS_PER_POLICY, Policies, Policy, PolicyError};
 use crate::{
+    LimitCheck,
     key::HashKey,
     policy::{
         CallKind, CheckError,
@@ -101,4 +102,24 @@ fn a_policy_has_a_bounded_size_and_unique_limit_names() {
     assert_eq!(add("api", "n0"), Err(PolicyError::NameTwice));
     assert_eq!(add("api", "more"), Err(PolicyError::TooManyLimits));
     assert_eq!(add("web", "n0"), Ok(()));
+}
+
+pub(crate) fn entry() -> crate::NodeId {
+    crate::NodeId::new("n1").unwrap()
+}
+
+impl Policy {
+    /// The limits that apply to a check.
+    pub(crate) fn select(
+        &self,
+        attributes: &Attributes<'_>,
+        cost: Cost,
+        call: CallKind,
+    ) -> Result<Vec<LimitCheck>, CheckError> {
+        let mut selected = Vec::new();
+        let push =
+            |limit: &_, selection| selected.push(LimitCheck::new(limit, selection, &entry()));
+        self.select_each(attributes, cost, call, crate::MissingCost::SkipLimit, push)?;
+        Ok(selected)
+    }
 }

@@ -7,7 +7,6 @@ use crate::{
 };
 
 /// A [`Usage`] in a receipt.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UsageItem {
     pub limit: String,

@@ -173,7 +173,6 @@ impl<'a> Attributes<'a> {
     }
 
     /// A copy that outlives the request.
-    #[doc(hidden)]
     #[must_use]
     pub fn to_static(&self) -> Attributes<'static> {
         let owned = |text: &str| Cow::Owned(text.to_owned());
@@ -213,7 +212,6 @@ impl<'a> Attributes<'a> {
     }
 
     /// Says that `url.query` is the query of a request, so that reports mask a credential in it.
-    #[doc(hidden)]
     pub const fn mark_query_as_derived(&mut self) {
         self.masking = Masking::DerivedQuery;
     }

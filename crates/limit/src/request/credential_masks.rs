@@ -44,7 +44,6 @@ pub fn is_mask(value: &str) -> bool {
 }
 
 /// Whether a value has the form of a query whose credential is masked, such as `q=a&api_key=***#fbaafe90c1d2e3f4`.
-#[doc(hidden)]
 #[must_use]
 pub fn is_masked_query(value: &str) -> bool {
     let end = value.rsplit_once('=').and_then(|(_, end)| Mask::parse(end));

@@ -8,7 +8,6 @@ use std::borrow::Cow;
 use super::{AttributeRules, Repeated, path};
 
 /// What a framework does differently from the node's defaults.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 #[expect(clippy::struct_excessive_bools, reason = "independent properties")]
@@ -81,7 +80,6 @@ impl Reading {
 }
 
 /// The settings that a policy file states with their default value, and that therefore override a [`Reading`].
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 #[expect(clippy::struct_excessive_bools, reason = "independent settings")]

@@ -10,7 +10,6 @@ use super::{
 
 /// A rule's algorithm with its marker resolved. Code that decides, charges, refunds or encodes a
 /// rule matches on this, so that a new variant does not compile until that code handles it.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RuleKind<'a> {
     SlidingWindow(&'a SlidingWindow),
@@ -24,7 +23,6 @@ pub enum RuleKind<'a> {
 }
 
 impl Rule {
-    #[doc(hidden)]
     #[inline]
     #[must_use]
     pub const fn kind(&self) -> RuleKind<'_> {

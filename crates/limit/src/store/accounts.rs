@@ -31,7 +31,6 @@ const SINGLE_USE_MISSES: usize = 9;
 const SINGLE_USE_SAMPLE: usize = 63;
 
 /// The memory of one limit's counters in a store, including replicas.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LimitMemory {
     /// The bytes of its cells, without indexes and spare capacity.

@@ -81,7 +81,6 @@ impl Store {
     }
 
     /// As [`decide`](Self::decide), with the tenant of a shared bucket. `None` if `slots` lacks the key.
-    #[doc(hidden)]
     pub fn decide_one(
         &self,
         now: Nanos,
@@ -105,7 +104,6 @@ impl Store {
     /// entry for each ask, or is empty. Does nothing and returns false if `slots` lacks a key.
     ///
     /// If an enforced limit refuses, nothing is charged. A shadow limit that refuses skips only its own charge.
-    #[doc(hidden)]
     #[expect(
         clippy::too_many_arguments,
         reason = "one method for every kind of group"

@@ -32,10 +32,9 @@ const FAILOVER_ENDS_AFTER: Nanos = Nanos::from_millis(5_000);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ClusterState {
-    /// The members run mixed releases, and an older one keeps writing its series after a handoff. No series is
-    /// continued.
+    /// The node has yet to report a state. No series is continued.
     #[default]
-    MixedReleases,
+    Unknown,
     /// The majority of the cluster is out of reach, and may continue this store's series. This store therefore retires
     /// them, and continues none.
     CutOff,
@@ -73,7 +72,7 @@ impl Store {
     ///
     /// Call it before the node stops. Unlike the background work, it also runs while the state is `Unsettled`. If an
     /// unreachable node has reset a key, that node deletes the series when it gets it. It does nothing in the states
-    /// `MixedReleases` and `CutOff`, in which no counter is continued.
+    /// `Unknown` and `CutOff`, in which no counter is continued.
     pub fn end_failovers(&self, now: Nanos) {
         // No charge is later than this, so every counter counts as idle.
         let idle_cutoff = Nanos::MAX;
@@ -100,7 +99,7 @@ impl Store {
 fn apply_state(shard: &mut Shard, now: Nanos, state: ClusterState) {
     shard.cluster_state = state;
     match state {
-        ClusterState::MixedReleases => shard.slots.forbid_continuation(),
+        ClusterState::Unknown => shard.slots.forbid_continuation(),
         ClusterState::CutOff => {
             // Retire once, when the store leaves a state that allows continuation.
             let was_continuing = shard.slots.is_continuation_allowed();

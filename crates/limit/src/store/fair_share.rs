@@ -89,7 +89,6 @@ impl Store {
     }
 
     /// Changes a tenant's recent use. Does nothing if this store has no table for the bucket.
-    #[doc(hidden)]
     pub fn correct_use(&self, now: Nanos, correction: &UseCorrection) {
         self.lock(shard_of(correction.key))
             .shares
@@ -97,7 +96,6 @@ impl Store {
     }
 
     /// The `per_bucket` heaviest tenants of the `buckets` most used buckets that this store decides.
-    #[doc(hidden)]
     #[must_use]
     pub fn tenant_shares(&self, now: Nanos, buckets: usize, per_bucket: usize) -> Vec<TenantShare> {
         let keys = self.most_used_buckets(now, buckets);
@@ -106,7 +104,6 @@ impl Store {
     }
 
     /// The `count` most used shared buckets that this store decides.
-    #[doc(hidden)]
     #[must_use]
     pub fn shared_buckets(&self, now: Nanos, count: usize) -> Vec<SharedBucket> {
         let read = |key| {
@@ -142,14 +139,12 @@ impl Store {
     }
 
     /// The bytes in the tables of tenants. They are not part of the memory budget.
-    #[doc(hidden)]
     #[must_use]
     pub fn share_bytes(&self) -> usize {
         self.share_budget.used()
     }
 
     /// When the tables of tenants last needed more memory than they may have.
-    #[doc(hidden)]
     #[must_use]
     pub fn shares_exhausted_at(&self) -> Option<Nanos> {
         self.share_budget.exhausted_at()

@@ -31,7 +31,6 @@ use crate::{
 };
 
 /// The slots in which a check may be decided.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Slots {
     /// For the owner.
@@ -54,7 +53,6 @@ impl Store {
 
     /// Applies a refund in a store that may lack counts. Changes nothing and returns false if the key is not in
     /// `slots`, or if the counter lacks the units to refund or the permit to release.
-    #[doc(hidden)]
     pub fn refund_if_charged(&self, now: Nanos, ask: &Ask, refund: Change, slots: Slots) -> bool {
         let mut shard = self.lock_to_write(now, ask.key);
         (slots == Slots::Any || shard.slots.is_open(ask.key))
@@ -62,7 +60,6 @@ impl Store {
     }
 
     /// Refunds what [`drain_local_series`](Self::drain_local_series) has yet to pass on, and returns the rest.
-    #[doc(hidden)]
     pub fn refund_local(&self, now: Nanos, ask: &Ask, refund: Change) -> Cost {
         adjust::refund_local(&mut self.lock_to_write(now, ask.key), now, ask, refund)
     }
@@ -78,7 +75,6 @@ impl Store {
     }
 
     /// The number of completed calls of [`open`](Self::open). Unlike [`open_subset`](Self::open_subset), it takes no locks.
-    #[doc(hidden)]
     #[must_use]
     pub fn openings(&self) -> u64 {
         self.openings.load(Ordering::Acquire)

@@ -21,12 +21,8 @@ const ANY_RULE: Rule = Rule::new(Algorithm::SlidingLog(SlidingLog {
 }));
 
 /// Why a cluster has not confirmed a pause.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, thiserror::Error, PartialEq, Eq)]
 pub enum PauseError {
-    /// Nothing was paused. The operator must finish the upgrade.
-    #[error("a member older than 0.5.0 would ignore the pause; upgrade all nodes")]
-    OlderMember,
     /// The key may or may not be paused. The caller can repeat the request.
     #[error("the owner of a key did not confirm the pause in time; repeat the request")]
     Unreachable,
@@ -36,7 +32,6 @@ impl Store {
     /// Pauses a key for `length`, unless it is already paused for longer. A length of zero therefore only reads.
     ///
     /// Returns the verdict of the pause alone, whatever the counter holds, or `None` if the slot is closed.
-    #[doc(hidden)]
     pub fn pause_if_open(&self, now: Nanos, key: KeyHash, length: Nanos) -> Option<Verdict> {
         let length = length.min(MAX_PAUSE);
         let mut shard = self.lock_to_write(now, key);

@@ -95,7 +95,6 @@ impl Store {
     }
 
     /// Once the oldest of a few changes is due, makes the others due too, so that they share its packet.
-    #[doc(hidden)]
     pub fn gather_due(&self, now: Nanos) {
         // An urgent shard has no deadline of its own, and would seem due.
         let is_due = !self.has_urgent() && self.next_due().is_some_and(|due| due <= now);
@@ -109,7 +108,6 @@ impl Store {
     /// Sets whether a follower or a disk needs the changes in open slots, as a new store assumes. If not, they count as
     /// sent at once, so call this before a follower's full copy begins. Changes in closed slots are always queued,
     /// because their owners may need them.
-    #[doc(hidden)]
     pub fn set_replicated(&self, is_replicated: bool) {
         self.signals.set_replicated(is_replicated);
     }
@@ -134,7 +132,6 @@ impl Store {
     }
 
     /// Sets whether every member knows that a sum supersedes its parts. Until then, the store folds no series.
-    #[doc(hidden)]
     pub fn set_peers_read_sums(&self, is_understood: bool) {
         self.budget.set_peers_read_sums(is_understood);
     }

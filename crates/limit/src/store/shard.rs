@@ -263,7 +263,7 @@ impl Shard {
         let may_replica_lag = match self.cluster_state {
             ClusterState::CutOff | ClusterState::Unsettled => true,
             ClusterState::Settled => now < self.last_refund_at.saturating_add(KEEP_REFUNDED_FOR),
-            ClusterState::Alone | ClusterState::MixedReleases => false,
+            ClusterState::Alone | ClusterState::Unknown => false,
         };
         let clock = self.clock(now);
         let must_stay = |cell: &[u64]| may_replica_lag && is_unexpired_total(cell, clock);

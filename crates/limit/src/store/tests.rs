@@ -14,6 +14,7 @@ use std::{sync::mpsc, thread, time::Duration};
 
 use super::{Ask, Change, SHARD_COUNT, Store, StoreConfig};
 use crate::{
+    Slots,
     key::KeyHash,
     rule::{
         Algorithm, Alignment, Concurrency, FixedWindow, LeakyBucket, OldestSlice, Rule, SlidingLog,
@@ -500,5 +501,32 @@ fn overlapping_checks_neither_deadlock_nor_lose_charges() {
     assert_eq!(admitted, 9000, "the narrow limit decides");
     for limit in &limits {
         assert_eq!(used(&store, limit), 9000);
+    }
+}
+
+/// Short forms for checks without tenants.
+impl Store {
+    pub(super) fn decide_all(
+        &self,
+        now: Nanos,
+        asks: &[Ask],
+        mode: Mode,
+        out: &mut impl Extend<Verdict>,
+    ) {
+        self.decide_group(now, asks, &[], mode, Slots::Any, out);
+    }
+
+    pub(super) fn decide_if_open(&self, now: Nanos, ask: &Ask, mode: Mode) -> Option<Verdict> {
+        self.decide_one(now, ask, None, mode, Slots::Open)
+    }
+
+    pub(super) fn decide_all_if_open(
+        &self,
+        now: Nanos,
+        asks: &[Ask],
+        mode: Mode,
+        out: &mut impl Extend<Verdict>,
+    ) -> bool {
+        self.decide_group(now, asks, &[], mode, Slots::Open, out)
     }
 }

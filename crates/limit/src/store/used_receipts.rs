@@ -14,7 +14,7 @@ mod fingerprints;
 #[cfg(test)]
 mod tests;
 
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 
 pub(super) use self::fingerprints::Fingerprints;
 use super::{
@@ -50,7 +50,6 @@ const PACK_AFTER: Nanos = Nanos::from_millis(15_000);
 const FINGERPRINTS_PER_SERIES: usize = 4_096;
 
 /// The used receipts in a store, including replicas.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReceiptMemory {
     pub bytes: usize,
@@ -64,28 +63,18 @@ pub struct ReceiptMemory {
 pub(super) struct ReceiptBudget {
     packed_bytes: AtomicUsize,
     forgotten: AtomicU64,
-    /// While this is false, claims stay counters for as long as other counters leave memory free.
-    do_peers_read_packed: AtomicBool,
 }
 
-#[doc(hidden)]
 impl Store {
     #[must_use]
     pub fn receipt_memory(&self) -> ReceiptMemory {
         memory(&self.lock(0))
-    }
-
-    /// Tells the store whether every member understands [packed receipts](Series::is_packed_receipts).
-    pub fn set_peers_read_packed_receipts(&self, is_understood: bool) {
-        let receipts = &self.budget.receipts;
-        receipts.do_peers_read_packed.store(is_understood, Relaxed);
     }
 }
 
 impl Series {
     /// Whether the words are the fingerprints of one slot's used receipts. Releases before 0.7.0 refuse such a series,
     /// because no counts are ever sent under its writer id.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_packed_receipts(&self) -> bool {
         self.writer.number() == BASELINE_WRITER
@@ -154,11 +143,7 @@ pub(super) fn pack_if_full(shard: &mut Shard, now: Nanos) {
     let ReceiptMemory {
         bytes, max_bytes, ..
     } = memory(shard);
-    let budget = &shard.budget;
-    let may_borrow = !budget.receipts.do_peers_read_packed.load(Relaxed);
-    if bytes <= max_bytes
-        || (may_borrow && budget.has_free(bytes.saturating_sub(max_bytes.min(MAX_EXTRA_BYTES))))
-    {
+    if bytes <= max_bytes {
         return;
     }
     pack(shard, now, now);
@@ -178,9 +163,7 @@ pub(super) fn pack_if_full(shard: &mut Shard, now: Nanos) {
 pub(super) fn sweep(shard: &mut Shard, now: Nanos) {
     edit(shard, now, |_| ());
     let budget = &shard.budget;
-    if budget.receipts.do_peers_read_packed.load(Relaxed)
-        && budget.accounts.receipt_cell_bytes() > memory(shard).max_bytes / UNPACKED_DIVISOR
-    {
+    if budget.accounts.receipt_cell_bytes() > memory(shard).max_bytes / UNPACKED_DIVISOR {
         pack(shard, now, now.saturating_sub(PACK_AFTER));
     }
     pack_if_full(shard, now);

@@ -141,7 +141,6 @@ impl<R: BufRead> CsvReader<R> {
 }
 
 /// The rows of a CSV text, each with the number of its first line. A row that is too long has no cells.
-#[doc(hidden)]
 pub fn csv_rows(text: &str, separator: u8) -> impl Iterator<Item = (u64, Option<Vec<String>>)> {
     let mut reader = CsvReader::new(text.as_bytes(), separator);
     std::iter::from_fn(move || {

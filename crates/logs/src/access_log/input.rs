@@ -102,7 +102,6 @@ impl Input {
 ///
 /// # Errors
 /// Any I/O error, or content that is not such text.
-#[doc(hidden)]
 pub fn open_text(path: &Path) -> io::Result<impl BufRead + use<>> {
     Ok(Input::open_text(path, &ProgressBar::hidden(), "tollgate usage -")?.text)
 }
@@ -213,7 +212,6 @@ impl<R: BufRead> Lines<R> {
     }
 
     /// Reads lines of up to `max_length` bytes from `reader`.
-    #[doc(hidden)]
     pub const fn with_max_length(reader: R, max_length: usize) -> Self {
         Self {
             reader,

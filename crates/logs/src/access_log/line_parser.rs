@@ -192,7 +192,6 @@ impl LineParser {
 }
 
 /// The JSON text in a line, without a collector's prefixes and envelope.
-#[doc(hidden)]
 #[must_use]
 pub fn collected_json(line: &str) -> Option<String> {
     let bare = |line: &str| {

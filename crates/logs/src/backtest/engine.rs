@@ -6,8 +6,8 @@
 use std::sync::Arc;
 
 use tollgate_limit::{
-    Attributes, CallKind, CheckError, Cost, Counted, Ending, KeyHash, Limit, Mode, Nanos, Policies,
-    Policy, Rule, Store, StoreConfig, StoreStats, Tenant,
+    Ask, Attributes, CallKind, CheckError, Cost, Counted, CounterSelection, Ending, KeyHash, Limit,
+    MissingCost, Mode, Nanos, Policies, Policy, Rule, Store, StoreConfig, StoreStats, Tenant,
 };
 
 use super::{
@@ -84,30 +84,33 @@ impl Engine {
         };
         let policy = self.policies.policy(plan.policy()).ok_or_else(unknown)?;
         let attributes = self.attributes(plan, values);
-        let applied = match policy.select(&attributes, cost, CallKind::Check) {
+        let mut applied = Vec::new();
+        let select = |limit, CounterSelection { key, rule, cost }| {
+            applied.push((limit, Ask { key, rule, cost }));
+        };
+        match policy.select_each(
+            &attributes,
+            cost,
+            CallKind::Check,
+            MissingCost::SkipLimit,
+            select,
+        ) {
             // A log does not record when a request ended, so concurrency limits are skipped.
             Err(CheckError::OnlyConcurrency) => return Ok(attributes),
             other => other?,
-        };
+        }
         let status = parse_status(Details::new(values).status);
-        let checks = Vec::from_iter(applied.iter().filter_map(|applied| {
+        let checks = Vec::from_iter(applied.into_iter().filter_map(|(limit, ask)| {
             Some(LoggedCheck {
-                limit: &applied.limit,
+                limit,
                 number: policy
                     .limits()
                     .iter()
-                    .position(|limit| Arc::ptr_eq(limit, &applied.limit))?,
-                ask: applied.ask(),
-                tenant: applied
-                    .limit
-                    .fair_share()
-                    .map(|share| share.tenant_of(&attributes)),
-                ending: self.ending(&applied.limit, status, &attributes),
-                marker: status.and_then(|status| {
-                    applied
-                        .limit
-                        .distinct_marker(&applied.ask(), status, &attributes)
-                }),
+                    .position(|it| Arc::ptr_eq(it, limit))?,
+                ask,
+                tenant: limit.fair_share().map(|share| share.tenant_of(&attributes)),
+                ending: self.ending(limit, status, &attributes),
+                marker: status.and_then(|status| limit.distinct_marker(&ask, status, &attributes)),
             })
         }));
         let first = outcomes.len();

@@ -1,6 +1,8 @@
 //! Decides checks as a backtest does, for a caller that has selected their limits.
 
-use tollgate_limit::{AppliedLimit, Nanos, Store, Verdict};
+use std::sync::Arc;
+
+use tollgate_limit::{Ask, Cost, KeyHash, Limit, Nanos, Rule, Store, Verdict};
 
 use super::{
     decision::{LoggedCheck, decide},
@@ -11,6 +13,15 @@ use super::{
 #[derive(Debug)]
 pub struct ExactLimiter(Store);
 
+/// A limit that applies to a check, and its counter.
+#[derive(Clone, Debug)]
+pub struct SelectedLimit {
+    pub limit: Arc<Limit>,
+    pub key: KeyHash,
+    pub rule: Rule,
+    pub cost: Cost,
+}
+
 impl Default for ExactLimiter {
     fn default() -> Self {
         Self(new_store())
@@ -19,7 +30,7 @@ impl Default for ExactLimiter {
 
 impl ExactLimiter {
     /// Whether all of `limits` admit a check, which is then charged. `unix` must not decrease.
-    pub fn admits(&self, unix: Nanos, limits: &[AppliedLimit]) -> bool {
+    pub fn admits(&self, unix: Nanos, limits: &[SelectedLimit]) -> bool {
         let checks =
             Vec::from_iter(
                 limits
@@ -28,7 +39,11 @@ impl ExactLimiter {
                     .map(|(number, applied)| LoggedCheck {
                         limit: &applied.limit,
                         number,
-                        ask: applied.ask(),
+                        ask: Ask {
+                            key: applied.key,
+                            rule: applied.rule,
+                            cost: applied.cost,
+                        },
                         // Fair shares divide a bucket, but do not change its total.
                         tenant: None,
                         ending: None,

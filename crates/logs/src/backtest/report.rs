@@ -235,7 +235,6 @@ impl Report {
     }
 
     /// Whether a row of a policy test got another decision than it expects.
-    #[doc(hidden)]
     pub fn has_mismatch(&self) -> bool {
         self.expectations
             .as_ref()

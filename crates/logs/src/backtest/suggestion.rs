@@ -52,7 +52,6 @@ const PROXY_ADVICE: &str = "If that is a proxy's address, log the header that ho
                             --trusted-proxies or --client-ip-header.";
 
 /// A suggested policy.
-#[doc(hidden)]
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Suggestion {

@@ -180,7 +180,7 @@ impl Actions {
     /// Returns the charges and permits of a check that was decided at `decided_at`, and whose request will not run.
     /// Its caller never got the receipt, so this needs no claim.
     pub(crate) async fn withdraw(&self, decided_at: Nanos, decision: &DecidedCheck) {
-        let receipt = Receipt::of_check(decision, self.clock.unix_seconds(decided_at));
+        let receipt = Receipt::of(decision, self.clock.unix_seconds(decided_at));
         let terms = ReceiptTerms::with_usage(decision);
         let updates = [Action::Release, Action::Refund].map(|action| {
             updates_for(&receipt, &terms, &action, self.adjuster.local.boot).unwrap_or_default()
@@ -265,13 +265,7 @@ impl Actions {
         action: &Action,
     ) -> Result<Corrections, ActionError> {
         let observer = self.observer.get().cloned();
-        Corrections::of_action(
-            observer,
-            &self.checker.policies.load(),
-            receipt,
-            terms,
-            action,
-        )
+        Corrections::of_action(observer, receipt, terms, action)
     }
 
     /// Changes one counter, or only reads it if it is settled at the charged cost. Returns the client's response.

@@ -158,7 +158,7 @@ impl Claims {
     /// Undoes a claim that was just made.
     fn roll_back(&self, now: Nanos, decision: &DecidedCheck) {
         // `Receipt::of` only serves to list the decision's charges here, so its time does not matter.
-        let (charges, age) = (Receipt::of_check(decision, 0).items, Nanos::ZERO);
+        let (charges, age) = (Receipt::of(decision, 0).items, Nanos::ZERO);
         let (router, routes) = (&self.adjuster.router, self.adjuster.routes.load());
         for item in &charges {
             router.roll_back(now, &routes, &item.charge, age);

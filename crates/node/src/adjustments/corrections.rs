@@ -5,17 +5,13 @@ use std::{fmt, sync::Arc};
 
 use tollgate_limit::{
     Action, ActionError, CallKind, Cost, LimitCheck, MeteredCheck, Nanos, Policies, Question,
-    Receipt, ReceiptItem, ReceiptTerms, Subject, Usage, UsageItem,
+    Receipt, ReceiptTerms, Subject, Usage,
 };
 
 /// Learns of the refunds and settlements of metered limits, once for each receipt. Its calls must not block.
-#[doc(hidden)]
 pub trait CorrectionObserver: Send + Sync + fmt::Debug {
     /// Replaces the cost of `usage`. `made` is the Unix second of its check, if a receipt tells it.
     fn correct(&self, limit: &str, usage: &Usage, actual: Cost, made: Option<u64>);
-
-    /// Whether a receipt from this Unix second may omit its usage, because a member ran a release before 0.5.0.
-    fn may_lack_usage(&self, made: u64) -> bool;
 
     /// Counts the accepted actions that have not been recorded yet.
     fn count_pending(&self, change: i64);
@@ -43,35 +39,12 @@ struct Correction {
 impl Corrections {
     pub(super) fn of_action(
         observer: Option<Arc<dyn CorrectionObserver>>,
-        policies: &Policies,
         receipt: &Receipt,
         terms: &ReceiptTerms,
         action: &Action,
     ) -> Result<Self, ActionError> {
-        let mut used = terms.usage.clone();
-        if used.is_empty()
-            && observer
-                .as_ref()
-                .is_some_and(|observer| observer.may_lack_usage(receipt.made))
-        {
-            // A charge does not name its policy.
-            let is_metered = |item: &&ReceiptItem| {
-                let mut namesakes = policies
-                    .iter()
-                    .filter_map(|(_, policy)| policy.limit(&item.limit));
-                !item.is_permit() && namesakes.any(|limit| limit.is_metered())
-            };
-            let made = Nanos::from_millis(receipt.made.saturating_mul(1000));
-            used.extend(
-                receipt
-                    .items
-                    .iter()
-                    .filter(is_metered)
-                    .map(|item| UsageItem::of_charge(item, made)),
-            );
-        }
         let mut items = Vec::new();
-        for item in used {
+        for item in terms.usage.clone() {
             if let Some(actual) = item.cost_after(action)? {
                 items.push(Correction {
                     limit: item.limit,

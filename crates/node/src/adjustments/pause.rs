@@ -9,7 +9,6 @@ use futures_util::future::join_all;
 use tollgate_limit::{
     Cost, DecidedCheck, Decider, KeyHash, LimitCheck, Nanos, PauseError, Verdict,
 };
-use tollgate_wire::peer::sharing;
 
 use super::Actions;
 use crate::{clock::Clock as _, link::Response, routes::Target};
@@ -20,9 +19,6 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 impl Actions {
     /// Pauses a key for at least `length`. Returns the time until its pause ends.
     pub(crate) async fn pause(&self, key: KeyHash, length: Nanos) -> Result<Nanos, PauseError> {
-        if self.adjuster.routes.load().cluster_version < sharing::VERSION {
-            return Err(PauseError::OlderMember);
-        }
         let deadline = self.checker.deadline(self.clock.now());
         while self.clock.now() < deadline {
             if let Some(verdict) = self.pause_at_owner(deadline, key, length).await {

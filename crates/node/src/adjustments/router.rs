@@ -24,7 +24,7 @@ use crate::{
     link::{AdjustmentRejected, Link},
     owner::LocalNode,
     routes::{Routes, Target},
-    status::{Adoption, StatusBoard},
+    status::StatusBoard,
 };
 
 /// How long an adjustment waits for an unresponsive charger, before it goes to the owner instead.
@@ -258,7 +258,7 @@ impl AdjustmentRouter {
         adjustment: &RoutedAdjustment,
     ) -> Step<'a> {
         let (local, slot, stop) = (&self.local, adjustment.envelope.slot(), adjustment.stop);
-        let (boot, needed) = match stop {
+        let (boot, needs_status) = match stop {
             Stop::Owner => return Step::SendToOwner,
             Stop::Standby(boot) | Stop::Store(boot) if boot == local.boot => {
                 let is_standby =
@@ -274,14 +274,13 @@ impl AdjustmentRouter {
             {
                 return Step::SendToOwner;
             }
-            Stop::Standby(boot) | Stop::Store(boot) => (boot, Adoption::Nothing),
-            Stop::Fallback(boot) => (boot, Adoption::Fallback),
-            Stop::Credit(boot) => (boot, Adoption::Credit),
+            Stop::Standby(boot) | Stop::Store(boot) => (boot, false),
+            Stop::Fallback(boot) | Stop::Credit(boot) => (boot, true),
         };
         let Some((member, link)) = link_to(routes, boot) else {
             return self.step_without_charger(now, routes, adjustment, boot);
         };
-        let can_take = self.statuses.adoption_by(member) >= needed;
+        let can_take = !needs_status || self.statuses.read(member, |_| ()).is_some();
         let is_overdue = now.saturating_sub(adjustment.charger_absent_at) >= CHARGER_TIMEOUT
             || routes.view.phase() == Phase::Leaving;
         match stop {

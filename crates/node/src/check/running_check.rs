@@ -26,7 +26,7 @@ impl RunningCheck {
     pub(super) fn new(params: CheckParams, applied: Vec<LimitCheck>) -> Self {
         Self {
             params,
-            combiner: Combiner::for_limits(&applied),
+            combiner: Combiner::new(&applied),
             applied,
         }
     }

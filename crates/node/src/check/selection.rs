@@ -11,15 +11,11 @@
 
 use tollgate_limit::{
     Attributes, CallKind, CheckError, Cost, Enforcement, LimitCheck, LimitRole, MissingCost, Nanos,
-    NodeId, Policy, Question, SpecError, Subject,
+    NodeId, Policy, Question, Subject,
 };
-use tollgate_wire::peer::sharing;
 
 use super::{Checker, Purpose};
 use crate::clock::Clock as _;
-
-/// The peer protocol version that carries the start of a calendar period.
-const PERIOD_START_VERSION: u8 = 3;
 
 /// The limits of a check for which one allocation suffices.
 const USUAL_LIMITS: usize = 2;
@@ -79,7 +75,6 @@ impl Checker {
                     .extend(selection.map(|selection| LimitCheck::new(limit, selection, entry)));
             }
         }
-        self.reject_unsupported_rules(&selected)?;
         if is_shadow {
             for applied in &mut selected {
                 applied.rule.enforcement = Enforcement::Shadow;
@@ -120,42 +115,21 @@ impl Checker {
         Ok(())
     }
 
-    /// Gives each selected limit the check's tenant and receipt TTL. While any member is too old to know tenants, checks
-    /// have none, so that every owner decides a plain bucket and can read the receipts.
+    /// Gives each selected limit the check's tenant and receipt TTL.
     pub(crate) fn set_terms(
         &self,
         attributes: &Attributes<'_>,
         receipt_ttl: Option<Nanos>,
         selected: &mut [LimitCheck],
     ) {
-        let has_tenants = self.pipeline.routes.load().cluster_version >= sharing::VERSION;
         for applied in selected
             .iter_mut()
             .filter(|applied| !applied.is_uncounted())
         {
-            let share = applied.limit.fair_share().filter(|_| has_tenants);
+            let share = applied.limit.fair_share();
             applied.tenant = share.map(|share| share.tenant_of(attributes));
             applied.receipt_ttl = receipt_ttl;
         }
-    }
-
-    /// Rejects a check whose rule some member of the cluster could not decide.
-    #[inline]
-    fn reject_unsupported_rules(&self, selected: &[LimitCheck]) -> Result<(), CheckError> {
-        let Some(applied) = selected.iter().find(|it| it.rule.has_period_start()) else {
-            return Ok(());
-        };
-        if self.pipeline.routes.load().cluster_version >= PERIOD_START_VERSION {
-            return Ok(());
-        }
-        Err(CheckError::Spec(SpecError {
-            field: "starts".to_owned(),
-            wrong: format!(
-                "limit `{}` has `starts`, which a member older than 0.3.0 cannot decide",
-                applied.limit.name()
-            ),
-            right: "a cluster whose nodes are all upgraded".to_owned(),
-        }))
     }
 }
 

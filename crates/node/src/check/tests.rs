@@ -81,7 +81,7 @@ async fn a_check_whose_task_fails_uses_the_fallback() {
         let decision = cluster.check(0, &keys).now_or_never().unwrap();
         assert_eq!(decision.is_allowed(), is_allowed, "{decision:?}");
         assert!(decision.is_degraded());
-        assert_eq!(decision.limits[1].decided_by, DecidedBy::Fallback);
+        assert_eq!(decision.limits[1].decider.reported(), DecidedBy::Fallback);
         assert_eq!(cluster.used(0, "local", &local), u64::from(is_allowed));
     }
 }

@@ -77,6 +77,15 @@ impl foca::Identity for Gossiped {
     }
 }
 
+/// What a node is told, and logs, when it meets one that [is too old](is_too_old).
+pub(super) const TOO_OLD: &str = "runs a release before 0.10.0; upgrade every node to 0.10.0 first, or stop all \
+                                  nodes and start them on this release";
+
+/// Whether a node shares no version of the peer protocol with this one.
+pub(super) const fn is_too_old(identity: &Identity) -> bool {
+    identity.newest_version < PEER.oldest()
+}
+
 #[cfg(test)]
 mod tests {
     use foca::Identity as _;

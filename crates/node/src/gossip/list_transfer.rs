@@ -21,7 +21,7 @@ use tollgate_wire::{
 
 use super::{
     codec::GossipCodec,
-    identity::{Gossiped, identity_of},
+    identity::{Gossiped, TOO_OLD, identity_of},
 };
 use crate::transport::{DialError, NodeConnection, close::CloseCode, may_heal};
 
@@ -76,6 +76,9 @@ pub(super) enum FetchError {
     /// The responder's cluster has another name, hash key or number of slots.
     #[error("the node has other cluster settings (name, slots or hash key)")]
     OtherCluster,
+    /// A running member shares no version of the peer protocol with this node.
+    #[error("{0} {TOO_OLD}")]
+    OldMember(NodeId),
     /// Two running processes have one node id. `is_own` says whether that is this node's id or another member's.
     #[error("another node with the id {node} is running at {address}")]
     DuplicateId {
@@ -95,6 +98,7 @@ impl FetchError {
             Self::Malformed(_)
             | Self::OtherSender
             | Self::OtherCluster
+            | Self::OldMember(_)
             | Self::DuplicateId { .. } => false,
         }
     }
@@ -134,6 +138,7 @@ impl FetchError {
             .collect();
         match self {
             Self::DuplicateId { .. } => format!("duplicate node id: {error}; {NEW_ID}"),
+            Self::OldMember(_) => self.to_string(),
             Self::Dial(DialError::SameName | DialError::Itself) => {
                 format!(
                     "duplicate node id: another node with this node's id is running at {seed}; {NEW_ID}"
@@ -175,6 +180,7 @@ impl FetchError {
             | Self::Stream(_)
             | Self::TimedOut
             | Self::Malformed(_)
+            | Self::OldMember(_)
             | Self::OtherSender => "the addresses of the seeds, and the versions of the program",
         }
     }

@@ -25,6 +25,8 @@ pub(super) struct Published {
     /// The same views, for readers that wait for the next one.
     pub(super) view_updates: watch::Receiver<Arc<View>>,
     pub(super) discovery: Arc<ArcSwap<DiscoveryReport>>,
+    /// Why this node can never join the cluster that it has found.
+    pub(super) join_failure: watch::Sender<Option<String>>,
 }
 
 /// The writer's side, which the gossip event loop owns.
@@ -48,6 +50,7 @@ impl Publisher {
             current_view: Arc::new(ArcSwap::new(first)),
             view_updates: receiver,
             discovery: Arc::default(),
+            join_failure: watch::Sender::default(),
         };
         let publisher = Self {
             published: published.clone(),
@@ -62,6 +65,10 @@ impl Publisher {
 
     pub(super) fn publish_discovery(&self, discovery: DiscoveryReport) {
         self.published.discovery.store(Arc::new(discovery));
+    }
+
+    pub(super) fn publish_join_failure(&self, cause: String) {
+        self.published.join_failure.send_replace(Some(cause));
     }
 
     /// The time before which changes are held back, so that a burst of them causes only one rebalance.

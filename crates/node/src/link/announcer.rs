@@ -1,8 +1,7 @@
 //! Tells one peer three things about this node that gossip does not carry.
 //!
 //! - Its *status*: its release, zone and similar facts.
-//! - Its operator state. Only a digest is sent, and a peer with another digest fetches the state. A peer with an older
-//!   protocol version is sent the switches in full instead.
+//! - Its operator state. Only a digest is sent, and a peer with another digest fetches the state.
 //! - That its CPU limit has [throttled](crate::throttling) it.
 //!
 //! An announcement that does not fit into the send queue is delayed: the link's next tick sends the then current value.
@@ -12,11 +11,10 @@ use std::sync::{
     atomic::{AtomicBool, Ordering},
 };
 
-use tollgate_cluster::SwitchBoard;
 use tollgate_limit::Nanos;
 use tollgate_wire::{
     CodecError,
-    peer::{MemberStatus, Request, StateMessage, throttled},
+    peer::{MemberStatus, StateMessage, throttled},
 };
 use tracing::debug;
 
@@ -25,7 +23,6 @@ use crate::status::StatusBoard;
 
 #[derive(Debug)]
 pub(super) struct Announcer {
-    switches: Arc<SwitchBoard>,
     /// The source of this node's status, and of the digest of its operator state.
     statuses: Arc<StatusBoard>,
     is_operator_state_delayed: AtomicBool,
@@ -33,9 +30,8 @@ pub(super) struct Announcer {
 }
 
 impl Announcer {
-    pub(super) const fn new(switches: Arc<SwitchBoard>, statuses: Arc<StatusBoard>) -> Self {
+    pub(super) const fn new(statuses: Arc<StatusBoard>) -> Self {
         Self {
-            switches,
             statuses,
             is_operator_state_delayed: AtomicBool::new(false),
             is_status_delayed: AtomicBool::new(false),
@@ -68,9 +64,6 @@ impl Link {
     }
 
     pub(crate) fn send_throttled(&self) {
-        if !self.send_queue.peer_supports(throttled::VERSION) {
-            return;
-        }
         let queued = self.send_queue.put(|writer| {
             writer.versioned_frame(throttled::VERSION, FrameId::THROTTLED, Nanos::MAX, |body| {
                 body.extend(throttled::BODY);
@@ -86,15 +79,8 @@ impl Link {
 
     pub(crate) fn send_operator_state(&self) {
         let (announcer, queue) = (&self.announcer, &self.send_queue);
-        let queued = queue.put(|writer| {
-            if queue.peer_supports(StateMessage::VERSION) {
-                write_digest(writer, announcer.statuses.state_digest(), Nanos::MAX)
-            } else {
-                // An older protocol version has only switches, which are sent in full.
-                let request = Request::Switches(announcer.switches.registers());
-                writer.request(FrameId::OPERATOR_STATE, Nanos::MAX, &request)
-            }
-        });
+        let queued =
+            queue.put(|writer| write_digest(writer, announcer.statuses.state_digest(), Nanos::MAX));
         if queued.is_err() {
             announcer
                 .is_operator_state_delayed
@@ -105,9 +91,6 @@ impl Link {
 
     pub(crate) fn send_status(&self, status: &MemberStatus) {
         let (announcer, queue) = (&self.announcer, &self.send_queue);
-        if !queue.peer_supports(MemberStatus::VERSION) {
-            return;
-        }
         let put = |body: &mut Vec<u8>| status.put(body);
         let queued = queue.put(|writer| {
             writer.versioned_frame(MemberStatus::VERSION, FrameId::STATUS, Nanos::MAX, put)
@@ -126,7 +109,7 @@ impl Link {
     ) -> Result<(), CodecError> {
         let digest = self.announcer.statuses.state_digest();
         let has_operator_state = digest != 0;
-        if has_operator_state && self.send_queue.peer_supports(StateMessage::VERSION) {
+        if has_operator_state {
             write_digest(writer, digest, deadline)?;
         }
         Ok(())
@@ -145,9 +128,8 @@ fn write_digest(
 
 #[cfg(test)]
 pub(super) mod tests {
-    use tollgate_cluster::Switch;
     use tollgate_limit::NodeId;
-    use tollgate_wire::identity::BootId;
+    use tollgate_wire::{identity::BootId, peer::Request};
 
     use super::*;
     use crate::{
@@ -157,12 +139,11 @@ pub(super) mod tests {
 
     const STATE_ID: u64 = FrameId::OPERATOR_STATE.to_wire();
 
-    pub(in crate::link) fn unconnected_link(switches: Arc<SwitchBoard>) -> Link {
+    pub(in crate::link) fn unconnected_link() -> Link {
         let identity = crate::gossip::tests::identity("n1", 1);
         let context = LinkContext {
             clock: TokioClock::system(),
             adjustments: Arc::default(),
-            switches,
             statuses: Arc::new(StatusBoard::new(identity, None, Arc::default())),
             activity: Arc::default(),
         };
@@ -170,15 +151,12 @@ pub(super) mod tests {
     }
 
     #[tokio::test]
-    async fn a_switch_update_is_retried_once_the_send_queue_has_room() {
-        let switches = Arc::new(SwitchBoard::default());
-        let link = unconnected_link(Arc::clone(&switches));
+    async fn a_digest_is_retried_once_the_send_queue_has_room() {
+        let link = unconnected_link();
         let queue = &link.send_queue;
         let stream = queue.start_stream(0);
         let fill = || queue.put(|it| it.request(FrameId::request(1), Nanos::MAX, &Request::Ping));
         while fill().is_ok() {}
-        let by = NodeId::new("n1").unwrap();
-        switches.set((&by, 0), Switch::Kill, true);
         link.send_operator_state();
         assert!(!sent(queue, &stream).await.contains(&STATE_ID));
         link.tick(Nanos::ZERO, Nanos::ZERO);

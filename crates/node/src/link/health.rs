@@ -196,7 +196,6 @@ impl Link {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
 
     use super::*;
     use crate::{
@@ -207,7 +206,7 @@ mod tests {
     async fn a_ping_is_repeated_once_if_it_expired_in_the_queue() {
         let cluster = Cluster::start(2, Vec::new()).await;
         let peer = cluster.nodes[0].routes.load().links().next().cloned();
-        let link = unconnected_link(Arc::default());
+        let link = unconnected_link();
         link.state.lock().connection = peer.unwrap().state.lock().connection.clone();
         let queue = &link.send_queue;
         let stream = queue.start_stream(0);

@@ -21,7 +21,7 @@ use tollgate_wire::{
     CodecError,
     identity::BootId,
     peer::{
-        CheckHead, Decider, PENDING_VERSION, PeerAsk, Request, Route, put_check, reset_notice,
+        CheckHead, Decider, PeerAsk, Request, Route, put_check, reset_notice,
         sharing::{self, SharingRequest},
     },
 };
@@ -129,10 +129,7 @@ impl Link {
     /// Sends a check. Returns `None` if the link is not usable or a queue is full.
     pub(crate) fn send(&self, now: Nanos, check: PeerCheck<'_>) -> Option<SentRequest> {
         let (deadline, asks) = (check.deadline, check.group.asks);
-        let extended_deadline = match check.extended_deadline {
-            Some(extended) if self.send_queue.peer_supports(PENDING_VERSION) => extended,
-            Some(_) | None => deadline,
-        };
+        let extended_deadline = check.extended_deadline.unwrap_or(deadline);
         let head = CheckHead {
             budget_micros: budget_micros(now, extended_deadline),
             mode: check.group.mode,
@@ -150,8 +147,7 @@ impl Link {
                 writer.request(id, deadline, &Request::Trace(trace))?;
             }
             let tenants = check.group.tenants;
-            // An older peer decides a plain bucket.
-            if tenants.is_empty() || !self.send_queue.peer_supports(sharing::VERSION) {
+            if tenants.is_empty() {
                 return writer.frame(id, deadline, |body| put_check(body, &head, peer_asks));
             }
             writer.versioned_frame(sharing::VERSION, id, deadline, |body| {
@@ -169,7 +165,7 @@ impl Link {
         })
     }
 
-    /// Pauses a key. Returns `None` as [`send`](Self::send) does, or if the peer has no pauses.
+    /// Pauses a key. Returns `None` as [`send`](Self::send) does.
     pub(crate) fn pause(
         &self,
         now: Nanos,
@@ -177,9 +173,6 @@ impl Link {
         key: KeyHash,
         length: Nanos,
     ) -> Option<SentRequest> {
-        if !self.send_queue.peer_supports(sharing::VERSION) {
-            return None;
-        }
         let request = SharingRequest::Pause { key, length };
         self.send_request(now, deadline, deadline, None, |writer, id| {
             writer.versioned_frame(sharing::VERSION, id, deadline, |body| request.put(body))
@@ -188,7 +181,7 @@ impl Link {
 
     /// Sends the change of a tenant's use once, if the link can take it.
     pub(crate) fn correct_use(&self, correction: UseCorrection) {
-        if self.is_usable() && self.send_queue.peer_supports(sharing::VERSION) {
+        if self.is_usable() {
             let put = |body: &mut Vec<u8>| SharingRequest::CorrectUse(correction).put(body);
             let _best_effort = self.send_queue.put(|writer| {
                 writer.versioned_frame(sharing::VERSION, FrameId::NO_REPLY, Nanos::MAX, put)

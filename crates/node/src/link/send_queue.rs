@@ -45,7 +45,6 @@ pub(super) struct SendQueue {
 struct Queue {
     frames: Frames,
     rules: RuleTable,
-    has_limit_ids: bool,
     /// The stream that the frames are for.
     stream: Arc<StreamHandle>,
 }
@@ -104,7 +103,6 @@ impl SendQueue {
         let stream = Arc::<StreamHandle>::default();
         let empty = Queue {
             stream: Arc::clone(&stream),
-            has_limit_ids: version >= limit_ids::VERSION,
             ..Queue::default()
         };
         let previous = std::mem::replace(&mut *self.queue.lock(), empty);
@@ -178,14 +176,10 @@ impl FrameWriter<'_> {
             let Shape { rule, limit } = *shape;
             let request = Request::Shape { number, rule };
             // The definition never expires, because later frames rely on it.
-            if self.queue.has_limit_ids {
-                self.versioned_frame(limit_ids::VERSION, FrameId::NO_REPLY, Nanos::MAX, |body| {
-                    limit_ids::put(body, [limit].into_iter());
-                    put_request(body, &request)
-                })?;
-            } else {
-                self.request(FrameId::NO_REPLY, Nanos::MAX, &request)?;
-            }
+            self.versioned_frame(limit_ids::VERSION, FrameId::NO_REPLY, Nanos::MAX, |body| {
+                limit_ids::put(body, [limit].into_iter());
+                put_request(body, &request)
+            })?;
         }
         Ok(number)
     }

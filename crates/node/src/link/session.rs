@@ -13,7 +13,7 @@
 //! | 0 | One that gets no reply | |
 //! | The request number, from 1 | A check, or the read of a counter | `Verdicts`, `Counter`, or a failure |
 //! | 2^62 + the send time | A ping | `Pong` |
-//! | 2^63 - 4 | An announcement that this node is throttled | `Fault` from an older release |
+//! | 2^63 - 4 | An announcement that this node is throttled | None |
 //! | 2^63 - 3 | An announcement of this node's status | |
 //! | 2^63 - 2 | An announcement of the operator state (overrides and switches) | |
 //! | 2^63 + the sequence number | An adjustment of a counter, such as a refund | `Done`, `NotOwner`, `TooLate` |

@@ -8,27 +8,19 @@ use tollgate_limit::{Cost, CounterSelection, KeyHash, Limit, LimitCheck, Rule};
 use super::Node;
 
 impl Node {
-    /// Marks this node's decisions `degraded` for a while, because other nodes may count the same keys.
-    pub fn mark_degraded(&self, duration: Duration) {
-        self.mark_degraded_for(Cause::Application, duration);
-    }
-
-    /// The same for another cause that has a deadline.
-    #[doc(hidden)]
+    /// Marks this node's decisions `degraded` for a while, for a cause that has a deadline.
     pub fn mark_degraded_for(&self, cause: Cause, duration: Duration) {
         let until = self.now().saturating_add(duration.into());
         self.local.degradation.mark_until(cause, until);
     }
 
     /// How many degraded decisions this node has made for this cause.
-    #[doc(hidden)]
     #[must_use]
     pub fn degraded_decisions(&self, cause: Cause) -> u64 {
         self.local.degradation.counts.total(cause)
     }
 
     /// The causes that would mark a response now, and those that have marked one in the last minute.
-    #[doc(hidden)]
     #[must_use]
     pub fn degraded_causes(&self) -> BTreeSet<Cause> {
         let (degradation, now) = (&self.local.degradation, self.now());
@@ -51,7 +43,6 @@ impl Node {
     }
 
     /// Whether a check of this counter would be marked. Only a check's response carries the owner's mark, so this peeks.
-    #[doc(hidden)]
     pub async fn is_counter_degraded(&self, limit: &Arc<Limit>, key: KeyHash, rule: Rule) -> bool {
         let cost = Cost::ONE;
         let check = LimitCheck::new(

@@ -68,7 +68,6 @@ impl Node {
     }
 
     /// The former members that are not running, and whose saved counters this node still expects.
-    #[doc(hidden)]
     #[must_use]
     pub fn awaited_members(&self) -> Vec<NodeId> {
         let view = self.view();
@@ -79,21 +78,18 @@ impl Node {
     }
 
     /// The members that went down without leaving.
-    #[doc(hidden)]
     #[must_use]
     pub fn down_members(&self) -> DownMembers {
         self.statuses.down.lock().clone()
     }
 
     /// Whether the peers remember a lost member, which may have gone down before this node started.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_absent_members(&self) -> bool {
         !self.statuses.absences.all(self.now()).is_empty()
     }
 
     /// Takes over a peer's list if it is longer, so that the list outlasts a rolling restart.
-    #[doc(hidden)]
     pub fn adopt_down_members(&self, mut theirs: DownMembers) {
         let (mut own, now) = (self.statuses.down.lock(), self.now());
         theirs.update(now, &self.view().active_ids());

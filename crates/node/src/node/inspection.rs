@@ -24,7 +24,7 @@ use tollgate_wire::{
         CheckCounts, Hello, Inspection, KeyRefusals, Request, TrafficReport,
         health::{ClosedKey, KeyLabel, ListedBan},
         put_request,
-        sharing::{self, BucketReport, TenantReport},
+        sharing::{BucketReport, TenantReport},
     },
 };
 
@@ -51,7 +51,7 @@ const FRAME_ID: u64 = 0;
 #[non_exhaustive]
 pub enum InspectionError {
     /// The member does not know the query.
-    #[error("runs a release before 0.3.0")]
+    #[error("runs an older release")]
     OlderRelease,
     /// There is no connection to the member, or it broke.
     #[error("unreachable")]
@@ -80,7 +80,7 @@ impl Node {
             };
             Ok(*report)
         };
-        let request = Inspection::ReportShadow { step_ms, lag_ms };
+        let request = Inspection::ReportTraffic { step_ms, lag_ms };
         let responses = self.query_all(&request).await.into_iter();
         responses
             .map(|(node, response)| (node, response.and_then(report)))
@@ -88,7 +88,6 @@ impl Node {
     }
 
     /// Each member's recent refusals of these counters, in their order. Returns within 4 s.
-    #[doc(hidden)]
     pub async fn cluster_refusals(
         &self,
         keys: Vec<KeyHash>,
@@ -108,12 +107,8 @@ impl Node {
             .collect()
     }
 
-    /// What every member knows of tenants; nothing while a member is too old to have any. Returns within 4 s.
-    #[doc(hidden)]
+    /// What every member knows of tenants. Returns within 4 s.
     pub async fn cluster_tenants(&self) -> Vec<(NodeId, Result<TenantReport, InspectionError>)> {
-        if self.view().cluster_version() < sharing::VERSION {
-            return Vec::new();
-        }
         let report = |response| {
             let Inspection::Tenants(report) = response else {
                 return Err(InspectionError::Unreachable);
@@ -127,7 +122,6 @@ impl Node {
     }
 
     /// The reports of shared buckets from the members that have sent one. Returns within 4 s.
-    #[doc(hidden)]
     pub async fn cluster_buckets(&self) -> Vec<BucketReport> {
         let responses = self.query_all(&Inspection::ReportBuckets).await.into_iter();
         let reports = responses.filter_map(|(_, response)| {
@@ -140,7 +134,6 @@ impl Node {
     }
 
     /// Lists a key that this node has paused for `left`. Returns its name, unless the pause is known already.
-    #[doc(hidden)]
     pub fn list_pause(
         &self,
         limit: &Limit,
@@ -157,14 +150,12 @@ impl Node {
     }
 
     /// The paused keys and the shared buckets in debt that this node knows of.
-    #[doc(hidden)]
     #[must_use]
     pub fn closed_keys(&self) -> Vec<ClosedKey> {
         self.traffic.closed_keys.report(self.now())
     }
 
     /// The bans that this node has started or met, some of which may have been lifted.
-    #[doc(hidden)]
     #[must_use]
     pub fn listed_bans(&self, enforcement: Enforcement) -> Vec<ListedBan> {
         let bans = match enforcement {
@@ -175,14 +166,12 @@ impl Node {
     }
 
     /// When the tables of tenants last needed more memory than they may have.
-    #[doc(hidden)]
     #[must_use]
     pub fn shares_exhausted_at(&self) -> Option<Nanos> {
         self.local.store.shares_exhausted_at()
     }
 
     /// Sets the function that writes this node's health report, which must fit a frame. Only the first call counts.
-    #[doc(hidden)]
     pub fn set_health_source(&self, source: Box<dyn Fn() -> String + Send + Sync>) {
         self.traffic
             .health
@@ -190,14 +179,12 @@ impl Node {
     }
 
     /// The health report of every member, this node first. Returns within 4 s.
-    #[doc(hidden)]
     pub async fn cluster_health(&self) -> Vec<(NodeId, Result<String, InspectionError>)> {
         self.query_json(&Inspection::ReportHealth).await
     }
 
     /// Sets the observer of corrections, and the function that lists this node's recent events within one frame. Only
     /// the first call counts.
-    #[doc(hidden)]
     pub fn enable_events(
         &self,
         observer: Arc<dyn CorrectionObserver>,
@@ -210,19 +197,16 @@ impl Node {
     }
 
     /// The recent events of every member, this node first; `null` if it has not enabled them. Returns within 4 s.
-    #[doc(hidden)]
     pub async fn cluster_events(&self) -> Vec<(NodeId, Result<String, InspectionError>)> {
         self.query_json(&Inspection::ReportEvents).await
     }
 
     /// Sets the function that answers a tap's query within one frame. Only the first call counts.
-    #[doc(hidden)]
     pub fn set_tap_source(&self, source: Box<dyn Fn(&str) -> String + Send + Sync>) {
         self.traffic.tap.get_or_init(|| JsonSource(source));
     }
 
     /// The response of every member to a tap's query, this node first. Returns within 4 s.
-    #[doc(hidden)]
     pub async fn cluster_tap(
         &self,
         query: String,
@@ -249,24 +233,21 @@ impl Node {
     }
 
     /// The health report of one peer, if it arrives within 2 s.
-    #[doc(hidden)]
     pub async fn peer_health(&self, peer: &Identity) -> Option<String> {
         let routes = self.routes.load_full();
-        let query = self.query_peer(peer, routes.link_to(&peer.node), &Inspection::ReportHealth);
+        let query = self.query_peer(routes.link_to(&peer.node), &Inspection::ReportHealth);
         let Inspection::Health(json) = query.await.ok()? else {
             return None;
         };
         Some(json)
     }
 
-    #[doc(hidden)]
     #[must_use]
     pub fn limit_activity(&self) -> Vec<LimitActivity> {
         self.traffic.limit_activity(self.now())
     }
 
     /// The number of keys for which this node has a credit account.
-    #[doc(hidden)]
     #[must_use]
     pub fn credit_accounts(&self) -> usize {
         self.checker.credit().accounts.count()
@@ -274,13 +255,11 @@ impl Node {
 
     /// Leaves the checks that these limits have skipped so far out of their [activity](Self::limit_activity), and
     /// counts them as having matched.
-    #[doc(hidden)]
     pub fn forget_skips(&self, counters_ids: &[u64]) {
         self.traffic.forget_skips(counters_ids);
     }
 
     /// The checks that this node received in the last 10 s.
-    #[doc(hidden)]
     #[must_use]
     pub fn recent_checks(&self) -> CheckCounts {
         self.traffic.recent_checks(self.now())
@@ -319,7 +298,7 @@ impl Node {
             let link = routes.link_to(&peer.node);
             async move {
                 let response = match has_permit {
-                    true => self.query_peer(peer, link, request).await,
+                    true => self.query_peer(link, request).await,
                     false => Err(InspectionError::Busy),
                 };
                 (peer.node.clone(), response)
@@ -331,29 +310,13 @@ impl Node {
 
     async fn query_peer(
         &self,
-        peer: &Identity,
         link: Option<&Arc<Link>>,
         request: &Inspection,
     ) -> Result<Inspection, InspectionError> {
-        if peer.newest_version < Inspection::VERSION {
-            return Err(InspectionError::OlderRelease);
-        }
         let link = link.ok_or(InspectionError::Unreachable)?;
         let exchange = async {
             let _permit = link.inspections.acquire().await;
-            let mut response = self.exchange(link, request).await;
-            // An older release responds with a fault, and gets the request of 0.4.0 and then that of 0.3.0.
-            if let Inspection::ReportShadow { step_ms, lag_ms } = *request {
-                for older in [
-                    Inspection::ReportPeriod { step_ms, lag_ms },
-                    Inspection::ReportTraffic { step_ms, lag_ms },
-                ] {
-                    if matches!(response, Err(InspectionError::OlderRelease)) {
-                        response = self.exchange(link, &older).await;
-                    }
-                }
-            }
-            response
+            self.exchange(link, request).await
         };
         match timeout(TIMEOUT, exchange).await {
             Ok(response) => response,

@@ -149,7 +149,6 @@ impl Maintenance {
         follow_wall_clock(node);
         node.traffic.sample(now);
         node.operator_state.expire();
-        node.operator_state.settle_saved_switches();
         // A node has "caught up" once it has received the operators' overrides from its peers. Record that promptly.
         node.operator_state.update_caught_up();
         retract_losses(node, now);

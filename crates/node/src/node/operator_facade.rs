@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tollgate_cluster::Switch;
 use tollgate_limit::{
-    Attributes, FixedVerdict, Limit, Override, OverrideChange, OverrideError, OverrideId,
+    Attributes, Limit, LimitCheck, Override, OverrideChange, OverrideError, OverrideId,
     OverrideSpec, SpecError,
 };
 use tollgate_wire::peer::Switches;
@@ -29,7 +29,6 @@ impl Node {
     ///
     /// # Errors
     /// [`OverrideError`].
-    #[doc(hidden)]
     pub async fn change_overrides(
         &self,
         specs: Vec<OverrideSpec>,
@@ -39,7 +38,6 @@ impl Node {
     }
 
     /// Why the change that was just committed may be missing on most of the cluster.
-    #[doc(hidden)]
     #[must_use]
     pub fn reach_warning(&self) -> Option<&'static str> {
         self.operator_state
@@ -47,14 +45,12 @@ impl Node {
     }
 
     /// Why a new block of an address may refuse more callers, or fewer, than the operator expects.
-    #[doc(hidden)]
     #[must_use]
     pub fn network_warnings(&self, value: &Override) -> Vec<String> {
         self.operator_state.index().network_warnings(value)
     }
 
     /// Whether an override has exactly these attributes, in any spelling.
-    #[doc(hidden)]
     #[must_use]
     pub fn override_has_attributes(&self, value: &Override, given: &[(String, String)]) -> bool {
         self.operator_state.index().has_attributes(value, given)
@@ -102,7 +98,7 @@ impl Node {
         self.operator_state.index().warnings(value)
     }
 
-    /// The override that sets a limit's number for these attributes. [`Limit::with_override`] gives the resulting rule.
+    /// The override that sets a limit's number for these attributes. [`Limit::rule_under`] gives the resulting rule.
     #[must_use]
     pub fn override_for(
         &self,
@@ -117,10 +113,15 @@ impl Node {
 
     /// The block that refuses checks of a policy with these attributes. Such checks are not counted.
     #[must_use]
-    pub fn block_for(&self, policy: &str, attributes: &Attributes<'_>) -> Option<FixedVerdict> {
+    pub fn block_for(&self, policy: &str, attributes: &Attributes<'_>) -> Option<LimitCheck> {
         let (index, policies) = (self.operator_state.index_if_nonempty()?, self.policies());
         let policy = (policy, policies.policy(policy)?);
-        index.find_block(policy, attributes, self.operator_state.unix_ms())
+        index.block_check(
+            policy,
+            attributes,
+            self.operator_state.unix_ms(),
+            &self.config.node,
+        )
     }
 
     /// Completes a shortened `mask` from a traffic report, if an override has the full one.

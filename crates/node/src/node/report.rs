@@ -108,8 +108,7 @@ pub struct Connectivity {
 }
 
 /// The details from a member's status.
-#[derive(Clone, Debug)]
-#[non_exhaustive]
+#[derive(Clone, Debug, Default)]
 pub struct MemberDetails {
     /// Its release; `None` until it has connected to this node.
     pub version: Option<String>,
@@ -122,15 +121,6 @@ impl MemberDetails {
         Self {
             version: Some(status.release.clone()),
             zone: status.zone.clone(),
-        }
-    }
-
-    /// Infers the release of a member that sends no status: before 0.3.0, release 0.N.0 had protocol version N.
-    fn without_status(member: &Identity) -> Self {
-        let minor = member.newest_version;
-        Self {
-            version: (minor < MemberStatus::VERSION).then(|| format!("0.{minor}.0")),
-            zone: None,
         }
     }
 }
@@ -151,7 +141,6 @@ pub struct PeerPath {
 
 impl Node {
     /// Asks the peers for their placements soon, for later reports. Otherwise they are asked in turn, two a second.
-    #[doc(hidden)]
     pub fn refresh_placements(&self) {
         self.wants_placements.store(true, Ordering::Relaxed);
     }
@@ -185,10 +174,7 @@ impl Node {
         let (view, statuses) = (&*routes.view, &self.statuses);
         let members = view.members.iter().map(|member| {
             let details = statuses.read(member, MemberDetails::of);
-            (
-                member.node.clone(),
-                details.unwrap_or_else(|| MemberDetails::without_status(member)),
-            )
+            (member.node.clone(), details.unwrap_or_default())
         });
         let own = (
             self.config.node.clone(),
@@ -218,14 +204,6 @@ impl Node {
                  will fail; a rotation step was skipped: put both the old and the new secret on \
                  every node before you remove the old one",
                 list(mismatched.iter())
-            ));
-        }
-        let peers = view.members.iter();
-        let old_peers = peers.filter(|it| it.newest_version < MemberStatus::VERSION);
-        let old = list(old_peers.map(|it| &it.node));
-        if !old.is_empty() && view.identity.zone().is_some() {
-            warnings.push(format!(
-                "zones have no effect yet; upgrade {old} to 0.3.0 or later"
             ));
         }
         let (slots, mut nodes) = self.local.degradation.lost.summary();
@@ -302,7 +280,6 @@ impl Node {
     }
 
     /// The memory of each limit's counters, by policy and limit. Evictions include saved counters that did not fit.
-    #[doc(hidden)]
     #[must_use]
     pub fn limit_memory(&self) -> BTreeMap<(String, String), LimitMemory> {
         let mut by_id = self.local.store.memory_by_limit();
@@ -320,26 +297,19 @@ impl Node {
         memory_by_name(by_id, &self.policies())
     }
 
-    #[doc(hidden)]
     #[must_use]
     pub fn receipt_memory(&self) -> ReceiptMemory {
         self.local.store.receipt_memory()
     }
 
     /// Names the limits that have lost live counters in the last hour.
-    #[doc(hidden)]
     #[must_use]
     pub fn eviction_warnings(&self) -> Vec<String> {
         self.local.memory.lock().limit_warnings(self.now())
     }
 
-    #[doc(hidden)]
     #[must_use]
     pub fn quota_memory_advice(&self) -> Option<String> {
-        // An older member would show this kind as a warning, which fails `status --strict`.
-        if self.view().cluster_version() < tollgate_wire::replica::tokens::VERSION {
-            return None;
-        }
         let lasting_bytes = self.local.store.lasting_bytes() as u64;
         self.local
             .memory
@@ -349,7 +319,6 @@ impl Node {
 
     /// The shortest window of a configured quota. If only Envoy, Redis or inline limits have
     /// counted quotas, it is a day, their shortest possible window.
-    #[doc(hidden)]
     pub fn shortest_quota_window(&self) -> Option<Nanos> {
         const DAY: Nanos = Nanos::from_millis(86_400_000);
         let policies = self.policies();

@@ -9,7 +9,6 @@ use std::{
 };
 
 use tokio::sync::watch;
-use tollgate_cluster::SwitchBoard;
 use tollgate_limit::NodeId;
 use tollgate_wire::{
     identity::{Identity, Phase},
@@ -32,7 +31,6 @@ use crate::{
 #[derive(Debug)]
 pub(super) struct Router {
     pub(super) local: Arc<LocalNode>,
-    pub(super) switches: Arc<SwitchBoard>,
     pub(super) statuses: Arc<StatusBoard>,
     pub(super) dialler: Dialler,
     pub(super) adjustments: Arc<AdjustmentBacklog>,
@@ -156,7 +154,6 @@ impl Router {
             LinkContext {
                 clock: self.local.clock.clone(),
                 adjustments: Arc::clone(&self.adjustments),
-                switches: Arc::clone(&self.switches),
                 statuses: Arc::clone(&self.statuses),
                 activity: Arc::clone(&self.local.activity),
             },

@@ -14,7 +14,6 @@
 //!
 //! | State | Condition | Keys whose series the store continues |
 //! | --- | --- | --- |
-//! | `MixedReleases` | a member is older than [`EXCLUSIVE_VERSION`], and may write after handing keys over | none |
 //! | `CutOff` | this node is in a minority, or a partition of several minutes has not healed | none |
 //! | `Unsettled` | a node is absent, or the cluster [`is_in_transition`] | those already found safe, as by a handover |
 //! | `Alone` | there is no other member | all keys that this node owns |
@@ -26,11 +25,7 @@
 use std::sync::Arc;
 
 use tollgate_limit::{ClusterState, Nanos};
-use tollgate_wire::{
-    identity::Phase,
-    limit_ids,
-    replica::{EXCLUSIVE_VERSION, SUM_VERSION},
-};
+use tollgate_wire::{identity::Phase, replica::SUM_VERSION};
 
 use super::Node;
 use crate::{absences::AbsentNodes, owner::LocalNode, view::View};
@@ -66,9 +61,7 @@ impl ClusterStateTracker {
             self.changed_at = now;
         }
         // The table at the top of this file.
-        let state = if view.cluster_version() < EXCLUSIVE_VERSION {
-            ClusterState::MixedReleases
-        } else if is_minority || still_absent == AbsentNodes::Majority {
+        let state = if is_minority || still_absent == AbsentNodes::Majority {
             ClusterState::CutOff
         } else if is_changing {
             ClusterState::Unsettled
@@ -84,10 +77,8 @@ impl ClusterStateTracker {
             local.store.set_cluster_state(now, state);
         }
         // A node that is still joining has yet to meet the older members.
-        let all_speak = |version| view.cluster_version() >= version && view.own.is_some();
-        let store = &local.store;
-        store.set_peers_read_packed_receipts(all_speak(limit_ids::VERSION));
-        store.set_peers_read_sums(all_speak(SUM_VERSION));
+        let do_all_read_sums = view.cluster_version() >= SUM_VERSION && view.own.is_some();
+        local.store.set_peers_read_sums(do_all_read_sums);
         // A conflict is a series that two nodes did write at once, which causes a warning of lost counts.
         let conflicts = local.store.take_conflicts();
         node.statuses.absences.record_conflicts(now, conflicts);

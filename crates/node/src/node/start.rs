@@ -66,8 +66,7 @@ pub enum StartError {
 
 impl Node {
     /// Starts a node. Replication and handoff run on the current runtime, which should be single-threaded.
-    #[doc(hidden)]
-    pub fn launch(setup: NodeSetup, policies: Arc<Policies>) -> Result<Arc<Self>, StartError> {
+    pub fn start(setup: NodeSetup, policies: Arc<Policies>) -> Result<Arc<Self>, StartError> {
         let rng_seed = setup.surroundings.seed;
         let boot = BootId(StdRng::seed_from_u64(rng_seed).random());
         let (network, accepted_peers) = setup.start_network(boot)?;
@@ -91,7 +90,6 @@ impl Node {
         Ok(node)
     }
 
-    #[doc(hidden)]
     pub fn essential_tasks(&self) -> &EssentialTasks {
         &self.transport.activity.tasks
     }
@@ -119,10 +117,9 @@ impl Node {
 }
 
 /// Everything that a node starts from. A new setting is a field here.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct NodeSetup {
-    /// The settings of the first release, which [`Node::config`] lends out.
+    /// The settings that [`Node::config`] lends out.
     pub config: NodeConfig,
     /// The node's failure domain.
     pub zone: Option<Zone>,
@@ -276,8 +273,6 @@ impl NodeSetup {
         let context = operator_state::Context {
             node: config.node.clone(),
             boot,
-            started_at: clock.now(),
-            first_generation: network.control.view().identity.generation,
             clock: clock.clone(),
             routes: Arc::clone(&network.routes),
             statuses: Arc::clone(&statuses),
@@ -421,7 +416,6 @@ fn spawn_tasks(node: &Arc<Node>, rng_seed: u64, peers: mpsc::Receiver<NodeConnec
     workers.spawn(tasks.watch("override sync", pulls));
     let router = Router {
         local: Arc::clone(&node.local),
-        switches: node.operator_state.switches_for_older_members(),
         statuses: Arc::clone(&node.statuses),
         dialler,
         adjustments: Arc::clone(&node.adjuster.backlog),

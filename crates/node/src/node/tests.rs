@@ -6,12 +6,12 @@ mod survival;
 
 use std::time::Duration;
 
-use tollgate_limit::{DecidedBy, Decision, Fallback, LimitDecision, Outcome, Reason};
+use tollgate_limit::{DecidedBy, DecidedCheck, Fallback, LimitCheck, Outcome, Reason};
 
 use self::cluster::{Cluster, await_that, check, limit};
 
 #[track_caller]
-fn only_limit(decision: &Decision) -> &LimitDecision {
+fn only_limit(decision: &DecidedCheck) -> &LimitCheck {
     assert_eq!(decision.limits.len(), 1, "{decision:?}");
     &decision.limits[0]
 }
@@ -25,11 +25,11 @@ async fn a_key_is_decided_by_its_owner_from_any_entry_node() {
         for ask in 0..9 {
             let decision = cluster.check(ask % 3, &[("user", &key)]).await;
             let limit = only_limit(&decision);
-            if limit.decided_by == DecidedBy::Cached {
+            if limit.decider.reported() == DecidedBy::Cached {
                 assert!(!decision.is_allowed(), "only refusals are cached");
                 assert_eq!(limit.node, cluster.nodes[ask % 3].config().node);
             } else {
-                assert_eq!(limit.decided_by, DecidedBy::Owner);
+                assert_eq!(limit.decider.reported(), DecidedBy::Owner);
                 assert_eq!(limit.node, cluster.nodes[owner].config().node);
             }
             assert!(!limit.degraded);
@@ -73,7 +73,7 @@ async fn replacing_connections_does_not_affect_checks() {
         let checks = [(); 8].map(|()| cluster.check(0, &keys));
         for decision in futures_util::future::join_all(checks).await {
             let limit = only_limit(&decision);
-            let is_by_owner = limit.decided_by == DecidedBy::Owner && !limit.degraded;
+            let is_by_owner = limit.decider.reported() == DecidedBy::Owner && !limit.degraded;
             assert!(decision.is_allowed() && is_by_owner, "{decision:?}");
             asked += 1;
         }
@@ -178,7 +178,7 @@ async fn a_lost_owner_is_replaced_by_its_standby_which_has_its_counts() {
         for _ in 0..9 {
             let decision = cluster.check(0, &[("user", key)]).await;
             let limit = only_limit(&decision);
-            assert_eq!(limit.decided_by, DecidedBy::Standby, "{key}");
+            assert_eq!(limit.decider.reported(), DecidedBy::Standby, "{key}");
             assert_eq!(limit.node, cluster.nodes[standby].config().node);
             assert!(!limit.degraded, "its copy is complete");
             admitted += u32::from(decision.is_allowed());
@@ -225,7 +225,7 @@ async fn a_lost_owner_and_standby_are_replaced_by_the_fallback_at_once() {
             let decision = cluster.check(0, &[(name, key)]).await;
             let limit = only_limit(&decision);
             assert_eq!(
-                (limit.decided_by, limit.degraded),
+                (limit.decider.reported(), limit.degraded),
                 (DecidedBy::Fallback, true)
             );
             if *name == "deny" {

@@ -12,7 +12,7 @@ use tollgate_limit::{
 use tollgate_wire::peer::StateValue;
 use tracing::info;
 
-use super::{OperatorState, older_members};
+use super::OperatorState;
 
 impl OperatorState {
     /// Sets all of these overrides or none.
@@ -22,11 +22,6 @@ impl OperatorState {
     ) -> Result<Vec<OverrideChange>, OverrideError> {
         let unix_ms = self.unix_ms();
         let compiled = self.index().compile(specs, unix_ms)?;
-        let older = older_members(&self.context.routes.load().view);
-        if !older.is_empty() {
-            let names = older.iter().map(ToString::to_string).collect();
-            return Err(OverrideError::OlderMembers(names));
-        }
         self.require_caught_up()?;
         let compiled: Vec<_> = compiled.into_iter().map(Arc::new).collect();
         let mut map = self.map.lock();
@@ -50,7 +45,7 @@ impl OperatorState {
         Ok(changes)
     }
 
-    /// Removes an override. Unlike setting one, it works while the cluster has older members.
+    /// Removes an override.
     pub(crate) fn remove_override(&self, id: OverrideId) -> Result<(), OverrideError> {
         self.require_caught_up()?;
         let unix_ms = self.unix_ms();

@@ -32,7 +32,7 @@ use tollgate_wire::{
 };
 use tracing::debug;
 
-use super::{OperatorState, replicates_operator_state};
+use super::OperatorState;
 use crate::{
     clock::Clock as _,
     transport::frames::{Filled, FrameReader, FramesError, StreamError},
@@ -80,11 +80,9 @@ impl OperatorState {
         if view.phase() == Phase::Joining {
             return false;
         }
-        let mut members = view.members.iter();
-        let announcements = if members.any(|it| replicates_operator_state(it.newest_version)) {
-            Announcements::Expected
-        } else {
-            Announcements::NotExpected
+        let announcements = match view.members.is_empty() {
+            true => Announcements::NotExpected,
+            false => Announcements::Expected,
         };
         scheduler.try_finish_catch_up(announcements);
         scheduler.is_caught_up
@@ -273,7 +271,7 @@ enum AfterFailure {
     GiveUp,
 }
 
-/// Whether any member announces a digest. Older releases do not.
+/// Whether any member announces a digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Announcements {
     Expected,

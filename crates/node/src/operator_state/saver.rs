@@ -22,7 +22,7 @@ use tollgate_limit::OverrideError;
 use tollgate_wire::{identity::Phase, peer::StateEntry};
 use tracing::{error, info, warn};
 
-use super::{MAX_READ_AT_ONCE, OperatorState, replicates_operator_state};
+use super::{MAX_READ_AT_ONCE, OperatorState};
 use crate::{
     config::ControlHost,
     persistence::{SavedOperatorState, Storage, spawn_writer},
@@ -44,12 +44,8 @@ impl OperatorState {
     pub(crate) async fn commit(&self) -> Result<(), OverrideError> {
         let sequence = self.current_sequence();
         let routes = self.context.routes.load_full();
-        let replicating = || {
-            let peers = routes.peers();
-            peers.filter(|(peer, _)| replicates_operator_state(peer.newest_version))
-        };
-        let mut is_unconfirmed = replicating().any(|(peer, _)| peer.phase != Phase::Leaving);
-        if replicating().any(|(_, link)| link.is_usable()) {
+        let mut is_unconfirmed = routes.peers().any(|(peer, _)| peer.phase != Phase::Leaving);
+        if routes.peers().any(|(_, link)| link.is_usable()) {
             let mut replicated = self.replicated_up_to.subscribe();
             let is_replicated = replicated.wait_for(|it| *it >= sequence);
             is_unconfirmed &= timeout(PEER_TIMEOUT, is_replicated).await.is_err();
@@ -107,7 +103,7 @@ impl OperatorState {
         host: ControlHost,
         tasks: &EssentialTasks,
     ) -> io::Result<()> {
-        self.restore(saved.entries);
+        self.merge(saved.entries);
         let changes = self.sequence.subscribe();
         let progress = watch::Sender::new(Progress {
             sequence: *changes.borrow(),

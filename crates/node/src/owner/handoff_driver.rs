@@ -182,7 +182,7 @@ impl HandoffDriver {
         let previous = self.state.lock().prospective.clone();
         let machine_view = machine_view(view, previous.as_ref());
         self.apply_to_state(store, now, |state| {
-            state.tokens.handle_view(now, view, &mut state.machine);
+            state.tokens.handle_view(now, view);
             state.machine.handle_view(now, &machine_view);
             state.view_stamp = ViewStamp::of(view);
             state.prospective = machine_view.prospective;

@@ -9,7 +9,7 @@ use tollgate_cluster::{Cause, Handoff, Ownership};
 use tollgate_limit::{Nanos, NodeId, SlotSet};
 use tollgate_wire::{
     identity::{BootId, Identity, Phase},
-    replica::tokens::{self, RollCallRequest, RollCallResponse},
+    replica::tokens::{RollCallRequest, RollCallResponse},
 };
 
 use super::{replicator::Replicator, silent_seeds::SilentSeeds};
@@ -29,7 +29,6 @@ const WARN_AFTER: Nanos = Nanos::from_millis(5_000);
 pub(crate) struct TokenDriver {
     pub(crate) ownership: Ownership,
     view: View,
-    has_older_member: bool,
     seeds: SilentSeeds,
     replicator: Arc<Replicator>,
     flags: Arc<TokenFlags>,
@@ -52,7 +51,6 @@ impl TokenDriver {
         Self {
             ownership: Ownership::new(view.identity.boot),
             view: view.clone(),
-            has_older_member: false,
             seeds,
             replicator: Arc::clone(replicator),
             flags: Arc::clone(flags),
@@ -64,8 +62,8 @@ impl TokenDriver {
         }
     }
 
-    /// Call it before `handoff` gets the view.
-    pub(super) fn handle_view(&mut self, now: Nanos, view: &View, handoff: &mut Handoff) {
+    /// Call it before the handoff gets the view.
+    pub(super) fn handle_view(&mut self, now: Nanos, view: &View) {
         let before = std::mem::replace(&mut self.view, view.clone());
         let has_rejoined = view
             .identity
@@ -81,8 +79,6 @@ impl TokenDriver {
             .tokens
             .handle_peers(view.members.iter().map(|member| member.boot).collect());
         self.flags.set_has_peers(!view.members.is_empty());
-        self.has_older_member = view.cluster_version() < tokens::VERSION;
-        handoff.set_has_tokens(!self.has_older_member);
     }
 
     pub(crate) fn handle_request(
@@ -161,9 +157,7 @@ impl TokenDriver {
 
     /// Takes the tokens that need no messages, and shows the result to checks. Call it after every event.
     pub(super) fn publish(&mut self, now: Nanos) {
-        if self.has_older_member {
-            self.ownership.tokens.presume();
-        } else if self.view.members.is_empty() {
+        if self.view.members.is_empty() {
             self.review_seeds(now);
             self.ownership.tokens.start_roll_call();
         }
@@ -214,10 +208,9 @@ impl TokenDriver {
     /// Whether every active peer has this node among its members, as its replication stream shows.
     pub(crate) fn is_known_to_all(&self) -> bool {
         let mut peers = self.view.members.iter();
-        self.has_older_member
-            || peers.all(|peer| {
-                peer.phase != Phase::Active || self.replicator.follower(&peer.node).is_some()
-            })
+        peers.all(|peer| {
+            peer.phase != Phase::Active || self.replicator.follower(&peer.node).is_some()
+        })
     }
 
     /// Stops waiting for a silent seed, and returns whether `id` names one.

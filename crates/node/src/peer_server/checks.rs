@@ -22,7 +22,6 @@ use tollgate_limit::{Ask, DecidedBy, Nanos, NodeId, Tenant, TraceContext, Verdic
 use tollgate_wire::{
     CodecError, frame,
     peer::{CheckHead, Decider, PENDING_VERSION, Reply, Route, put_pending, put_verdicts},
-    version::Protocol,
 };
 
 use super::{
@@ -49,7 +48,6 @@ pub(super) struct IncomingCheck<'a> {
 pub(super) struct CheckHandler {
     /// The node at the other end of the stream.
     pub(super) peer: NodeId,
-    protocol: Protocol,
     histories: Histories,
     /// The trace that the peer has announced for its next check, with that check's frame id.
     pub(super) next_trace: Option<(u64, TraceContext)>,
@@ -69,15 +67,9 @@ enum Handling {
 
 impl CheckHandler {
     /// `caller` is the peer's channel to this node, and `history` is that caller's history.
-    pub(super) fn new(
-        peer: NodeId,
-        protocol: Protocol,
-        caller: Caller,
-        history: Arc<CallerHistory>,
-    ) -> Self {
+    pub(super) fn new(peer: NodeId, caller: Caller, history: Arc<CallerHistory>) -> Self {
         Self {
             peer,
-            protocol,
             histories: Histories {
                 peer_caller: caller,
                 peer_history: history,
@@ -209,7 +201,7 @@ impl CheckHandler {
             return write_reply(out, frame_id, &Reply::TooLate);
         };
         // A peer that asked this node as the owner would soon time out and ask another node. Tell it to wait longer.
-        if head.way == Route::Owner && self.protocol.supports(PENDING_VERSION) {
+        if head.way == Route::Owner {
             frame::put_versioned(out, PENDING_VERSION, frame_id, |body| {
                 put_pending(body);
                 Ok::<(), CodecError>(())

@@ -107,7 +107,7 @@ impl Stream {
         let caller = Caller { boot, link };
         Self {
             caller,
-            checks: CheckHandler::new(peer, protocol, caller, server.callers.history(caller)),
+            checks: CheckHandler::new(peer, caller, server.callers.history(caller)),
             protocol,
             has_counted: false,
             fresh_at: now,
@@ -230,12 +230,8 @@ impl Stream {
                 write_reply(out, id, &reply)?;
             }
             Request::Ping => write_reply(out, id, &pong(server))?,
-            Request::Switches(switches) => {
-                server
-                    .operator_state
-                    .merge_switches(&self.checks.peer, switches);
-                write_reply(out, id, &Reply::Done)?;
-            }
+            // 0.10.0 can send this on a link's first stream, and announces the same switches in its digest.
+            Request::Switches(_) => write_reply(out, id, &Reply::Done)?,
             Request::Trace(trace) => self.checks.next_trace = Some((id, trace)),
             Request::Follow => return Ok(StreamKind::Replication),
             Request::Hello(_) => {

@@ -28,7 +28,6 @@ use tollgate_wire::{
         saved::{Progress, STATUS_VERSION, Status},
         tokens::{self, Grant, TokenDelivery, TokenOrder},
     },
-    version::Protocol,
 };
 use tracing::{debug, warn};
 
@@ -37,10 +36,7 @@ use crate::{
     clock::Clock as _,
     link::{Replicate, open_stream},
     owner::{LocalNode, OrderQueue},
-    transport::{
-        frames::{Filled, FrameReader},
-        peer_protocol,
-    },
+    transport::frames::{Filled, FrameReader},
 };
 
 impl Replicate for LocalNode {
@@ -63,9 +59,6 @@ async fn follow(
     mut identity: watch::Receiver<Identity>,
 ) {
     let requests = [Request::Hello(hello), Request::Follow];
-    let Some(protocol) = peer_protocol(&connection) else {
-        return;
-    };
     loop {
         let Identity { node, boot, .. } = identity.borrow_and_update().clone();
         let Some((send, receive)) = open_stream(&connection, &requests).await else {
@@ -73,7 +66,7 @@ async fn follow(
         };
         tokio::select! {
             biased;
-            () = run_stream(&local, send, receive, &node, boot, protocol) => return,
+            () = run_stream(&local, send, receive, &node, boot) => return,
             () = await_restart(&mut identity, boot) => {}
         }
     }
@@ -94,7 +87,6 @@ async fn run_stream(
     receive: RecvStream,
     source: &NodeId,
     boot: BootId,
-    protocol: Protocol,
 ) {
     let orders = Arc::<OrderQueue>::default();
     let has_replaced = local.replicator.add_source(source, &orders);
@@ -122,20 +114,14 @@ async fn run_stream(
     };
     tokio::select! {
         biased;
-        () = write_orders(local, &orders, send, protocol, local.boot.0 ^ boot.0) => {}
+        () = write_orders(local, &orders, send, local.boot.0 ^ boot.0) => {}
         () = read_frames(receiver, receive) => {}
     }
 }
 
 /// Sends the queued orders. The queue delays unsubscriptions by an amount that depends on `jitter`, because a join
 /// would otherwise make all members send theirs at once.
-async fn write_orders(
-    local: &LocalNode,
-    orders: &OrderQueue,
-    mut send: SendStream,
-    protocol: Protocol,
-    jitter: u64,
-) {
+async fn write_orders(local: &LocalNode, orders: &OrderQueue, mut send: SendStream, jitter: u64) {
     let mut bytes = Vec::new();
     // This future outlives roll calls, which would otherwise restart its delay.
     let mut next_order = pin!(orders.next(jitter, &local.activity));
@@ -146,9 +132,9 @@ async fn write_orders(
             order = &mut next_order => {
                 let Some(order) = order else { return };
                 next_order.set(orders.next(jitter, &local.activity));
-                encode_order(local, order, protocol, &mut bytes)
+                encode_order(local, order, &mut bytes)
             }
-            request = orders.next_roll_call(), if protocol.supports(tokens::VERSION) => {
+            request = orders.next_roll_call() => {
                 encode_token_order(&TokenOrder::RollCall(request), &mut bytes)
             }
         };
@@ -162,18 +148,13 @@ async fn write_orders(
     }
 }
 
-fn encode_order(
-    local: &LocalNode,
-    mut order: Order,
-    protocol: Protocol,
-    bytes: &mut Vec<u8>,
-) -> Result<(), CodecError> {
-    if matches!(order, Order::Take(_)) && protocol.supports(tokens::VERSION) {
+fn encode_order(local: &LocalNode, order: Order, bytes: &mut Vec<u8>) -> Result<(), CodecError> {
+    if matches!(order, Order::Take(_)) {
         let epoch = local.handoff.read_tokens(|tokens| tokens.epoch_for_take());
         encode_token_order(&TokenOrder::Epoch(epoch), bytes)?;
     }
-    let (version, ids) = if let Order::Report { series, .. } = &mut order {
-        prepare_series(protocol, series)
+    let (version, ids) = if let Order::Report { series, .. } = &order {
+        prepare_series(series)
     } else {
         (PROTOCOL_VERSION, Vec::new())
     };

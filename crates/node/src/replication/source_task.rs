@@ -31,7 +31,6 @@ use tollgate_wire::{
         saved::{STATUS_VERSION, Status},
         tokens::{self, TokenDelivery, TokenOrder},
     },
-    version::Protocol,
 };
 
 use super::{OnDrop, UNNUMBERED, prepare_series};
@@ -48,7 +47,6 @@ pub(crate) async fn serve_follower(
     frames: FrameReader,
     peer: &NodeId,
     boot: BootId,
-    protocol: Protocol,
 ) -> Result<(), StreamError> {
     let stream = Arc::<FollowerStream>::default();
     // Register the stream and tell the handoff state machine under one lock, so that the next `Final` uses this stream.
@@ -68,12 +66,11 @@ pub(crate) async fn serve_follower(
         });
     });
     let persistence = local.replicator.persistence.get();
-    let persistence = persistence.filter(|_| protocol.newest() >= STATUS_VERSION);
     let status_feed = StatusFeed::new(persistence.map(|it| it.recovery.own.subscribe()));
     tokio::select! {
         biased;
         ended = read_orders(local, frames, peer, &stream) => ended,
-        ended = write_deliveries(local, send, &stream, status_feed, protocol) => ended,
+        ended = write_deliveries(local, send, &stream, status_feed) => ended,
     }
 }
 
@@ -82,7 +79,6 @@ async fn write_deliveries(
     mut send: SendStream,
     stream: &FollowerStream,
     mut status_feed: StatusFeed,
-    protocol: Protocol,
 ) -> Result<(), StreamError> {
     let mut bytes = Vec::new();
     let ended = |_closed| StreamError::Ended;
@@ -96,21 +92,21 @@ async fn write_deliveries(
         }
         let now = local.clock.now();
         let delivery = stream.sender.lock().poll_delivery(now, &local.store);
-        if let Some(mut delivery) = delivery {
+        if let Some(delivery) = delivery {
             bytes.clear();
             let totals = &local.replicator.totals;
             match &delivery {
                 Delivery::Batch(series) => add(&totals.sent, series.len()),
                 Delivery::Final(slots) => {
                     add(&totals.handed_off_slots, slots.len());
-                    pass_on_exclusivity(local, slots, protocol, &mut bytes)?;
+                    pass_on_exclusivity(local, slots, &mut bytes)?;
                     let grant = stream.tokens.lock().take_grant(slots);
                     encode_tokens(grant.map(TokenDelivery::Grant), &mut bytes)?;
                 }
                 Delivery::Copied(_) | Delivery::Reported(_) => {}
             }
-            let (version, ids) = if let Delivery::Batch(series) = &mut delivery {
-                prepare_series(protocol, series)
+            let (version, ids) = if let Delivery::Batch(series) = &delivery {
+                prepare_series(series)
             } else {
                 (PROTOCOL_VERSION, Vec::new())
             };
@@ -184,16 +180,14 @@ impl StatusFeed {
 /// Appends the frame that precedes `Final` and lists the exclusive slots. In such a slot the new owner may add to this
 /// node's counts instead of keeping its own beside them, which saves memory.
 ///
-/// The slots cease to be exclusive on this node, even if the follower is too old to receive the frame. They are then
-/// exclusive on neither node, which is safe.
+/// The slots cease to be exclusive on this node.
 fn pass_on_exclusivity(
     local: &LocalNode,
     slots: &SlotSet,
-    protocol: Protocol,
     bytes: &mut Vec<u8>,
 ) -> Result<(), StreamError> {
     let exclusive = local.store.release_exclusive(slots);
-    if protocol.newest() >= EXCLUSIVE_VERSION && !exclusive.is_empty() {
+    if !exclusive.is_empty() {
         let put = |body: &mut Vec<u8>| put_exclusive(body, &exclusive);
         frame::put_versioned(bytes, EXCLUSIVE_VERSION, UNNUMBERED, put)?;
     }

@@ -24,8 +24,7 @@ use std::{
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tollgate_limit::{
-    AppliedLimit, DecidedCheck, DirectCounter, KeyHash, Limit, LimitCheck, Nanos, Question,
-    SpaceSaving, Tracked,
+    DecidedCheck, DirectCounter, KeyHash, Limit, LimitCheck, Nanos, Question, SpaceSaving, Tracked,
 };
 use tollgate_wire::peer::{KeyCounts, PeriodReport, RefusedKey, TrafficReport};
 
@@ -100,8 +99,10 @@ pub(crate) struct Sample {
 /// A frequently checked key.
 #[derive(Clone, Debug)]
 pub struct HotKey {
-    /// Its limit.
-    pub limit: Arc<Limit>,
+    /// The name of its policy; empty for an inline limit.
+    pub policy: String,
+    /// The name of its limit.
+    pub limit: String,
     /// Its key attributes as comma-separated `name=value` pairs. Long values are truncated.
     pub name: String,
     /// The estimated number of checks.
@@ -320,11 +321,10 @@ impl HotKeys {
         let Ranking { length, keys } = self.rank(now);
         self.remember_aliases(keys.iter().map(|entry| &*entry.name));
         let keys = keys.into_iter().map(|entry| HotKey {
-            limit: entry
-                .name
-                .block
-                .as_deref()
-                .map_or(entry.limit, |block| AppliedLimit::from(block).limit),
+            policy: (entry.name.block.as_deref())
+                .map_or(entry.limit.policy(), LimitCheck::policy)
+                .to_owned(),
+            limit: entry.limit.name().to_owned(),
             name: entry.name.text.clone(),
             checks: entry.checks,
             refused: entry.refused,
@@ -537,6 +537,8 @@ fn add_to(sketch: &mut SpaceSaving<KeyCount>, key: KeyHash, added: KeyCount) {
 
 #[cfg(test)]
 mod tests {
+    use tollgate_limit::CheckOptions;
+
     use std::sync::Arc;
 
     use tollgate_limit::{Fallback, Nanos, Policies};
@@ -548,7 +550,10 @@ mod tests {
     };
 
     fn check(node: &Arc<Node>, now: Nanos, user: &str) {
-        drop(node.check(now, &question(&[("user", user)])).unwrap());
+        drop(
+            node.check(now, &question(&[("user", user)]), CheckOptions::default())
+                .unwrap(),
+        );
     }
 
     #[tokio::test]

@@ -67,7 +67,6 @@ impl fmt::Debug for JsonSource {
 }
 
 /// The checks of a limit in the last hour, or since a reload changed it.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct LimitActivity {
     pub limit: Arc<Limit>,
@@ -315,10 +314,7 @@ impl Traffic {
         if let Inspection::ResolveAliases(aliases) = request {
             return Some(Inspection::Aliases(self.hot.resolve(aliases)));
         }
-        let (Inspection::ReportTraffic { step_ms, lag_ms }
-        | Inspection::ReportPeriod { step_ms, lag_ms }
-        | Inspection::ReportShadow { step_ms, lag_ms }) = *request
-        else {
+        let Inspection::ReportTraffic { step_ms, lag_ms } = *request else {
             return None;
         };
         let steps = Steps {
@@ -328,16 +324,13 @@ impl Traffic {
         };
         let mut report = self.report(now, steps);
         let span = steps.start_age(TrafficReport::STEPS);
-        if matches!(request, Inspection::ReportShadow { .. }) {
-            report.shadow = Some(Box::new(shadow::report(self, now, span, &report)));
-        }
-        if !matches!(request, Inspection::ReportTraffic { .. }) {
-            report.period = Some(PeriodReport {
-                refused: self.hot.most_refused(now, span, RefusalKind::Both),
-                skipped: self.checks_by_limit(now, span, Tally::skipped, |it| &it.skipped),
-                remote: self.checks_by_limit(now, span, Tally::remote, |it| &it.remote),
-            });
-        }
+        report.shadow = Some(Box::new(shadow::report(self, now, span, &report)));
+
+        report.period = Some(PeriodReport {
+            refused: self.hot.most_refused(now, span, RefusalKind::Both),
+            skipped: self.checks_by_limit(now, span, Tally::skipped, |it| &it.skipped),
+            remote: self.checks_by_limit(now, span, Tally::remote, |it| &it.remote),
+        });
         Some(Inspection::Traffic(Box::new(report)))
     }
 

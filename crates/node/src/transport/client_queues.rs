@@ -39,7 +39,6 @@ pub struct AuthorizedStream {
 
 impl AuthorizedStream {
     /// Returns a function that tells which checks the client has withdrawn, if any.
-    #[doc(hidden)]
     pub fn withdrawal(&self) -> impl Fn() -> Option<Withdrawn> + Send + Sync + use<> {
         let connection = self.withdrawable.clone();
         move || {

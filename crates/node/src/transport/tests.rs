@@ -13,7 +13,7 @@ use rustls::ClientConfig;
 use tokio::time::timeout;
 use tollgate_limit::NodeId;
 use tollgate_sim::{LinkConditions, Network, Simulation};
-use tollgate_wire::{ALPN_CLIENT, ALPN_PEER, identity::Identity};
+use tollgate_wire::{ALPN_CLIENT, identity::Identity};
 
 use super::{Accepted, DialError, Transport, close::CloseCode};
 use crate::{
@@ -191,7 +191,11 @@ async fn a_client_without_a_certificate_is_admitted_only_if_clients_are_open() {
 async fn open_client_access_does_not_admit_anonymous_peers() {
     let ca = TestCa::new("prod");
     let (n1, _accepted) = start(&ca.credentials("n1"), Clients::Open, any_port());
-    let end = end(&anonymous_client(&ca, ALPN_PEER), &n1).await;
+    let end = end(
+        &anonymous_client(&ca, &tollgate_wire::version::PEER.alpn_ids()[0]),
+        &n1,
+    )
+    .await;
     assert_eq!(CloseCode::of(&end), Some(CloseCode::Refused), "{end}");
 }
 

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use tokio::time;
-use tollgate_limit::{CheckId, Decision};
+use tollgate_limit::{CheckId, DecidedCheck};
 use tollgate_wire::{
     client::{self, Check, Fault, FaultKind, Request},
     frame,
@@ -185,13 +185,13 @@ async fn permits_that_no_caller_receives_are_released() {
             .unwrap()
     };
     let grant = |id, permit_id| {
-        let decision = Decision {
-            id: CheckId {
+        let decision = DecidedCheck::new(
+            CheckId {
                 boot: 1,
                 number: id,
             },
-            limits: Vec::new(),
-        };
+            Vec::new(),
+        );
         let mut body = Vec::new();
         client::put_receipted(&mut body, &decision, "receipt", Some(permit_id)).unwrap();
         shared

@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 
 use crate::CheckError;
 
-/// Applications filter logs by the crate's former name.
+/// The manual documents this prefix.
 const LOG_TARGET: &str = "tollgate_client::tower::counted_warning";
 
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -10,7 +10,7 @@ use std::{
 use http::{HeaderMap, HeaderName, HeaderValue};
 use tollgate_limit::{MAX_HEADER_INTEGER, Nanos, header_window};
 
-use super::{WallClock, header_families::HeaderFamilies, refusal};
+use super::refusal;
 use crate::{Algorithm, Answer, LimitAnswer};
 
 const X_RATE_LIMIT: [HeaderName; 3] = [
@@ -23,54 +23,21 @@ const DRAFT_10: [HeaderName; 2] = [
     HeaderName::from_static("ratelimit"),
 ];
 
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct RateHeaders {
-    x_rate_limit: Option<[HeaderValue; 3]>,
-    draft_10: Option<[HeaderValue; 2]>,
-}
-
-impl RateHeaders {
-    pub(super) fn new(
-        answer: &Answer,
-        refill_times: &[Nanos],
-        families: HeaderFamilies,
-        clock: &WallClock,
-    ) -> Self {
-        let mut headers = Self::default();
-        if families.contains(HeaderFamilies::X_RATE_LIMIT) {
-            let headline = refusal::headline(answer);
-            headers.x_rate_limit = headline.map(|limit| x_rate_limit(limit, clock));
-        }
-        if families.contains(HeaderFamilies::DRAFT_10) && !answer.limits.is_empty() {
-            headers.draft_10 = draft_10(&answer.limits, refill_times);
-        }
-        headers
+/// Adds the default families of headers. `now` is the time since the epoch.
+pub(super) fn put(headers: &mut HeaderMap, answer: &Answer, now: Nanos) {
+    if let Some(headline) = refusal::headline(answer) {
+        headers.extend(X_RATE_LIMIT.into_iter().zip(x_rate_limit(headline, now)));
     }
-
-    /// Adds the headers, but skips a family that the service has already set, so that their numbers do not mix.
-    pub(super) fn put(self, headers: &mut HeaderMap) {
-        put_family(headers, X_RATE_LIMIT, self.x_rate_limit);
-        put_family(headers, DRAFT_10, self.draft_10);
+    if !answer.limits.is_empty()
+        && let Some(values) = draft_10(&answer.limits)
+    {
+        headers.extend(DRAFT_10.into_iter().zip(values));
     }
 }
 
-fn put_family<const N: usize>(
-    headers: &mut HeaderMap,
-    names: [HeaderName; N],
-    values: Option<[HeaderValue; N]>,
-) {
-    let Some(values) = values else { return };
-    if names.iter().any(|name| headers.contains_key(name)) {
-        return;
-    }
-    headers.extend(names.into_iter().zip(values));
-}
-
-fn x_rate_limit(headline: &LimitAnswer, clock: &WallClock) -> [HeaderValue; 3] {
+fn x_rate_limit(headline: &LimitAnswer, now: Nanos) -> [HeaderValue; 3] {
     let fixed_window = (headline.algorithm == Algorithm::FixedWindow).then_some(headline.window);
-    let reset = clock
-        .since_epoch()
-        .saturating_add(headline.verdict.reset_after);
+    let reset = now.saturating_add(headline.verdict.reset_after);
     let rounding = headline.verdict.reset_rounding(fixed_window);
     [
         headline.capacity.into(),
@@ -82,11 +49,10 @@ fn x_rate_limit(headline: &LimitAnswer, clock: &WallClock) -> [HeaderValue; 3] {
 }
 
 /// Lists every limit in both headers. Returns `None` if a name is not valid in a header.
-fn draft_10(limits: &[LimitAnswer], refill_times: &[Nanos]) -> Option<[HeaderValue; 2]> {
+fn draft_10(limits: &[LimitAnswer]) -> Option<[HeaderValue; 2]> {
     let (mut policy, mut rate) = (String::new(), String::new());
-    for (index, limit) in limits.iter().enumerate() {
-        let window = advertised_window(limit, refill_times.get(index).copied());
-        write_limit(limit, window, &mut policy, &mut rate).ok()?;
+    for limit in limits {
+        write_limit(limit, &mut policy, &mut rate).ok()?;
     }
     let values = [policy, rate].map(|value| HeaderValue::try_from(value).ok());
     let [Some(policy), Some(rate)] = values else {
@@ -95,24 +61,16 @@ fn draft_10(limits: &[LimitAnswer], refill_times: &[Nanos]) -> Option<[HeaderVal
     Some([policy, rate])
 }
 
-/// The `w` that makes `q / w` the rate. A bucket has none unless the node sent its refill time.
-fn advertised_window(limit: &LimitAnswer, refill_time: Option<Nanos>) -> Option<u64> {
+/// The `w` that makes `q / w` the rate. A bucket has none, because an answer lacks its refill time.
+fn advertised_window(limit: &LimitAnswer) -> Option<u64> {
     let is_bucket = matches!(
         limit.algorithm,
         Algorithm::TokenBucket | Algorithm::LeakyBucket
     );
-    header_window(match is_bucket {
-        true => refill_time?,
-        false => limit.window.span(),
-    })
+    header_window(limit.window.span()).filter(|_| !is_bucket)
 }
 
-fn write_limit(
-    limit: &LimitAnswer,
-    window: Option<u64>,
-    policy: &mut String,
-    rate: &mut String,
-) -> fmt::Result {
+fn write_limit(limit: &LimitAnswer, policy: &mut String, rate: &mut String) -> fmt::Result {
     let name = legal_name(limit).ok_or(fmt::Error)?;
     let comma = if policy.is_empty() { "" } else { ", " };
     write!(
@@ -120,7 +78,7 @@ fn write_limit(
         "{comma}\"{name}\";q={}",
         limit.capacity.min(MAX_HEADER_INTEGER)
     )?;
-    if let Some(window) = window {
+    if let Some(window) = advertised_window(limit) {
         write!(policy, ";w={window}")?;
     }
     let remaining = limit.verdict.remaining.min(MAX_HEADER_INTEGER);

@@ -1,16 +1,13 @@
-//! Builds the response to a refused request: its status and retry time.
+//! Finds the limit that represents an answer, and the wait that a refusal states.
 
-use bytes::Bytes;
-use http::{HeaderValue, Response, StatusCode, header};
+use http::HeaderValue;
 use tollgate_limit::{Nanos, Outcome, Reason};
 
-use crate::{Answer, Fault, LimitAnswer};
+use crate::{Answer, LimitAnswer};
 
-mod problem;
 #[cfg(test)]
 mod tests;
 
-pub(super) const PROBLEM_JSON: HeaderValue = HeaderValue::from_static("application/problem+json");
 pub(super) const NO_STORE: HeaderValue = HeaderValue::from_static("no-store");
 
 /// Why a limit refuses, and for how long.
@@ -29,14 +26,6 @@ impl Refusal {
         };
         let wait = limit.verdict.stated_wait();
         Some(Self { reason, wait })
-    }
-
-    pub(super) const fn status(&self) -> StatusCode {
-        if matches!(self.reason, Reason::Undecided) {
-            StatusCode::SERVICE_UNAVAILABLE
-        } else {
-            StatusCode::TOO_MANY_REQUESTS
-        }
     }
 
     /// The wait in whole seconds, rounded up, at least 1.
@@ -75,40 +64,4 @@ fn is_longer(one: &LimitAnswer, kept: &LimitAnswer) -> bool {
         (None, Some(_)) => true,
         (Some(one), Some(kept)) => one > kept,
     }
-}
-
-/// The response to a request with an invalid attribute.
-pub(super) fn faulty(fault: &Fault) -> Response<Bytes> {
-    let mut response = Response::new(problem::write_faulty(fault));
-    *response.status_mut() = StatusCode::BAD_REQUEST;
-    let headers = response.headers_mut();
-    headers.insert(header::CONTENT_TYPE, PROBLEM_JSON);
-    headers.insert(header::CACHE_CONTROL, NO_STORE);
-    response
-}
-
-/// The response to a request that could not be checked although the node is alive.
-pub(super) fn overloaded() -> Response<Bytes> {
-    let mut response = Response::new(problem::write_overloaded());
-    *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
-    let headers = response.headers_mut();
-    headers.insert(header::CONTENT_TYPE, PROBLEM_JSON);
-    headers.insert(header::CACHE_CONTROL, NO_STORE);
-    headers.insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
-    response
-}
-
-/// The response to a refused request, without the rate limit headers.
-pub(super) fn respond(answer: &Answer) -> Response<Bytes> {
-    let headline = headline(answer).and_then(|limit| Some((limit, Refusal::of(limit)?)));
-    let status = headline.map_or(StatusCode::TOO_MANY_REQUESTS, |(_, it)| it.status());
-    let mut response = Response::new(problem::write(answer, headline, status));
-    *response.status_mut() = status;
-    let headers = response.headers_mut();
-    headers.insert(header::CONTENT_TYPE, PROBLEM_JSON);
-    headers.insert(header::CACHE_CONTROL, NO_STORE);
-    if let Some(seconds) = headline.and_then(|(_, refusal)| refusal.seconds()) {
-        headers.insert(header::RETRY_AFTER, seconds.into());
-    }
-    response
 }

@@ -12,7 +12,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use http::{Request, Response, StatusCode, header, request::Parts};
+use http::{HeaderValue, Request, Response, StatusCode, header, request::Parts};
 use parking_lot::Mutex;
 use tollgate_limit::Nanos;
 use tower_layer::Layer;
@@ -23,7 +23,7 @@ pub use self::{
     config::{Priority, ShedConfig, ShedConfigError},
     controller::{ClassStatistics, ShedStatistics},
 };
-use super::refusal::{NO_STORE, PROBLEM_JSON};
+use super::refusal::NO_STORE;
 use crate::clock;
 
 const PROBLEM: &str = r#"{"type":"about:blank","title":"Service Unavailable","status":503,"detail":"The service is overloaded"}"#;
@@ -143,7 +143,10 @@ impl Shedder {
         *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
         let seconds = Nanos::from(self.config.retry_after).ceil_seconds();
         let headers = response.headers_mut();
-        headers.insert(header::CONTENT_TYPE, PROBLEM_JSON);
+        headers.insert(
+            header::CONTENT_TYPE,
+            HeaderValue::from_static("application/problem+json"),
+        );
         headers.insert(header::CACHE_CONTROL, NO_STORE);
         headers.insert(header::RETRY_AFTER, seconds.into());
         response

@@ -11,9 +11,8 @@ pub struct Statistics {
     pub refused: u64,
     /// Requests that passed without a decision, because the client was disconnected or the node was silent.
     pub passed_unanswered: u64,
-    /// Requests whose check was rejected by the node or could not be encoded. `RateLimitLayer` responded with
-    /// 500 or 431. Under `TollgateLayer`, those with an invalid attribute got 400, and the others passed. If this
-    /// count grows, review the layer's checks and the node's policies.
+    /// Requests whose check was rejected by the node or could not be encoded. They got 500 or 431.
+    /// If this count grows, review the layer's checks and the node's policies.
     pub faults: u64,
 }
 

@@ -15,14 +15,18 @@ use rustls::{
 };
 use tokio::sync::{Notify, mpsc};
 use tollgate_limit::{
-    AlgorithmSpec, CheckId, Cost, DecidedBy, Decision, Fallback, HashKey, KeyHash, Limit,
-    LimitDecision, LimitNumber, LimitSpec, Nanos, NodeId, Outcome, Reason, Verdict,
+    AlgorithmSpec, CheckId, Cost, CounterSelection, DecidedCheck, Fallback, HashKey, KeyHash,
+    Limit, LimitCheck, LimitNumber, LimitSpec, Nanos, NodeId, Outcome, Reason, Verdict,
 };
 use tollgate_ratelimit::{Credentials, Fault};
 use tollgate_wire::{
     ALPN_CLIENT,
-    client::{LONG_TIMEOUT_ID, put_decision, put_fault, read_check},
+    client::{
+        HttpResponse, LONG_TIMEOUT_ID, Request, put_decision, put_fault, put_http_response,
+        read_request,
+    },
     frame::{self, MAX_CLIENT_FRAME},
+    version::CLIENT,
 };
 
 use crate::{LONG, authority::Authority};
@@ -37,8 +41,6 @@ pub(crate) enum Behaviour {
     Silence,
     /// Refuses this many checks with this retry time, then admits.
     Refuse(AtomicUsize, Option<Nanos>),
-    /// Responds with these decisions.
-    Decide(Vec<LimitDecision>),
     Fault(Fault),
     /// Sends these bytes for the first check.
     Raw(Vec<u8>),
@@ -53,6 +55,7 @@ pub(crate) enum Behaviour {
 struct Received {
     id: u64,
     cost: u64,
+    is_http: bool,
 }
 
 impl Received {
@@ -72,6 +75,11 @@ impl Node {
     /// Starts a node that accepts clients without certificates.
     pub(crate) fn start(own: Credentials, behaviour: Behaviour) -> Self {
         Self::listen(Arc::new(NoClientAuth), own, behaviour, 0)
+    }
+
+    /// As `start`, but with every version of the protocol. The other nodes have only version 1.
+    pub(crate) fn start_current(own: Credentials, behaviour: Behaviour) -> Self {
+        Self::offer(CLIENT.alpn_ids(), Arc::new(NoClientAuth), own, behaviour, 0)
     }
 
     /// Starts a node that requires a client certificate from this CA.
@@ -101,6 +109,16 @@ impl Node {
         behaviour: Behaviour,
         port: u16,
     ) -> Self {
+        Self::offer(vec![ALPN_CLIENT.to_vec()], clients, own, behaviour, port)
+    }
+
+    fn offer(
+        protocols: Vec<Vec<u8>>,
+        clients: Arc<dyn ClientCertVerifier>,
+        own: Credentials,
+        behaviour: Behaviour,
+        port: u16,
+    ) -> Self {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut tls = rustls::ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&TLS13])
@@ -108,7 +126,7 @@ impl Node {
             .with_client_cert_verifier(clients)
             .with_single_cert(own.chain, own.key)
             .unwrap();
-        tls.alpn_protocols = vec![ALPN_CLIENT.to_vec()];
+        tls.alpn_protocols = protocols;
         let crypto = quinn::crypto::rustls::QuicServerConfig::try_from(tls).unwrap();
         let config = ServerConfig::with_crypto(Arc::new(crypto));
         let endpoint = Endpoint::server(config, (Ipv4Addr::LOCALHOST, port).into()).unwrap();
@@ -175,8 +193,17 @@ async fn answer(
         buffer.extend_from_slice(&chunk.bytes);
         let mut out = Vec::new();
         while let Some((frame, length)) = frame::split(&buffer, MAX_CLIENT_FRAME).unwrap() {
-            let (id, cost) = (frame.id, read_check(frame.body).unwrap().cost);
-            respond(&behaviour, Received { id, cost }, &mut gathered, &mut out);
+            let (cost, is_http) = match read_request(frame.body).unwrap() {
+                Request::Check(check) => (check.cost, false),
+                Request::CheckReportableHttp(check, _) => (check.cost, true),
+                other => panic!("the mock cannot answer {other:?}"),
+            };
+            let received = Received {
+                id: frame.id,
+                cost,
+                is_http,
+            };
+            respond(&behaviour, received, &mut gathered, &mut out);
             buffer.drain(..length);
         }
         if let Behaviour::Replace(signal) = &*behaviour {
@@ -222,7 +249,6 @@ fn respond(
                 Err(_) => put(out, received, Outcome::Allow, None),
             }
         }
-        Behaviour::Decide(limits) => put_limits(out, received, limits.clone()),
         Behaviour::Fault(fault) => {
             frame::put(out, received.id, |body| put_fault(body, fault)).unwrap();
         }
@@ -236,6 +262,15 @@ fn respond(
 }
 
 fn put(out: &mut Vec<u8>, received: Received, outcome: Outcome, retry_after: Option<Nanos>) {
+    if received.is_http {
+        let response = HttpResponse {
+            status: if outcome == Outcome::Allow { 200 } else { 429 },
+            headers: "x-ratelimit-limit\n100\n".to_owned(),
+            refusal: r#"{"error":"rate_limit_exceeded","message":"Too many requests"}"#.to_owned(),
+            counts_failures: false,
+        };
+        return frame::put(out, received.id, |body| put_http_response(body, &response)).unwrap();
+    }
     let verdict = Verdict {
         outcome,
         used: received.cost,
@@ -250,19 +285,19 @@ fn put(out: &mut Vec<u8>, received: Received, outcome: Outcome, retry_after: Opt
     put_limits(out, received, vec![limit]);
 }
 
-fn put_limits(out: &mut Vec<u8>, received: Received, limits: Vec<LimitDecision>) {
-    let decision = Decision {
-        id: CheckId {
+fn put_limits(out: &mut Vec<u8>, received: Received, limits: Vec<LimitCheck>) {
+    let decision = DecidedCheck::new(
+        CheckId {
             boot: 1,
             number: received.number(),
         },
         limits,
-    };
+    );
     frame::put(out, received.id, |body| put_decision(body, &decision)).unwrap();
 }
 
 /// A decision of a limit of 100.
-pub(crate) fn decided(name: &str, window: Nanos, verdict: Verdict) -> LimitDecision {
+fn decided(name: &str, window: Nanos, verdict: Verdict) -> LimitCheck {
     let algorithm = AlgorithmSpec::SlidingWindow {
         window,
         slices: 10,
@@ -274,15 +309,14 @@ pub(crate) fn decided(name: &str, window: Nanos, verdict: Verdict) -> LimitDecis
         ..LimitSpec::new(name, LimitNumber::One(100), algorithm)
     };
     let limit = Limit::inline(spec, &HashKey::new([0; 16])).unwrap();
-    LimitDecision {
+    let selection = CounterSelection {
         key: KeyHash::from_halves(1, 2),
         rule: *limit.representative_rule().unwrap(),
-        charged: Cost::ZERO,
-        limit: Arc::new(limit),
+        cost: Cost::ZERO,
+    };
+    LimitCheck {
         verdict,
-        decided_by: DecidedBy::Owner,
-        node: NodeId::new("n1").unwrap(),
         boot: 1,
-        degraded: false,
+        ..LimitCheck::new(&Arc::new(limit), selection, &NodeId::new("n1").unwrap())
     }
 }

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use tollgate_limit::{Nanos, NodeId};
 
 /// Facts that can excuse an excess. Without them, every limit is exact and every adjustment applies once.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default)]
 pub struct Evidence {
     /// The tolerance of each counter that has one, in units.
@@ -15,7 +14,6 @@ pub struct Evidence {
 }
 
 /// An adjustment that its entry node responded to before an owner had acknowledged it.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct PendingAdjustment {
     pub entry: NodeId,
@@ -23,7 +21,6 @@ pub struct PendingAdjustment {
 }
 
 /// A boot of `member` has disappeared from the view of the node `by`.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct Removal {
     pub by: NodeId,

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use tollgate_limit::{
-    AlgorithmSpec, AttributeError, Attributes, CallKind, CheckError, Cost, Decision, LimitNumber,
-    LimitSpec, Mode, Nanos, Question, Receipt, Subject,
+    AlgorithmSpec, AttributeError, Attributes, CallKind, CheckError, CheckOptions, Cost,
+    DecidedCheck, LimitNumber, LimitSpec, Mode, Nanos, Question, Receipt, Subject,
 };
 use tollgate_node::{Clock as _, Node};
 
@@ -98,13 +98,21 @@ pub fn question(
 ///
 /// # Errors
 /// [`CheckError`] if the scenario built an invalid check.
-pub async fn ask(node: &Arc<Node>, values: Values<'_>, cost: Cost) -> Result<Decision, CheckError> {
-    let checked = node.check(node.now(), &question(CallKind::Check, values, cost)?)?;
+pub async fn ask(
+    node: &Arc<Node>,
+    values: Values<'_>,
+    cost: Cost,
+) -> Result<DecidedCheck, CheckError> {
+    let checked = node.check(
+        node.now(),
+        &question(CallKind::Check, values, cost)?,
+        CheckOptions::default(),
+    )?;
     Ok(checked.decision().await)
 }
 
 /// The receipt of a decision, which any node accepts.
 #[must_use]
-pub fn receipt(entry: &Arc<Node>, decision: &Decision) -> Receipt {
+pub fn receipt(entry: &Arc<Node>, decision: &DecidedCheck) -> Receipt {
     Receipt::of(decision, entry.clock().unix_seconds(entry.now()))
 }

@@ -12,7 +12,7 @@ use tokio::runtime::Handle;
 use tollgate_cluster::Zone;
 use tollgate_limit::HashKey;
 use tollgate_node::{
-    Clients, ControlHost, InlineLimits, Node, NodeConfig, NodeOptions, Seed, Surroundings,
+    Clients, ControlHost, InlineLimits, Node, NodeConfig, NodeSetup, Seed, Surroundings,
     TokioClock,
     certificates::Validity,
     credentials::{CredentialPem, Credentials, Holder},
@@ -35,8 +35,11 @@ const MEMORY_BYTES: u64 = 256 << 20;
 pub struct Launch {
     /// Its seeds. By default, the first three running nodes.
     pub seeds: Option<Vec<Seed>>,
-    /// Its optional settings.
-    pub options: NodeOptions,
+    pub zone: Option<Zone>,
+    /// How old a cached DNS answer for its seeds may be.
+    pub dns_ttl: Option<Duration>,
+    /// Whether nothing may extend its check deadline.
+    pub is_deadline_explicit: bool,
     /// The seat whose id and certificate it uses, if not its own.
     pub clone_of: Option<Seat>,
     /// Its weight. By default, 1.
@@ -58,18 +61,17 @@ impl Launch {
     /// As the Helm chart starts a pod: with the [`Dns`] name and its TTL.
     #[must_use]
     pub fn pod() -> Self {
-        let mut launch = Self {
+        Self {
             seeds: Some(vec![Dns::seed()]),
+            dns_ttl: Some(Dns::TTL),
             ..Self::default()
-        };
-        launch.options.dns_ttl = Some(Dns::TTL);
-        launch
+        }
     }
 
     /// Places the node in a zone.
     #[must_use]
     pub fn in_zone(mut self, number: u8) -> Self {
-        self.options.zone = Zone::new(&format!("zone-{number}"));
+        self.zone = Zone::new(&format!("zone-{number}"));
         self
     }
 }
@@ -114,14 +116,19 @@ impl Rig {
         let credentials = state.credentials.clone();
         let is_persistent = shared.is_persistent.load(Ordering::Relaxed);
         let persistence = is_persistent.then(|| self.disk(seat).mount(max_memory_bytes));
-        Ok(Node::start_with_options(
-            &Handle::current(),
-            (config, launch.options),
+        let setup = NodeSetup {
+            config,
+            zone: launch.zone,
+            dns_ttl: launch.dns_ttl,
+            is_deadline_explicit: launch.is_deadline_explicit,
+            had_peers: false,
+            was_active: false,
             credentials,
-            policies,
-            surroundings,
             persistence,
-        )?)
+            workers: Handle::current(),
+            surroundings,
+        };
+        Ok(Node::start(setup, policies)?)
     }
 
     /// Moves the wall clock of every node, present and future.

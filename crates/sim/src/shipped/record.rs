@@ -1,6 +1,6 @@
 //! Converts the clients' records into a history.
 
-use tollgate_limit::{DecidedBy, Ending, LimitDecision, Mode, Nanos, NodeId, Outcome};
+use tollgate_limit::{DecidedBy, Ending, LimitCheck, Mode, Nanos, NodeId, Outcome};
 use tollgate_wire::identity::BootId;
 
 use crate::{
@@ -61,7 +61,7 @@ fn answer(
     (check, response): (u64, &Answered),
     mode: Mode,
     key: String,
-    decision: Option<&LimitDecision>,
+    decision: Option<&LimitCheck>,
 ) -> Option<Answer> {
     let entry = NodeId::new(&response.entry.name())?;
     let said = decision.map_or(Said::Nothing, |decision| outcome(response, mode, decision));
@@ -73,7 +73,7 @@ fn answer(
         answered: decision.map(|_| response.answered.into()),
         decided: None,
         said,
-        by: decision.map_or(DecidedBy::Owner, |decision| decision.decided_by),
+        by: decision.map_or(DecidedBy::Owner, |decision| decision.decider.reported()),
         node: decision.map_or_else(|| entry.clone(), |decision| decision.node.clone()),
         boot: BootId(decision.map_or(0, |decision| decision.boot)),
         degraded: decision.is_some_and(|decision| decision.degraded),
@@ -81,7 +81,7 @@ fn answer(
     })
 }
 
-fn outcome(response: &Answered, mode: Mode, decision: &LimitDecision) -> Said {
+fn outcome(response: &Answered, mode: Mode, decision: &LimitCheck) -> Said {
     match decision.verdict.outcome {
         Outcome::Refuse(reason) => Said::Refused(reason),
         Outcome::Allow if mode == Mode::Peek => Said::Peeked,

@@ -19,7 +19,7 @@ use rand::{
     seq::{IndexedRandom as _, SliceRandom as _},
 };
 use tokio::time::sleep;
-use tollgate_limit::{CallKind, CheckError, Cost, DecidedBy, Decision, Nanos};
+use tollgate_limit::{CallKind, CheckError, CheckOptions, Cost, DecidedBy, DecidedCheck, Nanos};
 use tollgate_node::{Node, Persistence, Timeouts};
 
 use super::{FORM_TIMEOUT, SETTLE, count};
@@ -104,7 +104,7 @@ pub(super) async fn scenario(simulation: &Simulation, report: Report) -> Result<
     Ok(run.report.into_inner())
 }
 
-async fn charge(node: &Arc<Node>, limit: &str, value: &str) -> Result<Decision, CheckError> {
+async fn charge(node: &Arc<Node>, limit: &str, value: &str) -> Result<DecidedCheck, CheckError> {
     let call = if limit == "permit" {
         CallKind::Acquire
     } else {
@@ -113,6 +113,7 @@ async fn charge(node: &Arc<Node>, limit: &str, value: &str) -> Result<Decision, 
     let checked = node.check(
         node.now(),
         &ask::question(call, &[(limit, value)], Cost::ONE)?,
+        CheckOptions::default(),
     )?;
     Ok(checked.decision().await)
 }
@@ -189,7 +190,7 @@ impl Run {
                 counter,
                 answered: self.rig.network().now(),
                 must_be_counted: is_delivered && decision.is_allowed(),
-                failed_over: decision.limits[0].decided_by != DecidedBy::Owner,
+                failed_over: decision.limits[0].decider.reported() != DecidedBy::Owner,
             });
             let mut report = self.report.borrow_mut();
             report.checks += 1;

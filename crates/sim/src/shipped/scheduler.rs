@@ -180,7 +180,7 @@ impl Run {
         };
         let (key, limit) = (&mut self.keys.borrow_mut()[index], &decision.limits[0]);
         let (used, owed) = (limit.verdict.used, count(key.owed.len()));
-        let (entry, decider) = (&node.config().node, limit.decided_by);
+        let (entry, decider) = (&node.config().node, limit.decider.reported());
         if decision.is_degraded() {
             self.report.borrow_mut().degraded += 1;
             if !self.is_recovering.get() && self.rig.network().now() >= self.unmarked_from.get() {

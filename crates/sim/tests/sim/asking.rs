@@ -5,7 +5,8 @@ use std::{sync::Arc, time::Duration};
 use tokio::time::sleep;
 use tollgate_limit::{
     Action, ActionError, ActualCosts, AlgorithmSpec, AmendedLimit, Attributes, CallKind,
-    CheckOptions, Cost, Decision, KeyHash, Mode, Nanos, Question, Receipt, Rule, Subject, Verdict,
+    CheckOptions, Cost, DecidedCheck, KeyHash, Mode, Nanos, Question, Receipt, Rule, Subject,
+    Verdict,
 };
 use tollgate_node::{CounterUnreachable, Node};
 
@@ -44,16 +45,16 @@ fn question(call: CallKind, values: Values<'_>, units: u64) -> Question<'_> {
 }
 
 /// Sends a check of this cost.
-pub(crate) async fn ask(node: &Arc<Node>, values: Values<'_>, units: u64) -> Decision {
+pub(crate) async fn ask(node: &Arc<Node>, values: Values<'_>, units: u64) -> DecidedCheck {
     let checked = node.check(node.now(), &question(CallKind::Check, values, units));
     checked.unwrap().decision().await
 }
 
 /// Reserves an estimate.
-pub(crate) async fn reserve(node: &Arc<Node>, values: Values<'_>, units: u64) -> Decision {
+pub(crate) async fn reserve(node: &Arc<Node>, values: Values<'_>, units: u64) -> DecidedCheck {
     let mut options = CheckOptions::default();
     options.is_reservation = true;
-    let checked = node.check_with(
+    let checked = node.check(
         node.now(),
         &question(CallKind::Check, values, units),
         options,
@@ -62,7 +63,7 @@ pub(crate) async fn reserve(node: &Arc<Node>, values: Values<'_>, units: u64) ->
 }
 
 /// Sends a check that also acquires permits.
-pub(crate) async fn acquire(node: &Arc<Node>, values: Values<'_>) -> Decision {
+pub(crate) async fn acquire(node: &Arc<Node>, values: Values<'_>) -> DecidedCheck {
     let checked = node.check(node.now(), &question(CallKind::Acquire, values, 1));
     checked.unwrap().decision().await
 }

@@ -4,7 +4,7 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use tokio::time::{sleep, timeout};
 use tollgate_limit::{
-    AlgorithmSpec, Attributes, CallKind, CheckOptions, Cost, Decision, Fallback, LimitNumber,
+    AlgorithmSpec, Attributes, CallKind, CheckOptions, Cost, DecidedCheck, Fallback, LimitNumber,
     LimitSpec, Mode, Nanos, Question, Subject,
 };
 use tollgate_node::{CounterReading, Node, Timeouts};
@@ -60,7 +60,7 @@ impl Cluster {
         timeouts: Timeouts,
     ) -> Self {
         let mut launch = Launch::default();
-        launch.options.is_deadline_explicit = true;
+        launch.is_deadline_explicit = true;
         Self::launch(
             simulation,
             3,
@@ -129,12 +129,12 @@ impl Cluster {
 }
 
 /// Sends a check of one unit.
-pub(crate) async fn check(node: &Arc<Node>, key: &str) -> Decision {
+pub(crate) async fn check(node: &Arc<Node>, key: &str) -> DecidedCheck {
     check_with(node, key, CheckOptions::default()).await
 }
 
 /// Like `check`, with these options.
-pub(crate) async fn check_with(node: &Arc<Node>, key: &str, options: CheckOptions) -> Decision {
+pub(crate) async fn check_with(node: &Arc<Node>, key: &str, options: CheckOptions) -> DecidedCheck {
     let question = Question {
         subject: Subject::Policy {
             name: POLICY,
@@ -145,7 +145,7 @@ pub(crate) async fn check_with(node: &Arc<Node>, key: &str, options: CheckOption
         call: CallKind::Check,
         trace: None,
     };
-    node.check_with(node.now(), &question, options)
+    node.check(node.now(), &question, options)
         .unwrap()
         .decision()
         .await

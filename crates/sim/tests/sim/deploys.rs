@@ -3,7 +3,7 @@
 use std::{cell::Cell, collections::BTreeSet, time::Duration};
 
 use tokio::{task::JoinSet, time::sleep};
-use tollgate_limit::{Decision, NodeId};
+use tollgate_limit::{DecidedCheck, NodeId};
 use tollgate_node::{ForgetError, Timeouts};
 use tollgate_sim::{
     LinkConditions, Simulation,
@@ -43,7 +43,7 @@ fn with_pods(replicas: usize, zones: u8, scenario: impl AsyncFnOnce(&Rig, Deploy
 }
 
 /// One check of every key.
-async fn check_all(rig: &Rig, entry: Seat) -> Vec<Decision> {
+async fn check_all(rig: &Rig, entry: Seat) -> Vec<DecidedCheck> {
     let (node, mut decisions) = (rig.node(entry).unwrap(), Vec::new());
     for key in 0..KEYS {
         decisions.push(ask(&node, &[("user", &key.to_string())], 1).await);
@@ -53,7 +53,7 @@ async fn check_all(rig: &Rig, entry: Seat) -> Vec<Decision> {
 
 async fn assert_counts(rig: &Rig, entry: Seat, used: u64) {
     let decisions = check_all(rig, entry).await;
-    let seen = |it: &Decision| (it.limits[0].verdict.used, it.is_degraded());
+    let seen = |it: &DecidedCheck| (it.limits[0].verdict.used, it.is_degraded());
     let seen: BTreeSet<_> = decisions.iter().map(seen).collect();
     assert_eq!(seen, [(used, false)].into(), "at {entry}");
 }
@@ -225,7 +225,7 @@ fn groups_that_started_apart_merge_and_add_up_their_counts() {
                     check_all(rig, entry)
                         .await
                         .iter()
-                        .all(Decision::is_degraded)
+                        .all(DecidedCheck::is_degraded)
                 );
             }
             assert!(warnings(rig, Seat(1)).contains("never responded: 10.0.0.3:7601"));
@@ -264,7 +264,7 @@ fn only_a_pod_that_meets_no_peer_waits_for_dns() {
     });
     run(async |rig| {
         let mut launch = Launch::pod();
-        launch.options.dns_ttl = None;
+        launch.dns_ttl = None;
         assert!(startup(rig, Seat(1), launch).await < Duration::from_secs(6));
     });
 }
@@ -322,7 +322,7 @@ fn keys_that_lost_both_copies_are_marked_on_every_node() {
         deployment.roll_by_quarters().await.unwrap();
         for seat in deployment.pods() {
             let decisions = check_all(rig, seat).await;
-            let marked: Vec<_> = decisions.iter().map(Decision::is_degraded).collect();
+            let marked: Vec<_> = decisions.iter().map(DecidedCheck::is_degraded).collect();
             assert_eq!(marked, lost, "at {seat}");
             assert!(warnings(rig, seat).contains("lost every copy"));
         }
@@ -347,7 +347,7 @@ fn assert_partial_answers_remove_no_voter(dns_ttl: Option<Duration>, side: &[u8]
     run(async |rig| {
         let seats = [1, 2, 3, 4, 5];
         let mut launch = Launch::pod();
-        launch.options.dns_ttl = dns_ttl;
+        launch.dns_ttl = dns_ttl;
         rig.dns().cap_answers(3, 49);
         seats.iter().for_each(|seat| rig.dns().list(Seat(*seat)));
         for seat in seats {
@@ -399,7 +399,7 @@ fn a_node_waits_for_a_slow_lookup_and_joins_with_its_answer() {
         with_pods(1, 1, async |rig, _| {
             rig.dns().set_delay(Duration::from_secs(seconds));
             let mut launch = Launch::pod();
-            launch.options.dns_ttl = dns_ttl;
+            launch.dns_ttl = dns_ttl;
             let node = rig.start_with(Seat(2), launch).unwrap();
             let ready = rig.wait_until("ready", PATIENCE, || node.is_active());
             assert!(ready.await.unwrap() < Duration::from_secs(seconds + 2));
@@ -413,7 +413,7 @@ fn a_node_starts_alone_if_its_lookup_never_ends() {
     run(async |rig| {
         rig.dns().set_delay(Duration::from_secs(3_600));
         let mut launch = Launch::pod();
-        launch.options.dns_ttl = None;
+        launch.dns_ttl = None;
         let node = rig.start_with(Seat(1), launch).unwrap();
         let ready = rig.wait_until("ready", Duration::from_secs(40), || node.is_active());
         ready.await.unwrap();
@@ -485,7 +485,7 @@ fn a_clone_is_refused_until_the_original_stops() {
             check_all(rig, Seat(4))
                 .await
                 .iter()
-                .all(Decision::is_degraded)
+                .all(DecidedCheck::is_degraded)
         );
         assert_counts(rig, Seat(3), 2).await;
         rig.leave(Seat(3)).await;

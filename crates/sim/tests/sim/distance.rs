@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use tokio::{task::JoinSet, time::sleep};
-use tollgate_limit::{CallerTimeout, CheckOptions, DecidedBy, Decision};
+use tollgate_limit::{CallerTimeout, CheckOptions, DecidedBy, DecidedCheck};
 use tollgate_node::{Node, TimeoutAdvice, Timeouts};
 use tollgate_sim::{LinkConditions, Simulation, rig::Seat};
 
@@ -44,7 +44,7 @@ impl Tally {
         let results = checks.join_all().await;
         let decisions = || results.iter().map(|(decision, _)| decision);
         let admitted = || decisions().filter(|decision| decision.is_allowed());
-        let has_failed_over = |decision: &Decision| {
+        let has_failed_over = |decision: &DecidedCheck| {
             !matches!(
                 decision.limits[0].decided_by,
                 DecidedBy::Owner | DecidedBy::Cached
@@ -63,7 +63,11 @@ impl Tally {
     }
 }
 
-async fn timed_check(node: &Arc<Node>, key: &str, timeout: CallerTimeout) -> (Decision, Duration) {
+async fn timed_check(
+    node: &Arc<Node>,
+    key: &str,
+    timeout: CallerTimeout,
+) -> (DecidedCheck, Duration) {
     let mut options = CheckOptions::default();
     options.caller_timeout = timeout;
     let start = node.now();
@@ -72,7 +76,7 @@ async fn timed_check(node: &Arc<Node>, key: &str, timeout: CallerTimeout) -> (De
 }
 
 /// Checks keys of every owner at once.
-async fn check_many_keys(node: &Arc<Node>) -> Vec<Decision> {
+async fn check_many_keys(node: &Arc<Node>) -> Vec<DecidedCheck> {
     let checks = (0..50).map(|number| {
         let node = Arc::clone(node);
         async move { check(&node, &format!("k{number}")).await }

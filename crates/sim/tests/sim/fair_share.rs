@@ -488,7 +488,7 @@ fn a_ttl_lets_a_long_call_settle_once() {
         for ttl in [None, Some(400_000), Some(400_000), Some(400_000)] {
             let mut options = CheckOptions::default();
             options.receipt_ttl = ttl.map(Nanos::from_millis);
-            let checked = entry.check_with(
+            let checked = entry.check(
                 entry.now(),
                 &question(CallKind::Check, &values, cost(50)).unwrap(),
                 options,

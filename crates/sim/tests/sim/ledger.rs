@@ -324,10 +324,6 @@ impl CorrectionObserver for Bill {
         );
     }
 
-    fn may_lack_usage(&self, _made: u64) -> bool {
-        false
-    }
-
     fn count_pending(&self, change: i64) {
         self.pending.fetch_add(change, Relaxed);
     }

@@ -6,7 +6,7 @@ use std::{fmt::Debug, sync::Arc, time::Duration};
 use tokio::time::{advance, sleep};
 use tollgate_cluster::sabotage::{self, NodeMutant, Sabotage};
 use tollgate_limit::{
-    Action, BanSpec, Counted, DecidedBy, Decision, Ending, Fallback, LimitSpec, NodeId, SlotId,
+    Action, BanSpec, Counted, DecidedBy, DecidedCheck, Ending, Fallback, LimitSpec, NodeId, SlotId,
 };
 use tollgate_node::{Node, Timeouts};
 use tollgate_sim::{
@@ -92,7 +92,7 @@ impl Fixture {
         self.rig.node(seat).unwrap()
     }
 
-    async fn check(&self, seat: Seat, cost: u64) -> Decision {
+    async fn check(&self, seat: Seat, cost: u64) -> DecidedCheck {
         ask(&self.node(seat), &[("user", &self.user)], cost).await
     }
 
@@ -103,11 +103,11 @@ impl Fixture {
         assert!(!ask(&self.node(seat), &values, cost).await.is_allowed());
     }
 
-    async fn log_in(&self) -> Decision {
+    async fn log_in(&self) -> DecidedCheck {
         ask(&self.node(ENTRY), &[("login", &self.account)], 1).await
     }
 
-    async fn log_in_by_fallback(&self) -> Decision {
+    async fn log_in_by_fallback(&self) -> DecidedCheck {
         self.block(ENTRY, OWNER);
         self.block(ENTRY, STANDBY);
         let decision = self.log_in().await;
@@ -116,14 +116,14 @@ impl Fixture {
         decision
     }
 
-    async fn report_failure(&self, decision: &Decision) {
+    async fn report_failure(&self, decision: &DecidedCheck) {
         let (node, failure) = (self.node(ENTRY), Action::Report(Ending::Failure));
         act(&node, &receipt(&node, decision), failure)
             .await
             .unwrap();
     }
 
-    async fn refund(&self, seat: Seat, decision: &Decision) {
+    async fn refund(&self, seat: Seat, decision: &DecidedCheck) {
         let node = self.node(seat);
         act(&node, &receipt(&node, decision), Action::Refund)
             .await

@@ -99,7 +99,7 @@ async fn set_change_and_remove(rig: &Rig) {
                 (limit.rule.capacity(), limit.verdict.used),
                 (capacity, used)
             );
-            assert_eq!(limit.limit.override_id(), id);
+            assert_eq!(limit.override_id(), id);
         }
     };
     check_on_all(UNITS, None).await;
@@ -163,7 +163,7 @@ fn every_algorithm_keeps_its_usage_through_an_override() {
             let lifted = set(&entry, raise(TierNumber::Unlimited)).await;
             let decision = acquire(&entry, key).await;
             assert!(decision.is_allowed() && decision.headline().is_none());
-            assert_eq!(decision.limits[0].limit.override_id(), Some(lifted.id));
+            assert_eq!(decision.limits[0].override_id(), Some(lifted.id));
             entry.remove_override(lifted.id).await.unwrap();
             assert_eq!(admitted().await, 0, "{}", spec.name);
         }
@@ -178,8 +178,8 @@ fn a_block_charges_nothing_yields_to_the_switches_and_expires() {
         sleep(Duration::from_secs(1)).await;
         let decision = ask(&node(rig, 2), key, 1).await;
         let headline = decision.headline().unwrap();
-        assert!(!decision.is_allowed() && headline.limit.is_block());
-        assert_eq!(headline.limit.override_id(), Some(blocked.id));
+        assert!(!decision.is_allowed() && headline.is_block());
+        assert_eq!(headline.override_id(), Some(blocked.id));
         assert!((3_900..=4_000).contains(&headline.verdict.retry_after.unwrap().ceil_millis()));
         assert_eq!(
             node(rig, 2)

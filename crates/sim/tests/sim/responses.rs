@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 use tollgate_limit::{
-    AlgorithmSpec, BanSpec, CallKind, CheckOptions, Cost, CostSource, Counted, DecidedBy, Decision,
-    Enforcement, Fallback, Limit, LimitOptions, LimitSpec, Nanos, Outcome, Policies, Reason,
-    SetAsideSpec, Share, StatusSpec,
+    AlgorithmSpec, BanSpec, CallKind, CheckOptions, Cost, CostSource, Counted, DecidedBy,
+    DecidedCheck, Enforcement, Fallback, Limit, LimitOptions, LimitSpec, Nanos, Outcome, Policies,
+    Reason, SetAsideSpec, Share, StatusSpec,
 };
 use tollgate_node::Timeouts;
 use tollgate_sim::{
@@ -62,14 +62,14 @@ fn load(rig: &Rig, limits: &[Definition]) {
     }
 }
 
-async fn send(rig: &Rig, seat: Seat, values: Values<'_>, options: CheckOptions) -> Decision {
+async fn send(rig: &Rig, seat: Seat, values: Values<'_>, options: CheckOptions) -> DecidedCheck {
     let node = rig.node(seat).unwrap();
     let question = question(CallKind::Acquire, values, Cost::ONE).unwrap();
-    let checked = node.check_with(node.now(), &question, options);
+    let checked = node.check(node.now(), &question, options);
     checked.unwrap().decision().await
 }
 
-async fn check(rig: &Rig, values: Values<'_>) -> Decision {
+async fn check(rig: &Rig, values: Values<'_>) -> DecidedCheck {
     send(rig, ENTRY, values, CheckOptions::default()).await
 }
 
@@ -79,7 +79,7 @@ async fn report(rig: &Rig, seat: Seat, scanner: &str) {
     send(rig, seat, &[("scanner", scanner)], options).await;
 }
 
-fn is_banned(decision: &Decision) -> bool {
+fn is_banned(decision: &DecidedCheck) -> bool {
     let mut limits = decision.limits.iter();
     limits.any(|it| it.verdict.outcome == Outcome::Refuse(Reason::Banned))
 }
@@ -235,7 +235,10 @@ fn a_banned_check_keeps_no_charge_even_if_its_caller_is_gone() {
             report(rig, second, &scanner).await;
             let values = [("user", user.as_str()), ("scanner", &scanner)];
             let question = question(CallKind::Check, &values, Cost::ONE).unwrap();
-            drop(node.check(node.now(), &question).unwrap());
+            drop(
+                node.check(node.now(), &question, CheckOptions::default())
+                    .unwrap(),
+            );
             sleep(Duration::from_secs(2)).await;
             assert!(is_banned(&check(rig, &values).await));
             sleep(Duration::from_secs(1)).await;

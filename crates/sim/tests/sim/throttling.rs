@@ -10,7 +10,7 @@ use std::{
 
 use tokio::time::{advance, sleep, timeout};
 use tollgate_limit::{
-    Action, CallerTimeout, CheckOptions, DecidedBy, Decision, Nanos, ReceiptTerms,
+    Action, CallerTimeout, CheckOptions, DecidedBy, DecidedCheck, Nanos, ReceiptTerms,
 };
 use tollgate_node::{CpuLimit, Timeouts};
 use tollgate_sim::{Simulation, rig::Seat};
@@ -72,7 +72,7 @@ impl Limited {
         sleep(DETECTION).await;
     }
 
-    async fn timed_check(&self, timeout: CallerTimeout) -> (Decision, Duration) {
+    async fn timed_check(&self, timeout: CallerTimeout) -> (DecidedCheck, Duration) {
         let entry = &self.cluster.nodes[ENTRY];
         let mut options = CheckOptions::default();
         options.caller_timeout = timeout;
@@ -99,7 +99,7 @@ impl Limited {
     }
 }
 
-fn is_exact(decision: &Decision) -> bool {
+fn is_exact(decision: &DecidedCheck) -> bool {
     decision.limits[0].decided_by == DecidedBy::Owner && !decision.is_degraded()
 }
 

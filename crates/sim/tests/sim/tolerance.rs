@@ -8,10 +8,10 @@ use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::{task::JoinSet, time::sleep};
 use tollgate_cluster::sabotage::{self, NodeMutant};
 use tollgate_limit::{
-    Action, AlgorithmSpec, CalendarUnit, CallKind, Cost, DecidedBy, Decision, Mode, Nanos,
-    OverrideSpec, TierNumber,
+    Action, AlgorithmSpec, CalendarUnit, CallKind, Checking, Cost, DecidedBy, DecidedCheck, Mode,
+    Nanos, OverrideSpec, TierNumber,
 };
-use tollgate_node::{Checked, Node, Timeouts};
+use tollgate_node::{Node, Timeouts};
 use tollgate_sim::{
     LinkConditions, Simulation,
     load::{Load, LoadSpec, admitted},
@@ -100,11 +100,11 @@ impl<'a> Key<'a> {
         self.rig.node(ENTRY).unwrap()
     }
 
-    async fn check(&self, cost: u64) -> Decision {
+    async fn check(&self, cost: u64) -> DecidedCheck {
         ask(&self.entry(), &[("user", &self.value)], cost).await
     }
 
-    async fn on_credit(&self, cost: u64) -> Decision {
+    async fn on_credit(&self, cost: u64) -> DecidedCheck {
         let decision = self.check(cost).await;
         assert!(is_on_credit(&decision), "{decision:?}");
         decision
@@ -120,7 +120,7 @@ impl<'a> Key<'a> {
     }
 }
 
-fn is_on_credit(decision: &Decision) -> bool {
+fn is_on_credit(decision: &DecidedCheck) -> bool {
     decision.is_allowed()
         && !decision.is_degraded()
         && decision.limits[0].decided_by == DecidedBy::Cached
@@ -374,9 +374,11 @@ fn hot_key(algorithm: AlgorithmSpec, percent: u64) -> Shares {
             while checks < LIMIT * percent * millisecond / 1_000_000 {
                 let node = &nodes[random.random_range(0..6)].1;
                 let question = question(CallKind::Check, &[("user", "a")], Cost::ONE).unwrap();
-                let checked = node.check(node.now(), &question).unwrap();
+                let checked = node
+                    .check(node.now(), &question, CheckOptions::default())
+                    .unwrap();
                 checks += 1;
-                local += u64::from(matches!(checked, Checked::Now(_)));
+                local += u64::from(matches!(checked, Checking::Now(_)));
                 decisions.spawn(checked.decision());
                 exact += u64::from(
                     ask(&nodes[1].1, &[("exact", &exact_value)], 1)
@@ -386,7 +388,7 @@ fn hot_key(algorithm: AlgorithmSpec, percent: u64) -> Shares {
             }
         }
         let decisions = decisions.join_all().await;
-        assert!(!decisions.iter().any(Decision::is_degraded));
+        assert!(!decisions.iter().any(DecidedCheck::is_degraded));
         let admitted: u64 = decisions.iter().map(|it| u64::from(it.is_allowed())).sum();
         let peers = nodes.iter().flat_map(|(_, node)| node.report().peers);
         let requests: u64 = peers.flat_map(|it| it.latencies.buckets).sum();

@@ -258,9 +258,8 @@ impl TryFrom<RawLimit<'_>> for LimitAnswer {
 }
 
 /// Appends the answer to a check to a body.
-#[doc(hidden)]
 #[inline]
-pub fn put_decided(body: &mut Vec<u8>, decision: &DecidedCheck) -> Result<(), CodecError> {
+pub fn put_decision(body: &mut Vec<u8>, decision: &DecidedCheck) -> Result<(), CodecError> {
     let head = RawReply::Answer {
         boot: decision.id.boot,
         number: decision.id.number,
@@ -272,8 +271,7 @@ pub fn put_decided(body: &mut Vec<u8>, decision: &DecidedCheck) -> Result<(), Co
     limits.try_for_each(|limit| codec::put(body, &RawLimit::from(limit)))
 }
 
-/// What a client reads from [`put_decided`].
-#[doc(hidden)]
+/// What a client reads from [`put_decision`].
 #[inline]
 pub fn answer_of(decision: &DecidedCheck) -> Result<Answer, CodecError> {
     let mut limits = Vec::with_capacity(decision.limits.len());

@@ -8,14 +8,12 @@ use super::{ReceiptedAnswer, answer::RawReply};
 use crate::codec::{self, CodecError};
 
 /// The version that lets a client describe an HTTP request.
-#[doc(hidden)]
 pub const HTTP_REQUEST_VERSION: u8 = 4;
 
 /// The version that lets a client report an HTTP response.
 pub(super) const HTTP_REPORT_VERSION: u8 = 5;
 
 /// The fields of `POST /v1/check-request` that a [`Check`](super::Check) lacks.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HttpRequest<'a> {
     pub peer: &'a str,
@@ -50,7 +48,6 @@ impl HttpRequest<'_> {
 }
 
 /// What `POST /v1/check-request` would respond.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HttpResponse {
     pub status: u16,
@@ -63,7 +60,6 @@ pub struct HttpResponse {
 }
 
 /// The response to an [`HttpRequest`].
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HttpAnswer {
     pub response: HttpResponse,
@@ -72,7 +68,6 @@ pub struct HttpAnswer {
 }
 
 /// Appends the start of an [`HttpAnswer`] to a body. Its decision, if it has one, must follow.
-#[doc(hidden)]
 pub fn put_http_response(body: &mut Vec<u8>, response: &HttpResponse) -> Result<(), CodecError> {
     let head = RawReply::Http {
         status: response.status,
@@ -84,7 +79,6 @@ pub fn put_http_response(body: &mut Vec<u8>, response: &HttpResponse) -> Result<
 }
 
 /// Reads a list of header names and values.
-#[doc(hidden)]
 pub fn header_pairs(list: &str) -> impl Iterator<Item = (&str, &str)> {
     let mut items = list.split_terminator('\n');
     std::iter::from_fn(move || items.next().zip(items.next()))

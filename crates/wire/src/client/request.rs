@@ -50,22 +50,16 @@ pub enum Request<'a, C> {
     /// Returns the permits of a permit id.
     Release(&'a str),
     /// As `Reserve`, with a receipt that lasts at least this many nanoseconds.
-    #[doc(hidden)]
     ReserveFor(C, u64),
     /// Pauses the keys of a check, or only that of one limit, for this many nanoseconds.
-    #[doc(hidden)]
     Pause(C, #[serde(borrow)] Option<&'a str>, u64),
     /// Decides an HTTP request. The check's attributes replace those that the node derives.
-    #[doc(hidden)]
     CheckHttp(C, #[serde(borrow)] Box<HttpRequest<'a>>),
     /// As `CheckHttp`, for a client that reads `Tollgate-Report` instead of passing it on to the end user.
-    #[doc(hidden)]
     CheckReportableHttp(C, #[serde(borrow)] Box<HttpRequest<'a>>),
     /// Reports the status of the response to an HTTP request.
-    #[doc(hidden)]
     ReportHttp(C, #[serde(borrow)] Box<HttpRequest<'a>>, u16),
     /// Removes the charges of a receipt to some limits. A line feed ends each of their names.
-    #[doc(hidden)]
     RefundLimits(&'a str, &'a str),
 }
 

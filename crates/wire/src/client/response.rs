@@ -9,7 +9,7 @@ use tollgate_limit::{
 use super::{
     Algorithm, Answer, Fault, FaultKind, HttpAnswer, HttpResponse,
     answer::{RawReply, count, read_limits},
-    put_decided,
+    put_decision,
 };
 use crate::{
     codec::{self, CodecError},
@@ -29,7 +29,6 @@ pub enum Response {
     /// A fault of a kind that [`FaultKind`] reports as `Other`.
     Rejected(Rejection, Fault),
     /// The decision on an HTTP request.
-    #[doc(hidden)]
     Http(Box<HttpAnswer>),
 }
 
@@ -105,15 +104,14 @@ struct RawAdjusted<'a> {
 }
 
 /// Appends a decision and its receipts to a body.
-#[doc(hidden)]
-pub fn put_decided_with_receipts(
+pub fn put_receipted(
     body: &mut Vec<u8>,
     decision: &DecidedCheck,
     receipt: &str,
     permit_id: Option<&str>,
 ) -> Result<(), CodecError> {
     codec::put(body, &RawReply::Receipted { receipt, permit_id })?;
-    put_decided(body, decision)?;
+    put_decision(body, decision)?;
     let mut limits = decision.limits.iter();
     limits.try_for_each(|limit| codec::put(body, &limit.rule.algorithm.refill_time().as_nanos()))
 }

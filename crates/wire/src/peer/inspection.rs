@@ -34,58 +34,39 @@ pub enum Inspection {
         /// How long ago the last complete step ended. This aligns the steps of all nodes without comparing clocks.
         lag_ms: u32,
     },
-    /// Like [`ReportTraffic`](Self::ReportTraffic), and also requests [`TrafficReport::period`].
-    #[doc(hidden)]
-    ReportPeriod { step_ms: u32, lag_ms: u32 },
-    /// The response to any request for traffic.
+    /// The response to that request.
     Traffic(Box<TrafficReport>),
     /// Requests the counters that have these [aliases](tollgate_limit::Limit::alias_of).
     ResolveAliases(Vec<KeyHash>),
     /// The response to that request: each alias that the peer knows, and its counter's key.
     Aliases(Vec<(KeyHash, KeyHash)>),
     /// Requests what the peer knows of the tenants of limits with `fair_by`.
-    #[doc(hidden)]
     ReportTenants,
     /// The response to that request.
-    #[doc(hidden)]
     Tenants(TenantReport),
     /// Requests what the peer contributes to the cluster's warnings.
-    #[doc(hidden)]
     ReportHealth,
     /// The response to that request. It is a JSON object, so that releases can add fields.
-    #[doc(hidden)]
     Health(String),
     /// Requests the peer's recent events.
-    #[doc(hidden)]
     ReportEvents,
     /// The response to that request: a JSON array, or `null` if the peer keeps no events.
-    #[doc(hidden)]
     Events(String),
     /// Requests the recent refusals of at most [`MAX_ALIASES`](Self::MAX_ALIASES) counters.
-    #[doc(hidden)]
     ReportRefusals(Vec<KeyHash>),
     /// The response to that request, in its order.
-    #[doc(hidden)]
     Refusals(Vec<KeyRefusals>),
     /// Requests the checks that the peer has sampled for a tap's query, which is a JSON object.
-    #[doc(hidden)]
     PollTap(String),
     /// The response to that request, also a JSON object.
-    #[doc(hidden)]
     Tapped(String),
     /// Requests the state of the peer's shared buckets, and its refusals of tenants.
-    #[doc(hidden)]
     ReportBuckets,
     /// The response to that request.
-    #[doc(hidden)]
     Buckets(BucketReport),
-    /// Like [`ReportPeriod`](Self::ReportPeriod), and also requests [`TrafficReport::shadow`].
-    #[doc(hidden)]
-    ReportShadow { step_ms: u32, lag_ms: u32 },
 }
 
 /// The recent refusals of one counter, among the checks that one node received.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyRefusals {
     pub count: u64,
@@ -114,15 +95,12 @@ pub struct TrafficReport {
     /// The most frequent and the most refused keys.
     pub keys: Vec<KeyCounts>,
     /// `None` unless it was requested from a node of release 0.4.0 or later.
-    #[doc(hidden)]
     pub period: Option<PeriodReport>,
     /// `None` unless it was requested from a node of release 0.7.0 or later, and fitted in the frame.
-    #[doc(hidden)]
     pub shadow: Option<Box<ShadowReport>>,
 }
 
 /// Separates the refusals in shadow mode from the enforced ones. The limits and keys of a [`TrafficReport`] have their sum.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ShadowReport {
     /// Only the refusals in shadow mode. Its history is one step of a day.
@@ -132,7 +110,6 @@ pub struct ShadowReport {
 }
 
 /// The refused keys and the skipped limits during the history of a [`TrafficReport`].
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeriodReport {
     /// Most refused first.
@@ -144,7 +121,6 @@ pub struct PeriodReport {
 }
 
 /// One of the most refused keys.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RefusedKey {
     /// Only its refused checks are counted.
@@ -156,7 +132,6 @@ pub struct RefusedKey {
 }
 
 /// A number of one limit's checks.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LimitChecks {
     pub policy: String,
@@ -225,12 +200,6 @@ impl Inspection {
     pub fn put(&self, body: &mut Vec<u8>) -> Result<(), CodecError> {
         let start = body.len();
         match self {
-            Self::ReportTraffic { step_ms, lag_ms } => {
-                codec::put(body, &(VARIANT, 0_u8, step_ms, lag_ms))?;
-            }
-            Self::ReportPeriod { step_ms, lag_ms } => {
-                codec::put(body, &(LATER_VARIANT, 0_u8, step_ms, lag_ms))?;
-            }
             Self::Traffic(report) => {
                 let variant = report.period.as_ref().map_or(VARIANT, |_| LATER_VARIANT);
                 body.extend([variant, 1]);
@@ -242,7 +211,7 @@ impl Inspection {
                     }
                 }
             }
-            Self::ReportShadow { step_ms, lag_ms } => {
+            Self::ReportTraffic { step_ms, lag_ms } => {
                 codec::put(body, &(SHADOW_VARIANT, 0_u8, step_ms, lag_ms))?;
             }
             Self::ReportTenants => body.extend([TENANTS_VARIANT, 0]),
@@ -300,19 +269,11 @@ impl Inspection {
         };
         let body = &mut body;
         let message = match (variant, codec::take::<u8>(body)?) {
-            (VARIANT, 0) => {
-                let (step_ms, lag_ms) = codec::take(body)?;
-                Self::ReportTraffic { step_ms, lag_ms }
-            }
-            (LATER_VARIANT, 0) => {
-                let (step_ms, lag_ms) = codec::take(body)?;
-                Self::ReportPeriod { step_ms, lag_ms }
-            }
             (VARIANT, 1) => Self::Traffic(Box::new(TrafficReport::take(body)?)),
             (LATER_VARIANT, 1) => Self::Traffic(Box::new(TrafficReport::take_with_period(body)?)),
             (SHADOW_VARIANT, 0) => {
                 let (step_ms, lag_ms) = codec::take(body)?;
-                Self::ReportShadow { step_ms, lag_ms }
+                Self::ReportTraffic { step_ms, lag_ms }
             }
             (SHADOW_VARIANT, 1) => {
                 let mut report = TrafficReport::take_with_period(body)?;
@@ -639,8 +600,11 @@ mod tests {
         };
         let part = &with_period[2..];
         let shadow = [&[33, 1], part, part, &[1], part].concat();
-        let cases: [(Inspection, &[u8]); 14] = [
-            (Inspection::ReportShadow { step_ms, lag_ms }, &[33, 0, 5, 6]),
+        let cases: [(Inspection, &[u8]); _] = [
+            (
+                Inspection::ReportTraffic { step_ms, lag_ms },
+                &[33, 0, 5, 6],
+            ),
             (with_shadow(report_with_period()), &shadow),
             (Inspection::ReportRefusals(vec![one]), &[30, 0, 1, 1, 2]),
             (
@@ -651,14 +615,9 @@ mod tests {
             (Inspection::Events("[]".to_owned()), b"\x0e\x05\x02[]"),
             (Inspection::ReportHealth, &[14, 2]),
             (Inspection::Health("{}".to_owned()), b"\x0e\x03\x02{}"),
-            (Inspection::ReportPeriod { step_ms, lag_ms }, &[14, 0, 5, 6]),
             (
                 Inspection::Traffic(Box::new(report_with_period())),
                 &with_period,
-            ),
-            (
-                Inspection::ReportTraffic { step_ms, lag_ms },
-                &[13, 0, 5, 6],
             ),
             (Inspection::Traffic(Box::new(report())), traffic),
             (Inspection::ResolveAliases(vec![one]), &[13, 2, 1, 1, 2]),

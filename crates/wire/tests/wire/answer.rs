@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tollgate_limit::{
-    Cost, Decision, Enforcement, LimitDecision, Nanos, Outcome, Reason, Rule, Verdict,
+    Cost, DecidedCheck, Enforcement, LimitCheck, Nanos, Outcome, Reason, Rule, Verdict,
 };
 use tollgate_wire::client::{Answer, put_decision, read_answer};
 
@@ -22,12 +22,12 @@ fn answer_of(verdicts: impl IntoIterator<Item = (Enforcement, Verdict)>) -> Answ
             enforcement,
             ..rule()
         };
-        LimitDecision {
+        LimitCheck {
             verdict,
             ..limit_decision("l", rule, Cost::ZERO)
         }
     });
-    let decision = Decision {
+    let decision = DecidedCheck {
         limits: limits.collect(),
         ..decision()
     };

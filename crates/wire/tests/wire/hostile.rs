@@ -8,9 +8,7 @@ use proptest::{collection::vec, prelude::*};
 use tollgate_limit::{HashKey, MAX_ATTRIBUTES, Mode, Rule};
 use tollgate_wire::{
     CodecError,
-    client::{
-        Pairs, Subject, put_check, put_decided, put_decision, put_fault, read_answer, read_check,
-    },
+    client::{Pairs, Subject, put_check, put_decision, put_fault, read_answer, read_check},
     decode_gossip, encode_gossip,
     frame::{self, FrameError, MAX_CLIENT_FRAME},
     identity::{BootId, Identity},
@@ -296,7 +294,7 @@ fn the_check_path_allocates_nothing() {
         attributes.push("path", "/v1/search");
         attributes.push("method", "GET");
     }
-    let decision = (&decision()).into();
+    let decision = (&decision()).clone();
     let head = CheckHead {
         budget_micros: 20_000,
         mode: Mode::Consume,
@@ -319,7 +317,7 @@ fn the_check_path_allocates_nothing() {
         assert!(read_reply(&mut body).is_ok());
         assert!(read_verdict(&mut body).is_ok());
         out.clear();
-        put_decided(&mut out, &decision).unwrap();
+        put_decision(&mut out, &decision).unwrap();
     });
     assert_eq!(memory.count_total, 0, "{memory:?}");
 }

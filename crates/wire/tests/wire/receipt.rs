@@ -5,9 +5,9 @@ use std::sync::Arc;
 use allocation_counter::measure;
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use tollgate_limit::{
-    AlgorithmSpec, ChargedAt, Cost, CostSource, Counted, DecidedBy, Decision, HashKey, KeyHash,
-    KeyHasher, Limit, LimitCheck, LimitDecision, LimitNumber, LimitSpec, MAX_LIMITS_PER_POLICY,
-    MAX_NAME_LENGTH, Nanos, Receipt, ReceiptTerms, Rule,
+    AlgorithmSpec, ChargedAt, Cost, CostSource, Counted, DecidedBy, DecidedCheck, HashKey, KeyHash,
+    KeyHasher, Limit, LimitCheck, LimitNumber, LimitSpec, MAX_LIMITS_PER_POLICY, MAX_NAME_LENGTH,
+    Nanos, Receipt, ReceiptTerms, Rule,
 };
 use tollgate_wire::{
     CodecError,
@@ -22,7 +22,7 @@ const KEY: HashKey = HashKey::new([7; 16]);
 const MADE: u64 = 1_700_000_000;
 
 #[track_caller]
-fn sealed(decision: &Decision, contents: Contents) -> String {
+fn sealed(decision: &DecidedCheck, contents: Contents) -> String {
     let mut text = String::new();
     seal(decision, contents, MADE, &KEY, |receipt| {
         text.push_str(receipt);
@@ -86,7 +86,7 @@ fn only_a_receipt_with_terms_has_version_2() {
         .decode(sealed(&decision, Contents::All))
         .unwrap();
     assert_eq!(plain[0], 1);
-    let mut check = LimitCheck::from(&decision.limits[0]);
+    let mut check = decision.limits[0].clone();
     check.tenant = Some(crate::sharing::TENANT);
     check.receipt_ttl = Some(Nanos::new(200));
     decision.limits[0] = check.into();
@@ -101,7 +101,7 @@ fn only_a_receipt_with_terms_has_version_2() {
         open_with_terms(&text, &KEY),
         Ok((
             Receipt::of(&decision, MADE),
-            ReceiptTerms::of(&(&decision).into())
+            ReceiptTerms::of(&(&decision).clone())
         ))
     );
 }
@@ -164,7 +164,8 @@ fn the_deciding_role_determines_where_the_charge_is() {
         (DecidedBy::Switch, None),
     ] {
         let mut decision = charged(&[rule()]);
-        decision.limits[0].decided_by = decided_by;
+        decision.limits[0].decider =
+            tollgate_limit::Decider::of(decided_by, &decision.limits[0].verdict);
         let receipt = open(&sealed(&decision, Contents::All), &KEY).unwrap();
         let found = receipt.items.first().map(|item| item.at);
         assert_eq!(found, at, "{decided_by:?}");
@@ -211,13 +212,13 @@ fn a_permit_id_records_only_permits() {
             AlgorithmSpec::Concurrency { ttl },
         );
         let limit = Arc::new(Limit::inline(spec, &KEY).unwrap());
-        LimitDecision {
+        LimitCheck {
             rule: *limit.representative_rule().unwrap(),
             limit,
             ..limit_decision(name, rule(), Cost::ONE)
         }
     };
-    let decision = Decision {
+    let decision = DecidedCheck {
         limits: vec![
             limit_decision("rate", rule(), Cost::ONE),
             permit("one"),
@@ -238,7 +239,7 @@ fn a_permit_id_records_only_permits() {
 #[test]
 fn golden_bytes() {
     let mut decision = charged(&[rule_on_all_terms()]);
-    decision.limits[0].decided_by = DecidedBy::Fallback;
+    decision.limits[0].decider = tollgate_limit::Decider::Fallback;
     let body = unhex(
         "01 fd11100f0e0d0c0b0a 05 fc00f15365 01 \
          02 6c30 00 00 01 fd0807060504030201 fd1817161514131211 \
@@ -367,9 +368,9 @@ fn the_largest_receipt_fits() {
         let mut decision = limit_decision("l", rule, Cost::new(1 << 53).unwrap());
         decision.verdict.charged_slice = u64::MAX;
         decision.boot = u64::MAX;
-        LimitDecision { limit, ..decision }
+        LimitCheck { limit, ..decision }
     };
-    let decision = |limits: usize, attribute: &str| Decision {
+    let decision = |limits: usize, attribute: &str| DecidedCheck {
         limits: (0..limits).map(|at| largest(at, attribute)).collect(),
         ..charged(&[])
     };
@@ -394,11 +395,11 @@ fn the_largest_receipt_fits() {
 
 #[test]
 fn the_usual_receipt_allocates_nothing_after_the_first() {
-    let decision = (&charged(&[rule(), rule_on_all_terms()])).into();
+    let decision = (&charged(&[rule(), rule_on_all_terms()])).clone();
     let mut length = 0;
     let mut sealing = || {
         let memory = measure(|| {
-            tollgate_wire::receipt::seal_check(&decision, Contents::All, MADE, &KEY, |text| {
+            seal(&decision, Contents::All, MADE, &KEY, |text| {
                 length = text.len();
             })
             .unwrap();

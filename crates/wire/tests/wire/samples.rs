@@ -4,10 +4,10 @@ use std::{sync::Arc, time::Duration};
 
 use tollgate_limit::{
     Algorithm, AlgorithmSpec, Alignment, Ban, Body, CalendarUnit, Change, CheckId, Concurrency,
-    Cost, CounterKind, DecidedBy, Decision, Enforcement, Fallback, FixedWindow, HashKey, KeyHash,
-    LeakyBucket, Limit, LimitDecision, LimitNumber, LimitSpec, Nanos, NodeId, OldestSlice, Outcome,
-    Reason, Rule, Series, SlidingLog, SlidingWindow, SlotId, SlotSet, TokenBucket, Verdict, Window,
-    WriterId, Zone,
+    Cost, CounterKind, CounterSelection, DecidedBy, DecidedCheck, Enforcement, Fallback,
+    FixedWindow, HashKey, KeyHash, LeakyBucket, Limit, LimitCheck, LimitNumber, LimitSpec, Nanos,
+    NodeId, OldestSlice, Outcome, Reason, Rule, Series, SlidingLog, SlidingWindow, SlotId, SlotSet,
+    TokenBucket, Verdict, Window, WriterId, Zone,
 };
 use tollgate_wire::{
     client::{Check, Fault, FaultKind, InlineAlgorithm, InlineLimit, Pairs, Subject},
@@ -300,46 +300,46 @@ pub(crate) fn limit(name: &str) -> Arc<Limit> {
 const ENTRY_BOOT: u64 = 0x0a0b_0c0d_0e0f_1011;
 
 /// The decision of a limit with this rule and charge.
-pub(crate) fn limit_decision(name: &str, rule: Rule, charged: Cost) -> LimitDecision {
-    LimitDecision {
-        limit: limit(name),
+pub(crate) fn limit_decision(name: &str, rule: Rule, charged: Cost) -> LimitCheck {
+    let selection = CounterSelection {
         key: key(),
         rule,
+        cost: charged,
+    };
+    LimitCheck {
         charged,
         verdict: allowed(),
-        decided_by: DecidedBy::Owner,
-        node: NodeId::new("n2").unwrap(),
         boot: ENTRY_BOOT,
-        degraded: false,
+        ..LimitCheck::new(&limit(name), selection, &NodeId::new("n2").unwrap())
     }
 }
 
 /// A check that one limit admitted and another refused, so nothing is charged.
-pub(crate) fn decision() -> Decision {
-    Decision {
-        id: CheckId {
+pub(crate) fn decision() -> DecidedCheck {
+    DecidedCheck::new(
+        CheckId {
             boot: ENTRY_BOOT,
             number: 5,
         },
-        limits: vec![
+        vec![
             limit_decision("per-ip", rule(), Cost::ZERO),
-            LimitDecision {
+            LimitCheck {
                 verdict: refused(),
-                decided_by: DecidedBy::Fallback,
+                decider: tollgate_limit::Decider::Fallback,
                 degraded: true,
                 ..limit_decision("all", rule(), Cost::ZERO)
             },
         ],
-    }
+    )
 }
 
 /// An admitted check that charged 7 units to each of these rules.
-pub(crate) fn charged(rules: &[Rule]) -> Decision {
+pub(crate) fn charged(rules: &[Rule]) -> DecidedCheck {
     let limits = rules.iter().enumerate().map(|(at, rule)| {
         let cost = Cost::new(7).unwrap();
         limit_decision(&format!("l{at}"), *rule, cost)
     });
-    Decision {
+    DecidedCheck {
         limits: limits.collect(),
         ..decision()
     }

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use tollgate_config::PolicyFile;
 use tollgate_limit::{HashKey, Nanos};
 
 use super::{Judge, LimitVerdict, Run};
@@ -11,7 +12,6 @@ use crate::{
         clients::Inventor,
         failover::{LimitResponse, Response},
     },
-    config::PolicyFile,
 };
 
 const HOURLY: &str = "limit = 320, window = '1h'";

@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::PermissionsExt as _;
 
-use tollgate::config::{Environment, NodeFile};
+use tollgate_config::{NodeOverrides, NodeSettings};
 
 use super::{Host, POLICIES};
 use crate::harness::text;
@@ -43,7 +43,7 @@ fn only_a_shared_secret_opens_a_port_beyond_loopback() {
         ),
     ] {
         host.write("node.toml", settings);
-        let file = NodeFile::load(&host.path("node.toml"), &Environment::default()).unwrap();
+        let file = NodeSettings::load(&host.path("node.toml"), &NodeOverrides::default()).unwrap();
         assert_eq!(file.http.listen.to_string(), "127.0.0.1:7600");
         assert_eq!(file.quic.listen.to_string(), quic);
     }

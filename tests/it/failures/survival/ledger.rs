@@ -66,7 +66,7 @@ fn twenty_stalls_leave_no_counter_wrong_in_silence() {
 
 mod upgrade {
     use super::{Dev, NODES, OPTIONS, stall_under_load, until_settled, wrong_counters};
-    use crate::harness::{previous_is_at_least, previous_release, tollgate};
+    use crate::harness::{previous_release, tollgate};
 
     #[test]
     #[ignore = "long tier"]
@@ -94,9 +94,8 @@ mod upgrade {
         cluster.stop(0);
         cluster.restart(0);
         until_settled(&cluster, &NODES);
-        // An older node cannot confirm that it has reported the charge.
         let losses = super::cases::finish_at_another_node(&cluster);
-        assert_eq!(losses == 0, previous_is_at_least("0.9.0"));
+        assert_eq!(losses, 0);
     }
 }
 

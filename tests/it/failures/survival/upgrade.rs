@@ -6,10 +6,7 @@ use serde_json::{Value, json};
 
 use super::{AGREE, per_ip, until_settled, used};
 use crate::{
-    harness::{
-        Dev, DevOptions, Load, PATIENT, previous_is_at_least, previous_release, text, tollgate,
-        until,
-    },
+    harness::{Dev, DevOptions, Load, PATIENT, previous_release, text, tollgate, until},
     policies::overrides,
 };
 
@@ -28,7 +25,6 @@ fn nodes_are_upgraded_and_rolled_back_one_by_one_without_losing_a_count() {
         more: &PATIENT,
     };
     let mut cluster = Dev::start_program(Path::new(&previous), &options);
-    let has_overrides = previous_is_at_least("0.3.0");
     let mut blocked = Vec::new();
     let load = Load::with_failover(&cluster, NODES, 200, |number| {
         format!("192.0.2.{}", number % KEYS)
@@ -43,11 +39,9 @@ fn nodes_are_upgraded_and_rolled_back_one_by_one_without_losing_a_count() {
             let [spent, unspent, _kept] =
                 [(); 3].map(|()| cluster.node(number).check(&ip).unwrap().body["id"].clone());
             assert_eq!(refund(&cluster, number, &spent), 200);
-            if has_overrides {
-                let ip = format!("203.0.{round}.{number}");
-                overrides::set(&cluster, number, &format!("block ip={ip}"));
-                blocked.push(ip);
-            }
+            let block = format!("203.0.{round}.{number}");
+            overrides::set(&cluster, number, &format!("block ip={block}"));
+            blocked.push(block);
 
             cluster.stop(number);
             cluster.restart(number);
@@ -59,9 +53,6 @@ fn nodes_are_upgraded_and_rolled_back_one_by_one_without_losing_a_count() {
             until_used(&cluster, &ip, 1);
             until_blocked(&cluster, &blocked);
             check_over_quic(from, &cluster, number);
-            if round == 0 {
-                until_only_older_members_are_missing(&cluster, number);
-            }
         }
     }
     let totals = load.finish();
@@ -128,7 +119,6 @@ fn owners_of_the_previous_release_keep_the_debt_of_envoy_counters() {
     }
 }
 
-/// Before 0.3.0, each start adds a series to every key, and this release continues one of them.
 #[test]
 #[ignore = "long tier"]
 fn saved_counts_survive_ten_restarts_an_upgrade_and_a_rollback() {
@@ -200,6 +190,124 @@ fn saved_overrides_survive_an_upgrade_and_a_rollback() {
     }
 }
 
+const LASTING_STATE: &str = "
+[[limit]]
+name = 'per-ip'
+key = ['ip']
+limit = 1000000
+window = '1h'
+
+[[policy]]
+name = 'quota'
+limit = [{ name = 'units', key = ['user'], limit = 100, window = '1h' }]
+
+[[policy]]
+name = 'login'
+limit = [{ name = 'tries', key = ['user'], limit = 1, window = '1s', ban = { after = 1, for = '1h' } }]
+";
+
+#[test]
+#[ignore = "long tier"]
+fn reservations_overrides_and_a_ban_outlast_an_upgrade_under_load() {
+    let options = DevOptions {
+        nodes: 3,
+        policies: LASTING_STATE,
+        more: &PATIENT,
+    };
+    let mut cluster = Dev::start_program(previous_release().as_ref(), &options);
+    let post = |cluster: &Dev, number: u64, path: &str, body: Value| {
+        let mut node = cluster.node(usize::try_from(number % 3).unwrap());
+        node.post(path, body.to_string()).unwrap()
+    };
+    let quota = |user: u64, cost: u64| json!({"policy": "quota", "attributes": {"user": user.to_string()}, "cost": cost});
+    let login = json!({"policy": "login", "attributes": {"user": "guesser"}});
+    let is_banned = |cluster: &Dev, number| {
+        post(cluster, number, "/v1/check", login.clone()).body["reason"] == "banned"
+    };
+    until("the guesser is banned", AGREE, || {
+        is_banned(&cluster, 0).then_some(())
+    });
+    overrides::set(
+        &cluster,
+        0,
+        "set --policy quota --limit units --value 77 user=0",
+    );
+    let reserve = |user| post(&cluster, user, "/v1/reserve", quota(user, 30)).body["id"].clone();
+    let reservations = Vec::from_iter((0..KEYS).map(reserve));
+    let load = Load::with_failover(&cluster, NODES, 200, |number| {
+        format!("192.0.2.{}", number % KEYS)
+    });
+
+    cluster.program = tollgate().get_program().into();
+    for number in NODES {
+        cluster.stop(number);
+        cluster.restart(number);
+        until_settled(&cluster, &NODES);
+        for asked in NODES {
+            let warnings = cluster
+                .node(asked)
+                .get("/v1/cluster/warnings")
+                .unwrap()
+                .body;
+            assert!(
+                !warnings.to_string().contains("policies_differ"),
+                "{warnings}"
+            );
+        }
+        assert!((0..3).all(|asked| is_banned(&cluster, asked)));
+    }
+
+    let totals = load.finish();
+    totals.assert_all_decided();
+    for (ip, tally) in totals.keys {
+        until_used(&cluster, &ip, tally.admitted);
+    }
+    for (user, id) in (0..).zip(reservations) {
+        let settle = |number| {
+            post(
+                &cluster,
+                number,
+                "/v1/settle",
+                json!({"id": id, "cost": 10}),
+            )
+            .status
+            .as_u16()
+        };
+        assert_eq!([settle(user + 1), settle(user + 2)], [200, 409]);
+        let limit = &post(&cluster, user, "/v1/check", quota(user, 1)).body["limits"][0];
+        assert_eq!(limit["used"], 11, "user {user}");
+        assert_eq!(limit["limit"], if user == 0 { 77 } else { 100 });
+    }
+}
+
+#[test]
+#[ignore = "long tier"]
+fn a_node_that_is_too_old_shares_no_cluster_with_this_release() {
+    let old =
+        std::env::var_os("TOLLGATE_TOO_OLD").expect("set TOLLGATE_TOO_OLD to the binary of 0.7.0");
+    let new = tollgate().get_program().to_owned();
+    for (members, newcomer) in [(&old, &new), (&new, &old)] {
+        let options = DevOptions {
+            nodes: 3,
+            policies: &per_ip(10, "1h"),
+            more: &PATIENT,
+        };
+        let mut cluster = Dev::start_program(members.as_ref(), &options);
+        cluster.stop(2);
+        until_settled(&cluster, &[0, 1]);
+        cluster.program = newcomer.into();
+        cluster.restart(2);
+        cluster.until_logged(
+            2,
+            "upgrade every node to 0.10.0 first, or stop all nodes",
+            1,
+        );
+        until_settled(&cluster, &[0, 1]);
+        assert!(cluster.node(2).check("192.0.2.1").unwrap().is_degraded());
+        assert_eq!(cluster.node(2).get("/readyz").unwrap().status, 503);
+    }
+}
+
 fn until_blocked(cluster: &Dev, addresses: &[String]) {
     for number in 0..cluster.nodes.len() {
         for ip in addresses {
@@ -209,29 +317,6 @@ fn until_blocked(cluster: &Dev, addresses: &[String]) {
             });
         }
     }
-}
-
-/// The cluster's traffic names the members after `upgraded`, if they are too old to report theirs.
-fn until_only_older_members_are_missing(cluster: &Dev, upgraded: usize) {
-    let reports_traffic = previous_is_at_least("0.3.0");
-    let older = (upgraded + 2..=NODES.len())
-        .filter(|_| !reports_traffic)
-        .map(|it| json!({"id": format!("n{it}"), "reason": "runs a release before 0.3.0"}));
-    let older: Value = older.collect();
-    until("only the older members are missing", AGREE, || {
-        let traffic = cluster.node(0).get("/v1/cluster/traffic").ok()?;
-        (traffic.body["missing"] == older).then_some(())
-    });
-    let older: Vec<_> = (upgraded + 2..=NODES.len())
-        .filter(|_| !previous_is_at_least("0.4.0"))
-        .map(|it| format!("n{it}"))
-        .collect();
-    until("a warning names the older members", AGREE, || {
-        let body = cluster.node(0).get("/v1/cluster/warnings").ok()?.body;
-        let warning =
-            (body["warnings"].as_array()?.iter()).find(|it| it["kind"] == "older_release");
-        (warning.map_or(&json!([]), |it| &it["members"]) == &json!(older)).then_some(())
-    });
 }
 
 fn refund(cluster: &Dev, number: usize, receipt: &Value) -> u16 {

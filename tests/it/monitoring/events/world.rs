@@ -4,11 +4,11 @@ use std::{collections::BTreeMap, fs, io, path::Path, sync::Arc};
 
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde_json::Value;
-use tollgate::config::PolicyFile;
+use tollgate_config::PolicyFile;
 use tollgate_events::{Destination, Events, Outbox, Process, Recorder, Step, WriteError};
 use tollgate_limit::{
-    Attributes, CallKind, CheckId, Cost, DecidedBy, DecidedCheck, HashKey, LimitDecision,
-    MeteredCheck, Nanos, NodeId, Outcome, Policies, Verdict,
+    Attributes, CallKind, CheckId, Cost, DecidedCheck, Decider, HashKey, LimitCheck, MeteredCheck,
+    MissingCost, Nanos, NodeId, Outcome, Policies, Verdict,
 };
 use tollgate_node::{Clock as _, CorrectionObserver as _, TokioClock};
 use tollgate_wire::receipt;
@@ -147,7 +147,7 @@ impl World {
                 .iter()
                 .filter(|(_, other)| other.boot != node.boot);
             let others = others.map(|(number, other)| (other.boot, format!("n{number}")));
-            node.events.handle_members(others.collect(), false);
+            node.events.handle_members(others.collect());
         }
     }
 
@@ -215,24 +215,31 @@ impl World {
         let policy = self.policies.policy("default").unwrap();
         let name = NodeId::new("owner").unwrap();
         let is_killed = self.random.random_bool(0.2);
-        let selected = policy.select_for_reservation(&attributes, cost).unwrap();
-        let limits = selected.into_iter().map(|applied| LimitDecision {
-            limit: applied.limit,
-            key: applied.key,
-            rule: applied.rule,
-            charged: if is_killed { Cost::ZERO } else { cost },
-            verdict: ADMITTED,
-            decided_by: if is_killed {
-                DecidedBy::Switch
-            } else {
-                DecidedBy::Owner
-            },
-            node: name.clone(),
-            boot: 1,
-            degraded: false,
-        });
+        let mut limits = Vec::new();
+        let admit = |limit: &_, selection| {
+            limits.push(LimitCheck {
+                charged: if is_killed { Cost::ZERO } else { cost },
+                verdict: ADMITTED,
+                decider: if is_killed {
+                    Decider::KillSwitch
+                } else {
+                    Decider::Owner
+                },
+                boot: 1,
+                ..LimitCheck::new(limit, selection, &name)
+            });
+        };
+        policy
+            .select_each(
+                &attributes,
+                cost,
+                CallKind::Check,
+                MissingCost::ChargeZero,
+                admit,
+            )
+            .unwrap();
         let id = CheckId { boot: 1, number: 1 };
-        let mut decision = DecidedCheck::new(id, limits.map(|limit| (&limit).into()).collect());
+        let mut decision = DecidedCheck::new(id, limits);
         let unix = Nanos::from_millis(self.time_at(number));
         let check = MeteredCheck {
             attributes: &attributes,
@@ -260,7 +267,7 @@ impl World {
             };
             let made = self.time_at(number) / 1000;
             let keep = |text: &str| self.receipts.push((text.to_owned(), charge.clone()));
-            receipt::seal_check(&decision, receipt::Contents::All, made, &KEY, keep).unwrap();
+            receipt::seal(&decision, receipt::Contents::All, made, &KEY, keep).unwrap();
             self.charges.push(charge);
         }
     }

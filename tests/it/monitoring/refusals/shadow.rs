@@ -142,35 +142,3 @@ fn the_switch_counts_a_blocked_check_once_and_a_token_sees_only_its_policies() {
         "{scoped}"
     );
 }
-
-/// `.ci/long` selects tests by this module's name.
-mod upgrade {
-    use super::{DEADLINE, Dev, TRIAL, exceed, restart_with, until};
-    use crate::harness::{previous_is_at_least, previous_release, tollgate};
-
-    #[test]
-    #[ignore = "long tier"]
-    fn an_older_member_is_named_and_keeps_its_refusals_in_the_lists() {
-        let mut cluster = Dev::start_program(previous_release().as_ref(), &TRIAL);
-        cluster.program = tollgate().get_program().into();
-        restart_with(&mut cluster, "");
-        exceed(&cluster, 0, 3);
-        exceed(&cluster, 1, 4);
-        // Earlier releases report no traffic.
-        let older_members = usize::from(previous_is_at_least("0.3.0"));
-        let traffic = until("every member is counted", DEADLINE, || {
-            let body = cluster
-                .node(0)
-                .get("/v1/cluster/traffic?period=1h")
-                .ok()?
-                .body;
-            (body["would_refuse"]["unseparated"].as_array()?.len() == older_members).then_some(body)
-        });
-        assert_eq!(traffic["would_refuse"]["total"], 3);
-        assert_eq!(
-            traffic["enforced"]["limits"][0]["total"]["refused"],
-            4 * older_members
-        );
-        assert!(!cluster.log(1).contains("closing peer connection"));
-    }
-}

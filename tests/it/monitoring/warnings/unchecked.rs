@@ -75,7 +75,7 @@ fn a_report_needs_the_token_of_its_call() {
 mod upgrade {
     use super::{Dev, WITHIN, report, restart_with};
     use crate::{
-        harness::{DevOptions, PATIENT, previous_is_at_least, previous_release, tollgate, until},
+        harness::{DevOptions, PATIENT, previous_release, tollgate, until},
         monitoring::warnings::{POLICIES, listed},
     };
 
@@ -89,16 +89,14 @@ mod upgrade {
         };
         let mut dev = Dev::start_program(previous_release().as_ref(), &options);
         assert_eq!(report(&dev, 1, "POST /v1/check", "5", ""), 200);
-        if previous_is_at_least("0.4.0") {
-            dev.program = tollgate().get_program().into();
-            restart_with(&mut dev, "");
-            assert_eq!(report(&dev, 0, "POST /v1/check", "5", ""), 200);
-            until("the older member warns", WITHIN, || {
-                let warnings = listed(&dev, 1).to_string();
-                warnings
-                    .contains("unchecked while no node responded (reported to n1")
-                    .then_some(())
-            });
-        }
+        dev.program = tollgate().get_program().into();
+        restart_with(&mut dev, "");
+        assert_eq!(report(&dev, 0, "POST /v1/check", "5", ""), 200);
+        until("the older member warns", WITHIN, || {
+            let warnings = listed(&dev, 1).to_string();
+            warnings
+                .contains("unchecked while no node responded (reported to n1")
+                .then_some(())
+        });
     }
 }

@@ -2,8 +2,8 @@
 
 use std::{borrow::Cow, collections::BTreeSet};
 
-use tollgate::config::PolicyFile;
-use tollgate_limit::{AppliedLimit, Attributes, CallKind, Cost, Reading};
+use tollgate_config::PolicyFile;
+use tollgate_limit::{Attributes, Cost, LimitCheck, Reading};
 
 use super::{HEAD, accepted, error_line};
 
@@ -38,10 +38,9 @@ fn request<'a>(file: &'a PolicyFile, fields: &'a str) -> Attributes<'a> {
         })
 }
 
-fn applied(file: &PolicyFile, fields: &str) -> Option<AppliedLimit> {
+fn applied(file: &PolicyFile, fields: &str) -> Option<LimitCheck> {
     let policy = file.policies.policy("default").unwrap();
-    policy
-        .select(&request(file, fields), Cost::ONE, CallKind::Check)
+    super::select(policy, &request(file, fields), Cost::ONE)
         .unwrap()
         .pop()
 }

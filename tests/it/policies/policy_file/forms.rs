@@ -1,6 +1,6 @@
 //! Costs, routes, numbers from the request, billing periods and bans: errors, warnings and what a check selects.
 
-use tollgate_limit::{AppliedLimit, Attributes, CallKind, Cost};
+use tollgate_limit::{Attributes, Cost, LimitCheck};
 
 use super::{HEAD, accepted, error_line};
 
@@ -278,15 +278,14 @@ fn a_parameter_in_a_path_gets_the_route_to_write() {
 }
 
 /// The only limit as it applies to a check such as `a=1 b=2`, whose own cost is 7.
-fn applied(lines: &str, check: &str) -> Option<AppliedLimit> {
+fn applied(lines: &str, check: &str) -> Option<LimitCheck> {
     let mut attributes = Attributes::new();
     for (name, value) in check.split(' ').filter_map(|it| it.split_once('=')) {
         attributes.insert(name, value).unwrap();
     }
     let file = accepted(&format!("{HEAD}{lines}\n"));
     let policy = file.policies.policy("default").unwrap();
-    policy
-        .select(&attributes, Cost::new(7).unwrap(), CallKind::Check)
+    super::select(policy, &attributes, Cost::new(7).unwrap())
         .unwrap()
         .pop()
 }
@@ -328,7 +327,7 @@ fn a_stated_limit_of_unlimited_gets_the_line_that_allows_it() {
         attributes.insert("q", value).unwrap();
         let file = accepted(&format!("{HEAD}{BUCKET}\n{lines}\n"));
         let policy = file.policies.policy("default").unwrap();
-        let selected = policy.select(&attributes, Cost::ONE, CallKind::Check);
+        let selected = super::select(policy, &attributes, Cost::ONE);
         let error = selected.unwrap_err().to_string();
         let (_, advice) = error.split_once("unlimited, add ").expect(&error);
         let (line, _) = advice.split_once(" to the limit").unwrap();
@@ -393,7 +392,7 @@ fn a_stated_limit_sizes_the_queue_the_burst_and_the_reserved_share() {
             ("q=0", 0, 0),
             ("q=99999999999999999999999", 100, 50),
         ] {
-            let AppliedLimit { key, rule, .. } = applied(&lines, check).unwrap();
+            let LimitCheck { key, rule, .. } = applied(&lines, check).unwrap();
             assert_eq!(
                 (rule.capacity(), rule.open_capacity()),
                 (capacity, open),

@@ -2,8 +2,8 @@
 
 use std::{fmt::Write as _, fs, net::Ipv4Addr, path::Path};
 
-use tollgate::config::{PolicyFile, PolicyText};
 use tollgate_config::FolderTexts;
+use tollgate_config::{PolicyFile, PolicyText};
 use tollgate_limit::{Attributes, HashKey, Limit};
 
 use super::{accepted, error_line};

@@ -1,11 +1,11 @@
 //! A policy file's settings reach the rules that checks use.
 
-use tollgate::config::PolicyFile;
 use tollgate_api::{Family, HeaderFamilies};
+use tollgate_config::PolicyFile;
 use tollgate_limit::{
-    Algorithm, Alignment, Attributes, Ban, CalendarUnit, CallKind, Concurrency, Cost, CostSource,
-    Counted, Enforcement, Fallback, FixedWindow, LeakyBucket, Limit, Nanos, OldestSlice, Policy,
-    Rule, SlidingLog, SlidingWindow, TokenBucket, Window, Zone,
+    Algorithm, Alignment, Attributes, Ban, CalendarUnit, Concurrency, Cost, CostSource, Counted,
+    Enforcement, Fallback, FixedWindow, LeakyBucket, Limit, Nanos, OldestSlice, Policy, Rule,
+    SlidingLog, SlidingWindow, TokenBucket, Window, Zone,
 };
 
 use super::{HEAD, accepted};
@@ -207,9 +207,8 @@ fn an_exemption_applies_regardless_of_its_position() {
         format!("{exempting}{HEAD}{strict}"),
     ] {
         let file = accepted(&text);
-        let select = |pairs: &[(&str, &str)]| {
-            policy(&file).select(&attributes(pairs), Cost::ONE, CallKind::Check)
-        };
+        let select =
+            |pairs: &[(&str, &str)]| super::select(policy(&file), &attributes(pairs), Cost::ONE);
         assert!(select(&[("plan", "staff")]).unwrap().is_empty(), "{text}");
         select(&[("plan", "free")]).unwrap_err();
         assert_eq!(select(&[("plan", "free"), ("user", "u")]).unwrap().len(), 1);

@@ -1,10 +1,6 @@
 //! A node that starts beside rejected files.
 
-use std::{
-    fs,
-    io::{Read as _, Write as _},
-    net::TcpStream,
-};
+use std::fs;
 
 use serde_json::json;
 
@@ -125,53 +121,4 @@ fn a_saved_copy_opens_and_a_damaged_one_counts_as_none() {
     for policies in [".", "t0.toml"] {
         assert_exit(path, &format!("node --policies {policies}"), 2, "t0.toml:1");
     }
-}
-
-#[test]
-fn a_setting_gives_404_for_an_unloaded_policy_unless_the_caller_names_its_package() {
-    let source = teams(2);
-    let mut cluster = start(1, &source);
-    write(source.path(), "t0", "bad = file");
-    fs::remove_file(cluster.folder.join("n1/last_good_policies")).unwrap();
-    let settings = format!(
-        "policies = {:?}\nhttp.unloaded_policy_status = 404",
-        source.path()
-    );
-    restart_with(&mut cluster, &settings);
-    let address = cluster.nodes[0].http.trim_start_matches("http://");
-    for (path, agent, status) in [
-        ("check", "Go-http-client/1.1", 404),
-        ("reserve", "", 404),
-        ("refund", "", 404),
-        ("check", "tollgate-python/0.6.0", 503),
-        ("forward-auth/t0", "", 503),
-    ] {
-        let mut stream = TcpStream::connect(address).unwrap();
-        let head = format!(
-            "Host: localhost\r\nUser-Agent: {agent}\r\nConnection: close\r\nContent-Length: 15"
-        );
-        write!(
-            stream,
-            "POST /v1/{path} HTTP/1.1\r\n{head}\r\n\r\n{{\"policy\":\"t0\"}}"
-        )
-        .unwrap();
-        let mut response = String::new();
-        stream.read_to_string(&mut response).unwrap();
-        assert!(
-            response.starts_with(&format!("HTTP/1.1 {status}")),
-            "{response}"
-        );
-        assert!(
-            response.contains(&format!(r#""status":{status},"#)),
-            "{response}"
-        );
-        assert!(response.contains("`t0` is not loaded"), "{response}");
-    }
-    let status = format!("status --to {}", cluster.urls());
-    assert_exit(
-        source.path(),
-        &status,
-        0,
-        "http.unloaded_policy_status = 404",
-    );
 }

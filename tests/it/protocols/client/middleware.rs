@@ -25,7 +25,7 @@ use tokio::runtime::Runtime;
 use tollgate_embedded::{Builder, Node};
 use tollgate_ratelimit::{
     Check, Client, InlineLimit, fit_value,
-    tower::{LayerConfig, OptionError, RateLimitLayer, RequestDecision, TollgateLayer},
+    tower::{OptionError, RateLimitLayer, RequestDecision},
 };
 use tower_service::Service as _;
 
@@ -527,19 +527,12 @@ fn a_request_waits_out_its_delay() {
 }
 
 #[test]
-fn limits_that_cannot_apply_are_logged() {
+fn a_request_without_a_peer_is_logged() {
     let runtime = application();
     let policies = "limit = [{ name = 'needs-a-peer', key = ['ip'], limit = 1, window = '1m' }]";
     let node = runtime
         .block_on(Builder::from_text(policies).start())
         .unwrap();
-    let plain = TollgateLayer::new(node.client(), LayerConfig::default()).unwrap();
-    let nested = Router::new().nest("/v1", Router::new().route("/a", get("")).layer(plain));
-    runtime.block_on(assert_statuses(&nested, &[("HEAD /v1/a", 200); 210]));
-    until_logged(&["inside `nest`"]);
-    until_logged(&["serves HEAD"]);
-    until_logged(&["the cluster has a warning", "limit_skipped", "needs-a-peer"]);
-
     let peerless = handlers().layer(RateLimitLayer::new(node.client(), "default"));
     runtime.block_on(assert_statuses(
         &peerless,
@@ -610,10 +603,7 @@ fn a_policy_that_is_not_loaded_fails_open_and_the_cluster_learns_of_it() {
 }
 
 mod upgrade {
-    use super::{
-        BASIC, Dev, DevOptions, PATIENT, application, assert_reads_requests, connect, until_logged,
-    };
-    use crate::harness::previous_is_at_least;
+    use super::{BASIC, Dev, DevOptions, PATIENT, application, assert_reads_requests, connect};
 
     #[test]
     #[ignore = "long tier"]
@@ -631,8 +621,5 @@ mod upgrade {
         let runtime = application();
         let client = connect(&runtime, &cluster, 0, &[]);
         runtime.block_on(assert_reads_requests(&client));
-        if !previous_is_at_least("0.7.0") {
-            until_logged(&["older than 0.7.0"]);
-        }
     }
 }

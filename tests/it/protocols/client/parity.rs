@@ -12,13 +12,12 @@ use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use tollgate_ratelimit::{
     Answer, CallError, Check, CheckError, Client, Decision, Ending, FaultKind, Outcome, Receipt,
-    Rejection, Usage,
-    tower::{LayerConfig, Question, TollgateLayer},
+    Rejection, Usage, tower::RateLimitLayer,
 };
 use tower_layer::Layer as _;
 use tower_service::Service;
 
-use super::{LONG, connect, options};
+use super::{connect, options};
 use crate::harness::Dev;
 
 #[test]
@@ -213,12 +212,8 @@ fn problem(error: CallError) -> Value {
 #[test]
 fn the_tower_layer_advertises_the_same_rates_as_http() {
     let (cluster, runtime) = (Dev::start(&options(1)), Runtime::new().unwrap());
-    let config = LayerConfig {
-        question: Question::from_fn(|_| Check::policy("buckets").attribute("user", "a")),
-        deadline: LONG,
-        ..LayerConfig::default()
-    };
-    let layer = TollgateLayer::new(connect(&runtime, &cluster, 0, &[]), config).unwrap();
+    let layer = RateLimitLayer::new(connect(&runtime, &cluster, 0, &[]), "buckets")
+        .attributes(|_| [("user", "a")]);
     let response = runtime
         .block_on(layer.layer(Empty).call(Request::new(())))
         .unwrap();

@@ -111,7 +111,7 @@ impl<'a> CheckRequest<'a> {
             self.mode = Mode::Peek;
         }
         self.with_question((call, trace), checker, |question| {
-            let checking = checker.start_check(now, question, options);
+            let checking = checker.check(now, question, options);
             match checker.tap() {
                 None => checking,
                 Some(tap) => tap.observe(

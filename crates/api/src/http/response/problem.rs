@@ -132,20 +132,6 @@ impl Problem {
         Self::from(error).already_tapped()
     }
 
-    /// Packages before 0.5.0 take any 503 for an outage, and would then skip their other limits too.
-    #[cold]
-    pub(crate) fn set_unloaded_policy_status(
-        response: &mut Response<ResponseBody>,
-        status: StatusCode,
-    ) {
-        if let Some(problem) = response.extensions_mut().remove::<Self>()
-            && problem.status == StatusCode::SERVICE_UNAVAILABLE
-            && problem.field.as_deref() == Some("policy")
-        {
-            *response = Self { status, ..problem }.into_response();
-        }
-    }
-
     /// The problem of an unknown policy, with the valid names. Not for forward-auth, whose errors reach end users.
     pub(crate) fn unknown_policy(name: &str, policies: &Policies) -> Self {
         let name = name.to_owned();

@@ -91,11 +91,7 @@ pub(super) async fn pause<C: Checker, O: Operator>(
 }
 
 fn pause_problem(error: PauseError) -> Problem {
-    let status = match error {
-        PauseError::OlderMember => StatusCode::CONFLICT,
-        PauseError::Unreachable => StatusCode::SERVICE_UNAVAILABLE,
-    };
-    Problem::new(status, error.to_string())
+    Problem::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string())
 }
 
 async fn adjust<C: Checker, O: Operator>(

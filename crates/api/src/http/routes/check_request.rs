@@ -420,7 +420,7 @@ impl<'a> DescribedRequest<'a> {
     ) -> Result<Checking, CheckError> {
         let mut options = CheckOptions::default();
         options.response_status = self.fields.status;
-        let checking = checker.start_check(now, question, options);
+        let checking = checker.check(now, question, options);
         match checker.tap().filter(|_| self.fields.status.is_none()) {
             None => checking,
             Some(tap) => tap.observe_request(

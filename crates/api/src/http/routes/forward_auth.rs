@@ -177,7 +177,7 @@ fn submit<C: Checker>(
         call: CallKind::Check,
         trace: trace_of(&proxied.head.headers),
     };
-    let checking = checker.start_check(now, &question, CheckOptions::default());
+    let checking = checker.check(now, &question, CheckOptions::default());
     match checker.tap() {
         None => checking,
         Some(tap) => {

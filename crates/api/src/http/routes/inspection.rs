@@ -101,7 +101,7 @@ pub(super) async fn cluster_warnings<C: Checker, O: Operator>(
                 .as_deref()
                 .map_or_else(|| scope.is_all(), |name| scope.contains(name))
         });
-        let mut bans = found.bans.unwrap_or_default();
+        let mut bans = found.bans;
         bans.retain(|ban| scope.contains(&ban.policy));
         found.shadow_bans.retain(|ban| scope.contains(&ban.policy));
         found.pauses.retain(|pause| scope.contains(&pause.policy));

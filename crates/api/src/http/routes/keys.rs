@@ -12,12 +12,13 @@ use http::{StatusCode, Uri};
 use serde::Serialize;
 use serde_json::Value;
 use tollgate_limit::{
-    AppliedLimit, Attributes, DEFAULT_POLICY, Limit, LimitDecision, Nanos, NodeId, Outcome, Reason,
-    RefusalCause, is_mask, is_masked_query,
+    Attributes, DEFAULT_POLICY, Limit, LimitCheck, Nanos, NodeId, Outcome, Reason, RefusalCause,
+    is_mask, is_masked_query,
 };
 
 use super::{admin::no_content, envoy::DescriptorQuery};
 use crate::{
+    IdentifiedCounter,
     fault::Fault,
     http::{
         Shared,
@@ -55,7 +56,7 @@ enum Target<'s> {
     /// The node computes the key from the query.
     Configured(CounterQuery),
     /// A counter of an inline limit, or one that a masked key stands for.
-    Identified(&'s dyn Inspector, AppliedLimit),
+    Identified(&'s dyn Inspector, IdentifiedCounter),
 }
 
 /// `GET /v1/keys`.
@@ -133,7 +134,7 @@ pub(super) async fn reset<C: Checker, O: Operator>(
     no_content(reset.await)
 }
 
-fn usage_text(state: &LimitDecision) -> String {
+fn usage_text(state: &LimitCheck) -> String {
     match state.verdict.outcome == Outcome::Refuse(Reason::Banned) {
         true => format!("{}, banned", state.verdict.used),
         false => state.verdict.used.to_string(),
@@ -203,7 +204,7 @@ impl Target<'_> {
         &self,
         shared: &Shared<C, O>,
         query: &[(String, String)],
-        state: Option<&LimitDecision>,
+        state: Option<&LimitCheck>,
     ) -> Option<(String, String)> {
         let policies = shared.checker.policies();
         let limit = match self {
@@ -346,7 +347,7 @@ impl<const N: usize> AttributeQuery<N> {
 /// verdict agree with such a check. The counter's numbers stay.
 fn apply_ruling<C: Checker, O: Operator>(
     shared: &Shared<C, O>,
-    state: &mut LimitDecision,
+    state: &mut LimitCheck,
     query: &[(String, String)],
 ) -> Option<Ruling> {
     let attribute = |(name, value): &(String, String)| {
@@ -430,7 +431,7 @@ fn counter_response(
     let open = json.strip_suffix(b"}").unwrap_or(&json);
     let mut body = BytesMut::from(open);
     body.extend_from_slice(b",");
-    write_limit_members(&mut body, &(&view.state).into());
+    write_limit_members(&mut body, &(&view.state).clone());
     body.extend_from_slice(b"}");
     respond(StatusCode::OK, JSON, body.freeze())
 }

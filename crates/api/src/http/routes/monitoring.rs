@@ -74,7 +74,7 @@ pub(super) async fn metrics<C: Checker, O: Operator>(
             warnings,
         };
         let envoy = state.envoy.metrics();
-        let budget = state.options.budget.clone();
+        let budget = state.config.budget.clone();
         metrics::render(format, &*state.operator, counts, envoy, budget)
     };
     match shared.scrapes.text(format, render).await {

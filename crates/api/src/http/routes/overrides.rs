@@ -311,7 +311,7 @@ fn problem(error: OverrideError, is_batch: bool) -> Problem {
         OverrideError::Invalid { index, error } => (StatusCode::BAD_REQUEST, index, error),
         OverrideError::UnknownTarget { index, error } => (StatusCode::NOT_FOUND, index, error),
         OverrideError::UnknownId => return Problem::new(StatusCode::NOT_FOUND, error.to_string()),
-        OverrideError::Full | OverrideError::OlderMembers(_) => {
+        OverrideError::Full => {
             return Problem::new(StatusCode::CONFLICT, error.to_string());
         }
         OverrideError::CatchingUp | OverrideError::NotSaved(_) | _ => {

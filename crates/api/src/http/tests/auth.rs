@@ -7,7 +7,7 @@ use super::{Tester, sockets::Server};
 use crate::{
     fakes::FakeChecker,
     front_end::{Origin, Reach},
-    http::{HttpConfig, HttpOptions},
+    http::HttpConfig,
     operator::Switches,
     token::Token,
 };
@@ -175,11 +175,11 @@ async fn authorization_applies_over_sockets() {
 }
 
 fn with_service_token(config: HttpConfig) -> Tester {
-    let options = HttpOptions {
+    let config = HttpConfig {
         service_token: Some(Token::new(SERVICE_TOKEN).unwrap()),
-        ..HttpOptions::default()
+        ..config
     };
-    Tester::with_options(config, options, FakeChecker::new())
+    Tester::with(config, FakeChecker::new())
 }
 
 #[tokio::test]

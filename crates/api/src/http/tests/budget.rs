@@ -13,8 +13,8 @@ use super::{Tester, sockets::BODY};
 use crate::{
     fakes::FakeChecker,
     front_end::{Origin, RequestBudget},
+    http::HttpConfig,
     http::withdrawal::OnClose,
-    http::{HttpConfig, HttpOptions},
     openapi::conformance::assert_documented,
 };
 
@@ -36,11 +36,11 @@ async fn post(tester: &Tester, path: &str, padding: usize, stalls: bool) -> u16 
 #[tokio::test(start_paused = true)]
 async fn an_exhausted_budget_refuses_only_large_bodies_until_the_slow_ones_time_out() {
     let budget = RequestBudget::new(64 << 10);
-    let options = HttpOptions {
+    let config = HttpConfig {
         budget: budget.clone(),
-        ..HttpOptions::default()
+        ..HttpConfig::default()
     };
-    let tester = Tester::with_options(HttpConfig::default(), options, FakeChecker::new());
+    let tester = Tester::with(config, FakeChecker::new());
     let others = async {
         sleep(Duration::from_secs(1)).await;
         assert_eq!(budget.used_bytes(), 64 << 10);

@@ -46,11 +46,7 @@ async fn shutdown_completes_requests_in_flight() {
     assert!(!server.served.is_finished(), "a check is in flight");
     server.tester.checker.gate.add_permits(1);
     assert!(to_end(&mut busy).await.contains("\"far\""));
-    timeout(DEADLINE, server.served)
-        .await
-        .unwrap()
-        .unwrap()
-        .unwrap();
+    timeout(DEADLINE, server.served).await.unwrap().unwrap();
     TcpStream::connect(server.address).await.unwrap_err();
 }
 
@@ -69,11 +65,7 @@ async fn shutdown_serves_the_accept_backlog() {
         let last = to_end(stream).await;
         assert!(last.starts_with("HTTP/1.1 200"), "{last}");
     }
-    timeout(DEADLINE, server.served)
-        .await
-        .unwrap()
-        .unwrap()
-        .unwrap();
+    timeout(DEADLINE, server.served).await.unwrap().unwrap();
 }
 
 /// A leaving node closes connections so that their clients can find another node.
@@ -166,11 +158,7 @@ async fn shutdown_is_bounded_in_time() {
         .unwrap();
     stuck.writable().await.unwrap();
     drop(server.stop.take());
-    timeout(DEADLINE, server.served)
-        .await
-        .unwrap()
-        .unwrap()
-        .unwrap();
+    timeout(DEADLINE, server.served).await.unwrap().unwrap();
     // The server never read the client's bytes, so the client may see a reset.
     let mut read = Vec::new();
     drop(

@@ -15,7 +15,8 @@ use super::Tester;
 use crate::{
     fakes::FakeChecker,
     front_end::Unauthenticated,
-    http::{HttpConfig, HttpOptions, ServeError, response::MAX_CHUNK, serve},
+    front_end::{Tcp, serve},
+    http::{HttpConfig, response::MAX_CHUNK},
 };
 
 /// The deadline of every wait in these tests.
@@ -26,22 +27,22 @@ pub(super) struct Server {
     pub(super) tester: Tester,
     pub(super) address: SocketAddr,
     pub(super) stop: Option<oneshot::Sender<()>>,
-    pub(super) served: JoinHandle<Result<(), ServeError>>,
+    pub(super) served: JoinHandle<()>,
 }
 
 impl Server {
     pub(super) async fn start(config: HttpConfig) -> Self {
-        Self::start_with(config, HttpOptions::default()).await
-    }
-
-    pub(super) async fn start_with(config: HttpConfig, options: HttpOptions) -> Self {
-        let tester = Tester::with_options(config, options, FakeChecker::new());
+        let tester = Tester::with(config, FakeChecker::new());
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let (stop, stopped) = oneshot::channel::<()>();
-        let served = tokio::spawn(serve(listener, tester.http.clone(), async {
-            drop(stopped.await);
-        }));
+        let served = tokio::spawn(serve(
+            Tcp::new(listener).unwrap(),
+            tester.http.clone(),
+            async {
+                drop(stopped.await);
+            },
+        ));
         Self {
             tester,
             address,
@@ -304,13 +305,10 @@ async fn only_a_connection_without_a_first_request_has_the_header_timeout() {
 async fn new_connections_evict_the_oldest_without_a_first_request() {
     let config = HttpConfig {
         header_timeout: DEADLINE * 10,
+        unauthenticated: Unauthenticated::new(1),
         ..HttpConfig::default()
     };
-    let options = HttpOptions {
-        unauthenticated: Unauthenticated::new(1),
-        ..HttpOptions::default()
-    };
-    let server = Server::start_with(config, options).await;
+    let server = Server::start(config).await;
     let mut established = server.connect().await;
     established.write_all(post("").as_bytes()).await.unwrap();
     responses(&mut established, 1).await;

@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{
     fakes::{ALLOWED, REFUSED},
-    http::{HttpConfig, HttpOptions},
+    http::HttpConfig,
 };
 
 const WITHDRAW: &str = "Tollgate-Withdraw: on-close\r\n";
@@ -186,7 +186,7 @@ async fn an_admission_stands_once_its_response_is_sent() {
     stream.set_zero_linger().unwrap();
     drop(stream);
     drop(server.stop.take());
-    server.served.await.unwrap().unwrap();
+    server.served.await.unwrap();
     assert_eq!(server.tester.checker.withdrawn.load(Ordering::Relaxed), 0);
 }
 
@@ -199,11 +199,11 @@ async fn a_package_behind_an_http_proxy_is_not_told_to_rely_on_withdrawal() {
         ("", false, false),
         ("", true, true),
     ] {
-        let options = HttpOptions {
+        let config = HttpConfig {
             proxy_passes_close,
-            ..HttpOptions::default()
+            ..HttpConfig::default()
         };
-        let server = Server::start_with(HttpConfig::default(), options).await;
+        let server = Server::start(config).await;
         let headers = format!("User-Agent: proxy\r\nTollgate-Withdraw: if-direct\r\n{connection}");
         let probe = format!("GET /readyz HTTP/1.1\r\nHost: localhost\r\n{headers}\r\n");
         let last = "GET /readyz HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";

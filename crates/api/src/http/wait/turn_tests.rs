@@ -10,6 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use futures_util::future::join_all;
 use http::{Request, StatusCode};
 use http_body_util::{BodyExt as _, Full};
@@ -19,13 +20,13 @@ use tokio::{
     time::{Instant, sleep},
 };
 use tollgate_limit::{
-    Action, AppliedLimit, Ask, Change, CheckError, CheckId, CheckOptions, Cost, DecidedBy,
-    Decision, DelayCap, HashKey, Limit, LimitDecision, LimitSpec, Nanos, Policies, Question,
-    Receipt, Store, StoreConfig, Subject,
+    Action, Ask, Change, CheckError, CheckId, CheckOptions, Checking, Cost, DecidedCheck, DelayCap,
+    HashKey, Limit, LimitCheck, LimitSpec, Nanos, PauseError, Policies, Question, Receipt,
+    ReceiptTerms, Store, StoreConfig, Subject,
 };
 
 use crate::{
-    Checked,
+    PauseTarget, RefusalStyle, RequestChecker, Tap,
     fakes::{FakeOperator, node},
     front_end::{Origin, Reach},
     header_families::HeaderFamilies,
@@ -65,51 +66,37 @@ impl Checker for Entry {
         now.ceil_seconds()
     }
 
-    fn check(&self, now: Nanos, question: &Question<'_>) -> Result<Checked, CheckError> {
-        self.check_with(now, question, CheckOptions::default())
-    }
-
-    fn check_with(
+    fn check(
         &self,
         _now: Nanos,
         question: &Question<'_>,
         options: CheckOptions,
-    ) -> Result<Checked, CheckError> {
+    ) -> Result<Checking, CheckError> {
         let Subject::Inline { limit, key } = &question.subject else {
             panic!("not an inline limit");
         };
         let it = limit.apply(key, question.cost)?.unwrap();
-        let mut applied = [AppliedLimit {
-            limit: Arc::clone(limit),
-            key: it.key,
-            rule: it.rule,
-            cost: it.cost,
-        }];
-        let cap = DelayCap::apply(&mut applied, options);
+        let mut applied = [LimitCheck::new(limit, it, &node("n1"))];
+        let cap = DelayCap::shorten(&mut applied, options);
         let [applied] = applied;
         let (owner, latency, mode) = (Arc::clone(&self.owner), self.latency, question.mode);
-        Ok(Checked::Later(Box::pin(async move {
+        Ok(Checking::Later(Box::pin(async move {
             sleep(latency).await;
             let verdict = owner.store.decide(owner.now(), &applied.ask(), mode);
             sleep(latency).await;
             let number = owner.checks.fetch_add(1, Ordering::Relaxed);
-            let mut decision = Decision {
-                id: CheckId { boot: 1, number },
-                limits: vec![LimitDecision {
-                    limit: applied.limit,
-                    key: applied.key,
-                    rule: applied.rule,
+            let mut decision = DecidedCheck::new(
+                CheckId { boot: 1, number },
+                vec![LimitCheck {
                     charged: match verdict.is_allowed() {
                         true => applied.cost,
                         false => Cost::ZERO,
                     },
                     verdict,
-                    decided_by: DecidedBy::Owner,
-                    node: node("n1"),
                     boot: 1,
-                    degraded: false,
+                    ..applied
                 }],
-            };
+            );
             cap.restore(&mut decision);
             decision
         })))
@@ -123,7 +110,7 @@ impl Checker for Entry {
         &KEY
     }
 
-    fn act(&self, now: Nanos, receipt: Receipt, action: Action) -> Acted {
+    fn act(&self, now: Nanos, receipt: Receipt, _: ReceiptTerms, action: Action) -> Acted {
         let items = receipt.items.iter();
         for item in items.filter(|it| it.is_permit() == (action == Action::Release)) {
             let (key, rule, cost) = (item.charge.key, item.charge.rule, item.charge.cost);
@@ -149,6 +136,54 @@ impl Checker for Entry {
 
     fn headers(&self, _policy: &str) -> HeaderFamilies {
         HeaderFamilies::default()
+    }
+
+    fn lacks_policy_files(&self) -> bool {
+        false
+    }
+
+    fn pause(
+        &self,
+        _target: PauseTarget,
+        _length: Nanos,
+    ) -> BoxFuture<'static, Result<Nanos, PauseError>> {
+        Box::pin(async { Err(PauseError::Unreachable) })
+    }
+
+    fn confirm_turn<'a>(
+        &'a self,
+        _decided_at: Nanos,
+        _decision: &'a mut DecidedCheck,
+    ) -> BoxFuture<'a, ()> {
+        Box::pin(async {})
+    }
+
+    fn abandon(&self, _decision: &DecidedCheck) {}
+
+    fn recent_stall(&self) -> Nanos {
+        Nanos::ZERO
+    }
+
+    fn withdraw(&self, _decided_at: Nanos, _decision: DecidedCheck) {}
+
+    fn tap(&self) -> Option<&Arc<Tap>> {
+        None
+    }
+
+    fn block_attributes(&self) -> Option<Arc<[String]>> {
+        None
+    }
+
+    fn undecided_status(&self, _policy: &str) -> StatusCode {
+        StatusCode::SERVICE_UNAVAILABLE
+    }
+
+    fn refusal_style(&self, _policy: &str) -> Option<Arc<RefusalStyle>> {
+        None
+    }
+
+    fn request_checker(&self) -> Option<&dyn RequestChecker> {
+        None
     }
 }
 

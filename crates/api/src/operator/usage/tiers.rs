@@ -6,12 +6,12 @@
 use std::sync::Arc;
 
 use serde::Serialize;
-use tollgate_limit::{AppliedLimit, Cost, Limit, Rule, TierNumber};
+use tollgate_limit::{Limit, Rule, TierNumber};
 use utoipa::ToSchema;
 
 use super::{CounterBody, Customer, Found};
 use crate::operator::{
-    CounterView,
+    CounterView, IdentifiedCounter,
     policies::{RuleBody, number_of},
 };
 
@@ -58,11 +58,11 @@ impl Customer<'_> {
         for (value, rule) in rules {
             let mut counter = None;
             if let Some(rule) = rule {
-                let applied = AppliedLimit {
+                let applied = IdentifiedCounter {
                     limit: Arc::clone(limit),
                     key: found.key?,
                     rule,
-                    cost: Cost::ONE,
+                    override_id: None,
                 };
                 counter = Some(self.inspector.read(applied).await.ok()?);
             }

@@ -2,8 +2,7 @@
 
 use proptest::prelude::*;
 use tollgate_limit::{
-    AppliedLimit, AppliedLimits, Charge, Cost, DecidedBy, Enforcement, Mode, Outcome, Reason,
-    Verdict,
+    Charge, Cost, DecidedBy, Enforcement, LimitCheck, Mode, NodeId, Outcome, Reason, Verdict,
 };
 
 use crate::check::plan::{
@@ -12,11 +11,37 @@ use crate::check::plan::{
 };
 use crate::testing::{admission, nth_node};
 use crate::{
-    ChargeSite::{Fallback, Nowhere, Owner, Peer},
-    ChargeSource, Combined, Combiner, LimitVerdict, Rollback,
+    ChargeSource::{self, Fallback, Nowhere, Peer, Store},
+    Combiner, LimitVerdict,
 };
 
 const BOOT: u64 = 9;
+
+/// Where a charge is rolled back.
+#[derive(Debug, PartialEq)]
+enum Rollback {
+    Owner(Charge),
+    Fallback(Charge),
+    Peer(NodeId, Charge),
+}
+
+struct Combined {
+    limits: Vec<LimitCheck>,
+    give_back: Vec<Rollback>,
+}
+
+fn finish(combiner: Combiner, mode: Mode, applied: &[LimitCheck]) -> Combined {
+    let (is_refused, mut limits, mut give_back) =
+        (combiner.is_refused(), applied.to_vec(), Vec::new());
+    combiner.write_verdicts(mode, &mut limits, |source, limit, charge| match source {
+        _ if !is_refused => {}
+        Store => give_back.push(Rollback::Owner(charge)),
+        Fallback => give_back.push(Rollback::Fallback(charge)),
+        Peer => give_back.push(Rollback::Peer(limit.node.clone(), charge)),
+        ChargeSource::Credit | Nowhere => {}
+    });
+    Combined { limits, give_back }
+}
 
 fn answer(outcome: Outcome, by: usize, charged_slice: u64) -> LimitVerdict {
     let verdict = Verdict {
@@ -41,8 +66,8 @@ fn refuse(by: usize) -> LimitVerdict {
     answer(Outcome::Refuse(Reason::LimitExceeded), by, 0)
 }
 
-fn charge(applied: &AppliedLimits, limit: usize, slice: u64) -> Charge {
-    let AppliedLimit {
+fn charge(applied: &[LimitCheck], limit: usize, slice: u64) -> Charge {
+    let LimitCheck {
         key, rule, cost, ..
     } = applied[limit];
     Charge {
@@ -72,11 +97,11 @@ fn names(combined: &Combined) -> Vec<&str> {
 const AT_TWO: &[usize] = &[0, 3];
 const AT_ONE: &[usize] = &[2];
 
-fn five_limits() -> (AppliedLimits, Plan) {
+fn five_limits() -> (Vec<LimitCheck>, Plan) {
     five_limits_in_mode(Mode::Consume)
 }
 
-fn five_limits_in_mode(mode: Mode) -> (AppliedLimits, Plan) {
+fn five_limits_in_mode(mode: Mode) -> (Vec<LimitCheck>, Plan) {
     let placement = placement(3);
     let applied = five_limits_of_three_owners(&placement);
     let plan = plan_of(&applied, mode, &placement, 0);
@@ -91,10 +116,10 @@ fn one_limit_that_admits_is_listed_and_keeps_its_charge() {
     let applied = applied_in(&[3]);
     let plan = plan_at(&applied, &placement, 0);
     let mut combiner = Combiner::new(&applied);
-    combiner.record(Owner, plan.local(), [allow(0, 4)]);
+    combiner.record_group(Store, plan.local(), [allow(0, 4)]);
     assert!(!combiner.is_refused());
     assert!(!combiner.limits.spilled());
-    let combined = combiner.finish(Mode::Consume, &applied);
+    let combined = finish(combiner, Mode::Consume, &applied);
     assert_eq!(names(&combined), ["l0"]);
     let decision = &combined.limits[0];
     assert_eq!((&decision.node, decision.boot), (&nth_node(0), BOOT));
@@ -108,9 +133,9 @@ fn one_limit_that_admits_is_listed_and_keeps_its_charge() {
 fn after_a_local_refusal_the_others_are_neither_asked_nor_listed() {
     let (applied, plan) = five_limits();
     let mut combiner = Combiner::new(&applied);
-    combiner.record(Owner, plan.local(), [allow(0, 4), refuse(0)]);
+    combiner.record_group(Store, plan.local(), [allow(0, 4), refuse(0)]);
     assert!(combiner.is_refused());
-    let combined = combiner.finish(Mode::Consume, &applied);
+    let combined = finish(combiner, Mode::Consume, &applied);
     assert_eq!(names(&combined), ["l1", "l4"]);
     assert_eq!(charged(&combined), [0, 0]);
     assert_eq!(
@@ -124,11 +149,11 @@ fn after_a_local_refusal_the_others_are_neither_asked_nor_listed() {
 fn a_refusal_rolls_back_the_charges_of_other_steps() {
     let (applied, plan) = five_limits();
     let mut combiner = Combiner::new(&applied);
-    combiner.record(Owner, plan.local(), [allow(0, 11), allow(0, 14)]);
+    combiner.record_group(Store, plan.local(), [allow(0, 11), allow(0, 14)]);
     assert!(!combiner.is_refused());
-    combiner.record(Peer, AT_ONE, [refuse(1)]);
-    combiner.record(Peer, AT_TWO, [allow(2, 20), allow(2, 23)]);
-    let combined = combiner.finish(Mode::Consume, &applied);
+    combiner.record_group(Peer, AT_ONE, [refuse(1)]);
+    combiner.record_group(Peer, AT_TWO, [allow(2, 20), allow(2, 23)]);
+    let combined = finish(combiner, Mode::Consume, &applied);
     assert_eq!(names(&combined), ["l0", "l1", "l2", "l3", "l4"]);
     assert_eq!(
         charged(&combined),
@@ -148,11 +173,11 @@ fn a_refusal_rolls_back_the_charges_of_other_steps() {
 fn a_fallback_charge_is_rolled_back_locally_and_a_fixed_verdict_is_not() {
     let (applied, plan) = five_limits();
     let mut combiner = Combiner::new(&applied);
-    combiner.record(Nowhere, plan.local(), [allow(0, 0), allow(0, 0)]);
-    combiner.record(Peer, AT_ONE, [refuse(1)]);
-    combiner.record(Fallback, &AT_TWO[..1], [allow(0, 5)]);
-    combiner.record(Nowhere, &AT_TWO[1..], [allow(0, 5)]);
-    let combined = combiner.finish(Mode::Consume, &applied);
+    combiner.record_group(Nowhere, plan.local(), [allow(0, 0), allow(0, 0)]);
+    combiner.record_group(Peer, AT_ONE, [refuse(1)]);
+    combiner.record_group(Fallback, &AT_TWO[..1], [allow(0, 5)]);
+    combiner.record_group(Nowhere, &AT_TWO[1..], [allow(0, 5)]);
+    let combined = finish(combiner, Mode::Consume, &applied);
     let expected = [Rollback::Fallback(charge(&applied, 0, 5))];
     assert_eq!(combined.give_back.as_slice(), expected);
 }
@@ -163,10 +188,10 @@ fn a_peek_charges_and_rolls_back_nothing() {
         let (applied, peek) = five_limits_in_mode(Mode::Peek);
         assert_eq!(peek.mode(), Mode::Peek);
         let mut combiner = Combiner::new(&applied);
-        combiner.record(Owner, peek.local(), [allow(0, 1), allow(0, 1)]);
+        combiner.record_group(Store, peek.local(), [allow(0, 1), allow(0, 1)]);
         let last_answer = if refusal { refuse(1) } else { allow(1, 1) };
-        combiner.record(Peer, AT_ONE, [last_answer]);
-        let combined = combiner.finish(peek.mode(), &applied);
+        combiner.record_group(Peer, AT_ONE, [last_answer]);
+        let combined = finish(combiner, peek.mode(), &applied);
         assert_eq!(charged(&combined), [0; 3]);
         assert_eq!(combined.give_back.len(), 0);
     }
@@ -181,10 +206,10 @@ fn each_limit_is_charged_its_own_cost() {
     }
     let settle = |last_answer| {
         let mut combiner = Combiner::new(&applied);
-        combiner.record(Owner, plan.local(), [allow(0, 11), allow(0, 14)]);
-        combiner.record(Peer, AT_TWO, [allow(2, 20), allow(2, 23)]);
-        combiner.record(Peer, AT_ONE, [last_answer]);
-        combiner.finish(Mode::Consume, &applied)
+        combiner.record_group(Store, plan.local(), [allow(0, 11), allow(0, 14)]);
+        combiner.record_group(Peer, AT_TWO, [allow(2, 20), allow(2, 23)]);
+        combiner.record_group(Peer, AT_ONE, [last_answer]);
+        finish(combiner, Mode::Consume, &applied)
     };
     let admitted = settle(allow(1, 30));
     assert_eq!(charged(&admitted), [5, 0, 7, 1, 2]);
@@ -205,14 +230,14 @@ fn each_limit_is_charged_its_own_cost() {
 fn a_verdict_without_a_counter_is_not_charged() {
     let (applied, plan) = five_limits();
     let mut combiner = Combiner::new(&applied);
-    combiner.record(Nowhere, plan.local(), [allow(0, 0), allow(0, 0)]);
-    combiner.record(Fallback, AT_TWO, [allow(0, 0), allow(0, 0)]);
-    let combined = combiner.finish(Mode::Consume, &applied);
+    combiner.record_group(Nowhere, plan.local(), [allow(0, 0), allow(0, 0)]);
+    combiner.record_group(Fallback, AT_TWO, [allow(0, 0), allow(0, 0)]);
+    let combined = finish(combiner, Mode::Consume, &applied);
     assert_eq!(names(&combined), ["l0", "l1", "l3", "l4"]);
     assert_eq!(charged(&combined), [1, 0, 1, 0]);
 }
 
-fn in_shadow(applied: &mut AppliedLimits, limits: &[usize]) {
+fn in_shadow(applied: &mut Vec<LimitCheck>, limits: &[usize]) {
     for limit in limits {
         applied[*limit].rule.enforcement = Enforcement::Shadow;
     }
@@ -224,12 +249,12 @@ fn a_shadow_refusal_neither_blocks_nor_rolls_back() {
     let (mut applied, plan) = five_limits();
     in_shadow(&mut applied, &[1, 2]);
     let mut combiner = Combiner::new(&applied);
-    combiner.record(Owner, plan.local(), [refuse(0), allow(0, 14)]);
+    combiner.record_group(Store, plan.local(), [refuse(0), allow(0, 14)]);
     assert!(!combiner.is_refused(), "the others must be asked");
-    combiner.record(Peer, AT_TWO, [allow(2, 20), allow(2, 23)]);
-    combiner.record(Peer, AT_ONE, [refuse(1)]);
+    combiner.record_group(Peer, AT_TWO, [allow(2, 20), allow(2, 23)]);
+    combiner.record_group(Peer, AT_ONE, [refuse(1)]);
     assert!(!combiner.is_refused());
-    let combined = combiner.finish(Mode::Consume, &applied);
+    let combined = finish(combiner, Mode::Consume, &applied);
     assert_eq!(names(&combined), ["l0", "l1", "l2", "l3", "l4"]);
     assert_eq!(charged(&combined), [1, 0, 0, 1, 1]);
     assert_eq!(combined.give_back.len(), 0);
@@ -241,11 +266,11 @@ fn shadow_charges_are_rolled_back_too() {
     let (mut applied, plan) = five_limits();
     in_shadow(&mut applied, &[0, 1, 3, 4]);
     let mut combiner = Combiner::new(&applied);
-    combiner.record(Owner, plan.local(), [refuse(0), allow(0, 14)]);
-    combiner.record(Peer, AT_TWO, [allow(2, 20), refuse(2)]);
-    combiner.record(Peer, AT_ONE, [refuse(1)]);
+    combiner.record_group(Store, plan.local(), [refuse(0), allow(0, 14)]);
+    combiner.record_group(Peer, AT_TWO, [allow(2, 20), refuse(2)]);
+    combiner.record_group(Peer, AT_ONE, [refuse(1)]);
     assert!(combiner.is_refused());
-    let combined = combiner.finish(Mode::Consume, &applied);
+    let combined = finish(combiner, Mode::Consume, &applied);
     let expected = [
         Rollback::Peer(nth_node(2), charge(&applied, 0, 20)),
         Rollback::Owner(charge(&applied, 4, 14)),
@@ -259,9 +284,9 @@ fn a_refusing_step_does_not_charge_its_shadow_limits() {
     let (mut applied, plan) = five_limits();
     in_shadow(&mut applied, &[1]);
     let mut combiner = Combiner::new(&applied);
-    combiner.record(Owner, plan.local(), [allow(0, 4), refuse(0)]);
+    combiner.record_group(Store, plan.local(), [allow(0, 4), refuse(0)]);
     assert!(combiner.is_refused());
-    let combined = combiner.finish(Mode::Consume, &applied);
+    let combined = finish(combiner, Mode::Consume, &applied);
     assert_eq!(combined.give_back.len(), 0);
     assert_eq!(charged(&combined), [0, 0]);
 }
@@ -272,9 +297,9 @@ fn a_charge_on_credit_is_reported_whether_or_not_the_check_is_refused() {
     for (other, is_kept) in [(allow(1, 0), true), (refuse(1), false)] {
         let mut combiner = Combiner::new(&applied);
         combiner.record_group(ChargeSource::Credit, &[0], [allow(0, 5)]);
-        combiner.record_group(ChargeSource::Peer, &[1], [other]);
+        combiner.record_group(Peer, &[1], [other]);
         let mut charges = Vec::new();
-        let mut limits = applied.iter().map(Into::into).collect();
+        let mut limits = applied.clone();
         combiner.write_verdicts(Mode::Consume, &mut limits, |source, _, charge| {
             charges.push((source, charge));
         });
@@ -307,7 +332,7 @@ proptest! {
         // What the counters hold, by limit.
         let mut held = [0_u64; 5];
         let mut refused = false;
-        let mut steps = vec![(Owner, plan.local())];
+        let mut steps = vec![(Store, plan.local())];
         steps.extend(plan.remote().iter().map(|group| (Peer, group.limits.as_slice())));
         for (step, limits) in steps {
             if step == Peer && refused && limits.len() == 1 {
@@ -317,7 +342,7 @@ proptest! {
                 true => refuse(1),
                 false => allow(1, 0),
             });
-            combiner.record(step, limits, answers);
+            combiner.record_group(step, limits, answers);
             let step_refuses = limits.iter().any(blocks);
             for limit in limits {
                 if !step_refuses && !refusals[*limit] {
@@ -327,7 +352,7 @@ proptest! {
             refused |= step_refuses;
         }
         prop_assert_eq!(combiner.is_refused(), refused);
-        let combined = combiner.finish(Mode::Consume, &applied);
+        let combined = finish(combiner, Mode::Consume, &applied);
         for back in &combined.give_back {
             let (Rollback::Owner(back) | Rollback::Fallback(back) | Rollback::Peer(_, back)) =
                 back;

@@ -155,7 +155,11 @@ impl World {
                         .collect(),
                 );
                 tokens.handle_slots(&slot_if(node == 0), &SlotSet::new());
-                tokens.presume();
+                // The cluster has run for a while, so its first roll call is over.
+                tokens.standing = Standing::Established;
+                tokens.is_known = true;
+                tokens.roll_call = None;
+                tokens.tokens.extend(&tokens.held);
             }
             Node {
                 tokens: Rc::new(tokens),

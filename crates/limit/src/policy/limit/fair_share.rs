@@ -19,7 +19,6 @@ use crate::{
 const MAX_WEIGHT: u32 = 1_000_000;
 
 /// How a limit tells its tenants apart.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct FairShare {
     names: KeyBuilder,

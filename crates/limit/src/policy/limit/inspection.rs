@@ -32,16 +32,12 @@ pub struct LimitDescription {
     /// Its tiers: each listed attribute value with its number, such as `pro` and 600.
     pub tiers: Vec<(String, TierNumber)>,
     /// Such as `20% set aside for priority = critical`.
-    #[doc(hidden)]
     pub set_aside: Option<String>,
     /// Such as `by method: POST 5; otherwise 1`, if an attribute selects the cost.
-    #[doc(hidden)]
     pub costs: Option<String>,
     /// Such as `401, or 200 if path = /login`, if it counts responses.
-    #[doc(hidden)]
     pub statuses: Option<String>,
     /// Whether `match` is a list of tables.
-    #[doc(hidden)]
     pub matches_any: bool,
     /// The networks that it matches, if it is an exemption: those in the policy, and those of each
     /// file. Each list is sorted and disjoint.
@@ -188,10 +184,9 @@ fn describe_costs(options: &LimitOptions, shown: &dyn Fn(&str, &str) -> String) 
 
 impl Limit {
     /// What a check that the limit applies to loses because its path is ambiguous, as the rest of a sentence.
-    #[doc(hidden)]
     #[must_use]
     pub fn effect_of_ambiguity(&self, attributes: &Attributes<'_>) -> Option<&'static str> {
-        if self.shared.matcher.may_be_excepted(attributes) {
+        if self.matcher.may_be_excepted(attributes) {
             return Some("`except` does not exclude it");
         }
         attributes.value(AMBIGUOUS_PATH)?;
@@ -204,7 +199,7 @@ impl Limit {
     /// Its conditions and tiers. Empty unless the limit is from the policy file.
     #[must_use]
     pub fn description(&self) -> &LimitDescription {
-        &self.shared.description
+        &self.description
     }
 
     /// The attribute that selects its tier, such as `plan`. For a limit without tiers, this is the first attribute from
@@ -216,7 +211,6 @@ impl Limit {
     }
 
     /// The attributes that decide how much a key may use. One can appear twice.
-    #[doc(hidden)]
     pub fn size_attributes(&self, is_overridden: bool) -> impl Iterator<Item = &str> {
         let of_tiers = self.rules.tiers.attribute().filter(|_| !is_overridden);
         let per_check = self.rules.per_check.iter();
@@ -231,20 +225,18 @@ impl Limit {
     }
 
     /// A value as reports show it: a credential is masked, also in `url.query`, and a URL's query with one is cut off.
-    #[doc(hidden)]
     #[must_use]
     pub fn display_value(&self, attribute: &str, value: &str) -> String {
         if self.masks(attribute) && Mask::parse(value).is_none() {
             self.mask(&self.counted_value(attribute, value))
         } else if attribute == WHOLE_QUERY && !self.is_query_masked(value) {
-            self.shared.key_builder.mask_query(value.to_owned())
+            self.key_builder.mask_query(value.to_owned())
         } else {
             self.recorded_value(attribute, value.to_owned())
         }
     }
 
     /// A value from [`display_key`](Self::display_key) as events record it: a URL's query with a credential is cut off.
-    #[doc(hidden)]
     #[must_use]
     pub fn recorded_value(&self, attribute: &str, value: String) -> String {
         let is_masked = || attribute == WHOLE_QUERY && self.is_query_masked(&value);
@@ -277,7 +269,7 @@ impl Limit {
     /// The alias of the counter for these attributes; `None` if its key has no credential.
     #[must_use]
     pub fn alias_of(&self, attributes: &Attributes<'_>) -> Option<KeyHash> {
-        self.shared.key_builder.alias(attributes)
+        self.key_builder.alias(attributes)
     }
 }
 

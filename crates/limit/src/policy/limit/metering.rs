@@ -21,7 +21,6 @@ const MAX_SKEW_MS: u64 = 60_000;
 const MAX_NAME_BYTES: usize = 128;
 
 /// The units of one check on one metered limit.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Usage {
     /// The counter's key, or the tenant's part of it with `meter_tenants`.
@@ -88,7 +87,6 @@ impl Metering {
     }
 }
 
-#[doc(hidden)]
 impl Limit {
     /// The values of the key, joined by commas and with credentials masked. Empty if that is too long.
     #[must_use]
@@ -112,7 +110,7 @@ impl Limit {
     }
 
     fn metered_share(&self) -> Option<&FairShare> {
-        let metering = self.shared.metering.as_ref()?;
+        let metering = self.metering.as_ref()?;
         self.fair_share().filter(|_| metering.is_by_tenant)
     }
 
@@ -145,7 +143,7 @@ impl Limit {
     }
 
     fn unlimited_rule(&self) -> Option<Rule> {
-        self.shared.metering.as_ref()?.unlimited_rule
+        self.metering.as_ref()?.unlimited_rule
     }
 
     /// The limit's cost for a check that no counter has priced. `None`, tallied as skipped, if it is missing or invalid.
@@ -163,7 +161,6 @@ impl Limit {
 }
 
 /// A check, or a refund without a receipt, as metering sees it.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug)]
 pub struct MeteredCheck<'a, 'v> {
     pub attributes: &'a Attributes<'v>,
@@ -234,7 +231,7 @@ impl MeteredCheck<'_, '_> {
                 .rule_for_check(&TierRules::new(rule, None), attributes);
             Some(stated.unwrap_or(rule))
         })?;
-        let key = limit.shared.key_builder.hash(attributes);
+        let key = limit.key_builder.hash(attributes);
         Some(CounterSelection {
             key: key
                 .map_err(|missing| limit.record_skip(missing.name, attributes))
@@ -245,7 +242,7 @@ impl MeteredCheck<'_, '_> {
     }
 
     fn uncounted(&self, limit: &Limit, key: KeyHash, cost: Cost) -> Usage {
-        let metering = limit.shared.metering.as_ref();
+        let metering = limit.metering.as_ref();
         let (key, subject) = match limit.metered_share() {
             None => (key, limit.subject(self.attributes)),
             Some(share) => (

@@ -51,24 +51,22 @@ impl Limit {
     /// # Errors
     /// [`CheckError::Required`] or [`CheckError::EmptyKey`] if the missing attribute is the caller's fault.
     pub fn key_of(&self, attributes: &Attributes<'_>) -> Result<Option<KeyHash>, CheckError> {
-        match self.shared.key_builder.hash(attributes) {
+        match self.key_builder.hash(attributes) {
             Ok(key) => Ok(Some(key)),
             Err(missing) => self.skip_or_reject(missing.name, attributes),
         }
     }
 
     /// As [`key_of`](Self::key_of), outside a check: a missing attribute is neither an error nor tallied.
-    #[doc(hidden)]
     #[must_use]
     pub fn find_key(&self, attributes: &Attributes<'_>) -> Option<KeyHash> {
-        self.shared.key_builder.hash(attributes).ok()
+        self.key_builder.hash(attributes).ok()
     }
 
     /// The first part of the key for which a check has no value, as the attributes that could supply one.
-    #[doc(hidden)]
     #[must_use]
     pub fn missing_key_part(&self, attributes: &Attributes<'_>) -> Option<&[String]> {
-        let missing = self.shared.key_builder.hash(attributes).err()?;
+        let missing = self.key_builder.hash(attributes).err()?;
         self.key_parts()
             .find(|part| part.iter().any(|name| name == missing.name))
     }
@@ -80,7 +78,7 @@ impl Limit {
         attributes: &Attributes<'_>,
         missing_cost: MissingCost,
     ) -> Result<Option<Cost>, CheckError> {
-        if let Some(tiers) = &self.shared.cost_tiers {
+        if let Some(tiers) = &self.cost_tiers {
             if let Some((sent, listed)) = tiers.listed.find_in_other_case(attributes)
                 && sent != listed
                 && tiers.listed.find(attributes).is_none()
@@ -92,7 +90,7 @@ impl Limit {
         let sum = terms
             .read(attributes)
             .map_err(|invalid| CheckError::NoCost {
-                limit: self.shared.name.clone(),
+                limit: self.name.clone(),
                 attribute: invalid.attribute.to_owned(),
             })?;
         // A reservation's estimate may well be zero.
@@ -115,7 +113,7 @@ impl Limit {
     }
 
     fn is_optional(&self) -> bool {
-        self.shared.on_missing == OnMissing::Skip
+        self.on_missing == OnMissing::Skip
     }
 
     /// Handles a missing attribute: tallies the check as skipped and returns `None`, or fails it.
@@ -124,13 +122,13 @@ impl Limit {
         attribute: &str,
         sent: &Attributes<'_>,
     ) -> Result<Option<T>, CheckError> {
-        match self.shared.on_missing {
+        match self.on_missing {
             OnMissing::Skip => {
                 self.record_skip(attribute, sent);
                 Ok(None)
             }
             OnMissing::RejectAsRequired => Err(CheckError::Required {
-                limit: self.shared.name.clone(),
+                limit: self.name.clone(),
                 attribute: attribute.to_owned(),
             }),
             OnMissing::RejectAsEmptyKey => Err(CheckError::EmptyKey {

@@ -2,6 +2,7 @@
 
 use super::{CounterSelection, Limit};
 use crate::{
+    Override, TierNumber,
     policy::{
         CheckError,
         cost_terms::MissingCost,
@@ -16,6 +17,17 @@ use crate::{
 };
 
 impl Limit {
+    /// The rule that an override gives these attributes; `None` if it is `unlimited`, or its number is invalid.
+    #[must_use]
+    pub fn rule_under(&self, by: &Override, attributes: &Attributes<'_>) -> Option<Rule> {
+        let TierNumber::Units(number) = by.value else {
+            return None;
+        };
+        let of_tier = self.rule_of(attributes);
+        let rule = of_tier.as_ref().or_else(|| self.representative_rule())?;
+        self.overridden_rule(rule, number, attributes)
+    }
+
     /// `rule` with an override's number; `None` if the algorithm cannot take that number.
     #[inline]
     pub(in crate::policy) fn overridden_rule(

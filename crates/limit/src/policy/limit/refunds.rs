@@ -71,18 +71,17 @@ fn conflicting_setting(spec: &LimitSpec, options: &LimitOptions) -> Option<&'sta
     }
 }
 
-#[doc(hidden)]
 impl Limit {
     /// Whether it has `refund_statuses`.
     #[inline]
     #[must_use]
     pub fn refunds_responses(&self) -> bool {
-        self.shared.refunds.is_some()
+        self.refunds.is_some()
     }
 
     #[must_use]
     pub fn refunds_status(&self, status: u16) -> bool {
-        let mut listed = self.shared.refunds.iter().flat_map(|it| &it.statuses);
+        let mut listed = self.refunds.iter().flat_map(|it| &it.statuses);
         listed.any(|range| range.contains(&status))
     }
 
@@ -90,6 +89,6 @@ impl Limit {
     #[inline]
     #[must_use]
     pub fn refund_entry(&self) -> Option<&str> {
-        Some(&self.shared.refunds.as_ref()?.entry)
+        Some(&self.refunds.as_ref()?.entry)
     }
 }

@@ -25,7 +25,7 @@ impl Limit {
     /// key is banned already, or if no node could decide the check.
     #[must_use]
     pub fn refusal_to_count(&self, key: KeyHash, verdict: &Verdict) -> Option<Ask> {
-        let rule = self.shared.refusal_ban_rule?;
+        let rule = self.refusal_ban_rule?;
         if matches!(
             verdict.outcome,
             Outcome::Allow | Outcome::Refuse(Reason::Banned | Reason::Undecided)

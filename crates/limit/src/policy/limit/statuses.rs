@@ -115,26 +115,23 @@ fn conflicting_setting(spec: &LimitSpec, options: &LimitOptions) -> Option<&'sta
 
 impl Limit {
     /// Whether it has `statuses`.
-    #[doc(hidden)]
     #[inline]
     #[must_use]
     pub fn counts_responses(&self) -> bool {
-        !self.shared.statuses.is_empty()
+        !self.statuses.is_empty()
     }
 
     /// The statuses that it may count for a request of which only these attributes are known, possibly repeated.
-    #[doc(hidden)]
     pub fn possible_statuses(&self, known: &Attributes<'_>) -> impl Iterator<Item = u16> {
-        let entries = self.shared.statuses.iter();
+        let entries = self.statuses.iter();
         entries
             .filter(|entry| entry.matcher.may_match(known) && self.matcher().may_match(known))
             .map(|entry| entry.status)
     }
 
     /// The statuses that it counts for this request, possibly repeated.
-    #[doc(hidden)]
     pub fn statuses_for(&self, attributes: &Attributes<'_>) -> impl Iterator<Item = u16> {
-        let entries = self.shared.statuses.iter();
+        let entries = self.statuses.iter();
         entries
             .filter(|entry| {
                 entry.matcher.mismatch(attributes).is_none() && self.matches(attributes)
@@ -142,7 +139,6 @@ impl Limit {
             .map(|entry| entry.status)
     }
 
-    #[doc(hidden)]
     #[must_use]
     pub fn counts_status(&self, status: u16, attributes: &Attributes<'_>) -> bool {
         self.statuses_for(attributes).any(|listed| listed == status)
@@ -151,7 +147,6 @@ impl Limit {
     /// The marker to charge before a response is charged to `counter`. `None` if the response counts every time.
     ///
     /// The first entry that selects the response decides.
-    #[doc(hidden)]
     #[must_use]
     pub fn distinct_marker(
         &self,
@@ -159,7 +154,7 @@ impl Limit {
         status: u16,
         attributes: &Attributes<'_>,
     ) -> Option<Ask> {
-        let mut entries = self.shared.statuses.iter();
+        let mut entries = self.statuses.iter();
         let entry =
             entries.find(|it| it.status == status && it.matcher.mismatch(attributes).is_none())?;
         let reader = entry.distinct.as_ref()?;
@@ -183,7 +178,6 @@ impl Limit {
 impl Ask {
     /// The [`Change::Failure`](crate::Change::Failure) that starts the key's ban, if the report of a response has found
     /// the limit exhausted.
-    #[doc(hidden)]
     #[must_use]
     pub fn ban_after_report(self, verdict: &Verdict) -> Option<Self> {
         let capacity = self.rule.ban.map(|_| self.rule.capacity())?;

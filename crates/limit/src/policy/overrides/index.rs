@@ -121,14 +121,12 @@ impl OverrideIndex {
     }
 
     /// Why a new block of an address may refuse more callers, or fewer, than the operator expects.
-    #[doc(hidden)]
     #[must_use]
     pub fn network_warnings(&self, entry: &Override) -> Vec<String> {
         network_warnings(entry, &self.policies)
     }
 
     /// Whether an override has exactly these attributes, in any spelling that selects the same checks.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_attributes(&self, entry: &Override, given: &[(String, String)]) -> bool {
         let is_given = |stored: &OverrideAttribute| {
@@ -156,7 +154,6 @@ impl OverrideIndex {
     }
 
     /// The override that now applies to the key of a new one, in whichever form it stores that key.
-    #[doc(hidden)]
     #[must_use]
     pub fn override_of_same_key(&self, new: &Override, unix_ms: u64) -> Option<&Arc<Override>> {
         let limit = self.limit_of_key(new)?;
@@ -313,7 +310,6 @@ impl OverrideIndex {
     }
 
     /// The refusal of a check of the policy called `name`, if a block matches it.
-    #[doc(hidden)]
     #[must_use]
     pub fn block_check(
         &self,
@@ -346,7 +342,6 @@ impl OverrideIndex {
 
     /// Changes the limits that were selected for a check. An override with a number changes its limit's rule, or adds
     /// the limit if the check's tier is unlimited. Limits that are overridden to `unlimited` are admitted, and come last.
-    #[doc(hidden)]
     #[expect(
         clippy::too_many_arguments,
         reason = "those of the released `apply`, and the entry node"

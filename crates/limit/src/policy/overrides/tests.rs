@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use super::{Override, OverrideIndex, OverrideSpec};
 use crate::{
-    AlgorithmSpec, AppliedLimit, AttributeRules, CallKind, Cost, HashKey, Limit, LimitNumber,
+    AlgorithmSpec, AttributeRules, CallKind, Cost, HashKey, Limit, LimitCheck, LimitNumber,
     LimitOptions, LimitSpec, Nanos, Policies, SetAsideSpec, TierNumber, policy::tests::attributes,
+    policy::tests::entry,
 };
 
 const KEY: HashKey = HashKey::new([1; 16]);
@@ -67,15 +68,17 @@ impl Fixture {
         self.1.compile(vec![spec], 0).unwrap_err().to_string()
     }
 
-    fn applied(&self, pairs: Pairs<'_>) -> Option<AppliedLimit> {
+    fn applied(&self, pairs: Pairs<'_>) -> Option<LimitCheck> {
         let (policy, attributes) = (self.0.policy("default").unwrap(), attributes(pairs));
         let mut applied = policy
             .select(&attributes, Cost::ONE, CallKind::Check)
             .unwrap();
         let (policy, call) = (("default", policy), (Cost::ONE, CallKind::Check));
-        let changed = self.1.apply(policy, &attributes, call, 0, &mut applied);
+        let changed = self
+            .1
+            .override_limits(policy, &attributes, call, 0, &entry(), &mut applied);
         changed.unwrap();
-        applied.pop()
+        applied.pop().filter(|it| !it.is_uncounted())
     }
 
     fn capacity(&self, pairs: Pairs<'_>) -> Option<u64> {
@@ -85,7 +88,9 @@ impl Fixture {
     /// The wait of a blocked check.
     fn wait(&self, policy: &str, pairs: Pairs<'_>, unix_ms: u64) -> Option<Nanos> {
         let policy = (policy, self.0.policy(policy).unwrap());
-        let block = self.1.find_block(policy, &attributes(pairs), unix_ms)?;
+        let block = self
+            .1
+            .block_check(policy, &attributes(pairs), unix_ms, &entry())?;
         Some(block.verdict.retry_after.unwrap_or(Nanos::MAX))
     }
 
@@ -103,7 +108,7 @@ fn a_key_keeps_its_counter_and_its_override_wins_over_that_of_all_keys() {
     let all = fixture.set(raise(20));
     let after = fixture.applied(key).unwrap();
     assert_eq!((after.key, after.rule.capacity()), (before.key, 50));
-    assert_eq!(after.limit.override_id(), Some(own.id));
+    assert_eq!(after.override_id(), Some(own.id));
     assert_eq!(
         fixture.capacity(&[("user", "bob"), ("ip", "::1")]),
         Some(20)
@@ -114,7 +119,7 @@ fn a_key_keeps_its_counter_and_its_override_wins_over_that_of_all_keys() {
     fixture.1.remove(&own);
     assert_eq!(fixture.capacity(key), Some(20));
     fixture.1.remove(&all);
-    assert_eq!(fixture.applied(key).unwrap().limit.override_id(), None);
+    assert_eq!(fixture.applied(key).unwrap().override_id(), None);
     fixture.set(OverrideSpec::limit("l", TierNumber::Unlimited));
     assert_eq!(fixture.capacity(key), None);
 }
@@ -342,13 +347,9 @@ fn a_block_on_a_route_attribute_reads_the_path() {
         let policy = ("other", fixture.0.policy("other").unwrap());
         let refusal = fixture
             .1
-            .find_block(policy, &attributes(&check), 0)
+            .block_check(policy, &attributes(&check), 0, &entry())
             .unwrap();
-        let reported: Vec<_> = refusal
-            .applied
-            .limit
-            .display_key(&attributes(&check))
-            .collect();
+        let reported: Vec<_> = refusal.limit.display_key(&attributes(&check)).collect();
         assert_eq!(reported, [(block.0, block.1.to_owned())]);
         fixture.1.remove(&set);
         assert!(fixture.1.block_attributes().is_empty());

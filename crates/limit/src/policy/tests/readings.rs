@@ -1,5 +1,6 @@
 //! Tests of limits, exemptions, tiers and blocks for requests that servers read in several ways.
 
+use super::entry;
 use std::{borrow::Cow, sync::Arc};
 
 use crate::{
@@ -95,7 +96,7 @@ fn a_block_applies_if_any_reading_matches() {
         let block = OverrideSpec::block().with_attributes(&[(name, value)]);
         index.insert(&Arc::new(index.compile(vec![block], 0).unwrap().remove(0)));
         let policy = ("default", policies.policy("default").unwrap());
-        let found = index.find_block(policy, &request(header, line), 0);
+        let found = index.block_check(policy, &request(header, line), 0, &entry());
         assert_eq!(found.is_some(), applies, "{condition} {header:?} {line}");
     }
 }

@@ -57,9 +57,7 @@ pub(in crate::store) fn fold_stopped(
 ) -> bool {
     let standby_idle = match shard.cluster_state {
         ClusterState::Settled | ClusterState::Alone => STANDBY_IDLE_IF_SETTLED,
-        ClusterState::Unsettled | ClusterState::CutOff | ClusterState::MixedReleases => {
-            STANDBY_IDLE
-        }
+        ClusterState::Unknown | ClusterState::Unsettled | ClusterState::CutOff => STANDBY_IDLE,
     };
     let arrived = match pressure {
         MemoryPressure::Normal => Tick::at(at.to_unix(at.now).saturating_sub(ARRIVES_WITHIN)),

@@ -15,7 +15,6 @@ fn claim(number: u64) -> Ask {
 
 fn small_store(writer: u64) -> Store {
     let store = sized_store_of(writer, 16 * MEBIBYTE);
-    store.set_peers_read_packed_receipts(true);
     store
 }
 

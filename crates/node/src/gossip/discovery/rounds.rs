@@ -27,6 +27,7 @@ use crate::{
     config::Seed,
     gossip::{
         Event, Lookup, RoundProgress,
+        identity::is_too_old,
         list_transfer::{self, FetchError, MemberList},
     },
     seeds::Resolve,
@@ -365,7 +366,12 @@ impl RoundIo {
             .connect_gossip_with_slack(address, None, slack.into())
             .await?;
         let list = list_transfer::fetch(connection, self.fingerprint).await?;
-        if let Some(error) = duplicate_id::find_in_list(&self.transport, &list, known).await {
+        let old = list.running().find(|it| is_too_old(it));
+        let error = match old {
+            Some(old) => Some(FetchError::OldMember(old.node.clone())),
+            None => duplicate_id::find_in_list(&self.transport, &list, known).await,
+        };
+        if let Some(error) = error {
             CloseCode::NORMAL.close(&list.from.connection);
             return Err(error);
         }

@@ -19,7 +19,7 @@ use crate::{
     gossip::{
         ConnectionRef,
         codec::GossipCodec,
-        identity::{Gossiped, shares_id_or_address},
+        identity::{Gossiped, TOO_OLD, is_too_old, shares_id_or_address},
     },
     transport::close::CloseCode,
 };
@@ -38,6 +38,14 @@ pub(super) fn handle_packet(
         return;
     }
     let sender = header.src.identity();
+    // A node of 0.10.0 may have admitted it. It then stays a member here too, or the placements would differ.
+    if is_too_old(sender) && local.membership.member(&sender.node).is_none() {
+        if let Some(connection) = local.pool.find(source) {
+            tracing::warn!(node_id = %source.node, "refused a node that {TOO_OLD}");
+            CloseCode::Refused.close_saying(connection, TOO_OLD);
+        }
+        return;
+    }
     local.pool.handle_heard(now, source, sender.boot);
     local.membership.handle_heard(now, &source.node);
     // Hearing from the sender may show that this node was cut off, and wrongly declared its peers down.

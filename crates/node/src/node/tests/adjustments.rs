@@ -8,8 +8,8 @@ use std::sync::{
 use tollgate_cluster::{Adjustment, AdjustmentEnvelope};
 use tollgate_limit::{
     Action, ActionError, ActualCosts, AlgorithmSpec, AmendedLimit, Ask, BanSpec, CallKind, Change,
-    Cost, Counted, DecidedBy, Decision, Ending, Fallback, LimitSpec, Nanos, Outcome, Question,
-    Reason, Receipt, SlotSet,
+    CheckOptions, Cost, Counted, DecidedBy, DecidedCheck, Ending, Fallback, LimitSpec, Nanos,
+    Outcome, Question, Reason, Receipt, SlotSet,
 };
 
 use super::cluster::{Cluster, await_that, key_of, limit};
@@ -35,8 +35,12 @@ fn question(user: &str, cost: u64, call: CallKind) -> Question<'_> {
 }
 
 /// Runs a check that may take permits, and returns its decision and receipt.
-async fn ask(node: &Arc<Node>, user: &str, cost: u64) -> (Decision, Receipt) {
-    let checked = node.check(node.now(), &question(user, cost, CallKind::Acquire));
+async fn ask(node: &Arc<Node>, user: &str, cost: u64) -> (DecidedCheck, Receipt) {
+    let checked = node.check(
+        node.now(),
+        &question(user, cost, CallKind::Acquire),
+        CheckOptions::default(),
+    );
     let decision = checked.unwrap().decision().await;
     let receipt = Receipt::of(&decision, node.clock.unix_seconds(node.now()));
     (decision, receipt)
@@ -68,10 +72,10 @@ async fn a_withdrawal_that_cannot_be_delivered_is_logged_and_counted() {
     let (first, _) = ask(node, "a", 30).await;
     let (second, receipt) = ask(node, "a", 20).await;
     let _full = node.adjuster.backlog.reserve(MAX_WAITING).unwrap();
-    node.withdraw(node.now(), &(&first).into()).await;
+    node.withdraw(node.now(), &first).await;
     assert_eq!(cluster.used(0, "user", "a"), 20, "it needed no queue");
     node.local.store.close(&SlotSet::all());
-    node.withdraw(node.now(), &(&second).into()).await;
+    node.withdraw(node.now(), &second).await;
     assert_eq!(log_lines(&["WARN", "a charge stays"]).len(), 1);
     assert_eq!(node.lost_adjustments().0, 1);
     let refused = node.act(node.now(), receipt, Action::Refund).await;
@@ -128,7 +132,7 @@ async fn a_fallback_charge_is_refunded_at_the_owner_once_reported() {
     let later = entry.now().saturating_add(Nanos::from_millis(10_000));
     entry.local.pause.heartbeat(later);
     let (decision, bought) = ask(entry, &user, 30).await;
-    assert_eq!(decision.limits[0].decided_by, DecidedBy::Fallback);
+    assert_eq!(decision.limits[0].decider.reported(), DecidedBy::Fallback);
     await_that("the share is reported", || {
         cluster.used(0, "user", &user) == 30
     })
@@ -414,10 +418,14 @@ async fn a_check_does_not_wait_for_a_probe_that_has_ended() {
     let known_until = entry.now().saturating_add(Nanos::from_millis(1_000));
     await_that("the denial is over", || entry.now() > known_until).await;
     let now = entry.now();
-    let [probe, other] = [(); 2].map(|()| entry.check(now, &question(1)).unwrap());
+    let [probe, other] = [(); 2].map(|()| {
+        entry
+            .check(now, &question(1), CheckOptions::default())
+            .unwrap()
+    });
     for checked in [probe, other] {
         let decision = checked.decision().await;
         assert!(decision.is_allowed());
-        assert_eq!(decision.limits[0].decided_by, DecidedBy::Owner);
+        assert_eq!(decision.limits[0].decider.reported(), DecidedBy::Owner);
     }
 }

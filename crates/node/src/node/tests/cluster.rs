@@ -3,8 +3,8 @@
 use std::{sync::Arc, time::Duration};
 
 use tollgate_limit::{
-    AlgorithmSpec, Attributes, CallKind, Cost, Decision, Fallback, HashKey, KeyHash, Limit,
-    LimitNumber, LimitSpec, Mode, Nanos, NodeId, Policies, Question, Subject,
+    AlgorithmSpec, Attributes, CallKind, CheckOptions, Cost, DecidedCheck, Fallback, HashKey,
+    KeyHash, Limit, LimitNumber, LimitSpec, Mode, Nanos, NodeId, Policies, Question, Subject,
 };
 
 use crate::{
@@ -94,7 +94,19 @@ impl Cluster {
         };
         let policies = policies(&self.limits);
         let credentials = self.ca.credentials(id);
-        let started = Node::start(config, credentials, Arc::new(policies), surroundings);
+        let setup = crate::NodeSetup {
+            config,
+            zone: None,
+            dns_ttl: None,
+            is_deadline_explicit: false,
+            had_peers: false,
+            was_active: false,
+            credentials,
+            persistence: None,
+            workers: tokio::runtime::Handle::current(),
+            surroundings,
+        };
+        let started = Node::start(setup, Arc::new(policies));
         self.nodes.push(started.unwrap());
     }
 
@@ -120,7 +132,7 @@ impl Cluster {
     }
 
     /// Runs a check of cost one with these attributes.
-    pub(crate) async fn check(&self, node: usize, keys: &[(&str, &str)]) -> Decision {
+    pub(crate) async fn check(&self, node: usize, keys: &[(&str, &str)]) -> DecidedCheck {
         check(&self.nodes[node], keys).await
     }
 
@@ -178,8 +190,10 @@ pub(crate) fn policies(limits: &[LimitSpec]) -> Policies {
     policies
 }
 
-pub(crate) async fn check(node: &Arc<Node>, keys: &[(&str, &str)]) -> Decision {
-    let checked = node.check(node.now(), &question(keys)).unwrap();
+pub(crate) async fn check(node: &Arc<Node>, keys: &[(&str, &str)]) -> DecidedCheck {
+    let checked = node
+        .check(node.now(), &question(keys), CheckOptions::default())
+        .unwrap();
     checked.decision().await
 }
 

@@ -87,7 +87,7 @@ async fn fallback_counts_are_reported_when_the_owner_is_back() {
     entry.local.pause.heartbeat(later);
     for _ in 0..5 {
         let decision = cluster.check(0, &[("user", &own)]).await;
-        assert_eq!(decision.limits[0].decided_by, DecidedBy::Fallback);
+        assert_eq!(decision.limits[0].decider.reported(), DecidedBy::Fallback);
     }
     assert_eq!(cluster.used(0, "user", &own), 0);
     assert_eq!(entry.report().replicas.owed_slots, 1, "its share is known");
@@ -113,7 +113,7 @@ async fn a_leaving_node_reports_its_fallback_counts() {
         }
         for _ in 0..5 {
             let decision = cluster.check(0, &[("user", &own)]).await;
-            assert_eq!(decision.limits[0].decided_by, DecidedBy::Fallback);
+            assert_eq!(decision.limits[0].decider.reported(), DecidedBy::Fallback);
         }
     }
     entry.depart().await;
@@ -141,7 +141,7 @@ async fn switches_apply_on_every_node_within_a_second() {
         for _ in 0..3 {
             let decision = cluster.check(node, &[("user", &user)]).await;
             assert!(decision.is_allowed());
-            assert_eq!(decision.limits[0].decided_by, DecidedBy::Switch);
+            assert_eq!(decision.limits[0].decider.reported(), DecidedBy::Switch);
             assert_eq!(decision.limits[0].charged.units(), 0);
         }
     }

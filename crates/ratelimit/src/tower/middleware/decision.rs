@@ -1,5 +1,7 @@
 //! The decision on an HTTP request, and the response to a refusal.
 
+use std::time::{SystemTime, UNIX_EPOCH};
+
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
 use serde::{Deserialize, Serialize};
@@ -8,8 +10,7 @@ use tollgate_wire::client::{HttpAnswer, header_pairs};
 use crate::{
     Answer, Reason, Receipt,
     tower::{
-        HeaderFamilies, WallClock,
-        rate_headers::RateHeaders,
+        rate_headers,
         refusal::{self, Refusal},
     },
 };
@@ -218,13 +219,14 @@ impl From<Answer> for RequestDecision {
         if let Some(seconds) = seconds {
             decision.headers.insert(header::RETRY_AFTER, seconds.into());
         }
-        RateHeaders::new(
-            &enforced,
-            &[],
-            HeaderFamilies::default(),
-            &WallClock::default(),
-        )
-        .put(&mut decision.headers);
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "`X-RateLimit-Reset` is a wall time"
+        )]
+        let now = SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default();
+        rate_headers::put(&mut decision.headers, &enforced, now.into());
         decision.answer = Some(answer);
         decision
     }

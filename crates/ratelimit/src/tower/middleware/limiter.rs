@@ -16,21 +16,15 @@ use bytes::Bytes;
 use http::{Method, Response, StatusCode, request::Parts};
 use ipnet::IpNet;
 use tokio::time;
-use tollgate_limit::{MAX_ATTRIBUTES, MAX_UNITS, client_address, is_private};
+use tollgate_limit::{MAX_ATTRIBUTES, MAX_UNITS, is_private};
 use tollgate_wire::client::{self as wire, HttpRequest, Request};
 use tracing::warn;
 
 use super::{RequestDecision, description};
 use crate::{
-    Check, CheckError, Client, Fault, FaultKind, Pairs, Receipt, Rejection,
+    Check, CheckError, Client, Fault, FaultKind, Pairs, Receipt, Rejection, Subject,
     client::unexpected_response,
-    tower::{
-        Statistics,
-        counted_warning::CountedWarning,
-        gate::{check_patiently, faulty_attribute},
-        question::pairs_of,
-        statistics::Counters,
-    },
+    tower::{Statistics, counted_warning::CountedWarning, statistics::Counters},
 };
 
 const LOG_TARGET: &str = "tollgate_client::tower::middleware";
@@ -38,8 +32,6 @@ const NO_PEER: &str = "a request has no peer address, so all such requests count
     serve `into_make_service_with_connect_info::<SocketAddr>()`, or set the layer's `peer`";
 const UNLISTED_PROXY: &str = "X-Forwarded-For is ignored, so all end users behind this peer count as one address; \
     if it is your proxy, add it to `trusted_proxies`";
-const OLDER_NODE: &str = "the node is older than 0.7.0, so a request with over 59 headers, parameters and cookies gets 431, \
-    and the policy's settings for requests and responses do not apply; upgrade the node";
 const FORWARDED_FOR: &str = "x-forwarded-for";
 /// The client's own limit on silence caps this, and so applies instead.
 const MAX_SILENCE: Duration = Duration::MAX;
@@ -78,7 +70,6 @@ pub(super) struct Callbacks {
 /// A request as the node reads it, which outlives the request for the report of its response.
 pub(super) struct DescribedRequest {
     check: Check<'static>,
-    address: Option<IpAddr>,
     peer: String,
     method: Method,
     target: String,
@@ -101,7 +92,6 @@ struct Telemetry {
     forfeited_refunds: CountedWarning,
     no_peer: Once,
     unlisted_proxy: Once,
-    older_node: Once,
 }
 
 impl Limiter {
@@ -123,7 +113,6 @@ impl Limiter {
             ),
             no_peer: Once::new(),
             unlisted_proxy: Once::new(),
-            older_node: Once::new(),
         };
         Self {
             client,
@@ -148,7 +137,7 @@ impl Limiter {
     ) -> Result<(RequestDecision, DescribedRequest), CheckError> {
         let telemetry = &*self.telemetry;
         let described = self.describe(request)?;
-        let decision = match self.send_check(&described, request).await {
+        let decision = match self.send_check(&described).await {
             Ok(decision) => decision,
             Err(error) if error.is_unanswered() || is_unloaded_policy(&error) => {
                 if !self.fails_closed {
@@ -200,7 +189,7 @@ impl Limiter {
                 failed,
             };
             match self.adjust(&request).await {
-                // No limit of the request counts failures, which an older node does not say beforehand.
+                // No limit counts failures any more: the policy has changed since the check.
                 Err(CheckError::Fault(fault)) if fault.kind == FaultKind::BadRequest => {}
                 Err(error) => self.telemetry.lost_reports.count(error),
                 Ok(Some((rejection, fault))) if rejection != Rejection::ReceiptUsed => {
@@ -290,7 +279,6 @@ impl Limiter {
         let address = self.peer(request);
         Ok(DescribedRequest {
             check: self.check_of(request)?,
-            address,
             peer: address.map_or_else(|| "unknown".to_owned(), |address| address.to_string()),
             method: request.method.clone(),
             target: description::target(request),
@@ -322,30 +310,13 @@ impl Limiter {
     async fn send_check(
         &self,
         described: &DescribedRequest,
-        request: &Parts,
     ) -> Result<RequestDecision, CheckError> {
-        let DescribedRequest {
-            check,
-            address,
-            peer,
-            ..
-        } = described;
         let unchecked = self.telemetry.unreported.swap(0, Ordering::Relaxed);
         let mut undelivered = Undelivered::take(&self.telemetry.undelivered);
         let reading = undelivered.reading();
-        let http = || self.http_request(described, &reading, unchecked);
-        let mut result = self
-            .client
-            .call_patiently(&Request::CheckReportableHttp(check, http()), MAX_SILENCE)
-            .await;
-        // The client knows its node's version, so this costs no round trip.
-        if matches!(&result, Err(CheckError::Fault(fault)) if fault.kind == FaultKind::UnsupportedVersion)
-        {
-            result = self
-                .client
-                .call_patiently(&Request::CheckHttp(check, http()), MAX_SILENCE)
-                .await;
-        }
+        let http = self.http_request(described, &reading, unchecked);
+        let request = Request::CheckReportableHttp(&described.check, http);
+        let result = self.client.call_patiently(&request, MAX_SILENCE).await;
         if result.is_err() {
             self.telemetry
                 .unreported
@@ -353,55 +324,11 @@ impl Limiter {
         } else {
             undelivered.count = 0;
         }
-        match result {
-            Ok(wire::Response::Http(answer)) => {
+        match result? {
+            wire::Response::Http(answer) => {
                 RequestDecision::of_node(*answer).ok_or_else(unexpected_response)
             }
-            Ok(_) => Err(unexpected_response()),
-            Err(CheckError::Fault(fault)) if fault.kind == FaultKind::UnsupportedVersion => {
-                let proxy = address.filter(|address| self.is_trusted(*address));
-                let lines = description::values(request, FORWARDED_FOR);
-                let ip = proxy
-                    .and_then(|_| client_address(FORWARDED_FOR, lines, |hop| self.is_trusted(hop)));
-                // Boxed, so that the future of every other request stays small.
-                Box::pin(self.send_to_older_node(
-                    check.clone(),
-                    request,
-                    ip.as_ref().unwrap_or(peer),
-                ))
-                .await
-            }
-            Err(error) => Err(error),
-        }
-    }
-
-    async fn send_to_older_node(
-        &self,
-        mut check: Check<'static>,
-        request: &Parts,
-        ip: &str,
-    ) -> Result<RequestDecision, CheckError> {
-        self.telemetry
-            .older_node
-            .call_once(|| warn!(target: LOG_TARGET, "{OLDER_NODE}"));
-        description::derive_attributes(&mut check, request, ip).map_err(CheckError::Unsendable)?;
-        match check_patiently(&self.client, &check, MAX_SILENCE).await {
-            Ok((answer, _, receipt)) => {
-                let mut decision = RequestDecision::from(answer);
-                decision.receipt = receipt;
-                // An older node does not say whether a limit counts failures.
-                decision.counts_failures = true;
-                Ok(decision)
-            }
-            Err(CheckError::Fault(fault)) => {
-                let Some(attribute) = faulty_attribute(&fault) else {
-                    return Err(CheckError::Fault(fault));
-                };
-                let message = format!("The request lacks a valid {attribute}");
-                let status = StatusCode::TOO_MANY_REQUESTS;
-                Ok(RequestDecision::new(status, "invalid_request", &message))
-            }
-            Err(error) => Err(error),
+            _ => Err(unexpected_response()),
         }
     }
 
@@ -411,7 +338,10 @@ impl Limiter {
         if let Some(cost) = &self.callbacks.cost {
             check.cost = cost(request).min(MAX_UNITS);
         }
-        let pairs = pairs_of(&mut check);
+        let (Subject::Policy {
+            attributes: pairs, ..
+        }
+        | Subject::Inline { key: pairs, .. }) = &mut check.subject;
         if let Some(attributes) = &self.callbacks.attributes {
             *pairs = attributes(request);
         }

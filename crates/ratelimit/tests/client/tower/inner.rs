@@ -10,15 +10,14 @@ use std::{
 };
 
 use bytes::Bytes;
-use http::{HeaderMap, Request, Response, StatusCode};
+use http::{Request, Response, StatusCode};
 use http_body_util::Full;
 use tower_service::Service;
 
-/// Responds with 201 and the configured headers.
+/// Responds with 201.
 #[derive(Debug, Default)]
 pub(super) struct Inner {
     calls: Arc<AtomicUsize>,
-    headers: HeaderMap,
     strict: bool,
     ready: bool,
 }
@@ -35,12 +34,6 @@ impl Inner {
         }
     }
 
-    pub(super) fn with_header(name: &'static str, value: &'static str) -> Self {
-        let mut inner = Self::default();
-        inner.headers.insert(name, value.parse().unwrap());
-        inner
-    }
-
     /// Calls so far, of all clones.
     pub(super) fn calls(&self) -> usize {
         self.calls.load(Ordering::Relaxed)
@@ -52,7 +45,6 @@ impl Clone for Inner {
     fn clone(&self) -> Self {
         Self {
             calls: Arc::clone(&self.calls),
-            headers: self.headers.clone(),
             strict: self.strict,
             ready: false,
         }
@@ -76,7 +68,6 @@ impl Service<Request<Full<Bytes>>> for Inner {
         self.calls.fetch_add(1, Ordering::Relaxed);
         let mut response = Response::new(Full::default());
         *response.status_mut() = StatusCode::CREATED;
-        *response.headers_mut() = self.headers.clone();
         ready(Ok(response))
     }
 }

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use rand::{RngExt as _, rngs::StdRng, seq::IndexedRandom as _};
 use tokio::time::sleep;
-use tollgate_limit::{Action, CallKind, Cost, DecidedBy, Decision, Receipt};
+use tollgate_limit::{Action, CallKind, CheckOptions, Cost, DecidedBy, DecidedCheck, Receipt};
 use tollgate_node::Node;
 
 use super::{Weather, is_bucket};
@@ -184,7 +184,7 @@ impl Customer {
         self.checks += 1;
         for limit in &decision.limits {
             self.ledger.admitted += limit.charged.units();
-            self.ledger.lost_responses += match (is_late, limit.decided_by) {
+            self.ledger.lost_responses += match (is_late, limit.decider.reported()) {
                 (true, DecidedBy::Fallback) => MAX_LOST_RESPONSES * units,
                 (true, _) => units,
                 (false, _) => 0,
@@ -195,7 +195,7 @@ impl Customer {
             if lacks_reset && limit.verdict.used <= self.most_before_reset + self.ledger.admitted {
                 continue;
             }
-            let by = format!("at {seat:?} by {:?}", limit.decided_by);
+            let by = format!("at {seat:?} by {:?}", limit.decider.reported());
             self.compare(limit.verdict.used, &by);
         }
         match decision.is_allowed() {
@@ -204,14 +204,19 @@ impl Customer {
         }
     }
 
-    async fn check(&self, node: &Arc<Node>, units: u64) -> Option<Decision> {
+    async fn check(&self, node: &Arc<Node>, units: u64) -> Option<DecidedCheck> {
         let call = match self.is_permit() {
             true => CallKind::Acquire,
             false => CallKind::Check,
         };
         let values = [(&*self.limit, &*self.value)];
         let question = ask::question(call, &values, Cost::new(units).ok()?).ok()?;
-        Some(node.check(node.now(), &question).ok()?.decision().await)
+        Some(
+            node.check(node.now(), &question, CheckOptions::default())
+                .ok()?
+                .decision()
+                .await,
+        )
     }
 
     async fn refund(&mut self) {

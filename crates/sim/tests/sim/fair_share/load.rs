@@ -243,7 +243,7 @@ async fn check([entry, other]: [Arc<Node>; 2], record: Record, weight: u32, call
     let values = [("budget", "b"), ("tenant", &tenant), ("weight", &weight)];
     let mut options = CheckOptions::default();
     options.is_reservation = call.estimate != call.actual;
-    let checked = entry.check_with(
+    let checked = entry.check(
         entry.now(),
         &question(CallKind::Check, &values, cost(call.estimate)).unwrap(),
         options,

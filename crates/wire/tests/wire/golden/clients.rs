@@ -114,7 +114,7 @@ fn answers_to_clients() {
         assert_eq!(read.capacity, sent.rule.capacity());
         assert_eq!(read.window, sent.rule.window());
         assert_eq!(read.verdict, sent.verdict);
-        assert_eq!(read.decided_by, sent.decided_by);
+        assert_eq!(read.decided_by, sent.decider.reported());
         assert_eq!(read.node, sent.node.as_str());
         assert_eq!(read.degraded, sent.degraded);
         assert!(!read.shadow);
@@ -179,7 +179,8 @@ fn deciders() {
     for (code, decided_by) in (0_u8..).zip(deciders) {
         let mut decision = decision();
         decision.limits.truncate(1);
-        decision.limits[0].decided_by = decided_by;
+        decision.limits[0].decider =
+            tollgate_limit::Decider::of(decided_by, &decision.limits[0].verdict);
         let mut body = Vec::new();
         put_decision(&mut body, &decision).unwrap();
         // The code precedes the node's name, its length and the last two booleans.

@@ -218,10 +218,10 @@ fn handoffs_add_no_series_beside_that_of_a_lost_standby() {
 }
 
 #[test]
-fn a_mixed_cluster_continues_nothing() {
+fn a_store_continues_nothing_in_an_unknown_cluster() {
     let ask = yearly_asks().next().unwrap();
     let (old, new) = (first_holder(), member(2));
-    new.set_cluster_state(NOW, ClusterState::MixedReleases);
+    new.set_cluster_state(NOW, ClusterState::Unknown);
     charge(&old, NOW, &ask);
     hand_off((&old, NOW), (&new, NOW), &slot_of(&ask));
     assert_eq!(charge(&new, NOW, &ask), 2);
