@@ -121,6 +121,7 @@ mod tests {
     fn heir() -> Ownership {
         let mut ownership = Ownership::new(BootId(1));
         ownership.tokens.handle_slots(&slots(1), &slots(0));
+        ownership.handle_seeds(Ok(Standing::SeedsMet));
         ownership.tokens.start_roll_call();
         ownership.handle_crash(at(0), &slots(2));
         ownership.tokens.handle_slots(&slots(2), &slots(0));

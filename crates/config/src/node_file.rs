@@ -250,7 +250,6 @@ impl NodeSettings {
         let http = front_ends::http(source, raw, environment, quic.advertise)?;
         let grpc = front_ends::grpc(source, &raw.grpc, quic.advertise)?;
         let redis = front_ends::redis(source, &raw.redis)?;
-        let log = log_settings(source, raw, environment)?;
         let persistence = raw.persistence.as_ref().map(|raw| raw.validate(source));
         let zone = parsed(source, "zone", raw.zone.as_ref(), values::zone);
         let dns_ttl = parsed(source, "dns_ttl", raw.dns_ttl.as_ref(), values::dns_ttl);
@@ -286,7 +285,7 @@ impl NodeSettings {
             persistence: persistence.transpose()?,
             open_refunds: raw.open_refunds,
             quic,
-            log,
+            log: log_settings(source, raw, environment)?,
             #[cfg(feature = "http-client")]
             collector: fields::collector(source, raw.traces.as_ref())?,
         })

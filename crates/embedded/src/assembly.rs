@@ -194,16 +194,12 @@ impl Startup {
         watches.splice(..0, watch_files(file, &self.tls, &adapter, data.as_ref()));
         let watcher = Arc::new(Watcher::start(watches)?);
         adapter.share_health(file.min_members, Durability::of(file));
-        tollgate_node::spawn_boxed(address_watch::run(
-            node.clone(),
-            adapter.clone(),
-            file.quic.clone(),
-        ));
+        let addresses = address_watch::run(node.clone(), adapter.clone(), file.quic.clone());
+        tollgate_node::spawn_boxed(addresses);
         if let Some(data) = &data {
+            let long_limits = &adapter.long_limits;
             if file.persistence.is_some() && self.has_saved_counters {
-                adapter
-                    .long_limits
-                    .compare_with_previous_run(node.now(), data);
+                long_limits.compare_with_previous_run(node.now(), data);
             }
             record_for_next_start(file, &node, &adapter, data);
         }
@@ -214,8 +210,7 @@ impl Startup {
         }
         let _context = workers.enter();
         let front_ends = http::start(file, &adapter, bound, self.protocols)?;
-        let budget = front_ends.budget.clone();
-        let serving = serve_clients(node.clone(), adapter.clone(), budget);
+        let serving = serve_clients(node.clone(), adapter.clone(), front_ends.budget.clone());
         workers.spawn(node.essential_tasks().watch("client streams", serving));
         Ok(Running {
             node,

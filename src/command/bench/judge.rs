@@ -70,6 +70,7 @@ struct Counter {
 }
 
 #[derive(Clone, Copy, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 struct Check {
     unix: Nanos,
     is_admitted: bool,

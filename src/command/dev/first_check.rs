@@ -75,7 +75,7 @@ fn applies(policy: &Policy, body: &Body<'_>) -> bool {
     let mut has_limit = false;
     let (call, missing_cost) = (CallKind::Check, MissingCost::SkipLimit);
     let selected = policy.select_each(&attributes, Cost::ONE, call, missing_cost, |_, _| {
-        has_limit = true
+        has_limit = true;
     });
     selected.is_ok() && has_limit
 }

@@ -213,19 +213,7 @@ impl Operator for FakeOperator {
                 sum_seconds: 0.5,
                 count: 7,
             },
-            peers: vec![PeerMetrics {
-                node: node("n2"),
-                breaker: Breaker::Open,
-                forwarded: 7,
-                timeouts: 1,
-                openings: 4,
-                connects: 5,
-                follower: Some(FollowerMetrics {
-                    lag_seconds: 0.25,
-                    waiting_series: 31,
-                    slots_to_copy: 32,
-                }),
-            }],
+            peers: vec![peer_metrics()],
             owner: OwnerMetrics {
                 decided: 11,
                 repeated: 12,
@@ -270,6 +258,22 @@ impl Operator for FakeOperator {
             overrides: Some(self.overrides.override_metrics()),
             ..Metrics::default()
         }
+    }
+}
+
+fn peer_metrics() -> PeerMetrics {
+    PeerMetrics {
+        node: node("n2"),
+        breaker: Breaker::Open,
+        forwarded: 7,
+        timeouts: 1,
+        openings: 4,
+        connects: 5,
+        follower: Some(FollowerMetrics {
+            lag_seconds: 0.25,
+            waiting_series: 31,
+            slots_to_copy: 32,
+        }),
     }
 }
 

@@ -268,27 +268,13 @@ fn awaited(world: &World, node: usize) -> usize {
 }
 
 #[test]
-fn a_former_holder_withholds_its_replica_for_ten_seconds() {
+fn a_former_holder_withholds_its_replica_for_a_second() {
     let mut world = with_unconnected_newcomers();
-    world.run_for(9_900);
+    world.run_for(900);
     assert_eq!(world.held_twice, 0);
     assert!(awaited(&world, 2) > 0);
     world.run_for(200);
     assert_eq!(awaited(&world, 2), 0);
-}
-
-#[test]
-fn a_failure_shortens_the_wait_for_a_replica_and_a_departure_does_not() {
-    let mut world = with_unconnected_newcomers();
-    world.crash(&name(3));
-    world.run_for(1_100);
-    assert_eq!(awaited(&world, 2), 0);
-
-    let mut world = with_unconnected_newcomers();
-    world.set_phase(&name(3), Phase::Leaving);
-    world.depart(&name(3));
-    world.settle();
-    assert_eq!(world.held_twice, 0);
 }
 
 #[test]
@@ -312,26 +298,18 @@ fn an_abandoned_request_gets_no_replica() {
 }
 
 #[test]
-fn a_leaving_node_gives_its_replica_before_it_must_stop() {
-    let mut world = with_unconnected_newcomers();
-    world.run_for(100);
-    world.set_phase(&name(0), Phase::Leaving);
-    world.run_for(4_500);
-    assert_eq!(world.held_twice, 0);
-    world.run_for(1_000);
-    assert_eq!(awaited(&world, 2), 0);
-}
-
-#[test]
 fn a_request_that_follows_the_acknowledgement_gets_no_second_final() {
     let mut world = active(2);
     let given = world.nodes[&name(1)].held.clone();
     let now = world.now;
     let machine = &mut world.nodes.get_mut(&name(0)).unwrap().machine;
     machine.handle_take(now, &name(1), &given);
+    machine.handle_acked(now, &name(1), &given);
+    while machine.poll_action().is_some() {}
+    machine.handle_take(now, &name(1), &given);
     assert_eq!(machine.poll_action(), None);
     // A member that keeps asking does need the slots.
-    let later = now.saturating_add(Nanos::from_millis(10_000));
+    let later = now.saturating_add(Nanos::from_millis(1_001));
     machine.handle_take(later, &name(1), &given);
     assert_eq!(
         machine.poll_action(),

@@ -44,15 +44,22 @@ impl Tick {
 
 /// The role in which a store began a series.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[repr(u64)]
 pub(crate) enum Author {
-    Holder = 0x401d,
-    Standby = 0xfa11,
+    Holder,
+    Standby,
 }
 
 impl Author {
+    /// The highest bits of the ids of its series.
+    const fn tag(self) -> u64 {
+        match self {
+            Self::Holder => 0x401d,
+            Self::Standby => 0xfa11,
+        }
+    }
+
     pub(crate) const fn has_begun(self, writer: u64) -> bool {
-        writer >> AUTHOR_SHIFT == self as u64
+        writer >> AUTHOR_SHIFT == self.tag()
     }
 }
 
@@ -69,7 +76,7 @@ pub(crate) struct PlainId {
 
 impl PlainId {
     pub(crate) fn writer(self) -> u64 {
-        (self.author as u64) << AUTHOR_SHIFT
+        self.author.tag() << AUTHOR_SHIFT
             | self.tick.0 << TICK_SHIFT
             | u64::from(self.is_of_minority) << SALT_BITS
             | self.salt >> (u64::BITS - SALT_BITS)

@@ -118,6 +118,7 @@ impl Node {
 
 /// Everything that a node starts from. A new setting is a field here.
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 pub struct NodeSetup {
     /// The settings that [`Node::config`] lends out.
     pub config: NodeConfig,

@@ -322,7 +322,7 @@ impl HotKeys {
         self.remember_aliases(keys.iter().map(|entry| &*entry.name));
         let keys = keys.into_iter().map(|entry| HotKey {
             policy: (entry.name.block.as_deref())
-                .map_or(entry.limit.policy(), LimitCheck::policy)
+                .map_or_else(|| entry.limit.policy(), LimitCheck::policy)
                 .to_owned(),
             limit: entry.limit.name().to_owned(),
             name: entry.name.text.clone(),

@@ -300,13 +300,14 @@ async fn the_newest_common_version_is_negotiated() {
             .connect_with(config, n1.local_address().unwrap(), "prod")
             .unwrap()
     };
-    for (offered, agreed) in [(&[1][..], 1), (&[1, 2], 2), (&[99, 2, 1], 2)] {
+    for (offered, agreed) in [(&[6][..], 6), (&[6, 7], 7), (&[99, 6, 5], 6)] {
         let dialled = dial("tollgate-peer", offered).await.unwrap();
         let served = accepted.peers.recv().await.unwrap().connection;
         for end in [dialled, served] {
             assert_eq!(super::peer_protocol(&end).unwrap().newest(), agreed);
         }
     }
+    assert!(dial("tollgate-peer", &[5, 4]).await.is_err());
     for (offered, agreed) in [(&[1][..], b"tollgate/1"), (&[99, 2, 1], b"tollgate/2")] {
         let client = dial("tollgate", offered).await.unwrap();
         assert_eq!(super::refusal_log::protocol_of(&client).unwrap(), agreed);

@@ -193,17 +193,18 @@ async fn answer(
         buffer.extend_from_slice(&chunk.bytes);
         let mut out = Vec::new();
         while let Some((frame, length)) = frame::split(&buffer, MAX_CLIENT_FRAME).unwrap() {
-            let (cost, is_http) = match read_request(frame.body).unwrap() {
-                Request::Check(check) => (check.cost, false),
-                Request::CheckReportableHttp(check, _) => (check.cost, true),
-                other => panic!("the mock cannot answer {other:?}"),
+            let request = read_request(frame.body).unwrap();
+            let (Request::Check(check) | Request::CheckReportableHttp(check, _)) = &request else {
+                panic!("the mock cannot answer {request:?}");
             };
+            let (cost, is_http) = (check.cost, !matches!(request, Request::Check(_)));
             let received = Received {
                 id: frame.id,
                 cost,
                 is_http,
             };
             respond(&behaviour, received, &mut gathered, &mut out);
+            drop(request);
             buffer.drain(..length);
         }
         if let Behaviour::Replace(signal) = &*behaviour {

@@ -29,6 +29,7 @@ const COMPACTED_AFTER: Duration = Duration::from_secs(50);
 
 /// What the customers know of the faults, so that their ledgers excuse no more than those can have lost.
 #[derive(Clone, Copy, Debug, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 struct Weather {
     /// The cluster is settled, and stays so for [`SAVED_AFTER`] after this becomes false.
     is_calm: bool,

@@ -294,7 +294,7 @@ fn the_check_path_allocates_nothing() {
         attributes.push("path", "/v1/search");
         attributes.push("method", "GET");
     }
-    let decision = (&decision()).clone();
+    let decision = decision();
     let head = CheckHead {
         budget_micros: 20_000,
         mode: Mode::Consume,

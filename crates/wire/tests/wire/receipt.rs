@@ -89,7 +89,7 @@ fn only_a_receipt_with_terms_has_version_2() {
     let mut check = decision.limits[0].clone();
     check.tenant = Some(crate::sharing::TENANT);
     check.receipt_ttl = Some(Nanos::new(200));
-    decision.limits[0] = check.into();
+    decision.limits[0] = check;
 
     let text = sealed(&decision, Contents::All);
     let terms = [1, 200, 1, 1, 2, 9, 3];
@@ -99,10 +99,7 @@ fn only_a_receipt_with_terms_has_version_2() {
     );
     assert_eq!(
         open_with_terms(&text, &KEY),
-        Ok((
-            Receipt::of(&decision, MADE),
-            ReceiptTerms::of(&(&decision).clone())
-        ))
+        Ok((Receipt::of(&decision, MADE), ReceiptTerms::of(&decision)))
     );
 }
 
@@ -395,7 +392,7 @@ fn the_largest_receipt_fits() {
 
 #[test]
 fn the_usual_receipt_allocates_nothing_after_the_first() {
-    let decision = (&charged(&[rule(), rule_on_all_terms()])).clone();
+    let decision = charged(&[rule(), rule_on_all_terms()]);
     let mut length = 0;
     let mut sealing = || {
         let memory = measure(|| {

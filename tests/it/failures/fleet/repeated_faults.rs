@@ -167,7 +167,7 @@ impl Trial {
             for (signal, millis) in [(Signal::STOP, 80), (Signal::CONT, 20)] {
                 for pid in &targets {
                     // This fails if the node has just exited.
-                    let _ = kill_process(Pid::from_raw(pid.cast_signed()).unwrap(), signal);
+                    _ = kill_process(Pid::from_raw(pid.cast_signed()).unwrap(), signal);
                 }
                 hold(Duration::from_millis(millis));
             }

@@ -81,7 +81,15 @@ impl Pod {
             let map =
                 objects.find(|it| it["kind"] == "ConfigMap" && it["metadata"]["name"] == name);
             for (file, content) in map.unwrap()["data"].as_object().unwrap() {
-                fs::write(to.join(file), moved(root, content.as_str().unwrap())).unwrap();
+                let mut items = volume["configMap"]["items"]
+                    .as_array()
+                    .into_iter()
+                    .flatten();
+                let renamed = items.find(|item| item["key"] == *file);
+                let path = renamed
+                    .and_then(|item| item["path"].as_str())
+                    .unwrap_or(file);
+                fs::write(to.join(path), moved(root, content.as_str().unwrap())).unwrap();
             }
         }
         let is_generated = |it: &&Value| {

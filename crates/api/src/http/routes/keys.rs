@@ -431,7 +431,7 @@ fn counter_response(
     let open = json.strip_suffix(b"}").unwrap_or(&json);
     let mut body = BytesMut::from(open);
     body.extend_from_slice(b",");
-    write_limit_members(&mut body, &(&view.state).clone());
+    write_limit_members(&mut body, &view.state);
     body.extend_from_slice(b"}");
     respond(StatusCode::OK, JSON, body.freeze())
 }

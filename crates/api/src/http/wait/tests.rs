@@ -108,7 +108,7 @@ async fn decision(tester: &Tester) -> DecidedCheck {
     tester
         .checker
         .stub("per-key", after(1000), DecidedBy::Owner);
-    let limits = vec![(&tester.checker.decided("api", "per-key")).clone()];
+    let limits = vec![tester.checker.decided("api", "per-key")];
     let id = CheckId { boot: 0, number: 0 };
     std::future::ready(DecidedCheck::new(id, limits)).await
 }

@@ -237,7 +237,7 @@ fn a_verdict_without_a_counter_is_not_charged() {
     assert_eq!(charged(&combined), [1, 0, 1, 0]);
 }
 
-fn in_shadow(applied: &mut Vec<LimitCheck>, limits: &[usize]) {
+fn in_shadow(applied: &mut [LimitCheck], limits: &[usize]) {
     for limit in limits {
         applied[*limit].rule.enforcement = Enforcement::Shadow;
     }

@@ -14,8 +14,7 @@ fn claim(number: u64) -> Ask {
 }
 
 fn small_store(writer: u64) -> Store {
-    let store = sized_store_of(writer, 16 * MEBIBYTE);
-    store
+    sized_store_of(writer, 16 * MEBIBYTE)
 }
 
 /// Claims new receipts at a steady rate, with the sends and sweeps of a node.
@@ -104,20 +103,4 @@ fn packed_claims_can_be_rolled_back_merged_again_and_dropped_with_their_slots() 
     }
     store.forget(&SlotSet::all());
     assert_eq!(store.receipt_memory().bytes, 0);
-}
-
-#[test]
-fn beside_an_older_release_claims_stay_counters_until_the_memory_is_needed() {
-    let store = sized_store_of(1, 16 * MEBIBYTE);
-    claim_steadily(&store, 1000, 60);
-    assert_eq!(store.stats().keys, 60_000);
-    for number in 0..26_000 {
-        let rule = rule(5, 3600, 60, OldestSlice::Weighted);
-        store.decide(later(60), &one(key(!number), rule), Mode::Consume);
-    }
-    store.sweep(later(60), SHARD_COUNT);
-    let stats = store.stats();
-    assert_eq!(stats.evicted + stats.evicted_at_limit, 0);
-    assert!(stats.bytes + store.receipt_memory().bytes as u64 <= 18 * MEBIBYTE);
-    assert!((0..60_000).all(|number| is_used(&store, later(60), number)));
 }

@@ -324,12 +324,10 @@ impl Limiter {
         } else {
             undelivered.count = 0;
         }
-        match result? {
-            wire::Response::Http(answer) => {
-                RequestDecision::of_node(*answer).ok_or_else(unexpected_response)
-            }
-            _ => Err(unexpected_response()),
-        }
+        let wire::Response::Http(answer) = result? else {
+            return Err(unexpected_response());
+        };
+        RequestDecision::of_node(*answer).ok_or_else(unexpected_response)
     }
 
     /// The check with the application's attributes and cost.

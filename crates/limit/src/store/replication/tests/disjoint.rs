@@ -107,7 +107,7 @@ impl Cluster {
             }
             Step::Replay(at, mask) => self.replay(number, at.index(self.exports.len()), mask),
             Step::Open => store.open(&slots),
-            Step::Close => _ = store.close(&slots),
+            Step::Close => store.close(&slots),
             Step::HandOffTo(to) => {
                 store.close(&slots);
                 self.step(number, &Step::SendTo(to));
@@ -177,7 +177,10 @@ fn lasting_algorithms() -> impl Strategy<Value = Algorithm> {
         match algorithm {
             Algorithm::TokenBucket(bucket) => bucket.limit = 100,
             Algorithm::LeakyBucket(bucket) => bucket.limit = 100,
-            _ => {}
+            Algorithm::SlidingWindow(_)
+            | Algorithm::SlidingLog(_)
+            | Algorithm::FixedWindow(_)
+            | Algorithm::Concurrency(_) => {}
         }
     }
     // Only a bucket's series also holds the units of others.
