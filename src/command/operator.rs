@@ -142,7 +142,15 @@ pub(super) fn describe_error(response: &Answer) -> String {
 
 pub(super) fn parse<T: DeserializeOwned>(response: &Answer) -> Result<T, Failure> {
     serde_json::from_slice(&response.body)
-        .map_err(|error| Failure::Runtime(format!("invalid response from the node: {error}")))
+        .map_err(|error| Failure::Runtime(invalid_response(error)))
+}
+
+/// The message for a response that does not parse.
+pub(super) fn invalid_response(error: impl std::fmt::Display) -> String {
+    format!(
+        "invalid response from the node: {error}; if it runs a release before 0.10.0, use that release's \
+         `tollgate`, or upgrade it to 0.10.0 first"
+    )
 }
 
 /// Warns if a response says that the node lacks some policies.

@@ -17,6 +17,7 @@ use super::{
     api_bodies::{
         ClusterResponse, Member, PersistenceStatus, advice_lines, pause_lines, warning_lines,
     },
+    operator::invalid_response,
     operator::{describe_error, printable, read_token},
 };
 use crate::{
@@ -88,8 +89,8 @@ impl Status {
         if !response.status.is_success() {
             return Err(describe_error(&response));
         }
-        let mut cluster: ClusterResponse = serde_json::from_slice(&response.body)
-            .map_err(|error| format!("invalid response from the node: {error}"))?;
+        let mut cluster: ClusterResponse =
+            serde_json::from_slice(&response.body).map_err(invalid_response)?;
         cluster.sort_members();
         let ScopedWarnings { list, scope } = fetch_warnings(node, token).await?;
         Ok(Self {
@@ -120,8 +121,7 @@ pub(super) async fn fetch_warnings<T: DeserializeOwned>(
     let call = Call::read("/v1/cluster/warnings").with_token(token);
     let response = node.call(call).await.map_err(|error| error.to_string())?;
     match response.status {
-        StatusCode::OK => serde_json::from_slice(&response.body)
-            .map_err(|error| format!("invalid response from the node: {error}")),
+        StatusCode::OK => serde_json::from_slice(&response.body).map_err(invalid_response),
         _ => Err(describe_error(&response)),
     }
 }

@@ -23,6 +23,7 @@ use tollgate_config::ClientTls;
 use self::{frame::Frame, snapshot::Snapshot};
 use super::{
     Exit, Failure,
+    operator::invalid_response,
     operator::{describe_error, read_token},
     status::fetch_warnings,
 };
@@ -115,7 +116,7 @@ impl Poller {
         serde_json::from_value(
             json!({"cluster": cluster, "traffic": traffic, "warnings": warnings, "tenants": tenants}),
         )
-        .map_err(|error| format!("invalid response from the node: {error}"))
+        .map_err(invalid_response)
     }
 }
 
@@ -145,5 +146,5 @@ async fn fetch<T: DeserializeOwned>(
         return Err(describe_error(&response));
     }
     let parsed = serde_json::from_slice(&response.body);
-    parsed.map_err(|error| format!("invalid response from the node: {error}"))
+    parsed.map_err(invalid_response)
 }

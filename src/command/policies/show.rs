@@ -52,6 +52,7 @@ pub(in crate::command) fn rule_text(rule: &Value) -> String {
             let text = Vec::from_iter(terms).join(", ");
             format!("{} {text}{shadow}", number(&rule["limit"]))
         }
+        None if rule["limit"].is_number() => number(&rule["limit"]),
         None => "unlimited".to_owned(),
     }
 }

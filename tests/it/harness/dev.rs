@@ -204,6 +204,14 @@ impl Dev {
         })
     }
 
+    /// Waits until a restarted node exits by itself, and returns its exit code.
+    pub(crate) fn until_exit(&mut self, number: usize) -> Option<i32> {
+        let pid = self.nodes[number].pid;
+        let child = self.restarted.iter_mut().find(|child| child.0.id() == pid);
+        let child = &mut child.unwrap().0;
+        until("it exits", STOP_DEADLINE, || child.try_wait().unwrap()).code()
+    }
+
     /// Waits until a node's view of the cluster meets a condition.
     pub(crate) fn until_seen(
         &self,

@@ -6,7 +6,9 @@ use serde_json::{Value, json};
 
 use super::{AGREE, per_ip, until_settled, used};
 use crate::{
-    harness::{Dev, DevOptions, Load, PATIENT, previous_release, text, tollgate, until},
+    harness::{
+        Dev, DevOptions, Load, PATIENT, assert_exit, previous_release, text, tollgate, until,
+    },
     policies::overrides,
 };
 
@@ -197,13 +199,20 @@ key = ['ip']
 limit = 1000000
 window = '1h'
 
-[[policy]]
-name = 'quota'
-limit = [{ name = 'units', key = ['user'], limit = 100, window = '1h' }]
+[[limit]]
+policy = 'quota'
+name = 'units'
+key = ['user']
+limit = 100
+window = '1h'
 
-[[policy]]
-name = 'login'
-limit = [{ name = 'tries', key = ['user'], limit = 1, window = '1s', ban = { after = 1, for = '1h' } }]
+[[limit]]
+policy = 'login'
+name = 'tries'
+key = ['user']
+limit = 1
+window = '1s'
+ban = { after = 1, for = '1h' }
 ";
 
 #[test]
@@ -303,8 +312,19 @@ fn a_node_that_is_too_old_shares_no_cluster_with_this_release() {
             1,
         );
         until_settled(&cluster, &[0, 1]);
-        assert!(cluster.node(2).check("192.0.2.1").unwrap().is_degraded());
-        assert_eq!(cluster.node(2).get("/readyz").unwrap().status, 503);
+        // This release exits, so that a rollout stops. The old one can only stay unready.
+        match *newcomer == new {
+            true => {
+                assert_eq!(cluster.until_exit(2), Some(3));
+                let status = format!("status --to {}", cluster.nodes[0].http);
+                assert_exit(&cluster.folder, &status, 3, "upgrade it to 0.10.0 first");
+            }
+            false => {
+                let ready = until("it listens", AGREE, || cluster.node(2).get("/readyz").ok());
+                assert_eq!(ready.status, 503);
+                assert!(cluster.node(2).check("192.0.2.1").unwrap().is_degraded());
+            }
+        }
     }
 }
 

@@ -53,6 +53,7 @@ pub(super) struct LocalMember {
     clock: TokioClock,
     random: StdRng,
     duplicate_log: LogThrottle,
+    pub(super) old_node_log: LogThrottle,
 }
 
 /// How far a graceful shutdown has come.
@@ -91,6 +92,7 @@ impl LocalMember {
             clock,
             random,
             duplicate_log: LogThrottle::default(),
+            old_node_log: LogThrottle::default(),
         }
     }
 

@@ -39,9 +39,15 @@ pub(super) fn handle_packet(
     }
     let sender = header.src.identity();
     // A node of 0.10.0 may have admitted it. It then stays a member here too, or the placements would differ.
-    if is_too_old(sender) && local.membership.member(&sender.node).is_none() {
-        if let Some(connection) = local.pool.find(source) {
+    let is_member = || {
+        let member = local.membership.member(&sender.node);
+        member.is_some_and(|member| member.identity.boot == sender.boot)
+    };
+    if is_too_old(sender) && !is_member() {
+        if local.old_node_log.try_acquire(now) {
             tracing::warn!(node_id = %source.node, "refused a node that {TOO_OLD}");
+        }
+        if let Some(connection) = local.pool.find(source) {
             CloseCode::Refused.close_saying(connection, TOO_OLD);
         }
         return;
