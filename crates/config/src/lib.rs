@@ -15,7 +15,6 @@
 #[cfg(feature = "http-client")]
 mod client_tls;
 mod cluster_file;
-#[cfg(feature = "http-client")]
 mod credential_files;
 mod data_dir;
 mod environment;

@@ -17,7 +17,7 @@ use crate::{
     verdict::{Outcome, Reason},
 };
 
-/// The queues that [`apply`](Self::apply) has shortened for one check, for [`restore`](Self::restore) to put back.
+/// The queues that [`shorten`](Self::shorten) has shortened for one check, for [`restore`](Self::restore) to put back.
 #[derive(Debug)]
 pub struct DelayCap(SmallVec<[ShortenedQueue; 2]>);
 

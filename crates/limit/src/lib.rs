@@ -6,7 +6,7 @@
 //! runtime or serde, and contains no wire formats or cluster code.
 //!
 //! A [`Policy`] selects the limits that apply to a check and hashes their keys, the [`Store`] on the node that owns
-//! each key returns a [`Verdict`], and a [`Decision`] combines the verdicts.
+//! each key returns a [`Verdict`], and a [`DecidedCheck`] combines the verdicts.
 //!
 //! Internal to Tollgate: any release may change this crate. Use `tollgate-ratelimit` or `tollgate-embedded`.
 

@@ -307,7 +307,7 @@ fn the_refund_of_a_fallback_is_reported_as_lost_only_if_its_node_has_not_left() 
             let user = remote_value(cluster, "user");
             isolate_entry(cluster);
             let decision = ask(entry, &[("user", &user)], 1).await;
-            assert_eq!(decision.limits[0].decided_by, DecidedBy::Fallback);
+            assert_eq!(decision.limits[0].decider.reported(), DecidedBy::Fallback);
             if has_left {
                 simulation.network().heal_all();
                 sleep(Duration::from_secs(5)).await;

@@ -46,7 +46,11 @@ fn question(call: CallKind, values: Values<'_>, units: u64) -> Question<'_> {
 
 /// Sends a check of this cost.
 pub(crate) async fn ask(node: &Arc<Node>, values: Values<'_>, units: u64) -> DecidedCheck {
-    let checked = node.check(node.now(), &question(CallKind::Check, values, units));
+    let checked = node.check(
+        node.now(),
+        &question(CallKind::Check, values, units),
+        CheckOptions::default(),
+    );
     checked.unwrap().decision().await
 }
 
@@ -64,7 +68,11 @@ pub(crate) async fn reserve(node: &Arc<Node>, values: Values<'_>, units: u64) ->
 
 /// Sends a check that also acquires permits.
 pub(crate) async fn acquire(node: &Arc<Node>, values: Values<'_>) -> DecidedCheck {
-    let checked = node.check(node.now(), &question(CallKind::Acquire, values, 1));
+    let checked = node.check(
+        node.now(),
+        &question(CallKind::Acquire, values, 1),
+        CheckOptions::default(),
+    );
     checked.unwrap().decision().await
 }
 

@@ -146,7 +146,7 @@ fn a_late_settlement_of_a_fallback_charge_reaches_the_owner() {
         let (user, decision) = loop {
             let user = users.next().unwrap();
             let decision = ask(entry, &[("user", &user)], 1).await;
-            if decision.limits[0].decided_by == DecidedBy::Fallback {
+            if decision.limits[0].decider.reported() == DecidedBy::Fallback {
                 break (user, decision);
             }
         };

@@ -59,8 +59,10 @@ impl Cluster {
         simulation: &Simulation,
         timeouts: Timeouts,
     ) -> Self {
-        let mut launch = Launch::default();
-        launch.is_deadline_explicit = true;
+        let launch = Launch {
+            is_deadline_explicit: true,
+            ..Launch::default()
+        };
         Self::launch(
             simulation,
             3,

@@ -33,7 +33,7 @@ fn a_check_without_a_reply_from_its_owner_meets_its_deadline() {
         let asked = entry.now();
         let decision = check(entry, &key).await;
         let took = Duration::from(entry.now().saturating_sub(asked));
-        assert_eq!(decision.limits[0].decided_by, DecidedBy::Fallback);
+        assert_eq!(decision.limits[0].decider.reported(), DecidedBy::Fallback);
         assert!(took > DEADLINE * 9 / 10, "the check did not wait: {took:?}");
         assert!(took <= DEADLINE, "{took:?}");
     });

@@ -57,7 +57,7 @@ fn a_check_whose_reply_is_lost_is_sent_again_and_decided_once() {
         };
         assert!(decision.is_allowed());
         assert_eq!(
-            (limit.decided_by, limit.degraded),
+            (limit.decider.reported(), limit.degraded),
             (DecidedBy::Owner, false)
         );
         let after = owner.report();

@@ -381,7 +381,7 @@ fn reports_and_the_kill_switch_cover_direct_counters() {
         for node in [&owner, &entry] {
             let hot = &node.hot_keys().keys[0];
             assert_eq!(
-                (hot.limit.policy(), &*hot.name, hot.refused),
+                (&*hot.policy, &*hot.name, hot.refused),
                 ("(envoy)", "domain=shop, user=ann", 2)
             );
             let tally = node.direct_limit(KeySpace::Envoy).tally();

@@ -46,7 +46,7 @@ impl Tally {
         let admitted = || decisions().filter(|decision| decision.is_allowed());
         let has_failed_over = |decision: &DecidedCheck| {
             !matches!(
-                decision.limits[0].decided_by,
+                decision.limits[0].decider.reported(),
                 DecidedBy::Owner | DecidedBy::Cached
             )
         };
@@ -151,7 +151,7 @@ fn a_new_member_is_exact_from_its_first_check() {
         let newcomer = cluster.rig.start(Seat(4)).unwrap();
         newcomer.owners_reached().await;
         for decision in check_many_keys(&newcomer).await {
-            assert_eq!(decision.limits[0].decided_by, DecidedBy::Owner);
+            assert_eq!(decision.limits[0].decider.reported(), DecidedBy::Owner);
             assert!(!decision.is_degraded(), "{decision:?}");
         }
     });
@@ -182,7 +182,7 @@ fn a_distant_standby_decides_for_a_dead_owner() {
     run(80, async |_, cluster| {
         cluster.rig.crash(Seat(2));
         for decision in check_many_keys(&cluster.nodes[0]).await {
-            assert_ne!(decision.limits[0].decided_by, DecidedBy::Fallback);
+            assert_ne!(decision.limits[0].decider.reported(), DecidedBy::Fallback);
         }
     });
 }

@@ -424,7 +424,7 @@ fn a_cached_refusal_holds_for_one_tenant_and_a_standby_shares_too() {
                     let refused = &ask(entry, &of("greedy"), 1).await.limits[0];
                     assert_eq!(refused.refusal_cause(), Some(RefusalCause::FairShare));
                     assert_eq!(
-                        refused.decided_by,
+                        refused.decider.reported(),
                         if has_crashed {
                             DecidedBy::Standby
                         } else {
@@ -463,7 +463,7 @@ fn rollbacks_refunds_and_settlements_change_a_tenants_use() {
         }
         sleep(SECOND / 100).await;
         assert_eq!(percents().await, [50, 50]);
-        let terms = ReceiptTerms::of(&(&reserved).into());
+        let terms = ReceiptTerms::of(&reserved);
         entry
             .act_with_terms(
                 entry.now(),
@@ -494,10 +494,7 @@ fn a_ttl_lets_a_long_call_settle_once() {
                 options,
             );
             let decision = checked.unwrap().decision().await;
-            reserved.push((
-                receipt(&entry, &decision),
-                ReceiptTerms::of(&(&decision).into()),
-            ));
+            reserved.push((receipt(&entry, &decision), ReceiptTerms::of(&decision)));
         }
         let settle = async |index: usize, units| {
             let (receipt, terms) = &reserved[index];

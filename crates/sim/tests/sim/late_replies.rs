@@ -78,10 +78,10 @@ fn ask_while_replies_are_late(
             panic!("{decision:?}")
         };
         let rollbacks = owner.report().given_back - rollbacks;
-        let has_charged = used_before < LIMIT_UNITS && limit.decided_by != DecidedBy::Owner;
+        let has_charged = used_before < LIMIT_UNITS && limit.decider.reported() != DecidedBy::Owner;
         assert_eq!(rollbacks, u64::from(has_charged), "rolled back once");
         let used = cluster.counter(OWNER, &key).await.verdict.used;
-        (limit.decided_by, decision.is_allowed(), used)
+        (limit.decider.reported(), decision.is_allowed(), used)
     });
     run.unwrap().output
 }

@@ -111,7 +111,7 @@ impl Fixture {
         self.block(ENTRY, OWNER);
         self.block(ENTRY, STANDBY);
         let decision = self.log_in().await;
-        assert_eq!(decision.limits[0].decided_by, DecidedBy::Fallback);
+        assert_eq!(decision.limits[0].decider.reported(), DecidedBy::Fallback);
         self.rig.network().heal_all();
         decision
     }
@@ -262,7 +262,7 @@ fn a_standby_relays_to_an_owner_that_it_can_reach() {
         // For a second after the handoffs of the start, a node relays as the previous owner.
         sleep(2 * PROPAGATION).await;
         it.block(ENTRY, OWNER);
-        it.check(ENTRY, 1).await.limits[0].decided_by
+        it.check(ENTRY, 1).await.limits[0].decider.reported()
     });
 }
 
@@ -330,7 +330,7 @@ async fn is_admitted_after_rollback(it: &Fixture, entry: Seat, observer: Seat) -
         assert!(!it.check(observer, 1).await.is_allowed());
     });
     assert_eq!(
-        it.check(observer, 1).await.limits[0].decided_by,
+        it.check(observer, 1).await.limits[0].decider.reported(),
         DecidedBy::Cached
     );
     sleep(100 * TICK).await;
@@ -379,7 +379,7 @@ fn the_first_decision_after_a_handoff_includes_every_count() {
 fn an_owner_falls_back_right_after_a_long_pause() {
     assert_caught(NodeMutant::PausedOwnerDecides, true, async |it| {
         advance(1_500 * TICK).await;
-        it.check(OWNER, 1).await.limits[0].decided_by == DecidedBy::Fallback
+        it.check(OWNER, 1).await.limits[0].decider.reported() == DecidedBy::Fallback
     });
 }
 

@@ -340,7 +340,7 @@ fn unmarked_owners(decisions: &[DecidedCheck]) -> BTreeSet<&NodeId> {
         .filter(|decision| is_unmarked_admission(decision));
     let limits = unmarked.map(|decision| &decision.limits[0]);
     limits
-        .filter(|limit| limit.decided_by == DecidedBy::Owner)
+        .filter(|limit| limit.decider.reported() == DecidedBy::Owner)
         .map(|limit| &limit.node)
         .collect()
 }
@@ -473,7 +473,7 @@ fn a_replaced_node_grants_no_permit_as_the_owner() {
         let (entry, key) = (node(rig, 3), value.clone());
         let job = process.handle().spawn(async move {
             let decision = acquire(&entry, &[("permit", &key)]).await;
-            assert_eq!(decision.limits[0].decided_by, DecidedBy::Fallback);
+            assert_eq!(decision.limits[0].decider.reported(), DecidedBy::Fallback);
             sleep(SECOND / 5).await;
             act(&entry, &receipt(&entry, &decision), Action::Release)
                 .await

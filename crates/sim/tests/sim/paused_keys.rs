@@ -132,7 +132,7 @@ fn a_pause_ends_credit() {
         let values = [("fixed", &*value)];
         ask(&entry, &values, 1).await;
         assert_eq!(
-            ask(&entry, &values, 1).await.limits[0].decided_by,
+            ask(&entry, &values, 1).await.limits[0].decider.reported(),
             DecidedBy::Cached
         );
         pause(rig, "fixed", &value, 10).await.unwrap();
@@ -150,7 +150,7 @@ fn a_withdrawn_turn_returns_all_but_its_place_in_the_queue() {
     run(HOUR, async |rig, entry| {
         let values = [("leaky", "a"), ("sliding", "a"), ("permit", "a")];
         let decided_at = entry.now();
-        let mut decision = (&acquire(&entry, &values).await).into();
+        let mut decision = acquire(&entry, &values).await;
         entry.confirm_turn(decided_at, &mut decision).await;
         assert!(decision.is_allowed());
         pause(rig, "sliding", "a", 10).await.unwrap();

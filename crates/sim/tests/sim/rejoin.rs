@@ -49,7 +49,7 @@ fn a_rejoined_owner_does_not_mistake_new_checks_for_duplicates() {
             let [limit] = &*decision.limits else {
                 panic!("{decision:?}")
             };
-            assert_eq!(limit.decided_by, DecidedBy::Owner, "{decision:?}");
+            assert_eq!(limit.decider.reported(), DecidedBy::Owner, "{decision:?}");
             assert_eq!(limit.verdict.used, 1, "check {fresh} of {key}");
             assert_eq!(cluster.counter(OWNER, &key).await.verdict.used, 1);
             fresh += 1;

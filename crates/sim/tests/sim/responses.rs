@@ -212,7 +212,8 @@ fn a_check_takes_one_round_trip() {
             let scanner = rig.value_at(second, "scanner", 0).unwrap();
             for _ in 0..10 {
                 let decision = check(rig, &[("user", &user), ("scanner", &scanner)]).await;
-                let deciders = Vec::from_iter(decision.limits.iter().map(|it| it.decided_by));
+                let deciders =
+                    Vec::from_iter(decision.limits.iter().map(|it| it.decider.reported()));
                 assert_eq!(deciders, [DecidedBy::Owner; 2], "{decision:?}");
                 assert!(decision.is_allowed() && !decision.is_degraded());
             }

@@ -47,7 +47,7 @@ async fn charge_at_standby(
             panic!("one limit")
         };
         // The fallback may decide a check or two before the standby is tried.
-        if limit.decided_by == DecidedBy::Standby {
+        if limit.decider.reported() == DecidedBy::Standby {
             receipts.push(receipt(entry, &decision));
         }
     }
@@ -161,7 +161,7 @@ fn a_running_owner_behind_a_broken_link_is_reached_through_a_detour() {
             let [limit] = &*decision.limits else {
                 panic!("one limit")
             };
-            (limit.decided_by, limit.degraded)
+            (limit.decider.reported(), limit.degraded)
         };
         let [entry, owner, other] = [ENTRY, OWNER, OTHER].map(|node| cluster.address(node));
         simulation.network().block_both(owner, other);

@@ -100,7 +100,7 @@ impl Limited {
 }
 
 fn is_exact(decision: &DecidedCheck) -> bool {
-    decision.limits[0].decided_by == DecidedBy::Owner && !decision.is_degraded()
+    decision.limits[0].decider.reported() == DecidedBy::Owner && !decision.is_degraded()
 }
 
 #[test]
@@ -164,7 +164,7 @@ fn a_crash_of_a_throttled_owner_fails_over_within_the_bound() {
         limited.cluster.rig.crash(OWNER_SEAT);
         for _ in 0..3 {
             let (decision, took) = limited.timed_check(CallerTimeout::Patient).await;
-            assert_eq!(decision.limits[0].decided_by, DecidedBy::Standby);
+            assert_eq!(decision.limits[0].decider.reported(), DecidedBy::Standby);
             assert!(took <= THROTTLED_DEADLINE, "{took:?}");
         }
         let (_, took) = limited.timed_check(CallerTimeout::Patient).await;
@@ -245,7 +245,7 @@ fn a_node_without_peers_stays_the_owner_after_a_long_stall() {
         sleep(DETECTION).await;
         advance(Duration::from_secs(3)).await;
         let decision = check(&cluster.nodes[0], "key").await;
-        assert_eq!(decision.limits[0].decided_by, DecidedBy::Owner);
+        assert_eq!(decision.limits[0].decider.reported(), DecidedBy::Owner);
     });
     run.unwrap();
 }

@@ -114,7 +114,7 @@ async fn replay(cluster: &Cluster, requests: &[Request]) {
                     panic!("{decision:?}")
                 };
                 // A cached refusal reports the usage at the time of the original refusal.
-                if limit.decided_by == DecidedBy::Cached {
+                if limit.decider.reported() == DecidedBy::Cached {
                     assert!(limit.verdict.used <= model.used[&minute]);
                     continue;
                 }

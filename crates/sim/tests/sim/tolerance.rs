@@ -8,8 +8,8 @@ use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::{task::JoinSet, time::sleep};
 use tollgate_cluster::sabotage::{self, NodeMutant};
 use tollgate_limit::{
-    Action, AlgorithmSpec, CalendarUnit, CallKind, Checking, Cost, DecidedBy, DecidedCheck, Mode,
-    Nanos, OverrideSpec, TierNumber,
+    Action, AlgorithmSpec, CalendarUnit, CallKind, CheckOptions, Checking, Cost, DecidedBy,
+    DecidedCheck, Mode, Nanos, OverrideSpec, TierNumber,
 };
 use tollgate_node::{Node, Timeouts};
 use tollgate_sim::{
@@ -123,7 +123,7 @@ impl<'a> Key<'a> {
 fn is_on_credit(decision: &DecidedCheck) -> bool {
     decision.is_allowed()
         && !decision.is_degraded()
-        && decision.limits[0].decided_by == DecidedBy::Cached
+        && decision.limits[0].decider.reported() == DecidedBy::Cached
 }
 
 #[test]
@@ -226,7 +226,7 @@ fn credit_is_owed_only_if_all_limits_admit() {
             let value = rig.value_at(THIRD, other, 0).unwrap();
             let decision = ask(&key.entry(), &[("user", &key.value), (other, &value)], 100).await;
             assert_eq!(
-                (decision.is_allowed(), decision.limits[0].decided_by),
+                (decision.is_allowed(), decision.limits[0].decider.reported()),
                 (is_allowed, DecidedBy::Cached)
             );
         }
@@ -239,7 +239,7 @@ fn a_permit_goes_to_the_owner() {
     run(3, MONTH, async |rig| {
         let key = Key::new(rig).await;
         let decision = acquire(&key.entry(), &[("user", &key.value), ("permit", "a")]).await;
-        assert_eq!(decision.limits[0].decided_by, DecidedBy::Owner);
+        assert_eq!(decision.limits[0].decider.reported(), DecidedBy::Owner);
     });
 }
 

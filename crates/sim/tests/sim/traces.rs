@@ -3,8 +3,8 @@
 use std::{num::NonZeroU64, time::Duration};
 
 use tokio::{sync::mpsc, time::timeout};
-use tollgate_limit::{CallKind, Cost, TraceContext};
-use tollgate_node::{Did, Span, Timeouts};
+use tollgate_limit::{CallKind, CheckOptions, Cost, TraceContext};
+use tollgate_node::{Span, SpanOperation, Timeouts};
 use tollgate_sim::{
     Simulation,
     rig::{
@@ -48,7 +48,9 @@ fn spans(inject: impl Fn(&Rig)) -> Vec<Span> {
         let values = [("user", &*user)];
         let mut asked = question(CallKind::Check, &values, Cost::ONE).unwrap();
         asked.trace = Some(CLIENT);
-        let checked = entry.check(entry.now(), &asked).unwrap();
+        let checked = entry
+            .check(entry.now(), &asked, CheckOptions::default())
+            .unwrap();
         assert!(checked.decision().await.is_allowed());
         let mut spans = Vec::new();
         while let Ok(Some(span)) = timeout(Duration::from_secs(1), receiver.recv()).await {
@@ -76,7 +78,10 @@ fn the_owner_emits_a_span() {
     assert_nested(&spans);
     let did: Vec<_> = spans.iter().map(|span| &span.did).collect();
     assert!(
-        matches!(did[..], [Did::Decide(1), Did::Answer(_)]),
+        matches!(
+            did[..],
+            [SpanOperation::Decide(1), SpanOperation::Answer(_)]
+        ),
         "{did:?}"
     );
 }
@@ -86,7 +91,14 @@ fn a_relaying_standby_emits_a_span() {
     let spans = spans(|rig| rig.network().block_both(ENTRY.address(), OWNER.address()));
     assert_nested(&spans);
     let did: Vec<_> = spans.iter().map(|span| &span.did).collect();
-    let is_relayed = matches!(did[..], [Did::Decide(1), Did::Relay(1), Did::Answer(_)]);
+    let is_relayed = matches!(
+        did[..],
+        [
+            SpanOperation::Decide(1),
+            SpanOperation::Relay(1),
+            SpanOperation::Answer(_)
+        ]
+    );
     assert!(is_relayed, "{did:?}");
 }
 
@@ -96,7 +108,10 @@ fn a_deciding_standby_emits_a_span() {
     assert_nested(&spans);
     let did: Vec<_> = spans.iter().map(|span| &span.did).collect();
     assert!(
-        matches!(did[..], [Did::Decide(1), Did::Answer(_)]),
+        matches!(
+            did[..],
+            [SpanOperation::Decide(1), SpanOperation::Answer(_)]
+        ),
         "{did:?}"
     );
 }

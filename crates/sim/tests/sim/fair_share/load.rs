@@ -257,7 +257,7 @@ async fn check([entry, other]: [Arc<Node>; 2], record: Record, weight: u32, call
             .act_with_terms(
                 other.now(),
                 receipt,
-                &ReceiptTerms::of(&(&decision).into()),
+                &ReceiptTerms::of(&decision),
                 settling(call.actual),
             )
             .await

@@ -78,7 +78,7 @@ async fn run(simulation: &Simulation) -> Result<(), String> {
                 let has_departed = |id: &&NodeId| rig.node(Seat::of(id).unwrap()).is_none();
                 for id in missing.iter().filter(has_departed) {
                     // This fails while the node still lists it as a member.
-                    let _ = node.forget_member(id);
+                    _ = node.forget_member(id);
                 }
             }
             sleep(SECOND).await;
