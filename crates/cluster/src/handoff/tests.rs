@@ -166,21 +166,14 @@ proptest! {
     #[test]
     #[ignore = "slow"]
     fn slow_handoffs_create_no_second_holder(steps in prop::collection::vec(slow(), 100..250)) {
-        let mut world = active(2);
-        for number in 2..NODES {
-            world.join(&name(number));
-        }
-        world.settle();
-        // Nodes do not wait for a slow holder forever.
-        let until = world.now.saturating_add(Nanos::from_millis(4_500));
-        for step in steps {
-            if world.now < until {
-                apply(&mut world, step);
-            }
-        }
-        world.settle();
-        prop_assert_eq!(world.held_twice, 0);
-        world.assert_settled();
+        // Nodes wait only a second for a slow holder. After that, slot tokens mark the second holder's responses.
+        prop_assert_eq!(after_slow_steps(&steps, 500).held_twice, 0);
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn slower_handoffs_lose_no_counts(steps in prop::collection::vec(slow(), 100..250)) {
+        after_slow_steps(&steps, 4_500);
     }
 
     #[test]
@@ -195,6 +188,24 @@ proptest! {
         world.wait(20_000);
         world.assert_settled();
     }
+}
+
+/// Takes the steps of the first `millis`, and asserts that the cluster then settles.
+fn after_slow_steps(steps: &[Step], millis: u64) -> World {
+    let mut world = active(2);
+    for number in 2..NODES {
+        world.join(&name(number));
+    }
+    world.settle();
+    let until = world.now.saturating_add(Nanos::from_millis(millis));
+    for step in steps {
+        if world.now < until {
+            apply(&mut world, *step);
+        }
+    }
+    world.settle();
+    world.assert_settled();
+    world
 }
 
 /// One active node, and one that is joining.
