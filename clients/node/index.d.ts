@@ -31,6 +31,7 @@ export interface InlineLimit {
   /** A duration, such as `'1m'`. */
   window?: string;
   slices?: number;
+  /** Only nodes of 0.10.0 need this. */
   hard?: boolean;
   calendar?: 'hour' | 'day' | 'week' | 'month' | 'year';
   time_zone?: string;

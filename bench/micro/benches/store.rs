@@ -21,8 +21,8 @@ use criterion::{
 };
 use governor::{DefaultKeyedRateLimiter, Quota, RateLimiter};
 use tollgate_limit::{
-    Algorithm, Ask, Cost, HashKey, KeyHash, KeyHasher, Mode, Nanos, OldestSlice, Rule, Series,
-    SlidingWindow, Store, StoreConfig, Window,
+    Algorithm, Ask, Cost, HashKey, KeyHash, KeyHasher, Mode, Nanos, Rule, Series, SlidingWindow,
+    Store, StoreConfig, Window,
 };
 
 /// The allocator of the `tollgate` binary.
@@ -110,7 +110,6 @@ impl Tollgate {
                 limit: u64::from(LIMIT),
                 window: Window::new(MINUTE).expect("a window in its bounds"),
                 slices,
-                oldest: OldestSlice::Weighted,
             })),
         }
     }

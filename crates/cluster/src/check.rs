@@ -8,6 +8,7 @@
 //! | `plan` | entry node | which node decides each limit |
 //! | `credit` | entry node | whether a check is admitted before its owner is charged |
 //! | `negative_cache` | entry node | whether a recent refusal is repeated without asking the owner |
+//! | `peek_budget` | entry node | whether a refused check asks the owners of its other limits for their waits |
 //! | `in_flight` | entry node | when a forwarded check times out |
 //! | `retry` | entry node | whether to resend, ask the standby or fall back after a forward fails |
 //! | `fallback_verdict` | entry node | the verdict when neither the owner nor its standby responds |
@@ -26,6 +27,7 @@ pub(crate) mod in_flight;
 mod key_map;
 pub(crate) mod last_answers;
 pub(crate) mod negative_cache;
+pub(crate) mod peek_budget;
 pub(crate) mod plan;
 pub(crate) mod provisional_charges;
 pub(crate) mod retry;

@@ -75,6 +75,7 @@ pub use self::{
             CacheLookup, MAX_CACHED_REFUSALS, MAX_REFUSAL_TTL, NegativeCache,
             PROVISIONAL_REFUSAL_TTL, ProbeTicket,
         },
+        peek_budget::{PeekBudget, PeekId, PeekTurn},
         plan::{Group, Indices, Place, Plan},
         provisional_charges::{PROVISIONAL_CHARGE_TTL, ProvisionalCharges},
         retry::{

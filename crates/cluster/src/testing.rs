@@ -1,8 +1,8 @@
 //! Values that the unit tests share.
 
 use tollgate_limit::{
-    Algorithm, Ask, Change, Cost, KeyHash, Nanos, NodeId, OldestSlice, Outcome, Rule,
-    SlidingWindow, SlotId, SlotSet, Verdict, Window,
+    Algorithm, Ask, Change, Cost, KeyHash, Nanos, NodeId, Outcome, Rule, SlidingWindow, SlotId,
+    SlotSet, Verdict, Window,
 };
 
 use crate::Adjustment;
@@ -64,7 +64,6 @@ pub(crate) fn rule(limit: u64) -> Rule {
         limit,
         window: window(60_000),
         slices: 10,
-        oldest: OldestSlice::Full,
     }))
 }
 
@@ -74,7 +73,6 @@ pub(crate) fn adjustment(change: Change) -> Adjustment {
         limit: 5,
         window: window(1_000),
         slices: 1,
-        oldest: OldestSlice::Weighted,
     }));
     let key = KeyHash::from_halves(1, 2);
     let cost = Cost::ONE;

@@ -52,7 +52,7 @@ impl ClockReading {
 /// The number of words in a new counter.
 pub(crate) fn word_count(algorithm: &Algorithm) -> usize {
     match algorithm {
-        Algorithm::SlidingWindow(params) => usize::from(params.slices).saturating_add(1),
+        Algorithm::SlidingWindow(params) => sliding_window::word_count(params.slices),
         Algorithm::SlidingLog(_) | Algorithm::Concurrency(_) => log::MIN_WORDS,
         Algorithm::FixedWindow(_) => fixed_window::WORDS,
         Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => bucket::WORDS,

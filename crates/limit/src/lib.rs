@@ -98,8 +98,8 @@ pub use self::{
     rule::RuleKind,
     rule::{
         Algorithm, AlgorithmKind, Alignment, Ban, Concurrency, Enforcement, FixedWindow,
-        LeakyBucket, MAX_ESCALATION, MAX_LOG_LIMIT, MAX_SLICES, OldestSlice, Rule, SlidingLog,
-        SlidingWindow, TokenBucket,
+        LeakyBucket, MAX_ESCALATION, MAX_LOG_LIMIT, MAX_SLICES, Rule, SlidingLog, SlidingWindow,
+        TokenBucket,
     },
     series::{Body, CounterKind, MergeOutcome, Series, SeriesWords, WriterId},
     slot_set::SlotSet,

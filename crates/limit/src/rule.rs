@@ -284,21 +284,18 @@ pub struct SlidingWindow {
     pub window: Window,
     /// The number of equal parts of the window that are counted separately, 1 to [`MAX_SLICES`].
     pub slices: u8,
-    /// How the oldest slice counts.
-    pub oldest: OldestSlice,
+}
+
+impl SlidingWindow {
+    /// Whether this is the classic estimate from two counters, which can admit up to twice the limit in one window.
+    #[must_use]
+    pub const fn is_classic(&self) -> bool {
+        self.slices == 1
+    }
 }
 
 /// The maximum number of slices in a window.
 pub const MAX_SLICES: u8 = 60;
-
-/// How to count the slice that is only partly inside the window. A policy file selects this with `hard`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum OldestSlice {
-    /// By the share still inside (`hard = false`). Admits at most the limit in any span of `window * (1 - 1/slices)`.
-    Weighted,
-    /// In full (`hard = true`). Admits at most the limit in any window, and needs at least two slices.
-    Full,
-}
 
 /// The parameters of a sliding log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

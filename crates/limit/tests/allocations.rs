@@ -7,8 +7,8 @@
 use allocation_counter::measure;
 use tollgate_limit::{
     Algorithm, Alignment, Ask, Ban, CalendarUnit, Change, Concurrency, Cost, FixedWindow, KeyHash,
-    LeakyBucket, Mode, Nanos, OldestSlice, Rule, SlidingLog, SlidingWindow, Slots, Store,
-    StoreConfig, TokenBucket, Verdict, Window, Zone,
+    LeakyBucket, Mode, Nanos, Rule, SlidingLog, SlidingWindow, Slots, Store, StoreConfig,
+    TokenBucket, Verdict, Window, Zone,
 };
 
 const MINUTE: Nanos = Nanos::from_millis(60_000);
@@ -22,7 +22,6 @@ fn sliding(slices: u8) -> Algorithm {
         limit: 5,
         window: minute(),
         slices,
-        oldest: OldestSlice::Weighted,
     })
 }
 

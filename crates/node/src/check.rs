@@ -18,6 +18,7 @@ mod fallback;
 mod finish;
 mod forward;
 mod known_usage;
+mod longest_wait;
 mod own_counters;
 mod pipeline;
 mod probe_waiters;

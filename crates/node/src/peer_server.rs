@@ -193,7 +193,7 @@ async fn serve_stream(
                     (Arc::clone(&server.local), peer.clone(), stream.caller.boot);
                 // Replication runs on one thread, so that its events are ordered with the sending of updates.
                 let serving = server.main_runtime.spawn(async move {
-                    replication::serve_follower(&local, send, frames, &peer, boot).await
+                    replication::serve_follower(&local, send, frames, &peer, boot, protocol).await
                 });
                 return serving.await.unwrap_or(Err(StreamError::Ended));
             }

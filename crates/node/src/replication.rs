@@ -29,7 +29,8 @@ use tollgate_limit::{Nanos, NodeId, Series, SlotId};
 use tollgate_wire::{
     identity::Phase,
     limit_ids,
-    replica::{BATCH_BYTES, MAX_BATCH, Order, size_of},
+    replica::{BATCH_BYTES, HINTS_VERSION, MAX_BATCH, Order, size_of},
+    version::Protocol,
 };
 
 pub(crate) use self::source_task::serve_follower;
@@ -261,8 +262,14 @@ fn split_into_frames(series: Vec<Series>) -> Vec<Vec<Series>> {
     frames
 }
 
-/// Returns the version of the frame of a batch or a report, and the bytes that precede the message.
-fn prepare_series(series: &[Series]) -> (u8, Vec<u8>) {
+/// Fits a batch or a report to the peer's protocol. Returns its frame's version, and the bytes that precede the message.
+fn prepare_series(series: &mut [Series], protocol: Protocol) -> (u8, Vec<u8>) {
+    if !protocol.supports(HINTS_VERSION) {
+        series
+            .iter_mut()
+            .flat_map(Series::take_hints)
+            .for_each(drop);
+    }
     let mut ids = Vec::new();
     limit_ids::put(&mut ids, series.iter().map(|series| series.key.limit()));
     (limit_ids::VERSION, ids)

@@ -4,8 +4,8 @@
 use serde::{Deserialize, Serialize};
 use tollgate_limit::{
     Algorithm, Alignment, Ban, CalendarUnit, Concurrency, Enforcement, FixedWindow, LeakyBucket,
-    MAX_ESCALATION, MAX_LOG_LIMIT, MAX_SLICES, MAX_UNITS, Nanos, OldestSlice, PeriodStart, Rule,
-    RuleKind, SlidingLog, SlidingWindow, TokenBucket, Window, Zone,
+    MAX_ESCALATION, MAX_LOG_LIMIT, MAX_SLICES, MAX_UNITS, Nanos, PeriodStart, Rule, RuleKind,
+    SlidingLog, SlidingWindow, TokenBucket, Window, Zone,
 };
 
 use crate::codec::CodecError;
@@ -28,6 +28,7 @@ pub(crate) enum RawAlgorithm<'a> {
         limit: u64,
         window_nanos: u64,
         slices: u8,
+        /// Only 0.10.0 reads this. Without it, that release would exceed the limit.
         hard: bool,
     },
     SlidingLog {
@@ -228,7 +229,7 @@ impl RawAlgorithm<'static> {
                 limit: rule.limit,
                 window_nanos,
                 slices: rule.slices,
-                hard: rule.oldest == OldestSlice::Full,
+                hard: !rule.is_classic(),
             },
             Algorithm::SlidingLog(rule) => Self::SlidingLog {
                 limit: rule.limit,
@@ -371,11 +372,6 @@ fn sliding_window(
         limit: at_most(limit, MAX_UNITS)?,
         window: window(window_nanos)?,
         slices,
-        oldest: if hard {
-            OldestSlice::Full
-        } else {
-            OldestSlice::Weighted
-        },
     }))
 }
 

@@ -14,8 +14,8 @@ pub const CLIENT: Protocol = Protocol {
 };
 
 /// The protocol between nodes. An unknown request or algorithm gets an "unsupported" response and leaves the
-/// connection open. Release 0.10.0 speaks version 6. Version 7 adds the notice of a reset, and lets a sum of series
-/// supersede its parts.
+/// connection open. Release 0.10.0 speaks version 6. Version 7 adds the notice of a reset and the hints of sliding
+/// windows, and lets a sum of series supersede its parts.
 pub const PEER: Protocol = Protocol {
     name: "tollgate-peer",
     oldest: 6,

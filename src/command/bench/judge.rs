@@ -152,7 +152,10 @@ impl Judge {
             let exact = counter.units(|check| limiter.admits(check.unix, applied));
             let admitted = counter.units(|check| check.is_admitted);
             let degraded = counter.units(|check| check.is_admitted && check.is_degraded);
-            let excess = (admitted - degraded).saturating_sub(exact);
+            let excess = match counter.has_ceiling() {
+                true => counter.excess_in_fullest_window(run),
+                false => (admitted - degraded).saturating_sub(exact),
+            };
             let bound = counter.bound(exact, run);
             let shortfall = counter.shortfall(&unexcused_limiter, run);
             let shortfall_bound = counter.shortfall_bound(exact, run);
@@ -190,9 +193,44 @@ impl Counter {
             self.lost_in_crashes(),
             self.two_owners(),
             self.tolerance(exact, run),
-            self.timing(run),
+            if self.has_ceiling() {
+                0
+            } else {
+                self.timing(run)
+            },
         ];
         terms.into_iter().fold(0, u64::saturating_add)
+    }
+
+    /// Whether no interval of one window may hold more than the limit.
+    const fn has_ceiling(&self) -> bool {
+        match self.applied.rule.algorithm {
+            Algorithm::SlidingWindow(window) => !window.is_classic(),
+            Algorithm::SlidingLog(_) => true,
+            Algorithm::FixedWindow(_)
+            | Algorithm::TokenBucket(_)
+            | Algorithm::LeakyBucket(_)
+            | Algorithm::Concurrency(_) => false,
+        }
+    }
+
+    /// The unmarked units above the limit among the checks that were certainly decided within one window.
+    fn excess_in_fullest_window(&self, run: Run) -> u64 {
+        let rule = &self.applied.rule;
+        let span = rule.window().span().saturating_sub(run.slowest);
+        let unmarked = self
+            .checks
+            .iter()
+            .filter(|check| check.is_admitted && !check.is_degraded);
+        let times = Vec::from_iter(unmarked.map(|check| check.unix));
+        let within = times.iter().enumerate().map(|(index, first)| {
+            times[index..].partition_point(|unix| unix.saturating_sub(*first) < span) as u64
+        });
+        let most = within
+            .max()
+            .unwrap_or(0)
+            .saturating_mul(self.applied.cost.units());
+        most.saturating_sub(rule.open_capacity())
     }
 
     /// The most that the cluster was ever behind `limiter`. The final totals could hide that behind a later excess.

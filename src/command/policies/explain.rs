@@ -10,7 +10,7 @@ use tollgate_api::{
 };
 use tollgate_limit::{
     Algorithm, Alignment, Attributes, Cost, CostSource, Counted, Enforcement, Fallback, Limit,
-    OldestSlice, Policy, Rule, Window,
+    Policy, Rule, Window,
 };
 
 /// The effect of one limit on a request.
@@ -159,12 +159,8 @@ fn describe_algorithm(algorithm: &Algorithm) -> String {
     let name = algorithm.name();
     match algorithm {
         Algorithm::SlidingWindow(rule) => {
-            let hard = match rule.oldest {
-                OldestSlice::Weighted => "",
-                OldestSlice::Full => ", hard",
-            };
             let (per, slices) = (per(rule.limit, rule.window), rule.slices);
-            format!("{per}, {name}, {slices} slices{hard}")
+            format!("{per}, {name}, {slices} slices")
         }
         Algorithm::SlidingLog(rule) => format!("{}, {name}", per(rule.limit, rule.window)),
         Algorithm::FixedWindow(rule) => match rule.alignment {

@@ -5,9 +5,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use tollgate_limit::{
-    Algorithm, DecidedBy, Nanos, NodeId, OldestSlice, Reason, Rule, SlidingWindow, Window,
-};
+use tollgate_limit::{Algorithm, DecidedBy, Nanos, NodeId, Reason, Rule, SlidingWindow, Window};
 use tollgate_sim::history::{Answer, End, Fault, Held, History, Said, Terms};
 use tollgate_wire::identity::BootId;
 
@@ -57,7 +55,6 @@ fn rule() -> Rule {
         limit: LIMIT,
         window: Window::new(Nanos::from_millis(3_600_000)).unwrap(),
         slices: 10,
-        oldest: OldestSlice::Full,
     }))
 }
 

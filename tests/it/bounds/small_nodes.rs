@@ -74,7 +74,7 @@ fn inline_limits_with_invented_names_evict_only_each_other() {
     );
     assert_eq!(
         node.metric(&format!("tollgate_limit_memory_bytes{quota}")),
-        152 * QUOTAS
+        176 * QUOTAS
     );
     let log = cluster.until_logged(0, "evicted live counters", 1);
     assert!(log.contains("grown=\"the inline limits\""), "{log}");

@@ -17,7 +17,6 @@ name = "per-ip"
 key = ["ip"]
 limit = 20
 window = "1h"
-hard = true
 "#;
 
 #[test]

@@ -337,12 +337,12 @@ fn replace_setting(dev: &Dev, old: &str, new: &str) {
 
 #[test]
 fn a_nearly_full_node_warns_and_restores_every_counter() {
-    let mut dev = start_with_large_counters("16", 27_000);
+    let mut dev = start_with_large_counters("16", 22_000);
     dev.until_logged(0, "counter memory is nearly full", 1);
     assert!(status(&dev).contains("warning: counter memory is"));
     dev.stop(0);
     restart_all(&mut dev);
-    assert_eq!(keys(&dev), 27_000);
+    assert_eq!(keys(&dev), 22_000);
     assert!(!status(&dev).contains("evicted,"));
 }
 

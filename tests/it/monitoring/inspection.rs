@@ -12,7 +12,6 @@ name = "hourly"
 key = ["api_key"]
 limit = { by = "plan", values = { pro = 8 }, default = 2 }
 window = "1h"
-hard = true
 
 [[limit]]
 name = "search"

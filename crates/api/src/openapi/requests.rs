@@ -135,7 +135,7 @@ pub(crate) struct Limit {
     /// For `sliding-window`: subdivisions of the window; 10 if omitted.
     #[schema(required = false, minimum = 1, maximum = 60)]
     slices: u8,
-    /// For `sliding-window` with `slices` of 2 or more: never more than `limit` in any window.
+    /// Has no effect: a `sliding-window` with `slices` of 2 or more never exceeds `limit`.
     #[schema(required = false)]
     hard: bool,
     /// For `token-bucket`: the bucket size; `limit` if omitted.

@@ -102,10 +102,25 @@ impl Combiner {
         }
     }
 
-    /// Whether an enforced limit has refused. If so, the remaining limits must not be evaluated.
+    /// Whether an enforced limit has refused. If so, the remaining limits must not be charged.
     #[must_use]
     pub const fn is_refused(&self) -> bool {
         self.refused
+    }
+
+    /// The first enforced limit that has refused, and its verdict.
+    #[must_use]
+    pub fn first_refusal(&self) -> Option<(usize, &Verdict)> {
+        self.limits.iter().enumerate().find_map(|(limit, state)| {
+            let verdict = &state.answer.as_ref()?.verdict;
+            (state.enforced && !verdict.is_allowed()).then_some((limit, verdict))
+        })
+    }
+
+    /// Whether a limit has its verdict.
+    #[must_use]
+    pub fn is_decided(&self, limit: usize) -> bool {
+        self.limits.get(limit).is_some_and(|it| it.answer.is_some())
     }
 
     /// Whether any verdict so far is degraded.

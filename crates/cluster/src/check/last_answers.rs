@@ -6,10 +6,11 @@
 //!
 //! An entry is a lower bound: it falls as early and as fast as the counter could. It is compared with counters and never
 //! added to one, so it cannot invent units. Only a refund through another node, or a reset that this node has missed,
-//! makes it too high, until the owner's next response.
+//! makes it too high, until the owner's next response. So does a burst that is just leaving a sliding window, for at
+//! most one slice.
 
 use tollgate_limit::{
-    Algorithm, Ask, Cost, KeyHash, LeakyBucket, Nanos, OldestSlice, Outcome, Reason, Rule,
+    Algorithm, Ask, Cost, KeyHash, LeakyBucket, Nanos, Outcome, Reason, Rule, SlidingWindow,
     TokenBucket, Verdict, Window,
 };
 
@@ -192,7 +193,7 @@ impl LastAnswer {
                 answer.state = KeyState::Spent;
             }
             answer.used = verdict.used.min(rule.open_capacity());
-            answer.unit_time = shortest_unit_time(rule, verdict.used);
+            answer.unit_time = shortest_unit_time(rule, verdict);
             let rest = answer.drain_time(answer.used.saturating_sub(1));
             // Further charges of a weighted slice make it lose its first unit sooner.
             let soonest = verdict.more_after.saturating_sub(weighted_slice(rule));
@@ -288,28 +289,52 @@ const fn holds_permits(rule: &Rule) -> bool {
     matches!(rule.algorithm, Algorithm::Concurrency(_))
 }
 
-/// The time over which a slice loses its units; zero unless the rule weights its oldest slice.
-fn weighted_slice(rule: &Rule) -> Nanos {
-    let slices = match rule.algorithm {
-        Algorithm::SlidingWindow(params) if params.oldest == OldestSlice::Weighted => params.slices,
+/// The time over which the classic estimate loses a slice's units; zero for other rules.
+const fn weighted_slice(rule: &Rule) -> Nanos {
+    match rule.algorithm {
+        Algorithm::SlidingWindow(params) if params.is_classic() => params.window.span(),
         Algorithm::SlidingWindow(_)
         | Algorithm::SlidingLog(_)
         | Algorithm::FixedWindow(_)
         | Algorithm::TokenBucket(_)
         | Algorithm::LeakyBucket(_)
-        | Algorithm::Concurrency(_) => return Nanos::ZERO,
+        | Algorithm::Concurrency(_) => Nanos::ZERO,
+    }
+}
+
+/// The time in which a window with hints is assumed to lose all units, once it has lost the first.
+///
+/// They could all leave at once. But a busy key loses a unit every moment, so its entry would be of no use. If units are
+/// leaving at the rate of the limit, the others are therefore given one slice.
+fn assumed_drain_time(params: &SlidingWindow, verdict: &Verdict) -> Nanos {
+    let part_of_window = |parts| {
+        params
+            .window
+            .span()
+            .as_nanos()
+            .checked_div(parts)
+            .unwrap_or(0)
     };
-    let window = rule.window().span().as_nanos();
-    Nanos::new(window.checked_div(slices.into()).unwrap_or(0))
+    if verdict.more_after.as_nanos() > part_of_window(params.limit) {
+        return Nanos::ZERO;
+    }
+    let slice = Nanos::new(part_of_window(params.slices.into()));
+    slice.min(verdict.reset_after.saturating_sub(verdict.more_after))
 }
 
 /// The least time in which a counter of this rule loses a unit.
-fn shortest_unit_time(rule: &Rule, used: u64) -> Nanos {
+fn shortest_unit_time(rule: &Rule, verdict: &Verdict) -> Nanos {
     let (span, units) = match rule.algorithm {
         Algorithm::TokenBucket(TokenBucket { limit, window, .. })
         | Algorithm::LeakyBucket(LeakyBucket { limit, window, .. }) => (window.span(), limit),
         // One slice can hold all units.
-        Algorithm::SlidingWindow(params) => (weighted_slice(rule), used.max(params.limit)),
+        Algorithm::SlidingWindow(params) if params.is_classic() => {
+            (params.window.span(), verdict.used.max(params.limit))
+        }
+        Algorithm::SlidingWindow(params) => (
+            assumed_drain_time(&params, verdict),
+            verdict.used.max(params.limit),
+        ),
         Algorithm::SlidingLog(_) | Algorithm::FixedWindow(_) | Algorithm::Concurrency(_) => {
             return Nanos::ZERO;
         }

@@ -88,6 +88,15 @@ impl NegativeCache {
         }
     }
 
+    /// The unexpired refusal of `ask`, if there is one. Starts no probe.
+    #[must_use]
+    pub fn refusal(&self, now: Nanos, ask: &Ask) -> Option<Verdict> {
+        self.entries.read(ask.key, |Entry { refusal, .. }| {
+            let applies = refusal.covers(ask) && now < refusal.expires;
+            applies.then(|| refusal.verdict_at(now, ask.cost))
+        })?
+    }
+
     /// Repeats the lookup under the write lock, so that only one check becomes the probe.
     fn try_start_probe(&self, now: Nanos, until: Nanos, ask: &Ask) -> CacheLookup {
         let (key, number) = (ask.key, self.next_probe.fetch_add(1, Ordering::Relaxed));

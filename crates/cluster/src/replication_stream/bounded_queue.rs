@@ -33,6 +33,7 @@ pub(super) struct Queue {
 }
 
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "nearly all items are changes")]
 pub(super) enum Item {
     Change(WaitingSeries),
     Handoff(SlotSet),

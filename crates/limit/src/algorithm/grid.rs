@@ -41,6 +41,11 @@ impl Grid {
         Nanos::new(slice.saturating_mul(self.width.get()))
     }
 
+    /// The nanoseconds from the start of `slice` to `time`; zero if `time` is earlier.
+    pub(super) const fn offset_in(self, slice: u64, time: Nanos) -> u64 {
+        time.saturating_sub(self.start_of(slice)).as_nanos()
+    }
+
     /// When `slice` has wholly left the window.
     pub(super) const fn expiry_of(self, slice: u64) -> Nanos {
         let last_slice_with_it = slice.saturating_add(self.slices_per_window);

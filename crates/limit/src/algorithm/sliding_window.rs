@@ -1,11 +1,12 @@
 //! Reads and charges a sliding window: a ring of counts, one for each slice. `algorithm::grid` maintains the ring.
 //!
 //! The window rarely starts at a slice boundary, so its oldest slice lies partly outside it. [`oldest_slice`]
-//! decides how much of that slice counts, which is its *weight*. Newer slices count in full.
+//! decides from the slice's [`hints`] how much of it counts, which is its *weight*. Newer slices count in full.
 //!
 //! Each count is an `i64`, stored in a `u64`.
 //!
 //! Invariants:
+//! - With two slices or more, the usage is never below that of an exact log. This is P1.
 //! - A refusal or a peek (a check that only reads) writes nothing. This is P4 in `docs/reference/guarantees.md`.
 //! - The state records usage, not the remaining capacity, so it stays valid if the limit changes.
 //! - Usage only falls between charges, so the first instant at which a cost fits has a closed form in each slice.
@@ -13,14 +14,22 @@
 //! - No arithmetic overflows.
 //! - If the clock goes back, the time is clamped to that of the last charge.
 
+mod hints;
 pub(crate) mod merge;
 mod oldest_slice;
+mod ring;
+mod scale;
 
-use self::oldest_slice::{time_until_weight_fits, weight};
+pub(crate) use self::ring::{count_words, word_count};
+use self::{
+    hints::{Hint, Hints},
+    oldest_slice::Decay,
+    ring::{Ring, grid_of},
+};
 use super::{
     CounterMut,
     admission::{Admission, Usage},
-    grid::{Cursor, Grid, LiveCounts, units_at, update_count},
+    grid::{Cursor, LiveCounts, units_at, update_count},
     to_u64, units_in,
 };
 use crate::{
@@ -39,8 +48,8 @@ pub(crate) fn decide(
     cost: Cost,
     mode: Mode,
 ) -> Verdict {
-    let (ring, updated_at) = (counter.words, counter.updated_at);
-    let usage = WindowUsage::at(params, ring, *updated_at, now);
+    let (words, updated_at) = (counter.words, counter.updated_at);
+    let usage = WindowUsage::at(params, words, *updated_at, now);
     let outcome = admission.outcome(&usage, cost, Cost::ZERO);
     if outcome != Outcome::Allow || mode == Mode::Peek || cost == Cost::ZERO {
         return usage.verdict(admission, outcome, cost);
@@ -51,15 +60,18 @@ pub(crate) fn decide(
         used,
         ..
     } = usage;
-    let cursor = cursor.charge(ring, cost.units());
+    let cursor =
+        Ring::new(cursor.grid, words).charge(cursor, *updated_at, params.limit, cost.units());
     *updated_at = cursor.clamped_now;
+    let (counts, hints) = ring::read(cursor.grid, words);
     // If the slice's count was negative, part of the charge only cancelled that refund.
-    let added = units_at(ring, cursor.current_slice).min(cost.units());
+    let added = units_at(counts, cursor.current_slice).min(cost.units());
     // The current slice counts in full, so the ring need not be summed again.
     let after_charge = WindowUsage {
-        params,
         cursor,
-        counts: cursor.live_counts(ring),
+        updated_at: *updated_at,
+        counts: cursor.live_counts(counts),
+        hints,
         unweighted: unweighted.saturating_add(added),
         used: used.saturating_add(added),
     };
@@ -74,7 +86,7 @@ pub(crate) fn charge(
     units: u64,
 ) -> u64 {
     let cursor = grid_of(params).cursor(*counter.updated_at, now);
-    cursor.charge(counter.words, units);
+    Ring::new(cursor.grid, counter.words).charge(cursor, *counter.updated_at, params.limit, units);
     *counter.updated_at = cursor.clamped_now;
     cursor.current_slice
 }
@@ -88,7 +100,7 @@ pub(crate) fn refund_at(
     cost: Cost,
 ) -> bool {
     let cursor = grid_of(params).cursor(*counter.updated_at, now);
-    cursor.take_from_slice(counter.words, slice, cost.units()) > 0
+    Ring::new(cursor.grid, counter.words).refund(cursor, slice, cost.units()) > 0
 }
 
 /// Refunds from the oldest slices first, down to zero. Returns whether the state changed.
@@ -98,8 +110,24 @@ pub(crate) fn refund_oldest(
     now: Nanos,
     cost: Cost,
 ) -> bool {
-    let cursor = grid_of(params).cursor(*counter.updated_at, now);
-    cursor.take_oldest_first(counter.words, cursor.oldest_slice(), cost.units()) > 0
+    let usage = WindowUsage::at(params, counter.words, *counter.updated_at, now);
+    let cursor = usage.cursor;
+    let mut first_slice = cursor.oldest_slice();
+    let mut remaining = cost.units();
+    let left_window = usage.unweighted.saturating_sub(usage.used);
+    let mut ring = Ring::new(cursor.grid, counter.words);
+    // Refunding the units that have left the window would free nothing.
+    if !params.is_classic() && left_window > 0 && remaining > 0 {
+        match left_window == units_at(ring.counts, first_slice) {
+            true => first_slice = first_slice.saturating_add(1),
+            false => remaining = remaining.saturating_add(left_window),
+        }
+    }
+    let wanted = remaining;
+    for slice in first_slice..=cursor.last_charged_slice {
+        remaining = remaining.saturating_sub(ring.refund(cursor, slice, remaining));
+    }
+    remaining < wanted
 }
 
 /// Zeroes the negative counts in the window, and returns their units.
@@ -109,9 +137,15 @@ pub(crate) fn take_unmatched_refunds(
     now: Nanos,
 ) -> u64 {
     let cursor = grid_of(params).cursor(*counter.updated_at, now);
+    let ring = Ring::new(cursor.grid, counter.words);
+    // In the oldest slice, such a count may stand for units that `refund_oldest` has dropped as expired.
+    let newer_slices = cursor
+        .grid
+        .slices_per_window
+        .saturating_sub(u64::from(!params.is_classic()));
     let mut units = 0_u64;
-    for slice in cursor.oldest_slice()..=cursor.last_charged_slice {
-        update_count(counter.words, slice, |count| {
+    for slice in cursor.current_slice.saturating_sub(newer_slices)..=cursor.last_charged_slice {
+        update_count(ring.counts, slice, |count| {
             units = units.saturating_add(count.min(0).unsigned_abs());
             count.max(0)
         });
@@ -119,19 +153,16 @@ pub(crate) fn take_unmatched_refunds(
     units
 }
 
-fn grid_of(params: &SlidingWindow) -> Grid {
-    Grid::new(params.window.span(), params.slices)
-}
-
 /// A sliding window's usage at one instant.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WindowUsage<'a> {
-    params: &'a SlidingWindow,
     cursor: Cursor,
+    updated_at: Nanos,
     counts: LiveCounts<'a>,
+    hints: Hints<&'a [u64]>,
     /// The sum of the window's slices, with the oldest in full.
     unweighted: u64,
-    /// The same sum with the oldest slice weighted as `params` require.
+    /// The same sum with the oldest slice weighted.
     used: u64,
 }
 
@@ -139,26 +170,67 @@ impl<'a> WindowUsage<'a> {
     /// Reads a ring that was last charged at `updated_at`.
     #[inline]
     pub(crate) fn at(
-        params: &'a SlidingWindow,
-        ring: &'a [u64],
+        params: &SlidingWindow,
+        words: &'a [u64],
         updated_at: Nanos,
         now: Nanos,
     ) -> Self {
         let cursor = grid_of(params).cursor(updated_at, now);
+        let (counts, hints) = ring::read(cursor.grid, words);
         // The ring wraps, so its live counts come in two runs.
-        let LiveCounts { older, newer } = cursor.live_counts(ring);
+        let LiveCounts { older, newer } = cursor.live_counts(counts);
         let unweighted = sum_units(older).saturating_add(sum_units(newer));
+        let mut usage = Self {
+            cursor,
+            updated_at,
+            counts: LiveCounts { older, newer },
+            hints,
+            unweighted,
+            used: unweighted,
+        };
         let oldest_count = older.first().or_else(|| newer.first());
         let in_oldest = oldest_count.map_or(0, |count| units_in(count.cast_signed()));
-        let oldest_weight = weight(params.oldest, in_oldest, cursor);
-        let in_others = unweighted.saturating_sub(in_oldest);
-        Self {
-            params,
-            cursor,
-            counts: LiveCounts { older, newer },
-            unweighted,
-            used: in_others.saturating_add(oldest_weight),
+        if in_oldest > 0 {
+            let time = cursor
+                .grid
+                .offset_in(cursor.current_slice, cursor.clamped_now);
+            let weight = usage
+                .decay_of(cursor.oldest_slice())
+                .weight(in_oldest, time);
+            usage.used = unweighted.saturating_sub(in_oldest).saturating_add(weight);
         }
+        usage
+    }
+
+    /// How the units of `slice` leave the window.
+    #[inline]
+    fn decay_of(&self, slice: u64) -> Decay {
+        let grid = self.cursor.grid;
+        if grid.slices_per_window == 1 {
+            return Decay::Even { width: grid.width };
+        }
+        let hint = self
+            .hints
+            .of(slice, 0)
+            .unwrap_or_else(|| Hint::at(grid.width.get()));
+        // The time of the last charge is exact, so no wait exceeds the window.
+        let last = hint.last.min(grid.offset_in(slice, self.updated_at));
+        Decay::Hinted {
+            hint: Hint { last, ..hint },
+            rate: self.hints.rate(),
+        }
+    }
+
+    /// The wait until `slice`, which holds `units`, is the oldest and weighs at most `room`.
+    fn wait_for_slice(&self, slice: u64, units: u64, room: u64) -> Nanos {
+        let grid = self.cursor.grid;
+        let becomes_oldest = grid.start_of(slice.saturating_add(grid.slices_per_window));
+        let time = Nanos::new(self.decay_of(slice).time_until_within(units, room));
+        // If the clock has gone back, no wait ends before it has caught up.
+        let end = becomes_oldest
+            .saturating_add(time)
+            .max(self.cursor.clamped_now);
+        end.saturating_sub(self.cursor.now)
     }
 
     #[inline]
@@ -167,12 +239,6 @@ impl<'a> WindowUsage<'a> {
             charged_slice: self.cursor.current_slice,
             ..admission.verdict(self, outcome, cost, Cost::ZERO)
         }
-    }
-
-    /// If the clock has gone back, no wait ends before it has caught up.
-    fn wait_until(&self, time: Nanos) -> Nanos {
-        let end = time.max(self.cursor.clamped_now);
-        end.saturating_sub(self.cursor.now)
     }
 }
 
@@ -187,42 +253,28 @@ impl Usage for WindowUsage<'_> {
         }
         // Step into the future, slice by slice. In each, another count is the oldest and the others count in full.
         let LiveCounts { older, newer } = self.counts;
-        let counts = older.iter().chain(newer);
-        // Nothing expires before the first slice with a count, and the ring of a new key is mostly empty.
-        let empty_slices = counts.clone().position(|count| *count != 0).unwrap_or(0);
-        let mut future_slice = self
-            .cursor
-            .current_slice
-            .saturating_add(to_u64(empty_slices));
+        let mut newer_slices = to_u64(older.len().saturating_add(newer.len()));
         let mut in_others = self.unweighted;
-        for count in counts.skip(empty_slices) {
+        for count in older.iter().chain(newer) {
+            newer_slices = newer_slices.saturating_sub(1);
             let in_oldest = units_in(count.cast_signed());
             in_others = in_others.saturating_sub(in_oldest);
-            if let Some(room_for_oldest) = room.checked_sub(in_others)
-                && let Some(into_slice) = time_until_weight_fits(
-                    self.params.oldest,
-                    in_oldest,
-                    room_for_oldest,
-                    self.cursor,
-                )
-            {
-                let slice_start = self.cursor.grid.start_of(future_slice);
-                return self.wait_until(slice_start.saturating_add(into_slice));
+            if let Some(room_for_oldest) = room.checked_sub(in_others) {
+                let slice = self.cursor.last_charged_slice.saturating_sub(newer_slices);
+                return self.wait_for_slice(slice, in_oldest, room_for_oldest);
             }
-            future_slice = future_slice.saturating_add(1);
         }
         self.wait_until_empty()
     }
 
     fn wait_until_empty(&self) -> Nanos {
         let LiveCounts { older, newer } = self.counts;
-        let mut newest_first = newer.iter().rev().chain(older.iter().rev());
-        let Some(empty_slices) = newest_first.position(|count| count.cast_signed() > 0) else {
-            return Nanos::ZERO;
-        };
-        let last_charged = self.cursor.last_charged_slice;
-        let newest_used = last_charged.saturating_sub(to_u64(empty_slices));
-        self.wait_until(self.cursor.grid.expiry_of(newest_used))
+        let newest_first = newer.iter().rev().chain(older.iter().rev());
+        let mut slices = (0..=self.cursor.last_charged_slice).rev().zip(newest_first);
+        match slices.find(|(_, count)| count.cast_signed() > 0) {
+            Some((slice, &units)) if self.used > 0 => self.wait_for_slice(slice, units, 0),
+            Some(_) | None => Nanos::ZERO,
+        }
     }
 }
 

@@ -149,11 +149,11 @@ pub(crate) fn fold(
     (updated_at, words)
 }
 
-/// What to add to the local clock so that a sliding window's time slices begin where those of
-/// `series` do. Zero for other algorithms.
-pub(crate) fn grid_offset(rule: &Rule, series: SeriesRef<'_>) -> u64 {
+/// What to add to the local clock so that a sliding window's time slices begin where those of `base` do, and
+/// those of any `others` that nearly agree with it. Zero for other algorithms.
+pub(crate) fn grid_offset(rule: &Rule, base: SeriesRef<'_>, others: &[SeriesRef<'_>]) -> u64 {
     match family(&rule.algorithm) {
-        Family::Sliding(params) => sliding_window::merge::grid_offset(params, series),
+        Family::Sliding(params) => sliding_window::merge::grid_offset(params, base, others),
         Family::Fixed(_) | Family::Log(_) | Family::Bucket(_) => 0,
     }
 }
@@ -161,7 +161,7 @@ pub(crate) fn grid_offset(rule: &Rule, series: SeriesRef<'_>) -> u64 {
 /// The units that a series has charged, including any that have expired since.
 pub(crate) fn charged_units(rule: &Rule, series: SeriesRef<'_>) -> u64 {
     match family(&rule.algorithm) {
-        Family::Sliding(_) => sliding_window::merge::charged_units(series),
+        Family::Sliding(params) => sliding_window::merge::charged_units(params, series),
         Family::Fixed(_) => fixed_window::merge::charged_units(series),
         Family::Log(_) => log::merge::charged_units(series),
         Family::Bucket(_) => bucket::merge::encoding::charged_units(series),
@@ -270,7 +270,10 @@ pub(crate) fn expires_at(rule: &Rule, clock: ClockReading, series: SeriesRef<'_>
 /// Whether `words` are a well-formed series for `rule`. A peer's series is stored only if they are.
 pub(crate) fn is_valid(rule: &Rule, words: &[u64]) -> bool {
     match family(&rule.algorithm) {
-        Family::Sliding(_) => words.len() == word_count(&rule.algorithm),
+        Family::Sliding(params) => {
+            let without_hints = sliding_window::count_words(params.slices);
+            [without_hints, word_count(&rule.algorithm)].contains(&words.len())
+        }
         Family::Fixed(params) => fixed_window::merge::is_valid(params, words),
         Family::Log(_) => log::merge::is_valid(words),
         Family::Bucket(_) => bucket::merge::encoding::is_valid(words),

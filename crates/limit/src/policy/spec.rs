@@ -272,7 +272,7 @@ pub enum AlgorithmSpec {
         window: Nanos,
         /// From 1 to 60; [`DEFAULT_SLICES`](crate::DEFAULT_SLICES) by default.
         slices: u64,
-        /// Whether the oldest slice counts in full.
+        /// Changes no count. It is part of a policy's fingerprint, and rejects settings that could exceed the limit.
         hard: bool,
     },
     /// An entry for each admitted check.

@@ -15,7 +15,7 @@ use crate::{
     request::DEFAULT_IPV6_PREFIX,
     rule::{
         Algorithm, Alignment, Ban, Concurrency, FixedWindow, LeakyBucket, MAX_ESCALATION,
-        MAX_LOG_LIMIT, MAX_SLICES, OldestSlice, SlidingLog, SlidingWindow, TokenBucket,
+        MAX_LOG_LIMIT, MAX_SLICES, SlidingLog, SlidingWindow, TokenBucket,
     },
     units::{MAX_UNITS, Nanos, Window},
 };
@@ -117,16 +117,10 @@ fn compile_sliding_window(
         let problem = "needs at least two slices";
         return Err(SpecError::new("hard", problem, "set slices = 2 or more"));
     }
-    let oldest = if hard {
-        OldestSlice::Full
-    } else {
-        OldestSlice::Weighted
-    };
     Ok(Algorithm::SlidingWindow(SlidingWindow {
         limit,
         window,
         slices,
-        oldest,
     }))
 }
 

@@ -279,8 +279,6 @@ fn mark_as_baseline(shard: &mut Shard, now: Nanos, id: CounterId) {
         writer: BASELINE_WRITER,
         version: 1,
         recorded_capacity: state.recorded_capacity,
-        // Unused here: checks read the total, and the baseline is never sent.
-        has_full_oldest_slice: false,
         updated_at: state.updated_at,
         // The difference between the writer's clock and this store's. The baseline uses this store's clock.
         clock_offset: 0,

@@ -43,8 +43,8 @@ pub(super) use self::{
     counter_id::{Account, AccountKind, CounterId, Identity, Part, rule_of},
 };
 use crate::{
+    algorithm::sliding_window,
     key::{KeyHash, LimitId},
-    rule::{Algorithm, OldestSlice},
     series::FINAL_VERSION,
     units::Nanos,
 };
@@ -64,8 +64,6 @@ const LIMIT_ID: usize = 7;
 // The fields of the `meta` word that mean the same in every role.
 /// The number of slices of a sliding window.
 const SLICES_MASK: u64 = 0x7f;
-/// A sliding window's oldest slice counts in full instead of being weighted.
-const FULL_SLICE_FLAG: u64 = 0x100;
 /// The kind of algorithm.
 const KIND_SHIFT: u32 = 9;
 const KIND_MASK: u64 = 0b111;
@@ -77,7 +75,7 @@ const TOMBSTONE_FLAG: u64 = 0x4000;
 /// The version takes the upper 48 bits, so an overflow cannot reach the other fields.
 const VERSION_SHIFT: u32 = 16;
 
-// Two bits are left, 0x80 and 0x8000. Each role uses them for its own flags.
+// Each role uses the bits 0x80 and 0x8000 for its own flags.
 /// A total has an extra field.
 const EXPLICIT_WRITER_FLAG: u64 = 0x80;
 /// A total includes counts from other stores.
@@ -206,11 +204,6 @@ pub(super) fn mark_unsent(cell: &mut [u64]) {
     }
 }
 
-/// Whether a cell of this algorithm gets the [`FULL_SLICE_FLAG`].
-pub(super) const fn has_full_oldest_slice(algorithm: &Algorithm) -> bool {
-    matches!(algorithm, Algorithm::SlidingWindow(window) if matches!(window.oldest, OldestSlice::Full))
-}
-
 /// The algorithm's words. Empty for a tombstone.
 #[inline]
 pub(super) fn body_mut(cell: &mut [u64]) -> &mut [u64] {
@@ -234,10 +227,9 @@ fn body_range(cell: &[u64]) -> Range<usize> {
     // Two algorithms take their size from the length of the body, so they must not see the padding.
     let is_sliding_window = (meta >> KIND_SHIFT) & KIND_MASK == SLIDING_WINDOW_KIND;
     let end = if is_sliding_window {
-        // A sliding window cycles through exactly `slices + 1` words.
-        let slices = usize::try_from(meta & SLICES_MASK).unwrap_or(0);
+        let slices = u8::try_from(meta & SLICES_MASK).unwrap_or(0);
         cell.len()
-            .min(start.saturating_add(slices).saturating_add(1))
+            .min(start.saturating_add(sliding_window::word_count(slices)))
     } else if is_wide && role(cell) == Role::Total {
         // A ring buffer of entries, as in a sliding log, would fill the padding with one entry too many. Only a wide
         // cell pads a ring. The call leaves the other algorithms unchanged, because their cells are short.

@@ -45,7 +45,7 @@ impl Summary {
 #[cfg(test)]
 mod tests {
     use crate::{
-        rule::{OldestSlice, Rule},
+        rule::Rule,
         store::{Ask, SHARD_COUNT, Store, shard_of, tests::*},
         units::Nanos,
         verdict::Mode,
@@ -63,7 +63,7 @@ mod tests {
     fn rules() -> [Rule; 4] {
         [
             per_minute(10),
-            rule(10, 60, 6, OldestSlice::Weighted),
+            rule(10, 60, 6),
             sliding_log(10, 60),
             token_bucket(10, 60, 10),
         ]

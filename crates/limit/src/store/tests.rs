@@ -17,7 +17,7 @@ use crate::{
     Slots,
     key::KeyHash,
     rule::{
-        Algorithm, Alignment, Concurrency, FixedWindow, LeakyBucket, OldestSlice, Rule, SlidingLog,
+        Algorithm, Alignment, Concurrency, FixedWindow, LeakyBucket, Rule, SlidingLog,
         SlidingWindow, TokenBucket,
     },
     series::{MergeOutcome, Series},
@@ -77,12 +77,11 @@ pub(super) fn token_bucket(limit: u64, seconds: u64, burst: u64) -> Rule {
 }
 
 /// A sliding window.
-pub(super) fn rule(limit: u64, seconds: u64, slices: u8, oldest: OldestSlice) -> Rule {
+pub(super) fn rule(limit: u64, seconds: u64, slices: u8) -> Rule {
     Rule::new(Algorithm::SlidingWindow(SlidingWindow {
         limit,
         window: window(seconds * 1000),
         slices,
-        oldest,
     }))
 }
 
@@ -92,7 +91,7 @@ pub(super) fn window(milliseconds: u64) -> Window {
 
 /// The default algorithm with a window of one minute.
 pub(super) fn per_minute(limit: u64) -> Rule {
-    rule(limit, 60, 10, OldestSlice::Weighted)
+    rule(limit, 60, 10)
 }
 
 /// A key derived from a number, distributed like a real hash.
@@ -137,20 +136,19 @@ pub(super) fn store_since(unix_origin: Nanos) -> Store {
 /// Every algorithm, configured to admit `limit` at once and `limit` per window.
 pub(super) fn every_algorithm(limit: u64, milliseconds: u64) -> Vec<Algorithm> {
     let window = window(milliseconds);
-    let sliding = |slices, oldest| {
+    let sliding = |slices| {
         Algorithm::SlidingWindow(SlidingWindow {
             limit,
             window,
             slices,
-            oldest,
         })
     };
     let alignment = Alignment::Epoch(window);
     vec![
-        sliding(1, OldestSlice::Weighted),
-        sliding(10, OldestSlice::Weighted),
-        sliding(10, OldestSlice::Full),
-        sliding(60, OldestSlice::Weighted),
+        sliding(1),
+        sliding(2),
+        sliding(10),
+        sliding(60),
         Algorithm::SlidingLog(SlidingLog { limit, window }),
         Algorithm::FixedWindow(FixedWindow { limit, alignment }),
         Algorithm::TokenBucket(TokenBucket {
@@ -383,8 +381,8 @@ fn a_later_count_replaces_a_baseline_until_the_first_charge() {
 fn another_window_of_a_key_is_another_counter() {
     let store = store(16 * MEBIBYTE);
     let minute = ask(key(1), per_minute(5), 5);
-    let hour = ask(key(1), rule(5, 3600, 10, OldestSlice::Weighted), 5);
-    let coarse = ask(key(1), rule(5, 60, 1, OldestSlice::Weighted), 5);
+    let hour = ask(key(1), rule(5, 3600, 10), 5);
+    let coarse = ask(key(1), rule(5, 60, 1), 5);
     for ask in [minute, hour, coarse] {
         assert!(store.decide(NOW, &ask, Mode::Consume).is_allowed());
     }
@@ -401,7 +399,7 @@ fn sweeps_drop_empty_counters_and_wrap_around() {
     for number in 0..keys {
         store.decide(NOW, &ask(key(number), per_minute(5), 1), Mode::Consume);
     }
-    let live = ask(key(keys), rule(5, 3600, 10, OldestSlice::Weighted), 5);
+    let live = ask(key(keys), rule(5, 3600, 10), 5);
     store.decide(NOW, &live, Mode::Consume);
     assert_eq!(store.sweep(NOW, SHARD_COUNT), 0);
     let before = store.stats().bytes;

@@ -25,7 +25,7 @@ use super::{
 };
 use crate::{
     key::{KeyHash, LimitId},
-    rule::{Algorithm, OldestSlice, SlidingWindow},
+    rule::{Algorithm, SlidingWindow},
     series::{BASELINE_WRITER, Body, CounterKind, MergeOutcome, Series, WriterId},
     units::Nanos,
     verdict::{Outcome, Reason, Verdict},
@@ -94,7 +94,6 @@ pub(super) fn is_claim(algorithm: &Algorithm) -> bool {
     let Algorithm::SlidingWindow(SlidingWindow {
         limit: 1,
         slices: 1,
-        oldest: OldestSlice::Weighted,
         window,
     }) = algorithm
     else {

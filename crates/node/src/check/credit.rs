@@ -425,11 +425,13 @@ fn estimate_times(verdict: &mut Verdict, ask: &Ask, unix: Nanos) {
         (verdict.more_after, verdict.reset_after) = (time_for(1), time_for(verdict.used));
     } else if let Algorithm::SlidingWindow(window) = ask.rule.algorithm {
         let has_older_charges = verdict.reset_after > Nanos::ZERO;
-        // A charge can stay one slice longer than the window.
+        // The classic estimate keeps a charge for up to two windows.
         let span = window.window.span();
-        verdict.reset_after = span.saturating_add(Nanos::new(
-            span.as_nanos() / u64::from(window.slices.max(1)),
-        ));
+        verdict.reset_after = if window.is_classic() {
+            span.saturating_add(span)
+        } else {
+            span
+        };
         let per_unit = Nanos::new(verdict.reset_after.as_nanos() / verdict.used.max(1));
         verdict.more_after = match has_older_charges {
             true => verdict.more_after.max(per_unit),

@@ -53,7 +53,7 @@ struct Destination<'a> {
 /// The limits of one role that one peer owns.
 pub(super) struct RemoteGroup<'a, 'p> {
     /// `None` if the peer has left the cluster.
-    owner: Option<&'a Arc<Link>>,
+    pub(super) owner: Option<&'a Arc<Link>>,
     pub(super) role: LimitRole,
     pub(super) limits: &'p [usize],
 }

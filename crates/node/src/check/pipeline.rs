@@ -1,6 +1,7 @@
 //! Decides all limits of one check, wherever their counters are.
 //!
-//! [`Pipeline::run_stages`] runs these stages. Once a limit has refused, it skips to the last.
+//! [`Pipeline::run_stages`] runs these stages. Once a limit has refused, it skips to the last, by way of
+//! [`longest_wait`] if no request has been sent.
 //!
 //! 1. [`CheckPlan`] groups the limits by their role, and by the node that owns their keys.
 //! 2. `decide_local` decides the limits that need no peer.
@@ -33,6 +34,7 @@ use super::{
     finish::Finisher,
     forward::Forwarder,
     known_usage::KnownUsage,
+    longest_wait,
     own_counters::{decide_as_owner, empty_verdict, exact_verdict},
     probe_waiters::{Probe, SharedNegativeCache},
     running_check::{Asks, CheckParams, Finality, RunningCheck, tenants_of},
@@ -213,9 +215,11 @@ impl Pipeline {
         };
         match self.decide_without_peers(&routes, &mut check, &mut plan) {
             Err(wait) => self.restart_after(wait, check),
-            Ok(_) if check.is_refused() || !plan.has_remote() => {
-                Checking::Now(self.finisher.finish(params.now, check))
+            Ok(probe) if check.is_refused() => {
+                drop(probe);
+                longest_wait::finish_refused(&self.dispatcher, &plan, check)
             }
+            Ok(_) if !plan.has_remote() => Checking::Now(self.finisher.finish(params.now, check)),
             Ok(probe) => self.dispatcher.dispatch(&routes, &plan, check, probe),
         }
     }
@@ -311,8 +315,7 @@ impl Pipeline {
                 && probe.is_none()
                 && now < deadline
                 && !check.params.is_ordered;
-            let mut ask = check.applied[limit].ask();
-            ask.key = check.applied[limit].refusal_key();
+            let ask = check.refusal_ask(limit);
             match self.cache.refusals.lookup_or_probe(now, deadline, &ask) {
                 CacheLookup::Denied(verdict) => {
                     let refusal = exact_verdict(&self.local, verdict, DecidedBy::Cached);

@@ -1,6 +1,7 @@
 //! Lets checks wait for a refresh of the [`NegativeCache`].
 //!
 //! When an entry expires, only one check, the *probe*, goes to the owner. The key's other checks wait for its result.
+//! Refused checks wait in the same way for a peek at their other limits.
 
 use std::sync::Arc;
 
@@ -8,8 +9,10 @@ use tokio::{
     sync::Notify,
     time::{Instant, timeout_at},
 };
-use tollgate_cluster::{NegativeCache, ProbeTicket};
+use tollgate_cluster::{NegativeCache, PeekBudget, PeekId, ProbeTicket};
 use tollgate_limit::{KeyHash, Nanos};
+
+use crate::clock::{Clock as _, TokioClock};
 
 /// Waiting checks are spread over this many lists by key, so a wake-up can be for another key.
 const WAIT_LISTS: usize = 64;
@@ -17,6 +20,7 @@ const WAIT_LISTS: usize = 64;
 #[derive(Debug)]
 pub(crate) struct SharedNegativeCache {
     pub(crate) refusals: NegativeCache,
+    pub(crate) peeks: PeekBudget,
     waiters: [Notify; WAIT_LISTS],
 }
 
@@ -24,6 +28,7 @@ impl Default for SharedNegativeCache {
     fn default() -> Self {
         Self {
             refusals: NegativeCache::new(),
+            peeks: PeekBudget::default(),
             waiters: std::array::from_fn(|_| Notify::new()),
         }
     }
@@ -42,6 +47,23 @@ impl SharedNegativeCache {
         let ended = self.waiters(key).notified();
         if self.refusals.is_probed(now, key) {
             drop(timeout_at(until, ended).await);
+        }
+    }
+
+    pub(super) fn finish_peek(&self, id: PeekId) {
+        self.peeks.finish(id);
+        self.waiters(id.refused).notify_waiters();
+    }
+
+    /// Waits for a peek to end, at most until `deadline`.
+    pub(super) async fn await_peek(&self, clock: &TokioClock, id: PeekId, deadline: Nanos) {
+        loop {
+            let ended = self.waiters(id.refused).notified();
+            if !self.peeks.is_in_flight(clock.now(), id)
+                || timeout_at(clock.instant(deadline), ended).await.is_err()
+            {
+                return;
+            }
         }
     }
 

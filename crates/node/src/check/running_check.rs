@@ -70,6 +70,15 @@ impl RunningCheck {
         tenants_of(limits.iter().map(|limit| &self.applied[*limit]))
     }
 
+    /// A limit's ask, with the key by which its refusals are cached.
+    #[inline]
+    pub(super) fn refusal_ask(&self, limit: usize) -> Ask {
+        Ask {
+            key: self.applied[limit].refusal_key(),
+            ..self.applied[limit].ask()
+        }
+    }
+
     pub(super) fn asks(&self, limits: &[usize]) -> Asks {
         let mut asks = Asks::new();
         for limit in limits {

@@ -311,7 +311,7 @@ impl RuleTable {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use tollgate_limit::{Algorithm, OldestSlice, SlidingWindow, Window};
+    use tollgate_limit::{Algorithm, SlidingWindow, Window};
     use tollgate_wire::frame::split;
 
     use super::*;
@@ -421,12 +421,10 @@ pub(super) mod tests {
 
     fn rule(limit: u64) -> Shape {
         let window = Window::new(Nanos::from_millis(1000)).unwrap();
-        let oldest = OldestSlice::Weighted;
         let rule = Rule::new(Algorithm::SlidingWindow(SlidingWindow {
             limit,
             window,
             slices: 10,
-            oldest,
         }));
         Shape {
             rule,

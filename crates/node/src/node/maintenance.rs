@@ -164,6 +164,7 @@ impl Maintenance {
             node.server.callers.sweep(now);
             node.fallback.last_answers.sweep(now);
             node.checker.pipeline.cache.refusals.sweep(now);
+            node.checker.pipeline.cache.peeks.sweep(now);
             node.checker.credit().accounts.sweep(now);
         }
     }

@@ -4,8 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use quinn::Connection;
 use tollgate_limit::{
-    Algorithm, Ask, Change, Cost, DecidedBy, Fallback, KeyHash, Mode, Nanos, OldestSlice, Rule,
-    SlidingWindow, Window,
+    Algorithm, Ask, Change, Cost, DecidedBy, Fallback, KeyHash, Mode, Nanos, Rule, SlidingWindow,
+    Window,
 };
 use tollgate_wire::{
     frame::{self, HEADER_LENGTH, MAX_PEER_FRAME, split},
@@ -241,7 +241,6 @@ fn rule(limit: u64) -> Rule {
         limit,
         window: Window::new(Nanos::from_millis(3_600_000)).unwrap(),
         slices: 10,
-        oldest: OldestSlice::Full,
     }))
 }
 

@@ -28,6 +28,7 @@ use tollgate_wire::{
         saved::{Progress, STATUS_VERSION, Status},
         tokens::{self, Grant, TokenDelivery, TokenOrder},
     },
+    version::Protocol,
 };
 use tracing::{debug, warn};
 
@@ -36,7 +37,10 @@ use crate::{
     clock::Clock as _,
     link::{Replicate, open_stream},
     owner::{LocalNode, OrderQueue},
-    transport::frames::{Filled, FrameReader},
+    transport::{
+        frames::{Filled, FrameReader},
+        peer_protocol,
+    },
 };
 
 impl Replicate for LocalNode {
@@ -58,6 +62,9 @@ async fn follow(
     hello: Hello,
     mut identity: watch::Receiver<Identity>,
 ) {
+    let Some(protocol) = peer_protocol(&connection) else {
+        return;
+    };
     let requests = [Request::Hello(hello), Request::Follow];
     loop {
         let Identity { node, boot, .. } = identity.borrow_and_update().clone();
@@ -66,7 +73,7 @@ async fn follow(
         };
         tokio::select! {
             biased;
-            () = run_stream(&local, send, receive, &node, boot) => return,
+            () = run_stream(&local, send, receive, &node, boot, protocol) => return,
             () = await_restart(&mut identity, boot) => {}
         }
     }
@@ -87,6 +94,7 @@ async fn run_stream(
     receive: RecvStream,
     source: &NodeId,
     boot: BootId,
+    protocol: Protocol,
 ) {
     let orders = Arc::<OrderQueue>::default();
     let has_replaced = local.replicator.add_source(source, &orders);
@@ -114,14 +122,20 @@ async fn run_stream(
     };
     tokio::select! {
         biased;
-        () = write_orders(local, &orders, send, local.boot.0 ^ boot.0) => {}
+        () = write_orders(local, &orders, send, protocol, local.boot.0 ^ boot.0) => {}
         () = read_frames(receiver, receive) => {}
     }
 }
 
 /// Sends the queued orders. The queue delays unsubscriptions by an amount that depends on `jitter`, because a join
 /// would otherwise make all members send theirs at once.
-async fn write_orders(local: &LocalNode, orders: &OrderQueue, mut send: SendStream, jitter: u64) {
+async fn write_orders(
+    local: &LocalNode,
+    orders: &OrderQueue,
+    mut send: SendStream,
+    protocol: Protocol,
+    jitter: u64,
+) {
     let mut bytes = Vec::new();
     // This future outlives roll calls, which would otherwise restart its delay.
     let mut next_order = pin!(orders.next(jitter, &local.activity));
@@ -132,7 +146,7 @@ async fn write_orders(local: &LocalNode, orders: &OrderQueue, mut send: SendStre
             order = &mut next_order => {
                 let Some(order) = order else { return };
                 next_order.set(orders.next(jitter, &local.activity));
-                encode_order(local, order, &mut bytes)
+                encode_order(local, order, protocol, &mut bytes)
             }
             request = orders.next_roll_call() => {
                 encode_token_order(&TokenOrder::RollCall(request), &mut bytes)
@@ -148,13 +162,18 @@ async fn write_orders(local: &LocalNode, orders: &OrderQueue, mut send: SendStre
     }
 }
 
-fn encode_order(local: &LocalNode, order: Order, bytes: &mut Vec<u8>) -> Result<(), CodecError> {
+fn encode_order(
+    local: &LocalNode,
+    mut order: Order,
+    protocol: Protocol,
+    bytes: &mut Vec<u8>,
+) -> Result<(), CodecError> {
     if matches!(order, Order::Take(_)) {
         let epoch = local.handoff.read_tokens(|tokens| tokens.epoch_for_take());
         encode_token_order(&TokenOrder::Epoch(epoch), bytes)?;
     }
-    let (version, ids) = if let Order::Report { series, .. } = &order {
-        prepare_series(series)
+    let (version, ids) = if let Order::Report { series, .. } = &mut order {
+        prepare_series(series, protocol)
     } else {
         (PROTOCOL_VERSION, Vec::new())
     };

@@ -31,6 +31,7 @@ use tollgate_wire::{
         saved::{STATUS_VERSION, Status},
         tokens::{self, TokenDelivery, TokenOrder},
     },
+    version::Protocol,
 };
 
 use super::{OnDrop, UNNUMBERED, prepare_series};
@@ -47,6 +48,7 @@ pub(crate) async fn serve_follower(
     frames: FrameReader,
     peer: &NodeId,
     boot: BootId,
+    protocol: Protocol,
 ) -> Result<(), StreamError> {
     let stream = Arc::<FollowerStream>::default();
     // Register the stream and tell the handoff state machine under one lock, so that the next `Final` uses this stream.
@@ -70,7 +72,7 @@ pub(crate) async fn serve_follower(
     tokio::select! {
         biased;
         ended = read_orders(local, frames, peer, &stream) => ended,
-        ended = write_deliveries(local, send, &stream, status_feed) => ended,
+        ended = write_deliveries(local, send, &stream, status_feed, protocol) => ended,
     }
 }
 
@@ -79,6 +81,7 @@ async fn write_deliveries(
     mut send: SendStream,
     stream: &FollowerStream,
     mut status_feed: StatusFeed,
+    protocol: Protocol,
 ) -> Result<(), StreamError> {
     let mut bytes = Vec::new();
     let ended = |_closed| StreamError::Ended;
@@ -92,7 +95,7 @@ async fn write_deliveries(
         }
         let now = local.clock.now();
         let delivery = stream.sender.lock().poll_delivery(now, &local.store);
-        if let Some(delivery) = delivery {
+        if let Some(mut delivery) = delivery {
             bytes.clear();
             let totals = &local.replicator.totals;
             match &delivery {
@@ -105,8 +108,8 @@ async fn write_deliveries(
                 }
                 Delivery::Copied(_) | Delivery::Reported(_) => {}
             }
-            let (version, ids) = if let Delivery::Batch(series) = &delivery {
-                prepare_series(series)
+            let (version, ids) = if let Delivery::Batch(series) = &mut delivery {
+                prepare_series(series, protocol)
             } else {
                 (PROTOCOL_VERSION, Vec::new())
             };

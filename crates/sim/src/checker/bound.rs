@@ -7,7 +7,7 @@
 
 use std::fmt;
 
-use tollgate_limit::{Algorithm, Alignment, Nanos, OldestSlice, SlidingWindow};
+use tollgate_limit::{Algorithm, Alignment, Nanos};
 
 use super::{
     allowance::Allowance,
@@ -93,12 +93,12 @@ impl From<Over> for Violation {
 fn visit_windows(key: &KeyHistory<'_>, visit: &mut dyn FnMut(&Window<'_>, u64)) {
     match key.rule.algorithm {
         Algorithm::SlidingWindow(rule) => {
-            for (length, most) in spans(&SlidingWindow {
-                limit: rule.limit + key.tolerance,
-                ..rule
-            }) {
-                sliding(key, length, most, visit);
-            }
+            let limit = rule.limit + key.tolerance;
+            let most = match rule.is_classic() {
+                true => limit.saturating_mul(2).saturating_sub(1),
+                false => limit,
+            };
+            sliding(key, rule.window.span(), most, visit);
         }
         Algorithm::SlidingLog(rule) => sliding(key, rule.window.span(), rule.limit, visit),
         Algorithm::FixedWindow(rule) => match rule.alignment {
@@ -125,24 +125,6 @@ fn visit_windows(key: &KeyHistory<'_>, visit: &mut dyn FnMut(&Window<'_>, u64)) 
     }
 }
 
-/// The interval lengths that a sliding window bounds, each with its bound.
-fn spans(rule: &SlidingWindow) -> Vec<(Nanos, u64)> {
-    let window = rule.window.span();
-    match rule.oldest {
-        OldestSlice::Full => vec![(window, rule.limit)],
-        OldestSlice::Weighted => {
-            let slices = u64::from(rule.slices);
-            let slice = window.as_nanos().div_ceil(slices.max(1));
-            let full = Nanos::new(slice.saturating_mul(slices.saturating_sub(1)));
-            let full = full.as_nanos().min(window.as_nanos().saturating_sub(slice));
-            vec![
-                (Nanos::new(full), rule.limit),
-                (window, rule.limit.saturating_mul(2).saturating_sub(1)),
-            ]
-        }
-    }
-}
-
 /// Visits the window of this length that ends at each admission.
 fn sliding(
     key: &KeyHistory<'_>,
@@ -150,9 +132,6 @@ fn sliding(
     most: u64,
     visit: &mut dyn FnMut(&Window<'_>, u64),
 ) {
-    if length == Nanos::ZERO {
-        return;
-    }
     for (at, last) in key.admissions.iter().enumerate() {
         let to = last.latest();
         let Some(from) = to.as_nanos().checked_sub(length.as_nanos()) else {

@@ -23,13 +23,13 @@ pub fn limit(name: &str, units: u64, algorithm: AlgorithmSpec) -> LimitSpec {
     }
 }
 
-/// A hard sliding window of ten slices.
+/// The default sliding window.
 #[must_use]
 pub const fn window(window: Nanos) -> AlgorithmSpec {
     AlgorithmSpec::SlidingWindow {
         window,
         slices: 10,
-        hard: true,
+        hard: false,
     }
 }
 

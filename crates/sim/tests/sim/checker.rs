@@ -8,8 +8,8 @@ mod owners;
 mod permits;
 
 use tollgate_limit::{
-    Algorithm, Alignment, DecidedBy, FixedWindow, Nanos, NodeId, OldestSlice, Reason, Rule,
-    SlidingLog, SlidingWindow, TokenBucket, Window,
+    Algorithm, Alignment, DecidedBy, FixedWindow, Nanos, NodeId, Reason, Rule, SlidingLog,
+    SlidingWindow, TokenBucket, Window,
 };
 use tollgate_wire::identity::BootId;
 
@@ -45,12 +45,11 @@ fn log(limit: u64, millis: u64) -> Rule {
     }))
 }
 
-fn slices(limit: u64, millis: u64, oldest: OldestSlice) -> Rule {
+fn slices(limit: u64, millis: u64) -> Rule {
     Rule::new(Algorithm::SlidingWindow(SlidingWindow {
         limit,
         window: window(millis),
         slices: 10,
-        oldest,
     }))
 }
 
@@ -227,14 +226,18 @@ fn a_log_holds_its_limit_in_any_window() {
 }
 
 #[test]
-fn a_hard_window_holds_its_limit_and_a_soft_one_less_than_twice() {
-    let hard = || Builder::of(slices(10, 10_000, OldestSlice::Full)).admit(10_000, 10);
-    hard().admit(20_000, 10).passes();
-    hard().admit(19_999, 1).violates(too_many);
-    let soft = || Builder::of(slices(10, 10_000, OldestSlice::Weighted)).admit(10_000, 10);
-    soft().admit(19_000, 9).passes();
-    soft().admit(18_999, 1).violates(too_many);
-    soft().admit(19_000, 10).violates(too_many);
+fn a_window_holds_its_limit_and_the_classic_estimate_less_than_twice() {
+    let default = || Builder::of(slices(10, 10_000)).admit(10_000, 10);
+    default().admit(20_000, 10).passes();
+    default().admit(19_999, 1).violates(too_many);
+    let rule = Rule::new(Algorithm::SlidingWindow(SlidingWindow {
+        limit: 10,
+        window: window(10_000),
+        slices: 1,
+    }));
+    let classic = || Builder::of(rule).admit(10_000, 10);
+    classic().admit(19_000, 9).passes();
+    classic().admit(19_000, 10).violates(too_many);
 }
 
 #[test]
@@ -425,7 +428,7 @@ fn a_check_that_fits_is_never_refused() {
     history().refuse(1_500, 2).passes();
     history().refuse(1_500, 1).violates(refused);
     history().refuse(2_001, 2).violates(refused);
-    let soft = || Builder::of(slices(3, 1_000, OldestSlice::Full)).admit(1_000, 3);
+    let soft = || Builder::of(slices(3, 1_000)).admit(1_000, 3);
     soft().refuse(2_099, 1).passes();
     soft().refuse(2_101, 1).violates(refused);
     let rolled_back = |it: &mut Answer| it.said = Said::Given;
@@ -472,7 +475,7 @@ fn refunds_of_concurrent_owners_may_overlap() {
 #[test]
 fn a_tolerance_raises_the_bound_once_and_again_for_each_fault() {
     let history = |units| {
-        let mut builder = Builder::of(slices(100, 60_000, OldestSlice::Full));
+        let mut builder = Builder::of(slices(100, 60_000));
         builder.1.tolerances.insert("k".into(), 20);
         builder.admit(100_000, 100).admit(110_000, units)
     };

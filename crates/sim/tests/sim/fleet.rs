@@ -14,7 +14,7 @@ use crate::asking::{HOUR, ask, limit, window};
 pub(crate) const UNITS: u64 = 100;
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Runs a scenario on a settled cluster with one hard limit, `user`.
+/// Runs a scenario on a settled cluster with one limit, `user`.
 #[expect(clippy::print_stdout, reason = "the documented figures")]
 pub(crate) fn run<T>(nodes: u8, timeouts: Timeouts, scenario: impl AsyncFnOnce(&Rig) -> T) -> T {
     let run = Simulation::run(24, async |simulation| {

@@ -43,6 +43,7 @@ mod rejoin;
 mod responses;
 mod restarts;
 mod runs;
+mod sliding_window;
 mod small_nodes;
 mod standby_refunds;
 mod survival;

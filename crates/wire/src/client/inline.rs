@@ -29,7 +29,7 @@ pub struct InlineLimit<'a> {
 }
 
 impl<'a> InlineLimit<'a> {
-    /// A sliding window with the defaults: 10 slices, not hard, and [`Fallback::LocalFull`]. A window
+    /// A sliding window with the defaults: 10 slices and [`Fallback::LocalFull`]. A window
     /// above 584 years is clamped.
     #[must_use]
     pub fn sliding_window(name: impl Into<Cow<'a, str>>, limit: u64, window: Duration) -> Self {

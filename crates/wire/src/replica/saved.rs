@@ -5,7 +5,9 @@
 use std::borrow::Cow;
 
 use serde::{Deserialize, Serialize};
-use tollgate_limit::{LimitId, Nanos, NodeId, Series, SlotSet};
+use tollgate_limit::{
+    Body, CounterKind, LimitId, Nanos, NodeId, Series, SeriesWords, SlotSet, WriterId,
+};
 
 use super::{
     batch::{put_batch, read_batch},
@@ -23,6 +25,7 @@ pub const MAX_DEPARTURES: usize = 512;
 /// The most boots in [`Departure::lost_with`].
 pub const MAX_LOST_WITH: usize = 64;
 const MAX_MEMBERS: usize = 4_096;
+const HINTS_WRITER: WriterId = WriterId::new(u64::MAX);
 
 /// When a record was made.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -123,7 +126,7 @@ impl Record<'_> {
         match self {
             Self::Series(series) => {
                 codec::put(out, &Kind::Series)?;
-                put_batch(out, series)?;
+                put_batch(out, &with_hints_apart(series))?;
                 put_limit(out, series)
             }
             Self::Forget(slots) => {
@@ -158,6 +161,7 @@ impl Record<'_> {
         let record = match codec::take(block)? {
             Kind::Series => {
                 let mut series = read_batch(block)?;
+                restore_hints(&mut series);
                 if let Some(limit) = take_limit(block) {
                     for series in &mut series {
                         series.key = series.key.with_limit(limit);
@@ -176,6 +180,41 @@ impl Record<'_> {
             }
         };
         Ok((at, record))
+    }
+}
+
+/// Moves the hints of sliding windows to one more series, so that a rollback keeps the counts. Its writer id is reserved,
+/// so 0.10.0 skips that series.
+fn with_hints_apart(batch: &[Series]) -> Vec<Series> {
+    let mut batch = batch.to_vec();
+    let words: SeriesWords = batch.iter_mut().flat_map(Series::take_hints).collect();
+    if let Some(key) = batch.first().map(|series| series.key)
+        && !words.is_empty()
+    {
+        batch.push(Series {
+            key,
+            counter: CounterKind::Ban,
+            writer: HINTS_WRITER,
+            version: 0,
+            clock: 0,
+            body: Body::Counts {
+                seen: 0,
+                latest: Nanos::ZERO,
+                words,
+            },
+        });
+    }
+    batch
+}
+
+/// Undoes [`with_hints_apart`].
+fn restore_hints(batch: &mut Vec<Series>) {
+    let last = batch.pop_if(|last| (last.counter, last.writer) == (CounterKind::Ban, HINTS_WRITER));
+    if let Some(Body::Counts { words, .. }) = last.map(|series| series.body) {
+        let hints = &mut words.into_iter();
+        batch
+            .iter_mut()
+            .for_each(|series| series.restore_hints(hints));
     }
 }
 

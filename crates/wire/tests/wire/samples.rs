@@ -6,8 +6,8 @@ use tollgate_limit::{
     Algorithm, AlgorithmSpec, Alignment, Ban, Body, CalendarUnit, Change, CheckId, Concurrency,
     Cost, CounterKind, CounterSelection, DecidedBy, DecidedCheck, Enforcement, Fallback,
     FixedWindow, HashKey, KeyHash, LeakyBucket, Limit, LimitCheck, LimitNumber, LimitSpec, Nanos,
-    NodeId, OldestSlice, Outcome, Reason, Rule, Series, SlidingLog, SlidingWindow, SlotId, SlotSet,
-    TokenBucket, Verdict, Window, WriterId, Zone,
+    NodeId, Outcome, Reason, Rule, Series, SlidingLog, SlidingWindow, SlotId, SlotSet, TokenBucket,
+    Verdict, Window, WriterId, Zone,
 };
 use tollgate_wire::{
     client::{Check, Fault, FaultKind, InlineAlgorithm, InlineLimit, Pairs, Subject},
@@ -66,7 +66,6 @@ pub(crate) fn sliding_window() -> Algorithm {
         limit: 100,
         window: minute(),
         slices: 10,
-        oldest: OldestSlice::Full,
     })
 }
 

@@ -87,6 +87,48 @@ fn a_limit_id_follows_its_batch_as_an_empty_batch() {
     );
 }
 
+/// The record has 3 units of a window of two slices and 2 ms, which were charged in the middle of their slice.
+#[test]
+fn the_hints_of_a_window_follow_its_batch_as_one_more_series() {
+    let window = [0, 0, 0, 5, 252, 128, 132, 30, 0, 2, 1];
+    let counts = [
+        3, 4, 5, 6, 252, 32, 161, 7, 0, 1, 5, 252, 32, 161, 7, 0, 3, 3, 0, 0,
+    ];
+    let hints = [
+        &[1, 2, 3, 4, 253][..],
+        &[255; 8],
+        &[0, 0, 1, 0, 0, 1, 252, 5, 0, 64, 128],
+    ]
+    .concat();
+    let with_hints = [&[20, 30, 0, 2][..], &window, &counts, &hints].concat();
+    let of_0_10_0 = [&[20, 30, 0, 1][..], &window, &counts].concat();
+    let read_and_write = |bytes: &[u8]| {
+        let (at, record) = Record::take(&mut &*bytes).unwrap();
+        let Record::Series(batch) = &record else {
+            panic!("not a batch")
+        };
+        let [series] = &batch[..] else {
+            panic!("not one series")
+        };
+        let CounterKind::Charges(algorithm) = series.counter else {
+            panic!("not a window")
+        };
+        let store = Store::new(&StoreConfig::default());
+        store.merge(Nanos::new(series.clock), series);
+        let used = [2_499_999, 2_500_000].map(|now| {
+            store
+                .read(Nanos::new(now), series.key, &algorithm.into())
+                .map(|it| it.used)
+        });
+        assert_eq!(used, [Some(3), None]);
+        let mut encoded = Vec::new();
+        record.put(&mut encoded, at).unwrap();
+        encoded
+    };
+    assert_eq!(read_and_write(&with_hints), with_hints);
+    read_and_write(&of_0_10_0);
+}
+
 #[test]
 fn limit_ids_have_fixed_numbers_and_bytes() {
     assert_eq!(

@@ -169,6 +169,20 @@ fn a_tolerance_and_expiring_charges_widen_the_bound() {
 }
 
 #[test]
+fn a_sliding_window_may_not_exceed_its_limit_in_any_window() {
+    let two_bursts = |pause| {
+        let phases = [
+            admits(5, "owner", "n1"),
+            refuses(pause, "n1"),
+            admits(5, "owner", "n1"),
+            refuses(25, "n1"),
+        ];
+        excess_and_bound("limit = 5, window = '3s'", &phases)
+    };
+    assert_eq!([two_bursts(25), two_bursts(24)], [(0, 0), (1, 0)]);
+}
+
+#[test]
 fn a_key_that_could_not_have_passed_its_bound_is_not_tested() {
     let phases = [admits(320, "owner", "n1"), refuses(12, "n2")];
     assert_eq!(judge(HOURLY, &phases).keys_tested, 0);

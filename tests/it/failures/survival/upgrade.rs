@@ -77,6 +77,37 @@ fn nodes_are_upgraded_and_rolled_back_one_by_one_without_losing_a_count() {
 
 #[test]
 #[ignore = "long tier"]
+fn spent_keys_stay_spent_through_an_upgrade_and_a_rollback() {
+    let (previous, current) = (previous_release(), tollgate().get_program().to_owned());
+    let options = DevOptions {
+        nodes: 3,
+        policies: &per_ip(2, "1h"),
+        more: &PATIENT,
+    };
+    let mut cluster = Dev::start_program(Path::new(&previous), &options);
+    let mut spent = Vec::new();
+    for (round, program) in [&current, &previous].into_iter().enumerate() {
+        cluster.program = program.into();
+        for number in NODES {
+            for ip in (0..KEYS).map(|key| format!("198.{round}.{number}.{key}")) {
+                let statuses = NODES.map(|entry| cluster.node(entry).check(&ip).unwrap().status);
+                assert_eq!(statuses, [200, 200, 429], "{ip}");
+                spent.push(ip);
+            }
+            cluster.stop(number);
+            cluster.restart(number);
+            until_settled(&cluster, &NODES);
+            for ip in &spent {
+                let response = cluster.node(number).check(ip).unwrap();
+                assert_eq!(response.status, 429, "{ip}");
+                assert_eq!(response.body["limits"][0]["used"], 2, "{ip}");
+            }
+        }
+    }
+}
+
+#[test]
+#[ignore = "long tier"]
 fn owners_of_the_previous_release_keep_the_debt_of_envoy_counters() {
     let previous = previous_release();
     let options = DevOptions {

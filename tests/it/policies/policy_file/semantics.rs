@@ -4,8 +4,8 @@ use tollgate_api::{Family, HeaderFamilies};
 use tollgate_config::PolicyFile;
 use tollgate_limit::{
     Algorithm, Alignment, Attributes, Ban, CalendarUnit, Concurrency, Cost, CostSource, Counted,
-    Enforcement, Fallback, FixedWindow, LeakyBucket, Limit, Nanos, OldestSlice, Policy, Rule,
-    SlidingLog, SlidingWindow, TokenBucket, Window, Zone,
+    Enforcement, Fallback, FixedWindow, LeakyBucket, Limit, Nanos, Policy, Rule, SlidingLog,
+    SlidingWindow, TokenBucket, Window, Zone,
 };
 
 use super::{HEAD, accepted};
@@ -45,7 +45,6 @@ fn each_algorithm_has_its_numbers() {
                 limit: 5,
                 window: minutes(1),
                 slices: 10,
-                oldest: OldestSlice::Weighted,
             }),
         ),
         (
@@ -54,7 +53,6 @@ fn each_algorithm_has_its_numbers() {
                 limit: 5,
                 window: minutes(1),
                 slices: 6,
-                oldest: OldestSlice::Full,
             }),
         ),
         (

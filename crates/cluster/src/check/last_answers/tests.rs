@@ -2,8 +2,8 @@
 
 use proptest::prelude::*;
 use tollgate_limit::{
-    Algorithm, Alignment, Ask, Cost, FixedWindow, KeyHash, LeakyBucket, Mode, OldestSlice, Rule,
-    SlidingLog, SlidingWindow, Store, StoreConfig, TokenBucket,
+    Algorithm, Alignment, Ask, Cost, FixedWindow, KeyHash, LeakyBucket, Mode, Rule, SlidingLog,
+    SlidingWindow, Store, StoreConfig, TokenBucket,
 };
 
 use super::{LastAnswers, MAX_LAST_ANSWERS};
@@ -32,17 +32,16 @@ fn ask(number: usize, rule: Rule, units: u64) -> Ask {
 /// A limit of 20 in 10 s under each algorithm that is remembered.
 fn any_rule() -> impl Strategy<Value = Rule> {
     let (limit, window) = (20, window(10_000));
-    let sliding = |oldest| {
+    let sliding = |slices| {
         Algorithm::SlidingWindow(SlidingWindow {
             limit,
             window,
-            slices: 5,
-            oldest,
+            slices,
         })
     };
     let algorithms = [
-        sliding(OldestSlice::Weighted),
-        sliding(OldestSlice::Full),
+        sliding(1),
+        sliding(5),
         Algorithm::SlidingLog(SlidingLog { limit, window }),
         Algorithm::FixedWindow(FixedWindow {
             limit,
@@ -71,14 +70,22 @@ proptest! {
         lost_after in 1..30_usize,
     ) {
         let (answers, whole, new_owner) = (LastAnswers::new(), store(), store());
-        let mut millis = 0;
+        let (mut millis, mut admitted) = (0, Vec::new());
         for (index, (pause, units)) in checks.into_iter().enumerate() {
             millis += pause;
             let (now, ask) = (at(millis), ask(1, rule, units));
             let used = whole.read(now, ask.key, &rule).map_or(0, |verdict| verdict.used);
             let known = answers.verdict(now, &ask).map_or(0, |verdict| verdict.used);
-            prop_assert!(known <= used, "{known} > {used} at check {index}");
+            // The stated exception: a slice's units leave together, and the entry may take one more slice.
+            let most = if matches!(rule.algorithm, Algorithm::SlidingWindow(it) if !it.is_classic()) {
+                let recent = admitted.iter().filter(|(then, _)| millis - then < 14_000);
+                recent.map(|(_, units)| units).sum()
+            } else {
+                used
+            };
+            prop_assert!(known <= most, "{known} > {most} at check {index}");
             let verdict = whole.decide(now, &ask, Mode::Consume);
+            admitted.extend(verdict.is_allowed().then_some((millis, units)));
             if index < lost_after {
                 answers.record_verdict(now, &ask, &verdict);
                 prop_assert_eq!(answers.used(now, ask.key), Some(verdict.used));
@@ -88,6 +95,29 @@ proptest! {
             }
         }
     }
+}
+
+/// At 1,000 in 100 s, a slice lasts 10 s.
+#[test]
+fn a_steady_key_is_remembered_for_a_slice_and_a_burst_until_it_leaves() {
+    let rule = Rule::new(Algorithm::SlidingWindow(SlidingWindow {
+        limit: 1_000,
+        window: window(100_000),
+        slices: 10,
+    }));
+    let (answers, owner) = (LastAnswers::new(), store());
+    let check = |millis, ask: Ask| {
+        let verdict = owner.decide(at(millis), &ask, Mode::Consume);
+        answers.record_verdict(at(millis), &ask, &verdict);
+    };
+    (0..=1_500).for_each(|number| check(number * 100, ask(1, rule, 1)));
+    let used = answers.used(at(155_000), key(1)).unwrap();
+    assert!((490..=510).contains(&used), "{used}");
+    [0, 50_000]
+        .into_iter()
+        .for_each(|millis| check(millis, ask(2, rule, 500)));
+    let used = [99_900, 100_100].map(|millis| answers.used(at(millis), key(2)));
+    assert_eq!(used, [Some(1_000), Some(0)]);
 }
 
 #[test]

@@ -27,7 +27,7 @@ pub(super) fn note(limit: &RawLimit) -> Option<Finding> {
     (entries > LONG_LOG).then(|| {
         Finding::Note(format!(
             "each check replicates and saves a key's whole log, of up to {entries} entries; the \
-             default algorithm with hard = true also never exceeds its limit, at a fixed cost"
+             default algorithm also never exceeds its limit, at a fixed cost"
         ))
     })
 }

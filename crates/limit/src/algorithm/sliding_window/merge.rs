@@ -12,14 +12,21 @@
 //! Each node cuts time into slices by its own clock, so a [`SliceMapper`] finds the local slice for each foreign one.
 //! The result depends on the network delay, so B's 5 may land in another local slice when B's series arrives again.
 //! The -5 must then move with the 5. Otherwise the refunded charge would count again.
+//!
+//! Hints follow their counts. A series' hints bound that series alone, so any series can be missing or deleted.
 
 use smallvec::SmallVec;
 
-use super::{grid_of, sum_units};
+use super::{
+    hints::{Hint, HintedUnits, Rate},
+    ring::{self, Ring, grid_of},
+    sum_units,
+};
 use crate::{
     algorithm::{
         CounterMut, CounterRef,
-        grid::{Grid, count_at, update_count},
+        grid::{Grid, count_at, units_at, update_count},
+        units_in,
     },
     rule::SlidingWindow,
     series::{SeriesRef, SeriesUpdate, SeriesWords},
@@ -38,7 +45,9 @@ pub(crate) fn build_total(
     let grid = grid_of(params);
     let in_ring = SliceRange::of_ring(grid, *total.updated_at);
     total.words.fill(0);
-    ForeignSum::new(SliceMapper::new(grid, now), series).add_to(total.words, in_ring);
+    let mut ring = Ring::new(grid, total.words);
+    ring.hints.adopt_limit(params.limit);
+    ForeignSum::new(SliceMapper::new(grid, now), series).add_to(&mut ring, in_ring);
 }
 
 /// The local series: the total minus the `foreign` series.
@@ -54,7 +63,8 @@ pub(crate) fn local_series(
         // `updated_at`, so passing that time finds the same slices to which the counts were added.
         let mapper = SliceMapper::new(grid, total.updated_at);
         let in_ring = SliceRange::of_ring(grid, total.updated_at);
-        ForeignSum::new(mapper, foreign.iter().copied()).subtract_from(&mut local, in_ring);
+        let mut ring = Ring::new(grid, &mut local);
+        ForeignSum::new(mapper, foreign.iter().copied()).subtract_from(&mut ring, in_ring);
     }
     local
 }
@@ -66,8 +76,9 @@ pub(crate) fn update_total(
     now: Nanos,
     update: SeriesUpdate<'_>,
 ) {
-    let (ring, updated_at) = (total.words, total.updated_at);
+    let updated_at = total.updated_at;
     let grid = grid_of(params);
+    let ring = &mut Ring::new(grid, total.words);
     let now = now.max(*updated_at);
     let mapper = SliceMapper::new(grid, now);
 
@@ -89,10 +100,11 @@ pub(crate) fn update_total(
             .flat_map(|old| moved_charges(mapper, old, new));
         let unexpired =
             moves.filter(|it| in_old_ring.contains(it.from) && in_new_ring.contains(it.to));
-        let refunds = take_refunds(ring, unexpired);
-        cursor.advance(ring);
-        for Move { to, units, .. } in refunds {
-            update_count(ring, to, |count| count.saturating_sub(units));
+        let refunds = take_refunds(ring.counts, unexpired);
+        ring.advance(cursor);
+        for Move { to, units, .. } in refunds.into_iter().filter(|refund| refund.units > 0) {
+            update_count(ring.counts, to, |count| count.saturating_sub(units));
+            ring.record_refund(to, units.unsigned_abs());
         }
     }
 
@@ -120,7 +132,7 @@ fn moved_charges(
     mapper.slices_of(old).filter_map(move |before| {
         let mut new_slices = mapper.slices_of(new);
         let after = new_slices.find(|it| it.foreign_slice == before.foreign_slice)?;
-        let (from, to) = (before.local_slice(), after.local_slice());
+        let (from, to) = (before.local_slice, after.local_slice);
         // If the count has changed, only the units that are in both versions have moved.
         let units = before.count.min(after.count).max(0);
         (from != to).then_some(Move { from, to, units })
@@ -142,19 +154,40 @@ fn take_refunds(local: &mut [u64], moved: impl Iterator<Item = Move>) -> SmallVe
     refunds
 }
 
-/// What to add to the local clock so that its slices begin where those of `series` do. Less than one slice.
+/// What to add to the local clock so that its slices begin where those of `base` do. Less than one slice.
 ///
-/// If slices last 10 s and the other node's clock is 23 s ahead, the result is 3 s. A node that takes over writing
-/// `series` adopts this offset, so that the counts do not expire a slice later.
-pub(crate) fn grid_offset(params: &SlidingWindow, series: SeriesRef<'_>) -> u64 {
-    let width = grid_of(params).width.get().cast_signed();
-    let offset = series.writer_clock_lead().checked_rem_euclid(width);
-    offset.map_or(0, i64::unsigned_abs)
+/// If slices last 10 s and the other node's clock is 23 s ahead, the result is 3 s. A total adopts this offset, so that
+/// the counts do not expire a slice later.
+///
+/// `others` usually have the same slices, apart from their delivery delays. If theirs begin a little later, those are
+/// chosen: a slice that ended just after a local one would move to the next.
+pub(crate) fn grid_offset(
+    params: &SlidingWindow,
+    base: SeriesRef<'_>,
+    others: &[SeriesRef<'_>],
+) -> u64 {
+    let width = i128::from(grid_of(params).width.get());
+    let within_slice = |nanos: i128| nanos.checked_rem_euclid(width).unwrap_or(0);
+    let lead = i128::from(base.writer_clock_lead());
+    let lags = (others.iter())
+        .map(|other| within_slice(lead.saturating_sub(other.writer_clock_lead().into())));
+    let lag = lags
+        .filter(|lag| *lag < width / NEARLY_ALIGNED_DIVISOR)
+        .max();
+    u64::try_from(within_slice(lead.saturating_sub(lag.unwrap_or(0)))).unwrap_or(0)
 }
 
+/// Two grids count as one if they differ by less than this part of a slice.
+const NEARLY_ALIGNED_DIVISOR: i128 = 32;
+
 /// The units in all slices of a series, expired or not.
-pub(crate) fn charged_units(series: SeriesRef<'_>) -> u64 {
-    sum_units(series.words)
+pub(crate) fn charged_units(params: &SlidingWindow, series: SeriesRef<'_>) -> u64 {
+    sum_units(counts_of(params, series))
+}
+
+/// The words of a series without its hints.
+pub(crate) fn counts_of<'a>(params: &SlidingWindow, series: SeriesRef<'a>) -> &'a [u64] {
+    ring::read(grid_of(params), series.words).0
 }
 
 /// When the slice of the last charge leaves the window, on the local clock.
@@ -169,7 +202,7 @@ pub(crate) fn expires_at(params: &SlidingWindow, series: SeriesRef<'_>) -> Nanos
 ///
 /// A foreign slice can overlap two local slices. Its whole count goes to the newer one, and thus never expires early.
 /// Say slices last 10 s, and a foreign slice covers 13..23 s on the local clock. Its count goes to 20..30. But if the
-/// series' last charge was at 17 s, the count goes to 10..20.
+/// slice's last charge was at 17 s, the count goes to 10..20.
 ///
 /// A negative count is a refund of a charge that a different node made. That charge may be in either of the two
 /// overlapped slices. The refund lowers the older slice first, because what remains then expires later: if the slices
@@ -184,20 +217,38 @@ struct ForeignSum {
     charges: SmallVec<[SliceCount; 12]>,
     /// What remains of the refunds after they were taken from `charges`.
     unmatched_refunds: SmallVec<[Refund; 2]>,
+    /// Each foreign slice that has a hint.
+    hinted: SmallVec<[LocalPart; 12]>,
 }
 
 impl ForeignSum {
     /// Adds up `series`, and cancels their refunds against their charges.
     fn new<'a>(mapper: SliceMapper, series: impl Iterator<Item = SeriesRef<'a>>) -> Self {
         let mut sum = Self::default();
-        for mapped in series.flat_map(|it| mapper.slices_of(it)) {
+        let all: SmallVec<[_; 4]> = series.collect();
+        let slices = all
+            .iter()
+            .flat_map(|it| mapper.slices_of(*it).map(|mapped| (it.writer, mapped)));
+        for (writer, mapped) in slices {
             let (overlap, count) = (mapped.overlap, mapped.count);
+            let slice = mapped.local_slice;
             if count < 0 {
-                sum.unmatched_refunds.push(Refund { overlap, count });
+                // If the charge has left its writer's ring, the refund would cancel a later one.
+                let mut others = all.iter().filter(|other| other.writer != writer);
+                if !others.any(|other| mapper.last_dropped(*other) >= Some(overlap.oldest)) {
+                    sum.unmatched_refunds.push(Refund { overlap, count });
+                }
             } else {
-                let slice = mapped.local_slice();
                 sum.charges.push(SliceCount { slice, count });
             }
+            sum.hinted.extend(mapped.hint.map(|(hint, rate)| LocalPart {
+                slice,
+                part: HintedUnits {
+                    units: units_in(count),
+                    hint,
+                },
+                rate,
+            }));
         }
         sum.add_up_charges_by_slice();
         sum.cancel_foreign_charges();
@@ -233,15 +284,33 @@ impl ForeignSum {
     }
 
     /// Adds the sum to `ring`, which holds the slices `in_ring`.
-    fn add_to(&self, ring: &mut [u64], in_ring: SliceRange) {
+    fn add_to(&self, ring: &mut Ring<'_>, in_ring: SliceRange) {
+        let rate = ring.hints.rate();
+        let local = (in_ring.oldest..=in_ring.newest).filter_map(|slice| {
+            let part = ring.slice(slice)?;
+            Some(LocalPart { slice, part, rate })
+        });
+        let foreign = self.hinted.iter().copied();
+        let mut parts: SmallVec<[LocalPart; 24]> = local
+            .chain(foreign.filter(|it| in_ring.contains(it.slice)))
+            .collect();
         for foreign in self.counts_within(in_ring) {
-            update_count(ring, foreign.slice, |it| it.saturating_add(foreign.count));
+            update_count(ring.counts, foreign.slice, |it| {
+                it.saturating_add(foreign.count)
+            });
         }
+        set_hints(ring, &mut parts);
     }
 
-    fn subtract_from(&self, ring: &mut [u64], in_ring: SliceRange) {
-        for foreign in self.counts_within(in_ring) {
-            update_count(ring, foreign.slice, |it| it.saturating_sub(foreign.count));
+    fn subtract_from(&self, ring: &mut Ring<'_>, in_ring: SliceRange) {
+        let rate = ring.hints.rate();
+        for SliceCount { slice, count } in self.counts_within(in_ring) {
+            let hint = ring.slice(slice).map(|total| total.hint);
+            update_count(ring.counts, slice, |it| it.saturating_sub(count));
+            // After a refund, a count of zero can still hide local charges.
+            let hint = hint.filter(|hint| hint.has_refund || count_at(ring.counts, slice) > 0);
+            ring.hints
+                .set(slice, hint.map(|hint| hint.without(units_in(count), rate)));
         }
     }
 
@@ -249,18 +318,21 @@ impl ForeignSum {
     ///
     /// If the older slice holds -3 and the newer one 4, then 3 units move, which leaves 0 and 1. Only the local charges
     /// change, and not this sum. So the sum can still be subtracted later.
-    fn move_local_charges_to_refunds(&self, ring: &mut [u64], in_ring: SliceRange) {
+    fn move_local_charges_to_refunds(&self, ring: &mut Ring<'_>, in_ring: SliceRange) {
         for refund in &self.unmatched_refunds {
             let SliceRange { oldest, newest } = refund.overlap;
             if oldest == newest || !in_ring.contains(oldest) || !in_ring.contains(newest) {
                 continue;
             }
             // Move no more than the older slice lacks, than this refund is worth, or than the newer slice holds.
-            let lacking = deficit(count_at(ring, oldest));
-            let available = count_at(ring, newest).max(0);
+            let lacking = deficit(count_at(ring.counts, oldest));
+            let available = count_at(ring.counts, newest).max(0);
             let units = lacking.min(deficit(refund.count)).min(available);
-            update_count(ring, oldest, |count| count.saturating_add(units));
-            update_count(ring, newest, |count| count.saturating_sub(units));
+            if units > 0 {
+                update_count(ring.counts, oldest, |count| count.saturating_add(units));
+                update_count(ring.counts, newest, |count| count.saturating_sub(units));
+                ring.record_refund(newest, units.unsigned_abs());
+            }
         }
     }
 
@@ -272,6 +344,37 @@ impl ForeignSum {
         });
         let all = self.charges.iter().copied().chain(refunds);
         all.filter(move |it| range.contains(it.slice))
+    }
+}
+
+/// What one series has charged in a local slice, and the rate of its hint.
+#[derive(Clone, Copy, Debug)]
+struct LocalPart {
+    slice: u64,
+    part: HintedUnits,
+    rate: Rate,
+}
+
+/// Gives each slice of a total the hint of its `parts`.
+fn set_hints(ring: &mut Ring<'_>, parts: &mut [LocalPart]) {
+    let rate = ring.hints.rate();
+    for slower in parts.iter_mut().filter(|it| it.rate < rate) {
+        slower.part.hint = slower.part.hint.flattened();
+    }
+    parts.sort_unstable_by_key(|it| (it.slice, it.part.hint.knee, it.part.units));
+    for of_slice in parts.chunk_by(|one, next| one.slice == next.slice) {
+        let Some((first, others)) = of_slice.split_first() else {
+            continue;
+        };
+        let sum = (others.iter()).fold(first.part, |sum, it| sum.join(it.part, rate));
+        // A refund across writers leaves it unknown whose units are left.
+        let is_mixed = (sum.hint.has_refund && !others.is_empty())
+            || sum.units != units_at(ring.counts, first.slice);
+        let hint = match is_mixed {
+            true => sum.hint.flattened().with_refund(),
+            false => sum.hint,
+        };
+        ring.hints.set(first.slice, Some(hint));
     }
 }
 
@@ -324,27 +427,55 @@ impl SliceMapper {
         Self { grid, not_after }
     }
 
-    /// The non-zero slices of a series, newest first.
+    /// The slices that a series has written, newest first.
     fn slices_of(self, series: SeriesRef<'_>) -> impl Iterator<Item = MappedSlice> {
         let in_series = SliceRange::of_ring(self.grid, series.updated_at);
         let newest_first = (in_series.oldest..=in_series.newest).rev();
-        let mapped = newest_first.map(move |slice| self.map(series, slice));
-        mapped.filter(|it| it.count != 0)
+        newest_first.filter_map(move |slice| self.map(series, slice))
     }
 
-    fn map(self, series: SeriesRef<'_>, foreign_slice: u64) -> MappedSlice {
-        let first_instant = self.grid.start_of(foreign_slice);
-        let offset_of_last = Nanos::new(self.grid.width.get().saturating_sub(1));
-        let last_instant = first_instant.saturating_add(offset_of_last);
-        let local_slice_at = |time| self.grid.slice_at(series.local_time(time, self.not_after));
-        MappedSlice {
-            foreign_slice,
-            count: count_at(series.words, foreign_slice),
-            overlap: SliceRange {
-                oldest: local_slice_at(first_instant),
-                newest: local_slice_at(last_instant.min(series.updated_at)),
-            },
+    /// The newest local slice of which a series may have forgotten charges.
+    fn last_dropped(self, series: SeriesRef<'_>) -> Option<u64> {
+        let oldest = SliceRange::of_ring(self.grid, series.updated_at).oldest;
+        let before_ring = series
+            .to_local_clock(self.grid.start_of(oldest))
+            .as_nanos()
+            .checked_sub(1);
+        before_ring
+            .filter(|_| oldest > 0)
+            .map(|time| self.grid.slice_at(Nanos::new(time)))
+    }
+
+    fn map(self, series: SeriesRef<'_>, foreign_slice: u64) -> Option<MappedSlice> {
+        let grid = self.grid;
+        let (counts, hints) = ring::read(grid, series.words);
+        let count = count_at(counts, foreign_slice);
+        let hint = hints.of(foreign_slice, units_in(count));
+        if count == 0 && hint.is_none() {
+            return None;
         }
+        let last_offset = grid.width.get().saturating_sub(1);
+        let local_time = |offset: u64| {
+            let offset = Nanos::new(offset.min(last_offset));
+            let time = grid.start_of(foreign_slice).saturating_add(offset);
+            series.local_time(time.min(series.updated_at), self.not_after)
+        };
+        let local_slice = grid.slice_at(local_time(hint.map_or(last_offset, |hint| hint.last)));
+        let local_hint = |hint: Hint| Hint {
+            knee: grid.offset_in(local_slice, local_time(hint.knee)),
+            last: grid.offset_in(local_slice, local_time(hint.last)),
+            ..hint
+        };
+        Some(MappedSlice {
+            foreign_slice,
+            count,
+            overlap: SliceRange {
+                oldest: grid.slice_at(local_time(0)),
+                newest: grid.slice_at(local_time(last_offset)),
+            },
+            local_slice,
+            hint: hint.map(|hint| (local_hint(hint), hints.rate())),
+        })
     }
 }
 
@@ -355,13 +486,10 @@ struct MappedSlice {
     count: i64,
     /// The one or two local slices that it overlaps.
     overlap: SliceRange,
-}
-
-impl MappedSlice {
-    /// The local slice in which its charges count.
-    const fn local_slice(self) -> u64 {
-        self.overlap.newest
-    }
+    /// The local slice in which its charges count: that of the last one.
+    local_slice: u64,
+    /// With times in that local slice.
+    hint: Option<(Hint, Rate)>,
 }
 
 /// How far a count is below zero: 3 for -3, and 0 for 3.

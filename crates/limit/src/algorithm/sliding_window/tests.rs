@@ -1,26 +1,27 @@
 //! Tests of the sliding window: worked examples, and random calls compared with a model that keeps every charge.
 
+use std::ops::RangeInclusive;
+
 use proptest::prelude::*;
 
-use super::{WindowUsage, charge, decide, refund_at};
+use super::{WindowUsage, charge, decide, refund_at, refund_oldest, word_count};
 use crate::{
     algorithm::{
         OwnedCounter,
         admission::{Admission, Usage as _},
     },
-    rule::{Algorithm, OldestSlice, Rule, SlidingWindow},
+    rule::{Algorithm, Rule, SlidingWindow},
     units::{Cost, MAX_UNITS, Nanos, Window},
     verdict::{Mode, Outcome, Reason, Verdict},
 };
 
 const SECOND: u64 = 1_000_000_000;
 
-fn rule(limit: u64, window_ns: u64, slices: u8, oldest: OldestSlice) -> SlidingWindow {
+fn rule(limit: u64, window_ns: u64, slices: u8) -> SlidingWindow {
     SlidingWindow {
         limit,
         window: Window::new(Nanos::new(window_ns)).expect("a valid window"),
         slices,
-        oldest,
     }
 }
 
@@ -33,7 +34,7 @@ struct Counter {
 
 impl Counter {
     fn new(rule: SlidingWindow) -> Self {
-        let state = OwnedCounter::zeroed(usize::from(rule.slices) + 1, rule.limit);
+        let state = OwnedCounter::zeroed(word_count(rule.slices), rule.limit);
         Self { rule, state }
     }
 
@@ -71,37 +72,58 @@ impl Counter {
 }
 
 #[test]
-fn a_full_slice_blocks_until_its_share_expires() {
-    for (oldest, none_until, first_at) in [
-        (OldestSlice::Weighted, 114_059_999_999, 114_060_000_000),
-        (OldestSlice::Full, 119_999_999_999, 120_000_000_000),
-    ] {
-        let mut counter = Counter::new(rule(100, 60 * SECOND, 10, oldest));
-        assert_eq!(counter.drain(59 * SECOND), 100);
-        assert_eq!(counter.drain(60 * SECOND), 0, "{oldest:?} at 60 s");
-        let refused = counter.consume(60 * SECOND, 1);
-        assert_eq!(refused.outcome, Outcome::Refuse(Reason::LimitExceeded));
-        assert_eq!(
-            refused.retry_after,
-            Some(Nanos::new(first_at - 60 * SECOND))
-        );
-        assert_eq!(counter.drain(none_until), 0, "{oldest:?} just before");
-        assert_eq!(
-            counter.clone().drain(120 * SECOND),
-            100,
-            "{oldest:?} at 120 s"
-        );
-        let admitted = counter.drain(first_at);
-        match oldest {
-            OldestSlice::Weighted => assert_eq!(admitted, 1, "one unit each 60 ms"),
-            OldestSlice::Full => assert_eq!(admitted, 100),
+fn a_burst_leaves_exactly_one_window_later() {
+    let mut counter = Counter::new(rule(100, 60 * SECOND, 10));
+    assert_eq!(counter.drain(59 * SECOND), 100);
+    let refused = counter.consume(60 * SECOND, 1);
+    assert_eq!(refused.outcome, Outcome::Refuse(Reason::LimitExceeded));
+    assert_eq!(refused.retry_after, Some(Nanos::new(59 * SECOND)));
+    assert_eq!(counter.drain(119 * SECOND - 1), 0);
+    assert_eq!(counter.drain(119 * SECOND), 100);
+}
+
+/// The table in `hints`. A step is 24 ms.
+#[test]
+fn a_slice_leaves_at_the_rate_of_the_limit_from_its_knee() {
+    let cases = [
+        ([1, 1, 1, 1, 1, 1], [5, 4, 3, 2, 1, 0]),
+        ([1, 0, 0, 0, 0, 20], [21, 21, 21, 21, 20, 0]),
+        ([20, 0, 0, 0, 0, 1], [20, 19, 18, 17, 16, 0]),
+    ];
+    for (costs, left) in cases {
+        let mut counter = Counter::new(rule(60, 60 * SECOND, 10));
+        for (second, cost) in (0..).zip(costs) {
+            counter.consume(second * SECOND, cost);
         }
+        let used =
+            [0, 1, 2, 3, 4, 5].map(|second| counter.used((60 + second) * SECOND + SECOND / 20));
+        assert_eq!(used, left, "{costs:?}");
+    }
+}
+
+#[test]
+fn a_refund_without_a_position_frees_room_at_once() {
+    // The first slice has left the window in part, and then wholly.
+    for (now, used) in [(62_500, 5), (65_500, 2)] {
+        let mut counter = Counter::new(rule(60, 60 * SECOND, 10));
+        for second in [0, 1, 2, 3, 4, 5, 30, 31] {
+            counter.consume(second * SECOND, 1);
+        }
+        let now = Nanos::from_millis(now);
+        assert_eq!(counter.used(now.as_nanos()), used);
+        assert!(refund_oldest(
+            &counter.rule,
+            counter.state.edit(),
+            now,
+            Cost::ONE
+        ));
+        assert_eq!(counter.used(now.as_nanos()), used - 1);
     }
 }
 
 #[test]
 fn one_slice_is_the_two_counter_approximation() {
-    let mut counter = Counter::new(rule(10, 10 * SECOND, 1, OldestSlice::Weighted));
+    let mut counter = Counter::new(rule(10, 10 * SECOND, 1));
     assert!(counter.consume(9 * SECOND, 10).is_allowed());
     assert_eq!(counter.used(10 * SECOND), 10);
     assert_eq!(counter.used(15 * SECOND), 5);
@@ -119,7 +141,7 @@ fn an_impossible_cost_has_no_retry_time_and_writes_nothing() {
         (10, 11, Reason::CostExceedsLimit),
         (10, 1 << 53, Reason::CostExceedsLimit),
     ] {
-        let fresh = Counter::new(rule(limit, SECOND, 10, OldestSlice::Full));
+        let fresh = Counter::new(rule(limit, SECOND, 10));
         let mut counter = fresh.clone();
         let verdict = counter.consume(5 * SECOND, cost);
         assert_eq!(verdict.outcome, Outcome::Refuse(reason));
@@ -131,7 +153,7 @@ fn an_impossible_cost_has_no_retry_time_and_writes_nothing() {
 #[test]
 fn a_cost_of_zero_is_admitted_and_charges_nothing() {
     for limit in [0, 10] {
-        let mut counter = Counter::new(rule(limit, SECOND, 10, OldestSlice::Weighted));
+        let mut counter = Counter::new(rule(limit, SECOND, 10));
         counter.consume(SECOND, 10);
         let before = counter.clone();
         let verdict = counter.consume(SECOND, 0);
@@ -143,34 +165,34 @@ fn a_cost_of_zero_is_admitted_and_charges_nothing() {
 
 #[test]
 fn the_verdict_includes_the_charge() {
-    let mut counter = Counter::new(rule(10, 10 * SECOND, 10, OldestSlice::Full));
+    let mut counter = Counter::new(rule(10, 10 * SECOND, 10));
     let first = counter.consume(3 * SECOND, 4);
     assert_eq!((first.used, first.remaining), (4, 6));
     assert_eq!(first.charged_slice, 3);
     assert_eq!(first.retry_after, Some(Nanos::ZERO), "four more fit");
-    assert_eq!(first.reset_after, Nanos::new(11 * SECOND));
-    assert_eq!(first.more_after, Nanos::new(11 * SECOND));
+    assert_eq!(first.reset_after, Nanos::new(10 * SECOND));
+    assert_eq!(first.more_after, Nanos::new(10 * SECOND));
     let second = counter.consume(5 * SECOND, 6);
     assert_eq!((second.used, second.remaining), (10, 0));
     assert_eq!(
         second.retry_after,
-        Some(Nanos::new(11 * SECOND)),
-        "six again: at 16 s"
+        Some(Nanos::new(10 * SECOND)),
+        "six again: at 15 s"
     );
     assert_eq!(
         second.more_after,
-        Nanos::new(9 * SECOND),
-        "the first four: at 14 s"
+        Nanos::new(8 * SECOND),
+        "the first four: at 13 s"
     );
-    assert_eq!(second.reset_after, Nanos::new(11 * SECOND));
+    assert_eq!(second.reset_after, Nanos::new(10 * SECOND));
     let peek = counter.peek(5 * SECOND, 4);
     assert_eq!((peek.used, peek.remaining), (10, 0));
-    assert_eq!(peek.retry_after, Some(Nanos::new(9 * SECOND)));
+    assert_eq!(peek.retry_after, Some(Nanos::new(8 * SECOND)));
 }
 
 #[test]
 fn an_empty_counter_reports_no_wait() {
-    let counter = Counter::new(rule(10, SECOND, 10, OldestSlice::Weighted));
+    let counter = Counter::new(rule(10, SECOND, 10));
     let verdict = counter.peek(77, 10);
     assert_eq!(verdict.outcome, Outcome::Allow);
     assert_eq!((verdict.used, verdict.remaining), (0, 10));
@@ -183,15 +205,15 @@ fn an_empty_counter_reports_no_wait() {
 
 #[test]
 fn a_changed_limit_applies_to_the_next_check() {
-    let mut counter = Counter::new(rule(100, 10 * SECOND, 10, OldestSlice::Full));
+    let mut counter = Counter::new(rule(100, 10 * SECOND, 10));
     counter.consume(SECOND, 60);
     counter.rule.limit = 20;
     let lowered = counter.consume(SECOND, 1);
     assert_eq!((lowered.used, lowered.remaining), (60, 0));
-    assert_eq!(lowered.retry_after, Some(Nanos::new(11 * SECOND)));
+    assert_eq!(lowered.retry_after, Some(Nanos::new(10 * SECOND)));
     assert_eq!(
         lowered.more_after,
-        Nanos::new(11 * SECOND),
+        Nanos::new(10 * SECOND),
         "59 used frees nothing"
     );
     counter.rule.limit = 61;
@@ -200,7 +222,7 @@ fn a_changed_limit_applies_to_the_next_check() {
 
 #[test]
 fn a_refund_affects_only_its_slice() {
-    let mut counter = Counter::new(rule(10, 10 * SECOND, 10, OldestSlice::Full));
+    let mut counter = Counter::new(rule(10, 10 * SECOND, 10));
     counter.consume(SECOND, 3);
     counter.consume(2 * SECOND, 3);
     assert!(counter.refund(3 * SECOND, 1, 2));
@@ -220,13 +242,13 @@ fn a_refund_affects_only_its_slice() {
 #[test]
 fn a_charge_clears_skipped_slices() {
     for pause in 1..30 {
-        let mut counter = Counter::new(rule(1000, 10 * SECOND, 10, OldestSlice::Full));
+        let mut counter = Counter::new(rule(1000, 10 * SECOND, 10));
         for second in 0..11 {
             counter.consume(second * SECOND, 1);
         }
         let now = (10 + pause) * SECOND;
         charge(&counter.rule, counter.state.edit(), Nanos::new(now), 5);
-        let kept = 11_u64.saturating_sub(pause);
+        let kept = 10_u64.saturating_sub(pause);
         assert_eq!(counter.used(now), 5 + kept, "after {pause} s");
     }
 }
@@ -239,28 +261,47 @@ struct Model {
 }
 
 impl Model {
-    fn used(&self, rule: &SlidingWindow, now: u64) -> u128 {
+    /// The classic estimate has one right value. Any other window lies between an exact log and whole slices.
+    fn used(&self, rule: &SlidingWindow, now: u64) -> RangeInclusive<u128> {
         let width = u128::from(width_of(rule));
         let now = u128::from(now.max(self.updated_at));
         let slices = u128::from(rule.slices);
-        let (mut whole, mut oldest) = (0_u128, 0_u128);
-        for &(instant, cost) in &self.charges {
-            let age = now / width - u128::from(instant) / width;
-            if age < slices {
-                whole += u128::from(cost);
-            } else if age == slices {
-                oldest += u128::from(cost);
-            }
-        }
-        let part = match rule.oldest {
-            OldestSlice::Full => oldest,
-            OldestSlice::Weighted => (oldest * (width - now % width)).div_ceil(width),
+        let sum = |counts: &dyn Fn(u128) -> bool| -> u128 {
+            let counted = self
+                .charges
+                .iter()
+                .filter(|(then, _)| counts((*then).into()));
+            counted.map(|(_, cost)| u128::from(*cost)).sum()
         };
-        whole + part
+        let whole = sum(&|then| now / width - then / width < slices);
+        let oldest = sum(&|then| now / width - then / width == slices);
+        if rule.is_classic() {
+            let estimate = whole + (oldest * (width - now % width)).div_ceil(width);
+            return estimate..=estimate;
+        }
+        sum(&|then| now - then < rule.window.span().as_nanos().into())..=whole + oldest
     }
 
-    fn admits(&self, rule: &SlidingWindow, now: u64, cost: u64) -> bool {
-        self.used(rule, now) + u128::from(cost) <= u128::from(rule.limit)
+    /// Decides a check on `counter`, and verifies the verdict.
+    fn consume(
+        &mut self,
+        counter: &mut Counter,
+        now: u64,
+        cost: u64,
+    ) -> Result<Verdict, TestCaseError> {
+        let (rule, before, used) = (counter.rule, counter.clone(), counter.used(now));
+        prop_assert!(self.used(&rule, now).contains(&used.into()), "{used}");
+        let verdict = counter.consume(now, cost);
+        prop_assert_eq!(verdict.is_allowed(), used + cost <= rule.limit);
+        if verdict.is_allowed() {
+            self.charge(now, cost);
+            prop_assert_eq!(verdict.used, used + cost);
+        } else {
+            prop_assert_eq!(&*counter, &before, "P4: a refusal changes nothing");
+        }
+        prop_assert_eq!(verdict.used, counter.used(now));
+        prop_assert_eq!(verdict.remaining, rule.limit.saturating_sub(verdict.used));
+        Ok(verdict)
     }
 
     fn charge(&mut self, now: u64, cost: u64) {
@@ -327,22 +368,13 @@ enum Clock {
     AnyWay,
 }
 
-fn small_rule(oldest: OldestSlice) -> impl Strategy<Value = SlidingWindow> {
-    let slices = 1_u8..13;
-    (1_u64..25, 1_000_000_u64..1_000_400, slices).prop_map(move |(limit, window, slices)| {
-        let fewest = match oldest {
-            OldestSlice::Weighted => 1,
-            OldestSlice::Full => 2,
-        };
-        rule(limit, window, slices.max(fewest), oldest)
-    })
+fn small_rule(slices: impl Strategy<Value = u8>) -> impl Strategy<Value = SlidingWindow> {
+    let fields = (1_u64..25, 1_000_000_u64..1_000_400, slices);
+    fields.prop_map(|(limit, window, slices)| rule(limit, window, slices))
 }
 
 fn any_small_rule() -> impl Strategy<Value = SlidingWindow> {
-    prop_oneof![
-        small_rule(OldestSlice::Weighted),
-        small_rule(OldestSlice::Full)
-    ]
+    small_rule(1_u8..13)
 }
 
 /// Runs the arrivals and returns the time and cost of each admission.
@@ -359,13 +391,13 @@ fn run(rule: SlidingWindow, arrivals: &[Arrival]) -> Vec<(u64, u64)> {
     admitted
 }
 
-/// The largest sum in any closed window of this length that ends at an admission.
+/// The largest sum in any interval of this length that ends at an admission.
 fn most_within(admitted: &[(u64, u64)], length: u64) -> u64 {
     let ends = admitted.iter().map(|(instant, _)| *instant);
     let within = |end: u64| {
         let inside = admitted
             .iter()
-            .filter(|(instant, _)| *instant <= end && *instant >= end.saturating_sub(length));
+            .filter(|(instant, _)| *instant <= end && end - *instant < length);
         inside.map(|(_, cost)| cost).sum()
     };
     ends.map(within).max().unwrap_or(0)
@@ -374,10 +406,10 @@ fn most_within(admitted: &[(u64, u64)], length: u64) -> u64 {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
-    /// P1: no window contains more than the limit, even a closed one.
+    /// P1.
     #[test]
-    fn hard_never_exceeds_its_limit_in_any_window(
-        rule in small_rule(OldestSlice::Full),
+    fn no_window_exceeds_the_limit(
+        rule in small_rule(2_u8..=60),
         arrivals in arrivals(Clock::Forward),
     ) {
         let admitted = run(rule, &arrivals);
@@ -386,18 +418,12 @@ proptest! {
     }
 
     #[test]
-    fn soft_never_exceeds_its_limit_in_all_but_one_slice(
-        rule in small_rule(OldestSlice::Weighted),
+    fn the_classic_estimate_stays_below_twice_its_limit(
+        rule in small_rule(Just(1)),
         arrivals in arrivals(Clock::Forward),
     ) {
         let admitted = run(rule, &arrivals);
-        let window = rule.window.span().as_nanos();
-        if rule.slices >= 2 {
-            let length = window - window.div_ceil(u64::from(rule.slices));
-            let most = most_within(&admitted, length);
-            prop_assert!(most <= rule.limit, "{most} of {}", rule.limit);
-        }
-        prop_assert!(most_within(&admitted, window) <= 2 * rule.limit);
+        prop_assert!(most_within(&admitted, rule.window.span().as_nanos()) < 2 * rule.limit);
     }
 
     /// P9: exactly the costs that fit are admitted, even if the clock goes back.
@@ -411,18 +437,7 @@ proptest! {
         let mut now = 5_000_000;
         for arrival in arrivals {
             now = arrival.step.from(now, width_of(&rule));
-            let fits = model.admits(&rule, now, arrival.cost);
-            let before = counter.clone();
-            let verdict = counter.consume(now, arrival.cost);
-            prop_assert_eq!(verdict.is_allowed(), fits);
-            if fits {
-                model.charge(now, arrival.cost);
-            } else {
-                prop_assert_eq!(&counter, &before, "P4: a refusal changes nothing");
-            }
-            let used = model.used(&rule, now);
-            prop_assert_eq!(u128::from(verdict.used), used);
-            prop_assert_eq!(verdict.remaining, rule.limit.saturating_sub(verdict.used));
+            model.consume(&mut counter, now, arrival.cost)?;
         }
     }
 
@@ -452,6 +467,8 @@ proptest! {
             let more = verdict.more_after.as_nanos();
             let reset = verdict.reset_after.as_nanos();
             prop_assert_eq!(counter.used(now + reset), 0);
+            let ahead = counter.state.updated_at.as_nanos().saturating_sub(now);
+            prop_assert!(rule.is_classic() || reset <= ahead + width_of(&rule) * u64::from(rule.slices));
             if verdict.used > 0 {
                 prop_assert!(counter.used(now + more) < verdict.used);
                 prop_assert_eq!(counter.used(now + more - 1), verdict.used);
@@ -509,9 +526,8 @@ fn wide_rule() -> impl Strategy<Value = SlidingWindow> {
     let limit = prop_oneof![0..=MAX_UNITS, 0_u64..100, Just(MAX_UNITS), Just(0)];
     let (shortest, longest) = (Window::MIN.as_nanos(), Window::MAX.as_nanos());
     let window = prop_oneof![shortest..=longest, Just(shortest), Just(longest)];
-    let oldest = prop_oneof![Just(OldestSlice::Weighted), Just(OldestSlice::Full)];
-    let fields = (limit, window, 1_u8..=60, oldest);
-    fields.prop_map(|(limit, window, slices, oldest)| rule(limit, window, slices, oldest))
+    let fields = (limit, window, 1_u8..=60);
+    fields.prop_map(|(limit, window, slices)| rule(limit, window, slices))
 }
 
 proptest! {
@@ -532,16 +548,10 @@ proptest! {
         for (step, cost) in arrivals {
             now += part(width_of(&rule), step);
             let cost = part(rule.limit, cost).max(1);
-            let fits = model.admits(&rule, now, cost);
-            let verdict = counter.consume(now, cost);
-            prop_assert_eq!(verdict.is_allowed(), fits);
-            if fits {
-                model.charge(now, cost);
-            }
-            prop_assert_eq!(u128::from(verdict.used), model.used(&rule, now));
+            let verdict = model.consume(&mut counter, now, cost)?;
             if let Some(wait) = verdict.retry_after.map(Nanos::as_nanos) {
-                prop_assert!(model.admits(&rule, now + wait, cost));
-                prop_assert!(wait == 0 || !model.admits(&rule, now + wait - 1, cost));
+                prop_assert!(counter.peek(now + wait, cost).is_allowed());
+                prop_assert!(wait == 0 || !counter.peek(now + wait - 1, cost).is_allowed());
             }
         }
     }

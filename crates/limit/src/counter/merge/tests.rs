@@ -14,7 +14,7 @@ use crate::{
         refund_without_position, word_count,
     },
     rule::{
-        Algorithm, Alignment, Concurrency, FixedWindow, LeakyBucket, OldestSlice, Rule, SlidingLog,
+        Algorithm, Alignment, Concurrency, FixedWindow, LeakyBucket, Rule, SlidingLog,
         SlidingWindow, TokenBucket,
     },
     series::{SeriesUpdate, SeriesWords, clock_offset},
@@ -34,12 +34,11 @@ fn window() -> Window {
     Window::new(Nanos::new(WINDOW)).expect("a valid window")
 }
 
-fn sliding(oldest: OldestSlice) -> Rule {
+fn sliding() -> Rule {
     Rule::new(Algorithm::SlidingWindow(SlidingWindow {
         limit: 1000,
         window: window(),
         slices: 4,
-        oldest,
     }))
 }
 
@@ -85,9 +84,8 @@ fn leaky_bucket() -> Rule {
 }
 
 /// The rules whose series add up exactly when clocks agree.
-fn summed() -> [Rule; 5] {
-    let [soft, hard] = [OldestSlice::Weighted, OldestSlice::Full].map(sliding);
-    [soft, hard, log(), fixed(), permits()]
+fn summed() -> [Rule; 4] {
+    [sliding(), log(), fixed(), permits()]
 }
 
 /// A series in transit.
@@ -214,7 +212,7 @@ impl Node {
     fn own_sum(&self, now: u64) -> i64 {
         let own = self.own(now);
         match self.rule.algorithm {
-            Algorithm::SlidingWindow(_) => own.iter().map(|word| word.cast_signed()).sum(),
+            Algorithm::SlidingWindow(_) => own[..5].iter().map(|word| word.cast_signed()).sum(),
             Algorithm::FixedWindow(_) => own[2].cast_signed(),
             Algorithm::SlidingLog(_)
             | Algorithm::Concurrency(_)

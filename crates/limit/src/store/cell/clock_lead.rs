@@ -23,20 +23,26 @@ pub(in crate::store) struct ClockLead {
 }
 
 impl ClockLead {
-    /// Chooses the lead that keeps the slices of `base`, the series that is being taken over. It is zero unless the
-    /// rule is a sliding window. Also converts `all` series of the counter to the leading clock.
+    /// Chooses the lead that keeps the slices of `base`, and converts `all` series of the counter to the leading clock.
+    /// The lead is zero unless the rule is a sliding window. `is_continued` says that the total takes `base` over.
     pub(in crate::store) fn align_with(
         rule: &Rule,
         base: SeriesRef<'_>,
+        is_continued: bool,
         all: &mut [SeriesRef<'_>],
     ) -> Self {
-        let exact = merge::grid_offset(rule, base);
+        let exact = merge::grid_offset(rule, base, all);
         let lead = Self::at_most(exact);
         for series in all {
             // Say 3.0004 s was rounded to 3 s. Shifted by only 3 s, each of the base's slices would straddle two of the
-            // window's. The exact shift maps them one to one, and the rounding only makes the window's clock slow.
-            let is_base = series.writer == base.writer;
-            *series = series.ahead_by(if is_base { exact } else { lead.as_nanos() });
+            // window's. The exact shift maps them one to one, and the rounding only makes the window's clock slow. A
+            // series that stays must have the rounded shift, with which it is later subtracted.
+            let is_taken_over = is_continued && series.writer == base.writer;
+            *series = series.ahead_by(if is_taken_over {
+                exact
+            } else {
+                lead.as_nanos()
+            });
         }
         lead
     }

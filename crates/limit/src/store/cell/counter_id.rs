@@ -7,15 +7,15 @@
 //! and slice count as bit fields.
 
 use super::{
-    FAILURES_FLAG, FULL_SLICE_FLAG, IDENTITY_MASK, KIND_MASK, KIND_SHIFT, SLICES_MASK,
-    SLIDING_WINDOW_KIND, body_range, key_of, packed, recorded_capacity,
+    FAILURES_FLAG, IDENTITY_MASK, KIND_MASK, KIND_SHIFT, SLICES_MASK, SLIDING_WINDOW_KIND,
+    body_range, key_of, packed, recorded_capacity,
 };
 use crate::{
     algorithm::bucket,
     calendar::{CalendarUnit, Zone},
     key::{KeyHash, LimitId},
     rule::{
-        Algorithm, Alignment, Concurrency, FixedWindow, LeakyBucket, OldestSlice, Rule, SlidingLog,
+        Algorithm, Alignment, Concurrency, FixedWindow, LeakyBucket, Rule, SlidingLog,
         SlidingWindow, TokenBucket,
     },
     store::replication::urgency,
@@ -258,11 +258,6 @@ pub(in crate::store) fn rule_of(cell: &[u64]) -> Option<Rule> {
             limit: recorded,
             window: span?,
             slices: u8::try_from(meta & SLICES_MASK).ok()?,
-            oldest: if meta & FULL_SLICE_FLAG == 0 {
-                OldestSlice::Weighted
-            } else {
-                OldestSlice::Full
-            },
         }),
         StoredKind::SlidingLog => Algorithm::SlidingLog(SlidingLog {
             limit: recorded,

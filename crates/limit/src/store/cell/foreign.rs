@@ -9,12 +9,13 @@
 //! Invariant: a foreign series has exactly the version and words that its writer sent.
 
 use super::{
-    CounterId, FOREIGN_FLAG, FULL_SLICE_FLAG, Header, RETIRED_FLAG, Role, TIME, body_mut,
-    body_range, extra_field, extra_field_position, has_flag, init_extra_field, length,
-    recorded_capacity, role, set_flag, set_word, version, word, writer,
+    CounterId, FOREIGN_FLAG, Header, RETIRED_FLAG, Role, TIME, body_mut, body_range, extra_field,
+    extra_field_position, has_flag, init_extra_field, length, recorded_capacity, role, set_flag,
+    set_word, version, word, writer,
 };
 use crate::{
-    rule::Rule,
+    counter::word_count,
+    rule::{Algorithm, Rule},
     series::{SeriesRef, SeriesWords},
     units::Nanos,
 };
@@ -26,8 +27,6 @@ pub(in crate::store) struct SeriesHeader {
     pub(in crate::store) version: u64,
     /// The capacity of the rule that last charged the series.
     pub(in crate::store) recorded_capacity: u64,
-    /// Whether that rule counts a sliding window's oldest slice in full, instead of weighting it.
-    pub(in crate::store) has_full_oldest_slice: bool,
     /// The last charge, on the writer's clock.
     pub(in crate::store) updated_at: Nanos,
     /// The local clock minus the writer's, in two's complement.
@@ -44,6 +43,13 @@ pub(in crate::store) fn cell_len(
 ) -> usize {
     let body_len = match rule {
         Some(rule) if length::uses_ring(rule) => length::round_up_ring(body_len),
+        // A series of 0.10.0 lacks its hints, which then read as zeros.
+        Some(
+            rule @ Rule {
+                algorithm: Algorithm::SlidingWindow(_),
+                ..
+            },
+        ) => word_count(&rule.algorithm),
         Some(_) | None => body_len,
     };
     length::with_extra_field(id, header.recorded_capacity, body_len)
@@ -58,14 +64,10 @@ pub(in crate::store) fn init(
     let Some(header_words) = cell.first_chunk_mut() else {
         return;
     };
-    let mut flags = FOREIGN_FLAG;
-    if series.has_full_oldest_slice {
-        flags |= FULL_SLICE_FLAG;
-    }
     let header = Header {
         id,
         version: series.version,
-        flags,
+        flags: FOREIGN_FLAG,
         recorded_capacity: series.recorded_capacity,
         time: series.updated_at,
         role_word: series.writer,
@@ -145,7 +147,6 @@ impl OwnedSeries {
             writer: self.writer,
             version: self.version,
             recorded_capacity: recorded_capacity(total),
-            has_full_oldest_slice: has_flag(total, FULL_SLICE_FLAG),
             updated_at: self.updated_at,
             clock_offset: self.clock_offset,
         }

@@ -4,7 +4,7 @@
 //! be few different lengths. A body of up to 34 words keeps its length, and a longer one is padded to 38, 42, 46, ...
 //! words. Only two kinds of body are that long:
 //!
-//! - A sliding window has at most 61 words, so it needs only the 7 padded lengths up to 62.
+//! - A sliding window has at most 77 words, so it needs only the 11 padded lengths up to 78.
 //! - A *ring* is the circular buffer of a sliding log or a concurrency limit. It grows by doubling, through 3, 6, 12,
 //!   ... entries up to 10,000, so it has only 13 sizes. It takes 3 words for each entry, plus 2. The long rings thus
 //!   have 38, 74, 146, ... words, and need no padding.

@@ -26,10 +26,10 @@
 use smallvec::SmallVec;
 
 use super::{
-    ClockLead, CounterId, EXPLICIT_WRITER_FLAG, FULL_SLICE_FLAG, HEADER_WORDS, Header,
-    INCLUDES_FOREIGN_FLAG, META, RECORDED_CAPACITY, ROLE_WORD, TIME, VERSION_SHIFT, WINDOW,
-    body_mut, body_range, extra_field, has_flag, has_full_oldest_slice, init_extra_field,
-    is_packed, length, packed, recorded_capacity, set_flag, set_word, word,
+    ClockLead, CounterId, EXPLICIT_WRITER_FLAG, HEADER_WORDS, Header, INCLUDES_FOREIGN_FLAG, META,
+    RECORDED_CAPACITY, ROLE_WORD, TIME, VERSION_SHIFT, WINDOW, body_mut, body_range, extra_field,
+    has_flag, init_extra_field, is_packed, length, packed, recorded_capacity, set_flag, set_word,
+    word,
 };
 use crate::{
     counter::{ClockReading, CounterMut, CounterRef, merge},
@@ -127,20 +127,15 @@ pub(in crate::store) fn write<T>(
         words: total.get_mut(body_range(total))?,
     });
 
-    let mut meta = word(total, META);
+    let meta = word(total, META);
     let units = match written {
         Written::Nothing => return Some((result, Urgency::None)),
         Written::Adjustment(units) => units,
         Written::Charge(units) => {
-            // Record the two settings of the rule that can change during a counter's life. One is the capacity.
+            // The capacity can change during a counter's life.
             if capacity != rule.recorded_capacity() {
                 capacity = rule.recorded_capacity();
                 set_recorded_capacity(total, capacity);
-            }
-            // The other is whether a sliding window counts its oldest slice in full, instead of weighting it.
-            meta &= !FULL_SLICE_FLAG;
-            if has_full_oldest_slice(&rule.algorithm) {
-                meta |= FULL_SLICE_FLAG;
             }
             units
         }
@@ -216,13 +211,6 @@ fn window(total: &[u64]) -> u64 {
     packed::window(word(total, WINDOW))
 }
 
-/// Records in a new total whether `rule` counts a sliding window's oldest slice in full. The flag starts out clear.
-pub(in crate::store) fn record_oldest_slice(total: &mut [u64], rule: &Rule) {
-    if has_full_oldest_slice(&rule.algorithm) {
-        set_flag(total, FULL_SLICE_FLAG);
-    }
-}
-
 /// Overwrites the recorded capacity. If `capacity` [`needs_wide_cell`], the total must not be packed.
 #[cold]
 fn set_recorded_capacity(total: &mut [u64], capacity: u64) {
@@ -286,7 +274,7 @@ pub(in crate::store) fn is_urgent(total: &[u64]) -> bool {
         && unsent_units(total) >= urgency::urgent_threshold(recorded_capacity(total))
 }
 
-/// How far the total's clock runs ahead of the store's, in nanoseconds. It is zero unless the total has taken over
+/// How far the total's clock runs ahead of the store's, in nanoseconds. It is zero unless the total was built from
 /// another store's sliding window, whose time slices then keep their boundaries. See [`ClockLead`].
 #[inline]
 pub(in crate::store) fn clock_lead(total: &[u64]) -> u64 {
@@ -317,7 +305,7 @@ pub(in crate::store) fn set_includes_foreign(total: &mut [u64]) {
     set_flag(total, INCLUDES_FOREIGN_FLAG);
 }
 
-/// Gives any total the same protection at zero. `META` has no spare bit, so this shares the flag above.
+/// Gives any total the same protection at zero, with the same flag.
 pub(in crate::store) fn keep_at_zero(total: &mut [u64]) {
     set_flag(total, INCLUDES_FOREIGN_FLAG);
 }

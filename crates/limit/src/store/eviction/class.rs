@@ -6,7 +6,7 @@
 //! another clock. Its usage is then computed on that clock, but the times in the resulting class are local.
 
 use crate::{
-    algorithm::admission::Usage as _,
+    algorithm::{admission::Usage as _, sliding_window},
     counter::{ClockReading, CounterRef, CounterUsage, merge},
     rule::{Algorithm, Rule},
     series::SeriesRef,
@@ -215,7 +215,7 @@ const fn to_local_clock(series: SeriesRef<'_>, writer_time: Nanos) -> Nanos {
 /// Whether a series has a count below zero. Only the words of a window are plain counts that can be tested.
 fn has_negative_count(rule: &Rule, series: SeriesRef<'_>) -> bool {
     let counts: &[u64] = match &rule.algorithm {
-        Algorithm::SlidingWindow(_) => series.words,
+        Algorithm::SlidingWindow(params) => sliding_window::merge::counts_of(params, series),
         // The first two words are the window's start and end.
         Algorithm::FixedWindow(_) => series.words.get(2..).unwrap_or_default(),
         Algorithm::SlidingLog(_)

@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use super::class::EvictionClass;
 use crate::{
     key::KeyHash,
-    rule::{OldestSlice, Rule},
+    rule::Rule,
     store::{
         Store,
         memory_budget::Priority,
@@ -29,12 +29,7 @@ fn shape(number: u64) -> Rule {
         1 | 2 => 1,
         _ => 10,
     };
-    rule(
-        1 + number % 5,
-        10 + number % 11,
-        slices,
-        OldestSlice::Weighted,
-    )
+    rule(1 + number % 5, 10 + number % 11, slices)
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -167,7 +162,7 @@ proptest! {
     ) {
         run(charges, |number| {
             let limit = if number % 16 == 0 { 3 } else { 1 };
-            rule(limit, 10 + number * 7 % 31, 10, OldestSlice::Weighted)
+            rule(limit, 10 + number * 7 % 31, 10)
         })?;
     }
 }
@@ -178,10 +173,10 @@ fn no_live_counter_is_evicted_while_enough_are_empty() {
     let mut full = 0;
     for number in 0..1000 {
         let seconds = if number % 2 == 0 { 10 } else { 3600 };
-        let rule = rule(20, seconds, 10, OldestSlice::Full);
+        let rule = rule(20, seconds, 10);
         let key = key_in_shard(0, number);
         let later = NOW.saturating_add(Nanos::new(60 * SECOND));
-        if !room::fits(&shard, 19, Priority::Required) {
+        if !room::fits(&shard, 22, Priority::Required) {
             shard.decide(later, &one(key, rule), Mode::Consume, 0);
             break;
         }
@@ -197,7 +192,7 @@ fn a_raised_limit_moves_its_key_ahead_of_the_cached_victims() {
     let mut shard = Shard::standalone(BUDGET, Nanos::ZERO);
     let mut charge = |number: u64, limit: u64| {
         let now = NOW.saturating_add(Nanos::new(number));
-        let rule = rule(limit, 3600, 10, OldestSlice::Full);
+        let rule = rule(limit, 3600, 10);
         let ask = one(key_in_shard(0, number), rule);
         shard.decide(now, &ask, Mode::Consume, 0);
         (shard.dropped.evicted, shard.dropped.evicted_at_limit)
@@ -215,7 +210,7 @@ fn cells_of_one_length_make_room_for_another() {
     let mut shard = Shard::standalone(BUDGET, Nanos::ZERO);
     for (first, slices) in [(0, 1), (10_000, 60), (20_000, 10), (30_000, 1)] {
         for number in first..first + 500 {
-            let rule = rule(20, 60, slices, OldestSlice::Full);
+            let rule = rule(20, 60, slices);
             let now = NOW.saturating_add(Nanos::new(number * SECOND / 1_000_000));
             let key = key_in_shard(0, number);
             shard.decide(now, &one(key, rule), Mode::Consume, 0);
@@ -305,7 +300,7 @@ fn the_smallest_store_holds_some_keys_of_any_kind() {
     let store = store(0);
     for number in 0..60_000 {
         let slices = u8::try_from(number % 60 + 1).expect("at most 60");
-        let rule = rule(20, 60, slices, OldestSlice::Weighted);
+        let rule = rule(20, 60, slices);
         let ask = ask(key(number), rule, 2);
         let verdict = store.decide(NOW, &ask, Mode::Consume);
         assert_eq!(verdict.used, 2);
@@ -322,7 +317,7 @@ fn the_smallest_store_holds_some_keys_of_any_kind() {
 /// The bytes per key, averaged over one doubling of the number of keys.
 fn mean_bytes_per_key(slices: u8) -> f64 {
     let store = store(1024 * MEBIBYTE);
-    let rule = rule(20, 60, slices, OldestSlice::Weighted);
+    let rule = rule(20, 60, slices);
     let (first, step) = (200_000_u64, 10_000);
     let (mut sum, mut samples) = (0.0, 0.0);
     for number in 0..2 * first {
@@ -341,5 +336,5 @@ fn a_key_takes_little_memory() {
     let one = mean_bytes_per_key(1);
     assert!(one <= 96.0, "{one} bytes with one slice");
     let ten = mean_bytes_per_key(10);
-    assert!(ten <= 168.0, "{ten} bytes with ten slices");
+    assert!(ten <= 192.0, "{ten} bytes with ten slices");
 }

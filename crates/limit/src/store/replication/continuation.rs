@@ -15,7 +15,7 @@ use super::sum::Sum;
 use crate::{
     counter::{ClockReading, merge},
     rule::Rule,
-    series::{BASELINE_WRITER, span::Span},
+    series::{BASELINE_WRITER, SeriesRef, span::Span},
     store::{
         cell::{CounterId, foreign::OwnedSeries, total},
         memory_budget::Priority,
@@ -78,8 +78,11 @@ fn choose_base<'a>(
     let of_holders = series
         .iter()
         .filter(|it| is_holder_series(it.writer, it.version));
-    of_holders.min_by_key(|it| {
-        let is_expired = merge::expires_at(rule, at, it.borrowed()) <= at.now;
-        (is_expired, Span::of(it.writer).first, it.writer)
-    })
+    of_holders.min_by_key(|it| seniority(rule, at, it.borrowed()))
+}
+
+/// Sorts the oldest series first, and the expired ones last.
+pub(super) fn seniority(rule: &Rule, at: ClockReading, series: SeriesRef<'_>) -> impl Ord + use<> {
+    let is_expired = merge::expires_at(rule, at, series) <= at.now;
+    (is_expired, Span::of(series.writer).first, series.writer)
 }

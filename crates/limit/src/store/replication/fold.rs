@@ -156,7 +156,6 @@ fn fold(shard: &mut Shard, at: ClockReading, id: CounterId, span: Span) -> bool 
             writer,
             version: sum.version,
             recorded_capacity: rule.recorded_capacity(),
-            has_full_oldest_slice: cell::has_full_oldest_slice(&rule.algorithm),
             updated_at: sum.updated_at,
             clock_offset: sum.clock_offset,
         },
@@ -184,9 +183,11 @@ fn add_up(
         Some(total) if !supersedes(writer, shard.writer_ids.of_total(id.key, total)) => {
             total::clock_lead(total)
         }
-        Some(_) | None => parts
-            .first()
-            .map_or(0, |oldest| merge::grid_offset(rule, oldest.borrowed())),
+        Some(_) | None => {
+            let parts = Vec::from_iter(parts.iter().map(OwnedSeries::borrowed));
+            let oldest = parts.first();
+            oldest.map_or(0, |oldest| merge::grid_offset(rule, *oldest, &parts))
+        }
     };
     let [parts, others] = [parts, others]
         .map(|list| Vec::from_iter(list.iter().map(|it| it.borrowed().ahead_by(lead))));

@@ -293,8 +293,6 @@ impl<'a> Incoming<'a> {
                 writer,
                 version: series.version,
                 recorded_capacity,
-                // A sliding window's option to count its oldest time slice in full, instead of weighting it.
-                has_full_oldest_slice: algorithm.as_ref().is_some_and(cell::has_full_oldest_slice),
                 updated_at,
                 // Converts the times in the counts to the local clock. A tombstone has no such times, and ignores this.
                 clock_offset: clock_offset(now, series.clock, updated_at),

@@ -34,8 +34,8 @@ use crate::{
 
 /// Calls `read` with the key's total, or `None` if it has no counts. Stores nothing.
 ///
-/// `read` also gets the time on that total's clock. That is the store's clock, except in a sliding window that this
-/// store has taken over from another. Such a total keeps the other store's slice boundaries by running ahead.
+/// `read` also gets the time on that total's clock. That is the store's clock, except in a sliding window that
+/// another store began. Such a total keeps the other store's slice boundaries by running ahead.
 #[inline]
 pub(in crate::store) fn with_total<T>(
     table: &Table,
@@ -54,7 +54,7 @@ pub(in crate::store) fn with_total<T>(
         Lookup::Missing => read(None, at),
         Lookup::ForeignOnly => {
             let sum = Sum::of(table, at, id, rule, &table.foreign_series(id));
-            read(Some(sum.as_counter()), at)
+            read(Some(sum.as_counter()), sum.clock(at))
         }
     }
 }
@@ -68,7 +68,7 @@ pub(in crate::store) fn local_usage(
 ) -> u64 {
     export::local_series(shard, at.now, id).map_or(0, |local| {
         let sum = Sum::of(&shard.table, at, id, rule, &[local.borrowed()]);
-        counter::CounterUsage::at(rule, sum.as_counter(), at).used()
+        counter::CounterUsage::at(rule, sum.as_counter(), sum.clock(at)).used()
     })
 }
 
@@ -137,6 +137,7 @@ pub(super) struct Sum {
 }
 
 impl Sum {
+    /// The sum keeps the time slices of the oldest series that still counts.
     fn of(
         table: &Table,
         at: ClockReading,
@@ -144,6 +145,24 @@ impl Sum {
         rule: &Rule,
         series: &[SeriesRef<'_>],
     ) -> Self {
+        let mut all = SmallVec::<[_; 2]>::from_slice(series);
+        let oldest = series
+            .iter()
+            .min_by_key(|it| continuation::seniority(rule, at, **it));
+        let lead = oldest.map(|oldest| ClockLead::align_with(rule, *oldest, false, &mut all));
+        Self::with_lead(table, at, id, rule, &all, lead.unwrap_or_default())
+    }
+
+    /// `series` are on the leading clock already.
+    fn with_lead(
+        table: &Table,
+        at: ClockReading,
+        id: CounterId,
+        rule: &Rule,
+        series: &[SeriesRef<'_>],
+        clock_lead: ClockLead,
+    ) -> Self {
+        let at = at.ahead_by(clock_lead.as_nanos());
         let body_len = if length::uses_ring(rule) {
             length::round_up_ring(merge::words_needed(rule, None, series))
         } else {
@@ -168,7 +187,7 @@ impl Sum {
             recorded_capacity,
             updated_at,
             words,
-            clock_lead: ClockLead::default(),
+            clock_lead,
         }
     }
 
@@ -183,9 +202,8 @@ impl Sum {
     ) -> Self {
         let base = base.borrowed();
         let mut all: SmallVec<[_; 2]> = all.iter().map(OwnedSeries::borrowed).collect();
-        let lead = ClockLead::align_with(rule, base, &mut all);
-        let mut sum = Self::of(table, at.ahead_by(lead.as_nanos()), id, rule, &all);
-        sum.clock_lead = lead;
+        let lead = ClockLead::align_with(rule, base, true, &mut all);
+        let mut sum = Self::with_lead(table, at, id, rule, &all, lead);
         merge::inherit_charges(rule, &mut sum.words, at.now, Some(base), [base].into_iter());
         sum
     }
@@ -219,9 +237,12 @@ impl Sum {
             words.copy_from_slice(&self.words);
         }
         total::set_includes_foreign(total);
-        total::record_oldest_slice(total, rule);
         total::set_clock_lead(total, self.clock_lead);
         total
+    }
+
+    fn clock(&self, store_clock: ClockReading) -> ClockReading {
+        store_clock.ahead_by(self.clock_lead.as_nanos())
     }
 
     fn as_counter(&self) -> CounterRef<'_> {

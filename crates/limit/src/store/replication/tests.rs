@@ -7,12 +7,13 @@ mod disjoint;
 mod malformed;
 mod refunds;
 mod size;
+mod window_bound;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crate::{
     key::{KeyHash, SlotId},
-    rule::{Algorithm, Ban, OldestSlice, Rule},
+    rule::{Algorithm, Ban, Rule},
     series::{MergeOutcome, Series},
     slot_set::SlotSet,
     store::{Ask, Change, SHARD_COUNT, Store, StoreConfig, tests::*},

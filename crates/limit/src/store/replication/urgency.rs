@@ -80,7 +80,6 @@ pub(super) const fn deadline(now: Nanos) -> Nanos {
 mod tests {
     use super::SEND_AFTER;
     use crate::{
-        rule::OldestSlice,
         store::{SHARD_COUNT, tests::*},
         units::Nanos,
         verdict::Mode,
@@ -192,8 +191,8 @@ mod tests {
     #[test]
     fn a_short_window_is_sent_only_in_a_handoff() {
         let store = store_of(1);
-        let short = ask(key(1), rule(10, 1, 10, OldestSlice::Weighted), 1);
-        let long = ask(key(1), rule(10, 2, 10, OldestSlice::Weighted), 1);
+        let short = ask(key(1), rule(10, 1, 10), 1);
+        let long = ask(key(1), rule(10, 2, 10), 1);
         store.decide(NOW, &short, Mode::Consume);
         assert!(!store.has_urgent());
         store.decide(NOW, &long, Mode::Consume);

@@ -3,7 +3,7 @@
 use super::{Shard, room};
 use crate::{
     key::KeyHash,
-    rule::{Algorithm, Concurrency, OldestSlice, Rule},
+    rule::{Algorithm, Concurrency, Rule},
     store::{
         Change, adjust,
         cell::{CounterId, Part, total},
@@ -144,7 +144,7 @@ fn a_ring_in_a_shard_of_many_lengths_keeps_the_budget() {
     let mut shard = Shard::standalone(BUDGET, Nanos::ZERO);
     for slices in 1..=60 {
         let key = key_in_shard(0, u64::from(slices));
-        let ask = one(key, rule(20, 3600, slices, OldestSlice::Weighted));
+        let ask = one(key, rule(20, 3600, slices));
         shard.decide(NOW, &ask, Mode::Consume, 0);
         assert!(shard.bytes() <= BUDGET);
     }
@@ -169,7 +169,8 @@ fn a_growing_ring_evicts_expired_counters_first() {
     while room::fits(&shard, 27, Priority::Required) {
         // Every second counter is empty after ten seconds. Until then it ranks above the others.
         let (limit, seconds) = if number % 2 == 0 { (2, 5) } else { (20, 3600) };
-        let rule = rule(limit, seconds, 10, OldestSlice::Full);
+        // With seven slices, a counter is as long as the smallest ring.
+        let rule = rule(limit, seconds, 7);
         let ask = one(key_in_shard(0, number), rule);
         shard.decide(after(number), &ask, Mode::Consume, 0);
         number += 1;
@@ -186,7 +187,7 @@ fn two_long_logs_in_a_shard_both_stay_enforced() {
     let mut shard = Shard::standalone(256 * 1024, Nanos::ZERO);
     let log = sliding_log(10_000, 3600);
     let (a, b) = (one(key_in_shard(0, 1), log), one(key_in_shard(0, 2), log));
-    let other = one(key_in_shard(0, 3), rule(1, 3600, 10, OldestSlice::Weighted));
+    let other = one(key_in_shard(0, 3), rule(1, 3600, 10));
     assert!(shard.decide(NOW, &other, Mode::Consume, 0).is_allowed());
     let mut admitted = [0_u64; 2];
     for (first, which) in [(0, 0), (20_000, 1), (40_000, 0), (60_000, 1)] {

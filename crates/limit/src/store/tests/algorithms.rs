@@ -115,11 +115,11 @@ fn only_a_fixed_window_admits_twice_its_limit_around_a_boundary() {
         limit,
         window: window(60_000),
     });
-    let hard = rule(limit, 60, 10, OldestSlice::Full);
+    let sliding = rule(limit, 60, 10);
     for (number, rule, both) in [
         (1, fixed.into(), [100, 100]),
         (2, log.into(), [100, 0]),
-        (3, hard, [100, 0]),
+        (3, sliding, [100, 0]),
     ] {
         let one = ask(key(number), rule, 1);
         let before = admitted(&store, at(0, 59), &one, 150);

@@ -309,7 +309,6 @@ fn generated_logins_ban_only_the_guessers() {
         limit: 5,
         window,
         slices: 10,
-        oldest: OldestSlice::Weighted,
     });
     let ban = Ban {
         length: minutes(60),

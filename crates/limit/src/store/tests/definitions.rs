@@ -53,19 +53,13 @@ impl Reference {
         self.sum(|then| now - then < span.as_nanos())
     }
 
+    /// The classic estimate from two counters.
     fn sliding_window(&self, rule: &SlidingWindow, now: u64) -> u128 {
-        let slices = u64::from(rule.slices);
-        let width = rule.window.span().as_nanos().div_ceil(slices);
+        let width = rule.window.span().as_nanos();
         let age = |then: u64| now / width - then / width;
-        let oldest = self.sum(|then| age(then) == slices);
-        let part = match rule.oldest {
-            OldestSlice::Full => oldest,
-            OldestSlice::Weighted => {
-                let width = u128::from(width);
-                (oldest * (width - u128::from(now) % width)).div_ceil(width)
-            }
-        };
-        self.sum(|then| age(then) < slices) + part
+        let inside = u128::from(width - now % width);
+        let previous = (self.sum(|then| age(then) == 1) * inside).div_ceil(width.into());
+        self.sum(|then| age(then) == 0) + previous
     }
 
     /// The level is scaled by the window's nanoseconds, so each nanosecond drains `limit`.
@@ -86,18 +80,17 @@ pub(super) fn small_algorithm() -> impl Strategy<Value = Algorithm> {
     let numbers = (1_u64..25, 900_u64..1100, 1_u8..=60, 0_u64..30);
     (0_u8..8, numbers).prop_map(|(kind, (limit, milliseconds, slices, more))| {
         let window = window(milliseconds);
-        let sliding = |slices, oldest| {
+        let sliding = |slices| {
             Algorithm::SlidingWindow(SlidingWindow {
                 limit,
                 window,
                 slices,
-                oldest,
             })
         };
         let fixed = |alignment| Algorithm::FixedWindow(FixedWindow { limit, alignment });
         match kind {
-            0 => sliding(slices, OldestSlice::Weighted),
-            1 => sliding(slices.max(2), OldestSlice::Full),
+            0 => sliding(1),
+            1 => sliding(slices.max(2)),
             2 => Algorithm::SlidingLog(SlidingLog { limit, window }),
             3 => fixed(Alignment::Epoch(window)),
             4 => {
@@ -252,12 +245,18 @@ fn a_retry_is_admitted_exactly_after_the_reported_wait() {
     );
 }
 
-/// P9: every field of a verdict matches the reference implementation.
+/// P9: every field of a verdict matches the reference implementation. A window with hints has bounds instead, which its
+/// own tests check.
 #[test]
 fn verdicts_match_the_reference() {
+    let has_reference =
+        |rule: &Rule| !matches!(rule.algorithm, Algorithm::SlidingWindow(it) if !it.is_classic());
     for_each_case(
         10_000,
-        &(rules(), arrivals()),
+        &(
+            rules().prop_filter("has a reference", has_reference),
+            arrivals(),
+        ),
         |store, key, (rule, arrivals)| {
             let rule = Rule { ban: None, ..rule };
             let mut reference = Reference::default();

@@ -23,7 +23,7 @@ fn monthly(limit: u64) -> Rule {
 }
 
 fn sliding(limit: u64, seconds: u64) -> Rule {
-    rule(limit, seconds, 10, OldestSlice::Weighted)
+    rule(limit, seconds, 10)
 }
 
 fn three_limits() -> Vec<(LimitId, Rule)> {

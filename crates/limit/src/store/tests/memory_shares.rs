@@ -14,7 +14,7 @@ const FLOOD: LimitId = LimitId(11);
 const FLOOD_KEYS: u64 = 40_000;
 
 fn large(limit: u64) -> Rule {
-    rule(limit, 3600, 60, OldestSlice::Weighted)
+    rule(limit, 3600, 60)
 }
 
 fn quotas(rule: Rule) -> impl Iterator<Item = Ask> {

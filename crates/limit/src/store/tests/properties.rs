@@ -35,19 +35,18 @@ fn windows() -> impl Strategy<Value = Window> {
 pub(in crate::store) fn algorithms() -> impl Strategy<Value = Algorithm> {
     let numbers = (units(), windows(), 1_u8..=60, units());
     (0_u8..8, numbers).prop_map(|(kind, (limit, window, slices, other))| {
-        let sliding = |slices, oldest| {
+        let sliding = |slices| {
             Algorithm::SlidingWindow(SlidingWindow {
                 limit,
                 window,
                 slices,
-                oldest,
             })
         };
         let fixed = |alignment| Algorithm::FixedWindow(FixedWindow { limit, alignment });
         let log_limit = limit.min(MAX_LOG_LIMIT);
         match kind {
-            0 => sliding(slices, OldestSlice::Weighted),
-            1 => sliding(slices.max(2), OldestSlice::Full),
+            0 => sliding(1),
+            1 => sliding(slices.max(2)),
             2 => Algorithm::SlidingLog(SlidingLog {
                 limit: log_limit,
                 window,
@@ -276,9 +275,9 @@ fn call() -> impl Strategy<Value = Call> {
 /// Three kinds of counter in two shards.
 fn ask_of(number: u64, cost: u64) -> Ask {
     let rule = match number % 3 {
-        0 => rule(9, 60, 1, OldestSlice::Weighted),
-        1 => rule(12, 30, 10, OldestSlice::Full),
-        _ => rule(7, 10, 60, OldestSlice::Weighted),
+        0 => rule(9, 60, 1),
+        1 => rule(12, 30, 10),
+        _ => rule(7, 10, 60),
     };
     ask(key_in_shard(number % 2, number), rule, cost)
 }
@@ -299,7 +298,7 @@ struct Model {
 
 impl Model {
     fn counter(&mut self, number: u64, rule: &SlidingWindow) -> &mut OwnedCounter {
-        let fresh = || OwnedCounter::zeroed(usize::from(rule.slices) + 1, rule.limit);
+        let fresh = || OwnedCounter::zeroed(sliding_window::word_count(rule.slices), rule.limit);
         self.counters.entry(number).or_insert_with(fresh)
     }
 

@@ -1,7 +1,6 @@
 //! Used receipts fit their budget, and none works twice.
 
 use crate::{
-    rule::OldestSlice,
     series::MergeOutcome,
     slot_set::SlotSet,
     store::{Ask, Change, SHARD_COUNT, Slots, Store, tests::*},
@@ -10,7 +9,7 @@ use crate::{
 };
 
 fn claim(number: u64) -> Ask {
-    one(key(number), rule(1, 3660, 1, OldestSlice::Weighted))
+    one(key(number), rule(1, 3660, 1))
 }
 
 fn small_store(writer: u64) -> Store {

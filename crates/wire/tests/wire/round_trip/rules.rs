@@ -3,8 +3,8 @@
 use proptest::{option, prelude::*};
 use tollgate_limit::{
     Algorithm, Alignment, Ban, CalendarUnit, Concurrency, Enforcement, FixedWindow, LeakyBucket,
-    MAX_ESCALATION, MAX_LOG_LIMIT, MAX_SLICES, MAX_UNITS, Nanos, OldestSlice, Rule, SlidingLog,
-    SlidingWindow, TokenBucket, Window, Zone,
+    MAX_ESCALATION, MAX_LOG_LIMIT, MAX_SLICES, MAX_UNITS, Nanos, Rule, SlidingLog, SlidingWindow,
+    TokenBucket, Window, Zone,
 };
 
 fn span() -> impl Strategy<Value = Nanos> {
@@ -20,17 +20,12 @@ pub(super) fn unit() -> impl Strategy<Value = CalendarUnit> {
 }
 
 fn sliding_window() -> impl Strategy<Value = Algorithm> {
-    let slices = (1..=MAX_SLICES, any::<bool>());
-    (0..=MAX_UNITS, window(), slices).prop_map(|(limit, window, (slices, hard))| {
+    let slices = 1..=MAX_SLICES;
+    (0..=MAX_UNITS, window(), slices).prop_map(|(limit, window, slices)| {
         Algorithm::SlidingWindow(SlidingWindow {
             limit,
             window,
             slices,
-            oldest: if hard && slices > 1 {
-                OldestSlice::Full
-            } else {
-                OldestSlice::Weighted
-            },
         })
     })
 }

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, HashMap};
 
 use proptest::prelude::*;
 use tollgate_limit::{
-    Algorithm, Alignment, Ask, FixedWindow, KeyHash, LeakyBucket, Mode, Nanos, OldestSlice, Rule,
-    SlidingLog, SlidingWindow, Store, StoreConfig, TokenBucket, Verdict,
+    Algorithm, Alignment, Ask, FixedWindow, KeyHash, LeakyBucket, Mode, Nanos, Rule, SlidingLog,
+    SlidingWindow, Store, StoreConfig, TokenBucket, Verdict,
 };
 
 use super::{MAX_REFUSAL_TTL, ask, at, window};
@@ -14,20 +14,19 @@ use crate::check::negative_cache::{CacheLookup, NegativeCache, ProbeTicket};
 /// One rule of each kind, of ten units in a second or so.
 pub(super) fn rules() -> Vec<Rule> {
     let (limit, window) = (10, window(997));
-    let sliding = |slices, oldest| {
+    let sliding = |slices| {
         Algorithm::SlidingWindow(SlidingWindow {
             limit,
             window,
             slices,
-            oldest,
         })
     };
     let alignment = Alignment::Epoch(window);
     let burst = 7;
     [
-        sliding(1, OldestSlice::Weighted),
-        sliding(10, OldestSlice::Weighted),
-        sliding(10, OldestSlice::Full),
+        sliding(1),
+        sliding(2),
+        sliding(10),
         Algorithm::SlidingLog(SlidingLog { limit, window }),
         Algorithm::FixedWindow(FixedWindow { limit, alignment }),
         Algorithm::TokenBucket(TokenBucket {
@@ -45,7 +44,7 @@ pub(super) fn rules() -> Vec<Rule> {
     .into_iter()
     .chain([Rule {
         set_aside: 3,
-        ..Rule::new(sliding(10, OldestSlice::Full))
+        ..Rule::new(sliding(10))
     }])
     .collect()
 }

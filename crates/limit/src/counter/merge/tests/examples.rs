@@ -7,7 +7,7 @@ use super::{
 use crate::{
     algorithm::OwnedCounter,
     counter::{ClockReading, decide, merge, refund_by_position},
-    rule::{Algorithm, MAX_LOG_LIMIT, OldestSlice, Rule},
+    rule::{Algorithm, MAX_LOG_LIMIT, Rule},
     series::clock_offset,
     units::Nanos,
     verdict::Mode,
@@ -15,7 +15,7 @@ use crate::{
 
 #[test]
 fn a_remote_refund_reaches_a_third_node_at_any_clock_offset() {
-    for rule in [sliding(OldestSlice::Full), log()] {
+    for rule in [sliding(), log()] {
         for [second, third] in [[0, 1], [1, 0], [3, 7], [5, 5], [7, 2], [8, 9]] {
             let [second, third] = [second, third].map(|part| part * SLICE / 10 + SLICE);
             let mut nodes = [0, second, third].map(|clock_lead| Node::new(rule, 0, clock_lead));
@@ -81,7 +81,7 @@ fn a_charge_onto_a_negative_count_reports_the_net_usage() {
     let mut slices = vec![0; 5];
     slices[usize::try_from(slice).expect("it fits")] = minus(3);
     let entry = vec![1 << 32, 0, START, minus(3), 0, 0, 0, 0, 0, 0, 0];
-    for (rule, words) in [(sliding(OldestSlice::Full), slices), (log(), entry)] {
+    for (rule, words) in [(sliding(), slices), (log(), entry)] {
         let mut node = Node::new(rule, 0, 0);
         let empty = node.current_total(START);
         node.total = Some(OwnedCounter { words, ..empty });
@@ -190,15 +190,11 @@ fn a_full_ring_errs_towards_refusing() {
 
 #[test]
 fn malformed_series_are_invalid() {
-    let window_words = length(&sliding(OldestSlice::Full));
+    let window_words = length(&sliding());
     let (start, span) = (7 * WINDOW, window().span().as_nanos());
     for (rule, words, valid) in [
-        (
-            sliding(OldestSlice::Full),
-            vec![u64::MAX; window_words],
-            true,
-        ),
-        (sliding(OldestSlice::Full), vec![0; window_words + 1], false),
+        (sliding(), vec![u64::MAX; window_words], true),
+        (sliding(), vec![0; window_words + 1], false),
         (log(), vec![], false),
         (log(), vec![0, 0], true),
         (log(), vec![1 << 32, 5, 9, 5, 0], true),

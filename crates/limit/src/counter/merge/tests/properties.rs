@@ -9,7 +9,7 @@ use super::{
 use crate::{
     algorithm::admission::Usage as _,
     counter::{ClockReading, merge},
-    rule::{Algorithm, OldestSlice, Rule},
+    rule::{Algorithm, Rule},
     series::{SeriesUpdate, SeriesWords},
     units::Nanos,
 };
@@ -116,7 +116,14 @@ proptest! {
                 fresh.merge_with_offset(now, sent, 0);
             }
             for later in 0..12 {
-                let then = now + later * SLICE / 2;
+                let mut then = now + later * SLICE / 2;
+                if let Algorithm::SlidingWindow(_) = rule.algorithm {
+                    let unrefunded = issued.iter().filter(|it| !it.refunded && then - it.at < WINDOW);
+                    let exact: u64 = unrefunded.map(|it| it.units).sum();
+                    prop_assert!(nodes.iter().chain([&fresh]).all(|node| node.used(then) >= exact));
+                    // Within the oldest slice, the hints depend on how its units are split among the writers.
+                    then = then.next_multiple_of(SLICE);
+                }
                 let used = reference.used(then);
                 prop_assert_eq!(fresh.used(then), used, "combined, {:?}", rule);
                 for node in &nodes {
@@ -134,7 +141,7 @@ proptest! {
         clock_leads in prop::array::uniform4(0..1_u64 << 50),
         delays in prop::collection::vec(0..SLICE, 3),
     ) {
-        for rule in [sliding(OldestSlice::Full), log()] {
+        for rule in [sliding(), log()] {
             let mut nodes = [0, 1, 2, 3].map(|number| Node::new(rule, number, clock_leads[number]));
             let (mut now, mut issued, mut in_flight) = (START, Vec::<Charged>::new(), Vec::<Sent>::new());
             for step in &steps {
@@ -183,7 +190,7 @@ proptest! {
         delay in 0..SLICE,
     ) {
         // A window counts its oldest slice in full.
-        for (rule, slices) in [(sliding(OldestSlice::Full), 2), (log(), 0)] {
+        for (rule, slices) in [(sliding(), 2), (log(), 0)] {
             let mut writer = Node::new(rule, 0, clock_leads[0]);
             let mut other = Node::new(rule, 1, clock_leads[1]);
             let mut now = START;
@@ -214,7 +221,7 @@ proptest! {
         more in 0..SLICE / 2,
         part in 1..9_u64,
     ) {
-        for rule in [sliding(OldestSlice::Full), log()] {
+        for rule in [sliding(), log()] {
             let mut writer = Node::new(rule, 0, clock_leads[0]);
             let mut other = Node::new(rule, 1, clock_leads[1]);
             let (mut now, mut sum) = (START, 0);

@@ -8,8 +8,8 @@ use super::{EvictionClass, recovery};
 use crate::{
     key::KeyHash,
     rule::{
-        Algorithm, Alignment, Ban, Concurrency, FixedWindow, LeakyBucket, OldestSlice, Rule,
-        SlidingLog, TokenBucket,
+        Algorithm, Alignment, Ban, Concurrency, FixedWindow, LeakyBucket, Rule, SlidingLog,
+        TokenBucket,
     },
     store::{
         Ask, Change, adjust,
@@ -63,8 +63,8 @@ fn rule_of(number: u64) -> Rule {
             queue: limit,
         }),
         4 => Algorithm::Concurrency(Concurrency { limit, ttl: window }),
-        5 => rule(limit, 7, 60, OldestSlice::Full).algorithm,
-        _ => rule(limit, 9, 10, OldestSlice::Weighted).algorithm,
+        5 => rule(limit, 7, 60).algorithm,
+        _ => rule(limit, 9, 10).algorithm,
     };
     let bans = number % 8 != 4 && number.is_multiple_of(3);
     Rule {
@@ -189,7 +189,7 @@ fn every_kind_and_length_has_an_arena() {
         }
     };
     for slices in 1..=60 {
-        charge(&mut shard, rule(5, 60, slices, OldestSlice::Weighted), 3);
+        charge(&mut shard, rule(5, 60, slices), 3);
     }
     for number in 0..8 {
         charge(&mut shard, rule_of(number), 1);
@@ -210,7 +210,7 @@ fn keys_with_all_their_cells_at_their_limit_make_room() {
     let mut shard = Shard::standalone(BUDGET, Nanos::ZERO);
     let failures = Rule {
         ban: Some(ban(3_600_000)),
-        ..rule(2, 3600, 10, OldestSlice::Full)
+        ..rule(2, 3600, 10)
     };
     for number in 0..400 {
         let now = NOW.saturating_add(Nanos::new(number));
@@ -233,7 +233,7 @@ fn keys_with_all_their_cells_at_their_limit_make_room() {
 #[test]
 fn the_ban_of_a_key_outlasts_its_other_cell() {
     let mut shard = Shard::standalone(BUDGET, Nanos::ZERO);
-    let full = rule(1, 3600, 10, OldestSlice::Full);
+    let full = rule(1, 3600, 10);
     let mut number = 0;
     let mut add_key = |shard: &mut Shard| {
         number += 1;
@@ -256,7 +256,7 @@ fn the_ban_of_a_key_outlasts_its_other_cell() {
     // Banned for twenty seconds, and a debt for eleven.
     let failures = Rule {
         ban: Some(ban(20_000)),
-        ..rule(1, 10, 10, OldestSlice::Full)
+        ..rule(1, 10, 10)
     };
     let ask = one(key_in_shard(0, u64::MAX), failures);
     let now = add_key(&mut shard);

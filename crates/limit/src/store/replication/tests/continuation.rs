@@ -14,21 +14,21 @@ use crate::{
 const YEAR_MS: u64 = 365 * DAY * 1_000;
 
 /// A store that has just joined a cluster, with all slots closed.
-fn member(writer: u64) -> Store {
+pub(super) fn member(writer: u64) -> Store {
     let store = store_of(writer);
     store.close(&SlotSet::all());
     store.set_cluster_state(NOW, ClusterState::Unsettled);
     store
 }
 
-fn first_holder() -> Store {
+pub(super) fn first_holder() -> Store {
     let store = store_of(1);
     store.set_cluster_state(NOW, ClusterState::Alone);
     store
 }
 
 /// Each store comes with the time on its own clock.
-fn hand_off(from: (&Store, Nanos), to: (&Store, Nanos), slots: &SlotSet) {
+pub(super) fn hand_off(from: (&Store, Nanos), to: (&Store, Nanos), slots: &SlotSet) {
     from.0.close(slots);
     merge_all(to.0, to.1, &exported(from.0, from.1, slots));
     to.0.accept_exclusive(slots, &from.0.release_exclusive(slots));
@@ -36,7 +36,7 @@ fn hand_off(from: (&Store, Nanos), to: (&Store, Nanos), slots: &SlotSet) {
 }
 
 /// A new holder that has a replica of `from`, which did not hand off.
-fn fail_over(from: &Store, writer: u64, now: Nanos, slots: &SlotSet) -> Store {
+pub(super) fn fail_over(from: &Store, writer: u64, now: Nanos, slots: &SlotSet) -> Store {
     let next = member(writer);
     merge_all(&next, now, &exported(from, now, slots));
     next.open(slots);
@@ -48,7 +48,7 @@ fn cells(store: &Store) -> (u64, u64, u64) {
     (stats.keys, stats.foreign, stats.voids)
 }
 
-fn settle(store: &Store, now: Nanos) {
+pub(super) fn settle(store: &Store, now: Nanos) {
     store.compact(now, SHARD_COUNT, ClusterState::Settled);
 }
 
@@ -232,8 +232,8 @@ fn a_store_continues_nothing_in_an_unknown_cluster() {
 /// handoff.
 #[test]
 fn daily_handoffs_do_not_delay_the_expiry_of_a_sliding_window() {
-    for oldest in [OldestSlice::Full, OldestSlice::Weighted] {
-        let ask = ask(key(1), rule(1_000, 10 * DAY, 5, oldest), 7);
+    for slices in [1, 5] {
+        let ask = ask(key(1), rule(1_000, 10 * DAY, slices), 7);
         let (slots, undisturbed) = (slot_of(&ask), store_of(1_000));
         let (mut holder, mut ahead) = (first_holder(), 0);
         for day in 1..=30 {
@@ -375,7 +375,7 @@ fn two_refunds_of_one_entry_both_apply_beside_a_standby_that_never_retires() {
 /// The keys fill a third of the budget, and no holder is known to have stopped.
 #[test]
 fn a_full_store_compacts_before_it_evicts() {
-    let limit = rule(100, 30 * DAY, 10, OldestSlice::Full);
+    let limit = rule(100, 30 * DAY, 10);
     let asks: Vec<_> = (0..36_000).map(|it| ask(key(it), limit, 1)).collect();
     let (all, mut saved, mut has_forced_continuation) = (SlotSet::all(), Vec::new(), false);
     for round in 1..=4 {
@@ -393,7 +393,7 @@ fn a_full_store_compacts_before_it_evicts() {
 
 #[test]
 fn a_full_store_that_is_cut_off_continues_nothing() {
-    let limit = rule(100, 30 * DAY, 10, OldestSlice::Full);
+    let limit = rule(100, 30 * DAY, 10);
     let store = store(StoreConfig::MIN_BYTES);
     for _ in 0..4 {
         store.set_cluster_state(NOW, ClusterState::Unsettled);
@@ -421,7 +421,7 @@ fn an_evicted_series_is_not_exported_as_the_local_series() {
         let id = CounterId::new(received.key, &limit, Part::Charges);
         let sent = export::local_series(&shard, NOW, id).unwrap();
         assert!(shard.plain_id(received.key).is_like(sent.writer));
-        assert_eq!(sent.words.iter().sum::<u64>(), 10);
+        assert_eq!(sent.words[..11].iter().sum::<u64>(), 10);
     }
     assert!(shard.dropped.evicted > 0);
 }

@@ -110,8 +110,8 @@ fn rules() -> Vec<Rule> {
     let alignment = Alignment::Epoch(window);
     vec![
         per_minute(limit),
-        rule(limit, 60, 1, OldestSlice::Weighted),
-        rule(limit, 60, 10, OldestSlice::Full),
+        rule(limit, 60, 1),
+        rule(limit, 60, 10),
         Algorithm::SlidingLog(SlidingLog { limit, window }).into(),
         Algorithm::FixedWindow(FixedWindow { limit, alignment }).into(),
         Algorithm::Concurrency(Concurrency { limit, ttl: window }).into(),

@@ -157,11 +157,7 @@ fn a_continued_bucket_adopts_a_limit_of_any_size() {
 #[test]
 fn a_continued_sliding_window_expires_barely_late_and_never_early() {
     for (seconds, most_late) in [(60, 1), (30 * DAY, 10), (3_660 * DAY, 1_000)] {
-        let ask = ask(
-            key(1),
-            rule(1 << 36, seconds, 1, OldestSlice::Full),
-            1 << 33,
-        );
+        let ask = ask(key(1), rule(1 << 36, seconds, 1), 1 << 33);
         for behind in [1, 999_999, SECOND + 1, 59 * SECOND + 123_456_789] {
             // The charge is at the very start of a minute.
             let (first, now) = (smallest_store(1), later(201));

@@ -1,0 +1,381 @@
+//! The default sliding window beside a `sliding-log` on the same input: it never counts less (P1), and wastes little.
+
+use proptest::{prelude::*, sample::Index, test_runner::RngSeed};
+
+use super::{
+    continuation::{fail_over, first_holder, hand_off, member, settle},
+    *,
+};
+use crate::rule::{MAX_SLICES, SlidingLog};
+
+const WINDOW: u64 = 60 * SECOND;
+const LIMITS: [u64; 4] = [1, 5, 100, 1_000];
+
+fn log(limit: u64) -> Rule {
+    let window = window(60_000);
+    Algorithm::SlidingLog(SlidingLog { limit, window }).into()
+}
+
+fn at(nanos: u64) -> Nanos {
+    NOW.saturating_add(Nanos::new(nanos))
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Action {
+    Check {
+        cost: u64,
+    },
+    /// A settlement above the estimate.
+    Force {
+        cost: u64,
+    },
+    /// A refund by receipt, or a settlement below the estimate.
+    GiveBack {
+        charge: Index,
+        part: Index,
+    },
+    RefundOldest {
+        cost: u64,
+    },
+    SetLimit {
+        limit: u64,
+    },
+    /// The next call has a time before the last one.
+    StepBack {
+        nanos: u64,
+    },
+    HandOff {
+        ahead: u64,
+    },
+    /// A new holder starts a series of its own, which may be folded later.
+    FailOver,
+    Settle,
+}
+
+/// Each action comes after a pause, in thousandths of a slice.
+fn actions(with_other_stores: bool) -> impl Strategy<Value = Vec<(u64, Action)>> {
+    let cost = || prop_oneof![3 => Just(1), 2 => 1_u64..12];
+    let moves = u32::from(with_other_stores);
+    let action = prop_oneof![
+        24 => cost().prop_map(|cost| Action::Check { cost }),
+        1 => cost().prop_map(|cost| Action::Force { cost }),
+        4 => any::<(Index, Index)>().prop_map(|(charge, part)| Action::GiveBack { charge, part }),
+        1 => cost().prop_map(|cost| Action::RefundOldest { cost }),
+        1 => (1_u64..3_000).prop_map(|limit| Action::SetLimit { limit }),
+        1 - moves => (0..WINDOW / 4).prop_map(|nanos| Action::StepBack { nanos }),
+        moves => (0..WINDOW).prop_map(|ahead| Action::HandOff { ahead }),
+        2 * moves => Just(Action::FailOver),
+        moves => Just(Action::Settle),
+    ];
+    let pause = prop_oneof![2 => Just(0), 8 => 0_u64..150, 2 => 0_u64..2_000, 1 => 0_u64..20_000];
+    prop::collection::vec((pause, action), 1..150)
+}
+
+/// A window, and a log that is charged whatever the window admits. Only the window moves between stores.
+struct Pair {
+    rule: Rule,
+    holder: Store,
+    /// How far the holder's clock is ahead of the log's.
+    ahead: u64,
+    oracle: Store,
+    charges: Vec<Receipt>,
+    stores: u64,
+}
+
+struct Receipt {
+    at: u64,
+    units: u64,
+    slice: u64,
+    log_entry: u64,
+}
+
+impl Pair {
+    fn new(rule: Rule) -> Self {
+        Self {
+            rule,
+            holder: first_holder(),
+            ahead: 0,
+            oracle: store_of(1_000),
+            charges: Vec::new(),
+            stores: 1,
+        }
+    }
+
+    fn apply(&mut self, now: u64, action: Action) {
+        let local = at(now + self.ahead);
+        let asks = |cost| (ask(key(1), self.rule, cost), ask(key(1), log(10_000), cost));
+        match action {
+            Action::Check { cost } => {
+                let (window, log) = asks(cost);
+                let verdict = self.holder.decide(local, &window, Mode::Consume);
+                if verdict.is_allowed() {
+                    let logged = self.oracle.decide(at(now), &log, Mode::Consume);
+                    assert!(logged.used <= self.rule.capacity());
+                    self.charges.push(Receipt {
+                        at: now,
+                        units: cost,
+                        slice: verdict.charged_slice,
+                        log_entry: logged.charged_slice,
+                    });
+                }
+            }
+            Action::Force { cost } => self.adjust(now, asks(cost), [Change::Charge; 2]),
+            Action::RefundOldest { cost } => {
+                self.adjust(now, asks(cost), [Change::Refund; 2]);
+                // It may have taken the units of any receipt.
+                self.charges.clear();
+            }
+            Action::GiveBack { charge, part } if !self.charges.is_empty() => {
+                let charge = self.charges.swap_remove(charge.index(self.charges.len()));
+                let units = part.index(charge.units as usize) as u64 + 1;
+                let age = Nanos::new(now.saturating_sub(charge.at));
+                let refunds =
+                    [charge.slice, charge.log_entry].map(|slice| Change::GiveBack { slice, age });
+                self.adjust(now, asks(units), refunds);
+            }
+            Action::SetLimit { limit } => {
+                let Algorithm::SlidingWindow(old) = self.rule.algorithm else {
+                    unreachable!()
+                };
+                self.rule = rule(limit, 60, old.slices);
+            }
+            Action::HandOff { ahead } => {
+                let next = member(self.next_writer());
+                hand_off(
+                    (&self.holder, local),
+                    (&next, at(now + ahead)),
+                    &SlotSet::all(),
+                );
+                (self.holder, self.ahead) = (next, ahead);
+            }
+            Action::FailOver => {
+                let writer = self.next_writer();
+                self.holder = fail_over(&self.holder, writer, local, &SlotSet::all());
+            }
+            Action::Settle => settle(&self.holder, local),
+            Action::GiveBack { .. } | Action::StepBack { .. } => {}
+        }
+    }
+
+    /// A position means nothing in another store.
+    fn next_writer(&mut self) -> u64 {
+        self.charges.clear();
+        self.stores += 1;
+        self.stores
+    }
+
+    fn adjust(&self, now: u64, (window, log): (Ask, Ask), changes: [Change; 2]) {
+        self.holder
+            .adjust(at(now + self.ahead), &window, changes[0]);
+        self.oracle.adjust(at(now), &log, changes[1]);
+    }
+
+    /// Compares the two whenever the log is about to lose a unit, which is when the window is most likely too low.
+    fn verify_from(&self, mut now: u64) -> Result<(), TestCaseError> {
+        while let Some(exact) = self.oracle.read(at(now), key(1), &log(10_000)) {
+            now += exact.more_after.as_nanos();
+            let counted = self
+                .holder
+                .read(at(now - 1 + self.ahead), key(1), &self.rule);
+            let counted = counted.map_or(0, |verdict| verdict.used);
+            prop_assert!(counted >= exact.used, "{counted} < {} at {now}", exact.used);
+        }
+        Ok(())
+    }
+}
+
+fn never_counts_less(
+    limit: u64,
+    slices: u8,
+    actions: Vec<(u64, Action)>,
+) -> Result<(), TestCaseError> {
+    let mut pair = Pair::new(rule(limit, 60, slices));
+    let (mut now, mut back) = (WINDOW, 0);
+    for (index, (pause, action)) in actions.into_iter().enumerate() {
+        now += WINDOW / u64::from(slices) * pause / 1_000;
+        pair.apply(now - back, action);
+        back = if let Action::StepBack { nanos } = action {
+            nanos
+        } else {
+            0
+        };
+        if index % 16 == 0 {
+            pair.verify_from(now)?;
+        }
+    }
+    pair.verify_from(now)
+}
+
+fn seeded(cases: u32) -> ProptestConfig {
+    ProptestConfig {
+        rng_seed: RngSeed::Fixed(151),
+        failure_persistence: None,
+        ..ProptestConfig::with_cases(cases)
+    }
+}
+
+fn any_limit() -> impl Strategy<Value = u64> {
+    prop_oneof![1_u64..30, 30_u64..3_000]
+}
+
+proptest! {
+    #![proptest_config(seeded(1_000))]
+
+    #[test]
+    fn one_store_never_counts_less_than_a_log(
+        limit in any_limit(),
+        slices in 2..=MAX_SLICES,
+        actions in actions(false),
+    ) {
+        never_counts_less(limit, slices, actions)?;
+    }
+
+    #[test]
+    fn handoffs_and_failovers_never_count_less_than_a_log(
+        limit in any_limit(),
+        slices in 2..=MAX_SLICES,
+        actions in actions(true),
+    ) {
+        never_counts_less(limit, slices, actions)?;
+    }
+
+    /// Three writers with unrelated clocks charge and refund at once, and exchange their series at random.
+    #[test]
+    fn merges_never_count_less_than_a_log(
+        limit in any_limit(),
+        slices in 2..=MAX_SLICES,
+        clocks in prop::array::uniform3(0..WINDOW),
+        steps in prop::collection::vec((0_u64..400, 0_usize..3, 1_u64..6, 0_u8..8), 1..80),
+    ) {
+        let mut pair = Pair::new(rule(limit, 60, slices));
+        let stores = [store_of(1), store_of(2), store_of(3)];
+        let send = |from: usize, to: usize, now: u64| {
+            let series = exported(&stores[from], at(now + clocks[from]), &SlotSet::all());
+            merge_all(&stores[to], at(now + clocks[to]), &series);
+        };
+        let mut now = WINDOW;
+        for (pause, writer, cost, kind) in steps {
+            now += WINDOW / u64::from(slices) * pause / 1_000;
+            let (store, local) = (&stores[writer], at(now + clocks[writer]));
+            let window = ask(key(1), pair.rule, cost);
+            let verdict = store.decide(local, &window, Mode::Consume);
+            if verdict.is_allowed() && kind == 0 {
+                let (slice, age) = (verdict.charged_slice, Nanos::ZERO);
+                store.adjust(local, &window, Change::GiveBack { slice, age });
+            } else if verdict.is_allowed() {
+                pair.oracle.decide(at(now), &ask(key(1), log(10_000), cost), Mode::Consume);
+            }
+            if kind >= 6 {
+                send(writer, (writer + usize::from(kind) - 5) % 3, now);
+            }
+        }
+        for (from, to) in [(1, 0), (2, 0), (0, 1), (0, 2)] {
+            send(from, to, now);
+        }
+        for (store, ahead) in stores.into_iter().zip(clocks) {
+            (pair.holder, pair.ahead) = (store, ahead);
+            pair.verify_from(now)?;
+        }
+    }
+}
+
+/// The times of the checks of clients that keep to `limit`: a poll, a job, and a steady 99%.
+fn compliant_traffic(limit: u64, phase: u64) -> [Vec<u64>; 3] {
+    let period = WINDOW / 1_000 * 1_002;
+    let jobs =
+        |size| (0..6).flat_map(move |job| (0..size).map(move |it| job * period + it * 1_000));
+    let steady = (0..6 * limit).map(|it| it * (WINDOW * 100 / 99 / limit));
+    let traffic = [
+        jobs(1).collect(),
+        jobs(limit).collect(),
+        Vec::from_iter(steady),
+    ];
+    traffic.map(|times| times.into_iter().map(|time| phase + time).collect())
+}
+
+proptest! {
+    #![proptest_config(seeded(12))]
+
+    /// The key moves about four times a window, to stores with unrelated clocks.
+    #[test]
+    fn a_client_that_keeps_to_its_limit_is_never_refused(
+        phase in 0..WINDOW,
+        clocks in prop::collection::vec(0..WINDOW, 32),
+    ) {
+        for (limit, moves) in LIMITS.into_iter().flat_map(|limit| [(limit, 0), (limit, 1), (limit, 2)]) {
+            for (kind, times) in compliant_traffic(limit, phase).into_iter().enumerate() {
+                let mut pair = Pair::new(per_minute(limit));
+                let mut next_move = phase + WINDOW / 7;
+                for now in times {
+                    while moves > 0 && next_move <= now {
+                        let ahead = clocks[pair.stores as usize % clocks.len()];
+                        pair.apply(next_move, Action::Settle);
+                        pair.apply(next_move, Action::HandOff { ahead });
+                        if moves == 2 {
+                            pair.apply(next_move, Action::FailOver);
+                        }
+                        next_move += WINDOW / 4 + SECOND;
+                    }
+                    let before = pair.charges.len();
+                    pair.apply(now, Action::Check { cost: 1 });
+                    prop_assert!(pair.charges.len() > before, "{limit}, {moves}, {kind} at {now}");
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn random_traffic_gets_99_percent_of_what_a_log_admits() {
+    // Xorshift, for exponential gaps.
+    let mut state = 151_u64;
+    let mut gap = |mean: f64| {
+        state ^= state << 13;
+        state ^= state >> 7;
+        state ^= state << 17;
+        ((f64::from((state >> 32) as u32 | 1) / f64::from(u32::MAX)).ln() * mean).abs() as u64
+    };
+    for (limit, percent) in LIMITS
+        .into_iter()
+        .flat_map(|limit| [(limit, 90), (limit, 150)])
+    {
+        let (store, mut now) = (store_of(1), 0);
+        let asks = [
+            ask(key(1), per_minute(limit), 1),
+            ask(key(2), log(limit), 1),
+        ];
+        let mut counts = [0_u64; 2];
+        for _ in 0..(40 * limit).max(8_000) {
+            now += gap(6e12 / f64::from((limit * percent) as u32));
+            for (count, ask) in counts.iter_mut().zip(&asks) {
+                *count += u64::from(store.decide(at(now), ask, Mode::Consume).is_allowed());
+            }
+        }
+        let [window, log] = counts;
+        assert!(
+            window * 100 >= log * 99 && window <= log,
+            "{limit} at {percent}%: {counts:?}"
+        );
+    }
+}
+
+#[test]
+fn a_series_without_hints_counts_in_full_until_its_slices_end() {
+    let (old, new) = (store_of(1), store_of(2));
+    let half = ask(key(1), per_minute(100), 50);
+    let start = 6 * SECOND - NOW.as_nanos() % (6 * SECOND);
+    old.decide(at(start + SECOND), &half, Mode::Consume);
+    old.decide(at(start + 20 * SECOND), &half, Mode::Consume);
+    let mut series = exported(&old, at(start + 20 * SECOND), &slot_of(&half));
+    assert_eq!(series[0].take_hints().count(), 3);
+    assert_eq!(
+        merge_all(&new, at(start + 20 * SECOND), &series),
+        [MergeOutcome::Taken]
+    );
+    let used = |time| {
+        new.read(at(start + time), half.key, &half.rule)
+            .map_or(0, |it| it.used)
+    };
+    let times = [66 * SECOND - 1, 66 * SECOND, 80 * SECOND - 1, 80 * SECOND];
+    assert_eq!(times.map(used), [100, 50, 50, 0]);
+}

@@ -1,0 +1,185 @@
+//! Adds the other spent limits to a check that its entry node has refused, so that its wait is the longest (P5).
+//!
+//! The pipeline stops at the first refusal, to charge and forward nothing more. This stage only reads the limits that
+//! were left out: the local ones in the store, and the remote ones in the cache of refusals. If the
+//! [`PeekBudget`](tollgate_cluster::PeekBudget) allows, a peek at their owners fills that cache first.
+
+use std::{
+    hash::{DefaultHasher, Hash as _, Hasher as _},
+    sync::Arc,
+};
+
+use tollgate_cluster::{Indices, PeekId, PeekTurn};
+use tollgate_limit::{Algorithm, Checking, DecidedBy, Mode, Nanos};
+use tollgate_wire::peer::Route;
+
+use super::{
+    dispatcher::{CheckPlan, Dispatcher},
+    forward::Forward,
+    own_counters::{decide_as_owner, exact_verdict},
+    running_check::{CheckParams, Finality, GroupOutcome, Purpose, RunningCheck},
+};
+use crate::{clock::Clock as _, link::SentRequest};
+
+/// Finishes a check that was refused before any request was sent.
+pub(super) fn finish_refused(
+    dispatcher: &Arc<Dispatcher>,
+    plan: &CheckPlan<'_>,
+    mut check: RunningCheck,
+) -> Checking {
+    let CheckParams { now, deadline, .. } = check.params;
+    let (forwarder, finisher) = (&dispatcher.forwarder, &dispatcher.finisher);
+    let Some((refusing, wait)) = first_wait(&check) else {
+        return Checking::Now(finisher.finish(now, check));
+    };
+    add_local_refusals(dispatcher, plan, &mut check);
+    let remote = left_out(&check, plan.remote().flat_map(|group| group.limits));
+    let cached = |limit: &usize| {
+        forwarder
+            .cache
+            .refusals
+            .refusal(now, &check.refusal_ask(*limit))
+    };
+    let id = peek_id(&check, refusing, &remote);
+    let turn = match remote.iter().all(|limit| cached(limit).is_some()) {
+        true => PeekTurn::Skip,
+        false => forwarder.cache.peeks.begin(now, deadline, id, wait),
+    };
+    let peeks = match turn {
+        PeekTurn::Skip => {
+            add_cached_refusals(dispatcher, now, &mut check, &remote);
+            return Checking::Now(finisher.finish(now, check));
+        }
+        PeekTurn::Peek => Some(send_peeks(dispatcher, plan, &check)),
+        PeekTurn::Wait => None,
+    };
+
+    // A task, because the local charges must be rolled back even if the caller drops its future.
+    let (this, unfinished) = (Arc::clone(dispatcher), check.clone());
+    let task = tokio::spawn(async move {
+        let (forwarder, clock) = (&this.forwarder, &this.forwarder.local.clock);
+        if let Some(peeks) = peeks {
+            for (forward, mut request) in peeks {
+                // The response goes into the cache. A refusal is not worth a retry or a failover.
+                drop(forwarder.receive(&forward, &mut request).await);
+            }
+            forwarder.cache.finish_peek(id);
+        } else {
+            forwarder.cache.await_peek(clock, id, deadline).await;
+        }
+        let now = clock.now();
+        add_cached_refusals(&this, now, &mut check, &remote);
+        this.finisher.finish(now, check)
+    });
+    let this = Arc::clone(dispatcher);
+    Checking::Later(Box::pin(async move {
+        let finished = task.await;
+        finished.unwrap_or_else(|_shutdown| this.finisher.finish(now, unfinished))
+    }))
+}
+
+/// The first limit that refuses, and its wait. `None` if no other limit could lengthen it.
+fn first_wait(check: &RunningCheck) -> Option<(usize, Nanos)> {
+    if check.applied.len() < 2 || !matches!(check.params.purpose, Purpose::Check | Purpose::Reserve)
+    {
+        return None;
+    }
+    let (limit, verdict) = check.combiner.first_refusal()?;
+    Some((limit, verdict.retry_after?))
+}
+
+/// Those of `limits` that have no verdict yet, and could have a wait. A permit can be released at any moment.
+fn left_out<'a>(check: &RunningCheck, limits: impl Iterator<Item = &'a usize>) -> Indices {
+    let may_wait = |limit: &usize| {
+        let rule = &check.applied[*limit].rule;
+        rule.is_enforced() && !matches!(rule.algorithm, Algorithm::Concurrency(_))
+    };
+    let undecided = limits
+        .copied()
+        .filter(|limit| !check.combiner.is_decided(*limit));
+    undecided.filter(may_wait).collect()
+}
+
+const fn peeking(check: &RunningCheck) -> CheckParams {
+    CheckParams {
+        mode: Mode::Peek,
+        ..check.params
+    }
+}
+
+fn add_local_refusals(dispatcher: &Dispatcher, plan: &CheckPlan<'_>, check: &mut RunningCheck) {
+    let limits = left_out(check, plan.local().iter());
+    if limits.is_empty() {
+        return;
+    }
+    let (asks, tenants) = (check.asks(&limits), check.tenants(&limits));
+    let group = peeking(check).group(&asks, &tenants, Finality::Final);
+    let outcome = decide_as_owner(&dispatcher.forwarder.local, check.params.now, group);
+    if let Some(GroupOutcome::Decided { verdicts, .. }) = outcome {
+        for (limit, answer) in limits.into_iter().zip(verdicts) {
+            if !answer.verdict.is_allowed() {
+                check.record_uncharged(limit, answer);
+            }
+        }
+    }
+}
+
+fn add_cached_refusals(
+    dispatcher: &Dispatcher,
+    now: Nanos,
+    check: &mut RunningCheck,
+    limits: &[usize],
+) {
+    let forwarder = &dispatcher.forwarder;
+    for &limit in limits {
+        if let Some(verdict) = forwarder
+            .cache
+            .refusals
+            .refusal(now, &check.refusal_ask(limit))
+        {
+            check.record_uncharged(
+                limit,
+                exact_verdict(&forwarder.local, verdict, DecidedBy::Cached),
+            );
+        }
+    }
+}
+
+fn peek_id(check: &RunningCheck, refusing: usize, others: &[usize]) -> PeekId {
+    let mut hasher = DefaultHasher::new();
+    for &limit in others {
+        let ask = check.refusal_ask(limit);
+        (ask.key, ask.cost).hash(&mut hasher);
+    }
+    PeekId {
+        refused: check.applied[refusing].refusal_key(),
+        others: hasher.finish(),
+    }
+}
+
+/// Asks each reachable owner about its limits.
+fn send_peeks(
+    dispatcher: &Dispatcher,
+    plan: &CheckPlan<'_>,
+    check: &RunningCheck,
+) -> Vec<(Forward, SentRequest)> {
+    let peeks = plan.remote().filter_map(|group| {
+        let limits = left_out(check, group.limits.iter());
+        let link = group
+            .owner
+            .filter(|link| link.is_usable() && !limits.is_empty())?;
+        let forward = Forward {
+            params: peeking(check),
+            link: Arc::clone(link),
+            route: Route::Owner,
+            asks: check.asks(&limits),
+            tenants: check.tenants(&limits),
+            finality: Finality::Final,
+        };
+        let request = dispatcher
+            .forwarder
+            .send(check.params.now, &forward, None)?;
+        Some((forward, request))
+    });
+    peeks.collect()
+}

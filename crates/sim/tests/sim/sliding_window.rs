@@ -1,0 +1,237 @@
+//! The default window holds its limit and refuses no client that keeps to it, through restarts (P1, P9). A refusal has
+//! the longest wait of all its limits, on any node (P5).
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::{
+    task::JoinSet,
+    time::{Instant, sleep, sleep_until},
+};
+use tollgate_limit::{DecidedCheck, LimitSpec, Nanos};
+use tollgate_node::Timeouts;
+use tollgate_sim::{
+    Simulation,
+    rig::{Rig, Seat, Settings},
+};
+
+use crate::asking::{HOUR, ask, limit, window};
+
+const WINDOW: Duration = Duration::from_secs(60);
+const SEATS: [Seat; 3] = [Seat(1), Seat(2), Seat(3)];
+const PATIENCE: Duration = Duration::from_secs(30);
+
+fn run(seed: u64, limits: Vec<LimitSpec>, scenario: impl AsyncFnOnce(&Rig)) {
+    let finished = Simulation::run_for(seed, Duration::from_secs(10_000), async |simulation| {
+        let settings = Settings {
+            limits,
+            timeouts: Timeouts::adaptive(),
+            spans: None,
+        };
+        let rig = Rig::new(simulation, settings).unwrap();
+        rig.enable_persistence();
+        rig.start_all(3).unwrap();
+        rig.settle(PATIENCE).await.unwrap();
+        scenario(&rig).await;
+    });
+    finished.unwrap();
+}
+
+/// Sends `checks` checks of `cost` at once, every `period`.
+#[derive(Clone, Copy, Debug)]
+struct Client {
+    limit: u32,
+    period: Duration,
+    checks: u32,
+    cost: u32,
+    keeps_to_limit: bool,
+}
+
+impl Client {
+    /// A poll, two jobs of the whole limit, a steady 99%, and an abuser.
+    fn all_of(limit: u32) -> [Self; 5] {
+        let client = |period, checks, cost| Self {
+            limit,
+            period,
+            checks,
+            cost,
+            keeps_to_limit: true,
+        };
+        let (job, parts) = (WINDOW * 1_002 / 1_000, limit.min(20));
+        let abuser = Self {
+            keeps_to_limit: false,
+            ..client(WINDOW / 3 / limit.min(50), 1, limit.div_ceil(50))
+        };
+        [
+            client(job, 1, 1),
+            client(job, 1, limit),
+            client(job, parts, limit / parts),
+            client(WINDOW * 100 / 99 / limit, 1, 1),
+            abuser,
+        ]
+    }
+
+    /// Skips its turn while no node is ready.
+    async fn run(self, rig: Rig, key: String, start: Instant, end: Instant) {
+        let name = format!("per-{}", self.limit);
+        let mut admitted = Vec::new();
+        let turns = (0..).map(|turn| (turn, start + self.period * turn));
+        for (turn, due) in turns.take_while(|(_, due)| *due < end) {
+            sleep_until(due).await;
+            let entries = rig.entries();
+            if entries.is_empty() || due.elapsed() > Duration::from_millis(5) {
+                continue;
+            }
+            let node = rig.node(entries[turn as usize % entries.len()]).unwrap();
+            let values = [(name.as_str(), key.as_str())];
+            let checks = (0..self.checks).map(|_| ask(&node, &values, self.cost.into()));
+            for decision in join_all(checks).await {
+                assert!(
+                    decision.is_allowed() || !self.keeps_to_limit,
+                    "{self:?} at {:?}: {:?}",
+                    start.elapsed(),
+                    decision.limits[0].verdict
+                );
+                if decision.is_allowed() {
+                    admitted.push((due, Instant::now()));
+                }
+            }
+        }
+        let in_window_from = |first: usize| {
+            let later = admitted[first..].iter();
+            later.filter(|it| it.1 < admitted[first].0 + WINDOW).count() as u32 * self.cost
+        };
+        let most = (0..admitted.len()).map(in_window_from).max().unwrap();
+        assert!(most <= self.limit, "{most} in a window: {self:?}");
+        assert!(
+            self.keeps_to_limit || most == self.limit,
+            "{most}: {self:?}"
+        );
+    }
+}
+
+/// Runs all clients at phases that depend on the seed, while `restart` runs in the second of four windows.
+fn through(seed: u32, restart: impl AsyncFnOnce(&Rig)) {
+    const LIMITS: [u32; 4] = [1, 5, 100, 1_000];
+    let limits =
+        LIMITS.map(|units| limit(&format!("per-{units}"), units.into(), window(WINDOW.into())));
+    run(seed.into(), limits.into(), async |rig| {
+        let (start, mut clients) = (Instant::now(), JoinSet::new());
+        for (number, client) in (0_u32..).zip(LIMITS.into_iter().flat_map(Client::all_of)) {
+            for key in 0..if client.period < WINDOW / 200 { 1 } else { 3 } {
+                let phase =
+                    Duration::from_millis(((seed + number * 3 + key) * 7_919 % 20_000).into());
+                let key = format!("{number}-{key}");
+                clients.spawn(client.run(rig.clone(), key, start + phase, start + WINDOW * 4));
+            }
+        }
+        sleep(WINDOW * 3 / 2 + Duration::from_millis((seed * 1_371).into())).await;
+        restart(rig).await;
+        clients.join_all().await;
+    });
+}
+
+#[test]
+fn a_rolling_restart_neither_exceeds_a_limit_nor_refuses_within_it() {
+    for seed in 1..=2 {
+        through(seed, async |rig| {
+            for seat in SEATS {
+                rig.leave(seat).await;
+                rig.start(seat).unwrap();
+                rig.settle(PATIENCE).await.unwrap();
+            }
+        });
+    }
+}
+
+#[test]
+fn a_restart_of_all_nodes_neither_exceeds_a_limit_nor_refuses_within_it() {
+    for seed in 1..=2 {
+        through(seed, async |rig| {
+            rig.leave_all().await;
+            rig.start_all(3).unwrap();
+            rig.settle(PATIENCE).await.unwrap();
+        });
+    }
+}
+
+fn short_and_long() -> Vec<LimitSpec> {
+    let short = window(Nanos::from_millis(10_000));
+    vec![limit("short", 3, short), limit("long", 3, window(HOUR))]
+}
+
+fn wait_of(decision: &DecidedCheck) -> Duration {
+    assert!(!decision.is_allowed());
+    decision
+        .headline()
+        .unwrap()
+        .verdict
+        .retry_after
+        .unwrap()
+        .into()
+}
+
+fn forwarded(rig: &Rig) -> u64 {
+    let nodes = rig.nodes().into_iter();
+    nodes.map(|(_, node)| node.report().decided_for_peers).sum()
+}
+
+#[test]
+fn a_refusal_has_the_longest_wait_wherever_its_limits_are() {
+    run(1, short_and_long(), async |rig| {
+        let mut retries = JoinSet::new();
+        for case in 0..9 {
+            let short = rig.value_at(SEATS[case / 3], "short", case * 100).unwrap();
+            let long = rig.value_at(SEATS[case % 3], "long", case * 100).unwrap();
+            let values = [("short", short.as_str()), ("long", long.as_str())];
+            let nodes = SEATS.map(|seat| rig.node(seat).unwrap());
+            assert!(ask(&nodes[0], &values, 3).await.is_allowed());
+            let mut wait = Duration::ZERO;
+            for node in &nodes {
+                // This node then has the short limit's refusal in its cache, and has never heard of the other.
+                assert!(!ask(node, &values[..1], 1).await.is_allowed());
+                // Checks at once, and then from what they have left in the cache.
+                for at_once in [8, 1] {
+                    for refusal in join_all((0..at_once).map(|_| ask(node, &values, 1))).await {
+                        wait = wait_of(&refusal);
+                        assert!(
+                            (3_599..=3_600).contains(&wait.as_secs()),
+                            "{case}: {wait:?}"
+                        );
+                    }
+                }
+            }
+            retries.spawn(async move {
+                sleep(wait).await;
+                let values = [("short", short.as_str()), ("long", long.as_str())];
+                assert!(ask(&nodes[2], &values, 1).await.is_allowed(), "{case}");
+            });
+        }
+        retries.join_all().await;
+    });
+}
+
+#[test]
+fn a_flood_on_a_refused_key_is_not_forwarded_to_its_other_limits() {
+    run(1, short_and_long(), async |rig| {
+        let node = rig.node(Seat(1)).unwrap();
+        let short = rig.value_at(Seat(1), "short", 0).unwrap();
+        let others =
+            Vec::from_iter((0..50).map(|it| rig.value_at(Seat(2), "long", it * 100).unwrap()));
+        assert!(ask(&node, &[("short", &short)], 3).await.is_allowed());
+        for (keys, peeks_per_second) in [(1, 1), (others.len(), 4)] {
+            let (before, end) = (forwarded(rig), Instant::now() + Duration::from_secs(3));
+            for long in others[..keys]
+                .iter()
+                .cycle()
+                .take_while(|_| Instant::now() < end)
+            {
+                let refusal = ask(&node, &[("short", &short), ("long", long)], 1).await;
+                assert!(wait_of(&refusal) <= Duration::from_secs(10));
+                sleep(Duration::from_millis(1)).await;
+            }
+            assert_eq!(forwarded(rig) - before, 3 * peeks_per_second);
+            sleep(Duration::from_secs(1)).await;
+        }
+    });
+}
