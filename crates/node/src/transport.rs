@@ -31,7 +31,7 @@ use quinn::{Connection, ConnectionError, Endpoint, TransportErrorCode};
 use thiserror::Error;
 use tokio::{runtime::Handle, sync::mpsc, time::timeout};
 use tollgate_cluster::ClusterName;
-use tollgate_limit::NodeId;
+use tollgate_limit::{HashKey, KeyHasher, NodeId};
 use tollgate_wire::{
     identity::Identity,
     version::{PEER, Protocol},
@@ -61,9 +61,6 @@ pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 pub const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The capacity of each queue of accepted connections. When a queue is full, new connections are closed.
 pub const ACCEPT_QUEUE: usize = 256;
-
-/// The TLS server name that nodes send. It is not verified.
-const SERVER_NAME: &str = "tollgate";
 
 /// A connection to a node that is authenticated by its certificate.
 #[derive(Clone, Debug)]
@@ -108,6 +105,8 @@ pub struct Transport {
     max_connection_age: Duration,
     cluster: ClusterName,
     node: NodeId,
+    /// The server name in each dial. No certificate has it: it is unique to this process, which recognises itself by it.
+    dial_name: String,
 }
 
 impl Transport {
@@ -144,9 +143,9 @@ impl Transport {
             max_connection_age,
             cluster: credentials.cluster().clone(),
             node: credentials.node().clone(),
+            dial_name: dial_name(rng_seed),
         });
-        let port = transport.local_address()?.port();
-        let accepted = transport.spawn_acceptor(port, client_policy, clock);
+        let accepted = transport.spawn_acceptor(client_policy, clock);
         Ok((transport, accepted))
     }
 
@@ -250,13 +249,15 @@ impl Transport {
         address: SocketAddr,
         expected: Option<&NodeId>,
     ) -> Result<NodeConnection, DialError> {
-        let connecting = self.endpoint.connect_with(config, address, SERVER_NAME)?;
+        let connecting = self
+            .endpoint
+            .connect_with(config, address, &self.dial_name)?;
         let handshake = self.activity.patient_timeout(CONNECT_TIMEOUT, connecting);
         let connection = handshake.await.map_err(|_elapsed| DialError::TimedOut)??;
         authentication::identify_dialled(connection, &self.node, expected).await
     }
 
-    fn spawn_acceptor(&self, port: u16, client_policy: Clients, clock: &TokioClock) -> Accepted {
+    fn spawn_acceptor(&self, client_policy: Clients, clock: &TokioClock) -> Accepted {
         let (peers_tx, peers) = mpsc::channel(ACCEPT_QUEUE);
         let (gossip_tx, gossip) = mpsc::channel(ACCEPT_QUEUE);
         let (clients_tx, clients) = mpsc::channel(ACCEPT_QUEUE);
@@ -264,7 +265,7 @@ impl Transport {
             activity: Arc::clone(&self.activity),
             cluster: self.cluster.clone(),
             node: self.node.clone(),
-            port,
+            dial_name: self.dial_name.clone(),
             client_policy,
             max_connection_age: self.max_connection_age,
             accepted: AtomicU64::new(0),
@@ -282,6 +283,13 @@ impl Transport {
             clients,
         }
     }
+}
+
+/// The name travels unencrypted, so it has only a hash of the seed.
+fn dial_name(seed: u64) -> String {
+    let mut hasher = KeyHasher::new(&HashKey::new(*b"a process's name"));
+    hasher.part(&seed.to_le_bytes());
+    format!("{:08x}.tollgate", hasher.finish().low() >> 32)
 }
 
 /// The protocol versions that ALPN negotiated on a peer data connection; `None` for other kinds of connection.

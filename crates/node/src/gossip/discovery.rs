@@ -68,8 +68,13 @@ impl Discovery {
         random: StdRng,
     ) -> Self {
         let seeds = SeedAddresses::new(config.seeds.clone(), dns_ttl);
+        let mut join = JoinProgress::new(now, &seeds, config.timeouts.join.into());
+        if seeds.has_names() && config.last_generation == 0 {
+            join.dns_wait
+                .get_or_insert_with(|| DnsWait::with_assumed_ttl(now));
+        }
         Self {
-            join: JoinProgress::new(now, &seeds, config.timeouts.join.into()),
+            join,
             rounds: Rounds::new(now, seeds, round_io, random),
             log: DiscoveryLog::default(),
         }
@@ -245,7 +250,7 @@ pub(super) struct JoinProgress {
     accepted_by: BTreeSet<NodeId>,
     /// The former peers that have not responded since the rejoin.
     unreached_former_peers: BTreeSet<SocketAddr>,
-    /// The wait for a fresh DNS answer. `None` if no DNS TTL applies, and once the wait is over.
+    /// The wait for a fresh DNS answer. `None` if none applies, and once the wait is over.
     dns_wait: Option<DnsWait>,
     /// Whether the first lookup of a name has outlasted a round and is still running.
     awaits_slow_lookup: bool,
@@ -346,7 +351,7 @@ impl JoinProgress {
         seeds: &SeedAddresses,
     ) {
         if let Some(wait) = &mut self.dns_wait {
-            if !wait.poll_over(now, round, known, &seeds.addresses()) {
+            if self.awaits_slow_lookup || !wait.poll_over(now, round, known, &seeds.addresses()) {
                 return;
             }
             self.dns_wait = None;

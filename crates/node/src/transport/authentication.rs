@@ -32,7 +32,7 @@ use super::{
     client_queues::Http3Queue,
     close::CloseCode,
     max_connection_age,
-    refusal_log::{Refusal, RefusalLog, protocol_of},
+    refusal_log::{Refusal, RefusalLog, handshake_of, protocol_of},
     tls_config::ALPN_HTTP3,
 };
 use crate::{
@@ -58,8 +58,8 @@ pub(super) struct Acceptor {
     pub(super) activity: Arc<Activity>,
     pub(super) cluster: ClusterName,
     pub(super) node: NodeId,
-    /// The local UDP port.
-    pub(super) port: u16,
+    /// The server name in this process's own dials.
+    pub(super) dial_name: String,
     pub(super) client_policy: Clients,
     pub(super) max_connection_age: Duration,
     /// Counts connections, to spread their maximum ages.
@@ -191,13 +191,10 @@ impl Acceptor {
         max_connection_age::for_accepted(self.max_connection_age, number)
     }
 
-    /// Whether this endpoint dialled itself.
+    /// Whether this endpoint dialled itself. Addresses cannot tell: a dial of 127.0.1.1 comes from 127.0.0.1.
     fn is_own(&self, connection: &Connection) -> bool {
-        let remote = connection.remote_address();
-        let is_local = connection
-            .local_ip()
-            .is_none_or(|ip| ip.to_canonical() == remote.ip().to_canonical());
-        is_local && remote.port() == self.port
+        let name = handshake_of(connection).and_then(|it| it.server_name);
+        name.is_some_and(|name| name == self.dial_name)
     }
 
     fn admit(
@@ -279,7 +276,7 @@ pub(super) async fn identify_dialled(
 
 /// Finds out what answered a dial with this node's own id: this node itself, or another process with the same id.
 ///
-/// The accepting side can tell from the source address. It closes a connection from itself with [`CloseCode::NORMAL`],
+/// The accepting side can tell from the server name. It closes a connection from itself with [`CloseCode::NORMAL`],
 /// and one from another process with [`CloseCode::Refused`].
 async fn classify_own_id(connection: &Connection) -> DialError {
     let Ok(reason) = timeout(CLOSE_TIMEOUT, connection.closed()).await else {

@@ -162,8 +162,12 @@ impl RefusalLog {
 
 /// The negotiated ALPN id.
 pub(super) fn protocol_of(connection: &Connection) -> Option<Vec<u8>> {
+    handshake_of(connection)?.protocol
+}
+
+pub(super) fn handshake_of(connection: &Connection) -> Option<Box<HandshakeData>> {
     let data: Box<dyn Any> = connection.handshake_data()?;
-    data.downcast::<HandshakeData>().ok()?.protocol
+    data.downcast().ok()
 }
 
 /// The QUIC error code of a TLS alert is this base plus the alert number.

@@ -50,7 +50,8 @@ fn start(
     clients: Clients,
     at: SocketAddr,
 ) -> (Arc<Transport>, Accepted) {
-    let surroundings = Surroundings::system(at, 7).unwrap();
+    let mut surroundings = Surroundings::system(at, 7).unwrap();
+    surroundings.seed = surroundings.socket.local_addr().unwrap().port().into();
     Transport::start(
         credentials,
         (clients, Duration::from_secs(3600)),
@@ -131,6 +132,17 @@ async fn a_dial_fails_if_the_node_id_is_not_the_expected_one() {
         twin.connect_gossip(address, None).await.unwrap_err(),
         DialError::SameName
     );
+}
+
+#[tokio::test]
+#[cfg(target_os = "linux")]
+async fn a_node_knows_itself_at_the_address_of_its_hosts_name() {
+    let ca = TestCa::new("prod");
+    let everywhere = SocketAddr::from(([0, 0, 0, 0], 0));
+    let (n1, _accepted) = start(&ca.credentials("n1"), Clients::Off, everywhere);
+    let own_name = SocketAddr::from(([127, 0, 1, 1], n1.local_address().unwrap().port()));
+    let dialled = n1.connect_gossip(own_name, None).await;
+    assert_eq!(dialled.unwrap_err(), DialError::Itself);
 }
 
 #[tokio::test]

@@ -270,6 +270,33 @@ fn only_a_pod_that_meets_no_peer_waits_for_dns() {
 }
 
 #[test]
+fn without_dns_ttl_a_new_node_outwaits_a_stale_answer() {
+    let without_ttl = || Launch {
+        dns_ttl: None,
+        ..Launch::pod()
+    };
+    with_pods(1, 1, async |rig, _| {
+        rig.dns().delist(Seat(1));
+        rig.dns().list(Seat(9));
+        sleep(Dns::TTL).await;
+        let node = rig.start_with(Seat(2), without_ttl()).unwrap();
+        sleep(Duration::from_secs(10)).await;
+        assert!(!node.is_active());
+        rig.dns().list(Seat(1));
+        rig.wait_until("ready", PATIENCE, || node.is_active())
+            .await
+            .unwrap();
+        assert_counts(rig, Seat(2), 2).await;
+    });
+    run(async |rig| {
+        rig.dns().list(Seat(9));
+        let node = rig.start_with(Seat(1), without_ttl()).unwrap();
+        let ready = rig.wait_until("ready", 2 * PATIENCE, || node.is_active());
+        assert!((30..40).contains(&ready.await.unwrap().as_secs()));
+    });
+}
+
+#[test]
 fn the_last_node_hands_off_to_a_newcomer() {
     with_pods(1, 1, async |rig, deployment| {
         deployment.stop(Seat(1)).await;

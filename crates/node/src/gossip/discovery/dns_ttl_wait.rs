@@ -5,7 +5,9 @@
 //! its own start. The starting nodes then *stagger* their starts in the order of their ids: if they became active at
 //! once, each would briefly own every key.
 //!
-//! The wait applies only if `dns_ttl` is set. A *round* is one pass of lookups and dials of the configured seeds.
+//! Without `dns_ttl`, only a node that has never run waits, and only while a listed address is silent.
+//!
+//! A *round* is one pass of lookups and dials of the configured seeds.
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
@@ -18,6 +20,8 @@ use super::{KnownMembers, rounds::Round};
 /// A node waits this long for each joining node with a lower id, for at most [`MAX_STAGGER_STEPS`] of them.
 const STAGGER_STEP_MS: u64 = 2_000;
 const MAX_STAGGER_STEPS: usize = 4;
+/// How long Kubernetes and most other schedulers let an answer be cached.
+const ASSUMED_TTL: Nanos = Nanos::from_millis(30_000);
 
 #[derive(Debug)]
 pub(super) struct DnsWait {
@@ -27,6 +31,7 @@ pub(super) struct DnsWait {
     give_up_at: Nanos,
     /// When this node first got an answer that it trusts, or gave up on one.
     stagger_from: Option<Nanos>,
+    is_ttl_assumed: bool,
 }
 
 impl DnsWait {
@@ -35,6 +40,15 @@ impl DnsWait {
             caches_expire_at: now.saturating_add(ttl),
             give_up_at: now.saturating_add(MINORITY_TIMEOUT),
             stagger_from: None,
+            is_ttl_assumed: false,
+        }
+    }
+
+    pub(super) const fn with_assumed_ttl(now: Nanos) -> Self {
+        Self {
+            give_up_at: now.saturating_add(ASSUMED_TTL).saturating_add(ASSUMED_TTL),
+            is_ttl_assumed: true,
+            ..Self::new(now, ASSUMED_TTL)
         }
     }
 
@@ -46,6 +60,10 @@ impl DnsWait {
         known: &KnownMembers,
         listed: &BTreeSet<SocketAddr>,
     ) -> bool {
+        if self.is_ttl_assumed {
+            let is_fresh = round.started_at >= self.caches_expire_at;
+            return !round.has_failed_dial || is_fresh || now >= self.give_up_at;
+        }
         if !self.trusts_answer(round, known, listed) && now < self.give_up_at {
             return false;
         }

@@ -115,8 +115,8 @@ fn dns_wait_warning(rounds: &Rounds) -> String {
     let cause = errors(rounds).unwrap_or_else(|| "its seeds list no other node".to_owned());
     format!(
         "this node has met no running member and waits for a fresh DNS answer ({cause}); \
-         if this lasts longer than dns_ttl, check DNS, UDP and the listed nodes; it starts \
-         alone after five minutes. The seeds' names must list nodes that are not ready yet"
+         it starts alone after 30 s, or with dns_ttl after five minutes at most; if this lasts \
+         longer than dns_ttl, check DNS, UDP and the listed nodes. The seeds' names must list nodes that are not ready yet"
     )
 }
 
