@@ -95,6 +95,9 @@ func newLimiter(options Options) (*limiter, error) {
 	if len(options.TrustedProxies) > maxTrustedProxies || slices.ContainsFunc(options.TrustedProxies, isInvalid) {
 		return nil, fmt.Errorf("TrustedProxies must hold at most %d networks, all valid", maxTrustedProxies)
 	}
+	if slices.ContainsFunc(options.TrustedProxies, func(network netip.Prefix) bool { return network.Bits() == 0 }) {
+		return nil, errors.New("TrustedProxies: /0 lets each visitor choose their own address; list only your proxies")
+	}
 	if slices.ContainsFunc(options.FailureStatuses, func(status int) bool { return status < 200 || status > 599 }) {
 		return nil, errors.New("FailureStatuses must list statuses from 200 to 599, such as 401 and 403")
 	}

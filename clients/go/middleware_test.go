@@ -204,6 +204,7 @@ func TestInvalidOptionsPanic(t *testing.T) {
 		"list statuses":  {FailureStatuses: []int{4010}},
 		"needs a policy": {FailureStatuses: []int{401}, Limit: hourly(1).Limit},
 		"TrustedProxies": {TrustedProxies: []netip.Prefix{{}}},
+		"each visitor":   {TrustedProxies: []netip.Prefix{netip.MustParsePrefix("::/0")}},
 	} {
 		t.Run(want, func(t *testing.T) {
 			defer func() {

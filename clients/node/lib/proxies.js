@@ -41,6 +41,9 @@ function parseNetworks(networks) {
     if (version === 0 || Number(prefix) > bits) {
       throw new TypeError(`invalid trusted proxy "${network}"; expected an address or a network such as 10.0.0.0/8`);
     }
+    if (Number(prefix) === 0) {
+      throw new TypeError(`trusted proxy "${network}" lets each visitor choose their own address; list only your proxies`);
+    }
     list.addSubnet(address, Number(prefix ?? bits), `ipv${version}`);
   }
   return list;

@@ -175,6 +175,7 @@ test('invalid options fail when the middleware is created', () => {
   assert.throws(() => rateLimit({ trustProxy: true }), /unknown option "trustProxy"/);
   assert.throws(() => rateLimit({ client: 'localhost' }), /invalid Tollgate URL/);
   assert.throws(() => rateLimit({ trustedProxies: '10.0.0.1' }), /must be an array/);
+  assert.throws(() => rateLimit({ trustedProxies: ['::/0'] }), /each visitor/);
   for (const network of ['loopback', '10.0.0.0/33', '10.0.0.0/', '::/129']) {
     assert.throws(() => rateLimit({ trustedProxies: [network] }), /invalid trusted proxy/);
   }

@@ -160,6 +160,8 @@ def test_a_leaky_bucket_delays_requests(cluster, unique):
 def test_an_invalid_proxy_is_rejected_at_once():
     with pytest.raises(ValueError, match="proxy.example"):
         wsgi.TollgateMiddleware(None, trusted_proxies=["proxy.example"])
+    with pytest.raises(ValueError, match="each visitor"):
+        wsgi.TollgateMiddleware(None, trusted_proxies=["0.0.0.0/0"])
 
 
 @pytest.mark.parametrize(

@@ -23,6 +23,8 @@ class TrustedProxies:
         if len(proxies) > MAX_TRUSTED_PROXIES:
             raise ValueError(f"trusted_proxies holds at most {MAX_TRUSTED_PROXIES} networks")
         self._networks = [ip_network(proxy) for proxy in proxies]
+        if any(network.prefixlen == 0 for network in self._networks):
+            raise ValueError("trusted_proxies: /0 lets each visitor choose their own address; list only your proxies")
         self.names = [str(network) for network in self._networks]
         self._last_harmless_peer = ""
 
