@@ -482,3 +482,19 @@ fn health_probes_are_exempt_if_the_log_has_them() {
     );
     assert!(!refused_clients(&policy, &traffic).contains("10.0.0.9"));
 }
+
+#[test]
+fn a_page_with_the_name_of_a_probe_is_not_exempt() {
+    let mut traffic = Traffic::api(1, 120);
+    for reader in 1..=250 {
+        traffic.add(
+            &format!("203.0.113.{reader}"),
+            reader,
+            300,
+            3,
+            "GET /health 200",
+        );
+    }
+    let policy = suggest(traffic.log(COMBINED), &[]);
+    assert!(policy.ends_with("\n# unlimited = true\n"), "{policy}");
+}
