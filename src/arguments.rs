@@ -20,7 +20,7 @@ pub(crate) use self::{
     events::{EventsArguments, UsageArguments},
     logs::{FollowArguments, SuggestArguments},
     overrides::pair_or_address,
-    policies::PoliciesAction,
+    policies::{PoliciesAction, PoliciesDiffArguments},
     tap::TapArguments,
     verdict::VerdictOptions,
 };

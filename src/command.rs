@@ -4,6 +4,7 @@ mod api_bodies;
 mod backtest;
 mod bans;
 mod bench;
+mod billing_guard;
 mod certs;
 mod check;
 mod dev;
@@ -127,6 +128,7 @@ pub fn execute(CommandLine { action, tls }: CommandLine) -> Result<Exit, Failure
         Action::Certs(CertsCommand::Init(arguments)) => certs::init(&arguments),
         Action::Certs(CertsCommand::Issue(arguments)) => certs::issue(&arguments),
         Action::Policies(PoliciesAction::Check(arguments)) => policies::check(&arguments),
+        Action::Policies(PoliciesAction::Diff(diff)) => on_runtime(policies::diff(diff, &tls)),
         Action::Policies(PoliciesAction::Show(show)) => on_runtime(policies::show(show, &tls)),
         Action::Policies(PoliciesAction::Suggest(arguments)) => suggest::run(&arguments),
         Action::Events(arguments) => on_runtime(events::run(arguments, &tls)),

@@ -2,10 +2,7 @@
 
 use std::{io::Write as _, process::ExitCode};
 
-use clap::{
-    ArgMatches,
-    error::{ContextKind, ContextValue, ErrorKind},
-};
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use tollgate::{arguments::CommandLine, command};
 
 #[global_allocator]
@@ -18,13 +15,6 @@ fn main() -> ExitCode {
     let mut parser = CommandLine::parser();
     let matches = parser.try_get_matches_from_mut(std::env::args_os());
     let matches = matches.unwrap_or_else(|error| with_subcommands(error).exit());
-    if let Some(number) = signed_override(&matches) {
-        drop(writeln!(
-            std::io::stderr(),
-            "warning: --value +{number} adds nothing: it sets the limit to {number}, which may \
-             lower it; to grant extra units, give the new total"
-        ));
-    }
     let line = CommandLine::from_matches(&matches);
     match command::execute(line.unwrap_or_else(|error| error.format(&mut parser).exit())) {
         Ok(exit) => exit.into(),
@@ -35,13 +25,6 @@ fn main() -> ExitCode {
             failure.exit().into()
         }
     }
-}
-
-/// The 50 of `overrides set --value +50`. The parsed arguments no longer have the sign.
-fn signed_override(matches: &ArgMatches) -> Option<&str> {
-    let (_, arguments) = matches.subcommand_matches("overrides")?.subcommand()?;
-    let value = arguments.try_get_raw("value").ok()??.next()?;
-    value.to_str()?.strip_prefix('+')
 }
 
 /// Adds the valid names to the error for an unknown subcommand.

@@ -52,7 +52,7 @@ class Comparison:
             return nanos, servers.metric(node["http"], "tollgate_limit_checks_total")
 
         nanos_before, checks_before = totals()
-        servers.load(binary, "bench", *target, f"--clients={self.keys}", f"--seconds={seconds}")
+        servers.load(binary, "bench", "--allow-billed", *target, f"--clients={self.keys}", f"--seconds={seconds}")
         time.sleep(self.linger)
         nanos, checks = totals()
         if servers.metric(node["http"], "tollgate_persistence_failures_total"):
@@ -80,7 +80,7 @@ def compare_full_nodes(options: argparse.Namespace) -> None:
         nodes = [Node(getattr(options, name), Path(folder, name)) for name in ("baseline", "binary")]
         for node in nodes:
             config = node.config.read_text().replace("max_memory_mb = 512", "max_memory_mb = 16")
-            node.config.write_text(config.replace("[persistence]", ""))
+            node.config.write_text(config)
         Comparison("a full node", *(node.running for node in nodes), keys=1_000_000, runs=(14, 3)).report(options)
 
 
@@ -134,8 +134,8 @@ def with_empty_disk(node: Node) -> Iterator[Cluster]:
 def compare_events(options: argparse.Namespace) -> None:
     with tempfile.TemporaryDirectory() as folder:
         nodes = plain, metering = [Node(options.binary, Path(folder, name)) for name in ("plain", "metering")]
-        for node, table in ((plain, ""), (metering, '[events]\nfile = "events/events.jsonl"')):
-            node.config.write_text(node.config.read_text().replace("[persistence]", table))
+        table = '[events]\nfile = "events/events.jsonl"\nusage_interval = "1m"'
+        metering.config.write_text(metering.config.read_text().replace("[persistence]", table))
         policies, keys = metering.folder / "policies.toml", options.keys[0]
         policies.write_text(servers.POLICIES + "meter = true\nnotify_at = [0.8]\n")
         sides = [partial(with_empty_disk, it) for it in nodes]
@@ -153,7 +153,7 @@ def flood(node: Node, keys: int) -> float:
         while node.metric("tollgate_store_keys ") < keys:
             if seconds > 64:
                 raise SystemExit(f"the node does not reach {keys} keys")
-            servers.load(node.binary, "bench", *target, f"--clients={keys}", f"--seconds={seconds}")
+            servers.load(node.binary, "bench", "--allow-billed", *target, f"--clients={keys}", f"--seconds={seconds}")
             seconds *= 2
         status = Path(f"/proc/{cluster['nodes'][0]['pid']}/status").read_text()
         peak = int(status.split("VmHWM:")[1].split()[0]) / 1024
@@ -166,7 +166,7 @@ def flood(node: Node, keys: int) -> float:
 def compare_persistence(options: argparse.Namespace) -> None:
     with tempfile.TemporaryDirectory() as folder:
         plain, saving = (Node(options.binary, Path(folder, name)) for name in ("plain", "saving"))
-        plain.config.write_text(plain.config.read_text().replace("[persistence]", ""))
+        plain.config.write_text("persistence = false\n" + plain.config.read_text().replace("[persistence]", ""))
         sides = [partial(with_empty_disk, it) for it in (plain, saving)]
         for keys in options.keys:
             # The first and the last write of each key count too.

@@ -38,7 +38,8 @@ class Cluster:
 
     def bench(self, *options: str) -> dict[str, Any]:
         """Loads the first node, which forwards two thirds of the checks."""
-        return json.loads(subprocess.check_output([self.binary, "bench", "--json", "--clients=10000", *options]))
+        command = [self.binary, "bench", "--allow-billed", "--json", "--clients=10000", *options]
+        return json.loads(subprocess.check_output(command))
 
     def http(self, *options: str) -> dict[str, Any]:
         return self.bench(f"--to={self.nodes[0]['http']}", *options)

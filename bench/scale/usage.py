@@ -21,7 +21,7 @@ from typing import Any
 from harness.servers import Node
 
 FILE_BYTES = 64 << 20
-SETTINGS = '[events]\nfile = "events/events.jsonl"\nusage_interval = "1h"\ncompress = true'
+SETTINGS = '[events]\nfile = "events/events.jsonl"'
 POLICIES = """
 [[limit]]
 name = "quota"

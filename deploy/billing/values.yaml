@@ -10,7 +10,6 @@ events:
   webhookSecret: tollgate-webhook
 settings: |
   events.webhook = "https://billing.example.com/tollgate"
-  events.usage_interval = "1h"
   # For a private CA, add ca.crt to the Secret:
   # events.webhook_ca_file = "/etc/tollgate/events/ca.crt"
 networkPolicy:

@@ -339,5 +339,4 @@ spec:
             medium: Memory
             sizeLimit: 1Mi
         - name: tollgate-data
-          emptyDir:
-            sizeLimit: 1Mi
+          emptyDir: {}

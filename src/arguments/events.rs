@@ -19,7 +19,7 @@ pub(crate) struct EventsArguments {
 
 #[derive(Debug, Args)]
 pub(crate) struct UsageArguments {
-    /// Event files of all nodes, plain or gzip; - reads standard input
+    /// Event files or data directories of all nodes; - reads standard input
     #[arg(value_name = "FILE", required = true)]
     pub(crate) files: Vec<PathBuf>,
     /// Period of each row
@@ -43,9 +43,9 @@ pub(crate) struct UsageArguments {
     /// Date or time at which metering began, so that a first invoice needs no earlier records
     #[arg(long, value_name = "TIME", requires = "from")]
     pub(crate) metering_began: Option<String>,
-    /// Exit with 1 after a warning, such as of a gap, a crash or a missing node
-    #[arg(long)]
-    pub(crate) strict: bool,
+    /// Has no effect
+    #[arg(long, hide = true)]
+    strict: bool,
     #[command(flatten)]
     pub(crate) format: UsageFormat,
 }

@@ -45,6 +45,9 @@ pub struct ReplayArguments {
     /// File containing a token, if the node requires one for checks
     #[arg(id = "token-file", long = "token-file", value_name = "FILE")]
     pub token_file: Option<PathBuf>,
+    /// Also charge limits with `meter`, which bills the logged customers again
+    #[arg(long)]
+    pub allow_billed: bool,
 }
 
 impl ReplayArguments {
@@ -218,7 +221,13 @@ fn network(text: &str) -> Result<IpNet, &'static str> {
         .parse()
         .ok()
         .or_else(|| parse_address(text).map(IpNet::from));
-    network.ok_or("expected an address or a network such as 10.0.0.0/8")
+    match network {
+        None => Err("expected an address or a network such as 10.0.0.0/8"),
+        Some(all) if all.prefix_len() == 0 => Err(
+            "this lets each visitor choose their own address; list only the networks of your proxies",
+        ),
+        Some(network) => Ok(network),
+    }
 }
 
 fn log_options(

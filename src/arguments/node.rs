@@ -33,7 +33,7 @@ pub struct NodeArguments {
     /// QUIC address that peers connect to [default: detected]
     #[arg(long, value_name = "IP[:PORT]", value_parser = tollgate_config::advertised)]
     pub advertise: Option<Advertised>,
-    /// Directory for this node's state [default: tollgate-data, or data beside node.toml]
+    /// Directory for this node's state [default: the one that it used before, or tollgate-data]
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
     /// Unique name of this node [default: generated once]

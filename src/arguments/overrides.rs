@@ -22,9 +22,12 @@ pub enum OverridesCommand {
         /// Policy that contains the limit [default: default]
         #[arg(long, value_name = "NAME")]
         policy: Option<String>,
-        /// The key's attributes, such as user=alice; omit them to change all keys
+        /// The key's attributes, such as user=alice
         #[arg(value_name = "NAME=VALUE", value_parser = pair)]
         attributes: Vec<(String, String)>,
+        /// Change the limit for every key that has no override of its own
+        #[arg(long, conflicts_with = "attributes")]
+        all_keys: bool,
         /// The expiry and note.
         #[command(flatten)]
         options: OverrideOptions,
@@ -119,6 +122,9 @@ pub struct ImportDefaults {
     /// How long rows without an expiry last, such as 30m or 7d
     #[arg(long = "for", value_name = "DURATION")]
     pub lifetime: Option<String>,
+    /// Also replace an override or a block that would last longer
+    #[arg(long)]
+    pub replace: bool,
     /// Note of rows that have none
     #[arg(long, value_name = "TEXT")]
     pub note: Option<String>,
@@ -135,6 +141,9 @@ pub struct OverrideOptions {
     /// [default: until it is removed]
     #[arg(long = "for", value_name = "DURATION")]
     pub lifetime: Option<String>,
+    /// Also replace an override or a block that would last longer
+    #[arg(long)]
+    pub replace: bool,
     /// Why it was set
     #[arg(long, value_name = "TEXT")]
     pub note: Option<String>,
@@ -149,6 +158,9 @@ pub struct OverrideOptions {
 fn value(text: &str) -> Result<TierNumber, &'static str> {
     if text == "unlimited" {
         return Ok(TierNumber::Unlimited);
+    }
+    if text.starts_with('+') {
+        return Err("an override replaces the limit; give the new total, without a sign");
     }
     let units = text.parse().ok().map(TierNumber::Units);
     units.ok_or("expected a whole number or \"unlimited\"")

@@ -13,9 +13,26 @@ use super::{OperatorTarget, SuggestArguments, pair};
 pub(crate) enum PoliciesAction {
     /// Validate a policy file and show which limits apply to a request
     Check(PoliciesCheckArguments),
+    Diff(PoliciesDiffArguments),
     Show(PoliciesShowArguments),
     /// Write a commented policy in shadow mode, with limits that fit an access log
     Suggest(SuggestArguments),
+}
+
+/// Say what an edit changes in each limit; exit with 1 if a quota or ban would be lost
+#[derive(Debug, Args)]
+#[command(allow_missing_positional = true)]
+pub(crate) struct PoliciesDiffArguments {
+    /// The policy file or folder before the edit [default: what the node in --to runs]
+    #[arg(conflicts_with_all = ["to", "token_file"])]
+    pub(crate) old: Option<PathBuf>,
+    /// The policy file or folder after the edit
+    pub(crate) new: PathBuf,
+    #[command(flatten)]
+    pub(crate) target: OperatorTarget,
+    /// Print one line of JSON instead of text
+    #[arg(long)]
+    pub(crate) json: bool,
 }
 
 /// Print the limits that a running node has loaded
@@ -40,8 +57,6 @@ pub struct PoliciesCheckArguments {
     pub attributes: Vec<(String, String)>,
     /// Whether the attributes are used without normalisation.
     pub as_given: bool,
-    /// Whether warnings are errors.
-    pub strict: bool,
     /// Whether `file` is a folder of Envoy configuration.
     pub envoy: bool,
     /// Whether an Envoy domain may span several files.
@@ -64,8 +79,8 @@ struct RawCheckArguments {
     /// Use the values as /v1/check does, instead of normalising them as forward-auth does
     #[arg(long)]
     as_given: bool,
-    /// Exit with status 2 if the file has warnings
-    #[arg(long)]
+    /// Has no effect
+    #[arg(long, hide = true)]
     strict: bool,
     /// Check a folder of envoyproxy/ratelimit configuration instead of a policy file
     #[arg(long, value_name = "DIR", num_args = 0..=1, require_equals = true, action = clap::ArgAction::Set)]
@@ -99,7 +114,6 @@ impl FromArgMatches for PoliciesCheckArguments {
             file: file.into(),
             attributes: positionals.map(attribute).collect::<Result<_, _>>()?,
             as_given: raw.as_given,
-            strict: raw.strict,
             envoy: raw.envoy.is_some(),
             merge_domains: raw.merge_domains,
             domain: raw.domain,
@@ -193,11 +207,11 @@ mod tests {
     fn flags_combine_with_both_forms_of_envoy() {
         for envoy in ["--envoy dir", "--envoy=dir"] {
             let plain = parse(envoy).unwrap();
-            assert!(!plain.as_given && !plain.strict && !plain.merge_domains);
+            assert!(!plain.as_given && !plain.merge_domains);
             assert_eq!(plain.domain, None);
             let line = format!("--as-given --merge-domains {envoy} --domain site --strict");
             let full = parse(&line).unwrap();
-            assert!(full.as_given && full.strict && full.merge_domains);
+            assert!(full.as_given && full.merge_domains);
             assert_eq!(full.domain.as_deref(), Some("site"));
         }
     }

@@ -19,7 +19,7 @@ pub(crate) struct VerdictOptions {
     #[arg(long, requires = "verdict")]
     pub(crate) allow_shared: bool,
     /// Also charge limits with `meter`, whose usage records then name invented keys
-    #[arg(long, requires = "verdict")]
+    #[arg(long)]
     pub(crate) allow_billed: bool,
     /// Attributes of every check. Missing key attributes are invented, and so is `{}` in a value
     #[arg(value_name = "NAME=VALUE", value_parser = pair, requires = "verdict")]

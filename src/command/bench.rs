@@ -25,7 +25,7 @@ use tollgate_logs::format::Table;
 use tollgate_ratelimit::{Check, ClientConfig, Credentials, Pairs, Subject, Trust};
 use tollgate_wire::client::put_check;
 
-use super::{Exit, Failure, api_bodies::CheckBody, files};
+use super::{Exit, Failure, api_bodies::CheckBody, billing_guard, files};
 use crate::{
     arguments::BenchArguments,
     http_client::{CALL_TIMEOUT, NodeUrl, with_advice},
@@ -48,10 +48,13 @@ pub(super) async fn run(arguments: BenchArguments, tls: &ClientTls) -> Result<Ex
     let message = || format!("{seconds} s of load");
     let report = match arguments.quic {
         Some(address) => {
-            output::with_spinner(run_quic(quic_load(address, &arguments)?), message).await
+            let load = quic_load(address, &arguments)?;
+            require_unbilled(&arguments, tls).await?;
+            output::with_spinner(run_quic(load), message).await
         }
         None => {
             let load = http_load(&arguments, node).await?;
+            require_unbilled(&arguments, tls).await?;
             output::with_spinner(Box::pin(run_on(load, node, tls)), message).await
         }
     };
@@ -63,6 +66,26 @@ pub(super) async fn run(arguments: BenchArguments, tls: &ClientTls) -> Result<Ex
         output::line(summary)?;
     }
     Ok(Exit::Done)
+}
+
+async fn require_unbilled(arguments: &BenchArguments, tls: &ClientTls) -> Result<(), Failure> {
+    if arguments.verdict.allow_billed {
+        return Ok(());
+    }
+    let token = super::operator::read_token(arguments.token_file.as_deref())?;
+    let load = billing_guard::Load {
+        nodes: &arguments.to,
+        token: token.as_deref(),
+        policy: &arguments.policy,
+        reaches: |limit| {
+            limit
+                .key
+                .iter()
+                .all(|part| part.iter().any(|it| it.name == "ip"))
+        },
+        is_http: arguments.quic.is_none(),
+    };
+    load.require_unbilled(tls).await
 }
 
 async fn run_on(load: HttpLoad, node: &NodeUrl, tls: &ClientTls) -> Result<Report, LoadError> {

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use tollgate_api::duration;
 use tollgate_config::ClientTls;
-use tollgate_limit::{Nanos, OverrideId, TierNumber};
+use tollgate_limit::{DEFAULT_POLICY, Nanos, OverrideId, TierNumber};
 use tollgate_logs::format::{Table, grouped};
 use tollgate_node::TokioClock;
 
@@ -45,9 +45,19 @@ pub(super) async fn run(command: OverridesCommand, tls: &ClientTls) -> Result<Ex
             value,
             policy,
             attributes,
+            all_keys,
             options,
         } => {
             let (policy, limit) = split_limit(&limit, policy.as_deref());
+            if attributes.is_empty() && !all_keys {
+                require_one_counter(
+                    policy.unwrap_or(DEFAULT_POLICY),
+                    limit,
+                    &options.target,
+                    tls,
+                )
+                .await?;
+            }
             let body = json!({"policy": policy, "limit": limit, "value": value_json(value)});
             set(body, attributes, &options, tls)
                 .await
@@ -101,6 +111,33 @@ fn split_limit<'a>(limit: &'a str, policy: Option<&'a str>) -> (Option<&'a str>,
     match limit.split_once('/') {
         Some((named, limit)) if policy.is_none_or(|it| it == named) => (Some(named), limit),
         Some(_) | None => (policy, limit),
+    }
+}
+
+/// Fails if the limit has a key, which the operator may have forgotten.
+async fn require_one_counter(
+    policy: &str,
+    limit: &str,
+    target: &OperatorTarget,
+    tls: &ClientTls,
+) -> Result<(), Failure> {
+    let loaded: Value = parse(&send(target, Call::read("/v1/policies"), tls).await?)?;
+    let mut limits = loaded["limits"].as_array().into_iter().flatten();
+    let found = limits.find(|it| it["policy"] == policy && it["name"] == limit);
+    let key = found
+        .and_then(|it| it["key"].as_array())
+        .into_iter()
+        .flatten();
+    let key = Vec::from_iter(
+        key.filter_map(Value::as_str)
+            .map(|name| format!("{name}=VALUE")),
+    );
+    match key.is_empty() {
+        true => Ok(()),
+        false => Err(Failure::Usage(printable(&format!(
+            "this would change {policy}/{limit} for every key; add {} for one, or pass --all-keys",
+            key.join(" ")
+        )))),
     }
 }
 
@@ -169,6 +206,9 @@ async fn set(
         body["for"] = json!(options.lifetime);
     }
     body["note"] = json!(options.note);
+    if options.replace {
+        body["replace"] = json!(true);
+    }
     let call = Call::post(PATH, body.to_string().into());
     let set: Value = parse(&send(&options.target, call, tls).await?)?;
     match options.json {

@@ -1,5 +1,6 @@
 //! `tollgate policies check`: validates a policy file, and shows which limits apply to a request.
 
+mod diff;
 mod envoy;
 mod explain;
 mod show;
@@ -10,7 +11,10 @@ use tollgate_config::{FolderTexts, PolicyFile, PolicyFolder};
 use tollgate_limit::{Attributes, HashKey, Policies, Policy, client_address};
 
 use self::explain::Explanation;
-pub(super) use self::show::{rule_details, rule_text, show};
+pub(super) use self::{
+    diff::{diff, running_limits},
+    show::{rule_details, rule_text, show},
+};
 use super::{Exit, Failure};
 use crate::{arguments::PoliciesCheckArguments, output};
 
@@ -19,12 +23,19 @@ pub(super) fn check(arguments: &PoliciesCheckArguments) -> Result<Exit, Failure>
         return envoy::check(arguments);
     }
     let file = load(&arguments.file)?;
-    if arguments.strict && !file.settings.warnings().is_empty() {
-        return Err(Failure::Usage(format!(
-            "{} has warnings",
+    describe(&file, arguments)?;
+    match file.settings.warnings() {
+        [] => Ok(Exit::Done),
+        _ => Err(Failure::Usage(format!(
+            "{} has warnings; if one is about an attribute that your service passes itself, list that in \
+             `from_caller` under [attributes]",
             arguments.file.display()
-        )));
+        ))),
     }
+}
+
+/// Prints a summary, and how each limit treats the given request.
+fn describe(file: &PolicyFile, arguments: &PoliciesCheckArguments) -> Result<(), Failure> {
     let mut given = Attributes::new();
     for (name, value) in &arguments.attributes {
         let is_repeated_header = name.starts_with("header.") && given.value(name).is_some();
@@ -43,15 +54,20 @@ pub(super) fn check(arguments: &PoliciesCheckArguments) -> Result<Exit, Failure>
         output::line(format_args!(
             "{path}: valid, but without any [[limit]]: nothing is limited"
         ))?;
-        return Ok(Exit::Done);
+        return Ok(());
     }
+    let state = if file.settings.warnings().is_empty() {
+        "valid"
+    } else {
+        "loads"
+    };
     output::line(format_args!(
-        "{path}: valid; limits: {limits}, policies: {}",
+        "{path}: {state}; limits: {limits}, policies: {}",
         policies.len()
     ))?;
-    print_notes(&file);
+    print_notes(file);
     if arguments.attributes.is_empty() {
-        return Ok(Exit::Done);
+        return Ok(());
     }
     for (name, policy) in policies {
         let attributes = if arguments.as_given {
@@ -75,7 +91,7 @@ pub(super) fn check(arguments: &PoliciesCheckArguments) -> Result<Exit, Failure>
             }
         }
     }
-    Ok(Exit::Done)
+    Ok(())
 }
 
 /// Writes advice on limits that may well work as intended to standard error.

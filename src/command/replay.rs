@@ -19,6 +19,7 @@ use self::report::Report;
 use super::{
     Exit, Failure,
     api_bodies::{CheckBody, CheckResponse},
+    billing_guard,
 };
 use crate::{
     arguments::ReplayArguments,
@@ -44,6 +45,16 @@ pub(super) async fn run(arguments: ReplayArguments, tls: &ClientTls) -> Result<E
     let progress = output::spinner("replaying");
     let policy = arguments.policy.clone();
     let reader = CheckReader::open(&arguments.logs(), &policy, policies(&arguments)?, &progress)?;
+    if !arguments.allow_billed {
+        let load = billing_guard::Load {
+            nodes: &arguments.to,
+            token: token.as_deref(),
+            policy: &policy,
+            reaches: |_| true,
+            is_http: true,
+        };
+        load.require_unbilled(tls).await?;
+    }
     let clock = TokioClock::system();
     let started = clock.now();
     let (sender, receiver) = mpsc::channel(IN_FLIGHT);

@@ -19,6 +19,7 @@ use super::{
     },
     operator::invalid_response,
     operator::{describe_error, printable, read_token},
+    policies::running_limits,
 };
 use crate::{
     arguments::{HealthArguments, StatusArguments},
@@ -93,11 +94,18 @@ impl Status {
             serde_json::from_slice(&response.body).map_err(invalid_response)?;
         cluster.sort_members();
         let ScopedWarnings { list, scope } = fetch_warnings(node, token).await?;
+        let mut running = None;
+        if expected.is_some() {
+            let response = node
+                .call(Call::read("/v1/policies").with_token(token))
+                .await;
+            running = response.ok().and_then(|it| running_limits(it).ok());
+        }
         Ok(Self {
             json: String::from_utf8_lossy(&response.body).trim().to_owned(),
             warnings: warning_lines(&list),
             differences: expected.map_or_else(Vec::new, |it| {
-                it.differences(&cluster, &list, scope.as_ref())
+                it.differences(&cluster, &list, scope.as_ref(), running.as_deref())
             }),
             cluster,
             list,

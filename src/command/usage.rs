@@ -1,8 +1,10 @@
 //! `tollgate usage`: prints each key's usage by period, and says what the files lack.
 
 use std::{
+    fmt::Display,
     io::{self, BufWriter, Write as _},
     ops::Range,
+    path::Path,
 };
 
 use jiff::{
@@ -10,8 +12,9 @@ use jiff::{
     civil::{Date, DateTime},
     tz::TimeZone,
 };
-use tollgate_events::usage::{Ledger, Query};
+use tollgate_events::usage::{Ledger, Query, directory};
 use tollgate_logs::format::printable;
+use tollgate_node::TokioClock;
 
 use super::{Exit, Failure};
 use crate::{arguments::UsageArguments, output};
@@ -39,9 +42,9 @@ pub(super) fn run(arguments: &UsageArguments) -> Result<Exit, Failure> {
         time_zone: zone.clone(),
         from,
         to,
+        local_times: [&arguments.from, &arguments.to].map(|text| local_time(text.as_deref()?)),
         is_whole: arguments.whole,
         over: arguments.over,
-        is_strict: arguments.strict,
     });
     if let Some(text) = &arguments.metering_began {
         ledger.set_metering_began(beginning(text, zone)?);
@@ -54,8 +57,10 @@ pub(super) fn run(arguments: &UsageArguments) -> Result<Exit, Failure> {
                 file.display()
             ))));
         }
-        let located = |cause| Failure::Usage(printable(&format!("{}: {cause}", file.display())));
-        ledger.read(file).map_err(located)?;
+        match file.is_dir() {
+            true => read_folder(&mut ledger, file)?,
+            false => ledger.read(file).map_err(|cause| located(file, cause))?,
+        }
     }
     let report = ledger
         .report()
@@ -73,10 +78,32 @@ pub(super) fn run(arguments: &UsageArguments) -> Result<Exit, Failure> {
     for warning in &report.warnings {
         output::note(format_args!("warning: {}", printable(warning)));
     }
-    match arguments.strict && !report.warnings.is_empty() {
-        true => Ok(Exit::Refused),
-        false => Ok(Exit::Done),
+    match report.warnings.is_empty() {
+        true => Ok(Exit::Done),
+        false => Ok(Exit::Refused),
     }
+}
+
+fn read_folder(ledger: &mut Ledger, folder: &Path) -> Result<(), Failure> {
+    let now = TokioClock::system_unix_seconds() * 1000;
+    let unwritten = directory::unwritten_events(folder, now);
+    let unwritten = unwritten.map_err(|cause| located(folder, cause))?;
+    for file in directory::event_files(folder).map_err(|cause| located(folder, cause))? {
+        ledger.read(&file).map_err(|cause| located(&file, cause))?;
+    }
+    let read = ledger.read_text(unwritten.as_bytes(), folder);
+    read.map_err(|cause| located(folder, cause))
+}
+
+fn located(path: &Path, cause: impl Display) -> Failure {
+    Failure::Usage(printable(&format!("{}: {cause}", path.display())))
+}
+
+/// `None` if the text has an offset.
+fn local_time(text: &str) -> Option<DateTime> {
+    text.parse()
+        .ok()
+        .filter(|_| text.parse::<Timestamp>().is_err())
 }
 
 /// The time within which the records must begin. A date stands for its whole day.

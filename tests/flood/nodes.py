@@ -130,7 +130,8 @@ class Nodes:
     def billed(self, addresses):
         command = [binary(), "usage", "--json", *(self.plain.folder / "events").iterdir()]
         units = Counter()
-        for row in json.loads(subprocess.run(command, capture_output=True, check=True).stdout)["rows"]:
+        # The report exits with 1 after a warning, such as of unchecked requests.
+        for row in json.loads(subprocess.run(command, capture_output=True, check=False).stdout)["rows"]:
             units[row["attributes"]["ip"]] += row["units"]
         return [units[address] for address in addresses]
 

@@ -1,6 +1,7 @@
 //! Policy files, their attributes, and changes at run time.
 
 mod attributes;
+mod diff;
 pub(crate) mod overrides;
 mod policy_file;
 mod policy_folder;

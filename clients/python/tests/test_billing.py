@@ -22,7 +22,6 @@ node_id = "n1"
 data_dir = "data"
 check_deadline_ms = 40000
 forward_timeout_ms = 20000
-persistence = {}
 events = { file = "events/n1/events.jsonl", usage_interval = "1h" }
 """
 
@@ -82,10 +81,10 @@ class Business:
         assert not (code and done.stdout), "a failed command must print no invoice"
         return done.stderr if code else done.stdout
 
-    def invoice(self, report="tollgate usage --strict --by period --json events/*/* > report"):
+    def invoice(self, report="tollgate usage --by period --json events/*/* > report", has_warnings=False):
         """Each row without its period."""
-        self.run(report)
-        flag = "" if "--strict" in report else "--accept-warnings"
+        self.run(report, code=int(has_warnings))
+        flag = "--accept-warnings" if has_warnings else ""
         lines = self.run(f"python invoice.py {flag} < {report.split()[-1]}").splitlines()
         return sorted([customer, *figures] for customer, _, *figures in csv.reader(lines[1:]))
 
@@ -175,7 +174,7 @@ def test_a_renamed_quota_stops_the_invoice_until_both_names_are_listed(business)
         business.reports(26, "globex", "pro")
         business.edit("policies.toml", '"monthly"', '"quota"')
         wait_until(lambda: "api/quota" in business.run("tollgate policies show"))
-        assert "discarded the counts of api/monthly" in business.run("tollgate status --strict")
+        assert "api/monthly: counts end" in business.run("tollgate status --strict")
         business.reports(26, "globex", "pro")
     assert "the limit api/quota is in neither" in business.invoice_error()
     business.edit("invoice.py", '"api/monthly"', '"api/monthly", "api/quota"')
@@ -198,9 +197,9 @@ def test_the_guides_report_has_november_in_every_time_zone(business, zone):
     for time, count in [("2026-10-31 09:00:00", 1), ("2026-11-30 09:00:00", 52), (DECEMBER, 2)]:
         with business.running(time):
             assert business.reports(count, "globex", "pro") == count
-    # `--strict` would report the time in which the node did not run.
-    report = block("billing", "Report usage", 1).replace("--strict ", "")
-    assert business.invoice(report) == [["globex", "1300", "300", "6.00"]]
+    # The report warns of the time in which the node did not run.
+    report = block("billing", "Report usage", 1)
+    assert business.invoice(report, has_warnings=True) == [["globex", "1300", "300", "6.00"]]
 
 
 def test_names_stay_text_as_in_the_commands_csv(business):
@@ -254,7 +253,7 @@ def test_a_report_with_warnings_stops_the_invoice_unless_they_are_accepted(busin
     events = business.folder / "events/n1/events.jsonl"
     events.write_text("".join(events.read_text().splitlines(keepends=True)[1:]))
     assert "pass --accept-warnings:\n" in business.invoice_error()
-    assert business.invoice("tollgate usage --by period --json events/*/* > report")
+    assert business.invoice(has_warnings=True)
 
 
 @pytest.mark.parametrize("name", ["globex", "bob+api@example.com"])

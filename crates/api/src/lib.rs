@@ -61,6 +61,9 @@ pub use self::{
     header_families::{FamiliesCollide, Family, FamilyNameError, HeaderFamilies},
     limiter::PauseTarget,
     limiter::{Acted, Checker},
+    operator::limit_changes::{
+        ChangeKind, Fate, KeyAttribute, LimitChange, LimitOutline, SettingChange,
+    },
     operator::{
         BannedKey, Breaker, BucketBody, ClusterEvents, ClusterRefusals, ClusterView,
         ClusterWarning, ClusterWarnings, ConnectivityView, CounterError, CounterQuery, CounterView,

@@ -6,6 +6,7 @@ pub(crate) mod cluster_traffic;
 mod events;
 mod inspector;
 pub(crate) mod json;
+pub(crate) mod limit_changes;
 mod metrics;
 pub(crate) mod overrides;
 pub(crate) mod policies;

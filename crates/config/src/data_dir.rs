@@ -1,5 +1,5 @@
 //! A node's data directory: its generated id and secret, its last generation, whether it had peers or was active,
-//! its long limits, and the last good version of its policy folder.
+//! its long limits, and the last good version of its policies.
 //!
 //! A lock admits one process at a time. Files are replaced atomically, so a crash leaves the old or the new
 //! content.
@@ -36,7 +36,7 @@ pub enum DataDirError {
         source: io::Error,
     },
     /// Another process holds the lock.
-    #[error("data directory {}: in use by another node", path.display())]
+    #[error("data directory {}: in use by another node; give each its own with --data-dir", path.display())]
     InUse {
         /// The folder.
         path: PathBuf,
@@ -73,7 +73,7 @@ impl DataDir {
         let file = path.join(LOCK);
         let lock = File::create(&file).map_err(|error| failed(&file, "open", error))?;
         match lock.try_lock() {
-            Ok(()) => Ok(Self {
+            Ok(()) => require_writable(path).map(|()| Self {
                 path: path.to_owned(),
                 _lock: lock,
             }),
@@ -82,6 +82,11 @@ impl DataDir {
             }),
             Err(TryLockError::Error(error)) => Err(failed(&file, "lock", error)),
         }
+    }
+
+    /// Whether a node has ever had this directory.
+    pub(crate) fn was_used(path: &Path) -> bool {
+        path.join(LOCK).exists()
     }
 
     /// Whether a process holds the directory's lock. A missing directory is not locked.
@@ -201,6 +206,17 @@ impl DataDir {
             File::open(&self.path)?.sync_all()
         };
         write().map_err(|error| failed(&path, "write", error))
+    }
+}
+
+/// A full disk passes, because it must not keep a node from starting.
+fn require_writable(directory: &Path) -> Result<(), DataDirError> {
+    let probe = directory.join(format!("{LOCK}.new"));
+    match File::create(&probe).and_then(|_| fs::remove_file(&probe)) {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            Err(failed(directory, "write", error))
+        }
+        Ok(()) | Err(_) => Ok(()),
     }
 }
 

@@ -1,11 +1,6 @@
 //! The flags and `TOLLGATE_*` variables that override `node.toml`.
 
-use std::{
-    ffi::{OsStr, OsString},
-    net::SocketAddr,
-    path::PathBuf,
-    time::Duration,
-};
+use std::{ffi::OsString, net::SocketAddr, path::PathBuf, time::Duration};
 
 use tollgate_cluster::Zone;
 use tollgate_limit::NodeId;
@@ -83,35 +78,6 @@ impl NodeOverrides {
         })
     }
 
-    /// The set variables of envoyproxy/ratelimit that would change its behaviour, each with what replaces it.
-    pub fn ratelimit_variables() -> impl Iterator<Item = (&'static str, &'static str)> {
-        const NONE: &str = "nothing; see the differences in the Envoy manual";
-        [
-            ("SHADOW_MODE", "envoy.shadow_mode"),
-            ("LIMIT_RESPONSE_HEADERS_ENABLED", "envoy.response_headers"),
-            ("NEAR_LIMIT_RATIO", "envoy.near_limit_ratio"),
-            ("MERGE_DOMAIN_CONFIG", "envoy.merge_domains"),
-            ("RESPONSE_DYNAMIC_METADATA", "envoy.metadata"),
-            (
-                "STOP_CACHE_KEY_INCREMENT_WHEN_OVERLIMIT",
-                "envoy.charge_refused",
-            ),
-            ("QUOTA_MODE", "quota_mode on each rule"),
-            ("GRPC_SERVER_USE_TLS", "grpc.certificate and grpc.key"),
-            ("GRPC_CLIENT_TLS_CACERT", "grpc.authority"),
-            ("GRPC_CLIENT_TLS_SAN", "grpc.client_names"),
-            ("GRPC_MAX_CONNECTION_AGE", "grpc.max_connection_age"),
-            ("LIMIT_PER_UNIT_HEADERS_ENABLED", NONE),
-            ("LIMIT_REQUEST_HEADERS_ENABLED", NONE),
-            ("USE_CALENDAR_MONTH_RATE_LIMIT", NONE),
-            ("USE_CALENDAR_YEAR_RATE_LIMIT", NONE),
-            ("WEEK_RATE_LIMIT_RESET_DAY", NONE),
-            ("HEALTHY_WITH_AT_LEAST_ONE_CONFIG_LOADED", NONE),
-        ]
-        .into_iter()
-        .filter(|(name, _)| std::env::var_os(name).is_some_and(|value| !is_off(name, &value)))
-    }
-
     /// The set variables that the nodes of `tollgate dev` must not inherit.
     pub fn node_variables() -> impl Iterator<Item = OsString> {
         let names = std::env::vars_os().map(|(name, _)| name);
@@ -120,21 +86,6 @@ impl NodeOverrides {
 }
 
 const LOG: &str = "TOLLGATE_LOG";
-
-/// Whether a variable of ratelimit is empty, or a boolean that Go's `strconv.ParseBool` reads as false.
-fn is_off(name: &str, value: &OsStr) -> bool {
-    // For these numbers, 0 differs from the default.
-    let is_number = [
-        "NEAR_LIMIT_RATIO",
-        "GRPC_MAX_CONNECTION_AGE",
-        "WEEK_RATE_LIMIT_RESET_DAY",
-    ]
-    .contains(&name);
-    let is_false = ["false", "f", "0"]
-        .iter()
-        .any(|it| value.eq_ignore_ascii_case(it));
-    value.is_empty() || (is_false && !is_number)
-}
 
 /// The flag's value, or else the variable's.
 fn or<T>(

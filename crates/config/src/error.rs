@@ -24,15 +24,23 @@ pub enum ConfigError {
         /// The size limit.
         max_bytes: u64,
     },
-    /// A reloaded file has no limits left. A running node assumes that it was truncated by accident.
+    /// A file has no limits left. A node assumes that it was truncated by accident.
     #[error(
-        "{}: contains no limits; use the kill switch to admit everything, or restart the node \
-         to run without limits",
+        "{}: contains no limits; use the kill switch to admit everything, or stop the node \
+         and delete last_good_policies in its data directory to run without limits",
         file.display()
     )]
     Emptied {
         /// The file.
         file: PathBuf,
+    },
+    /// A limit has `meter`, and the node cannot record usage.
+    #[error("{limit} has `meter`, but this node cannot record usage; {right}")]
+    CannotMeter {
+        /// The policy and name of the first such limit.
+        limit: String,
+        /// What the node needs.
+        right: &'static str,
     },
     /// A file has a syntax error or an invalid value.
     #[error(transparent)]

@@ -62,7 +62,9 @@ pub use self::{
     environment::NodeOverrides,
     error::{ConfigError, Mistake},
     listener_tls::{Listener, ListenerTls, TlsTexts},
-    node_file::{AbsentSetting, Embedding, EventType, own_address},
+    node_file::{
+        AbsentSetting, Embedding, EventType, own_address, unsupported_ratelimit_variables,
+    },
     node_file::{
         Addresses, ChargeRefused, EnvoySettings, FrontEndOptions, GrpcSettings, GrpcTlsFiles,
         HttpSettings, Identity, LogFormat, LogSettings, NodeSettings, PersistenceSettings,
@@ -123,7 +125,7 @@ pub const DEFAULTS: Defaults = Defaults {
     check_deadline_ms: 50,
     join_timeout: Duration::from_nanos(JOIN_TIMEOUT.as_nanos()),
     max_connection_age: Duration::from_secs(12 * 3600),
-    data_dir: "data",
+    data_dir: "tollgate-data",
     cluster_file: "cluster.toml",
     policy_file: "policies.toml",
     log_level: "info",

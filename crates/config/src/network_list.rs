@@ -41,11 +41,12 @@ pub fn lines(text: &str) -> impl Iterator<Item = Result<(u64, Vec<IpNet>), Strin
     let lines = (1..).zip(lines.map(content));
     lines
         .filter(|(_, line)| !line.is_empty())
-        .map(|(number, line)| {
-            Ok((
-                number,
-                networks(line).ok_or_else(|| format!("line {number}: {FORMS}"))?,
-            ))
+        .map(|(number, line)| match networks(line) {
+            None => Err(format!("line {number}: {FORMS}")),
+            Some(found) if found.first().is_some_and(|it| is_cut_off(line, it)) => Err(format!(
+                "line {number} looks cut off; download the file again"
+            )),
+            Some(found) => Ok((number, found)),
         })
 }
 
@@ -109,17 +110,11 @@ fn json_entries(value: &Value) -> impl Iterator<Item = &Value> {
     })
 }
 
-/// The network of the last line, if it looks cut off: `198.51.100.0/24` has become `198.51.100.0/2`.
-pub(crate) fn truncated_network(text: &str) -> Option<IpNet> {
-    let last = text
-        .rsplit(['\n', '\r'])
-        .map(content)
-        .find(|it| !it.is_empty())?;
-    let written = words(last).next()?;
-    let network = parse_network(written)?;
-    let has_host_bits = parse_address(written.split_once('/')?.0)? != network.network();
+/// Whether a line has lost its end, as when `198.51.100.0/24` has become `198.51.100.0/2`.
+fn is_cut_off(line: &str, network: &IpNet) -> bool {
     let shortest_usual = if network.addr().is_ipv4() { 8 } else { 16 };
-    (has_host_bits && network.prefix_len() < shortest_usual).then_some(network)
+    let address = || parse_address(words(line).next()?.split_once('/')?.0);
+    network.prefix_len() < shortest_usual && address().is_some_and(|it| it != network.network())
 }
 
 fn content(line: &str) -> &str {

@@ -1,6 +1,7 @@
 //! `node.toml`: the settings of one node.
 
 mod absent;
+mod data_dir;
 #[cfg(feature = "http-client")]
 pub(super) mod events;
 mod fields;
@@ -8,6 +9,7 @@ mod front_ends;
 mod identity;
 pub mod own_address;
 mod persistence;
+mod ratelimit_variables;
 mod raw;
 mod tokens;
 
@@ -30,6 +32,7 @@ use self::raw::RawNode;
 pub use self::{
     absent::AbsentSetting,
     persistence::PersistenceSettings,
+    ratelimit_variables::unsupported_ratelimit_variables,
     raw::{ChargeRefused, EventType},
 };
 use super::{
@@ -40,9 +43,6 @@ use super::{
 };
 #[cfg(feature = "http-client")]
 use crate::http_client::NodeUrl;
-
-/// The `node.toml` of a node that runs without one.
-const BUILT_IN: &str = "data_dir = 'tollgate-data'\n[persistence]";
 
 /// The validated `node.toml`, and the files that it names. A new setting is a field here.
 #[derive(Debug)]
@@ -91,9 +91,9 @@ pub struct NodeSettings {
     pub quic: QuicSettings,
     /// How counters are saved, if they are.
     pub persistence: Option<PersistenceSettings>,
-    /// Where events go, if the node creates any.
+    /// Where events go.
     #[cfg(feature = "http-client")]
-    pub events: Option<events::EventSettings>,
+    pub events: events::EventSettings,
     /// The gRPC listener.
     pub grpc: GrpcSettings,
     /// The Redis listener.
@@ -170,13 +170,13 @@ impl NodeSettings {
     pub fn from_overrides(overrides: &NodeOverrides) -> Result<Self, ConfigError> {
         match (&overrides.config, &overrides.policies) {
             (Some(file), _) => Self::load(file, overrides),
-            (None, Some(_)) => Self::parse(Source::new(Path::new(""), BUILT_IN), overrides),
+            (None, Some(_)) => Self::parse(Source::new(Path::new(""), ""), overrides),
             (None, None) => Err(ConfigError::NoPolicies),
         }
     }
 
-    /// Unlike a node of its own, an embedded node has a data directory, an HTTP port and a pool of workers only if it is
-    /// configured to. Without a cluster's secret, it takes a free UDP port.
+    /// Unlike a node of its own, an embedded node has a data directory, persistence, an HTTP port and a pool of workers
+    /// only if it is configured to. Without a cluster's secret, it takes a free UDP port.
     ///
     /// # Errors
     /// A file is unreadable or invalid.
@@ -219,14 +219,9 @@ impl NodeSettings {
         environment: &NodeOverrides,
         embedding: Option<&Embedding>,
     ) -> Result<Self, ConfigError> {
-        let path = |flag: &Option<PathBuf>, written: &Option<String>, default: &str| {
-            let in_file = || source.resolve(written.as_deref().unwrap_or(default));
-            flag.clone().unwrap_or_else(in_file)
-        };
-        let data_dir = path(&environment.data_dir, &raw.data_dir, DEFAULTS.data_dir);
-        let data_dir =
-            Some(data_dir).filter(|_| embedding.is_none() || environment.config.is_some());
-        let policies_path = path(&environment.policies, &raw.policies, DEFAULTS.policy_file);
+        let data_dir = data_dir::choose(source, raw, environment, embedding.is_some());
+        let in_file = || source.resolve(raw.policies.as_deref().unwrap_or(DEFAULTS.policy_file));
+        let policies_path = environment.policies.clone().unwrap_or_else(in_file);
         let policy_text = embedding.and_then(|given| given.policies.as_deref());
         let node_id = match &environment.node_id {
             Some(name) => Some(name.clone()),
@@ -250,7 +245,11 @@ impl NodeSettings {
         let http = front_ends::http(source, raw, environment, quic.advertise)?;
         let grpc = front_ends::grpc(source, &raw.grpc, quic.advertise)?;
         let redis = front_ends::redis(source, &raw.redis)?;
-        let persistence = raw.persistence.as_ref().map(|raw| raw.validate(source));
+        let persistence = match &raw.persistence {
+            Some(written) => written.validate(source)?,
+            None => embedding.is_none().then(PersistenceSettings::default),
+        };
+        ratelimit_variables::require_settings(raw)?;
         let zone = parsed(source, "zone", raw.zone.as_ref(), values::zone);
         let dns_ttl = parsed(source, "dns_ttl", raw.dns_ttl.as_ref(), values::dns_ttl);
         Ok(Self {
@@ -274,7 +273,7 @@ impl NodeSettings {
             zone: environment.zone.clone().or(zone?),
             dns_ttl: environment.dns_ttl.or(dns_ttl?),
             #[cfg(feature = "http-client")]
-            events: events::validate(source, raw.events.as_ref())?,
+            events: raw.events.validate(source)?,
             front_ends: front_ends::options(source, raw, environment, &http, &grpc, &redis)?,
             retired: raw.retired_settings(),
             http_port: Some(http.listen),
@@ -282,7 +281,7 @@ impl NodeSettings {
             grpc,
             redis,
             envoy: raw.envoy.as_ref().map(|raw| front_ends::envoy(source, raw)),
-            persistence: persistence.transpose()?,
+            persistence,
             open_refunds: raw.open_refunds,
             quic,
             log: log_settings(source, raw, environment)?,

@@ -6,6 +6,7 @@
 mod algorithm;
 mod attributes;
 mod folder;
+mod last_good;
 mod limit;
 mod lint;
 mod network_files;
@@ -89,7 +90,8 @@ impl PolicyText {
     /// The first mistake in the file.
     pub fn compile(&self, hash_key: &HashKey) -> Result<PolicyFile, ConfigError> {
         let mut policies = Policies::new();
-        let settings = self.add_to(&mut policies, hash_key, |_| true)?;
+        let mut settings = self.add_to(&mut policies, hash_key, |_| true)?;
+        settings.single_file = Some(self.clone());
         Ok(PolicyFile {
             policies,
             settings,
@@ -143,7 +145,7 @@ impl PolicyText {
         for (&policy, limits) in &by_policy {
             linter.check_limits(limits, rules_of(policy), raw.caller_attributes(policy));
             linter.check_availability(limits, raw.caller_attributes(policy));
-            linter.check_networks(limits, &self.1);
+            linter.check_networks(limits);
         }
         let own = by_policy.keys().filter_map(|name| policies.policy(name));
         linter.check_settings(&raw.attributes, own);
@@ -170,7 +172,7 @@ impl PolicyFile {
         PolicyText::read(file)?.compile(hash_key)
     }
 
-    /// As [`Self::load`], but a broken file of networks, or a rejected file of a folder, falls back to its last good version in `data_dir`.
+    /// As [`Self::load`], but a rejected policy file or file of networks falls back to its last good version in `data_dir`.
     pub(crate) fn load_at_startup(
         file: &Path,
         hash_key: &HashKey,
@@ -178,11 +180,7 @@ impl PolicyFile {
     ) -> Result<Self, ConfigError> {
         let networks = NetworkFiles::restore(data_dir);
         if !file.is_dir() {
-            let mut text = PolicyText::read(file)?;
-            let (digest, broken) = (text.digest(), text.fall_back(&networks));
-            let mut loaded = text.compile(hash_key)?;
-            loaded.settings.rejected_at_startup = broken;
-            return Ok(Self { digest, ..loaded });
+            return Self::load_single_file(file, hash_key, data_dir, &networks);
         }
         let mut texts = FolderTexts::read(file)?;
         let (digest, broken) = (texts.digest(), texts.fall_back(&networks));
@@ -192,6 +190,35 @@ impl PolicyFile {
             RejectedFile::require_only_empty(&rejected)?;
         }
         loaded.settings.rejected_at_startup = [rejected, broken].concat();
+        Ok(Self { digest, ..loaded })
+    }
+
+    fn load_single_file(
+        file: &Path,
+        hash_key: &HashKey,
+        data_dir: &Path,
+        networks: &NetworkFiles,
+    ) -> Result<Self, ConfigError> {
+        let (mut digest, mut rejected) = (Digest::of(["unreadable"]), Vec::new());
+        let current = PolicyText::read(file).and_then(|mut text| {
+            (digest, rejected) = (text.digest(), text.fall_back(networks));
+            text.compile(hash_key)
+        });
+        let error = match &current {
+            Ok(loaded) if loaded.policies.is_empty() => Some(ConfigError::Emptied {
+                file: file.to_owned(),
+            }),
+            Ok(_) => None,
+            Err(error) => Some(error.clone()),
+        };
+        let last_good = error.and_then(|error| {
+            let saved = PolicyText::restore(file, data_dir, networks)?.compile(hash_key);
+            let saved = saved.ok().filter(|saved| !saved.policies.is_empty())?;
+            rejected.push(RejectedFile::whole(file, error));
+            Some(saved)
+        });
+        let mut loaded = last_good.map_or(current, Ok)?;
+        loaded.settings.rejected_at_startup = rejected;
         Ok(Self { digest, ..loaded })
     }
 

@@ -33,8 +33,8 @@ use tollgate_api::{
     front_end::{Counting, DirectLimiter},
 };
 use tollgate_config::{
-    ConfigError, CredentialTexts, Identity, Listener, NetworkFiles, PolicyFile, PolicyFolder,
-    RejectedFile, Settings,
+    ConfigError, CredentialTexts, DataDir, Identity, Listener, NetworkFiles, PolicyFile,
+    PolicyFolder, RejectedFile, Settings,
 };
 use tollgate_events::Events;
 use tollgate_limit::{
@@ -48,6 +48,7 @@ use tollgate_node::{
 };
 use tracing::{error, info, warn};
 
+pub(crate) use self::events::require_no_meter;
 use self::{
     health::WarningCounts,
     long_limits::LongLimits,
@@ -98,7 +99,7 @@ pub(crate) struct NodeAdapter {
     rejected_commands: Mutex<RejectedCommands>,
     withdrawn_admissions: AtomicU64,
     tap: Arc<Tap>,
-    /// Unset without `[events]`.
+    /// Unset without a data directory, or without the feature `events`.
     events: OnceLock<Arc<Events>>,
 }
 
@@ -110,8 +111,7 @@ impl NodeAdapter {
         identity: &Identity,
         dropped_log_lines: DroppedLogLines,
     ) -> Self {
-        let long_limits = LongLimits::default();
-        long_limits.replace_policies(node.now(), &node.policies());
+        let long_limits = LongLimits::new(&node.policies());
         Self {
             tap: tap::start(&node),
             node,
@@ -182,7 +182,6 @@ impl NodeAdapter {
         self.node.replace_policies(file.policies);
         let (old, new) = (format!("{old:016x}"), format!("{new:016x}"));
         info!(%old, %new, "new policies are in force");
-        self.log_unreported_limits();
     }
 
     /// Takes the names of Envoy's rules with a long window.
@@ -198,6 +197,11 @@ impl NodeAdapter {
     /// The files of the active policies, if they came from a folder.
     pub(crate) fn policy_folder(&self) -> Option<PolicyFolder> {
         self.policies.folder()
+    }
+
+    /// Blocks until the active policies are saved for the next start.
+    pub(crate) fn save_policies(&self, data: &DataDir) {
+        self.policies.settings().save_as_last_good(data);
     }
 
     pub(crate) fn network_files(&self) -> NetworkFiles {

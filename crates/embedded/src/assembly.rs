@@ -47,7 +47,7 @@ pub use crate::adapter::DroppedLogLines;
 use crate::traces;
 use crate::{
     StartError,
-    adapter::NodeAdapter,
+    adapter::{NodeAdapter, require_no_meter},
     reload::{TlsListeners, Watcher, watch_files},
     warnings::durability::Durability,
 };
@@ -77,11 +77,13 @@ impl Startup {
     pub fn new(mut file: NodeSettings) -> Result<Self, StartError> {
         sockets::check_address_family(file.quic.listen, file.quic.advertise, &file.seeds)?;
         let seed = seed()?;
-        let data = file.data_dir.as_deref().map(DataDir::open).transpose();
-        let data = data.map_err(StartError::system)?;
+        let data = open_data_dir(&mut file)?;
+        if data.is_none() || !cfg!(feature = "events") {
+            require_no_meter(&file.policies)?;
+        }
         let node = match (file.node_id.take(), &data) {
             (Some(node), _) => node,
-            (None, Some(data)) => data.node_id(seed).map_err(StartError::system)?,
+            (None, Some(data)) => data.node_id(seed).map_err(data_error)?,
             (None, None) => DataDir::generated_id(seed)
                 .ok_or_else(|| StartError::system("cannot make a node id"))?,
         };
@@ -91,7 +93,10 @@ impl Startup {
             unix_seconds: TokioClock::system_unix_seconds(),
         };
         let credentials = file.quic.identity.credentials(&holder)?;
-        let last_generation = data.as_ref().map(|data| open_data(&file, data)).transpose();
+        let last_generation = data
+            .as_ref()
+            .map(|data| save_start(&file, data))
+            .transpose();
         if !file.retired.is_empty() {
             warn!(
                 settings = file.retired.join(", "),
@@ -115,7 +120,7 @@ impl Startup {
             peer_address: file.quic.advertise,
             api_address: file.http.advertise,
             seeds: std::mem::take(&mut file.seeds),
-            last_generation: last_generation.map_err(StartError::system)?.unwrap_or(0),
+            last_generation: last_generation.map_err(data_error)?.unwrap_or(0),
             max_memory_bytes: resource_limits::counter_budget(file.max_memory_bytes),
             inline_limits: file.inline_limits,
             clients: file.quic.clients,
@@ -189,7 +194,6 @@ impl Startup {
             .sinks
             .map(|sinks| events::start(sinks, &node, &adapter))
             .transpose()?;
-        adapter.log_unreported_limits();
         // The tokens come first, so that no slow source precedes them in a round of polls.
         watches.splice(..0, watch_files(file, &self.tls, &adapter, data.as_ref()));
         let watcher = Arc::new(Watcher::start(watches)?);
@@ -265,8 +269,30 @@ fn log_start(node: &Node, file: &NodeSettings, seed: u64) {
         "the node has started");
 }
 
+/// Without persistence, a node does without a directory that it cannot write.
+fn open_data_dir(file: &mut NodeSettings) -> Result<Option<DataDir>, StartError> {
+    match file.data_dir.as_deref().map(DataDir::open).transpose() {
+        Err(error @ DataDirError::Io { .. }) if file.persistence.is_none() => {
+            warn!(%error, "starting without a data directory");
+            file.data_dir = None;
+            Ok(None)
+        }
+        opened => opened.map_err(data_error),
+    }
+}
+
+fn data_error(error: DataDirError) -> StartError {
+    match error {
+        DataDirError::Io { .. } => StartError::system(format_args!(
+            "{error}; name a writable one with --data-dir or data_dir, or write `persistence = false` \
+             in node.toml to save nothing"
+        )),
+        DataDirError::InUse { .. } | DataDirError::Damaged { .. } => StartError::system(error),
+    }
+}
+
 /// Stores what a start has produced. Returns the last saved generation.
-fn open_data(file: &NodeSettings, data: &DataDir) -> Result<u64, DataDirError> {
+fn save_start(file: &NodeSettings, data: &DataDir) -> Result<u64, DataDirError> {
     if let Identity::Secret {
         file,
         origin: SecretOrigin::Generated,
@@ -275,10 +301,7 @@ fn open_data(file: &NodeSettings, data: &DataDir) -> Result<u64, DataDirError> {
     {
         data.keep_secret(file.current())?;
     }
-    file.policies.settings.networks.save(data);
-    if let Some(folder) = &file.policies.settings.folder {
-        folder.save(data);
-    }
+    file.policies.settings.save_as_last_good(data);
     data.last_generation()
 }
 

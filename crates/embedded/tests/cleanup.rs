@@ -6,7 +6,7 @@ use std::{fs, net::UdpSocket, thread};
 
 use tollgate_embedded::{Builder, client::Check};
 
-const POLICIES: &str = "limit = [{ name = 'all', limit = 1, window = '1h', meter = true }]";
+const POLICIES: &str = "limit = [{ name = 'all', limit = 1, window = '1h' }]";
 
 fn threads() -> usize {
     fs::read_dir("/proc/self/task").unwrap().count()
@@ -24,7 +24,7 @@ fn sockets() -> usize {
 async fn no_thread_port_lock_or_tls_provider_is_left() {
     let folder = tempfile::tempdir().unwrap();
     let [policies, config] = ["policies.toml", "node.toml"].map(|name| folder.path().join(name));
-    fs::write(&policies, POLICIES).unwrap();
+    fs::write(&policies, POLICIES.replace(" }", ", meter = true }")).unwrap();
     fs::write(
         &config,
         "workers = 2\n[persistence]\n[events]\nfile = 'events.jsonl'\n[traces]\ncollector = 'https://127.0.0.1:1'",

@@ -32,6 +32,10 @@ async fn a_setting_for_an_absent_part_names_its_feature() {
     ] {
         assert_needs(start(text).await, feature);
     }
+    let metered =
+        Builder::from_text("limit = [{ name = 'all', limit = 1, window = '1h', meter = true }]");
+    let error = metered.start().await.unwrap_err().to_string();
+    assert!(error.contains("the Cargo feature `events`"), "{error}");
     let builder = Builder::from_text(POLICIES).http(([127, 0, 0, 1], 0).into());
     assert_needs(builder.start().await, "http");
 

@@ -7,7 +7,7 @@ use std::fmt::{self, Display, Write as _};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use tollgate_config::EventType;
-use tollgate_limit::{KeyHash, Limit};
+use tollgate_limit::{Algorithm, Alignment, KeyHash, Limit};
 
 /// The `formatversion` of every event. Adding a type or a field does not change it.
 pub(crate) const VERSION: u64 = 1;
@@ -80,6 +80,17 @@ pub(super) fn label<'a>(limit: &Limit, key: impl Iterator<Item = (&'a str, Strin
         let _infallible = write!(label, "{comma}{}:{}", json!(name), Value::String(value));
     }
     label + "}"
+}
+
+/// The member that follows the [`label`] of a usage record, if the limit has calendar periods.
+pub(super) fn time_zone(limit: &Limit) -> String {
+    let algorithm = limit.representative_rule().map(|rule| rule.algorithm);
+    if let Some(Algorithm::FixedWindow(window)) = algorithm
+        && let Alignment::Calendar(_, zone) = window.alignment
+    {
+        return format!(r#","time_zone":{}"#, json!(zone.name()));
+    }
+    String::new()
 }
 
 /// Whether different keys can have this value in their [`label`].

@@ -69,7 +69,7 @@ enum Block<'a> {
 impl Journal {
     pub(crate) fn open(folder: &Path) -> Result<(Self, Recovered), OpenError> {
         // Usage stays valid in another cluster, so the segments name none.
-        let log = Log::open(folder, 0, MAX_DISK_BYTES)?;
+        let log = Log::open(folder, 0, MAX_DISK_BYTES)?.with_two_phase_commits();
         let mut recovered = Recovered::default();
         let mut visit = |bytes: &[u8]| {
             serde_json::from_slice(bytes)
@@ -223,13 +223,13 @@ impl Recovered {
         })
     }
 
-    /// Ends each open interval as a crash that was found at `now`.
-    pub(crate) fn into_batches(self, meter: &Meter, now: u64) -> Vec<Arc<Batch>> {
+    /// Ends each open interval with a checkpoint of this state at `now`.
+    pub(crate) fn into_batches(self, meter: &Meter, state: State, now: u64) -> Vec<Arc<Batch>> {
         let batches = self.batches.into_values().map(|saved| Batch {
             head: saved.head,
             checkpoint: saved
                 .checkpoint
-                .unwrap_or_else(|| Checkpoint::new(State::Crashed, now)),
+                .unwrap_or_else(|| Checkpoint::new(state, now)),
             usage: meter.close(saved.entries.into_values().collect()),
         });
         batches.map(Arc::new).collect()

@@ -75,6 +75,10 @@ pub use self::{
     writer::{OpenError, Sinks, Writer},
 };
 
+/// The folder in the data directory that takes usage if no other destination does.
+const USAGE_FOLDER: &str = "events";
+/// The folder of the journal in the data directory.
+const JOURNAL_FOLDER: &str = "usage";
 /// The number of locks over which the tables spread their keys.
 const SHARDS: usize = 64;
 /// In every time zone, a month starts at a multiple of this.
@@ -93,7 +97,7 @@ pub struct Events {
     notices: Notices,
     outboxes: Vec<Arc<Outbox>>,
     members: Mutex<Members>,
-    /// Whether this process has ever had a metered limit and a destination.
+    /// Whether this process has ever had a metered limit.
     is_metering: AtomicBool,
     meters_unlimited_tier: AtomicBool,
     /// Whether this process has ever had a limit that it [`watches`](Self::watches).
@@ -136,14 +140,6 @@ impl Events {
         }
     }
 
-    /// Whether usage has a destination. Without one, it is not metered.
-    #[inline]
-    pub fn has_sink(&self) -> bool {
-        self.outboxes
-            .iter()
-            .any(|outbox| outbox.takes(EventType::Usage))
-    }
-
     /// Whether a check of this limit can cause an event.
     pub fn watches(limit: &Limit) -> bool {
         let can_ban = limit
@@ -163,7 +159,7 @@ impl Events {
         let limits = policies.iter().flat_map(|(_, policy)| policy.limits());
         for limit in limits.filter(|limit| Self::watches(limit)) {
             self.watches_any.store(true, Ordering::Relaxed);
-            if limit.is_metered() && self.has_sink() {
+            if limit.is_metered() {
                 self.is_metering.store(true, Ordering::Relaxed);
                 self.meters_unlimited_tier
                     .fetch_or(limit.meters_unlimited_tier(), Ordering::Relaxed);
@@ -209,7 +205,7 @@ impl Events {
                 let used = decided.verdict.used.saturating_sub(estimate);
                 self.notify(unix_ms, check.attributes, decided, used);
             }
-            if decided.limit.is_metered() && self.has_sink() {
+            if decided.limit.is_metered() {
                 let usage = check.usage_of(decided);
                 if self.record(check, &decided.limit, &usage, is_admitted) {
                     decided.usage = Some(usage);
@@ -270,7 +266,7 @@ impl Events {
             ..Counts::of_units(usage, signed(usage.cost))
         };
         self.add_usage(Record::Checks, usage, counts, || {
-            format::label(limit, limit.metered_key(check.attributes))
+            format::label(limit, limit.metered_key(check.attributes)) + &format::time_zone(limit)
         });
         is_admitted && !limit.is_concurrency()
     }
@@ -378,7 +374,7 @@ impl Events {
 
 impl CorrectionObserver for Events {
     fn correct(&self, limit: &str, usage: &Usage, actual: Cost, made: Option<u64>) {
-        if self.has_sink() && actual != usage.cost {
+        if actual != usage.cost {
             // The limit may be metered only on the node that issued the receipt.
             self.is_metering.store(true, Ordering::Relaxed);
             let counts = Counts::of_units(usage, signed(actual) - signed(usage.cost));

@@ -72,9 +72,9 @@ pub enum WriteError {
 }
 
 impl Outbox {
-    pub fn for_file() -> Self {
+    pub fn for_file(types: Vec<EventType>) -> Self {
         Self {
-            types: EventType::ALL.into(),
+            types,
             activity: "write events.file",
             error_reason: DropReason::FileError,
             queue: Mutex::default(),
@@ -84,10 +84,9 @@ impl Outbox {
 
     pub(crate) fn for_spool(types: Vec<EventType>) -> Self {
         Self {
-            types,
             activity: "write the webhook's spool",
             error_reason: DropReason::SpoolError,
-            ..Self::for_file()
+            ..Self::for_file(types)
         }
     }
 

@@ -59,7 +59,7 @@ pub fn merge(
                 continue;
             }
             Ok(Ok(None)) => {
-                "events are off; [events] in a configuration file (--config) turns them on"
+                "events are off, because the node has no data directory or lacks the feature `events`"
                     .to_owned()
             }
             Ok(Err(_)) => "invalid response".to_owned(),

@@ -12,7 +12,7 @@ use tollgate_config::EventType;
 use tollgate_storage::OpenError;
 
 use crate::{
-    Events,
+    Events, JOURNAL_FOLDER,
     batch::{Batch, Checkpoint, Head, Incidents, State},
     journal::Journal,
     members::{ListedMembers, Names},
@@ -42,7 +42,7 @@ pub struct Recorder {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
-    /// The process has no metered limit or no destination, and writes nothing.
+    /// The process has no metered limit, and writes nothing.
     Idle,
     /// An interval is open.
     Metering,
@@ -63,7 +63,7 @@ pub enum Step {
 impl Recorder {
     /// The first step passes on what earlier processes have left in `data_dir`.
     pub fn open(events: Arc<Events>, data_dir: &Path, interval_ms: u64) -> Result<Self, OpenError> {
-        let (journal, recovered) = Journal::open(&data_dir.join("usage"))?;
+        let (journal, recovered) = Journal::open(&data_dir.join(JOURNAL_FOLDER))?;
         let now = events.process.started;
         let open = Head {
             process: events.process.clone(),
@@ -76,7 +76,7 @@ impl Recorder {
             incidents: Incidents::default(),
         };
         Ok(Self {
-            unsaved: recovered.into_batches(&events.meter, now),
+            unsaved: recovered.into_batches(&events.meter, State::Crashed, now),
             events,
             journal,
             open,
@@ -96,7 +96,7 @@ impl Recorder {
             // A node that has metered before keeps up its checkpoints, which then prove that it had no usage.
             let is_metering =
                 self.events.is_metering.load(Ordering::Relaxed) || self.open.previous.is_some();
-            if !is_metering || !self.events.has_sink() {
+            if !is_metering {
                 self.open.since = now;
                 self.events.members.lock().take_seen();
                 self.collect_incidents(now);

@@ -1,6 +1,8 @@
 //! Usage reports: each key's usage by period, as a table, as CSV or as JSON.
 
 mod completeness;
+#[cfg(feature = "writer")]
+pub mod directory;
 mod ledger;
 mod replays;
 

@@ -15,11 +15,11 @@ use tokio::{
     sync::{mpsc, oneshot},
     time::sleep,
 };
-use tollgate_config::{EventFile, EventSettings, root_cause};
+use tollgate_config::{EventFile, EventSettings, EventType, root_cause};
 use tollgate_node::EssentialTasks;
 
 use crate::{
-    Events,
+    Events, USAGE_FOLDER,
     outbox::{Destination, Outbox, WriteError},
     recorder::{Recorder, Step},
     rotating_file::RotatingFile,
@@ -51,11 +51,7 @@ pub struct Sinks {
 #[derive(Debug)]
 enum FileSink {
     Stdout,
-    Disk {
-        file: RotatingFile,
-        max_bytes: u64,
-        compresses: bool,
-    },
+    Disk { file: RotatingFile, max_bytes: u64 },
 }
 
 /// A destination cannot be opened, so the node must not start.
@@ -130,14 +126,19 @@ fn drain(events: &Events, mut recorder: Recorder, threads: Vec<JoinHandle<()>>) 
 impl Sinks {
     pub fn open(settings: &EventSettings, data_dir: &Path) -> Result<Self, OpenError> {
         let max_bytes = settings.max_disk_bytes;
-        let file = settings.file.as_ref().map(|file| match file {
+        let (file, types) = match settings.directs_usage() {
+            true => (settings.file.clone(), EventType::ALL.into()),
+            false => (
+                Some(EventFile::Path(
+                    data_dir.join(USAGE_FOLDER).join("events.jsonl"),
+                )),
+                vec![EventType::Usage],
+            ),
+        };
+        let file = file.as_ref().map(|file| match file {
             EventFile::Stdout => Ok(FileSink::Stdout),
             EventFile::Path(path) => RotatingFile::open(path, (max_bytes / 8).min(MAX_FILE_BYTES))
-                .map(|file| FileSink::Disk {
-                    file,
-                    max_bytes,
-                    compresses: settings.compresses,
-                })
+                .map(|file| FileSink::Disk { file, max_bytes })
                 .map_err(|error| OpenError::File(path.clone(), error)),
         });
         let webhook = settings.webhook.as_ref().map(|settings| {
@@ -153,7 +154,7 @@ impl Sinks {
         Ok(Self {
             file: file
                 .transpose()?
-                .map(|file| (Arc::new(Outbox::for_file()), file)),
+                .map(|file| (Arc::new(Outbox::for_file(types)), file)),
             webhook: webhook.transpose()?,
             data_dir: data_dir.to_owned(),
             usage_interval_ms: settings.usage_interval_ms,
@@ -201,17 +202,12 @@ impl Sinks {
 
 impl Destination for FileSink {
     fn append(&mut self, events: &Events, lines: &str) -> Result<(), WriteError> {
-        let Self::Disk {
-            file,
-            max_bytes,
-            compresses,
-        } = self
-        else {
+        let Self::Disk { file, max_bytes } = self else {
             return Ok(io::stdout().write_all(lines.as_bytes())?);
         };
         let room = max_bytes.saturating_sub(lines.len() as u64);
         // Compress rather than delete. `maintain` reports a failure.
-        while *compresses && file.bytes() > room && file.compress_one().unwrap_or(false) {}
+        while file.bytes() > room && file.compress_one().unwrap_or(false) {}
         file.shrink_to(room, |count| {
             events.status.count_dropped(DropReason::FileCap, count);
         })?;
@@ -226,25 +222,18 @@ impl Destination for FileSink {
     }
 
     fn maintain(&mut self, events: &Events) {
-        let Self::Disk {
-            file,
-            max_bytes,
-            compresses,
-        } = self
-        else {
+        let Self::Disk { file, max_bytes } = self else {
             return;
         };
-        if *compresses {
-            events
-                .status
-                .record_attempt("compress an event file", file.compress_one().err());
-        }
+        events
+            .status
+            .record_attempt("compress an event file", file.compress_one().err());
         if file.bytes() > *max_bytes / 2 {
             // Files may have been collected. If the folder is unreadable, the next write reports it.
             drop(file.scan());
         }
         let advice = "the event files are above 75% of events.max_disk_mb, at which the oldest is deleted; collect the \
-                      rotated files, set events.compress, or raise the cap";
+                      rotated files, or raise the cap";
         events.status.record_fill(advice, file.bytes(), *max_bytes);
     }
 }

@@ -37,12 +37,14 @@ pub(crate) use self::limit::period_at;
 pub use self::{
     address_sample::RecentAddresses,
     algorithm_fields::AlgorithmFields,
-    limit::{CounterSelection, FairShare, Limit, LimitDescription, MeteredCheck, Usage},
+    limit::{
+        CounterSelection, FairShare, HASHED_SETTING, Limit, LimitDescription, MeteredCheck, Usage,
+    },
     limit_check::{ChargedAt, Decider, LimitCheck, LimitRole, Overridden, RefusalCause},
     match_recorder::{MatchReport, MiscasedTier},
     matcher::{CallKind, Mismatch, MismatchCause},
     networks::{NetworkList, parse_network},
-    overrides::network_warnings::is_private,
+    overrides::network_warnings::{PRIVATE_NETWORKS, is_private, overlap},
     pattern::Pattern,
     route::route_parameters,
     skip_cause::SkipCause,
@@ -67,6 +69,13 @@ pub struct Policy {
 }
 
 impl Policy {
+    /// An empty policy, whose default rules read the attributes of a check with an inline limit.
+    #[must_use]
+    pub fn of_inline_limits() -> &'static Self {
+        static EMPTY: std::sync::LazyLock<Policy> = std::sync::LazyLock::new(Policy::default);
+        &EMPTY
+    }
+
     /// Its limits, in the order of the file.
     #[must_use]
     pub fn limits(&self) -> &[Arc<Limit>] {

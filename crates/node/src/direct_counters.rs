@@ -196,8 +196,7 @@ impl DirectCounters {
 
     async fn refund(&self, deadline: Nanos, check: DirectCheck, change: Change) -> CounterState {
         let ask = check.applied.ask();
-        // The operator's kill switch disables all counting.
-        let has_effect = ask.cost > Cost::ZERO && !self.checker.switches.is_killed();
+        let has_effect = ask.cost > Cost::ZERO;
         let mut confirmed = None;
         if has_effect {
             confirmed = self.deliver_refund(deadline, ask, change).await;

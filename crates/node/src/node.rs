@@ -39,7 +39,6 @@ use tollgate_limit::{
     Nanos, PauseError, Policies, Question, Receipt, ReceiptTerms, Rule, SlotId, SlotSet, Tally,
 };
 use tollgate_wire::{identity::Phase, peer::Hello};
-use tracing::warn;
 
 pub use self::{
     forget_member::ForgetError,
@@ -379,16 +378,8 @@ impl Node {
         self.local.store.set_limit_worths(limit_worths(&policies));
         let policies = Arc::new(policies);
         self.operator_state.replace_policies(Arc::clone(&policies));
-        let old = self.checker.policies.swap(Arc::clone(&policies));
+        let old = self.checker.policies.swap(policies);
         self.replace_fingerprint_part(old.fingerprint(), fingerprint);
-        let bans = self
-            .traffic
-            .hot
-            .bans
-            .count_ended(self.now(), &old, &policies);
-        if bans > 0 {
-            warn!(bans, "the new policies have ended listed bans");
-        }
     }
 
     /// Keeps a traffic history for these policies' limits and the node's internal ones.

@@ -42,6 +42,7 @@ pub struct Log {
     max_segment_bytes: u64,
     last_number: u64,
     has_older_segments: bool,
+    is_two_phase: bool,
     /// Oldest first.
     closed: Vec<PathBuf>,
     current: Option<Segment>,
@@ -137,9 +138,17 @@ impl Log {
             max_segment_bytes: max_bytes / 2,
             last_number: last_number.max(last_trimmed),
             has_older_segments: first_live <= last_trimmed && last_trimmed < last_number,
+            is_two_phase: false,
             closed,
             current: None,
         })
+    }
+
+    /// Makes each append sync twice. Otherwise damage to the last one looks like a torn write, and goes unreported.
+    #[must_use]
+    pub const fn with_two_phase_commits(mut self) -> Self {
+        self.is_two_phase = true;
+        self
     }
 
     /// Whether a directory has segments, of any version or cluster.
@@ -197,7 +206,8 @@ impl Log {
             Some(segment) => segment,
             None => self.create_segment()?,
         };
-        let result = segment.append(blocks).and_then(|()| segment.check_exists());
+        let result = segment.append(blocks, self.is_two_phase);
+        let result = result.and_then(|()| segment.check_exists());
         if result.is_ok() {
             self.current = Some(segment);
         } else if self.closed.is_empty() || fs::remove_file(&segment.path).is_err() {

@@ -44,14 +44,15 @@ impl Segment {
             database,
             next: 0,
         };
-        segment.append(&[])?;
+        segment.append(&[], false)?;
         fs::rename(temporary, &segment.path)?;
         Ok(segment)
     }
 
-    pub(crate) fn append(&mut self, blocks: &[Vec<u8>]) -> io::Result<()> {
+    pub(crate) fn append(&mut self, blocks: &[Vec<u8>], is_two_phase: bool) -> io::Result<()> {
         guarded(|| {
-            let transaction = self.database.begin_write()?;
+            let mut transaction = self.database.begin_write()?;
+            transaction.set_two_phase_commit(is_two_phase);
             let mut table = transaction.open_table(BLOCKS)?;
             for payload in blocks {
                 table.insert(self.next, block::seal(self.next, payload).as_slice())?;

@@ -1,8 +1,9 @@
-//! Converts a published list of addresses to the rows of an import.
+//! Converts a published list of addresses to the rows of an import, without the deployment's own addresses.
 
-use serde_json::json;
+use ipnet::IpNet;
+use serde_json::{Value, json};
 use tollgate_config::network_list;
-use tollgate_limit::MAX_OVERRIDES;
+use tollgate_limit::{MAX_OVERRIDES, PRIVATE_NETWORKS, overlap, parse_network};
 
 use super::import_file::{Place, Row};
 
@@ -12,18 +13,74 @@ pub(super) fn read(text: &str) -> Result<Vec<Row>, String> {
         let (number, networks) = line?;
         let place = Place::Line(number);
         for network in networks {
-            // A limit that counts by address takes no network, not even one of a single address.
-            let ip = match network.prefix_len() == network.max_prefix_len() {
-                true => network.addr().to_string(),
-                false => network.to_string(),
-            };
-            rows.push(Row::new(place, json!({"attributes": {"ip": ip}})));
+            rows.push(Row::listed(place, &text_of(network)));
         }
         if rows.len() > MAX_OVERRIDES {
             break;
         }
     }
     Ok(rows)
+}
+
+/// A limit that counts by address takes no network, not even one of a single address.
+fn text_of(network: IpNet) -> String {
+    match network.prefix_len() == network.max_prefix_len() {
+        true => network.addr().to_string(),
+        false => network.to_string(),
+    }
+}
+
+/// The private, trusted and exempt networks, sorted and disjoint. `loaded` is from `GET /v1/policies?networks`.
+pub(super) fn own_networks(loaded: &Value, policy: Option<&str>) -> Vec<IpNet> {
+    let limits = loaded["limits"].as_array().into_iter().flatten();
+    let limits = limits.filter(|limit| policy.is_none_or(|name| limit["policy"] == name));
+    let lists = limits
+        .map(|limit| &limit["exempt_networks"])
+        .chain([&loaded["trusted_proxies"]]);
+    let texts = lists
+        .filter_map(Value::as_array)
+        .flatten()
+        .filter_map(Value::as_str);
+    IpNet::aggregate(
+        &texts
+            .filter_map(parse_network)
+            .chain(PRIVATE_NETWORKS)
+            .collect(),
+    )
+}
+
+/// Cuts the `own` networks out of the listed blocks. Also returns a text about each row that this changes.
+pub(super) fn spare(rows: Vec<Row>, own: &[IpNet]) -> (Vec<Row>, Vec<String>) {
+    let (mut kept, mut spared) = (Vec::new(), Vec::new());
+    for row in rows {
+        let listed = row.value["attributes"]["ip"]
+            .as_str()
+            .and_then(parse_network);
+        let listed = listed.filter(|_| row.is_listed && row.value["block"] == true);
+        let Some((listed, first)) = listed.and_then(|it| Some((it, overlap(own, it)?))) else {
+            kept.push(row);
+            continue;
+        };
+        let narrower = if first.contains(&listed) {
+            listed
+        } else {
+            *first
+        };
+        spared.push(format!("{}: {}", row.place, text_of(narrower)));
+        let mut parts = vec![listed];
+        while let Some(part) = parts.pop() {
+            match overlap(own, part) {
+                Some(network) if network.contains(&part) => {}
+                Some(_) => parts.extend(part.subnets(part.prefix_len() + 1).into_iter().flatten()),
+                None => {
+                    let mut rest = row.clone();
+                    rest.value["attributes"]["ip"] = json!(text_of(part));
+                    kept.push(rest);
+                }
+            }
+        }
+    }
+    (kept, spared)
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! `tollgate overrides import`: sends the rows of a file in batches, and reports what was not imported.
 //!
-//! Invariant: the command succeeds only if every row was imported, has expired, or is from an export and no longer fits
-//! the policies.
+//! Invariant: the command succeeds only if every row was imported, has expired, lists the deployment's own addresses,
+//! or is from an export and no longer fits the policies.
 
 use std::{collections::BTreeMap, mem, path::Path};
 
@@ -13,7 +13,7 @@ use tollgate_limit::{OverrideId, is_mask};
 use tollgate_node::TokioClock;
 
 use super::{
-    PATH, Page, clock_warning,
+    PATH, Page, address_list, clock_warning,
     csv_table::{LoadedLimit, changed_value},
     import_file::{self, Row},
     warnings,
@@ -31,11 +31,10 @@ use crate::{
 /// The most overrides and bytes in one request. A node stores a batch without yielding to checks, so it is small.
 const BATCH_OVERRIDES: usize = 250;
 const BATCH_BYTES: usize = 512 << 10;
-const SIGNED: &str = "a `+` adds nothing: the number replaces the limit, which may lower it";
+/// The most rows that a note about spared addresses names.
+const MAX_NAMED: usize = 20;
 const OTHER_SECRET: &str = "this mask was exported from a cluster with another secret, unless the row was edited, and \
                             then selects nothing here; set it again with the credential";
-/// The end of the node's warning about a change that shortens an override or a block.
-const ENDS_SOONER: &str = "does not return when the new one expires";
 
 #[derive(Default, Deserialize)]
 struct Loaded {
@@ -55,9 +54,16 @@ pub(super) async fn run(
         true => parse(&send(target, Call::read("/v1/policies"), tls).await?)?,
         false => Loaded::default(),
     };
-    let rows = import_file::rows(&text, &loaded.limits, defaults).map_err(in_file)?;
+    let mut rows = import_file::rows(&text, &loaded.limits, defaults).map_err(in_file)?;
     if rows.is_empty() {
         output::note("warning: the file has no rows");
+    }
+    if rows.iter().any(|row| row.is_listed) {
+        let loaded = parse(&send(target, Call::read("/v1/policies?networks"), tls).await?)?;
+        let own = address_list::own_networks(&loaded, defaults.policy.as_deref());
+        let spared;
+        (rows, spared) = address_list::spare(rows, &own);
+        note_spared(&spared);
     }
     let mut import = Import::default();
     let sent = import.send_all(&rows, target, tls).await;
@@ -86,6 +92,19 @@ pub(super) async fn run(
         summary = format!("{summary} and {unfit} inactive");
     }
     Ok(output::line(summary)?)
+}
+
+fn note_spared(spared: &[String]) {
+    for text in spared.iter().take(MAX_NAMED) {
+        output::note(format_args!("skipped: {text}"));
+    }
+    if !spared.is_empty() {
+        output::note(format_args!(
+            "rows with private, trusted or exempt addresses, which were left out: {}; to block such addresses, \
+             use `overrides block`, or a CSV file with the column `ip`",
+            spared.len()
+        ));
+    }
 }
 
 /// The progress of an import.
@@ -177,17 +196,7 @@ impl Import {
         let is_foreign = has_mask && is_export(&row.value) && row.value["id"] != set["id"];
         let own = is_foreign.then(|| OTHER_SECRET.to_owned());
         let own = own.or_else(|| changed_value(&row.value).filter(|_| !is_export(&row.value)));
-        let sign = row.is_signed.then(|| SIGNED.to_owned());
-        for warning in warnings(set)
-            .chain(own)
-            .chain(sign)
-            .chain(clock_warning(set))
-        {
-            // The operator needs every such row, to restore what now ends sooner.
-            if warning.ends_with(ENDS_SOONER) {
-                output::note(format_args!("warning: {}: {warning}", row.place));
-                continue;
-            }
+        for warning in warnings(set).chain(own).chain(clock_warning(set)) {
             let cause = warning.split(';').next().unwrap_or_default().to_owned();
             let first = || (format!("{}: {warning}", row.place), 0);
             self.warnings.entry(cause).or_insert_with(first).1 += 1;

@@ -20,12 +20,12 @@ use crate::{arguments::ImportDefaults, output};
 const MAX_FILE_BYTES: u64 = 1 << 30;
 
 /// One override of the file.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Row {
     pub(super) place: Place,
     pub(super) value: Value,
-    /// Whether the new limit was written as in `+50`.
-    pub(super) is_signed: bool,
+    /// Whether it is an entry of a list of addresses, which someone else has usually published.
+    pub(super) is_listed: bool,
 }
 
 /// Where a row is in its file, counted from 1.
@@ -132,8 +132,9 @@ fn read_json(text: &str) -> Result<Vec<Row>, String> {
     let listed = (1..).zip(all).filter(|(_, it)| it["type"] != "metadata");
     let rows = listed.map(|(position, value)| {
         let network = value.as_str().or_else(|| value["cidr"].as_str());
-        let block = network.map(|it| json!({"attributes": {"ip": it}}));
-        Row::new(Place::Position(position), block.unwrap_or(value))
+        let place = Place::Position(position);
+        let listed = network.map(|network| Row::listed(place, network));
+        listed.unwrap_or_else(|| Row::new(place, value))
     });
     Ok(rows.collect())
 }
@@ -143,7 +144,14 @@ impl Row {
         Self {
             place,
             value,
-            is_signed: false,
+            is_listed: false,
+        }
+    }
+
+    pub(super) fn listed(place: Place, network: &str) -> Self {
+        Self {
+            is_listed: true,
+            ..Self::new(place, json!({"attributes": {"ip": network}}))
         }
     }
 
@@ -173,6 +181,7 @@ impl Row {
                 json!(defaults.lifetime.as_ref().filter(|_| !has_expiry)),
             ),
             ("note", json!(defaults.note)),
+            ("replace", json!(defaults.replace.then_some(true))),
         ] {
             if row[field].is_null() && !default.is_null() {
                 row[field] = default;
@@ -188,7 +197,9 @@ impl Row {
             row["block"] = json!(true);
         }
         if let Some(text) = row["value"].as_str() {
-            self.is_signed = text.contains('+');
+            if text.contains('+') {
+                return Err("an override replaces the limit; give the new total, without a sign");
+            }
             let unlimited = text
                 .eq_ignore_ascii_case("unlimited")
                 .then(|| json!("unlimited"));

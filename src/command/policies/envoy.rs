@@ -24,11 +24,8 @@ pub(super) fn check(arguments: &PoliciesCheckArguments) -> Result<Exit, Failure>
     if config.domains().len() == 0 && warnings.is_empty() {
         warnings.push(format!("{} has no files", arguments.file.display()));
     }
-    if arguments.strict && !warnings.is_empty() {
+    if !warnings.is_empty() {
         return Err(Failure::Usage(warnings.join("\n")));
-    }
-    for warning in warnings {
-        output::note(format_args!("warning: {warning}"));
     }
     let rules = config.domains().flat_map(|domain| domain.rules());
     let limits = rules.filter(|rule| rule.rate_limit.is_some()).count();

@@ -5,7 +5,7 @@ use std::{
     path::Path,
 };
 
-use tollgate_api::{ClusterWarnings, WarningKind};
+use tollgate_api::{ClusterWarnings, LimitChange, LimitOutline, WarningKind};
 
 use tollgate_embedded::warnings::policy_fingerprints;
 
@@ -15,6 +15,7 @@ use crate::command::{Failure, api_bodies::ClusterResponse, policies};
 pub(super) struct Expectation {
     /// The fingerprint of each policy's limits and response settings.
     policies: BTreeMap<String, String>,
+    limits: Vec<LimitOutline>,
 }
 
 impl Expectation {
@@ -22,22 +23,35 @@ impl Expectation {
         let file = policies::load(path)?;
         Ok(Self {
             policies: policy_fingerprints(&file.policies, &file.settings),
+            limits: LimitOutline::all_of(&file.policies),
         })
     }
 
     /// One line for each difference, with the members that have it. A member that cannot be verified differs.
+    /// `running` has the limits of the member that responded, if it lists them.
     pub(super) fn differences(
         &self,
         cluster: &ClusterResponse,
         list: &ClusterWarnings,
         scope: Option<&BTreeSet<String>>,
+        running: Option<&[LimitOutline]>,
     ) -> Vec<String> {
         let is_visible = |name: &str| scope.is_none_or(|it| it.contains(name));
         let reports = list.members.iter();
         let reports: BTreeMap<_, _> = reports.map(|it| (&it.id, &it.policies)).collect();
         let mut members = BTreeMap::<String, Vec<&str>>::new();
+        let changes = running.map_or_else(Vec::new, |it| LimitChange::between(it, &self.limits));
+        let responder = reports.get(&cluster.this);
         for (id, policies) in &reports {
-            for difference in self.compare(policies, is_visible) {
+            let details = |name: &str| {
+                let runs_same = responder.is_some_and(|it| it.get(name) == policies.get(name));
+                let prefix = format!("{name}/");
+                let own = changes
+                    .iter()
+                    .filter(|it| runs_same && it.limit.starts_with(&prefix));
+                String::from_iter(own.map(|change| format!("; {change}")))
+            };
+            for difference in self.compare(policies, is_visible, details) {
                 members.entry(difference).or_default().push(id);
             }
         }
@@ -76,17 +90,19 @@ impl Expectation {
         &self,
         running: &BTreeMap<String, String>,
         is_visible: impl Fn(&str) -> bool,
+        details: impl Fn(&str) -> String,
     ) -> Vec<String> {
         let mut differences = Vec::new();
         for (name, expected) in self.policies.iter().filter(|it| is_visible(it.0)) {
             match running.get(name) {
                 Some(found) if found == expected => {}
-                Some(_) => differences.push(format!("policy {name} differs")),
+                Some(_) => differences.push(format!("policy {name} differs{}", details(name))),
                 None => differences.push(format!("policy {name} is missing")),
             }
         }
         let extra = running.keys().filter(|it| !self.policies.contains_key(*it));
-        differences.extend(extra.map(|name| format!("policy {name} is not expected")));
+        differences
+            .extend(extra.map(|name| format!("policy {name} is not expected{}", details(name))));
         differences
     }
 }

@@ -146,10 +146,10 @@ fn the_list_follows_a_reload_that_ends_bans() {
         (0..2).for_each(|_| fail(node, &ip));
     }
     let edits = [
-        (policies.replace("= 2", "= 3"), 21, None),
-        (format!("{policies}ipv6_prefix = 48\n"), 20, Some("bans=1")),
-        (policies.replace("15m", "20m"), 0, Some("bans=20")),
-        (policies.clone(), 21, Some("bans=20")),
+        (policies.replace("= 2", "= 3"), 21, "2 to 3, bans kept"),
+        (format!("{policies}ipv6_prefix = 48\n"), 20, "some bans end"),
+        (policies.replace("15m", "20m"), 0, "window 15m to 20m"),
+        (policies.clone(), 21, "window 20m to 15m"),
     ];
     for (number, (edited, banned, logged)) in (1..).zip(edits) {
         reload(&dev, &edited, number);
@@ -158,15 +158,7 @@ fn the_list_follows_a_reload_that_ends_bans() {
             clients().filter(|ip| !check(node, ip).is_allowed()).count(),
             banned
         );
-        let log = dev.log(0).replace("\":", "=");
-        let last = log
-            .lines()
-            .rfind(|line| line.contains("have ended listed bans"));
-        assert_eq!(
-            last.map(|line| line.contains(logged.unwrap())),
-            logged.map(|_| true),
-            "{log}"
-        );
+        dev.until_logged(0, logged, 1);
     }
 }
 

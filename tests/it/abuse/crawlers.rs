@@ -245,7 +245,7 @@ fn a_broken_list_is_named_and_never_quoted() {
 }
 
 #[test]
-fn a_doubtful_blocklist_loads_with_a_warning() {
+fn a_doubtful_blocklist_fails_the_check() {
     let private = "198.51.100.0/24\n10.1.0.0/16\n";
     for (list, more, warning) in [
         (private, "limit = 0", Some("remove 10.1.0.0/16")),
@@ -255,7 +255,7 @@ fn a_doubtful_blocklist_loads_with_a_warning() {
         (
             "192.0.2.0/24\n198.51.100.0/2",
             "limit = 5",
-            Some("matches all of 192.0.0.0/2"),
+            Some("line 2 looks cut off"),
         ),
         (
             "::1\r\n2001:db8::/3\r\n\r\n",
@@ -273,13 +273,8 @@ fn a_doubtful_blocklist_loads_with_a_warning() {
             ),
         );
         let folder = host.directory.path();
-        assert_exit(folder, "policies check p", 0, warning.unwrap_or("valid"));
-        assert_exit(
-            folder,
-            "policies check --strict p",
-            if warning.is_some() { 2 } else { 0 },
-            "",
-        );
+        let code = if warning.is_some() { 2 } else { 0 };
+        assert_exit(folder, "policies check p", code, warning.unwrap_or("valid"));
     }
 }
 

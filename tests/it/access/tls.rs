@@ -96,6 +96,7 @@ fn every_command_works_over_mutual_tls_and_explains_a_failure() {
         ("bench --seconds 1 --rate 5 --clients 5", 0, "answered"),
         ("switch", 0, "kill: off"),
         ("policies show", 0, "per-ip"),
+        ("policies diff policies.toml", 0, "no limit changes"),
         ("members forget n9", 2, "404 Not Found"),
         ("keys show ip=a", 0, "per-ip"),
         ("keys reset --limit per-ip ip=a", 0, ""),

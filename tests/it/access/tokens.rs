@@ -169,11 +169,14 @@ fn commands_send_their_token() {
         ("shop-check", "check --policy shop api_key=a"),
         (
             "shop-check",
-            "bench --policy shop --seconds 1 --rate 10 --connections 1 --clients 1",
+            "bench --allow-billed --policy shop --seconds 1 --rate 10 --connections 1 --clients 1",
         ),
         (
             "shop-check",
-            &format!("replay --policy shop --log {}", log.display()),
+            &format!(
+                "replay --allow-billed --policy shop --log {}",
+                log.display()
+            ),
         ),
         ("shop-read", "status"),
         ("shop-read", "keys show api_key=a"),

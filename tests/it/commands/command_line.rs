@@ -233,7 +233,8 @@ fn a_closed_output_pipe_prints_no_error() {
 /// The output of `policies check` for a request with these attributes.
 fn policies_check(file: &str, attributes: &[&str]) -> String {
     let output = run(&[&["policies", "check", file], attributes].concat());
-    assert!(output.status.success(), "{}", text(&output.stderr));
+    // The file has warnings, which must not hide the explanation.
+    assert_eq!(output.status.code(), Some(2), "{}", text(&output.stderr));
     text(&output.stdout)
 }
 

@@ -1,6 +1,8 @@
 //! Nodes started from flags and a secret, and the commands that operate them.
 
 mod cluster;
+mod defaults;
+mod guards;
 mod mistakes;
 mod namespaces;
 mod operator;

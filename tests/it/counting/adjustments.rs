@@ -261,10 +261,10 @@ fn assert_reservations_of_zero(node: &mut Node, prefix: &str) {
             assert!(refused["retry_after_ms"].as_u64().unwrap() > 3_000_000);
         }
         let without_estimate = json!({"attributes": {"user": user}});
-        assert!(post(node, "/v1/reserve", &without_estimate).is_allowed());
+        assert!(!post(node, "/v1/reserve", &without_estimate).is_allowed());
         let counts = ["requests", "tokens", "trial"]
             .map(|limit| used(node, ("default", limit, "user"), &user));
-        assert_eq!(counts, [3, 100, 100]);
+        assert_eq!(counts, [2, 100, 100]);
     }
 }
 

@@ -404,7 +404,7 @@ fn mistakes_are_errors_and_poor_settings_warnings() {
         (good.replace("10m", "1d"), "for 288 minutes"),
         (good.replace("'tenant'", "'x-tenant'"), "header.x-tenant"),
     ] {
-        assert_check(text, "", 0, words);
+        assert_check(text, "", 2, words);
     }
 }
 

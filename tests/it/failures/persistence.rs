@@ -264,16 +264,22 @@ fn incompatible_state_and_invalid_settings_are_refused() {
 }
 
 #[test]
-fn without_the_table_the_files_are_neither_read_nor_written() {
+fn without_persistence_the_files_are_neither_read_nor_written() {
     let mut dev = start(1);
     charge(&dev, 90);
     dev.stop(0);
     let config = fs::read_to_string(&dev.nodes[0].config).unwrap();
-    fs::write(&dev.nodes[0].config, config.replace("[persistence]", "")).unwrap();
+    fs::write(
+        &dev.nodes[0].config,
+        format!(
+            "persistence = false\n{}",
+            config.replace("[persistence]", "")
+        ),
+    )
+    .unwrap();
     let before = files(&dev);
     restart_all(&mut dev);
     charge(&dev, 90);
-    dev.until_logged(0, "ignoring saved counters", 1);
     dev.stop(0);
     assert!(files(&dev) == before, "the files changed");
 }

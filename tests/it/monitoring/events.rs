@@ -130,7 +130,9 @@ fn files(folder: &Path) -> Vec<PathBuf> {
 fn written(dev: &Dev, kind: &str) -> Vec<Value> {
     let mut events = Vec::<Value>::new();
     for file in files(&dev.folder.join("events")) {
-        let text = fs::read_to_string(file).unwrap();
+        let mut text = String::new();
+        let mut opened = tollgate_logs::access_log::open_text(&file).unwrap();
+        std::io::Read::read_to_string(&mut opened, &mut text).unwrap();
         let lines = text.split_inclusive('\n').filter(|it| it.ends_with('\n'));
         events.extend(lines.map(|it| serde_json::from_str::<Value>(it).unwrap()));
     }
@@ -139,7 +141,7 @@ fn written(dev: &Dev, kind: &str) -> Vec<Value> {
 }
 
 #[test]
-fn any_node_lists_the_events_of_all_once_they_are_enabled() {
+fn any_node_lists_the_events_of_all_by_default() {
     let policies = format!("{QUOTA}{BAN}");
     let mut dev = Dev::start(&DevOptions {
         nodes: 3,
@@ -154,16 +156,6 @@ fn any_node_lists_the_events_of_all_once_they_are_enabled() {
         dev.stop(number);
     }
     (0..3).for_each(|number| dev.restart(number));
-    warnings::until_warned(&dev, "events", &["has no effect on default/quota"]);
-    dev.until_logged(0, "the events of some limits have no destination", 1);
-    assert_exit(
-        &dev.folder,
-        &command,
-        0,
-        "no events from n2: events are off; [events] in a configuration file (--config) turns them on",
-    );
-
-    enable(&mut dev, FILE);
     warnings::until_no_warning(&dev);
     cause_each_type(&dev, "a\u{202e}b");
     charge(&mut dev.node(0), ["twice"], 8);

@@ -147,7 +147,7 @@ fn limits_that_match_nothing_are_shown_and_only_clear_mistakes_warn() {
     assert_exit(
         &dev.folder,
         "policies check policies.toml plan=team",
-        0,
+        2,
         "spelt `Team`",
     );
     reload(

@@ -272,7 +272,7 @@ fn a_reload_warns_of_a_stale_mask_and_an_import_skips_what_is_inactive() {
     let dev = start(1);
     for line in [
         "block api_key=K2",
-        "set --limit per-key --value 7",
+        "set --limit per-key --value 7 --all-keys",
         "set --limit per-key --value 8 api_key=K3",
         "block ip=192.0.2.1",
     ] {

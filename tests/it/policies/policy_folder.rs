@@ -209,8 +209,7 @@ fn placeholders_and_skipped_files_cause_only_warnings() {
     let (mut cluster, path) = (start(1, &source), source.path());
     write(path, "empty", "# x");
     let warning = "empty.toml: cannot be read: it has no limits";
-    assert_exit(path, "policies check .", 0, warning);
-    assert_exit(path, "policies check --strict .", 2, warning);
+    assert_exit(path, "policies check .", 2, warning);
     restart_with(&mut cluster, &format!("policies = {path:?}"));
     cluster.until_logged(0, warning, 1);
 

@@ -250,7 +250,7 @@ fn until_fingerprints(node: &mut Node, is_so: impl Fn(&Value, &Value) -> bool) {
 #[test]
 fn a_reload_warns_only_if_it_discards_the_counts_of_a_long_window() {
     let cluster = start(1);
-    let words = "the reload discards the counts of limits with a long window";
+    let words = "the reload discards counts or bans";
     let files = [
         (per_ip(7), 0),
         (per_ip(7).replace("1h", "2h"), 1),

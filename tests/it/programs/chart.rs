@@ -187,7 +187,7 @@ fn the_pod_neither_overrides_settings_nor_outgrows_its_data_volume() {
         assert_eq!(named(setting, "/containers/0/env", variable), None);
     }
     let data = |settings| named(settings, "/volumes", "tollgate-data").unwrap()["emptyDir"].take();
-    assert_eq!(data(""), json!({"sizeLimit": "1Mi"}));
+    assert_eq!(data(""), json!({}));
     assert_eq!(data("events.webhook = 'http://hook'"), json!({}));
     assert_eq!(data("[persistence]"), json!({}));
     assert_rejected(&json!({"settings": "[log]\nformat = 'text'"}), "with dots");
@@ -500,7 +500,7 @@ fn a_sidecar_saves_its_state_in_the_pod_unless_settings_decide() {
     assert_eq!(saved(json!({})), default);
     // `helm upgrade --reuse-values` leaves a new value unset, as null does.
     assert_eq!(saved(json!({"sidecar": {"maxDiskMb": null}})), default);
-    assert_eq!(saved(json!({"sidecar": {"maxDiskMb": 0}})), Value::Null);
+    assert_eq!(saved(json!({"sidecar": {"maxDiskMb": 0}})), false);
     assert_eq!(saved(json!({"settings": "[persistence]"})), json!({}));
 }
 

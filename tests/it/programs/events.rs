@@ -56,10 +56,6 @@ fn the_page_lists_another_members_events_as_text() {
             &format!("byId('events').textContent.includes('{words}') && !byId('x')"),
         );
     }
-    page.until(
-        "metering needs a destination",
-        "byId('health').textContent.includes('has no effect')",
-    );
 }
 
 #[test]

@@ -112,7 +112,11 @@ fn the_node_settings_match_the_parser() {
         }
     }
     // Only the changelog names a retired setting.
-    for retired in ["events.cutoff_as_threshold", "http.unloaded_policy_status"] {
+    for retired in [
+        "events.compress",
+        "events.cutoff_as_threshold",
+        "http.unloaded_policy_status",
+    ] {
         assert!(actual.remove(retired) && include_str!("../../../CHANGELOG.md").contains(retired));
     }
     assert_same(&documented, &actual);

@@ -87,8 +87,8 @@ impl OverrideStore for FakeOverrides {
         ))
     }
 
-    fn commit(&self) -> BoxFuture<'_, ()> {
-        Box::pin(ready(()))
+    fn commit(&self) -> BoxFuture<'_, Result<(), OverrideError>> {
+        Box::pin(ready(Ok(())))
     }
 
     fn list(

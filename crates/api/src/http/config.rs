@@ -24,7 +24,7 @@ pub struct HttpConfig {
     /// The proxies whose `X-Forwarded-*` and `X-Original-*` headers are trusted. IPv4 networks must
     /// not be in IPv6-mapped form. Default the loopback addresses.
     pub trusted_proxies: Vec<IpNet>,
-    /// The longest delay of a response to `?wait=true`. Default 5 s.
+    /// The longest wait of a check with `?wait=true`. Default 5 s.
     pub max_wait: Duration,
     /// The maximum number of connections across all listeners. Further clients wait to be accepted.
     /// Default 16 384.

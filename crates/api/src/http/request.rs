@@ -84,8 +84,8 @@ const MAX_WAIT_MILLIS: u64 = 3_600_000;
 pub(super) enum Wait {
     /// Nothing.
     No,
-    /// `wait=true`: the delay of an admitted check.
-    Delay,
+    /// `wait=true`: the caller's turn, for at most `http.max_wait_ms`.
+    Configured,
     /// `max_wait_ms`: the caller's turn, for at most this long.
     Turn(Nanos),
 }
@@ -115,7 +115,7 @@ impl From<InvalidWait> for Problem {
 fn parse_wait(query: &str) -> Result<Wait, InvalidWait> {
     let last = |name| query.rsplit('&').find_map(|pair| pair.strip_prefix(name));
     let wait = match last("wait=") {
-        Some("true") => Wait::Delay,
+        Some("true") => Wait::Configured,
         Some("false") | None => Wait::No,
         Some(_) => return Err(InvalidWait::Wait),
     };

@@ -1,8 +1,7 @@
 //! Holds the responses of checks that ask to wait.
 //!
-//! `?wait=true` delays an admitted check by the delay of its `leaky-bucket` limits. A response that is not delayed in
-//! full reports the remaining delay. `?max_wait_ms` also retries a refused check, and never admits before its turn.
-//! Either way, a check whose key has been paused during its delay is refused after all.
+//! A waiting check is retried while it is refused, and never admitted before its turn. If its key is paused during its
+//! delay, it waits again.
 //!
 //! Invariants: at most [`MAX_WAITERS`] responses are held at once, and none beyond its longest wait or shutdown.
 
@@ -15,7 +14,6 @@ mod turn_tests;
 use std::{
     hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
     pin::pin,
-    time::Duration,
 };
 
 use tokio::{
@@ -76,27 +74,6 @@ impl Waiters {
     pub(super) fn end(&self) {
         self.permits.close();
         self.ended.notify_waiters();
-    }
-
-    /// Sleeps for an admitted check's delay, at most `longest`, and subtracts the time slept from
-    /// the decision's times. Cancel safe.
-    pub(super) async fn hold(
-        &self,
-        decision: &mut DecidedCheck,
-        longest: Duration,
-        now: impl Fn() -> Nanos,
-    ) {
-        let longest = Nanos::new(u64::try_from(longest.as_nanos()).unwrap_or(u64::MAX));
-        let wait = decision.delay().min(longest);
-        if wait == Nanos::ZERO || !decision.is_allowed() {
-            return;
-        }
-        // Subscribe before taking a permit, so that a concurrent `end` is not missed.
-        let ended = self.ended.notified();
-        let Ok(_permit) = self.permits.try_acquire() else {
-            return;
-        };
-        delay(decision, wait, ended, now).await;
     }
 
     /// Repeats a check until it is admitted and its delay has passed, or returns a refusal that has charged nothing.
@@ -177,20 +154,20 @@ impl Waiters {
 }
 
 /// Abandons a decision if it is dropped early, as happens when the caller disconnects.
-pub(super) struct WaitingCaller<'a, C: Checker> {
+struct WaitingCaller<'a, C: Checker> {
     checker: &'a C,
     decision: Option<DecidedCheck>,
 }
 
 impl<'a, C: Checker> WaitingCaller<'a, C> {
-    pub(super) fn new(checker: &'a C, decision: &DecidedCheck) -> Self {
+    fn new(checker: &'a C, decision: &DecidedCheck) -> Self {
         Self {
             checker,
             decision: Some(decision.clone()),
         }
     }
 
-    pub(super) fn finish(mut self) {
+    fn finish(mut self) {
         self.decision = None;
     }
 }

@@ -26,6 +26,8 @@ pub(super) struct NewOverride {
     lifetime: Option<String>,
     /// When it expires, in Unix milliseconds.
     expires_at_ms: Option<u64>,
+    /// Whether it may replace one that lasts longer. Otherwise an override gets 409, and a block keeps the later end.
+    replace: Option<bool>,
     /// One line of at most 500 bytes.
     note: Option<String>,
 }

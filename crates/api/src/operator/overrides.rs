@@ -20,8 +20,8 @@ pub trait OverrideStore: Send + Sync {
     /// Removes an override, and completes when that is saved.
     fn remove(&self, id: OverrideId) -> BoxFuture<'_, Result<(), OverrideError>>;
 
-    /// Completes when the changes so far, including those of the switches, are saved or have failed to be.
-    fn commit(&self) -> BoxFuture<'_, ()>;
+    /// Completes when the changes so far, including those of the switches, are saved.
+    fn commit(&self) -> BoxFuture<'_, Result<(), OverrideError>>;
 
     /// At most `count` overrides in the order of their ids, starting after `after`.
     ///
@@ -50,6 +50,7 @@ pub trait OverrideStore: Send + Sync {
         let change = |entry| OverrideChange {
             entry,
             replaced: None,
+            is_prolonged: false,
         };
         Box::pin(async move { Ok(self.set(specs).await?.into_iter().map(change).collect()) })
     }

@@ -1,5 +1,6 @@
 //! The body of `GET /v1/policies`: the limits that a node has loaded, with their rules in words.
 
+use ipnet::IpNet;
 use serde::Serialize;
 use tollgate_limit::{
     Algorithm, Alignment, Attributes, CostSource, Counted, FairShare, Limit, Nanos, Policy, Rule,
@@ -7,6 +8,7 @@ use tollgate_limit::{
 };
 use utoipa::ToSchema;
 
+use super::limit_changes::LimitOutline;
 use crate::duration;
 
 /// The limits that the responding node has loaded. Credentials in conditions and tiers are masked.
@@ -18,6 +20,9 @@ pub(crate) struct PoliciesBody<'a> {
     /// Whether this node has rejected a policy file whose limits are therefore not listed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) lacks_policy_files: bool,
+    /// The node's `http.trusted_proxies`. Only with `?networks`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    trusted_proxies: Vec<String>,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -47,6 +52,10 @@ struct LimitBody<'a> {
     tier_attribute: Option<&'a str>,
     /// The default tier comes last.
     tiers: Vec<TierBody<'a>>,
+    outline: LimitOutline,
+    /// The networks that it exempts. Only with `?networks`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    exempt_networks: Vec<String>,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -82,20 +91,35 @@ pub(crate) struct RuleBody {
 }
 
 impl<'a> PoliciesBody<'a> {
-    pub(crate) fn new(policies: impl Iterator<Item = (&'a str, &'a Policy)>) -> Self {
+    /// Lists networks only if `trusted_proxies` is given.
+    pub(crate) fn new(
+        policies: impl Iterator<Item = (&'a str, &'a Policy)>,
+        trusted_proxies: Option<&[IpNet]>,
+    ) -> Self {
         let limits = policies.flat_map(|(_, policy)| policy.limits());
-        let mut limits: Vec<_> = limits.map(|it| LimitBody::new(it)).collect();
+        let mut limits: Vec<_> = limits
+            .map(|it| LimitBody::new(it, trusted_proxies.is_some()))
+            .collect();
         limits.sort_by_key(|it| it.policy);
         Self {
             limits,
             lacks_policy_files: false,
+            trusted_proxies: trusted_proxies
+                .into_iter()
+                .flatten()
+                .map(IpNet::to_string)
+                .collect(),
         }
     }
 }
 
 impl<'a> LimitBody<'a> {
-    fn new(limit: &'a Limit) -> Self {
+    fn new(limit: &'a Limit, lists_networks: bool) -> Self {
         let description = limit.description();
+        let exempt = description
+            .exempt_networks
+            .iter()
+            .filter(|_| lists_networks);
         let default_rule = limit.rule_of(&Attributes::new());
         let listed = description.tiers.iter().map(|(value, number)| TierBody {
             value: Some(value),
@@ -124,6 +148,11 @@ impl<'a> LimitBody<'a> {
                 .map(|rule| RuleBody::new(limit, rule)),
             tier_attribute: limit.tier_attribute(),
             tiers: listed.chain(default).collect(),
+            outline: LimitOutline::new(limit),
+            exempt_networks: exempt
+                .flat_map(|list| list.iter())
+                .map(IpNet::to_string)
+                .collect(),
         }
     }
 }

@@ -24,7 +24,7 @@ use crate::{
 
 const DISK_MB: RangeInclusive<u64> = 1..=1 << 16;
 const DEFAULT_DISK_MB: u64 = 1_024;
-const MINUTE_MS: u64 = 60_000;
+const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 86_400_000;
 /// The lengths that the Standard Webhooks specification allows.
 const SECRET_BYTES: RangeInclusive<usize> = 24..=64;
@@ -36,10 +36,16 @@ pub struct EventSettings {
     pub webhook: Option<WebhookSettings>,
     /// The cap on the files, and separately on the spool.
     pub max_disk_bytes: u64,
-    /// Whether rotated files become gzip.
-    pub compresses: bool,
     /// Divides a day.
     pub usage_interval_ms: u64,
+}
+
+impl EventSettings {
+    /// Whether the file or the webhook takes usage. Otherwise it goes to a file in the data directory.
+    pub fn directs_usage(&self) -> bool {
+        let mut webhook = self.webhook.iter();
+        self.file.is_some() || webhook.any(|it| it.types.contains(&EventType::Usage))
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -60,7 +66,7 @@ pub struct WebhookSettings {
     pub is_batched: bool,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RawEvents {
     file: Option<String>,
@@ -70,23 +76,16 @@ pub(super) struct RawEvents {
     webhook_token_file: Option<Spanned<String>>,
     webhook_types: Option<Spanned<Vec<EventType>>>,
     webhook_batch: Option<Spanned<bool>>,
-    #[serde(default)]
-    compress: bool,
+    /// Retired.
+    pub(super) compress: Option<serde::de::IgnoredAny>,
     /// Retired.
     pub(super) cutoff_as_threshold: Option<serde::de::IgnoredAny>,
     max_disk_mb: Option<Spanned<Whole>>,
     usage_interval: Option<Spanned<Span>>,
 }
 
-pub(super) fn validate(
-    source: &Source,
-    raw: Option<&RawEvents>,
-) -> Result<Option<EventSettings>, ConfigError> {
-    raw.map(|raw| raw.validate(source)).transpose()
-}
-
 impl RawEvents {
-    fn validate(&self, source: &Source) -> Result<EventSettings, ConfigError> {
+    pub(super) fn validate(&self, source: &Source) -> Result<EventSettings, ConfigError> {
         let (disk, interval) = (self.max_disk_mb.as_ref(), self.usage_interval.as_ref());
         let megabytes = disk.map_or(DEFAULT_DISK_MB, |it| it.get_ref().0);
         if let Some(raw) = disk.filter(|_| !DISK_MB.contains(&megabytes)) {
@@ -94,7 +93,7 @@ impl RawEvents {
             let right = format!("expected {} to {}", DISK_MB.start(), DISK_MB.end());
             return Err(source.mistake(&raw.span(), "events.max_disk_mb", wrong, right));
         }
-        let millis = interval.map_or(MINUTE_MS, |it| it.get_ref().0.ceil_millis());
+        let millis = interval.map_or(HOUR_MS, |it| it.get_ref().0.ceil_millis());
         if let Some(raw) = interval.filter(|_| millis < 1000 || !DAY_MS.is_multiple_of(millis)) {
             let right = "expected a duration from 1s to 1d that divides a day, such as \"1h\"";
             return Err(source.mistake(&raw.span(), "events.usage_interval", "is invalid", right));
@@ -133,7 +132,6 @@ impl RawEvents {
             }),
             webhook: self.webhook(source).map_err(hide_value)?,
             max_disk_bytes: megabytes << 20,
-            compresses: self.compress,
             usage_interval_ms: millis,
         })
     }

@@ -443,6 +443,11 @@ fn trusted_proxies(
         let parsed = written.parse().or_else(|_error| one());
         // Host bits have no effect, and usually mean that the prefix length is wrong.
         match parsed {
+            Ok(network) if IpNet::prefix_len(&network) == 0 => {
+                let wrong = format!("{written:?} lets each visitor choose their own address");
+                let right = "list only the networks of your proxies";
+                Err(source.mistake(&text.span(), "http.trusted_proxies", wrong, right))
+            }
             Ok(network) if network == IpNet::trunc(&network) => Ok(network),
             Ok(_) | Err(_) => {
                 let wrong = format!("{written:?} is not a network");

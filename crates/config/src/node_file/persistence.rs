@@ -1,8 +1,11 @@
-//! The `[persistence]` table of `node.toml`.
+//! The `persistence` setting of `node.toml`: a table, or `false`.
 
-use std::{ops::RangeInclusive, time::Duration};
+use std::{fmt, ops::RangeInclusive, time::Duration};
 
-use serde::Deserialize;
+use serde::{
+    Deserialize, Deserializer,
+    de::{self, MapAccess, Visitor, value::MapAccessDeserializer},
+};
 use tollgate_limit::MIN_REPLICATED_WINDOW;
 use tollgate_node::Persistence;
 use toml::Spanned;
@@ -39,16 +42,54 @@ impl Default for PersistenceSettings {
     }
 }
 
-#[derive(Debug, Deserialize)]
+/// `None` if the file turns persistence off.
+#[derive(Debug)]
+pub(super) struct RawPersistence(Option<RawTable>);
+
+impl RawPersistence {
+    pub(super) fn validate(
+        &self,
+        source: &Source,
+    ) -> Result<Option<PersistenceSettings>, ConfigError> {
+        self.0.as_ref().map(|it| it.validate(source)).transpose()
+    }
+}
+
+impl<'de> Deserialize<'de> for RawPersistence {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(TableOrBoolean)
+    }
+}
+
+struct TableOrBoolean;
+
+impl<'de> Visitor<'de> for TableOrBoolean {
+    type Value = RawPersistence;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a table, or false")
+    }
+
+    fn visit_bool<E: de::Error>(self, is_on: bool) -> Result<Self::Value, E> {
+        Ok(RawPersistence(is_on.then(RawTable::default)))
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Self::Value, A::Error> {
+        let table = RawTable::deserialize(MapAccessDeserializer::new(map))?;
+        Ok(RawPersistence(Some(table)))
+    }
+}
+
+#[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct RawPersistence {
+struct RawTable {
     interval: Option<Spanned<Span>>,
     min_window: Option<Spanned<Span>>,
     max_disk_mb: Option<Spanned<Whole>>,
 }
 
-impl RawPersistence {
-    pub(super) fn validate(&self, source: &Source) -> Result<PersistenceSettings, ConfigError> {
+impl RawTable {
+    fn validate(&self, source: &Source) -> Result<PersistenceSettings, ConfigError> {
         let out_of_range = |span, field: &str, expected: &str| {
             source.mistake(
                 &span,

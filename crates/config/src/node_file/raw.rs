@@ -42,7 +42,8 @@ pub(super) struct RawNode {
     pub(super) open_refunds: bool,
     pub(super) persistence: Option<RawPersistence>,
     #[cfg(feature = "http-client")]
-    pub(super) events: Option<super::events::RawEvents>,
+    #[serde(default)]
+    pub(super) events: super::events::RawEvents,
     pub(super) log: Option<RawLog>,
     #[cfg(feature = "http-client")]
     pub(super) traces: Option<RawTraces>,
@@ -59,10 +60,10 @@ impl RawNode {
             #[cfg(feature = "http-client")]
             (
                 "events.cutoff_as_threshold",
-                self.events
-                    .as_ref()
-                    .and_then(|events| events.cutoff_as_threshold),
+                self.events.cutoff_as_threshold,
             ),
+            #[cfg(feature = "http-client")]
+            ("events.compress", self.events.compress),
         ];
         let present = settings.into_iter().filter(|(_, value)| value.is_some());
         present.map(|(name, _)| name).collect()

@@ -2,8 +2,6 @@
 //!
 //! Invariant: a policy belongs to one file. A file cannot take a policy from another file that still defines it.
 
-mod last_good;
-
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     ops::Range,
@@ -29,9 +27,9 @@ const NO_LIMITS: &str = "it has no limits; restore them, or delete the file";
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PolicyFolder {
     /// The last good version of each file.
-    files: BTreeMap<PathBuf, Arc<ValidFile>>,
+    pub(super) files: BTreeMap<PathBuf, Arc<ValidFile>>,
     /// The policies that may have moved to a rejected file, with the version that last defined them.
-    retained: Vec<(Arc<ValidFile>, BTreeSet<String>)>,
+    pub(super) retained: Vec<(Arc<ValidFile>, BTreeSet<String>)>,
 }
 
 impl PolicyFolder {
@@ -250,14 +248,14 @@ fn may_define(text: &str, policy: &str) -> bool {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-struct ValidFile {
-    text: PolicyText,
+pub(super) struct ValidFile {
+    pub(super) text: PolicyText,
     /// Where the file first names each of its policies.
-    policies: BTreeMap<String, Range<usize>>,
+    pub(super) policies: BTreeMap<String, Range<usize>>,
 }
 
 impl ValidFile {
-    fn new(text: PolicyText) -> Result<Self, ConfigError> {
+    pub(super) fn new(text: PolicyText) -> Result<Self, ConfigError> {
         // The hash key does not affect validity.
         text.compile(&HashKey::new([0; 16]))?;
         let mut policies = BTreeMap::new();

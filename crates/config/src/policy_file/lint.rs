@@ -1,7 +1,7 @@
 //! Warns of limits that are valid but cannot do what their author meant.
 //!
-//! These are not errors, because a caller of `/v1/check` may pass any name and any value. A *note* is advice on a
-//! limit that may well work, so `policies check --strict` accepts it.
+//! A warning fails `policies check`. A node still loads the file, because a caller of `/v1/check` may pass any name and
+//! any value. A *note* is advice on a limit that may well work.
 
 mod amounts;
 mod fair_share;
@@ -20,7 +20,6 @@ use toml::Spanned;
 
 use super::{
     attributes::RawAttributes,
-    network_files::NetworkFiles,
     raw_amount::RawNumber,
     raw_limit::{Conditions, RawLimit, RawPolicy},
 };
@@ -117,22 +116,19 @@ impl<'a> Linter<'a> {
     }
 
     /// Checks the files of networks that the limits of one policy name.
-    pub(super) fn check_networks(&mut self, limits: &[&RawLimit], files: &NetworkFiles) {
+    pub(super) fn check_networks(&mut self, limits: &[&RawLimit]) {
         for limit in limits {
-            let truncated = networks::truncated_files(limit, files);
-            for (span, field, text) in
-                truncated.chain(networks::blocked_private_range(limit, limits))
-            {
+            if let Some((span, field, text)) = networks::blocked_private_range(limit, limits) {
                 self.warn(&span, field, Some(text));
             }
         }
     }
 
     fn check_spelling(&mut self, limit: &RawLimit, rules: &AttributeRules, from_caller: &[String]) {
-        for (field, span, name) in named_attributes(limit) {
-            let foreign =
-                notation::foreign_name(field, name).filter(|_| !from_caller.contains(name));
-            let finding = match (foreign, misspelled_name(name)) {
+        let names = named_attributes(limit).into_iter();
+        for (field, span, name) in names.filter(|(.., name)| !from_caller.contains(name)) {
+            let mistake = forgeable_key(field, name).or_else(|| misspelled_name(name));
+            let finding = match (notation::foreign_name(field, name), mistake) {
                 (None | Some(Finding::Note(_)), Some(text)) => Some(Finding::Warning(text)),
                 (foreign, _) => foreign,
             };
@@ -146,10 +142,9 @@ impl<'a> Linter<'a> {
             self.report(&key.span(), "key", unmasked_query(limit, rules));
         }
         let written = conditions(limit).filter(|(_, _, values)| values.get_ref().files.is_empty());
-        for (field, name, values) in written {
+        for (field, name, values) in written.filter(|(_, name, _)| !from_caller.contains(name)) {
             for value in &values.get_ref().texts {
-                let foreign =
-                    || notation::foreign_value(name, value).filter(|_| !from_caller.contains(name));
+                let foreign = || notation::foreign_value(name, value);
                 let impossible = impossible_value(name, value, rules).map(Finding::Warning);
                 self.report(
                     &values.span(),
@@ -332,6 +327,22 @@ fn unmasked_query(limit: &RawLimit, rules: &AttributeRules) -> Option<Finding> {
     let text = "if a caller passes \"url.query\" itself, reports and events show any credential in it; list it in `attributes.mask` or `attributes.unmask`";
     (limit.key_parts().any(has_query) && !has_query(&rules.mask) && !has_query(&rules.unmask))
         .then(|| Finding::Note(text.to_owned()))
+}
+
+/// Detects a key on a header to which each proxy appends, so that it starts with whatever the visitor sent.
+fn forgeable_key(field: &str, name: &str) -> Option<String> {
+    const LISTS_OF_HOPS: [&str; 4] = [
+        "x-forwarded-for",
+        "x-original-forwarded-for",
+        "forwarded",
+        "via",
+    ];
+    let lower = name.to_ascii_lowercase().replace('_', "-");
+    let header = lower.strip_prefix("header.").unwrap_or(&lower);
+    let is_header = lower.starts_with("header.") || lower.starts_with("x-");
+    (matches!(field, "key" | "fair_by") && is_header && LISTS_OF_HOPS.contains(&header)).then(|| {
+        format!("each visitor chooses the value of {name:?}, and so gets any number of counters; write \"ip\"")
+    })
 }
 
 /// Detects a name that resembles an attribute of proxied requests but is not one.

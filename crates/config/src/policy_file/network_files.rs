@@ -8,7 +8,7 @@
 
 use std::{
     collections::BTreeMap,
-    fmt, fs,
+    fs,
     panic::UnwindSafe,
     path::Path,
     sync::{Arc, LazyLock},
@@ -72,21 +72,16 @@ impl NetworkFiles {
     /// The networks of a valid file.
     #[must_use]
     pub fn list(&self, name: &str) -> Option<Arc<NetworkList>> {
-        Some(Arc::clone(&self.parsed(name)?.list))
+        self.parsed(name).cloned()
     }
 
     /// The name of each valid file, and its networks as a plain list.
     pub fn texts(&self) -> impl Iterator<Item = (&str, String)> {
         let names = self.0.keys();
-        names.filter_map(|name| Some((name.as_str(), self.parsed(name)?.to_string())))
+        names.filter_map(|name| Some((name.as_str(), plain_text(self.parsed(name)?))))
     }
 
-    /// The network of a file's last line, if that looks cut off.
-    pub(super) fn truncated_network(&self, name: &str) -> Option<IpNet> {
-        self.parsed(name)?.truncated_network
-    }
-
-    fn parsed(&self, name: &str) -> Option<&Parsed> {
+    fn parsed(&self, name: &str) -> Option<&Arc<NetworkList>> {
         self.0.get(name)?.as_ref().ok()?.parsed.as_ref().ok()
     }
 
@@ -152,13 +147,13 @@ impl NetworkFiles {
         let file = self.0.get(name).cloned();
         let file = file.ok_or_else(|| unreadable(&path, "write `file` without escapes"))??;
         match &*file.parsed {
-            Ok(parsed) => Ok(Arc::clone(&parsed.list)),
+            Ok(list) => Ok(Arc::clone(list)),
             Err(reason) => Err(unreadable(&path, reason)),
         }
     }
 
     /// Blocks until a copy is written. A failure is logged, and leaves the previous copy.
-    pub fn save(&self, data: &DataDir) {
+    pub(super) fn save(&self, data: &DataDir) {
         let json = serde_json::to_string(&BTreeMap::from_iter(self.texts())).unwrap_or_default();
         let previous = data.read(SAVED).ok().flatten();
         if previous.as_deref().map_or("{}", str::trim_end) != json
@@ -183,32 +178,18 @@ impl NetworkFiles {
 struct NetworkFile {
     digest: String,
     bytes: usize,
-    parsed: LazyLock<Result<Parsed, String>, Box<Parser>>,
+    parsed: LazyLock<Result<Arc<NetworkList>, String>, Box<Parser>>,
 }
 
 /// Owns the file's content until it runs.
-type Parser = dyn FnOnce() -> Result<Parsed, String> + Send + UnwindSafe;
+type Parser = dyn FnOnce() -> Result<Arc<NetworkList>, String> + Send + UnwindSafe;
 
-#[derive(Debug)]
-struct Parsed {
-    list: Arc<NetworkList>,
-    truncated_network: Option<IpNet>,
-}
-
-/// A plain list that gives the same networks and the same warning.
-impl fmt::Display for Parsed {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for network in self.list.networks() {
-            match network.prefix_len() == network.max_prefix_len() {
-                true => writeln!(f, "{}", network.addr())?,
-                false => writeln!(f, "{network}")?,
-            }
-        }
-        match self.truncated_network {
-            Some(network) => writeln!(f, "{}/{}", network.broadcast(), network.prefix_len()),
-            None => Ok(()),
-        }
-    }
+fn plain_text(list: &NetworkList) -> String {
+    let line = |network: &IpNet| match network.prefix_len() == network.max_prefix_len() {
+        true => format!("{}\n", network.addr()),
+        false => format!("{network}\n"),
+    };
+    list.networks().iter().map(line).collect()
 }
 
 impl NetworkFile {
@@ -238,11 +219,8 @@ impl NetworkFile {
             digest: Digest::of_bytes(&content).text(),
             bytes: content.len(),
             parsed: LazyLock::new(Box::new(move || {
-                let text = decode_lossy(&content);
-                Ok(Parsed {
-                    list: Arc::new(NetworkList::new(network_list::parse(&text)?)),
-                    truncated_network: network_list::truncated_network(&text),
-                })
+                let networks = network_list::parse(&decode_lossy(&content))?;
+                Ok(Arc::new(NetworkList::new(networks)))
             })),
         })
     }

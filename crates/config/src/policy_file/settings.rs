@@ -7,7 +7,9 @@ use tollgate_api::{HeaderFamilies, RefusalStyle};
 use tollgate_limit::Policies;
 use toml::Spanned;
 
-use super::{NetworkFiles, PolicyFolder, RejectedFile, lint::MAX_WARNINGS, raw_limit::RawPolicy};
+use super::{
+    NetworkFiles, PolicyFolder, PolicyText, RejectedFile, lint::MAX_WARNINGS, raw_limit::RawPolicy,
+};
 use crate::{error::ConfigError, raw::Whole, source::Source};
 
 /// How the decisions of one policy are reported over HTTP.
@@ -37,8 +39,10 @@ pub struct Settings {
     by_policy: BTreeMap<String, PolicySettings>,
     refusal_styles: BTreeMap<String, Arc<RefusalStyle>>,
     pub(super) warnings: Vec<ConfigError>,
-    /// Advice on limits that may well work as intended, which `--strict` accepts; at most 100.
+    /// Advice on limits that may well work as intended; at most 100.
     pub notes: Vec<ConfigError>,
+    /// The file that the policies came from, if that was no folder.
+    pub(super) single_file: Option<PolicyText>,
     /// The files that the policies came from, if that was a folder.
     pub folder: Option<PolicyFolder>,
     /// The files of networks that the policies were compiled with.

@@ -5,22 +5,31 @@ use std::{collections::BTreeSet, sync::Arc};
 use serde_json::json;
 use tokio::{sync::Semaphore, task::spawn_blocking, time::sleep};
 use tollgate_api::{ClusterEvents, PauseTarget};
-use tollgate_config::PolicyFile;
+use tollgate_config::{ConfigError, PolicyFile};
 use tollgate_events::{CONFIRMATION_DELAY, Events, recent};
 use tollgate_limit::text::format_time;
 use tollgate_limit::{
-    Attributes, CheckOptions, Checking, Cost, DecidedCheck, LimitCheck, MeteredCheck, Mode, Nanos,
-    Outcome, Question, Reason, Subject,
+    Attributes, CheckOptions, Checking, Cost, DecidedCheck, Limit, LimitCheck, MeteredCheck, Mode,
+    Nanos, Outcome, Policies, Question, Reason, Subject,
 };
 use tollgate_node::{Clock as _, Node};
 use tollgate_wire::identity::Phase;
-use tracing::{info, warn};
+use tracing::info;
 
 use super::NodeAdapter;
 use crate::warnings::policy_fingerprints;
 
 /// Bounds the estimates that wait for their owners. A later check of the key makes up for one that finds no room.
 static CONFIRMATIONS: Semaphore = Semaphore::const_new(1_024);
+
+const ENABLE_EVENTS: &str = match cfg!(feature = "events") {
+    true => {
+        "give the node a writable data directory, which an embedded one gets with `config_file`"
+    }
+    false => {
+        "turn on the Cargo feature `events` of tollgate-embedded, and pass a node.toml to `config_file`"
+    }
+};
 
 impl NodeAdapter {
     /// Starts to create events.
@@ -122,40 +131,36 @@ impl NodeAdapter {
         }
     }
 
-    pub(super) fn event_problems(&self) -> impl Iterator<Item = String> {
-        let own = self.events.get().map(|it| it.status.problems());
-        own.into_iter().flatten().chain(self.unreported_limits())
+    /// Whether the node has the feature and the data directory that events need.
+    pub(crate) fn has_events(&self) -> bool {
+        self.events.get().is_some()
     }
 
-    pub(crate) fn log_unreported_limits(&self) {
-        if let Some(problem) = self.unreported_limits() {
-            warn!(problem, "the events of some limits have no destination");
+    pub(super) fn event_problems(&self) -> Vec<String> {
+        if let Some(events) = self.events.get() {
+            return events.status.problems();
         }
+        let notifying = first_limit(&self.node.policies(), |it| !it.notify_at().is_empty());
+        Vec::from_iter(
+            notifying.map(|name| format!("`notify_at` has no effect on {name}; {ENABLE_EVENTS}")),
+        )
     }
+}
 
-    fn unreported_limits(&self) -> Option<String> {
-        let (events, policies) = (self.events.get(), self.node.policies());
-        if events.is_some_and(|events| events.has_sink()) {
-            return None;
-        }
-        let limits = policies.iter().flat_map(|(_, it)| it.limits());
-        let limits =
-            limits.filter(|it| it.is_metered() || (events.is_none() && !it.notify_at().is_empty()));
-        let names = BTreeSet::from_iter(limits.map(|it| format!("{}/{}", it.policy(), it.name())));
-        let first = names.first()?;
-        let more = match names.len() - 1 {
-            0 => String::new(),
-            count => format!(" and {count} more"),
-        };
-        let prerequisite = match cfg!(feature = "events") {
-            true => "",
-            false => "turn on the Cargo feature `events` of tollgate-embedded, ",
-        };
-        Some(format!(
-            "`meter` or `notify_at` has no effect on {first}{more}; {prerequisite}set `file` or `webhook` under \
-             [events] in node.toml, and keep \"usage\" in any `webhook_types`"
-        ))
-    }
+/// Rejects policies whose usage a node without events would lose.
+pub(crate) fn require_no_meter(file: &PolicyFile) -> Result<(), ConfigError> {
+    first_limit(&file.policies, Limit::is_metered).map_or(Ok(()), |limit| {
+        Err(ConfigError::CannotMeter {
+            limit,
+            right: ENABLE_EVENTS,
+        })
+    })
+}
+
+fn first_limit(policies: &Policies, is_wanted: fn(&Limit) -> bool) -> Option<String> {
+    let mut limits = policies.iter().flat_map(|(_, policy)| policy.limits());
+    let limit = limits.find(|it| is_wanted(it))?;
+    Some(format!("{}/{}", limit.policy(), limit.name()))
 }
 
 #[inline]

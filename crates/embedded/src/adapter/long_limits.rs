@@ -1,8 +1,7 @@
-//! Warns when a change of configuration discards the counts of a limit with a long window, such as a monthly quota.
+//! Reports the quotas and bans that a change of configuration has discarded.
 //!
-//! A counter's key depends on its limit's name, key attributes, algorithm and window. After a change to one of these,
-//! checks use new, empty counters. To notice that, the node compares the lists of long limits before and after a reload.
-//! A node with persistence also saves the list in its data directory, and compares it at the next start.
+//! A reload compares the limits as `tollgate policies diff` does. A start has only the list of quotas that the previous
+//! run saved in the data directory.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,14 +10,15 @@ use std::{
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use tollgate_api::{LimitChange, LimitOutline};
 use tollgate_config::DataDir;
-use tollgate_limit::{Limit, Nanos, Policies};
-use tracing::warn;
+use tollgate_limit::{Nanos, Policies};
+use tracing::{info, warn};
 
 use crate::warnings::MEMBERS;
 
-/// Losing the counts of a shorter window is not worth a warning.
-const LONG_WINDOW: Nanos = Nanos::from_millis(3_600_000);
+/// The most harmless changes that one reload logs.
+const MAX_LOGGED: usize = 100;
 /// How long the node's status shows the limits whose counts a start or a reload discarded.
 const SHOWN_FOR: Nanos = Nanos::from_millis(3_600_000);
 
@@ -28,42 +28,62 @@ pub(crate) struct LongLimits(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]
 struct State {
-    of_policies: BTreeSet<LongLimit>,
-    of_envoy: BTreeSet<LongLimit>,
+    of_policies: Loaded,
+    of_envoy: Loaded,
     /// The limits of the previous run that this run started without, and that no reload has brought back.
     discarded_at_start: BTreeSet<LongLimit>,
     shown_until: Nanos,
-    /// The same for reloads, each with the time until which it is shown.
-    discarded_by_reload: BTreeMap<LongLimit, Nanos>,
-    /// The limits that the latest discarding change added. Undoing it drops them on purpose.
-    replacements: BTreeSet<LongLimit>,
+    /// The limits whose state a reload has discarded, by name, each with the time until which it is shown.
+    discarded_by_reload: BTreeMap<String, (LimitOutline, Nanos)>,
+    /// The limits that the latest discarding change added or restarted. Undoing it drops them on purpose.
+    replacements: BTreeSet<String>,
     /// Where the list is saved; `None` without persistence. The lock is held during a write.
     data: Option<Arc<Mutex<Arc<DataDir>>>>,
+}
+
+#[derive(Debug, Default)]
+struct Loaded {
+    outlines: Vec<LimitOutline>,
+    quotas: BTreeSet<LongLimit>,
 }
 
 /// Two equal values use the same counters.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct LongLimit {
     name: String,
-    /// [`Limit::counters_id`]. Empty for an Envoy rule, whose name already identifies its counters.
+    /// [`Limit::counters_id`](tollgate_limit::Limit::counters_id). Empty for an Envoy rule, whose name already identifies its counters.
     counters_id: String,
 }
 
 impl LongLimits {
-    /// Takes the limits of a policy file, and warns of those that it discards.
+    pub(super) fn new(policies: &Policies) -> Self {
+        Self(Arc::new(Mutex::new(State {
+            of_policies: Loaded::of(policies),
+            ..State::default()
+        })))
+    }
+
+    /// Takes the limits of a policy file, and logs their changes.
     pub(super) fn replace_policies(&self, now: Nanos, policies: &Policies) {
-        let limits = policies.iter().flat_map(|(_, policy)| policy.limits());
-        let new = limits.filter_map(|it| LongLimit::of(it)).collect();
-        self.replace(now, |state| &mut state.of_policies, new);
+        let changes = self.replace(now, |state| &mut state.of_policies, Loaded::of(policies));
+        for change in changes.iter().filter(|it| !it.loses_state).take(MAX_LOGGED) {
+            info!(%change, "the reload changes a limit");
+        }
     }
 
     /// Takes the names of Envoy's long rules, and warns of those that are gone.
     pub(crate) fn replace_envoy_rules(&self, now: Nanos, names: BTreeSet<String>) {
-        let new = names.into_iter().map(|name| LongLimit {
+        let outlines = names.iter().cloned().map(LimitOutline::of_quota).collect();
+        let quotas = names.into_iter().map(|name| LongLimit {
             name,
             counters_id: String::new(),
         });
-        self.replace(now, |state| &mut state.of_envoy, new.collect());
+        let quotas = quotas.collect();
+        self.replace(
+            now,
+            |state| &mut state.of_envoy,
+            Loaded { outlines, quotas },
+        );
     }
 
     /// Warns of the limits that the previous run saved in `data` and this run lacks. Call it once all limits are loaded.
@@ -74,7 +94,8 @@ impl LongLimits {
         let mut state = self.0.lock();
         state.shown_until = now.saturating_add(SHOWN_FOR);
         state.discarded_at_start = &previous - &state.all();
-        state.replacements = &state.all() - &previous;
+        let added = &state.all() - &previous;
+        state.replacements = added.into_iter().map(|limit| limit.name).collect();
         let limits = names(&state.discarded_at_start);
         if !limits.is_empty() {
             warn!(
@@ -102,45 +123,39 @@ impl LongLimits {
         })
     }
 
-    /// Advice for the node's status, if a reload discarded counts. That may well be intended.
+    /// Advice for the node's status, if a reload discarded counts or bans. That may well be intended.
     pub(super) fn advice(&self, now: Nanos) -> Option<String> {
         let state = self.0.lock();
         let shown = state
             .discarded_by_reload
-            .iter()
-            .filter(|(_, until)| now < **until);
-        let mut limits = names(shown.map(|(limit, _)| limit));
-        limits.dedup();
-        (!limits.is_empty()).then(|| {
-            format!(
-                "a reload on {MEMBERS} discarded the counts of {}, because it removed the limit \
-                 or changed its name, key, algorithm or window; undo the change to get them back",
-                limits.join(", ")
-            )
+            .values()
+            .filter(|(_, until)| now < *until);
+        let losses = shown.filter_map(|(old, _)| state.loss_of(old));
+        let losses = Vec::from_iter(losses.map(|change| change.to_string())).join("; ");
+        (!losses.is_empty()).then(|| {
+            format!("a reload on {MEMBERS} discarded counts or bans, which return if you undo it: {losses}")
         })
     }
 
     fn replace(
         &self,
         now: Nanos,
-        list: fn(&mut State) -> &mut BTreeSet<LongLimit>,
-        new: BTreeSet<LongLimit>,
-    ) {
+        list: fn(&mut State) -> &mut Loaded,
+        new: Loaded,
+    ) -> Vec<LimitChange> {
         let mut state = self.0.lock();
-        let old = std::mem::replace(list(&mut state), new.clone());
-        if old == new {
-            return;
-        }
-        state.record_reload(now, &old, &new);
-        let limits = names(old.difference(&new));
-        if !limits.is_empty() {
-            warn!(
-                ?limits,
-                "the reload discards the counts of limits with a long window"
-            );
-        }
+        let changes = LimitChange::between(&list(&mut state).outlines, &new.outlines);
+        let old = std::mem::replace(list(&mut state), new);
+        let has_other_quotas = old.quotas != list(&mut state).quotas;
+        state.record_reload(now, old.outlines, &changes);
         drop(state);
-        self.save();
+        for change in changes.iter().filter(|it| it.loses_state) {
+            warn!(%change, "the reload discards counts or bans");
+        }
+        if has_other_quotas {
+            self.save();
+        }
+        changes
     }
 
     /// Blocks until the list is written, which can take seconds. Reloads have threads of their own.
@@ -158,39 +173,64 @@ impl LongLimits {
 }
 
 impl State {
-    fn record_reload(&mut self, now: Nanos, old: &BTreeSet<LongLimit>, new: &BTreeSet<LongLimit>) {
-        self.discarded_by_reload.retain(|_, until| now < *until);
-        let mut discarded = self
-            .discarded_at_start
+    fn record_reload(&mut self, now: Nanos, old: Vec<LimitOutline>, changes: &[LimitChange]) {
+        let mut discarded = std::mem::take(&mut self.discarded_by_reload);
+        discarded.retain(|_, (_, until)| now < *until);
+        let before = discarded.len() + self.discarded_at_start.len();
+        discarded.retain(|_, (limit, _)| self.loss_of(limit).is_some());
+        self.discarded_at_start = &self.discarded_at_start - &self.all();
+        let is_undo = discarded.len() + self.discarded_at_start.len() < before;
+        let losses = changes
             .iter()
-            .chain(self.discarded_by_reload.keys());
-        let is_undo = discarded.any(|limit| new.contains(limit));
-        self.discarded_at_start.retain(|limit| !new.contains(limit));
-        self.discarded_by_reload
-            .retain(|limit, _| !new.contains(limit));
-        let mut gone = old - new;
-        gone.retain(|limit| !(is_undo && self.replacements.contains(limit)));
-        if !gone.is_empty() {
-            self.replacements = new - old;
+            .filter(|it| it.loses_state)
+            .map(|it| &it.limit);
+        let lost =
+            BTreeSet::from_iter(losses.filter(|it| !(is_undo && self.replacements.contains(*it))));
+        if !lost.is_empty() {
+            let replacements = changes
+                .iter()
+                .filter(|it| it.loses_state || it.counts.is_none());
+            self.replacements = replacements.map(|it| it.limit.clone()).collect();
         }
         let until = now.saturating_add(SHOWN_FOR);
-        self.discarded_by_reload
-            .extend(gone.into_iter().map(|limit| (limit, until)));
+        for limit in old.into_iter().filter(|limit| lost.contains(&limit.name)) {
+            discarded
+                .entry(limit.name.clone())
+                .or_insert((limit, until))
+                .1 = until;
+        }
+        self.discarded_by_reload = discarded;
+    }
+
+    /// The change from `old` to the loaded limit of its name, if that loses state.
+    fn loss_of(&self, old: &LimitOutline) -> Option<LimitChange> {
+        let mut loaded = self
+            .of_policies
+            .outlines
+            .iter()
+            .chain(&self.of_envoy.outlines);
+        let change = old.change_to(loaded.find(|limit| limit.name == old.name));
+        change.filter(|change| change.loses_state)
     }
 
     fn all(&self) -> BTreeSet<LongLimit> {
-        &self.of_policies | &self.of_envoy
+        &self.of_policies.quotas | &self.of_envoy.quotas
     }
 }
 
-impl LongLimit {
-    /// `None` if the limit's window is short.
-    fn of(limit: &Limit) -> Option<Self> {
-        let is_long = limit.representative_rule()?.window().span() >= LONG_WINDOW;
-        is_long.then(|| Self {
-            name: format!("{}/{}", limit.policy(), limit.name()),
+impl Loaded {
+    fn of(policies: &Policies) -> Self {
+        let outlines = LimitOutline::all_of(policies);
+        let limits = policies.iter().flat_map(|(_, policy)| policy.limits());
+        let quotas = limits
+            .zip(&outlines)
+            .filter(|(_, outline)| outline.is_quota);
+        let quotas = quotas.map(|(limit, outline)| LongLimit {
+            name: outline.name.clone(),
             counters_id: format!("{:016x}", limit.counters_id()),
-        })
+        });
+        let quotas = quotas.collect();
+        Self { outlines, quotas }
     }
 }
 
@@ -210,8 +250,8 @@ mod tests {
             limits.advice(Nanos::ZERO).unwrap_or_default()
         };
         assert_eq!(reload(["a", "b"]), "");
-        assert!(reload(["a2", "b"]).contains("counts of a, because"));
-        assert!(reload(["a", "b2"]).contains("counts of b, because"));
+        assert!(reload(["a2", "b"]).ends_with("undo it: a: counts end (removed)"));
+        assert!(reload(["a", "b2"]).ends_with("undo it: b: counts end (removed)"));
         assert_eq!(limits.advice(SHOWN_FOR), None);
         assert_eq!(reload(["a", "b"]), "");
     }

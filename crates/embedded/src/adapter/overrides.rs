@@ -4,7 +4,7 @@ use std::{pin::Pin, sync::Arc};
 
 use tollgate_api::{OverrideMetrics, OverrideStore};
 use tollgate_limit::{
-    DecidedBy, Override, OverrideChange, OverrideError, OverrideId, OverrideSpec, SpecError,
+    Override, OverrideChange, OverrideError, OverrideId, OverrideSpec, SpecError,
 };
 use tollgate_node::Node;
 
@@ -24,9 +24,8 @@ impl OverrideStore for NodeAdapter {
         Box::pin(self.node.remove_override(id))
     }
 
-    fn commit(&self) -> Pending<'_, ()> {
-        // The node logs a failure, and `status` shows it.
-        Box::pin(async { drop(self.node.commit_operator_state().await) })
+    fn commit(&self) -> Pending<'_, Result<(), OverrideError>> {
+        Box::pin(self.node.commit_operator_state())
     }
 
     fn list(
@@ -64,11 +63,7 @@ impl OverrideStore for NodeAdapter {
 
     fn change_warnings(&self, value: &Override) -> Vec<String> {
         let mut warnings = self.node.network_warnings(value);
-        let mut uncovered = self.front_ends_without_policies.lock().clone();
-        let inline = self.node.inline_tally();
-        if inline.allowed(DecidedBy::Owner) + inline.refused(DecidedBy::Owner) > 0 {
-            uncovered.push("inline limits (such as those of the Python `limits` storage)");
-        }
+        let uncovered = self.front_ends_without_policies.lock().clone();
         if value.is_block() && !uncovered.is_empty() {
             warnings.push(format!(
                 "blocks do not apply to {}, where checks name no policy",

@@ -10,8 +10,10 @@ use tollgate_node::{Clock as _, Node};
 use crate::{StartError, adapter::NodeAdapter};
 
 pub(super) fn open(file: &NodeSettings) -> Result<Option<Sinks>, StartError> {
-    let events = file.events.as_ref().zip(file.data_dir.as_ref());
-    let sinks = events.map(|(settings, directory)| Sinks::open(settings, directory));
+    let sinks = file
+        .data_dir
+        .as_ref()
+        .map(|directory| Sinks::open(&file.events, directory));
     sinks.transpose().map_err(StartError::system)
 }
 

@@ -19,15 +19,10 @@ pub(super) fn load(
     file: &NodeSettings,
     config: &NodeConfig,
 ) -> Result<Option<Persistence>, StartError> {
-    let Some(directory) = file.data_dir.as_ref().map(|path| path.join(DIRECTORY)) else {
+    let Some((data_dir, settings)) = file.data_dir.as_ref().zip(file.persistence) else {
         return Ok(None);
     };
-    let Some(settings) = file.persistence else {
-        if Log::exists(&directory) {
-            warn!(directory = %directory.display(), "ignoring saved counters, because [persistence] is not set");
-        }
-        return Ok(None);
-    };
+    let directory = data_dir.join(DIRECTORY);
     let cluster = cluster_fingerprint(&config.cluster, &config.hash_key);
     let log = Log::open(&directory, cluster, settings.max_disk_bytes).map_err(refusal)?;
     if log.has_older_segments() {
@@ -41,6 +36,7 @@ pub(super) fn load(
     (persistence.interval, persistence.min_window) = (settings.interval, settings.min_window);
     let operator_directory = directory.join(OPERATOR_DIRECTORY);
     let log = Log::open(&operator_directory, cluster, settings.max_disk_bytes).map_err(refusal)?;
+    let log = log.with_two_phase_commits();
     // Unlike the counters, this is read before the node starts. Peers repair what a damaged file has lost.
     let mut entries = Vec::new();
     read(&log, &mut |block| {

@@ -7,8 +7,8 @@ use tollgate_api::{
     grpc::GrpcConfig,
 };
 use tollgate_config::{
-    ChargeRefused, ConfigError, Digest, EnvoySettings, EnvoyTexts, NodeOverrides, NodeSettings,
-    SkippedFile,
+    ChargeRefused, ConfigError, Digest, EnvoySettings, EnvoyTexts, NodeSettings, SkippedFile,
+    unsupported_ratelimit_variables,
 };
 use tollgate_envoy::{Config, Unit};
 use tracing::{error, info, warn};
@@ -59,11 +59,8 @@ fn service(
     settings: &EnvoySettings,
     adapter: &Arc<NodeAdapter>,
 ) -> RateLimitService {
-    for (variable, instead) in NodeOverrides::ratelimit_variables() {
-        warn!(
-            variable,
-            instead, "ignoring a variable of envoyproxy/ratelimit"
-        );
+    for variable in unsupported_ratelimit_variables() {
+        warn!(variable, "ignoring a variable of envoyproxy/ratelimit");
     }
     let mut options = Options::default();
     options.charge_only_exceeded = settings.charge_refused == ChargeRefused::Exceeded;

@@ -9,7 +9,7 @@ use tollgate_config::{
 };
 
 use super::{Source, Watch};
-use crate::adapter::NodeAdapter;
+use crate::adapter::{NodeAdapter, require_no_meter};
 
 /// The policy file of a running node.
 #[derive(Debug)]
@@ -34,9 +34,12 @@ impl PolicySource {
             let file = self.file.clone();
             return Err(ConfigError::Emptied { file });
         }
+        if !self.adapter.has_events() {
+            require_no_meter(&new)?;
+        }
         self.adapter.replace_policies(new);
         if let Some(data) = &self.data {
-            self.adapter.network_files().save(data);
+            self.adapter.save_policies(data);
         }
         Ok(())
     }
@@ -98,9 +101,6 @@ impl Source for FolderSource {
             errors.extend(rejected);
             if errors.is_empty() || next != self.active {
                 base.activate(next.compile(&texts, base.adapter.hash_key())?)?;
-                if let Some(data) = &base.data {
-                    next.save(data);
-                }
                 self.active = next;
             }
             Ok(())

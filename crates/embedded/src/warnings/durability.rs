@@ -45,7 +45,7 @@ impl Durability {
             "the data directory is deleted with the pod; use persistent volumes, as the Helm \
              chart's `mode: statefulset` does"
         } else if self.min_window.is_none() {
-            "nothing is saved; add [persistence] to node.toml"
+            "nothing is saved; set `persistence = true` in node.toml"
         } else {
             "persistence.min_window is longer than a quota's window; lower it"
         };
@@ -60,13 +60,10 @@ impl Durability {
 fn is_usage_in_data_dir(file: &NodeSettings) -> bool {
     use tollgate_config::EventFile;
 
-    let Some((events, data_dir)) = file.events.as_ref().zip(file.data_dir.as_ref()) else {
-        return false;
-    };
-    match &events.file {
-        Some(EventFile::Path(path)) => path.starts_with(data_dir),
-        Some(EventFile::Stdout) => false,
-        None => events.webhook.is_some(),
+    match (&file.events.file, &file.data_dir) {
+        (Some(EventFile::Path(path)), Some(data_dir)) => path.starts_with(data_dir),
+        (Some(EventFile::Stdout), _) | (_, None) => false,
+        (None, Some(_)) => true,
     }
 }
 

@@ -6,13 +6,13 @@ use std::{
     borrow::Cow,
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},
-    io::{self, BufRead as _},
+    io::{self, BufRead},
     mem,
     ops::Range,
     path::Path,
 };
 
-use jiff::{ToSpan as _, tz::TimeZone};
+use jiff::{ToSpan as _, civil::DateTime, tz::TimeZone};
 use serde::{Deserialize, de::Error as _};
 use serde_json::{Deserializer, Error, value::RawValue};
 use tollgate_limit::{HashKey, KeyHash, KeyHasher, MAX_RECEIPT_TTL};
@@ -35,6 +35,8 @@ const EXPECTED: &str =
 const MAX_NAMED: usize = 10;
 /// Allows for a receipt's age in whole seconds, and for the clock of the node that redeems it.
 const RECEIPT_MARGIN_MS: i64 = 60_000;
+/// The most by which the clocks of two time zones differ.
+const MAX_ZONE_DIFFERENCE_MS: i64 = 26 * 3_600_000;
 
 #[derive(Debug)]
 pub struct Ledger {
@@ -47,6 +49,8 @@ pub struct Ledger {
     other_ids: HashSet<KeyHash>,
     /// By the key's hash.
     accounts: HashMap<String, (Key, BTreeMap<Span, Sum>)>,
+    /// The time zone of each key's limit, by the key's hash. Only if the query [needs it](Query::uses_limits_zones).
+    zones: HashMap<String, TimeZone>,
     /// The nodes whose usage was summed.
     nodes: BTreeSet<String>,
     /// The calendar period of the last record.
@@ -69,10 +73,11 @@ pub struct Query {
     /// In Unix milliseconds.
     pub from: Option<i64>,
     pub to: Option<i64>,
+    /// `from` and `to` as they were written, if that was without an offset.
+    pub local_times: [Option<DateTime>; 2],
     /// Whether `from` and `to` select whole periods by their end, instead of cutting them.
     pub is_whole: bool,
     pub over: Option<u64>,
-    pub is_strict: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -148,6 +153,7 @@ struct Record {
     #[serde(default)]
     uncounted_units: i64,
     tier: Option<String>,
+    time_zone: Option<String>,
     period_start: Option<Time>,
     period_end: Option<Time>,
     until: Option<Time>,
@@ -166,6 +172,19 @@ impl Record {
 impl Query {
     fn range(&self) -> Range<i64> {
         self.from.unwrap_or(i64::MIN)..self.to.unwrap_or(i64::MAX)
+    }
+
+    /// Whether a date selects each billing period by the time zone of its own limit.
+    fn uses_limits_zones(&self) -> bool {
+        self.is_whole && self.by == Period::Billing && self.local_times != [None; 2]
+    }
+
+    fn range_in(&self, zone: &TimeZone) -> Range<i64> {
+        let [from, to] = self
+            .local_times
+            .map(|time| Some(zone.to_timestamp(time?).ok()?.as_millisecond()));
+        let Range { start, end } = self.range();
+        from.unwrap_or(start)..to.unwrap_or(end)
     }
 
     /// For how long after its end a period can get corrections.
@@ -211,6 +230,7 @@ impl Ledger {
             sequential_ids: HashMap::new(),
             other_ids: HashSet::new(),
             accounts: HashMap::new(),
+            zones: HashMap::new(),
             nodes: BTreeSet::new(),
             calendar: Span::default(),
             has_events: false,
@@ -229,7 +249,11 @@ impl Ledger {
 
     /// Adds a file. It may also have log lines, as a container's output does, and lines that a crash has cut off.
     pub fn read(&mut self, file: &Path) -> Result<(), ReadError> {
-        let text = open_text(file).map_err(ReadError::Open)?;
+        self.read_text(open_text(file).map_err(ReadError::Open)?, file)
+    }
+
+    /// As [`Self::read`]. `file` names the text in warnings.
+    pub fn read_text(&mut self, text: impl BufRead, file: &Path) -> Result<(), ReadError> {
         let mut skipped = 0_u64;
         let mut first_skipped = None;
         for (number, bytes) in (1_u64..).zip(text.split(b'\n')) {
@@ -409,6 +433,17 @@ impl Ledger {
             });
         }
         let total = record.total_units();
+        let mut range = range;
+        if self.query.uses_limits_zones() {
+            // A correction names no zone, so the report makes the exact selection.
+            range.start = range.start.saturating_sub(MAX_ZONE_DIFFERENCE_MS);
+            range.end = range.end.saturating_add(MAX_ZONE_DIFFERENCE_MS);
+            if !self.zones.contains_key(&record.hash)
+                && let Some(Ok(zone)) = record.time_zone.as_deref().map(TimeZone::get)
+            {
+                self.zones.insert(record.hash.clone(), zone);
+            }
+        }
         // A record outside the range still names the key of a correction within it.
         let (key, sums) = self.accounts.entry(record.hash).or_default();
         if key.policy.is_none() {
@@ -447,6 +482,13 @@ impl Ledger {
         for dated in replays.resolve(&mut self.completeness) {
             self.sum(dated);
         }
+        if self.query.uses_limits_zones() {
+            for (hash, (_, sums)) in &mut self.accounts {
+                let zone = self.zones.get(hash).unwrap_or(&self.query.time_zone);
+                let range = self.query.range_in(zone);
+                sums.retain(|span, _| range.contains(&(span.1 - 1)));
+            }
+        }
         let Coverage {
             whole,
             horizon,
@@ -462,7 +504,7 @@ impl Ledger {
         if self.accounts.is_empty() && self.numbered == 0 {
             warnings.push("the files have no usage; set `meter = true` on a limit".to_owned());
         }
-        if self.sums_unnumbered && (self.query.is_strict || self.query.by == Period::Billing) {
+        if self.sums_unnumbered {
             let text =
                 "records of release 0.4.0 cannot be checked for gaps, and name no billing period";
             warnings.push(text.to_owned());
@@ -490,6 +532,7 @@ impl Ledger {
         let mut range = query.range();
         if let Some(first) = spans.first().filter(|_| query.is_whole) {
             range.start = range.start.min(first.0);
+            range.end = spans.iter().map(|span| span.1).fold(range.end, i64::max);
         }
         let last_end = |until| {
             spans
@@ -534,7 +577,7 @@ impl Ledger {
                 let until = show_time(*until);
                 warnings.push(format!("the records of {node} end at {until}, before --to"));
             }
-            let ended = last_end(query.to.unwrap_or(*until));
+            let ended = last_end(query.to.map_or(*until, |_| range.end));
             unfinished = ended.filter(|end| delay > 0 && *end > whole.end).map(|end| {
                 format!(
                     "the period that ends at {} can still be corrected; it is final in files that reach {}",
@@ -611,8 +654,7 @@ fn row_warnings(rows: &[Row<'_>]) -> Vec<String> {
     let unknown = rows.iter().filter(|row| row.key.policy.is_none());
     if let count @ 1.. = BTreeSet::from_iter(unknown.map(|row| row.hash)).len() {
         warnings.push(format!(
-            "keys with corrections but no checks: {count}; a node's file may be missing, or a limit without \
-             `meter` has the name of a metered one, or a crash lost the checks"
+            "keys with corrections but no checks: {count}; a node's file may be missing, or a crash lost the checks"
         ));
     }
     let uncounted = rows.iter().filter(|row| row.sum.checks_without_units > 0);

@@ -18,6 +18,7 @@ mod on_missing;
 mod overridden_rule;
 mod refunds;
 mod refusal_ban;
+mod settings;
 mod statuses;
 
 use std::{borrow::Cow, sync::Arc};
@@ -27,6 +28,7 @@ pub use self::{
     fair_share::FairShare,
     inspection::LimitDescription,
     metering::{MeteredCheck, Usage},
+    settings::HASHED_SETTING,
 };
 use self::{
     fingerprint::fingerprint_of,

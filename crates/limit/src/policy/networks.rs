@@ -9,7 +9,7 @@ use std::{
 
 use ipnet::IpNet;
 
-use crate::request::parse_address;
+use crate::request::{address::parse_untranslated, parse_address};
 
 /// Parses an address or a CIDR network. Host bits are cleared, and an IPv4-mapped network becomes IPv4.
 #[must_use]
@@ -18,8 +18,12 @@ pub fn parse_network(text: &str) -> Option<IpNet> {
     let Some((written, length)) = text.split_once('/') else {
         return parse_address(text).map(IpNet::from);
     };
-    let address = parse_address(written)?;
     let mut length: u8 = length.parse().ok()?;
+    // Lists of bogons have the whole NAT64 prefix, and do not mean every IPv4 address by it.
+    let address = match length {
+        ..=96 => parse_untranslated(written)?,
+        _ => parse_address(written)?,
+    };
     // `::ffff:10.0.0.0/104` has been parsed as IPv4, but its length still includes the 96 bits of the IPv6 prefix.
     if address.is_ipv4() && written.contains(':') {
         length = length.checked_sub(96)?;

@@ -121,6 +121,17 @@ impl Override {
         self.expires_at_ms.is_some_and(|at| at <= unix_ms)
     }
 
+    /// Whether it lasts longer than `other`, by more than two nodes' clocks usually differ.
+    #[must_use]
+    pub fn outlasts(&self, other: &Self) -> bool {
+        const MARGIN_MS: u64 = 60_000;
+        let ends_later = |at: u64| {
+            self.expires_at_ms
+                .is_none_or(|own| own > at.saturating_add(MARGIN_MS))
+        };
+        other.expires_at_ms.is_some_and(ends_later)
+    }
+
     fn covers(&self, policy: &str) -> bool {
         self.policy.as_deref().is_none_or(|it| it == policy)
     }
@@ -139,15 +150,10 @@ impl Override {
             })?;
             return Ok(vec![policy]);
         }
-        let distinct: Vec<_> = policies.with_distinct_rules().collect();
-        if distinct.is_empty() {
-            return Err(SpecError::new(
-                "policy",
-                "no policy is configured",
-                "a node with a policy file",
-            ));
-        }
-        Ok(distinct)
+        Ok(match policies.is_empty() {
+            true => vec![Policy::of_inline_limits()],
+            false => policies.with_distinct_rules().collect(),
+        })
     }
 
     /// The limit that it changes.
@@ -216,6 +222,8 @@ pub struct OverrideChange {
     pub entry: Arc<Override>,
     /// The override of the same key that applied before.
     pub replaced: Option<Arc<Override>>,
+    /// Whether the block has kept the expiry and note of an earlier one that lasts longer.
+    pub is_prolonged: bool,
 }
 
 /// An override as an operator requests it, before validation.
@@ -236,6 +244,8 @@ pub struct OverrideSpec {
     pub expires_at_ms: Option<u64>,
     /// Free text.
     pub note: String,
+    /// Whether it may replace an override or a block that would last longer.
+    pub may_shorten: bool,
 }
 
 impl OverrideSpec {
@@ -260,6 +270,7 @@ impl OverrideSpec {
             lifetime: None,
             expires_at_ms: None,
             note: String::new(),
+            may_shorten: false,
         }
     }
 
@@ -291,6 +302,14 @@ pub enum OverrideError {
         index: usize,
         /// The field, and the valid names.
         error: SpecError,
+    },
+    /// The key has an override that would last longer, and that would not return.
+    #[error(
+        "the key has an override that lasts longer, and that would not return when this one expires"
+    )]
+    WouldShorten {
+        /// The override's position in its batch.
+        index: usize,
     },
     /// There is no override to remove.
     #[error("no override has this id; it may have expired or been removed")]

@@ -13,6 +13,9 @@ use ipnet::Ipv4Net;
 /// The default length of the prefix that groups IPv6 addresses.
 pub const DEFAULT_IPV6_PREFIX: u8 = 64;
 
+/// The /96 under which a translator presents IPv4 clients to an IPv6 service (RFC 6052).
+const NAT64_PREFIX: Ipv6Addr = Ipv6Addr::new(0x64, 0xff9b, 0, 0, 0, 0, 0, 0);
+
 /// The form in which an address enters a key. A value that is not an address is returned unchanged.
 pub(crate) fn key_text(value: &str, ipv4_prefix: u8, ipv6_prefix: u8) -> Cow<'_, str> {
     // IPv4 without a port is already canonical.
@@ -32,9 +35,20 @@ pub(crate) fn key_text(value: &str, ipv4_prefix: u8, ipv6_prefix: u8) -> Cow<'_,
     }
 }
 
-/// Parses an address that may have a port, brackets or a zone. An IPv4-mapped address becomes IPv4.
+/// Parses an address that may have a port, brackets or a zone. An IPv4-mapped or NAT64 address becomes IPv4.
 #[must_use]
 pub fn parse_address(value: &str) -> Option<IpAddr> {
+    Some(match parse_untranslated(value)? {
+        IpAddr::V6(address) if network(address, 96) == NAT64_PREFIX => {
+            let [.., a, b, c, d] = address.octets();
+            IpAddr::from([a, b, c, d])
+        }
+        address @ (IpAddr::V4(_) | IpAddr::V6(_)) => address,
+    })
+}
+
+/// As [`parse_address`], but a NAT64 address stays IPv6.
+pub(crate) fn parse_untranslated(value: &str) -> Option<IpAddr> {
     if let Ok(address) = value.parse::<IpAddr>() {
         return Some(address.to_canonical());
     }
@@ -119,6 +133,8 @@ mod tests {
             "203.0.113.7:1234",
             "203.0.113.7:1235",
             "::ffff:203.0.113.7",
+            "64:ff9b::cb00:7107",
+            "[64:ff9b::203.0.113.7]:443",
         ];
         check(64, &v4, "203.0.113.7");
         check(64, &["[::ffff:203.0.113.7]:443"], "203.0.113.7");

@@ -83,8 +83,8 @@ impl Actions {
         }
         let corrections = self.corrections(&receipt, terms, &action)?;
         let updates = match updates_for(&receipt, terms, &action, self.adjuster.local.boot) {
-            // The operator's kill switch disables all counting.
-            _ if self.checker.switches.is_killed() => Updates::new(),
+            // A check under the kill switch has charged nothing, which is no mistake of its caller.
+            Err(_) if self.checker.switches.is_killed() => Updates::new(),
             Err(ActionError::Nothing { .. }) if !corrections.is_empty() => Updates::new(),
             updates => updates?,
         };

@@ -64,15 +64,25 @@ impl Checker {
                 }
             }
             Subject::Inline { .. } if matches!(purpose, Purpose::Report(_)) => {}
-            // Overrides do not concern a limit that came with its check.
             Subject::Inline { limit, key } => {
                 // A plain check skips concurrency limits, so it would have no limit left to decide.
                 if question.call == CallKind::Check && limit.is_concurrency() {
                     return Err(CheckError::OnlyConcurrency);
                 }
-                let selection = limit.apply(key, cost)?;
-                selected
-                    .extend(selection.map(|selection| LimitCheck::new(limit, selection, entry)));
+                // Of the overrides, only a block in all policies concerns a limit that came with its check.
+                let overrides = self
+                    .state
+                    .index_if_nonempty()
+                    .filter(|_| limit.is_inline() && self.applies_blocks(purpose));
+                let block = overrides.and_then(|overrides| {
+                    let policy = ("", Policy::of_inline_limits());
+                    overrides.block_check(policy, key, self.clock.unix_millis(now), entry)
+                });
+                if block.is_none() || is_shadow {
+                    let selection = limit.apply(key, cost)?;
+                    selected.extend(selection.map(|it| LimitCheck::new(limit, it, entry)));
+                }
+                selected.extend(block);
             }
         }
         if is_shadow {
@@ -97,8 +107,7 @@ impl Checker {
         };
         let (policy, attributes) = ((query.name, query.policy), query.attributes);
         let unix_ms = self.clock.unix_millis(now);
-        // The kill switch admits every check, even a blocked one.
-        let block = match query.purpose != Purpose::Refund && !self.switches.is_killed() {
+        let block = match self.applies_blocks(query.purpose) {
             true => overrides.block_check(policy, attributes, unix_ms, query.entry),
             false => None,
         };
@@ -113,6 +122,11 @@ impl Checker {
             selected.retain(|limit| !limit.is_uncounted());
         }
         Ok(())
+    }
+
+    /// The kill switch admits every check, even a blocked one.
+    fn applies_blocks(&self, purpose: Purpose) -> bool {
+        purpose != Purpose::Refund && !self.switches.is_killed()
     }
 
     /// Gives each selected limit the check's tenant and receipt TTL.
@@ -139,8 +153,7 @@ impl Checker {
 /// report 1,372 afterwards. A counter admits a cost of zero even when it is full, so such a limit must have room for one
 /// unit. In shadow mode it admits the zero, so that the client can still settle.
 ///
-/// If the cost is a sum of attributes, an omitted one counts as an estimate of zero. If it is a single attribute,
-/// omitting it gives no estimate, and released versions never refuse such a reservation.
+/// An omitted cost attribute counts as an estimate of zero.
 #[inline]
 pub(super) fn role_of(
     check: &LimitCheck,
@@ -151,7 +164,7 @@ pub(super) fn role_of(
     let is_zero_estimate = purpose == Purpose::Reserve
         && check.cost == Cost::ZERO
         && check.rule.is_enforced()
-        && (limit.cost_attributes().count() > 1 || limit.has_estimate(attributes));
+        && (limit.cost_attributes().next().is_some() || limit.has_estimate(attributes));
     match is_zero_estimate || limit.counts_responses() {
         true => LimitRole::NeedsRoom,
         false => LimitRole::Charge,

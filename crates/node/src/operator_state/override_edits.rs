@@ -21,23 +21,41 @@ impl OperatorState {
         specs: Vec<OverrideSpec>,
     ) -> Result<Vec<OverrideChange>, OverrideError> {
         let unix_ms = self.unix_ms();
+        let may_shorten = Vec::from_iter(specs.iter().map(|spec| spec.may_shorten));
         let compiled = self.index().compile(specs, unix_ms)?;
         self.require_caught_up()?;
-        let compiled: Vec<_> = compiled.into_iter().map(Arc::new).collect();
         let mut map = self.map.lock();
         let added = count_new_ids(&map, &compiled);
         if added > 0 && map.override_count() + added > MAX_OVERRIDES {
             return Err(OverrideError::Full);
         }
+        let longer_than = |map: &StateMap, index: usize, entry: &Override| {
+            let stored = stored_override(map, entry.id).filter(|it| it.outlasts(entry));
+            stored.filter(|_| !may_shorten[index]).cloned()
+        };
+        for (index, entry) in compiled.iter().enumerate() {
+            if !entry.is_block() && longer_than(&map, index, entry).is_some() {
+                return Err(OverrideError::WouldShorten { index });
+            }
+        }
         let mut changes = Vec::new();
-        for entry in compiled {
+        for (index, mut entry) in compiled.into_iter().enumerate() {
+            let longer = longer_than(&map, index, &entry).filter(|_| entry.is_block());
+            if let Some(longer) = &longer {
+                (entry.expires_at_ms, entry.note) = (longer.expires_at_ms, longer.note.clone());
+            }
+            let entry = Arc::new(entry);
             let applied = self.index().override_of_same_key(&entry, unix_ms).cloned();
             let stored = stored_override(&map, entry.id).filter(|it| !it.has_expired(unix_ms));
             let replaced = applied.or_else(|| stored.cloned());
             let value = StateValue::Override(Arc::clone(&entry));
             let change = map.write(unix_ms, self.author(), entry.id.number(), value);
             self.publish(&map, change);
-            changes.push(OverrideChange { entry, replaced });
+            changes.push(OverrideChange {
+                entry,
+                replaced,
+                is_prolonged: longer.is_some(),
+            });
         }
         drop(map);
         self.announce();
@@ -95,7 +113,7 @@ fn stored_override(map: &StateMap, id: OverrideId) -> Option<&Arc<Override>> {
 }
 
 /// How many overrides the map would gain. The others replace a stored one, or each other.
-fn count_new_ids(map: &StateMap, overrides: &[Arc<Override>]) -> usize {
+fn count_new_ids(map: &StateMap, overrides: &[Override]) -> usize {
     let ids = overrides.iter().map(|it| it.id);
     let new_ids: BTreeSet<_> = ids
         .filter(|id| stored_override(map, *id).is_none())

@@ -73,15 +73,7 @@ impl BannedKeys {
             .find_map(|(key, ban)| (ban.alias == Some(alias)).then_some(*key))
     }
 
-    /// The number of listed bans that applied under the `old` policies, and do not under the `new` ones. They stay in
-    /// the list unreported, because they apply again if the edit is undone.
-    pub(crate) fn count_ended(&self, now: Nanos, old: &Policies, new: &Policies) -> usize {
-        let bans = self.0.lock();
-        let has_ended =
-            |ban: &&Ban| ban.end > now && ban.applies_under(old) && !ban.applies_under(new);
-        bans.values().filter(has_ended).count()
-    }
-
+    /// Bans that an edit has ended stay in the list unreported, because they apply again if it is undone.
     pub(crate) fn report(&self, now: Nanos, policies: &Policies) -> Vec<ListedBan> {
         let mut bans = self.0.lock();
         bans.retain(|_, ban| ban.end > now);

@@ -53,7 +53,7 @@ impl RateLimitLayer {
     /// Sets the addresses or networks of your reverse proxies. `X-Forwarded-For` from any other peer is ignored.
     ///
     /// # Errors
-    /// [`OptionError`] if an entry is invalid, or there are more than 256.
+    /// [`OptionError`] if an entry is invalid or has every address, or there are more than 256.
     pub fn trusted_proxies(
         mut self,
         proxies: impl IntoIterator<Item: AsRef<str>>,
@@ -71,6 +71,9 @@ impl RateLimitLayer {
         let networks: Vec<IpNet> = networks.collect::<Result<_, _>>()?;
         if networks.len() > MAX_TRUSTED_PROXIES {
             return Err(OptionError::TooManyProxies);
+        }
+        if networks.iter().any(|network| network.prefix_len() == 0) {
+            return Err(OptionError::TrustsEveryone);
         }
         let limiter = Arc::make_mut(&mut self.0);
         limiter.trusted_list = networks
@@ -201,6 +204,11 @@ pub enum OptionError {
     /// There are more than 256 trusted proxies.
     #[error("trusted_proxies: give at most {MAX_TRUSTED_PROXIES} addresses or networks")]
     TooManyProxies,
+    /// A trusted network has every address.
+    #[error(
+        "trusted_proxies: /0 lets each visitor choose their own address; list only your proxies"
+    )]
+    TrustsEveryone,
     /// A failure status is out of range.
     #[error("failure_statuses: {0} is not a status from 200 to 599")]
     InvalidStatus(u16),

@@ -390,10 +390,10 @@ fn reports_and_the_kill_switch_cover_direct_counters() {
         entry.set_switch(Switch::Kill, true);
         assert_eq!(
             batch(&entry, &[counter.charge(9), counter.refund(1)]).await,
-            [(false, 0); 2]
+            [(false, 0), (false, 4)]
         );
         entry.set_switch(Switch::Kill, false);
-        assert_eq!(one(&entry, counter.charge(0)).await.used, 5);
+        assert_eq!(one(&entry, counter.charge(0)).await.used, 4);
     });
 }
 

@@ -54,7 +54,7 @@ fn block(user: &str) -> OverrideSpec {
 }
 
 fn lasting(mut spec: OverrideSpec, lifetime: Nanos) -> OverrideSpec {
-    spec.lifetime = Some(lifetime);
+    (spec.lifetime, spec.may_shorten) = (Some(lifetime), true);
     spec
 }
 

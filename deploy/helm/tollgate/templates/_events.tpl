@@ -6,8 +6,9 @@
   {{- $events = printf "%s\n%s" $events (trim . | trimPrefix "events.") }}
 {{- end }}
 {{- $hasWebhook := regexMatch `(?m)^\s*webhook\s*=` $events }}
-{{- $hasFile := regexMatch `(?m)^\s*file\s*=` $events }}
-{{- $mayMeter := or .Values.policyConfigMaps (regexMatch `(?m)^\s*meter(_tenants)?\s*=\s*true` (.Values.policies | default "")) }}
+{{- $meters := regexMatch `(?m)^\s*meter(_tenants)?\s*=\s*true` (.Values.policies | default "") }}
+{{- $hasFile := or (regexMatch `(?m)^\s*file\s*=` $events) (and $meters (not $hasWebhook)) }}
+{{- $mayMeter := or .Values.policyConfigMaps $meters }}
 {{- if and (or $hasWebhook $hasFile) $mayMeter (ne .Values.mode "statefulset") }}
 WARNING: in {{ .Values.mode }} mode, undelivered usage vanishes with its pod. For billing, set mode=statefulset.
 {{- end }}

@@ -59,6 +59,9 @@ workers = {{ . }}
 persistence.interval = "{{ (.Values.persistence).interval | default "1s" }}"
 persistence.min_window = "{{ (.Values.persistence).minWindow | default "1m" }}"
 persistence.max_disk_mb = {{ $sidecarDiskMb | default (.Values.persistence).maxDiskMb | int }}
+{{- else if and (eq .Values.mode "sidecar") (not (regexMatch `(?m)^\s*\[?\s*persistence\b` (.Values.settings | default ""))) }}
+
+persistence = false
 {{- end }}
 
 http.listen = "{{ $host }}:7600"

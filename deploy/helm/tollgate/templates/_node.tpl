@@ -45,7 +45,7 @@ changes once it exists, and which applications must not read.
       key: token
 {{- end }}
 
-{{/* The cap on a sidecar's saved counters, or nothing if the chart does not turn on persistence for it. */}}
+{{/* The cap on a sidecar's saved counters, or nothing if the chart sets none. */}}
 {{- define "tollgate.sidecarDiskMb" -}}
 {{- $isConfigured := regexMatch `(?m)^\s*\[?\s*persistence\b` (.Values.settings | default "") }}
 {{- if and (eq .Values.mode "sidecar") (not $isConfigured) }}
@@ -357,12 +357,12 @@ volumeMounts:
 {{- if ne .Values.mode "statefulset" }}
 - name: tollgate-data
   {{- /* Kubernetes evicts a pod that exceeds sizeLimit. The node caps its events and saved counters itself. */}}
-  {{- if regexMatch `(?m)^\s*\[?\s*(events|persistence)\b` (.Values.settings | default "") }}
+  {{- if or (not (include "tollgate.sidecarDiskMb" .)) (regexMatch `(?m)^\s*\[?\s*events\b` (.Values.settings | default "")) }}
   emptyDir: {}
   {{- else }}
   emptyDir:
     {{- /* The cap covers neither the overrides, nor damaged files, nor three kept copies of the counters. */}}
-    sizeLimit: {{ include "tollgate.sidecarDiskMb" . | int | mul 8 | max 1 }}Mi
+    sizeLimit: {{ include "tollgate.sidecarDiskMb" . | int | mul 8 }}Mi
   {{- end }}
 {{- end }}
 {{- range $name, $source := include "tollgate.protocolVolumes" . | fromYaml }}

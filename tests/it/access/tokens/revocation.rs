@@ -44,7 +44,7 @@ fn a_token_is_revoked_while_a_reload_hangs_in_a_write() {
     });
     assert!(Command::new("mkfifo").arg(pipe).status().unwrap().success());
     host.write("policies.toml", QUOTA.replace("daily", "renamed"));
-    host.until_logged("the reload discards the counts", 1);
+    host.until_logged("the reload discards counts", 1);
     host.write("token", NEW);
     until("the old token fails", PATIENCE, || {
         (status(OLD) == 401).then_some(())

@@ -21,7 +21,7 @@ fn a_single_node_keeps_its_counts_also_as_the_start_of_a_cluster() {
 #[test]
 fn a_full_restart_with_a_rotated_secret_and_a_new_node_keeps_counts() {
     let [a, b, late] = [(); 3].map(|()| Host::new());
-    let nodes = start_cluster(&[&a, &b], &a.run("keygen"), "[persistence]");
+    let nodes = start_cluster(&[&a, &b], &a.run("keygen"), "");
     let mut api = a.api();
     for key in 0..30 {
         assert!(api.check(&format!("192.0.2.{key}")).unwrap().is_allowed());
@@ -32,7 +32,7 @@ fn a_full_restart_with_a_rotated_secret_and_a_new_node_keeps_counts() {
         }
     });
     let rotated = a.run("keygen --rotate secret");
-    let _nodes = start_cluster(&[&late, &b, &a], &rotated, "[persistence]");
+    let _nodes = start_cluster(&[&late, &b, &a], &rotated, "");
     until("all counts are restored", PATIENCE, || {
         (total_used(&late) == 30).then_some(())
     });

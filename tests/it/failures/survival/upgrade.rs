@@ -388,6 +388,9 @@ fn check_over_quic(program: &OsStr, cluster: &Dev, number: usize) {
     let mut bench = Command::new(program);
     bench.args(["bench", "--json", "--quic", &cluster.nodes[number].quic]);
     bench.args(["--seconds", "1", "--clients", "20", "--in-flight", "2"]);
+    if program == tollgate().get_program() {
+        bench.arg("--allow-billed");
+    }
     for (flag, file) in [
         ("--authority", "authority.pem"),
         ("--certificate", "client.pem"),

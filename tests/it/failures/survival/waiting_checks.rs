@@ -48,8 +48,8 @@ fn a_waiting_check_gets_its_response_even_if_handoff_fails() {
         (!is_node(&leaving)).then_some(())
     });
     let answer = held.join().unwrap().unwrap();
-    let left = answer.body["delay_ms"].as_u64();
-    assert!(answer.is_allowed() && left > Some(0), "{}", answer.text);
+    let left = answer.body["retry_after_ms"].as_u64();
+    assert!(answer.status == 429 && left > Some(0), "{}", answer.text);
     let log = cluster.log(0);
     assert!(!log.contains("leaving has taken too long"), "{log}");
 }

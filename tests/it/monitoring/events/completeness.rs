@@ -159,7 +159,7 @@ fn report(world: &mut World, files: &[String], flags: Flags) -> Option<Value> {
         to: flags.to.map(u64::cast_signed),
         is_whole: flags.is_whole,
         over: None,
-        is_strict: true,
+        local_times: [None; 2],
     });
     ledger.read(&path).unwrap();
     let mut json = Vec::new();

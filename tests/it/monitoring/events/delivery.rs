@@ -11,6 +11,11 @@ use std::{
     time::Duration,
 };
 
+use rand::{
+    SeedableRng as _,
+    distr::{Alphanumeric, SampleString as _},
+    rngs::StdRng,
+};
 use serde_json::Value;
 
 use super::{
@@ -50,7 +55,15 @@ fn customers(events: &[Value]) -> BTreeSet<usize> {
         .iter()
         .map(|it| &it["data"]["attributes"]["customer"]);
     names
-        .map(|it| it.as_str().unwrap().parse().unwrap())
+        .map(|it| {
+            it.as_str()
+                .unwrap()
+                .split('-')
+                .next()
+                .unwrap()
+                .parse()
+                .unwrap()
+        })
         .collect()
 }
 
@@ -117,16 +130,44 @@ fn events_outlast_an_outage_and_a_timeout() {
 }
 
 #[test]
-fn at_the_cap_the_spool_keeps_the_oldest_and_the_file_the_newest() {
+fn at_the_cap_the_file_keeps_the_newest() {
+    const ALL: usize = 3_000;
+    let mut dev = start(&format!("{FILE}max_disk_mb = 1"));
+    let foreign = dev.folder.join("events/n1.jsonl.1");
+    fs::write(&foreign, "").unwrap();
+    let mut random = StdRng::seed_from_u64(152);
+    let incompressible = |number| {
+        format!(
+            "{number}-{}",
+            Alphanumeric.sample_string(&mut random, 1_000)
+        )
+    };
+    charge(&mut dev.node(0), (0..ALL).map(incompressible), 8);
+    cause(&dev, 0..0);
+    until_warning(&dev, "the event files are above 75%");
+    let deleted = dropped(&dev, "file_cap");
+    until_warning(
+        &dev,
+        &format!("({deleted} so far), because the oldest event file"),
+    );
+    dev.stop(0);
+    let sizes = files(&dev.folder.join("events")).into_iter();
+    let bytes: u64 = sizes.map(|it| it.metadata().unwrap().len()).sum();
+    assert!((800 << 10..=1 << 20).contains(&bytes), "{bytes}");
+    assert!(foreign.exists());
+    assert_eq!(
+        customers(&written(&dev, "threshold")),
+        (deleted..ALL).collect()
+    );
+}
+
+#[test]
+fn at_the_cap_the_spool_keeps_the_oldest() {
     const ALL: usize = 4_000;
     let mut receiver = Receiver::new();
     let mut dev = start(&format!("{FILE}{}max_disk_mb = 1", receiver.settings()));
-    let foreign = dev.folder.join("events/n1.jsonl.1");
-    fs::write(&foreign, "").unwrap();
     cause(&dev, 0..2_000);
-    until_warning(&dev, "the event files are above 75%");
     until_warning(&dev, "spool is above 75%");
-    assert_eq!(dropped(&dev, "file_cap"), 0);
     charge(&mut dev.node(0), 2_000..ALL, 8);
     until_warning(&dev, "spool: it is full");
     until("the file has the last event", WITHIN, || {
@@ -134,21 +175,9 @@ fn at_the_cap_the_spool_keeps_the_oldest_and_the_file_the_newest() {
             .ok()
             .filter(|text| text.contains("\"3999\""))
     });
-    for folder in ["events", "n1/spool"] {
-        let sizes = files(&dev.folder.join(folder)).into_iter();
-        let bytes: u64 = sizes.map(|it| it.metadata().unwrap().len()).sum();
-        assert!((800 << 10..=1 << 20).contains(&bytes), "{folder}: {bytes}");
-    }
-    assert!(foreign.exists());
-    let deleted = dropped(&dev, "file_cap");
-    until_warning(
-        &dev,
-        &format!("({deleted} so far), because the oldest event file"),
-    );
-    assert_eq!(
-        customers(&written(&dev, "threshold")),
-        (deleted..ALL).collect()
-    );
+    let sizes = files(&dev.folder.join("n1/spool")).into_iter();
+    let bytes: u64 = sizes.map(|it| it.metadata().unwrap().len()).sum();
+    assert!((800 << 10..=1 << 20).contains(&bytes), "{bytes}");
     let rejected = usize::try_from(dev.node(0).metric("tollgate_events_pending")).unwrap();
     dev.stop(0);
     assert!(dev.log(0).contains("the webhook's spool was full"));
@@ -295,26 +324,25 @@ fn single_events_carry_a_token_until_the_receiver_is_gone() {
 }
 
 #[test]
-fn compressed_files_fit_where_plain_ones_leave_a_gap() {
-    for compress in [true, false] {
-        let mut dev = super::start(
-            1,
-            QUOTA,
-            &format!("{FILE}max_disk_mb = 1\ncompress = {compress}"),
-        );
-        charge(
-            &mut dev.node(0),
-            (0..1_000).map(|number| format!("{number:01000}")),
-            1,
-        );
+fn usage_is_compressed_before_the_cap_leaves_a_gap() {
+    let mut random = StdRng::seed_from_u64(152);
+    for is_compressible in [true, false] {
+        let mut dev = super::start(1, QUOTA, &format!("{FILE}max_disk_mb = 1"));
+        let name = |number| match is_compressible {
+            true => format!("{number:01000}"),
+            false => Alphanumeric.sample_string(&mut random, 1_000),
+        };
+        charge(&mut dev.node(0), (0..2_500).map(name), 1);
         dev.stop(0);
         let report = super::invoices::report(&dev);
-        assert_eq!(report["rows"].as_array().unwrap().len() == 1_000, compress);
         assert_eq!(
-            report["warnings"]
-                .to_string()
-                .contains("records of n1 are missing"),
-            !compress
+            report["rows"].as_array().unwrap().len() == 2_500,
+            is_compressible
+        );
+        let warnings = report["warnings"].to_string();
+        assert_eq!(
+            warnings.contains("records of n1 are missing"),
+            !is_compressible
         );
     }
 }

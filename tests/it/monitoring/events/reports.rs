@@ -8,6 +8,9 @@ use serde_json::{Value, json};
 use super::{BAN, FILE, FIXTURES, QUOTA, cause_each_type, start, written};
 use crate::harness::assert_exit;
 
+const UNNUMBERED: &str =
+    "warning: records of release 0.4.0 cannot be checked for gaps, and name no billing period\n";
+
 #[track_caller]
 fn usage(content: impl AsRef<[u8]>, flags: &str, code: i32) -> String {
     let folder = tempfile::tempdir().unwrap();
@@ -63,7 +66,7 @@ fn format_1_is_read_however_it_was_saved() {
         collected(|line| format!(r#"{{"jsonPayload": {line}}}"#)),
         clean.into(),
     ] {
-        assert_eq!(usage(content, "", 0), expected);
+        assert_eq!(usage(content, "", 1), format!("{expected}{UNNUMBERED}"));
     }
 }
 
@@ -124,8 +127,9 @@ fn rows_follow_the_period_the_zone_and_the_size() {
             "2026-01,p,l,20,0,y,b\n2026-01,p,l,7,0,x,a\n2026-02,p,l,5,0,z,a\n",
         ),
     ] {
-        let expected = format!("period,policy,limit,units,refused,hash,customer\n{rows}");
-        assert_eq!(usage(&file, &format!("--csv {flags}"), 0), expected);
+        let expected =
+            format!("period,policy,limit,units,refused,hash,customer\n{rows}{UNNUMBERED}");
+        assert_eq!(usage(&file, &format!("--csv {flags}"), 1), expected);
     }
 }
 
@@ -138,7 +142,7 @@ fn the_output_of_an_idle_node_is_skipped() {
         fixture() + "{\"type\":\"tollgate.usage\0\0",
     )
     .unwrap();
-    let printed = assert_exit(folder.path(), "usage idle busy", 0, "customer=acme");
+    let printed = assert_exit(folder.path(), "usage idle busy", 1, "customer=acme");
     assert!(printed.contains("idle: skipped") && printed.contains("busy: skipped"));
 }
 
@@ -156,9 +160,9 @@ fn a_name_stays_text() {
         ("\t=1\u{1b}", r"\t=1\u{1b}"),
     ] {
         let file = record("01-01T00", "x", Some(name), 1);
-        let csv = usage(&file, "--csv", 0);
-        assert!(csv.ends_with(&format!(",x,{cell}\n")), "{csv}");
-        assert!(!usage(&file, "", 0).contains(['\t', '\u{1b}']));
+        let csv = usage(&file, "--csv", 1);
+        assert!(csv.ends_with(&format!(",x,{cell}\n{UNNUMBERED}")), "{csv}");
+        assert!(!usage(&file, "", 1).contains(['\t', '\u{1b}']));
     }
 }
 
@@ -166,25 +170,25 @@ fn a_name_stays_text() {
 fn usage_that_cannot_be_summed_is_named() {
     let good = record("01-01T00", "x", Some("a"), 5);
     for (content, code, message) in [
-        (String::new(), 0, "the files have no usage"),
+        (String::new(), 1, "the files have no usage"),
         (
             format!("INFO a log line\n{good}"),
-            0,
+            1,
             "1, starting with line 1",
         ),
         (
             record("01-01T00", "x", None, -5),
-            0,
+            1,
             "corrections but no checks: 1;",
         ),
         (
             record("01-01T00", "x", Some("a"), -5),
-            0,
+            1,
             "customer=a on l in 2026-01 is negative: -5",
         ),
         (
             good.replace("\"units", "\"uncounted\":2,\"units"),
-            0,
+            1,
             "whose units are missing: 2;",
         ),
         (
@@ -211,7 +215,7 @@ fn usage_that_cannot_be_summed_is_named() {
 }
 
 #[test]
-fn strict_fails_only_for_what_the_range_lacks() {
+fn it_fails_only_for_what_the_range_lacks() {
     let hour = |hour: i64| {
         let [since, until] = [hour, hour + 1].map(|hour| format!("2026-01-01T{hour}:00:00Z"));
         let mut event: Value = record(&format!("01-01T{hour}"), "x", Some("a"), 1)
@@ -258,7 +262,7 @@ fn strict_fails_only_for_what_the_range_lacks() {
         ("--from 01/02/2026", 2, "expected a date"),
         ("--from 2026-01-02 --to 2026-01-01", 2, "must be later"),
     ] {
-        let printed = usage(&file, &format!("--strict {flags}"), code);
+        let printed = usage(&file, flags, code);
         assert!(printed.contains(words), "{flags}: {printed}");
     }
     assert!(usage(fixture(), "--strict", 1).contains("0.4.0 cannot be checked"));
@@ -306,4 +310,37 @@ fn other_nodes_reveal_one_that_fell_silent_or_began_late() {
     assert!(
         usage(file.replace("01-02T00:00", "01-02T09:00"), "", 2).contains("replaced its `time`")
     );
+}
+
+#[test]
+fn a_date_selects_the_period_of_each_limits_own_time_zone() {
+    let month = |zone: &str, [start, end]: [&str; 2], units: i64, is_correction: bool| {
+        let event = record(start, zone, Some(zone).filter(|_| !is_correction), units);
+        let mut event: Value = serde_json::from_str(&event).unwrap();
+        event["id"] = json!(format!("{zone}{units}"));
+        for (field, time) in [("period_start", start), ("period_end", end)] {
+            event["data"][field] = json!(format!("2026-{time}:00:00Z"));
+        }
+        if !is_correction {
+            event["data"]["time_zone"] = json!(zone);
+        }
+        format!("{event}\n")
+    };
+    let mut file = String::new();
+    for (zone, [october, november, december]) in [
+        ("America/Los_Angeles", ["10-01T07", "11-01T07", "12-01T08"]),
+        ("Asia/Tokyo", ["09-30T15", "10-31T15", "11-30T15"]),
+        ("UTC", ["10-01T08", "11-01T08", "12-01T08"]),
+    ] {
+        file += &month(zone, [november, december], -1, true);
+        file += &month(zone, [october, november], 10, false);
+        file += &month(zone, [november, december], 112, false);
+    }
+    let flags = "--by period --whole --from 2026-11-01 --to 2026-12-01 --csv";
+    let printed = usage(file, flags, 1);
+    let rows = printed.lines().filter(|line| line.starts_with("2026"));
+    let rows = rows.map(|line| Vec::from_iter(line.split(',').skip(3).take(3)).join(" "));
+    // The last limit's periods start at 08:00 in its own zone, so its November ends on 1 December.
+    let expected = ["10 0 UTC", "111 0 Asia/Tokyo", "111 0 America/Los_Angeles"];
+    assert_eq!(Vec::from_iter(rows), expected, "{printed}");
 }

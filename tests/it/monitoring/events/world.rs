@@ -119,7 +119,7 @@ impl World {
             boot,
             started: self.now,
         };
-        let outbox = Arc::new(Outbox::for_file());
+        let outbox = Arc::new(Outbox::for_file(tollgate_config::EventType::ALL.into()));
         let clock = TokioClock::new(self.now);
         let events = Arc::new(Events::new(process, clock.clone(), vec![outbox.clone()]));
         events.handle_policies(&policies("quota", true, "fixed-window"));

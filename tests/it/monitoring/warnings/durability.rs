@@ -29,13 +29,17 @@ fn advice(host: &Host) -> Option<String> {
 
 #[test]
 fn status_says_what_a_stop_of_all_nodes_would_lose() {
-    let in_data_dir = "[persistence]\n[events]\nfile = 'data/events.jsonl'";
     for (policies, settings, is_temporary, expected) in [
-        (QUOTA, "", false, Some("quotas: on n1, nothing is saved")),
-        (QUOTA, "[persistence]", false, None),
         (
             QUOTA,
-            "[persistence]",
+            "persistence = false",
+            false,
+            Some("quotas: on n1, nothing is saved"),
+        ),
+        (QUOTA, "", false, None),
+        (
+            QUOTA,
+            "",
             true,
             Some("quotas: on n1, the data directory is deleted"),
         ),
@@ -48,11 +52,11 @@ fn status_says_what_a_stop_of_all_nodes_would_lose() {
         (BY_ADDRESS, "", true, None),
         (
             METERED,
-            in_data_dir,
+            "",
             true,
             Some("uncollected usage records: on n1, the data directory"),
         ),
-        (METERED, in_data_dir, false, None),
+        (METERED, "", false, None),
         (METERED, "events.file = 'elsewhere.jsonl'", true, None),
     ] {
         let (host, _node) = start(policies, settings, is_temporary);
@@ -65,7 +69,7 @@ fn status_says_what_a_stop_of_all_nodes_would_lose() {
 
 #[test]
 fn overrides_and_inline_quotas_are_named_once_they_exist() {
-    let (host, _node) = start(POLICIES, "", false);
+    let (host, _node) = start(POLICIES, "persistence = false", false);
     assert_eq!(advice(&host), None);
     host.run("overrides block ip=192.0.2.1 --to $URL");
     assert!(advice(&host).unwrap().starts_with("overrides and blocks: "));

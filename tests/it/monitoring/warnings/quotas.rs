@@ -70,7 +70,8 @@ fn a_reload_that_discards_a_quota_gets_advice_until_it_is_undone() {
     reload(&dev, &POLICIES.replace("monthly", "renamed"), 1);
     let [message] = advice(&dev, "counts_discarded").try_into().unwrap();
     assert!(
-        message.contains("n1, n2, n3 discarded the counts of default/monthly,"),
+        message.contains("n1, n2, n3 discarded")
+            && message.ends_with("default/monthly: counts end, any overrides end (removed)"),
         "{message}"
     );
     reload(&dev, POLICIES, 2);

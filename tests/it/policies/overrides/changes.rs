@@ -22,7 +22,7 @@ fn a_change_says_what_it_replaces_and_what_it_misses() {
     for (line, parts) in [
         ("set --limit l --value 10 --note vip ip=192.0.2.1", &[][..]),
         (
-            "set --limit l --value 20 --for 7d ip=192.0.2.1",
+            "set --limit l --value 20 --replace --for 7d ip=192.0.2.1",
             &[
                 "in 1w",
                 "that was 10, permanent, with the note \"vip\", and does not return",
@@ -74,11 +74,8 @@ fn a_block_names_the_front_ends_and_the_secret_that_it_misses() {
         .concat(),
     });
     until_listed(&dev, &json!([]));
-    let inline = json!({"limit": {"name": "l", "limit": 5, "window": "1h"}, "key": {"user": "u"}});
-    let response = dev.node(0).post("/v1/check", inline.to_string()).unwrap();
-    assert!(response.is_allowed(), "{}", response.text);
     let block = format!("overrides block api_key={SECRET}");
-    assert_says(&dev, &block, &["do not apply to Envoy's", "inline limits"]);
+    assert_says(&dev, &block, &["do not apply to Envoy's"]);
 
     let file = envoy.path().join("export.jsonl");
     let export = overrides(&dev, 0, "export").unwrap();
@@ -120,7 +117,7 @@ fn overrides_and_blocks_are_removed_by_any_spelling_of_their_key() {
     set(&dev, 0, &format!("block api_key={mask}"));
     set(&dev, 0, "block ip=192.0.2.0/24");
     set(&dev, 0, "block ip=192.0.2.9");
-    set(&dev, 0, "set --limit per-key --value 4");
+    set(&dev, 0, "set --limit per-key --value 4 --all-keys");
     for (line, cause) in [
         (format!("remove {key}"), "a block, default/per-key"),
         (

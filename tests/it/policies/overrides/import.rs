@@ -16,7 +16,7 @@ fn import(dev: &Dev, content: impl AsRef<[u8]>, options: &str) -> Result<String,
 }
 
 #[test]
-fn a_list_sets_a_limit_and_names_every_entry_that_it_shortens() {
+fn a_list_sets_a_limit_and_says_what_it_replaces() {
     let dev = start_with(1, &POLICIES.replace("user", "ip"));
     let options = "--limit per-ip --value 500";
     import(&dev, "192.0.2.1\n2001:db8::1\n", options).unwrap();
@@ -24,11 +24,14 @@ fn a_list_sets_a_limit_and_names_every_entry_that_it_shortens() {
         assert_eq!(check(&dev, 0, &json!({"ip": ip})).limit()["limit"], 500);
     }
     let file = dev.folder.join("import");
-    let again = format!("overrides import {} {options} --for 1h", file.display());
+    let again = format!(
+        "overrides import {} {options} --for 1h --replace",
+        file.display()
+    );
     assert_says(
         &dev,
         &again,
-        &["line 1: this replaces", "line 2: this replaces"],
+        &["line 1: this replaces", "and 1 more like it"],
     );
 }
 

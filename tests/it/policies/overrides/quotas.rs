@@ -1,11 +1,8 @@
 //! Extra units for a quota: `--for period`, and a signed `--value`.
 
-use std::fs;
-
 use serde_json::json;
 
 use super::{check, overrides, set, start_with};
-use crate::harness::assert_exit;
 
 const POLICIES: &str = "limit = [
     { name = 'fixed', key = ['user'], limit = 100, algorithm = 'fixed-window', calendar = 'year', starts = '03-05', time_zone = 'Asia/Tokyo' },
@@ -47,7 +44,7 @@ fn an_override_can_end_with_the_period_of_its_key() {
             "some usage if `starts`",
         ),
         ("set --value 1 --limit sliding user=a", "a fixed window"),
-        ("set --value 1 --limit fixed", "needs a key"),
+        ("set --value 1 --limit fixed --all-keys", "needs a key"),
         ("set --value 1 --limit fixed usr=a", "counts by user"),
         ("set --value 1 --limit typo user=a", "no such limit"),
         ("block user=a", "a block has no period"),
@@ -55,27 +52,4 @@ fn an_override_can_end_with_the_period_of_its_key() {
         let error = overrides(&dev, 0, &format!("{arguments} --for period")).unwrap_err();
         assert!(error.contains(cause), "{error}");
     }
-}
-
-#[test]
-fn a_signed_value_is_still_the_total_and_gets_a_warning() {
-    let dev = start_with(1, POLICIES);
-    fs::write(dev.folder.join("users.csv"), "user\nb\n").unwrap();
-    fs::write(dev.folder.join("signed.csv"), "user,value\nc,+50\n").unwrap();
-    let run = |arguments: &str, code, words| {
-        let line = format!(
-            "overrides {arguments} --limit sliding --to {}",
-            dev.nodes[0].http
-        );
-        assert_exit(&dev.folder, &line, code, words)
-    };
-    for arguments in ["set user=a --value +50", "import users.csv --value=+50"] {
-        run(
-            arguments,
-            0,
-            "warning: --value +50 adds nothing: it sets the limit to 50",
-        );
-    }
-    run("import signed.csv", 0, "line 2: a `+` adds nothing");
-    assert!(!run("set user=a --value 50", 0, "50").contains("adds nothing"));
 }

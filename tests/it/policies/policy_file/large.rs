@@ -131,14 +131,12 @@ fn a_file_is_stored_once_for_all_policy_files_and_reloads() {
 }
 
 #[test]
-fn the_saved_form_of_a_file_keeps_its_networks_and_its_warning() {
-    let first = load(&limit_on("one"), &format!("{ONE}198.51.100.0/2")).unwrap();
+fn the_saved_form_of_a_file_keeps_its_networks() {
+    let first = load(&limit_on("one"), ONE).unwrap();
     let (_, saved) = first.settings.networks.texts().next().unwrap();
     assert!(saved.contains("\n192.0.2.7\n"), "{saved}");
     let second = load(&limit_on("one"), &saved).unwrap();
     assert_eq!(first.policies.fingerprint(), second.policies.fingerprint());
-    let warning = second.settings.warnings()[0].to_string();
-    assert!(warning.contains("matches all of 192.0.0.0/2"), "{warning}");
 }
 
 fn addresses(count: u32, line: impl Fn(Ipv4Addr) -> String) -> String {

@@ -150,7 +150,7 @@ fn policies_check_prints_warnings_and_normalises_the_request() {
         .concat())
     };
     let output = check(&["path=//%61?k=1"]);
-    assert!(output.status.success());
+    assert_eq!(output.status.code(), Some(2));
     assert!(text(&output.stderr).starts_with("warning: "));
     assert!(text(&output.stdout).ends_with("counter: query.k=1\n"));
     assert!(text(&check(&["--as-given", "path=//a"]).stdout).ends_with("does not match\n"));

@@ -61,7 +61,7 @@ fn reservations_are_settled_at_their_actual_cost() {
         an_estimate_of_zero_is_settled_and_needs_room(&cluster, node);
     }
     a_missing_estimate_and_a_cost_of_zero_are_settled(&cluster);
-    a_missing_sum_needs_room_and_a_missing_attribute_does_not(&cluster);
+    a_missing_cost_needs_room(&cluster);
     let runtime = Runtime::new().unwrap();
     let client = connect(&runtime, &cluster, 1, &["--allow-adjust"]);
     let check = Check::policy("chat")
@@ -152,9 +152,9 @@ fn a_missing_estimate_and_a_cost_of_zero_are_settled(cluster: &Dev) {
     }
 }
 
-fn a_missing_sum_needs_room_and_a_missing_attribute_does_not(cluster: &Dev) {
+fn a_missing_cost_needs_room(cluster: &Dev) {
     let actual = json!({ "input": 0, "output": 400_000, "written": 1000 });
-    for (policy, denied_by) in [("llm", Some("tokens")), ("chat", None)] {
+    for (policy, denied_by) in [("llm", "tokens"), ("chat", "written")] {
         let key = json!({ "customer": "unknown-size", "team": "unknown-size" });
         let reserve = json!({ "policy": policy, "attributes": key });
         let (_, reserved) = post(cluster, 0, "reserve", &reserve);
@@ -162,7 +162,7 @@ fn a_missing_sum_needs_room_and_a_missing_attribute_does_not(cluster: &Dev) {
         assert_eq!(post(cluster, 1, "settle", &settle).0, 200);
         for node in 0..3 {
             let (_, next) = post(cluster, node, "reserve", &reserve);
-            assert_eq!(next["denied_by"][0].as_str(), denied_by, "{next}");
+            assert_eq!(next["denied_by"][0], denied_by, "{next}");
         }
     }
 }

@@ -213,6 +213,10 @@ async fn assert_refunds(client: &Client) {
     until_used("mixed", [3, 5]).await;
 }
 
+fn without_meter() -> Builder {
+    Builder::from_text(crate::counting::refunds::POLICIES.replace("meter = true", "meter = false"))
+}
+
 #[test]
 fn failed_calls_cost_no_quota_but_count_towards_the_rate() {
     let runtime = application();
@@ -225,7 +229,12 @@ fn failed_calls_cost_no_quota_but_count_towards_the_rate() {
     let client = connect(&runtime, &cluster, 0, &["--allow-adjust"]);
     runtime.block_on(async {
         assert_refunds(&client).await;
-        let node = Builder::from_text(policies).start().await.unwrap();
+        let error = Builder::from_text(policies).start().await.unwrap_err();
+        assert!(
+            error.to_string().contains("paid/quota has `meter`"),
+            "{error}"
+        );
+        let node = without_meter().start().await.unwrap();
         assert_refunds(&node.client()).await;
     });
     assert!(!crate::counting::refunds::is_advised(&cluster));
@@ -247,7 +256,7 @@ async fn time_out(request: Request<Body>, next: Next) -> Response<Body> {
 #[test]
 fn only_a_timeout_inside_the_layer_is_refunded_and_a_dropped_request_is_logged() {
     let runtime = application();
-    let node = Builder::from_text(crate::counting::refunds::POLICIES).start();
+    let node = without_meter().start();
     let node = runtime.block_on(node).unwrap();
     let client = node.client();
     let paid = |user: &'static str| {
@@ -495,6 +504,10 @@ fn the_options_apply_and_the_strictest_layer_supplies_the_headers() {
         assert_eq!(
             layer.clone().trusted_proxies(["::1"; 257]).unwrap_err(),
             OptionError::TooManyProxies
+        );
+        assert_eq!(
+            layer.clone().trusted_proxies(["::/0"]).unwrap_err(),
+            OptionError::TrustsEveryone
         );
         assert_eq!(
             layer.clone().failure_statuses([41]).unwrap_err(),

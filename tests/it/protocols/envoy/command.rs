@@ -69,7 +69,6 @@ fn it_validates_every_visible_file() {
         ("a.yaml", LIMITS),
         ("b.yaml", "\u{feff}domain: site\r\n"),
         (".swap", "]"),
-        ("nested/c.yaml", "]"),
     ] {
         fs::write(folder.join(name), text).unwrap();
     }
@@ -90,18 +89,15 @@ fn the_folder_may_follow_an_equals_sign() {
 }
 
 #[test]
-fn a_folder_without_files_is_a_warning() {
+fn a_folder_without_files_fails() {
     let temporary = tempfile::tempdir().unwrap();
     let folder = temporary.path();
     fs::create_dir(folder.join("config")).unwrap();
-    let output = run(&["policies", "check", "--envoy", folder.to_str().unwrap()]);
-    assert!(output.status.success(), "{output:?}");
-    assert!(text(&output.stderr).contains("has no files"), "{output:?}");
-    assert_check(folder, "--strict", 2, "has no files");
+    assert_check(folder, "", 2, "has no files");
 }
 
 #[test]
-fn subfolders_are_read_and_their_invalid_files_are_warnings() {
+fn subfolders_are_read_and_their_invalid_files_fail() {
     let temporary = tempfile::tempdir().unwrap();
     let folder = temporary.path();
     fs::create_dir_all(folder.join("a/b")).unwrap();
@@ -113,14 +109,13 @@ fn subfolders_are_read_and_their_invalid_files_are_warnings() {
 
     fs::write(folder.join("a/backup.yaml"), LIMITS).unwrap();
     fs::write(folder.join("a/binary"), [0xff]).unwrap();
-    assert_check(folder, "", 0, "domains: 2");
     assert_check(
         folder,
         "--strict",
         2,
         "backup.yaml:1:1: domain: duplicate domain",
     );
-    assert_check(folder, "--strict", 2, "binary: cannot be read");
+    assert_check(folder, "", 2, "binary: cannot be read");
 }
 
 #[test]

@@ -84,7 +84,7 @@ fn hit_metrics_count_units_as_ratelimit_does() {
 }
 
 #[test]
-fn invalid_settings_are_errors_and_variables_of_ratelimit_are_warnings() {
+fn invalid_settings_are_errors() {
     let mut cluster = start(2, RULES);
     cluster.stop(0);
     let (config, changed) = (
@@ -134,24 +134,40 @@ fn invalid_settings_are_errors_and_variables_of_ratelimit_are_warnings() {
             "{output:?}"
         );
     }
-    let mut command = tollgate();
-    command
-        .args(["node", "--until-stdin-ends", "--config"])
-        .arg(config);
-    command
-        .env("SHADOW_MODE", "true")
-        .env("NEAR_LIMIT_RATIO", "0")
-        .env("MERGE_DOMAIN_CONFIG", "0")
-        .env("GRPC_SERVER_USE_TLS", "F")
-        .env("QUOTA_MODE", "false");
-    let log = text(&command.output().unwrap().stderr);
-    let warnings: Vec<_> = log
-        .lines()
-        .filter(|line| line.contains("ignoring a variable"))
-        .collect();
-    assert!(
-        matches!(warnings[..], [shadow, ratio]
-            if shadow.contains("envoy.shadow_mode") && ratio.contains("envoy.near_limit_ratio")),
-        "{log}"
-    );
+}
+
+#[test]
+fn a_variable_of_ratelimit_needs_its_setting() {
+    let mut cluster = start(2, RULES);
+    cluster.stop(0);
+    let config = &cluster.nodes[0].config;
+    let start_with = |name, value| {
+        let mut command = tollgate();
+        command
+            .args(["node", "--until-stdin-ends", "--config"])
+            .arg(config);
+        let output = command.env(name, value).output().unwrap();
+        (output.status.code(), text(&output.stderr))
+    };
+    for (name, value, code, words) in [
+        ("SHADOW_MODE", "true", 2, "set envoy.shadow_mode"),
+        ("NEAR_LIMIT_RATIO", "0", 2, "set envoy.near_limit_ratio"),
+        ("GRPC_SERVER_USE_TLS", "1", 2, "set grpc.certificate"),
+        ("GRPC_SERVER_USE_TLS", "F", 0, ""),
+        ("QUOTA_MODE", "true", 0, "ignoring a variable"),
+    ] {
+        let (exit, log) = start_with(name, value);
+        assert!(exit == Some(code) && log.contains(words), "{name}: {log}");
+    }
+    let settings = fs::read_to_string(config).unwrap();
+    fs::write(
+        config,
+        settings.replace(
+            "[envoy]",
+            "[envoy]
+shadow_mode = true",
+        ),
+    )
+    .unwrap();
+    assert_eq!(start_with("SHADOW_MODE", "true").0, Some(0));
 }

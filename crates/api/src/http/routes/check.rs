@@ -3,8 +3,6 @@
 //! A request reads the clock once, unless it is forwarded, delayed or a long batch. It waits only
 //! for its body, for a peer, and as `?wait=true` or `?max_wait_ms` asks.
 
-use std::pin::pin;
-
 use bytes::{Bytes, BytesMut};
 use futures_util::future::join_all;
 use http::{Response, header};
@@ -23,7 +21,7 @@ use crate::{
             problem::Problem,
         },
         scope::Scope,
-        wait::{Waiters, WaitingCaller, WaitingCheck},
+        wait::{Waiters, WaitingCheck},
         withdrawal::OnClose,
     },
     limiter::Checker,
@@ -70,7 +68,12 @@ pub(crate) async fn decide<C: Checker, B: Body<Data = Bytes>>(
         confirms_withdrawal: on_close.is_requested(),
     };
     let body = json_body(context.body_limits, incoming, EXAMPLE).await?;
-    if let Wait::Turn(max_wait) = wait {
+    let max_wait = match wait {
+        Wait::No => None,
+        Wait::Configured => Some(context.config.max_wait.into()),
+        Wait::Turn(max_wait) => Some(max_wait),
+    };
+    if let Some(max_wait) = max_wait {
         let families = checker.headers(parse_within(context.scope, &body)?.policy());
         if body.len() > MAX_WAITING_BODY {
             return Err(Fault::new("body", "too long for `max_wait_ms`", "at most 16 KiB").into());
@@ -106,7 +109,7 @@ pub(crate) async fn decide<C: Checker, B: Body<Data = Bytes>>(
         (families, check.submit(call, checker, (now, trace), options))
     };
     drop(body);
-    let mut decision = match checked.map_err(|error| Problem::of_check(error, checker))? {
+    let decision = match checked.map_err(|error| Problem::of_check(error, checker))? {
         Checking::Now(decision) => decision,
         Checking::Later(decision) => {
             let decision = decision.await;
@@ -114,28 +117,9 @@ pub(crate) async fn decide<C: Checker, B: Body<Data = Bytes>>(
             decision
         }
     };
-    if wait == Wait::Delay && decision.is_allowed() && decision.delay() > Nanos::ZERO {
-        // Boxed, so that the future of every other check stays small.
-        Box::pin(wait_out_delay(checker, context, now, &mut decision)).await;
-        now = checker.now();
-    }
     let response = respond(&decision, call, layout(families), checker, now, is_minimal);
     on_close.keep(started_at, decision);
     Ok(response)
-}
-
-async fn wait_out_delay<C: Checker>(
-    checker: &C,
-    context: CheckContext<'_>,
-    decided_at: Nanos,
-    decision: &mut DecidedCheck,
-) {
-    let waiting = WaitingCaller::new(checker, decision);
-    let longest = context.config.max_wait;
-    let holding = context.waiters.hold(decision, longest, || checker.now());
-    context.on_close.or_closed(pin!(holding)).await;
-    waiting.finish();
-    checker.confirm_turn(decided_at, decision).await;
 }
 
 #[inline]

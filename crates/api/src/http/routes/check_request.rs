@@ -388,7 +388,19 @@ impl<'a> DescribedRequest<'a> {
         limit: Arc<Limit>,
         trace: Option<TraceContext>,
     ) -> Result<Checking, CheckError> {
-        let key = self.inline_key();
+        let blocked = checker.block_attributes();
+        let mut key = self.inline_key();
+        // The limit reads only its own key, and blocks need the rest of the request.
+        if let Some(wanted) = blocked.as_deref().filter(|names| !names.is_empty()) {
+            for (name, value) in self
+                .attributes(Policy::of_inline_limits(), None, wanted)
+                .into_pairs()
+            {
+                if key.value(&name).is_none() {
+                    key.insert_proxied(name, value);
+                }
+            }
+        }
         self.submit(
             checker,
             now,

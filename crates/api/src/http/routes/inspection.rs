@@ -314,12 +314,14 @@ fn customers<'a>(
 pub(super) async fn policies<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
     Extension(caller): Extension<Caller>,
+    uri: Uri,
 ) -> Response {
     let loaded = shared.checker.policies();
     let visible = loaded
         .iter()
         .filter(|(name, _)| caller.scope().contains(name));
-    let mut body = PoliciesBody::new(visible);
+    let proxies = (uri.query() == Some("networks")).then_some(&*shared.config.trusted_proxies);
+    let mut body = PoliciesBody::new(visible, proxies);
     body.lacks_policy_files = shared.checker.lacks_policy_files();
     let body = to_json(&body);
     std::future::ready(json_response(Ok(body))).await

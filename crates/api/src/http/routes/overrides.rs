@@ -17,7 +17,7 @@ use axum::{
 use http::{Request, StatusCode, Uri};
 use tollgate_limit::{
     DEFAULT_POLICY, Outcome, Override, OverrideChange, OverrideError, OverrideId, OverrideSpec,
-    Policies, Reason, TierNumber,
+    Policies, Reason, SpecError, TierNumber,
 };
 
 use super::admin::no_content;
@@ -310,6 +310,20 @@ fn problem(error: OverrideError, is_batch: bool) -> Problem {
     let (status, index, error) = match error {
         OverrideError::Invalid { index, error } => (StatusCode::BAD_REQUEST, index, error),
         OverrideError::UnknownTarget { index, error } => (StatusCode::NOT_FOUND, index, error),
+        OverrideError::WouldShorten { index } => {
+            let field = "for".to_owned();
+            let right =
+                "its removal first, or --replace (in the API, \"replace\": true)".to_owned();
+            (
+                StatusCode::CONFLICT,
+                index,
+                SpecError {
+                    field,
+                    wrong: error.to_string(),
+                    right,
+                },
+            )
+        }
         OverrideError::UnknownId => return Problem::new(StatusCode::NOT_FOUND, error.to_string()),
         OverrideError::Full => {
             return Problem::new(StatusCode::CONFLICT, error.to_string());

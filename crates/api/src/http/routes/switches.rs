@@ -5,7 +5,7 @@
 use std::{borrow::Cow, sync::Arc};
 
 use axum::{Extension, body::Body, extract::State};
-use http::{Request, Response, header};
+use http::{Request, Response, StatusCode, header};
 use serde::de::{self, DeserializeSeed as _, IgnoredAny, MapAccess};
 
 use crate::{
@@ -75,8 +75,8 @@ async fn apply<C, O: Operator>(
     change.id = Some(name.to_owned());
     audit::record(&*shared.operator, caller, &change);
     if let Some(store) = shared.operator.overrides() {
-        // A switch is for emergencies, so it succeeds even if the disk fails.
-        store.commit().await;
+        let saved = store.commit().await;
+        saved.map_err(|error| Problem::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?;
         switches
             .warnings
             .extend(store.reach_warning().map(str::to_owned));

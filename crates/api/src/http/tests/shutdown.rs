@@ -168,7 +168,7 @@ async fn shutdown_is_bounded_in_time() {
     );
 }
 
-/// A response that `?wait=true` delays is sent at shutdown, with the remaining delay.
+/// A response that `?wait=true` delays is sent at shutdown, as a refusal.
 #[tokio::test]
 async fn shutdown_releases_delayed_responses() {
     let mut server = Server::start(HttpConfig {
@@ -186,5 +186,5 @@ async fn shutdown_releases_delayed_responses() {
     stream.write_all(request.as_bytes()).await.unwrap();
     drop(server.stop.take());
     let response = to_end(&mut stream).await;
-    assert!(response.contains("\"delay_ms\":600000"), "{response}");
+    assert!(response.starts_with("HTTP/1.1 429"), "{response}");
 }

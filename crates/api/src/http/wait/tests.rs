@@ -1,18 +1,18 @@
 //! `?wait=true` in virtual time.
 
-use std::time::Duration;
+use std::cell::Cell;
 
 use bytes::Bytes;
 use futures_util::{FutureExt as _, future::join_all};
 use http::Request;
 use http_body_util::Full;
-use tokio::{join, time::Instant};
-use tollgate_limit::{CheckId, DecidedBy, DecidedCheck, Nanos, Verdict};
+use tokio::time::Instant;
+use tollgate_limit::{CheckId, CheckOptions, Checking, DecidedBy, DecidedCheck, Nanos, Verdict};
 
-use super::{MAX_WAITERS, Waiters};
+use super::{MAX_WAITERS, Waiters, WaitingCheck};
 use crate::{
-    fakes::{ALLOWED, REFUSED},
-    http::tests::Tester,
+    fakes::ALLOWED,
+    http::{tests::Tester, withdrawal::OnClose},
 };
 
 const CHECK: &str = "{\"policy\":\"api\",\"attributes\":{\"api_key\":\"k\"}}";
@@ -30,10 +30,6 @@ fn now() -> Instant {
     Instant::now()
 }
 
-fn since(start: Instant) -> Nanos {
-    Nanos::new(u64::try_from(start.elapsed().as_nanos()).unwrap())
-}
-
 /// Returns how long the response took and the delay that it reports, in milliseconds.
 async fn send(tester: &Tester, query: &str, body: &str) -> (u64, u64) {
     let sent = now();
@@ -48,17 +44,11 @@ async fn send(tester: &Tester, query: &str, body: &str) -> (u64, u64) {
 #[tokio::test(start_paused = true)]
 async fn a_response_is_delayed_by_the_decisions_delay() {
     let tester = Tester::new();
-    for (delay, waited, left) in [
-        (0, 0, 0),
-        (1, 1, 0),
-        (2500, 2500, 0),
-        (5000, 5000, 0),
-        (7300, 5000, 2300),
-    ] {
+    for delay in [0, 1, 2500, 5000] {
         tester
             .checker
             .stub("per-key", after(delay), DecidedBy::Owner);
-        assert_eq!(send(&tester, "?wait=true", CHECK).await, (waited, left));
+        assert_eq!(send(&tester, "?wait=true", CHECK).await, (delay, 0));
         for query in ["", "?wait=false", "?wait", "?await=true", "?a=b"] {
             assert_eq!(send(&tester, query, CHECK).await, (0, delay), "{query}");
         }
@@ -79,22 +69,6 @@ async fn reported_times_exclude_the_wait() {
     assert_eq!(response["limits"][0]["reset_after_ms"], 57_500);
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_refusal_does_not_wait() {
-    let tester = Tester::new();
-    let refused = Verdict {
-        delay: Nanos::from_millis(900),
-        ..REFUSED
-    };
-    tester.checker.stub("per-key", refused, DecidedBy::Owner);
-    let sent = now();
-    let response = tester.post("/v1/check?wait=true", CHECK).await;
-    assert_eq!(
-        (response.status.as_u16(), sent.elapsed()),
-        (429, Duration::ZERO)
-    );
-}
-
 #[tokio::test]
 async fn an_invalid_wait_is_rejected_before_counting() {
     let tester = Tester::new();
@@ -104,51 +78,38 @@ async fn an_invalid_wait_is_rejected_before_counting() {
     assert_eq!(tester.checker.used(), 0);
 }
 
-async fn decision(tester: &Tester) -> DecidedCheck {
+#[tokio::test(start_paused = true)]
+async fn waiters_beyond_the_bound_may_not_be_delayed() {
+    let (tester, waiters) = (Tester::new(), Waiters::at_most(2));
     tester
         .checker
         .stub("per-key", after(1000), DecidedBy::Owner);
-    let limits = vec![tester.checker.decided("api", "per-key")];
-    let id = CheckId { boot: 0, number: 0 };
-    std::future::ready(DecidedCheck::new(id, limits)).await
-}
-
-#[tokio::test(start_paused = true)]
-async fn waiters_beyond_the_bound_are_not_delayed() {
-    let (tester, waiters) = (Tester::new(), Waiters::at_most(2));
-    let start = now();
-    let hold = async || {
-        let mut held = decision(&tester).await;
-        let longest = Duration::from_secs(5);
-        waiters.hold(&mut held, longest, || since(start)).await;
-        (start.elapsed().as_millis(), held.delay().ceil_millis())
+    let may_wait = async || {
+        let allowed = Cell::new(None);
+        let attempt = |options: CheckOptions| {
+            allowed.set(options.max_delay);
+            let limits = vec![tester.checker.decided("api", "per-key")];
+            let id = CheckId { boot: 0, number: 0 };
+            Ok(Checking::Now(DecidedCheck::new(id, limits)))
+        };
+        let check = WaitingCheck {
+            request: CHECK.as_bytes(),
+            options: CheckOptions::default(),
+            max_wait: Nanos::from_millis(5000),
+            on_close: OnClose::default(),
+        };
+        let turn = waiters.until_turn(&*tester.checker, check, attempt);
+        assert!(turn.await.is_ok());
+        allowed.get() > Some(Nanos::ZERO)
     };
-    let reported = join_all([hold(), hold(), hold()]).await;
-    assert_eq!(reported, [(1000, 0), (1000, 0), (0, 1000)]);
+    let allowed = join_all([may_wait(), may_wait(), may_wait()]).await;
+    assert_eq!(allowed, [true, true, false]);
     // Permits are returned, even by cancelled waits.
     for _ in 0..4 {
-        assert_eq!(hold().now_or_never(), None);
+        assert_eq!(may_wait().now_or_never(), None);
     }
-    assert_eq!(hold().await, (2000, 0));
+    assert!(may_wait().await);
     assert_eq!(Waiters::default().permits.available_permits(), MAX_WAITERS);
-}
-
-#[tokio::test(start_paused = true)]
-async fn ending_releases_all_waiters_with_their_remaining_delay() {
-    let (tester, waiters) = (Tester::new(), Waiters::at_most(2));
-    let start = now();
-    let hold = async || {
-        let mut held = decision(&tester).await;
-        let longest = Duration::from_secs(5);
-        waiters.hold(&mut held, longest, || since(start)).await;
-        (start.elapsed().as_millis(), held.delay().ceil_millis())
-    };
-    let end = async {
-        tokio::time::sleep(Duration::from_millis(300)).await;
-        waiters.end();
-    };
-    assert_eq!(join!(hold(), hold(), end), ((300, 700), (300, 700), ()));
-    assert_eq!(hold().await, (300, 1000));
 }
 
 #[tokio::test(start_paused = true)]

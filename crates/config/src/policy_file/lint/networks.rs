@@ -7,21 +7,7 @@ use tollgate_limit::{is_private, parse_network};
 use toml::Spanned;
 
 use super::{Warning, conditions};
-use crate::policy_file::{network_files::NetworkFiles, raw_amount::RawNumber, raw_limit::RawLimit};
-
-pub(super) fn truncated_files(
-    limit: &RawLimit,
-    files: &NetworkFiles,
-) -> impl Iterator<Item = Warning> {
-    conditions(limit).flat_map(move |(field, _, values)| {
-        let names = BTreeSet::from_iter(&values.get_ref().files);
-        names.into_iter().filter_map(move |name| {
-            let network = files.truncated_network(name)?;
-            let text = format!("the last line of {name:?} looks cut off, and matches all of {network}; download the file again");
-            Some((values.span(), field, text))
-        })
-    })
-}
+use crate::policy_file::{raw_amount::RawNumber, raw_limit::RawLimit};
 
 /// Published blocklists include the private ranges, which hold a deployment's own probes and offices.
 pub(super) fn blocked_private_range(limit: &RawLimit, limits: &[&RawLimit]) -> Option<Warning> {

@@ -4,11 +4,11 @@
 //! The alias is computed like the key, with each credential replaced by its mask, so both the original check and the
 //! query yield it. The node that reported the mask remembers the pair of alias and key.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use ipnet::IpNet;
 
-use super::Limit;
+use super::{Limit, settings::settings_of};
 use crate::{
     key::{HashKey, KeyHash},
     policy::{
@@ -41,7 +41,9 @@ pub struct LimitDescription {
     pub matches_any: bool,
     /// The networks that it matches, if it is an exemption: those in the policy, and those of each
     /// file. Each list is sorted and disjoint.
-    pub(crate) exempt_networks: Vec<Arc<[IpNet]>>,
+    pub exempt_networks: Vec<Arc<[IpNet]>>,
+    /// Its other settings that differ from their defaults, apart from the key, the algorithm and its window.
+    pub settings: BTreeMap<String, String>,
 }
 
 fn describe_statuses(
@@ -144,6 +146,7 @@ impl LimitDescription {
             costs: describe_costs(options, &shown),
             statuses: describe_statuses(options, &all_of),
             matches_any,
+            settings: settings_of(spec, options),
             exempt_networks: exempt_networks(spec, options),
             conditions: matches.chain(exceptions).chain(absent).collect(),
             tiers: match &spec.limit {

@@ -112,7 +112,10 @@ impl Blocks {
         let rank = |row: &Row| (row.expires_at_ms, row.id);
         let mut longest: Option<(&Row, &Arc<Limit>)> = None;
         let shared = self.shared_tables.iter();
-        let shared = shared.filter(|it| it.scope.attribute_rules == policy.attribute_rules);
+        // An inline limit has no policy, so each way of reading the attributes counts.
+        let shared = shared.filter(|it| {
+            policy_name.is_empty() || it.scope.attribute_rules == policy.attribute_rules
+        });
         let own = self.policy_tables.get(policy_name).into_iter().flatten();
         for BlockTable { table, .. } in shared.chain(own) {
             let known_key = None;

@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// The private, shared (carrier-grade NAT), loopback and link-local ranges, in ascending order.
-const PRIVATE: [IpNet; 9] = [
+pub const PRIVATE_NETWORKS: [IpNet; 9] = [
     ipv4(10, 0, 8),
     ipv4(100, 64, 10),
     ipv4(127, 0, 8),
@@ -29,7 +29,7 @@ const PRIVATE: [IpNet; 9] = [
 /// Whether an address is private, shared (carrier-grade NAT), loopback or link-local.
 #[must_use]
 pub fn is_private(address: IpAddr) -> bool {
-    overlap(&PRIVATE, address.into()).is_some()
+    overlap(&PRIVATE_NETWORKS, address.into()).is_some()
 }
 
 /// The warnings about a block's network. Each has the form `CAUSE; DETAIL`, and only the detail names the network.
@@ -47,7 +47,7 @@ pub(super) fn network_warnings(block: &Override, policies: &Policies) -> Vec<Str
     if block.attributes.len() > 1 {
         return warnings;
     }
-    if overlap(&PRIVATE, network).is_some() {
+    if overlap(&PRIVATE_NETWORKS, network).is_some() {
         warnings.push(format!(
             "`{name}`: this blocks private addresses, which may be your own proxies or services; \
              to undo it, run `tollgate overrides unblock {name}={network}`"
@@ -99,7 +99,8 @@ fn too_narrow(name: &str, network: IpNet, limit: &Limit) -> Option<String> {
 }
 
 /// The first of some sorted, disjoint networks that shares an address with `network`.
-fn overlap(sorted: &[IpNet], network: IpNet) -> Option<&IpNet> {
+#[must_use]
+pub fn overlap(sorted: &[IpNet], network: IpNet) -> Option<&IpNet> {
     let first = sorted.partition_point(|it| it.broadcast() < network.network());
     let candidate = sorted.get(first);
     candidate.filter(|it| it.network() <= network.broadcast())

@@ -12,8 +12,7 @@ use super::{
 };
 use crate::{duration, fault::Fault, repeated_member};
 
-const FIELDS: &str =
-    "`policy`, `limit`, `attributes`, `value`, `block`, `for`, `expires_at_ms` or `note`";
+const FIELDS: &str = "`policy`, `limit`, `attributes`, `value`, `block`, `for`, `expires_at_ms`, `replace` or `note`";
 const RESPONSE_FIELDS: [&str; 4] = ["id", "set_at_ms", "inactive", "warnings"];
 const VALUE: &str = "a whole number from 0, or \"unlimited\"";
 const DURATION: &str = "a duration such as \"30m\" or \"7d\"";
@@ -92,6 +91,7 @@ fn spec_of(mut fields: Fields) -> Result<OverrideSpec, Fault> {
     spec.lifetime = lifetime.map_err(|it| Fault::new("for", it.to_string(), DURATION))?;
     spec.expires_at_ms = fields.take("expires_at_ms", "Unix milliseconds", |it| it.as_u64())?;
     spec.note = fields.take("note", "text", text)?.unwrap_or_default();
+    spec.may_shorten = fields.take("replace", "true or false", |it| it.as_bool())? == Some(true);
     fields.finish(&RESPONSE_FIELDS, FIELDS)?;
     if spec.lifetime.is_some() && spec.expires_at_ms.is_some() {
         let expected = "either `for` or `expires_at_ms`";

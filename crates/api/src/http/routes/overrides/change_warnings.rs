@@ -8,6 +8,12 @@ use crate::duration;
 
 /// Describes what a change replaced, unless that had the same effect and note.
 pub(super) fn replaced(change: &OverrideChange) -> Option<String> {
+    if change.is_prolonged {
+        return Some(
+            "an earlier block lasts longer, and stays as it is; to shorten it, pass --replace"
+                .to_owned(),
+        );
+    }
     let (old, new) = (change.replaced.as_ref()?, &change.entry);
     if (old.value, old.expires_at_ms, &old.note) == (new.value, new.expires_at_ms, &new.note) {
         return None;

@@ -333,7 +333,8 @@ fn random_traffic_gets_99_percent_of_what_a_log_admits() {
         state ^= state << 13;
         state ^= state >> 7;
         state ^= state << 17;
-        ((f64::from((state >> 32) as u32 | 1) / f64::from(u32::MAX)).ln() * mean).abs() as u64
+        let uniform = f64::from((state >> 32) as u32 | 1) / f64::from(u32::MAX);
+        ((uniform.ln() * mean) as i64).unsigned_abs()
     };
     for (limit, percent) in LIMITS
         .into_iter()

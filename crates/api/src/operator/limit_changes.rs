@@ -1,0 +1,304 @@
+//! Compares two versions of the limits: what changes in each, and what happens to its counts and bans.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
+
+use serde::{Deserialize, Serialize};
+use tollgate_limit::{Algorithm, Alignment, HASHED_SETTING, Limit, Nanos, Policies};
+use utoipa::ToSchema;
+
+use crate::duration;
+
+/// Counts with a shorter window return too soon for their loss to matter.
+const LONG_WINDOW: Nanos = Nanos::from_millis(3_600_000);
+/// The settings that are part of every counter's key, besides the limit's name and key attributes.
+const IDENTITY: [&str; 6] = [
+    "algorithm",
+    "window",
+    "slices",
+    "calendar",
+    "time_zone",
+    "ttl",
+];
+
+/// A limit in the form that `tollgate policies diff` compares. Later releases may change it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize, ToSchema)]
+pub struct LimitOutline {
+    /// `POLICY/LIMIT`.
+    pub name: String,
+    /// The alternatives of each part of the key.
+    pub key: Vec<Vec<KeyAttribute>>,
+    /// The settings that differ from their defaults. A value that starts with `#` is a hash.
+    pub settings: BTreeMap<String, String>,
+    /// Whether its counts last for an hour or more.
+    pub is_quota: bool,
+}
+
+/// An attribute of a limit's key.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize, ToSchema)]
+pub struct KeyAttribute {
+    pub name: String,
+    /// Attributes that are counted under the same name share their counters.
+    pub counted_as: String,
+}
+
+/// What an edit does to one limit.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct LimitChange {
+    /// `POLICY/LIMIT`.
+    pub limit: String,
+    pub change: ChangeKind,
+    pub settings: Vec<SettingChange>,
+    /// `None` if the old limit had no counters.
+    pub counts: Option<Fate>,
+    /// `None` if the old limit had no `ban`.
+    pub bans: Option<Fate>,
+    /// Whether its overrides, if it has any, stop applying.
+    pub ends_overrides: bool,
+    /// Whether the counts of a quota, or bans, are lost.
+    pub loses_state: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ChangeKind {
+    Added,
+    Removed,
+    Changed,
+}
+
+/// What happens to a limit's counts or bans.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Fate {
+    Kept,
+    /// Some clients get another key, as the IPv6 ones do under a new `ipv6_prefix`.
+    PartlyLost,
+    Lost,
+}
+
+/// `None` is the default.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct SettingChange {
+    pub name: String,
+    pub old: Option<String>,
+    pub new: Option<String>,
+}
+
+impl LimitOutline {
+    pub fn all_of(policies: &Policies) -> Vec<Self> {
+        let limits = policies.iter().flat_map(|(_, policy)| policy.limits());
+        limits.map(|limit| Self::new(limit)).collect()
+    }
+
+    pub fn new(limit: &Limit) -> Self {
+        let attribute = |name: &String| KeyAttribute {
+            name: name.clone(),
+            counted_as: limit.counted_name(name).to_owned(),
+        };
+        let algorithm = limit.representative_rule().map(|rule| rule.algorithm);
+        let mut settings = limit.description().settings.clone();
+        let identity = algorithm.iter().flat_map(identity_of);
+        settings.extend(identity.map(|(name, value)| (name.to_owned(), value)));
+        Self {
+            name: format!("{}/{}", limit.policy(), limit.name()),
+            key: limit
+                .key_parts()
+                .map(|part| part.iter().map(attribute).collect())
+                .collect(),
+            settings,
+            is_quota: algorithm.is_some_and(|it| it.window().span() >= LONG_WINDOW),
+        }
+    }
+
+    /// A quota of which only the name is known, and identifies the counters.
+    pub fn of_quota(name: String) -> Self {
+        Self {
+            name,
+            is_quota: true,
+            ..Self::default()
+        }
+    }
+
+    pub fn is_metered(&self) -> bool {
+        self.settings.contains_key("meter")
+    }
+
+    /// What replacing this limit does. `None` if `new` is the same.
+    pub fn change_to(&self, new: Option<&Self>) -> Option<LimitChange> {
+        let (change, settings, counts) = match new {
+            None => (ChangeKind::Removed, Vec::new(), Fate::Lost),
+            Some(new) if new == self => return None,
+            Some(new) => {
+                let settings = self.changed_settings(new);
+                let of_settings = settings.iter().map(|it| self.fate_under(it));
+                let counts = of_settings.fold(self.fate_under_key(&new.key), Fate::max);
+                (ChangeKind::Changed, settings, counts)
+            }
+        };
+        let has_rule = self.settings.contains_key("algorithm");
+        let has_ban = |limit: &Self| limit.settings.contains_key("ban");
+        let bans = match new.is_some_and(has_ban) {
+            true => counts,
+            false => Fate::Lost,
+        };
+        let bans = has_ban(self).then_some(bans);
+        Some(LimitChange {
+            limit: self.name.clone(),
+            change,
+            settings,
+            counts: (self.is_quota || has_rule).then_some(counts),
+            bans,
+            ends_overrides: has_rule
+                && new.is_none_or(|it| self.fate_under_key(&it.key) == Fate::Lost),
+            loses_state: (self.is_quota && counts != Fate::Kept) || bans > Some(Fate::Kept),
+        })
+    }
+
+    fn changed_settings(&self, new: &Self) -> Vec<SettingChange> {
+        let names = BTreeSet::from_iter(self.settings.keys().chain(new.settings.keys()));
+        let settings = names.into_iter().map(|name| SettingChange {
+            name: name.clone(),
+            old: self.settings.get(name).cloned(),
+            new: new.settings.get(name).cloned(),
+        });
+        let key = SettingChange {
+            name: "key".to_owned(),
+            old: self.key_text(),
+            new: new.key_text(),
+        };
+        let mut changed = Vec::from_iter(settings.chain([key]).filter(|it| it.old != it.new));
+        changed.sort_by_key(|it| it.name != "limit");
+        changed
+    }
+
+    fn key_text(&self) -> Option<String> {
+        let parts = self
+            .key
+            .iter()
+            .map(|part| Vec::from_iter(part.iter().map(|it| &*it.name)).join(" or "));
+        (!self.key.is_empty()).then(|| format!("[{}]", Vec::from_iter(parts).join(", ")))
+    }
+
+    fn fate_under(&self, setting: &SettingChange) -> Fate {
+        let mut key = self.key.iter().flatten();
+        match setting.name.split_once(" of ") {
+            None if IDENTITY.contains(&setting.name.as_str()) => Fate::Lost,
+            Some((_, attribute)) if key.any(|it| it.name == attribute) => Fate::PartlyLost,
+            None | Some(_) => Fate::Kept,
+        }
+    }
+
+    fn fate_under_key(&self, new: &[Vec<KeyAttribute>]) -> Fate {
+        if new.len() != self.key.len() {
+            return Fate::Lost;
+        }
+        let parts = self.key.iter().zip(new).map(|(old, new)| {
+            if new.starts_with(old) {
+                Fate::Kept
+            } else if old
+                .iter()
+                .any(|old| new.iter().any(|it| it.counted_as == old.counted_as))
+            {
+                Fate::PartlyLost
+            } else {
+                Fate::Lost
+            }
+        });
+        parts.fold(Fate::Kept, Fate::max)
+    }
+}
+
+/// The values of [`IDENTITY`].
+fn identity_of(algorithm: &Algorithm) -> Vec<(&'static str, String)> {
+    let window = duration::render(algorithm.window().span());
+    let mut settings = match algorithm {
+        Algorithm::SlidingWindow(it) => vec![("window", window), ("slices", it.slices.to_string())],
+        Algorithm::FixedWindow(it) => match it.alignment {
+            Alignment::Epoch(_) => vec![("window", window)],
+            Alignment::Calendar(unit, zone) => vec![
+                ("calendar", unit.name().to_owned()),
+                ("time_zone", zone.name().to_owned()),
+            ],
+        },
+        Algorithm::Concurrency(_) => vec![("ttl", window)],
+        Algorithm::SlidingLog(_) | Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => {
+            vec![("window", window)]
+        }
+    };
+    settings.push(("algorithm", algorithm.name().to_owned()));
+    settings
+}
+
+impl LimitChange {
+    /// The limits that differ, by name.
+    pub fn between(old: &[LimitOutline], new: &[LimitOutline]) -> Vec<Self> {
+        let mut unmatched = BTreeMap::from_iter(new.iter().map(|limit| (&limit.name, limit)));
+        let changed = old
+            .iter()
+            .filter_map(|old| old.change_to(unmatched.remove(&old.name)));
+        let mut changes = Vec::from_iter(changed);
+        changes.extend(unmatched.into_keys().map(|name| Self {
+            limit: name.clone(),
+            change: ChangeKind::Added,
+            settings: Vec::new(),
+            counts: None,
+            bans: None,
+            ends_overrides: false,
+            loses_state: false,
+        }));
+        changes.sort_by(|one, other| one.limit.cmp(&other.limit));
+        changes
+    }
+}
+
+/// Such as `api/rate: 20 to 10, counts kept`, or `api/login: bans end, counts restart (window 15m to 30m)`.
+impl fmt::Display for LimitChange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let edit = match self.change {
+            ChangeKind::Added => "added".to_owned(),
+            ChangeKind::Removed => "removed".to_owned(),
+            ChangeKind::Changed => {
+                Vec::from_iter(self.settings.iter().map(ToString::to_string)).join(", ")
+            }
+        };
+        let bans = self.bans.map(|fate| match fate {
+            Fate::Kept => "bans kept",
+            Fate::PartlyLost => "some bans end",
+            Fate::Lost => "bans end",
+        });
+        let counts = self.counts.map(|fate| match fate {
+            Fate::Kept => "counts kept",
+            Fate::PartlyLost => "some counts restart",
+            Fate::Lost if self.change == ChangeKind::Removed => "counts end",
+            Fate::Lost => "counts restart",
+        });
+        let overrides = self.ends_overrides.then_some("any overrides end");
+        let fates = Vec::from_iter([bans, counts, overrides].into_iter().flatten()).join(", ");
+        let limit = &self.limit;
+        match self.bans.max(self.counts) {
+            None => write!(f, "{limit}: {edit}"),
+            Some(Fate::Kept) => write!(f, "{limit}: {edit}, {fates}"),
+            Some(Fate::PartlyLost | Fate::Lost) => write!(f, "{limit}: {fates} ({edit})"),
+        }
+    }
+}
+
+impl fmt::Display for SettingChange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let is_hash = |value: &str| value.starts_with(HASHED_SETTING);
+        match (&self.name, self.old.as_deref(), self.new.as_deref()) {
+            (name, _, None) if name == "meter" => {
+                f.write_str("meter removed: usage is no longer billed")
+            }
+            (name, _, None) => write!(f, "{name} removed"),
+            (name, None, Some(new)) if is_hash(new) => write!(f, "{name} added"),
+            (name, Some(_), Some(new)) if is_hash(new) => write!(f, "{name} changed"),
+            (name, None, Some(new)) => write!(f, "{name} set to {new}"),
+            (name, Some(old), Some(new)) if name == "limit" => write!(f, "{old} to {new}"),
+            (name, Some(old), Some(new)) => write!(f, "{name} {old} to {new}"),
+        }
+    }
+}

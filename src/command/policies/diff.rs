@@ -1,0 +1,74 @@
+//! `tollgate policies diff`: says what an edit changes in each limit, and what happens to its counts and bans.
+
+use std::path::Path;
+
+use serde::Deserialize;
+use serde_json::json;
+use tollgate_api::{LimitChange, LimitOutline};
+use tollgate_config::{ClientTls, PolicyFile};
+use tollgate_limit::HashKey;
+use tollgate_logs::format::printable;
+
+use crate::{
+    arguments::PoliciesDiffArguments,
+    command::{
+        Exit, Failure,
+        operator::{note_missing_policies, parse, require_success, send},
+    },
+    http_client::{Answer, Call},
+    output,
+};
+
+#[derive(Deserialize)]
+struct Loaded {
+    limits: Vec<LoadedLimit>,
+}
+
+#[derive(Deserialize)]
+struct LoadedLimit {
+    outline: Option<LimitOutline>,
+}
+
+pub(in crate::command) async fn diff(
+    arguments: PoliciesDiffArguments,
+    tls: &ClientTls,
+) -> Result<Exit, Failure> {
+    let new = LimitOutline::all_of(&super::load(&arguments.new)?.policies);
+    let old = match &arguments.old {
+        Some(path) => limits_in(path)?,
+        None => {
+            let response = send(&arguments.target, Call::read("/v1/policies"), tls).await?;
+            note_missing_policies(&parse(&response)?);
+            running_limits(response)?
+        }
+    };
+    let changes = LimitChange::between(&old, &new);
+    let loses_state = changes.iter().any(|change| change.loses_state);
+    if arguments.json {
+        output::json(&json!({"changes": changes, "loses_state": loses_state}))?;
+    } else if changes.is_empty() {
+        output::line("no limit changes")?;
+    } else {
+        for change in &changes {
+            output::line(printable(&change.to_string()))?;
+        }
+    }
+    Ok(match loses_state {
+        true => Exit::Refused,
+        false => Exit::Done,
+    })
+}
+
+fn limits_in(path: &Path) -> Result<Vec<LimitOutline>, Failure> {
+    let file = PolicyFile::load(path, &HashKey::new([0; 16]))?;
+    Ok(LimitOutline::all_of(&file.policies))
+}
+
+/// The limits in a response to `GET /v1/policies`.
+pub(in crate::command) fn running_limits(response: Answer) -> Result<Vec<LimitOutline>, Failure> {
+    let loaded: Loaded = parse(&require_success(response)?)?;
+    let outlines: Option<_> = loaded.limits.into_iter().map(|it| it.outline).collect();
+    outlines.ok_or_else(|| {
+        Failure::Usage("a node before 0.11.0 does not list the settings of its limits".to_owned())
+    })
+}
