@@ -18,7 +18,7 @@ pub(crate) mod span;
 use smallvec::SmallVec;
 
 use self::span::supersedes;
-use crate::{algorithm::sliding_window, key::KeyHash, rule::Algorithm, units::Nanos};
+use crate::{key::KeyHash, rule::Algorithm, units::Nanos};
 
 /// The id that tells a counter's series apart. One node at a time writes under it.
 ///
@@ -96,41 +96,6 @@ pub struct Series {
     pub clock: u64,
     /// The counts, or a tombstone.
     pub body: Body,
-}
-
-impl Series {
-    /// Removes the words that say when a sliding window's units were charged, which 0.10.0 cannot read. Without them,
-    /// each slice counts in full.
-    pub fn take_hints(&mut self) -> impl Iterator<Item = u64> {
-        self.window_words().into_iter().flat_map(|(slices, words)| {
-            words.resize(sliding_window::word_count(slices), 0);
-            words.drain(sliding_window::count_words(slices)..)
-        })
-    }
-
-    /// Undoes [`take_hints`](Self::take_hints), with as many of `hints` as it removed.
-    pub fn restore_hints(&mut self, hints: &mut impl Iterator<Item = u64>) {
-        if let Some((slices, words)) = self.window_words() {
-            let missing = sliding_window::word_count(slices).saturating_sub(words.len());
-            words.extend(hints.take(missing));
-        }
-    }
-
-    /// The number of slices and the words, if these are the counts of a sliding window with hints.
-    fn window_words(&mut self) -> Option<(u8, &mut SeriesWords)> {
-        let (CounterKind::Charges(algorithm) | CounterKind::Failures(algorithm)) = self.counter
-        else {
-            return None;
-        };
-        match (algorithm, &mut self.body) {
-            (Algorithm::SlidingWindow(window), Body::Counts { words, .. })
-                if !window.is_classic() =>
-            {
-                Some((window.slices, words))
-            }
-            _ => None,
-        }
-    }
 }
 
 /// The result of merging a series into a store.

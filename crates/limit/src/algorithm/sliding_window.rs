@@ -19,6 +19,7 @@ pub(crate) mod merge;
 mod oldest_slice;
 mod ring;
 mod scale;
+mod series_hints;
 
 pub(crate) use self::ring::{count_words, word_count};
 use self::{

@@ -1,6 +1,11 @@
 //! The default window holds its limit and refuses no client that keeps to it, through restarts (P1, P9). A refusal has
 //! the longest wait of all its limits, on any node (P5).
 
+#![expect(
+    clippy::disallowed_methods,
+    reason = "the simulator pauses tokio's clock"
+)]
+
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -99,7 +104,8 @@ impl Client {
         }
         let in_window_from = |first: usize| {
             let later = admitted[first..].iter();
-            later.filter(|it| it.1 < admitted[first].0 + WINDOW).count() as u32 * self.cost
+            let inside = later.filter(|it| it.1 < admitted[first].0 + WINDOW);
+            inside.map(|_| self.cost).sum::<u32>()
         };
         let most = (0..admitted.len()).map(in_window_from).max().unwrap();
         assert!(most <= self.limit, "{most} in a window: {self:?}");
