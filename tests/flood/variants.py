@@ -55,7 +55,7 @@ def istio():
 
 
 def nginx_web():
-    setup = nginx().insert_before("server {", cors(1)).insert_before("add_header Retry-After", cors(2))
+    setup = nginx().insert_before("upstream tollgate", cors(1)).insert_before("add_header Retry-After", cors(2))
     return setup.insert_before(NGINX_SERVICE, websockets(1))
 
 
@@ -80,7 +80,7 @@ def envoy_web():
 
 
 def nginx_grpc():
-    setup = nginx().replace(NGINX_SERVICE, grpc(1)).replace("return 429;", grpc(2))
+    setup = nginx().replace("proxy_pass http://127.0.0.1:7699;", grpc(1)).replace("return 429;", grpc(2))
     setup.has_grpc_service = True
     return setup
 

@@ -21,7 +21,7 @@ use crate::{
     programs::{page::browser::Page, program},
 };
 
-const NGINX_SERVICE: &str = "proxy_pass http://127.0.0.1:8080;\n    }\n\n";
+const NGINX_SERVICE: &str = "proxy_pass http://127.0.0.1:8080;\n    }\n}";
 
 /// The policy with a section's limit, lowered to two requests an hour.
 fn policies_with(section: &str) -> String {
@@ -69,7 +69,7 @@ fn with_cors(recipe: Recipe, origin: &str) -> Setup {
     let setup = recipe.setup();
     match recipe {
         Recipe::Nginx | Recipe::Nginx429 => setup
-            .insert_before("server {", &block(1))
+            .insert_before("upstream tollgate", &block(1))
             .insert_before("add_header Retry-After", &block(2)),
         Recipe::Caddy | Recipe::OldestCaddy => setup.insert_before("forward_auth 127", &block(3)),
         Recipe::Traefik => setup
@@ -159,7 +159,7 @@ fn grpc_callers_get_resource_exhausted() {
     let nginx = Recipe::Nginx
         .setup()
         .replace(":8000;", ":8000 http2;")
-        .replace(NGINX_SERVICE, &format!("{}}}\n", block(1)))
+        .replace("proxy_pass http://127.0.0.1:7699;", &block(1))
         .replace("return 429;", &block(2));
     let envoy = || {
         Recipe::Envoy

@@ -5,7 +5,8 @@ use super::recipe::{ENVOY_CHECK, Recipe, Setup, code_block};
 /// Every such page contains this text. The service echoes it as the path.
 pub(super) const PAGE: &str = "page.html";
 
-const NGINX: &str = "error_page 401 404 /page.html;
+const NGINX: &str = "proxy_intercept_errors on;
+error_page 401 404 /page.html;
 location = /page.html { root .; }";
 
 const CADDY: &str = "reverse_proxy 127.0.0.1:8080 {
@@ -48,13 +49,10 @@ const ENVOY: &str = "\
                   '@type': type.googleapis.com/envoy.extensions.http.custom_response.redirect_policy.v3.RedirectPolicy
                   uri: http://site.test/page.html";
 
-/// nginx must have a front server.
 pub(super) fn with_error_page(recipe: Recipe, setup: Setup) -> Setup {
     let setup = setup.with_file(PAGE, PAGE);
     match recipe {
-        Recipe::Nginx | Recipe::Nginx429 => setup
-            .replace("proxy_intercept_errors off", "proxy_intercept_errors on")
-            .insert_before("listen 127.0.0.1:8000", NGINX),
+        Recipe::Nginx | Recipe::Nginx429 => setup.insert_before("absolute_redirect", NGINX),
         Recipe::Caddy | Recipe::OldestCaddy => setup.replace("reverse_proxy 127.0.0.1:8080", CADDY),
         Recipe::Traefik => setup
             .insert_before("outer-proxy:", TRAEFIK)

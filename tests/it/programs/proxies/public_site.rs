@@ -12,7 +12,7 @@ use super::{
     error_page::{PAGE, with_error_page},
     options,
     process::Proxy,
-    recipe::{ENVOY_CHECK, ENVOY_ROUTES, ENVOY_SITE_ROUTE, Recipe, Setup, edit, shipped},
+    recipe::{ENVOY_CHECK, ENVOY_ROUTES, ENVOY_SITE_ROUTE, Recipe, Setup, edit},
     service::Service,
 };
 use crate::{
@@ -296,9 +296,9 @@ impl Site {
         trust_only_proxies(&mut dev);
         let service = Service::start();
         let setup = match recipe {
-            Recipe::Nginx => with_front_server(with_log(recipe)),
             Recipe::Envoy => with_envoys_passwords(with_log(recipe)),
-            Recipe::Nginx429
+            Recipe::Nginx
+            | Recipe::Nginx429
             | Recipe::Caddy
             | Recipe::OldestCaddy
             | Recipe::Traefik
@@ -507,27 +507,6 @@ pub(super) fn follow(recipe: Recipe, proxy: &Proxy, dev: &Dev, node: usize) -> (
         Follower::with_options(dev, node, tail.0.stdout.take().unwrap(), &options),
         tail,
     )
-}
-
-/// Moves nginx's `auth_basic` behind a front server.
-fn with_front_server(setup: Setup) -> Setup {
-    let front = shipped("nginx/front-location.conf");
-    let site = format!(
-        "server {{
-            {}
-            location /private {{ auth_basic site; auth_basic_user_file users; proxy_pass http://127.0.0.1:8080; }}
-            location / {{ proxy_pass http://127.0.0.1:8080; }}
-        }}
-        upstream tollgate",
-        shipped("nginx/behind-front.conf")
-    );
-    setup
-        .replace("location /private {", "location /unused {")
-        .replace(
-            "proxy_pass http://127.0.0.1:8080;\n    }\n\n",
-            front.strip_prefix("location / {").unwrap(),
-        )
-        .replace("upstream tollgate", &site)
 }
 
 /// Protects `/private` with Envoy's own filter, after the check.

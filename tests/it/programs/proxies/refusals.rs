@@ -78,17 +78,25 @@ fn without_a_setting_a_browser_gets_the_default_refusal() {
         let client = proxy.client(2);
         until_status(&client, 429);
         let refused = client.expect(429, LOGIN, &[BROWSER, "Tollgate-Page: forged"]);
-        let (content_type, words) = match recipe.is_nginx() {
-            true => ("text/html", "<center><h1>429 Too Many Requests"),
-            false => ("application/problem+json", "\"denied_by\""),
-        };
-        assert_eq!(refused.header("content-type"), Some(content_type));
+        assert_eq!(
+            refused.header("content-type"),
+            Some("application/problem+json")
+        );
         assert_eq!(
             refused.header("cache-control"),
             Some("no-store"),
             "{recipe:?}"
         );
-        assert!(refused.body.contains(words), "{recipe:?}: {refused:?}");
+        let seconds = refused.header("retry-after").unwrap();
+        let start = r#"{"allowed":false,"error":"rate_limit_exceeded","message":"Too many requests, retry in"#;
+        assert!(
+            refused
+                .body
+                .starts_with(&format!("{start} {seconds} seconds")),
+            "{recipe:?}: {refused:?}"
+        );
+        let body: Value = serde_json::from_str(&refused.body).unwrap();
+        assert_eq!(body.as_object().unwrap().len(), 3, "{recipe:?}");
     }
 }
 
@@ -101,8 +109,8 @@ fn an_nginx_sites_own_page_takes_precedence() {
         let cluster = Dev::start(&options(&policies));
         let setup = Recipe::Nginx
             .setup()
-            .insert_before("location / {", own)
-            .insert_before("location / {", &shipped("nginx/older-headers.conf"))
+            .insert_before("location ^~ / {", own)
+            .insert_before("location ^~ / {", &shipped("nginx/older-headers.conf"))
             .with_file("busy.html", "busy");
         let proxy = start(setup, &cluster, service.address);
         let client = proxy.client(2);

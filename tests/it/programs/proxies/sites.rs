@@ -8,17 +8,18 @@ use std::fmt::Write as _;
 use super::{
     address_of, policies,
     process::{Proxy, Timeouts},
-    recipe::{ENVOY_CHECK, ENVOY_ROUTES, ENVOY_SITE_ROUTE, Recipe, Setup, code_block, shipped},
+    recipe::{
+        CREDENTIALS, ENVOY_CHECK, ENVOY_ROUTES, ENVOY_SITE_ROUTE, Recipe, Setup, code_block,
+        shipped,
+    },
     service::Service,
 };
 use crate::{
-    harness::{Dev, DevOptions, PATIENT, assert_exit},
+    harness::{Dev, DevOptions, Host, PATIENT, assert_exit},
     protocols::listeners::restart_with,
 };
 
 const COOKIE: &str = "Cookie: session=1";
-const NGINX_SERVICE: &str = "proxy_pass http://127.0.0.1:8080;\n    }\n\n";
-const NGINX_BREAK: &str = "if ($uri = /_tollgate) {\n        break;\n    }";
 const NGINX_CACHE: &str = "proxy_cache pages; proxy_cache_valid 200 10m;";
 const FRONT_CONTROLLER: &str = "if ($uri !~ ^/private) { rewrite ^ /front.php last; }";
 const CADDY_ORIGINAL_URI: &str = "header_up X-Forwarded-Uri {http.request.orig_uri}";
@@ -104,19 +105,17 @@ fn a_site_and_its_limits_work_together() {
 
 #[test]
 #[ignore = "needs nginx"]
-fn the_check_inherits_nothing_from_an_nginx_server() {
+fn the_check_inherits_nothing_from_an_nginx_site() {
     let by_uri = format!("{NGINX_CACHE} proxy_cache_key $scheme$host$request_uri;");
-    let no_cache = ("proxy_cache off;", "");
-    let no_break = (NGINX_BREAK, "");
     let slash = "rewrite ^(/site/.*[^/])$ $1/ redirect; rewrite ^(/_.*[^/])$ $1/ redirect;";
-    // Each row also has what the recipe of release 0.5.0 lacked, and the diagnosis without it.
-    for (settings, (line, older), diagnosis) in [
-        (NGINX_CACHE, no_cache, "cached check"),
-        (&by_uri, no_cache, "cached check"),
-        (FRONT_CONTROLLER, no_break, "no check"),
-        (slash, no_break, "no check"),
+    let in_site = |settings| nginx("").insert_before("absolute_redirect", settings);
+    for (settings, setup) in [
+        (NGINX_CACHE, nginx(NGINX_CACHE)),
+        (&by_uri, nginx(&by_uri)),
+        (FRONT_CONTROLLER, in_site(FRONT_CONTROLLER)),
+        (slash, in_site(slash)),
     ] {
-        let site = Site::start(nginx(settings), "");
+        let site = Site::start(setup, "");
         let client = site.proxy.client(2);
         for _ in 0..4 {
             let response = client.send("POST /site/page/", &[], "data").unwrap();
@@ -128,9 +127,60 @@ fn the_check_inherits_nothing_from_an_nginx_server() {
         client.expect(429, "POST /site/page/", &[]);
         assert_eq!(site.service.requests(), 4, "{settings}");
         site.assert_wiring("/site/page/", 0, "ok: ");
-        let older = Site::start(nginx(settings).replace(line, older), "");
-        older.assert_wiring("/site/page/", 1, diagnosis);
     }
+    let cached = nginx(&by_uri).replace("from the http block.\n        proxy_cache off;", "");
+    Site::start(cached, "").assert_wiring("/site/page/", 1, "cached check");
+}
+
+#[test]
+#[ignore = "needs nginx"]
+fn the_recipe_opens_no_protected_page_and_drops_no_header() {
+    let password =
+        "satisfy any; allow 127.0.0.3; deny all; auth_basic site; auth_basic_user_file users;";
+    let sign_on = "auth_request /session;";
+    let hsts = "proxy_hide_header Strict-Transport-Security; add_header Strict-Transport-Security max-age=60 always;";
+    let session = "location = /session { internal; proxy_pass http://127.0.0.1:8080; }";
+    let both = format!("{password} {sign_on}");
+    for (rules, credential) in [(password, CREDENTIALS), (sign_on, COOKIE), (&both, COOKIE)] {
+        let rules = format!("{rules} {hsts}");
+        for setup in [
+            nginx(&rules),
+            nginx("").insert_before("absolute_redirect", &rules),
+        ] {
+            let site = Site::start(setup.insert_before("absolute_redirect", session), "");
+            let client = site.proxy.client(2);
+            let forged = ["X-Real-IP: 127.0.0.3", "X-Forwarded-For: 127.0.0.3"];
+            for response in [
+                client.expect(401, "GET /a", &forged),
+                client.expect(200, "GET /a", &[credential]),
+            ] {
+                assert_eq!(
+                    response.header("strict-transport-security"),
+                    Some("max-age=60"),
+                    "{rules}"
+                );
+                assert!(response.header("ratelimit").is_some(), "{rules}");
+            }
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs nginx"]
+fn a_plain_proxy_pass_to_a_node_lets_no_visitor_make_a_change() {
+    let (host, service) = (Host::new(), Service::start());
+    let _node = host.start("--policies policies.toml");
+    let setup = nginx("").insert_before(
+        "location @tollgate_open",
+        "location /v1 { auth_request off; proxy_pass http://127.0.0.1:7600; }",
+    );
+    let proxy = Proxy::start(setup, host.http, service.address, Timeouts::Long);
+    let json = ["Content-Type: application/json"];
+    let response = proxy
+        .client(2)
+        .send("PUT /v1/switches/kill", &json, r#"{"on": true}"#);
+    assert_eq!(response.unwrap().status, 401);
+    assert!(host.run("switch --to $URL").contains("kill: off"));
 }
 
 #[test]
@@ -176,8 +226,7 @@ fn neither_long_headers_nor_a_sites_retries_make_nginx_fail_open() {
 #[test]
 #[ignore = "needs the proxies"]
 fn the_wiring_test_names_each_mistake() {
-    let sign_on = format!("auth_request /session; {NGINX_SERVICE}");
-    let sign_on = nginx("location = /session { return 204; }").replace(NGINX_SERVICE, &sign_on);
+    let unchecked = nginx("").insert_before("set $tollgate_host $host;", "auth_request off;");
     let after_rewrite = traefik()
         .replace("      middlewares: [tollgate@file]\n", "")
         .replace("[front]", "[front, tollgate]");
@@ -191,7 +240,7 @@ fn the_wiring_test_names_each_mistake() {
     );
     let unknown_policy = nginx("").replace("forward-auth/api", "forward-auth/apy");
     for (setup, path, diagnosis) in [
-        (sign_on, "/site/page", "no check"),
+        (unchecked, "/site/page", "no check"),
         (
             unknown_policy,
             "/site/page",
@@ -260,45 +309,29 @@ impl Site {
     }
 }
 
-/// The recipe, with more settings in its `server`.
+/// The recipe, with more settings in the `http` block.
 fn nginx(settings: &str) -> Setup {
-    let setup = Recipe::Nginx
-        .setup()
-        .insert_before("auth_request /_tollgate", settings);
-    setup.replace(
-        "access_log off;",
-        "access_log off; proxy_cache_path cache keys_zone=pages:1m;",
-    )
+    let http = format!("access_log off; proxy_cache_path cache keys_zone=pages:1m; {settings}");
+    Recipe::Nginx.setup().replace("access_log off;", &http)
 }
 
 fn nginx_front() -> Setup {
-    let front = shipped("nginx/front-location.conf");
-    let front = front.strip_prefix("location / {").unwrap();
-    let site = format!(
-        "proxy_intercept_errors on;
-        set_real_ip_from 192.0.2.9;
-        real_ip_header X-Forwarded-For;
-        server {{
-            {}
-            root .;
-            proxy_buffer_size 16k;
-            proxy_buffers 4 16k;
-            location /office {{ allow 127.0.0.3; deny all; auth_request off; proxy_pass http://127.0.0.1:8080; }}
-            error_page 502 /sorry.html;
-            rewrite ^/site/page$ /front.php last;
-            auth_request /session;
-            location = /sorry.html {{ auth_request off; }}
-            location = /session {{ internal; proxy_pass http://127.0.0.1:8080; }}
-            location /site/account {{ proxy_pass http://127.0.0.1:8080; }}
-            location /site/cached {{ proxy_cache pages; proxy_pass http://127.0.0.1:8080; }}
-            location / {{ auth_request off; proxy_pass http://127.0.0.1:8080; }}
-        }}
-        upstream tollgate",
-        shipped("nginx/behind-front.conf")
-    );
-    nginx("")
-        .replace(NGINX_SERVICE, front)
-        .replace("upstream tollgate", &site)
+    let http =
+        "proxy_intercept_errors on; set_real_ip_from 192.0.2.9; real_ip_header X-Forwarded-For;";
+    let site = "root .;
+        proxy_buffer_size 16k;
+        proxy_buffers 4 16k;
+        location /office { allow 127.0.0.3; deny all; auth_request off; proxy_pass http://127.0.0.1:8080; }
+        error_page 502 /sorry.html;
+        rewrite ^/site/page$ /front.php last;
+        auth_request /session;
+        location = /sorry.html { auth_request off; }
+        location = /session { internal; proxy_pass http://127.0.0.1:8080; }
+        location /site/account { proxy_pass http://127.0.0.1:8080; }
+        location /site/cached { proxy_cache pages; proxy_pass http://127.0.0.1:8080; }";
+    nginx(http)
+        .replace("location / {", "location / { auth_request off;")
+        .insert_before("absolute_redirect", site)
         .with_file("sorry.html", "sorry")
 }
 
