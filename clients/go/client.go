@@ -18,10 +18,10 @@ import (
 	"time"
 )
 
-// Config configures a [Client]. The zero value uses the node on this machine.
+// Config configures a [Client]. The zero value uses the environment, or else the node on this machine.
 type Config struct {
 	// Nodes lists URLs in order of preference: http://HOST:PORT, https://HOST:PORT or unix:///PATH.
-	// The default is http://127.0.0.1:7600.
+	// The default is the comma-separated list in TOLLGATE_URL, or else http://127.0.0.1:7600.
 	Nodes []string
 	// Timeout is how long a node may answer neither calls nor a probe before it counts as down. The default is 500 ms.
 	// While its node is alive, a call waits up to 8 seconds longer, unless its context ends.
@@ -29,6 +29,7 @@ type Config struct {
 	// FailClosed refuses checks when no node responds, instead of admitting them.
 	FailClosed bool
 	// Token is sent with every call. Surrounding white space and a byte order mark are ignored.
+	// The default is TOLLGATE_TOKEN.
 	Token string
 	// TLSConfig holds the CAs and the client certificate for https URLs. If nil, the system's CAs are trusted.
 	TLSConfig *tls.Config

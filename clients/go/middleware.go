@@ -334,7 +334,10 @@ func refuse(w http.ResponseWriter, status int, body refusal) {
 	w.Header().Set("Content-Type", "application/json")
 	w.Header().Set("Cache-Control", "no-store")
 	w.WriteHeader(status)
-	json.NewEncoder(w).Encode(body) // This fails only if the end user has left.
+	json.NewEncoder(w).Encode(struct {
+		Allowed bool `json:"allowed"`
+		refusal
+	}{refusal: body}) // This fails only if the end user has left.
 }
 
 var sharedAddressSpace = netip.MustParsePrefix("100.64.0.0/10")

@@ -32,8 +32,10 @@ func wantRefusal(t *testing.T, got reply, status int, code string) {
 	t.Helper()
 	equal(t, "status", got.StatusCode, status)
 	equal(t, "content type", got.Header.Get("Content-Type"), "application/json")
-	var body map[string]string
-	if json.Unmarshal([]byte(got.text), &body) != nil || len(body) != 2 || body["error"] != code || body["message"] == "" {
+	var body map[string]any
+	err := json.Unmarshal([]byte(got.text), &body)
+	message, _ := body["message"].(string)
+	if err != nil || len(body) != 3 || body["allowed"] != false || body["error"] != code || message == "" {
 		t.Fatalf("body = %s, want the error %s and a message", got.text, code)
 	}
 }

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"net/http"
 	"net/http/httptrace"
+	"os"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -79,12 +80,15 @@ func newTransport(config Config) (*transport, error) {
 	if config.Timeout < time.Millisecond {
 		return nil, fmt.Errorf("Timeout is %v; expected at least time.Millisecond", config.Timeout)
 	}
-	header, err := callHeader(config.Token)
+	header, err := callHeader(cmp.Or(config.Token, strings.TrimSpace(os.Getenv("TOLLGATE_TOKEN"))))
 	if err != nil {
 		return nil, err
 	}
 	// After a stall of nearly the timeout, a node responds with 408, because an admission could cross the close.
 	header.Set(maxStallHeader, fmt.Sprint(config.Timeout.Milliseconds()*4/5))
+	if len(config.Nodes) == 0 {
+		config.Nodes = strings.Fields(strings.ReplaceAll(os.Getenv("TOLLGATE_URL"), ",", " "))
+	}
 	if len(config.Nodes) == 0 {
 		config.Nodes = []string{defaultNode}
 	}

@@ -11,7 +11,7 @@ export interface ClientOptions {
   failClosed?: boolean;
   /** Whether concurrent checks share a call, and so wait for the slowest owner. Default: true. */
   batch?: boolean;
-  /** The token for reserve, permits and adjustments. */
+  /** Sent with every call. Default: `TOLLGATE_TOKEN`. */
   token?: string;
   /** Where warnings go. Default: `console`. */
   logger?: { warn(message: string): unknown };
@@ -108,7 +108,7 @@ export interface Decision {
   readonly limits: readonly LimitState[];
   /** The rate limit headers for your own response, with lower-case names. */
   readonly headers: Readonly<Record<string, string>>;
-  /** The receipt that `report` and `refund` send. Anyone who holds it and the token can return the charge. */
+  /** The receipt that `report` and `refund` send. Anyone who holds it can return the charge, so keep it from end users. */
   readonly id?: string;
 }
 
@@ -164,7 +164,7 @@ export function retryAfter(headers: object, defaultMs?: number): { ms: number; c
 export class Client {
   /**
    * @param urls `http://HOST:PORT`, `https://HOST:PORT` or `unix:///PATH`, in order of preference.
-   * Default: `http://127.0.0.1:7600`.
+   * Default: the comma-separated list in `TOLLGATE_URL`, or else `http://127.0.0.1:7600`.
    * @throws TypeError if a URL or option is invalid.
    */
   constructor(urls?: string | readonly string[], options?: ClientOptions);

@@ -1,7 +1,6 @@
 """An API with a free and a paid plan. docs/guide/paid-api.md explains it."""
 
 import asyncio
-import os
 import secrets
 from collections.abc import MutableMapping
 from dataclasses import dataclass
@@ -43,8 +42,7 @@ async def require_account(request: Request) -> None:
         raise HTTPException(401, "Send a valid X-API-Key")
 
 
-urls = os.environ.get("TOLLGATE_URLS", "http://127.0.0.1:7600").split(",")
-client = AsyncClient(urls, token=os.environ.get("TOLLGATE_TOKEN"))
+client = AsyncClient()
 
 # Keep this below your proxy's timeout, whose 504 is billed.
 # It also ends a stream or a background task that runs for longer.

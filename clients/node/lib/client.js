@@ -28,9 +28,9 @@ class Client {
   #own;
   #logger;
 
-  constructor(urls = 'http://127.0.0.1:7600', options = {}) {
+  constructor(urls = defaultUrls(), options = {}) {
     checkOptions(options, ['timeoutMs', 'failClosed', 'token', 'logger', 'batch', ...TLS_OPTIONS]);
-    const { timeoutMs = 500, failClosed = false, token, logger = console, batch = true } = options;
+    const { timeoutMs = 500, failClosed = false, token = defaultToken(), logger = console, batch = true } = options;
     const list = Array.isArray(urls) ? urls : [urls];
     if (list.length === 0) throw new TypeError('a Tollgate client needs at least one URL');
     checkMilliseconds('timeoutMs', timeoutMs, 1);
@@ -206,6 +206,14 @@ function checkBody(attributes, { policy, limit, cost, peek, ttlMs }) {
 function toJson(value) {
   if (typeof value !== 'string') return `${value}`;
   return NEEDS_NO_ESCAPE.test(value) ? `"${value}"` : JSON.stringify(value);
+}
+
+function defaultUrls() {
+  return process.env.TOLLGATE_URL?.match(/[^\s,]+/g) ?? 'http://127.0.0.1:7600';
+}
+
+function defaultToken() {
+  return process.env.TOLLGATE_TOKEN?.trim() || undefined;
 }
 
 /** Accepts a token as read from its file, with a final newline or a byte order mark. */

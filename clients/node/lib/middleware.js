@@ -290,7 +290,7 @@ function onStatus(response, listener) {
 function refuse(response, { status, error, message, page }) {
   if (response.headersSent) return false;
   // The node's body was parsed byte by byte, and a policy's message can hold more than ASCII.
-  const body = page ?? Buffer.from(JSON.stringify({ error, message }), 'latin1').toString();
+  const body = page ?? Buffer.from(JSON.stringify({ allowed: false, error, message }), 'latin1').toString();
   response.writeHead(status, { ...(page ? PAGE_HEADERS : JSON_HEADERS), 'content-length': Buffer.byteLength(body) });
   response.end(body);
   return false;

@@ -59,7 +59,7 @@ for (const [framework, createServer] of Object.entries(FRAMEWORKS)) {
       assert.equal(second.status, each.status);
       if (each.status === 200) return;
       const body = JSON.parse(second.body);
-      assert.deepEqual(Object.keys(body), ['error', 'message']);
+      assert.deepEqual(Object.keys(body), ['allowed', 'error', 'message']);
       assert.equal(body.error, each.error ?? 'rate_limit_exceeded');
     });
   }

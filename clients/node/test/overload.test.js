@@ -58,7 +58,7 @@ test('a full queue, and 30 seconds of overtime, refuse checks as overloaded', as
   assert.deepEqual([allowed, reason, unavailable, retryAfterMs], [false, 'overloaded', false, 1000]);
   const { status, headers, body } = await send(await listen(t, http.createServer(withRateLimit(assert.fail, { client }))));
   assert.deepEqual([status, headers['retry-after']], [503, '1']);
-  assert.equal(body, '{"error":"overloaded","message":"The service is overloaded, retry in 1 second"}');
+  assert.equal(body, '{"allowed":false,"error":"overloaded","message":"The service is overloaded, retry in 1 second"}');
 
   const later = performance.now() + 60_000;
   performance.now = () => later;

@@ -232,7 +232,7 @@ with TestClient(app.app) as client:
     source = (ROOT / "examples/paid-api/app.py").read_text()
     (tmp_path / "app.py").write_text(source.replace("AsyncClient(urls,", f"AsyncClient(urls, timeout={PATIENCE},"))
     with dev_cluster(tmp_path / "policies.toml", deadline_ms=4000) as cluster:
-        environment = {**os.environ, "TOLLGATE_URLS": f"http://127.0.0.1:{cluster.ports[0]}"}
+        environment = {**os.environ, "TOLLGATE_URL": f"http://127.0.0.1:{cluster.ports[0]}"}
         output = subprocess.check_output([sys.executable, "-c", script], cwd=tmp_path, env=environment, text=True)
     assert output.splitlines() == [str({"used": 0, "limit": limit}) for limit in [100, 50] * 6]
 

@@ -41,7 +41,8 @@ def responses(cluster, unique):
 def test_the_default_refusal(responses):
     _, (status, headers, body) = responses()
     assert status == 429 and b"retry-after" in headers
-    assert body == {"error": "rate_limit_exceeded", "message": body["detail"], "detail": body["message"]}
+    message = body["message"]
+    assert body == {"allowed": False, "error": "rate_limit_exceeded", "message": message, "detail": message}
 
 
 @pytest.mark.parametrize("is_async", [False, True])

@@ -57,7 +57,7 @@ def test_shared_case(ports, case, unique):
         assert headers["x-ratelimit-remaining"] == (None if case["policy"] == "login" else "0")
     else:
         refusal = json.loads(body)
-        assert set(refusal) == {"error", "message"} and headers["content-type"] == "application/json"
+        assert set(refusal) == {"allowed", "error", "message"} and headers["content-type"] == "application/json"
         assert refusal["error"] == case.get("error", "rate_limit_exceeded")
         assert ("retry-after" in headers) == ("error" not in case)
 

@@ -151,7 +151,8 @@ def test_middleware_responds_with_503(relay):
     relay.fault = "reset"
     response = WsgiClient(wsgi.TollgateMiddleware(Response("ok"), Client(relay.url, timeout=PATIENCE))).get()
     assert (response.status_code, response.headers["retry-after"]) == (503, "1")
-    assert response.json == {"error": "overloaded", "message": "The service is overloaded, retry in 1 second"}
+    message = "The service is overloaded, retry in 1 second"
+    assert response.json == {"allowed": False, "error": "overloaded", "message": message}
 
 
 @pytest.mark.parametrize("service", [flask_service, slowapi_service])

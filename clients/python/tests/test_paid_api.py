@@ -18,7 +18,7 @@ ALERTS = "deploy/helm/tollgate/alerts.yaml"
 PATIENT = {
     "run": ("tollgate dev --", "tollgate dev --check-deadline 40s --forward-timeout 20s --"),
     "node.toml": ("min_members", "check_deadline_ms = 40000\nforward_timeout_ms = 20000\nmin_members"),
-    "app.py": ("AsyncClient(urls,", f"AsyncClient(urls, timeout={PATIENCE},"),
+    "app.py": ("AsyncClient()", f"AsyncClient(timeout={PATIENCE})"),
 }
 
 
@@ -51,7 +51,7 @@ def test_haproxy_keeps_six_replicas_up(example, interval):
 
         def start(command, log):
             output = running.enter_context(log.open("w"))
-            environment = {**os.environ, "TOLLGATE_URLS": ",".join(cluster.urls)}
+            environment = {**os.environ, "TOLLGATE_URL": ",".join(cluster.urls)}
             running.enter_context(process(command, cwd=example, env=environment, stdout=output, stderr=output))
 
         def probes():

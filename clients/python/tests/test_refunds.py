@@ -89,13 +89,13 @@ def test_a_success_needs_no_second_call_and_a_lost_refund_is_logged(tmp_path, op
     assert "a call of /v1/refund may be lost" in caplog.text
 
 
-def test_middleware_without_the_role_is_logged_and_causes_advice(tmp_path, options, caplog):
+def test_middleware_needs_no_token_for_its_refunds(tmp_path, options, unique):
     port = free_port()
     (tmp_path / "token").write_text("t" * 32)
     options["client"] = Client(f"http://127.0.0.1:{port}", timeout=PATIENCE)
     with single_node(tmp_path, port, 'token_file = "token"', (PACKAGE / "tests/policies.toml").read_text()):
         browser = Browser(wsgi.TollgateMiddleware(responding(500), **options))
         assert [browser.get().status_code for _ in range(5)] == [500] * 5
-        assert caplog.text.count("a refund for refund_statuses was rejected") == 1
+        targets = [f"/v1/keys?policy=paid&limit={limit}&attr.user={unique}" for limit in ("quota", "rate")]
         headers = [("Authorization", "Bearer " + "t" * 32)]
-        wait_until(lambda: b"paid/quota has `refund_statuses`" in send(port, "/v1/cluster/warnings", headers)[2])
+        wait_until(lambda: [json.loads(send(port, target, headers)[2])["used"] for target in targets] == [0, 5])

@@ -88,13 +88,13 @@ identify = lambda scope: dict(Request(scope).query_params)
 """
 
 
-def test_the_middleware_of_the_readme_enforces_its_policy(tmp_path):
+def test_the_middleware_of_the_readme_enforces_its_policy(tmp_path, monkeypatch):
     blocks = dict(code_blocks("README.md"))
     (tmp_path / "policies.toml").write_text(blocks["toml"])
     port = free_port()
     with dev_cluster(tmp_path / "policies.toml", deadline_ms=4000) as cluster:
-        middleware = localise(blocks["python"], dict(zip(["7600", "7610"], cluster.ports, strict=False)))
-        middleware = re.sub(r"client=(\[.*\])", rf"client=AsyncClient(\1, timeout={PATIENCE})", middleware)
+        middleware = blocks["python"].replace("attributes=", f"client=AsyncClient(timeout={PATIENCE}), attributes=")
+        monkeypatch.setenv("TOLLGATE_URL", ",".join(cluster.urls))
         (tmp_path / "app.py").write_text(f"from tollgate_ratelimit import AsyncClient{README_SERVICE}{middleware}")
         with process([sys.executable, "-m", "uvicorn", "app:app", "--port", str(port)], cwd=tmp_path):
             wait_until(lambda: is_listening(port))

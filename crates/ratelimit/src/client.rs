@@ -48,8 +48,8 @@ const LONGEST_RELEASE_WAIT: Duration = Duration::from_secs(1);
 
 /// A client of one cluster. Clones are cheap and share one connection, which closes when the last is dropped.
 ///
-/// Checks need no special right. Every other call needs a certificate with the adjust right. Each request
-/// completes or fails within the client's deadline.
+/// Checks, reports and the refunds that a limit asks for need no special right. Every other call needs a
+/// certificate with the adjust right. Each request completes or fails within the client's deadline.
 #[derive(Clone, Debug)]
 pub struct Client {
     route: Route,

@@ -1,5 +1,6 @@
 //! The client's settings, with their defaults and bounds.
 
+mod environment;
 mod tls;
 
 use std::{net::SocketAddr, time::Duration};
@@ -56,6 +57,18 @@ impl ClientConfig {
         }
     }
 
+    /// Creates the default configuration for the nodes in `TOLLGATE_URL`, a comma-separated list such as
+    /// `http://node1:7600,http://node2:7600`, or else for the local node. It resolves their names, and so may block.
+    ///
+    /// Each node's QUIC port must follow its HTTP port, as it does by default. QUIC takes [`credentials`](Self::credentials)
+    /// in place of `TOLLGATE_TOKEN`.
+    ///
+    /// # Errors
+    /// [`ConfigError::Url`] if an entry is invalid, or none of the names resolves.
+    pub fn from_env(cluster: &str, trust: Trust) -> Result<Self, ConfigError> {
+        Ok(Self::new(cluster, environment::servers()?, trust))
+    }
+
     /// Builds the quinn configuration, for callers that write frames themselves, such as load generators.
     ///
     /// # Errors
@@ -85,6 +98,14 @@ pub enum ConfigError {
     /// The list of servers is empty or too long.
     #[error("servers: expected 1 to {MAX_SERVERS} addresses")]
     Servers,
+    /// `TOLLGATE_URL` names no node.
+    #[error("TOLLGATE_URL: cannot use {url:?}: {reason}")]
+    Url {
+        /// The entry.
+        url: String,
+        /// What is wrong with it.
+        reason: String,
+    },
     /// The deadline is out of range.
     #[error("deadline: must be between 1 ms and 60 s")]
     Deadline,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 
-from ._calls import DEFAULT_TIMEOUT, DEFAULT_URL, Attributes, Calls, InlineLimit, check_body, parse_flag, with_ttl
+from ._calls import DEFAULT_TIMEOUT, Attributes, Calls, InlineLimit, check_body, parse_flag, with_ttl
 from ._decision import Decision
 from ._driver import Driver
 from ._errors import RateLimited
@@ -22,7 +22,7 @@ class AsyncClient:
 
     def __init__(
         self,
-        urls: str | Sequence[str] = DEFAULT_URL,
+        urls: str | Sequence[str] | None = None,
         *,
         timeout: float = DEFAULT_TIMEOUT,
         fail_closed: bool = False,

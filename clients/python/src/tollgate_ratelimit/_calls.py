@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import math
+import os
 import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -28,7 +29,6 @@ from ._withdrawal import Withdrawal
 Attributes = Mapping[str, str | int | float | Decimal | bool | UUID | IPv4Address | IPv6Address | None]
 InlineLimit = Mapping[str, Any]
 
-DEFAULT_URL = "http://127.0.0.1:7600"
 DEFAULT_TIMEOUT = 0.5
 MAX_BODY_BYTES = 1 << 20
 MAX_VALUE_BYTES = 1024
@@ -46,6 +46,11 @@ _CORRECTIONS = (b"/v1/refund", b"/v1/settle")
 _CONTROL_CHARACTER = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
 
+def default_urls() -> list[str]:
+    """The URLs in `TOLLGATE_URL`, or else that of the local node."""
+    return os.environ.get("TOLLGATE_URL", "").replace(",", " ").split() or ["http://127.0.0.1:7600"]
+
+
 class Calls:
     """Builds requests and interprets responses."""
 
@@ -54,9 +59,11 @@ class Calls:
     has_missed_a_decision = False
 
     def __init__(
-        self, urls: str | Sequence[str], timeout: float, fail_closed: bool, token: str | None, files: TlsFiles
+        self, urls: str | Sequence[str] | None, timeout: float, fail_closed: bool, token: str | None, files: TlsFiles
     ) -> None:
-        self._transport = Transport(urls, timeout, token, files)
+        if token is None:
+            token = os.environ.get("TOLLGATE_TOKEN", "").strip() or None
+        self._transport = Transport(default_urls() if urls is None else urls, timeout, token, files)
         self._timeout = timeout
         self._fail_closed = parse_flag("fail_closed", fail_closed)
         self.outage_behaviour = "failing closed" if self._fail_closed else "failing open"

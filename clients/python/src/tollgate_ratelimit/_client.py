@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
-from ._calls import DEFAULT_TIMEOUT, DEFAULT_URL, Attributes, Calls, InlineLimit, check_body, with_ttl
+from ._calls import DEFAULT_TIMEOUT, Attributes, Calls, InlineLimit, check_body, with_ttl
 from ._connection import run
 from ._decision import Decision
 from ._errors import RateLimited
@@ -20,11 +20,14 @@ class Client:
     or silent for `timeout` seconds, a check is admitted, or refused with `fail_closed`. A check that cannot reach a
     live node is refused as `overloaded`. A call that a node rejects raises `RequestError`, and so does a wrong
     certificate. `ca_file` replaces the system's CAs, and `cert_file` and `key_file` hold a client certificate.
+
+    `urls` default to the comma-separated list in `TOLLGATE_URL`, or else the local node. `token` defaults to
+    `TOLLGATE_TOKEN`.
     """
 
     def __init__(
         self,
-        urls: str | Sequence[str] = DEFAULT_URL,
+        urls: str | Sequence[str] | None = None,
         *,
         timeout: float = DEFAULT_TIMEOUT,
         fail_closed: bool = False,

@@ -15,7 +15,6 @@ from django.middleware.common import CommonMiddleware
 
 from ._async_client import AsyncClient
 from ._body import WatchedBody, watch_async_body
-from ._calls import DEFAULT_URL
 from ._client import Client
 from ._decision import Decision
 from ._describe import describe_django
@@ -139,13 +138,13 @@ class DjangoChecker(RequestChecker):
             )
 
 
-def view_checker(client: ClientOrUrls | None, options: Mapping[str, Any]) -> DjangoChecker:
+def view_checker(client: ClientOrUrls, options: Mapping[str, Any]) -> DjangoChecker:
     """A checker whose client and proxies default to those of the `TOLLGATE` setting."""
     defaults = getattr(settings, "TOLLGATE", {})
     if client is None:
-        client = defaults.get("client", DEFAULT_URL)
+        client = defaults.get("client")
     if not isinstance(client, Client | AsyncClient):
-        client = _shared_client(client if isinstance(client, str) else tuple(client))
+        client = _shared_client(client if client is None or isinstance(client, str) else tuple(client))
     return DjangoChecker(client, **{"trusted_proxies": defaults.get("trusted_proxies"), **options})
 
 

@@ -12,7 +12,7 @@ from datetime import timedelta
 from typing import Any, TypedDict
 
 from ._async_client import AsyncClient
-from ._calls import DEFAULT_URL, Attributes, InlineLimit, present
+from ._calls import Attributes, InlineLimit, present
 from ._client import Client
 from ._connection import Operation, run
 from ._decision import Decision, overloaded
@@ -22,7 +22,7 @@ from ._errors import RequestError
 from ._proxies import TrustedProxies
 from ._tally import logger
 
-ClientOrUrls = Client | AsyncClient | str | Sequence[str]
+ClientOrUrls = Client | AsyncClient | str | Sequence[str] | None
 Store = MutableMapping[str, Any]
 """A request's WSGI environ or ASGI scope."""
 
@@ -49,7 +49,7 @@ class Options(TypedDict, total=False):
 class RequestChecker:
     """Checks requests against one policy or inline limit, and calls the application's functions."""
 
-    def __init__(self, client: ClientOrUrls = DEFAULT_URL, **options: Any) -> None:
+    def __init__(self, client: ClientOrUrls = None, **options: Any) -> None:
         if unknown := options.keys() - Options.__annotations__.keys():
             raise TypeError(f"unknown option {min(unknown)!r}; expected client, {', '.join(Options.__annotations__)}")
         options = present(options)
@@ -275,7 +275,8 @@ def refusal(decision: Decision) -> tuple[dict[str, str], bytes]:
         body = page.encode()
     else:
         headers = {"content-type": "application/json"}
-        body = json.dumps({"error": decision.error, "message": decision.message}, separators=(",", ":")).encode()
+        fields = {"allowed": False, "error": decision.error, "message": decision.message}
+        body = json.dumps(fields, separators=(",", ":")).encode()
     return {**response_headers(decision), **headers, "content-length": str(len(body))}, body
 
 

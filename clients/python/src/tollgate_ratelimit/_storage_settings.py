@@ -14,7 +14,7 @@ from urllib.parse import unquote
 
 from limits.errors import ConfigurationError
 
-from ._calls import DEFAULT_URL, parse_flag
+from ._calls import default_urls, parse_flag
 from ._node import InvalidUrl
 from ._tally import logger
 
@@ -94,7 +94,7 @@ def _split(uri: str) -> tuple[list[str], dict[str, str]]:
     if protocol == "unix":
         return [f"unix://{location}"], options
     if protocol == "http" and not location:
-        return [DEFAULT_URL], options
+        return default_urls(), options
     return [f"{protocol}://{node.strip()}" for node in location.split(",")], options
 
 

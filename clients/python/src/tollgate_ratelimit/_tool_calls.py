@@ -47,7 +47,7 @@ class ToolLimiter(Generic[Context]):
 
     def __init__(
         self,
-        client: AsyncClient | str | Sequence[str],
+        client: AsyncClient | str | Sequence[str] | None,
         policy: str,
         attributes: AttributesOf[Context] | None,
         max_wait: float | None,

@@ -8,7 +8,6 @@ from collections.abc import Awaitable, Callable, MutableMapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from ._calls import DEFAULT_URL
 from ._decision import Decision
 from ._describe import describe_scope
 from ._middleware import TIMEOUT_STATUSES, ClientOrUrls, Decisions, Options, RequestChecker, is_refundable, refusal
@@ -39,7 +38,7 @@ class TollgateMiddleware:
     def __init__(
         self,
         app: Callable[[Message, Receive, Send], Awaitable[None]],
-        client: ClientOrUrls = DEFAULT_URL,
+        client: ClientOrUrls = None,
         **options: Unpack[Options],
     ) -> None:
         self.app = app

@@ -15,7 +15,6 @@ from starlette.requests import HTTPConnection
 from starlette.responses import JSONResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from ._calls import DEFAULT_URL
 from ._decision import Decision
 from ._describe import describe_scope
 from ._middleware import ClientOrUrls, Decisions, RequestChecker, refusal, response_headers
@@ -53,7 +52,7 @@ class RateLimit:
     With `failure_statuses`, or a limit with `statuses` or `refund_statuses`, the application needs `ReportMiddleware`.
     """
 
-    def __init__(self, client: ClientOrUrls = DEFAULT_URL, **options: Any) -> None:
+    def __init__(self, client: ClientOrUrls = None, **options: Any) -> None:
         names = [name for name in ("skip", "attributes", "cost") if isinstance(options.get(name), params.Depends)]
         if names:
             values = _collector({name: options.pop(name) for name in names})
@@ -130,8 +129,8 @@ async def _respond(inherited: Callable[..., Any], connection: HTTPConnection, er
     if inherited is http_exception_handler:
         if error.decision._page():
             return await refusal_response(connection, error)
-        body = {"error": error.decision.error, "message": error.decision.message, "detail": error.detail}
-        return JSONResponse(body, error.status_code, error.headers)
+        body = {"allowed": False, "error": error.decision.error, "message": error.decision.message}
+        return JSONResponse({**body, "detail": error.detail}, error.status_code, error.headers)
     handle = partial(inherited, connection, error)
     response = handle() if iscoroutinefunction(inherited) else await run_in_threadpool(handle)
     if isawaitable(response):

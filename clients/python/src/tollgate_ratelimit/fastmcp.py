@@ -10,7 +10,6 @@ from fastmcp.server.dependencies import get_access_token
 from fastmcp.server.middleware import CallNext, Middleware, MiddlewareContext
 
 from ._async_client import AsyncClient
-from ._calls import DEFAULT_URL
 from ._tool_calls import AttributesOf, Refusal, ToolLimiter
 
 if TYPE_CHECKING:
@@ -29,7 +28,7 @@ class TollgateMiddleware(Middleware):
 
     def __init__(
         self,
-        client: AsyncClient | str | Sequence[str] = DEFAULT_URL,
+        client: AsyncClient | str | Sequence[str] | None = None,
         *,
         policy: str = "default",
         attributes: AttributesOf[MiddlewareContext[CallToolRequestParams]] | None = None,

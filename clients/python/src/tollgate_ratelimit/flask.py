@@ -21,7 +21,6 @@ from flask import (
 )
 
 from ._body import WatchedBody, is_stream
-from ._calls import DEFAULT_URL
 from ._describe import describe_environ
 from ._middleware import ClientOrUrls, Decisions, Options, RequestChecker, is_refundable, refusal
 from ._tally import logger
@@ -45,7 +44,7 @@ class RateLimit:
     The options' functions take the request, and can use `session` and `g`. `on_refusal` returns what a view would.
     """
 
-    def __init__(self, client: ClientOrUrls = DEFAULT_URL, **options: Unpack[Options]) -> None:
+    def __init__(self, client: ClientOrUrls = None, **options: Unpack[Options]) -> None:
         self._checker = RequestChecker(client, **options)
 
     def __call__(self, view: View) -> View:

@@ -25,7 +25,7 @@ from litellm.llms.base_llm.chat.transformation import BaseLLMException
 from litellm.proxy._types import ProxyException
 
 from ._async_client import AsyncClient
-from ._calls import DEFAULT_URL, Attributes
+from ._calls import Attributes
 from ._errors import RateLimited, RequestError
 from ._litellm_call import NO_USAGE, Attempt, Call
 from ._litellm_tokens import count_prompt, estimate_output, read, stated_total, vendor_chunks
@@ -400,8 +400,5 @@ def _is_only_usage(chunk: Any) -> bool:
     return choices == [] or (bool(read(chunk, "usage")) and not has_output)
 
 
-hook = TollgateHook(
-    AsyncClient(os.environ.get("TOLLGATE_URL", DEFAULT_URL).split(","), token=os.environ.get("TOLLGATE_TOKEN")),
-    policy=os.environ.get("TOLLGATE_POLICY", "llm"),
-)
+hook = TollgateHook(AsyncClient(), policy=os.environ.get("TOLLGATE_POLICY", "llm"))
 """Configured by the variables `TOLLGATE_URL`, `TOLLGATE_TOKEN` and `TOLLGATE_POLICY`."""

@@ -11,7 +11,6 @@ from mcp.server.extension import Extension
 from mcp.types import CallToolRequestParams, CallToolResult, TextContent
 
 from ._async_client import AsyncClient
-from ._calls import DEFAULT_URL
 from ._tool_calls import AttributesOf, Refusal, ToolLimiter
 
 __all__ = ["TollgateExtension"]
@@ -28,7 +27,7 @@ class TollgateExtension(Extension):
 
     def __init__(
         self,
-        client: AsyncClient | str | Sequence[str] = DEFAULT_URL,
+        client: AsyncClient | str | Sequence[str] | None = None,
         *,
         policy: str = "default",
         attributes: AttributesOf[ServerRequestContext[Any, Any]] | None = None,

@@ -7,7 +7,6 @@ from http.client import responses
 from typing import TYPE_CHECKING, Any
 
 from ._body import WatchedBody, is_stream
-from ._calls import DEFAULT_URL
 from ._describe import describe_environ
 from ._middleware import ClientOrUrls, Decisions, Options, RequestChecker, is_refundable, refusal
 
@@ -24,7 +23,7 @@ class TollgateMiddleware:
     """
 
     def __init__(
-        self, app: Callable[..., Iterable[bytes]], client: ClientOrUrls = DEFAULT_URL, **options: Unpack[Options]
+        self, app: Callable[..., Iterable[bytes]], client: ClientOrUrls = None, **options: Unpack[Options]
     ) -> None:
         self.app = app
         self._checker = RequestChecker(client, **options)

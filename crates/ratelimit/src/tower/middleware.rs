@@ -85,7 +85,7 @@ impl RateLimitLayer {
     }
 
     /// Reports these statuses as failures to limits with `count = "failures"`, and any other below 400 as a success.
-    /// Other errors stay charged. The client needs the adjust right.
+    /// Other errors stay charged.
     ///
     /// # Errors
     /// [`OptionError`] if a status is not from 200 to 599, or the limit is inline.

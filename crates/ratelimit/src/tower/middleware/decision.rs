@@ -38,6 +38,9 @@ pub struct RequestDecision {
 /// The part of a refusal that end users may see.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 struct RefusalBody {
+    /// Always false.
+    #[serde(skip_deserializing)]
+    allowed: bool,
     error: String,
     message: String,
     #[serde(skip_serializing)]
@@ -93,6 +96,7 @@ impl RequestDecision {
             answer: None,
             receipt: None,
             body: RefusalBody {
+                allowed: false,
                 error: error.to_owned(),
                 message: message.to_owned(),
                 page: None,
