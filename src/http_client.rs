@@ -3,7 +3,7 @@
 //! A request takes at most [`CALL_TIMEOUT`] and a response has at most [`MAX_ANSWER`] bytes. Except after
 //! a 401, requests are never retried or redirected, because a check that was sent may have been counted.
 
-use std::{error::Error as StdError, io, iter, time::Duration};
+use std::{error::Error as StdError, io, iter, net::SocketAddr, sync::OnceLock, time::Duration};
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
@@ -12,7 +12,10 @@ use reqwest::Client;
 use thiserror::Error;
 use tokio::time::timeout;
 
-use tollgate_config::{ClientTls, TlsFailure, TokenFile, client_builder, root_cause};
+use tollgate_api::Token;
+use tollgate_config::{
+    ClientTls, TlsFailure, TokenFile, client_builder, generated_token, root_cause,
+};
 pub use tollgate_config::{NodeUrl, UrlError};
 
 /// The longest that one call may take.
@@ -50,6 +53,8 @@ pub enum CallError {
 /// An HTTP response.
 #[derive(Clone, Debug)]
 pub struct Answer {
+    /// The address that responded.
+    pub sender: Option<SocketAddr>,
     /// The status.
     pub status: StatusCode,
     /// The headers.
@@ -108,6 +113,8 @@ pub struct Connection {
     url: NodeUrl,
     tls: Option<ClientTls>,
     client: Option<Client>,
+    /// The token that a node on this host has generated, once a call has needed it.
+    generated_token: OnceLock<String>,
 }
 
 /// Connections to one node, for concurrent calls without a timeout. Dropping the future of a check
@@ -144,6 +151,7 @@ impl Connection {
             url,
             tls: None,
             client: None,
+            generated_token: OnceLock::new(),
         }
     }
 
@@ -181,15 +189,31 @@ impl Connection {
             .map_err(|error| self.unreachable(&error))
     }
 
-    /// A node knows a wrapped token only if its own file has the same wrapping, so a 401 is tried again without it.
+    /// Repeats a call after a 401, if there is another token to try. Without one, that is the token that a node on this
+    /// host has generated. A node knows a wrapped token only if its own file has the same wrapping, so that is removed.
     async fn authenticate(&self, client: &Client, call: Call<'_>) -> Result<Answer, CallError> {
-        let Some(inner) = call.token.and_then(TokenFile::inner_token) else {
-            return self.exchange(client, call).await;
+        let token = call
+            .token
+            .or_else(|| self.generated_token.get().map(String::as_str));
+        let response = self
+            .exchange(client, call.clone().with_token(token))
+            .await?;
+        if response.status != StatusCode::UNAUTHORIZED {
+            return Ok(response);
+        }
+        let other = match call.token {
+            Some(token) => TokenFile::inner_token(token),
+            None => {
+                let hint = response.headers.get(Token::HINT_HEADER);
+                let found = hint
+                    .zip(response.sender)
+                    .and_then(|(hint, sender)| generated_token::find(hint, sender));
+                found.inspect(|token| drop(self.generated_token.set(token.clone())))
+            }
         };
-        let response = self.exchange(client, call.clone()).await?;
-        match response.status {
-            StatusCode::UNAUTHORIZED => self.exchange(client, call.with_token(Some(&inner))).await,
-            _ => Ok(response),
+        match other {
+            Some(other) => self.exchange(client, call.with_token(Some(&other))).await,
+            None => Ok(response),
         }
     }
 
@@ -203,13 +227,17 @@ impl Connection {
                 .header(header::CONTENT_TYPE, "application/json")
                 .body(call.body);
         }
-        let (parts, body) = match request.send().await {
-            Ok(response) => http::Response::from(response).into_parts(),
+        let (sender, (parts, body)) = match request.send().await {
+            Ok(response) => (
+                response.remote_addr(),
+                http::Response::from(response).into_parts(),
+            ),
             Err(error) if error.is_connect() => return Err(self.unreachable(&error)),
             Err(error) => return Err(self.broken(&error)),
         };
         let body = Limited::new(body, MAX_ANSWER).collect().await;
         Ok(Answer {
+            sender,
             status: parts.status,
             headers: parts.headers,
             body: body.map_err(|error| self.broken(&*error))?.to_bytes(),

@@ -27,6 +27,9 @@ pub struct NodeArguments {
     /// HTTP listen address [default: 127.0.0.1:7600]
     #[arg(long, value_name = "IP:PORT", value_parser = tollgate_config::listen)]
     pub http: Option<SocketAddr>,
+    /// Whether HTTP checks need a token; required if --http is not a loopback address
+    #[arg(long, value_name = "BOOL", hide_possible_values = true)]
+    pub require_token: Option<bool>,
     /// QUIC listen address [default: 127.0.0.1:7601, or all interfaces with a secret file]
     #[arg(long, value_name = "IP:PORT", value_parser = tollgate_config::listen)]
     pub quic: Option<SocketAddr>,
@@ -45,7 +48,7 @@ pub struct NodeArguments {
     /// How long DNS caches the seeds' addresses; set it only if their names list every node
     #[arg(long, value_name = "DURATION", value_parser = tollgate_config::dns_ttl)]
     pub dns_ttl: Option<Duration>,
-    /// File containing the token that operator calls must present
+    /// File containing the token that operator calls must present [default: generated, as `token` in the data directory]
     #[arg(long, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
     /// Path of node.toml, which has all settings
@@ -54,6 +57,9 @@ pub struct NodeArguments {
     /// Shut down when standard input closes; used by `tollgate dev`
     #[arg(long, hide = true)]
     pub until_stdin_ends: bool,
+    /// Let local callers make changes without a token; used by `tollgate dev`
+    #[arg(long, hide = true)]
+    pub dev: bool,
 }
 
 impl NodeArguments {
@@ -68,6 +74,8 @@ impl NodeArguments {
             is_data_dir_temporary: None,
             join: self.join.clone(),
             http: self.http,
+            require_token: self.require_token,
+            is_dev: self.dev,
             quic: self.quic,
             node_id: self.node_id.clone(),
             quic_advertise: self.advertise,

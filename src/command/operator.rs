@@ -5,6 +5,7 @@ use std::path::Path;
 use http::{Method, StatusCode};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
+use tollgate_api::Token;
 use tollgate_config::{ClientTls, TokenFile};
 
 use super::{Exit, Failure};
@@ -134,6 +135,10 @@ pub(super) fn describe_error(response: &Answer) -> String {
     let start: String = start.chars().take(MAX_QUOTED).collect();
     let detail = printable(problem["detail"].as_str().unwrap_or(&start));
     let advice = match response.status {
+        StatusCode::UNAUTHORIZED if response.headers.contains_key(Token::HINT_HEADER) => {
+            "; run this as the node's user, as with sudo, or pass the token with --token-file; \
+             if that file was emptied, a restart of the node generates a new token"
+        }
         StatusCode::UNAUTHORIZED => "; pass the token with --token-file",
         _ => "",
     };

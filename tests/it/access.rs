@@ -1,5 +1,6 @@
 //! TLS, certificates and tokens.
 
 mod certificates;
+mod defaults;
 pub(crate) mod tls;
 pub(crate) mod tokens;

@@ -149,14 +149,12 @@ impl Endpoint {
             Self::Check | Self::Checks | Self::Explain | Self::ForwardAuth | Self::CheckRequest => {
                 Access::Scoped(Role::Check)
             }
+            // The handler requires the role `service` for a refund that no limit asks for.
+            Self::Refund | Self::Report => Access::Scoped(Role::Check),
             Self::EnvoyJson => Access::Unscoped(Role::Check),
-            Self::Reserve
-            | Self::Settle
-            | Self::Refund
-            | Self::Report
-            | Self::Acquire
-            | Self::Release
-            | Self::Pause => Access::Scoped(Role::Service),
+            Self::Reserve | Self::Settle | Self::Acquire | Self::Release | Self::Pause => {
+                Access::Scoped(Role::Service)
+            }
             Self::Cluster
             | Self::Traffic
             | Self::ClusterTraffic

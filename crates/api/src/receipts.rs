@@ -4,8 +4,8 @@
 //! `[A-Za-z0-9_-]` and needs no escaping.
 
 use tollgate_limit::{
-    Action, ActualCosts, Attributes, CallerTimeout, Cost, DecidedCheck, HashKey, Nanos, Receipt,
-    ReceiptTerms,
+    Action, ActualCosts, Attributes, CallerTimeout, Cost, Counted, DecidedCheck, HashKey, Nanos,
+    Receipt, ReceiptTerms,
 };
 use tollgate_wire::receipt::{self, Contents, NotAReceipt};
 
@@ -94,6 +94,24 @@ pub(crate) fn refund_limits<L: Checker>(
     receipt.keep_limits(&mut terms, limits);
     terms.caller_timeout = CallerTimeout::Patient;
     Ok(limiter.act(now, receipt, terms, Action::Refund))
+}
+
+/// Whether every limit that a refund would lower has `refund_statuses` or counts failures. Whoever may check may make
+/// such a refund, which gains it nothing over not checking. An invalid receipt lowers none.
+///
+/// A receipt does not name its policy, so a limit of the same name in any policy counts.
+pub(crate) fn is_refund_expected<L: Checker>(limiter: &L, id: &str, only: Option<&[&str]>) -> bool {
+    let Ok((receipt, terms)) = receipt::open_with_terms(id, limiter.receipt_key()) else {
+        return true;
+    };
+    let charges = receipt.items.iter().filter(|item| !item.is_permit());
+    let charges = charges.map(|item| (&*item.limit, item.counted));
+    let usage = terms.usage.iter().map(|item| (&*item.limit, item.counted));
+    let policies = limiter.policies();
+    charges
+        .chain(usage)
+        .filter(|(name, _)| only.is_none_or(|names| names.contains(name)))
+        .all(|(name, counted)| counted == Counted::Failures || policies.refunds_responses(name))
 }
 
 /// Names the first term that a settle request leaves out of a sum.

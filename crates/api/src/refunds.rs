@@ -8,13 +8,10 @@ use tollgate_limit::{DecidedCheck, Duty};
 pub(crate) struct RefundSupport {
     /// Whether it has said that it reads their entries in `Tollgate-Report`. Packages before 0.9.0 would misread them.
     pub(crate) reads_entries: bool,
-    pub(crate) has_role: bool,
 }
 
 impl RefundSupport {
     /// Adds the entries of the decision's limits to `wanted`, the value of `Tollgate-Report`.
-    ///
-    /// A caller without the role gets them too, so that it logs the rejection of its refunds.
     #[inline]
     pub(crate) fn add_entries(
         self,
@@ -27,7 +24,7 @@ impl RefundSupport {
             let Some(entry) = limit.refund_entry() else {
                 continue;
             };
-            match self.reads_entries && self.has_role {
+            match self.reads_entries {
                 true => limit.duty(Duty::Report).record_met(),
                 false => limit.duty(Duty::Refund).record_miss(),
             }

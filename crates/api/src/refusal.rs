@@ -35,6 +35,17 @@ pub(crate) struct Notice {
     pub(crate) page: Option<String>,
 }
 
+impl Notice {
+    /// The default for an attribute that is missing or malformed.
+    pub(crate) fn of_invalid(attribute: &str) -> Self {
+        Self {
+            error: "invalid_request",
+            message: format!("The request lacks a valid {attribute}"),
+            page: None,
+        }
+    }
+}
+
 impl RefusalStyle {
     /// The longest message. A character takes up to ten bytes of a page.
     pub const MAX_MESSAGE_CHARS: usize = 300;

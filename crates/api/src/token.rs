@@ -19,6 +19,9 @@ impl Token {
     /// The longest token, in bytes.
     pub const MAX_LENGTH: usize = 1024;
 
+    /// The header of a 401 response that says where the node keeps its generated token.
+    pub const HINT_HEADER: &str = "tollgate-token-file";
+
     /// Validates a token.
     ///
     /// # Errors

@@ -1,4 +1,4 @@
-//! A node's data directory: its generated id and secret, its last generation, whether it had peers or was active,
+//! A node's data directory: its generated id, secret and token, its last generation, whether it had peers or was active,
 //! its long limits, and the last good version of its policies.
 //!
 //! A lock admits one process at a time. Files are replaced atomically, so a crash leaves the old or the new
@@ -6,8 +6,9 @@
 
 use std::{
     fs::{self, File, TryLockError},
-    io::{self, Write as _},
-    os::unix::fs::OpenOptionsExt as _,
+    io::{self, Read as _, Write as _},
+    net::SocketAddr,
+    os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
 };
 
@@ -19,7 +20,14 @@ use tollgate_node::certificates::ClusterSecret;
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
-    _lock: File,
+    lock: File,
+}
+
+/// The node that has locked a directory.
+pub(crate) struct Holder {
+    pub(crate) address: SocketAddr,
+    /// The user id of the lock's owner.
+    pub(crate) owner: u32,
 }
 
 /// The data directory cannot be used.
@@ -52,6 +60,7 @@ pub enum DataDirError {
 }
 
 const LOCK: &str = "lock";
+const MAX_ADDRESS_BYTES: u64 = 128;
 const NODE_ID: &str = "node_id";
 const SECRET: &str = "secret";
 const GENERATION: &str = "generation";
@@ -71,17 +80,48 @@ impl DataDir {
     pub fn open(path: &Path) -> Result<Self, DataDirError> {
         fs::create_dir_all(path).map_err(|error| failed(path, "create", error))?;
         let file = path.join(LOCK);
-        let lock = File::create(&file).map_err(|error| failed(&file, "open", error))?;
+        let lock = File::options().append(true).create(true).open(&file);
+        let lock = lock.map_err(|error| failed(&file, "open", error))?;
         match lock.try_lock() {
-            Ok(()) => require_writable(path).map(|()| Self {
-                path: path.to_owned(),
-                _lock: lock,
-            }),
+            Ok(()) => {
+                require_writable(path)?;
+                lock.set_len(0)
+                    .map_err(|error| failed(&file, "write", error))?;
+                Ok(Self {
+                    path: path.to_owned(),
+                    lock,
+                })
+            }
             Err(TryLockError::WouldBlock) => Err(DataDirError::InUse {
                 path: path.to_owned(),
             }),
             Err(TryLockError::Error(error)) => Err(failed(&file, "lock", error)),
         }
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Writes the node's HTTP address into the lock, which no other account may then open and hold.
+    pub(crate) fn announce(&self, address: SocketAddr) -> Result<(), DataDirError> {
+        let private = self.lock.set_permissions(fs::Permissions::from_mode(0o600));
+        let written = private.and_then(|()| writeln!(&self.lock, "{address}"));
+        written.map_err(|error| failed(&self.path.join(LOCK), "write", error))
+    }
+
+    /// The running node that holds a directory, if it has [announced](Self::announce) its address.
+    pub(crate) fn holder(path: &Path) -> Option<Holder> {
+        let lock = File::open(Some(path.join(LOCK)).filter(|it| it.is_file())?).ok()?;
+        let mut text = String::new();
+        (&lock)
+            .take(MAX_ADDRESS_BYTES)
+            .read_to_string(&mut text)
+            .ok()?;
+        matches!(lock.try_lock(), Err(TryLockError::WouldBlock)).then_some(Holder {
+            address: text.trim().parse().ok()?,
+            owner: lock.metadata().ok()?.uid(),
+        })
     }
 
     /// Whether a node has ever had this directory.

@@ -30,6 +30,10 @@ pub struct NodeOverrides {
     pub join: Option<Vec<Seed>>,
     /// `TOLLGATE_HTTP`.
     pub http: Option<SocketAddr>,
+    /// `TOLLGATE_REQUIRE_TOKEN`.
+    pub require_token: Option<bool>,
+    /// Whether `tollgate dev` runs the node.
+    pub is_dev: bool,
     /// `TOLLGATE_QUIC`.
     pub quic: Option<SocketAddr>,
     /// `TOLLGATE_NODE_ID`.
@@ -65,6 +69,8 @@ impl NodeOverrides {
             )?,
             join: or(self.join, "TOLLGATE_JOIN", seeds)?,
             http: or(self.http, "TOLLGATE_HTTP", values::listen)?,
+            require_token: or(self.require_token, "TOLLGATE_REQUIRE_TOKEN", boolean)?,
+            is_dev: self.is_dev,
             quic: or(self.quic, "TOLLGATE_QUIC", values::listen)?,
             node_id: or(self.node_id, "TOLLGATE_NODE_ID", values::node_id)?,
             quic_advertise: or(

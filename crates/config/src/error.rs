@@ -1,6 +1,6 @@
 //! Configuration errors, with the position of the mistake and advice on fixing it.
 
-use std::{fmt, path::PathBuf};
+use std::{fmt, net::SocketAddr, path::PathBuf};
 
 use thiserror::Error;
 use tollgate_node::credentials::CredentialsError;
@@ -67,6 +67,20 @@ pub enum ConfigError {
          for a new cluster), or configure certificates in node.toml"
     )]
     NoSecret,
+    /// Other hosts can reach a listener, and its table does not say whether their checks need a token.
+    #[error(
+        "other hosts can reach {table}.listen ({address}), so write one of these lines under [{table}] in node.toml:\n  \
+         require_token = true    # first give every caller the token in `{}`\n  \
+         require_token = false   # whoever reaches the port may read and spend any quota{}",
+        if *table == "http" { "service_token_file" } else { "token_file" },
+        if *table == "http" { "\nThe flag --require-token and TOLLGATE_REQUIRE_TOKEN take the same values" } else { "" }
+    )]
+    OpenListener {
+        /// The listener's table.
+        table: &'static str,
+        /// Where it listens.
+        address: SocketAddr,
+    },
     /// Neither a policy file nor `node.toml` is given.
     #[error("pass --policies FILE or --config FILE; see `tollgate node --help`")]
     NoPolicies,

@@ -22,6 +22,7 @@ mod environment;
 mod envoy_folder;
 mod error;
 mod folder;
+pub mod generated_token;
 #[cfg(feature = "http-client")]
 mod http_client;
 mod listener_tls;

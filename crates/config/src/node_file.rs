@@ -11,6 +11,7 @@ pub mod own_address;
 mod persistence;
 mod ratelimit_variables;
 mod raw;
+mod require_token;
 mod tokens;
 
 use std::{

@@ -71,13 +71,16 @@ impl TokenFile {
         TokenText(path.map(|it| check_no_pipe(it).and_then(|()| read_lossy(it))))
     }
 
-    /// Applies new content, and returns a warning if it is unusable. A named token is then revoked. Other tokens
-    /// stay, because a deployment may remove their files once the node has started.
+    /// Applies new content, and returns a warning if it is unusable. An empty file revokes any token, and an unusable one
+    /// a named token. Other tokens then stay, because a deployment may remove their files once the node has started.
     pub fn update(&mut self, text: TokenText) -> Option<String> {
         let error = match text.0?.and_then(|it| self.parse(&it)) {
             Ok(tokens) => {
                 self.tokens = tokens;
-                return None;
+                let name = &self.grant.name;
+                let is_closed = self.tokens.is_empty() && !self.grant.is_named();
+                return is_closed
+                    .then(|| format!("`{name}` is revoked, because its file is empty"));
             }
             Err(error) => error,
         };
@@ -94,7 +97,7 @@ impl TokenFile {
             file: self.path.clone().unwrap_or_default(),
             reason,
         };
-        if !self.grant.is_named() {
+        if !self.grant.is_named() && !text.trim().is_empty() {
             return spellings(text).map_err(|error| invalid(error.to_string()));
         }
         let mut tokens = Vec::new();

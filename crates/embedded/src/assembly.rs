@@ -29,7 +29,9 @@ use tokio::{
     task::spawn_blocking,
     time::{sleep, timeout},
 };
-use tollgate_config::{DataDir, DataDirError, Identity, NodeSettings, SecretOrigin, Settings};
+use tollgate_config::{
+    DataDir, DataDirError, Identity, NodeSettings, SecretOrigin, Settings, generated_token,
+};
 use tollgate_node::{
     Node, NodeConfig, NodeSetup, Persistence, Surroundings, TokioClock,
     credentials::{Credentials, Holder},
@@ -97,6 +99,11 @@ impl Startup {
             .as_ref()
             .map(|data| save_start(&file, data))
             .transpose();
+        if let Some(data) = &data
+            && let Err(error) = generated_token::provide(&mut file, data)
+        {
+            warn!(%error, "cannot generate an operator token: set http.token_file");
+        }
         if !file.retired.is_empty() {
             warn!(
                 settings = file.retired.join(", "),

@@ -78,6 +78,13 @@ impl Builder {
         self
     }
 
+    /// Sets `http.require_token`, without which an HTTP listener beyond loopback does not start. The tokens come from a
+    /// [`config_file`](Self::config_file).
+    pub const fn require_token(mut self, is_required: bool) -> Self {
+        self.overrides.require_token = Some(is_required);
+        self
+    }
+
     /// Starts the node's threads, and returns once it decides checks. With seeds, it first waits up to a second for
     /// its peers. It must run in a tokio runtime.
     ///

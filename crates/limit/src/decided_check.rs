@@ -52,7 +52,8 @@ impl DecidedCheck {
     /// check, it is the limit with the least remaining, and among equals the one that resets last.
     #[must_use]
     pub fn headline(&self) -> Option<&LimitCheck> {
-        self.longest_refusal().or_else(|| self.tightest_limit())
+        self.longest_refusal()
+            .or_else(|| LimitCheck::tightest(self.limits.iter()))
     }
 
     /// Whether any limit was decided with counts possibly missing.
@@ -96,13 +97,6 @@ impl DecidedCheck {
     }
 
     /// The enforced limit with the fewest units left. The later reset breaks a tie, and then the earlier position.
-    fn tightest_limit(&self) -> Option<&LimitCheck> {
-        self.limits
-            .iter()
-            .filter(|limit| limit.is_advertised())
-            .min_by_key(|limit| (limit.verdict.remaining, Reverse(limit.verdict.reset_after)))
-    }
-
     fn enforced(&self) -> impl Iterator<Item = &LimitCheck> {
         self.limits.iter().filter(|limit| limit.rule.is_enforced())
     }

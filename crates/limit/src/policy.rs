@@ -135,7 +135,8 @@ pub struct Policies {
     distinct: OnceLock<Vec<String>>,
     /// The names of [`Self::with_key_alternatives`], which spare each imported block a walk over all policies.
     with_key_alternatives: BTreeSet<String>,
-    refunds_responses: bool,
+    /// The names of the limits with `refund_statuses`.
+    refunding_limits: BTreeSet<String>,
 }
 
 impl Policies {
@@ -151,7 +152,9 @@ impl Policies {
     /// [`PolicyError`] if the policy is full or the name is taken. The limit is not added.
     pub fn add(&mut self, policy: &str, limit: Limit) -> Result<(), PolicyError> {
         self.distinct.take();
-        self.refunds_responses |= limit.refunds_responses();
+        if limit.refunds_responses() {
+            self.refunding_limits.insert(limit.name().to_owned());
+        }
         if limit.key_parts().any(|part| part.len() > 1) {
             self.with_key_alternatives.insert(policy.to_owned());
         }
@@ -173,10 +176,10 @@ impl Policies {
         Ok(())
     }
 
-    /// Whether any limit has `refund_statuses`.
+    /// Whether a limit of this name, in any policy, has `refund_statuses`.
     #[must_use]
-    pub const fn refunds_responses(&self) -> bool {
-        self.refunds_responses
+    pub fn refunds_responses(&self, limit: &str) -> bool {
+        self.refunding_limits.contains(limit)
     }
 
     /// Carries over the [`Tally`] (the metrics) of each limit of the same name from `previous`, after a reload.

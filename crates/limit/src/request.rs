@@ -174,9 +174,6 @@ impl AttributeRules {
         for name in wanted.iter().filter(|it| !STANDARD.contains(&it.as_str())) {
             if let Some(value) = self.extract_wanted(name, target.query, declared, &field) {
                 attributes.insert_proxied(name.as_str(), value);
-                if name == WHOLE_QUERY && first(name).is_none() {
-                    attributes.mark_query_as_derived();
-                }
             }
         }
         attributes

@@ -141,7 +141,7 @@ fn a_block_covers_a_bearer_token_and_warns_of_a_bare_name() {
 }
 
 #[test]
-fn a_query_in_a_key_gets_a_note_until_it_is_masked() {
+fn a_query_in_a_key_is_masked_from_its_credential_on_or_whole() {
     let host = Host::new();
     let limit = "limit = [{ name = 'a', key = ['url.query'], limit = 0, window = '1h' }]";
     host.write(
@@ -149,12 +149,6 @@ fn a_query_in_a_key_gets_a_note_until_it_is_masked() {
         "time,path\n2026-01-05T09:00:00Z,/?api_key=hunter2\n",
     );
     host.write("policies.toml", limit);
-    assert_exit(
-        host.directory.path(),
-        "policies check --strict policies.toml",
-        0,
-        "attributes.mask",
-    );
     let report = || host.run("backtest --policies policies.toml --log a.csv");
     assert!(report().contains("api_key=***#") && !report().contains("hunter2"));
     host.write(

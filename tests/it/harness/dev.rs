@@ -180,6 +180,8 @@ impl Dev {
         let child = Process::spawn(
             Command::new(&self.program)
                 .arg("node")
+                // An earlier release has no such flag.
+                .args((self.program == tollgate().get_program()).then_some("--dev"))
                 .arg("--config")
                 .arg(&node.config)
                 .stderr(log),

@@ -80,6 +80,7 @@ impl Node {
             status,
             headers,
             body,
+            ..
         } = self.runtime.block_on(self.connection.call(call))?;
         Ok(Answered {
             status,

@@ -195,7 +195,7 @@ fn a_query_in_a_key_keeps_customers_apart_and_shows_no_credential() {
             node.post("/v1/check-request", request.to_string()).unwrap();
         }
         let own =
-            json!({"attributes": {"url.query": format!("customer={customer}&sort_key=date")}});
+            json!({"attributes": {"url.query": format!("customer={customer}&api_key=hunter2")}});
         assert!(
             node.post("/v1/check", own.to_string())
                 .unwrap()
@@ -242,9 +242,12 @@ fn a_query_in_a_key_keeps_customers_apart_and_shows_no_credential() {
         .into_iter()
         .partition(|it| it.starts_with("api_key=***#"));
     assert_eq!(derived.len(), 3);
+    let own = own
+        .iter()
+        .map(|it| it.split_once("&api_key=***#").unwrap().0);
     assert_eq!(
-        own,
-        ["a", "b", "c"].map(|it| format!("customer={it}&sort_key=date"))
+        Vec::from_iter(own),
+        ["customer=a", "customer=b", "customer=c"]
     );
 }
 

@@ -214,7 +214,21 @@ fn forward_auth(
     let mut response = String::new();
     stream.read_to_string(&mut response).unwrap();
     let (head, body) = response.split_once("\r\n\r\n").unwrap();
-    let result = result_of(&serde_json::from_str(body).unwrap_or_default());
+    // An end user's refusal has only a message.
+    let body: Value = serde_json::from_str(body).unwrap_or_default();
+    let result = match body["message"]
+        .as_str()
+        .map(|it| it.split(',').next().unwrap())
+    {
+        None => OK.to_owned(),
+        Some("Too many requests") => FULL.to_owned(),
+        Some("The cost is above the limit") => "cost_exceeds_limit".to_owned(),
+        Some("The limit is zero") => "limit_is_zero".to_owned(),
+        Some("Blocked by the operator" | "Banned after too many refused requests") => {
+            "banned".to_owned()
+        }
+        Some(other) => other.replace("The request lacks a valid ", "attributes."),
+    };
     let status = if result == OK { "200" } else { "429" };
     assert_eq!(head.split(' ').nth(1), Some(status), "{response}");
     result

@@ -79,11 +79,12 @@ fn assert_only_checks(
             client.refund_cost(&check).await.err(),
             client.refund(&receipt).await.err(),
             client.settle(&receipt, &Usage::new().cost(0)).await.err(),
-            client.report(&receipt, Ending::Success).await.err(),
             client.release(&receipt).await.err(),
         ] {
             assert_eq!(error.as_ref(), Some(expected));
         }
+        // A report reaches only limits that count failures.
+        assert!(client.report(&receipt, Ending::Success).await.is_err());
         assert_eq!(
             client.check(&check).await.unwrap().limits[0].verdict.used,
             11

@@ -59,7 +59,6 @@ pub(super) fn start_local<L: Checker>(
     dispatch(
         limiter,
         (SOURCE, id, Sender::of(id)),
-        ClientAccess::Adjust,
         CallerTimeout::Patient,
         limiter.now(),
         request,
@@ -88,12 +87,39 @@ fn start_frame<L: Checker>(
     let request = decoded
         .as_ref()
         .map_err(|error| fault(FaultKind::Malformed, None, error.to_string()))?;
-    if request.needs_adjust_right() && access != ClientAccess::Adjust {
+    if access != ClientAccess::Adjust && needs_adjust_right(limiter, request) {
         return Ok(Started::Now(Response::Rejected(Rejection::Forbidden)));
     }
     let origin = ("quic", frame.id, Sender::of(frame.id));
     let timeout = caller_timeout(frame.id);
-    dispatch(limiter, origin, access, timeout, now, request)
+    dispatch(limiter, origin, timeout, now, request)
+}
+
+fn needs_adjust_right<L: Checker, C>(limiter: &L, request: &Request<'_, C>) -> bool {
+    match request {
+        Request::Check(_)
+        | Request::CheckWithReceipt(_)
+        | Request::CheckHttp(..)
+        | Request::CheckReportableHttp(..)
+        | Request::ReportHttp(..)
+        | Request::Report { .. } => false,
+        Request::Refund(receipt) => !receipts::is_refund_expected(limiter, receipt, None),
+        Request::RefundLimits(receipt, limits) => {
+            !receipts::is_refund_expected(limiter, receipt, Some(&limit_names(limits)))
+        }
+        Request::Reserve(_)
+        | Request::ReserveFor(..)
+        | Request::Acquire(_)
+        | Request::RefundCost(_)
+        | Request::Settle { .. }
+        | Request::Release(_)
+        | Request::Pause(..)
+        | _ => true,
+    }
+}
+
+fn limit_names(lines: &str) -> Vec<&str> {
+    Vec::from_iter(lines.split_terminator('\n').take(MAX_LIMITS_PER_POLICY))
 }
 
 /// The tower layer waits while its node is alive. Other calls say in their id whether they can wait.
@@ -109,7 +135,6 @@ const fn caller_timeout(id: u64) -> CallerTimeout {
 fn dispatch<'a, L: Checker>(
     limiter: &L,
     (source, id, sender): (&'static str, u64, Sender),
-    access: ClientAccess,
     timeout: CallerTimeout,
     now: Nanos,
     request: &Request<'_, impl Borrow<Check<'a>>>,
@@ -126,8 +151,6 @@ fn dispatch<'a, L: Checker>(
         options,
         limiter,
         source,
-        sender,
-        access,
         now,
         id,
     };
@@ -236,8 +259,6 @@ impl Reports {
 struct Handler<'a, L> {
     limiter: &'a L,
     source: &'static str,
-    sender: Sender,
-    access: ClientAccess,
     options: CheckOptions,
     now: Nanos,
     id: u64,
@@ -314,10 +335,7 @@ impl<L: Checker> Handler<'_, L> {
             Reports::Statuses => (started.wanted_reports, false),
             Reports::StatusesAndRefunds => (started.wanted_reports, true),
         };
-        let support = RefundSupport {
-            reads_entries,
-            has_role: self.access == ClientAccess::Adjust,
-        };
+        let support = RefundSupport { reads_entries };
         let respond = move |outcome: Result<DecidedCheck, String>| {
             let wanted_reports = match &outcome {
                 Ok(decision) => support.add_entries(decision, wanted_reports),
@@ -389,8 +407,7 @@ impl<L: Checker> Handler<'_, L> {
     }
 
     fn refund_limits(&self, receipt: &str, limits: &str) -> Started {
-        let names = Vec::from_iter(limits.split_terminator('\n').take(MAX_LIMITS_PER_POLICY));
-        match receipts::refund_limits(self.limiter, self.now, receipt, &names) {
+        match receipts::refund_limits(self.limiter, self.now, receipt, &limit_names(limits)) {
             Ok(adjusting) => self.adjust(adjusting),
             Err(_invalid) => Started::Now(Response::Rejected(Rejection::UnknownReceipt)),
         }
@@ -447,11 +464,6 @@ impl<L: Checker> Handler<'_, L> {
                 if let Subject::Policy { name, attributes } = &mut question.subject {
                     *name = policy;
                     insert_pairs(attributes, "attributes", pairs)?;
-                    match self.sender {
-                        // `TollgateLayer` derives the attributes of a request in the service.
-                        Sender::TowerLayer => attributes.mark_query_as_derived(),
-                        Sender::Application => {}
-                    }
                 }
             }
             client::Subject::Inline { limit, key } => {

@@ -39,6 +39,8 @@ pub struct Origin {
     pub reach: Reach,
     /// The client's address, if it has one.
     pub peer: Option<IpAddr>,
+    /// The address that the client connected to. `None` on a loopback listener, and over HTTP/3.
+    local: Option<IpAddr>,
     /// Whether the client came through a unix socket, which no web page can reach.
     pub is_unix_socket: bool,
 }
@@ -48,6 +50,7 @@ impl Origin {
     pub const UNIX_SOCKET: Self = Self {
         reach: Reach::Loopback,
         peer: Some(IpAddr::V4(Ipv4Addr::LOCALHOST)),
+        local: None,
         is_unix_socket: true,
     };
 
@@ -57,8 +60,21 @@ impl Origin {
         Self {
             reach,
             peer,
+            local: None,
             is_unix_socket: false,
         }
+    }
+
+    /// Whether the client connected to a loopback address. Its own address does not tell, because a mesh's proxy
+    /// passes remote calls on from 127.0.0.6.
+    pub(crate) fn is_to_loopback(self) -> bool {
+        self.reach == Reach::Loopback
+            || self.local.is_some_and(|it| it.to_canonical().is_loopback())
+    }
+
+    /// Whether the client runs on the node's host.
+    pub(crate) fn is_same_host(self) -> bool {
+        self.is_to_loopback() || (self.local.is_some() && self.local == self.peer)
     }
 }
 
@@ -117,7 +133,11 @@ fn prepare(stream: TcpStream, peer: SocketAddr, reach: Reach) -> (TcpStream, Ori
     if let Err(error) = stream.set_nodelay(true) {
         debug!(%error, "cannot set TCP_NODELAY");
     }
-    (stream, Origin::new(reach, Some(peer.ip())))
+    let mut origin = Origin::new(reach, Some(peer.ip()));
+    if reach == Reach::Network {
+        origin.local = stream.local_addr().ok().map(|address| address.ip());
+    }
+    (stream, origin)
 }
 
 /// A unix socket listener. Its clients count as 127.0.0.1.

@@ -1,8 +1,9 @@
 //! Authorizes each request by [`Endpoint::access`], before it reaches its handler.
 //!
-//! Invariant (P8): a protected endpoint requires a token with its role. Only a node without an operator token, named
-//! tokens and `require_token` also trusts a request that arrives on a unix socket, or on a loopback listener with a
-//! loopback `Host`. That excludes both the network and web pages that use DNS rebinding.
+//! Invariant (P8): a protected endpoint requires a token with its role. Only a node without a configured operator token,
+//! named tokens and `require_token` also trusts a request that arrives on a unix socket, or on a loopback listener with
+//! a loopback `Host`. That excludes both the network and web pages that use DNS rebinding. It does not exclude a proxy
+//! or another account on the host, so that trust never includes the role `operator`.
 
 use std::sync::Arc;
 
@@ -24,8 +25,6 @@ pub(super) struct Caller {
     pub(super) origin: Origin,
     /// `None` if the request needed no token.
     pub(super) grant: Option<Arc<Grant>>,
-    /// Whether middleware has the role to refund. It is looked up only if some limit has `refund_statuses`.
-    pub(super) refunds_responses: bool,
 }
 
 impl Caller {
@@ -45,14 +44,13 @@ pub(super) fn authorize<C, O, B>(
     let mut caller = Caller {
         origin,
         grant: None,
-        refunds_responses: false,
     };
     match access.role() {
         None => {}
         Some(_) if endpoint == Endpoint::EnvoyJson && shared.config.grpc_token.is_some() => {
             require_grpc_token(shared, request)?;
         }
-        Some(Role::Check) if !shared.config.require_token => {
+        Some(Role::Check) if !shared.config.closes_checks(origin) => {
             reject_rebinding(shared, origin, request)?;
         }
         Some(role) => caller.grant = require_role(shared, role, origin, request)?,
@@ -90,7 +88,17 @@ pub(super) fn may_refund_envoy<C, O, B>(
     request: &Request<B>,
 ) -> bool {
     shared.config.grpc_token.is_some()
-        || authorize(shared, Endpoint::Refund, origin, request).is_ok_and(|it| it.scope().is_all())
+        || authorize_service(shared, origin, request).is_ok_and(|it| it.scope().is_all())
+}
+
+/// Identifies a caller with the role `service`, for a call that needs more than its endpoint's role.
+pub(super) fn authorize_service<C, O, B>(
+    shared: &Shared<C, O>,
+    origin: Origin,
+    request: &Request<B>,
+) -> Result<Caller, Problem> {
+    let grant = require_role(shared, Role::Service, origin, request)?;
+    Ok(Caller { origin, grant })
 }
 
 /// Returns `None` for a trusted local caller.
@@ -112,7 +120,13 @@ fn require_role<C, O, B>(
             );
             Err(Problem::new(StatusCode::FORBIDDEN, detail))
         }
+        None if role == Role::Operator && shared.config.token_hint.is_some() => unauthorized(
+            "this change requires the operator token, which is in the file `token` of the node's data directory",
+        ),
         None => match why_untrusted(shared, origin, request) {
+            None if role == Role::Operator && !shared.config.trusts_local_operators => {
+                unauthorized("this change requires an operator token; set `http.token_file`")
+            }
             None => Ok(None),
             Some(_) if role == Role::Service && shared.config.service_token.is_some() => {
                 unauthorized(
@@ -133,14 +147,14 @@ fn why_untrusted<C, O, B>(
     if shared.config.require_token || !shared.tokens.trusts_local_callers() {
         Some(match bearer(request.headers()) {
             Some(_) => "the token is wrong",
-            None => "this endpoint requires the node's token: `Authorization: Bearer <token>`",
+            None => {
+                "this endpoint requires the node's token: `Authorization: Bearer <token>`, or TOLLGATE_TOKEN for a package"
+            }
         })
     } else if origin.reach != Reach::Loopback {
-        Some(
-            "this endpoint requires a loopback listener or unix socket unless `http.token_file` is set",
-        )
+        Some("this endpoint requires a token, a loopback listener or a unix socket")
     } else if !origin.is_unix_socket && !names_loopback(request.uri(), request.headers()) {
-        Some("this endpoint requires a loopback `Host` unless `http.token_file` is set")
+        Some("this endpoint requires a token or a loopback `Host`")
     } else {
         None
     }

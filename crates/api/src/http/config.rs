@@ -7,19 +7,20 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
+use http::HeaderValue;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use tokio_rustls::rustls::ServerConfig;
 
 use crate::{
-    front_end::{RequestBudget, Unauthenticated},
+    front_end::{Origin, RequestBudget, Unauthenticated},
     token::{Grant, Token, TokenSet},
 };
 
 /// Access control, limits and timeouts of the HTTP API.
 #[derive(Clone, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "independent settings")]
 pub struct HttpConfig {
-    /// The token that operator endpoints require. Without one, they accept only loopback clients.
-    /// Default none.
+    /// The token that opens every endpoint. Default none.
     pub token: Option<Token>,
     /// The proxies whose `X-Forwarded-*` and `X-Original-*` headers are trusted. IPv4 networks must
     /// not be in IPv6-mapped form. Default the loopback addresses.
@@ -45,6 +46,12 @@ pub struct HttpConfig {
     pub tokens: Option<TokenSet>,
     /// Whether checks need a token too. Default false.
     pub require_token: bool,
+    /// Whether checks that arrive at a loopback address are exempt from `require_token`. Default false.
+    pub open_on_loopback: bool,
+    /// Whether local callers also have the role `operator`, as in `tollgate dev`. Default false.
+    pub trusts_local_operators: bool,
+    /// Tells a caller on the same host, with a 401, where the generated operator token is. Default none.
+    pub token_hint: Option<HeaderValue>,
     /// Whether packages may withdraw checks through an HTTP proxy. Default false.
     pub proxy_passes_close: bool,
     /// The token of the gRPC listener. If it is set, `/json` requires it or the operator token. Default none.
@@ -73,6 +80,9 @@ impl Default for HttpConfig {
             service_token: None,
             tokens: None,
             require_token: false,
+            open_on_loopback: false,
+            trusts_local_operators: false,
+            token_hint: None,
             proxy_passes_close: false,
             grpc_token: None,
             grpc_tokens: None,
@@ -84,6 +94,11 @@ impl Default for HttpConfig {
 }
 
 impl HttpConfig {
+    /// Whether a check from this origin needs a token.
+    pub(super) fn closes_checks(&self, origin: Origin) -> bool {
+        self.require_token && !(self.open_on_loopback && origin.is_to_loopback())
+    }
+
     /// The tokens that these settings accept.
     pub(super) fn token_set(&self) -> TokenSet {
         self.tokens.clone().unwrap_or_else(|| {

@@ -43,7 +43,7 @@ use crate::{
     limiter::Checker,
     metrics::Scrapes,
     operator::Operator,
-    token::Role,
+    token::{Role, Token},
 };
 
 /// The header of `/readyz` that tells a client whether a late check may still be in this node's queue.
@@ -207,6 +207,15 @@ impl<C: Checker, O: Operator> Http<C, O> {
                 // The template of a decision's headers has it.
                 response.headers_mut().remove(&withdrawal::HEADER);
             }
+            if response.status() == StatusCode::UNAUTHORIZED
+                && endpoint != Endpoint::ForwardAuth
+                && origin.is_same_host()
+                && let Some(hint) = &self.shared.config.token_hint
+            {
+                response
+                    .headers_mut()
+                    .insert(Token::HINT_HEADER, hint.clone());
+            }
             if endpoint == Endpoint::Readyz {
                 response
                     .headers_mut()
@@ -240,17 +249,17 @@ impl<C: Checker, O: Operator> Http<C, O> {
             return Err(unknown_path());
         }
         if endpoint == Endpoint::ForwardAuth {
-            let tokens = shared.config.require_token.then_some(&shared.tokens);
+            let tokens = shared
+                .config
+                .closes_checks(origin)
+                .then_some(&shared.tokens);
             let checker = &*shared.checker;
             let config = &shared.config;
             let handling =
                 forward_auth::handle(checker, config, tokens, origin.peer, request, on_close);
             return Ok(Dispatch::Other(Box::pin(handling)));
         }
-        let mut caller = auth::authorize(shared, endpoint, origin, &request)?;
-        caller.refunds_responses = matches!(endpoint, Endpoint::CheckRequest | Endpoint::Checks)
-            && shared.checker.policies().refunds_responses()
-            && auth::authorize(shared, Endpoint::Refund, origin, &request).is_ok();
+        let caller = auth::authorize(shared, endpoint, origin, &request)?;
         let is_post = request.method() == Method::POST;
         // A caller that has gone reports its count again.
         if is_post && !on_close.is_closed() {

@@ -65,6 +65,11 @@ impl Tester {
 
     pub(crate) fn with(config: HttpConfig, checker: FakeChecker) -> Self {
         let (checker, operator) = (Arc::new(checker), Arc::new(FakeOperator::new()));
+        // As in `tollgate dev`. The program's tests cover the generated token.
+        let config = HttpConfig {
+            trusts_local_operators: true,
+            ..config
+        };
         let http = Http::new(config, Arc::clone(&checker), Arc::clone(&operator));
         Self {
             http: Arc::new(http),

@@ -244,7 +244,7 @@ pub(crate) struct AmendedLimit {
     pending: bool,
 }
 
-/// What a proxy's end user gets if the policy sets `refusal_message` or `refusal_page`.
+/// What a proxy's refused end user gets.
 #[derive(ToSchema)]
 pub(super) struct ShortRefusal {
     /// Always `false`.
@@ -260,7 +260,6 @@ pub(super) struct ProxyRefusal;
 impl PartialSchema for ProxyRefusal {
     fn schema() -> RefOr<Schema> {
         AnyOfBuilder::new()
-            .item(Ref::from_schema_name(Decision::name()))
             .item(Ref::from_schema_name(Problem::name()))
             .item(Ref::from_schema_name(ShortRefusal::name()))
             .into()

@@ -53,7 +53,7 @@ impl TokenSet {
             ..Index::default()
         };
         for (grant, tokens) in grants {
-            index.trusts_local_callers &= grant.is_service_token();
+            index.trusts_local_callers &= grant.is_service_token() || grant.name == GENERATED_TOKEN;
             let grant = Arc::new(grant);
             for token in tokens {
                 let hash = index.hasher.hash_one(token.0.as_bytes());
@@ -83,6 +83,15 @@ impl Grant {
             name: OPERATOR_TOKEN.to_owned(),
             role: Role::Operator,
             policies: None,
+        }
+    }
+
+    /// The grant of the token that a node without `http.token_file` keeps in its data directory.
+    #[must_use]
+    pub fn generated_token() -> Self {
+        Self {
+            name: GENERATED_TOKEN.to_owned(),
+            ..Self::operator_token()
         }
     }
 
@@ -124,4 +133,5 @@ impl Role {
 }
 
 const OPERATOR_TOKEN: &str = "http.token_file";
+const GENERATED_TOKEN: &str = "data_dir.token";
 const SERVICE_TOKEN: &str = "http.service_token_file";

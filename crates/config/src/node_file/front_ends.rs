@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use http::HeaderName;
+use http::{HeaderName, HeaderValue};
 use ipnet::IpNet;
 use rustls::pki_types::ServerName;
 use tollgate_api::{HeaderNames, Token};
@@ -16,6 +16,7 @@ use toml::Spanned;
 use super::{
     fields,
     raw::{ChargeRefused, RawEnvoy, RawGrpc, RawNode, RawRedis},
+    require_token::{self, Access},
     tokens,
 };
 use crate::{
@@ -127,6 +128,12 @@ pub struct FrontEndOptions {
     pub redis_tokens: ListenerTokens,
     /// Whether HTTP checks need a token.
     pub require_token: bool,
+    /// Whether those that arrive at a loopback address are exempt.
+    pub open_on_loopback: bool,
+    /// Whether local callers may make an operator's changes without a token.
+    pub trusts_local_operators: bool,
+    /// Set by [`generated_token::provide`](crate::generated_token::provide).
+    pub token_hint: Option<HeaderValue>,
     /// Whether packages may withdraw checks through an HTTP proxy.
     pub proxy_passes_close: bool,
     /// A gRPC client's certificate must have one of these names. Empty admits every name.
@@ -170,8 +177,13 @@ pub(super) fn options(
         return Err(source.mistake(&ratio.span(), "envoy.near_limit_ratio", wrong, right));
     }
     let loaded = [http.token.clone(), service_token.clone()];
+    let files = tokens::files(source, &raw.http, overrides, loaded)?;
     Ok(FrontEndOptions {
-        http_tokens: ListenerTokens::new(tokens::files(source, &raw.http, overrides, loaded)?),
+        require_token: require_token::of_http(source, &raw.http, overrides, http.listen, &files)?,
+        open_on_loopback: raw.http.open_on_loopback,
+        trusts_local_operators: overrides.is_dev,
+        token_hint: None,
+        http_tokens: ListenerTokens::new(files),
         grpc_tokens: tokens::single(
             source,
             "grpc",
@@ -184,11 +196,6 @@ pub(super) fn options(
             raw.redis.token_file.as_ref(),
             redis.token.clone(),
         ),
-        require_token: raw
-            .http
-            .require_token
-            .as_ref()
-            .is_some_and(|it| *it.get_ref()),
         proxy_passes_close: raw.http.proxy_passes_close,
         service_token,
         grpc_client_names: client_names(source, &raw.grpc)?,
@@ -289,6 +296,7 @@ pub(super) fn http(
         advertise,
         socket: socket(source, "http", path, mode)?,
         token: match &overrides.token_file {
+            _ if is_operator_revoked(source, raw, overrides) => None,
             Some(path) => Some(read_token(path, |reason| ConfigError::Secret {
                 file: path.clone(),
                 reason,
@@ -297,6 +305,15 @@ pub(super) fn http(
         },
         trusted_proxies: trusted_proxies(source, table.trusted_proxies.as_deref())?,
         max_wait: fields::millis(source, max_wait, "http.max_wait_ms", DEFAULTS.max_wait_ms)?,
+    })
+}
+
+/// No check depends on the operator token, so a node also starts with its file emptied.
+fn is_operator_revoked(source: &Source, raw: &RawNode, overrides: &NodeOverrides) -> bool {
+    let in_file = || Some(source.resolve(raw.http.token_file.as_ref()?.get_ref()));
+    let path = overrides.token_file.clone().or_else(in_file);
+    path.is_some_and(|path| {
+        path.is_file() && read_lossy(&path).is_ok_and(|it| it.trim().is_empty())
     })
 }
 
@@ -313,6 +330,14 @@ pub(super) fn grpc(
         raw.socket_mode.as_ref(),
     )?;
     let advertise = address(source, raw.advertise.as_ref(), "grpc.advertise")?;
+    let access = Access {
+        table: "grpc",
+        listen,
+        require_token: raw.require_token.as_ref(),
+        has_token: raw.token_file.is_some(),
+        has_authority: raw.authority.is_some(),
+    };
+    access.validate(source)?;
     Ok(GrpcSettings {
         addresses: Addresses { listen, socket },
         advertise: advertise.or_else(|| Some(reachable_at(listen?, peer))),
@@ -346,9 +371,18 @@ fn tls(
 }
 
 pub(super) fn redis(source: &Source, raw: &RawRedis) -> Result<RedisSettings, ConfigError> {
+    let listen = address(source, raw.listen.as_ref(), "redis.listen")?;
+    let access = Access {
+        table: "redis",
+        listen,
+        require_token: raw.require_token.as_ref(),
+        has_token: raw.token_file.is_some(),
+        has_authority: raw.authority.is_some(),
+    };
+    access.validate(source)?;
     Ok(RedisSettings {
         addresses: Addresses {
-            listen: address(source, raw.listen.as_ref(), "redis.listen")?,
+            listen,
             socket: socket(
                 source,
                 "redis",

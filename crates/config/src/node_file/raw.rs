@@ -83,6 +83,8 @@ pub(super) struct RawHttp {
     #[serde(default)]
     pub(super) token: Vec<RawToken>,
     pub(super) require_token: Option<Spanned<bool>>,
+    #[serde(default)]
+    pub(super) open_on_loopback: bool,
     /// Retired.
     unloaded_policy_status: Option<IgnoredAny>,
     #[serde(default)]
@@ -101,6 +103,7 @@ pub(super) struct RawGrpc {
     pub(super) socket: Option<Spanned<String>>,
     pub(super) socket_mode: Option<Spanned<String>>,
     pub(super) token_file: Option<Spanned<String>>,
+    pub(super) require_token: Option<Spanned<bool>>,
     pub(super) certificate: Option<Spanned<String>>,
     pub(super) key: Option<Spanned<String>>,
     pub(super) authority: Option<Spanned<String>>,
@@ -118,6 +121,7 @@ pub(super) struct RawRedis {
     pub(super) socket: Option<Spanned<String>>,
     pub(super) socket_mode: Option<Spanned<String>>,
     pub(super) token_file: Option<Spanned<String>>,
+    pub(super) require_token: Option<Spanned<bool>>,
 }
 
 #[derive(Debug, Deserialize)]

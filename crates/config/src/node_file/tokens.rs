@@ -1,4 +1,4 @@
-//! The listeners' token files, `[[http.token]]` and `http.require_token`.
+//! The listeners' token files, and `[[http.token]]`.
 
 use std::{collections::BTreeSet, path::PathBuf};
 
@@ -32,8 +32,8 @@ pub(super) fn files(
     let loaded = |grant, path: Option<PathBuf>, token: Option<Token>| {
         Some(TokenFile {
             grant,
-            path: path.filter(|it| it.is_file()),
-            tokens: vec![token?],
+            path: Some(path?).filter(|it| it.is_file()),
+            tokens: Vec::from_iter(token),
         })
     };
     let path = overrides
@@ -56,15 +56,6 @@ pub(super) fn files(
             path: Some(source.resolve(&token.file)),
             tokens: Vec::new(),
         });
-    }
-    if let Some(setting) = raw.require_token.as_ref().filter(|it| *it.get_ref())
-        && !files.iter().any(|it| it.grant.role != Role::Read)
-    {
-        let (wrong, right) = (
-            "no token may check",
-            "add an [[http.token]] with the role \"check\"",
-        );
-        return Err(source.mistake(&setting.span(), "http.require_token", wrong, right));
     }
     Ok(files)
 }

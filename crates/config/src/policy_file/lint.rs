@@ -139,7 +139,6 @@ impl<'a> Linter<'a> {
                 .key_parts()
                 .find_map(|part| notation::bearer_alternative(part, rules));
             self.report(&key.span(), "key", note);
-            self.report(&key.span(), "key", unmasked_query(limit, rules));
         }
         let written = conditions(limit).filter(|(_, _, values)| values.get_ref().files.is_empty());
         for (field, name, values) in written.filter(|(_, name, _)| !from_caller.contains(name)) {
@@ -318,15 +317,6 @@ fn unused_name(name: &str, used: &BTreeSet<&String>) -> Option<String> {
             None => format!("no limit uses {name:?}; write the name as it appears in key or match"),
         },
     )
-}
-
-/// Detects a whole query in a key. Only the derived attribute is masked, because a mask would change the events of
-/// callers that pass this attribute themselves.
-fn unmasked_query(limit: &RawLimit, rules: &AttributeRules) -> Option<Finding> {
-    let has_query = |names: &Vec<String>| names.iter().any(|name| name == "url.query");
-    let text = "if a caller passes \"url.query\" itself, reports and events show any credential in it; list it in `attributes.mask` or `attributes.unmask`";
-    (limit.key_parts().any(has_query) && !has_query(&rules.mask) && !has_query(&rules.unmask))
-        .then(|| Finding::Note(text.to_owned()))
 }
 
 /// Detects a key on a header to which each proxy appends, so that it starts with whatever the visitor sent.

@@ -31,8 +31,7 @@ const NO_CHECKS: &str = "waits for failures, but its policy gets no checks; see 
     that no earlier route takes its requests";
 
 const NO_REFUNDS: &str = "has `refund_statuses`, but a caller cannot refund, so its failed requests stay charged; \
-    a proxy never sees the response, so use middleware with the role `service` \
-    (in Rust, the adjust right), or call /v1/refund";
+    a proxy never sees the response, so use middleware, or call /v1/refund";
 
 /// Records a report, a refund or a settlement.
 pub(crate) fn record_action(node: &Node, receipt: &Receipt, action: &Action) {

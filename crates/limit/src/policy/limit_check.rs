@@ -3,7 +3,7 @@
 //! Selection lists one [`LimitCheck`] for each limit that applies. The pipeline writes the verdicts into that list, and
 //! the response and the receipt are built from it as a [`DecidedCheck`](crate::DecidedCheck).
 
-use std::sync::Arc;
+use std::{cmp::Reverse, sync::Arc};
 
 use crate::{
     Ask, Cost, CounterSelection, DecidedBy, KeyHash, Limit, Nanos, NodeId, Outcome, OverrideId,
@@ -123,6 +123,14 @@ impl LimitCheck {
     #[must_use]
     pub fn is_banned(&self) -> bool {
         self.verdict.outcome == Outcome::Refuse(Reason::Banned) && self.rule.ban.is_some()
+    }
+
+    /// The advertised limit with the least remaining, and among equals the one that resets last.
+    #[inline]
+    pub fn tightest<'a>(limits: impl Iterator<Item = &'a Self>) -> Option<&'a Self> {
+        limits
+            .filter(|limit| limit.is_advertised())
+            .min_by_key(|limit| (limit.verdict.remaining, Reverse(limit.verdict.reset_after)))
     }
 
     /// Whether rate limit headers may show the limit. The room of one that counts responses is no budget of requests.

@@ -37,11 +37,9 @@ pub struct Attributes<'a> {
 /// What masks mean in a set of attributes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Masking {
-    /// Reports mask the attributes whose names suggest a credential.
+    /// Reports mask the attributes whose names suggest a credential, and a credential within `url.query`.
     #[default]
     ByName,
-    /// They also mask within `url.query`, which was taken from a request. A caller's own value of that name is left alone.
-    DerivedQuery,
     /// These are an operator's, in which a mask stands for its credential.
     Accepted,
 }
@@ -195,9 +193,6 @@ impl<'a> Attributes<'a> {
 
     /// Adds the attributes of `other` that this set lacks, even beyond [`MAX_ATTRIBUTES`].
     pub(crate) fn add_missing(&mut self, other: Self) {
-        if other.has_derived_query() {
-            self.mark_query_as_derived();
-        }
         for (name, value) in other.pairs {
             if !self.pairs.iter().any(|(known, _)| *known == name) {
                 self.pairs.push((name, value));
@@ -209,15 +204,6 @@ impl<'a> Attributes<'a> {
     #[must_use]
     pub const fn are_proxied(&self) -> bool {
         self.proxied
-    }
-
-    /// Says that `url.query` is the query of a request, so that reports mask a credential in it.
-    pub const fn mark_query_as_derived(&mut self) {
-        self.masking = Masking::DerivedQuery;
-    }
-
-    pub(crate) const fn has_derived_query(&self) -> bool {
-        matches!(self.masking, Masking::DerivedQuery)
     }
 
     /// Whether an operator has given `url.query` as a report shows it, with a masked credential.

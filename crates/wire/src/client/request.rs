@@ -92,19 +92,6 @@ impl<C> Request<'_, C> {
             ADJUSTMENTS_VERSION
         }
     }
-
-    /// Whether the client's certificate must have the adjust right.
-    #[must_use]
-    pub const fn needs_adjust_right(&self) -> bool {
-        !matches!(
-            self,
-            Self::Check(_)
-                | Self::CheckWithReceipt(_)
-                | Self::CheckHttp(..)
-                | Self::CheckReportableHttp(..)
-                | Self::ReportHttp(..)
-        )
-    }
 }
 
 /// Appends a request to a body.

@@ -155,7 +155,7 @@ fn a_forgotten_member_no_longer_keeps_the_survivor_degraded() {
     assert!(survivor.api().check("192.0.2.1").unwrap().is_degraded());
     survivor.assert_rejects("members forget --to $URL c", "names the missing nodes");
     survivor.run("members forget --to $URL b");
-    let change = r#"action="forget_member" token="(none)" address="127.0.0.1" id="b""#;
+    let change = r#"action="forget_member" token="data_dir.token" address="127.0.0.1" id="b""#;
     survivor.until_logged(change, 1);
     until("the majority is back", PATIENCE, || {
         (!survivor.api().check("192.0.2.2").unwrap().is_degraded()).then_some(())

@@ -173,7 +173,8 @@ fn each_setting_works_alone_and_only_for_end_users() {
     );
     let plain = proxied(&cluster, &["HEAD", "GET"], "plain", BROWSER);
     assert!(
-        plain.contains("decided_by") && !plain.contains("tollgate-p"),
+        plain.ends_with(r#""message":"The limit is zero, waiting does not help"}"#)
+            && !plain.contains("tollgate-page"),
         "{plain}"
     );
     let check = cluster

@@ -21,7 +21,7 @@ use axum::{
 use futures_util::FutureExt as _;
 use http::{Request, Response, StatusCode, request::Parts};
 use serde_json::{Value, json};
-use tokio::runtime::Runtime;
+use tokio::{runtime::Runtime, sync::Barrier};
 use tollgate_embedded::{Builder, Node};
 use tollgate_ratelimit::{
     Check, Client, InlineLimit, fit_value,
@@ -226,7 +226,7 @@ fn failed_calls_cost_no_quota_but_count_towards_the_rate() {
         policies,
         more: &PATIENT,
     });
-    let client = connect(&runtime, &cluster, 0, &["--allow-adjust"]);
+    let client = connect(&runtime, &cluster, 0, &[]);
     runtime.block_on(async {
         assert_refunds(&client).await;
         let error = Builder::from_text(policies).start().await.unwrap_err();
@@ -238,14 +238,6 @@ fn failed_calls_cost_no_quota_but_count_towards_the_rate() {
         assert_refunds(&node.client()).await;
     });
     assert!(!crate::counting::refunds::is_advised(&cluster));
-
-    let client = connect(&runtime, &cluster, 0, &[]);
-    let layer = RateLimitLayer::new(client, "paid").attributes(|_| [("user", "powerless")]);
-    runtime.block_on(assert_statuses(&app(layer), &[("GET /500", 500); 5]));
-    until_logged(&["refunds for `refund_statuses` failed"]);
-    until("the advice", HOUR / 30, || {
-        crate::counting::refunds::is_advised(&cluster).then_some(())
-    });
 }
 
 async fn time_out(request: Request<Body>, next: Next) -> Response<Body> {
@@ -314,8 +306,31 @@ fn refunds_that_were_given_up_fail_a_strict_report() {
     let settings = "file = 'usage.jsonl'\nusage_interval = '1s'\n";
     let mut cluster = crate::monitoring::events::start(1, &policies, settings);
     let client = connect(&runtime, &cluster, 0, &[]);
-    let site = app(RateLimitLayer::new(client, "paid").attributes(|_| [("user", "billed")]));
-    runtime.block_on(assert_statuses(&site, &[("GET /500", 500)]));
+    let layer = RateLimitLayer::new(client, "paid").attributes(|_| [("user", "billed")]);
+    let site = app(layer.clone());
+    // While this request runs, its limit stops asking for refunds, so the node rejects that of this client.
+    let gate = Arc::new(Barrier::new(2));
+    let handler_gate = Arc::clone(&gate);
+    let failing = with_peer(
+        Router::new()
+            .fallback(async move || {
+                handler_gate.wait().await;
+                handler_gate.wait().await;
+                StatusCode::INTERNAL_SERVER_ERROR
+            })
+            .layer(layer),
+    );
+    let sending = runtime.spawn(async move { send(&failing, "GET /").await });
+    runtime.block_on(gate.wait());
+    fs::write(
+        cluster.folder.join("policies.toml"),
+        policies.replace("refund_statuses", "#"),
+    )
+    .unwrap();
+    cluster.until_logged(0, "new policies are in force", 1);
+    runtime.block_on(gate.wait());
+    assert_eq!(runtime.block_on(sending).unwrap().status(), 500);
+    until_logged(&["refunds for `refund_statuses` failed"]);
     until("the checkpoint", HOUR / 30, || {
         runtime.block_on(send(&site, "GET /200"));
         let events = fs::read_to_string(cluster.folder.join("usage.jsonl")).ok()?;
@@ -386,7 +401,8 @@ async fn assert_reads_requests(client: &Client) {
 async fn assert_follows_settings(client: &Client) {
     let layer = RateLimitLayer::new(client.clone(), "site");
     let plain = send(&app(layer.clone()), "GET /").await;
-    let body = json!({ "error": "rate_limit_exceeded", "message": "Slow <down>" });
+    let body =
+        json!({ "allowed": false, "error": "rate_limit_exceeded", "message": "Slow <down>" });
     assert_eq!(plain.body(), &body.to_string());
     let page = send(&app(layer.clone()), "GET /|accept: text/html").await;
     assert_eq!(page.headers()["content-type"], "text/html; charset=utf-8");
@@ -442,20 +458,16 @@ fn a_policy_applies_through_a_sidecar_and_an_embedded_node() {
         more: &PATIENT,
     });
     for client in [
-        connect(&runtime, &cluster, 0, &["--allow-adjust"]),
+        connect(&runtime, &cluster, 0, &[]),
         runtime.block_on(embedded()).client(),
     ] {
         runtime.block_on(assert_reads_requests(&client));
         runtime.block_on(assert_follows_settings(&client));
         assert_reports_failures(&runtime, &client);
     }
-    let without_right = login(&connect(&runtime, &cluster, 0, &[]), "eve");
+    let site = login(&connect(&runtime, &cluster, 0, &[]), "eve");
     let huge = format!("GET /|x-padding: {}", "x".repeat(1 << 17));
-    runtime.block_on(assert_statuses(
-        &without_right,
-        &[("POST /", 200), (&huge, 431)],
-    ));
-    until_logged(&["failure_statuses", "--allow-adjust"]);
+    runtime.block_on(assert_statuses(&site, &[("POST /", 200), (&huge, 431)]));
     until_logged(&["got 500", "misspelt"]);
     until_logged(&["trusted_proxies", "10.0.0.1"]);
 }

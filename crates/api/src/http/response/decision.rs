@@ -13,6 +13,7 @@ use tollgate_limit::{
     CallKind, DecidedCheck, LimitCheck, Nanos, Outcome, Reason, RefusalCause, text::long_wait_note,
 };
 
+use self::headers::Audience;
 pub(crate) use self::headers::HeaderLayout;
 use super::{ResponseBody, boolean, number, problem::PROBLEM_JSON, string, text};
 use crate::{
@@ -55,6 +56,33 @@ impl<'a> Refusal<'a> {
             | Reason::QueueFull
             | Reason::SetAside
             | Reason::Banned => form.decided,
+        }
+    }
+
+    /// The fields `error`, `type` and `title` of its problem.
+    fn problem(&self) -> (&'static str, &'static str, &'static str) {
+        match self.reason {
+            Reason::Undecided => (
+                "temporarily_undecided",
+                "temporary-reduced-capacity",
+                "Request cannot be decided at the moment",
+            ),
+            Reason::Banned if self.headline.is_block() => {
+                ("banned", "abnormal-usage-detected", BLOCKED)
+            }
+            Reason::Banned if self.cause.is_some() => {
+                ("rate_limit_exceeded", "temporary-reduced-capacity", PAUSED)
+            }
+            Reason::Banned => (
+                "banned",
+                "abnormal-usage-detected",
+                "Banned for too many failures",
+            ),
+            Reason::LimitExceeded
+            | Reason::CostExceedsLimit
+            | Reason::LimitIsZero
+            | Reason::QueueFull
+            | Reason::SetAside => ("rate_limit_exceeded", "quota-exceeded", "Quota exceeded"),
         }
     }
 
@@ -111,7 +139,7 @@ pub(crate) fn respond<C: Checker>(
     render(
         decision,
         has_body.then_some(call),
-        layout,
+        (Audience::Service, layout),
         checker,
         now,
         form,
@@ -124,7 +152,7 @@ fn refusal_style<C: Checker>(decision: &DecidedCheck, checker: &C) -> Option<Arc
     RefusalStyle::of_refusal(of_policy, grounds, Some(decision))
 }
 
-/// The response to a forward-auth request. Only a refusal has a body, and the caller adds that of a notice.
+/// The response to a forward-auth request, without a body. The caller adds the notice of a refusal.
 pub(crate) fn respond_to_proxy<C: Checker>(
     decision: &DecidedCheck,
     families: HeaderFamilies,
@@ -132,12 +160,31 @@ pub(crate) fn respond_to_proxy<C: Checker>(
     now: Nanos,
     form: RefusalForm<'_>,
 ) -> Response<ResponseBody> {
-    let body = (!decision.is_allowed() && form.notice.is_none()).then_some(CallKind::Check);
     let layout = HeaderLayout {
         families,
         confirms_withdrawal: false,
     };
-    render(decision, body, layout, checker, now, form)
+    render(
+        decision,
+        None,
+        (Audience::EndUser, layout),
+        checker,
+        now,
+        form,
+    )
+}
+
+/// What middleware tells a refused end user, unless the policy has its own text. `None` for an admission.
+pub(crate) fn default_notice(decision: &DecidedCheck) -> Option<Notice> {
+    let refusal = Refusal::of(decision.headline()?)?;
+    let mut message = BytesMut::with_capacity(64);
+    write_message(&mut message, &refusal);
+    let (error, ..) = refusal.problem();
+    Some(Notice {
+        error,
+        message: String::from_utf8_lossy(&message).into_owned(),
+        page: None,
+    })
 }
 
 /// The response to `POST /v1/check-request`: that of a check, with the policy's statuses.
@@ -162,20 +209,32 @@ pub(crate) fn respond_to_middleware<C: Checker>(
         families: checker.headers(policy),
         confirms_withdrawal: on_close.is_requested(),
     };
-    render(decision, Some(CallKind::Check), layout, checker, now, form)
+    render(
+        decision,
+        Some(CallKind::Check),
+        (Audience::EndUser, layout),
+        checker,
+        now,
+        form,
+    )
 }
 
 /// Writes a body if `body_of` is set. It selects the form for a check or an acquire.
 fn render<C: Checker>(
     decision: &DecidedCheck,
     body_of: Option<CallKind>,
-    layout: HeaderLayout,
+    (audience, layout): (Audience, HeaderLayout),
     checker: &C,
     now: Nanos,
     form: RefusalForm<'_>,
 ) -> Response<ResponseBody> {
     let headline = decision.headline();
     let refusal = headline.and_then(Refusal::of);
+    let limits = audience.limits(decision);
+    let headline = match headline {
+        Some(hidden) if !audience.sees(hidden) => LimitCheck::tightest(limits.clone()),
+        Some(_) | None => headline,
+    };
     let families = headline.map_or(HeaderFamilies::NONE, |_| layout.families);
     let (body, mut headers) = headers::assemble(HeaderLayout { families, ..layout }, |segments| {
         if let Some(call) = body_of {
@@ -188,10 +247,10 @@ fn render<C: Checker>(
             headers::write_x_rate_limit(segments, headline, checker, now);
         }
         match families.draft() {
-            Some(Draft::Six) => headers::write_draft_6(segments, &decision.limits, headline),
-            Some(Draft::Seven) => headers::write_draft_7(segments, &decision.limits, headline),
-            Some(Draft::Ten) => headers::write_draft_10(segments, &decision.limits),
-            Some(Draft::Twelve) => headers::write_draft_12(segments, &decision.limits, headline),
+            Some(Draft::Six) => headers::write_draft_6(segments, limits, headline),
+            Some(Draft::Seven) => headers::write_draft_7(segments, limits, headline),
+            Some(Draft::Ten) => headers::write_draft_10(segments, limits),
+            Some(Draft::Twelve) => headers::write_draft_12(segments, limits, headline),
             None => {}
         }
     });
@@ -336,29 +395,7 @@ fn write_problem(
     refusal: &Refusal<'_>,
     form: RefusalForm<'_>,
 ) {
-    let (error, kind, title) = match refusal.reason {
-        Reason::Undecided => (
-            "temporarily_undecided",
-            "temporary-reduced-capacity",
-            "Request cannot be decided at the moment",
-        ),
-        Reason::Banned if refusal.headline.is_block() => {
-            ("banned", "abnormal-usage-detected", BLOCKED)
-        }
-        Reason::Banned if refusal.cause.is_some() => {
-            ("rate_limit_exceeded", "temporary-reduced-capacity", PAUSED)
-        }
-        Reason::Banned => (
-            "banned",
-            "abnormal-usage-detected",
-            "Banned for too many failures",
-        ),
-        Reason::LimitExceeded
-        | Reason::CostExceedsLimit
-        | Reason::LimitIsZero
-        | Reason::QueueFull
-        | Reason::SetAside => ("rate_limit_exceeded", "quota-exceeded", "Quota exceeded"),
-    };
+    let (error, kind, title) = refusal.problem();
     text(out, ",\"error\":\"");
     text(out, error);
     text(out, "\",\"message\":");

@@ -1,7 +1,8 @@
 //! Settle, refund, report and release, which use receipts, and pause.
 //!
-//! Each can lift or close a limit, so they require the role `service` (P8). A receipt holds the whole charge, so nothing
-//! is looked up here. It is a capability: its holder may redeem it whatever its scope.
+//! Each can lift or close a limit, so they require the role `service` (P8), except for the reports and refunds that
+//! limits ask for. A receipt holds the whole charge, so nothing is looked up here. It is a capability: its holder may
+//! redeem it whatever its scope.
 
 use std::sync::Arc;
 
@@ -9,14 +10,14 @@ use axum::{Extension, body::Body, extract::State};
 use bytes::BytesMut;
 use http::{Request, Response, StatusCode, header};
 use serde_json::json;
-use tollgate_limit::{ActionError, AmendedLimit, CallerTimeout, PauseError};
+use tollgate_limit::{Action, ActionError, AmendedLimit, CallerTimeout, PauseError};
 
 use super::overrides::json_response;
 use crate::{
     fault::Fault,
     http::{
         Shared,
-        auth::Caller,
+        auth::{Caller, authorize_service},
         request::{
             self, BodyLimits, IncomingBody,
             adjust::{AdjustRequest, Adjustment},
@@ -100,18 +101,19 @@ async fn adjust<C: Checker, O: Operator>(
     caller: &Caller,
     request: Request<Body>,
 ) -> Response<Body> {
+    let service = authorize_service(shared, caller.origin, &request);
     let incoming = IncomingBody::new(request);
     let limits = shared.body_limits();
-    let result = apply(adjustment, &*shared.checker, caller, limits, incoming).await;
+    let result = apply(adjustment, &*shared.checker, service, limits, incoming).await;
     let response = result.unwrap_or_else(Problem::into_response);
     response.map(Body::new)
 }
 
-/// Parses an adjustment and applies it.
+/// Parses an adjustment and applies it. `service` is the caller, if it has that role.
 async fn apply<C: Checker>(
     adjustment: Adjustment,
     checker: &C,
-    caller: &Caller,
+    service: Result<Caller, Problem>,
     body_limits: BodyLimits<'_>,
     incoming: IncomingBody<Body>,
 ) -> Result<Response<ResponseBody>, Problem> {
@@ -126,6 +128,12 @@ async fn apply<C: Checker>(
             action,
             withdraws,
         } => {
+            if let Err(problem) = service
+                && action == Action::Refund
+                && !receipts::is_refund_expected(checker, &id, None)
+            {
+                return Err(problem);
+            }
             let redeemed = match withdraws {
                 true => receipts::withdraw(checker, now, &id).map(Ok),
                 false => receipts::redeem(checker, now, &id, action, CallerTimeout::Patient),
@@ -139,6 +147,11 @@ async fn apply<C: Checker>(
         }
         AdjustRequest::Limits { id, limits } => {
             let names = Vec::from_iter(limits.iter().map(String::as_str));
+            if let Err(problem) = service
+                && !receipts::is_refund_expected(checker, &id, Some(&names))
+            {
+                return Err(problem);
+            }
             let result = receipts::refund_limits(checker, now, &id, &names)
                 .map_err(|error| unknown_receipt(adjustment, error.to_string()))?
                 .await;
@@ -146,7 +159,7 @@ async fn apply<C: Checker>(
             Ok(render(Some((adjustment.id_field(), &*id)), &limits))
         }
         AdjustRequest::Check(check) => {
-            caller.scope().require(check.policy())?;
+            service?.scope().require(check.policy())?;
             let refund = check.refund(checker, now)?;
             let result = refund
                 .map_err(|error| Problem::of_check(error, checker))?

@@ -127,7 +127,6 @@ pub(in crate::http) async fn decide<C: Checker, O, B: Body<Data = Bytes>>(
     let mut response = respond(checker, Ok(&decision), name, &is_browser, now, on_close);
     let support = RefundSupport {
         reads_entries: middleware.reads_refunds,
-        has_role: caller.refunds_responses,
     };
     if let Some(wanted) = support.add_entries(&decision, started.wanted_reports) {
         response.headers_mut().insert(&REPORT, wanted);
@@ -207,18 +206,16 @@ fn unfolded_key_warning(
 
 /// Refuses a request for an attribute that the end user omitted or malformed. An error would blame the application.
 fn refuse(attribute: &str, status: StatusCode, notice: Option<Notice>) -> Response<ResponseBody> {
+    let notice = notice.unwrap_or_else(|| Notice::of_invalid(attribute));
     let mut body = json!({
         "allowed": false,
-        "reason": "invalid_request",
-        "error": "invalid_request",
-        "message": format!("The request lacks a valid {attribute}"),
+        "reason": notice.error,
+        "error": notice.error,
+        "message": notice.message,
         "limits": [],
     });
-    if let Some(notice) = notice {
-        body["message"] = notice.message.into();
-        if let Some(page) = notice.page {
-            body["page"] = page.into();
-        }
+    if let Some(page) = notice.page {
+        body["page"] = page.into();
     }
     let mut response = Response::new(ResponseBody::new(body.to_string().into()));
     *response.status_mut() = status;

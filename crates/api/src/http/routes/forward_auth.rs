@@ -27,14 +27,14 @@ use crate::{
         request::{self, trace_of},
         response::{
             ResponseBody, TEXT,
-            decision::{RefusalForm, respond_to_proxy},
+            decision::{RefusalForm, default_notice, respond_to_proxy},
             notice::show_notice,
             problem::Problem,
         },
         withdrawal::OnClose,
     },
     limiter::Checker,
-    refusal::{Grounds, RefusalStyle, accepts_html},
+    refusal::{Grounds, Notice, RefusalStyle, accepts_html},
     tap::Source,
     token::TokenSet,
 };
@@ -112,22 +112,21 @@ async fn decide<C: Checker>(
     let (decision, now) = match submit(checker, started_at, url, proxied) {
         Ok(Checking::Now(decision)) => (decision, started_at),
         Ok(Checking::Later(decision)) => (decision.await, checker.now()),
-        Err(error) if error.faulty_attribute().is_some() => {
-            let notice = error
-                .faulty_attribute()
-                .and_then(|name| notice_for(Grounds::Invalid(name), None));
-            let mut response = refuse(error, statuses.decided);
-            if let Some(notice) = notice {
-                show_notice(&mut response, notice, &proxied.head.method);
-            }
-            return Ok(response);
-        }
         Err(error) => {
-            return Err(Problem::of_proxied_check(
-                error,
-                checker,
-                statuses.undecided,
-            ));
+            let Some(name) = error.faulty_attribute() else {
+                return Err(Problem::of_proxied_check(
+                    error,
+                    checker,
+                    statuses.undecided,
+                ));
+            };
+            // A 400 would wrongly blame the proxy.
+            let mut response = Response::new(ResponseBody::default());
+            *response.status_mut() = statuses.decided;
+            let notice = notice_for(Grounds::Invalid(name), None);
+            let notice = notice.unwrap_or_else(|| Notice::of_invalid(name));
+            show_notice(&mut response, notice, &proxied.head.method);
+            return Ok(response);
         }
     };
     decision.record_no_follow_up();
@@ -136,13 +135,11 @@ async fn decide<C: Checker>(
     {
         check.limit.duty(Duty::UseStatuses).record_miss();
     }
-    let notice = Grounds::of(&decision).and_then(|grounds| notice_for(grounds, Some(&decision)));
-    let form = RefusalForm {
-        notice: notice.as_ref(),
-        ..statuses
-    };
-    let mut response = respond_to_proxy(&decision, families, checker, now, form);
-    if let Some(notice) = notice {
+    let mut response = respond_to_proxy(&decision, families, checker, now, statuses);
+    if let Some(grounds) = Grounds::of(&decision)
+        && let Some(notice) =
+            notice_for(grounds, Some(&decision)).or_else(|| default_notice(&decision))
+    {
         show_notice(&mut response, notice, &proxied.head.method);
     }
     let headers = &proxied.head.headers;
@@ -218,17 +215,6 @@ pub(super) fn attribute_names<'h>(
     let parameters = query.split('&').filter_map(|it| it.split_once('='));
     let parameters = parameters.map(|(name, _)| format!("query.{name}"));
     headers.chain(parameters).take(MAX_ATTRIBUTES).collect()
-}
-
-/// Refuses a request for an attribute that is missing or malformed. A 400 would wrongly blame the proxy.
-fn refuse(error: CheckError, status: StatusCode) -> Response<ResponseBody> {
-    let (_, fault) = Fault::of_check(error);
-    let mut response = Problem::of(status, fault).already_tapped().into_response();
-    // Neither a token nor time would help.
-    let headers = response.headers_mut();
-    headers.remove(header::WWW_AUTHENTICATE);
-    headers.remove(header::RETRY_AFTER);
-    response
 }
 
 const PARAMETERS: &str = "`deny_status` and `undecided_status`, each at most once";

@@ -225,11 +225,7 @@ impl Target<'_> {
         }
         let key = limit.display_key(&given).map(|(name, shown)| {
             let mask = given.value(name).filter(|_| given.is_mask(name));
-            let shown = || match name {
-                "url.query" => limit.display_value(name, &shown),
-                _ => shown.clone(),
-            };
-            (name, mask.map_or_else(shown, str::to_owned))
+            (name, mask.map_or(shown, str::to_owned))
         });
         Some((limit.name().to_owned(), audit::key_text(key)))
     }

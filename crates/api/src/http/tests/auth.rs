@@ -15,7 +15,7 @@ use crate::{
 const TOKEN: &str = "a-long-enough-token";
 const SERVICE_TOKEN: &str = "a-token-for-services";
 /// Method, path, body, and the status for an authorized caller.
-const CALLS: [(&str, &str, &str, u16); 21] = [
+const CALLS: [(&str, &str, &str, u16); 20] = [
     ("GET", "/v1/cluster/tap?session=a", "", 200),
     ("GET", "/v1/cluster/events", "", 200),
     ("GET", "/v1/cluster/traffic", "", 200),
@@ -26,12 +26,6 @@ const CALLS: [(&str, &str, &str, u16); 21] = [
     ("POST", "/v1/reserve", "{}", 200),
     ("POST", "/v1/settle", "{\"id\":\"x\",\"cost\":1}", 404),
     ("POST", "/v1/refund", "{\"attributes\":{\"ip\":\"a\"}}", 200),
-    (
-        "POST",
-        "/v1/report",
-        "{\"id\":\"x\",\"outcome\":\"success\"}",
-        404,
-    ),
     ("POST", "/v1/acquire", "{}", 200),
     ("POST", "/v1/release", "{\"permit_id\":\"x\"}", 404),
     (
@@ -184,9 +178,7 @@ fn with_service_token(config: HttpConfig) -> Tester {
 
 #[tokio::test]
 async fn the_service_token_opens_only_adjustments_and_permits() {
-    const OPEN: [&str; 7] = [
-        "pause", "reserve", "settle", "refund", "report", "acquire", "release",
-    ];
+    const OPEN: [&str; 6] = ["pause", "reserve", "settle", "refund", "acquire", "release"];
     let is_open = |path: &str| OPEN.iter().any(|name| path.ends_with(name));
     let bearer = format!("Bearer {SERVICE_TOKEN}");
     let headers = [

@@ -351,9 +351,11 @@ async fn a_refusal_has_the_configured_status() {
             Some("application/problem+json")
         );
         let json = response.json();
-        assert_eq!(json["status"], status);
-        assert_eq!(json["reason"], "limit_exceeded");
-        assert_eq!(json["violated-policies"][0], "l");
+        let message = "Too many requests, retry in 2 seconds";
+        assert_eq!(
+            json,
+            serde_json::json!({"allowed": false, "error": "rate_limit_exceeded", "message": message})
+        );
     }
     let undecided = Verdict {
         outcome: Outcome::Refuse(Reason::Undecided),
@@ -363,7 +365,7 @@ async fn a_refusal_has_the_configured_status() {
     tester.checker.stub("l", undecided, DecidedBy::Fallback);
     let response = send(&tester, OUTSIDE, get("ip?deny_status=403")).await;
     assert_eq!(response.status, 503);
-    assert_eq!(response.json()["status"], 503);
+    assert_eq!(response.json()["error"], "temporarily_undecided");
     let response = send(
         &tester,
         OUTSIDE,
@@ -384,8 +386,10 @@ async fn a_missing_required_attribute_is_a_refusal() {
     ] {
         let response = send(&tester, OUTSIDE, get(path)).await;
         assert_eq!(response.status, status);
-        assert_eq!(response.json()["status"], status);
-        assert_eq!(response.json()["field"], "attributes.header.x-user");
+        assert_eq!(
+            response.json()["message"],
+            "The request lacks a valid header.x-user"
+        );
         // Neither time nor a token would help.
         assert_eq!(response.header("retry-after"), None);
         assert_eq!(response.header("www-authenticate"), None);

@@ -340,7 +340,7 @@ impl KeyBuilder {
 
     /// The value of a key attribute that is not itself a credential, as reports show it.
     fn shown(&self, name: &str, value: String, attributes: &Attributes<'_>) -> String {
-        match attributes.has_derived_query() && name == self.counted_name(WHOLE_QUERY) {
+        match name == self.counted_name(WHOLE_QUERY) && !attributes.is_masked_query(WHOLE_QUERY) {
             true => self.mask_query(value),
             false => value,
         }

@@ -477,28 +477,21 @@ fn a_reload_that_folds_a_credential_differently_warns_until_it_is_undone() {
 }
 
 #[test]
-fn a_derived_query_is_masked_from_its_first_credential_on() {
+fn a_query_is_masked_from_its_first_credential_on() {
     let fixture = Fixture::new(&spec(&["url.query"]));
     let limit = fixture.0.policy("default").unwrap().limit("l").unwrap();
     let mut subjects = std::collections::BTreeSet::new();
-    // The last column is the subject of a caller's own value, as in release 0.7.0.
-    for (query, head, own) in [
-        ("api_key=xyz", "api_key=", "api_key=xyz"),
-        ("api_key=xyz&a=1", "api_key=", "api_key=xyz&a=1"),
-        ("api_key=&xyz", "api_key=", "api_key=&xyz"),
-        ("api_key=?xyz", "api_key=", "api_key=?xyz"),
-        ("a=b=c&pwd=xyz", "a=b=c&pwd=", "a=b=c&pwd=xyz"),
-        ("n=/a?b=1&api_key=xyz", "n=/a?b=1&api_key=", "n=/a?…"),
-        ("n=/a?token=xyz", "n=/a?token=", "n=/a?…"),
-        (
-            "token=1234567890123456&pwd=xyz",
-            "token=",
-            "token=1234567890123456&pwd=xyz",
-        ),
+    for (query, head) in [
+        ("api_key=xyz", "api_key="),
+        ("api_key=xyz&a=1", "api_key="),
+        ("api_key=&xyz", "api_key="),
+        ("api_key=?xyz", "api_key="),
+        ("a=b=c&pwd=xyz", "a=b=c&pwd="),
+        ("n=/a?b=1&api_key=xyz", "n=/a?b=1&api_key="),
+        ("n=/a?token=xyz", "n=/a?token="),
+        ("token=1234567890123456&pwd=xyz", "token="),
     ] {
-        let mut given = attributes(&[("url.query", query)]);
-        assert_eq!(limit.subject(&given), own);
-        given.mark_query_as_derived();
+        let given = attributes(&[("url.query", query)]);
         let subject = limit.subject(&given);
         assert_eq!(subject.split_once("***#").unwrap().0, head);
         assert!(!subject.contains("xyz"), "{subject}");

@@ -26,7 +26,6 @@ fn the_request_of_version_4() {
     let mut body = Vec::new();
     client::put_request(&mut body, &request).unwrap();
     assert_eq!((request.version(), &body), (4, &unhex(REQUEST)));
-    assert!(!request.needs_adjust_right());
     assert!(client::is_unknown_request(3, &body));
     assert!(!client::is_unknown_request(4, &body));
     assert!(client::is_unknown_request(4, &[12]));
@@ -45,7 +44,7 @@ fn the_request_of_version_4() {
         let mut written = Vec::new();
         client::put_request(&mut written, &newer).unwrap();
         assert_eq!(written, [&[variant], &body[1..], status].concat());
-        assert!(newer.version() == 5 && !newer.needs_adjust_right());
+        assert_eq!(newer.version(), 5);
         assert!(!client::is_unknown_request(5, &written));
     }
     let body: &[u8] = body.leak();
@@ -62,7 +61,6 @@ fn the_request_of_version_6() {
     let mut body = Vec::new();
     client::put_request(&mut body, &request).unwrap();
     assert_eq!((request.version(), &body), (6, &unhex("0e 026964 02610a")));
-    assert!(request.needs_adjust_right());
     assert!(client::is_unknown_request(5, &body));
     assert!(!client::is_unknown_request(6, &body));
 }

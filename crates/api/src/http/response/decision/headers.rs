@@ -9,7 +9,9 @@ use std::{cell::RefCell, ptr, sync::LazyLock};
 
 use bytes::{Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue, header};
-use tollgate_limit::{Algorithm, LimitCheck, MAX_HEADER_INTEGER, Nanos, header_window};
+use tollgate_limit::{
+    Algorithm, DecidedCheck, LimitCheck, MAX_HEADER_INTEGER, Nanos, header_window,
+};
 
 use crate::{
     header_families::{Draft, Family, HeaderFamilies},
@@ -49,6 +51,30 @@ thread_local! {
 pub(crate) struct HeaderLayout {
     pub(crate) families: HeaderFamilies,
     pub(crate) confirms_withdrawal: bool,
+}
+
+/// Who reads the headers of a response.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Audience {
+    Service,
+    /// A proxy or middleware passes them on.
+    EndUser,
+}
+
+impl Audience {
+    /// The usage of a limit without a key would tell an end user the traffic of the whole site.
+    pub(super) fn sees(self, check: &LimitCheck) -> bool {
+        self == Self::Service || !check.limit.key().is_empty() || check.refuses()
+    }
+
+    /// The limits that the headers list. Shadow limits cannot refuse a request, so they appear in none.
+    pub(super) fn limits(
+        self,
+        decision: &DecidedCheck,
+    ) -> impl Iterator<Item = &LimitCheck> + Clone {
+        let limits = decision.limits.iter();
+        limits.filter(move |check| check.is_advertised() && self.sees(check))
+    }
 }
 
 /// A header map for each layout. The headers of the families have no value yet.
@@ -171,7 +197,11 @@ pub(super) fn write_x_rate_limit<C: Checker>(
 
 /// Revision 6: `RateLimit-Policy` for each limit, then `RateLimit-Limit`, `-Remaining` and `-Reset`
 /// for the headline limit.
-pub(super) fn write_draft_6(segments: &mut Segments, limits: &[LimitCheck], headline: &LimitCheck) {
+pub(super) fn write_draft_6<'a>(
+    segments: &mut Segments,
+    limits: impl Iterator<Item = &'a LimitCheck> + Clone,
+    headline: &'a LimitCheck,
+) {
     write_unnamed_policies(segments, limits, headline);
     for value in headline_numbers(headline) {
         number(&mut segments.buffer, value);
@@ -180,7 +210,11 @@ pub(super) fn write_draft_6(segments: &mut Segments, limits: &[LimitCheck], head
 }
 
 /// Revision 7: `RateLimit-Policy` for each limit, and `RateLimit` for the headline limit.
-pub(super) fn write_draft_7(segments: &mut Segments, limits: &[LimitCheck], headline: &LimitCheck) {
+pub(super) fn write_draft_7<'a>(
+    segments: &mut Segments,
+    limits: impl Iterator<Item = &'a LimitCheck> + Clone,
+    headline: &'a LimitCheck,
+) {
     write_unnamed_policies(segments, limits, headline);
     let names: [&[u8]; 3] = [b"limit=", b", remaining=", b", reset="];
     for (name, value) in names.into_iter().zip(headline_numbers(headline)) {
@@ -200,8 +234,12 @@ fn headline_numbers(headline: &LimitCheck) -> [u64; 3] {
 }
 
 /// `10;w=60, 1000;w=86400`. Revisions 6 and 7 require `w` and forbid two members with the same quota.
-fn write_unnamed_policies(segments: &mut Segments, limits: &[LimitCheck], headline: &LimitCheck) {
-    let windowed = enforced(limits).filter(|limit| window_seconds(limit).is_some());
+fn write_unnamed_policies<'a>(
+    segments: &mut Segments,
+    limits: impl Iterator<Item = &'a LimitCheck> + Clone,
+    headline: &'a LimitCheck,
+) {
+    let windowed = limits.filter(|limit| window_seconds(limit).is_some());
     let members = distinct(windowed, headline, |a, b| quota(a) == quota(b));
     for (index, limit) in members.enumerate() {
         if index > 0 {
@@ -214,17 +252,20 @@ fn write_unnamed_policies(segments: &mut Segments, limits: &[LimitCheck], headli
 }
 
 /// Revision 10: `RateLimit-Policy` and `RateLimit`, one member for each limit.
-pub(super) fn write_draft_10(segments: &mut Segments, limits: &[LimitCheck]) {
-    write_named(segments, enforced(limits), b'r', b't');
+pub(super) fn write_draft_10<'a>(
+    segments: &mut Segments,
+    limits: impl Iterator<Item = &'a LimitCheck> + Clone,
+) {
+    write_named(segments, limits, b'r', b't');
 }
 
 /// Revision 12 renames two parameters of revision 10 and forbids names that differ only in case.
-pub(super) fn write_draft_12(
+pub(super) fn write_draft_12<'a>(
     segments: &mut Segments,
-    limits: &[LimitCheck],
-    headline: &LimitCheck,
+    limits: impl Iterator<Item = &'a LimitCheck> + Clone,
+    headline: &'a LimitCheck,
 ) {
-    let members = distinct(enforced(limits), headline, |a, b| {
+    let members = distinct(limits, headline, |a, b| {
         a.limit.name().eq_ignore_ascii_case(b.limit.name())
     });
     write_named(segments, members, b'a', b'w');
@@ -254,11 +295,6 @@ fn write_named<'a>(
         write_parameter(out, seconds_key, limit.verdict.seconds_until_more());
     }
     segments.end_segment();
-}
-
-/// Shadow limits cannot refuse a request, so they appear in no header.
-fn enforced(limits: &[LimitCheck]) -> impl Iterator<Item = &LimitCheck> + Clone {
-    limits.iter().filter(|limit| limit.is_advertised())
 }
 
 /// Among limits that a client could not distinguish, keeps the headline limit, or else the first.

@@ -9,6 +9,11 @@ let grant = null;
 const mayChange = () => !grant || grant.role === "operator";
 const mayChangeAll = () => mayChange() && !grant?.policies;
 
+function useToken(text) {
+  token = text.trim();
+  sessionStorage.setItem("token", token);
+}
+
 /** Calls the node. A failure has the `status` of the response, if there was one. */
 async function call(path, method = "GET", json = undefined) {
   const headers = {};

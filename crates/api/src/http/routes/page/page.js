@@ -430,8 +430,7 @@ for (const link of document.querySelectorAll("nav a")) {
 }
 byId("login").onsubmit = (event) => {
   event.preventDefault();
-  token = byId("token").value.trim();
-  sessionStorage.setItem("token", token);
+  useToken(byId("token").value);
   policies.fingerprint = null;
   refresh();
 };
