@@ -1,8 +1,5 @@
 # Helm values for billing. Each node keeps undelivered usage on its own volume, and posts it to one receiver.
-# Helm generates the Secret tollgate-service-token. Without that token, an application cannot refund failed calls.
 mode: statefulset
-certificates:
-  from: secret
 persistence:
   # Holds the saved counters, the usage journal and the webhook's spool.
   size: 8Gi
@@ -12,7 +9,3 @@ settings: |
   events.webhook = "https://billing.example.com/tollgate"
   # For a private CA, add ca.crt to the Secret:
   # events.webhook_ca_file = "/etc/tollgate/events/ca.crt"
-networkPolicy:
-  extraEgress:
-    - ports:
-        - port: 443

@@ -61,25 +61,20 @@ metadata:
     app.kubernetes.io/instance: tollgate
     app.kubernetes.io/version: "0.11.0"
 data:
-  cluster.toml: |
-    # Must be identical on all nodes. Stop every node before changing it.
-    name = "prod"
-    hash_key_file = "/etc/tollgate/cluster/hash.key"
   node.toml: |
     # node_id and quic.advertise come from the pod: TOLLGATE_NODE_ID and TOLLGATE_QUIC_ADVERTISE.
     data_dir = "/var/lib/tollgate"
     policies = "/etc/tollgate/policies/policies.toml"
+    secret_file = "/etc/tollgate/cluster/secret"
     seeds = ["dns:tollgate.tollgate.svc:7601"]
     max_memory_mb = 256
 
     http.listen = "0.0.0.0:7600"
-    # Checks need no authentication. Operator calls need this token.
+    http.require_token = true
     http.token_file = "/etc/tollgate/cluster/token"
+    http.service_token_file = "/etc/tollgate/cluster/service-token"
 
     quic.listen = "0.0.0.0:7601"
-    quic.authority = "/etc/tollgate/cluster/authority.pem"
-    quic.certificate = "/run/tollgate/tls.crt"
-    quic.key = "/run/tollgate/tls.key"
 
     log.format = "json"
 ---
@@ -155,12 +150,12 @@ spec:
   selector:
     matchLabels:
       tollgate/cluster: prod
-  # Replace one node at a time, so that each handoff completes before the next begins.
+  # Start each new node before the old one stops, so that even a single host keeps its counts.
   updateStrategy:
     type: RollingUpdate
     rollingUpdate:
-      maxUnavailable: 1
-      maxSurge: 0
+      maxUnavailable: 0
+      maxSurge: 1
   minReadySeconds: 10
   template:
     metadata:
@@ -171,54 +166,12 @@ spec:
         tollgate/cluster: prod
       annotations:
         kubectl.kubernetes.io/default-container: tollgate
-        checksum/node: "8be582214b14282b"
+        checksum/node: "fdf406d75e3eeb43"
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
       # Covers 5 s of preStop and up to 10 s of handoff, with a margin.
       terminationGracePeriodSeconds: 30
-      initContainers:
-        # Issues the node's certificate. No other container mounts the CA key.
-        - name: tollgate-certificate
-          image: tollgate:0.11.0
-          imagePullPolicy: IfNotPresent
-          args:
-            - certs
-            - issue
-            - --authority=/etc/tollgate/authority
-            - --node=$(TOLLGATE_NODE_ID)
-            - --valid-for=366d
-            - --out=/run/tollgate
-            # Init containers can run again after a host restart and find their earlier output.
-            - --replace
-          env:
-            # The pod name is unique in its namespace, so it serves as the node ID.
-            - name: TOLLGATE_NODE_ID
-              valueFrom:
-                fieldRef:
-                  fieldPath: metadata.name
-          securityContext:
-            runAsNonRoot: true
-            runAsUser: 65532
-            runAsGroup: 65532
-            readOnlyRootFilesystem: true
-            allowPrivilegeEscalation: false
-            capabilities:
-              drop: [ALL]
-            seccompProfile:
-              type: RuntimeDefault
-          resources:
-            requests:
-              cpu: 10m
-              memory: 32Mi
-            limits:
-              memory: 32Mi
-          volumeMounts:
-            - name: tollgate-authority
-              mountPath: /etc/tollgate/authority
-              readOnly: true
-            - name: tollgate-certificate
-              mountPath: /run/tollgate
       containers:
         - name: tollgate
           image: tollgate:0.11.0
@@ -305,14 +258,6 @@ spec:
             - name: tollgate-cluster
               mountPath: /etc/tollgate/cluster
               readOnly: true
-            - name: tollgate-certificate
-              mountPath: /run/tollgate/tls.crt
-              subPathExpr: $(TOLLGATE_NODE_ID).pem
-              readOnly: true
-            - name: tollgate-certificate
-              mountPath: /run/tollgate/tls.key
-              subPathExpr: $(TOLLGATE_NODE_ID).key
-              readOnly: true
             - name: tollgate-data
               mountPath: /var/lib/tollgate
           # Keep serving until the pod has been removed from the Service endpoints.
@@ -329,14 +274,6 @@ spec:
             name: tollgate-policies
         - name: tollgate-cluster
           secret:
-            secretName: tollgate-cluster
-        - name: tollgate-authority
-          secret:
-            secretName: tollgate-authority
-        # Keeps the node's private key off the disk.
-        - name: tollgate-certificate
-          emptyDir:
-            medium: Memory
-            sizeLimit: 1Mi
+            secretName: tollgate-secret
         - name: tollgate-data
           emptyDir: {}

@@ -71,15 +71,11 @@ metadata:
     app.kubernetes.io/instance: tollgate
     app.kubernetes.io/version: "0.11.0"
 data:
-  cluster.toml: |
-    # Must be identical on all nodes. Stop every node before changing it.
-    name = "prod"
-    hash_key_file = "/etc/tollgate/cluster/hash.key"
-  # Pods mount this file as node.toml.
-  node-2.toml: |
+  node.toml: |
     # node_id and quic.advertise come from the pod: TOLLGATE_NODE_ID and TOLLGATE_QUIC_ADVERTISE.
     data_dir = "/var/lib/tollgate"
     policies = "/etc/tollgate/policies/policies.toml"
+    secret_file = "/etc/tollgate/cluster/secret"
     seeds = ["dns:tollgate.tollgate.svc:7601"]
     max_memory_mb = 256
     workers = 1
@@ -89,13 +85,13 @@ data:
     persistence.max_disk_mb = 256
 
     http.listen = "0.0.0.0:7600"
-    # Checks need no authentication. Operator calls need this token.
+    http.require_token = true
+    # The service in the same pod may check without a token.
+    http.open_on_loopback = true
     http.token_file = "/etc/tollgate/cluster/token"
+    http.service_token_file = "/etc/tollgate/cluster/service-token"
 
     quic.listen = "0.0.0.0:7601"
-    quic.authority = "/etc/tollgate/cluster/authority.pem"
-    quic.certificate = "/run/tollgate/tls.crt"
-    quic.key = "/run/tollgate/tls.key"
 
     log.format = "json"
 ---
@@ -158,53 +154,12 @@ spec:
         tollgate/cluster: prod
       annotations:
         kubectl.kubernetes.io/default-container: service
-        checksum/node: "8640aefb9008007a"
+        checksum/node: "daa557fe0c929111"
     spec:
       automountServiceAccountToken: false
       # Covers 30 s for the service, which stops first, and up to 10 s of handoff.
       terminationGracePeriodSeconds: 45
       initContainers:
-        # Issues the node's certificate. No other container mounts the CA key.
-        - name: tollgate-certificate
-          image: tollgate:0.11.0
-          imagePullPolicy: IfNotPresent
-          args:
-            - certs
-            - issue
-            - --authority=/etc/tollgate/authority
-            - --node=$(TOLLGATE_NODE_ID)
-            - --valid-for=366d
-            - --out=/run/tollgate
-            # Init containers can run again after a host restart and find their earlier output.
-            - --replace
-          env:
-            # The pod name is unique in its namespace, so it serves as the node ID.
-            - name: TOLLGATE_NODE_ID
-              valueFrom:
-                fieldRef:
-                  fieldPath: metadata.name
-          securityContext:
-            runAsNonRoot: true
-            runAsUser: 65532
-            runAsGroup: 65532
-            readOnlyRootFilesystem: true
-            allowPrivilegeEscalation: false
-            capabilities:
-              drop: [ALL]
-            seccompProfile:
-              type: RuntimeDefault
-          resources:
-            requests:
-              cpu: 10m
-              memory: 32Mi
-            limits:
-              memory: 32Mi
-          volumeMounts:
-            - name: tollgate-authority
-              mountPath: /etc/tollgate/authority
-              readOnly: true
-            - name: tollgate-certificate
-              mountPath: /run/tollgate
         # A native sidecar starts before the service and stops after it.
         - restartPolicy: Always
           name: tollgate
@@ -292,19 +247,19 @@ spec:
             - name: tollgate-cluster
               mountPath: /etc/tollgate/cluster
               readOnly: true
-            - name: tollgate-certificate
-              mountPath: /run/tollgate/tls.crt
-              subPathExpr: $(TOLLGATE_NODE_ID).pem
-              readOnly: true
-            - name: tollgate-certificate
-              mountPath: /run/tollgate/tls.key
-              subPathExpr: $(TOLLGATE_NODE_ID).key
-              readOnly: true
             - name: tollgate-data
               mountPath: /var/lib/tollgate
       containers:
         - name: service
           image: nginxinc/nginx-unprivileged:1.29-alpine
+          env:
+            - name: TOLLGATE_URL
+              value: http://127.0.0.1:7600
+            - name: TOLLGATE_TOKEN
+              valueFrom:
+                secretKeyRef:
+                  name: "tollgate-secret"
+                  key: service-token
           ports:
             - name: http
               containerPort: 8080
@@ -336,23 +291,12 @@ spec:
         - name: tollgate-node
           configMap:
             name: tollgate-node
-            items:
-              - { key: node-2.toml, path: node.toml }
-              - { key: cluster.toml, path: cluster.toml }
         - name: tollgate-policies
           configMap:
             name: tollgate-policies
         - name: tollgate-cluster
           secret:
-            secretName: tollgate-cluster
-        - name: tollgate-authority
-          secret:
-            secretName: tollgate-authority
-        # Keeps the node's private key off the disk.
-        - name: tollgate-certificate
-          emptyDir:
-            medium: Memory
-            sizeLimit: 1Mi
+            secretName: tollgate-secret
         - name: tollgate-data
           emptyDir:
             sizeLimit: 2048Mi

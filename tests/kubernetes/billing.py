@@ -46,6 +46,7 @@ class Customers:
 
     def __init__(self, count: int) -> None:
         self.plans = {f"customer-{number}": list(SIZES)[number % 3] for number in range(count)}
+        self.token = ""
         self.units: Counter[str] = Counter()
         self.notices: set[tuple[str, float]] = set()
         # A node that the machine stalls causes a failover. That can change a count, but never the usage.
@@ -59,7 +60,7 @@ class Customers:
         ]
         for turn, first in enumerate(range(0, len(checks), 50)):
             batch = checks[first : first + 50]
-            results = request(nodes[turn % len(nodes)], "/v1/checks", {"checks": batch})["results"]
+            results = request(nodes[turn % len(nodes)], "/v1/checks", {"checks": batch}, self.token)["results"]
             for check, result in zip(batch, results, strict=True):
                 self.account(check["attributes"]["customer"], check["cost"], result)
 
@@ -97,10 +98,11 @@ class Customers:
         return None
 
 
-def request(address: Address, path: str, body: dict[str, Any] | None = None) -> dict[str, Any]:
+def request(address: Address, path: str, body: dict[str, Any] | None = None, token: str = "") -> dict[str, Any]:
     try:
         with closing(HTTPConnection(*address, timeout=30)) as connection:
-            connection.request("POST" if body else "GET", path, json.dumps(body) if body else None)
+            headers = {"authorization": f"Bearer {token}"} if token else {}
+            connection.request("POST" if body else "GET", path, json.dumps(body) if body else None, headers)
             response = connection.getresponse()
             text = response.read()
     except (OSError, HTTPException) as error:
@@ -174,8 +176,8 @@ def paid_api(release: Release) -> Iterator[str]:
     with installed_recipe(release, (PAID_API / "policies.toml").read_text()):
         environment = os.environ | {
             "PYTHONPATH": str(ROOT / "clients/python/src"),
-            "TOLLGATE_URLS": f"http://{release.service_address('tollgate-http')}:7600",
-            "TOLLGATE_TOKEN": release.read_token("tollgate-service-token"),
+            "TOLLGATE_URL": f"http://{release.service_address('tollgate-http')}:7600",
+            "TOLLGATE_TOKEN": release.read_token("tollgate-secret", "service-token"),
         }
         command = ["frameworks-python", "-m", "uvicorn", "app:app", f"--port={port}", "--log-level=error"]
         with subprocess.Popen(command, cwd=PAID_API, env=environment) as service:
@@ -210,6 +212,7 @@ def through_chart(release: Release) -> Iterator[str]:
         release.await_one_cluster(NODES)
 
     with installed_recipe(release, POLICIES):
+        customers.token = release.read_token("tollgate-secret", "service-token")
         update_from(NODES)
         release.kubectl("rollout", "restart", release.workload)
         roll_out(customers, lambda: [(str(pod.address), 7600) for pod in release.ready()], replace)

@@ -3,6 +3,7 @@
 import base64
 import json
 import os
+import re
 import subprocess
 import threading
 import time
@@ -86,11 +87,29 @@ class Release:
         values = (f"replicas={replicas}", "serve=true", *values)
         self._install("service", "tollgate.", *values, policies=policies)
 
-    def install_previous_sidecars(self, replicas: int) -> None:
+    def install_previous(self, replicas: int, certificates: str) -> None:
+        """Installs the previous release: sidecars, or a DaemonSet if `replicas` is 0."""
         if not (self.work / "stage/previous").exists():
             raise Failure("set TOLLGATE_PREVIOUS and TOLLGATE_PREVIOUS_CHART")
-        self.workload = "deploy/service"
-        self._install("previous", "tollgate.", f"replicas={replicas}", tag_suffix="-previous")
+        self.workload = "deploy/service" if replicas else "ds/tollgate"
+        chart, prefix = ("previous", "tollgate.") if replicas else ("previous/charts/tollgate", "")
+        values = [f"replicas={replicas}"] if replicas else []
+        self.create_namespace()
+        if certificates == "secret":
+            values.append(f"{prefix}certificates.from=secret")
+        else:
+            folder = self.logs / "authority"
+            run(str(self.work / "stage/tollgate"), "certs", "init", "--cluster=prod", f"--out={folder}")
+            (folder / "token").write_text(os.urandom(32).hex())
+            for name, keys in ("authority", "authority.pem authority.key"), ("cluster", "authority.pem hash.key token"):
+                files = (f"--from-file={folder / key}" for key in keys.split())
+                self.kubectl("create", "secret", "generic", f"tollgate-{name}", *files)
+        run(*self.helm_command("install", chart, prefix, "-previous"), *(f"--set={value}" for value in values))
+        self.token = self.read_token("tollgate-secret" if certificates == "secret" else "tollgate-cluster")
+
+    def create_namespace(self) -> None:
+        with suppress(Failure):
+            self.kubectl("create", "namespace", self.namespace)
 
     def upgrade_service(self, *arguments: str) -> None:
         chart = str(self.work / "stage/service")
@@ -112,32 +131,35 @@ class Release:
             self.kubectl("create", "-f", f"{path}.json")
         (self.work / "stage/values.yaml").write_text(values)
         count = f"statefulset.replicas={replicas}"
-        self._install("service/charts/tollgate", "", count, "preflight=true", files=("values.yaml",), policies=policies)
+        self._install("service/charts/tollgate", "", count, files=("values.yaml",), policies=policies)
 
     def _install(
-        self,
-        chart: str,
-        prefix: str,
-        *values: str,
-        files: tuple[str, ...] = (),
-        policies: str = POLICIES,
-        tag_suffix: str = "",
+        self, chart: str, prefix: str, *values: str, files: tuple[str, ...] = (), policies: str = POLICIES
     ) -> None:
+        """Creates the Secret with the command that the first attempt prints."""
+        command = self.helm_command("install", chart, prefix, policies=policies)
+        command += [*(f"--set={value}" for value in values), *(f"--values={self.work}/stage/{file}" for file in files)]
+        try:
+            run(*command)
+        except Failure as error:
+            run("bash", "-c", "\n".join(re.findall(r"^  .*kubectl .*", str(error), re.MULTILINE)))
+        run(*command)
+        self.token = self.read_token("tollgate-secret")
+
+    def helm_command(
+        self, verb: str, chart: str, prefix: str, tag_suffix: str = "", policies: str = POLICIES
+    ) -> list[str]:
         stage = self.work / "stage"
         (stage / "policies.toml").write_text(policies)
         repository, tag = (os.environ["TOLLGATE_IMAGE"] + tag_suffix).split(":")
-        common = (f"image.repository={repository}", f"image.tag={tag}", "certificates.from=secret")
-        run(
-            *("helm", "install", "tollgate", str(stage / chart), "-n", self.namespace, "--create-namespace"),
-            *(f"--set-string={prefix}{value}" for value in common),
-            *(f"--set={value}" for value in values),
-            *(f"--values={stage / file}" for file in files),
+        return [
+            *("helm", verb, "tollgate", str(stage / chart), "-n", self.namespace),
+            f"--set-string={prefix}image.repository={repository},{prefix}image.tag={tag}",
             f"--set-file={prefix}policies={stage}/policies.toml",
-        )
-        self.token = self.read_token("tollgate-secret")
+        ]
 
-    def read_token(self, secret: str) -> str:
-        token = self.kubectl("get", "secret", secret, "-o", "jsonpath={.data.token}")
+    def read_token(self, secret: str, key: str = "token") -> str:
+        token = self.kubectl("get", "secret", secret, "-o", f"jsonpath={{.data.{key}}}")
         return base64.b64decode(token).decode()
 
     def service_address(self, name: str) -> str:

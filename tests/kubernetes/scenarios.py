@@ -6,6 +6,7 @@ tests/kubernetes/run starts the cluster and runs this file inside it.
 import argparse
 import json
 import os
+import re
 import shutil
 import sys
 import time
@@ -18,7 +19,7 @@ from pathlib import Path
 import billing
 import sidecar_faults
 from load import Key, Load
-from release import Failure, Pod, Release, until
+from release import POLICIES, Failure, Pod, Release, run, until
 
 # A scenario yields each expectation that it finds violated, and raises Failure if it cannot go on.
 Problems = Iterator[str]
@@ -115,11 +116,20 @@ def scale(release: Release) -> Problems:
 
 
 def upgrade(release: Release) -> Problems:
-    """An upgrade from the previous chart with the same values, a rollout and scaling keep every count."""
+    """An upgrade of sidecars with the same values, the crash of an old node, a rollout and scaling keep every count."""
 
     def change(load: Load) -> None:
         tag = os.environ["TOLLGATE_IMAGE"].split(":")[1]
+        release.kubectl("rollout", "pause", release.workload)
         release.upgrade_service(f"--set-string=tollgate.image.tag={tag}")
+        old = release.ready()[0]
+        # This makes the kubelet refresh the pod's files, which the old release must still be able to read.
+        release.kubectl("annotate", "pod", old.name, "refresh=now")
+        load.await_exhausted(10)
+        release.signal(old, "TERM")
+        until(lambda: None if release.ready()[0].name == old.name and release.ready()[0] != old else "no restart")
+        release.await_one_cluster(3)
+        release.kubectl("rollout", "resume", release.workload)
         release.await_rollout()
         release.await_one_cluster(3)
         restart(release, times=1)
@@ -128,12 +138,59 @@ def upgrade(release: Release) -> Problems:
             release.await_ready(replicas)
             load.await_exhausted(10)
 
-    release.install_previous_sidecars(3)
+    release.install_previous(3, "secret")
+    service_token = release.read_token("tollgate-service-token")
     yield from stays_exact(release, 3, change)
     if release.read_token("tollgate-secret") != release.token:
         yield "the upgrade changed the cluster's Secret"
-    if not release.read_token("tollgate-service-token"):
-        yield "the upgrade created no service token"
+    release.token = service_token
+    release.request(release.ready()[0], "/v1/reserve", {"attributes": {"user": "service"}})
+
+
+def upgrade_external_ca(release: Release) -> Problems:
+    """A DaemonSet with the earlier defaults keeps its CA and its counts, and is asked who may check."""
+
+    def change(_: Load) -> None:
+        command = release.helm_command("upgrade", "service/charts/tollgate", "")
+        try:
+            run(*command)
+        except Failure as error:
+            if "http.require_token = false" not in str(error):
+                raise
+        else:
+            raise Failure("the upgrade closed the port unasked")
+        run(*command, "--set=settings=http.require_token = true")
+        release.await_rollout()
+
+    release.install_previous(0, "authority")
+    release.await_rollout()
+    yield from stays_exact(release, HOSTS, change)
+
+
+def kustomize(release: Release) -> Problems:
+    """The commands of deploy/kustomize/README.md give a plain Deployment ready pods that share one count."""
+    component, folder = Path(__file__).parents[2] / "deploy/kustomize", release.logs
+    secret, kustomization = re.findall(r"```\w+\n(.*?)```", (component / "README.md").read_text(), re.DOTALL)
+    shutil.copytree(component, folder / "tollgate")
+    repository, tag = os.environ["TOLLGATE_IMAGE"].split(":")
+    kustomization = kustomization.replace("REGISTRY/tollgate", f"{repository}, newTag: '{tag}'")
+    (folder / "kustomization.yaml").write_text(kustomization + "namePrefix: my-\n")
+    (folder / "policies.toml").write_text(POLICIES)
+    create = ("create", "deployment", "service", "--image=busybox:local", "--replicas=3", "--dry-run=client", "-oyaml")
+    (folder / "deployment.yaml").write_text(release.kubectl(*create))
+    release.create_namespace()
+    run("bash", "-c", secret)
+    release.kubectl("apply", "-k", str(folder))
+    release.workload, release.token = "deploy/my-service", release.read_token("tollgate-secret")
+    yield from stays_exact(release, 3, lambda _: restart(release, times=1))
+    reserve = """wget -q -O - --header "Authorization: Bearer $TOLLGATE_TOKEN" --header 'Content-Type: application/json' \\
+        --post-data '{"attributes": {"user": "own"}}' $TOLLGATE_URL/v1/reserve"""
+    used = [
+        json.loads(release.kubectl("exec", pod.name, "-c", "busybox", "--", "sh", "-c", reserve))["limits"][0]["used"]
+        for pod in release.ready()
+    ]
+    if used != [1, 2, 3]:
+        yield f"the services see the counts {used}"
 
 
 def restart(release: Release, times: int) -> None:
@@ -277,6 +334,8 @@ SCENARIOS: dict[str, Callable[[Release], Problems]] = {
     "daemonset": daemonset,
     "scale": scale,
     "upgrade": upgrade,
+    "upgrade-ca": upgrade_external_ca,
+    "kustomize": kustomize,
     "crash-1": partial(sidecar_faults.crash, replicas=1),
     "crash-3": partial(sidecar_faults.crash, replicas=3),
     "typo": sidecar_faults.typo,
@@ -296,7 +355,7 @@ def report(text: str) -> None:
 def passes(name: str) -> bool:
     print(f"== {name}")
     start = time.monotonic()
-    release = Release(name, Path(os.environ["K8S_WORK"]))
+    release = Release("shop" if name == "kustomize" else name, Path(os.environ["K8S_WORK"]))
     problems = []
     try:
         for problem in SCENARIOS[name](release):

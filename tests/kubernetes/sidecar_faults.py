@@ -126,7 +126,7 @@ def crash(release: Release, replicas: int) -> Iterator[str]:
 
 def typo(release: Release) -> Iterator[str]:
     """The preflight rejects an invalid policy and names its line, so new pods still start."""
-    release.install_service(2, POLICIES, "tollgate.preflight=true")
+    release.install_service(2, POLICIES)
     release.await_one_cluster(2)
     file = release.work / "stage/edited.toml"
     with Requests(release.service_address("service")) as requests:
@@ -147,7 +147,7 @@ def typo(release: Release) -> Iterator[str]:
         yield f"{len(requests.failed_at)} of {requests.sent} requests failed"
     chart = str(release.work / "stage/service/charts/tollgate")
     try:
-        release.helm("install", "second", chart, "--set=name=second,preflight=true")
+        release.helm("install", "second", chart, "--set=name=second,secrets.existing=tollgate-secret")
         yield "a second release with the same cluster name was installed"
     except Failure as error:
         if "already has cluster=prod" not in str(error):

@@ -12,7 +12,7 @@ cluster: prod
 # Makes `helm install` and `helm upgrade` fail, before they change anything, if a policy is invalid
 # or a value would be ignored. A hook runs `tollgate policies check` in a Job, and Helm must be
 # allowed to list the namespace's Services. Without it, an ignored value only causes a warning.
-preflight: false
+preflight: true
 
 # Listen on [::] (IPv6 and IPv4) instead of 0.0.0.0. Required if the pods' primary address is IPv6.
 ipv6: false
@@ -37,19 +37,20 @@ podSecurityContext: {}
 openshift: false
 
 secrets:
-  # With `certificates.from: secret`: your own Secret with the keys `secret` and `token`. If empty, Helm generates
-  # NAME-secret once. Set it if you deploy the output of `helm template`, which has a new secret each time.
+  # The Secret with the keys `secret`, `token` and `service-token`. If empty, it is NAME-secret, and Helm fails
+  # with the command that creates it until it exists. `helm template` cannot look for it, and needs this value.
   existing: ""
-  # With an external CA: holds authority.pem, hash.key and token. Mounted by every node.
+  # With an external CA: holds authority.pem, hash.key, token and service-token. Mounted by every node.
   cluster: tollgate-cluster
   # Holds authority.pem and authority.key. Anyone who can read it can issue node certificates.
   authority: tollgate-authority
 
 certificates:
-  # "secret": nodes issue and renew their own certificates from a cluster secret. Recommended for new installations.
+  # "secret": nodes issue and renew their own certificates from a cluster secret.
   # "authority": an init container issues the pod's certificate with the CA key.
   # "cert-manager": the cert-manager CSI driver issues it, and no pod sees the CA key.
-  from: authority
+  # Empty means "secret", except that a release with an external CA keeps "authority".
+  from: ""
   # Certificates from the init container are not renewed. Replace each pod within this period.
   validFor: 366d
   # cert-manager only. Its durations have no day unit; 8784h is 366 days.
@@ -103,15 +104,16 @@ trustedProxies: []
 
 # The HTTP API on port 7600.
 http:
-  # Secret with the key `token`, which applications need for refunds, settlements and permits.
-  # If Helm generates the cluster secret, it also generates NAME-service-token as the default.
+  # Secret with the key `token`, in place of the key `service-token` of the cluster's Secret. Callers in other pods
+  # need that token, unless `settings` has `http.require_token = false`.
   serviceTokenSecret: ""
   # Secret with tls.crt and tls.key, which turns on TLS, also for the probes and the PodMonitor.
   tlsSecret: ""
 # Envoy's rate limit service on port 7602.
 grpc:
   enabled: false
-  # Secret with the key `token`, which callers must then present.
+  # Secret with the key `token`, which callers must then present. To do without it and without client
+  # certificates, add `grpc.require_token = false` to `settings`.
   tokenSecret: ""
   # Secret with tls.crt and tls.key, which turns on TLS.
   tlsSecret: ""
@@ -127,7 +129,7 @@ envoy:
 # CL.THROTTLE on port 7603.
 redis:
   enabled: false
-  # Secret with the key `token`, which callers must then present as their password.
+  # Secret with the key `token`, which callers must then present as their password. As for grpc.
   tokenSecret: ""
   # As for grpc.
   tlsSecret: ""
@@ -176,6 +178,7 @@ networkPolicy:
   # NetworkPolicyPeers that may reach servicePorts.
   serviceFrom: []
   # Not in sidecar mode. NetworkPolicyEgressRules in addition to peers and DNS, such as one for a trace collector.
+  # Without any, the port of `events.webhook` is allowed.
   extraEgress: []
   # Further NetworkPolicyIngressRules, such as one for a service mesh's port.
   extraIngress: []

@@ -89,20 +89,8 @@ fn changes_to_the_billing_recipe_that_lose_usage_cause_a_warning() {
     for (change, warning) in [
         ("workers=1", None),
         (
-            "mode=daemonset,persistence.size=null",
+            "mode=daemonset,persistence.size=null,policies=,policyConfigMaps={a}",
             Some("vanishes with its pod"),
-        ),
-        (
-            "mode=daemonset,persistence.size=null,policies=meter_tenants = true",
-            Some("vanishes with its pod"),
-        ),
-        (
-            "mode=daemonset,persistence.size=null,events=null,settings=[events]\nfile = 'a'",
-            Some("vanishes with its pod"),
-        ),
-        (
-            "networkPolicy.extraEgress=null",
-            Some("blocks events.webhook"),
         ),
         ("persistence.size=5Gi", Some("can take 5376 MiB")),
     ] {
@@ -111,7 +99,7 @@ fn changes_to_the_billing_recipe_that_lose_usage_cause_a_warning() {
             "template",
             CHART,
             "--set",
-            "policies=meter = true",
+            "policies=meter = true,secrets.existing=a",
             "--set",
             change,
             "--values",
@@ -124,6 +112,23 @@ fn changes_to_the_billing_recipe_that_lose_usage_cause_a_warning() {
             "{change}"
         );
         assert!(output.contains(warning.unwrap_or_default()), "{change}");
+    }
+}
+
+#[test]
+#[ignore = "needs helm"]
+fn usage_outlives_its_pod_and_reaches_the_webhook() {
+    for policies in ["meter = true", "meter_tenants = true"] {
+        assert_rejected(&json!({"policies": policies}), "set mode=statefulset");
+        render(&json!({"policies": policies, "settings": "events.file = '-'"})).unwrap();
+    }
+    for (url, port) in [
+        ("https://a/b", 443),
+        ("http://a", 80),
+        ("https://[::1]:8443/b", 8443),
+    ] {
+        let policy = network_policy(&json!({"settings": format!("events.webhook = '{url}'")}));
+        assert_eq!(policy["egress"][2], json!({"ports": [{"port": port}]}));
     }
 }
 
@@ -147,8 +152,8 @@ fn ipv6_switches_both_listeners() {
 fn settings_add_to_every_table_and_replace_the_charts_lines() {
     let mut values = json!({
         "mode": "statefulset",
-        "grpc": {"enabled": true},
-        "redis": {"enabled": true},
+        "grpc": {"enabled": true, "tokenSecret": "a"},
+        "redis": {"enabled": true, "tokenSecret": "a"},
         "envoy": {"configMap": "c"},
     });
     let mut expected = node_file(&render(&values).unwrap());
@@ -157,6 +162,7 @@ fn settings_add_to_every_table_and_replace_the_charts_lines() {
         ("envoy", "shadow_mode", json!(true)),
         ("grpc", "client_names", json!(["envoy"])),
         ("http", "service_token_file", json!("/a")),
+        ("http", "require_token", json!(false)),
         ("quic", "clients", json!("off")),
         ("redis", "token_file", json!("/b")),
         ("persistence", "interval", json!("5s")),
@@ -298,7 +304,14 @@ fn enabled_protocols_get_their_files_ports_and_policy() {
     let config = node_file(&render(&values).unwrap());
     assert_eq!(config["grpc"]["socket"], "/run/tollgate-sockets/grpc.sock");
 
-    assert_rejected(&json!({"grpc": {"enabled": true}}), "envoy.configMap");
+    assert_rejected(
+        &json!({"grpc": {"enabled": true, "tokenSecret": "a"}}),
+        "envoy.configMap",
+    );
+    let mut open = json!({"redis": {"enabled": true}});
+    assert_rejected(&open, "redis.require_token = false");
+    open["settings"] = json!("redis.require_token = false");
+    render(&open).unwrap();
     let unset = json!({"http": null, "grpc": null, "envoy": null, "redis": null, "events": null, "http3": null});
     assert_eq!(render(&unset), render(&json!({})));
 }
@@ -393,31 +406,32 @@ fn pods_take_labels_annotations_and_security_contexts() {
 
 fn node_file(objects: &[Value]) -> Value {
     let file = |name| objects.iter().find_map(|it| it["data"][name].as_str());
-    toml::from_str(file("node-2.toml").or_else(|| file("node.toml")).unwrap()).unwrap()
+    toml::from_str(file("node.toml").unwrap()).unwrap()
 }
 
 #[test]
 #[ignore = "needs helm"]
-fn a_pod_starts_from_the_generated_secret() {
-    let mut values = json!({"certificates": {"from": "secret"}});
-    let pod = Pod::of(&render(&values).unwrap());
-    pod.run_until_ready(pod.mount("tollgate").path(), "tollgate");
-
-    let secret = |values: &Value| {
-        render(values)
-            .unwrap()
-            .into_iter()
-            .find(|it| it["kind"] == "Secret")
-    };
-    assert_ne!(secret(&values), secret(&values));
-    assert_eq!(secret(&json!({})), None, "existing releases keep their CA");
-    values["secrets"] = json!({"existing": "mine"});
-    assert_eq!(secret(&values), None);
+fn the_chart_generates_no_secret_and_says_how_to_create_one() {
+    let objects = render(&json!({})).unwrap();
+    assert_eq!(objects, render(&json!({})).unwrap());
+    assert!(objects.iter().all(|object| object["kind"] != "Secret"));
+    let error = render_chart(Path::new(CHART), &json!({})).unwrap_err();
     assert!(
-        json!(render(&values).unwrap())
-            .to_string()
-            .contains(r#""secretName":"mine""#)
+        error.contains("kubectl -n tollgate create secret generic tollgate-secret"),
+        "{error}"
     );
+}
+
+#[test]
+#[ignore = "needs helm"]
+fn a_pod_starts_with_an_external_ca() {
+    let values = json!({"certificates": {"from": "authority"}});
+    let pod = Pod::of(&render_chart(Path::new(CHART), &values).unwrap());
+    let folder = pod.mount("tollgate");
+    // Twice: Kubernetes runs it again when the machine has restarted.
+    pod.run_to_its_end(folder.path(), "tollgate-certificate");
+    pod.run_to_its_end(folder.path(), "tollgate-certificate");
+    pod.run_until_ready(folder.path(), "tollgate");
 }
 
 #[test]
@@ -458,34 +472,64 @@ fn a_stateful_set_saves_counters_on_its_claim() {
 
 #[test]
 #[ignore = "needs helm"]
-fn an_upgrade_cannot_switch_between_a_secret_and_an_external_ca() {
-    // `helm template` has no cluster, so a copy of the chart reads the installed object from a file.
+fn an_upgrade_keeps_the_certificates_and_closes_no_port_unasked() {
+    // `helm template` has no cluster, so a copy of the chart reads the installed objects from its values.
     let directory = tempfile::tempdir().unwrap();
     let chart = directory.path().join("tollgate");
     let copied = Command::new("cp").args(["-R", CHART]).arg(&chart).status();
     assert!(copied.unwrap().success());
-    let template = chart.join("templates/validate.yaml");
-    let stubbed = fs::read_to_string(&template).unwrap().replace(
-        r#"lookup "v1" "ConfigMap" .Release.Namespace $configMap"#,
-        ".Files.Get $configMap | fromJson",
-    );
+    let template = chart.join("templates/_access.tpl");
+    let stubbed = fs::read_to_string(&template)
+        .unwrap()
+        .replace(
+            r#"lookup "v1" "ConfigMap" .Release.Namespace"#,
+            r#"dict "data" .Values.global.files "name""#,
+        )
+        .replace(
+            r#"lookup "v1" "Secret" (first .).Release.Namespace (last .)"#,
+            r#"dict "data" (get (first .).Values.global (last .))"#,
+        );
     fs::write(template, stubbed).unwrap();
+    let upgrade = |installed: &Value, mut values: Value| {
+        values["global"] = installed.clone();
+        render_chart(&chart, &values).map(|objects| node_file(&objects))
+    };
+    let token = json!({"token": ""});
+    let of_secret = json!({"files": {"node-2.toml": ""}, "tollgate-secret": token, "tollgate-service-token": token});
+    let of_ca = json!({"files": {"node.toml": "", "cluster.toml": ""}, "tollgate-cluster": token});
+    let sidecar = || json!({"mode": "sidecar", "networkPolicy": {"servicePorts": []}});
 
-    let values = |from| json!({"certificates": {"from": from}});
-    for (installed, accepted, rejected) in [
-        ("secret", "secret", "authority"),
-        ("authority", "cert-manager", "secret"),
-    ] {
-        let objects = render(&values(installed)).unwrap();
-        let name = "tollgate-node";
-        let config_map = objects.iter().find(|it| it["metadata"]["name"] == name);
-        fs::write(chart.join(name), config_map.unwrap().to_string()).unwrap();
-        render_chart(&chart, &values(accepted)).unwrap();
-        let error = render_chart(&chart, &values(rejected))
-            .map(drop)
-            .unwrap_err();
+    let kept = upgrade(&of_secret, sidecar()).unwrap();
+    assert!(kept["secret_file"].is_string() && kept["http"]["open_on_loopback"] == true);
+    assert_eq!(
+        kept["http"]["service_token_file"],
+        "/etc/tollgate/service-token/token"
+    );
+    let kept = upgrade(&of_ca, sidecar()).unwrap();
+    assert!(kept["secret_file"].is_null() && kept["http"]["service_token_file"].is_null());
+
+    for (installed, other) in [(&of_secret, "authority"), (&of_ca, "secret")] {
+        let error = upgrade(installed, json!({})).unwrap_err();
+        assert!(error.contains("http.require_token = false"), "{error}");
+        let mut values = json!({"settings": "http.require_token = false"});
+        upgrade(installed, values.clone()).unwrap();
+        values["certificates"] = json!({"from": other});
+        let error = upgrade(installed, values).unwrap_err();
         assert!(error.contains("would reset its counters"), "{error}");
     }
+    for choice in [true, false] {
+        let mut installed = of_secret.clone();
+        installed["files"] = json!({"node.toml": format!("http.require_token = {choice}")});
+        assert_eq!(
+            upgrade(&installed, json!({})).unwrap()["http"]["require_token"],
+            choice
+        );
+    }
+    // This may be an upgrade through `helm template`.
+    assert_rejected(
+        &json!({"http": {"serviceTokenSecret": "a"}}),
+        "http.require_token = false",
+    );
 }
 
 #[test]
@@ -537,57 +581,26 @@ fn the_node_learns_its_token_file_and_whether_its_directory_is_temporary() {
 
 #[test]
 #[ignore = "needs helm"]
-fn the_service_token_is_generated_only_beside_a_generated_secret() {
-    let secret = json!({"from": "secret"});
-    let own_file = "http.service_token_file = '/etc/tollgate/cluster/service-token'";
-    for (values, mounted, generated) in [
+fn the_service_gets_its_url_and_the_token_that_the_node_reads() {
+    let mut values = json!({"mode": "sidecar", "sidecar": {"example": true}, "networkPolicy": {"servicePorts": []}});
+    for (own, name, key, file) in [
         (
-            json!({"certificates": secret}),
-            Some("tollgate-service-token"),
-            2,
+            "",
+            "tollgate-secret",
+            "service-token",
+            "cluster/service-token",
         ),
-        (
-            json!({"certificates": secret, "http": {"serviceTokenSecret": "a"}}),
-            Some("a"),
-            1,
-        ),
-        (
-            json!({"certificates": secret, "secrets": {"existing": "a"}}),
-            None,
-            0,
-        ),
-        (
-            json!({"certificates": secret, "settings": own_file}),
-            None,
-            1,
-        ),
-        (json!({"http": {"serviceTokenSecret": "a"}}), Some("a"), 0),
-        (json!({}), None, 0),
+        ("mine", "mine", "token", "service-token/token"),
     ] {
-        let pod = nodes_pod(&values);
-        let mut volumes = pod["volumes"].as_array().unwrap().iter();
-        let volume = volumes.find(|volume| volume["name"] == "tollgate-service-token");
-        let name = volume.and_then(|volume| volume["secret"]["secretName"].as_str());
-        assert_eq!(name, mounted, "{values}");
-        let objects = render(&values).unwrap();
-        let secrets = objects.iter().filter(|object| object["kind"] == "Secret");
-        assert_eq!(secrets.count(), generated, "{values}");
-        let file = &node_file(&objects)["http"]["service_token_file"];
-        assert_eq!(
-            file.is_string(),
-            mounted.is_some() || values["settings"].is_string()
-        );
+        values["http"] = json!({"serviceTokenSecret": own});
+        let expected = json!([
+            {"name": "TOLLGATE_URL", "value": "http://127.0.0.1:7600"},
+            {"name": "TOLLGATE_TOKEN", "valueFrom": {"secretKeyRef": {"name": name, "key": key}}},
+        ]);
+        assert_eq!(nodes_pod(&values)["containers"][0]["env"], expected);
+        let http = &node_file(&render(&values).unwrap())["http"];
+        assert_eq!(http["service_token_file"], format!("/etc/tollgate/{file}"));
     }
-}
-
-/// Such a pod has no volume for the token, and 1 MiB for its data.
-#[test]
-#[ignore = "needs helm"]
-fn a_pod_of_the_previous_chart_can_restart_during_the_rollout() {
-    let values = json!({"mode": "sidecar", "sidecar": {"example": true}, "networkPolicy": {"servicePorts": []}, "certificates": {"from": "secret"}});
-    let objects = render(&values).unwrap();
-    let mounted = r#"{"key":"node-2.toml","path":"node.toml"}"#;
-    assert!(json!(objects).to_string().contains(mounted));
 }
 
 #[test]
@@ -599,9 +612,9 @@ fn the_preflight_job_reads_the_new_policies_beside_the_other_files() {
             .find(|object| object["kind"] == "Job")
             .cloned()
     };
-    assert_eq!(job(&render(&json!({})).unwrap()), None);
+    assert_eq!(job(&render(&json!({"preflight": false})).unwrap()), None);
     let values = json!({
-        "preflight": true, "policies": "\n# new", "imagePullSecrets": [{"name": "pull"}],
+        "policies": "\n# new", "imagePullSecrets": [{"name": "pull"}],
         "policyConfigMaps": ["tollgate-policies", "team"], "networkConfigMaps": ["engines"],
     });
     let objects = render(&values).unwrap();
@@ -629,7 +642,6 @@ fn the_digest_and_the_spread_constraints_reach_the_pod() {
         "image": {"tag": "a", "digest": "sha256:1"},
     }));
     assert_eq!(pod["containers"][0]["image"], "tollgate:a@sha256:1");
-    assert_eq!(pod["initContainers"][0]["image"], "tollgate:a@sha256:1");
     let mut expected = zones;
     expected["labelSelector"] = json!({"matchLabels": {"tollgate/cluster": "prod"}});
     assert_eq!(pod["topologySpreadConstraints"], json!([expected]));
@@ -638,6 +650,9 @@ fn the_digest_and_the_spread_constraints_reach_the_pod() {
 #[test]
 #[ignore = "needs helm"]
 fn an_ignored_value_causes_a_warning_and_fails_the_preflight() {
+    for table in ["image", "secrets", "resources", "daemonset", "statefulset"] {
+        assert_rejected(&json!({table: {"misspelt": "a"}}), "misspelt");
+    }
     let sidecar = "mode=sidecar,networkPolicy.servicePorts=null";
     for (values, ignored) in [
         (
@@ -646,12 +661,6 @@ fn an_ignored_value_causes_a_warning_and_fails_the_preflight() {
         ),
         (&format!("{sidecar},persistence.interval=2s"), None),
         ("policyConfigMaps={a}", None),
-        ("image.registry=a", Some("image.registry")),
-        ("secrets.token=a", Some("secrets.token")),
-        (
-            "mode=statefulset,statefulset.replica=5",
-            Some("statefulset.replica"),
-        ),
         (
             "mode=statefulset,daemonset.priorityClassName=a",
             Some("daemonset.priorityClassName"),
@@ -669,7 +678,7 @@ fn an_ignored_value_causes_a_warning_and_fails_the_preflight() {
                 "template",
                 CHART,
                 "--set",
-                &format!("{values},preflight={preflight}"),
+                &format!("{values},preflight={preflight},secrets.existing=a"),
             ]);
             helm.output().unwrap()
         };
@@ -697,7 +706,9 @@ fn nodes_pod(values: &Value) -> Value {
 }
 
 fn render(values: &Value) -> Result<Vec<Value>, String> {
-    render_chart(Path::new(CHART), values)
+    let mut values = values.clone();
+    values["secrets"]["existing"] = json!("tollgate-secret");
+    render_chart(Path::new(CHART), &values)
 }
 
 /// Returns the rendered objects, or Helm's error message.

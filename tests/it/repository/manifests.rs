@@ -114,7 +114,6 @@ fn the_files_in_the_manifests_are_valid() {
     for shape in SHAPES {
         let pod = Pod::of(&objects(shape));
         let folder = pod.mount("tollgate");
-        pod::issue_by_hand(folder.path(), "pod-1");
         let file = folder.path().join("etc/tollgate/node/node.toml");
         // In a pod, TOLLGATE_QUIC_ADVERTISE sets it.
         let text = fs::read_to_string(&file).unwrap();
@@ -126,7 +125,8 @@ fn the_files_in_the_manifests_are_valid() {
         };
         let node =
             NodeSettings::load(&file, &environment).unwrap_or_else(|error| panic!("{error}"));
-        assert_eq!(node.cluster.name.as_str(), "prod");
+        assert!(node.front_ends.require_token);
+        assert_eq!(node.front_ends.open_on_loopback, shape == "sidecar");
         assert_eq!(node.seeds.len(), 1);
         assert!(node.http.token.is_some());
         assert!(node.policies.policies.policy("default").is_some());
@@ -139,9 +139,6 @@ fn a_pod_starts_by_its_own_commands() {
     for shape in SHAPES {
         let pod = Pod::of(&objects(shape));
         let folder = pod.mount("tollgate");
-        // Twice: Kubernetes runs it again when the machine has restarted.
-        pod.run_to_its_end(folder.path(), "tollgate-certificate");
-        pod.run_to_its_end(folder.path(), "tollgate-certificate");
         pod.run_until_ready(folder.path(), "tollgate");
         assert!(
             Path::new(folder.path())

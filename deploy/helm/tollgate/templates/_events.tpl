@@ -8,12 +8,9 @@
 {{- $hasWebhook := regexMatch `(?m)^\s*webhook\s*=` $events }}
 {{- $meters := regexMatch `(?m)^\s*meter(_tenants)?\s*=\s*true` (.Values.policies | default "") }}
 {{- $hasFile := or (regexMatch `(?m)^\s*file\s*=` $events) (and $meters (not $hasWebhook)) }}
-{{- $mayMeter := or .Values.policyConfigMaps $meters }}
-{{- if and (or $hasWebhook $hasFile) $mayMeter (ne .Values.mode "statefulset") }}
+{{- /* The chart cannot read these policies. It rejects `meter` in its own. */}}
+{{- if and (or $hasWebhook $hasFile) .Values.policyConfigMaps (ne .Values.mode "statefulset") }}
 WARNING: in {{ .Values.mode }} mode, undelivered usage vanishes with its pod. For billing, set mode=statefulset.
-{{- end }}
-{{- if and $hasWebhook .Values.networkPolicy.enabled (ne .Values.mode "sidecar") (not .Values.networkPolicy.extraEgress) }}
-WARNING: the NetworkPolicy blocks events.webhook. Allow the receiver in networkPolicy.extraEgress.
 {{- end }}
 {{- if and (or $hasWebhook $hasFile) (eq .Values.mode "statefulset") }}
   {{- $cap := regexFind `(?m)^\s*max_disk_mb\s*=\s*[0-9_]+` $events | replace "_" "" | regexFind "[0-9]+" | default 1024 }}

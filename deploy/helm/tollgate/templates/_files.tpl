@@ -1,24 +1,14 @@
 {{/* cluster.toml and node.toml, which nodes read only at startup. */}}
 {{- define "tollgate.nodeFiles" -}}
-{{- $external := ne .Values.certificates.from "secret" -}}
+{{- $external := ne (include "tollgate.certificates" .) "secret" -}}
 {{- if $external -}}
 cluster.toml: |
   # Must be identical on all nodes. Stop every node before changing it.
   name = "{{ .Values.cluster }}"
   hash_key_file = "/etc/tollgate/cluster/hash.key"
 {{ end -}}
-{{- if include "tollgate.usesSecondKey" . -}}
-# Pods mount this file as node.toml.
-node-2.toml: |
-{{- else -}}
 node.toml: |
-{{- end }}
   {{- include "tollgate.nodeFile" . }}
-{{- end }}
-
-{{/* Pods of 0.10.0 mount the key node-2.toml under this condition, and may restart during a rollout. */}}
-{{- define "tollgate.usesSecondKey" -}}
-{{ include "tollgate.serviceTokenSecret" . }}{{ include "tollgate.sidecarDiskMb" . }}
 {{- end }}
 
 {{- define "tollgate.nodeFile" -}}
@@ -40,7 +30,7 @@ node.toml: |
 {{/* The chart's own lines of node.toml. They are dotted keys, because `settings` could not add to a table with a header. */}}
 {{- define "tollgate.nodeSettings" -}}
 {{- $host := ternary "0.0.0.0" "[::]" (not .Values.ipv6) -}}
-{{- $external := ne .Values.certificates.from "secret" -}}
+{{- $external := ne (include "tollgate.certificates" .) "secret" -}}
 # node_id and quic.advertise come from the pod: TOLLGATE_NODE_ID and TOLLGATE_QUIC_ADVERTISE.
 data_dir = "/var/lib/tollgate"
 policies = "/etc/tollgate/policies{{ if not .Values.policyConfigMaps }}/policies.toml{{ end }}"
@@ -65,10 +55,18 @@ persistence = false
 {{- end }}
 
 http.listen = "{{ $host }}:7600"
-# Checks need no authentication. Operator calls need this token.
+{{- if not (include "tollgate.setting" (list . "http.require_token")) }}
+http.require_token = {{ include "tollgate.requireToken" . }}
+{{- if eq .Values.mode "sidecar" }}
+# The service in the same pod may check without a token.
+http.open_on_loopback = true
+{{- end }}
+{{- end }}
 http.token_file = "/etc/tollgate/cluster/token"
 {{- if include "tollgate.serviceTokenSecret" . }}
 http.service_token_file = "/etc/tollgate/service-token/token"
+{{- else if include "tollgate.serviceToken" . }}
+http.service_token_file = "/etc/tollgate/cluster/service-token"
 {{- end }}
 {{- include "tollgate.tls" (list "http" .Values.http) }}
 {{- with .Values.trustedProxies }}

@@ -1,26 +1,8 @@
-{{/*
-One line for each value that is set but has no effect. The schema does not reject these, because
-earlier charts accepted them, and an upgrade with the same values must succeed.
-*/}}
+{{/* One line for each value that is set but has no effect in this mode. */}}
 {{- define "tollgate.ignoredValues" -}}
 {{- $values := .Values }}
 {{- $mode := $values.mode }}
 {{- $scheduling := list "nodeSelector" "tolerations" "affinity" "priorityClassName" }}
-{{- $tables := dict
-    "image" (list $values.image (list "repository" "tag" "digest" "pullPolicy"))
-    "secrets" (list $values.secrets (list "existing" "cluster" "authority"))
-    "certificates.issuer" (list $values.certificates.issuer (list "name" "kind" "duration"))
-    "resources" (list $values.resources (list "requests" "limits" "claims"))
-    "daemonset" (list $values.daemonset $scheduling)
-    "statefulset" (list $values.statefulset (concat $scheduling (list "replicas" "topologySpreadConstraints"))) }}
-{{- range $name, $table := $tables }}
-  {{- range $key, $_ := first $table }}
-    {{- if not (has $key (last $table)) }}
-WARNING: {{ $name }}.{{ $key }} is ignored, because the chart has no such value.
-    {{- end }}
-  {{- end }}
-{{- end }}
-
 {{- /* Templates cannot read values.yaml, so each entry repeats the value's default. */}}
 {{- $unused := dict }}
 {{- range $other := without (list "daemonset" "statefulset") $mode }}

@@ -9,40 +9,23 @@ them, with `.Subcharts.tollgate` as their context. The image contains only the t
 {{- with .Values.image.digest }}@{{ . }}{{ end }}
 {{- end }}
 
-{{/* The Secret that every node mounts. */}}
-{{- define "tollgate.secretName" -}}
-{{- if eq .Values.certificates.from "secret" -}}
-{{ .Values.secrets.existing | default (printf "%s-secret" .Values.name) }}
-{{- else -}}
-{{ .Values.secrets.cluster }}
-{{- end }}
-{{- end }}
-
 {{/* Not empty if `settings` has this key. */}}
 {{- define "tollgate.setting" -}}
 {{ regexFind (printf `(?m)^\s*%s\s*=.*` (regexQuoteMeta (last .))) ((first .).Values.settings | default "") }}
 {{- end }}
 
-{{/*
-The Secret with the service token, or nothing. It is apart from the cluster's Secret, which Helm never
-changes once it exists, and which applications must not read.
-*/}}
-{{- define "tollgate.serviceTokenSecret" -}}
-{{- $isGenerated := and (eq .Values.certificates.from "secret") (not .Values.secrets.existing) }}
-{{- if (.Values.http).serviceTokenSecret -}}
-{{ .Values.http.serviceTokenSecret }}
-{{- else if and $isGenerated (not (include "tollgate.setting" (list . "http.service_token_file"))) -}}
-{{ .Values.name }}-service-token
-{{- end }}
-{{- end }}
-
-{{/* An entry for the `env` of an application's container. */}}
+{{/* Entries for the `env` of an application's container. */}}
 {{- define "tollgate.serviceEnv" -}}
+{{- $token := include "tollgate.serviceToken" . | required "tollgate.serviceEnv needs the key service-token in the cluster's Secret, or http.serviceTokenSecret" }}
+{{- $isTls := not (empty (.Values.http).tlsSecret) }}
+{{- $host := printf "%s-http.%s.svc" .Values.name .Release.Namespace }}
+{{- if eq .Values.mode "sidecar" }}{{ $host = ternary "localhost" "127.0.0.1" $isTls }}{{ end -}}
+- name: TOLLGATE_URL
+  value: {{ ternary "https" "http" $isTls }}://{{ $host }}:7600
 - name: TOLLGATE_TOKEN
   valueFrom:
     secretKeyRef:
-      name: {{ include "tollgate.serviceTokenSecret" . | required "tollgate.serviceEnv needs http.serviceTokenSecret, because Helm generates no service token for these values" | quote }}
-      key: token
+      {{- $token | nindent 6 }}
 {{- end }}
 
 {{/* The cap on a sidecar's saved counters, or nothing if the chart sets none. */}}
@@ -101,7 +84,7 @@ seccompProfile:
 {{- end }}
 
 {{- define "tollgate.issue" -}}
-{{- if eq .Values.certificates.from "authority" -}}
+{{- if eq (include "tollgate.certificates" .) "authority" -}}
 # Issues the node's certificate. No other container mounts the CA key.
 - name: tollgate-certificate
   image: {{ include "tollgate.image" . }}
@@ -246,7 +229,7 @@ volumeMounts:
   - name: tollgate-cluster
     mountPath: /etc/tollgate/cluster
     readOnly: true
-  {{- if eq .Values.certificates.from "authority" }}
+  {{- if eq (include "tollgate.certificates" .) "authority" }}
   - name: tollgate-certificate
     mountPath: /run/tollgate/tls.crt
     subPathExpr: $(TOLLGATE_NODE_ID).pem
@@ -255,7 +238,7 @@ volumeMounts:
     mountPath: /run/tollgate/tls.key
     subPathExpr: $(TOLLGATE_NODE_ID).key
     readOnly: true
-  {{- else if eq .Values.certificates.from "cert-manager" }}
+  {{- else if eq (include "tollgate.certificates" .) "cert-manager" }}
   - name: tollgate-certificate
     mountPath: /run/tollgate
     readOnly: true
@@ -318,18 +301,11 @@ volumeMounts:
 - name: tollgate-node
   configMap:
     name: {{ .Values.name }}-node
-    {{- if include "tollgate.usesSecondKey" . }}
-    items:
-      - { key: node-2.toml, path: node.toml }
-      {{- if ne .Values.certificates.from "secret" }}
-      - { key: cluster.toml, path: cluster.toml }
-      {{- end }}
-    {{- end }}
 {{ include "tollgate.policyVolume" (list . (printf "%s-policies" .Values.name)) }}
 - name: tollgate-cluster
   secret:
     secretName: {{ include "tollgate.secretName" . }}
-{{- if eq .Values.certificates.from "authority" }}
+{{- if eq (include "tollgate.certificates" .) "authority" }}
 - name: tollgate-authority
   secret:
     secretName: {{ .Values.secrets.authority }}
@@ -338,7 +314,7 @@ volumeMounts:
   emptyDir:
     medium: Memory
     sizeLimit: 1Mi
-{{- else if eq .Values.certificates.from "cert-manager" }}
+{{- else if eq (include "tollgate.certificates" .) "cert-manager" }}
 - name: tollgate-certificate
   csi:
     driver: csi.cert-manager.io

@@ -36,7 +36,7 @@ spec:
       containers:
         - name: service
           image: nginxinc/nginx-unprivileged:1.29-alpine
-          {{- if include "tollgate.serviceTokenSecret" . }}
+          {{- if include "tollgate.serviceToken" . }}
           env:
             {{- include "tollgate.serviceEnv" . | nindent 12 }}
           {{- end }}

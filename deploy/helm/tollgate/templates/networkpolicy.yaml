@@ -88,6 +88,14 @@ spec:
         - port: 5353
           protocol: TCP
         {{- end }}
+    {{- /* Own rules may name the receiver, which this one would widen. */}}
+    {{- $webhook := regexFind `(?m)^\s*(events\.)?webhook\s*=\s*["'][^"']+` (.Values.settings | default "") | regexFind `[^"']+$` }}
+    {{- if and $webhook (not .Values.networkPolicy.extraEgress) }}
+    {{- $url := urlParse $webhook }}
+    # The webhook.
+    - ports:
+        - port: {{ regexFind `:\d+$` $url.host | trimPrefix ":" | default (eq $url.scheme "https" | ternary 443 80) }}
+    {{- end }}
     {{- with .Values.networkPolicy.extraEgress }}
     {{- toYaml . | nindent 4 }}
     {{- end }}

@@ -29,12 +29,12 @@ spec:
           requests:
             storage: {{ .Values.persistence.size }}
   {{- else }}
-  # Replace one node at a time, so that each handoff completes before the next begins.
+  # Start each new node before the old one stops, so that even a single host keeps its counts.
   updateStrategy:
     type: RollingUpdate
     rollingUpdate:
-      maxUnavailable: 1
-      maxSurge: 0
+      maxUnavailable: 0
+      maxSurge: 1
   {{- end }}
   minReadySeconds: 10
   template:

@@ -13,17 +13,38 @@
   {{- end }}
 {{- end }}
 
-{{- /* An upgrade that omits certificates.from would otherwise replace the cluster's identity. */}}
-{{- $configMap := printf "%s-node" .Values.name }}
-{{- with (lookup "v1" "ConfigMap" .Release.Namespace $configMap).data }}
+{{- $from := include "tollgate.certificates" . }}
+{{- with include "tollgate.runningFiles" . | fromJson }}
   {{- $usesSecret := not (hasKey . "cluster.toml") }}
-  {{- if ne $usesSecret (eq $.Values.certificates.from "secret") }}
-    {{- fail (printf "the installed cluster uses %s, and certificates.from=%s would reset its counters; keep the previous value, or stop all nodes and delete the ConfigMap %s first" (ternary "certificates.from=secret" "an external CA" $usesSecret) $.Values.certificates.from $configMap) }}
+  {{- if ne $usesSecret (eq $from "secret") }}
+    {{- fail (printf "the installed cluster uses %s, and certificates.from=%s would reset its counters; keep the previous value, or stop all nodes and delete the ConfigMap %s-node first" (ternary "certificates.from=secret" "an external CA" $usesSecret) $from $.Values.name) }}
   {{- end }}
 {{- end }}
-
-{{- if and .Values.secrets.existing (ne .Values.certificates.from "secret") }}
+{{- if and .Values.secrets.existing (ne $from "secret") }}
   {{- fail "secrets.existing requires certificates.from=secret" }}
+{{- end }}
+{{- $secret := include "tollgate.secretName" . }}
+{{- if and (eq $from "secret") (not .Values.secrets.existing) (not (include "tollgate.secretKeys" (list . $secret) | fromJsonArray)) }}
+  {{- fail (printf `cannot find the Secret %[2]s. For a new cluster, create it once:
+  kubectl get namespace %[1]s || kubectl create namespace %[1]s
+  for key in secret token service-token; do echo "$key=$(openssl rand -hex 32)"; done | kubectl -n %[1]s create secret generic %[2]s --from-env-file=/dev/stdin
+With helm template, also set secrets.existing=%[2]s, or certificates.from=authority to keep an external CA` .Release.Namespace $secret) }}
+{{- end }}
+
+{{- range $name, $_ := include "tollgate.protocolPorts" . | fromYaml }}
+  {{- $values := get $.Values $name }}
+  {{- if not (or $values.tokenSecret $values.clientCertificates (regexMatch (printf `(?m)^\s*%s\.((token_file|authority)\s*=|require_token\s*=\s*false)` $name) ($.Values.settings | default ""))) }}
+    {{- fail (printf "other pods can reach the %[1]s port; give its callers a token and set %[1]s.tokenSecret, or add `%[1]s.require_token = false` to settings" $name) }}
+  {{- end }}
+{{- end }}
+{{- $keepsUsage := or (eq .Values.mode "statefulset") (include "tollgate.setting" (list . "data_dir")) (regexMatch `(?m)^\s*(events\.)?file\s*=\s*["']-["']` (.Values.settings | default "")) }}
+{{- if and (regexMatch `(?m)^\s*meter(_tenants)?\s*=\s*true` (.Values.policies | default "")) (not $keepsUsage) }}
+  {{- fail (printf "a limit has `meter`, and in %s mode its usage would vanish with each pod; set mode=statefulset, or add `events.file = \"-\"` to settings and collect the pods' output" .Values.mode) }}
+{{- end }}
+{{- range .Values.trustedProxies }}
+  {{- if hasSuffix "/0" . }}
+    {{- fail (printf "trustedProxies: %s lets each visitor choose their own address; list only your proxies" .) }}
+  {{- end }}
 {{- end }}
 {{- if and (.Values.zone).label (.Values.zone).name }}
   {{- fail "set either zone.label or zone.name, not both" }}

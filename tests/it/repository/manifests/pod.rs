@@ -56,6 +56,8 @@ impl Pod {
                 .success()
         );
         fs::write(cluster.join("token"), "a-token-of-operators\n").unwrap();
+        fs::write(cluster.join("service-token"), "a-token-of-services\n").unwrap();
+        fs::write(cluster.join("secret"), run(&["keygen"]).stdout).unwrap();
         let is_mounted =
             |it: &&Value| it["name"] == "tollgate-certificate" || it["name"] == container;
         for container in self.containers().filter(is_mounted) {
@@ -81,25 +83,8 @@ impl Pod {
             let map =
                 objects.find(|it| it["kind"] == "ConfigMap" && it["metadata"]["name"] == name);
             for (file, content) in map.unwrap()["data"].as_object().unwrap() {
-                let mut items = volume["configMap"]["items"]
-                    .as_array()
-                    .into_iter()
-                    .flatten();
-                let renamed = items.find(|item| item["key"] == *file);
-                let path = renamed
-                    .and_then(|item| item["path"].as_str())
-                    .unwrap_or(file);
-                fs::write(to.join(path), moved(root, content.as_str().unwrap())).unwrap();
+                fs::write(to.join(file), moved(root, content.as_str().unwrap())).unwrap();
             }
-        }
-        let is_generated = |it: &&Value| {
-            it["kind"] == "Secret" && it["metadata"]["name"] == volume["secret"]["secretName"]
-        };
-        if let Some(secret) = self.objects.iter().find(is_generated) {
-            for (file, content) in secret["stringData"].as_object().unwrap() {
-                fs::write(to.join(file), content.as_str().unwrap()).unwrap();
-            }
-            return;
         }
         if volume["secret"]["secretName"] == "tollgate-tls" {
             assert_exit(cluster, "certs issue --node localhost --replace", 0, "");
@@ -110,7 +95,8 @@ impl Pod {
         // As docs/reference/containers.md has them made.
         let files: &[&str] = match volume["secret"]["secretName"].as_str() {
             None => &[],
-            Some("tollgate-cluster") => &["authority.pem", "hash.key", "token"],
+            Some("tollgate-secret") => &["secret", "token", "service-token"],
+            Some("tollgate-cluster") => &["authority.pem", "hash.key", "token", "service-token"],
             Some("tollgate-authority") => &["authority.pem", "authority.key"],
             Some(other) => panic!("nobody makes the secret {other}"),
         };
@@ -143,7 +129,7 @@ impl Pod {
         command
     }
 
-    pub(super) fn run_to_its_end(&self, root: &Path, container: &str) {
+    pub(crate) fn run_to_its_end(&self, root: &Path, container: &str) {
         let output = self.command(root, container).output().unwrap();
         assert!(output.status.success(), "{}", text(&output.stderr));
     }
@@ -199,26 +185,6 @@ fn set_ports(
         file.replace("0.0.0.0:7601", &format!("0.0.0.0:{}", quic.port())),
     )
     .unwrap();
-}
-
-/// Issues the certificate that a container expects, without its pod's commands.
-pub(super) fn issue_by_hand(root: &Path, node: &str) {
-    let authority = root.join("made").display().to_string();
-    let out = root.join("run/tollgate");
-    let to = out.display().to_string();
-    let issued = run(&[
-        "certs",
-        "issue",
-        "--authority",
-        &authority,
-        "--node",
-        node,
-        "--out",
-        &to,
-    ]);
-    assert!(issued.status.success(), "{}", text(&issued.stderr));
-    fs::rename(out.join(format!("{node}.pem")), out.join("tls.crt")).unwrap();
-    fs::rename(out.join(format!("{node}.key")), out.join("tls.key")).unwrap();
 }
 
 /// Maps a path in the pod to one under `root`.
