@@ -4,7 +4,6 @@
 #   docker-compose -f docker/compose.yml exec n1 /tollgate status
 #
 # The HTTP ports are published on 127.0.0.1:7611 to 7615. See docs/guide/deploy.md.
-version: "3.8"
 
 x-keygen: &keygen
   image: tollgate:0.11.0
@@ -14,9 +13,6 @@ x-keygen: &keygen
   network_mode: none
   volumes: ["secret:/run/tollgate"]
   healthcheck: {disable: true}
-
-# The operator token, also for commands in the container. It overrides `token_file` in node.toml.
-x-token: &token {TOLLGATE_TOKEN_FILE: /etc/tollgate/token}
 
 x-node: &node
   image: tollgate:0.11.0
@@ -38,7 +34,7 @@ services:
     <<: *keygen
     command: [keygen, --keep, --out=/run/tollgate/secret]
 
-  # The same for the token that applications need for refunds, settlements and permits.
+  # The same for the token that applications present.
   service-token:
     <<: *keygen
     command: [keygen, --keep, --out=/run/tollgate/service-token]
@@ -49,31 +45,31 @@ services:
     <<: *node
     # Mount the directory: a single-file mount would miss a replaced policies.toml.
     volumes: ["./config:/etc/tollgate:ro", "secret:/run/tollgate:ro", "n1:/var/lib/tollgate"]
-    environment: {<<: *token, TOLLGATE_NODE_ID: n1}
+    environment: {TOLLGATE_NODE_ID: n1}
     ports: ["127.0.0.1:7611:7600"]
 
   n2:
     <<: *node
     volumes: ["./config:/etc/tollgate:ro", "secret:/run/tollgate:ro", "n2:/var/lib/tollgate"]
-    environment: {<<: *token, TOLLGATE_NODE_ID: n2}
+    environment: {TOLLGATE_NODE_ID: n2}
     ports: ["127.0.0.1:7612:7600"]
 
   n3:
     <<: *node
     volumes: ["./config:/etc/tollgate:ro", "secret:/run/tollgate:ro", "n3:/var/lib/tollgate"]
-    environment: {<<: *token, TOLLGATE_NODE_ID: n3}
+    environment: {TOLLGATE_NODE_ID: n3}
     ports: ["127.0.0.1:7613:7600"]
 
   n4:
     <<: *node
     volumes: ["./config:/etc/tollgate:ro", "secret:/run/tollgate:ro", "n4:/var/lib/tollgate"]
-    environment: {<<: *token, TOLLGATE_NODE_ID: n4}
+    environment: {TOLLGATE_NODE_ID: n4}
     ports: ["127.0.0.1:7614:7600"]
 
   n5:
     <<: *node
     volumes: ["./config:/etc/tollgate:ro", "secret:/run/tollgate:ro", "n5:/var/lib/tollgate"]
-    environment: {<<: *token, TOLLGATE_NODE_ID: n5}
+    environment: {TOLLGATE_NODE_ID: n5}
     ports: ["127.0.0.1:7615:7600"]
 
 volumes:

@@ -91,15 +91,9 @@ impl Cluster {
         let folder = tempfile::tempdir().unwrap();
         // The nodes run as a user of their own.
         fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o755)).unwrap();
-        let copy = |name: &str| {
-            fs::copy(
-                format!("{ROOT}/docker/config/{name}"),
-                folder.path().join(name),
-            )
-            .unwrap()
-        };
-        copy("node.toml");
-        copy("token");
+        let node_file = folder.path().join("node.toml");
+        fs::copy(format!("{ROOT}/docker/config/node.toml"), node_file).unwrap();
+        fs::write(folder.path().join("token"), "the-token-of-operators").unwrap();
         let policies = format!(
             "[[limit]]\nname = \"per-ip\"\nkey = [\"ip\"]\nlimit = {limit}\nwindow = \"1h\"\nhard = true\n"
         );
@@ -173,6 +167,8 @@ impl Cluster {
             &id,
             "--env",
             &advertise,
+            "--env=TOLLGATE_TOKEN_FILE=/etc/tollgate/token",
+            "--env=TOLLGATE_REQUIRE_TOKEN=false",
         ];
         let command = [IMAGE, "node", "--config=/etc/tollgate/node.toml"];
         let container = Owned::container(&[&always[..], more, &command].concat());

@@ -1,4 +1,4 @@
-//! The image and the compose files are what `docs/guide/deploy.md` says.
+//! The image and the Compose file are what `docs/guide/deploy.md` says.
 
 use std::{
     fs,
@@ -16,11 +16,11 @@ use crate::{
 };
 
 /// The timeout for starting all services of a file.
-pub(crate) const UP: Duration = Duration::from_secs(90);
+const UP: Duration = Duration::from_secs(90);
 
 /// The services of a compose file, until this is dropped.
 #[derive(Debug)]
-pub(crate) struct Services {
+struct Services {
     /// A copy that names the test's images.
     file: NamedTempFile,
     program: &'static [&'static str],
@@ -28,7 +28,7 @@ pub(crate) struct Services {
 }
 
 impl Services {
-    pub(crate) fn up(name: &str) -> Self {
+    fn up(name: &str) -> Self {
         let engine = Engine::acquire();
         let shipped = fs::read_to_string(format!("{ROOT}/docker/{name}")).unwrap();
         let tag = concat!(":", env!("CARGO_PKG_VERSION"));
@@ -70,18 +70,18 @@ impl Services {
         command
     }
 
-    pub(crate) fn compose(&self, arguments: &[&str]) -> String {
+    fn compose(&self, arguments: &[&str]) -> String {
         run(&mut self.command(arguments))
     }
 
     /// The id of a service's container.
-    pub(crate) fn container(&self, service: &str) -> String {
+    fn container(&self, service: &str) -> String {
         self.compose(&["ps", "--quiet", service])
     }
 }
 
-/// Asserts that the token may refund, which a caller without it may not, and may not list keys.
-pub(crate) fn assert_service_role(port: u16, token: &str) {
+/// Asserts that the token may refund but not list keys, and that a caller without it may not even check.
+fn assert_service_role(port: u16, token: &str) {
     let mut node = NodeClient::new(port, "");
     let refund = || {
         Call::post(
@@ -89,6 +89,10 @@ pub(crate) fn assert_service_role(port: u16, token: &str) {
             r#"{"attributes": {"ip": "192.0.2.1"}}"#.into(),
         )
     };
+    assert_eq!(
+        node.status(Call::post("/v1/check", "{}".into())).unwrap(),
+        401
+    );
     assert_eq!(node.status(refund()).unwrap(), 401);
     assert_eq!(node.status(refund().with_token(Some(token))).unwrap(), 200);
     let listing = Call::read("/v1/overrides").with_token(Some(token));

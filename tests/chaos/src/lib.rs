@@ -23,7 +23,6 @@ mod node;
 mod record;
 mod run;
 mod scenarios;
-mod sidecars;
 mod stall;
 mod stop;
 mod timeouts;

@@ -30,7 +30,7 @@ fn no_crate_has_an_import_cycle() {
     let crates = fs::read_dir(workspace.join("crates")).unwrap();
     let roots: Vec<_> = crates
         .map(|entry| entry.unwrap().path())
-        .chain([".", "bench", "docker/demo"].map(|it| workspace.join(it)))
+        .chain([".", "bench"].map(|it| workspace.join(it)))
         .flat_map(|package| ["src/lib.rs", "src/main.rs"].map(|it| package.join(it)))
         .filter(|root| root.exists())
         .collect();

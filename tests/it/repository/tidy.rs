@@ -62,7 +62,7 @@ fn no_file_name_lists_topics() {
 }
 
 /// The workspace crates that each crate may depend on.
-const EDGES: [(&str, &[&str]); 17] = [
+const EDGES: [(&str, &[&str]); 16] = [
     ("crates/limit", &[]),
     ("crates/wire", &["limit"]),
     ("crates/cluster", &["limit", "wire"]),
@@ -99,7 +99,6 @@ const EDGES: [(&str, &[&str]); 17] = [
     ),
     ("crates/sim", &["limit", "wire", "cluster", "node"]),
     ("bench", &["wire", "limit", "ratelimit", "envoy"]),
-    ("docker/demo", &["ratelimit"]),
 ];
 
 /// The dependencies of a package, for the program and for its tests.
