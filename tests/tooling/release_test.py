@@ -17,6 +17,7 @@ MANIFESTS = (
     "clients/python/pyproject.toml",
     "clients/python/src/tollgate_ratelimit/_version.py",
     "deploy/helm/tollgate/Chart.yaml",
+    "deploy/kustomize/sidecar.yaml",
 )
 
 
