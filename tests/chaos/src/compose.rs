@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// The timeout for starting all services of a file.
-const UP: Duration = Duration::from_secs(90);
+pub(crate) const UP: Duration = Duration::from_secs(90);
 
 /// The services of a compose file, until this is dropped.
 #[derive(Debug)]
