@@ -373,7 +373,7 @@ async fn a_refusal_has_the_configured_status() {
     )
     .await;
     assert_eq!(response.status, 401);
-    assert_eq!(response.json()["status"], 401);
+    assert_eq!(response.json()["error"], "temporarily_undecided");
 }
 
 #[tokio::test]
