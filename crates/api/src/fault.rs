@@ -75,7 +75,7 @@ impl Fault {
                 (Cause::InlineOff, Self::new("limit", problem, expected))
             }
             CheckError::Attribute(error) => (Cause::Field, Self::attribute("attributes", &error)),
-            CheckError::Required { attribute, .. } => {
+            CheckError::Required { attribute, .. } | CheckError::Repeated { attribute, .. } => {
                 let field = format!("attributes.{attribute}");
                 (Cause::Field, Self::new(field, problem, VALUE))
             }

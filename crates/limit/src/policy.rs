@@ -289,6 +289,14 @@ pub enum CheckError {
         /// The attribute.
         attribute: String,
     },
+    /// A request has two different values for a limit's key or cost.
+    #[error("limit `{limit}` counts by attribute `{attribute}`, which has two different values")]
+    Repeated {
+        /// The limit.
+        limit: String,
+        /// The attribute.
+        attribute: String,
+    },
     /// Only concurrency limits match the check.
     #[error("only concurrency limits match this check")]
     OnlyConcurrency,
@@ -308,7 +316,9 @@ impl CheckError {
     #[must_use]
     pub fn faulty_attribute(&self) -> Option<&str> {
         match self {
-            Self::Required { attribute, .. } | Self::NoCost { attribute, .. } => Some(attribute),
+            Self::Required { attribute, .. }
+            | Self::Repeated { attribute, .. }
+            | Self::NoCost { attribute, .. } => Some(attribute),
             Self::Spec(error) => error.field.strip_prefix("attributes."),
             Self::UnknownPolicy { .. }
             | Self::InlineOff

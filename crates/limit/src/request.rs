@@ -3,7 +3,7 @@
 //! Every request gets `ip`, `method`, `path` and `host`, and those `header.NAME`, `query.NAME` and `cookie.NAME`
 //! attributes that its policy uses. Of repeated values, the first counts by default.
 //!
-//! The proxy endpoint (forward-auth), the log readers and the tower layer all call [`AttributeRules::extract`]. Its
+//! Forward-auth, the middleware's endpoint and the log readers all call [`AttributeRules::extract`]. Its
 //! output is normalised: extracting it again changes nothing. Settings such as `ignore_case` are applied later, when a
 //! limit reads an attribute, so that they also cover attributes that a caller passes directly.
 
@@ -13,6 +13,7 @@ pub(crate) mod credential_masks;
 pub(crate) mod headers;
 pub(crate) mod path;
 mod reading;
+mod spellings;
 #[cfg(test)]
 mod tests;
 
@@ -171,12 +172,36 @@ impl AttributeRules {
         let known = ["path", AMBIGUOUS_PATH].map(|name| attributes.value(name));
         let other_paths = OtherPaths::of(target.path, known, reading, self);
         attributes.set_readings(reading, other_paths);
+        if attributes.value("method") == Some("HEAD") {
+            attributes.spellings_mut().is_head = true;
+        }
+        if !self.raw_path && wanted.iter().any(|name| name == "path") {
+            let paths = spellings::of_paths(attributes.path_readings(), self);
+            let spellings = attributes.spellings_mut();
+            (spellings.paths, spellings.ignores_case) = (paths, !self.stated_defaults.case);
+        }
         for name in wanted.iter().filter(|it| !STANDARD.contains(&it.as_str())) {
-            if let Some(value) = self.extract_wanted(name, target.query, declared, &field) {
+            let extract = |choice| Self::extract_wanted(name, target.query, choice, &field);
+            if let Some(value) = extract((self.repeated, declared)) {
                 attributes.insert_proxied(name.as_str(), value);
+            }
+            if self.leaves_repeats_open() && may_repeat(name, target.query, &field) {
+                let ends = [Repeated::First, Repeated::Last];
+                if let [Some(first), Some(last)] =
+                    ends.map(|end| extract((end, Reading::default())))
+                    && first != last
+                {
+                    let repeats = [first, last].map(|value| (name.clone(), value.into_owned()));
+                    attributes.spellings_mut().repeats.extend(repeats);
+                }
             }
         }
         attributes
+    }
+
+    /// Whether the policy does not say which of several values counts.
+    fn leaves_repeats_open(&self) -> bool {
+        !self.stated_defaults.repeated && self.repeated == Repeated::First
     }
 
     /// As [`extract_as`](Self::extract_as), but keeps the `wanted` attributes beyond [`MAX_ATTRIBUTES`]. A node uses it for the
@@ -201,10 +226,9 @@ impl AttributeRules {
 
     /// The value of an attribute other than the [standard](STANDARD) ones. `query` is that of the request target.
     fn extract_wanted<'a, I>(
-        &self,
         name: &str,
         query: Option<&str>,
-        reading: Reading,
+        (repeated, reading): (Repeated, Reading),
         field: impl Fn(&str) -> I,
     ) -> Option<Cow<'a, str>>
     where
@@ -212,7 +236,7 @@ impl AttributeRules {
     {
         if name.starts_with(HEADER) {
             let header = ascii_lowercase(name);
-            return headers::value(&header, field(&header), self.repeated);
+            return headers::value(&header, field(&header), repeated);
         }
         // A log may have the attribute as a field of its own.
         if let Some(logged) = Repeated::First.choose(field(name)) {
@@ -220,7 +244,7 @@ impl AttributeRules {
         }
         if name == BEARER {
             let header = "header.authorization";
-            let value = headers::value(header, field(header), self.repeated)?;
+            let value = headers::value(header, field(header), repeated)?;
             return Some(value.strip_prefix("Bearer ")?.to_owned().into());
         }
         let parameter = name.strip_prefix("query.");
@@ -236,11 +260,11 @@ impl AttributeRules {
             };
             let pairs = form_urlencoded::parse(query.as_bytes());
             let values = pairs.filter_map(|(key, value)| (key == parameter).then_some(value));
-            return self.choose(reading.query, values);
+            return repeated.unless_read(reading.query, values);
         }
         let cookie = name.strip_prefix("cookie.")?;
         let lines: Vec<_> = field("header.cookie").into_iter().collect();
-        self.choose(reading.cookie, headers::cookies(cookie, &lines))
+        repeated.unless_read(reading.cookie, headers::cookies(cookie, &lines))
     }
 
     /// The raw fields that the `wanted` attributes are derived from, each once.
@@ -264,6 +288,12 @@ impl AttributeRules {
             }
         }
         fields
+    }
+
+    /// The header, in lower case, that lists a request's hops.
+    #[must_use]
+    pub fn hops_header(&self) -> &str {
+        (self.client_ip_header.as_deref()).unwrap_or("x-forwarded-for")
     }
 
     /// Whether an attribute is compared as an IP address: `ip`, and the header that it is taken from.
@@ -334,23 +364,23 @@ impl AttributeRules {
         }
         path::normalize_url_path(target)
     }
+}
 
+impl Repeated {
     /// The value of a repeated parameter or cookie that the framework reads, or else the one that the policy counts.
-    fn choose<'v>(
-        &self,
+    fn unless_read<'v>(
+        self,
         read: Option<Occurrence>,
         mut values: impl Iterator<Item = Cow<'v, str>>,
     ) -> Option<Cow<'static, str>> {
         let value = match read {
             Some(Occurrence::First) => values.next(),
             Some(Occurrence::Last) => values.last(),
-            None => self.repeated.choose(values),
+            None => self.choose(values),
         };
         Some(value?.into_owned().into())
     }
-}
 
-impl Repeated {
     fn choose<'a>(self, values: impl IntoIterator<Item = Cow<'a, str>>) -> Option<Cow<'a, str>> {
         let mut values = values.into_iter().filter(|value| !value.is_empty());
         match self {
@@ -366,6 +396,20 @@ impl Repeated {
             }
         }
     }
+}
+
+/// Whether a header or parameter may have several values. Cookies are left out, because browsers repeat them.
+fn may_repeat<'a, I>(name: &str, query: Option<&str>, field: impl Fn(&str) -> I) -> bool
+where
+    I: IntoIterator<Item = Cow<'a, str>>,
+{
+    let header = match name {
+        BEARER => "header.authorization".into(),
+        _ if name.starts_with(HEADER) => ascii_lowercase(name),
+        _ => return name.starts_with("query.") && query.is_some_and(|it| it.contains('&')),
+    };
+    let mut lines = field(&header).into_iter();
+    lines.next().is_some_and(|line| line.contains(',')) || lines.next().is_some()
 }
 
 /// Whether [`AttributeRules::extract`] can derive this attribute from an HTTP request.

@@ -253,6 +253,23 @@ fn a_proxy_address_and_an_invalid_ip_cause_warnings() {
 }
 
 #[test]
+fn a_balancer_with_several_public_addresses_is_named() {
+    let dev = start();
+    send(&dev, "/v1/check-request", 700, |number| {
+        let hops = format!("203.0.113.{}, 198.51.100.{}", number % 250, 7 + number % 2);
+        json!({
+            "peer": "10.0.0.9", "method": "GET", "target": "/",
+            "headers": ["x-forwarded-for", hops], "trusted_proxies": ["10.0.0.0/8"],
+        })
+    });
+    until_warned(
+        &dev,
+        "probable_proxy",
+        &["198.51.100.7 or 198.51.100.8", "confirm"],
+    );
+}
+
+#[test]
 fn a_crashed_member_is_named_until_it_returns_or_is_forgotten() {
     let mut dev = start();
     let address = dev.nodes[1].quic.clone();

@@ -5,7 +5,6 @@
 
 mod amounts;
 mod fair_share;
-mod head;
 mod networks;
 mod notation;
 mod routes;
@@ -82,9 +81,6 @@ impl<'a> Linter<'a> {
     ) {
         for limit in limits {
             self.check_spelling(limit, rules, from_caller);
-            for (span, field, text) in head::notes(limit) {
-                self.report(&span, field, Some(Finding::Note(text)));
-            }
             self.warn(&limit.name.span(), "name", unreachable_limit(limit, limits));
             self.warn(&limit.name.span(), "name", ineffective_raise(limit, limits));
             if let Some(algorithm) = &limit.algorithm {

@@ -21,6 +21,22 @@ pub struct PolicySettings {
     pub deny_status: StatusCode,
     /// The status, 400 to 599, that a proxy gets for a check that `fallback = "deny"` refused.
     pub undecided_status: StatusCode,
+    states_undecided_status: bool,
+}
+
+impl PolicySettings {
+    /// The text that a policy's fingerprint hashes. Nodes of 0.10.0 must get the same one from the same file.
+    #[must_use]
+    pub fn fingerprinted(&self) -> String {
+        let (headers, deny) = (self.headers, self.deny_status);
+        let undecided = match self.states_undecided_status {
+            true => self.undecided_status,
+            false => StatusCode::SERVICE_UNAVAILABLE,
+        };
+        format!(
+            "PolicySettings {{ headers: {headers:?}, deny_status: {deny:?}, undecided_status: {undecided:?} }}"
+        )
+    }
 }
 
 impl Default for PolicySettings {
@@ -28,7 +44,9 @@ impl Default for PolicySettings {
         Self {
             headers: HeaderFamilies::default(),
             deny_status: StatusCode::TOO_MANY_REQUESTS,
-            undecided_status: StatusCode::SERVICE_UNAVAILABLE,
+            // A proxy would take a 5xx for a failed node.
+            undecided_status: StatusCode::TOO_MANY_REQUESTS,
+            states_undecided_status: false,
         }
     }
 }
@@ -103,6 +121,7 @@ impl Settings {
             }
             let default = PolicySettings::default();
             let settings = PolicySettings {
+                states_undecided_status: policy.undecided_status.is_some(),
                 headers: families_of(source, policy.headers)?,
                 deny_status: status_of(
                     source,

@@ -128,6 +128,14 @@ pub(super) fn addresses(reports: &[(String, HealthReport)]) -> Vec<ClusterWarnin
                  probably a proxy, so its clients count as one; {remedy}"
             );
             warnings.push(policy_warning(WarningKind::ProbableProxy, policy, &message));
+        } else if let Some(addresses) = balancers(&parts) {
+            let message = format!(
+                "many recent checks of policy {policy} count by the ip {addresses}, whose forwarding header \
+                 names many other visitors; any visitor can forge that, so confirm that these addresses are \
+                 your balancer's, and then add them to the trusted proxies of the middleware (for \
+                 forward-auth, http.trusted_proxies)"
+            );
+            warnings.push(policy_warning(WarningKind::ProbableProxy, policy, &message));
         }
         if let Some(value) = parts.iter().find_map(|it| it.invalid.as_ref()) {
             let message = format!(
@@ -141,13 +149,22 @@ pub(super) fn addresses(reports: &[(String, HealthReport)]) -> Vec<ClusterWarnin
     warnings
 }
 
+fn has_enough_checks(parts: &[&Addresses]) -> bool {
+    let checks = parts.iter().map(|it| it.checks);
+    checks.fold(0, u64::saturating_add) >= RecentAddresses::CHECKS
+}
+
+/// The first of the addresses that forward most of a member's checks.
+fn balancers(parts: &[&Addresses]) -> Option<String> {
+    const MAX_NAMED: usize = 8;
+    let addresses = BTreeSet::from_iter(parts.iter().flat_map(|it| &it.balancers));
+    let named = Vec::from_iter(addresses.iter().take(MAX_NAMED).map(ToString::to_string));
+    (!named.is_empty() && has_enough_checks(parts)).then(|| named.join(" or "))
+}
+
 /// The private address that nearly all of the newest samples have, whichever members took them.
 fn probable_proxy(parts: &[&Addresses]) -> Option<IpAddr> {
-    let checks = parts
-        .iter()
-        .map(|it| it.checks)
-        .fold(0, u64::saturating_add);
-    if checks < RecentAddresses::CHECKS || parts.iter().all(|it| it.top.is_none()) {
+    if !has_enough_checks(parts) || parts.iter().all(|it| it.top.is_none()) {
         return None;
     }
     let mut samples = Vec::new();

@@ -209,8 +209,8 @@ fn describe(
         }
         Duty::Acquire => (
             WarningKind::PermitsNotTaken,
-            "limits concurrency, but no caller takes its permits, so the checks that match it pass; proxies and \
-             middleware cannot take any, so call `permit` or /v1/acquire in the application, or narrow the \
+            "limits concurrency, but no caller takes its permits, so the checks that match it pass; proxies \
+             cannot take any, so use current middleware, call `permit` or /v1/acquire, or narrow the \
              limit's `match` to the requests that do"
                 .to_owned(),
         ),
@@ -290,7 +290,7 @@ fn ignored_settings(policy: &str, policies: &Policies, settings: &Settings) -> O
 fn overridden_status(policy: &str, settings: &Settings) -> Option<String> {
     let own = settings.of(policy);
     let name = match (own.deny_status.as_u16(), own.undecided_status.as_u16()) {
-        (429, 429 | 503) => return None,
+        (429, 429) => return None,
         (429, _) => "undecided_status",
         _ => "deny_status",
     };

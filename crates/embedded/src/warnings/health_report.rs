@@ -156,6 +156,7 @@ fn addresses(recent: RecentAddresses, header: Option<String>) -> Addresses {
         other_ages_ms: ages.into_values().flatten().collect(),
         invalid: recent.invalid,
         header,
+        balancers: recent.balancers,
     }
 }
 
@@ -169,7 +170,7 @@ pub fn policy_fingerprints(policies: &Policies, settings: &Settings) -> BTreeMap
         for limit in policy.limits() {
             hasher.part(&limit.fingerprint().to_le_bytes());
         }
-        hasher.part(format!("{:?}", settings.of(name)).as_bytes());
+        hasher.part(settings.of(name).fingerprinted().as_bytes());
         if let Some(style) = settings.refusal_style(name) {
             hasher.part(style.message.as_deref().unwrap_or_default().as_bytes());
             hasher.part(&[u8::from(style.has_page)]);

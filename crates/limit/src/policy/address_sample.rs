@@ -1,7 +1,7 @@
 //! Samples the `ip` of a policy's recent checks, to notice a proxy's address or a value that is no address.
 
 use std::{
-    collections::VecDeque,
+    collections::{BTreeMap, BTreeSet, VecDeque},
     net::IpAddr,
     sync::atomic::{AtomicU64, Ordering},
 };
@@ -20,6 +20,8 @@ const STRIDE: u64 = 4;
 const MAX_SAMPLES: usize = 132;
 const SAMPLE_LIFETIME: Nanos = Nanos::from_millis(3_600_000);
 const INVALID_LIFETIME: Nanos = Nanos::from_millis(600_000);
+/// The number of other addresses for which one must send requests, to be taken for a balancer.
+const MIN_FORWARDED: usize = 5;
 const MAX_QUOTED_CHARS: usize = 60;
 /// 2^64 divided by the golden ratio. Its multiples spread evenly, and follow no short cycle of callers.
 const FIBONACCI_HASH_FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
@@ -33,6 +35,8 @@ pub struct RecentAddresses {
     pub samples: Vec<(Nanos, Option<IpAddr>)>,
     /// A value that is no address, from the last [`Self::CHECKS`] checks and the last ten minutes.
     pub invalid: Option<String>,
+    /// The addresses that each claim to forward for many others, if they have most of the samples.
+    pub balancers: Vec<IpAddr>,
 }
 
 impl RecentAddresses {
@@ -45,12 +49,19 @@ impl RecentAddresses {
 #[derive(Debug, Default)]
 pub(super) struct AddressSampler {
     checks: AtomicU64,
-    samples: Mutex<VecDeque<Sample<Option<IpAddr>>>>,
+    samples: Mutex<VecDeque<Sample<Hops>>>,
     invalid: Mutex<Option<Sample<String>>>,
 }
 
 // `Policy` is unwind-safe in its public interface, and a panic leaves the samples valid.
 impl std::panic::RefUnwindSafe for AddressSampler {}
+
+#[derive(Debug)]
+struct Hops {
+    counted: Option<IpAddr>,
+    /// The left-most address of the forwarding header.
+    first: Option<IpAddr>,
+}
 
 #[derive(Debug)]
 struct Sample<T> {
@@ -81,7 +92,10 @@ impl Policy {
             if samples.len() == MAX_SAMPLES {
                 samples.pop_front();
             }
-            let value = address;
+            let value = Hops {
+                counted: address,
+                first: attributes.first_hop(),
+            };
             samples.push_back(Sample { number, at, value });
         }
         if address.is_none() && !text.is_empty() {
@@ -111,9 +125,24 @@ impl Policy {
         Some(RecentAddresses {
             checks: checks.saturating_sub(oldest),
             samples: (samples.iter())
-                .map(|it| (now.saturating_sub(it.at), private(it.value)))
+                .map(|it| (now.saturating_sub(it.at), private(it.value.counted)))
                 .collect(),
             invalid: (invalid.as_ref()).map(|it| limit.display_value("ip", &it.value)),
+            balancers: balancers(&samples),
         })
+    }
+}
+
+fn balancers(samples: &VecDeque<Sample<Hops>>) -> Vec<IpAddr> {
+    let mut forwarded = BTreeMap::<_, Vec<_>>::new();
+    for sample in samples {
+        if let Some((counted, first)) = sample.value.counted.zip(sample.value.first) {
+            forwarded.entry(counted).or_default().push(first);
+        }
+    }
+    forwarded.retain(|_, firsts| BTreeSet::from_iter(&*firsts).len() >= MIN_FORWARDED);
+    match forwarded.values().flatten().count() > samples.len() / 2 {
+        true => forwarded.into_keys().collect(),
+        false => Vec::new(),
     }
 }

@@ -146,6 +146,18 @@ impl AttributeReader {
         self.alternative_path(attributes).into_iter().chain(others)
     }
 
+    /// Every value that some server may take the attribute to have, in canonical form. The canonical value is first.
+    #[inline]
+    pub(super) fn every_spelling<'a>(
+        &self,
+        attributes: &'a Attributes<'_>,
+    ) -> impl Iterator<Item = Cow<'a, str>> {
+        let spellings = attributes.spellings_of(&self.name);
+        (self.canonical_value(attributes).into_iter())
+            .chain(self.other_readings(attributes))
+            .chain(spellings.map(|it| self.apply_folds(it.into())))
+    }
+
     /// The path as the application's router reads it, in canonical form. `None` if the framework is unknown.
     pub(super) fn routed_path<'a>(&self, attributes: &'a Attributes<'_>) -> Option<Cow<'a, str>> {
         attributes.reading()?;

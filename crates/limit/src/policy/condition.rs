@@ -7,7 +7,7 @@
 //! A condition on `route` lists *templates* such as `/users/{id}`. If the check has a `route` attribute, the condition
 //! compares that attribute like any other. Otherwise it matches the check's path against the templates.
 
-use std::{borrow::Cow, sync::Arc};
+use std::sync::Arc;
 
 use super::{
     attribute_reader::{AttributeReader, ValueKind},
@@ -110,15 +110,13 @@ impl Condition {
         self.routes.as_ref()
     }
 
-    /// Whether the value matches under at least one reading. Some paths have two: `/a%2Fb` is `/a/b` to some servers.
+    /// Whether the value matches in at least one spelling: to some servers, `/a%2Fb` and `/A/b/` are `/a/b`.
     /// Use this where a match makes a limit apply.
     pub(super) fn may_hold(&self, attributes: &Attributes<'_>) -> bool {
         let comparison = self.comparison(attributes);
         let reader = comparison.reader();
-        let case = Case::of(reader, attributes);
-        let accepts = |value: Cow<'_, str>| comparison.accepts(&value, case);
-        reader.canonical_value(attributes).is_some_and(accepts)
-            || reader.other_readings(attributes).any(accepts)
+        let case = Case::of_any_router(reader, attributes);
+        (reader.every_spelling(attributes)).any(|value| comparison.accepts(&value, case))
     }
 
     /// Whether the value matches however the server reads it. Use this where a match frees a check from a limit.
@@ -130,7 +128,8 @@ impl Condition {
             return false;
         };
         if reader.kind != ValueKind::Path {
-            return true;
+            let mut repeats = attributes.repeats_of(&reader.name);
+            return repeats.all(|it| accepts(&reader.canonicalize(it)));
         }
         // `/login;.css` matches `*.css`, but a servlet container serves `/login`. So a wildcard must also match without
         // the `;` parameters. An exact value need not, because the policy spells its parameters out.

@@ -553,6 +553,11 @@ impl Limit {
         let Some(key) = self.key_of(attributes)? else {
             return Ok(None);
         };
+        if attributes.has_repeats()
+            && let Some(error) = self.repeated_value(attributes)
+        {
+            return self.on_invalid_value(error, tier, attributes);
+        }
         let rule = match self.rules.rule_for_check(tier, attributes) {
             Ok(rule) => rule,
             Err(invalid) => {

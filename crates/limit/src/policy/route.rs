@@ -15,7 +15,7 @@ use std::borrow::Cow;
 use smallvec::SmallVec;
 
 use self::index::Index;
-use super::attribute_reader::AttributeReader;
+use super::attribute_reader::{AttributeReader, ValueKind};
 use crate::request::{AttributeRules, Attributes, path};
 
 /// The attribute whose values are templates.
@@ -54,6 +54,15 @@ impl Case {
             Self::Ignored
         } else {
             Self::Sensitive
+        }
+    }
+
+    /// How the most lenient router compares it.
+    #[inline]
+    pub(super) fn of_any_router(reader: &AttributeReader, attributes: &Attributes<'_>) -> Self {
+        match reader.kind == ValueKind::Path && attributes.may_ignore_case() {
+            true => Self::Ignored,
+            false => Self::Sensitive,
         }
     }
 
@@ -160,6 +169,13 @@ impl Routes {
             .map(|template| template.text.as_str())
     }
 
+    /// The first template that matches any spelling of a check's path.
+    pub(super) fn first_of_any_spelling(&self, attributes: &Attributes<'_>) -> Option<&str> {
+        let case = Case::of_any_router(&self.path, attributes);
+        let mut matching = self.matching_any(self.path.every_spelling(attributes), case);
+        matching.next().map(|template| template.text.as_str())
+    }
+
     /// The templates that match any of these paths, in order.
     fn matching_any(
         &self,
@@ -194,6 +210,7 @@ impl Routes {
     ///    client could otherwise get a fresh counter for every `x`.
     /// 2. The path as given: `/users/a%2F..` resolves to a path that does not match, so its id is `a%2F..`.
     /// 3. The other readings: `/users%2F7` matches only as `/users/7`, and `/users/..` only unresolved.
+    /// 4. The other spellings, such as `/Users/7/`.
     pub(super) fn derive(&self, attribute: &str, attributes: &Attributes<'_>) -> Option<String> {
         let wanted = RouteAttribute::parse(attribute)?;
         let case = Case::of(&self.path, attributes);
@@ -204,6 +221,11 @@ impl Routes {
             .or_else(|| derive(self.path.canonicalize(&resolved)))
             .or_else(|| derive(self.path.canonical_value(attributes)?))
             .or_else(|| self.path.other_readings(attributes).find_map(derive))
+            .or_else(|| {
+                let case = Case::of_any_router(&self.path, attributes);
+                let mut spellings = self.path.every_spelling(attributes);
+                spellings.find_map(|path| self.derive_from_path(wanted, &path, case))
+            })
     }
 
     /// Derives from the router's path with the trailing slash added or removed, if the router ignores that.

@@ -9,6 +9,7 @@
 //! - Any other value selects the tier with an equal value.
 //! - A path is *ambiguous* if servers disagree about it: `/a%2Fb` is one segment to some, and `/a/b` to others. Either
 //!   reading can select a tier. If that tier is unlimited, the check gets the default tier instead.
+//! - Another spelling, such as `/Export/`, selects a tier only if that is smaller than the check's own.
 //!
 //! The tier does not select the counter. A user who moves from `pro` to `free` keeps the same counter and its usage.
 
@@ -21,7 +22,7 @@ use crate::{
     policy::{
         attribute_reader::{AttributeReader, ValueKind},
         parse_network,
-        route::{ROUTE, Routes},
+        route::{Case, ROUTE, Routes},
         set_aside::SetAsideShare,
         spec::{AlgorithmSpec, LimitNumber, LimitOptions, LimitSpec, SpecError, TierNumber},
         validation::{compile_algorithm, compile_ban, validate_attribute_name, validate_options},
@@ -115,16 +116,23 @@ impl Tiers {
             }
             Self::ByAttribute {
                 listed, default, ..
-            } => match listed.find(attributes) {
-                Some(Tier::Limited(rules)) => Some(rules),
-                // With an ambiguous path, a client could claim an unlimited tier and be served a limited resource.
-                Some(Tier::Unlimited) if !listed.has_one_entry_for(attributes) => default.rules(),
-                Some(Tier::Unlimited) => None,
-                None => {
-                    on_unlisted(listed);
-                    default.rules()
-                }
-            },
+            } => {
+                let own = match listed.find(attributes) {
+                    Some(Tier::Limited(rules)) => Some(rules),
+                    // With an ambiguous path, a client could claim an unlimited tier and be served a limited resource.
+                    Some(Tier::Unlimited) if !listed.has_one_entry_for(attributes) => {
+                        default.rules()
+                    }
+                    Some(Tier::Unlimited) => None,
+                    None => {
+                        on_unlisted(listed);
+                        default.rules()
+                    }
+                };
+                let respelled = listed.respelled(attributes, default).into_iter();
+                let limited = own.into_iter().chain(respelled.filter_map(Tier::rules));
+                limited.min_by_key(|rules| rules.full.algorithm.units_per_window())
+            }
             Self::Exempt => None,
         }
     }
@@ -445,6 +453,36 @@ impl<T: Copy> TierMap<T> {
             for reading in self.reader.other_readings(attributes) {
                 entries.extend(self.entry_of_reading(&reading, attributes));
             }
+        }
+        entries.extend(self.respelled(attributes, default));
+        entries
+    }
+
+    /// The entries that some server would select by another spelling. They count only where they are stricter.
+    #[inline]
+    fn respelled<'a>(
+        &'a self,
+        attributes: &Attributes<'_>,
+        default: &'a T,
+    ) -> SmallVec<[&'a T; 1]> {
+        if !attributes.are_proxied() {
+            return SmallVec::new();
+        }
+        if let Some(routes) = self.routes_for(attributes) {
+            let template = routes.first_of_any_spelling(attributes);
+            return SmallVec::from_iter(template.and_then(|it| self.entry_of_template(it)));
+        }
+        let entry = |value: &str| match Case::of_any_router(&self.reader, attributes) {
+            Case::Ignored => self.by_lowercase.get(&*ascii_lowercase(value)),
+            Case::Sensitive => self.by_value.get(value),
+        };
+        let repeats = attributes.repeats_of(self.attribute());
+        let repeats = repeats.map(|it| entry(&self.reader.canonicalize(it)).unwrap_or(default));
+        let mut entries = SmallVec::from_iter(repeats);
+        let value = self.reader.canonical_value(attributes);
+        if value.is_some_and(|it| !self.by_value.contains_key(&*it)) {
+            let spellings = self.reader.every_spelling(attributes);
+            entries.extend(spellings.filter_map(|it| entry(&it)));
         }
         entries
     }

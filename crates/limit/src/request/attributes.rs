@@ -2,7 +2,7 @@
 //!
 //! A caller's values are UTF-8 without control characters and at most 1 KiB long. An empty value counts as absent.
 
-use std::borrow::Cow;
+use std::{borrow::Cow, net::IpAddr};
 
 use smallvec::SmallVec;
 use thiserror::Error;
@@ -10,7 +10,9 @@ use thiserror::Error;
 use super::{
     AMBIGUOUS_PATH, WHOLE_QUERY,
     credential_masks::{Mask, is_masked_query},
+    parse_address,
     reading::{OtherPaths, Reading},
+    spellings::Spellings,
 };
 
 /// The prefix of attributes that are request headers.
@@ -32,6 +34,7 @@ pub struct Attributes<'a> {
     reading: Option<Reading>,
     /// Boxed, because most checks have none.
     other_paths: Option<Box<OtherPaths>>,
+    spellings: Option<Box<Spellings>>,
 }
 
 /// What masks mean in a set of attributes.
@@ -86,17 +89,79 @@ impl<'a> Attributes<'a> {
         self.other_paths.as_ref().map_or(&[], |it| &it.all)
     }
 
+    /// Every path by which a server may route the request, before its spellings.
+    pub(super) fn path_readings(&self) -> impl Iterator<Item = &str> {
+        let known = ["path", AMBIGUOUS_PATH].map(|name| self.value(name));
+        let others = self.other_paths().iter().map(String::as_str);
+        known.into_iter().flatten().chain(others)
+    }
+
+    pub(super) fn spellings_mut(&mut self) -> &mut Spellings {
+        self.spellings.get_or_insert_default()
+    }
+
+    /// Whether a condition that applies a limit compares the path without regard to ASCII case.
+    pub(crate) fn may_ignore_case(&self) -> bool {
+        self.router_ignores_case() || self.spellings.as_ref().is_some_and(|it| it.ignores_case)
+    }
+
+    /// The further values that a server may take an attribute to have. See [`Spellings`].
+    #[inline]
+    pub(crate) fn spellings_of<'s>(&'s self, name: &str) -> impl Iterator<Item = &'s str> {
+        let spellings = self.spellings.as_deref();
+        let paths = spellings.filter(|_| name == "path").into_iter();
+        let paths = paths.flat_map(|it| &it.paths).map(String::as_str);
+        let get = spellings.filter(|it| it.is_head && name == "method");
+        paths.chain(get.map(|_| "GET")).chain(self.repeats_of(name))
+    }
+
+    /// The first and the last value of a header or parameter, if they differ.
+    #[inline]
+    pub(crate) fn repeats_of<'s>(&'s self, name: &str) -> impl Iterator<Item = &'s str> {
+        let repeats = self.spellings.iter().flat_map(|it| &it.repeats);
+        repeats.filter_map(move |(it, value)| same_name(it, name).then_some(value.as_str()))
+    }
+
+    #[inline]
+    pub(crate) fn has_repeats(&self) -> bool {
+        (self.spellings.as_ref()).is_some_and(|it| !it.repeats.is_empty())
+    }
+
+    /// Records that the request may have a body. If `length` is absent, a limit that charges it then refuses.
+    pub fn expect_length(&mut self, length: &'static str) {
+        if self.value(length).is_none() {
+            self.spellings_mut().unknown_length = Some(length);
+        }
+    }
+
+    /// The attribute that lacks the length of the request's body.
+    pub(crate) fn unknown_length(&self) -> Option<&'static str> {
+        self.spellings.as_ref()?.unknown_length
+    }
+
+    /// Records the first line of the header that lists the request's hops.
+    pub fn note_hops(&mut self, line: &str) {
+        let first = line.split(',').next().unwrap_or_default().trim();
+        if self.value("ip") != Some(first) {
+            self.spellings_mut().first_hop = parse_address(first);
+        }
+    }
+
+    /// The address on whose behalf `ip` claims to send the request.
+    pub(crate) fn first_hop(&self) -> Option<IpAddr> {
+        self.spellings.as_ref()?.first_hop
+    }
+
     /// A copy for each combination of a path and a method by which a server may route the request. Each copy has that
     /// one reading. There are none if these attributes have only one.
     pub(crate) fn each_reading(&self) -> Vec<Attributes<'_>> {
-        let get = self.is_head_as_get().then_some("GET");
-        let others = self.other_paths().iter().map(String::as_str);
-        let others = self.value(AMBIGUOUS_PATH).into_iter().chain(others);
-        if get.is_none() && others.clone().next().is_none() {
+        let get = self.spellings_of("method").next();
+        let paths = Vec::from_iter(self.path_readings().chain(self.spellings_of("path")));
+        if get.is_none() && paths.len() < 2 {
             return Vec::new();
         }
         let mut copies = Vec::new();
-        for path in self.value("path").into_iter().chain(others) {
+        for path in paths {
             for method in [self.value("method").unwrap_or_default()]
                 .into_iter()
                 .chain(get)
@@ -111,8 +176,9 @@ impl<'a> Attributes<'a> {
                     pairs: pairs.collect(),
                     proxied: self.proxied,
                     masking: self.masking,
-                    reading: self.router_ignores_case().then_some(Reading::IGNORES_CASE),
+                    reading: self.may_ignore_case().then_some(Reading::IGNORES_CASE),
                     other_paths: None,
+                    spellings: None,
                 });
             }
         }
@@ -184,6 +250,7 @@ impl<'a> Attributes<'a> {
             masking: self.masking,
             reading: self.reading,
             other_paths: self.other_paths.clone(),
+            spellings: self.spellings.clone(),
         }
     }
 
@@ -193,6 +260,7 @@ impl<'a> Attributes<'a> {
 
     /// Adds the attributes of `other` that this set lacks, even beyond [`MAX_ATTRIBUTES`].
     pub(crate) fn add_missing(&mut self, other: Self) {
+        // The first extraction has already found the repeats of every attribute.
         for (name, value) in other.pairs {
             if !self.pairs.iter().any(|(known, _)| *known == name) {
                 self.pairs.push((name, value));

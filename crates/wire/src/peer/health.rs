@@ -151,6 +151,8 @@ pub struct Addresses {
     pub invalid: Option<String>,
     /// The policy's `client_ip_header`.
     pub header: Option<String>,
+    /// The addresses that claim to forward most checks for many others.
+    pub balancers: Vec<IpAddr>,
 }
 
 impl HealthReport {

@@ -204,9 +204,11 @@ fn an_undecided_check_says_nothing_about_the_cluster() {
     let response = until("a check is undecided", Duration::from_secs(120), || {
         user += 1;
         let response = proxied(&cluster, &["GET"], &format!("site/?user={user}"), BROWSER);
-        response.starts_with("HTTP/1.1 503").then_some(response)
+        response
+            .contains("try again in a moment")
+            .then_some(response)
     });
-    assert!(response.contains("try again in a moment"), "{response}");
+    assert!(response.starts_with("HTTP/1.1 429"), "{response}");
     for word in ["node", "n1", "degraded"] {
         assert!(!response.contains(word), "{response}");
     }

@@ -56,14 +56,11 @@ fn another_limiters_notation_gets_the_right_form() {
 #[test]
 fn a_limit_that_may_work_gets_at_most_a_note() {
     for (lines, advice) in [
-        ("match.method = 'GET'", Some(r#"["GET", "HEAD"]"#)),
-        (
-            "match = [{ a = 1 }, { method = ['get', 'post'] }]",
-            Some("HEAD passes"),
-        ),
+        ("match.method = 'GET'", None),
+        ("match = [{ a = 1 }, { method = ['get', 'post'] }]", None),
         (
             "cost = { by = 'method', values = { GET = 5 }, default = 1 }",
-            Some("list HEAD"),
+            None,
         ),
         (
             "cost = { by = 'route', values = { '/a/:id' = 5 }, default = 1 }",
@@ -114,7 +111,6 @@ fn a_strict_check_prints_notes_and_what_an_ambiguous_path_loses() {
     let except = "except.route = '/p/{id}/files/*'";
     let policies = tempfile::NamedTempFile::new().unwrap();
     for (lines, request, expected) in [
-        ("match.method = 'GET'", "method=HEAD", "HEAD passes"),
         (
             except,
             "path=/p/1/files/src%2Fmain.c",

@@ -21,7 +21,7 @@ use crate::{
         spec::LimitSpec,
         tiers::TierRules,
     },
-    request::Attributes,
+    request::{Attributes, is_listed},
     units::Cost,
 };
 
@@ -87,6 +87,14 @@ impl Limit {
             }
             return Ok(tiers.select(attributes));
         }
+        if let Some(length) = attributes.unknown_length()
+            && is_listed(&terms.attributes, length)
+        {
+            return Err(CheckError::Required {
+                limit: self.name.clone(),
+                attribute: length.to_owned(),
+            });
+        }
         let sum = terms
             .read(attributes)
             .map_err(|invalid| CheckError::NoCost {
@@ -110,6 +118,18 @@ impl Limit {
             return Ok(cost);
         }
         self.skip_or_reject(missing_attribute, attributes)
+    }
+
+    /// The error for a key or a cost with two values. The service might read the one that is not counted.
+    #[cold]
+    pub(super) fn repeated_value(&self, attributes: &Attributes<'_>) -> Option<CheckError> {
+        let key = self.key_parts().flatten().map(String::as_str);
+        let mut counted = key.chain(self.cost_attributes());
+        let attribute = counted.find(|name| attributes.repeats_of(name).next().is_some())?;
+        Some(CheckError::Repeated {
+            limit: self.name.clone(),
+            attribute: attribute.to_owned(),
+        })
     }
 
     fn is_optional(&self) -> bool {

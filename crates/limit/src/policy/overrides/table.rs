@@ -186,7 +186,7 @@ impl OverrideTable {
         for reading in &readings {
             self.for_each_match(reading, None, unix_ms, &mut visit);
         }
-        if attributes.router_ignores_case() {
+        if attributes.may_ignore_case() {
             let hashes = readings
                 .iter()
                 .map(|it| self.hash_attributes(it, Case::Ignored));

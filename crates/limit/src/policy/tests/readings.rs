@@ -14,8 +14,8 @@ const EXPRESS: Option<&str> = Some("case=ignore, trailing-slash=ignore, head=get
 const DJANGO: Option<&str> = Some("encoded-slash=decode, head=get, query=last, cookie=last, new=1");
 
 fn read<'a>(rules: &AttributeRules, header: Option<&str>, line: &'a str) -> Attributes<'a> {
-    static WANTED: std::sync::LazyLock<[String; 1]> =
-        std::sync::LazyLock::new(|| ["query.k".to_owned()]);
+    static WANTED: std::sync::LazyLock<[String; 2]> =
+        std::sync::LazyLock::new(|| ["query.k", "path"].map(str::to_owned));
     let (method, target) = line.split_once(' ').unwrap_or(("GET", line));
     rules.extract_as(header.map(Reading::parse), &*WANTED, |field| match field {
         "method" => Some(Cow::Borrowed(method)),
@@ -43,13 +43,18 @@ fn limit(condition: &str, key: &str) -> Limit {
     Limit::new("default", spec, &KEY).unwrap()
 }
 
-const CASES: [(&str, Option<&str>, &str, bool); 20] = [
+const CASES: [(&str, Option<&str>, &str, bool); 25] = [
+    ("path=/login/", PROXY, "/login;a", true),
+    ("path=/login", PROXY, "/login2/", false),
+    ("route=/a/{id:int}", PROXY, "/A/7;b/", true),
+    ("method=POST", PROXY, "HEAD /", false),
+    ("path=/login", PROXY, "/login/a", false),
     ("path=/Login", EXPRESS, "/lOGIN/", true),
     ("path=/login/", EXPRESS, "/login", true),
     ("path=/login", EXPRESS, "/logins", false),
-    ("path=/Login", DJANGO, "/login", false),
-    ("path=/login", DJANGO, "/login/", false),
-    ("path=/login", PROXY, "/LOGIN", false),
+    ("path=/Login", DJANGO, "/login", true),
+    ("path=/login", DJANGO, "/login/", true),
+    ("path=/login", PROXY, "/LOGIN", true),
     ("path=/login", DJANGO, "/login%0A", true),
     ("path=/a/b", PROXY, "/a%2Fb", true),
     ("path=/rpc/*", PROXY, "/rpc/../health", true),
@@ -63,7 +68,7 @@ const CASES: [(&str, Option<&str>, &str, bool); 20] = [
     ("route=/a/{id:int}", DJANGO, "/a/me", false),
     ("method=GET", DJANGO, "HEAD /", true),
     ("method=HEAD", DJANGO, "HEAD /", true),
-    ("method=GET", PROXY, "HEAD /", false),
+    ("method=GET", PROXY, "HEAD /", true),
 ];
 
 #[test]
@@ -112,6 +117,9 @@ fn an_exemption_applies_only_if_all_readings_match() {
         ("path=/static/*", PROXY, "/static/../login", false),
         ("path=/static/*", DJANGO, "/static/..%2Fstatic/a", false),
         ("method=HEAD", DJANGO, "HEAD /", true),
+        ("method=GET", PROXY, "HEAD /", false),
+        ("path=/health", PROXY, "/health/", false),
+        ("query.k=a", PROXY, "/?k=a&k=b", false),
     ] {
         let exemption = Limit::new("p", spec(LimitNumber::Unlimited, condition), &KEY).unwrap();
         let matches = exemption.matches(&request(header, line));
@@ -126,6 +134,9 @@ fn keys_change_only_for_unusual_spellings() {
         ("", "path", PROXY, "/x/../a;b", "/a;b"),
         ("", "path", PROXY, "/a%2Fb", "/a%2Fb"),
         ("", "path", DJANGO, "/a%2Fb;c", "/a/b;c"),
+        ("", "path", PROXY, "/Users/Bob/", "/Users/Bob/"),
+        ("", "method", PROXY, "HEAD /", "HEAD"),
+        ("route=/u/{id}", "route.id", PROXY, "/U/Bob/", "Bob"),
         ("", "method", DJANGO, "HEAD /", "GET"),
         ("", "query.k", PROXY, "/?k=&k=a&k=b", "a"),
         ("", "query.k", DJANGO, "/?k=a&k=b", "b"),
@@ -161,6 +172,41 @@ fn another_reading_selects_a_tier_but_no_unlimited_one() {
         let selected = limit.apply(&request(EXPRESS, line), Cost::ONE).unwrap();
         assert_eq!(selected.map(|it| it.rule.capacity()), capacity, "{line}");
     }
+}
+
+#[test]
+fn another_spelling_selects_only_a_smaller_tier() {
+    for attribute in ["path", "route"] {
+        let values = [("/export", 1), ("/search", 99)];
+        let number = LimitNumber::By {
+            attribute: attribute.to_owned(),
+            values: Vec::from(values.map(|(it, units)| (it.to_owned(), TierNumber::Units(units)))),
+            default: TierNumber::Units(9),
+        };
+        let limit = Limit::new("p", spec(number, ""), &KEY).unwrap();
+        for (line, capacity) in [("/Export/", 1), ("/search", 99), ("/Search", 9)] {
+            let selected = limit.apply(&request(PROXY, line), Cost::ONE).unwrap();
+            assert_eq!(
+                selected.unwrap().rule.capacity(),
+                capacity,
+                "{attribute} {line}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_decoy_value_evades_neither_a_key_nor_a_condition() {
+    let by_key = limit("", "query.k");
+    for (line, is_refused) in [
+        ("/?k=a&k=b", true),
+        ("/?k=a&k=a", false),
+        ("/?k=&k=a", false),
+    ] {
+        let result = by_key.apply(&request(PROXY, line), Cost::ONE);
+        assert_eq!(result.is_err(), is_refused, "{line}");
+    }
+    assert!(limit("query.k=b", "method").matches(&request(PROXY, "/?k=a&k=b")));
 }
 
 #[test]

@@ -32,7 +32,6 @@ impl PolicyText {
         let mut settings = format!(
             "\n[[policy]]\nname = {name}\n\
              refusal_page = true     # A refused browser gets a short page instead of JSON.\n\
-             undecided_status = 429  # A proxy would take the default, 503, for a failed node.\n\
              [policy.attributes]\nignore_case = [\"path\"]\nignore_trailing_slash = true\n"
         );
         if let Some(header) = logs.client_ip_header.as_deref() {
