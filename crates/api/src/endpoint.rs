@@ -150,9 +150,9 @@ impl Endpoint {
                 Access::Scoped(Role::Check)
             }
             // The handler requires the role `service` for a refund that no limit asks for.
-            Self::Refund | Self::Report => Access::Scoped(Role::Check),
+            Self::Refund | Self::Report | Self::Release => Access::Scoped(Role::Check),
             Self::EnvoyJson => Access::Unscoped(Role::Check),
-            Self::Reserve | Self::Settle | Self::Acquire | Self::Release | Self::Pause => {
+            Self::Reserve | Self::Settle | Self::Acquire | Self::Pause => {
                 Access::Scoped(Role::Service)
             }
             Self::Cluster

@@ -450,6 +450,10 @@ impl Checker for FakeChecker {
         None
     }
 
+    fn is_enforcing(&self) -> bool {
+        true
+    }
+
     fn block_attributes(&self) -> Option<Arc<[String]>> {
         None
     }

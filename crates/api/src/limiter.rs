@@ -96,6 +96,9 @@ pub trait Checker: Send + Sync + 'static {
     /// The node's tap, while it is in use.
     fn tap(&self) -> Option<&Arc<Tap>>;
 
+    /// Whether neither the kill switch nor the shadow switch is on.
+    fn is_enforcing(&self) -> bool;
+
     /// The attributes that blocks use. Forward-auth derives them in addition to those of the policy.
     fn block_attributes(&self) -> Option<Arc<[String]>>;
 

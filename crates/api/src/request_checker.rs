@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use http::{HeaderName, HeaderValue};
 use tollgate_limit::{CheckError, Checking, Cost, DecidedCheck, Limit, Nanos};
-use tollgate_wire::client::{Fault, HttpRequest, HttpResponse, Subject};
+use tollgate_wire::client::{
+    FIELDS_HEADER, Fault, HttpRequest, HttpResponse, PartialRequest, Subject,
+};
 
 /// Decides an HTTP request that middleware describes. It needs the policies' HTTP settings, which a `Limiter` lacks.
 pub trait RequestChecker {
@@ -16,7 +18,7 @@ pub trait RequestChecker {
         subject: &Subject<'_>,
         inline: Option<Arc<Limit>>,
         cost: Cost,
-        request: (&HttpRequest<'_>, Option<u16>),
+        request: (&HttpRequest<'_>, Option<u16>, Option<PartialRequest<'_>>),
     ) -> Result<StartedRequest, Fault>;
 
     /// The response for a decision, or else for the name of an invalid attribute.
@@ -35,17 +37,11 @@ pub struct StartedRequest {
     pub(crate) warning: Option<HeaderValue>,
     /// The value of [`REPORT`], if the policy takes reports.
     pub(crate) wanted_reports: Option<HeaderValue>,
+    /// The value of [`FIELDS`], unless the caller has it.
+    pub(crate) fields: Option<HeaderValue>,
 }
 
-impl From<Result<Checking, CheckError>> for StartedRequest {
-    fn from(checked: Result<Checking, CheckError>) -> Self {
-        Self {
-            checked,
-            warning: None,
-            wanted_reports: None,
-        }
-    }
-}
-
+/// The response header that lists the parts of a request that its check reads.
+pub(crate) static FIELDS: HeaderName = HeaderName::from_static(FIELDS_HEADER);
 /// The response header that lists the reports for which limits wait. In a call, it announces support for refunds.
 pub(crate) static REPORT: HeaderName = HeaderName::from_static("tollgate-report");

@@ -371,6 +371,11 @@ impl Checker for NodeAdapter {
             .any(|file| file.is_missing)
     }
 
+    fn is_enforcing(&self) -> bool {
+        let Switches { kill, shadow } = switches(&self.node);
+        !kill && !shadow
+    }
+
     fn block_attributes(&self) -> Option<Arc<[String]>> {
         self.node.block_attributes()
     }

@@ -132,9 +132,8 @@ impl WaitingCall {
     async fn finish(self) {
         let adapter = &*self.adapter;
         let result = self.pending.await.finish(adapter);
-        if let Err(Ok(Response::Receipted(unread))) =
-            self.reply.send(result.map_err(CheckError::Fault))
-            && let Some(id) = &unread.permit_id
+        if let Err(Ok(unread)) = self.reply.send(result.map_err(CheckError::Fault))
+            && let Some(id) = unread.permit_id()
             && let LocalCall::Later(release) = LocalCall::start(adapter, 0, &Request::Release(id))
         {
             release.await;

@@ -24,8 +24,15 @@ pub struct UnlimitedUsage {
 }
 
 impl DecidedCheck {
+    /// A refusal for lack of a permit waits at most a second, because a permit rarely lasts until it expires.
     #[must_use]
-    pub const fn new(id: CheckId, limits: Vec<LimitCheck>) -> Self {
+    pub fn new(id: CheckId, mut limits: Vec<LimitCheck>) -> Self {
+        for check in &mut limits {
+            if !check.verdict.is_allowed() && check.limit.is_concurrency() && !check.is_banned() {
+                let wait = &mut check.verdict.retry_after;
+                *wait = wait.map(|until_expiry| until_expiry.min(Nanos::from_millis(1_000)));
+            }
+        }
         Self {
             id,
             limits,

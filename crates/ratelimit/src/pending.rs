@@ -24,8 +24,8 @@ struct Pending<F: Fn(&str)> {
 impl<F: Fn(&str)> Drop for Pending<F> {
     fn drop(&mut self) {
         self.receiver.close();
-        if let Ok(Ok(Response::Receipted(answer))) = self.receiver.try_recv()
-            && let Some(id) = &answer.permit_id
+        if let Ok(Ok(response)) = self.receiver.try_recv()
+            && let Some(id) = response.permit_id()
         {
             (self.release)(id);
         }

@@ -275,9 +275,7 @@ impl Shared {
 
     /// Releases the permits in a response whose caller timed out or was cancelled.
     fn discard(&self, response: &Response) {
-        if let Response::Receipted(answer) = response
-            && let Some(id) = &answer.permit_id
-        {
+        if let Some(id) = response.permit_id() {
             // If this fails, the permits expire at their TTL.
             drop(self.send(&Request::Release(id)));
         }

@@ -20,8 +20,8 @@ pub use self::{
     check::{Check, Subject},
     fault::{Fault, FaultKind, put_fault},
     http_request::{
-        HTTP_REQUEST_VERSION, HttpAnswer, HttpRequest, HttpResponse, header_pairs,
-        put_http_response,
+        FIELDS_HEADER, HTTP_REQUEST_VERSION, HttpAnswer, HttpRequest, HttpResponse, PartialRequest,
+        header_pairs, put_http_response,
     },
     inline::{InlineAlgorithm, InlineLimit},
     pairs::Pairs,

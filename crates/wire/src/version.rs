@@ -6,11 +6,12 @@
 
 /// The protocol between clients and nodes. Version 2 adds receipts, permits and adjustments. Version 3 adds
 /// withdrawal, pauses and a reservation's TTL. Version 4 adds the check of an HTTP request, and version 5 the report
-/// of its response. Version 6 adds the refund of some limits of a receipt.
+/// of its response. Version 6 adds the refund of some limits of a receipt, and version 7 a request of which only some
+/// fields are sent.
 pub const CLIENT: Protocol = Protocol {
     name: "tollgate",
     oldest: 1,
-    newest: 6,
+    newest: 7,
 };
 
 /// The protocol between nodes. An unknown request or algorithm gets an "unsupported" response and leaves the

@@ -49,7 +49,8 @@ pub(crate) struct Dev {
     pub(crate) program: PathBuf,
     /// Keeps other clusters off the ports after `dev` has exited with its last node.
     _claims: Vec<TcpListener>,
-    _policies: TempDir,
+    /// Holds `policies.toml`.
+    pub(crate) policies: TempDir,
     _machine: Machine,
 }
 
@@ -134,7 +135,7 @@ impl Dev {
             nodes: announced.nodes,
             restarted: Vec::new(),
             program: command.get_program().into(),
-            _policies: folder,
+            policies: folder,
             _machine: machine,
         }
     }

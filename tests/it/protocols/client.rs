@@ -1,6 +1,7 @@
 //! The Rust client against real clusters.
 
 mod middleware;
+mod middleware_cases;
 mod parity;
 mod permits;
 
@@ -79,7 +80,6 @@ fn assert_only_checks(
             client.refund_cost(&check).await.err(),
             client.refund(&receipt).await.err(),
             client.settle(&receipt, &Usage::new().cost(0)).await.err(),
-            client.release(&receipt).await.err(),
         ] {
             assert_eq!(error.as_ref(), Some(expected));
         }

@@ -10,8 +10,8 @@ use tollgate_limit::{
 };
 use tollgate_wire::{
     client::{
-        self, Check, FaultKind, HttpRequest, InlineAlgorithm, InlineLimit, Pairs, Rejection,
-        Request,
+        self, Check, FaultKind, HttpRequest, InlineAlgorithm, InlineLimit, Pairs, PartialRequest,
+        Rejection, Request,
     },
     frame::Frame,
     version::CLIENT,
@@ -102,6 +102,8 @@ fn needs_adjust_right<L: Checker, C>(limiter: &L, request: &Request<'_, C>) -> b
         | Request::CheckHttp(..)
         | Request::CheckReportableHttp(..)
         | Request::ReportHttp(..)
+        | Request::PartialHttp(..)
+        | Request::Release(_)
         | Request::Report { .. } => false,
         Request::Refund(receipt) => !receipts::is_refund_expected(limiter, receipt, None),
         Request::RefundLimits(receipt, limits) => {
@@ -112,7 +114,6 @@ fn needs_adjust_right<L: Checker, C>(limiter: &L, request: &Request<'_, C>) -> b
         | Request::Acquire(_)
         | Request::RefundCost(_)
         | Request::Settle { .. }
-        | Request::Release(_)
         | Request::Pause(..)
         | _ => true,
     }
@@ -146,6 +147,8 @@ fn dispatch<'a, L: Checker>(
         options.receipt_ttl = Some(ttl_of(*nanos)?);
     } else if let Request::ReportHttp(.., status) = request {
         options.response_status = Some(*status);
+    } else if let Request::PartialHttp(.., status) = request {
+        options.response_status = *status;
     }
     let handler = Handler {
         options,
@@ -174,9 +177,14 @@ fn dispatch<'a, L: Checker>(
         Request::Acquire(check) => {
             handler.decide(check.borrow(), CallKind::Acquire, Response::Receipted)
         }
-        Request::CheckHttp(check, http) => handler.decide_http(check.borrow(), http, Reports::None),
+        Request::CheckHttp(check, http) => {
+            handler.decide_http(check.borrow(), http, Reports::None, None)
+        }
         Request::CheckReportableHttp(check, http) | Request::ReportHttp(check, http, _) => {
-            handler.decide_http(check.borrow(), http, Reports::of(http))
+            handler.decide_http(check.borrow(), http, Reports::of(http), None)
+        }
+        Request::PartialHttp(check, http, partial, _) => {
+            handler.decide_http(check.borrow(), http, Reports::of(http), Some(*partial))
         }
         Request::RefundCost(check) => handler.refund_cost(check.borrow()),
         Request::Pause(check, only, nanos) => {
@@ -301,6 +309,7 @@ impl<L: Checker> Handler<'_, L> {
         check: &Check<'_>,
         http: &HttpRequest<'_>,
         reports: Reports,
+        partial: Option<PartialRequest<'_>>,
     ) -> Result<Started, client::Fault> {
         let checker = self
             .limiter
@@ -312,9 +321,10 @@ impl<L: Checker> Handler<'_, L> {
         let (policy, inline) = match &check.subject {
             client::Subject::Policy { name, .. } => (name.to_string(), None),
             client::Subject::Inline { limit, key } => {
+                let given = key.len();
                 let mut key: Pairs<'_> =
                     key.iter().filter(|(_, value)| !value.is_empty()).collect();
-                if key.is_empty() {
+                if key.len() < given.max(1) && key.iter().all(|(name, _)| name != "ip") {
                     key.push("ip", "");
                 }
                 let limit = self.limiter.inline_limit(spec_of(limit, &key)?);
@@ -322,14 +332,22 @@ impl<L: Checker> Handler<'_, L> {
             }
         };
         let accepts_html = accepts_html(http);
-        let request = (http, self.options.response_status);
+        let request = (http, self.options.response_status, partial);
         let started = checker.start_request(
             self.now,
             &check.subject,
             inline,
             cost_of(check.cost)?,
             request,
-        )?;
+        );
+        let started = match started {
+            // Not an `Err`, which the tap would show as a mistake.
+            Err(fault) if PartialRequest::fields_of(&fault).is_some() => {
+                return Ok(Started::Now(Response::Fault(fault)));
+            }
+            started => started?,
+        };
+        let fields = started.fields;
         let (wanted_reports, reads_entries) = match reports {
             Reports::None => (None, false),
             Reports::Statuses => (started.wanted_reports, false),
@@ -346,6 +364,7 @@ impl<L: Checker> Handler<'_, L> {
                 policy,
                 accepts_html,
                 wanted_reports,
+                fields,
             }))
         };
         let id = self.id;

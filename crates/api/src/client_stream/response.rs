@@ -11,7 +11,7 @@ use crate::{
     fault::{Cause, Fault},
     limiter::Checker,
     receipts::ReceiptSealer,
-    request_checker::REPORT,
+    request_checker::{FIELDS, REPORT},
 };
 
 /// The result of one request.
@@ -31,6 +31,7 @@ pub(super) struct HttpOutcome {
     pub(super) policy: String,
     pub(super) accepts_html: bool,
     pub(super) wanted_reports: Option<http::HeaderValue>,
+    pub(super) fields: Option<http::HeaderValue>,
 }
 
 impl Response {
@@ -97,13 +98,10 @@ impl Response {
                 let outcome = http.outcome.as_ref().map_err(String::as_str);
                 let mut response =
                     checker.render_response(outcome, &http.policy, http.accepts_html);
-                if let Some(wanted) = &http.wanted_reports {
-                    response.headers.extend([
-                        REPORT.as_str(),
-                        "\n",
-                        wanted.to_str().unwrap_or_default(),
-                        "\n",
-                    ]);
+                for (name, value) in [(&REPORT, &http.wanted_reports), (&FIELDS, &http.fields)] {
+                    if let Some(value) = value.as_ref().and_then(|it| it.to_str().ok()) {
+                        response.headers.extend([name.as_str(), "\n", value, "\n"]);
+                    }
                 }
                 client::put_http_response(body, &response)?;
                 outcome.map_or(Ok(()), |decision| put_receipted(limiter, decision, body))

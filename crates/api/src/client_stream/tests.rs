@@ -234,7 +234,7 @@ async fn costs_and_key_order_behave_as_over_http() {
 async fn an_unknown_version_or_message_gets_a_fault_and_keeps_the_stream() {
     let mut client = Client::new(1 << 16);
     let frame = framed(4, &policy("api", &[("api_key", "k")]));
-    for version in [0, 7, 255] {
+    for version in [0, 8, 255] {
         let mut other = frame.clone();
         other[4] = version;
         let (id, fault) = client.fault(&other).await;

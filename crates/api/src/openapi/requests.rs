@@ -85,7 +85,7 @@ pub(super) struct CheckRequest {
     /// The name of a configured policy; `default` if omitted.
     #[schema(required = false)]
     policy: String,
-    /// Replaces `policy`. Its key is `attributes`, or the client's address if there are none.
+    /// Replaces `policy`. Its key is `attributes`, with the client's address if there are none or one is empty.
     #[schema(required = false)]
     limit: Limit,
     /// The units to charge; 1 if omitted. 0 decides without charging.
@@ -109,6 +109,10 @@ pub(super) struct CheckRequest {
     /// Makes the call the report of the request's response. It charges only the limits that list this in `statuses`.
     #[schema(required = false, minimum = 100, maximum = 599)]
     status: u16,
+    /// The last `Tollgate-Fields` of a response, or at first an empty string. The description holds only those fields,
+    /// and the caller releases the response's `permit_id`. If the list is too short, the response is 428.
+    #[schema(required = false)]
+    fields: String,
 }
 
 /// A limit defined in the request instead of the policy file.

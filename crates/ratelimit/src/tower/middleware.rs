@@ -3,6 +3,7 @@
 mod decision;
 mod description;
 mod limiter;
+mod permit;
 mod service;
 
 use std::{borrow::Cow, fmt, net::IpAddr, sync::Arc};
@@ -75,12 +76,8 @@ impl RateLimitLayer {
         if networks.iter().any(|network| network.prefix_len() == 0) {
             return Err(OptionError::TrustsEveryone);
         }
-        let limiter = Arc::make_mut(&mut self.0);
-        limiter.trusted_list = networks
-            .iter()
-            .map(|network| format!("{network}\n"))
-            .collect();
-        limiter.trusted = networks;
+        let lines = networks.iter().map(|network| format!("{network}\n"));
+        Arc::make_mut(&mut self.0).trusted = Some(lines.collect());
         Ok(self)
     }
 

@@ -194,7 +194,7 @@ async fn answer(
         let mut out = Vec::new();
         while let Some((frame, length)) = frame::split(&buffer, MAX_CLIENT_FRAME).unwrap() {
             let request = read_request(frame.body).unwrap();
-            let (Request::Check(check) | Request::CheckReportableHttp(check, _)) = &request else {
+            let (Request::Check(check) | Request::PartialHttp(check, ..)) = &request else {
                 panic!("the mock cannot answer {request:?}");
             };
             let (cost, is_http) = (check.cost, !matches!(request, Request::Check(_)));

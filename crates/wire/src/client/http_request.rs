@@ -4,7 +4,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{ReceiptedAnswer, answer::RawReply};
+use super::{Fault, FaultKind, ReceiptedAnswer, answer::RawReply};
 use crate::codec::{self, CodecError};
 
 /// The version that lets a client describe an HTTP request.
@@ -44,6 +44,38 @@ impl HttpRequest<'_> {
     pub fn undelivered(&self) -> Option<u32> {
         let entries = self.reading.strip_prefix(Self::UNDELIVERED)?;
         entries.split(',').next()?.parse().ok()
+    }
+}
+
+/// The response header with the next [`PartialRequest::fields`].
+pub const FIELDS_HEADER: &str = "tollgate-fields";
+
+/// What middleware adds to an [`HttpRequest`] that holds only what the policy reads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PartialRequest<'a> {
+    /// As the member `fields` of `POST /v1/check-request`.
+    pub fields: &'a str,
+    /// Whether the application has listed its proxies, even if there are none.
+    pub states_proxies: bool,
+}
+
+impl PartialRequest<'_> {
+    const FIELD: &'static str = "fields";
+
+    /// The fault that asks for a repeat with these fields. Nothing was charged.
+    #[must_use]
+    pub fn incomplete(fields: String) -> Fault {
+        Fault {
+            kind: FaultKind::BadRequest,
+            field: Some(Self::FIELD.to_owned()),
+            message: fields,
+        }
+    }
+
+    /// The fields of an [`incomplete`](Self::incomplete) fault.
+    #[must_use]
+    pub fn fields_of(fault: &Fault) -> Option<&str> {
+        (fault.field.as_deref() == Some(Self::FIELD)).then_some(&fault.message)
     }
 }
 

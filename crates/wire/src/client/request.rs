@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Check, HttpRequest, Pairs};
+use super::{Check, HttpRequest, Pairs, PartialRequest};
 use crate::{
     PROTOCOL_VERSION,
     codec::{self, CodecError},
@@ -12,6 +12,8 @@ use crate::{
 pub const ADJUSTMENTS_VERSION: u8 = 2;
 /// The version that introduced [`Request::RefundLimits`].
 const REFUND_LIMITS_VERSION: u8 = 6;
+/// The version that introduced [`Request::PartialHttp`].
+const PARTIAL_HTTP_VERSION: u8 = 7;
 
 /// A request. `C` is a [`Check`] when reading and a reference to one when writing. Only append variants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,10 +63,19 @@ pub enum Request<'a, C> {
     ReportHttp(C, #[serde(borrow)] Box<HttpRequest<'a>>, u16),
     /// Removes the charges of a receipt to some limits. A line feed ends each of their names.
     RefundLimits(&'a str, &'a str),
+    /// As `CheckReportableHttp`, but it also takes permits. With a status, as `ReportHttp`.
+    PartialHttp(
+        C,
+        #[serde(borrow)] Box<HttpRequest<'a>>,
+        #[serde(borrow)] PartialRequest<'a>,
+        Option<u16>,
+    ),
 }
 
 /// The number of variants of [`Request`].
-const REQUESTS: u32 = 15;
+const REQUESTS: u32 = 16;
+/// Those of them that version 6 has.
+const REFUND_LIMITS_REQUESTS: u32 = 15;
 /// Those of them that version 5 has.
 const HTTP_REPORT_REQUESTS: u32 = 14;
 /// Those of them that version 4 has.
@@ -88,6 +99,8 @@ impl<C> Request<'_, C> {
             super::http_request::HTTP_REPORT_VERSION
         } else if matches!(self, Self::RefundLimits(..)) {
             REFUND_LIMITS_VERSION
+        } else if matches!(self, Self::PartialHttp(..)) {
+            PARTIAL_HTTP_VERSION
         } else {
             ADJUSTMENTS_VERSION
         }
@@ -131,6 +144,8 @@ pub fn is_unknown_request(version: u8, mut body: &[u8]) -> bool {
         HTTP_REQUESTS
     } else if version == super::http_request::HTTP_REPORT_VERSION {
         HTTP_REPORT_REQUESTS
+    } else if version == REFUND_LIMITS_VERSION {
+        REFUND_LIMITS_REQUESTS
     } else {
         REQUESTS
     };

@@ -32,6 +32,21 @@ pub enum Response {
     Http(Box<HttpAnswer>),
 }
 
+impl Response {
+    /// The id of the permits that it grants.
+    #[must_use]
+    pub fn permit_id(&self) -> Option<&str> {
+        let answer = if let Self::Receipted(answer) = self {
+            answer
+        } else if let Self::Http(http) = self {
+            http.decision.as_ref()?
+        } else {
+            return None;
+        };
+        answer.permit_id.as_deref()
+    }
+}
+
 /// A decision and its receipt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]

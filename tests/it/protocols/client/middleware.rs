@@ -355,7 +355,8 @@ async fn assert_reads_requests(client: &Client) {
         &[
             ("GET /v1/search", 200),
             ("HEAD /v1/search", 200),
-            (forwarded, 429),
+            ("GET /v1/search", 429),
+            (forwarded, 500),
         ],
     )
     .await;

@@ -187,7 +187,7 @@ pub(crate) fn default_notice(decision: &DecidedCheck) -> Option<Notice> {
     })
 }
 
-/// The response to `POST /v1/check-request`: that of a check, with the policy's statuses.
+/// The response to `POST /v1/check-request`: that of an acquire, with the policy's statuses.
 pub(crate) fn respond_to_middleware<C: Checker>(
     decision: &DecidedCheck,
     policy: &str,
@@ -211,7 +211,7 @@ pub(crate) fn respond_to_middleware<C: Checker>(
     };
     render(
         decision,
-        Some(CallKind::Check),
+        Some(CallKind::Acquire),
         (Audience::EndUser, layout),
         checker,
         now,

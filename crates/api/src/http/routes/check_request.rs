@@ -4,16 +4,17 @@
 //! Unlike forward-auth, the call carries the peer and the trusted proxies. The attributes therefore
 //! do not depend on which node the middleware reaches, or from which address.
 //!
-//! Invariant: no value that the end user chooses can cause an error response.
+//! Invariant: no value that an end user on a public address chooses can cause an error response.
 
 mod client_protocol;
+mod fields;
+mod start;
 
 use std::{
     borrow::Cow,
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     net::{IpAddr, Ipv4Addr},
     ops::Deref,
-    sync::Arc,
 };
 
 use bytes::Bytes;
@@ -24,11 +25,11 @@ use serde::Deserialize;
 use serde_json::{json, value::RawValue};
 use smallvec::SmallVec;
 use tollgate_limit::{
-    AttributeRules, Attributes, CallKind, CheckError, CheckOptions, Checking, Cost, Counted,
-    DecidedCheck, Limit, MAX_ATTRIBUTES, Mode, Nanos, Policy, Question, Reading, Subject,
-    TraceContext, client_address, header_text, parse_address,
+    AttributeRules, Attributes, Checking, Cost, DecidedCheck, Duty, MAX_ATTRIBUTES, Nanos, Policy,
+    Reading, client_address, header_text, is_private, parse_address,
 };
 
+use self::start::Unstarted;
 use crate::{
     endpoint::Endpoint,
     fault::Fault,
@@ -49,7 +50,7 @@ use crate::{
     limiter::Checker,
     refunds::RefundSupport,
     refusal::{Grounds, Notice, RefusalStyle, accepts_html},
-    request_checker::{REPORT, StartedRequest},
+    request_checker::{FIELDS, REPORT},
     tap::Source,
 };
 
@@ -94,13 +95,24 @@ pub(in crate::http) async fn decide<C: Checker, O, B: Body<Data = Bytes>>(
     on_close.require_caller()?;
     let mut now = checker.now();
     let started_at = now;
-    let started = if let Some(limit) = request.fields.limit {
-        let key = request.inline_key();
-        let spec = inline::parse(limit, key.iter().map(|(name, _)| name.to_owned()).collect())?;
-        let checked = request.start_inline(checker, now, checker.inline_limit(spec)?, trace);
-        checked.map_err(blame_algorithm).into()
-    } else {
-        request.start(checker, now, middleware.reading, trace)
+    let inline = match request.fields.limit {
+        Some(limit) => {
+            let key = request.inline_key();
+            let spec = inline::parse(limit, key.iter().map(|(name, _)| name.to_owned()).collect())?;
+            Some(checker.inline_limit(spec)?)
+        }
+        None => None,
+    };
+    let is_inline = inline.is_some();
+    let started = match request.start(checker, now, inline, middleware.reading, trace) {
+        Ok(started) => started,
+        Err(Unstarted::Miswired(fault)) => return Err(fault.into()),
+        Err(Unstarted::Incomplete(list)) => {
+            let detail =
+                "nothing was charged; repeat the check with the fields in `Tollgate-Fields`";
+            let problem = Problem::new(StatusCode::PRECONDITION_REQUIRED, detail);
+            return Ok(with_fields(problem.into_response(), list.try_into().ok()));
+        }
     };
     let is_browser = || request.accepts_html();
     let decision = match started.checked {
@@ -112,14 +124,12 @@ pub(in crate::http) async fn decide<C: Checker, O, B: Body<Data = Bytes>>(
         }
         Err(error) => {
             return match error.faulty_attribute() {
-                Some(attribute) => Ok(respond(
-                    checker,
-                    Err(attribute),
-                    name,
-                    &is_browser,
-                    now,
-                    on_close,
-                )),
+                Some(attribute) => {
+                    let refusal =
+                        respond(checker, Err(attribute), name, &is_browser, now, on_close);
+                    Ok(with_fields(refusal, started.fields))
+                }
+                None if is_inline => Err(Problem::of_check(blame_algorithm(error), checker)),
                 None => Err(Problem::of_check(error, checker)),
             };
         }
@@ -137,7 +147,17 @@ pub(in crate::http) async fn decide<C: Checker, O, B: Body<Data = Bytes>>(
     if request.fields.status.is_none() {
         on_close.keep(started_at, decision);
     }
-    Ok(response)
+    Ok(with_fields(response, started.fields))
+}
+
+fn with_fields(
+    mut response: Response<ResponseBody>,
+    list: Option<HeaderValue>,
+) -> Response<ResponseBody> {
+    if let Some(list) = list {
+        response.headers_mut().insert(&FIELDS, list);
+    }
+    response
 }
 
 /// The response for a decision, or else for the name of an invalid attribute.
@@ -161,47 +181,6 @@ fn respond<C: Checker>(
         }
         Err(attribute) => refuse(attribute, checker.deny_status(policy), notice),
     }
-}
-
-/// Lists the statuses that limits count for this request, and `outcome` if one counts failures; or else `none`.
-fn wanted_reports(policy: &Policy, attributes: &Attributes<'_>) -> Option<HeaderValue> {
-    let is_exempt = policy.exemption(attributes).is_some();
-    let mut wanted = BTreeSet::new();
-    for limit in policy.limits().iter().filter(|_| !is_exempt) {
-        wanted.extend(
-            limit
-                .statuses_for(attributes)
-                .map(|status| status.to_string()),
-        );
-        if limit.counted() == Counted::Failures && limit.matches(attributes) {
-            wanted.insert("outcome".to_owned());
-        }
-    }
-    match wanted.is_empty() {
-        true => Some(HeaderValue::from_static("none")),
-        false => Vec::from_iter(wanted).join(", ").try_into().ok(),
-    }
-}
-
-/// Warns if a limit counts by the path as sent, although the framework's router treats several spellings alike.
-fn unfolded_key_warning(
-    policy: &Policy,
-    reading: Reading,
-    attributes: &Attributes<'_>,
-) -> Option<HeaderValue> {
-    let settings = reading.settings_for_path_keys(policy.attribute_rules())?;
-    let mut by_path = policy
-        .limits()
-        .iter()
-        .filter(|it| it.key_parts().flatten().any(|name| name == "path"));
-    let limit = by_path.find(|it| it.matches(attributes))?;
-    let text = format!(
-        "limit `{}/{}` counts by `path`, so each spelling that your router accepts gets its own counter; \
-         set {settings} in [attributes]",
-        limit.policy(),
-        limit.name(),
-    );
-    text.try_into().ok()
 }
 
 /// Refuses a request for an attribute that the end user omitted or malformed. An error would blame the application.
@@ -252,11 +231,14 @@ struct Fields<'a> {
     /// Names and values in turn.
     #[serde(default)]
     headers: Vec<Text<'a>>,
-    #[serde(default)]
-    trusted_proxies: Vec<Text<'a>>,
+    /// An empty list says that there is no proxy.
+    trusted_proxies: Option<Vec<Text<'a>>>,
     #[serde(default)]
     attributes: BTreeMap<Text<'a>, Value<'a>>,
     status: Option<u16>,
+    /// The parts of the request that the description holds; see [`fields`].
+    #[serde(rename = "fields")]
+    list: Option<Text<'a>>,
 }
 
 /// A validated description of the end user's request.
@@ -297,7 +279,8 @@ impl<'a> DescribedRequest<'a> {
             let expected = "names and values in turn";
             return Err(Fault::new("headers", "a name has no value", expected));
         }
-        if fields.trusted_proxies.len() > MAX_TRUSTED_PROXIES {
+        let trusted = fields.trusted_proxies.as_deref().unwrap_or_default();
+        if trusted.len() > MAX_TRUSTED_PROXIES {
             return Err(Fault::new("trusted_proxies", "too many networks", NETWORKS));
         }
         if fields.attributes.len() > MAX_ATTRIBUTES {
@@ -322,7 +305,7 @@ impl<'a> DescribedRequest<'a> {
             ));
         }
         let cost = fields.cost.as_ref().map_or(Ok(Cost::ONE), field::cost)?;
-        let trusted = fields.trusted_proxies.iter().map(|it| network(it));
+        let trusted = trusted.iter().map(|it| network(it));
         let trusted = trusted.collect::<Result<_, _>>()?;
         let mut given = Vec::new();
         for (Text(name), value) in std::mem::take(&mut fields.attributes) {
@@ -348,100 +331,6 @@ impl<'a> DescribedRequest<'a> {
         }
     }
 
-    /// Starts the check of a policy.
-    #[inline]
-    fn start(
-        &self,
-        checker: &impl Checker,
-        now: Nanos,
-        reading: Option<Reading>,
-        trace: Option<TraceContext>,
-    ) -> StartedRequest {
-        let name = self.policy();
-        let policies = checker.policies();
-        let policy = policies.policy(name);
-        let wanted = policy.map(|it| super::forward_auth::wanted_attributes(checker, it));
-        let wanted = wanted.unwrap_or_default();
-        let attributes = policy.map(|it| self.attributes(it, reading, &wanted));
-        let attributes = attributes.unwrap_or_default();
-        let warning = policy
-            .zip(reading)
-            .and_then(|(policy, reading)| unfolded_key_warning(policy, reading, &attributes));
-        let wanted_reports = policy
-            .filter(|policy| policy.takes_reports())
-            .and_then(|policy| wanted_reports(policy, &attributes));
-        let question = self.question(Subject::Policy { name, attributes }, trace);
-        StartedRequest {
-            checked: self.submit(checker, now, &question),
-            warning,
-            wanted_reports,
-        }
-    }
-
-    fn start_inline(
-        &self,
-        checker: &impl Checker,
-        now: Nanos,
-        limit: Arc<Limit>,
-        trace: Option<TraceContext>,
-    ) -> Result<Checking, CheckError> {
-        let blocked = checker.block_attributes();
-        let mut key = self.inline_key();
-        // The limit reads only its own key, and blocks need the rest of the request.
-        if let Some(wanted) = blocked.as_deref().filter(|names| !names.is_empty()) {
-            for (name, value) in self
-                .attributes(Policy::of_inline_limits(), None, wanted)
-                .into_pairs()
-            {
-                if key.value(&name).is_none() {
-                    key.insert_proxied(name, value);
-                }
-            }
-        }
-        self.submit(
-            checker,
-            now,
-            &self.question(Subject::Inline { limit, key }, trace),
-        )
-    }
-
-    /// A cost of 0 peeks at a cost of 1, as in a check.
-    fn question<'q>(&self, subject: Subject<'q>, trace: Option<TraceContext>) -> Question<'q> {
-        let (cost, mode) = match self.cost {
-            Cost::ZERO => (Cost::ONE, Mode::Peek),
-            cost => (cost, Mode::Consume),
-        };
-        Question {
-            subject,
-            cost,
-            mode,
-            call: CallKind::Check,
-            trace,
-        }
-    }
-
-    #[inline]
-    fn submit(
-        &self,
-        checker: &impl Checker,
-        now: Nanos,
-        question: &Question<'_>,
-    ) -> Result<Checking, CheckError> {
-        let mut options = CheckOptions::default();
-        options.response_status = self.fields.status;
-        let checking = checker.check(now, question, options);
-        match checker.tap().filter(|_| self.fields.status.is_none()) {
-            None => checking,
-            Some(tap) => tap.observe_request(
-                self.source(),
-                &|name| !self.lines(name).is_empty(),
-                question,
-                &checker.policies(),
-                checking,
-            ),
-        }
-    }
-
     fn accepts_html(&self) -> bool {
         self.lines("accept").iter().any(|line| accepts_html(line))
     }
@@ -462,13 +351,37 @@ impl<'a> DescribedRequest<'a> {
         }
     }
 
-    /// The key of an inline limit: the application's attributes, or the client's address if it gave none.
+    /// The fault of a private peer that forwards for others without being listed, so that they share its address.
+    fn unlisted_proxy(&self, rules: &AttributeRules) -> Option<Fault> {
+        let has_no_proxy = (self.fields.trusted_proxies.as_ref()).is_some_and(Vec::is_empty);
+        let header = rules.hops_header();
+        let lines = self.lines(header);
+        if has_no_proxy || lines.is_empty() {
+            return None;
+        }
+        let peer = parse_address(&self.fields.peer).filter(|peer| is_private(*peer))?;
+        let mut hops = lines.iter().flat_map(|line| line.split(','));
+        // A peer that the header names was taken from it, by the server or by other middleware.
+        let is_right = self.trusted.iter().any(|it| it.contains(&peer))
+            || hops.any(|hop| parse_address(hop.trim()) == Some(peer))
+            || (self.given.iter()).any(|(name, value)| name == "ip" && !value.is_empty());
+        (!is_right).then(|| {
+            let problem = format!(
+                "lacks {peer}, which sent {header}, so all end users behind it would count as one address"
+            );
+            let expected = "that proxy's network in the middleware's trusted proxies, or an empty list if there is no proxy";
+            Fault::new("trusted_proxies", problem, expected)
+        })
+    }
+
+    /// The key of an inline limit: the application's attributes. If it gave none, or one is empty as for an anonymous
+    /// visitor, the key also has the client's address.
     fn inline_key(&self) -> Attributes<'_> {
         let mut key = Attributes::new();
         for (name, value) in self.given.iter().filter(|(_, value)| !value.is_empty()) {
             key.insert_proxied(name.as_ref(), value.as_ref());
         }
-        if key.iter().next().is_none() {
+        if self.given.is_empty() || self.given.iter().any(|(_, value)| value.is_empty()) {
             key.insert_proxied("ip", self.ip(&AttributeRules::default()));
         }
         key
@@ -489,7 +402,7 @@ impl<'a> DescribedRequest<'a> {
             ))
         });
         let rules = policy.attribute_rules();
-        rules.extract_all(reading, wanted, |field| {
+        let mut attributes = rules.extract_all(reading, wanted, |field| {
             let header = field.strip_prefix("header.");
             let is_field = |name: &str| {
                 name == field || (header.is_some() && name.eq_ignore_ascii_case(field))
@@ -504,7 +417,14 @@ impl<'a> DescribedRequest<'a> {
                 (None, _) => (None, header),
             };
             header.map_or_else(|| single.into_iter().collect(), |name| self.lines(name))
-        })
+        });
+        if !self.lines("transfer-encoding").is_empty() {
+            attributes.expect_length(Duty::BODY_SIZE);
+        }
+        if let Some(line) = self.lines(rules.hops_header()).first() {
+            attributes.note_hops(line);
+        }
+        attributes
     }
 
     /// A peer that is not an address, such as a test client's name, counts as written.
@@ -514,8 +434,7 @@ impl<'a> DescribedRequest<'a> {
             return written.into();
         };
         let is_trusted = |address: IpAddr| self.trusted.iter().any(|it| it.contains(&address));
-        let header = rules.client_ip_header.as_deref();
-        let header = header.unwrap_or("x-forwarded-for");
+        let header = rules.hops_header();
         let forwarded = is_trusted(peer).then(|| self.lines(header));
         match forwarded.and_then(|lines| client_address(header, lines, is_trusted)) {
             Some(client) => client.into(),

@@ -43,6 +43,9 @@ use crate::{
 /// it delivers a response without a body, so the next request on it can cancel a check that was already charged.
 static BODY: HeaderName = HeaderName::from_static("tollgate-body");
 
+/// The attribute in which the recipes pass the length of an upload.
+const BODY_SIZE: &str = "header.x-forwarded-content-length";
+
 /// Handles a proxy's request, which must present one of `tokens` if they are given. Its body is read and dropped
 /// after the decision.
 pub(crate) async fn handle<C: Checker, B: Body<Data = Bytes>>(
@@ -114,11 +117,9 @@ async fn decide<C: Checker>(
         Ok(Checking::Later(decision)) => (decision.await, checker.now()),
         Err(error) => {
             let Some(name) = error.faulty_attribute() else {
-                return Err(Problem::of_proxied_check(
-                    error,
-                    checker,
-                    statuses.undecided,
-                ));
+                let status = url.undecided_status;
+                let status = status.unwrap_or(StatusCode::SERVICE_UNAVAILABLE);
+                return Err(Problem::of_proxied_check(error, checker, status));
             };
             // A 400 would wrongly blame the proxy.
             let mut response = Response::new(ResponseBody::default());
@@ -281,8 +282,8 @@ impl<'u> AuthUrl<'u> {
 
 /// Recovers the client's request from the proxy's.
 ///
-/// Forwarding headers count only if the peer is a trusted proxy. The policy chooses which headers
-/// become attributes, so a client cannot displace one by sending others.
+/// The caller's forwarding headers always count, because it could pass any address to a check. The policy chooses
+/// which headers become attributes, so a client cannot displace one by sending others.
 #[derive(Debug)]
 struct ProxiedRequest<'r> {
     /// The head of the proxy's request.
@@ -291,7 +292,7 @@ struct ProxiedRequest<'r> {
     client_target: Option<&'r str>,
     /// The proxy's address.
     peer: Option<IpAddr>,
-    /// The networks of trusted proxies.
+    /// The networks of the proxies before it.
     trusted: &'r [IpNet],
 }
 
@@ -301,7 +302,8 @@ impl<'r> ProxiedRequest<'r> {
             let headers = self.head.headers.keys().map(|it| it.as_str());
             attribute_names(headers, &self.target().unwrap_or_default()).into_iter()
         });
-        policy.attribute_rules().extract_all(None, wanted, |field| {
+        let rules = policy.attribute_rules();
+        let mut attributes = rules.extract_all(None, wanted, |field| {
             let single = match field {
                 "ip" => self.ip(policy).map(Cow::Owned),
                 "method" => self
@@ -316,12 +318,21 @@ impl<'r> ProxiedRequest<'r> {
             };
             let header = field.strip_prefix("header.").map(|name| self.lines(name));
             single.into_iter().chain(header.into_iter().flatten())
-        })
+        });
+        // A proxy does not say whether a request has a body.
+        if wanted.iter().any(|it| it.eq_ignore_ascii_case(BODY_SIZE))
+            && matches!(attributes.value("method"), Some("POST" | "PUT" | "PATCH"))
+        {
+            attributes.expect_length(BODY_SIZE);
+        }
+        if let Some(line) = self.lines(rules.hops_header()).next() {
+            attributes.note_hops(&line);
+        }
+        attributes
     }
 
     fn source(&self) -> Source<'r> {
         let headers = &self.head.headers;
-        let is_proxied = headers.contains_key("x-forwarded-for");
         Source {
             call: Endpoint::ForwardAuth.label(),
             user_agent: Some(
@@ -329,9 +340,7 @@ impl<'r> ProxiedRequest<'r> {
                     .get(header::USER_AGENT)
                     .map_or(b"", HeaderValue::as_bytes),
             ),
-            untrusted_proxy: self
-                .peer
-                .filter(|peer| is_proxied && !self.is_trusted(*peer)),
+            untrusted_proxy: None,
         }
     }
 
@@ -341,19 +350,13 @@ impl<'r> ProxiedRequest<'r> {
     }
 
     fn ip(&self, policy: &Policy) -> Option<String> {
-        let peer = self.peer?.to_canonical();
-        let header = policy
-            .attribute_rules()
-            .client_ip_header
-            .as_deref()
-            .unwrap_or("x-forwarded-for");
-        let lines = self.lines(header).filter(|_| self.is_trusted(peer));
-        client_address(header, lines, |hop| self.is_trusted(hop)).or_else(|| Some(peer.to_string()))
+        let header = policy.attribute_rules().hops_header();
+        let client = client_address(header, self.lines(header), |hop| self.is_trusted(hop));
+        client.or_else(|| Some(self.peer?.to_canonical().to_string()))
     }
 
-    /// The first of these headers that a trusted proxy set. Its last line is the nearest proxy's.
+    /// The first of these headers that the proxy set. Its last line is the nearest proxy's.
     fn forwarded(&self, names: &[&str]) -> Option<Cow<'r, str>> {
-        self.peer.filter(|peer| self.is_trusted(*peer))?;
         let mut values = names.iter().filter_map(|name| self.lines(name).next_back());
         values.find(|value| !value.is_empty())
     }

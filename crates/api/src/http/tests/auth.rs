@@ -15,7 +15,7 @@ use crate::{
 const TOKEN: &str = "a-long-enough-token";
 const SERVICE_TOKEN: &str = "a-token-for-services";
 /// Method, path, body, and the status for an authorized caller.
-const CALLS: [(&str, &str, &str, u16); 20] = [
+const CALLS: [(&str, &str, &str, u16); 19] = [
     ("GET", "/v1/cluster/tap?session=a", "", 200),
     ("GET", "/v1/cluster/events", "", 200),
     ("GET", "/v1/cluster/traffic", "", 200),
@@ -27,7 +27,6 @@ const CALLS: [(&str, &str, &str, u16); 20] = [
     ("POST", "/v1/settle", "{\"id\":\"x\",\"cost\":1}", 404),
     ("POST", "/v1/refund", "{\"attributes\":{\"ip\":\"a\"}}", 200),
     ("POST", "/v1/acquire", "{}", 200),
-    ("POST", "/v1/release", "{\"permit_id\":\"x\"}", 404),
     (
         "DELETE",
         "/v1/keys?policy=api&limit=per-key&attr.api_key=k",
@@ -178,7 +177,7 @@ fn with_service_token(config: HttpConfig) -> Tester {
 
 #[tokio::test]
 async fn the_service_token_opens_only_adjustments_and_permits() {
-    const OPEN: [&str; 6] = ["pause", "reserve", "settle", "refund", "acquire", "release"];
+    const OPEN: [&str; 5] = ["pause", "reserve", "settle", "refund", "acquire"];
     let is_open = |path: &str| OPEN.iter().any(|name| path.ends_with(name));
     let bearer = format!("Bearer {SERVICE_TOKEN}");
     let headers = [

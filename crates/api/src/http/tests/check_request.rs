@@ -37,6 +37,25 @@ async fn send(tester: &Tester, body: &Value) -> TestResponse {
 }
 
 #[tokio::test]
+async fn a_description_that_lacks_a_field_is_not_charged() {
+    let tester = tester();
+    let with = |fields: &str| {
+        described(
+            "needs",
+            &json!({"fields": fields, "headers": ["X-User", "u"]}),
+        )
+    };
+    let incomplete = send(&tester, &with("")).await;
+    assert_eq!(incomplete.status, 428);
+    let list = incomplete.headers["tollgate-fields"].to_str().unwrap();
+    assert!(list.ends_with(" header.x-user"), "{list}");
+    let admitted = send(&tester, &with(list)).await;
+    assert_eq!(admitted.status, 200);
+    assert!(!admitted.headers.contains_key("tollgate-fields"));
+    assert_eq!(send(&tester, &with(list)).await.status, 429);
+}
+
+#[tokio::test]
 async fn two_spellings_of_a_key_share_a_counter() {
     let long = "a\n".repeat(2500);
     let forwarded = ["X-Forwarded-For", "198.51.100.1, 203.0.113.7"];

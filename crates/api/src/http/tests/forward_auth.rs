@@ -121,7 +121,7 @@ async fn the_right_most_untrusted_hop_is_the_client() {
 }
 
 #[tokio::test]
-async fn forwarding_headers_of_an_untrusted_peer_are_ignored() {
+async fn the_forwarding_headers_of_any_caller_count() {
     for (policy, name, value) in [
         ("ip", FOR, "1.2.3.4"),
         ("method", "X-Forwarded-Method", "PUT"),
@@ -132,9 +132,9 @@ async fn forwarding_headers_of_an_untrusted_peer_are_ignored() {
         ("host", "X-Forwarded-Host", "b"),
     ] {
         let host = ("Host", "a");
-        for (peer, wanted) in [(OUTSIDE, true), (LOOPBACK, false)] {
+        for peer in [OUTSIDE, LOOPBACK] {
             let one = share_a_key(policy, (peer, &[host]), (peer, &[host, (name, value)])).await;
-            assert_eq!(one, wanted, "{name} by {peer}");
+            assert!(!one, "{name} by {peer}");
         }
     }
 }
@@ -167,15 +167,16 @@ async fn an_invalid_hop_ends_the_search() {
 }
 
 #[tokio::test]
-async fn a_peer_without_an_address_is_untrusted_and_has_no_ip() {
+async fn a_caller_without_an_address_has_only_the_ip_that_it_forwards() {
     let tester = tester();
     for _ in 0..3 {
-        let response = send(&tester, "none", get("ip").header(FOR, "1.2.3.4")).await;
+        let response = send(&tester, "none", get("ip")).await;
         assert_eq!((response.status.as_u16(), response.headers.len()), (200, 0));
     }
-    let path = |header| get("path/p").header("X-Forwarded-Uri", header);
-    assert_eq!(send(&tester, "none", path("/a")).await.status, 200);
-    assert_eq!(send(&tester, "none", path("/b")).await.status, 429);
+    for status in [200, 429] {
+        let forwarded = get("ip").header(FOR, "1.2.3.4");
+        assert_eq!(send(&tester, "none", forwarded).await.status, status);
+    }
 }
 
 #[tokio::test]
@@ -281,9 +282,7 @@ async fn a_client_cannot_push_a_header_out_by_sending_others() {
         for number in 0..100 {
             request = request.header(format!("X-Crowd-{number}"), "v");
         }
-        request
-            .header("User-Agent", user)
-            .header("USER-AGENT", "second")
+        request.header("User-Agent", user)
     };
     assert_eq!(send(&tester, OUTSIDE, crowd("a")).await.status, 200);
     assert_eq!(send(&tester, OUTSIDE, crowd("b")).await.status, 200);

@@ -40,19 +40,16 @@ async fn the_peer_of_a_connection_is_known() {
         ..HttpConfig::default()
     };
     let wary = Server::start(wary).await;
-    for (server, left) in [(trusting, ["99", "99", "98"]), (wary, ["99", "98", "97"])] {
+    for server in [trusting, wary] {
         let mut stream = server.connect().await;
         let hop = "X-Forwarded-For: 203.0.113.7\r\n\r\n";
-        for (more, left) in ["\r\n", hop, hop].into_iter().zip(left) {
+        for (more, left) in ["\r\n", hop, hop].into_iter().zip(["99", "99", "98"]) {
             let response = head(&mut stream, "GET", more).await;
             assert_eq!(remaining(&response), left);
         }
         // All connections from this machine have the same address.
         let response = head(&mut server.connect().await, "GET", "\r\n").await;
-        assert_eq!(
-            remaining(&response),
-            if left[1] == "98" { "96" } else { "98" }
-        );
+        assert_eq!(remaining(&response), "98");
     }
 }
 

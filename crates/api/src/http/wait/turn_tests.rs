@@ -170,6 +170,10 @@ impl Checker for Entry {
         None
     }
 
+    fn is_enforcing(&self) -> bool {
+        true
+    }
+
     fn block_attributes(&self) -> Option<Arc<[String]>> {
         None
     }

@@ -5,7 +5,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
 use serde::{Deserialize, Serialize};
-use tollgate_wire::client::{HttpAnswer, header_pairs};
+use tollgate_wire::client::{FIELDS_HEADER, HttpAnswer, header_pairs};
 
 use crate::{
     Answer, Reason, Receipt,
@@ -139,6 +139,9 @@ impl RequestDecision {
                 value.clone_into(&mut wanted_reports);
                 continue;
             }
+            if name == FIELDS_HEADER {
+                continue;
+            }
             headers
                 .try_insert(HeaderName::try_from(name).ok()?, value.parse().ok()?)
                 .ok()?;
@@ -165,6 +168,12 @@ impl RequestDecision {
     pub(super) fn counts(&self, status: StatusCode) -> bool {
         let mut entries = self.wanted_reports.split(", ");
         entries.any(|entry| entry == status.as_str())
+    }
+
+    /// Whether a limit counts some status.
+    pub(super) fn counts_any(&self) -> bool {
+        self.wanted_reports
+            .starts_with(|it: char| it.is_ascii_digit())
     }
 
     /// Whether a limit has `refund_statuses`.

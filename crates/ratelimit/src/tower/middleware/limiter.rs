@@ -13,14 +13,20 @@ use std::{
 };
 
 use bytes::Bytes;
-use http::{Method, Response, StatusCode, request::Parts};
-use ipnet::IpNet;
+use http::{Response, StatusCode, request::Parts};
+use parking_lot::RwLock;
 use tokio::time;
-use tollgate_limit::{MAX_ATTRIBUTES, MAX_UNITS, is_private};
-use tollgate_wire::client::{self as wire, HttpRequest, Request};
+use tollgate_limit::{MAX_ATTRIBUTES, MAX_UNITS};
+use tollgate_wire::client::{
+    self as wire, FIELDS_HEADER, HttpRequest, PartialRequest, Request, header_pairs,
+};
 use tracing::warn;
 
-use super::{RequestDecision, description};
+use super::{
+    RequestDecision,
+    description::{self, Fields},
+    permit::HeldPermit,
+};
 use crate::{
     Check, CheckError, Client, Fault, FaultKind, Pairs, Receipt, Rejection, Subject,
     client::unexpected_response,
@@ -30,9 +36,8 @@ use crate::{
 const LOG_TARGET: &str = "tollgate_client::tower::middleware";
 const NO_PEER: &str = "a request has no peer address, so all such requests count as the `ip` \"unknown\"; \
     serve `into_make_service_with_connect_info::<SocketAddr>()`, or set the layer's `peer`";
-const UNLISTED_PROXY: &str = "X-Forwarded-For is ignored, so all end users behind this peer count as one address; \
-    if it is your proxy, add it to `trusted_proxies`";
-const FORWARDED_FOR: &str = "x-forwarded-for";
+/// Each repeat has a longer list, so only nodes whose policies differ cause a second one.
+const MAX_FIELD_REPEATS: usize = 4;
 /// The client's own limit on silence caps this, and so applies instead.
 const MAX_SILENCE: Duration = Duration::MAX;
 /// The waits before the repeats of a report.
@@ -48,9 +53,10 @@ pub(super) struct Limiter {
     client: Client,
     /// The policy or inline limit, without attributes.
     pub(super) check: Check<'static>,
-    pub(super) trusted: Vec<IpNet>,
-    /// `trusted` as the node reads it.
-    pub(super) trusted_list: String,
+    /// The trusted proxies as the node reads them, if the application has stated any or none.
+    pub(super) trusted: Option<String>,
+    /// The last list of [`Fields`] from a node.
+    fields: Arc<RwLock<Arc<str>>>,
     pub(super) failure_statuses: Vec<u16>,
     pub(super) fails_closed: bool,
     pub(super) callbacks: Callbacks,
@@ -71,9 +77,15 @@ pub(super) struct Callbacks {
 pub(super) struct DescribedRequest {
     check: Check<'static>,
     peer: String,
-    method: Method,
-    target: String,
-    headers: String,
+    /// A copy of the request, if a limit counts its response. The node may ask for other fields by then.
+    head: Option<Parts>,
+}
+
+/// The result of a request's check.
+pub(super) struct Checked {
+    pub(super) decision: RequestDecision,
+    pub(super) described: DescribedRequest,
+    pub(super) permit: Option<HeldPermit>,
 }
 
 struct Telemetry {
@@ -91,7 +103,6 @@ struct Telemetry {
     lost_refunds: CountedWarning,
     forfeited_refunds: CountedWarning,
     no_peer: Once,
-    unlisted_proxy: Once,
 }
 
 impl Limiter {
@@ -112,13 +123,12 @@ impl Limiter {
                  time handlers out inside this layer, and before a proxy gives up",
             ),
             no_peer: Once::new(),
-            unlisted_proxy: Once::new(),
         };
         Self {
             client,
             check,
-            trusted: Vec::new(),
-            trusted_list: String::new(),
+            trusted: None,
+            fields: Arc::default(),
             failure_statuses: Vec::new(),
             fails_closed: false,
             callbacks: Callbacks::default(),
@@ -131,20 +141,23 @@ impl Limiter {
     }
 
     /// Fails only if the check is invalid. Pass that error to [`reject`](Self::reject).
-    pub(super) async fn decide(
-        &self,
-        request: &Parts,
-    ) -> Result<(RequestDecision, DescribedRequest), CheckError> {
+    pub(super) async fn decide(&self, request: &Parts) -> Result<Checked, CheckError> {
         let telemetry = &*self.telemetry;
-        let described = self.describe(request)?;
-        let decision = match self.send_check(&described).await {
+        let mut described = self.describe(request)?;
+        let mut permit = None;
+        let decision = match self.send_check(&described, request, &mut permit).await {
             Ok(decision) => decision,
             Err(error) if error.is_unanswered() || is_unloaded_policy(&error) => {
                 if !self.fails_closed {
                     telemetry.counters.passed_unanswered.count();
                     telemetry.unreported.fetch_add(1, Ordering::Relaxed);
                     telemetry.unchecked.count(error);
-                    return Ok((RequestDecision::admitted(), described));
+                    let decision = RequestDecision::admitted();
+                    return Ok(Checked {
+                        decision,
+                        described,
+                        permit,
+                    });
                 }
                 telemetry.unavailable.count(error);
                 RequestDecision::undecided()
@@ -159,7 +172,12 @@ impl Limiter {
             true => telemetry.counters.allowed.count(),
             false => telemetry.counters.refused.count(),
         }
-        Ok((decision, described))
+        described.head = decision.counts_any().then(|| request.clone());
+        Ok(Checked {
+            decision,
+            described,
+            permit,
+        })
     }
 
     /// The response to a request whose check is invalid. Admitting it would turn the limit off for good.
@@ -266,9 +284,9 @@ impl Limiter {
     pub(super) async fn report_response(self: Arc<Self>, request: DescribedRequest, status: u16) {
         // A task, so that the end user cannot cancel the report by disconnecting.
         let reporting = tokio::spawn(async move {
-            let http = self.http_request(&request, description::READING, 0);
-            let report = Request::ReportHttp(&request.check, http, status);
-            if let Err(error) = self.client.call_patiently(&report, MAX_SILENCE).await {
+            let Some(head) = &request.head else { return };
+            let counts = (description::READING, 0);
+            if let Err(error) = self.send(&request, head, counts, Some(status)).await {
                 self.telemetry.lost_responses.count(error);
             }
         });
@@ -280,43 +298,79 @@ impl Limiter {
         Ok(DescribedRequest {
             check: self.check_of(request)?,
             peer: address.map_or_else(|| "unknown".to_owned(), |address| address.to_string()),
-            method: request.method.clone(),
-            target: description::target(request),
-            headers: description::headers(request),
+            head: None,
         })
     }
 
-    #[expect(
-        clippy::unnecessary_box_returns,
-        reason = "every request type holds it boxed"
-    )]
-    fn http_request<'a>(
-        &'a self,
-        request: &'a DescribedRequest,
-        reading: &'a str,
-        unchecked: u32,
-    ) -> Box<HttpRequest<'a>> {
-        Box::new(HttpRequest {
-            peer: &request.peer,
-            method: request.method.as_str(),
-            target: &request.target,
-            headers: &request.headers,
-            trusted_proxies: &self.trusted_list,
-            reading,
-            unchecked,
-        })
+    /// Sends the fields that the node reads, and more if it asks for them. A node of 0.10.0 gets all.
+    async fn send(
+        &self,
+        described: &DescribedRequest,
+        head: &Parts,
+        (reading, unchecked): (&str, u32),
+        status: Option<u16>,
+    ) -> Result<wire::Response, CheckError> {
+        let mut list = Some(Arc::clone(&self.fields.read()));
+        let mut repeats = 0..MAX_FIELD_REPEATS;
+        loop {
+            let fields = list.as_deref().map_or(Fields::ALL, Fields);
+            let (target, headers) = (fields.target(head), fields.headers(head));
+            let http = Box::new(HttpRequest {
+                peer: &described.peer,
+                method: head.method.as_str(),
+                target: &target,
+                headers: &headers,
+                trusted_proxies: self.trusted.as_deref().unwrap_or_default(),
+                reading,
+                unchecked,
+            });
+            let partial = list.as_deref().map(|fields| PartialRequest {
+                fields,
+                states_proxies: self.trusted.is_some(),
+            });
+            let request = match (partial, status) {
+                (Some(partial), _) => Request::PartialHttp(&described.check, http, partial, status),
+                (None, Some(status)) => Request::ReportHttp(&described.check, http, status),
+                (None, None) => Request::CheckReportableHttp(&described.check, http),
+            };
+            let result = self.client.call_patiently(&request, MAX_SILENCE).await;
+            drop(request);
+            list = match &result {
+                Ok(wire::Response::Http(answer)) => {
+                    let news =
+                        header_pairs(&answer.response.headers).find(|it| it.0 == FIELDS_HEADER);
+                    if let Some((_, fields)) = news {
+                        *self.fields.write() = fields.into();
+                    }
+                    return result;
+                }
+                Err(CheckError::Fault(fault)) if list.is_some() && repeats.next().is_some() => {
+                    match PartialRequest::fields_of(fault).map(Arc::from) {
+                        Some(fields) => {
+                            *self.fields.write() = Arc::clone(&fields);
+                            Some(fields)
+                        }
+                        None if fault.kind == FaultKind::UnsupportedVersion => None,
+                        None => return result,
+                    }
+                }
+                Ok(_) | Err(_) => return result,
+            };
+        }
     }
 
     async fn send_check(
         &self,
         described: &DescribedRequest,
+        head: &Parts,
+        permit: &mut Option<HeldPermit>,
     ) -> Result<RequestDecision, CheckError> {
         let unchecked = self.telemetry.unreported.swap(0, Ordering::Relaxed);
         let mut undelivered = Undelivered::take(&self.telemetry.undelivered);
         let reading = undelivered.reading();
-        let http = self.http_request(described, &reading, unchecked);
-        let request = Request::CheckReportableHttp(&described.check, http);
-        let result = self.client.call_patiently(&request, MAX_SILENCE).await;
+        let result = self
+            .send(described, head, (&reading, unchecked), None)
+            .await;
         if result.is_err() {
             self.telemetry
                 .unreported
@@ -324,7 +378,9 @@ impl Limiter {
         } else {
             undelivered.count = 0;
         }
-        let wire::Response::Http(answer) = result? else {
+        let response = result?;
+        *permit = (response.permit_id()).map(|id| HeldPermit::new(&self.client, id));
+        let wire::Response::Http(answer) = response else {
             return Err(unexpected_response());
         };
         RequestDecision::of_node(*answer).ok_or_else(unexpected_response)
@@ -365,19 +421,7 @@ impl Limiter {
                 .call_once(|| warn!(target: LOG_TARGET, "{NO_PEER}"));
             return None;
         };
-        if is_private(peer) && !self.is_trusted(peer) && request.headers.contains_key(FORWARDED_FOR)
-        {
-            self.telemetry
-                .unlisted_proxy
-                .call_once(|| warn!(target: LOG_TARGET, %peer, "{UNLISTED_PROXY}"));
-        }
         Some(peer)
-    }
-
-    fn is_trusted(&self, address: IpAddr) -> bool {
-        self.trusted
-            .iter()
-            .any(|network| network.contains(&address))
     }
 }
 

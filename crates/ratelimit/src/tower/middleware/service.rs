@@ -11,7 +11,10 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderName, Request, Response, StatusCode, request::Parts};
 use tower_service::Service;
 
-use super::{RateLimitLayer, RequestDecision, limiter::Limiter};
+use super::{
+    RateLimitLayer, RequestDecision,
+    limiter::{Checked, Limiter},
+};
 use crate::Answer;
 
 /// Checks each request before calling the inner service. Created by [`RateLimitLayer`].
@@ -28,7 +31,7 @@ where
     S: Service<Request<ReqBody>, Response = Response<ResBody>> + Clone + Send + 'static,
     S::Future: Send,
     ReqBody: Send + 'static,
-    ResBody: From<Bytes> + Send,
+    ResBody: From<Bytes> + Send + 'static,
 {
     type Response = Response<ResBody>;
     type Error = S::Error;
@@ -46,10 +49,16 @@ where
         Box::pin(async move {
             let (mut head, body) = request.into_parts();
             let callbacks = &limiter.callbacks;
-            if callbacks.skip.as_ref().is_some_and(|skip| skip(&head)) {
+            if CheckedBy::has(&head, &limiter)
+                || callbacks.skip.as_ref().is_some_and(|skip| skip(&head))
+            {
                 return ready.call(Request::from_parts(head, body)).await;
             }
-            let (decision, described) = match limiter.decide(&head).await {
+            let Checked {
+                decision,
+                described,
+                permit,
+            } = match limiter.decide(&head).await {
                 Ok(decided) => decided,
                 Err(error) => return Ok(limiter.reject(error).map(ResBody::from)),
             };
@@ -68,6 +77,7 @@ where
                 tokio::time::sleep(delay).await;
             }
             head.extensions.insert(decision.clone());
+            CheckedBy::add(&mut head, &limiter);
             let result = ready.call(Request::from_parts(head, body)).await;
             unanswered.disarm();
             let mut response = result.inspect_err(|_| refund_failure(&limiter, &decision))?;
@@ -88,8 +98,27 @@ where
             if let Some(refunding) = limiter.refund(&decision, status) {
                 refunding.await;
             }
+            if let Some(permit) = permit {
+                permit.hold_during(&mut response);
+            }
             Ok(response)
         })
+    }
+}
+
+/// The limiters that have admitted a request. One that wraps it a second time does not charge it again.
+#[derive(Clone, Default)]
+struct CheckedBy(Vec<Arc<Limiter>>);
+
+impl CheckedBy {
+    fn has(head: &Parts, limiter: &Arc<Limiter>) -> bool {
+        let checked = head.extensions.get::<Self>();
+        checked.is_some_and(|all| all.0.iter().any(|it| Arc::ptr_eq(it, limiter)))
+    }
+
+    fn add(head: &mut Parts, limiter: &Arc<Limiter>) {
+        let checked = head.extensions.get_or_insert_default::<Self>();
+        checked.0.push(Arc::clone(limiter));
     }
 }
 

@@ -47,6 +47,16 @@ fn the_request_of_version_4() {
         assert_eq!(newer.version(), 5);
         assert!(!client::is_unknown_request(5, &written));
     }
+    let partial = client::PartialRequest {
+        fields: "*",
+        states_proxies: true,
+    };
+    let newest = Request::PartialHttp(&check, http.clone(), partial, None);
+    let mut written = Vec::new();
+    client::put_request(&mut written, &newest).unwrap();
+    assert_eq!(written, [&[15], &body[1..], &[1, b'*', 1, 0]].concat());
+    assert_eq!(newest.version(), 7);
+    assert!(client::is_unknown_request(6, &written));
     let body: &[u8] = body.leak();
     assert_eq!(
         client::read_request(body),

@@ -4,9 +4,9 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use http::header;
 use tollgate_limit::{CheckError, Cost, Counted, DecidedCheck, Limit, Nanos, Reading};
-use tollgate_wire::client::{Fault, FaultKind, HttpRequest, HttpResponse, Subject};
+use tollgate_wire::client::{Fault, FaultKind, HttpRequest, HttpResponse, PartialRequest, Subject};
 
-use super::{DescribedRequest, Fields, Text, respond};
+use super::{DescribedRequest, Fields, Text, Unstarted, respond};
 use crate::{
     endpoint::MAX_UNCHECKED,
     http::withdrawal::OnClose,
@@ -22,13 +22,17 @@ impl<N: Checker + Operator> RequestChecker for N {
         subject: &Subject<'_>,
         inline: Option<Arc<Limit>>,
         cost: Cost,
-        (http, status): (&HttpRequest<'_>, Option<u16>),
+        (http, status, partial): (&HttpRequest<'_>, Option<u16>, Option<PartialRequest<'_>>),
     ) -> Result<StartedRequest, Fault> {
-        let request = describe(subject, cost, http, status)?;
-        let started = match inline {
-            Some(limit) => request.start_inline(self, now, limit, None).into(),
-            None => request.start(self, now, Some(Reading::parse(http.reading)), None),
-        };
+        let request = describe(subject, cost, http, status, partial).map_err(bad_request)?;
+        let reading = Some(Reading::parse(http.reading));
+        let started = request.start(self, now, inline, reading, None);
+        let mut started = started.map_err(|unstarted| match unstarted {
+            Unstarted::Miswired(fault) => bad_request(fault),
+            Unstarted::Incomplete(list) => PartialRequest::incomplete(list),
+        })?;
+        // Middleware of 0.10.0 would pass the header on to the end user.
+        started.fields.take_if(|_| partial.is_none());
         match &started.checked {
             Err(CheckError::UnknownPolicy { name }) if self.lacks_policy_files() => {
                 return Err(Fault {
@@ -97,12 +101,21 @@ impl<N: Checker + Operator> RequestChecker for N {
     }
 }
 
+fn bad_request(invalid: crate::fault::Fault) -> Fault {
+    Fault {
+        kind: FaultKind::BadRequest,
+        message: format!("{}; expected: {}", invalid.problem, invalid.expected),
+        field: Some(invalid.field),
+    }
+}
+
 fn describe<'a>(
     subject: &'a Subject<'_>,
     cost: Cost,
     http: &HttpRequest<'a>,
     status: Option<u16>,
-) -> Result<DescribedRequest<'a>, Fault> {
+    partial: Option<PartialRequest<'a>>,
+) -> Result<DescribedRequest<'a>, crate::fault::Fault> {
     let text = |text: &'a str| Text(text.into());
     let list = |list: &'a str| list.split_terminator('\n').map(text).collect();
     let (policy, given) = match subject {
@@ -117,15 +130,13 @@ fn describe<'a>(
         method: text(http.method),
         target: text(http.target),
         headers: list(http.headers),
-        trusted_proxies: list(http.trusted_proxies),
+        trusted_proxies: (partial.is_none_or(|it| it.states_proxies))
+            .then(|| list(http.trusted_proxies)),
+        list: partial.map(|it| text(it.fields)),
         attributes: BTreeMap::new(),
         status,
     };
-    let request = DescribedRequest::validate(fields).map_err(|invalid| Fault {
-        kind: FaultKind::BadRequest,
-        message: format!("{}; expected: {}", invalid.problem, invalid.expected),
-        field: Some(invalid.field),
-    })?;
+    let request = DescribedRequest::validate(fields)?;
     let given = given
         .iter()
         .map(|(name, value)| (name.into(), value.into()));

@@ -1,0 +1,203 @@
+//! Starts the check of a described request, unless its description is incomplete or its middleware is miswired.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use http::HeaderValue;
+use tollgate_limit::{
+    Attributes, CallKind, CheckError, CheckOptions, Checking, Cost, Counted, Limit, Mode, Nanos,
+    Policy, Question, Reading, Subject, TraceContext,
+};
+
+use super::{DescribedRequest, fields};
+use crate::{
+    fault::Fault, http::routes::forward_auth::wanted_attributes, limiter::Checker,
+    request_checker::StartedRequest,
+};
+
+/// Why nothing was charged.
+pub(super) enum Unstarted {
+    /// The check must be repeated with the fields of this list.
+    Incomplete(String),
+    Miswired(Fault),
+}
+
+impl DescribedRequest<'_> {
+    /// Starts the check of the policy, or else of the `inline` limit.
+    #[inline]
+    pub(super) fn start(
+        &self,
+        checker: &impl Checker,
+        now: Nanos,
+        inline: Option<Arc<Limit>>,
+        reading: Option<Reading>,
+        trace: Option<TraceContext>,
+    ) -> Result<StartedRequest, Unstarted> {
+        let (name, policies) = (self.policy(), checker.policies());
+        let policy = match inline {
+            Some(_) => Some(Policy::of_inline_limits()),
+            None => policies.policy(name),
+        };
+        let Some(policy) = policy else {
+            let attributes = Attributes::new();
+            let question = self.question(Subject::Policy { name, attributes }, trace);
+            return Ok(StartedRequest {
+                checked: self.submit(checker, now, &question),
+                warning: None,
+                wanted_reports: None,
+                fields: None,
+            });
+        };
+        let limits = inline
+            .as_ref()
+            .map_or_else(|| policy.limits(), std::slice::from_ref);
+        let wanted = wanted_attributes(checker, policy);
+        let has_page = checker.refusal_style(name).is_some_and(|it| it.has_page);
+        let needed = fields::needed(policy, limits, &wanted, has_page);
+        let sent = self.fields.list.as_deref();
+        if let Some(list) = sent.and_then(|sent| fields::completed(sent, &needed)) {
+            return Err(Unstarted::Incomplete(list));
+        }
+        let attributes = match inline {
+            Some(_) => self.inline_attributes(checker, &wanted),
+            None => self.attributes(policy, reading, &wanted),
+        };
+        if self.takes_permits()
+            && let Some(fault) = self.unlisted_proxy(policy.attribute_rules())
+            && checker.is_enforcing()
+            && policy.exemption(&attributes).is_none()
+            && limits.iter().any(|it| counts_by_address(it, &attributes))
+        {
+            return Err(Unstarted::Miswired(fault));
+        }
+        let warning = reading.and_then(|it| unfolded_key_warning(policy, it, &attributes));
+        let wanted_reports = Some(policy)
+            .filter(|policy| policy.takes_reports())
+            .and_then(|policy| wanted_reports(policy, &attributes));
+        let subject = match inline {
+            Some(limit) => Subject::Inline {
+                limit,
+                key: attributes,
+            },
+            None => Subject::Policy { name, attributes },
+        };
+        let news = Some(needed).filter(|needed| sent != Some(needed));
+        Ok(StartedRequest {
+            checked: self.submit(checker, now, &self.question(subject, trace)),
+            warning,
+            wanted_reports,
+            fields: news.and_then(|list| list.try_into().ok()),
+        })
+    }
+
+    /// Whether this is a check from middleware that releases permits and expects errors, unlike that of 0.10.0.
+    const fn takes_permits(&self) -> bool {
+        self.fields.list.is_some() && self.fields.status.is_none()
+    }
+
+    /// An inline limit's key, and the rest of the request if a block needs it.
+    fn inline_attributes<'r>(
+        &'r self,
+        checker: &impl Checker,
+        wanted: &'r [String],
+    ) -> Attributes<'r> {
+        let mut key = self.inline_key();
+        if checker.block_attributes().is_some_and(|it| !it.is_empty()) {
+            let request = self.attributes(Policy::of_inline_limits(), None, wanted);
+            for (name, value) in request.into_pairs() {
+                if key.value(&name).is_none() {
+                    key.insert_proxied(name, value);
+                }
+            }
+        }
+        key
+    }
+
+    /// A cost of 0 peeks at a cost of 1, as in a check.
+    fn question<'q>(&self, subject: Subject<'q>, trace: Option<TraceContext>) -> Question<'q> {
+        let (cost, mode) = match self.cost {
+            Cost::ZERO => (Cost::ONE, Mode::Peek),
+            cost => (cost, Mode::Consume),
+        };
+        Question {
+            subject,
+            cost,
+            mode,
+            call: match self.takes_permits() {
+                true => CallKind::Acquire,
+                false => CallKind::Check,
+            },
+            trace,
+        }
+    }
+
+    #[inline]
+    fn submit(
+        &self,
+        checker: &impl Checker,
+        now: Nanos,
+        question: &Question<'_>,
+    ) -> Result<Checking, CheckError> {
+        let mut options = CheckOptions::default();
+        options.response_status = self.fields.status;
+        let checking = checker.check(now, question, options);
+        match checker.tap().filter(|_| self.fields.status.is_none()) {
+            None => checking,
+            Some(tap) => tap.observe_request(
+                self.source(),
+                &|name| !self.lines(name).is_empty(),
+                question,
+                &checker.policies(),
+                checking,
+            ),
+        }
+    }
+}
+
+/// Whether a limit would refuse everyone who shares the request's address.
+fn counts_by_address(limit: &Limit, attributes: &Attributes<'_>) -> bool {
+    limit.matches(attributes)
+        && limit.rule_of(attributes).is_some_and(|it| it.is_enforced())
+        && limit.find_key(attributes).is_some()
+        && limit.counted_key(attributes).any(|(name, _)| name == "ip")
+}
+
+/// Lists the statuses that limits count for this request, and `outcome` if one counts failures; or else `none`.
+fn wanted_reports(policy: &Policy, attributes: &Attributes<'_>) -> Option<HeaderValue> {
+    let is_exempt = policy.exemption(attributes).is_some();
+    let mut wanted = BTreeSet::new();
+    for limit in policy.limits().iter().filter(|_| !is_exempt) {
+        wanted.extend(
+            limit
+                .statuses_for(attributes)
+                .map(|status| status.to_string()),
+        );
+        if limit.counted() == Counted::Failures && limit.matches(attributes) {
+            wanted.insert("outcome".to_owned());
+        }
+    }
+    match wanted.is_empty() {
+        true => Some(HeaderValue::from_static("none")),
+        false => Vec::from_iter(wanted).join(", ").try_into().ok(),
+    }
+}
+
+/// Warns if a limit counts by the path as sent, although the framework's router treats several spellings alike.
+fn unfolded_key_warning(
+    policy: &Policy,
+    reading: Reading,
+    attributes: &Attributes<'_>,
+) -> Option<HeaderValue> {
+    let settings = reading.settings_for_path_keys(policy.attribute_rules())?;
+    let mut by_path = policy
+        .limits()
+        .iter()
+        .filter(|it| it.key_parts().flatten().any(|name| name == "path"));
+    let limit = by_path.find(|it| it.matches(attributes))?;
+    let text = format!(
+        "limit `{}/{}` counts by `path`, so each spelling that your router accepts gets its own counter; \
+         set {settings} in [attributes]",
+        limit.policy(),
+        limit.name(),
+    );
+    text.try_into().ok()
+}
