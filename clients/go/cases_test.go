@@ -24,6 +24,12 @@ type caseTable struct {
 		First, Second       rawRequest
 		Status              int
 	}
+	Permits []string
+	Secrets []struct {
+		Policy         string
+		Request        rawRequest
+		Sent, Withheld []string
+	}
 	Logins []struct {
 		Name, Then string
 		Statuses   []int
@@ -46,6 +52,9 @@ func TestSharedRequests(t *testing.T) {
 	for _, c := range cases.Requests {
 		t.Run(c.Name, func(t *testing.T) {
 			options := tollgate.Options{Client: client.Client, Policy: c.Policy, Attributes: userOf}
+			if c.TrustedProxies != nil {
+				options.TrustedProxies = []netip.Prefix{}
+			}
 			for _, network := range c.TrustedProxies {
 				if !strings.Contains(network, "/") {
 					network += "/32"
@@ -56,7 +65,7 @@ func TestSharedRequests(t *testing.T) {
 			equal(t, "first status", send(app, c.First.with("X-Case", run)).StatusCode, 200)
 			second := send(app, c.Second.with("X-Case", run))
 			equal(t, "second status", second.StatusCode, c.Status)
-			if c.Status != 200 {
+			if c.Status != 200 && c.Status != 500 && c.Second.Method != "HEAD" {
 				wantRefusal(t, second, c.Status, cmp.Or(c.Error, "rate_limit_exceeded"))
 			}
 		})

@@ -11,6 +11,7 @@
 package tollgate
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"fmt"
@@ -185,7 +186,7 @@ func (c *Client) decide(ctx context.Context, call call) (*Decision, error) {
 		c.transport.log.withoutPolicy.add()
 		return c.unavailable(call), nil
 	case !response.isDecision():
-		return nil, response.requestError()
+		return nil, cmp.Or(response.missingFields(), response.requestError())
 	}
 	return response.decision(), nil
 }

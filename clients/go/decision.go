@@ -30,6 +30,7 @@ type Decision struct {
 
 	permitID string
 	warning  string
+	fields   string // the parts of a request that the policy reads, if the call had another list
 	wanted   string // the reports that limits wait for, such as "401, outcome, refund quota 5xx"; empty if the node does not say
 	refusal  refusal
 	page     string // the refusal as HTML, if the policy has refusal_page and the end user accepts HTML

@@ -15,40 +15,37 @@ const serveMuxReading = "head=get, query=first, cookie=first"
 // A description is the body of POST /v1/check-request, from which the node derives the attributes.
 type description struct {
 	subject
-	Peer           string         `json:"peer"`
-	Method         string         `json:"method"`
-	Target         string         `json:"target"`
-	Headers        []string       `json:"headers"`
-	TrustedProxies []netip.Prefix `json:"trusted_proxies,omitempty"`
-	Attributes     Attributes     `json:"attributes,omitempty"`
-	Cost           *int64         `json:"cost,omitempty"`
-	Status         int            `json:"status,omitempty"` // makes the call the report of a response
+	Peer           string          `json:"peer"`
+	Method         string          `json:"method"`
+	Target         string          `json:"target"`
+	Headers        []string        `json:"headers"`
+	Fields         *string         `json:"fields,omitempty"`
+	TrustedProxies *[]netip.Prefix `json:"trusted_proxies,omitempty"` // an empty list says that there is no proxy
+	Attributes     Attributes      `json:"attributes,omitempty"`
+	Cost           *int64          `json:"cost,omitempty"`
+	Status         int             `json:"status,omitempty"` // makes the call the report of a response
 }
 
 // describe spells out what package http has parsed, not what was sent. Otherwise the node would count a decoy that
 // the handler never sees, such as the first parameter of "?key=a;b&key=c".
-func describe(r *http.Request) *description {
-	d := &description{
-		Peer:    peer(r),
-		Method:  cmp.Or(r.Method, http.MethodGet),
-		Target:  cmp.Or(r.URL.EscapedPath(), "/"),
-		Headers: make([]string, 0, 2*len(r.Header)+2),
-	}
-	if r.URL.RawQuery != "" {
-		d.Target += "?" + r.URL.Query().Encode()
-	}
+func (d *description) describe(r *http.Request, fields *fieldList) {
+	d.Peer, d.Method, d.Fields = peer(r), cmp.Or(r.Method, http.MethodGet), fields.text
+	d.Target = cmp.Or(r.URL.EscapedPath(), "/") + fields.query(r.URL)
+	d.Headers = make([]string, 0, 2*len(fields.headers)+2)
 	d.addHeader("Host", routedHost(r.Host))
-	d.addHeader("Transfer-Encoding", r.TransferEncoding...)
+	// HTTP/2 has no header for a body without a length.
+	if fields.hasHeader("Transfer-Encoding") && (r.ContentLength < 0 || len(r.TransferEncoding) > 0) {
+		d.addHeader("Transfer-Encoding", "chunked")
+	}
 	for name, values := range r.Header {
-		switch name {
-		case "Host": // HTTP/2 allows one beside the authority, by which ServeMux routes.
-		case "Cookie":
-			d.addHeader(name, parsedCookies(r))
-		default:
+		switch {
+		case name == "Host": // HTTP/2 allows one beside the authority, by which ServeMux routes.
+		case name == "Cookie" && (fields.hasHeader(name) || len(fields.cookies) > 0):
+			d.addHeader(name, parsedCookies(r, fields))
+		case fields.hasHeader(name):
 			d.addHeader(name, values...)
 		}
 	}
-	return d
 }
 
 func (d *description) addHeader(name string, values ...string) {
@@ -81,10 +78,12 @@ func routedHost(host string) string {
 	return net.JoinHostPort(name, port)
 }
 
-func parsedCookies(r *http.Request) string {
+func parsedCookies(r *http.Request, fields *fieldList) string {
 	var pairs []string
 	for _, cookie := range r.Cookies() {
-		pairs = append(pairs, cookie.Name+"="+cookie.Value)
+		if fields.hasCookie(cookie.Name) {
+			pairs = append(pairs, cookie.Name+"="+cookie.Value)
+		}
 	}
 	return strings.Join(pairs, "; ")
 }

@@ -13,6 +13,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -33,7 +34,8 @@ type Options struct {
 	Policy string
 	// Limit is an inline limit, instead of a policy. Its key is the result of Attributes, or else the client address.
 	Limit *Limit
-	// TrustedProxies lists up to 256 networks of reverse proxies. X-Forwarded-For from any other peer is ignored.
+	// TrustedProxies lists up to 256 networks of reverse proxies. X-Forwarded-For from a public peer is ignored.
+	// From an unlisted private peer it is an error, unless the list is empty but not nil, which means "no proxy".
 	TrustedProxies []netip.Prefix
 	// Attributes returns more attributes, such as the user. They replace derived attributes of the same name.
 	Attributes func(*http.Request) Attributes
@@ -74,16 +76,20 @@ func FromContext(ctx context.Context) (*Decision, bool) {
 type decisionsKey struct{}
 
 // Of the decisions of stacked limiters, the strictest supplies the response's headers.
-type decisions struct{ latest, strictest *Decision }
+type decisions struct {
+	latest, strictest *Decision
+	limiters          []*limiter // those that have checked the request
+	requestURI        string     // tells it from a request that a handler makes with its context
+}
 
 type limiter struct {
 	Options
 	subject subject
 	header  http.Header
+	fields  atomic.Pointer[fieldList] // the last list from a node
 
-	proxyWarning sync.Once
-	mu           sync.Mutex
-	warnings     []string // those from nodes that have been logged
+	mu       sync.Mutex
+	warnings []string // those from nodes that have been logged
 }
 
 func newLimiter(options Options) (*limiter, error) {
@@ -112,22 +118,28 @@ func newLimiter(options Options) (*limiter, error) {
 	header := options.Client.transport.header.Clone()
 	header.Set(readingHeader, serveMuxReading)
 	header.Set(reportHeader, "refund")
-	return &limiter{Options: options, subject: subject, header: header}, nil
+	l := &limiter{Options: options, subject: subject, header: header}
+	l.fields.Store(parseFields(""))
+	return l, nil
 }
 
 func (l *limiter) serve(w http.ResponseWriter, r *http.Request, next http.Handler) {
-	if l.Skip != nil && l.Skip(r) {
+	if l.hasChecked(r) || l.Skip != nil && l.Skip(r) {
 		next.ServeHTTP(w, r)
 		return
 	}
-	request := describe(r)
-	decision, err := l.check(r, request)
+	deadline := writeDeadline(r)
+	body := l.describeOptions(r)
+	decision, err := l.send(r.Context(), r, body)
 	if err != nil {
 		l.fail(w, r, err)
 		return
 	}
+	if decision.permitID != "" {
+		defer func() { go l.Client.release(context.Background(), decision.permitID) }()
+	}
 	original := r
-	r = record(w, r, decision)
+	r = l.record(w, r, decision)
 	defer copyPattern(original, r)
 	if r.MultipartForm == nil {
 		defer removeUploads(r)
@@ -142,7 +154,7 @@ func (l *limiter) serve(w http.ResponseWriter, r *http.Request, next http.Handle
 			l.fail(w, r, err)
 			return
 		}
-		l.serveAdmitted(w, r, next, decision, request)
+		l.serveAdmitted(w, r, next, decision, body, deadline)
 	case l.OnRefusal != nil:
 		w.Header().Set("Cache-Control", "no-store")
 		l.OnRefusal(w, r, decision)
@@ -156,7 +168,7 @@ func (l *limiter) serve(w http.ResponseWriter, r *http.Request, next http.Handle
 	}
 }
 
-func (l *limiter) serveAdmitted(w http.ResponseWriter, r *http.Request, next http.Handler, decision *Decision, request *description) {
+func (l *limiter) serveAdmitted(w http.ResponseWriter, r *http.Request, next http.Handler, decision *Decision, body *description, deadline time.Time) {
 	wanted := strings.Split(decision.wanted, ", ")
 	awaitsOutcome := len(l.FailureStatuses) > 0 && len(decision.Limits) > 0 &&
 		(decision.wanted == "" || slices.Contains(wanted, "outcome"))
@@ -164,18 +176,27 @@ func (l *limiter) serveAdmitted(w http.ResponseWriter, r *http.Request, next htt
 		next.ServeHTTP(w, r)
 		return
 	}
-	isRefundable := true
-	writer := &statusWriter{w, func(status int) {
+	asChecked := r
+	if _, err := strconv.Atoi(wanted[0]); err == nil {
+		asChecked = r.Clone(r.Context()) // The handler may change the request before its response is reported.
+	}
+	isRefundable, lateStatus := true, 0
+	writer := &statusWriter{ResponseWriter: w, deadline: deadline}
+	writer.onStatus = func(status int) {
 		ctx := context.WithoutCancel(r.Context())
 		if slices.Contains(wanted, strconv.Itoa(status)) {
-			l.reportResponse(ctx, *request, status)
+			l.reportResponse(ctx, asChecked, *body, status)
 		}
 		// An ID has one use, so the outcome of a login goes first.
 		if awaitsOutcome {
 			l.report(ctx, decision, status)
 		}
+		if writer.isPastDeadline() {
+			lateStatus = status
+			return
+		}
 		isRefundable = l.refund(r.Context(), decision, status)
-	}}
+	}
 	hasReturned := false
 	defer func() {
 		// The handler has panicked before it responded.
@@ -185,11 +206,23 @@ func (l *limiter) serveAdmitted(w http.ResponseWriter, r *http.Request, next htt
 	}()
 	next.ServeHTTP(writer.withFeatures(), r)
 	hasReturned = true
-	switch err := r.Context().Err(); {
-	case err == nil:
+	err := r.Context().Err()
+	isTimedOut := writer.onStatus != nil && err != nil
+	if err == nil || writer.isPastDeadline() {
 		// A handler that writes nothing responds with 200.
 		writer.start(http.StatusOK)
-	case writer.onStatus != nil, isRefundable && err == context.DeadlineExceeded && isDiscarded(w):
+	}
+	switch {
+	case lateStatus != 0 && writer.control().Flush() != nil:
+		// The server's WriteTimeout has discarded the response, and has cancelled the context.
+		l.refund(context.WithoutCancel(r.Context()), decision, timeoutStatuses...)
+	case isTimedOut:
+		l.refund(r.Context(), decision, timeoutStatuses...)
+		// Without this, the end user would get 200 for a call that is not billed.
+		w.WriteHeader(http.StatusServiceUnavailable)
+	case lateStatus != 0:
+		l.refund(r.Context(), decision, lateStatus)
+	case isRefundable && err == context.DeadlineExceeded && isDiscarded(w):
 		l.refund(r.Context(), decision, timeoutStatuses...)
 	}
 }
@@ -245,11 +278,9 @@ func (l *limiter) refund(ctx context.Context, decision *Decision, statuses ...in
 }
 
 // reportResponse charges a response to the limits that count its status.
-func (l *limiter) reportResponse(ctx context.Context, request description, status int) {
-	request.Status = status
-	// Like a peek, it admits no request, so a lost one does not count as unchecked.
-	report := call{path: "/v1/check-request", body: &request, header: l.header, isPeek: true}
-	if _, err := l.Client.decide(ctx, report); err != nil {
+func (l *limiter) reportResponse(ctx context.Context, r *http.Request, body description, status int) {
+	body.Status = status
+	if _, err := l.send(ctx, r, &body); err != nil {
 		l.warnOnce("the report of a response was rejected: " + err.Error())
 	}
 }
@@ -274,27 +305,59 @@ func (l *limiter) report(ctx context.Context, decision *Decision, status int) {
 	}
 }
 
-func (l *limiter) check(r *http.Request, body *description) (*Decision, error) {
-	body.subject, body.TrustedProxies = l.subject, l.TrustedProxies
+// describeOptions returns what the application adds to a request's description.
+func (l *limiter) describeOptions(r *http.Request) *description {
+	body := &description{subject: l.subject}
+	if l.TrustedProxies != nil {
+		body.TrustedProxies = &l.TrustedProxies
+	}
 	if l.Attributes != nil {
 		body.Attributes = l.Attributes(r).convert(validText)
 	}
 	if l.Cost != nil {
 		body.Cost = Units(l.Cost(r))
 	}
-	if forwarded := r.Header.Get("X-Forwarded-For"); forwarded != "" && forwarded != body.Peer {
-		l.warnOfUnlistedProxy(body.Peer)
+	return body
+}
+
+// send adds the fields that the node reads to body, and more if it asks for them.
+func (l *limiter) send(ctx context.Context, r *http.Request, body *description) (*Decision, error) {
+	for fields, repeats := l.fields.Load(), 0; ; repeats++ {
+		body.describe(r, fields)
+		// Like a peek, a report admits no request, so a lost one does not count as unchecked.
+		check := call{path: "/v1/check-request", body: body, header: l.header, isPeek: body.Status != 0}
+		if fields.hasPermit {
+			check.undo = func(late *response) { l.Client.release(ctx, late.PermitID) }
+		}
+		decision, err := l.Client.decide(ctx, check)
+		if missing, ok := err.(missingFieldsError); ok && repeats < maxFieldRepeats {
+			fields = missing.fields
+			l.fields.Store(fields)
+			continue
+		}
+		if err == nil && decision.fields != "" {
+			l.fields.Store(parseFields(decision.fields))
+		}
+		if err == nil && decision.warning != "" {
+			l.warnOnce(decision.warning)
+		}
+		return decision, err
 	}
-	decision, err := l.Client.decide(r.Context(), call{path: "/v1/check-request", body: body, header: l.header})
-	if err == nil && decision.warning != "" {
-		l.warnOnce(decision.warning)
-	}
-	return decision, err
+}
+
+// hasChecked reports whether the limiter wraps the handler a second time.
+func (l *limiter) hasChecked(r *http.Request) bool {
+	all, _ := r.Context().Value(decisionsKey{}).(decisions)
+	return all.requestURI == r.RequestURI && slices.Contains(all.limiters, l)
 }
 
 // record adds a decision to the request's context, and sets its headers unless an earlier decision is stricter.
-func record(w http.ResponseWriter, r *http.Request, decision *Decision) *http.Request {
+func (l *limiter) record(w http.ResponseWriter, r *http.Request, decision *Decision) *http.Request {
 	all, isStacked := r.Context().Value(decisionsKey{}).(decisions)
+	if all.requestURI != r.RequestURI {
+		all.limiters, all.requestURI = nil, r.RequestURI
+	}
+	all.limiters = append(slices.Clip(all.limiters), l)
 	all.latest = decision
 	if !isStacked || !decision.isLooserThan(all.strictest) {
 		if isStacked {
@@ -338,20 +401,6 @@ func refuse(w http.ResponseWriter, status int, body refusal) {
 		Allowed bool `json:"allowed"`
 		refusal
 	}{refusal: body}) // This fails only if the end user has left.
-}
-
-var sharedAddressSpace = netip.MustParsePrefix("100.64.0.0/10")
-
-func (l *limiter) warnOfUnlistedProxy(peer string) {
-	ip, _ := netip.ParseAddr(peer)
-	isPrivate := ip.IsPrivate() || ip.IsLoopback() || ip.IsLinkLocalUnicast() || sharedAddressSpace.Contains(ip)
-	if !isPrivate || slices.ContainsFunc(l.TrustedProxies, func(p netip.Prefix) bool { return p.Contains(ip) }) {
-		return
-	}
-	l.proxyWarning.Do(func() {
-		l.Client.transport.log.get().Warn("tollgate: X-Forwarded-For is ignored, so all end users behind this peer "+
-			"count as one address; if it is your proxy, add it to TrustedProxies", "peer", peer)
-	})
 }
 
 func (l *limiter) warnOnce(warning string) {

@@ -161,15 +161,11 @@ func TestUnixPeerIsLoopback(t *testing.T) {
 	equal(t, "status over TCP", send(serveLimited(t, options), rawRequest{}).StatusCode, 429)
 }
 
-func TestAnUnlistedProxyIsLoggedOnce(t *testing.T) {
-	for network, want := range map[string]int{"127.0.0.0/8": 0, "10.0.0.0/8": 1} {
-		client, trusted := connect(t, serve(t, respondWith(admitted))), []netip.Prefix{netip.MustParsePrefix(network)}
-		app := serveLimited(t, tollgate.Options{Client: client.Client, TrustedProxies: trusted})
-		for range 2 {
-			send(app, rawRequest{}.with("X-Forwarded-For", "203.0.113.7"))
-		}
-		equal(t, "warnings", client.logged("TrustedProxies"), want)
-	}
+func TestAnUnlistedProxyIsAnErrorThatNamesTheFix(t *testing.T) {
+	client := connect(t, shared.urls()...)
+	app := serveLimited(t, tollgate.Options{Client: client.Client, Limit: hourly(1).Limit})
+	equal(t, "status", send(app, rawRequest{}.with("X-Forwarded-For", "203.0.113.7")).StatusCode, 500)
+	equal(t, "errors", client.logged("trusted_proxies: lacks 127.0.0.1"), 1)
 }
 
 func TestWarningsFromNodesAreLoggedOnce(t *testing.T) {

@@ -81,7 +81,7 @@ func TestThreeProcessesShareALimit(t *testing.T) {
 
 	for _, request := range []rawRequest{
 		{Target: "/a%0a"}, {Target: "/{long}"}, {Target: "/\u00ff%c0?\u00fe=%"}, {Target: "*"}, {Target: "a:b"},
-		rawRequest{}.with("User-Agent", "\u00ff"), rawRequest{}.with("X-Forwarded-For", "203.0.113.7"),
+		rawRequest{}.with("User-Agent", "\u00ff"),
 	} {
 		equal(t, fmt.Sprint("status for ", request), send(apps[0], request.with("X-Case", run)).StatusCode, 429)
 	}

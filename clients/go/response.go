@@ -83,7 +83,7 @@ func (r *response) decision() *Decision {
 		Retryable: r.RetryAfter != nil, RetryAfter: r.RetryAfter.duration(),
 		Status: r.status, Header: r.header, ID: r.ID,
 		permitID: r.PermitID, warning: r.header.Get("Tollgate-Warning"), refusal: r.refusal, page: r.Page,
-		wanted: r.header.Get(reportHeader),
+		wanted: r.header.Get(reportHeader), fields: r.header.Get(fieldsHeader),
 	}
 	if r.Limit != nil {
 		d.Enforced, d.Limit = true, *r.Limit

@@ -15,6 +15,7 @@ const sniffLength = 512
 type statusWriter struct {
 	http.ResponseWriter
 	onStatus func(int) // nil once the response has started
+	deadline time.Time // after which the server discards what is written; zero if there is none
 }
 
 func (w *statusWriter) start(status int) {
@@ -58,9 +59,26 @@ func (w *statusWriter) ReadFrom(source io.Reader) (count int64, err error) {
 	return count + rest, err
 }
 
-func (w *statusWriter) SetReadDeadline(t time.Time) error  { return w.control().SetReadDeadline(t) }
-func (w *statusWriter) SetWriteDeadline(t time.Time) error { return w.control().SetWriteDeadline(t) }
-func (w *statusWriter) EnableFullDuplex() error            { return w.control().EnableFullDuplex() }
+func (w *statusWriter) SetReadDeadline(t time.Time) error { return w.control().SetReadDeadline(t) }
+func (w *statusWriter) EnableFullDuplex() error           { return w.control().EnableFullDuplex() }
+
+func (w *statusWriter) SetWriteDeadline(t time.Time) error {
+	w.deadline = t
+	return w.control().SetWriteDeadline(t)
+}
+
+func (w *statusWriter) isPastDeadline() bool {
+	return !w.deadline.IsZero() && time.Now().After(w.deadline)
+}
+
+// writeDeadline returns the end of the server's WriteTimeout for a request that has just arrived, if there is one.
+func writeDeadline(r *http.Request) time.Time {
+	server, _ := r.Context().Value(http.ServerContextKey).(*http.Server)
+	if server == nil || server.WriteTimeout <= 0 {
+		return time.Time{}
+	}
+	return time.Now().Add(server.WriteTimeout)
+}
 
 // Unwrap serves [http.ResponseController].
 func (w *statusWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter }

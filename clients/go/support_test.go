@@ -230,6 +230,6 @@ func exchange(conn net.Conn, request rawRequest) reply {
 		bytes = append(bytes, byte(r))
 	}
 	must(conn.Write(bytes))
-	response := must(http.ReadResponse(bufio.NewReader(conn), nil))
+	response := must(http.ReadResponse(bufio.NewReader(conn), &http.Request{Method: request.Method}))
 	return reply{response, string(must(io.ReadAll(response.Body)))}
 }

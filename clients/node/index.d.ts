@@ -223,7 +223,7 @@ export interface MiddlewareOptions<Request = IncomingMessage, Response = ServerR
   limit?: InlineLimit;
   /** A whole number. Default: 1. */
   cost?: number | ((request: Request) => number | Promise<number>);
-  /** The addresses or networks of your reverse proxies. Default: none, so `X-Forwarded-For` is ignored. */
+  /** The addresses or networks of your reverse proxies. `[]` says that there are none. */
   trustedProxies?: readonly string[];
   /** Returns more attributes, such as `user` or `plan`. */
   attributes?: (request: Request) => Attributes | undefined | Promise<Attributes | undefined>;

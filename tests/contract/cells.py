@@ -10,9 +10,8 @@ from collections.abc import Iterator
 from columns import MCP, Column
 from entry_node import ORACLE, EntryNode
 from exchange import Response, Step, call, send
-from fields import policies_check
 from load import expect
-from rows import COUNTED, FAILURES, PERMITS, REFUNDS, Row
+from rows import COUNTED, FAILURES, REFUNDS, Row
 
 WARNING_CHECKS = (5, 100, 400, 200)
 """The further requests before each look at the warnings. A warning needs up to 500 checks."""
@@ -22,7 +21,6 @@ REMEDIES = {
     "failures_not_reported": "tollgate follow",
     "limit_skipped": "send that attribute",
     "permits_not_taken": "/v1/acquire",
-    "policies check": '["GET", "HEAD"]',
     "settings_ignored": "middleware",
     "tier_missing": "send that attribute",
 }
@@ -83,10 +81,6 @@ class Trial:
         differences = list(self.differences(column, awaits_reports=False))
         # A column that waits out delays would time out in the repetitions below.
         assert differences or self.row.delay, "the column enforces the row, so correct the manual"
-        if kind == "policies check":
-            output = policies_check(self.entry.node.folder / "policies.toml")
-            assert REMEDIES[kind] in output, f"{'; '.join(differences)}; policies check names no remedy"
-            return
         remedy = "the role `service`" if self.row.direct == REFUNDS else REMEDIES[kind]
         steps = itertools.cycle(self.row.steps)
         for count in WARNING_CHECKS:
@@ -116,7 +110,7 @@ class Trial:
 
     def send(self, column: Column, step: Step) -> Response:
         if column.name in MCP:
-            arguments = {"attributes": step.attributes(), "holds": self.row.direct == PERMITS}
+            arguments = {"attributes": step.attributes()}
             step = Step(step.status, headers=[f"X-Call: {json.dumps(arguments)}"])
         return send(column.port, step)
 

@@ -18,7 +18,6 @@ STATUSES = "`deny_status` and `undecided_status`"
 ANY_HEADER = "Tiers by a header that only the policy names"
 OWN_KEY = "A key from the application, such as `user`"
 OWN_TIER = "Tiers by an attribute from the application"
-HEAD = "`HEAD` under a limit on `GET`"
 UPLOAD = '`cost = "header.content-length"`'
 FAILURES = '`count = "failures"`'
 COUNTED = "`statuses`, without `tollgate follow`"
@@ -212,7 +211,6 @@ ATTRIBUTES = [
         "head",
         [f'match = {{ method = "GET" }}; {ONCE}'],
         [Step(200), Step(429, "HEAD /", reads={"method": "GET"})],
-        direct=HEAD,
     ),
     Row(
         "application-key",
@@ -325,8 +323,8 @@ ALGORITHMS = [
     ),
     Row(
         "concurrency",
-        ['algorithm = "concurrency"; limit = 1; ttl = "1h"', 'limit = 100000; window = "1d"'],
-        plain(200, 429),
+        ['match = { path = "/job" }; algorithm = "concurrency"; limit = 0; ttl = "1h"', 'limit = 100000; window = "1d"'],
+        [Step(200), Step(429, "GET /job")],
         direct=PERMITS,
         endpoint="/v1/acquire",
     ),
@@ -440,10 +438,11 @@ def shared_rows() -> Iterator[Row]:
     lines = {"forbidden": STATUSES, "user": OWN_KEY}
     for text in CASES["policies"]:
         policy = text.split('"')[1]
-        settings, limit = re.sub(r"(?m)^(\[\[policy]]|name = .*|policy = .*)$", "", text).split("[[limit]]")
+        settings, limit, *_ = re.sub(r"(?m)^(\[\[policy]]|name = .*|policy = .*)$", "", text).split("[[limit]]")
         steps: dict[bool, list[Step]] = {False: [], True: []}
         for case in CASES["requests"]:
-            if case["policy"] == policy:
+            # These columns list their proxies, so they cannot have the mistakes that cause a 500.
+            if case["policy"] == policy and case["status"] != 500:
                 is_forwarded = '"ip"' in limit and PROXY_ADDRESS in case.get("trusted_proxies", [])
                 steps[is_forwarded] += shared_steps(case, PROXY_ADDRESS if is_forwarded else VISITOR)
         line = lines.get(policy, GENERAL)

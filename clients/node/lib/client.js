@@ -4,7 +4,9 @@
 const { Adjuster } = require('./adjuster');
 const { toDecision, waitOutDelay } = require('./decision');
 const { RateLimited } = require('./errors');
+const { Fields } = require('./fields');
 const { Lease, checkUntil } = require('./lease');
+const { wantedFields } = require('./response');
 const { secureContext } = require('./tls');
 const { Transport } = require('./transport');
 const { checkMilliseconds, checkOptions, fitValues, limitFields, presentAttributes } = require('./validate');
@@ -14,11 +16,14 @@ const CHECK_OPTIONS = [...CHARGE_OPTIONS, 'peek'];
 const RESERVE_OPTIONS = [...CHARGE_OPTIONS, 'ttlMs'];
 const TLS_OPTIONS = ['caFile', 'certFile', 'keyFile'];
 const NEEDS_NO_ESCAPE = /^[ !#-[\]-~]*$/;
+// Each repeat has a longer list, so only nodes whose policies differ cause a second one.
+const MAX_FIELD_REPEATS = 4;
 
 // The keys of the methods that the middleware calls. They are not part of the package's API.
 const checkRequest = Symbol('checkRequest');
 const forfeitRefund = Symbol('forfeitRefund');
 const refundLimits = Symbol('refundLimits');
+const release = Symbol('release');
 const warn = Symbol('warn');
 
 // The key of testing.js's state in `globalThis`, where every copy of the package finds it, as after `jest.resetModules()`.
@@ -93,7 +98,7 @@ class Client {
 
   async openPermit(attributes, options = {}) {
     const { decision, lease, permitId } = await this.#admit('/v1/acquire', attributes, options, CHARGE_OPTIONS);
-    if (permitId) lease.endWith(() => this.#adjust('release', decision, { permit_id: permitId }));
+    if (permitId) lease.endWith(() => this[release](decision, permitId));
     return lease.expose({ decision });
   }
 
@@ -128,13 +133,33 @@ class Client {
     if (transport.hasUndelivered) adjuster.report().then(() => transport.close());
   }
 
-  /** Decides the described HTTP request. Also returns the node's response, which is null if there was none. */
-  async [checkRequest](fields, reading) {
+  /**
+   * Decides an HTTP request. It adds to `body` the fields of `described` that the node reads, and keeps their list in
+   * `known`. Also returns the node's response, which is null if there was none.
+   */
+  async [checkRequest](body, described, known) {
+    const { reading } = described;
     const headers = `${reading ? `tollgate-reading: ${reading}\r\n` : ''}tollgate-report: refund\r\n`;
     // Like a peek, the report of a response admits no request, so a lost one does not count as unchecked.
-    const peek = fields.status !== undefined;
-    const response = await this.#sender().transport.post('/v1/check-request', JSON.stringify(fields), { headers, peek });
-    return { decision: toDecision(response, this.#sender().failClosed), response };
+    const peek = body.status !== undefined;
+    for (let { fields } = known, repeats = 0; ; repeats += 1) {
+      body.fields = fields.list;
+      body.target = fields.target(described.target);
+      body.headers = fields.headers(described.headers, described.respellCookies);
+      const response = await this.#sender().transport.post('/v1/check-request', JSON.stringify(body), { headers, peek });
+      const list = response ? wantedFields(response.head) : undefined;
+      const isOldNode = response?.status === 400 && response.json?.detail?.includes('unknown field `fields`');
+      // eslint-disable-next-line require-atomic-updates
+      if (list || isOldNode) known.fields = fields = new Fields(list);
+      const isUndecided = isOldNode || (list && response.json?.allowed === undefined);
+      if (!isUndecided || repeats === MAX_FIELD_REPEATS) {
+        return { decision: toDecision(response, this.#sender().failClosed), response };
+      }
+    }
+  }
+
+  [release](decision, permitId) {
+    return this.#adjust('release', decision, { permit_id: permitId });
   }
 
   [refundLimits](decision, limits) {
@@ -225,4 +250,4 @@ function parseToken(token) {
   return token.trim();
 }
 
-module.exports = { Client, TEST_STATE, checkRequest, forfeitRefund, refundLimits, warn };
+module.exports = { Client, TEST_STATE, checkRequest, forfeitRefund, refundLimits, release, warn };

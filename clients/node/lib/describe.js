@@ -8,38 +8,23 @@ const PLAIN_COOKIES = /^(?:[!#-:<>-~]+=(?!j(?::|%3a)|%6a)[!#-:<-~]*(?:; ?|$))*$/
 const MAX_PARAMETERS = 1000;
 const MAX_DEPTH = 6;
 
+// A router or an application below this one may ignore case and a trailing slash, whatever this one's settings say.
+const EXPRESS_READING = 'case=ignore, trailing-slash=ignore, head=get, cookie=first';
+
 /** `reading` tells the node how the framework reads requests. It is sent as the header `tollgate-reading`. */
 function describe(request) {
   const { method } = request;
+  const headers = headerLines(request);
   if (typeof request.app?.enabled !== 'function') {
-    return { method, target: withoutFragment(request.originalUrl ?? request.url), headers: headerLines(request) };
+    return { method, target: withoutFragment(request.originalUrl ?? request.url), headers, respellCookies: String };
   }
-  const [target, headers] = [expressTarget(request), withPlainCookies(headerLines(request))];
-  return { method, target, headers, reading: expressReading(request.app) };
+  return { method, target: expressTarget(request), headers, respellCookies: plainCookies, reading: EXPRESS_READING };
 }
 
 /** `URL` drops a fragment and reads the path's backslashes as slashes. The node would not try that combination. */
 function withoutFragment(target) {
   if (!target.includes('#')) return target;
   return target.split('#', 1)[0].replace(/^[^?]*/, (path) => path.replaceAll('\\', '/'));
-}
-
-/** A router or an application below this one ignores case and a trailing slash, whatever this one's settings say. */
-function expressReading(app) {
-  const isStrict = (setting) => app.enabled(setting) && hasOneRouter(app);
-  const ignored = isStrict('case sensitive routing') ? '' : 'case=ignore, ';
-  return `${ignored}${isStrict('strict routing') ? '' : 'trailing-slash=ignore, '}head=get, cookie=first`;
-}
-
-/** False if in doubt, which makes limits apply more widely. */
-function hasOneRouter(app) {
-  const router = app._router ?? app.router;
-  const isLeaf = (layer) => layer.route || (!layer.handle?.stack && layer.name !== 'mounted_app');
-  // The settings have no effect if they were changed after the router was created.
-  const isCurrent =
-    Boolean(router?.caseSensitive) === app.enabled('case sensitive routing') &&
-    Boolean(router?.strict) === app.enabled('strict routing');
-  return !app.parent && isCurrent && Boolean(router.stack?.every(isLeaf));
 }
 
 /** The target as Express reads it, in a spelling that the node reads in the same way. */
@@ -72,9 +57,8 @@ function flatten(value, name = '', depth = 0) {
 }
 
 /** Gives unusual cookies the plain spelling of the value that cookie-parser reads. */
-function withPlainCookies(lines) {
-  const isUnusual = (value, at) => at % 2 === 1 && /^cookie$/i.test(lines[at - 1]) && !PLAIN_COOKIES.test(value);
-  return lines.map((value, at) => (isUnusual(value, at) ? value.split(';').flatMap(plainCookie).join('; ') : value));
+function plainCookies(line) {
+  return PLAIN_COOKIES.test(line) ? line : line.split(';').flatMap(plainCookie).join('; ');
 }
 
 function plainCookie(pair) {
@@ -94,11 +78,14 @@ function plainCookie(pair) {
   return [`${escape(pair.slice(0, equals).trim())}=${escape(value)}`];
 }
 
-function headerLines({ authority, rawHeaders, headers }) {
+function headerLines({ authority, rawHeaders, headers, stream }) {
   // Serverless adapters build requests that have only `headers`.
   const lines = rawHeaders?.length ? rawHeaders : Object.entries(headers ?? {}).flatMap(toLines);
   // The compatibility API of `node:http2` reports the host as `:authority`.
-  return typeof authority === 'string' ? [...lines, 'host', authority] : lines;
+  if (typeof authority !== 'string') return lines;
+  // HTTP/2 has no header for a body without a length.
+  const isUnsized = stream?.endAfterHeaders === false && headers['content-length'] === undefined;
+  return [...lines, 'host', authority, ...(isUnsized ? ['transfer-encoding', 'chunked'] : [])];
 }
 
 function toLines([name, values]) {

@@ -1,16 +1,20 @@
 'use strict';
 // Middleware for Express and `node:http`. It describes the request as received, and the node derives the attributes.
 
-const { Client, checkRequest, forfeitRefund, refundLimits, warn } = require('./client');
+const { Client, checkRequest, forfeitRefund, refundLimits, release, warn } = require('./client');
 const { waitOutDelay } = require('./decision');
 const { describe } = require('./describe');
 const { RequestError } = require('./errors');
-const { TrustedProxies } = require('./proxies');
+const { Fields } = require('./fields');
+const { holdUntilEnd } = require('./permit');
+const { checkProxies } = require('./proxies');
 const { wantedReports, warningOf } = require('./response');
 const { checkOptions, limitFields, presentAttributes } = require('./validate');
 
 const FUNCTION_OPTIONS = ['attributes', 'skip', 'onRefusal', 'onDecision'];
 const MAX_WARNINGS = 64;
+// What a server's own timeout stands for.
+const TIMEOUT_STATUSES = [500, 503, 504];
 // Node.js keeps this many header lines unless the server sets `maxHeadersCount`.
 const DEFAULT_MAX_HEADERS = 1000;
 
@@ -25,6 +29,8 @@ const FAILED = { status: 500, error: 'internal_error', message: 'Internal server
 const strictest = Symbol('strictest');
 /** The key under which a response holds each limiter's function that refunds by status. */
 const refunders = Symbol('refunders');
+/** The key under which a response holds each limiter's function that releases its permit. */
+const releasers = Symbol('releasers');
 
 function rateLimit(options) {
   const limiter = new Limiter(options);
@@ -60,12 +66,14 @@ function withRateLimit(handler, options) {
     );
 }
 
-/** An error of the handler may end the process, so the refunds come first. */
+/** An error of the handler may end the process, so the refunds and releases come first. */
 async function runHandler(handler, request, response) {
   try {
     return await handler(request, response);
   } catch (error) {
-    if (!response.headersSent) await Promise.all((response[refunders] ?? []).map((refund) => refund(500)));
+    const releases = (response[releasers] ?? []).map((releasePermit) => releasePermit());
+    const refunds = response.headersSent ? [] : (response[refunders] ?? []).map((refund) => refund(500));
+    await Promise.all([...refunds, ...releases]);
     throw error;
   }
 }
@@ -73,9 +81,11 @@ async function runHandler(handler, request, response) {
 class Limiter {
   #options;
   #client;
-  #proxies;
   #failureStatuses;
   #warned = new Set();
+  #known = { fields: new Fields('') };
+  // The key under which a request that this limiter has admitted holds its response.
+  #admitted = Symbol('admitted');
 
   constructor(options = {}) {
     checkOptions(options, ['client', 'policy', 'limit', 'cost', 'trustedProxies', 'failureStatuses', ...FUNCTION_OPTIONS]);
@@ -97,13 +107,14 @@ class Limiter {
       if (!['undefined', 'function'].includes(typeof options[name])) throw new TypeError(`${name} must be a function`);
       this.#options[name] = options[name]?.bind(options);
     }
-    this.#proxies = new TrustedProxies(trustedProxies);
+    checkProxies(trustedProxies);
     this.#client = client instanceof Client ? client : new Client(client);
   }
 
   /** Resolves to whether the handler may run. If not, the request has a response or its end user has left. */
   async admit(request, response) {
     const { skip, onDecision, onRefusal } = this.#options;
+    if (request[this.#admitted] === response && !response.writableEnded) return true;
     const peer = peerAddress(request.socket);
     if (skip && (await skip(request))) return true;
     if (!peer) {
@@ -113,6 +124,8 @@ class Limiter {
     const result = mayHaveLostHeaders(request) ? null : await this.#check(request, peer);
     if (!result) return refuse(response, TOO_LARGE);
     const { decision, response: fromNode } = result;
+    const permitId = fromNode?.json.permit_id;
+    if (permitId && !this.#hold(request, response, decision, permitId)) return false;
     // eslint-disable-next-line require-atomic-updates
     request.tollgate = decision;
     if (onDecision) await onDecision(request, decision);
@@ -123,15 +136,20 @@ class Limiter {
     }
     setHeadersIfStrictest(response, decision);
     if (decision.allowed) {
+      // eslint-disable-next-line require-atomic-updates
+      request[this.#admitted] = response;
       // An ID has one use, so the outcome of a login goes first.
       if (result.report) onStatus(response, result.report);
       if (result.refunds?.length) this.#refundByStatus(request, response, decision, result.refunds);
       if (decision.delayMs === 0) return true;
       await waitOutDelay(decision);
-      return !response.headersSent && !request.socket.destroyed && !response.stream?.destroyed;
+      const mayRun = !response.headersSent && !hasClosed(request, response);
+      if (!mayRun) response[releasers]?.forEach((releasePermit) => releasePermit());
+      return mayRun;
     }
     const refusal = fromNode ? { ...fromNode.json, status: fromNode.status } : UNDECIDED;
     if (!onRefusal) return refuse(response, refusal);
+    // eslint-disable-next-line require-atomic-updates
     response.statusCode = refusal.status;
     if (!response.headersSent) response.setHeader('cache-control', 'no-store');
     await onRefusal(request, response, decision);
@@ -141,26 +159,20 @@ class Limiter {
   /** Resolves to null if the request is too large for the node. */
   async #check(request, peer) {
     const { policy, limit, cost, trustedProxies, attributes } = this.#options;
-    if (!this.#warned.has('proxy') && this.#proxies.isUnlisted(peer, request.headers?.['x-forwarded-for'])) {
-      const problem = `X-Forwarded-For from ${peer} is ignored, so all end users behind that proxy count as one address`;
-      this.#warnOnce(`${problem}; if it is your proxy, add it to trustedProxies`, 'proxy');
-    }
+    const described = describe(request);
     // Spreading and rest properties take a slow path in V8.
-    const { method, target, headers, reading } = describe(request);
-    const description = {
+    const body = {
       policy,
       limit: limitFields(limit),
       peer,
-      method,
-      target,
-      headers,
+      method: described.method,
       trusted_proxies: trustedProxies,
-      attributes: attributes && wellFormed(presentAttributes((await attributes(request)) ?? {})),
+      attributes: attributes && sendable((await attributes(request)) ?? {}, limit !== undefined),
       cost: typeof cost === 'function' ? validCost(await cost(request)) : cost,
     };
     let result;
     try {
-      result = await this.#client[checkRequest](description, reading);
+      result = await this.#client[checkRequest](body, described, this.#known);
     } catch (error) {
       if (error instanceof RequestError && error.status === 413) return null;
       throw error;
@@ -169,8 +181,25 @@ class Limiter {
     if (warning) this.#warnOnce(warning);
     const { decision, response } = result;
     const wanted = response ? wantedReports(response.head) : undefined;
-    const report = response && this.#reporter(decision, wanted, description, reading);
+    const report = response && this.#reporter(decision, wanted, body, described);
     return { decision, response, report, refunds: wanted?.filter((entry) => entry.startsWith('refund ')) };
+  }
+
+  /** Holds a permit until the response ends. Returns false if its end user has left during the check. */
+  #hold(request, response, decision, permitId) {
+    let releasing;
+    const end = holdUntilEnd(response, () => {
+      releasing = this.#client[release](decision, permitId).catch((error) => {
+        this.#warnOnce(`the release of a permit was rejected: ${error.message}`, `release ${error.status}`);
+      });
+    });
+    (response[releasers] ??= []).push(() => {
+      end();
+      return releasing;
+    });
+    const isClosed = hasClosed(request, response);
+    if (isClosed || response.headersSent) end();
+    return !isClosed;
   }
 
   /**
@@ -189,18 +218,25 @@ class Limiter {
     };
     (response[refunders] ??= []).push(refund);
     onStatus(response, refund);
-    // The connection has closed, or `pipeline` has destroyed the response with its source's error.
-    response.on('close', () => entries.length > 0 && refund(500));
+    // The server's own listener comes first, and closes the connection unless the application handles the event.
+    const onTimeout = () => socket.destroyed && this.#refund(decision, entries, ...TIMEOUT_STATUSES);
+    socket.on?.('timeout', onTimeout);
+    response.on('close', () => {
+      socket.off?.('timeout', onTimeout);
+      // The connection has closed, or `pipeline` has destroyed the response with its source's error.
+      if (entries.length > 0) refund(500);
+    });
   }
 
   /**
    * Empties `entries`, because an ID has one use.
    * @param {import('..').Decision} decision
    * @param {string[]} entries
-   * @param {number} status
+   * @param {number[]} statuses
    */
-  async #refund(decision, entries, status) {
-    const isListed = (/** @type {string} */ text) => text === `${status}` || text === `${Math.floor(status / 100)}xx`;
+  async #refund(decision, entries, ...statuses) {
+    const isListed = (/** @type {string} */ text) =>
+      statuses.some((status) => text === `${status}` || text === `${Math.floor(status / 100)}xx`);
     const limits = entries.splice(0).flatMap((entry) => {
       const [, name, ...listed] = entry.split(' ');
       return listed.some(isListed) ? [name] : [];
@@ -215,16 +251,16 @@ class Limiter {
    * Returns the function that takes the response's status, or null if no limit waits for it.
    * @param {import('..').Decision} decision
    * @param {string[] | undefined} wanted
-   * @param {object} description
-   * @param {string | undefined} reading
+   * @param {object} body
+   * @param {object} described
    */
-  #reporter(decision, wanted, description, reading) {
+  #reporter(decision, wanted, body, described) {
     const awaitsOutcome = this.#failureStatuses.size > 0 && (wanted?.includes('outcome') ?? true);
     if (!awaitsOutcome && !wanted?.some(Number)) return null;
     return (/** @type {number} */ status) => {
       if (awaitsOutcome) this.#report(decision, status);
       if (!wanted?.includes(String(status))) return;
-      this.#client[checkRequest]({ ...description, status }, reading).catch((error) => {
+      this.#client[checkRequest]({ ...body, status }, described, this.#known).catch((error) => {
         this.#warnOnce(`the report of a response was rejected: ${error.message}`, `response ${error.status}`);
       });
     };
@@ -311,9 +347,16 @@ function mayHaveLostHeaders(request) {
   return max > 0 && request.rawHeaders?.length >= 2 * max;
 }
 
-/** Replaces unpaired surrogates, which a parsed JSON body can contain and the node rejects. */
-function wellFormed(attributes) {
-  for (const [name, value] of Object.entries(attributes)) {
+function hasClosed(request, response) {
+  return request.socket.destroyed || response.stream?.destroyed;
+}
+
+/** An inline limit also counts by the address if an attribute is empty, so it gets the absent ones too. */
+function sendable(given, isInline) {
+  const attributes = presentAttributes(given);
+  for (const name of Object.keys(isInline ? given : attributes)) {
+    const value = attributes[name] ?? '';
+    // A parsed JSON body can contain unpaired surrogates, which the node rejects.
     if (typeof value === 'string') attributes[name] = value.replace(/\p{Surrogate}/gu, '\ufffd');
   }
   return attributes;

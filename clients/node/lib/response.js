@@ -10,6 +10,7 @@ const CONTENT_LENGTH = /\r\ncontent-length: *(\d+) *\r/i;
 const CONNECTION_CLOSE = /\r\nconnection: *close/i;
 const RATE_LIMIT_HEADER = /\r\n((?:x-)?ratelimit(?:-[a-z]+)?|retry-after|tollgate-degraded): *([ -~]*)(?=\r)/gi;
 const REPORT_HEADER = /\r\ntollgate-report: *([ -~]*)/i;
+const FIELDS_HEADER = /\r\ntollgate-fields: *([ -~]*)/i;
 const WARNING_HEADER = /\r\ntollgate-warning: *([ -~]*)/i;
 
 // The usual body, exactly as a node writes it: admitted, with no degraded limit. Whatever matches is valid JSON.
@@ -104,4 +105,14 @@ function wantedReports(head) {
   return REPORT_HEADER.exec(head)?.[1].split(', ');
 }
 
-module.exports = { UsualBody, parseBody, parseFirstResponse, parseResponse, rateLimitHeaders, wantedReports, warningOf };
+/**
+ * The parts of a request that the policy reads, if the call had another list.
+ * @type {(head: string) => string | undefined}
+ */
+function wantedFields(head) {
+  return FIELDS_HEADER.exec(head)?.[1];
+}
+
+module.exports = {
+  UsualBody, parseBody, parseFirstResponse, parseResponse, rateLimitHeaders, wantedFields, wantedReports, warningOf,
+};

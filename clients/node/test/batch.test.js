@@ -90,7 +90,8 @@ test('middleware gets its statuses and headers from a batch', async (t) => {
   const handler = withRateLimit((_, response) => response.end(), { client, policy: 'site', skip: together });
   const port = await listen(t, http.createServer(handler));
   const responses = await Promise.all(times(20, () => send(port, { headers: [['X-Key', 'caf\xe9']] })));
-  assert.deepEqual(relay.paths.sort(), ['/v1/check-request', '/v1/checks']);
+  // The limiter's first checks learn the policy's fields, and are repeated.
+  assert.equal(relay.paths.filter((path) => path === '/v1/checks').length, 2);
   assert.deepEqual(responses.map(({ status }) => status).sort(), [...times(10, () => 200), ...times(10, () => 429)]);
   assert.equal(new Set(responses.map(({ headers }) => headers['x-ratelimit-remaining'])).size, 10);
 });

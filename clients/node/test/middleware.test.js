@@ -57,7 +57,7 @@ for (const [framework, createServer] of Object.entries(FRAMEWORKS)) {
       assert.equal((await request(each.first)).status, 200);
       const second = await request(each.second);
       assert.equal(second.status, each.status);
-      if (each.status === 200) return;
+      if ([200, 500].includes(each.status) || each.second.method === 'HEAD') return;
       const body = JSON.parse(second.body);
       assert.deepEqual(Object.keys(body), ['allowed', 'error', 'message']);
       assert.equal(body.error, each.error ?? 'rate_limit_exceeded');
@@ -178,24 +178,6 @@ test('invalid options fail when the middleware is created', () => {
   assert.throws(() => rateLimit({ trustedProxies: ['::/0'] }), /each visitor/);
   for (const network of ['loopback', '10.0.0.0/33', '10.0.0.0/', '::/129']) {
     assert.throws(() => rateLimit({ trustedProxies: [network] }), /invalid trusted proxy/);
-  }
-});
-
-test('Express: its routing settings decide which spellings count, unless a router ignores them', async (t) => {
-  for (const [settings, hasRouter, target, status] of [
-    [[], false, '/LOGIN/', 429],
-    [['case sensitive routing'], false, '/LOGIN', 200],
-    [['case sensitive routing'], false, '/login/', 429],
-    [['strict routing'], false, '/login/', 200],
-    [['case sensitive routing', 'strict routing'], true, '/LOGIN/', 429],
-  ]) {
-    const app = express();
-    for (const setting of settings) app.enable(setting);
-    app.use(rateLimit({ client: newClient(t, cluster.urls), policy: 'login' }));
-    app.use(hasRouter ? express.Router().post('/login', hello) : hello);
-    const request = newCase(await listen(t, http.createServer(app)));
-    assert.equal((await request({ method: 'POST', target: '/login' })).status, 200);
-    assert.equal((await request({ method: 'POST', target })).status, status, `${settings} ${target}`);
   }
 });
 

@@ -117,19 +117,18 @@ test("an error from onRefusal reaches Express's error handler", async (t) => {
   assert.deepEqual([status, body], [429, 'slow down']);
 });
 
-test('X-Forwarded-For from an unlisted private peer is reported once', async (t) => {
+test('X-Forwarded-For from an unlisted private peer is an error', async (t) => {
   const forwarded = { 'x-forwarded-for': '203.0.113.7, 10.9.9.9' };
   const rows = [
-    ...['127.0.0.1', '::1', '172.18.0.2', '::ffff:192.168.1.1', 'fd00::1'].map((peer) => [peer, forwarded, 1]),
-    ...['10.0.0.1', '::ffff:10.0.0.1', '198.51.100.1', '2001:db8::1', '10.9.9.9'].map((peer) => [peer, forwarded, 0]),
-    ['127.0.0.1', {}, 0],
+    ...['127.0.0.1', '::1', '172.18.0.2', '::ffff:192.168.1.1', 'fd00::1'].map((peer) => [peer, forwarded, true]),
+    ...['10.0.0.1', '::ffff:10.0.0.1', '198.51.100.1', '2001:db8::1', '10.9.9.9'].map((peer) => [peer, forwarded, false]),
+    ['127.0.0.1', {}, false],
   ];
-  for (const [peer, headers, count] of rows) {
-    const client = newClient(t, cluster.urls);
-    const middleware = rateLimit({ client, trustedProxies: ['10.0.0.0/24'] });
-    for (let call = 0; call < 2; call++) await callDirectly(middleware, peer, headers);
-    assert.equal(client.warnings.length, count, peer);
-    assert.ok(client.warnings.every((line) => line.includes(peer) && line.includes('trustedProxies')));
+  for (const [peer, headers, isError] of rows) {
+    const middleware = rateLimit({ client: newClient(t, cluster.urls), limit: perHour(1), trustedProxies: ['10.0.0.0/24'] });
+    const calling = callDirectly(middleware, peer, headers);
+    if (isError) await assert.rejects(calling, new RegExp(`trusted_proxies: lacks ${peer.replace('::ffff:', '')}`));
+    else assert.equal(await calling, 200, peer);
   }
 });
 

@@ -53,6 +53,12 @@ for (const [framework, wrap] of Object.entries(FRAMEWORKS)) {
     assert.deepEqual(client.warnings, []);
   });
 
+  test(`${framework}: the server's own timeout refunds the call`, async (t) => {
+    const { port, used } = await serve(t, (request) => request.socket.setTimeout(1));
+    await assert.rejects(fetch(`http://127.0.0.1:${port}/`));
+    await until(async () => (await used()) === '0,1');
+  });
+
   test(`${framework}: other statuses and an end user who has left get no refund`, async (t) => {
     const started = new EventTarget();
     const { port, get, used } = await serve(t, async (request, response) => {

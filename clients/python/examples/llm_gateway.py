@@ -14,6 +14,8 @@ from tollgate_ratelimit import AsyncClient, AsyncReservation, RateLimited, retry
 CHARACTERS_PER_TOKEN = 4
 TYPICAL_OUTPUT_TOKENS = 500
 LONGEST_STREAM_SECONDS = 600
+# An alias of a model would get a budget of its own, so list each model under one name.
+MODELS = ("gpt-4o-mini", "gpt-4o")
 # Replace this table with your own authentication.
 TENANTS = {
     "Bearer acme-key": {"tenant": "acme", "plan": "pro"},
@@ -36,6 +38,8 @@ async def chat(request: ChatRequest, authorization: str = Header()) -> Streaming
     tenant = TENANTS.get(authorization)
     if tenant is None:
         raise HTTPException(401, "Unknown API key")
+    if request.model not in MODELS:
+        raise HTTPException(404, f"Unknown model; the models are {', '.join(MODELS)}")
 
     prompt_tokens = len(str(request.messages)) // CHARACTERS_PER_TOKEN
     attributes = {**tenant, "model": request.model, "tokens": prompt_tokens + TYPICAL_OUTPUT_TOKENS}
@@ -57,8 +61,11 @@ async def chat(request: ChatRequest, authorization: str = Header()) -> Streaming
         if isinstance(error, openai.RateLimitError) and "Request too large" not in error.message:
             wait = retry_after(error.response.headers)
             await limiter.pause(attributes, policy="llm", limit="tokens", seconds=wait.seconds)
-        status = error.status_code if isinstance(error, openai.APIStatusError) else 502
-        raise HTTPException(status, error.message) from None
+        if isinstance(error, openai.BadRequestError):
+            raise HTTPException(400, error.message) from None
+        # Any other text is about your own account with the provider.
+        status = 429 if isinstance(error, openai.RateLimitError) else 502
+        raise HTTPException(status, "The model is unavailable") from None
 
     reservation.update({"tokens": prompt_tokens})
     events = relay(stream, reservation, prompt_tokens)

@@ -8,6 +8,7 @@ from typing import get_args
 
 import pytest
 from cluster import PACKAGE, PATIENCE, dev_cluster, free_port
+from fastapi import HTTPException
 from proxy import OFFLINE
 from vendor import messages, slow_policies, used
 
@@ -67,7 +68,7 @@ def reserve(cluster):
     return lambda call_type, **fields: asyncio.run(call(call_type, fields))
 
 
-def test_each_call_type_is_charged_free_or_logged_once(reserve, caplog):
+def test_each_call_type_is_charged_free_or_refused(reserve):
     from litellm.proxy.common_request_processing import ProxyBaseLLMRequestProcessing, ProxyRouteType
     from litellm.proxy.route_llm_request import RouteType
     from litellm.types.utils import CallTypes, CallTypesLiteral
@@ -77,9 +78,11 @@ def test_each_call_type_is_charged_free_or_logged_once(reserve, caplog):
     for name in {member.value for member in CallTypes}.union(*map(get_args, literals)):
         groups = [group for group in (CHARGED, FREE, UNSUPPORTED) if {name, f"a{name}"} & set(group.split())]
         assert len(groups) == 1, f"decide how to charge {name}"
-        for _ in range(2):
+        if groups == [UNSUPPORTED]:
+            with pytest.raises(HTTPException, match=f"{name}.*unlimited_call_types"):
+                reserve(name)
+        else:
             assert (reserve(name) == 0) == (groups == [FREE]), name
-        assert caplog.text.count(f"type {name} is unsupported") == (groups == [UNSUPPORTED]), name
 
 
 @pytest.mark.usefixtures("reserve")

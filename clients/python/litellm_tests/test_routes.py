@@ -530,10 +530,12 @@ def test_a_429_for_a_stream_from_gemini_pauses_the_model(site, via):
         assert int(response.headers["retry-after"]) > 500
 
 
-def test_a_pass_through_route_is_logged_once(site):
+def test_a_pass_through_route_is_refused(site):
     for stream in (False, True):
-        site.call("/anthropic/v1/messages", request("messages", "claude-sonnet-4-5", stream=stream)[1])
-    assert site.logged("call type pass_through_endpoint is unsupported") == site.logged("is unsupported") == 1
+        with site.open(
+            "/anthropic/v1/messages", request("messages", "claude-sonnet-4-5", stream=stream)[1]
+        ) as response:
+            assert response.status == 501 and b"unlimited_call_types" in response.read()
 
 
 def test_a_configured_assistants_api_is_logged_once(site):

@@ -20,7 +20,7 @@ def options():
     client.check()
     table = {policy: {"policy": policy} for policy in ("thousand", "routed", "unknown")}
     for case in CASES["requests"]:
-        table[case["name"]] = {"policy": case["policy"], "trusted_proxies": case.get("trusted_proxies", [])}
+        table[case["name"]] = {"policy": case["policy"], "trusted_proxies": case.get("trusted_proxies")}
     return {name: {"client": client, **settings} for name, settings in table.items()}.items()
 
 
@@ -51,7 +51,7 @@ def fastapi_app(is_dependency=False):
         else:
             app.add_middleware(asgi.TollgateMiddleware, **settings, attributes=scope_user)
         app.add_api_route("/routed/login", handler, status_code=201)
-        app.add_api_route("{path:path}", handler, methods=["GET", "POST"])
+        app.add_api_route("{path:path}", handler, methods=["GET", "HEAD", "POST"])
     return asgi_dispatcher(apps)
 
 

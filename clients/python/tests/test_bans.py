@@ -64,7 +64,8 @@ def test_one_middleware_bans_at_both_views_and_reports_no_page_view(tmp_path, po
         subprocess.run([sys.executable, "manage.py", "shell", "-c", VISITS], cwd=tmp_path, check=True)
         with urlopen(f"{cluster.urls[0]}/metrics", timeout=PATIENCE) as response:
             calls = re.findall(rb'http_requests_total{call="(?:check_request|report)".* (\d+)', response.read())
-    assert sum(map(int, calls)) == 48 + reports
+    # Each visit has a new middleware, whose first call learns the policy's fields.
+    assert sum(map(int, calls)) == 2 * 48 + reports
 
 
 @pytest.mark.parametrize("cast", ["visitors.csv", "abusers.csv"])

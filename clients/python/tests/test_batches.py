@@ -113,7 +113,8 @@ def test_middleware_gets_its_statuses_and_headers_from_a_batch(node):
         await together(*(limited(dict(scope), None, record) for _ in range(60)))
 
     asyncio.run(main())
-    assert batches(node.port) == 2
+    # The limiter's first checks learn the policy's fields, and are repeated.
+    assert batches(node.port) == 4
     assert Counter(starts) == Counter([(200, b"%d" % left) for left in range(50)] + [(429, b"0")] * 10)
 
 

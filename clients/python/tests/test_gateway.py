@@ -20,6 +20,8 @@ def site(tmp_path_factory):
     with dev_cluster(slow_policies(folder, EXAMPLES)) as cluster, running_vendor() as vendor:
         (folder / "llm_gateway.py").write_text(
             GATEWAY.replace('"http://127.0.0.1:7600"', f"{cluster.urls}, timeout=60")
+            # Each test has a model of its own, whose name is hexadecimal.
+            .replace("request.model not in MODELS", "request.model not in MODELS and not request.model.isalnum()")
         )
         command = [sys.executable, "-m", "uvicorn", "--port", str(port), "llm_gateway:app"]
         with process(command, cwd=folder, env={**os.environ, "OPENAI_BASE_URL": vendor.url, "OPENAI_API_KEY": "a"}):
@@ -38,7 +40,9 @@ def test_a_stream_is_charged_as_the_vendor_bills_it(site, unique, action, tokens
     assert_charge(cluster, vendor, "acme", unique, 0)
 
 
-@pytest.mark.parametrize(("status", "statuses", "calls"), [(400, [400], 1), (500, [500] * 3, 3), (429, [429] * 2, 1)])
+@pytest.mark.parametrize(
+    ("status", "statuses", "calls"), [(400, [400], 1), (401, [502] * 3, 3), (500, [502] * 3, 3), (429, [429] * 2, 1)]
+)
 def test_a_vendors_error_costs_nothing(site, unique, status, statuses, calls):
     cluster, vendor, port = site
     client = sdk(port, "acme-key")
@@ -53,6 +57,11 @@ def test_a_vendors_error_costs_nothing(site, unique, status, statuses, calls):
     assert vendor.calls[unique] == 1
     assert 500 < int(refusal.value.response.headers["retry-after"]) <= 601
     assert stream(client, "end", 100, unique, model=f"other-{unique}") == 100
+
+
+def test_an_unlisted_model_gets_no_budget_of_its_own(site, unique):
+    with pytest.raises(openai.NotFoundError, match="the models are gpt-4o-mini"):
+        stream(sdk(site[2], "acme-key"), "end", 1, unique, model="gpt-4o-mini-2024-07-18")
 
 
 def test_a_request_too_large_for_the_vendor_pauses_nobody(site, unique):

@@ -294,7 +294,6 @@ def test_options_left_over_from_redis_are_ignored_with_a_warning(cluster, caplog
         ("127.0.0.1:1?timeout=1;token={}", "timeout must be"),
         ("127.0.0.1:1?fail_closed=1?token={}", "true or false"),
         (":{}@127.0.0.1:1?in_memory_fallback", "no value"),
-        (":{}@127.0.0.1:1?in_memory_fallback=1&fail_closed=1", "cannot be combined"),
     ],
 )
 def test_an_invalid_uri_is_reported_without_its_token(location, cause, unique):

@@ -54,15 +54,19 @@ def test_shared_case(ports, case, unique):
     status, headers, body = send_to_app(ports[1], case, "second", unique)
     assert status == case["status"]
     if status == 200:
-        assert headers["x-ratelimit-remaining"] == (None if case["policy"] == "login" else "0")
-    else:
+        assert headers["x-ratelimit-remaining"] == (None if case["policy"] in ("login", "pages") else "0")
+    elif status != 500 and case["second"].get("method") != "HEAD":
         refusal = json.loads(body)
         assert set(refusal) == {"allowed", "error", "message"} and headers["content-type"] == "application/json"
         assert refusal["error"] == case.get("error", "rate_limit_exceeded")
         assert ("retry-after" in headers) == ("error" not in case)
 
 
-@pytest.mark.parametrize("case", [it for it in CASES["requests"] if it["policy"] != "user"], ids=lambda it: it["name"])
+@pytest.mark.parametrize(
+    "case",
+    [it for it in CASES["requests"] if it["policy"] != "user" and it["status"] != 500],
+    ids=lambda it: it["name"],
+)
 def test_forward_auth_derives_the_same_attributes(cluster, case, unique):
     """The first request goes through middleware. The second goes through a proxy that follows the manual."""
     trusted = case.get("trusted_proxies", [])
@@ -140,7 +144,7 @@ def test_an_outage():
 
 def test_huge_headers_are_counted_or_refused(cluster, unique):
     client = Client(cluster.urls, timeout=PATIENCE)
-    environs = [{"HTTP_X_CASE": unique, "HTTP_A": "\x01" * length} for length in (100_000, 100_000, 200_000)]
+    environs = [{"HTTP_X_CASE": unique, "HTTP_USER_AGENT": "\x01" * length} for length in (100_000, 100_000, 200_000)]
     assert [call_wsgi(environ, client, policy="ip")[0][:3] for environ in environs] == ["200", "429", "431"]
 
 

@@ -188,11 +188,12 @@ def test_an_outage_of_500_requests(new_client, tmp_path, caplog):
 def test_an_outage_of_500_requests_through_the_storage(service, tmp_path, caplog):
     port = free_port()
     limiter, get = service(storage_uri=f"tollgate://127.0.0.1:{port}?timeout={PATIENCE}", headers_enabled=True)
-    assert {get()[0] for _ in range(500)} == {200}
+    statuses = [get()[0] for _ in range(500)]
+    assert (statuses.count(200), statuses.count(429)) == (3, 497)
     with single_node(tmp_path, port):
         wait_until(limiter.limiter.storage.check)
-        assert unchecked(port) == 500
-    wait_until(lambda: logged(caplog.text, "failing open") == 500)
+        assert unchecked(port) == 3
+    wait_until(lambda: logged(caplog.text, "counting in this process's memory") == 500)
 
 
 @pytest.mark.parametrize(("fail_closed", "reports"), [(False, [b"3"] * 3), (True, [])])

@@ -146,8 +146,11 @@ def test_a_failure_is_reported_although_its_request_is_cancelled(cluster, unique
     asyncio.run(scenario())
 
 
-def test_a_dependency_that_cannot_see_the_status_says_so(cluster):
-    limiter = fastapi.RateLimit(cluster.urls, failure_statuses=[401])
+@pytest.mark.parametrize("options", [{"failure_statuses": [401]}, {"policy": "paid"}])
+def test_a_dependency_that_cannot_see_the_status_says_so(cluster, unique, options):
+    limiter = fastapi.RateLimit(
+        Client(cluster.urls, timeout=PATIENCE), attributes=lambda _: {"user": unique}, **options
+    )
     with pytest.raises(RuntimeError, match="ReportMiddleware"):
         asyncio.run(limiter(Request({"type": "http", "path": "/", "headers": []}), Response()))
 
@@ -162,14 +165,12 @@ def test_a_browser_gets_the_refusal_page(servers, kind):
 
 
 @every_limiter
-def test_an_unlisted_proxy_is_reported_once(servers, kind):
-    server, warning = servers[kind], "X-Forwarded-For from 127.0.0.1 is ignored"
-    # Django's middleware gives its own warning first.
-    server.get("/", x_forwarded_for="203.0.113.1")
-    before = server.logged(warning)
-    for stack, statuses, warnings in [("proxied", [200, 200], 0), ("unproxied", [200, 429], 1)]:
+def test_an_unlisted_proxy_is_an_error(servers, kind):
+    server, error = servers[kind], "trusted_proxies: lacks 127.0.0.1"
+    before = server.logged(error)
+    for stack, statuses in [("proxied", [200, 200]), ("unproxied", [500, 500])]:
         assert [server.get(f"/{kind}/{stack}", x_forwarded_for=f"203.0.113.{it}")[0] for it in (1, 2)] == statuses
-        assert server.logged(warning) - before == warnings
+    wait_until(lambda: server.logged(error) > before)
 
 
 @pytest.mark.parametrize(
@@ -294,7 +295,7 @@ def mock_node():
             fields = json.loads(self.rfile.read(int(self.headers["content-length"])))
             body = b'{"allowed": true}'
             self.send_response_only(200)
-            if warning := fields["target"].partition("?")[2]:
+            if warning := fields["target"][1:]:
                 self.send_header("tollgate-warning", warning)
             self.send_header("connection", "close")
             self.send_header("content-length", len(body))
@@ -315,20 +316,9 @@ def mock_node():
 
 
 def test_each_warning_of_the_node_is_logged_once(mock_node, caplog):
-    assert mock_node([{"QUERY_STRING": text} for text in ["a", "b", "a", *map(str, range(70))]]) == [[]] * 73
+    assert mock_node([{"PATH_INFO": f"/{text}"} for text in ["a", "b", "a", *map(str, range(70))]]) == [[]] * 73
     assert caplog.messages[:3] == ["Tollgate: a", "Tollgate: b", "Tollgate: 0"]
     assert len(caplog.messages) == 65 and "logs no more" in caplog.messages[-1]
-
-
-@pytest.mark.parametrize(
-    ("peer", "warnings"),
-    [(peer, 1) for peer in ("", "::1", "172.18.0.2", "::ffff:192.168.1.1", "fe80::1%eth0")]
-    + [(peer, 0) for peer in ("10.0.0.1", "::ffff:10.0.0.1", "198.51.100.1", "10.9.9.9", "unknown")],
-)
-def test_which_peers_look_like_an_unlisted_proxy(mock_node, caplog, peer, warnings):
-    forwarded = {"REMOTE_ADDR": peer, "HTTP_X_FORWARDED_FOR": "203.0.113.7, 10.9.9.9"}
-    mock_node([{"REMOTE_ADDR": peer}, forwarded, forwarded], trusted_proxies=["10.0.0.0/24"])
-    assert len(caplog.messages) == warnings
 
 
 def test_a_coroutine_does_not_skip_a_synchronous_limiter(mock_node):

@@ -1,11 +1,11 @@
-"""Refunds a streamed response that fails before its first bytes."""
+"""Watches a streamed response: for a failure before its first bytes, and for its end."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterable, AsyncIterator, Iterable, Iterator
 
 from ._decision import Decision
-from ._middleware import RequestChecker, Store
+from ._middleware import Decisions, RequestChecker, Store
 
 
 class WatchedBody:
@@ -44,6 +44,35 @@ async def watch_async_body(
         if not has_started:
             await checker.refund_async(decision, 500)
         raise
+
+
+class EndingBody:
+    """Holds a request's permits until the body has been read or closed."""
+
+    def __init__(self, body: Iterable[bytes], decisions: Decisions) -> None:
+        self._body = body
+        self._decisions = decisions
+
+    def __iter__(self) -> Iterator[bytes]:
+        try:
+            # `yield from` would close the body, as `close` does again.
+            for chunk in self._body:  # noqa: UP028
+                yield chunk
+        finally:
+            self._decisions.end()
+
+    def close(self) -> None:
+        self._decisions.end()
+        if hasattr(self._body, "close"):
+            self._body.close()
+
+
+async def ending_async_body(body: AsyncIterable[bytes], decisions: Decisions) -> AsyncIterator[bytes]:
+    try:
+        async for chunk in body:
+            yield chunk
+    finally:
+        decisions.end()
 
 
 def is_stream(body: object, environ: Store) -> bool:

@@ -20,6 +20,7 @@ from uuid import UUID
 from ._connection import Operation, Response, pause
 from ._decision import Decision, failed_closed, failed_open, overloaded, request_too_large
 from ._errors import RequestError
+from ._fields import Fields, KnownFields, MissingFields
 from ._node import Node
 from ._tally import logger
 from ._tls import TlsFiles
@@ -37,6 +38,8 @@ _KEPT_CHARACTERS = 119
 _BACKOFF_SECONDS = (0, 0.02, 0.04, 0.08, 0.16)
 """The pause before each attempt of an adjustment at one node."""
 _MAX_RETURN_WAIT_SECONDS = 2
+_MAX_FIELD_REPEATS = 4
+"""Each repeat has a longer list, so only nodes whose policies differ cause a second one."""
 _CONFIRMED = b"confirmed"
 """Among the requests that may have used an ID: one whose success the program has seen."""
 _PEEK = ',"peek":true}'
@@ -93,17 +96,33 @@ class Calls:
         """Decides whether a block of code may run, and waits out a leaky bucket's delay."""
         return (yield from _after_delay((yield from self.decide(path, body, max_wait, withdrawal))))
 
-    def decide_request(self, fields: dict[str, Any]) -> Operation[Decision]:
-        body, headers = _encode_request(fields)
-        if len(body) > MAX_BODY_BYTES:
-            return request_too_large()
-        return (yield from _after_delay((yield from self.decide_once(b"/v1/check-request", body, None, headers))))
+    def decide_request(self, description: dict[str, Any], known: KnownFields) -> Operation[Decision]:
+        return (yield from _after_delay((yield from self._send_request(description, known))))
 
-    def report_response(self, fields: dict[str, Any], status: int) -> Operation[None]:
-        body, headers = _encode_request({**fields, "status": status})
-        decision = yield from self.decide_once(b"/v1/check-request", body, None, headers, is_recorded=False)
+    def report_response(self, description: dict[str, Any], known: KnownFields, status: int) -> Operation[None]:
+        decision = yield from self._send_request({**description, "status": status}, known)
         if decision.id is None:
             self.transport.tally.warn("Tollgate did not count a response")
+
+    def _send_request(self, description: dict[str, Any], known: KnownFields) -> Operation[Decision]:
+        """Sends the fields that the node reads, and more if it asks for them."""
+        fields, repeats, is_check = known.latest, 0, "status" not in description
+        while True:
+            body, headers = _encode_request(fields.select(description))
+            if len(body) > MAX_BODY_BYTES:
+                return request_too_large()
+            try:
+                decision = yield from self.decide_once(b"/v1/check-request", body, None, headers, is_check)
+            except RequestError as error:
+                repeats += 1
+                is_missing = isinstance(error, MissingFields)
+                if repeats > _MAX_FIELD_REPEATS or not (is_missing or "unknown field `fields`" in str(error)):
+                    raise
+                fields = known.latest = error.fields if isinstance(error, MissingFields) else Fields(None)
+                continue
+            if (text := decision._wanted_fields()) is not None:
+                known.latest = Fields(text)
+            return decision
 
     def settle(self, decision: Decision, attributes: Attributes | None, cost: int | None) -> Operation[bool]:
         if attributes is None and cost is None:
@@ -203,6 +222,8 @@ class Calls:
                         return Decision(True, status, head, body)
                     if isinstance(allowed := _json_object(body).get("allowed"), bool):
                         return Decision(allowed, status, head, body)
+                    if status == 428 and (wanted := Decision(False, *response)._wanted_fields()):
+                        raise MissingFields(wanted)
                     if status == 503 and _json_object(body).get("field") == "policy":
                         self.transport.tally.warn(f"Tollgate node {node.url} has rejected a file and lacks the policy")
                         break
@@ -364,8 +385,7 @@ def _encode(fields: dict[str, Any]) -> bytes:
 
 
 def _encode_request(fields: dict[str, Any]) -> tuple[bytes, bytes]:
-    """The body and the headers. `reading` is sent as a header."""
-    fields = fields.copy()
+    """The body and the headers. It takes `reading` out of `fields`, and sends it as a header."""
     reading = fields.pop("reading", None)
     headers = b"tollgate-reading: %b\r\n" % reading.encode() if reading else b""
     return _encode(fields), headers + b"tollgate-report: refund\r\n"

@@ -8,6 +8,7 @@ from typing import Any, TypedDict
 
 _RATE_LIMIT_HEADER = re.compile(r"\n((?:x-)?ratelimit[a-z-]*|retry-after|tollgate-degraded): *([^\r]*)", re.IGNORECASE)
 _REPORT_HEADER = re.compile(rb"\ntollgate-report: *([ -~]*)", re.IGNORECASE)
+_FIELDS_HEADER = re.compile(rb"\ntollgate-fields: *([ -~]*)", re.IGNORECASE)
 _WARNING_HEADER = re.compile(rb"\ntollgate-warning: *([ -~]*)", re.IGNORECASE)
 
 
@@ -151,6 +152,14 @@ class Decision:
         """The node's warning about the application's set-up, which is not for the end user."""
         match = _WARNING_HEADER.search(self._head)
         return match[1].decode() if match else None
+
+    def _wanted_fields(self) -> str | None:
+        """The parts of a request that the policy reads, if the call had another list."""
+        match = _FIELDS_HEADER.search(self._head)
+        return match[1].decode() if match else None
+
+    def _holds_permit(self) -> bool:
+        return b'"permit_id":"' in self._body
 
     def _wanted_reports(self) -> list[str] | None:
         """The statuses that limits count, and `outcome` if one counts failures. None if the node does not say."""

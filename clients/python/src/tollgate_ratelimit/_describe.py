@@ -17,6 +17,7 @@ from ._reading import Reading
 UNIX_PEER = "127.0.0.1"
 GONE = ""
 """In place of the peer of a TCP connection that has none."""
+_UPLOADS = ("POST", "PUT", "PATCH")
 _LOOPBACK = ("127.", "::1", "::ffff:127.")
 
 
@@ -63,7 +64,11 @@ def describe_scope(
     if (query := scope.get("query_string")) and "?" not in target:
         target += "?" + query.decode("latin-1")
     headers = [part.decode("latin-1") for header in scope["headers"] for part in header]
-    return _description(_peer(scope), scope.get("method", "GET"), target, headers, reading or _reading.of_asgi())
+    method = scope.get("method", "GET")
+    # HTTP/2 has no header for a body without a length.
+    if method in _UPLOADS and scope.get("http_version") in ("2", "3") and "content-length" not in headers[::2]:
+        headers += "transfer-encoding", "chunked"
+    return _description(_peer(scope), method, target, headers, reading or _reading.of_asgi())
 
 
 def _description(peer: str, method: str, target: str, headers: list[str], reading: Reading) -> dict[str, Any]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Mapping
 from functools import lru_cache, partial
 from typing import Any
@@ -14,7 +15,7 @@ from django.http import Http404, HttpRequest, HttpResponse
 from django.middleware.common import CommonMiddleware
 
 from ._async_client import AsyncClient
-from ._body import WatchedBody, watch_async_body
+from ._body import EndingBody, WatchedBody, ending_async_body, watch_async_body
 from ._client import Client
 from ._decision import Decision
 from ._describe import describe_django
@@ -150,6 +151,18 @@ def view_checker(client: ClientOrUrls, options: Mapping[str, Any]) -> DjangoChec
 
 def decisions_of(request: HttpRequest) -> Decisions:
     return Decisions.of(getattr(request, "scope", request.META))
+
+
+def end_with(request: HttpRequest, response: Any) -> None:
+    """Releases the request's permits now, or at the end of a stream. `response` is None after an error."""
+    decisions = decisions_of(request)
+    if not decisions.releases or not getattr(response, "streaming", False):
+        decisions.end()
+        return
+    ending = ending_async_body if getattr(response, "is_async", False) else EndingBody
+    response.streaming_content = ending(response.streaming_content, decisions)
+    # Django neither reads nor closes a response that is replaced, or under ASGI one whose end user has left.
+    weakref.finalize(response, decisions.end)
 
 
 def default_refusal(decision: Decision) -> HttpResponse:

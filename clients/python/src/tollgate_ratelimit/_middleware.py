@@ -7,8 +7,11 @@ import inspect
 import json
 import math
 import re
+import threading
 from collections.abc import Awaitable, Callable, Collection, Mapping, MutableMapping, Sequence
+from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from typing import Any, TypedDict
 
 from ._async_client import AsyncClient
@@ -19,6 +22,7 @@ from ._decision import Decision, overloaded
 from ._describe import GONE
 from ._driver import Driver
 from ._errors import RequestError
+from ._fields import KnownFields
 from ._proxies import TrustedProxies
 from ._tally import logger
 
@@ -37,7 +41,7 @@ class Options(TypedDict, total=False):
 
     policy: str | None
     limit: InlineLimit | None
-    trusted_proxies: Sequence[str]
+    trusted_proxies: Sequence[str] | None
     attributes: Callable[[Any], Attributes | Awaitable[Attributes | None] | None] | None
     cost: int | Callable[[Any], int | Awaitable[int]] | None
     skip: Callable[[Any], object] | None
@@ -53,8 +57,12 @@ class RequestChecker:
         if unknown := options.keys() - Options.__annotations__.keys():
             raise TypeError(f"unknown option {min(unknown)!r}; expected client, {', '.join(Options.__annotations__)}")
         options = present(options)
-        self._proxies = TrustedProxies(options.pop("trusted_proxies", ()))
-        self._fields: dict[str, Any] = {"trusted_proxies": self._proxies.names}
+        self._proxies = TrustedProxies(options.get("trusted_proxies", ()))
+        self._fields: dict[str, Any] = {}
+        # An empty list tells the node that there is no proxy.
+        if options.pop("trusted_proxies", None) is not None:
+            self._fields["trusted_proxies"] = self._proxies.names
+        self._known = KnownFields()
         if "limit" not in options:
             self._fields["policy"] = options.pop("policy", "default")
         elif "policy" in options:
@@ -77,11 +85,12 @@ class RequestChecker:
         self._warned: set[str] = set()
 
     def check(self, description: dict[str, Any], request: object, decisions: Decisions) -> Decision | None:
-        """Returns None if the request is skipped."""
-        if self.call("skip", request):
+        """Returns None if the request is skipped, or this checker has admitted it. End `decisions` afterwards."""
+        if self in decisions.admitted_by or self.call("skip", request):
             return None
-        decision = run(self._decide(description, self.call("attributes", request), self.call("cost", request)))
-        decisions.add(decision)
+        attributes, cost = self.call("attributes", request), self.call("cost", request)
+        decision = run(self._decide(description, decisions.peer_port, attributes, cost))
+        self._record(decision, decisions)
         self.call("on_decision", request, decision)
         return decision
 
@@ -89,14 +98,20 @@ class RequestChecker:
         self, description: dict[str, Any], request: object, decisions: Decisions, known: Mapping[str, Any] | None = None
     ) -> Decision | None:
         """`known` holds the values of `skip`, `attributes` or `cost` that the framework has computed."""
+        if self in decisions.admitted_by:
+            return None
         values = dict(known or ())
         for name in ("skip", "attributes", "cost"):
             if name in self.functions:
                 values[name] = await self.call_async(name, request)
             if values.get("skip"):
                 return None
-        decision = await self._driver.run(self._decide(description, values.get("attributes"), values.get("cost")))
-        decisions.add(decision)
+        deciding = self._decide(description, decisions.peer_port, values.get("attributes"), values.get("cost"))
+        if self._known.latest.may_take_permit:
+            decision = await self._driver.run_shielded(deciding, undo=self._calls.release)
+        else:
+            decision = await self._driver.run(deciding)
+        self._record(decision, decisions)
         if "on_decision" in self.functions:
             await self.call_async("on_decision", request, decision)
         return decision
@@ -170,6 +185,19 @@ class RequestChecker:
         if len(self._warned) == MAX_WARNINGS:
             logger.warning("Tollgate: this limiter has logged %d different warnings, and logs no more", MAX_WARNINGS)
 
+    def _record(self, decision: Decision, decisions: Decisions) -> None:
+        decisions.add(decision)
+        if decision.allowed:
+            decisions.admitted_by.add(self)
+        if decision._holds_permit():
+            decisions.releases.append(partial(self._release, decision))
+
+    def _release(self, decision: Decision) -> None:
+        try:
+            run(self._calls.release(decision))
+        except RequestError as error:
+            self.warn_once(f"the release of a permit was rejected: {error}", f"release {error.status}")
+
     def _awaits_outcome(self, decision: Decision) -> bool:
         return bool(self.failure_statuses and decision) and "outcome" in (decision._wanted_reports() or ["outcome"])
 
@@ -178,7 +206,7 @@ class RequestChecker:
             request = decision._request
             del decision._request
             try:
-                yield from self._calls.report_response(request, status)
+                yield from self._calls.report_response(request, self._known, status)
             except RequestError as error:
                 self.warn_once(f"the report of a response was rejected: {error}", f"response {error.status}")
         is_failure = status in self.failure_statuses
@@ -198,27 +226,27 @@ class RequestChecker:
         except RequestError as error:
             self.warn_once(f"a refund for refund_statuses was rejected: {error}", f"refund {error.status}")
 
-    def _decide(self, description: dict[str, Any], attributes: object, cost: object) -> Operation[Decision]:
+    def _decide(
+        self, description: dict[str, Any], peer_port: int | None, attributes: object, cost: object
+    ) -> Operation[Decision]:
         if description["peer"] == GONE:
             # Any stand-in address would give an exhausted end user a fresh counter.
             self.warn_once("a request without a client address was refused; its end user had probably disconnected")
             return overloaded()
-        if "proxy" not in self._warned and (proxy := self._proxies.unlisted(description)):
-            self.warn_once(
-                f"X-Forwarded-For from {proxy} is ignored, so all end users behind that proxy count as one address; "
-                "if it is your proxy, add it to trusted_proxies",
-                "proxy",
-            )
+        if peer_port is not None:
+            self._proxies.restore_peer(description, peer_port)
         description.update(self._fields)
         if attributes:
             if not hasattr(attributes, "items"):
                 raise TypeError(
                     f'attributes must return a mapping like {{"user": 42}}, not {type(attributes).__name__}'
                 )
-            description["attributes"] = present(attributes)  # type: ignore[arg-type]
+            # An inline limit also counts by the address if an attribute is empty.
+            absent = dict.fromkeys(attributes, "") if "limit" in self._fields else {}  # type: ignore[call-overload]
+            description["attributes"] = {**absent, **present(attributes)}  # type: ignore[arg-type]
         if cost is not None:
             description["cost"] = _valid_cost(cost)
-        decision = yield from self._calls.decide_request(description)
+        decision = yield from self._calls.decide_request(description, self._known)
         if warning := decision._warning():
             self.warn_once(warning)
         if decision and (wanted := decision._wanted_reports()):
@@ -232,15 +260,30 @@ class RequestChecker:
 class Decisions:
     """The decisions of all limiters about one request. The response has the headers of the strictest."""
 
-    def __init__(self) -> None:
+    def __init__(self, peer_port: int | None) -> None:
+        self.peer_port = peer_port
+        """Under ASGI, whose servers may take the peer from a header."""
+        self.admitted_by: set[RequestChecker] = set()
+        self.releases: list[Callable[[], None]] = []
         self.latest: Decision | None = None
         self._strictest: Decision | None = None
         self._mirror: Any = None
 
     @staticmethod
     def of(store: Store) -> Decisions:
-        decisions: Decisions = store.setdefault("tollgate.decisions", Decisions())
+        decisions: Decisions | None = store.get("tollgate.decisions")
+        if decisions is None:
+            client = store.get("client")
+            decisions = store["tollgate.decisions"] = Decisions(client[1] if client else None)
         return decisions
+
+    def end(self) -> None:
+        """Releases the request's permits, without waiting. A thread outlives a test's or a view's own event loop."""
+        self.admitted_by.clear()
+        while self.releases:
+            # Without a thread, the permit expires.
+            with suppress(RuntimeError):
+                threading.Thread(target=self.releases.pop(), name="tollgate-release", daemon=False).start()
 
     @property
     def headers(self) -> dict[str, str]:

@@ -59,12 +59,10 @@ class StorageSettings:
                 client_options["timeout"] = float(options["timeout"])
             except (TypeError, ValueError):
                 raise ConfigurationError("timeout must be a number of seconds") from None
-        fail_closed, in_memory, raises, wraps = (
-            _flag(options, name)
-            for name in ("fail_closed", "in_memory_fallback", "raise_unavailable", "wrap_exceptions")
+        fail_closed, raises, wraps = (
+            _flag(options, name) for name in ("fail_closed", "raise_unavailable", "wrap_exceptions")
         )
-        if in_memory and (fail_closed or raises):
-            raise ConfigurationError("in_memory_fallback cannot be combined with fail_closed or raise_unavailable")
+        in_memory = not (fail_closed or raises)
         return cls(urls, client_options, options.get("key_prefix", "LIMITS"), in_memory, raises, wraps)
 
     def new_client(self, kind: Callable[..., C]) -> C:

@@ -129,7 +129,7 @@ def _with_larger_unit(wait: re.Match[str]) -> str:
 def _advice(decision: Decision) -> tuple[str, int | None]:
     """When to retry, in words and in milliseconds.
 
-    For a concurrency limit, the node advises waiting until a permit expires, though one is usually released far sooner.
+    For a concurrency limit there is no time to state: a permit is free as soon as another call ends.
     """
     refusing = [limit for limit in decision.limits if limit["name"] in decision.denied_by]
     waits = [limit["retry_after_ms"] or 0 for limit in refusing if limit["algorithm"] != "concurrency"]

@@ -62,6 +62,12 @@ class TollgateMiddleware:
         if scope["type"] not in ("http", "websocket"):
             return await self.app(scope, receive, send)
         decisions = Decisions.of(scope)
+        try:
+            await self._respond(scope, receive, send, decisions)
+        finally:
+            decisions.end()
+
+    async def _respond(self, scope: Message, receive: Receive, send: Send, decisions: Decisions) -> None:
         # A FastAPI application that this middleware wraps has yet to set its root path.
         description = describe_scope(scope, root_path=getattr(self.app, "root_path", ""))
         decision = await self._checker.check_async(description, scope, decisions)
@@ -80,6 +86,9 @@ class TollgateMiddleware:
                 own = {name.lower() for name, _ in headers}
                 headers += (header for header in _encode(decisions.headers) if header[0] not in own)
                 message = {**message, "headers": headers}
+            elif message["type"] == "http.response.body" and not message.get("more_body"):
+                # The application may go on with a background task.
+                decisions.end()
             await send(message)
 
         if self._checker.needs_status(decision):

@@ -12,7 +12,7 @@ from django.conf import settings
 from django.http import HttpRequest, HttpResponse
 
 from ._decision import Decision
-from ._django import DjangoChecker, decisions_of, default_refusal, view_checker
+from ._django import DjangoChecker, decisions_of, default_refusal, end_with, view_checker
 from ._middleware import ClientOrUrls, Options
 
 if TYPE_CHECKING:
@@ -52,7 +52,14 @@ class RateLimit:
 
         @wraps(view)
         async def limited_async(*arguments: Any, **keywords: Any) -> HttpResponse:
-            request = _request_among(arguments)
+            request, response = _request_among(arguments), None
+            try:
+                response = await respond_async(request, arguments, keywords)
+                return response
+            finally:
+                end_with(request, response)
+
+        async def respond_async(request: HttpRequest, arguments: Any, keywords: Any) -> HttpResponse:
             # In a thread, the options' functions can read `request.user`, which queries the database.
             decision, result = await sync_to_async(_check)(self._checker, request)
             try:
@@ -98,6 +105,17 @@ class RateLimit:
 
 
 def _respond(checker: DjangoChecker, request: HttpRequest, get_response: Callable[[], HttpResponse]) -> HttpResponse:
+    response = None
+    try:
+        response = _check_and_run(checker, request, get_response)
+        return response
+    finally:
+        end_with(request, response)
+
+
+def _check_and_run(
+    checker: DjangoChecker, request: HttpRequest, get_response: Callable[[], HttpResponse]
+) -> HttpResponse:
     decision, response = _check(checker, request)
     if response is None:
         user = getattr(request, "user", None)

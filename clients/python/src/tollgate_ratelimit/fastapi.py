@@ -26,7 +26,7 @@ _UNREPORTED = "tollgate.unreported"
 
 
 async def _add_headers_to_errors(connection: HTTPConnection) -> AsyncIterator[None]:
-    """FastAPI drops a dependency's headers if the handler raises an exception."""
+    """FastAPI drops a dependency's headers if the handler raises an exception. This also releases the permits."""
     try:
         yield
     except StarletteHTTPException as error:
@@ -41,6 +41,8 @@ async def _add_headers_to_errors(connection: HTTPConnection) -> AsyncIterator[No
         clone = type(error).__new__(type(error), *error.args)
         vars(clone).update(vars(error), headers={**added, **headers})
         raise clone.with_traceback(error.__traceback__) from error.__cause__
+    finally:
+        Decisions.of(connection.scope).end()
 
 
 class RateLimit:
@@ -66,7 +68,7 @@ class RateLimit:
         response: Response,
         _values: Annotated[Any, Depends(_add_headers_to_errors)] = None,
     ) -> Decision | Any:
-        """Returns None only if `skip` applies."""
+        """Returns None only if `skip` applies, or this limiter has already admitted the request."""
         scope, decisions = request.scope, Decisions.of(request.scope)
         decision = await self._checker.check_async(describe_scope(scope), request, decisions, _values)
         if _UNREPORTED in scope:
@@ -74,9 +76,8 @@ class RateLimit:
         elif self._checker.failure_statuses:
             raise RuntimeError("failure_statuses in a dependency needs app.add_middleware(ReportMiddleware)")
         elif self._checker.needs_status(decision):
-            # An error would let an edit of the policy break the route.
-            problem = "refund_statuses refunds" if hasattr(decision, "_refunds") else "statuses counts"
-            self._checker.warn_once(f"a limit with {problem} nothing without app.add_middleware(ReportMiddleware)")
+            field = "refund_statuses" if hasattr(decision, "_refunds") else "statuses"
+            raise RuntimeError(f"a limit with {field} in a dependency needs app.add_middleware(ReportMiddleware)")
         request.state.tollgate = decisions.latest
         decisions.mirror(response.headers)
         if decision is None or decision.allowed:

@@ -20,7 +20,7 @@ from flask import (
     request_tearing_down,
 )
 
-from ._body import WatchedBody, is_stream
+from ._body import EndingBody, WatchedBody, is_stream
 from ._describe import describe_environ
 from ._middleware import ClientOrUrls, Decisions, Options, RequestChecker, is_refundable, refusal
 from ._tally import logger
@@ -33,6 +33,7 @@ __all__ = ["RateLimit"]
 View = TypeVar("View", bound=Callable[..., Any])
 
 _REFUNDABLE = "tollgate.refundable"
+_UNENDED = "tollgate.unended"
 
 _undecorated: WeakSet[Callable[..., Any]] = WeakSet()
 """The functions that `RateLimit` has wrapped. A route that leads straight to one of them bypasses its limit."""
@@ -64,7 +65,7 @@ class RateLimit:
 
     def check(self) -> Any:
         """Checks the current request, and returns the response if it is refused. It suits `before_request`."""
-        decisions = Decisions.of(request.environ)
+        decisions = request.environ[_UNENDED] = Decisions.of(request.environ)
         decision = self._checker.check(describe_environ(request.environ), request, decisions)
         request.environ["tollgate"] = decisions.latest
         if is_refundable(decision):
@@ -93,6 +94,8 @@ def _refund_final_response(_app: Flask, response: Any, **_: object) -> None:
         checker.refund(decision, response.status_code)
         if is_stream(response.response, environ):
             response.response = WatchedBody(response.response, checker, decision)
+    if _UNENDED in environ and environ[_UNENDED].releases and response.is_streamed:
+        response.response = EndingBody(response.response, environ.pop(_UNENDED))
 
 
 @got_request_exception.connect
@@ -103,10 +106,12 @@ def _refund_error(_app: Flask, exception: BaseException, **_: object) -> None:
 
 
 @request_tearing_down.connect
-def _refund_timeout(app: Flask, exc: BaseException | None = None, **_: object) -> None:
-    """An ordinary exception may come from a thread that has a copy of the request's context."""
+def _tear_down(app: Flask, exc: BaseException | None = None, **_: object) -> None:
+    """Refunds only a timeout. An ordinary exception may come from a thread that has a copy of the request's context."""
     if exc is not None and not isinstance(exc, Exception):
         _refund_error(app, exc)
+    if decisions := request.environ.pop(_UNENDED, None):
+        decisions.end()
 
 
 @request_started.connect

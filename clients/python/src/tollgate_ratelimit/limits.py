@@ -34,8 +34,8 @@ class TollgateStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport)
     """The storage for `tollgate://[:TOKEN@]HOST:PORT[,HOST:PORT...]`, `tollgate+https://` and `tollgate+unix:///PATH`.
 
     It takes the options of `Client`, also in the URI's query. Storages with the same `key_prefix` share their counts
-    and are reset together. During an outage, `in_memory_fallback` counts in this process, and `raise_unavailable`
-    raises `Unavailable` for a framework's own fallback.
+    and are reset together. During an outage it counts in this process, unless `fail_closed` is set, or
+    `raise_unavailable`, which raises `Unavailable` for a framework's own fallback.
     """
 
     STORAGE_SCHEME = list(SCHEMES)  # noqa: RUF012

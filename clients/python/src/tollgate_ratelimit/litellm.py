@@ -10,7 +10,7 @@ import math
 import os
 import re
 import sys
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import cache
@@ -65,10 +65,12 @@ class TollgateHook(CustomLogger):  # type: ignore[misc]
         policy: str = "llm",
         attributes: Callable[[Any], Attributes] = caller_attributes,
         output_estimate: int = 500,
+        unlimited_call_types: Collection[str] = (),
     ) -> None:
         super().__init__()
         self._client, self._policy, self._attributes = client, policy, attributes
         self._output_estimate = output_estimate
+        self._unlimited_call_types = frozenset(unlimited_call_types)
         self._warn = client._calls.transport.tally.warn
         self._current: ContextVar[Call | None] = ContextVar("tollgate_call", default=None)
         self._tagged: WeakValueDictionary[tuple[str, str] | int, Call] = WeakValueDictionary()
@@ -82,7 +84,9 @@ class TollgateHook(CustomLogger):  # type: ignore[misc]
             setattr(cls, f"async_{name}_hook", getattr(cls, f"async_{name}_hook"))
 
     async def async_pre_call_hook(self, user_api_key_dict: Any, cache: Any, data: Any, call_type: str) -> None:
-        _warn_if_unsupported(call_type)
+        if not _is_supported(call_type) and call_type not in self._unlimited_call_types:
+            fix = "to serve it without limits, add it to the hook's unlimited_call_types"
+            raise HTTPException(501, f"The rate limiter cannot charge LiteLLM's call type {call_type}; {fix}")
         if read(sys.modules, _PROXY_MODULE, "llm_router", "assistants_config"):
             # The Assistants API calls no hook, so another call must give its warning.
             _warn_if_unsupported("arun_thread")
@@ -336,8 +340,12 @@ class _ProxyRefusal(_Refusal, ProxyException):  # type: ignore[misc]
 
 @cache
 def _warn_if_unsupported(call_type: str) -> None:
-    if not _CHARGED_TYPES.fullmatch(call_type) and not _FREE_TYPES.fullmatch(call_type):
+    if not _is_supported(call_type):
         logger.warning("LiteLLM's call type %s is unsupported, so its calls may not be limited or charged", call_type)
+
+
+def _is_supported(call_type: str) -> bool:
+    return bool(_CHARGED_TYPES.fullmatch(call_type) or _FREE_TYPES.fullmatch(call_type))
 
 
 def _retry_headers(seconds: float | None) -> dict[str, str]:

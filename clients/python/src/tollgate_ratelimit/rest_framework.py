@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from rest_framework.exceptions import Throttled
 from rest_framework.throttling import BaseThrottle
 
-from ._django import decisions_of, default_refusal, view_checker
+from ._django import decisions_of, default_refusal, end_with, view_checker
 from ._middleware import ClientOrUrls, Options
 
 if TYPE_CHECKING:
@@ -27,6 +27,7 @@ def throttle(client: ClientOrUrls | None = None, **options: Unpack[Options]) -> 
 
     class TollgateThrottle(BaseThrottle):  # type: ignore[misc]
         def allow_request(self, request: Any, view: Any) -> bool:
+            _end_with_view(request, view)
             decision = checker.check_request(request)
             decisions_of(request).mirror(view.headers)
             if decision is None or decision.allowed:
@@ -42,6 +43,25 @@ def throttle(client: ClientOrUrls | None = None, **options: Unpack[Options]) -> 
             raise error
 
     return TollgateThrottle
+
+
+def _end_with_view(request: Any, view: Any) -> None:
+    """REST framework makes a view for each request, and passes it either the response or the uncaught error."""
+    finalize, reraise = view.finalize_response, view.raise_uncaught_exception
+
+    def finalize_and_end(*arguments: Any, **keywords: Any) -> Any:
+        response = None
+        try:
+            response = finalize(*arguments, **keywords)
+            return response
+        finally:
+            end_with(request, response)
+
+    def end_and_reraise(error: Exception) -> None:
+        end_with(request, None)
+        reraise(error)
+
+    view.finalize_response, view.raise_uncaught_exception = finalize_and_end, end_and_reraise
 
 
 def _has_own_handler(view: Any) -> bool:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from http.client import responses
 from typing import TYPE_CHECKING, Any
 
-from ._body import WatchedBody, is_stream
+from ._body import EndingBody, WatchedBody, is_stream
 from ._describe import describe_environ
 from ._middleware import ClientOrUrls, Decisions, Options, RequestChecker, is_refundable, refusal
 
@@ -14,6 +14,9 @@ if TYPE_CHECKING:
     from typing_extensions import Unpack
 
 __all__ = ["TollgateMiddleware"]
+
+_SHORT_BODY_BYTES = 1 << 16
+"""A body of a known length up to this holds no permit. A test client need not read or close one."""
 
 
 class TollgateMiddleware:
@@ -30,6 +33,28 @@ class TollgateMiddleware:
 
     def __call__(self, environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
         decisions = Decisions.of(environ)
+        is_short = False
+
+        def start(status: str, headers: list[tuple[str, str]], *exc_info: Any) -> Any:
+            nonlocal is_short
+            if decisions.releases:
+                lengths = (value for name, value in headers if name.lower() == "content-length")
+                is_short = any(length.isdigit() and int(length) <= _SHORT_BODY_BYTES for length in lengths)
+            return start_response(status, headers, *exc_info)
+
+        try:
+            body = self._respond(environ, start, decisions)
+        except BaseException:
+            decisions.end()
+            raise
+        if decisions.releases and not is_short and not hasattr(body, "__len__"):
+            return EndingBody(body, decisions)
+        decisions.end()
+        return body
+
+    def _respond(
+        self, environ: dict[str, Any], start_response: Callable[..., Any], decisions: Decisions
+    ) -> Iterable[bytes]:
         decision = self._checker.check(describe_environ(environ), environ, decisions)
         environ["tollgate"] = decisions.latest
         app = self.app

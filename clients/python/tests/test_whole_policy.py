@@ -1,0 +1,119 @@
+"""Middleware takes permits, sends only what the policy reads, and finds the right address."""
+
+import asyncio
+import json
+import os
+import socket
+import sys
+from contextlib import ExitStack
+
+import pytest
+from cluster import CASES, PACKAGE, PATIENCE, free_port, is_listening, process, send, wait_until
+
+from tollgate_ratelimit import Client, RequestError, asgi
+
+UVICORN = "uvicorn --factory --lifespan off --log-level critical --port {port} job_apps:"
+GUNICORN = "gunicorn --threads 8 --log-level critical --bind 127.0.0.1:{port} job_apps:"
+SERVERS = {
+    "fastapi": UVICORN + "fastapi_app",
+    "fastapi-dependency": UVICORN + "dependency_app",
+    "flask": GUNICORN + "flask_app()",
+    "flask-decorator": GUNICORN + "flask_app(True)",
+    "django": GUNICORN + "django_app()",
+    "django-throttle": GUNICORN + "django_app('throttle')",
+    "django-asgi": UVICORN + "django_asgi_app",
+}
+
+
+@pytest.fixture(scope="module", params=SERVERS)
+def ports(request, cluster, tmp_path_factory):
+    ports = []
+    with ExitStack() as stack:
+        for url in cluster.urls:
+            ports.append(free_port())
+            command = [sys.executable, "-m", *SERVERS[request.param].format(port=ports[-1]).split()]
+            home = str(tmp_path_factory.mktemp("home"))
+            stack.enter_context(process(command, cwd=PACKAGE / "tests", env={**os.environ, "NODE": url, "HOME": home}))
+        wait_until(lambda: all(map(is_listening, ports)))
+        yield ports
+
+
+@pytest.mark.parametrize("ending", CASES["permits"])
+def test_permits(cluster, ports, ending, unique, tmp_path):
+    def used():
+        target = f"/v1/keys?policy=jobs&attr.header.x-case={unique}&limit="
+        return [json.loads(send(cluster.ports[0], target + name)[2])["used"] for name in ("running", "rate")]
+
+    headers = [("X-Case", unique), ("X-Gate", tmp_path)]
+    lines = "".join(f"{name}: {value}\r\n" for name, value in [*headers, ("X-Ending", ending), ("Host", "localhost")])
+    headers.append(("X-Ending", "respond"))
+    with ExitStack() as stack:
+        for port in ports[:2]:
+            connection = stack.enter_context(socket.create_connection(("127.0.0.1", port), PATIENCE))
+            connection.sendall(f"GET / HTTP/1.1\r\n{lines}\r\n".encode())
+        wait_until(lambda: len(list(tmp_path.iterdir())) == 2)
+        if ending == "disconnect":
+            stack.close()
+        for number in range(18):
+            status, refusal, _ = send(ports[number % 3], "/", headers)
+            assert (status, refusal["retry-after"]) == (429, "1")
+        assert used() == [2, 2]
+        (tmp_path / "open").touch()
+        wait_until(lambda: used() == [0, 2])
+    assert [send(port, "/", headers)[0] for port in ports[:2]] == [200, 429]
+    wait_until(lambda: used() == [0, 3])
+
+
+async def hello(scope, receive, send):
+    await send({"type": "http.response.start", "status": 200, "headers": []})
+    await send({"type": "http.response.body", "body": b""})
+
+
+def status_of(app, headers=(), target="/", client=("203.0.113.7", 4000)):
+    path, _, query = target.partition("?")
+    lines = [(name.lower().encode(), value.encode()) for name, value in headers]
+    scope = {"type": "http", "path": path, "query_string": query.encode(), "headers": lines, "client": client}
+    sent = []
+
+    async def keep(message):
+        sent.append(message)
+
+    asyncio.run(app({**scope, "server": ("10.1.0.2", 8000)}, None, keep))
+    return sent[0]["status"]
+
+
+@pytest.mark.parametrize("case", CASES["secrets"], ids=lambda case: case["policy"])
+def test_secrets(relay, case, unique):
+    app = asgi.TollgateMiddleware(hello, Client(relay.url, timeout=PATIENCE), policy=case["policy"])
+    assert status_of(app, [*case["request"]["headers"], ("X-Case", unique)], case["request"]["target"]) == 200
+    calls = b"".join(relay.calls).decode()
+    assert [text for text in case["sent"] + case["withheld"] if text in calls] == case["sent"]
+
+
+@pytest.mark.parametrize("port", [0, 555])
+def test_a_peer_that_uvicorn_took_from_the_first_entry_gets_no_new_counter(cluster, unique, port):
+    client = Client(cluster.urls, timeout=PATIENCE)
+    app = asgi.TollgateMiddleware(hello, client, policy="ip", trusted_proxies=["10.0.0.0/8"])
+
+    def status(forged, visitor="203.0.113.7"):
+        entry = f"{forged}:{port}" if port else forged
+        return status_of(app, [("X-Case", unique), ("X-Forwarded-For", f"{entry}, {visitor}")], client=(forged, port))
+
+    assert [status(f"192.0.2.{number}") for number in range(3)] == [200, 429, 429]
+    assert status_of(app, [("X-Case", unique), ("X-Forwarded-For", "203.0.113.8")], client=("203.0.113.8", 0)) == 200
+
+
+def test_an_unlisted_proxy_is_an_error_that_names_the_fix(cluster, unique):
+    app = asgi.TollgateMiddleware(hello, Client(cluster.urls, timeout=PATIENCE), policy="ip")
+    with pytest.raises(RequestError, match=r"trusted_proxies: lacks 10\.1\.0\.9.*empty list"):
+        status_of(app, [("X-Case", unique), ("X-Forwarded-For", "203.0.113.7")], client=("10.1.0.9", 4000))
+
+
+def test_anonymous_visitors_have_a_counter_each(cluster, unique):
+    app = asgi.TollgateMiddleware(
+        hello,
+        Client(cluster.urls, timeout=PATIENCE),
+        limit={"name": unique, "limit": 1, "window": "1h"},
+        attributes=lambda _: {"user": None, "plan": "free"},
+    )
+    assert [status_of(app, client=(f"203.0.113.{host}", 4000)) for host in (1, 2, 1)] == [200, 200, 429]
