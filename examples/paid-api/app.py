@@ -1,13 +1,14 @@
 """An API with a free and a paid plan. docs/guide/paid-api.md explains it."""
 
-import asyncio
+import math
 import secrets
 from collections.abc import MutableMapping
 from dataclasses import dataclass
 from typing import Annotated, Any
 
+import anyio
 from fastapi import Body, Depends, FastAPI, HTTPException, Request, Response
-from starlette.types import ASGIApp, Receive, Scope, Send
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from tollgate_ratelimit import AsyncClient
 from tollgate_ratelimit.asgi import TollgateMiddleware
 
@@ -45,16 +46,21 @@ async def require_account(request: Request) -> None:
 client = AsyncClient()
 
 # Keep this below your proxy's timeout, whose 504 is billed.
-# It also ends a stream or a background task that runs for longer.
 TIMEOUT_SECONDS = 25
 
 
 def time_out(inner: ASGIApp) -> ASGIApp:
+    """Limits the time until the response starts. A stream or a background task may run for longer."""
+
     async def serve(scope: Scope, receive: Receive, send: Send) -> None:
-        seconds = TIMEOUT_SECONDS if scope["type"] == "http" else None
-        try:
-            await asyncio.wait_for(inner(scope, receive, send), seconds)
-        except asyncio.TimeoutError:  # noqa: UP041 - Python 3.10 needs this name.
+        with anyio.move_on_after(TIMEOUT_SECONDS if scope["type"] == "http" else None) as timeout:
+
+            async def send_in_time(message: Message) -> None:
+                timeout.deadline = math.inf
+                await send(message)
+
+            await inner(scope, receive, send_in_time)
+        if timeout.cancelled_caught:
             await Response(status_code=504)(scope, receive, send)
 
     return serve
@@ -73,14 +79,16 @@ async def health() -> str:
 
 
 @app.get("/usage", dependencies=[Depends(require_account)])
-async def usage(request: Request) -> dict[str, int]:
+async def usage(request: Request) -> dict[str, int | None]:
     """For the customer's dashboard. The quota covers only /v1, so this works once it is spent."""
     # `dashboard` leaves out `rate`, whose refusal could hide the quota.
     attributes = {**await identify(request.scope), "path": "/v1/items", "dashboard": "true"}
     decision = await client.check(attributes, policy="api", peek=True)
     quotas = [limit for limit in decision.limits if not limit["shadow"]]
-    if not quotas or any(limit["degraded"] for limit in quotas):
+    if decision.id is None or any(limit["degraded"] for limit in quotas):
         raise HTTPException(503, "Usage is unavailable")
+    if not quotas:
+        return {"used": None, "limit": None}
     tightest = min(quotas, key=lambda limit: limit["remaining"])
     return {"used": tightest["used"], "limit": tightest["limit"]}
 

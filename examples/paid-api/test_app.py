@@ -1,7 +1,9 @@
 """The service's limits. The fixture `tollgate` gives each test a real node with policies.toml and empty counters."""
 
 import asyncio
+import math
 
+import anyio
 import app
 import pytest
 from fastapi import HTTPException
@@ -59,6 +61,25 @@ def test_a_call_that_times_out_costs_no_quota(client, monkeypatch):
         patch.setitem(app.app.dependency_overrides, app.require_account, hang)
         assert statuses(client, 1, "/v1/reports/1", FREE) == [504]
     assert client.get("/usage", headers=FREE).json()["used"] == 0
+
+
+def test_the_timeout_ends_when_the_response_starts():
+    async def respond_and_work(scope, receive, send):
+        await send({"type": "http.response.start", "status": 200})
+        deadlines.append(anyio.current_effective_deadline())
+
+    deadlines = []
+    asyncio.run(app.time_out(respond_and_work)({"type": "http"}, None, lambda _: asyncio.sleep(0)))
+    assert deadlines == [math.inf]
+
+
+def test_a_customer_without_a_quota_sees_no_limit(client, monkeypatch):
+    async def identify(scope):
+        return {}
+
+    # Without a customer, no quota applies, as under an unlimited plan.
+    monkeypatch.setattr(app, "identify", identify)
+    assert client.get("/usage", headers=FREE).json()["limit"] is None
 
 
 def test_the_dashboard_costs_no_quota_and_shows_a_spent_one(client):

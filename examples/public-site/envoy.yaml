@@ -14,7 +14,7 @@ early_header_mutation_extensions:
 access_log:
   - name: envoy.access_loggers.file
     # Skip Envoy's own request for an error page, or each failure would count twice.
-    # Also exempt that page from checks, as docs/reference/proxy-recipes.md shows.
+    # Also keep it from being checked twice, as docs/reference/proxy-recipes.md shows.
     filter:
       extension_filter:
         name: envoy.access_loggers.extension_filters.cel
@@ -32,6 +32,7 @@ access_log:
           status: "%RESPONSE_CODE%"
           header.authorization: "%CEL(request.headers['authorization'].matches('(?i)^basic') ? 'Basic REDACTED' : '')%"
           header.x-forwarded-for: "%REQ(X-FORWARDED-FOR)%"
+          header.sec-fetch-dest: "%REQ(SEC-FETCH-DEST)%"
 
 # At the top of its http_filters:
 - name: keep-request

@@ -6,7 +6,7 @@ accessLog:
   format: json
   fields:
     headers:
-      names: { Tollgate-Credentials: keep }
+      names: { Tollgate-Credentials: keep, Sec-Fetch-Dest: keep }
 
 # In its entry point `tollgate`:
 observability: { accessLogs: false }

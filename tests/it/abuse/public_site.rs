@@ -73,6 +73,24 @@ fn the_policy_spares_the_visitors_and_refuses_the_abusers() {
 }
 
 #[test]
+fn what_another_site_embeds_bans_no_visitor() {
+    let host = Host::new();
+    host.write("policies.toml", example("policies.toml"));
+    for (destination, last) in [("image", "admitted"), ("document", "refused")] {
+        let mut log = "time,ip,method,path,header.sec-fetch-dest,status,expect\n".to_owned();
+        for number in 0..12 {
+            log += &format!("2026-06-01T09:00:00Z,203.0.113.1,GET,/x{number},{destination},404,\n");
+        }
+        host.write(
+            "a.csv",
+            log + "2026-06-01T09:00:05Z,203.0.113.1,GET,/,document,200," + last,
+        );
+        let test = "backtest --policies policies.toml --log a.csv --expect";
+        assert_exit(host.directory.path(), test, 0, "Rows tested: 1, failed: 0.");
+    }
+}
+
+#[test]
 fn each_precaution_of_the_policy_has_a_visitor_who_needs_it() {
     let host = Host::new();
     host.write("visitors.csv", example("visitors.csv"));
@@ -166,7 +184,7 @@ fn a_line_break_in_traefiks_default_format_bans_no_bystander() {
     follow(&dev, &[], || {
         common_row(&format!("{SCANNER} - -")) + " 8 \"-\" \"-\" 0ms"
     });
-    assert_eq!(banned(&dev), [SCANNER]);
+    assert_eq!(banned(&dev), [""; 0]);
 }
 
 #[test]

@@ -33,8 +33,6 @@ const MAX_ROW_AGE: Nanos = Nanos::from_millis(60_000);
 const TOLERATED_ROW_AGE: Nanos = Nanos::from_millis(2_000);
 /// The least time between two messages about one cause.
 pub const MESSAGE_INTERVAL: Nanos = Nanos::from_millis(60_000);
-const TRAEFIK_WARNING: &str = "in Traefik's default log format, a visitor can forge rows and get any address banned; \
-                               set `accessLog.format: json`";
 const TRUNCATION_WARNING: &str = "HAProxy or syslog truncated a request, so a guesser can hide \
                                   its path; raise the limits as in \
                                   examples/public-site/haproxy.cfg";
@@ -117,8 +115,11 @@ pub enum DroppedRow {
          list that proxy in the node's http.trusted_proxies and in --trusted-proxies"
     )]
     UntrustedProxy,
-    #[error("it follows an unreadable line of Traefik's log, so a visitor may have written it")]
-    AfterFragment,
+    #[error(
+        "in Traefik's default log format, a visitor can forge rows and get any address banned; \
+         set `accessLog.format: json`"
+    )]
+    Forgeable,
 }
 
 /// Reads one log, a line at a time.
@@ -128,10 +129,8 @@ pub struct LiveLog {
     /// Set by the first line that holds a response.
     parser: Option<LineParser>,
     rows: RowReader,
-    /// Whether the last line with content was unreadable.
-    has_fragment: bool,
-    /// When to warn again, if the log is in Traefik's default format.
-    next_traefik_warning: Option<Nanos>,
+    /// Whether a line has had Traefik's default format, which does not escape a line break in the user name.
+    is_forgeable: bool,
     next_truncation_warning: Nanos,
     warnings: Vec<String>,
 }
@@ -195,8 +194,7 @@ impl LiveLog {
             expected,
             parser: None,
             rows,
-            has_fragment: false,
-            next_traefik_warning: None,
+            is_forgeable: false,
             next_truncation_warning: Nanos::default(),
             warnings: Vec::new(),
         })
@@ -252,28 +250,18 @@ impl LiveLog {
             .take()
             .unwrap_or_else(|| LineParser::new(line, self.expected.clone()));
         parser.load(line);
-        if ends_as_traefik(parser.line()) && self.next_traefik_warning.is_none_or(|due| due <= now)
-        {
-            self.next_traefik_warning = Some(now.saturating_add(MESSAGE_INTERVAL));
-            self.warnings.push(TRAEFIK_WARNING.to_owned());
+        self.is_forgeable |= ends_as_traefik(parser.line());
+        if self.is_forgeable {
+            return Err(DroppedRow::Forgeable);
         }
         if self.next_truncation_warning <= now && is_truncated_haproxy_entry(parser.line()) {
             self.next_truncation_warning = now.saturating_add(MESSAGE_INTERVAL);
             self.warnings.push(TRUNCATION_WARNING.to_owned());
         }
         let result = match parser.any() {
-            // Traefik does not escape a line break in the user name. In another log, a guesser could hide rows this way.
-            Ok(Some(_))
-                if mem::take(&mut self.has_fragment) && self.next_traefik_warning.is_some() =>
-            {
-                Err(DroppedRow::AfterFragment)
-            }
             Ok(Some(record)) => self.rows.read(record, now),
             Ok(None) => Ok(None),
-            Err(fault) => {
-                self.has_fragment = true;
-                Err(fault.into())
-            }
+            Err(fault) => Err(fault.into()),
         };
         if was_detected || self.rows.survey.rows > 0 || line.starts_with("#Fields:") {
             self.parser = Some(parser);

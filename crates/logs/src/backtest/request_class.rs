@@ -8,6 +8,8 @@ const PROBES: &str = r#"["GET", "HEAD", "POST"]"#;
 /// An open tab of a Next.js site prefetches data under the id of its build, which is missing after a deploy.
 const STATIC_ENDINGS: &str = ".css .js .mjs .map .wasm .png .jpg .jpeg .gif .webp .avif .svg .ico \
                               .woff .woff2 .ttf .otf .eot .mp3 .m4a .mp4 .webm .m4s .ts /_next/image /_next/data/*";
+/// What a browser fetches for a page, which may be another site's.
+const EMBEDDED: &str = r#"{ "header.sec-fetch-dest" = ["image", "script", "style", "font", "audio", "video", "iframe", "embed", "object", "empty"] }"#;
 /// The usual paths to which a password is sent. Rails also serves `/session.json`, and PHP `/xmlrpc.php/x`.
 /// The word must end the path, because `/team/login-service.git/git-upload-pack` is no login.
 const LOGIN_PATHS: &str = r#"[
@@ -43,7 +45,7 @@ impl RequestClass {
             Self::Login => format!("match.method = \"POST\"\nmatch.path = {LOGIN_PATHS}"),
             Self::Missing => {
                 let entries = Vec::from_iter(statuses.iter().map(|status| {
-                    format!("{{ status = {status}, distinct = \"path\", match.method = {PROBES}, except.path = {files} }}")
+                    format!("{{ status = {status}, distinct = \"path\", match.method = {PROBES}, except = [{{ path = {files} }}, {EMBEDDED}] }}")
                 }));
                 format!("ban.for = \"1h\"\nstatuses = [{}]", entries.join(", "))
             }

@@ -1,6 +1,6 @@
 //! Gives each recipe a page of its own for 401 and 404, in the proxy's usual way.
 
-use super::recipe::{ENVOY_CHECK, Recipe, Setup, code_block};
+use super::recipe::{ENVOY_CHECK, ENVOY_ROUTES, Recipe, Setup, code_block};
 
 /// Every such page contains this text. The service echoes it as the path.
 pub(super) const PAGE: &str = "page.html";
@@ -58,9 +58,13 @@ pub(super) fn with_error_page(recipe: Recipe, setup: Setup) -> Setup {
             .insert_before("outer-proxy:", TRAEFIK)
             .replace("tollgate@file]", "tollgate@file, page@file]"),
         Recipe::Haproxy => setup.insert_before("server service", HAPROXY),
-        Recipe::Envoy => setup.insert_before(ENVOY_CHECK, ENVOY).insert_before(
-            "- match: { prefix: / }\n                          route: { cluster: service }",
-            &code_block("Merging the recipe for Envoy", 0),
-        ),
+        Recipe::Envoy => {
+            let block = |index| code_block("Merging the recipe for Envoy", index);
+            setup
+                .insert_before(ENVOY_ROUTES, &block(0))
+                .insert_before(ENVOY_CHECK, ENVOY)
+                .insert_before(ENVOY_CHECK, &block(1))
+                .insert_before("status_on_error", &block(2))
+        }
     }
 }

@@ -227,20 +227,21 @@ fn a_row_is_kept_for_half_the_shortest_window() {
 }
 
 #[test]
-fn traefiks_default_format_gets_a_warning_every_minute() {
+fn no_row_of_traefiks_default_format_counts() {
     let mut log = behind_proxy();
     let line = row(
         "192.0.2.1 - -",
         "GET /",
         r#"200 0 "-" "-" 8 "site@file" "-" 2ms"#,
     );
-    let warned = (0..150).filter(|second| {
-        let now = START.saturating_add(Nanos::from_millis(second * 1_000));
-        log.read(&line, now).unwrap();
-        log.take_warnings(false)
-            .contains(&TRAEFIK_WARNING.to_owned())
-    });
-    assert_eq!(Vec::from_iter(warned), [0, 60, 120]);
+    let forged = row("192.0.2.2 - -", "GET /", "404 0");
+    for line in [line, forged] {
+        let dropped = log.read(&line, START).unwrap_err().to_string();
+        assert!(
+            dropped.ends_with("set `accessLog.format: json`"),
+            "{dropped}"
+        );
+    }
 }
 
 #[test]

@@ -180,7 +180,7 @@ pub(super) fn drafts() -> Vec<SuggestedLimit> {
         ("writes-hourly", Write, 60, 600, "The same requests over an hour, to stop slow spam."),
         ("logins", Login, 15, 20, "Login attempts, successful or not. Add your own login path if it is missing."),
         ("scanners", Missing, 10, 10, "Bans a client that asks for many different missing pages. If an API of yours responds with 404 in\n\
-                                       normal use, as a container registry does, add its paths to except.path.\n\
+                                       normal use, as a container registry does, add its paths to `except`.\n\
                                        Middleware reports the responses by itself.\n\
                                        Behind a proxy, run: tail -n 0 -F access.log | tollgate follow --policy $POLICY"),
     ];
