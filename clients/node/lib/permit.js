@@ -1,8 +1,9 @@
 'use strict';
 // Finds the end of a request that holds a permit.
 
-// A handler may still be working after its end user has left, or may never respond.
-const MAX_ABANDONED_MS = 10_000;
+/* global FinalizationRegistry */
+// Once nothing refers to a response, no handler can be working on it.
+const abandoned = new FinalizationRegistry((/** @type {() => void} */ end) => end());
 
 /**
  * Calls `release` once, when the response ends. If the connection closes before the response starts, it waits for the
@@ -12,15 +13,8 @@ const MAX_ABANDONED_MS = 10_000;
  * @returns {() => void} Releases at once.
  */
 function holdUntilEnd(response, release) {
-  let isHeld = true;
+  const end = once(release);
   let isClosed = false;
-  /** @type {NodeJS.Timeout | undefined} */
-  let timer;
-  const end = () => {
-    clearTimeout(timer);
-    if (isHeld) release();
-    isHeld = false;
-  };
   for (const name of /** @type {const} */ (['write', 'end', 'destroy'])) {
     const original = /** @type {Function} */ (response[name]);
     response[name] = function (/** @type {unknown[]} */ ...values) {
@@ -31,9 +25,21 @@ function holdUntilEnd(response, release) {
   response.on('close', () => {
     isClosed = true;
     if (response.headersSent) end();
-    else if (isHeld) timer = setTimeout(end, MAX_ABANDONED_MS).unref();
+    else abandoned.register(response, end);
   });
   return end;
+}
+
+/**
+ * In a scope of its own, the result does not keep the response alive.
+ * @param {() => void} action
+ */
+function once(action) {
+  let isDone = false;
+  return () => {
+    if (!isDone) action();
+    isDone = true;
+  };
 }
 
 module.exports = { holdUntilEnd };

@@ -5,6 +5,8 @@ const assert = require('node:assert/strict');
 const { randomUUID } = require('node:crypto');
 const http = require('node:http');
 const net = require('node:net');
+const v8 = require('node:v8');
+const vm = require('node:vm');
 const { after, before, test } = require('node:test');
 
 const express = require('express');
@@ -54,6 +56,22 @@ for (const ending of cases.permits) {
     await until(async () => (await used()) === '0,3');
   });
 }
+
+test('a handler that never responds to an end user who has left frees its permit', async (t) => {
+  v8.setFlagsFromString('--expose-gc');
+  const collect = vm.runInNewContext('gc');
+  const id = randomUUID();
+  const url = `${cluster.urls[0]}/v1/keys?policy=jobs&attr.header.x-case=${id}&limit=running`;
+  const used = async () => (await (await fetch(url)).json()).used;
+  let hasStarted = false;
+  const port = await serve(t, rateLimit({ client: newClient(t, cluster.urls), policy: 'jobs' }), () => (hasStarted = true));
+  const socket = net.connect({ host: '127.0.0.1', port });
+  socket.write(`GET / HTTP/1.1\r\nHost: localhost\r\nX-Case: ${id}\r\n\r\n`);
+  await until(() => hasStarted);
+  assert.equal(await used(), 1);
+  socket.destroy();
+  await until(async () => collect() ?? (await used()) === 0);
+});
 
 for (const { policy, request, sent, withheld } of cases.secrets) {
   test(`the node gets only what the policy ${policy} reads`, async (t) => {

@@ -11,7 +11,7 @@ const { PATIENT } = require('./cluster');
 /** Listens on a free port, or on `socketPath`, until the test `t` ends. Resolves to the port. */
 async function listen(t, server, socketPath) {
   const sockets = new Set();
-  server.on('connection', (socket) => sockets.add(socket.on('error', () => {})));
+  server.on('connection', (socket) => sockets.add(socket.on('error', () => {}).on('close', () => sockets.delete(socket))));
   await once(server.listen(socketPath ?? { host: '127.0.0.1', port: 0 }), 'listening');
   t.after(() => {
     server.close();

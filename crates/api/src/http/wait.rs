@@ -16,6 +16,7 @@ use std::{
     pin::pin,
 };
 
+use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, Semaphore},
     time::{sleep, timeout},
@@ -31,6 +32,10 @@ use crate::limiter::Checker;
 
 /// How often a refused acquire is retried. A release can free a permit at any time.
 const PERMIT_RETRY: Nanos = Nanos::from_millis(50);
+/// How long a permit's release may trail the next request of the same end user.
+const RELEASE_LAG: Nanos = Nanos::from_millis(10);
+/// After a vain wait for a release, no check waits for this long, so that a flood delays few batches.
+const RELEASE_BACKOFF: Nanos = Nanos::from_millis(100);
 /// How often the check of a paused key is retried. A reset can lift the pause at any time.
 const PAUSED_RETRY: Nanos = Nanos::from_millis(1_000);
 /// The most that is added to a pause. Without jitter, the waiters on the key's owner would always retry first.
@@ -44,6 +49,8 @@ pub(super) struct Waiters {
     permits: Semaphore,
     ended: Notify,
     lines: Lines,
+    /// The end of [`RELEASE_BACKOFF`].
+    next_release_wait: Mutex<Nanos>,
 }
 
 /// A check with `max_wait_ms`.
@@ -67,6 +74,7 @@ impl Waiters {
             permits: Semaphore::const_new(waiters),
             ended: Notify::const_new(),
             lines: Lines::new(),
+            next_release_wait: Mutex::new(Nanos::ZERO),
         }
     }
 
@@ -74,6 +82,23 @@ impl Waiters {
     pub(super) fn end(&self) {
         self.permits.close();
         self.ended.notify_waiters();
+    }
+
+    /// Returns whether to repeat a refused check once. Middleware releases a permit in the background, so an end user
+    /// who sends one request at a time can overtake their own release.
+    pub(super) async fn awaits_release(&self, now: Nanos, decision: &DecidedCheck) -> bool {
+        let waits = lacks_only_permits(decision) && *self.next_release_wait.lock() <= now;
+        if waits {
+            sleep(RELEASE_LAG.into()).await;
+        }
+        waits
+    }
+
+    /// Takes the decision of such a repeat.
+    pub(super) fn end_release_wait(&self, now: Nanos, decision: &DecidedCheck) {
+        if lacks_only_permits(decision) {
+            *self.next_release_wait.lock() = now.saturating_add(RELEASE_BACKOFF);
+        }
     }
 
     /// Repeats a check until it is admitted and its delay has passed, or returns a refusal that has charged nothing.
@@ -151,6 +176,15 @@ impl Waiters {
             }
         }
     }
+}
+
+fn lacks_only_permits(decision: &DecidedCheck) -> bool {
+    let mut refusing = decision.limits.iter().filter(|check| check.refuses());
+    !decision.is_allowed()
+        && refusing.all(|check| {
+            check.limit.is_concurrency()
+                && check.verdict.outcome == Outcome::Refuse(Reason::LimitExceeded)
+        })
 }
 
 /// Abandons a decision if it is dropped early, as happens when the caller disconnects.

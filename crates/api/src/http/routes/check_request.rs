@@ -15,6 +15,7 @@ use std::{
     collections::BTreeMap,
     net::{IpAddr, Ipv4Addr},
     ops::Deref,
+    sync::Arc,
 };
 
 use bytes::Bytes;
@@ -25,8 +26,8 @@ use serde::Deserialize;
 use serde_json::{json, value::RawValue};
 use smallvec::SmallVec;
 use tollgate_limit::{
-    AttributeRules, Attributes, Checking, Cost, DecidedCheck, Duty, MAX_ATTRIBUTES, Nanos, Policy,
-    Reading, client_address, header_text, is_private, parse_address,
+    AttributeRules, Attributes, Checking, Cost, DecidedCheck, Duty, Limit, MAX_ATTRIBUTES, Nanos,
+    Policy, Reading, client_address, header_text, is_private, parse_address,
 };
 
 use self::start::Unstarted;
@@ -94,28 +95,16 @@ pub(in crate::http) async fn decide<C: Checker, O, B: Body<Data = Bytes>>(
     caller.scope().require(name)?;
     on_close.require_caller()?;
     let mut now = checker.now();
-    let started_at = now;
-    let inline = match request.fields.limit {
-        Some(limit) => {
-            let key = request.inline_key();
-            let spec = inline::parse(limit, key.iter().map(|(name, _)| name.to_owned()).collect())?;
-            Some(checker.inline_limit(spec)?)
-        }
-        None => None,
-    };
-    let is_inline = inline.is_some();
-    let started = match request.start(checker, now, inline, middleware.reading, trace) {
+    let mut started_at = now;
+    let inline = request.inline_limit(checker)?;
+    let start = |now| request.start(checker, now, inline.clone(), middleware.reading, trace);
+    let started = match start(now) {
         Ok(started) => started,
         Err(Unstarted::Miswired(fault)) => return Err(fault.into()),
-        Err(Unstarted::Incomplete(list)) => {
-            let detail =
-                "nothing was charged; repeat the check with the fields in `Tollgate-Fields`";
-            let problem = Problem::new(StatusCode::PRECONDITION_REQUIRED, detail);
-            return Ok(with_fields(problem.into_response(), list.try_into().ok()));
-        }
+        Err(Unstarted::Incomplete(list)) => return Ok(ask_for_fields(list)),
     };
     let is_browser = || request.accepts_html();
-    let decision = match started.checked {
+    let mut decision = match started.checked {
         Ok(Checking::Now(decision)) => decision,
         Ok(Checking::Later(decision)) => {
             let decision = decision.await;
@@ -129,11 +118,24 @@ pub(in crate::http) async fn decide<C: Checker, O, B: Body<Data = Bytes>>(
                         respond(checker, Err(attribute), name, &is_browser, now, on_close);
                     Ok(with_fields(refusal, started.fields))
                 }
-                None if is_inline => Err(Problem::of_check(blame_algorithm(error), checker)),
+                None if inline.is_some() => Err(Problem::of_check(blame_algorithm(error), checker)),
                 None => Err(Problem::of_check(error, checker)),
             };
         }
     };
+    if shared.waiters.awaits_release(now, &decision).await {
+        on_close.require_caller()?;
+        started_at = checker.now();
+        // After a reload in the meantime, the refusal stands.
+        if let Some(Ok(checking)) = start(started_at).ok().map(|again| again.checked) {
+            decision = match checking {
+                Checking::Now(decision) => decision,
+                Checking::Later(decision) => decision.await,
+            };
+        }
+        now = checker.now();
+        shared.waiters.end_release_wait(now, &decision);
+    }
     let mut response = respond(checker, Ok(&decision), name, &is_browser, now, on_close);
     let support = RefundSupport {
         reads_entries: middleware.reads_refunds,
@@ -148,6 +150,12 @@ pub(in crate::http) async fn decide<C: Checker, O, B: Body<Data = Bytes>>(
         on_close.keep(started_at, decision);
     }
     Ok(with_fields(response, started.fields))
+}
+
+fn ask_for_fields(list: String) -> Response<ResponseBody> {
+    let detail = "nothing was charged; repeat the check with the fields in `Tollgate-Fields`";
+    let problem = Problem::new(StatusCode::PRECONDITION_REQUIRED, detail);
+    with_fields(problem.into_response(), list.try_into().ok())
 }
 
 fn with_fields(
@@ -329,6 +337,15 @@ impl<'a> DescribedRequest<'a> {
             (None, Some(_)) => "",
             (None, None) => "default",
         }
+    }
+
+    fn inline_limit(&self, checker: &impl Checker) -> Result<Option<Arc<Limit>>, Problem> {
+        let Some(limit) = self.fields.limit else {
+            return Ok(None);
+        };
+        let key = self.inline_key();
+        let spec = inline::parse(limit, key.iter().map(|(name, _)| name.to_owned()).collect())?;
+        Ok(Some(checker.inline_limit(spec)?))
     }
 
     fn accepts_html(&self) -> bool {

@@ -1,11 +1,11 @@
 //! `POST /v1/check-request`. The table in `clients/cases.json` compares its attributes with forward-auth's on real nodes.
 
 use serde_json::{Value, json};
-use tollgate_limit::LimitSpec;
+use tollgate_limit::{AlgorithmSpec, DecidedBy, LimitNumber, LimitSpec, Nanos, Outcome, Verdict};
 
 use super::{TestResponse, Tester};
 use crate::{
-    fakes::{FakeChecker, spec},
+    fakes::{FakeChecker, REFUSED, spec},
     http::HttpConfig,
     openapi::conformance::violations,
 };
@@ -53,6 +53,31 @@ async fn a_description_that_lacks_a_field_is_not_charged() {
     assert_eq!(admitted.status, 200);
     assert!(!admitted.headers.contains_key("tollgate-fields"));
     assert_eq!(send(&tester, &with(list)).await.status, 429);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_check_that_overtakes_a_release_is_admitted() {
+    let ttl = Nanos::from_millis(60_000);
+    let permits = LimitSpec::new("l", LimitNumber::One(1), AlgorithmSpec::Concurrency { ttl });
+    let tester = Tester::with(
+        HttpConfig::default(),
+        FakeChecker::new().and("jobs", permits),
+    );
+    let body = described("jobs", &json!({"fields": "* permit"}));
+    let stub = |verdict| tester.checker.stub("l", verdict, DecidedBy::Owner);
+    let release = async || {
+        tokio::time::sleep(Nanos::from_millis(1).into()).await;
+        stub(Verdict {
+            outcome: Outcome::Allow,
+            ..REFUSED
+        });
+    };
+    stub(REFUSED);
+    assert_eq!(tokio::join!(send(&tester, &body), release()).0.status, 200);
+    // After a wait in vain, the next check is refused at once.
+    stub(REFUSED);
+    assert_eq!(send(&tester, &body).await.status, 429);
+    assert_eq!(tokio::join!(send(&tester, &body), release()).0.status, 429);
 }
 
 #[tokio::test]
