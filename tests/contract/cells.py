@@ -11,7 +11,7 @@ from columns import MCP, Column
 from entry_node import ORACLE, EntryNode
 from exchange import Response, Step, call, send
 from load import expect
-from rows import COUNTED, FAILURES, REFUNDS, Row
+from rows import COUNTED, FAILURES, PERMITS, REFUNDS, Row
 
 WARNING_CHECKS = (5, 100, 400, 200)
 """The further requests before each look at the warnings. A warning needs up to 500 checks."""
@@ -81,7 +81,7 @@ class Trial:
         differences = list(self.differences(column, awaits_reports=False))
         # A column that waits out delays would time out in the repetitions below.
         assert differences or self.row.delay, "the column enforces the row, so correct the manual"
-        remedy = "the role `service`" if self.row.direct == REFUNDS else REMEDIES[kind]
+        remedy = "/v1/refund" if self.row.direct == REFUNDS else REMEDIES[kind]
         steps = itertools.cycle(self.row.steps)
         for count in WARNING_CHECKS:
             for step in itertools.islice(steps, count):
@@ -110,7 +110,7 @@ class Trial:
 
     def send(self, column: Column, step: Step) -> Response:
         if column.name in MCP:
-            arguments = {"attributes": step.attributes()}
+            arguments = {"attributes": step.attributes(), "holds": self.row.direct == PERMITS}
             step = Step(step.status, headers=[f"X-Call: {json.dumps(arguments)}"])
         return send(column.port, step)
 

@@ -323,7 +323,10 @@ ALGORITHMS = [
     ),
     Row(
         "concurrency",
-        ['match = { path = "/job" }; algorithm = "concurrency"; limit = 0; ttl = "1h"', 'limit = 100000; window = "1d"'],
+        [
+            'match = { path = "/job" }; algorithm = "concurrency"; limit = 0; ttl = "1h"',
+            'match = { path = "/" }; limit = 100000; window = "1d"',
+        ],
         [Step(200), Step(429, "GET /job")],
         direct=PERMITS,
         endpoint="/v1/acquire",
@@ -356,6 +359,7 @@ ENFORCEMENT = [
         ['refund_statuses = ["5xx", 422]; meter = true; limit = 3; window = "1d"', 'limit = 6; window = "1d"'],
         [*(login(status, status) for status in (200, 500, 422, 503, 404, 500)), login(429, 200)],
         direct=REFUNDS,
+        detail=days_to_wait,
         events=2,
     ),
     Row(
@@ -444,7 +448,9 @@ def shared_rows() -> Iterator[Row]:
             # These columns list their proxies, so they cannot have the mistakes that cause a 500.
             if case["policy"] == policy and case["status"] != 500:
                 is_forwarded = '"ip"' in limit and PROXY_ADDRESS in case.get("trusted_proxies", [])
-                steps[is_forwarded] += shared_steps(case, PROXY_ADDRESS if is_forwarded else VISITOR)
+                # These columns list a proxy, so a forged address from a private peer is an error without one.
+                needs_proxy = is_forwarded or case.get("trusted_proxies") == []
+                steps[needs_proxy] += shared_steps(case, PROXY_ADDRESS if is_forwarded else VISITOR)
         line = lines.get(policy, GENERAL)
         # Only the outer proxy sets the header that `client_ip_header` names.
         has_header = "client_ip_header" in settings

@@ -58,7 +58,9 @@ async def chat(request: ChatRequest, authorization: str = Header()) -> Streaming
         )
     except openai.APIError as error:
         await reservation.settle({"tokens": 0})
-        if isinstance(error, openai.RateLimitError) and "Request too large" not in error.message:
+        if "Request too large" in error.message:
+            raise HTTPException(429, "Request too large for this model") from None
+        if isinstance(error, openai.RateLimitError):
             wait = retry_after(error.response.headers)
             await limiter.pause(attributes, policy="llm", limit="tokens", seconds=wait.seconds)
         if isinstance(error, openai.BadRequestError):

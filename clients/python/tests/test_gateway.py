@@ -56,12 +56,13 @@ def test_a_vendors_error_costs_nothing(site, unique, status, statuses, calls):
         stream(sdk(port, "globex-key"), "end", 100, unique, model=unique)
     assert vendor.calls[unique] == 1
     assert 500 < int(refusal.value.response.headers["retry-after"]) <= 601
-    assert stream(client, "end", 100, unique, model=f"other-{unique}") == 100
+    assert stream(client, "end", 100, unique, model=f"other{unique}") == 100
 
 
 def test_an_unlisted_model_gets_no_budget_of_its_own(site, unique):
-    with pytest.raises(openai.NotFoundError, match="the models are gpt-4o-mini"):
+    with pytest.raises(openai.NotFoundError) as refusal:
         stream(sdk(site[2], "acme-key"), "end", 1, unique, model="gpt-4o-mini-2024-07-18")
+    assert "the models are gpt-4o-mini" in refusal.value.body["detail"]
 
 
 def test_a_request_too_large_for_the_vendor_pauses_nobody(site, unique):

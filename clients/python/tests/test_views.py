@@ -295,7 +295,7 @@ def mock_node():
             fields = json.loads(self.rfile.read(int(self.headers["content-length"])))
             body = b'{"allowed": true}'
             self.send_response_only(200)
-            if warning := fields["target"][1:]:
+            if warning := fields["target"].strip("/?"):
                 self.send_header("tollgate-warning", warning)
             self.send_header("connection", "close")
             self.send_header("content-length", len(body))

@@ -126,14 +126,11 @@ fn diagnose(
     let paths = checks.iter().filter(|check| check.call != "envoy");
     let mut paths = paths.map(|check| check.attributes.get("path"));
     if let Some(seen) = paths.find(|seen| !seen.is_some_and(is_same)) {
-        return Some(match (seen, untrusted_proxy(checks)) {
-            (Some(seen), _) => format!(
+        return Some(match seen {
+            Some(seen) => format!(
                 "rewritten path: limits see {seen} in place of {path}. Check the request before it is rewritten."
             ),
-            (None, Some(problem)) => problem,
-            (None, None) => {
-                "no path: the proxy must send the request's URI in X-Forwarded-Uri.".to_owned()
-            }
+            None => "no path: the proxy must send the request's URI in X-Forwarded-Uri.".to_owned(),
         });
     }
     let is_limited = |check: &TappedCheck| check.limits.iter().any(|limit| limit.applies);
@@ -190,12 +187,8 @@ fn no_check(statuses: &[StatusCode]) -> String {
 fn untrusted_proxy(checks: &[TappedCheck]) -> Option<String> {
     let check = checks.iter().find(|it| it.untrusted_proxy.is_some())?;
     let proxy = check.untrusted_proxy.as_ref()?;
-    let setting = match check.call.as_str() {
-        "forward_auth" => "http.trusted_proxies in node.toml",
-        _ => "the middleware's trusted proxies",
-    };
     Some(format!(
         "untrusted proxy: the forwarding headers of {proxy} are ignored, so all its clients share its address. Add \
-         it to {setting}."
+         it to the middleware's trusted proxies."
     ))
 }

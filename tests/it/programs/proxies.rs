@@ -216,7 +216,7 @@ fn enforces_limits(recipe: Recipe) {
 
     let file = site.cluster.folder.join("policies.toml");
     fs::write(&file, policies().replace("\"api\"", "\"other\"")).unwrap();
-    until_status(&client, if recipe.is_nginx() { 200 } else { 404 });
+    until_status(&client, if recipe.is_nginx() { 500 } else { 404 });
     site.cluster.until_logged(0, "policies are gone", 1);
     fs::write(&file, policies()).unwrap();
     until_status(&client, 429);
@@ -406,8 +406,8 @@ fn until_status(client: &Client, status: u16) {
 fn policies() -> String {
     let replacements = [
         (
-            "[[policy]]",
-            "[[policy]]\nheaders = ['draft-10', 'x-ratelimit']",
+            "[[limit]]",
+            "[[policy]]\nheaders = ['draft-10', 'x-ratelimit']\nname = \"api\"\n\n[[limit]]",
         ),
         ("limit = 100", "limit = 1000000"),
     ];

@@ -60,8 +60,17 @@ pub(super) fn with_error_page(recipe: Recipe, setup: Setup) -> Setup {
         Recipe::Haproxy => setup.insert_before("server service", HAPROXY),
         Recipe::Envoy => {
             let block = |index| code_block("Merging the recipe for Envoy", index);
-            setup
-                .insert_before(ENVOY_ROUTES, &block(0))
+            let mark = block(0);
+            let (list, entry) = mark.split_once('\n').unwrap();
+            let has_list = setup.files.iter().any(|(_, text)| text.contains(list));
+            let marking = match has_list {
+                true => setup.insert_before(
+                    "- name: mark-request",
+                    entry.replace("\n  ", "\n").trim_start(),
+                ),
+                false => setup.insert_before(ENVOY_ROUTES, &mark),
+            };
+            marking
                 .insert_before(ENVOY_CHECK, ENVOY)
                 .insert_before(ENVOY_CHECK, &block(1))
                 .insert_before("status_on_error", &block(2))

@@ -23,7 +23,7 @@ fn a_policy_reads_any_header() {
         for (visitor, plan, limit) in [
             (1, "X-Plan: free", 1),
             (2, "X-Plan: pro", 3),
-            (3, "X-Plan: pro\r\nX-Plan: free", 3),
+            (3, "X-Plan: pro\r\nX-Plan: free", 1),
             (4, crowded.as_str(), 3),
         ] {
             let address = format!("CF-Connecting-IP: 203.0.113.{host}{visitor}");

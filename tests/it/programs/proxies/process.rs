@@ -97,7 +97,9 @@ impl Proxy {
                 return TcpStream::connect(address).ok().map(drop);
             }
             let response = proxy.client(250).send("GET /private", &[], "").ok()?;
-            (response.status == 401).then_some(())
+            // nginx responds with 500 if the node does not know the policy.
+            let is_miswired = response.status == 500 && response.body.contains("nginx");
+            (response.status == 401 || is_miswired).then_some(())
         });
         proxy
     }

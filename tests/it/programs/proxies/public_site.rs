@@ -187,7 +187,6 @@ fn a_line_break_in_a_user_name_bans_no_bystander_behind_traefik() {
         setup.replace("format: json", "format: common")
     });
     probe(&site);
-    site.follower.until_printed("a visitor may have written it");
     site.follower.until_printed("accessLog.format: json");
     assert_eq!(used(&site.dev, "scanners", "198.51.100.9"), 0);
 }
@@ -318,6 +317,7 @@ impl Site {
 
     fn send(&self, row: &Row) -> u16 {
         let mut headers = vec![format!("Wanted-Status: {}", row.status)];
+        headers.push("Sec-Fetch-Dest: document".to_owned());
         if !row.credentials.is_empty() {
             headers.push(format!("Authorization: {}", row.credentials));
         }

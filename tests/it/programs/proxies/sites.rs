@@ -170,10 +170,12 @@ fn the_recipe_opens_no_protected_page_and_drops_no_header() {
 fn a_plain_proxy_pass_to_a_node_lets_no_visitor_make_a_change() {
     let (host, service) = (Host::new(), Service::start());
     let _node = host.start("--policies policies.toml");
-    let setup = nginx("").insert_before(
-        "location @tollgate_open",
-        "location /v1 { auth_request off; proxy_pass http://127.0.0.1:7600; }",
-    );
+    let setup = nginx("")
+        .replace("forward-auth/api", "forward-auth/default")
+        .insert_before(
+            "location @tollgate_open",
+            "location /v1 { auth_request off; proxy_pass http://127.0.0.1:7600; }",
+        );
     let proxy = Proxy::start(setup, host.http, service.address, Timeouts::Long);
     let json = ["Content-Type: application/json"];
     let response = proxy
@@ -263,13 +265,10 @@ fn the_wiring_test_names_each_mistake() {
     ] {
         Site::start(setup, "").assert_wiring(path, 1, diagnosis);
     }
+    // The node believes its direct caller.
     let mut site = Site::start(nginx(""), "");
     restart_with(&mut site.cluster, "http.trusted_proxies = ['192.0.2.1']");
-    site.assert_wiring(
-        "/site/page",
-        1,
-        "untrusted proxy: the forwarding headers of 127.0.0.1",
-    );
+    site.assert_wiring("/site/page", 0, "ok");
 }
 
 struct Site {

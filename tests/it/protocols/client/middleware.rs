@@ -356,7 +356,6 @@ async fn assert_reads_requests(client: &Client) {
             ("GET /v1/search", 200),
             ("HEAD /v1/search", 200),
             ("GET /v1/search", 429),
-            (forwarded, 500),
         ],
     )
     .await;
@@ -467,9 +466,14 @@ fn a_policy_applies_through_a_sidecar_and_an_embedded_node() {
         assert_reports_failures(&runtime, &client);
     }
     let site = login(&connect(&runtime, &cluster, 0, &[]), "eve");
-    let huge = format!("GET /|x-padding: {}", "x".repeat(1 << 17));
+    let huge = format!("GET /|user-agent: {}", "x".repeat(1 << 17));
     runtime.block_on(assert_statuses(&site, &[("POST /", 200), (&huge, 431)]));
     until_logged(&["got 500", "misspelt"]);
+    let behind_proxy = app(hourly(&connect(&runtime, &cluster, 0, &[]), "proxied", 1));
+    runtime.block_on(assert_statuses(
+        &behind_proxy,
+        &[("GET /|x-forwarded-for: 192.0.2.1", 500)],
+    ));
     until_logged(&["trusted_proxies", "10.0.0.1"]);
 }
 

@@ -47,7 +47,7 @@ async fn send(app: &Router, run: &str, request: &Value) -> Response<Body> {
     let text = |value: &Value| Some(value.as_str()?.replace("{long}", &"a".repeat(5000)));
     let mut builder = Request::builder()
         .method(request["method"].as_str().unwrap_or("GET"))
-        .uri(text(&request["target"]).unwrap_or("/".into()))
+        .uri(text(&request["target"]).unwrap_or_else(|| "/".into()))
         .header("x-case", run);
     for pair in request["headers"].as_array().into_iter().flatten() {
         let value = text(&pair[1]).unwrap();
