@@ -37,6 +37,8 @@ func TestSharedPermits(t *testing.T) {
 	for _, ending := range cases.Permits {
 		t.Run(ending, func(t *testing.T) {
 			run, started, gate := unique(), make(chan struct{}, 2), make(chan struct{})
+			open := sync.OnceFunc(func() { close(gate) })
+			defer open()
 			job := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 				if r.URL.Path == "/" {
 					return
@@ -68,12 +70,14 @@ func TestSharedPermits(t *testing.T) {
 				refusal := send(apps[number%3], request)
 				equal(t, "refusal", fmt.Sprint(refusal.StatusCode, refusal.Header["Retry-After"]), "429 [1]")
 			}
-			equal(t, "used", jobUnits(run), "[2 2]")
-			close(gate)
-			waitFor(t, "free permits", func() bool { return jobUnits(run) == "[0 2]" })
-			equal(t, "third status", send(apps[0], request).StatusCode, 200)
-			equal(t, "fourth status", send(apps[1], request).StatusCode, 429)
-			waitFor(t, "free permits", func() bool { return jobUnits(run) == "[0 3]" })
+			waitFor(t, "the rollbacks", func() bool { return jobUnits(run) == "[2 2]" })
+			open()
+			for used := 2; used < 40; used++ {
+				waitFor(t, "free permits", func() bool { return jobUnits(run) == fmt.Sprint([]int{0, used}) })
+				equal(t, "status", send(apps[used%3], request).StatusCode, 200)
+			}
+			equal(t, "last status", send(apps[1], request).StatusCode, 429)
+			waitFor(t, "free permits", func() bool { return jobUnits(run) == "[0 40]" })
 		})
 	}
 }

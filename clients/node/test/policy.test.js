@@ -49,11 +49,14 @@ for (const ending of cases.permits) {
       const { status, headers } = await request(number);
       assert.deepEqual([status, headers['retry-after']], [429, '1']);
     }
-    assert.equal(await used(), '2,2');
+    await until(async () => (await used()) === '2,2');
     for (const { finish } of waiting) finish();
-    await until(async () => (await used()) === '0,2');
-    assert.deepEqual([(await request(0)).status, (await request(1)).status], [200, 429]);
-    await until(async () => (await used()) === '0,3');
+    for (let count = 2; count < 40; count++) {
+      await until(async () => (await used()) === `0,${count}`);
+      assert.equal((await request(count)).status, 200);
+    }
+    assert.equal((await request(0)).status, 429);
+    await until(async () => (await used()) === '0,40');
   });
 }
 

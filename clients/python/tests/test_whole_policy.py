@@ -57,11 +57,14 @@ def test_permits(cluster, ports, ending, unique, tmp_path):
         for number in range(18):
             status, refusal, _ = send(ports[number % 3], "/", headers)
             assert (status, refusal["retry-after"]) == (429, "1")
-        assert used() == [2, 2]
+        wait_until(lambda: used() == [2, 2])
         (tmp_path / "open").touch()
         wait_until(lambda: used() == [0, 2])
-    assert [send(port, "/", headers)[0] for port in ports[:2]] == [200, 429]
-    wait_until(lambda: used() == [0, 3])
+    for count in range(2, 40):
+        wait_until(lambda: used()[0] == 0)
+        assert send(ports[count % 3], "/", headers)[0] == 200
+    assert send(ports[0], "/", headers)[0] == 429
+    wait_until(lambda: used() == [0, 40])
 
 
 async def hello(scope, receive, send):

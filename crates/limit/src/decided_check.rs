@@ -5,7 +5,7 @@
 
 use std::{cmp::Reverse, fmt, pin::Pin, sync::Arc};
 
-use crate::{CheckId, Cost, Counted, Duty, Limit, LimitCheck, Nanos, Usage};
+use crate::{CheckId, Cost, Counted, Duty, Limit, LimitCheck, Nanos, Outcome, Reason, Usage};
 
 /// A check whose limits have their verdicts.
 #[derive(Clone, Debug)]
@@ -28,7 +28,12 @@ impl DecidedCheck {
     #[must_use]
     pub fn new(id: CheckId, mut limits: Vec<LimitCheck>) -> Self {
         for check in &mut limits {
-            if !check.verdict.is_allowed() && check.limit.is_concurrency() && !check.is_banned() {
+            let outcome = check.verdict.outcome;
+            if matches!(
+                outcome,
+                Outcome::Refuse(Reason::LimitExceeded | Reason::SetAside)
+            ) && check.limit.is_concurrency()
+            {
                 let wait = &mut check.verdict.retry_after;
                 *wait = wait.map(|until_expiry| until_expiry.min(Nanos::from_millis(1_000)));
             }

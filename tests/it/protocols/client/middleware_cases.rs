@@ -148,9 +148,12 @@ fn assert_permits(runtime: &Runtime, cluster: &Dev, clients: &[Client; 3], endin
         until_used([0, 2]);
     }
     gate.close();
-    until_used([0, 2]);
-    assert_eq!([0, 1].map(|number| request(number).status()), [200, 429]);
-    until_used([0, 3]);
+    for count in 2..40 {
+        until_used([0, count]);
+        assert_eq!(request(0).status(), 200);
+    }
+    assert_eq!(request(1).status(), 429);
+    until_used([0, 40]);
 }
 
 #[test]

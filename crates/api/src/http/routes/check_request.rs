@@ -128,10 +128,14 @@ pub(in crate::http) async fn decide<C: Checker, O, B: Body<Data = Bytes>>(
         started_at = checker.now();
         // After a reload in the meantime, the refusal stands.
         if let Some(Ok(checking)) = start(started_at).ok().map(|again| again.checked) {
-            decision = match checking {
+            let repeated = match checking {
                 Checking::Now(decision) => decision,
                 Checking::Later(decision) => decision.await,
             };
+            // A second refusal may be due to the first attempt, whose rollback can still be on its way.
+            if repeated.is_allowed() {
+                decision = repeated;
+            }
         }
         now = checker.now();
         shared.waiters.end_release_wait(now, &decision);
