@@ -4,7 +4,7 @@ use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
-use tollgate_bench::load::Volume;
+use tollgate::load::Volume;
 
 /// Measures Tollgate beside a bare hyper server and a bare quinn echo.
 #[derive(Debug, Parser)]

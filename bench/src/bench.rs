@@ -9,7 +9,7 @@ use std::{
 use anyhow::Context;
 use tempfile::TempDir;
 use tokio::runtime::Builder;
-use tollgate_bench::load::{Answers, HttpLoad, QuicLoad, Volume, one_answer, whole_answer};
+use tollgate::load::{Answers, HttpLoad, QuicLoad, Volume, one_answer, whole_answer};
 
 use crate::{
     arguments::{BenchOptions, Scope},

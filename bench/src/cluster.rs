@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::Context;
 use serde::Deserialize;
-use tollgate_bench::load::{http_request, whole_answer};
+use tollgate::load::{http_request, whole_answer};
 use tollgate_ratelimit::{Check, Credentials, Pairs, Subject, Trust};
 
 use crate::{cpu::Cores, server::Server};

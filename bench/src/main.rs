@@ -1,8 +1,8 @@
 //! Benchmarks the `tollgate` binary against baseline servers, on one machine in one run.
 //!
 //! The portable figures are ratios: Tollgate's CPU time per request over that of a bare server that transfers
-//! as many bytes. Servers run on one core and the load on another. Tollgate runs as a child process and is
-//! not linked.
+//! as many bytes. Servers run on one core and the load on another. Tollgate runs as a child process; only
+//! its load generators are linked.
 
 mod arguments;
 mod baseline;

@@ -1,7 +1,7 @@
 //! The paired method: two servers share a core and are loaded at the same time, so the machine's speed affects both.
 
 use serde::Serialize;
-use tollgate_bench::load::{
+use tollgate::load::{
     HttpLoad, LatencySummary, LoadError, QuicLoad, Report, Volume, run_http, run_quic,
 };
 

@@ -217,7 +217,7 @@ pub(crate) fn print_note(line: &str) {
 
 #[cfg(test)]
 mod tests {
-    use tollgate_bench::load::LatencySummary;
+    use tollgate::load::LatencySummary;
 
     use super::*;
 

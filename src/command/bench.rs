@@ -1,6 +1,6 @@
 //! `tollgate bench`: load-tests a running cluster and reports throughput and latency percentiles.
 //!
-//! Uses the load generators of `tollgate-bench`. Without `--rate` the load is a closed loop, with a fixed
+//! Uses the load generators of [`crate::load`]. Without `--rate` the load is a closed loop, with a fixed
 //! number of checks in flight. `--verdict` has a load of its own, so that this one keeps no records.
 
 mod clients;
@@ -16,10 +16,6 @@ use rustls::pki_types::ServerName;
 use serde::Serialize;
 use tokio::{net::lookup_host, time::timeout};
 use tokio_rustls::TlsConnector;
-use tollgate_bench::load::{
-    Answers, HttpLoad, LatencySummary, LoadError, QuicLoad, Report, Volume, http_request, run_http,
-    run_http_over, run_quic,
-};
 use tollgate_config::ClientTls;
 use tollgate_logs::format::Table;
 use tollgate_ratelimit::{Check, ClientConfig, Credentials, Pairs, Subject, Trust};
@@ -29,6 +25,10 @@ use super::{Exit, Failure, api_bodies::CheckBody, billing_guard, files};
 use crate::{
     arguments::BenchArguments,
     http_client::{CALL_TIMEOUT, NodeUrl, with_advice},
+    load::{
+        Answers, HttpLoad, LatencySummary, LoadError, QuicLoad, Report, Volume, http_request,
+        run_http, run_http_over, run_quic,
+    },
     output,
 };
 

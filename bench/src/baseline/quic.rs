@@ -14,7 +14,7 @@ use rcgen::{CertificateParams, KeyPair, PKCS_ED25519};
 use rustls::{RootCertStore, version::TLS13};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use tokio::runtime::Builder;
-use tollgate_bench::load::put_frame;
+use tollgate::load::put_frame;
 use tollgate_wire::{
     ALPN_CLIENT,
     frame::{self, MAX_CLIENT_FRAME},

@@ -16,7 +16,7 @@ use hyper::client::conn::http2::{self, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use prost::Message as _;
 use tokio::{net::TcpStream, task::JoinSet, time::sleep};
-use tollgate_bench::load::Volume;
+use tollgate::load::Volume;
 use tollgate_envoy::messages::{Code, Descriptor, Entry, Request, Response, SHOULD_RATE_LIMIT};
 
 pub(super) const CONNECTIONS: u32 = 8;

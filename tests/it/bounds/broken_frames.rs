@@ -2,7 +2,7 @@
 
 use std::{fs, net::SocketAddr, time::Duration};
 
-use tollgate_bench::load::{put_frame, raw_answer};
+use tollgate::load::{put_frame, raw_answer};
 use tollgate_ratelimit::{Check, ClientConfig, Credentials, InlineLimit, Pairs, Subject, Trust};
 use tollgate_wire::{
     client::{FaultKind, put_check, read_answer},

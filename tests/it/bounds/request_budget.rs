@@ -267,11 +267,7 @@ async fn send_http3(mut sender: quic::Http3Sender, bytes: &Bytes, requests: &mut
     keep(sender);
 }
 
-fn send_frames(
-    connection: &h3_quinn::quinn::Connection,
-    bytes: &Bytes,
-    requests: &mut JoinSet<()>,
-) {
+fn send_frames(connection: &quinn::Connection, bytes: &Bytes, requests: &mut JoinSet<()>) {
     for _ in 0..STREAMS_PER_QUIC_CONNECTION {
         let (connection, bytes) = (connection.clone(), bytes.clone());
         requests.spawn(async move {

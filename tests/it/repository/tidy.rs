@@ -98,7 +98,7 @@ const EDGES: [(&str, &[&str]); 16] = [
         ],
     ),
     ("crates/sim", &["limit", "wire", "cluster", "node"]),
-    ("bench", &["wire", "limit", "ratelimit", "envoy"]),
+    ("bench", &["wire", "ratelimit", "envoy"]),
 ];
 
 /// The dependencies of a package, for the program and for its tests.
@@ -133,8 +133,15 @@ fn only_permitted_crates_depend_on_bincode_and_quinn() {
             folder == "crates/wire",
             "{folder} and bincode"
         );
-        let may_quinn =
-            ["crates/node", "crates/ratelimit", "crates/sim", "bench"].contains(&folder);
+        // The program has the QUIC load generator of `tollgate bench`.
+        let may_quinn = [
+            ".",
+            "crates/node",
+            "crates/ratelimit",
+            "crates/sim",
+            "bench",
+        ]
+        .contains(&folder);
         assert!(may_quinn || !all.contains("quinn"), "{folder} and quinn");
     }
 }
@@ -217,6 +224,11 @@ fn an_embedded_node_leaves_out_what_it_does_not_need() {
 #[test]
 fn the_program_has_one_tls_provider() {
     assert_builds_without("tollgate", &["aws-lc"]);
+}
+
+#[test]
+fn the_program_does_not_depend_on_the_benchmarks() {
+    assert_builds_without("tollgate", &["tollgate-bench"]);
 }
 
 /// `package` may be followed by Cargo's flags for features. Each of `unwanted` is the start of a crate's name.
