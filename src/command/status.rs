@@ -2,10 +2,10 @@
 
 mod expectation;
 
-use std::{collections::BTreeSet, io::IsTerminal as _, time::Duration};
+use std::{io::IsTerminal as _, time::Duration};
 
 use http::StatusCode;
-use serde::{Deserialize, de::DeserializeOwned};
+use serde::de::DeserializeOwned;
 use tokio::time::{sleep, timeout};
 use tollgate_api::ClusterWarnings;
 use tollgate_config::ClientTls;
@@ -93,7 +93,7 @@ impl Status {
         let mut cluster: ClusterResponse =
             serde_json::from_slice(&response.body).map_err(invalid_response)?;
         cluster.sort_members();
-        let ScopedWarnings { list, scope } = fetch_warnings(node, token).await?;
+        let list: ClusterWarnings = fetch_warnings(node, token).await?;
         let mut running = None;
         if expected.is_some() {
             let response = node
@@ -105,20 +105,12 @@ impl Status {
             json: String::from_utf8_lossy(&response.body).trim().to_owned(),
             warnings: warning_lines(&list),
             differences: expected.map_or_else(Vec::new, |it| {
-                it.differences(&cluster, &list, scope.as_ref(), running.as_deref())
+                it.differences(&cluster, &list, running.as_deref())
             }),
             cluster,
             list,
         })
     }
-}
-
-#[derive(Deserialize)]
-struct ScopedWarnings {
-    #[serde(flatten)]
-    list: ClusterWarnings,
-    /// The token's `policies`, if it has any.
-    scope: Option<BTreeSet<String>>,
 }
 
 /// The warnings of all members. The error is a message for the user.

@@ -20,6 +20,7 @@
 #[cfg(not(feature = "all-protocols"))]
 extern crate tollgate_no_schema as utoipa;
 
+pub mod body;
 mod client_stream;
 pub mod duration;
 mod endpoint;

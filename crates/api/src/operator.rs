@@ -10,7 +10,7 @@ pub(crate) mod limit_changes;
 mod metrics;
 pub(crate) mod overrides;
 pub(crate) mod policies;
-mod refusals;
+pub(crate) mod refusals;
 pub(crate) mod tenants;
 pub(crate) mod usage;
 pub(crate) mod warnings;

@@ -97,6 +97,7 @@ impl Survey {
             pauses,
             bans: Vec::new(),
             shadow_bans: Vec::new(),
+            scope: None,
         }
     }
 

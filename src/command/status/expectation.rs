@@ -1,9 +1,6 @@
 //! `tollgate status --expect`: compares the policies of every member with a file or folder.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    path::Path,
-};
+use std::{collections::BTreeMap, path::Path};
 
 use tollgate_api::{ClusterWarnings, LimitChange, LimitOutline, WarningKind};
 
@@ -33,9 +30,9 @@ impl Expectation {
         &self,
         cluster: &ClusterResponse,
         list: &ClusterWarnings,
-        scope: Option<&BTreeSet<String>>,
         running: Option<&[LimitOutline]>,
     ) -> Vec<String> {
+        let scope = list.scope.as_ref();
         let is_visible = |name: &str| scope.is_none_or(|it| it.contains(name));
         let reports = list.members.iter();
         let reports: BTreeMap<_, _> = reports.map(|it| (&it.id, &it.policies)).collect();

@@ -10,7 +10,7 @@ use super::{
 use crate::operator::json::{ClusterBody, ExplanationBody, SwitchesBody, TrafficBody};
 use crate::operator::{
     ClusterEvents, cluster_traffic::ClusterTrafficBody, overrides::OverridesBody,
-    policies::PoliciesBody, tenants::TenantsBody, usage::UsageBody, warnings::ClusterWarningsBody,
+    policies::PoliciesBody, tenants::TenantsBody, usage::UsageBody, warnings::ClusterWarnings,
 };
 use crate::tap::TappedChecks;
 
@@ -162,7 +162,7 @@ fn decisions() -> Vec<Endpoint> {
             error_statuses: &CHECK_ERRORS,
             ..post::<requests::Check>(
                 "/v1/explain",
-                ResponseKind::Json(name::<ExplanationBody<'_>>()),
+                ResponseKind::Json(name::<ExplanationBody>()),
                 "Reports which limits of a policy apply to a check, without deciding it.",
             )
         },
@@ -252,11 +252,7 @@ fn inspection() -> Vec<Endpoint> {
         Endpoint {
             parameters: &[Parameter::Period],
             error_statuses: &[400],
-            ..json(
-                "/v1/cluster/traffic",
-                name::<ClusterTrafficBody<'_>>(),
-                traffic,
-            )
+            ..json("/v1/cluster/traffic", name::<ClusterTrafficBody>(), traffic)
         },
         Endpoint {
             parameters: &[
@@ -265,13 +261,9 @@ fn inspection() -> Vec<Endpoint> {
                 Parameter::CustomerAttributes,
             ],
             error_statuses: &[400, 404, 503],
-            ..json("/v1/usage", name::<UsageBody<'_>>(), usage)
+            ..json("/v1/usage", name::<UsageBody>(), usage)
         },
-        json(
-            "/v1/cluster/warnings",
-            name::<ClusterWarningsBody>(),
-            warnings,
-        ),
+        json("/v1/cluster/warnings", name::<ClusterWarnings>(), warnings),
         json("/v1/cluster/events", name::<ClusterEvents>(), events),
         json(
             "/v1/cluster/tenants",
@@ -293,7 +285,7 @@ fn inspection() -> Vec<Endpoint> {
                 "Returns a sample of the checks that all members have received since the previous poll.",
             )
         },
-        json("/v1/policies", name::<PoliciesBody<'_>>(), policies),
+        json("/v1/policies", name::<PoliciesBody>(), policies),
     ]
 }
 
@@ -311,13 +303,13 @@ fn overrides() -> Vec<Endpoint> {
         Endpoint {
             parameters: &[Parameter::After, Parameter::PageSize],
             error_statuses: &[400, 503],
-            ..get(PATH, ResponseKind::Json(name::<OverridesBody<'_>>()), list)
+            ..get(PATH, ResponseKind::Json(name::<OverridesBody>()), list)
         },
         Endpoint {
             error_statuses: &[400, 404, 408, 409, 413, 415, 503],
             ..post::<RemoveOverrides>(
                 "/v1/overrides/remove",
-                ResponseKind::Json(name::<OverridesBody<'_>>()),
+                ResponseKind::Json(name::<OverridesBody>()),
                 "Removes overrides or blocks by id or by key, and returns them with warnings.",
             )
         },
@@ -359,7 +351,7 @@ fn monitoring() -> Vec<Endpoint> {
     vec![
         get(
             "/v1/cluster",
-            ResponseKind::Json(name::<ClusterBody<'_>>()),
+            ResponseKind::Json(name::<ClusterBody>()),
             "Returns cluster membership and placement.",
         ),
         get(

@@ -69,7 +69,7 @@ impl ToSchema for OverridesSet {}
 
 impl PartialSchema for OverridesSet {
     fn schema() -> RefOr<Schema> {
-        either::<OverridesBody<'_>, OverrideBody<'_>>()
+        either::<OverridesBody, OverrideBody>()
     }
 }
 

@@ -4,11 +4,11 @@ mod shadow;
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use tollgate_wire::peer::{CheckCounts, KeyCounts, TrafficReport};
 use utoipa::ToSchema;
 
-use self::shadow::{EnforcedBody, WouldRefuseBody};
+pub use self::shadow::{EnforcedBody, WouldRefuseBody};
 use super::MemberTraffic;
 
 /// The most keys in each list.
@@ -17,71 +17,71 @@ const MAX_KEYS: usize = 20;
 const MIN_RATE_MS: u64 = 1_000;
 
 /// The checks that all members have received. A check counts once, on the node that its caller reached.
-#[derive(Serialize, ToSchema)]
+#[derive(Debug, Default, Deserialize, Serialize, ToSchema)]
 #[schema(as = ClusterTraffic)]
-pub(crate) struct ClusterTrafficBody<'a> {
+pub struct ClusterTrafficBody {
     /// The responding node's time, in Unix milliseconds.
-    now_ms: u64,
+    pub now_ms: u64,
     /// The members that the numbers include.
-    members: Vec<MemberBody<'a>>,
+    pub members: Vec<MemberTrafficBody>,
     /// The members that they lack.
-    missing: Vec<MissingBody<'a>>,
+    pub missing: Vec<MissingMemberBody>,
     /// Averaged over the last 10 seconds.
-    per_second: RatesBody,
+    pub per_second: RatesBody,
     /// Over the period.
-    total: TotalsBody,
-    history: HistoryBody,
+    pub total: TotalsBody,
+    pub history: HistoryBody,
     /// The limits that had checks in the period, busiest first. A limit in shadow mode counts what it would refuse.
-    limits: Vec<LimitBody<'a>>,
+    pub limits: Vec<LimitTrafficBody>,
     /// Estimates over the last 10 to 20 seconds.
-    hottest: Vec<KeyBody<'a>>,
-    most_refused: Vec<KeyBody<'a>>,
+    pub hottest: Vec<KeyTrafficBody>,
+    pub most_refused: Vec<KeyTrafficBody>,
     /// The most refused keys of the whole period, estimated.
-    refused_keys: Vec<RefusedKeyBody<'a>>,
+    pub refused_keys: Vec<RefusedKeyBody>,
     /// The limits that skipped checks in the period, because those lacked an attribute.
-    skipped: Vec<SkippedBody<'a>>,
+    pub skipped: Vec<SkippedChecksBody>,
     /// For each configured limit with checks in the period, those that the entry node decided itself.
-    local: Vec<LocalBody<'a>>,
+    pub local: Vec<LocalChecksBody>,
     /// The members of release 0.3.0. They add nothing to `skipped` and `local`, and only their last 10 to 20 seconds to `refused_keys`.
-    partial: Vec<&'a str>,
-    would_refuse: WouldRefuseBody<'a>,
-    enforced: EnforcedBody<'a>,
+    pub partial: Vec<String>,
+    pub would_refuse: WouldRefuseBody,
+    pub enforced: EnforcedBody,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Debug, Deserialize, Serialize, ToSchema)]
 #[schema(as = MemberTraffic)]
-struct MemberBody<'a> {
-    id: &'a str,
+pub struct MemberTrafficBody {
+    pub id: String,
     /// The history lacks whatever the member received before this time.
-    uptime_ms: u64,
+    pub uptime_ms: u64,
     /// Averaged over the last 10 seconds.
-    per_second: RatesBody,
+    pub per_second: RatesBody,
     /// Over the period.
-    total: TotalsBody,
+    pub total: TotalsBody,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Debug, Deserialize, Serialize, ToSchema)]
 #[schema(as = MissingMember)]
-struct MissingBody<'a> {
-    id: &'a str,
-    reason: &'a str,
+pub struct MissingMemberBody {
+    pub id: String,
+    pub reason: String,
 }
 
-#[derive(Clone, Copy, Default, Serialize, ToSchema)]
+#[derive(Clone, Copy, Debug, Default, Deserialize, Serialize, ToSchema)]
 #[schema(as = CheckRates)]
-struct RatesBody {
-    admitted: f64,
-    refused: f64,
+pub struct RatesBody {
+    pub admitted: f64,
+    pub refused: f64,
     /// Admitted and refused checks that a fallback decided.
-    by_fallback: f64,
+    pub by_fallback: f64,
 }
 
-#[derive(Clone, Copy, Default, Serialize, ToSchema)]
+#[derive(Clone, Copy, Debug, Default, Deserialize, Serialize, ToSchema)]
 #[schema(as = CheckTotals)]
-struct TotalsBody {
-    admitted: u64,
-    refused: u64,
-    by_fallback: u64,
+pub struct TotalsBody {
+    pub admitted: u64,
+    pub refused: u64,
+    pub by_fallback: u64,
 }
 
 /// Running sums over members.
@@ -92,91 +92,91 @@ struct Sums {
 }
 
 /// The checks in each of 60 equal steps, oldest first. The step in progress is only in `total`.
-#[derive(Serialize, ToSchema)]
+#[derive(Debug, Default, Deserialize, Serialize, ToSchema)]
 #[schema(as = TrafficHistory)]
-struct HistoryBody {
+pub struct HistoryBody {
     /// The end of the last step, in Unix milliseconds.
-    end_ms: u64,
-    step_ms: u64,
-    admitted: Vec<u64>,
-    refused: Vec<u64>,
+    pub end_ms: u64,
+    pub step_ms: u64,
+    pub admitted: Vec<u64>,
+    pub refused: Vec<u64>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Debug, Default, Deserialize, Serialize, ToSchema)]
 #[schema(as = ClusterLimitTraffic)]
-struct LimitBody<'a> {
+pub struct LimitTrafficBody {
     /// Empty for inline limits, which share one entry.
-    policy: &'a str,
-    name: &'a str,
+    pub policy: String,
+    pub name: String,
     /// Averaged over the last 10 seconds.
-    per_second: RatesBody,
+    pub per_second: RatesBody,
     /// Over the period.
-    total: TotalsBody,
+    pub total: TotalsBody,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Debug, Deserialize, Serialize, ToSchema)]
 #[schema(as = ClusterKeyTraffic)]
-struct KeyBody<'a> {
-    policy: &'a str,
-    limit: &'a str,
+pub struct KeyTrafficBody {
+    pub policy: String,
+    pub limit: String,
     /// Whether a block refused these checks.
-    blocked: bool,
+    pub blocked: bool,
     /// For display: long values are shortened, and credentials masked.
-    key: &'a str,
+    pub key: String,
     /// The key in a form that `/v1/usage`, `/v1/keys` and `/v1/overrides` accept; `null` if there is none.
     #[schema(required = true)]
-    attributes: Option<BTreeMap<&'a str, &'a str>>,
+    pub attributes: Option<BTreeMap<String, String>>,
     /// The attribute that selected the tier of a recent check.
-    tier: BTreeMap<&'a str, &'a str>,
-    checks_per_second: f64,
-    refused_per_second: f64,
+    pub tier: BTreeMap<String, String>,
+    pub checks_per_second: f64,
+    pub refused_per_second: f64,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Debug, Deserialize, Serialize, ToSchema)]
 #[schema(as = RefusedKey)]
-struct RefusedKeyBody<'a> {
-    policy: &'a str,
-    limit: &'a str,
+pub struct RefusedKeyBody {
+    pub policy: String,
+    pub limit: String,
     /// Whether a block refused these checks.
-    blocked: bool,
+    pub blocked: bool,
     /// For display: long values are shortened, and credentials masked.
-    key: &'a str,
+    pub key: String,
     /// The key in a form that `/v1/usage`, `/v1/keys` and `/v1/overrides` accept; `null` if there is none.
     #[schema(required = true)]
-    attributes: Option<BTreeMap<&'a str, &'a str>>,
+    pub attributes: Option<BTreeMap<String, String>>,
     /// The attribute that selected the tier of a refused check.
-    tier: BTreeMap<&'a str, &'a str>,
+    pub tier: BTreeMap<String, String>,
     /// What other limits counted by in all its sampled refusals, such as the customer of an API key.
-    seen_with: BTreeMap<&'a str, &'a str>,
+    pub seen_with: BTreeMap<String, String>,
     /// Over the period.
-    refused: u64,
+    pub refused: u64,
     /// The time since its last refusal.
-    idle_ms: u64,
+    pub idle_ms: u64,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Debug, Deserialize, Serialize, ToSchema)]
 #[schema(as = SkippedChecks)]
-struct SkippedBody<'a> {
-    policy: &'a str,
-    name: &'a str,
-    checks: u64,
+pub struct SkippedChecksBody {
+    pub policy: String,
+    pub name: String,
+    pub checks: u64,
     /// Their share of the checks that the limit decided or skipped, from 0 to 1.
-    share: f64,
+    pub share: f64,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Debug, Deserialize, Serialize, ToSchema)]
 #[schema(as = LocalChecks)]
-struct LocalBody<'a> {
-    policy: &'a str,
-    name: &'a str,
-    checks: u64,
+pub struct LocalChecksBody {
+    pub policy: String,
+    pub name: String,
+    pub checks: u64,
     /// Their share of the checks that the limit decided, from 0 to 1.
-    share: f64,
+    pub share: f64,
 }
 
-impl<'a> ClusterTrafficBody<'a> {
+impl ClusterTrafficBody {
     /// Sums reports that were requested at `now_ms`, with steps that end on multiples of `step_ms`.
-    pub(crate) fn new(gathered: &'a [MemberTraffic], now_ms: u64, step_ms: u64) -> Self {
+    pub(crate) fn new(gathered: &[MemberTraffic], now_ms: u64, step_ms: u64) -> Self {
         let mut unseparated = Vec::new();
         let (mut members, mut missing, mut reports) = (Vec::new(), Vec::new(), Vec::new());
         let (mut checks, mut partial) = (Sums::default(), Vec::new());
@@ -191,17 +191,20 @@ impl<'a> ClusterTrafficBody<'a> {
                     let mut own = Sums::default();
                     own.add(report.recent, report.recent_ms, total);
                     checks.add(report.recent, report.recent_ms, total);
-                    members.push(MemberBody {
-                        id,
+                    members.push(MemberTrafficBody {
+                        id: id.to_owned(),
                         uptime_ms: report.uptime_ms,
                         per_second: own.per_second,
                         total: own.total,
                     });
-                    partial.extend(report.period.is_none().then_some(id));
-                    unseparated.extend(report.shadow.is_none().then_some(id));
+                    partial.extend(report.period.is_none().then(|| id.to_owned()));
+                    unseparated.extend(report.shadow.is_none().then(|| id.to_owned()));
                     reports.push(report);
                 }
-                Err(reason) => missing.push(MissingBody { id, reason }),
+                Err(reason) => missing.push(MissingMemberBody {
+                    id: id.to_owned(),
+                    reason: reason.clone(),
+                }),
             }
         }
         let mut most_refused = keys(&reports);
@@ -233,6 +236,13 @@ impl<'a> ClusterTrafficBody<'a> {
     }
 }
 
+impl RatesBody {
+    /// Admitted and refused checks per second.
+    pub fn checks(self) -> f64 {
+        self.admitted + self.refused
+    }
+}
+
 impl Sums {
     fn add(&mut self, recent: CheckCounts, recent_ms: u64, total: CheckCounts) {
         self.per_second.admitted += rate(recent.admitted, recent_ms);
@@ -254,7 +264,7 @@ fn series(reports: &[&TrafficReport], count: fn(&CheckCounts) -> u64) -> Vec<u64
     sums
 }
 
-fn limits<'a>(reports: &[&'a TrafficReport]) -> Vec<LimitBody<'a>> {
+fn limits(reports: &[&TrafficReport]) -> Vec<LimitTrafficBody> {
     let mut sums = BTreeMap::<(&str, &str), Sums>::new();
     for report in reports {
         for limit in &report.limits {
@@ -262,31 +272,33 @@ fn limits<'a>(reports: &[&'a TrafficReport]) -> Vec<LimitBody<'a>> {
             sum.add(limit.recent, report.recent_ms, limit.total);
         }
     }
-    let limits = sums.into_iter().map(|((policy, name), checks)| LimitBody {
-        policy,
-        name,
-        per_second: checks.per_second,
-        total: checks.total,
-    });
+    let limits = sums
+        .into_iter()
+        .map(|((policy, name), checks)| LimitTrafficBody {
+            policy: policy.to_owned(),
+            name: name.to_owned(),
+            per_second: checks.per_second,
+            total: checks.total,
+        });
     let mut limits: Vec<_> = limits.collect();
     limits.sort_by_key(|it| Reverse(it.total.admitted.saturating_add(it.total.refused)));
     limits
 }
 
-fn hottest<'a>(reports: &[&'a TrafficReport]) -> Vec<KeyBody<'a>> {
+fn hottest(reports: &[&TrafficReport]) -> Vec<KeyTrafficBody> {
     let mut keys = keys(reports);
     keys.sort_by(|a, b| b.checks_per_second.total_cmp(&a.checks_per_second));
     keys.truncate(MAX_KEYS);
     keys
 }
 
-fn keys<'a>(reports: &[&'a TrafficReport]) -> Vec<KeyBody<'a>> {
+fn keys(reports: &[&TrafficReport]) -> Vec<KeyTrafficBody> {
     let mut sums = BTreeMap::new();
     for report in reports {
         for key in &report.keys {
             let sum = sums
                 .entry(identity(key))
-                .or_insert_with(|| KeyBody::new(key));
+                .or_insert_with(|| KeyTrafficBody::new(key));
             sum.checks_per_second += rate(key.checks, report.keys_ms);
             sum.refused_per_second += rate(key.refused, report.keys_ms);
         }
@@ -294,11 +306,11 @@ fn keys<'a>(reports: &[&'a TrafficReport]) -> Vec<KeyBody<'a>> {
     sums.into_values().collect()
 }
 
-fn refused_keys<'a>(reports: &[&'a TrafficReport]) -> Vec<RefusedKeyBody<'a>> {
+fn refused_keys<'a>(reports: &[&'a TrafficReport]) -> Vec<RefusedKeyBody> {
     let mut sums = BTreeMap::new();
     let mut add = |key: &'a KeyCounts, idle_ms: u64, seen_with: Option<&'a [(String, String)]>| {
         let sum = sums.entry(identity(key));
-        let seen_with = seen_with.map(borrowed);
+        let seen_with = seen_with.map(to_map);
         let sum = sum.or_insert_with(|| RefusedKeyBody {
             seen_with: seen_with.clone().unwrap_or_default(),
             ..RefusedKeyBody::new(key)
@@ -328,7 +340,7 @@ fn refused_keys<'a>(reports: &[&'a TrafficReport]) -> Vec<RefusedKeyBody<'a>> {
 }
 
 /// Leaves out the members that report no skipped checks, so that their decided checks do not lower a share.
-fn skipped<'a>(reports: &[&'a TrafficReport]) -> Vec<SkippedBody<'a>> {
+fn skipped(reports: &[&TrafficReport]) -> Vec<SkippedChecksBody> {
     let (mut skipped, mut decided) = (BTreeMap::new(), BTreeMap::new());
     let add = |sum: &mut u64, checks: u64| *sum = sum.saturating_add(checks);
     for report in reports {
@@ -350,9 +362,9 @@ fn skipped<'a>(reports: &[&'a TrafficReport]) -> Vec<SkippedBody<'a>> {
         let all = decided
             .get(&limit)
             .map_or(checks, |it: &u64| it.saturating_add(checks));
-        SkippedBody {
-            policy,
-            name,
+        SkippedChecksBody {
+            policy: policy.clone(),
+            name: name.clone(),
             checks,
             share: share(checks, all),
         }
@@ -360,7 +372,7 @@ fn skipped<'a>(reports: &[&'a TrafficReport]) -> Vec<SkippedBody<'a>> {
     bodies.collect()
 }
 
-fn local<'a>(reports: &[&'a TrafficReport]) -> Vec<LocalBody<'a>> {
+fn local(reports: &[&TrafficReport]) -> Vec<LocalChecksBody> {
     let mut sums: BTreeMap<_, (u64, u64)> = BTreeMap::new();
     for report in reports {
         let Some(period) = &report.period else {
@@ -382,9 +394,9 @@ fn local<'a>(reports: &[&'a TrafficReport]) -> Vec<LocalBody<'a>> {
     }
     let bodies = sums
         .into_iter()
-        .map(|((policy, name), (checks, all))| LocalBody {
-            policy,
-            name,
+        .map(|((policy, name), (checks, all))| LocalChecksBody {
+            policy: policy.clone(),
+            name: name.clone(),
             checks,
             share: share(checks, all),
         });
@@ -402,22 +414,19 @@ fn identity(key: &KeyCounts) -> impl Ord {
     )
 }
 
-fn borrowed<'a>(
-    pairs: impl IntoIterator<Item = &'a (String, String)>,
-) -> BTreeMap<&'a str, &'a str> {
-    let pairs = pairs.into_iter();
-    pairs.map(|(name, value)| (&**name, &**value)).collect()
+fn to_map<'a>(pairs: impl IntoIterator<Item = &'a (String, String)>) -> BTreeMap<String, String> {
+    pairs.into_iter().cloned().collect()
 }
 
-impl<'a> RefusedKeyBody<'a> {
-    fn new(key: &'a KeyCounts) -> Self {
+impl RefusedKeyBody {
+    fn new(key: &KeyCounts) -> Self {
         Self {
-            policy: &key.policy,
-            limit: &key.limit,
+            policy: key.policy.clone(),
+            limit: key.limit.clone(),
             blocked: key.is_block,
-            key: &key.name,
-            attributes: (!key.attributes.is_empty()).then(|| borrowed(&key.attributes)),
-            tier: borrowed(&key.tier),
+            key: key.name.clone(),
+            attributes: (!key.attributes.is_empty()).then(|| to_map(&key.attributes)),
+            tier: to_map(&key.tier),
             seen_with: BTreeMap::new(),
             refused: 0,
             idle_ms: u64::MAX,
@@ -425,15 +434,15 @@ impl<'a> RefusedKeyBody<'a> {
     }
 }
 
-impl<'a> KeyBody<'a> {
-    fn new(key: &'a KeyCounts) -> Self {
+impl KeyTrafficBody {
+    fn new(key: &KeyCounts) -> Self {
         Self {
-            policy: &key.policy,
-            limit: &key.limit,
+            policy: key.policy.clone(),
+            limit: key.limit.clone(),
             blocked: key.is_block,
-            key: &key.name,
-            attributes: (!key.attributes.is_empty()).then(|| borrowed(&key.attributes)),
-            tier: borrowed(&key.tier),
+            key: key.name.clone(),
+            attributes: (!key.attributes.is_empty()).then(|| to_map(&key.attributes)),
+            tier: to_map(&key.tier),
             checks_per_second: 0.0,
             refused_per_second: 0.0,
         }

@@ -4,7 +4,7 @@
 
 use std::net::SocketAddr;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use tollgate_limit::NodeId;
 use tollgate_wire::identity::Phase;
 use utoipa::ToSchema;
@@ -19,66 +19,67 @@ use crate::token::Grant;
 const MAX_KEYS: usize = 20;
 
 /// The cluster as one node sees it. Fingerprints and boot IDs are 16 hexadecimal digits.
-#[derive(Serialize, ToSchema)]
+#[derive(Debug, Deserialize, Serialize, ToSchema)]
 #[schema(as = Cluster)]
-pub(crate) struct ClusterBody<'a> {
+pub struct ClusterBody {
     /// The responding node.
     #[serde(rename = "self")]
-    this: &'a str,
-    placement: String,
-    policies: String,
+    pub this: String,
+    pub placement: String,
+    pub policies: String,
     /// Why the last policy reload failed; `null` if it succeeded.
-    policies_error: Option<&'a str>,
+    pub policies_error: Option<String>,
     /// Why the last certificate reload failed; `null` if it succeeded.
-    certificates_error: Option<&'a str>,
+    pub certificates_error: Option<String>,
     /// Milliseconds until the active certificate expires; 0 after expiry.
-    certificate_remaining_ms: u64,
+    pub certificate_remaining_ms: u64,
     /// Whether the node renews its own certificate from a cluster secret.
-    certificate_renews: bool,
-    switches: SwitchesBody,
-    motion: HandoffBody,
+    pub certificate_renews: bool,
+    pub switches: SwitchesBody,
+    #[serde(rename = "motion")]
+    pub handoff: HandoffBody,
     /// Whether the responding node has lost the majority of the last stable membership.
     #[schema(required = false)]
-    minority: bool,
+    pub minority: bool,
     /// The voters whose absence leaves this node or another member in a minority.
     #[schema(required = false)]
-    missing: Vec<&'a str>,
+    pub missing: Vec<String>,
     /// Null unless the node saves its counters.
-    persistence: Option<PersistenceBody<'a>>,
+    pub persistence: Option<PersistenceBody>,
     /// Human-readable descriptions of problems, with their causes and cures.
     #[schema(required = false)]
-    warnings: Vec<String>,
-    members: Vec<MemberBody<'a>>,
+    pub warnings: Vec<String>,
+    pub members: Vec<MemberBody>,
     /// The caller's token, if it is a named one.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) token: Option<&'a Grant>,
+    pub token: Option<Grant>,
 }
 
-impl<'a> ClusterBody<'a> {
+impl ClusterBody {
     pub(crate) fn new(
-        view: &'a ClusterView,
-        connectivity: &'a ConnectivityView,
-        persistence: Option<&'a PersistenceView>,
+        view: &ClusterView,
+        connectivity: &ConnectivityView,
+        persistence: Option<&PersistenceView>,
         certificate_renews: bool,
     ) -> Self {
         let members = view.members.iter();
         let members = members.map(|member| MemberBody::new(member, connectivity));
         Self {
-            this: view.this.as_str(),
+            this: view.this.to_string(),
             placement: hex(view.placement),
             policies: hex(view.policies),
-            policies_error: view.policies_error.as_deref(),
-            certificates_error: view.certificates_error.as_deref(),
+            policies_error: view.policies_error.clone(),
+            certificates_error: view.certificates_error.clone(),
             certificate_remaining_ms: view.certificate_remaining.as_nanos() / 1_000_000,
             certificate_renews,
             switches: view.switches.into(),
-            motion: HandoffBody {
+            handoff: HandoffBody {
                 slots_in: view.motion.incoming,
                 slots_out: view.motion.outgoing,
                 warm: view.motion.is_warm,
             },
             minority: connectivity.minority,
-            missing: connectivity.missing.iter().map(NodeId::as_str).collect(),
+            missing: connectivity.missing.iter().map(NodeId::to_string).collect(),
             persistence: persistence.map(PersistenceBody::new),
             warnings: [
                 connectivity.warnings(),
@@ -91,19 +92,27 @@ impl<'a> ClusterBody<'a> {
             token: None,
         }
     }
+
+    /// The number of active members.
+    pub fn active(&self) -> usize {
+        let members = self.members.iter();
+        members
+            .filter(|member| member.phase == PhaseBody::Active)
+            .count()
+    }
 }
 
 /// Which of the cluster's switches are on.
-#[derive(Serialize, ToSchema)]
+#[derive(Debug, Deserialize, Serialize, ToSchema)]
 #[schema(as = Switches)]
-pub(crate) struct SwitchesBody {
+pub struct SwitchesBody {
     /// Everything is admitted and nothing counted.
-    kill: bool,
+    pub kill: bool,
     /// Nothing is denied.
-    shadow: bool,
+    pub shadow: bool,
     /// Only in the response to a change, and only if it may not have reached the whole cluster.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) warnings: Vec<String>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 impl From<Switches> for SwitchesBody {
@@ -117,87 +126,88 @@ impl From<Switches> for SwitchesBody {
 }
 
 /// Rebalancing progress of the responding node.
-#[derive(Serialize, ToSchema)]
+#[derive(Debug, Deserialize, Serialize, ToSchema)]
 #[schema(as = Handoff)]
-struct HandoffBody {
+pub struct HandoffBody {
     /// Incoming slots whose counts have not fully arrived.
     #[schema(value_type = u32)]
-    slots_in: u64,
+    pub slots_in: u64,
     /// Slots that the node still serves and is handing off.
     #[schema(value_type = u32)]
-    slots_out: u64,
+    pub slots_out: u64,
     /// `false` while the node is joining and still copying counts.
-    warm: bool,
+    pub warm: bool,
 }
 
 /// The health of a node's persistence.
-#[derive(Serialize, ToSchema)]
+#[derive(Debug, Deserialize, Serialize, ToSchema)]
 #[schema(as = Persistence)]
-struct PersistenceBody<'a> {
+pub struct PersistenceBody {
     /// Time since the last successful write. It grows while nothing changes.
-    #[schema(value_type = Option<u64>)]
-    last_write_age_ms: Option<u128>,
+    pub last_write_age_ms: Option<u64>,
     /// Why changes are not being saved.
-    error: Option<&'a str>,
+    pub error: Option<String>,
     /// Size of the state files in use.
-    disk_bytes: u64,
+    pub disk_bytes: u64,
     /// Whether the cluster may still lack saved counters.
-    incomplete: bool,
+    pub incomplete: bool,
 }
 
-impl<'a> PersistenceBody<'a> {
-    fn new(view: &'a PersistenceView) -> Self {
+impl PersistenceBody {
+    fn new(view: &PersistenceView) -> Self {
         Self {
-            last_write_age_ms: view.last_write_age.map(|age| age.as_millis()),
-            error: view.error.as_deref(),
+            last_write_age_ms: view
+                .last_write_age
+                .map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
+            error: view.error.clone(),
             disk_bytes: view.bytes,
             incomplete: view.incomplete,
         }
     }
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Debug, Deserialize, Serialize, ToSchema)]
 #[schema(as = Member)]
-struct MemberBody<'a> {
-    id: &'a str,
-    boot: String,
-    phase: PhaseBody,
+pub struct MemberBody {
+    pub id: String,
+    pub boot: String,
+    pub phase: PhaseBody,
     /// Whether the responding node currently forwards checks to this member.
-    reachable: bool,
+    pub reachable: bool,
     #[schema(value_type = String)]
-    peer: SocketAddr,
+    pub peer: SocketAddr,
     #[schema(value_type = String)]
-    api: SocketAddr,
-    weight: u8,
+    pub api: SocketAddr,
+    pub weight: u8,
     /// Its share of the 65 536 slots.
     #[schema(value_type = u32)]
-    slots: usize,
+    pub slots: usize,
     #[schema(required = true)]
-    placement: Option<String>,
+    pub placement: Option<String>,
     #[schema(required = true)]
-    policies: Option<String>,
+    pub policies: Option<String>,
     /// Age of the oldest change not yet replicated to this member; `null` if it holds no replica for the
     /// responding node.
     #[schema(required = true)]
-    replication_lag_ms: Option<u64>,
+    pub replication_lag_ms: Option<u64>,
     /// The member's release; `null` until it has connected to the responding node.
-    version: Option<&'a str>,
+    pub version: Option<String>,
     /// The member's `zone` setting.
-    zone: Option<&'a str>,
+    pub zone: Option<String>,
     /// The recent minimum round-trip time; `null` for the responding node and until it is measured.
-    round_trip_ms: Option<f64>,
+    pub round_trip_ms: Option<f64>,
     /// The member that relays traffic to this one while the direct link is broken.
-    relayed_by: Option<&'a str>,
-    short_timeout: Option<ShortTimeoutBody>,
+    pub relayed_by: Option<String>,
+    pub short_timeout: Option<ShortTimeoutBody>,
 }
 
-impl<'a> MemberBody<'a> {
-    fn new(member: &'a MemberView, connectivity: &'a ConnectivityView) -> Self {
+impl MemberBody {
+    fn new(member: &MemberView, connectivity: &ConnectivityView) -> Self {
         let path = connectivity.peers.get(&member.id);
         let round_trip = path.and_then(|path| path.round_trip);
         let short_timeout = path.and_then(|path| path.short_timeout);
         Self {
-            id: member.id.as_str(),
+            id: member.id.to_string(),
             boot: hex(member.boot),
             phase: member.phase.into(),
             reachable: member.reachable,
@@ -208,12 +218,12 @@ impl<'a> MemberBody<'a> {
             placement: member.placement.map(hex),
             policies: member.policies.map(hex),
             replication_lag_ms: member.replication_lag_ms,
-            version: connectivity.versions.get(&member.id).map(String::as_str),
-            zone: connectivity.zones.get(&member.id).map(String::as_str),
+            version: connectivity.versions.get(&member.id).cloned(),
+            zone: connectivity.zones.get(&member.id).cloned(),
             round_trip_ms: round_trip.map(|time| (time.as_secs_f64() * 1e6).round() / 1e3),
-            relayed_by: path.and_then(|path| path.relayed_by.as_ref().map(NodeId::as_str)),
+            relayed_by: path.and_then(|path| path.relayed_by.as_ref().map(NodeId::to_string)),
             short_timeout: short_timeout.map(|short| ShortTimeoutBody {
-                setting: short.setting,
+                setting: short.setting.to_owned(),
                 current_ms: short.current_ms,
                 needed_ms: short.needed_ms,
             }),
@@ -221,13 +231,23 @@ impl<'a> MemberBody<'a> {
     }
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 #[schema(as = Phase)]
-enum PhaseBody {
+pub enum PhaseBody {
     Joining,
     Active,
     Leaving,
+}
+
+impl PhaseBody {
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Joining => "joining",
+            Self::Active => "active",
+            Self::Leaving => "leaving",
+        }
+    }
 }
 
 impl From<Phase> for PhaseBody {
@@ -241,14 +261,14 @@ impl From<Phase> for PhaseBody {
 }
 
 /// A setting of the responding node that does not cover the round trip to a member.
-#[derive(Serialize, ToSchema)]
+#[derive(Debug, Deserialize, Serialize, ToSchema)]
 #[schema(as = ShortTimeout)]
-struct ShortTimeoutBody {
+pub struct ShortTimeoutBody {
     /// Its name in `node.toml`.
-    setting: &'static str,
-    current_ms: u64,
+    pub setting: String,
+    pub current_ms: u64,
     /// A value that covers the round trip.
-    needed_ms: u64,
+    pub needed_ms: u64,
 }
 
 /// Checks received by the responding node, including those that it forwarded.
@@ -372,51 +392,72 @@ mod tests {
     }
 }
 
+/// The body of `GET /v1/keys`, without the counter's state.
+#[derive(Debug, Deserialize, Serialize)]
+pub struct CounterBody {
+    pub policy: String,
+    pub owner: Option<String>,
+    pub standby: Option<String>,
+    /// Why one more unit would be refused; `null` if it would be admitted.
+    pub reason: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cause: Option<String>,
+    /// The attribute that selects the limit's tier, if the query lacks its value.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub assumed_tier: Option<String>,
+    /// The id of the block that refuses the key's checks.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub blocked_by: Option<String>,
+    /// The id of the `unlimited` override that admits the key's checks.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unlimited_by: Option<String>,
+}
+
 /// Which limits of a policy apply to a check.
-#[derive(Serialize, ToSchema)]
+#[derive(Debug, Deserialize, Serialize, ToSchema)]
 #[schema(as = Explanation)]
-pub(crate) struct ExplanationBody<'a> {
+pub struct ExplanationBody {
     /// The policy's limits in order, without its exemptions.
-    pub(crate) limits: Vec<LimitExplanationBody<'a>>,
+    pub limits: Vec<LimitExplanationBody>,
     /// The check's attributes that no limit of the policy uses.
-    pub(crate) unused_attributes: Vec<&'a str>,
+    pub unused_attributes: Vec<String>,
     /// The id of a block that refuses the check before any limit counts it; absent if there is none.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) blocked_by: Option<String>,
+    pub blocked_by: Option<String>,
     /// Absent unless a limit of the policy has `statuses`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) responses: Option<CountedResponsesBody<'a>>,
+    pub responses: Option<CountedResponsesBody>,
 }
 
 /// What a reader of access logs needs to report a policy's responses. It does not depend on the check.
-#[derive(Serialize, ToSchema)]
+#[derive(Debug, Deserialize, Serialize, ToSchema)]
 #[schema(as = CountedResponses)]
-pub(crate) struct CountedResponsesBody<'a> {
+pub struct CountedResponsesBody {
     /// The statuses that the policy counts for some request.
-    pub(crate) statuses: Vec<u16>,
+    pub statuses: Vec<u16>,
     /// Those of them that it counts for some `GET` request.
-    pub(crate) get_statuses: Vec<u16>,
+    pub get_statuses: Vec<u16>,
     /// The statuses of the policy's own refusals.
-    pub(crate) refusal_statuses: Vec<u16>,
+    pub refusal_statuses: Vec<u16>,
     /// The attributes that those limits and the policy's exemptions use.
-    pub(crate) attributes: Vec<&'a str>,
+    pub attributes: Vec<String>,
     /// Those of them that are part of a key.
-    pub(crate) key_attributes: Vec<&'a str>,
+    pub key_attributes: Vec<String>,
     /// The header in which a trusted proxy passes the client's address.
-    pub(crate) client_ip_header: &'a str,
+    pub client_ip_header: String,
     /// The networks in the node's `http.trusted_proxies`.
-    pub(crate) trusted_proxies: Vec<String>,
+    pub trusted_proxies: Vec<String>,
     /// The shortest window of the limits with `statuses`.
-    pub(crate) shortest_window_ms: u64,
+    pub shortest_window_ms: u64,
 }
 
 /// Whether one limit applies to a check.
-#[derive(Serialize, ToSchema)]
+#[derive(Debug, Deserialize, Serialize, ToSchema)]
 #[schema(as = LimitExplanation)]
-pub(crate) struct LimitExplanationBody<'a> {
-    pub(crate) name: &'a str,
-    pub(crate) applies: bool,
+pub struct LimitExplanationBody {
+    pub name: String,
+    pub applies: bool,
     /// Why it does not apply, for people; `null` if it applies.
     #[schema(required)]
-    pub(crate) reason: Option<String>,
+    pub reason: Option<String>,
 }

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use futures_util::future::BoxFuture;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use tollgate_limit::{
     Override, OverrideChange, OverrideError, OverrideId, OverrideSpec, SpecError, TierNumber,
 };
@@ -88,77 +88,83 @@ pub struct OverrideMetrics {
 }
 
 /// An override or a block.
-#[derive(Serialize, ToSchema)]
+#[derive(Debug, Deserialize, Serialize, ToSchema)]
 #[schema(as = Override)]
-pub(crate) struct OverrideBody<'a> {
+pub struct OverrideBody {
     /// The same for every override of one policy, limit and attributes.
-    id: String,
-    block: bool,
+    pub id: String,
+    pub block: bool,
     /// `null` for a block in all policies.
     #[schema(required = true)]
-    policy: Option<&'a str>,
+    pub policy: Option<String>,
     /// `null` for a block.
     #[schema(required = true)]
-    limit: Option<&'a str>,
+    pub limit: Option<String>,
     /// Credentials are masked. `null` if it applies to all keys of the limit.
     #[schema(required = true)]
-    attributes: Option<BTreeMap<&'a str, &'a str>>,
+    pub attributes: Option<BTreeMap<String, String>>,
     /// A number or `"unlimited"`; `null` for a block.
     #[schema(required = true)]
-    value: Option<ValueBody>,
-    note: &'a str,
+    pub value: Option<ValueBody>,
+    pub note: String,
     /// In Unix milliseconds.
-    set_at_ms: u64,
+    pub set_at_ms: u64,
     /// In Unix milliseconds; `null` if it does not expire.
     #[schema(required = true)]
-    expires_at_ms: Option<u64>,
+    pub expires_at_ms: Option<u64>,
     /// Why it does not apply under the responding node's policies; `null` if it applies.
     #[schema(required = true)]
-    inactive: Option<String>,
+    pub inactive: Option<String>,
     /// Why it may not have the intended effect, such as an attribute that no limit uses.
-    pub(crate) warnings: Vec<String>,
+    pub warnings: Vec<String>,
 }
 
 /// A limit's number, or `"unlimited"`.
-#[derive(Serialize, ToSchema)]
+#[derive(Clone, Copy, Debug, Deserialize, Serialize, ToSchema)]
 #[serde(untagged)]
 #[schema(as = OverrideValue)]
-pub(crate) enum ValueBody {
+pub enum ValueBody {
     Units(u64),
     Unlimited(Unlimited),
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Clone, Copy, Debug, Deserialize, Serialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Unlimited {
+pub enum Unlimited {
     Unlimited,
 }
 
-/// Overrides and blocks.
-#[derive(Serialize, ToSchema)]
-#[schema(as = Overrides)]
-pub(crate) struct OverridesBody<'a> {
-    pub(crate) overrides: Vec<OverrideBody<'a>>,
-    /// Pass it as `after` to get the next page; `null` on the last page.
-    #[schema(required = true)]
-    pub(crate) next: Option<String>,
+impl From<TierNumber> for ValueBody {
+    fn from(number: TierNumber) -> Self {
+        match number {
+            TierNumber::Units(units) => Self::Units(units),
+            TierNumber::Unlimited => Self::Unlimited(Unlimited::Unlimited),
+        }
+    }
 }
 
-impl<'a> OverrideBody<'a> {
-    pub(crate) fn new(value: &'a Override, store: &dyn OverrideStore) -> Self {
+/// Overrides and blocks.
+#[derive(Debug, Deserialize, Serialize, ToSchema)]
+#[schema(as = Overrides)]
+pub struct OverridesBody {
+    pub overrides: Vec<OverrideBody>,
+    /// Pass it as `after` to get the next page; `null` on the last page.
+    #[schema(required = true)]
+    pub next: Option<String>,
+}
+
+impl OverrideBody {
+    pub(crate) fn new(value: &Override, store: &dyn OverrideStore) -> Self {
         let attributes = value.attributes.iter();
-        let attributes = attributes.map(|it| (it.name.as_str(), it.value.as_str()));
+        let attributes = attributes.map(|it| (it.name.clone(), it.value.clone()));
         Self {
             id: value.id.to_string(),
             block: value.is_block(),
-            policy: value.policy.as_deref(),
-            limit: value.limit.as_deref(),
+            policy: value.policy.clone(),
+            limit: value.limit.clone(),
             attributes: (!value.attributes.is_empty()).then(|| attributes.collect()),
-            value: (!value.is_block()).then_some(match value.value {
-                TierNumber::Units(units) => ValueBody::Units(units),
-                TierNumber::Unlimited => ValueBody::Unlimited(Unlimited::Unlimited),
-            }),
-            note: &value.note,
+            value: (!value.is_block()).then_some(value.value.into()),
+            note: value.note.clone(),
             set_at_ms: value.set_at_ms,
             expires_at_ms: value.expires_at_ms,
             inactive: store.why_inactive(value).map(|it| it.wrong),
@@ -170,7 +176,7 @@ impl<'a> OverrideBody<'a> {
     pub(crate) fn redact_if_shared(&mut self) {
         if self.policy.is_none() {
             self.attributes = Some(BTreeMap::new());
-            self.note = "a token without `policies` can see this block";
+            "a token without `policies` can see this block".clone_into(&mut self.note);
             (self.inactive, self.warnings) = (None, Vec::new());
         }
     }

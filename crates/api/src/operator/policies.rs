@@ -1,10 +1,9 @@
 //! The body of `GET /v1/policies`: the limits that a node has loaded, with their rules in words.
 
 use ipnet::IpNet;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use tollgate_limit::{
-    Algorithm, Alignment, Attributes, CostSource, Counted, FairShare, Limit, Nanos, Policy, Rule,
-    TierNumber,
+    Algorithm, Alignment, Attributes, CostSource, Counted, Limit, Nanos, Policy, Rule, TierNumber,
 };
 use utoipa::ToSchema;
 
@@ -12,95 +11,97 @@ use super::limit_changes::LimitOutline;
 use crate::duration;
 
 /// The limits that the responding node has loaded. Credentials in conditions and tiers are masked.
-#[derive(Serialize, ToSchema)]
+#[derive(Debug, Default, Deserialize, Serialize, ToSchema)]
 #[schema(as = Policies)]
-pub(crate) struct PoliciesBody<'a> {
+pub struct PoliciesBody {
     /// By policy, and then in the order of the file.
-    limits: Vec<LimitBody<'a>>,
+    pub limits: Vec<LoadedLimitBody>,
     /// Whether this node has rejected a policy file whose limits are therefore not listed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) lacks_policy_files: bool,
+    pub lacks_policy_files: bool,
     /// The node's `http.trusted_proxies`. Only with `?networks`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    trusted_proxies: Vec<String>,
+    pub trusted_proxies: Vec<String>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Debug, Default, Deserialize, Serialize, ToSchema)]
 #[schema(as = LoadedLimit)]
-struct LimitBody<'a> {
-    policy: &'a str,
-    name: &'a str,
+pub struct LoadedLimitBody {
+    pub policy: String,
+    pub name: String,
     /// The attributes that it counts by.
-    key: &'a [String],
+    pub key: Vec<String>,
     /// For each name in `key`, the attributes of which the first that is present counts. Only if one has alternatives.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
-    key_alternatives: Option<Vec<Vec<String>>>,
+    pub key_alternatives: Option<Vec<Vec<String>>>,
     /// The attributes that identify a tenant, if tenants share it fairly.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
-    fair_by: Option<&'a [String]>,
+    pub fair_by: Option<Vec<String>>,
     /// Its `match`, `except` and `absent` settings, for people.
-    conditions: &'a [String],
+    pub conditions: Vec<String>,
     /// Whether a check that meets the conditions is exempt from the whole policy.
-    exempts: bool,
+    pub exempts: bool,
     /// With tiers, the rule of the default tier, or of another if that is unlimited. `null` if nothing is limited.
     #[schema(required = true)]
-    rule: Option<RuleBody>,
+    pub rule: Option<RuleBody>,
     /// The attribute that selects a tier.
     #[schema(required = true)]
-    tier_attribute: Option<&'a str>,
+    pub tier_attribute: Option<String>,
     /// The default tier comes last.
-    tiers: Vec<TierBody<'a>>,
-    outline: LimitOutline,
+    pub tiers: Vec<LoadedTierBody>,
+    // `None` only in the response of a 0.10.0 node.
+    #[schema(value_type = LimitOutline)]
+    pub outline: Option<LimitOutline>,
     /// The networks that it exempts. Only with `?networks`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    exempt_networks: Vec<String>,
+    pub exempt_networks: Vec<String>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Debug, Deserialize, Serialize, ToSchema)]
 #[schema(as = LoadedTier)]
-struct TierBody<'a> {
+pub struct LoadedTierBody {
     /// `null` for the default tier.
     #[schema(required = true)]
-    value: Option<&'a str>,
+    pub value: Option<String>,
     /// `null` if the tier is unlimited.
     #[schema(required = true)]
-    limit: Option<u64>,
+    pub limit: Option<u64>,
 }
 
 /// What a limit allows.
-#[derive(Serialize, ToSchema)]
+#[derive(Debug, Deserialize, Serialize, ToSchema)]
 #[schema(as = Rule)]
-pub(crate) struct RuleBody {
-    limit: u64,
+pub struct RuleBody {
+    pub limit: u64,
     /// The words that follow the number, such as `per minute` or `tokens per 10s, burst 500`.
-    text: String,
+    pub text: String,
     /// `text` without `costs` and `statuses`.
-    summary: String,
+    pub summary: String,
     /// Such as `by method: POST 5; otherwise 1`, if an attribute selects the cost.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
-    costs: Option<String>,
+    pub costs: Option<String>,
     /// Such as `401, or 200 if path = /login`, if the limit counts responses.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
-    statuses: Option<String>,
-    algorithm: &'static str,
-    shadow: bool,
+    pub statuses: Option<String>,
+    pub algorithm: String,
+    pub shadow: bool,
 }
 
-impl<'a> PoliciesBody<'a> {
+impl PoliciesBody {
     /// Lists networks only if `trusted_proxies` is given.
-    pub(crate) fn new(
+    pub(crate) fn new<'a>(
         policies: impl Iterator<Item = (&'a str, &'a Policy)>,
         trusted_proxies: Option<&[IpNet]>,
     ) -> Self {
         let limits = policies.flat_map(|(_, policy)| policy.limits());
         let mut limits: Vec<_> = limits
-            .map(|it| LimitBody::new(it, trusted_proxies.is_some()))
+            .map(|it| LoadedLimitBody::new(it, trusted_proxies.is_some()))
             .collect();
-        limits.sort_by_key(|it| it.policy);
+        limits.sort_by(|a, b| a.policy.cmp(&b.policy));
         Self {
             limits,
             lacks_policy_files: false,
@@ -113,42 +114,45 @@ impl<'a> PoliciesBody<'a> {
     }
 }
 
-impl<'a> LimitBody<'a> {
-    fn new(limit: &'a Limit, lists_networks: bool) -> Self {
+impl LoadedLimitBody {
+    fn new(limit: &Limit, lists_networks: bool) -> Self {
         let description = limit.description();
         let exempt = description
             .exempt_networks
             .iter()
             .filter(|_| lists_networks);
         let default_rule = limit.rule_of(&Attributes::new());
-        let listed = description.tiers.iter().map(|(value, number)| TierBody {
-            value: Some(value),
-            limit: match *number {
-                TierNumber::Units(units) => Some(units),
-                TierNumber::Unlimited => None,
-            },
-        });
-        let default = limit.tier_attribute().map(|_| TierBody {
+        let listed = description
+            .tiers
+            .iter()
+            .map(|(value, number)| LoadedTierBody {
+                value: Some(value.clone()),
+                limit: match *number {
+                    TierNumber::Units(units) => Some(units),
+                    TierNumber::Unlimited => None,
+                },
+            });
+        let default = limit.tier_attribute().map(|_| LoadedTierBody {
             value: None,
             limit: default_rule.as_ref().map(number_of),
         });
         Self {
-            policy: limit.policy(),
-            name: limit.name(),
-            key: limit.key(),
+            policy: limit.policy().to_owned(),
+            name: limit.name().to_owned(),
+            key: limit.key().to_vec(),
             key_alternatives: limit
                 .key_parts()
                 .any(|part| part.len() > 1)
                 .then(|| limit.key_parts().map(<[String]>::to_vec).collect()),
-            fair_by: limit.fair_share().map(FairShare::names),
-            conditions: &description.conditions,
+            fair_by: limit.fair_share().map(|share| share.names().to_vec()),
+            conditions: description.conditions.clone(),
             exempts: limit.exempts(),
             rule: limit
                 .representative_rule()
                 .map(|rule| RuleBody::new(limit, rule)),
-            tier_attribute: limit.tier_attribute(),
+            tier_attribute: limit.tier_attribute().map(str::to_owned),
             tiers: listed.chain(default).collect(),
-            outline: LimitOutline::new(limit),
+            outline: Some(LimitOutline::new(limit)),
             exempt_networks: exempt
                 .flat_map(|list| list.iter())
                 .map(IpNet::to_string)
@@ -190,7 +194,7 @@ impl RuleBody {
             summary: format!("{noun}{rest}"),
             costs: costs.clone(),
             statuses: statuses.clone(),
-            algorithm: rule.algorithm.name(),
+            algorithm: rule.algorithm.name().to_owned(),
             shadow: !rule.is_enforced(),
         }
     }

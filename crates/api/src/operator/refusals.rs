@@ -2,19 +2,19 @@
 
 use std::collections::BTreeMap;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use tollgate_limit::KeyHash;
 use utoipa::ToSchema;
 
 use super::ClusterRefusals;
 
 /// The checks that one counter refused in the last hour, on all members.
-#[derive(Serialize, ToSchema)]
+#[derive(Debug, Deserialize, Serialize, ToSchema)]
 #[schema(as = RecentRefusals)]
-pub(super) struct RefusalsBody {
-    count: u64,
+pub struct RefusalsBody {
+    pub count: u64,
     /// The last one, in Unix milliseconds.
-    last_at_ms: u64,
+    pub last_at_ms: u64,
 }
 
 impl RefusalsBody {
@@ -33,13 +33,13 @@ impl RefusalsBody {
 }
 
 /// How complete the recent refusals are.
-#[derive(Serialize, ToSchema)]
+#[derive(Debug, Deserialize, Serialize, ToSchema)]
 #[schema(as = RefusalHistory)]
-pub(super) struct RefusalHistoryBody {
+pub struct RefusalHistoryBody {
     /// How far back the records of all responding members reach; at most an hour.
-    covered_ms: u64,
+    pub covered_ms: u64,
     /// The members whose refusals are not included, each with the reason.
-    missing: BTreeMap<String, String>,
+    pub missing: BTreeMap<String, String>,
 }
 
 impl RefusalHistoryBody {

@@ -11,16 +11,17 @@ use std::{
 };
 
 use futures_util::future::{OptionFuture, join, join_all};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use tollgate_limit::{
     AttributeError, Attributes, FairShare, KeyHash, Limit, MismatchCause, Nanos, NodeId, Outcome,
-    Override, OverrideId, Policy, RefusalCause, Rule, Tenant, TierNumber, is_mask, parse_network,
+    Override, OverrideId, Policy, Rule, Tenant, TierNumber, is_mask, parse_network,
 };
 use tollgate_wire::peer::Inspection;
 use utoipa::ToSchema;
 
-use self::tiers::{TierView, TierViewBody};
+use self::tiers::TierView;
+pub use self::tiers::TierViewBody;
 use super::{
     CounterError, CounterView, IdentifiedCounter, Inspector, OverrideStore,
     overrides::OverrideBody,
@@ -394,168 +395,171 @@ fn is_known(attributes: &Attributes<'_>, name: &str) -> bool {
 }
 
 /// The limits and blocks that apply to some attributes.
-#[derive(Default, Serialize, ToSchema)]
+#[derive(Debug, Default, Deserialize, Serialize, ToSchema)]
 #[schema(as = Usage)]
-pub(crate) struct UsageBody<'a> {
+pub struct UsageBody {
     /// For each policy, the block that lasts longest.
-    blocks: Vec<OverrideBody<'a>>,
-    limits: Vec<LimitBody<'a>>,
+    pub blocks: Vec<OverrideBody>,
+    pub limits: Vec<LimitUsageBody>,
     /// The other limits of the policies that use one of the attributes.
-    skipped: Vec<SkippedBody<'a>>,
+    pub skipped: Vec<SkippedLimitBody>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    refusal_history: Option<RefusalHistoryBody>,
+    pub refusal_history: Option<RefusalHistoryBody>,
     /// Whether this node has rejected a policy file whose limits are therefore not listed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) lacks_policy_files: bool,
+    pub lacks_policy_files: bool,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Debug, Default, Deserialize, Serialize, ToSchema)]
 #[schema(as = LimitUsage)]
-struct LimitBody<'a> {
-    policy: &'a str,
-    name: &'a str,
+pub struct LimitUsageBody {
+    pub policy: String,
+    pub name: String,
     /// The counter's key, with credentials masked. Empty if all callers share the counter.
-    attributes: BTreeMap<&'a str, String>,
+    pub attributes: BTreeMap<String, String>,
     /// Only checks that meet these are counted.
-    conditions: &'a [String],
+    pub conditions: Vec<String>,
     /// After tier and override; `null` is unlimited.
     #[schema(required = true)]
-    rule: Option<RuleBody>,
+    pub rule: Option<RuleBody>,
     /// `null` if the limit has no tiers, or an override replaces them.
     #[schema(required = true)]
-    tier: Option<TierBody<'a>>,
+    pub tier: Option<TierUsageBody>,
     /// The attributes that decide the limit's size, and that the query lacks. With any, `rule` and `counter` assume
     /// their defaults, and may not be the customer's.
-    depends_on: &'a [&'a str],
+    pub depends_on: Vec<String>,
     /// If only the tier is unknown, the counter in each tier, with the default last. Empty if the limit lists more
     /// than 16 tiers or lists credentials, or if a read failed.
-    tiers: Vec<TierViewBody<'a>>,
+    pub tiers: Vec<TierViewBody>,
     #[serde(rename = "override")]
     #[schema(required = true)]
-    by: Option<OverrideBody<'a>>,
+    pub by: Option<OverrideBody>,
     /// `null` if the rule is unlimited, or there is an `error`.
     #[schema(required = true)]
-    counter: Option<CounterBody<'a>>,
+    pub counter: Option<CounterUsageBody>,
     /// The end of the key's billing period, in Unix milliseconds. Absent unless the limit is a
     /// fixed window of an hour or more, or if neither the query nor the counter gives its start.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
-    period_end_ms: Option<u64>,
+    pub period_end_ms: Option<u64>,
     /// Why the counter could not be read.
     #[schema(required = true)]
-    error: Option<String>,
+    pub error: Option<String>,
     /// Whether the error is only that no member has lately seen the masked credential use this limit.
-    unknown_mask: bool,
+    pub unknown_mask: bool,
     /// Set if the limit has `fair_by`, and the query gives all those attributes unmasked.
     #[serde(skip_serializing_if = "Option::is_none")]
-    tenant: Option<TenantUsageBody<'a>>,
+    pub tenant: Option<TenantUsageBody>,
     /// With `tenant`, only that tenant's.
     #[serde(skip_serializing_if = "Option::is_none")]
-    refusals: Option<RefusalsBody>,
+    pub refusals: Option<RefusalsBody>,
     #[serde(skip)]
     key: Option<KeyHash>,
 }
 
-impl LimitBody<'_> {
+impl LimitUsageBody {
     fn refusal_key(&self) -> Option<KeyHash> {
         let key = self.key?;
-        Some(
-            self.tenant
-                .as_ref()
-                .map_or(key, |body| body.tenant.part_of(key)),
-        )
+        let tenant = self.tenant.as_ref().and_then(|body| body.tenant);
+        Some(tenant.map_or(key, |tenant| tenant.part_of(key)))
     }
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Debug, Deserialize, Serialize, ToSchema)]
 #[schema(as = TenantUsage)]
-struct TenantUsageBody<'a> {
+pub struct TenantUsageBody {
     /// With credentials masked.
-    attributes: BTreeMap<&'a str, String>,
+    pub attributes: BTreeMap<String, String>,
     /// Whether a member has lately seen this tenant check the limit.
-    seen: bool,
+    pub seen: bool,
     #[serde(skip)]
-    tenant: Tenant,
+    tenant: Option<Tenant>,
 }
 
-impl<'a> TenantUsageBody<'a> {
-    fn new(limit: &'a Limit, given: &'a Attributes<'_>) -> Option<Self> {
+impl TenantUsageBody {
+    fn new(limit: &Limit, given: &Attributes<'_>) -> Option<Self> {
         let share = limit.fair_share()?;
         share
             .names()
             .iter()
             .all(|name| is_known(given, name))
             .then(|| Self {
-                attributes: share.display_tenant(given).collect(),
+                attributes: share
+                    .display_tenant(given)
+                    .map(|(name, value)| (name.to_owned(), value))
+                    .collect(),
                 seen: false,
-                tenant: share.identify(given),
+                tenant: Some(share.identify(given)),
             })
     }
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Debug, Deserialize, Serialize, ToSchema)]
 #[schema(as = TierUsage)]
-struct TierBody<'a> {
-    attribute: &'a str,
+pub struct TierUsageBody {
+    pub attribute: String,
     /// `null` if the attribute is masked or was not given.
     #[schema(required = true)]
-    value: Option<&'a str>,
+    pub value: Option<String>,
     /// Whether the default tier was assumed. If so, only `used` is certain.
-    assumed: bool,
+    pub assumed: bool,
     /// Whether the default tier applies because the limit does not list the given value.
-    unlisted: bool,
+    pub unlisted: bool,
 }
 
-impl<'a> TierBody<'a> {
-    fn new(limit: &Limit, attribute: &'a str, given: &'a Attributes<'_>) -> Self {
+impl TierUsageBody {
+    fn new(limit: &Limit, attribute: &str, given: &Attributes<'_>) -> Self {
         let assumed = !limit.has_attribute(attribute, given) || given.is_mask(attribute);
         Self {
-            attribute,
-            value: given.value(attribute).filter(|_| !limit.masks(attribute)),
+            attribute: attribute.to_owned(),
+            value: given
+                .value(attribute)
+                .filter(|_| !limit.masks(attribute))
+                .map(str::to_owned),
             assumed,
             unlisted: !assumed && limit.has_no_tier_for(given),
         }
     }
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Debug, Default, Deserialize, Serialize, ToSchema)]
 #[schema(as = CounterUsage)]
-struct CounterBody<'a> {
+pub struct CounterUsageBody {
     /// The most units at once. It differs from the rule's `limit` for a bucket.
-    capacity: u64,
-    used: u64,
-    remaining: u64,
+    pub capacity: u64,
+    pub used: u64,
+    pub remaining: u64,
     /// Time until the counter is empty.
-    reset_after_ms: u64,
+    pub reset_after_ms: u64,
     /// Why one more unit would be refused, such as `limit_exceeded` or `banned`.
     #[schema(required = true)]
-    reason: Option<&'static str>,
+    pub reason: Option<String>,
     /// `paused` if the reason `banned` stands for a pause.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
-    cause: Option<&'static str>,
+    pub cause: Option<String>,
     /// Time until one more unit is admitted, which for a ban is its end. `null` means never.
     #[schema(required = true)]
-    retry_after_ms: Option<u64>,
+    pub retry_after_ms: Option<u64>,
     #[schema(required = true)]
-    owner: Option<&'a str>,
+    pub owner: Option<String>,
     /// Whether counts may be missing from `used`, so that a check would be marked `degraded`.
-    degraded: bool,
+    pub degraded: bool,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Debug, Deserialize, Serialize, ToSchema)]
 #[schema(as = SkippedLimit)]
-struct SkippedBody<'a> {
-    policy: &'a str,
-    name: &'a str,
-    reason: &'a str,
+pub struct SkippedLimitBody {
+    pub policy: String,
+    pub name: String,
+    pub reason: String,
 }
 
-impl<'a> UsageBody<'a> {
+impl UsageBody {
     /// Joins the results of [`read_usage`] for these customers.
     pub(crate) fn new(
-        usages: &'a [Usage<'_>],
-        customers: &'a [Customer<'_>],
+        usages: &[Usage<'_>],
+        customers: &[Customer<'_>],
         store: &dyn OverrideStore,
     ) -> Self {
         let mut body = Self::default();
@@ -568,10 +572,10 @@ impl<'a> UsageBody<'a> {
             for (limit, reason) in &usage.skipped {
                 let (policy, name) = (limit.policy(), limit.name());
                 if skipped.insert((policy, name)) {
-                    body.skipped.push(SkippedBody {
-                        policy,
-                        name,
-                        reason,
+                    body.skipped.push(SkippedLimitBody {
+                        policy: policy.to_owned(),
+                        name: name.to_owned(),
+                        reason: reason.clone(),
                     });
                 }
             }
@@ -582,7 +586,7 @@ impl<'a> UsageBody<'a> {
     /// Asks the members for the recent refusals of the listed counters, and whether they know their tenants.
     pub(crate) async fn add_refusals(&mut self, inspector: &dyn Inspector) {
         let now_ms = inspector.unix_ms();
-        let keys = BTreeSet::from_iter(self.limits.iter().filter_map(LimitBody::refusal_key));
+        let keys = BTreeSet::from_iter(self.limits.iter().filter_map(LimitUsageBody::refusal_key));
         let has_tenant = self.limits.iter().any(|limit| limit.tenant.is_some());
         let tenants = OptionFuture::from(has_tenant.then(|| inspector.cluster_tenants()));
         let (refusals, tenants) =
@@ -593,7 +597,10 @@ impl<'a> UsageBody<'a> {
                 .refusal_key()
                 .and_then(|key| RefusalsBody::new(&refusals, key, now_ms));
             if let Some((body, key)) = limit.tenant.as_mut().zip(limit.key) {
-                body.seen = limit.refusals.is_some() || tenants.has_seen(key, body.tenant);
+                body.seen = limit.refusals.is_some()
+                    || body
+                        .tenant
+                        .is_some_and(|tenant| tenants.has_seen(key, tenant));
             }
         }
         self.refusal_history = RefusalHistoryBody::new(refusals);
@@ -608,29 +615,34 @@ impl<'a> UsageBody<'a> {
 
     fn add_limits(
         &mut self,
-        usage: &'a Usage<'_>,
-        customer: &'a Customer<'_>,
+        usage: &Usage<'_>,
+        customer: &Customer<'_>,
         store: &dyn OverrideStore,
     ) {
         let given = &customer.attributes;
         let limits = usage.limits.iter().map(|(found, view)| {
             let limit = &**found.limit;
-            let shown = |(name, value): (&'a str, String)| {
+            let shown = |(name, value): (&str, String)| {
                 let mask = given.value(name).filter(|_| given.is_mask(name));
-                (name, mask.map_or(value, str::to_owned))
+                (name.to_owned(), mask.map_or(value, str::to_owned))
             };
             let tier = limit.tier_attribute().filter(|_| found.by.is_none());
-            LimitBody {
-                policy: limit.policy(),
-                name: limit.name(),
+            LimitUsageBody {
+                policy: limit.policy().to_owned(),
+                name: limit.name().to_owned(),
                 attributes: limit.display_key(given).map(shown).collect(),
-                conditions: &limit.description().conditions,
+                conditions: limit.description().conditions.clone(),
                 rule: found.rule.map(|rule| RuleBody::new(limit, &rule)),
-                tier: tier.map(|attribute| TierBody::new(limit, attribute, given)),
-                depends_on: &found.depends_on,
+                tier: tier.map(|attribute| TierUsageBody::new(limit, attribute, given)),
+                depends_on: found
+                    .depends_on
+                    .iter()
+                    .copied()
+                    .map(str::to_owned)
+                    .collect(),
                 tiers: Vec::from_iter(found.tiers.iter().map(|it| TierViewBody::new(limit, it))),
                 by: found.by.as_ref().map(|it| OverrideBody::new(it, store)),
-                counter: view.as_ref().ok().map(CounterBody::new),
+                counter: view.as_ref().ok().map(CounterUsageBody::new),
                 period_end_ms: customer.period_end_ms(limit, view.as_ref().ok()),
                 error: view
                     .as_ref()
@@ -647,7 +659,7 @@ impl<'a> UsageBody<'a> {
             // A bare value is tried as each of a key's alternatives, which share their counter.
             let is_repeated = found.limit.key_parts().any(|part| part.len() > 1)
                 && self.limits.iter().any(|other| {
-                    (other.policy, other.name, other.key) == (body.policy, body.name, body.key)
+                    (&other.policy, &other.name, other.key) == (&body.policy, &body.name, body.key)
                 });
             if !is_repeated {
                 self.limits.push(body);
@@ -656,8 +668,8 @@ impl<'a> UsageBody<'a> {
     }
 }
 
-impl<'a> CounterBody<'a> {
-    fn new(view: &'a CounterView) -> Self {
+impl CounterUsageBody {
+    fn new(view: &CounterView) -> Self {
         let verdict = &view.state.verdict;
         Self {
             capacity: view.state.rule.capacity(),
@@ -666,11 +678,14 @@ impl<'a> CounterBody<'a> {
             reset_after_ms: verdict.reset_after.ceil_millis(),
             reason: match verdict.outcome {
                 Outcome::Allow => None,
-                Outcome::Refuse(reason) => Some(reason.as_str()),
+                Outcome::Refuse(reason) => Some(reason.as_str().to_owned()),
             },
-            cause: view.state.refusal_cause().map(RefusalCause::as_str),
+            cause: view
+                .state
+                .refusal_cause()
+                .map(|cause| cause.as_str().to_owned()),
             retry_after_ms: verdict.retry_after.map(|it| it.ceil_millis()),
-            owner: view.owner.as_ref().map(NodeId::as_str),
+            owner: view.owner.as_ref().map(NodeId::to_string),
             degraded: view.state.degraded,
         }
     }

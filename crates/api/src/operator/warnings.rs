@@ -5,45 +5,28 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// The problems of the whole cluster.
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+/// The problems of the whole cluster, as far as the caller may see them.
+#[derive(Clone, Debug, Default, Deserialize, Serialize, ToSchema)]
+#[schema(as = ClusterWarningsBody)]
 pub struct ClusterWarnings {
     /// Most urgent first.
     pub warnings: Vec<ClusterWarning>,
-    #[serde(default)]
+    /// Findings on limits that may work all the same. All but `degraded`, `large_cluster`, `quota_memory`,
+    /// `not_durable` and `counts_discarded` name a policy. They are not warnings.
     pub advice: Vec<ClusterWarning>,
     /// The members that have reported.
     pub members: Vec<MemberPolicies>,
-    #[serde(default)]
-    pub unmatched: Vec<UnmatchedChecks>,
-    #[serde(default)]
-    pub pauses: Vec<PausedKey>,
-    pub bans: Vec<BannedKey>,
-    #[serde(default)]
-    pub shadow_bans: Vec<BannedKey>,
-}
-
-/// The problems of the whole cluster, as far as the caller may see them.
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct ClusterWarningsBody {
-    /// Most urgent first.
-    pub(crate) warnings: Vec<ClusterWarning>,
-    /// Findings on limits that may work all the same. All but `degraded`, `large_cluster`, `quota_memory`,
-    /// `not_durable` and `counts_discarded` name a policy. They are not warnings.
-    pub(crate) advice: Vec<ClusterWarning>,
-    /// The members that have reported.
-    pub(crate) members: Vec<MemberPolicies>,
     /// The limits that match no check on any member.
-    pub(crate) unmatched: Vec<UnmatchedChecks>,
+    pub unmatched: Vec<UnmatchedChecks>,
     /// The paused keys, of which each member lists at most 100. They are not warnings.
-    pub(crate) pauses: Vec<PausedKey>,
+    pub pauses: Vec<PausedKey>,
     /// Up to 200 banned keys, starting with the one that was seen last. They are not warnings.
-    pub(crate) bans: Vec<BannedKey>,
+    pub bans: Vec<BannedKey>,
     /// Up to 200 keys that a limit in shadow mode would have banned.
-    pub(crate) shadow_bans: Vec<BannedKey>,
+    pub shadow_bans: Vec<BannedKey>,
     /// The `policies` of the caller's token, if it has any.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) scope: Option<BTreeSet<String>>,
+    pub scope: Option<BTreeSet<String>>,
 }
 
 /// One problem.

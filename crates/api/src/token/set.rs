@@ -25,7 +25,7 @@ struct Index {
 }
 
 /// What the holder of a token may do.
-#[derive(Clone, Debug, Serialize, ToSchema)]
+#[derive(Clone, Debug, Deserialize, Serialize, ToSchema)]
 pub struct Grant {
     /// The token's name.
     pub name: String,

@@ -54,7 +54,7 @@ pub(super) async fn cluster<C: Checker, O: Operator>(
     }
     let (persistence, renews) = (operator.persistence(), operator.renews_certificate());
     let mut body = ClusterBody::new(&view, &connectivity, persistence.as_ref(), renews);
-    body.token = caller.grant.as_deref().filter(|it| it.is_named());
+    body.token = caller.grant.as_deref().filter(|it| it.is_named()).cloned();
     std::future::ready(respond(StatusCode::OK, JSON, to_json(&body))).await
 }
 

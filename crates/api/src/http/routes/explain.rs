@@ -78,17 +78,18 @@ fn respond_to(
             .collect(),
         unused_attributes: names
             .filter(|name| !policy.attributes().iter().any(|used| used == name))
+            .map(str::to_owned)
             .collect(),
     };
     Ok(respond(StatusCode::OK, JSON, to_json(&body)))
 }
 
-fn counted_responses<'a>(
+fn counted_responses(
     checker: &impl Checker,
     name: &str,
-    policy: &'a Policy,
+    policy: &Policy,
     trusted_proxies: &[IpNet],
-) -> Option<CountedResponsesBody<'a>> {
+) -> Option<CountedResponsesBody> {
     fn distinct<T: Ord>(items: impl IntoIterator<Item = T>) -> Vec<T> {
         Vec::from_iter(BTreeSet::from_iter(items))
     }
@@ -119,27 +120,31 @@ fn counted_responses<'a>(
             statuses: statuses(&Attributes::new()),
             get_statuses: statuses(&get),
             refusal_statuses: distinct(refusals.map(|status| status.as_u16())),
-            attributes: distinct(limits().flat_map(|limit| limit.attributes())),
+            attributes: distinct(
+                limits()
+                    .flat_map(|limit| limit.attributes())
+                    .map(str::to_owned),
+            ),
             key_attributes: distinct(
                 limits()
                     .flat_map(|limit| limit.key_parts())
                     .flatten()
-                    .map(String::as_str),
+                    .cloned(),
             ),
-            client_ip_header: header.unwrap_or("x-forwarded-for"),
+            client_ip_header: header.unwrap_or("x-forwarded-for").to_owned(),
             trusted_proxies: trusted_proxies.iter().map(IpNet::to_string).collect(),
             shortest_window_ms: shortest_window.as_nanos() / 1_000_000,
         })
 }
 
-fn explain_limit<'a>(
+fn explain_limit(
     policy: &Policy,
-    limit: &'a Limit,
+    limit: &Limit,
     attributes: &Attributes<'_>,
-) -> LimitExplanationBody<'a> {
+) -> LimitExplanationBody {
     let reason = why_unapplied(policy, limit, attributes, CallKind::Check);
     LimitExplanationBody {
-        name: limit.name(),
+        name: limit.name().to_owned(),
         applies: reason.is_none(),
         reason,
     }

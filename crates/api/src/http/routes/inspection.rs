@@ -29,7 +29,6 @@ use crate::{
         policies::PoliciesBody,
         tenants::TenantsBody,
         usage::{Customer, MAX_COUNTERS, UsageBody, candidate_attributes, read_usage},
-        warnings::ClusterWarningsBody,
     },
     tap::TapQuery,
 };
@@ -101,23 +100,14 @@ pub(super) async fn cluster_warnings<C: Checker, O: Operator>(
                 .as_deref()
                 .map_or_else(|| scope.is_all(), |name| scope.contains(name))
         });
-        let mut bans = found.bans;
-        bans.retain(|ban| scope.contains(&ban.policy));
+        found.bans.retain(|ban| scope.contains(&ban.policy));
         found.shadow_bans.retain(|ban| scope.contains(&ban.policy));
         found.pauses.retain(|pause| scope.contains(&pause.policy));
         if !scope.is_all() {
             redact(&mut found.warnings, scope);
         }
-        Ok(to_json(&ClusterWarningsBody {
-            warnings: found.warnings,
-            advice: found.advice,
-            members: found.members,
-            unmatched: found.unmatched,
-            pauses: found.pauses,
-            bans,
-            shadow_bans: found.shadow_bans,
-            scope: scope.0.cloned(),
-        }))
+        found.scope = scope.0.cloned();
+        Ok(to_json(&found))
     };
     json_response(body.await)
 }

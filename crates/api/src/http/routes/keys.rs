@@ -9,11 +9,10 @@ use axum::{
 };
 use bytes::BytesMut;
 use http::{StatusCode, Uri};
-use serde::Serialize;
 use serde_json::Value;
 use tollgate_limit::{
-    Attributes, DEFAULT_POLICY, Limit, LimitCheck, Nanos, NodeId, Outcome, Reason, RefusalCause,
-    is_mask, is_masked_query,
+    Attributes, DEFAULT_POLICY, Limit, LimitCheck, Nanos, NodeId, Outcome, Reason, is_mask,
+    is_masked_query,
 };
 
 use super::{admin::no_content, envoy::DescriptorQuery};
@@ -36,6 +35,7 @@ use crate::{
     limiter::Checker,
     operator::{
         CounterError, CounterQuery, CounterView, Inspector, Operator,
+        json::CounterBody,
         usage::{Customer, Ruling, UsageError},
     },
 };
@@ -364,27 +364,6 @@ fn apply_ruling<C: Checker, O: Operator>(
     Some(ruling)
 }
 
-/// The body of `GET /v1/keys`, without the counter's state.
-#[derive(Serialize)]
-struct CounterBody<'a> {
-    policy: &'a str,
-    owner: Option<&'a str>,
-    standby: Option<&'a str>,
-    /// Why one more unit would be refused; `null` if it would be admitted.
-    reason: Option<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    cause: Option<&'a str>,
-    /// The attribute that selects the limit's tier, if the query lacks its value.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    assumed_tier: Option<&'a str>,
-    /// The id of the block that refuses the key's checks.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    blocked_by: Option<String>,
-    /// The id of the `unlimited` override that admits the key's checks.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    unlimited_by: Option<String>,
-}
-
 fn counter_response(
     policy: &str,
     view: &CounterView,
@@ -403,23 +382,24 @@ fn counter_response(
         values.any(|(name, _)| name.strip_prefix("attr.") == Some(attribute))
     };
     let json = to_json(&CounterBody {
-        policy,
-        owner: view.owner.as_ref().map(NodeId::as_str),
-        standby: view.standby.as_ref().map(NodeId::as_str),
+        policy: policy.to_owned(),
+        owner: view.owner.as_ref().map(NodeId::to_string),
+        standby: view.standby.as_ref().map(NodeId::to_string),
         reason: match view.state.verdict.outcome {
             Outcome::Allow => None,
-            Outcome::Refuse(reason) => Some(reason.as_str()),
+            Outcome::Refuse(reason) => Some(reason.as_str().to_owned()),
         },
         cause: view
             .state
             .refusal_cause()
             .filter(|_| ruling.is_none())
-            .map(RefusalCause::as_str),
+            .map(|cause| cause.as_str().to_owned()),
         assumed_tier: view
             .state
             .limit
             .tier_attribute()
-            .filter(|it| !(is_given(it) || (*it == "route" && is_given("path")))),
+            .filter(|it| !(is_given(it) || (*it == "route" && is_given("path"))))
+            .map(str::to_owned),
         blocked_by,
         unlimited_by,
     });

@@ -142,10 +142,7 @@ async fn change(
 }
 
 /// Describes overrides. It yields now and then, because checks share the thread.
-async fn bodies<'a>(
-    overrides: Vec<&'a Arc<Override>>,
-    store: &dyn OverrideStore,
-) -> Vec<OverrideBody<'a>> {
+async fn bodies(overrides: Vec<&Arc<Override>>, store: &dyn OverrideStore) -> Vec<OverrideBody> {
     let mut bodies = Vec::new();
     for entry in overrides {
         tokio::task::consume_budget().await;

@@ -1,39 +1,41 @@
 //! The parts of `GET /v1/cluster/traffic` that tell refusals in shadow mode from enforced ones.
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use tollgate_wire::peer::TrafficReport;
 use utoipa::ToSchema;
 
-use super::{KeyBody, LimitBody, RefusedKeyBody, Sums, hottest, limits, refused_keys};
+use super::{
+    KeyTrafficBody, LimitTrafficBody, RefusedKeyBody, Sums, hottest, limits, refused_keys,
+};
 
 /// What shadow mode would have refused. Its period is always the last 24 hours.
-#[derive(Serialize, ToSchema)]
+#[derive(Debug, Default, Deserialize, Serialize, ToSchema)]
 #[schema(as = WouldRefuse)]
-pub(super) struct WouldRefuseBody<'a> {
+pub struct WouldRefuseBody {
     /// Admitted checks that a limit would have refused, averaged over the last 10 seconds.
-    per_second: f64,
+    pub per_second: f64,
     /// Those checks over the period.
-    total: u64,
+    pub total: u64,
     /// Only `refused` is counted.
-    limits: Vec<LimitBody<'a>>,
+    pub limits: Vec<LimitTrafficBody>,
     /// The keys that would have been refused most, estimated.
-    keys: Vec<RefusedKeyBody<'a>>,
+    pub keys: Vec<RefusedKeyBody>,
     /// The members that did not separate their refusals, such as those before release 0.7.0. All of theirs are in
     /// `enforced`.
-    unseparated: Vec<&'a str>,
+    pub unseparated: Vec<String>,
 }
 
 /// The lists of the same names, without the refusals in shadow mode.
-#[derive(Serialize, ToSchema)]
+#[derive(Debug, Default, Deserialize, Serialize, ToSchema)]
 #[schema(as = EnforcedTraffic)]
-pub(super) struct EnforcedBody<'a> {
-    limits: Vec<LimitBody<'a>>,
-    hottest: Vec<KeyBody<'a>>,
-    refused_keys: Vec<RefusedKeyBody<'a>>,
+pub struct EnforcedBody {
+    pub limits: Vec<LimitTrafficBody>,
+    pub hottest: Vec<KeyTrafficBody>,
+    pub refused_keys: Vec<RefusedKeyBody>,
 }
 
-impl<'a> WouldRefuseBody<'a> {
-    pub(super) fn new(reports: &[&'a TrafficReport], unseparated: Vec<&'a str>) -> Self {
+impl WouldRefuseBody {
+    pub(super) fn new(reports: &[&TrafficReport], unseparated: Vec<String>) -> Self {
         let shadows = reports.iter().filter_map(|report| report.shadow.as_ref());
         let reports: Vec<_> = shadows.map(|shadow| &shadow.would_refuse).collect();
         let mut checks = Sums::default();
@@ -51,10 +53,15 @@ impl<'a> WouldRefuseBody<'a> {
     }
 }
 
-impl<'a> EnforcedBody<'a> {
-    pub(super) fn new(reports: &[&'a TrafficReport]) -> Self {
-        let enforced = |report: &'a TrafficReport| report.shadow.as_ref()?.enforced.as_ref();
-        let reports = reports.iter().map(|&both| enforced(both).unwrap_or(both));
+impl EnforcedBody {
+    pub(super) fn new(reports: &[&TrafficReport]) -> Self {
+        let reports = reports.iter().map(|&both| {
+            let enforced = both
+                .shadow
+                .as_ref()
+                .and_then(|shadow| shadow.enforced.as_ref());
+            enforced.unwrap_or(both)
+        });
         let reports: Vec<_> = reports.collect();
         Self {
             limits: limits(&reports),

@@ -5,11 +5,11 @@
 
 use std::sync::Arc;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use tollgate_limit::{Limit, Rule, TierNumber};
 use utoipa::ToSchema;
 
-use super::{CounterBody, Customer, Found};
+use super::{CounterUsageBody, Customer, Found};
 use crate::operator::{
     CounterView, IdentifiedCounter,
     policies::{RuleBody, number_of},
@@ -77,25 +77,25 @@ impl Customer<'_> {
 }
 
 /// What would remain if the customer were in this tier.
-#[derive(Serialize, ToSchema)]
+#[derive(Debug, Deserialize, Serialize, ToSchema)]
 #[schema(as = UsageInTier)]
-pub(super) struct TierViewBody<'a> {
+pub struct TierViewBody {
     /// `null` for the default tier.
     #[schema(required = true)]
-    value: Option<&'a str>,
+    pub value: Option<String>,
     /// `null` if the tier is unlimited, as is `counter`.
     #[schema(required = true)]
-    rule: Option<RuleBody>,
+    pub rule: Option<RuleBody>,
     #[schema(required = true)]
-    counter: Option<CounterBody<'a>>,
+    pub counter: Option<CounterUsageBody>,
 }
 
-impl<'a> TierViewBody<'a> {
-    pub(super) fn new(limit: &Limit, view: &'a TierView<'_>) -> Self {
+impl TierViewBody {
+    pub(super) fn new(limit: &Limit, view: &TierView<'_>) -> Self {
         Self {
-            value: view.value,
+            value: view.value.map(str::to_owned),
             rule: view.rule.map(|rule| RuleBody::new(limit, &rule)),
-            counter: view.counter.as_ref().map(CounterBody::new),
+            counter: view.counter.as_ref().map(CounterUsageBody::new),
         }
     }
 }
