@@ -13,30 +13,30 @@ mod verdict;
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
-use clap::{ArgGroup, ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::{ArgGroup, Args, CommandFactory, Parser, Subcommand};
 use tollgate_api::duration;
+use tollgate_config::NodeUrl;
 
+use self::connection::{CHECK_TOKEN, DEFAULT_URL, ONE_NODE, READ_TOKEN, node_url};
 pub(crate) use self::{
+    connection::{ConnectionArguments, TlsArguments},
     events::{EventsArguments, UsageArguments},
-    logs::{FollowArguments, SuggestArguments},
-    overrides::pair_or_address,
-    policies::{PoliciesAction, PoliciesDiffArguments},
-    tap::TapArguments,
-    verdict::VerdictOptions,
-};
-pub use self::{
-    logs::{BacktestArguments, LogMapping, ReplayArguments},
+    logs::{BacktestArguments, FollowArguments, ReplayArguments, SuggestArguments},
     node::NodeArguments,
     operator::{
-        KeyArguments, KeysCommand, MembersCommand, OperatorTarget, SwitchArguments, SwitchName,
-        SwitchState,
+        ForgetArguments, KeyArguments, KeysCommand, KeysShowArguments, MembersCommand,
+        SwitchArguments, SwitchName, SwitchState,
     },
     overrides::{
-        ImportArguments, ImportDefaults, OverrideOptions, OverridesCommand, RemoveArguments,
+        BlockArguments, ChangeArguments, ImportArguments, ImportDefaults, ListArguments,
+        OverridesCommand, Selection, SetArguments, pair_or_address,
     },
-    policies::{PoliciesCheckArguments, PoliciesShowArguments},
+    policies::{
+        PoliciesCheckArguments, PoliciesCommand, PoliciesDiffArguments, PoliciesShowArguments,
+    },
+    tap::TapArguments,
+    verdict::VerdictArguments,
 };
-use tollgate_config::{ClientTls, NodeUrl, UrlError};
 
 /// The parsed command line.
 #[derive(Debug, Parser)]
@@ -45,28 +45,11 @@ use tollgate_config::{ClientTls, NodeUrl, UrlError};
 pub struct CommandLine {
     #[command(subcommand)]
     pub(crate) action: Action,
-    /// From the TLS flags, which every subcommand with `--to` has.
-    #[arg(skip)]
-    pub(crate) tls: ClientTls,
 }
 
 impl CommandLine {
     pub fn parser() -> clap::Command {
-        let parser = help::group_commands(Self::command());
-        let json = clap::arg!(--json "Has no effect, because the output is always JSON");
-        let parser = parser.mut_subcommand("overrides", |overrides| {
-            overrides.mut_subcommand("export", |export| export.arg(json))
-        });
-        connection::add_flags(parser)
-    }
-
-    /// Also reads the files that the TLS flags name.
-    ///
-    /// # Errors
-    /// An argument or one of those files is invalid.
-    pub fn from_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let action = Action::from_arg_matches(matches)?;
-        connection::load(matches).map(|tls| Self { action, tls })
+        connection::add_variables(help::group_commands(Self::command()))
     }
 }
 
@@ -101,7 +84,6 @@ pub(crate) enum Action {
     #[command(subcommand)]
     Members(MembersCommand),
     /// Probe a node; exit with 0 if it is ready, 1 otherwise
-    #[command(arg = connection::unread_token_flag())]
     Health(HealthArguments),
     /// Load-test a running cluster, or test its counts under a fault
     Bench(BenchArguments),
@@ -110,7 +92,7 @@ pub(crate) enum Action {
     Certs(CertsCommand),
     /// Suggest or validate a policy file, or show a node's policies
     #[command(subcommand)]
-    Policies(PoliciesAction),
+    Policies(PoliciesCommand),
     /// Print a shell completion script
     Completions {
         /// The shell
@@ -131,141 +113,133 @@ pub(crate) enum Action {
 
 /// Arguments of `tollgate dev`.
 #[derive(Debug, Args)]
-pub struct DevArguments {
+pub(crate) struct DevArguments {
     /// Number of nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=64))]
-    pub nodes: u16,
+    pub(crate) nodes: u16,
     /// Policy file or folder to use instead of the sample; edits to it apply
     #[arg(long, value_name = "PATH")]
-    pub policies: Option<PathBuf>,
+    pub(crate) policies: Option<PathBuf>,
     /// Folder of envoyproxy/ratelimit YAML files to copy and serve
     #[arg(long, value_name = "DIR")]
-    pub envoy_config: Option<PathBuf>,
+    pub(crate) envoy_config: Option<PathBuf>,
     /// Maximum time for a check (default: 50ms)
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
-    pub check_deadline: Option<Duration>,
+    pub(crate) check_deadline: Option<Duration>,
     /// Time to wait for a key's owner before failing over (default: 20ms, more on a slow network)
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
-    pub forward_timeout: Option<Duration>,
+    pub(crate) forward_timeout: Option<Duration>,
     /// Counter memory per node, in MiB (default: 256)
     #[arg(long, value_name = "MIB")]
-    pub max_memory_mb: Option<u64>,
+    pub(crate) max_memory_mb: Option<u64>,
     /// HTTP port of the first node; 0 picks free ports
     #[arg(long, value_name = "PORT", default_value_t = 7600)]
-    pub base_port: u16,
+    pub(crate) base_port: u16,
     /// Print one line of JSON instead of text
     #[arg(long)]
-    pub json: bool,
+    pub(crate) json: bool,
 }
 
 /// Arguments of `tollgate keygen`.
 #[derive(Debug, Args)]
-pub struct KeygenArguments {
+pub(crate) struct KeygenArguments {
     /// Create a replacement for the secret in FILE that keeps the cluster's counters
     #[arg(long, value_name = "FILE")]
-    pub rotate: Option<PathBuf>,
+    pub(crate) rotate: Option<PathBuf>,
     /// Write the secret to a new file that only you can read
     #[arg(long, value_name = "FILE")]
-    pub out: Option<PathBuf>,
+    pub(crate) out: Option<PathBuf>,
     /// Succeed without changes if the output file already holds a secret
     #[arg(long, requires = "out", conflicts_with = "rotate")]
-    pub keep: bool,
+    pub(crate) keep: bool,
 }
 
 /// Arguments of `tollgate check`.
 #[derive(Debug, Args)]
-pub struct CheckArguments {
-    /// URL or HOST:PORT of the node
-    #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7600", value_parser = node_url)]
-    pub to: NodeUrl,
+#[command(mut_arg("to", |flag| flag.help(ONE_NODE)))]
+#[command(mut_arg("token_file", |flag| flag.help(CHECK_TOKEN)))]
+pub(crate) struct CheckArguments {
+    #[command(flatten)]
+    pub(crate) connection: ConnectionArguments,
     /// The policy to check
     #[arg(long, default_value = "default")]
-    pub policy: String,
+    pub(crate) policy: String,
     /// Units to charge (default: 1)
     #[arg(long)]
-    pub cost: Option<u64>,
+    pub(crate) cost: Option<u64>,
     /// Report the decision without consuming quota
     #[arg(long)]
-    pub peek: bool,
+    pub(crate) peek: bool,
     /// Attributes of the request
     #[arg(value_name = "NAME=VALUE", value_parser = pair)]
-    pub attributes: Vec<(String, String)>,
-    /// File containing a token, if the node requires one for checks
-    #[arg(id = "token-file", long = "token-file", value_name = "FILE")]
-    pub token_file: Option<PathBuf>,
+    pub(crate) attributes: Vec<(String, String)>,
     /// Print the JSON on one line
     #[arg(long)]
-    pub json: bool,
+    pub(crate) json: bool,
 }
 
 /// Arguments of `tollgate bench`.
 #[derive(Debug, Args)]
-pub struct BenchArguments {
+pub(crate) struct BenchArguments {
     #[command(flatten)]
-    pub(crate) verdict: VerdictOptions,
+    pub(crate) verdict: VerdictArguments,
     /// URL or HOST:PORT of the node to test over HTTP; with --verdict, a comma-separated list
-    #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7600", value_parser = node_url)]
+    #[arg(long, value_name = "URL", default_value = DEFAULT_URL, value_parser = node_url)]
     #[arg(value_delimiter = ',')]
-    pub to: Vec<NodeUrl>,
+    pub(crate) to: Vec<NodeUrl>,
     /// Test this QUIC address instead of HTTP
     #[arg(long, value_name = "ADDRESS", requires = "authority")]
-    pub quic: Option<SocketAddr>,
+    pub(crate) quic: Option<SocketAddr>,
     /// CA certificate (QUIC only)
     #[arg(long, value_name = "FILE")]
-    pub authority: Option<PathBuf>,
+    pub(crate) authority: Option<PathBuf>,
     /// Client certificate (QUIC only)
     #[arg(long, value_name = "FILE", requires = "key")]
-    pub certificate: Option<PathBuf>,
+    pub(crate) certificate: Option<PathBuf>,
     /// Client private key (QUIC only)
     #[arg(long, value_name = "FILE", requires = "certificate")]
-    pub key: Option<PathBuf>,
+    pub(crate) key: Option<PathBuf>,
     /// Cluster name (QUIC only)
     #[arg(long, value_name = "NAME", default_value = "dev")]
-    pub cluster: String,
+    pub(crate) cluster: String,
     /// Policy to check; without --verdict, its limits should be keyed by `ip`
     #[arg(long, default_value = "default")]
-    pub policy: String,
+    pub(crate) policy: String,
     /// Number of distinct `ip` values to cycle through (default: 10000, or with --verdict a number that reaches a limit)
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
-    pub clients: Option<u32>,
+    pub(crate) clients: Option<u32>,
     /// Number of connections (default: 32 for HTTP, 1 for QUIC)
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=4096))]
-    pub connections: Option<u16>,
+    pub(crate) connections: Option<u16>,
     /// Concurrent checks per connection (QUIC only)
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=4096))]
-    pub in_flight: u16,
+    pub(crate) in_flight: u16,
     /// Checks per second (HTTP only; default: as fast as the node responds, or 200 with --verdict)
     #[arg(long, conflicts_with = "quic", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
-    pub rate: Option<u32>,
+    pub(crate) rate: Option<u32>,
     /// Test duration in seconds, by default 30 with --verdict
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..=3600))]
     #[arg(default_value_if("verdict", "true", "30"))]
-    pub seconds: u16,
+    pub(crate) seconds: u16,
     /// Print one line of JSON instead of a table
     #[arg(long)]
-    pub json: bool,
-    /// File containing a token, if the node requires one for checks
-    #[arg(
-        id = "token-file",
-        long = "token-file",
-        value_name = "FILE",
-        conflicts_with = "quic"
-    )]
-    pub token_file: Option<PathBuf>,
+    pub(crate) json: bool,
+    #[arg(long, value_name = "FILE", conflicts_with = "quic", help = CHECK_TOKEN)]
+    pub(crate) token_file: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) tls: TlsArguments,
 }
 
 /// Arguments of `tollgate status`.
 #[derive(Debug, Args)]
-pub struct StatusArguments {
-    /// URL or HOST:PORT of the node
-    #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7600", value_parser = node_url)]
-    pub to: NodeUrl,
-    /// File containing a token with the role read or operator
-    #[arg(long, value_name = "FILE")]
-    pub token_file: Option<PathBuf>,
+#[command(mut_arg("to", |flag| flag.help(ONE_NODE)))]
+#[command(mut_arg("token_file", |flag| flag.help(READ_TOKEN)))]
+pub(crate) struct StatusArguments {
+    #[command(flatten)]
+    pub(crate) connection: ConnectionArguments,
     /// Print the node's JSON instead of a table
     #[arg(long)]
-    pub json: bool,
+    pub(crate) json: bool,
     /// Exit with 1 if the cluster has a warning, other than advice about what no caller has done yet
     #[arg(long)]
     pub(crate) strict: bool,
@@ -279,19 +253,16 @@ pub struct StatusArguments {
 
 /// Arguments of `tollgate top`.
 #[derive(Debug, Args)]
-pub struct TopArguments {
-    /// URL or HOST:PORT of any node
-    #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7600", value_parser = node_url)]
-    pub to: NodeUrl,
-    /// File containing a token with the role read or operator
-    #[arg(long, value_name = "FILE")]
-    pub token_file: Option<PathBuf>,
+#[command(mut_arg("token_file", |flag| flag.help(READ_TOKEN)))]
+pub(crate) struct TopArguments {
+    #[command(flatten)]
+    pub(crate) connection: ConnectionArguments,
     /// Refresh interval, at least 100ms
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = refresh_interval)]
-    pub interval: Duration,
+    pub(crate) interval: Duration,
     /// Exit after N refreshes; the first shows no rates
     #[arg(long, value_name = "N")]
-    pub count: Option<u32>,
+    pub(crate) count: Option<u32>,
     /// Period of the totals and the most refused keys
     #[arg(long, default_value = "5m")]
     pub(crate) period: TopPeriod,
@@ -313,18 +284,20 @@ pub(crate) enum TopPeriod {
 
 /// Arguments of `tollgate health`.
 #[derive(Debug, Args)]
-pub struct HealthArguments {
-    /// URL or HOST:PORT of the node
-    #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7600", value_parser = node_url)]
-    pub to: NodeUrl,
+// `--token-file` lets `health` share an alias with the other commands.
+#[command(mut_arg("to", |flag| flag.help(ONE_NODE)))]
+#[command(mut_arg("token_file", |flag| flag.help("Not read, because a probe needs no token")))]
+pub(crate) struct HealthArguments {
+    #[command(flatten)]
+    pub(crate) connection: ConnectionArguments,
     /// Print one line of JSON instead of text
     #[arg(long)]
-    pub json: bool,
+    pub(crate) json: bool,
 }
 
 /// Subcommands of `tollgate certs`.
 #[derive(Debug, Subcommand)]
-pub enum CertsCommand {
+pub(crate) enum CertsCommand {
     /// Create a cluster's certificate authority (CA), hash key and cluster.toml
     Init(CertsInitArguments),
     /// Issue node certificates or a client certificate
@@ -333,58 +306,49 @@ pub enum CertsCommand {
 
 /// Arguments of `tollgate certs init`.
 #[derive(Debug, Args)]
-pub struct CertsInitArguments {
+pub(crate) struct CertsInitArguments {
     /// Cluster name
     #[arg(long, value_name = "NAME")]
-    pub cluster: String,
+    pub(crate) cluster: String,
     /// Output directory
     #[arg(long, value_name = "DIR", default_value = ".")]
-    pub out: PathBuf,
+    pub(crate) out: PathBuf,
     /// Validity period of the CA (default: 3653d)
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
-    pub valid_for: Option<Duration>,
+    pub(crate) valid_for: Option<Duration>,
     /// Succeed without changes if all files already exist
     #[arg(long)]
-    pub keep: bool,
+    pub(crate) keep: bool,
 }
 
 /// Arguments of `tollgate certs issue`.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("holder").required(true).args(["node", "client"]))]
-pub struct CertsIssueArguments {
+pub(crate) struct CertsIssueArguments {
     /// Issue a node certificate for each of these ids
     #[arg(long, value_name = "ID[,ID..]", value_delimiter = ',')]
-    pub node: Vec<String>,
+    pub(crate) node: Vec<String>,
     /// Issue a client certificate with this name
     #[arg(long, value_name = "NAME")]
-    pub client: Option<String>,
+    pub(crate) client: Option<String>,
     /// Let the client reserve, settle, refund, acquire, release and report, which can lift limits
     #[arg(long, conflicts_with = "node")]
-    pub allow_adjust: bool,
+    pub(crate) allow_adjust: bool,
     /// Directory containing the CA created by `certs init`
     #[arg(long, value_name = "DIR", default_value = ".")]
-    pub authority: PathBuf,
+    pub(crate) authority: PathBuf,
     /// Issue a client certificate from this cluster secret, and also write authority.pem
     #[arg(long, value_name = "FILE", conflicts_with_all = ["authority", "node"])]
-    pub secret_file: Option<PathBuf>,
+    pub(crate) secret_file: Option<PathBuf>,
     /// Output directory
     #[arg(long, value_name = "DIR", default_value = ".")]
-    pub out: PathBuf,
+    pub(crate) out: PathBuf,
     /// Validity period of the certificate (default: 366d)
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
-    pub valid_for: Option<Duration>,
+    pub(crate) valid_for: Option<Duration>,
     /// Overwrite existing certificate and key files
     #[arg(long)]
-    pub replace: bool,
-}
-
-/// Parses a URL, or `HOST:PORT` as plain HTTP.
-fn node_url(text: &str) -> Result<NodeUrl, UrlError> {
-    let port = text.rsplit_once(':').map(|(_, port)| port.parse::<u16>());
-    if matches!(port, Some(Ok(_))) && !text.contains('/') {
-        return format!("http://{text}").parse();
-    }
-    text.parse()
+    pub(crate) replace: bool,
 }
 
 fn parse_duration(text: &str) -> Result<Duration, String> {

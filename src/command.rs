@@ -32,7 +32,7 @@ use tollgate_config::ConfigError;
 use tollgate_logs::LogError;
 
 use crate::{
-    arguments::{Action, CertsCommand, CommandLine, PoliciesAction},
+    arguments::{Action, CertsCommand, CommandLine, KeysCommand, MembersCommand, PoliciesCommand},
     output,
 };
 
@@ -63,6 +63,9 @@ impl From<Exit> for ExitCode {
 /// Why a command failed.
 #[derive(Debug, Error)]
 pub enum Failure {
+    /// An argument is invalid, and the parser should report it with the usage.
+    #[error(transparent)]
+    Arguments(#[from] clap::Error),
     /// The configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
@@ -85,7 +88,9 @@ impl Failure {
     #[must_use]
     pub const fn exit(&self) -> Exit {
         match self {
-            Self::Config(_) | Self::Usage(_) | Self::Unanswered(_) => Exit::Usage,
+            Self::Arguments(_) | Self::Config(_) | Self::Usage(_) | Self::Unanswered(_) => {
+                Exit::Usage
+            }
             Self::Runtime(_) | Self::Output(_) => Exit::Runtime,
         }
     }
@@ -108,33 +113,34 @@ impl From<LogError> for Failure {
 }
 
 /// Runs one command.
-pub fn execute(CommandLine { action, tls }: CommandLine) -> Result<Exit, Failure> {
-    match action {
+pub fn execute(line: CommandLine) -> Result<Exit, Failure> {
+    match line.action {
         Action::Dev(arguments) => on_runtime(dev::run(arguments)),
         Action::Node(arguments) => node::run(&arguments),
         Action::Keygen(arguments) => certs::keygen(&arguments),
-        Action::Keys(command) => on_runtime(keys::run(command, &tls)),
-        Action::Members(command) => on_runtime(operator::members(command, &tls)),
-        Action::Overrides(command) => on_runtime(overrides::run(command, &tls)),
-        Action::Switch(arguments) => on_runtime(operator::switch(arguments, &tls)),
+        Action::Keys(KeysCommand::Show(arguments)) => on_runtime(keys::show(arguments)),
+        Action::Keys(KeysCommand::Reset(arguments)) => on_runtime(keys::reset(arguments)),
+        Action::Members(MembersCommand::Forget(forget)) => on_runtime(operator::forget(forget)),
+        Action::Overrides(command) => on_runtime(overrides::run(command)),
+        Action::Switch(arguments) => on_runtime(operator::switch(arguments)),
         Action::Completions { shell } => completions(shell),
-        Action::Check(arguments) => on_runtime(check::run(arguments, &tls)),
-        Action::Replay(arguments) => on_runtime(replay::run(arguments, &tls)),
+        Action::Check(arguments) => on_runtime(check::run(arguments)),
+        Action::Replay(arguments) => on_runtime(replay::run(arguments)),
         Action::Backtest(arguments) => backtest::run(&arguments),
-        Action::Bench(arguments) => on_runtime(bench::run(arguments, &tls)),
-        Action::Status(arguments) => on_runtime(status::run(arguments, &tls)),
-        Action::Top(arguments) => on_runtime(top::run(arguments, &tls)),
-        Action::Health(arguments) => on_runtime(status::health(arguments, &tls)),
+        Action::Bench(arguments) => on_runtime(bench::run(arguments)),
+        Action::Status(arguments) => on_runtime(status::run(arguments)),
+        Action::Top(arguments) => on_runtime(top::run(arguments)),
+        Action::Health(arguments) => on_runtime(status::health(arguments)),
         Action::Certs(CertsCommand::Init(arguments)) => certs::init(&arguments),
         Action::Certs(CertsCommand::Issue(arguments)) => certs::issue(&arguments),
-        Action::Policies(PoliciesAction::Check(arguments)) => policies::check(&arguments),
-        Action::Policies(PoliciesAction::Diff(diff)) => on_runtime(policies::diff(diff, &tls)),
-        Action::Policies(PoliciesAction::Show(show)) => on_runtime(policies::show(show, &tls)),
-        Action::Policies(PoliciesAction::Suggest(arguments)) => suggest::run(&arguments),
-        Action::Events(arguments) => on_runtime(events::run(arguments, &tls)),
-        Action::Tap(arguments) => on_runtime(tap::run(arguments, &tls)),
-        Action::Follow(arguments) => on_runtime(follow::run(arguments, &tls)),
-        Action::Bans(arguments) => on_runtime(bans::run(arguments, &tls)),
+        Action::Policies(PoliciesCommand::Check(arguments)) => policies::check(&arguments),
+        Action::Policies(PoliciesCommand::Diff(diff)) => on_runtime(policies::diff(diff)),
+        Action::Policies(PoliciesCommand::Show(show)) => on_runtime(policies::show(show)),
+        Action::Policies(PoliciesCommand::Suggest(arguments)) => suggest::run(&arguments),
+        Action::Events(arguments) => on_runtime(events::run(arguments)),
+        Action::Tap(arguments) => on_runtime(tap::run(arguments)),
+        Action::Follow(arguments) => on_runtime(follow::run(arguments)),
+        Action::Bans(arguments) => on_runtime(bans::run(arguments)),
         Action::Usage(arguments) => usage::run(&arguments),
     }
 }

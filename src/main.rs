@@ -2,8 +2,14 @@
 
 use std::{io::Write as _, process::ExitCode};
 
-use clap::error::{ContextKind, ContextValue, ErrorKind};
-use tollgate::{arguments::CommandLine, command};
+use clap::{
+    FromArgMatches as _,
+    error::{ContextKind, ContextValue, ErrorKind},
+};
+use tollgate::{
+    arguments::CommandLine,
+    command::{self, Failure},
+};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -15,9 +21,10 @@ fn main() -> ExitCode {
     let mut parser = CommandLine::parser();
     let matches = parser.try_get_matches_from_mut(std::env::args_os());
     let matches = matches.unwrap_or_else(|error| with_subcommands(error).exit());
-    let line = CommandLine::from_matches(&matches);
-    match command::execute(line.unwrap_or_else(|error| error.format(&mut parser).exit())) {
+    let line = CommandLine::from_arg_matches(&matches).map_err(Failure::from);
+    match line.and_then(command::execute) {
         Ok(exit) => exit.into(),
+        Err(Failure::Arguments(error)) => error.format(&mut parser).exit(),
         Err(failure) if failure.is_closed_pipe() => ExitCode::from(CLOSED_PIPE),
         Err(failure) => {
             // A failure to write to standard error cannot be reported.

@@ -1,4 +1,4 @@
-//! The connection flags of every command that has `--to`, and their variables.
+//! The connection flags of every command that calls a node, and their variables.
 
 use std::{
     ffi::OsStr,
@@ -7,37 +7,90 @@ use std::{
     sync::Arc,
 };
 
-use clap::{Arg, ArgMatches, Error, error::ErrorKind, value_parser};
+use clap::{Arg, Args, Command, Error, error::ErrorKind};
+use tollgate_config::{ClientTls, ConfigError, NodeUrl, Pem, UrlError};
 
-use tollgate_config::{ClientTls, ConfigError, NodeUrl, Pem};
+pub(super) const DEFAULT_URL: &str = "http://127.0.0.1:7600";
+/// The help of `--to` where the choice of the node matters.
+pub(super) const ONE_NODE: &str = "URL or HOST:PORT of the node";
+/// The help of `--token-file` where a lesser role than operator suffices.
+pub(super) const CHECK_TOKEN: &str = "File containing a token, if the node requires one for checks";
+pub(super) const READ_TOKEN: &str = "File containing a token with the role read or operator";
 
-const CA: &str = "ca-file";
-const CERTIFICATE: &str = "cert-file";
-const KEY: &str = "key-file";
-const FLAGS: [&str; 5] = ["to", "token-file", CA, CERTIFICATE, KEY];
+/// The flags that have a variable.
+const FLAGS: [&str; 5] = ["to", "token-file", "ca-file", "cert-file", "key-file"];
 
-/// Adds the flags to each subcommand that calls a node.
-pub(super) fn add_flags(command: clap::Command) -> clap::Command {
-    if command.get_arguments().all(|it| it.get_id() != "to") {
-        return command.mut_subcommands(add_flags);
-    }
-    let flag = |name: &'static str, help: &'static str| {
-        let flag = Arg::new(name).long(name).value_name("FILE").help(help);
-        flag.value_parser(value_parser!(PathBuf))
-    };
-    command
-        .args([
-            flag(CA, "CA certificates to trust instead of the system's"),
-            flag(CERTIFICATE, "Client certificate to present"),
-            flag(KEY, "Private key of the client certificate"),
-        ])
-        .mut_args(with_variable)
+/// The node that a command calls.
+#[derive(Debug, Args)]
+pub(crate) struct ConnectionArguments {
+    /// URL or HOST:PORT of any node
+    #[arg(long, value_name = "URL", default_value = DEFAULT_URL, value_parser = node_url)]
+    pub(crate) to: NodeUrl,
+    /// File containing the operator token or a named token
+    #[arg(long, value_name = "FILE")]
+    pub(crate) token_file: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) tls: TlsArguments,
 }
 
-/// Lets `health` share an alias with the other commands.
-pub(super) fn unread_token_flag() -> Arg {
-    let flag = clap::arg!(--"token-file" <FILE> "Not read, because a probe needs no token");
-    flag.value_parser(value_parser!(PathBuf))
+#[derive(Debug, Args)]
+pub(crate) struct TlsArguments {
+    /// CA certificates to trust instead of the system's
+    #[arg(long, value_name = "FILE")]
+    ca_file: Option<PathBuf>,
+    /// Client certificate to present
+    #[arg(long, value_name = "FILE")]
+    cert_file: Option<PathBuf>,
+    /// Private key of the client certificate
+    #[arg(long, value_name = "FILE")]
+    key_file: Option<PathBuf>,
+}
+
+impl TlsArguments {
+    /// Reads the files that the flags name, and checks that `urls` can use them.
+    pub(crate) fn load(&self, urls: &[NodeUrl]) -> Result<ClientTls, Error> {
+        let invalid = |message: String| Error::raw(ErrorKind::ValueValidation, message);
+        if self.cert_file.is_some() != self.key_file.is_some() {
+            let message = "--cert-file and --key-file, or their variables, must be given together";
+            return Err(invalid(message.to_owned()));
+        }
+        let tls = self.read().map_err(|error| invalid(error.to_string()))?;
+        if tls == ClientTls::default() {
+            return Ok(tls);
+        }
+        let unusable = |error| invalid(format!("cannot use --cert-file and --key-file: {error}"));
+        tls.config().map_err(unusable)?;
+        // The token would otherwise travel in plaintext, against the user's intent.
+        if let Some(url) = urls.iter().find(|url| !url.is_https()) {
+            return Err(invalid(format!(
+                "--ca-file and --cert-file, or their variables, need an https:// URL, but --to is {url}"
+            )));
+        }
+        Ok(tls)
+    }
+
+    fn read(&self) -> Result<ClientTls, ConfigError> {
+        let read = |file: &Path, flag: &str| Pem::read(file, flag.to_owned());
+        let mut tls = ClientTls::default();
+        if let Some(ca) = &self.ca_file {
+            tls.roots = Some(read(ca, "--ca-file")?.roots()?.roots);
+        }
+        if let (Some(certificate), Some(key)) = (&self.cert_file, &self.key_file) {
+            let certificate = read(certificate, "--cert-file")?;
+            let (chain, key) = certificate.identity(&read(key, "--key-file")?)?;
+            tls.identity = Some((chain, Arc::new(key)));
+        }
+        Ok(tls)
+    }
+}
+
+/// Gives variables to the connection flags of each subcommand that calls a node.
+pub(super) fn add_variables(command: Command) -> Command {
+    if command.get_arguments().any(|flag| flag.get_id() == "to") {
+        command.mut_args(with_variable)
+    } else {
+        command.mut_subcommands(add_variables)
+    }
 }
 
 /// Makes a variable such as `TOLLGATE_CA_FILE` the default of its flag. Unlike with clap's `env`, an empty one counts
@@ -65,48 +118,11 @@ fn with_variable(flag: Arg) -> Arg {
     }
 }
 
-/// Reads the files that the flags name, and checks that `--to` can use them.
-pub(super) fn load(mut matches: &ArgMatches) -> Result<ClientTls, Error> {
-    while let Some((_, inner)) = matches.subcommand() {
-        matches = inner;
+/// Parses a URL, or `HOST:PORT` as plain HTTP.
+pub(super) fn node_url(text: &str) -> Result<NodeUrl, UrlError> {
+    let port = text.rsplit_once(':').map(|(_, port)| port.parse::<u16>());
+    if matches!(port, Some(Ok(_))) && !text.contains('/') {
+        return format!("http://{text}").parse();
     }
-    let invalid = |message| Error::raw(ErrorKind::ValueValidation, message);
-    if path(matches, CERTIFICATE).is_some() != path(matches, KEY).is_some() {
-        return Err(invalid(format!(
-            "--{CERTIFICATE} and --{KEY}, or their variables, must be given together"
-        )));
-    }
-    let tls = read(matches).map_err(|error| invalid(error.to_string()))?;
-    if tls == ClientTls::default() {
-        return Ok(tls);
-    }
-    let unusable = |error| invalid(format!("cannot use --{CERTIFICATE} and --{KEY}: {error}"));
-    tls.config().map_err(unusable)?;
-    for url in matches.get_many::<NodeUrl>("to").into_iter().flatten() {
-        // The token would otherwise travel in plaintext, against the user's intent.
-        if !url.is_https() {
-            return Err(invalid(format!(
-                "--{CA} and --{CERTIFICATE}, or their variables, need an https:// URL, but --to is {url}"
-            )));
-        }
-    }
-    Ok(tls)
-}
-
-fn path<'m>(matches: &'m ArgMatches, flag: &str) -> Option<&'m PathBuf> {
-    matches.try_get_one(flag).ok().flatten()
-}
-
-fn read(matches: &ArgMatches) -> Result<ClientTls, ConfigError> {
-    let [ca, certificate, key] = [CA, CERTIFICATE, KEY]
-        .map(|flag| path(matches, flag).map(|file| Pem::read(file, format!("--{flag}"))));
-    let mut tls = ClientTls::default();
-    if let Some(ca) = ca {
-        tls.roots = Some(ca?.roots()?.roots);
-    }
-    if let Some((certificate, key)) = certificate.zip(key) {
-        let (chain, key) = certificate?.identity(&key?)?;
-        tls.identity = Some((chain, Arc::new(key)));
-    }
-    Ok(tls)
+    text.parse()
 }

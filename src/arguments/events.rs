@@ -6,12 +6,12 @@ use clap::Args;
 use jiff::tz::TimeZone;
 use tollgate_events::usage::Period;
 
-use super::OperatorTarget;
+use super::ConnectionArguments;
 
 #[derive(Debug, Args)]
 pub(crate) struct EventsArguments {
     #[command(flatten)]
-    pub(crate) target: OperatorTarget,
+    pub(crate) connection: ConnectionArguments,
     /// Print one line of JSON instead of text
     #[arg(long)]
     pub(crate) json: bool,

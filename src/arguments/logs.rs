@@ -5,94 +5,83 @@ use std::path::PathBuf;
 use clap::Args;
 use ipnet::IpNet;
 use tollgate_limit::{Nanos, parse_address};
-use tollgate_logs::{LogOptions, backtest::Options};
+use tollgate_logs::{
+    LogOptions,
+    access_log::{Form, TimeFormat, live::LiveOptions},
+    backtest::Options,
+};
 
+use super::{CHECK_TOKEN, ConnectionArguments, DEFAULT_URL, ONE_NODE, TlsArguments, node_url};
 use crate::http_client::NodeUrl;
 
 /// Arguments of `tollgate replay`.
 #[derive(Debug, Args)]
-pub struct ReplayArguments {
+pub(crate) struct ReplayArguments {
     /// Logs to read: access logs, JSON lines or CSV, plain or gzipped; `-` is standard input
     #[arg(long, value_name = "FILE", num_args = 1.., required = true)]
-    pub log: Vec<PathBuf>,
+    log: Vec<PathBuf>,
     /// Nodes to send checks to, round-robin
-    #[arg(
-        long,
-        value_name = "URL[,URL..]",
-        value_delimiter = ',',
-        default_value = "http://127.0.0.1:7600",
-        value_parser = super::node_url
-    )]
-    pub to: Vec<NodeUrl>,
+    #[arg(long, value_name = "URL[,URL..]", value_delimiter = ',')]
+    #[arg(default_value = DEFAULT_URL, value_parser = node_url)]
+    pub(crate) to: Vec<NodeUrl>,
     /// Policy to check
     #[arg(long, default_value = "default")]
-    pub policy: String,
+    pub(crate) policy: String,
     /// The cluster's policy file or folder: apply its attribute settings and send only the attributes it needs
     #[arg(long, value_name = "PATH")]
-    pub policies: Option<PathBuf>,
-    /// Log format [default: detected for each file]
-    #[arg(long)]
-    pub format: Option<Form>,
-    /// How log fields map to attributes.
+    pub(crate) policies: Option<PathBuf>,
     #[command(flatten)]
-    pub mapping: LogMapping,
+    mapping: LogMapping,
     /// Fields whose sum is the cost of a request [default: a cost of 1]
     #[arg(long, value_name = "FIELD[+FIELD..]", value_delimiter = '+')]
-    pub cost: Vec<String>,
+    cost: Vec<String>,
     /// Print the report as one line of JSON
     #[arg(long)]
-    pub json: bool,
-    /// File containing a token, if the node requires one for checks
-    #[arg(id = "token-file", long = "token-file", value_name = "FILE")]
-    pub token_file: Option<PathBuf>,
+    pub(crate) json: bool,
+    #[arg(long, value_name = "FILE", help = CHECK_TOKEN)]
+    pub(crate) token_file: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) tls: TlsArguments,
     /// Also charge limits with `meter`, which bills the logged customers again
     #[arg(long)]
-    pub allow_billed: bool,
+    pub(crate) allow_billed: bool,
 }
 
 impl ReplayArguments {
     pub(crate) fn logs(&self) -> LogOptions {
-        log_options(&self.log, self.format, &self.mapping, &self.cost)
+        self.mapping.options(&self.log, &self.cost)
     }
 }
 
 /// Arguments of `tollgate backtest`.
 #[derive(Debug, Args)]
-pub struct BacktestArguments {
+pub(crate) struct BacktestArguments {
     /// Logs to read: access logs, JSON lines or CSV, plain or gzipped; `-` is standard input
     #[arg(long, value_name = "FILE", num_args = 1.., required = true)]
-    pub log: Vec<PathBuf>,
+    log: Vec<PathBuf>,
     /// Policy file or folder to evaluate
     #[arg(long, value_name = "PATH")]
-    pub policies: PathBuf,
+    pub(crate) policies: PathBuf,
     /// Evaluate only this policy [default: every policy, independently]
     #[arg(long)]
-    pub policy: Option<String>,
-    /// Log format [default: detected for each file]
-    #[arg(long)]
-    pub format: Option<Form>,
-    /// How log fields map to attributes.
+    pub(crate) policy: Option<String>,
     #[command(flatten)]
-    pub mapping: LogMapping,
+    mapping: LogMapping,
     /// Fields whose sum is the cost of a request [default: a cost of 1]
     #[arg(long, value_name = "FIELD[+FIELD..]", value_delimiter = '+')]
-    pub cost: Vec<String>,
-    /// Field that holds the request time [default: time, timestamp, ts or a similar name]
-    #[arg(long, value_name = "FIELD")]
-    pub time: Option<String>,
-    /// Time format: s, ms, us, ns, spreadsheet or a strftime pattern [default: detected]
-    #[arg(long, value_name = "FORMAT")]
-    pub time_format: Option<TimeFormat>,
+    cost: Vec<String>,
+    #[command(flatten)]
+    time: LogTime,
     /// Also write the report as an HTML page
     #[arg(long, value_name = "FILE")]
-    pub html: Option<PathBuf>,
+    pub(crate) html: Option<PathBuf>,
     /// Exit with 1 if a limit refuses more than this share (0 to 1) of its requests, and with 2 if no
     /// limit decides any request
     #[arg(long, value_name = "SHARE", value_parser = share)]
-    pub max_refused_share: Option<f64>,
+    pub(crate) max_refused_share: Option<f64>,
     /// Print the report as one line of JSON
     #[arg(long)]
-    pub json: bool,
+    pub(crate) json: bool,
     /// Exit with 1 unless each row gets the decision in this column: admitted, refused, refused by LIMIT or
     /// invalid [default column: expect]
     #[arg(long, value_name = "COLUMN", num_args = 0..=1, default_missing_value = "expect")]
@@ -104,44 +93,46 @@ pub struct BacktestArguments {
 }
 
 impl BacktestArguments {
-    pub(crate) fn logs(&self) -> LogOptions {
-        log_options(&self.log, self.format, &self.mapping, &self.cost)
+    pub(crate) fn options(&self) -> Options {
+        Options {
+            max_refused_share: self.max_refused_share,
+            expect: self.expect.clone(),
+            failure_statuses: self.failure_statuses.clone(),
+            ..self
+                .time
+                .options(self.mapping.options(&self.log, &self.cost))
+        }
     }
 }
 
 /// Arguments of `tollgate follow`.
 #[derive(Debug, Args)]
 #[command(mut_arg("as_given", |flag| flag.hide(true)))]
+#[command(mut_arg("to", |flag| flag.help(ONE_NODE)))]
+#[command(mut_arg("token_file", |flag| flag.help(CHECK_TOKEN)))]
+#[command(mut_arg("format", |flag| flag.help("Log format, other than CSV [default: detected]")))]
+#[command(mut_arg("time_format", |flag| {
+    flag.help("Time format: s, ms, us, ns or a strftime pattern [default: detected]")
+}))]
 pub(crate) struct FollowArguments {
-    /// URL or HOST:PORT of the node
-    #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7600", value_parser = super::node_url)]
-    pub(crate) to: NodeUrl,
-    /// File containing a token, if the node requires one for checks
-    #[arg(long, value_name = "FILE")]
-    pub(crate) token_file: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) connection: ConnectionArguments,
     /// The policy that the proxy checks
     #[arg(long, value_name = "NAME", default_value = "api")]
     pub(crate) policy: String,
-    /// Log format, other than CSV [default: detected]
-    #[arg(long)]
-    format: Option<Form>,
     #[command(flatten)]
     mapping: LogMapping,
-    /// Field that holds the request time [default: time, timestamp, ts or a similar name]
-    #[arg(long, value_name = "FIELD")]
-    time: Option<String>,
-    /// Time format: s, ms, us, ns or a strftime pattern [default: detected]
-    #[arg(long, value_name = "FORMAT")]
-    time_format: Option<TimeFormat>,
+    #[command(flatten)]
+    time: LogTime,
 }
 
 impl FollowArguments {
     pub(crate) fn options(&self, start: Nanos) -> LiveOptions {
         LiveOptions {
             policy: self.policy.clone(),
-            logs: log_options(&["-".into()], self.format, &self.mapping, &[]),
-            time: self.time.clone(),
-            time_format: self.time_format.clone(),
+            logs: self.mapping.options(&["-".into()], &[]),
+            time: self.time.time.clone(),
+            time_format: self.time.time_format.clone(),
             start,
             zone: jiff::tz::TimeZone::system(),
         }
@@ -160,32 +151,24 @@ pub(crate) struct SuggestArguments {
     /// Name of the policy; the proxy recipes check `api`, and middleware checks `default`
     #[arg(long, value_name = "NAME", default_value = "api")]
     pub(crate) policy: String,
-    /// Log format [default: detected for each file]
-    #[arg(long)]
-    format: Option<Form>,
     #[command(flatten)]
     mapping: LogMapping,
-    /// Field that holds the request time [default: time, timestamp, ts or a similar name]
-    #[arg(long, value_name = "FIELD")]
-    time: Option<String>,
-    /// Time format: s, ms, us, ns, spreadsheet or a strftime pattern [default: detected]
-    #[arg(long, value_name = "FORMAT")]
-    time_format: Option<TimeFormat>,
+    #[command(flatten)]
+    time: LogTime,
 }
 
 impl SuggestArguments {
     pub(crate) fn options(&self) -> Options {
-        let mut options = Options::default();
-        options.logs = log_options(&self.log, self.format, &self.mapping, &[]);
-        options.time.clone_from(&self.time);
-        options.time_format.clone_from(&self.time_format);
-        options
+        self.time.options(self.mapping.options(&self.log, &[]))
     }
 }
 
-// How log fields map to request attributes. A doc comment would replace the commands' descriptions.
+/// How to read a log, and how its fields map to request attributes.
 #[derive(Debug, Args)]
-pub struct LogMapping {
+struct LogMapping {
+    /// Log format [default: detected for each file]
+    #[arg(long)]
+    format: Option<Form>,
     /// Layout of any other text log, in the syntax of nginx's `log_format`
     #[arg(
         long,
@@ -206,6 +189,43 @@ pub struct LogMapping {
     /// Use logged values without normalising them, for a log of /v1/check attributes
     #[arg(long, conflicts_with_all = ["client_ip_header", "trusted_proxies"])]
     as_given: bool,
+}
+
+impl LogMapping {
+    fn options(&self, paths: &[PathBuf], cost: &[String]) -> LogOptions {
+        LogOptions {
+            paths: paths.to_vec(),
+            form: self.format,
+            log_format: self.log_format.clone(),
+            renames: self.renames.clone(),
+            cost: cost.to_vec(),
+            client_ip_header: self.client_ip_header.clone(),
+            trusted_proxies: self.trusted_proxies.clone(),
+            as_given: self.as_given,
+        }
+    }
+}
+
+/// How to read the time of a logged request.
+#[derive(Debug, Args)]
+struct LogTime {
+    /// Field that holds the request time [default: time, timestamp, ts or a similar name]
+    #[arg(long, value_name = "FIELD")]
+    time: Option<String>,
+    /// Time format: s, ms, us, ns, spreadsheet or a strftime pattern [default: detected]
+    #[arg(long, value_name = "FORMAT")]
+    time_format: Option<TimeFormat>,
+}
+
+impl LogTime {
+    fn options(&self, logs: LogOptions) -> Options {
+        Options {
+            logs,
+            time: self.time.clone(),
+            time_format: self.time_format.clone(),
+            ..Options::default()
+        }
+    }
 }
 
 fn rename(text: &str) -> Result<(String, String), &'static str> {
@@ -230,26 +250,6 @@ fn network(text: &str) -> Result<IpNet, &'static str> {
     }
 }
 
-fn log_options(
-    paths: &[PathBuf],
-    form: Option<Form>,
-    mapping: &LogMapping,
-    cost: &[String],
-) -> LogOptions {
-    let mut options = LogOptions::default();
-    options.paths = paths.to_vec();
-    options.form = form;
-    options.log_format.clone_from(&mapping.log_format);
-    options.renames.clone_from(&mapping.renames);
-    options.cost = cost.to_vec();
-    options
-        .client_ip_header
-        .clone_from(&mapping.client_ip_header);
-    options.trusted_proxies.clone_from(&mapping.trusted_proxies);
-    options.as_given = mapping.as_given;
-    options
-}
-
 fn share(text: &str) -> Result<f64, String> {
     let share = text
         .parse()
@@ -257,4 +257,3 @@ fn share(text: &str) -> Result<f64, String> {
         .filter(|share| (0.0..=1.0).contains(share));
     share.ok_or_else(|| "expected a number from 0 to 1".to_owned())
 }
-use tollgate_logs::access_log::{Form, TimeFormat, live::LiveOptions};

@@ -14,52 +14,52 @@ use tollgate_node::Seed;
     after_help = "Each flag has an environment variable, such as TOLLGATE_DATA_DIR for --data-dir \
 (TOLLGATE_QUIC_ADVERTISE for --advertise).\nFlags override variables, which override node.toml."
 )]
-pub struct NodeArguments {
+pub(crate) struct NodeArguments {
     /// Policy file or folder; with no other flag, run a single node on loopback
     #[arg(long, value_name = "PATH")]
-    pub policies: Option<PathBuf>,
+    pub(crate) policies: Option<PathBuf>,
     /// File with the cluster secret from `tollgate keygen`
     #[arg(long, value_name = "FILE")]
-    pub secret_file: Option<PathBuf>,
+    pub(crate) secret_file: Option<PathBuf>,
     /// Nodes to join, separated by commas; the list may include this node
     #[arg(long, value_name = "HOST[:PORT]", value_delimiter = ',', value_parser = tollgate_config::seed)]
-    pub join: Option<Vec<Seed>>,
+    pub(crate) join: Option<Vec<Seed>>,
     /// HTTP listen address [default: 127.0.0.1:7600]
     #[arg(long, value_name = "IP:PORT", value_parser = tollgate_config::listen)]
-    pub http: Option<SocketAddr>,
+    pub(crate) http: Option<SocketAddr>,
     /// Whether HTTP checks need a token; required if --http is not a loopback address
     #[arg(long, value_name = "BOOL", hide_possible_values = true)]
-    pub require_token: Option<bool>,
+    pub(crate) require_token: Option<bool>,
     /// QUIC listen address [default: 127.0.0.1:7601, or all interfaces with a secret file]
     #[arg(long, value_name = "IP:PORT", value_parser = tollgate_config::listen)]
-    pub quic: Option<SocketAddr>,
+    pub(crate) quic: Option<SocketAddr>,
     /// QUIC address that peers connect to [default: detected]
     #[arg(long, value_name = "IP[:PORT]", value_parser = tollgate_config::advertised)]
-    pub advertise: Option<Advertised>,
+    pub(crate) advertise: Option<Advertised>,
     /// Directory for this node's state [default: the one that it used before, or tollgate-data]
     #[arg(long, value_name = "DIR")]
-    pub data_dir: Option<PathBuf>,
+    pub(crate) data_dir: Option<PathBuf>,
     /// Unique name of this node [default: generated once]
     #[arg(long, value_name = "ID", value_parser = tollgate_config::node_id)]
-    pub node_id: Option<NodeId>,
+    pub(crate) node_id: Option<NodeId>,
     /// Failure domain of this node, such as a host or zone name; standbys are placed outside it
     #[arg(long, value_name = "NAME", value_parser = tollgate_config::zone)]
-    pub zone: Option<Zone>,
+    pub(crate) zone: Option<Zone>,
     /// How long DNS caches the seeds' addresses; set it only if their names list every node
     #[arg(long, value_name = "DURATION", value_parser = tollgate_config::dns_ttl)]
-    pub dns_ttl: Option<Duration>,
+    pub(crate) dns_ttl: Option<Duration>,
     /// File containing the token that operator calls must present [default: generated, as `token` in the data directory]
     #[arg(long, value_name = "FILE")]
-    pub token_file: Option<PathBuf>,
+    pub(crate) token_file: Option<PathBuf>,
     /// Path of node.toml, which has all settings
     #[arg(long, value_name = "FILE")]
-    pub config: Option<PathBuf>,
+    pub(crate) config: Option<PathBuf>,
     /// Shut down when standard input closes; used by `tollgate dev`
     #[arg(long, hide = true)]
-    pub until_stdin_ends: bool,
+    pub(crate) until_stdin_ends: bool,
     /// Let local callers make changes without a token; used by `tollgate dev`
     #[arg(long, hide = true)]
-    pub dev: bool,
+    pub(crate) dev: bool,
 }
 
 impl NodeArguments {

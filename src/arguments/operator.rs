@@ -1,85 +1,73 @@
 //! The arguments of `tollgate keys`, `tollgate members` and `tollgate switch`.
 
-use std::path::PathBuf;
-
 use clap::{Args, Subcommand, ValueEnum, builder::ArgPredicate};
 use tollgate_limit::{DEFAULT_POLICY, NodeId};
 
-use super::{node_url, pair};
-use crate::http_client::NodeUrl;
-
-/// The node that an operator command calls.
-#[derive(Debug, Args)]
-pub struct OperatorTarget {
-    /// URL or HOST:PORT of any node
-    #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7600", value_parser = node_url)]
-    pub to: NodeUrl,
-    /// File containing the operator token or a named token
-    #[arg(long, value_name = "FILE")]
-    pub token_file: Option<PathBuf>,
-}
+use super::{ConnectionArguments, pair};
 
 /// Subcommands of `tollgate keys`.
 #[derive(Debug, Subcommand)]
-pub enum KeysCommand {
+pub(crate) enum KeysCommand {
     /// Show a customer's usage of all limits, or of one, without charging it
     #[command(
         after_help = "Give the attribute that selects a tier too, such as plan=pro. Without it, each tier \
         gets a row."
     )]
-    Show {
-        /// The counter.
-        #[command(flatten)]
-        key: KeyArguments,
-        /// Print the node's JSON instead of a table
-        #[arg(long)]
-        json: bool,
-    },
+    Show(KeysShowArguments),
     /// Reset one key's counter and lift its ban or pause
     Reset(KeyArguments),
 }
 
+#[derive(Debug, Args)]
+pub(crate) struct KeysShowArguments {
+    #[command(flatten)]
+    pub(crate) key: KeyArguments,
+    /// Print the node's JSON instead of a table
+    #[arg(long)]
+    pub(crate) json: bool,
+}
+
 /// Subcommands of `tollgate members`.
 #[derive(Debug, Subcommand)]
-#[non_exhaustive]
-pub enum MembersCommand {
+pub(crate) enum MembersCommand {
     /// Stop waiting for a node that is gone for good, so that the others regain a majority
     #[command(
         after_help = "Make sure that the node has stopped. If it is only cut off, both sides \
         of the partition will admit the whole limit without marking their responses."
     )]
-    Forget {
-        /// The node's id or address, or a silent seed's host or address, as a warning of `tollgate status` names it
-        #[arg(value_parser = member_name)]
-        id: NodeId,
-        /// The node to call.
-        #[command(flatten)]
-        target: OperatorTarget,
-    },
+    Forget(ForgetArguments),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ForgetArguments {
+    /// The node's id or address, or a silent seed's host or address, as a warning of `tollgate status` names it
+    #[arg(value_parser = member_name)]
+    pub(crate) id: NodeId,
+    #[command(flatten)]
+    pub(crate) connection: ConnectionArguments,
 }
 
 /// Identifies one counter, or with only attributes, a customer.
 #[derive(Debug, Args)]
-pub struct KeyArguments {
+pub(crate) struct KeyArguments {
     /// Name of the limit, POLICY/LIMIT, or an inline limit: the JSON object that checks send as "limit"
     #[arg(long, visible_alias = "inline", value_name = "NAME")]
-    pub limit: Option<String>,
+    pub(crate) limit: Option<String>,
     /// Policy to look in [default: "default" with --limit, otherwise all]
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true, default_value_ifs = [
         ("limit", ArgPredicate::IsPresent, Some(DEFAULT_POLICY)),
         ("domain", ArgPredicate::IsPresent, Some(DEFAULT_POLICY)),
     ])]
-    pub policy: String,
+    pub(crate) policy: String,
     /// Use a counter of this Envoy domain; give the descriptor's entries in order
     #[arg(long, value_name = "NAME", conflicts_with_all = ["limit", "policy"])]
-    pub domain: Option<String>,
+    pub(crate) domain: Option<String>,
     /// The key's attributes, such as ip=203.0.113.7; a credential may be masked as in `tollgate top`. Without
     /// --limit, a bare value is looked up as every attribute that a limit counts by
     #[arg(value_name = "NAME=VALUE", value_parser = pair_or_value, required_unless_present_any = ["limit", "domain"])]
-    pub attributes: Vec<(String, String)>,
-    /// The node to call.
+    pub(crate) attributes: Vec<(String, String)>,
     #[command(flatten)]
-    pub target: OperatorTarget,
+    pub(crate) connection: ConnectionArguments,
 }
 
 /// Parses `name=value`, or a bare value, which gets the empty name.
@@ -92,23 +80,22 @@ fn pair_or_value(text: &str) -> Result<(String, String), String> {
 
 /// Arguments of `tollgate switch`.
 #[derive(Debug, Args)]
-pub struct SwitchArguments {
+pub(crate) struct SwitchArguments {
     /// The switch to set; omit it to show both
     #[arg(requires = "state")]
-    pub switch: Option<SwitchName>,
+    pub(crate) switch: Option<SwitchName>,
     /// Its new state
-    pub state: Option<SwitchState>,
-    /// The node to call.
+    pub(crate) state: Option<SwitchState>,
     #[command(flatten)]
-    pub target: OperatorTarget,
+    pub(crate) connection: ConnectionArguments,
     /// Print one line of JSON instead of text
     #[arg(long)]
-    pub json: bool,
+    pub(crate) json: bool,
 }
 
 /// A cluster-wide switch.
 #[derive(Clone, Copy, Debug, ValueEnum)]
-pub enum SwitchName {
+pub(crate) enum SwitchName {
     /// Admit every request without counting it
     Kill,
     /// Count every request, but refuse none
@@ -117,7 +104,7 @@ pub enum SwitchName {
 
 /// The state of a switch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum SwitchState {
+pub(crate) enum SwitchState {
     /// Turn it on
     On,
     /// Turn it off

@@ -7,10 +7,10 @@ use std::{ffi::OsStr, path::PathBuf};
 
 use clap::{ArgMatches, Args, Command, Error, FromArgMatches, Subcommand, error::ErrorKind};
 
-use super::{OperatorTarget, SuggestArguments, pair};
+use super::{ConnectionArguments, SuggestArguments, pair};
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum PoliciesAction {
+pub(crate) enum PoliciesCommand {
     /// Validate a policy file and show which limits apply to a request
     Check(PoliciesCheckArguments),
     Diff(PoliciesDiffArguments),
@@ -29,7 +29,7 @@ pub(crate) struct PoliciesDiffArguments {
     /// The policy file or folder after the edit
     pub(crate) new: PathBuf,
     #[command(flatten)]
-    pub(crate) target: OperatorTarget,
+    pub(crate) connection: ConnectionArguments,
     /// Print one line of JSON instead of text
     #[arg(long)]
     pub(crate) json: bool,
@@ -37,32 +37,30 @@ pub(crate) struct PoliciesDiffArguments {
 
 /// Print the limits that a running node has loaded
 #[derive(Debug, Args)]
-#[non_exhaustive]
-pub struct PoliciesShowArguments {
-    /// The node to call.
+pub(crate) struct PoliciesShowArguments {
     #[command(flatten)]
-    pub target: OperatorTarget,
+    pub(crate) connection: ConnectionArguments,
     /// Print the node's JSON instead of text
     #[arg(long)]
-    pub json: bool,
+    pub(crate) json: bool,
 }
 
 /// Arguments of `tollgate policies check`.
 #[derive(Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "command line flags")]
-pub struct PoliciesCheckArguments {
+pub(crate) struct PoliciesCheckArguments {
     /// The policy file, or the folder of Envoy configuration.
-    pub file: PathBuf,
+    pub(crate) file: PathBuf,
     /// The attributes of a request, or the entries of an Envoy descriptor.
-    pub attributes: Vec<(String, String)>,
+    pub(crate) attributes: Vec<(String, String)>,
     /// Whether the attributes are used without normalisation.
-    pub as_given: bool,
+    pub(crate) as_given: bool,
     /// Whether `file` is a folder of Envoy configuration.
-    pub envoy: bool,
+    pub(crate) envoy: bool,
     /// Whether an Envoy domain may span several files.
-    pub merge_domains: bool,
+    pub(crate) merge_domains: bool,
     /// The Envoy domain of the descriptor.
-    pub domain: Option<String>,
+    pub(crate) domain: Option<String>,
 }
 
 /// The command line as clap parses it. After `--envoy=DIR`, `file` holds the first attribute, so
@@ -155,13 +153,13 @@ mod tests {
     use clap::{Error, Parser as _, error::ErrorKind};
 
     use super::PoliciesCheckArguments;
-    use crate::arguments::{Action, CommandLine, PoliciesAction};
+    use crate::arguments::{Action, CommandLine, PoliciesCommand};
 
     fn parse(line: &str) -> Result<PoliciesCheckArguments, Error> {
         let words = ["tollgate", "policies", "check"]
             .into_iter()
             .chain(line.split_whitespace());
-        let Action::Policies(PoliciesAction::Check(arguments)) =
+        let Action::Policies(PoliciesCommand::Check(arguments)) =
             CommandLine::try_parse_from(words)?.action
         else {
             panic!("not `policies check`: {line}");

@@ -6,7 +6,7 @@ use clap::Args;
 use http::{HeaderName, HeaderValue, header::USER_AGENT};
 use reqwest::Url;
 
-use super::{OperatorTarget, pair_or_address, parse_duration};
+use super::{ConnectionArguments, pair_or_address, parse_duration};
 
 #[derive(Debug, Args)]
 pub(crate) struct TapArguments {
@@ -29,7 +29,7 @@ pub(crate) struct TapArguments {
     #[arg(long)]
     pub(crate) json: bool,
     #[command(flatten)]
-    pub(crate) target: OperatorTarget,
+    pub(crate) connection: ConnectionArguments,
 }
 
 fn site_url(text: &str) -> Result<Url, &'static str> {

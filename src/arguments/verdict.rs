@@ -8,7 +8,7 @@ use super::pair;
 
 #[derive(Debug, Default, Args)]
 #[expect(clippy::struct_excessive_bools, reason = "they are flags")]
-pub(crate) struct VerdictOptions {
+pub(crate) struct VerdictArguments {
     /// Compare the cluster with an exact limiter, while you cause a fault; exit with 1 if it fails
     #[arg(long, requires = "policies", conflicts_with_all = ["quic", "connections", "in_flight"])]
     pub(crate) verdict: bool,

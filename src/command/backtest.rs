@@ -45,16 +45,10 @@ fn backtest(arguments: &BacktestArguments, sort: SortBounds) -> Result<Report, F
     super::policies::print_warnings(&file);
     let backtest = Backtest::new(file.policies, arguments.policy.as_deref())
         .map_err(|error| file_error(&arguments.policies, &error))?;
-    let mut options = Options::default();
-    options.logs = arguments.logs();
-    options.time.clone_from(&arguments.time);
-    options.time_format.clone_from(&arguments.time_format);
-    options.max_refused_share = arguments.max_refused_share;
-    options.sort = sort;
-    options.expect.clone_from(&arguments.expect);
-    options
-        .failure_statuses
-        .clone_from(&arguments.failure_statuses);
+    let options = Options {
+        sort,
+        ..arguments.options()
+    };
     Ok(backtest.run(&options, &output::spinner("reading"))?)
 }
 

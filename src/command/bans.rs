@@ -1,23 +1,21 @@
 //! `tollgate bans`: the cluster's banned keys, each with the command that lifts its ban.
 
 use tollgate_api::{BannedKey, ClusterWarnings, WarningKind};
-use tollgate_config::ClientTls;
 use tollgate_limit::{Nanos, text::format_time};
 use tollgate_logs::format::printable;
 use tollgate_wire::peer::health::MAX_LISTED_BANS;
 
-use super::{Exit, Failure, operator};
-use crate::{arguments::EventsArguments, http_client::Call, output};
+use super::{Exit, Failure, operator::Target};
+use crate::{arguments::EventsArguments, output};
 
-pub(super) async fn run(arguments: EventsArguments, tls: &ClientTls) -> Result<Exit, Failure> {
-    let response =
-        operator::send(&arguments.target, Call::read("/v1/cluster/warnings"), tls).await?;
+pub(super) async fn run(arguments: EventsArguments) -> Result<Exit, Failure> {
+    let target = Target::new(&arguments.connection)?;
     let ClusterWarnings {
         bans,
         shadow_bans,
         warnings,
         ..
-    } = operator::parse(&response)?;
+    } = target.get("/v1/cluster/warnings").await?;
     if arguments.json {
         output::json(&serde_json::json!({"bans": bans, "shadow_bans": shadow_bans}))?;
     } else {

@@ -34,7 +34,8 @@ use crate::{
 
 const DEFAULT_CLIENTS: u32 = 10_000;
 
-pub(super) async fn run(arguments: BenchArguments, tls: &ClientTls) -> Result<Exit, Failure> {
+pub(super) async fn run(arguments: BenchArguments) -> Result<Exit, Failure> {
+    let tls = &arguments.tls.load(&arguments.to)?;
     if let Some(policies) = &arguments.verdict.policies {
         let token = super::operator::read_token(arguments.token_file.as_deref())?;
         return Box::pin(verdict::run(&arguments, policies, token, tls)).await;

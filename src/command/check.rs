@@ -10,12 +10,11 @@ use std::{
 use http::StatusCode;
 use serde::Deserialize;
 use serde_json::Value;
-use tollgate_config::ClientTls;
 
 use super::{
     Exit, Failure,
     api_bodies::{CheckBody, CheckResponse},
-    operator::{describe_error, printable, read_token},
+    operator::{Target, describe_error, printable},
 };
 use crate::{
     arguments::CheckArguments,
@@ -36,7 +35,8 @@ struct LimitExplanation {
     reason: Option<String>,
 }
 
-pub(super) async fn run(arguments: CheckArguments, tls: &ClientTls) -> Result<Exit, Failure> {
+pub(super) async fn run(arguments: CheckArguments) -> Result<Exit, Failure> {
+    let target = Target::new(&arguments.connection)?;
     let mut names = HashSet::new();
     for (name, _) in &arguments.attributes {
         if !names.insert(name.as_str()) {
@@ -49,8 +49,8 @@ pub(super) async fn run(arguments: CheckArguments, tls: &ClientTls) -> Result<Ex
     let mut body = CheckBody::new(&arguments.policy, arguments.attributes);
     body.cost = arguments.cost;
     body.peek = arguments.peek;
-    let token = read_token(arguments.token_file.as_deref())?;
-    let mut node = Connection::with_tls(arguments.to, tls);
+    let token = target.token()?;
+    let mut node = target.connect();
     let call = Call::post("/v1/check", body.bytes()).with_token(token.as_deref());
     let response = node
         .call(call.clone())

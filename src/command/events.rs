@@ -1,15 +1,14 @@
 //! `tollgate events`: the cluster's recent thresholds, bans and changes, oldest first.
 
 use tollgate_api::ClusterEvents;
-use tollgate_config::ClientTls;
 use tollgate_logs::format::printable;
 
-use super::{Exit, Failure, operator};
-use crate::{arguments::EventsArguments, http_client::Call, output};
+use super::{Exit, Failure, operator::Target};
+use crate::{arguments::EventsArguments, output};
 
-pub(super) async fn run(arguments: EventsArguments, tls: &ClientTls) -> Result<Exit, Failure> {
-    let response = operator::send(&arguments.target, Call::read("/v1/cluster/events"), tls).await?;
-    let list: ClusterEvents = operator::parse(&response)?;
+pub(super) async fn run(arguments: EventsArguments) -> Result<Exit, Failure> {
+    let target = Target::new(&arguments.connection)?;
+    let list: ClusterEvents = target.get("/v1/cluster/events").await?;
     if arguments.json {
         output::json(&list)?;
     } else if list.events.is_empty() {

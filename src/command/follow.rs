@@ -13,7 +13,6 @@ use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch},
     time::sleep,
 };
-use tollgate_config::ClientTls;
 use tollgate_limit::Nanos;
 use tollgate_logs::{
     access_log::{
@@ -23,7 +22,10 @@ use tollgate_logs::{
     format::printable,
 };
 
-use super::{Exit, Failure, operator};
+use super::{
+    Exit, Failure,
+    operator::{self, Target},
+};
 use crate::{
     arguments::FollowArguments,
     http_client::{Call, CallError, Connection},
@@ -39,17 +41,18 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 type Queued = (ResponseReport, OwnedSemaphorePermit);
 
-pub(super) async fn run(arguments: FollowArguments, tls: &ClientTls) -> Result<Exit, Failure> {
+pub(super) async fn run(arguments: FollowArguments) -> Result<Exit, Failure> {
+    let target = Target::new(&arguments.connection)?;
     let log = LiveLog::new(arguments.options(unix_time()))?;
     let follower = Follower {
-        token: Mutex::new(operator::read_token(arguments.token_file.as_deref())?),
+        token: Mutex::new(target.token()?),
         arguments,
-        tls,
+        target,
         drops: Arc::default(),
         counted: watch::Sender::new(None),
     };
     let counted = follower.counted.subscribe();
-    let mut connection = follower.connect();
+    let mut connection = follower.target.connect();
     match follower.load_policy(&mut connection).await {
         Ok(()) => {}
         // The node may still be starting.
@@ -116,19 +119,15 @@ fn read_input(
     Ok(())
 }
 
-struct Follower<'a> {
+struct Follower {
     arguments: FollowArguments,
-    tls: &'a ClientTls,
+    target: Target,
     token: Mutex<Option<String>>,
     drops: Arc<Drops>,
     counted: watch::Sender<Option<CountedResponses>>,
 }
 
-impl Follower<'_> {
-    fn connect(&self) -> Connection {
-        Connection::with_tls(self.arguments.to.clone(), self.tls)
-    }
-
+impl Follower {
     /// Picks up changes of the policy and the token. After an error, the last good ones stay in use.
     async fn track_policy(&self, mut connection: Connection) -> std::convert::Infallible {
         let mut last_error = None;
@@ -138,6 +137,7 @@ impl Follower<'_> {
             // A pipe can be read only once.
             if let Ok(token @ Some(_)) = operator::read_token(
                 self.arguments
+                    .connection
                     .token_file
                     .as_deref()
                     .filter(|file| file.is_file()),
@@ -203,7 +203,7 @@ impl Follower<'_> {
 
     /// Returns the number of delivered reports, once the input has ended.
     async fn send_all(&self, mut queued: mpsc::UnboundedReceiver<Queued>) -> u64 {
-        let mut connection = self.connect();
+        let mut connection = self.target.connect();
         let mut reported = 0;
         let mut last_ban = String::new();
         while let Some((report, _room)) = queued.recv().await {

@@ -5,17 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use http::Method;
 use serde_json::Value;
 use tollgate_api::duration;
-use tollgate_config::ClientTls;
 use tollgate_limit::{DEFAULT_POLICY, Nanos};
 use tollgate_logs::format::{Table, format_time, grouped, printable};
 
 use super::{
     Exit, Failure,
-    operator::{note_missing_policies, parse, send, with_policy_advice},
+    operator::{Target, note_missing_policies, parse, with_policy_advice},
     policies::{rule_details, rule_text},
 };
 use crate::{
-    arguments::{KeyArguments, KeysCommand},
+    arguments::{KeyArguments, KeysShowArguments},
     http_client::Call,
     output,
 };
@@ -52,43 +51,40 @@ const HOW_TO_KEEP_REFUSALS: &str =
 const COUNTS_MISSING: &str = "counts may be missing (`tollgate status` names the cause)";
 const NO_USAGE: &str = "this key has no usage, override or block; check its spelling and case";
 
-pub(super) async fn run(command: KeysCommand, tls: &ClientTls) -> Result<Exit, Failure> {
-    match command {
-        KeysCommand::Show { key, json } => {
-            let response = send(&key.target, Call::read(&path(&key)?), tls)
-                .await
-                .map_err(|failure| with_policy_advice(failure, key.limit.as_deref()))?;
-            let body: Value = parse(&response)?;
-            note_missing_policies(&body);
-            if json {
-                output::json(&body)?;
-            } else if names_one_counter(&key) {
-                show_counter(&key, &body, tls).await?;
-                if is_banned(&body) && body["cause"] != "paused" {
-                    output::note(HOW_TO_LIFT_A_BAN);
-                }
-            } else if key.attributes.iter().any(is_bare) {
-                output::line(search_text(&body))?;
-            } else {
-                output::line(usage_text(&body))?;
-                if !list(&body, "limits").is_empty() && !has_usage(&body) {
-                    output::note(NO_USAGE);
-                }
-            }
-            if !json {
-                refusal_history(&body).for_each(output::note);
-            }
-            if let Some(attribute) = body["assumed_tier"].as_str().filter(|_| json) {
-                output::note(format_args!("warning: {}", assumed_tier(attribute)));
-            }
+pub(super) async fn show(
+    KeysShowArguments { key, json }: KeysShowArguments,
+) -> Result<Exit, Failure> {
+    let target = Target::new(&key.connection)?;
+    let response = target.send(Call::read(&path(&key)?)).await;
+    let response = response.map_err(|failure| with_policy_advice(failure, key.limit.as_deref()))?;
+    let body: Value = parse(&response)?;
+    note_missing_policies(&body);
+    if json {
+        output::json(&body)?;
+    } else if names_one_counter(&key) {
+        show_counter(&key, &body, &target).await?;
+        if is_banned(&body) && body["cause"] != "paused" {
+            output::note(HOW_TO_LIFT_A_BAN);
         }
-        KeysCommand::Reset(key) => reset(&key, tls).await?,
+    } else if key.attributes.iter().any(is_bare) {
+        output::line(search_text(&body))?;
+    } else {
+        output::line(usage_text(&body))?;
+        if !list(&body, "limits").is_empty() && !has_usage(&body) {
+            output::note(NO_USAGE);
+        }
+    }
+    if !json {
+        refusal_history(&body).for_each(output::note);
+    }
+    if let Some(attribute) = body["assumed_tier"].as_str().filter(|_| json) {
+        output::note(format_args!("warning: {}", assumed_tier(attribute)));
     }
     Ok(Exit::Done)
 }
 
 /// Prints one counter. For a limit of a policy, the customer view adds its tiers and recent refusals.
-async fn show_counter(key: &KeyArguments, counter: &Value, tls: &ClientTls) -> Result<(), Failure> {
+async fn show_counter(key: &KeyArguments, counter: &Value, target: &Target) -> Result<(), Failure> {
     let mut query = form_urlencoded::Serializer::new(String::new());
     query.append_pair("policy", &text(&counter["policy"]));
     query.extend_pairs(
@@ -99,7 +95,7 @@ async fn show_counter(key: &KeyArguments, counter: &Value, tls: &ClientTls) -> R
     let path = format!("/v1/usage?{}", query.finish());
     let mut usage = Value::Null;
     if key.domain.is_none()
-        && let Ok(response) = send(&key.target, Call::read(&path), tls).await
+        && let Ok(response) = target.send(Call::read(&path)).await
     {
         usage = parse(&response).unwrap_or_default();
     }
@@ -164,20 +160,22 @@ fn refusal_history(usage: &Value) -> impl Iterator<Item = String> {
         }))
 }
 
-async fn reset(key: &KeyArguments, tls: &ClientTls) -> Result<(), Failure> {
-    if !names_one_counter(key) {
+pub(super) async fn reset(key: KeyArguments) -> Result<Exit, Failure> {
+    let target = Target::new(&key.connection)?;
+    if !names_one_counter(&key) {
         let advice =
             "name the counter with --limit, --inline or --domain; `keys show` lists the limits";
         return Err(Failure::Usage(advice.to_owned()));
     }
-    let path = path(key)?;
-    let before = send(&key.target, Call::read(&path), tls).await;
+    let path = path(&key)?;
+    let before = target.send(Call::read(&path)).await;
     let before = before.and_then(|response| parse::<Value>(&response));
     let call = Call {
         method: Method::DELETE,
         ..Call::read(&path)
     };
-    send(&key.target, call, tls)
+    target
+        .send(call)
         .await
         .map_err(|failure| with_policy_advice(failure, key.limit.as_deref()))?;
     output::line("reset")?;
@@ -193,7 +191,7 @@ async fn reset(key: &KeyArguments, tls: &ClientTls) -> Result<(), Failure> {
     } else if before["used"] == 0 && !is_banned(&before) {
         output::note("warning: this key had no usage and no ban; check its attributes");
     }
-    Ok(())
+    Ok(Exit::Done)
 }
 
 /// Whether the response of `GET /v1/keys` shows a ban. A block has the same `reason`.

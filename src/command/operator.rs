@@ -1,6 +1,9 @@
 //! `tollgate members` and `tollgate switch`, and the calls that all operator commands share.
 
-use std::path::Path;
+use std::{
+    path::{Path, PathBuf},
+    slice,
+};
 
 use http::{Method, StatusCode};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -10,8 +13,8 @@ use tollgate_config::{ClientTls, TokenFile};
 
 use super::{Exit, Failure};
 use crate::{
-    arguments::{MembersCommand, OperatorTarget, SwitchArguments, SwitchName, SwitchState},
-    http_client::{Answer, Call, Connection},
+    arguments::{ConnectionArguments, ForgetArguments, SwitchArguments, SwitchName, SwitchState},
+    http_client::{Answer, Call, Connection, NodeUrl},
     output,
 };
 
@@ -31,20 +34,22 @@ struct Cluster {
     switches: Switches,
 }
 
-pub(super) async fn members(command: MembersCommand, tls: &ClientTls) -> Result<Exit, Failure> {
-    let MembersCommand::Forget { id, target } = command;
+pub(super) async fn forget(
+    ForgetArguments { id, connection }: ForgetArguments,
+) -> Result<Exit, Failure> {
+    let target = Target::new(&connection)?;
     let path = format!("/v1/members/{id}");
     let call = Call {
         method: Method::DELETE,
         ..Call::read(&path)
     };
-    send(&target, call, tls).await?;
+    target.send(call).await?;
     output::line(format_args!("forgot {id}"))?;
     Ok(Exit::Done)
 }
 
-pub(super) async fn switch(arguments: SwitchArguments, tls: &ClientTls) -> Result<Exit, Failure> {
-    let target = &arguments.target;
+pub(super) async fn switch(arguments: SwitchArguments) -> Result<Exit, Failure> {
+    let target = Target::new(&arguments.connection)?;
     let switches = match arguments.switch.zip(arguments.state) {
         Some((switch, state)) => {
             let path = match switch {
@@ -56,9 +61,9 @@ pub(super) async fn switch(arguments: SwitchArguments, tls: &ClientTls) -> Resul
                 method: Method::PUT,
                 ..Call::post(path, body.into())
             };
-            parse(&send(target, call, tls).await?)?
+            parse(&target.send(call).await?)?
         }
-        None => parse::<Cluster>(&send(target, Call::read("/v1/cluster"), tls).await?)?.switches,
+        None => target.get::<Cluster>("/v1/cluster").await?.switches,
     };
     if arguments.json {
         output::json(&switches)?;
@@ -73,26 +78,47 @@ pub(super) async fn switch(arguments: SwitchArguments, tls: &ClientTls) -> Resul
     Ok(Exit::Done)
 }
 
-/// Makes one call. A 4xx response is a usage error, and any other failure a runtime error.
-pub(super) async fn send(
-    target: &OperatorTarget,
-    call: Call<'_>,
-    tls: &ClientTls,
-) -> Result<Answer, Failure> {
-    require_success(exchange(target, call, tls).await?)
+/// The node that a command calls, with the credentials for it.
+pub(super) struct Target {
+    url: NodeUrl,
+    token_file: Option<PathBuf>,
+    tls: ClientTls,
 }
 
-/// Makes one call, and returns a response of any status.
-pub(super) async fn exchange(
-    target: &OperatorTarget,
-    call: Call<'_>,
-    tls: &ClientTls,
-) -> Result<Answer, Failure> {
-    let token = read_token(target.token_file.as_deref())?;
-    Connection::with_tls(target.to.clone(), tls)
-        .call(call.with_token(token.as_deref()))
-        .await
-        .map_err(|error| Failure::Runtime(error.to_string()))
+impl Target {
+    /// Reads the files of the TLS flags.
+    pub(super) fn new(arguments: &ConnectionArguments) -> Result<Self, Failure> {
+        Ok(Self {
+            url: arguments.to.clone(),
+            token_file: arguments.token_file.clone(),
+            tls: arguments.tls.load(slice::from_ref(&arguments.to))?,
+        })
+    }
+
+    pub(super) fn connect(&self) -> Connection {
+        Connection::with_tls(self.url.clone(), &self.tls)
+    }
+
+    pub(super) fn token(&self) -> Result<Option<String>, Failure> {
+        read_token(self.token_file.as_deref())
+    }
+
+    /// Fetches and parses one resource.
+    pub(super) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
+        parse(&self.send(Call::read(path)).await?)
+    }
+
+    /// Makes one call. A 4xx response is a usage error, and any other failure a runtime error.
+    pub(super) async fn send(&self, call: Call<'_>) -> Result<Answer, Failure> {
+        require_success(self.exchange(call).await?)
+    }
+
+    /// Makes one call, and returns a response of any status.
+    pub(super) async fn exchange(&self, call: Call<'_>) -> Result<Answer, Failure> {
+        let token = self.token()?;
+        let response = self.connect().call(call.with_token(token.as_deref())).await;
+        response.map_err(|error| Failure::Runtime(error.to_string()))
+    }
 }
 
 pub(super) fn require_success(response: Answer) -> Result<Answer, Failure> {

@@ -9,18 +9,18 @@ mod period;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use tollgate_api::duration;
-use tollgate_config::ClientTls;
 use tollgate_limit::{DEFAULT_POLICY, Nanos, OverrideId, TierNumber};
 use tollgate_logs::format::{Table, grouped};
 use tollgate_node::TokioClock;
 
 use super::{
     Exit, Failure,
-    operator::{parse, printable, send, with_policy_advice},
+    operator::{Target, parse, printable, with_policy_advice},
 };
 use crate::{
     arguments::{
-        OperatorTarget, OverrideOptions, OverridesCommand, RemoveArguments, pair_or_address,
+        BlockArguments, ChangeArguments, ListArguments, OverridesCommand, Selection, SetArguments,
+        pair_or_address,
     },
     http_client::Call,
     output,
@@ -38,72 +38,66 @@ struct Page {
     next: Option<String>,
 }
 
-pub(super) async fn run(command: OverridesCommand, tls: &ClientTls) -> Result<Exit, Failure> {
+pub(super) async fn run(command: OverridesCommand) -> Result<Exit, Failure> {
     match command {
-        OverridesCommand::Set {
-            limit,
-            value,
-            policy,
-            attributes,
-            all_keys,
-            options,
-        } => {
-            let (policy, limit) = split_limit(&limit, policy.as_deref());
-            if attributes.is_empty() && !all_keys {
-                require_one_counter(
-                    policy.unwrap_or(DEFAULT_POLICY),
-                    limit,
-                    &options.target,
-                    tls,
-                )
-                .await?;
-            }
-            let body = json!({"policy": policy, "limit": limit, "value": value_json(value)});
-            set(body, attributes, &options, tls)
-                .await
-                .map_err(|failure| with_policy_advice(failure, Some(limit)))?;
-        }
-        OverridesCommand::Block {
-            policy,
-            attributes,
-            options,
-        } => {
-            let body = json!({"policy": policy, "block": true});
-            set(body, attributes, &options, tls).await?;
-        }
-        OverridesCommand::List { json, target } => {
-            let (overrides, next) = (list(&target, tls).await?, None);
-            for one in overrides.iter().filter(|_| !json) {
-                let id = printable(one["id"].as_str().unwrap_or_default());
-                warnings(one).for_each(|it| output::note(format_args!("warning: {id}: {it}")));
-            }
-            match json {
-                true => output::json(&Page { overrides, next })?,
-                false if overrides.is_empty() => output::line("no overrides")?,
-                false => output::line(table(&overrides))?,
-            }
-        }
-        OverridesCommand::Remove { limit, arguments } => {
-            let policy = arguments.policy.as_deref();
-            let body = match limit.as_deref().map(|it| split_limit(it, policy)) {
+        OverridesCommand::Set(arguments) => set(arguments).await?,
+        OverridesCommand::Block(arguments) => block(arguments).await?,
+        OverridesCommand::List(arguments) => list(&arguments).await?,
+        OverridesCommand::Remove(arguments) => {
+            let policy = arguments.selection.policy.as_deref();
+            let body = match arguments.limit.as_deref().map(|it| split_limit(it, policy)) {
                 Some((policy, limit)) => json!({"policy": policy, "limit": limit}),
                 None => json!({"policy": policy}),
             };
-            remove(body, &arguments, tls).await?;
+            remove(body, &arguments.selection).await?;
         }
-        OverridesCommand::Unblock(arguments) => {
-            let body = json!({"policy": arguments.policy, "block": true});
-            remove(body, &arguments, tls).await?;
+        OverridesCommand::Unblock(selection) => {
+            let body = json!({"policy": selection.policy, "block": true});
+            remove(body, &selection).await?;
         }
-        OverridesCommand::Export { target } => {
-            let overrides = list(&target, tls).await?;
+        OverridesCommand::Export(arguments) => {
+            let overrides = fetch_all(&Target::new(&arguments.connection)?).await?;
             overrides.iter().try_for_each(output::json)?;
         }
-        OverridesCommand::Import(it) => {
-            import::run(&it.file, &it.defaults, &it.target, tls).await?;
-        }
+        OverridesCommand::Import(arguments) => import::run(&arguments).await?,
     }
     Ok(Exit::Done)
+}
+
+async fn set(arguments: SetArguments) -> Result<(), Failure> {
+    let target = Target::new(&arguments.change.connection)?;
+    let (policy, limit) = split_limit(&arguments.limit, arguments.policy.as_deref());
+    if arguments.attributes.is_empty() && !arguments.all_keys {
+        require_one_counter(policy.unwrap_or(DEFAULT_POLICY), limit, &target).await?;
+    }
+    let body = json!({"policy": policy, "limit": limit, "value": value_json(arguments.value)});
+    let changed = change(body, arguments.attributes, &arguments.change, &target).await;
+    changed.map_err(|failure| with_policy_advice(failure, Some(limit)))
+}
+
+async fn block(arguments: BlockArguments) -> Result<(), Failure> {
+    let target = Target::new(&arguments.change.connection)?;
+    let body = json!({"policy": arguments.policy, "block": true});
+    change(body, arguments.attributes, &arguments.change, &target).await
+}
+
+async fn list(
+    &ListArguments {
+        json,
+        ref connection,
+    }: &ListArguments,
+) -> Result<(), Failure> {
+    let (overrides, next) = (fetch_all(&Target::new(connection)?).await?, None);
+    for one in overrides.iter().filter(|_| !json) {
+        let id = printable(one["id"].as_str().unwrap_or_default());
+        warnings(one).for_each(|it| output::note(format_args!("warning: {id}: {it}")));
+    }
+    match json {
+        true => output::json(&Page { overrides, next })?,
+        false if overrides.is_empty() => output::line("no overrides")?,
+        false => output::line(table(&overrides))?,
+    }
+    Ok(())
 }
 
 /// Splits `POLICY/LIMIT`, unless another policy is given.
@@ -115,13 +109,8 @@ fn split_limit<'a>(limit: &'a str, policy: Option<&'a str>) -> (Option<&'a str>,
 }
 
 /// Fails if the limit has a key, which the operator may have forgotten.
-async fn require_one_counter(
-    policy: &str,
-    limit: &str,
-    target: &OperatorTarget,
-    tls: &ClientTls,
-) -> Result<(), Failure> {
-    let loaded: Value = parse(&send(target, Call::read("/v1/policies"), tls).await?)?;
+async fn require_one_counter(policy: &str, limit: &str, target: &Target) -> Result<(), Failure> {
+    let loaded: Value = target.get("/v1/policies").await?;
     let mut limits = loaded["limits"].as_array().into_iter().flatten();
     let found = limits.find(|it| it["policy"] == policy && it["name"] == limit);
     let key = found
@@ -159,11 +148,8 @@ fn attributes_json(attributes: Vec<(String, String)>) -> Result<Value, Failure> 
     Ok(json!((!members.is_empty()).then_some(members)))
 }
 
-async fn remove(
-    mut body: Value,
-    arguments: &RemoveArguments,
-    tls: &ClientTls,
-) -> Result<(), Failure> {
+async fn remove(mut body: Value, arguments: &Selection) -> Result<(), Failure> {
+    let target = Target::new(&arguments.connection)?;
     let expected = || {
         let forms = "expected one id of 16 hexadecimal digits, attributes such as user=alice, or an address";
         Failure::Usage(forms.to_owned())
@@ -184,7 +170,7 @@ async fn remove(
         body["attributes"] = attributes_json(pairs.ok_or_else(expected)?)?;
     }
     let call = Call::post("/v1/overrides/remove", body.to_string().into());
-    let removed: Page = parse(&send(&arguments.target, call, tls).await?)?;
+    let removed: Page = parse(&target.send(call).await?)?;
     for one in &removed.overrides {
         let id = printable(one["id"].as_str().unwrap_or_default());
         output::line(format_args!("removed {id}"))?;
@@ -193,15 +179,15 @@ async fn remove(
     Ok(())
 }
 
-async fn set(
+async fn change(
     mut body: Value,
     attributes: Vec<(String, String)>,
-    options: &OverrideOptions,
-    tls: &ClientTls,
+    options: &ChangeArguments,
+    target: &Target,
 ) -> Result<(), Failure> {
     body["attributes"] = attributes_json(attributes)?;
     if options.lifetime.as_deref() == Some("period") {
-        body["expires_at_ms"] = json!(period::end_ms(&body, &options.target, tls).await?);
+        body["expires_at_ms"] = json!(period::end_ms(&body, target).await?);
     } else {
         body["for"] = json!(options.lifetime);
     }
@@ -210,21 +196,21 @@ async fn set(
         body["replace"] = json!(true);
     }
     let call = Call::post(PATH, body.to_string().into());
-    let set: Value = parse(&send(&options.target, call, tls).await?)?;
+    let set: Value = parse(&target.send(call).await?)?;
     match options.json {
         true => output::json(&set)?,
         false => output::line(table(std::slice::from_ref(&set)))?,
     }
-    let tiers = higher_tiers(&set, &options.target, tls).await;
+    let tiers = higher_tiers(&set, target).await;
     let all = warnings(&set).chain(clock_warning(&set)).chain(tiers);
     all.for_each(|it| output::note(format_args!("warning: {it}")));
     Ok(())
 }
 
 /// Names the tiers that allow more than an override that was just set, because it replaces them too.
-async fn higher_tiers(set: &Value, target: &OperatorTarget, tls: &ClientTls) -> Option<String> {
+async fn higher_tiers(set: &Value, target: &Target) -> Option<String> {
     let number = set["value"].as_u64()?;
-    let response = send(target, Call::read("/v1/policies"), tls).await.ok()?;
+    let response = target.send(Call::read("/v1/policies")).await.ok()?;
     let policies: Value = parse(&response).ok()?;
     let mut limits = policies["limits"].as_array()?.iter();
     let limit = limits.find(|it| it["policy"] == set["policy"] && it["name"] == set["limit"])?;
@@ -275,10 +261,10 @@ fn warnings(one: &Value) -> impl Iterator<Item = String> {
 }
 
 /// All overrides, oldest first.
-async fn list(target: &OperatorTarget, tls: &ClientTls) -> Result<Vec<Value>, Failure> {
+async fn fetch_all(target: &Target) -> Result<Vec<Value>, Failure> {
     let (mut all, mut path) = (Vec::new(), PATH.to_owned());
     loop {
-        let page: Page = parse(&send(target, Call::read(&path), tls).await?)?;
+        let page: Page = target.get(&path).await?;
         all.extend(page.overrides);
         let Some(next) = page.next else { break };
         path = format!("{PATH}?after={next}");

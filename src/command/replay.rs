@@ -10,7 +10,7 @@ use tokio::{
     sync::{Mutex, mpsc},
     task::{JoinError, JoinSet},
 };
-use tollgate_config::{ClientTls, PolicyFile};
+use tollgate_config::PolicyFile;
 use tollgate_limit::{HashKey, Policies};
 use tollgate_logs::{LogError, replay::CheckReader};
 use tollgate_node::{Clock as _, TokioClock};
@@ -40,7 +40,8 @@ struct Check {
     body: Vec<u8>,
 }
 
-pub(super) async fn run(arguments: ReplayArguments, tls: &ClientTls) -> Result<Exit, Failure> {
+pub(super) async fn run(arguments: ReplayArguments) -> Result<Exit, Failure> {
+    let tls = &arguments.tls.load(&arguments.to)?;
     let token = super::operator::read_token(arguments.token_file.as_deref())?;
     let progress = output::spinner("replaying");
     let policy = arguments.policy.clone();

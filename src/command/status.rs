@@ -8,7 +8,6 @@ use http::StatusCode;
 use serde::de::DeserializeOwned;
 use tokio::time::{sleep, timeout};
 use tollgate_api::ClusterWarnings;
-use tollgate_config::ClientTls;
 use tollgate_logs::format::Table;
 
 use self::expectation::Expectation;
@@ -17,8 +16,7 @@ use super::{
     api_bodies::{
         ClusterResponse, Member, PersistenceStatus, advice_lines, pause_lines, warning_lines,
     },
-    operator::invalid_response,
-    operator::{describe_error, printable, read_token},
+    operator::{Target, describe_error, invalid_response, printable},
     policies::running_limits,
 };
 use crate::{
@@ -30,14 +28,15 @@ use crate::{
 /// The pause between the attempts of `--wait`. Each one queries every member.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-pub(super) async fn run(arguments: StatusArguments, tls: &ClientTls) -> Result<Exit, Failure> {
-    let token = read_token(arguments.token_file.as_deref())?;
+pub(super) async fn run(arguments: StatusArguments) -> Result<Exit, Failure> {
+    let target = Target::new(&arguments.connection)?;
+    let token = target.token()?;
     let expected = arguments
         .expect
         .as_deref()
         .map(Expectation::load)
         .transpose()?;
-    let mut node = Connection::with_tls(arguments.to, tls);
+    let mut node = target.connect();
     let holds =
         |it: &Status| it.differences.is_empty() && (!arguments.strict || it.warnings.is_empty());
     let mut deadline = std::pin::pin!(sleep(arguments.wait.unwrap_or_default()));
@@ -247,8 +246,8 @@ fn lag(millis: Option<u64>) -> String {
 }
 
 /// `tollgate health`: reports through the exit code whether a node is ready.
-pub(super) async fn health(arguments: HealthArguments, tls: &ClientTls) -> Result<Exit, Failure> {
-    let mut node = Connection::with_tls(arguments.to, tls);
+pub(super) async fn health(arguments: HealthArguments) -> Result<Exit, Failure> {
+    let mut node = Target::new(&arguments.connection)?.connect();
     let problem = match node.call(Call::read("/readyz")).await {
         Ok(response) if response.status.is_success() => None,
         Ok(response) => {

@@ -7,19 +7,19 @@ use std::{collections::BTreeMap, fmt::Write as _, future::pending, pin::pin, tim
 use jiff::Timestamp;
 use tokio::time::sleep;
 use tollgate_api::{TappedCheck, TappedChecks};
-use tollgate_config::ClientTls;
 use tollgate_logs::format::{grouped, printable};
 
-use super::{Exit, Failure, operator};
-use crate::{arguments::TapArguments, http_client::Call, output};
+use super::{Exit, Failure, operator::Target};
+use crate::{arguments::TapArguments, output};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-pub(super) async fn run(arguments: TapArguments, tls: &ClientTls) -> Result<Exit, Failure> {
+pub(super) async fn run(arguments: TapArguments) -> Result<Exit, Failure> {
+    let target = Target::new(&arguments.connection)?;
     if let Some(url) = &arguments.request {
-        return wiring::test(url, &arguments, tls).await;
+        return wiring::test(url, &arguments, target).await;
     }
-    let mut session = Session::open(&arguments, &[], tls).await?;
+    let mut session = Session::open(&arguments, &[], target).await?;
     output::note("waiting for checks");
     let mut end = pin!(async {
         match arguments.duration {
@@ -44,9 +44,8 @@ pub(super) async fn run(arguments: TapArguments, tls: &ClientTls) -> Result<Exit
 }
 
 /// Polls the cluster, and reports the checks that it cannot see on standard error.
-struct Session<'a> {
-    arguments: &'a TapArguments,
-    tls: &'a ClientTls,
+struct Session {
+    target: Target,
     path: String,
     is_open: bool,
     /// Whether any check has arrived, even one that did not pass the filters.
@@ -55,11 +54,11 @@ struct Session<'a> {
     missing: BTreeMap<String, String>,
 }
 
-impl<'a> Session<'a> {
+impl Session {
     async fn open(
-        arguments: &'a TapArguments,
+        arguments: &TapArguments,
         parameters: &[(&str, &str)],
-        tls: &'a ClientTls,
+        target: Target,
     ) -> Result<Self, Failure> {
         let mut query = form_urlencoded::Serializer::new(String::new());
         query.append_pair("session", &random_id());
@@ -71,8 +70,7 @@ impl<'a> Session<'a> {
             };
         }
         let mut session = Self {
-            arguments,
-            tls,
+            target,
             path: format!("/v1/cluster/tap?{}", query.finish()),
             is_open: false,
             has_traffic: false,
@@ -84,9 +82,7 @@ impl<'a> Session<'a> {
     }
 
     async fn poll(&mut self) -> Result<Vec<TappedCheck>, Failure> {
-        let call = Call::read(&self.path);
-        let response = operator::send(&self.arguments.target, call, self.tls).await?;
-        let tapped: TappedChecks = operator::parse(&response)?;
+        let tapped: TappedChecks = self.target.get(&self.path).await?;
         for (node, reason) in &tapped.missing {
             if self.missing.get(node) != Some(reason) {
                 let warning = format!("warning: cannot see the checks of {node}: {reason}");

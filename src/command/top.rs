@@ -18,13 +18,11 @@ use http::StatusCode;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::time::{Interval, MissedTickBehavior, timeout};
-use tollgate_config::ClientTls;
 
 use self::{frame::Frame, snapshot::Snapshot};
 use super::{
     Exit, Failure,
-    operator::invalid_response,
-    operator::{describe_error, read_token},
+    operator::{Target, describe_error, invalid_response},
     status::fetch_warnings,
 };
 use crate::{
@@ -46,10 +44,11 @@ struct Poller {
     is_verbatim: bool,
 }
 
-pub(super) async fn run(arguments: TopArguments, tls: &ClientTls) -> Result<Exit, Failure> {
+pub(super) async fn run(arguments: TopArguments) -> Result<Exit, Failure> {
+    let target = Target::new(&arguments.connection)?;
     let mut poller = Poller {
-        token: read_token(arguments.token_file.as_deref())?,
-        node: Connection::with_tls(arguments.to, tls),
+        token: target.token()?,
+        node: target.connect(),
         ticks: tokio::time::interval(arguments.interval),
         is_verbatim: arguments.json,
     };

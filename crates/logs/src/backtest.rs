@@ -43,7 +43,6 @@ pub struct Backtest {
 
 /// The settings of a backtest.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct Options {
     /// The logs to read.
     pub logs: LogOptions,

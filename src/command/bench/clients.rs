@@ -8,7 +8,7 @@ use tollgate_limit::{
 use tollgate_logs::backtest::{ExactLimiter, SelectedLimit};
 
 use crate::{
-    arguments::VerdictOptions,
+    arguments::VerdictArguments,
     command::{Failure, api_bodies::CheckBody},
 };
 
@@ -41,7 +41,7 @@ impl Client {
 
 pub(super) struct Inventor<'a> {
     pub(super) policy: &'a Policy,
-    pub(super) options: &'a VerdictOptions,
+    pub(super) options: &'a VerdictArguments,
     /// Random, so that no two runs share a key.
     pub(super) run: u32,
 }

@@ -3,12 +3,11 @@
 //! Invariant: the command succeeds only if every row was imported, has expired, lists the deployment's own addresses,
 //! or is from an export and no longer fits the policies.
 
-use std::{collections::BTreeMap, mem, path::Path};
+use std::{collections::BTreeMap, mem};
 
 use http::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tollgate_config::ClientTls;
 use tollgate_limit::{OverrideId, is_mask};
 use tollgate_node::TokioClock;
 
@@ -19,10 +18,10 @@ use super::{
     warnings,
 };
 use crate::{
-    arguments::{ImportDefaults, OperatorTarget},
+    arguments::ImportArguments,
     command::{
         Exit, Failure,
-        operator::{describe_error, exchange, parse, printable, require_success, send},
+        operator::{Target, describe_error, parse, printable, require_success},
     },
     http_client::{Answer, Call},
     output,
@@ -41,17 +40,14 @@ struct Loaded {
     limits: Vec<LoadedLimit>,
 }
 
-pub(super) async fn run(
-    file: &Path,
-    defaults: &ImportDefaults,
-    target: &OperatorTarget,
-    tls: &ClientTls,
-) -> Result<(), Failure> {
+pub(super) async fn run(arguments: &ImportArguments) -> Result<(), Failure> {
+    let target = &Target::new(&arguments.connection)?;
+    let ImportArguments { file, defaults, .. } = arguments;
     let in_file =
         |problem: String| Failure::Usage(printable(&format!("{}: {problem}", file.display())));
     let text = import_file::read_text(file).map_err(|error| in_file(error.to_string()))?;
     let loaded: Loaded = match import_file::is_csv(&text) {
-        true => parse(&send(target, Call::read("/v1/policies"), tls).await?)?,
+        true => target.get("/v1/policies").await?,
         false => Loaded::default(),
     };
     let mut rows = import_file::rows(&text, &loaded.limits, defaults).map_err(in_file)?;
@@ -59,14 +55,14 @@ pub(super) async fn run(
         output::note("warning: the file has no rows");
     }
     if rows.iter().any(|row| row.is_listed) {
-        let loaded = parse(&send(target, Call::read("/v1/policies?networks"), tls).await?)?;
+        let loaded = target.get("/v1/policies?networks").await?;
         let own = address_list::own_networks(&loaded, defaults.policy.as_deref());
         let spared;
         (rows, spared) = address_list::spare(rows, &own);
         note_spared(&spared);
     }
     let mut import = Import::default();
-    let sent = import.send_all(&rows, target, tls).await;
+    let sent = import.send_all(&rows, target).await;
     for (first, count) in import.warnings.values() {
         match count - 1 {
             0 => output::note(format_args!("warning: {first}")),
@@ -118,31 +114,21 @@ struct Import {
 }
 
 impl Import {
-    async fn send_all(
-        &mut self,
-        rows: &[Row],
-        target: &OperatorTarget,
-        tls: &ClientTls,
-    ) -> Result<(), Failure> {
+    async fn send_all(&mut self, rows: &[Row], target: &Target) -> Result<(), Failure> {
         let (mut batch, mut bytes) = (Vec::new(), 0);
         for row in rows {
             bytes += row.value.to_string().len();
             batch.push(row);
             if batch.len() == BATCH_OVERRIDES || bytes >= BATCH_BYTES {
-                self.send_batch(mem::take(&mut batch), target, tls).await?;
+                self.send_batch(mem::take(&mut batch), target).await?;
                 bytes = 0;
             }
         }
-        self.send_batch(batch, target, tls).await
+        self.send_batch(batch, target).await
     }
 
     /// Sends a batch, which the node accepts whole or not at all.
-    async fn send_batch(
-        &mut self,
-        batch: Vec<&Row>,
-        target: &OperatorTarget,
-        tls: &ClientTls,
-    ) -> Result<(), Failure> {
+    async fn send_batch(&mut self, batch: Vec<&Row>, target: &Target) -> Result<(), Failure> {
         let mut unsent = vec![batch];
         while let Some(mut part) = unsent.pop() {
             // An override that expires before its request arrives would fail the whole request.
@@ -157,7 +143,7 @@ impl Import {
             }
             let values: Vec<_> = part.iter().map(|it| &it.value).collect();
             let body = json!({"overrides": values}).to_string();
-            let response = exchange(target, Call::post(PATH, body.into()), tls).await?;
+            let response = target.exchange(Call::post(PATH, body.into())).await?;
             let Some((index, field)) = refused_field(&response).filter(|it| it.0 < part.len())
             else {
                 let set: Page = parse(&require_success(response)?)?;

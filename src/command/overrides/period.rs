@@ -1,24 +1,15 @@
 //! `--for period`: asks a node when a key's billing period ends.
 
 use serde_json::Value;
-use tollgate_config::ClientTls;
 use tollgate_limit::DEFAULT_POLICY;
 
-use crate::{
-    arguments::OperatorTarget,
-    command::{
-        Failure,
-        operator::{parse, printable, send},
-    },
-    http_client::Call,
+use crate::command::{
+    Failure,
+    operator::{Target, printable},
 };
 
 /// The end for `change`, which is a body of `POST /v1/overrides`, in Unix milliseconds.
-pub(super) async fn end_ms(
-    change: &Value,
-    target: &OperatorTarget,
-    tls: &ClientTls,
-) -> Result<u64, Failure> {
+pub(super) async fn end_ms(change: &Value, target: &Target) -> Result<u64, Failure> {
     let unknown = |cause: &str| {
         let advice = "give a duration instead, such as --for 7d";
         Failure::Usage(printable(&format!("--for period: {cause}; {advice}")))
@@ -39,7 +30,7 @@ pub(super) async fn end_ms(
         );
     }
     let path = format!("/v1/usage?{}", query.finish());
-    let usage: Value = parse(&send(target, Call::read(&path), tls).await?)?;
+    let usage: Value = target.get(&path).await?;
     let find = |list: &str| {
         usage[list]
             .as_array()?

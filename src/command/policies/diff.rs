@@ -5,7 +5,7 @@ use std::path::Path;
 use serde::Deserialize;
 use serde_json::json;
 use tollgate_api::{LimitChange, LimitOutline};
-use tollgate_config::{ClientTls, PolicyFile};
+use tollgate_config::PolicyFile;
 use tollgate_limit::HashKey;
 use tollgate_logs::format::printable;
 
@@ -13,7 +13,7 @@ use crate::{
     arguments::PoliciesDiffArguments,
     command::{
         Exit, Failure,
-        operator::{note_missing_policies, parse, require_success, send},
+        operator::{Target, note_missing_policies, parse, require_success},
     },
     http_client::{Answer, Call},
     output,
@@ -29,15 +29,13 @@ struct LoadedLimit {
     outline: Option<LimitOutline>,
 }
 
-pub(in crate::command) async fn diff(
-    arguments: PoliciesDiffArguments,
-    tls: &ClientTls,
-) -> Result<Exit, Failure> {
+pub(in crate::command) async fn diff(arguments: PoliciesDiffArguments) -> Result<Exit, Failure> {
+    let target = Target::new(&arguments.connection)?;
     let new = LimitOutline::all_of(&super::load(&arguments.new)?.policies);
     let old = match &arguments.old {
         Some(path) => limits_in(path)?,
         None => {
-            let response = send(&arguments.target, Call::read("/v1/policies"), tls).await?;
+            let response = target.send(Call::read("/v1/policies")).await?;
             note_missing_policies(&parse(&response)?);
             running_limits(response)?
         }

@@ -1,24 +1,20 @@
 //! `tollgate policies show`: prints the limits that a running node has loaded.
 
 use serde_json::Value;
-use tollgate_config::ClientTls;
 use tollgate_logs::format::{grouped, printable};
 
 use crate::{
     arguments::PoliciesShowArguments,
     command::{
         Exit, Failure,
-        operator::{note_missing_policies, parse, send},
+        operator::{Target, note_missing_policies},
     },
-    http_client::Call,
     output,
 };
 
-pub(in crate::command) async fn show(
-    arguments: PoliciesShowArguments,
-    tls: &ClientTls,
-) -> Result<Exit, Failure> {
-    let body: Value = parse(&send(&arguments.target, Call::read("/v1/policies"), tls).await?)?;
+pub(in crate::command) async fn show(arguments: PoliciesShowArguments) -> Result<Exit, Failure> {
+    let target = Target::new(&arguments.connection)?;
+    let body: Value = target.get("/v1/policies").await?;
     note_missing_policies(&body);
     if arguments.json {
         output::json(&body)?;

@@ -12,7 +12,7 @@ use tollgate_config::{ClientTls, client_builder, root_cause};
 use tollgate_limit::{AttributeRules, header_text};
 use tollgate_logs::format::printable;
 
-use super::{Exit, Failure, POLL_INTERVAL, Session, print, random_id};
+use super::{Exit, Failure, POLL_INTERVAL, Session, Target, print, random_id};
 use crate::{arguments::TapArguments, http_client::CALL_TIMEOUT, output};
 
 const REQUESTS: usize = 3;
@@ -20,12 +20,12 @@ const REQUESTS: usize = 3;
 pub(super) async fn test(
     url: &Url,
     arguments: &TapArguments,
-    tls: &ClientTls,
+    target: Target,
 ) -> Result<Exit, Failure> {
     let user_agent = format!("Tollgate-Tap/{}", random_id());
     let path = normalised(url.path());
     let parameters = [("user_agent", &*user_agent), ("path", &path)];
-    let mut session = Session::open(arguments, &parameters, tls).await?;
+    let mut session = Session::open(arguments, &parameters, target).await?;
     let headers = HeaderMap::from_iter(arguments.headers.iter().cloned());
     let mut statuses = Vec::new();
     let mut checks = Vec::new();

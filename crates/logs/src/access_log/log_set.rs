@@ -32,7 +32,6 @@ const MAX_FIELD_NAMES: usize = 100;
 
 /// The logs of one command, and how their fields map to request attributes.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct LogOptions {
     /// The files, in reading order; `-` is standard input.
     pub paths: Vec<PathBuf>,

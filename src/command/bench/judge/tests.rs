@@ -7,7 +7,7 @@ use tollgate_limit::{HashKey, Nanos};
 
 use super::{Judge, LimitVerdict, Run};
 use crate::{
-    arguments::VerdictOptions,
+    arguments::VerdictArguments,
     command::bench::{
         clients::Inventor,
         failover::{LimitResponse, Response},
@@ -55,7 +55,7 @@ fn judge(settings: &str, phases: &[Phase]) -> LimitVerdict {
     let file = PolicyFile::parse(Path::new("test"), &text, &HashKey::new([0; 16])).unwrap();
     let inventor = Inventor {
         policy: file.policies.policy("default").unwrap(),
-        options: &VerdictOptions::default(),
+        options: &VerdictArguments::default(),
         run: 1,
     };
     let client = inventor.clients(1).unwrap().remove(0);
