@@ -1,9 +1,13 @@
-//! The JSON bodies of the HTTP API that several commands share, with only the fields that they use.
-
-use std::net::SocketAddr;
+//! The bodies of a check, and the lines that several commands print for [`tollgate_api::body`].
+//!
+//! A node writes its decisions by hand, for speed, so `tollgate_api` has no types for those.
 
 use serde::{Deserialize, Serialize};
-use tollgate_api::{ClusterWarnings, duration};
+use tollgate_api::{
+    ClusterWarnings,
+    body::{ClusterBody, HandoffBody},
+    duration,
+};
 use tollgate_limit::Nanos;
 use tollgate_logs::format::format_time;
 
@@ -44,32 +48,34 @@ impl<'a> CheckBody<'a> {
 }
 
 /// The response to `POST /v1/check`.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
 pub(super) struct CheckResponse {
     pub(super) allowed: bool,
+    /// Why the check was refused, as a sentence.
+    pub(super) detail: Option<String>,
     #[serde(default)]
     pub(super) limits: Vec<LimitResult>,
 }
 
-/// One limit's decision.
-#[derive(Debug, Deserialize)]
+/// One limit's decision, which `GET /v1/keys` also has.
+#[derive(Debug, Default, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "the API has these fields")]
 pub(super) struct LimitResult {
     pub(super) name: String,
+    pub(super) algorithm: String,
+    pub(super) limit: u64,
+    pub(super) window_ms: u64,
+    pub(super) used: u64,
+    pub(super) remaining: u64,
+    pub(super) retry_after_ms: Option<u64>,
+    pub(super) reset_after_ms: u64,
     pub(super) allowed: bool,
+    pub(super) decided_by: String,
+    pub(super) node: String,
     pub(super) degraded: bool,
-}
-
-/// The response to `GET /v1/cluster`.
-#[derive(Debug, Deserialize)]
-pub(super) struct ClusterResponse {
-    #[serde(rename = "self")]
-    pub(super) this: String,
-    pub(super) placement: String,
-    pub(super) policies: String,
-    #[serde(default, rename = "motion")]
-    pub(super) handoff: HandoffProgress,
-    pub(super) persistence: Option<PersistenceStatus>,
-    pub(super) members: Vec<Member>,
+    pub(super) shadow: bool,
+    #[serde(rename = "override")]
+    pub(super) override_id: Option<String>,
 }
 
 /// One line for each warning, escaped for a terminal.
@@ -103,134 +109,73 @@ pub(super) fn pause_lines(list: &ClusterWarnings) -> Vec<String> {
     lines.collect()
 }
 
-/// The slots that are being handed off to and from the responding node.
-#[derive(Debug, Deserialize)]
-pub(super) struct HandoffProgress {
-    pub(super) slots_in: u64,
-    pub(super) slots_out: u64,
-    pub(super) warm: bool,
-}
-
-impl Default for HandoffProgress {
-    fn default() -> Self {
-        Self {
-            slots_in: 0,
-            slots_out: 0,
-            warm: true,
-        }
+/// One line for a handoff in progress, and one for incomplete replicas.
+pub(super) fn handoff_lines(ClusterBody { this, handoff, .. }: &ClusterBody) -> Vec<String> {
+    let HandoffBody {
+        slots_in,
+        slots_out,
+        warm,
+    } = *handoff;
+    let mut lines = Vec::new();
+    if slots_in > 0 || slots_out > 0 {
+        lines.push(format!(
+            "slots are moving: {slots_in} on their way to {this}, {slots_out} away from it"
+        ));
     }
-}
-
-/// A member of the cluster.
-#[derive(Debug, Deserialize)]
-pub(super) struct Member {
-    pub(super) id: String,
-    pub(super) phase: String,
-    pub(super) reachable: bool,
-    pub(super) peer: SocketAddr,
-    pub(super) api: SocketAddr,
-    pub(super) weight: u64,
-    pub(super) slots: u64,
-    pub(super) placement: Option<String>,
-    pub(super) policies: Option<String>,
-    #[serde(default)]
-    pub(super) replication_lag_ms: Option<u64>,
-    #[serde(default)]
-    pub(super) round_trip_ms: Option<f64>,
-    pub(super) version: Option<String>,
-    pub(super) zone: Option<String>,
-}
-
-#[derive(Debug, Deserialize)]
-pub(super) struct PersistenceStatus {
-    pub(super) last_write_age_ms: Option<u64>,
-    pub(super) disk_bytes: u64,
-}
-
-impl ClusterResponse {
-    /// One line for a handoff in progress, and one for incomplete replicas.
-    pub(super) fn notices(&self) -> Vec<String> {
-        let HandoffProgress {
-            slots_in,
-            slots_out,
-            warm,
-        } = self.handoff;
-        let mut lines = Vec::new();
-        if slots_in > 0 || slots_out > 0 {
-            let this = &self.this;
-            lines.push(format!(
-                "slots are moving: {slots_in} on their way to {this}, {slots_out} away from it"
-            ));
-        }
-        if !warm {
-            let this = &self.this;
-            lines.push(format!("{this} still copies the counts of its slots"));
-        }
-        lines
+    if !warm {
+        lines.push(format!("{this} still copies the counts of its slots"));
     }
-
-    /// The number of active members.
-    pub(super) fn active(&self) -> usize {
-        self.members
-            .iter()
-            .filter(|member| member.phase == "active")
-            .count()
-    }
-
-    /// Sorts the members by id, with a final number compared by value: n2 comes before n10.
-    pub(super) fn sort_members(&mut self) {
-        self.members.sort_by_cached_key(|Member { id, .. }| {
-            let stem = id.trim_end_matches(|it: char| it.is_ascii_digit());
-            (stem.to_owned(), id.len(), id.clone())
-        });
-    }
+    lines
 }
 
 #[cfg(test)]
-mod tests {
-    use serde_json::json;
+pub(super) mod tests {
+    use serde_json::{from_value, json};
 
-    use super::ClusterResponse;
+    use super::{ClusterBody, HandoffBody, handoff_lines};
 
-    fn cluster(more: serde_json::Value) -> ClusterResponse {
-        let mut response = json!({"self": "n1", "placement": "p", "policies": "a", "members": []});
-        let (into, more) = (response.as_object_mut(), more.as_object().cloned());
-        into.unwrap().extend(more.unwrap());
-        serde_json::from_value(response).unwrap()
+    /// A cluster of active members with `slots` each, as `n1` sees it.
+    pub(in crate::command) fn cluster(ids: &[impl AsRef<str>], slots: u32) -> ClusterBody {
+        let members = ids.iter().map(|id| {
+            json!({"id": id.as_ref(), "boot": "b", "phase": "active", "reachable": true,
+                   "peer": "127.0.0.1:1", "api": "127.0.0.1:2", "weight": 1, "slots": slots,
+                   "placement": "p", "policies": "a"})
+        });
+        from_value(json!({
+            "self": "n1", "placement": "p", "policies": "a",
+            "certificate_remaining_ms": 1, "certificate_renews": true,
+            "switches": {"kill": false, "shadow": false},
+            "motion": {"slots_in": 0, "slots_out": 0, "warm": true},
+            "minority": false, "missing": [], "warnings": [],
+            "members": members.collect::<Vec<_>>(),
+        }))
+        .unwrap()
     }
 
     #[test]
     fn handoffs_cause_notices() {
-        let notices = |more| cluster(more).notices();
-        let still = json!({"slots_in": 0, "slots_out": 0, "warm": true});
-        assert_eq!(notices(json!({})), [""; 0]);
-        assert_eq!(notices(json!({"motion": still})), [""; 0]);
-        let moving = json!({"slots_in": 7, "slots_out": 0, "warm": false});
+        let notices = |slots_in, slots_out, warm| {
+            let handoff = HandoffBody {
+                slots_in,
+                slots_out,
+                warm,
+            };
+            handoff_lines(&ClusterBody {
+                handoff,
+                ..cluster(&["n1"], 1)
+            })
+        };
+        assert_eq!(notices(0, 0, true), [""; 0]);
         assert_eq!(
-            notices(json!({"motion": moving})),
+            notices(7, 0, false),
             [
                 "slots are moving: 7 on their way to n1, 0 away from it",
                 "n1 still copies the counts of its slots"
             ]
         );
-        let leaving = json!({"slots_in": 0, "slots_out": 9, "warm": true});
         assert_eq!(
-            notices(json!({"motion": leaving})),
+            notices(0, 9, true),
             ["slots are moving: 0 on their way to n1, 9 away from it"]
         );
-    }
-
-    #[test]
-    fn members_are_sorted_by_their_numbers() {
-        let members = ["h10", "h2", "h1"].map(|id| {
-            json!({
-                "id": id, "phase": "active", "reachable": true, "peer": "127.0.0.1:1",
-                "api": "127.0.0.1:2", "weight": 1, "slots": 1,
-            })
-        });
-        let mut cluster = cluster(json!({"members": members}));
-        cluster.sort_members();
-        let ids = Vec::from_iter(cluster.members.iter().map(|it| &it.id));
-        assert_eq!(ids, ["h1", "h2", "h10"]);
     }
 }

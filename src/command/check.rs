@@ -8,8 +8,8 @@ use std::{
 };
 
 use http::StatusCode;
-use serde::Deserialize;
 use serde_json::Value;
+use tollgate_api::body::ExplanationBody;
 
 use super::{
     Exit, Failure,
@@ -21,19 +21,6 @@ use crate::{
     http_client::{Answer, Call, Connection},
     output,
 };
-
-/// The response to `POST /v1/explain`.
-#[derive(Deserialize)]
-struct Explanation {
-    limits: Vec<LimitExplanation>,
-    unused_attributes: Vec<String>,
-}
-
-#[derive(Deserialize)]
-struct LimitExplanation {
-    name: String,
-    reason: Option<String>,
-}
 
 pub(super) async fn run(arguments: CheckArguments) -> Result<Exit, Failure> {
     let target = Target::new(&arguments.connection)?;
@@ -75,11 +62,11 @@ pub(super) async fn run(arguments: CheckArguments) -> Result<Exit, Failure> {
         output::note("warning: no limit applied, so nothing was counted");
         let explanation = explain(&mut node, call).await;
         let explanation = explanation.and_then(|it| serde_json::from_slice(&it.body).ok());
-        for line in explanation.into_iter().flat_map(Explanation::lines) {
+        for line in explanation.into_iter().flat_map(explanation_lines) {
             output::note(format_args!("  {}", printable(&line)));
         }
     } else if io::stderr().is_terminal() {
-        output::note(printable(&summary(&decision)));
+        output::note(printable(&summary(&parsed)));
     }
     match (parsed.allowed, response.status) {
         (true, StatusCode::OK) => Ok(Exit::Done),
@@ -106,47 +93,45 @@ fn json(response: &Answer) -> Value {
 }
 
 /// The decision in one line.
-fn summary(decision: &Value) -> String {
-    if let Some(detail) = decision["detail"].as_str() {
+fn summary(decision: &CheckResponse) -> String {
+    if let Some(detail) = &decision.detail {
         return format!("Refused. {detail}.");
     }
-    let limits = decision["limits"].as_array().into_iter().flatten();
-    let limits = limits.map(|it| {
-        let name = it["name"].as_str().unwrap_or_default();
-        format!("{name} has {} of {} left", it["remaining"], it["limit"])
-    });
+    let limits = decision.limits.iter();
+    let limits = limits.map(|it| format!("{} has {} of {} left", it.name, it.remaining, it.limit));
     format!("Admitted: {}.", Vec::from_iter(limits).join(", "))
 }
 
-impl Explanation {
-    fn lines(self) -> impl Iterator<Item = String> {
-        let limits = self.limits.into_iter();
-        let unused = self.unused_attributes.into_iter();
-        limits
-            .filter_map(|limit| Some(format!("{}: {}", limit.name, limit.reason?)))
-            .chain(unused.map(|name| format!("no limit of the policy uses the attribute {name}")))
-    }
+fn explanation_lines(explanation: ExplanationBody) -> impl Iterator<Item = String> {
+    let limits = explanation.limits.into_iter();
+    let unused = explanation.unused_attributes.into_iter();
+    limits
+        .filter_map(|limit| Some(format!("{}: {}", limit.name, limit.reason?)))
+        .chain(unused.map(|name| format!("no limit of the policy uses the attribute {name}")))
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
-    use super::summary;
+    use super::{CheckResponse, summary};
+    use crate::command::api_bodies::LimitResult;
 
     #[test]
     fn a_decision_is_summarised_in_one_line() {
-        let limits = json!([
-            {"name": "a", "remaining": 19, "limit": 20},
-            {"name": "b", "remaining": 0, "limit": 1},
-        ]);
+        let limits = [("a", 19, 20), ("b", 0, 1)].map(|(name, remaining, limit)| LimitResult {
+            name: name.to_owned(),
+            remaining,
+            limit,
+            ..LimitResult::default()
+        });
+        let mut decision = CheckResponse {
+            limits: limits.into(),
+            ..CheckResponse::default()
+        };
         assert_eq!(
-            summary(&json!({"limits": limits})),
+            summary(&decision),
             "Admitted: a has 19 of 20 left, b has 0 of 1 left."
         );
-        assert_eq!(
-            summary(&json!({"limits": limits, "detail": "Limit b: Too many requests"})),
-            "Refused. Limit b: Too many requests."
-        );
+        decision.detail = Some("Limit b: Too many requests".to_owned());
+        assert_eq!(summary(&decision), "Refused. Limit b: Too many requests.");
     }
 }

@@ -3,14 +3,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use http::Method;
-use serde_json::Value;
-use tollgate_api::duration;
+use serde::Deserialize;
+use tollgate_api::{
+    body::{
+        CounterBody, CounterUsageBody, LimitUsageBody, OverrideBody, RuleBody, SkippedLimitBody,
+        TierUsageBody, UsageBody,
+    },
+    duration,
+};
 use tollgate_limit::{DEFAULT_POLICY, Nanos};
 use tollgate_logs::format::{Table, format_time, grouped, printable};
 
 use super::{
     Exit, Failure,
-    operator::{Target, note_missing_policies, parse, with_policy_advice},
+    api_bodies::LimitResult,
+    operator::{Target, note_missing_policies, parse, print_json, with_policy_advice},
     policies::{rule_details, rule_text},
 };
 use crate::{
@@ -19,37 +26,21 @@ use crate::{
     output,
 };
 
-/// The fields of `GET /v1/keys` in the table, in order.
-const KEY_FIELDS: [&str; 18] = [
-    "name",
-    "algorithm",
-    "limit",
-    "window_ms",
-    "used",
-    "remaining",
-    "allowed",
-    "reason",
-    "cause",
-    "retry_after_ms",
-    "reset_after_ms",
-    "shadow",
-    "degraded",
-    "owner",
-    "standby",
-    "override",
-    "blocked_by",
-    "unlimited_by",
-];
 const HOW_TO_LIFT_A_BAN: &str =
     "only `tollgate keys reset` lifts the ban early; it also clears the usage";
-
-/// The fields of `GET /v1/keys` that differ between tiers.
-const TIER_FIELDS: [&str; 4] = ["limit", "remaining", "allowed", "retry_after_ms"];
 const HOW_TO_KEEP_REFUSALS: &str =
     "`tollgate usage` counts older refusals, for the limits that have `meter = true`";
-
 const COUNTS_MISSING: &str = "counts may be missing (`tollgate status` names the cause)";
 const NO_USAGE: &str = "this key has no usage, override or block; check its spelling and case";
+
+/// The response to `GET /v1/keys`.
+#[derive(Deserialize)]
+struct Counter {
+    #[serde(flatten)]
+    body: CounterBody,
+    #[serde(flatten)]
+    state: LimitResult,
+}
 
 pub(super) async fn show(
     KeysShowArguments { key, json }: KeysShowArguments,
@@ -57,107 +48,105 @@ pub(super) async fn show(
     let target = Target::new(&key.connection)?;
     let response = target.send(Call::read(&path(&key)?)).await;
     let response = response.map_err(|failure| with_policy_advice(failure, key.limit.as_deref()))?;
-    let body: Value = parse(&response)?;
-    note_missing_policies(&body);
-    if json {
-        output::json(&body)?;
-    } else if names_one_counter(&key) {
-        show_counter(&key, &body, &target).await?;
-        if is_banned(&body) && body["cause"] != "paused" {
-            output::note(HOW_TO_LIFT_A_BAN);
+    if names_one_counter(&key) {
+        let counter: Counter = parse(&response)?;
+        if !json {
+            show_counter(&key, &counter, &target).await?;
+            return Ok(Exit::Done);
         }
-    } else if key.attributes.iter().any(is_bare) {
-        output::line(search_text(&body))?;
+        print_json(&response)?;
+        if let Some(attribute) = &counter.body.assumed_tier {
+            output::note(format_args!("warning: {}", assumed_tier(attribute)));
+        }
     } else {
-        output::line(usage_text(&body))?;
-        if !list(&body, "limits").is_empty() && !has_usage(&body) {
-            output::note(NO_USAGE);
+        let usage: UsageBody = parse(&response)?;
+        note_missing_policies(usage.lacks_policy_files);
+        match json {
+            true => print_json(&response)?,
+            false => show_usage(&key, &usage)?,
         }
-    }
-    if !json {
-        refusal_history(&body).for_each(output::note);
-    }
-    if let Some(attribute) = body["assumed_tier"].as_str().filter(|_| json) {
-        output::note(format_args!("warning: {}", assumed_tier(attribute)));
     }
     Ok(Exit::Done)
 }
 
-/// Prints one counter. For a limit of a policy, the customer view adds its tiers and recent refusals.
-async fn show_counter(key: &KeyArguments, counter: &Value, target: &Target) -> Result<(), Failure> {
-    let mut query = form_urlencoded::Serializer::new(String::new());
-    query.append_pair("policy", &text(&counter["policy"]));
-    query.extend_pairs(
-        key.attributes
-            .iter()
-            .map(|(name, value)| (format!("attr.{name}"), value)),
-    );
-    let path = format!("/v1/usage?{}", query.finish());
-    let mut usage = Value::Null;
-    if key.domain.is_none()
-        && let Ok(response) = target.send(Call::read(&path)).await
-    {
-        usage = parse(&response).unwrap_or_default();
+fn show_usage(key: &KeyArguments, usage: &UsageBody) -> Result<(), Failure> {
+    if key.attributes.iter().any(is_bare) {
+        output::line(search_text(usage))?;
+    } else {
+        for block in &usage.blocks {
+            output::line(format_args!("BLOCKED by {}", override_text(block)))?;
+        }
+        output::line(limits_text(&Vec::from_iter(&usage.limits), &usage.skipped))?;
+        if !usage.limits.is_empty() && !has_usage(usage) {
+            output::note(NO_USAGE);
+        }
     }
-    let mut limits = list(&usage, "limits").iter();
-    let limit = limits.find(|limit| limit["name"] == counter["name"]);
-    let assumed = || Vec::from_iter(counter["assumed_tier"].as_str().map(printable));
-    let unknown = limit.map_or_else(assumed, unknown_attributes);
+    note_refusal_history(usage);
+    Ok(())
+}
+
+/// Prints one counter. For a limit of a policy, the customer view adds its tiers and recent refusals.
+async fn show_counter(
+    key: &KeyArguments,
+    counter: &Counter,
+    target: &Target,
+) -> Result<(), Failure> {
+    let Counter { body, state } = counter;
+    let mut query = form_urlencoded::Serializer::new(String::new());
+    query.append_pair("policy", &printable(&body.policy));
+    for (name, value) in &key.attributes {
+        query.append_pair(&format!("attr.{name}"), value);
+    }
+    let path = format!("/v1/usage?{}", query.finish());
+    let usage = match key.domain {
+        Some(_) => UsageBody::default(),
+        None => target.get(&path).await.unwrap_or_default(),
+    };
+    let limit = usage.limits.iter().find(|limit| limit.name == state.name);
+    let unknown = limit.map_or(body.assumed_tier.as_slice(), |limit| &limit.depends_on);
     output::line(counter_table(counter, unknown.is_empty()))?;
     if let Some(limit) = limit {
-        if !list(limit, "tiers").is_empty() {
-            output::line(format_args!(
-                "\n{}",
-                usage_table(std::slice::from_ref(limit))
-            ))?;
+        if !limit.tiers.is_empty() {
+            output::line(format_args!("\n{}", usage_table(&[limit])))?;
         }
-        refusals_text(limit)
-            .into_iter()
-            .chain(unlisted_tier(&limit["tier"]))
-            .chain(refusal_history(&usage))
+        let notes = refusals_text(limit).into_iter();
+        notes
+            .chain(limit.tier.as_ref().and_then(unlisted_tier))
             .for_each(output::note);
+        note_refusal_history(&usage);
     }
     for attribute in unknown {
-        output::note(format_args!("warning: {}", unknown_size(&attribute)));
+        output::note(format_args!("warning: {}", unknown_size(attribute)));
+    }
+    if is_banned(body) && body.cause.as_deref() != Some("paused") {
+        output::note(HOW_TO_LIFT_A_BAN);
     }
     Ok(())
 }
 
-fn refusals_text(limit: &Value) -> Option<String> {
-    let count = limit["refusals"]["count"].as_u64()?;
-    let last = format_time(Nanos::from_millis(
-        limit["refusals"]["last_at_ms"].as_u64()?,
-    ));
-    let checks = if count == 1 { "check" } else { "checks" };
-    let whose = if limit["tenant"].is_null() {
-        ""
-    } else {
-        " of this tenant"
-    };
+fn refusals_text(limit: &LimitUsageBody) -> Option<String> {
+    let refusals = limit.refusals.as_ref()?;
+    let count = grouped(refusals.count);
+    let last = format_time(Nanos::from_millis(refusals.last_at_ms));
+    let plural = if refusals.count == 1 { "" } else { "s" };
+    let whose = limit.tenant.as_ref().map_or("", |_| " of this tenant");
     Some(format!(
-        "refused {} {checks}{whose}, last at {last}",
-        grouped(count)
+        "refused {count} check{plural}{whose}, last at {last}"
     ))
 }
 
 /// Says how far back the refusals reach, and whose are missing.
-fn refusal_history(usage: &Value) -> impl Iterator<Item = String> {
-    let history = &usage["refusal_history"];
-    let reach = history
-        .get("covered_ms")
-        .map(|covered| format!("refusals are known for the last {}", span(covered)));
-    let missing = history["missing"].as_object().into_iter().flatten();
-    let advice = reach.as_ref().map(|_| HOW_TO_KEEP_REFUSALS.to_owned());
-    reach
-        .into_iter()
-        .chain(advice)
-        .chain(missing.map(|(member, reason)| {
-            format!(
-                "warning: the refusals of {} are missing: {}",
-                printable(member),
-                text(reason)
-            )
-        }))
+fn note_refusal_history(usage: &UsageBody) {
+    let Some(history) = &usage.refusal_history else {
+        return;
+    };
+    let reach = span(Some(history.covered_ms));
+    output::note(format_args!("refusals are known for the last {reach}"));
+    output::note(HOW_TO_KEEP_REFUSALS);
+    for (member, reason) in &history.missing {
+        let warning = format!("warning: the refusals of {member} are missing: {reason}");
+        output::note(printable(&warning));
+    }
 }
 
 pub(super) async fn reset(key: KeyArguments) -> Result<Exit, Failure> {
@@ -168,35 +157,34 @@ pub(super) async fn reset(key: KeyArguments) -> Result<Exit, Failure> {
         return Err(Failure::Usage(advice.to_owned()));
     }
     let path = path(&key)?;
-    let before = target.send(Call::read(&path)).await;
-    let before = before.and_then(|response| parse::<Value>(&response));
+    let before = target.get(&path).await;
     let call = Call {
         method: Method::DELETE,
         ..Call::read(&path)
     };
-    target
-        .send(call)
-        .await
-        .map_err(|failure| with_policy_advice(failure, key.limit.as_deref()))?;
+    let response = target.send(call).await;
+    response.map_err(|failure| with_policy_advice(failure, key.limit.as_deref()))?;
     output::line("reset")?;
-    let before = before.unwrap_or_default();
-    if let Some(id) = before["blocked_by"].as_str().map(printable) {
+    let Ok(Counter { body, state }) = before else {
+        return Ok(Exit::Done);
+    };
+    if let Some(id) = body.blocked_by.as_deref().map(printable) {
         output::note(format_args!(
             "warning: this key stays blocked; `tollgate overrides remove {id}` lifts the block"
         ));
-    } else if before["degraded"] == true {
+    } else if state.degraded {
         output::note(format_args!(
             "warning: {COUNTS_MISSING}, and can return from a node that is stopped or cut off"
         ));
-    } else if before["used"] == 0 && !is_banned(&before) {
+    } else if state.used == 0 && !is_banned(&body) {
         output::note("warning: this key had no usage and no ban; check its attributes");
     }
     Ok(Exit::Done)
 }
 
-/// Whether the response of `GET /v1/keys` shows a ban. A block has the same `reason`.
-fn is_banned(counter: &Value) -> bool {
-    counter["reason"] == "banned" && counter["blocked_by"].is_null()
+/// A block has the same `reason` as a ban.
+fn is_banned(counter: &CounterBody) -> bool {
+    counter.reason.as_deref() == Some("banned") && counter.blocked_by.is_none()
 }
 
 const fn names_one_counter(key: &KeyArguments) -> bool {
@@ -267,91 +255,114 @@ fn split_limit<'a>(
     }
 }
 
-fn counter_table(counter: &Value, is_size_known: bool) -> Table {
-    let (mut table, mut counter) = (Table::default(), counter.clone());
-    if !is_size_known && counter["reason"] != "banned" {
-        counter["reason"] = Value::Null;
-        for field in TIER_FIELDS {
-            counter[field] = Value::Null;
+/// A row for each field, except those that depend on an unknown tier.
+fn counter_table(Counter { body, state }: &Counter, is_size_known: bool) -> Table {
+    let is_decided = is_size_known || body.reason.as_deref() == Some("banned");
+    let if_decided = |value: String| is_decided.then_some(value);
+    let (limit, remaining) = match body.unlimited_by {
+        Some(_) => (Some("unlimited".to_owned()), None),
+        None => (
+            is_size_known.then(|| state.limit.to_string()),
+            if_decided(state.remaining.to_string()),
+        ),
+    };
+    let reason = match body.blocked_by {
+        Some(_) => Some("blocked".to_owned()),
+        None => body.reason.clone().and_then(if_decided),
+    };
+    let retry_after_ms = state.retry_after_ms.map(|millis| millis.to_string());
+    let mut table = Table::default();
+    for (field, value) in [
+        ("name", Some(state.name.clone())),
+        ("algorithm", Some(state.algorithm.clone())),
+        ("limit", limit),
+        ("window_ms", Some(state.window_ms.to_string())),
+        ("used", Some(state.used.to_string())),
+        ("remaining", remaining),
+        ("allowed", if_decided(state.allowed.to_string())),
+        ("reason", reason),
+        ("cause", body.cause.clone()),
+        ("retry_after_ms", retry_after_ms.and_then(if_decided)),
+        ("reset_after_ms", Some(state.reset_after_ms.to_string())),
+        ("shadow", Some(state.shadow.to_string())),
+        ("degraded", Some(state.degraded.to_string())),
+        ("owner", body.owner.clone()),
+        ("standby", body.standby.clone()),
+        ("override", state.override_id.clone()),
+        ("blocked_by", body.blocked_by.clone()),
+        ("unlimited_by", body.unlimited_by.clone()),
+    ] {
+        if let Some(value) = value {
+            table.row([field, &printable(&value)]);
         }
-    } else if !is_size_known {
-        counter["limit"] = Value::Null;
-    }
-    if !counter["unlimited_by"].is_null() {
-        (counter["limit"], counter["remaining"]) = ("unlimited".into(), Value::Null);
-    }
-    if !counter["blocked_by"].is_null() {
-        counter["reason"] = "blocked".into();
-    }
-    for field in KEY_FIELDS.iter().filter(|it| !counter[**it].is_null()) {
-        table.row([*field, &text(&counter[*field])]);
     }
     table
 }
 
-fn list<'a>(usage: &'a Value, name: &str) -> &'a [Value] {
-    usage[name].as_array().map_or(&[], Vec::as_slice)
+/// Whether a counter is banned or paused.
+fn is_closed(counter: &CounterUsageBody) -> bool {
+    counter.reason.as_deref() == Some("banned")
 }
 
-/// Whether a limit of `GET /v1/usage` has, or may have, usage to show for the customer.
-fn is_in_use(limit: &Value) -> bool {
-    if limit["tenant"]["seen"] == true {
+fn is_paused(counter: &CounterUsageBody) -> bool {
+    counter.cause.as_deref() == Some("paused")
+}
+
+/// Whether a limit has, or may have, usage to show for the customer.
+fn is_in_use(limit: &LimitUsageBody) -> bool {
+    if limit.tenant.as_ref().is_some_and(|tenant| tenant.seen) {
         return true;
     }
-    let counter = &limit["counter"];
-    let in_tiers = list(limit, "tiers").iter().map(|tier| &tier["counter"]);
-    let is_used = |it: &Value| it["used"].as_u64().is_some_and(|used| used > 0);
-    let is_own = limit["attributes"]
-        .as_object()
-        .is_some_and(|it| !it.is_empty());
-    is_own
-        && (in_tiers.chain([counter]).any(is_used)
-            || counter["reason"] == "banned"
-            || counter["degraded"] == true
-            || !limit["refusals"].is_null()
-            || !limit["override"]["attributes"].is_null()
-            || (!limit["error"].is_null() && limit["unknown_mask"] != true))
+    let counter = limit.counter.as_ref();
+    let in_tiers = limit.tiers.iter().filter_map(|tier| tier.counter.as_ref());
+    !limit.attributes.is_empty()
+        && (in_tiers.chain(counter).any(|counter| counter.used > 0)
+            || counter.is_some_and(|counter| is_closed(counter) || counter.degraded)
+            || limit.refusals.is_some()
+            || limit.by.as_ref().is_some_and(|by| by.attributes.is_some())
+            || (limit.error.is_some() && !limit.unknown_mask))
 }
 
-fn has_usage(usage: &Value) -> bool {
-    let may_be_used = |it: &Value| is_in_use(it) || !it["error"].is_null() || it["rule"].is_null();
-    !list(usage, "blocks").is_empty() || list(usage, "limits").iter().any(may_be_used)
+fn has_usage(usage: &UsageBody) -> bool {
+    let mut limits = usage.limits.iter();
+    !usage.blocks.is_empty()
+        || limits.any(|limit| is_in_use(limit) || limit.error.is_some() || limit.rule.is_none())
 }
 
 /// Renders the response for a bare value: the limits in use, under each attribute that it turned out to be. It never
 /// repeats the value as another attribute, because it may be a credential.
-fn search_text(usage: &Value) -> String {
-    let (used, unused): (Vec<_>, Vec<_>) =
-        list(usage, "limits").iter().partition(|it| is_in_use(it));
-    let key_of = |limit: &Value| {
-        let pairs: Vec<_> = identifying_pairs(limit)
-            .map(|(name, it)| format!("{}={}", printable(name), text(it)))
-            .collect();
-        pairs.join(" ")
-    };
-    let block = |it| format!("{} is BLOCKED by {}", key_of(it), override_text(it));
-    let mut parts: Vec<_> = list(usage, "blocks").iter().map(block).collect();
-    let keys: BTreeSet<_> = used.iter().map(|it| key_of(it)).collect();
-    for key in &keys {
-        let limits: Vec<_> = used.iter().filter(|it| key_of(it) == *key).collect();
-        let table = usage_text(&serde_json::json!({ "limits": limits }));
-        parts.push(format!("{key}\n{table}"));
+fn search_text(usage: &UsageBody) -> String {
+    let mut parts = Vec::new();
+    for block in &usage.blocks {
+        let key = pairs_text(block.attributes.iter().flatten());
+        parts.push(format!("{key} is BLOCKED by {}", override_text(block)));
     }
-    let is_found = !parts.is_empty();
-    let (paused, unused): (Vec<_>, Vec<_>) = unused
-        .into_iter()
-        .partition(|limit| limit["counter"]["cause"] == "paused");
-    if !paused.is_empty() {
-        parts.push(usage_text(&serde_json::json!({ "limits": paused })));
+    let mut used = BTreeMap::<_, Vec<_>>::new();
+    let [mut paused, mut unknown, mut unlimited, mut unused] = [const { Vec::new() }; 4];
+    for limit in &usage.limits {
+        let group = if is_in_use(limit) {
+            used.entry(pairs_text(identifying_pairs(limit)))
+                .or_default()
+        } else if limit.counter.as_ref().is_some_and(is_paused) {
+            &mut paused
+        } else if limit.unknown_mask {
+            &mut unknown
+        } else if limit.rule.is_none() {
+            &mut unlimited
+        } else {
+            &mut unused
+        };
+        group.push(limit);
     }
-    let (unknown, unused): (Vec<_>, Vec<_>) = unused
-        .into_iter()
-        .partition(|it| it["unknown_mask"] == true);
-    let (unlimited, unused): (Vec<_>, Vec<_>) =
-        unused.into_iter().partition(|it| it["rule"].is_null());
+    for (key, limits) in &used {
+        parts.push(format!("{key}\n{}", limits_text(limits, &[])));
+    }
     let mut notes = Vec::new();
-    if !is_found && unknown.is_empty() {
+    if parts.is_empty() && unknown.is_empty() {
         notes.push("no usage, override or block was found; check the spelling and case".to_owned());
+    }
+    if !paused.is_empty() {
+        parts.push(limits_text(&paused, &[]));
     }
     for (limits, what) in [
         (unused, "without usage"),
@@ -368,155 +379,161 @@ fn search_text(usage: &Value) -> String {
             notes.push(format!("limits {what}: {} (by {names})", limits.len()));
         }
     }
-    notes.extend(list(usage, "skipped").iter().map(skipped_text));
+    notes.extend(usage.skipped.iter().map(skipped_text));
     parts.extend((!notes.is_empty()).then(|| notes.join("\n")));
     parts.join("\n\n")
 }
 
 /// The attributes of a limit's key, and those of the customer as its tenant.
-fn identifying_pairs(limit: &Value) -> impl Iterator<Item = (&String, &Value)> {
-    let objects = [&limit["attributes"], &limit["tenant"]["attributes"]].into_iter();
-    BTreeMap::from_iter(objects.filter_map(Value::as_object).flatten()).into_iter()
+fn identifying_pairs(limit: &LimitUsageBody) -> BTreeMap<&String, &String> {
+    let tenant = limit.tenant.iter().flat_map(|tenant| &tenant.attributes);
+    limit.attributes.iter().chain(tenant).collect()
 }
 
-fn skipped_text(limit: &Value) -> String {
-    format!(
-        "{}: not shown: {}",
-        full_name(limit),
-        text(&limit["reason"])
-    )
+fn pairs_text<'a>(pairs: impl IntoIterator<Item = (&'a String, &'a String)>) -> String {
+    let pairs = pairs
+        .into_iter()
+        .map(|(name, value)| format!("{name}={value}"));
+    printable(&Vec::from_iter(pairs).join(" "))
 }
 
-/// Renders the response of `GET /v1/usage`: blocks, a table of the limits, and notes on them.
-fn usage_text(usage: &Value) -> String {
-    let list = |name: &str| list(usage, name);
-    let block = |it| format!("BLOCKED by {}", override_text(it));
-    let mut lines: Vec<_> = list("blocks").iter().map(block).collect();
-    let (table, mut notes) = (usage_table(list("limits")), Vec::new());
-    for limit in list("limits") {
+fn skipped_text(
+    SkippedLimitBody {
+        policy,
+        name,
+        reason,
+    }: &SkippedLimitBody,
+) -> String {
+    printable(&format!("{policy}/{name}: not shown: {reason}"))
+}
+
+/// A table of the limits, and notes on them.
+fn limits_text(limits: &[&LimitUsageBody], skipped: &[SkippedLimitBody]) -> String {
+    let mut notes = Vec::new();
+    for limit in limits {
         let name = full_name(limit);
         notes.extend(notes_of(limit).iter().map(|note| format!("{name}: {note}")));
     }
-    lines.push(match table.is_header_only() {
-        true => "no limit counts by these attributes; `tollgate policies show` lists the keys"
+    notes.extend(skipped.iter().map(skipped_text));
+    let table = match limits {
+        [] => "no limit counts by these attributes; `tollgate policies show` lists the keys"
             .to_owned(),
-        false => table.to_string(),
-    });
-    notes.extend(list("skipped").iter().map(skipped_text));
-    if !notes.is_empty() {
-        lines.push(format!("\n{}", notes.join("\n")));
+        _ => usage_table(limits).to_string(),
+    };
+    match notes.is_empty() {
+        true => table,
+        false => format!("{table}\n\n{}", notes.join("\n")),
     }
-    lines.join("\n")
 }
 
 /// A row for each limit, and below it one for each tier that the customer may be in.
-fn usage_table(limits: &[Value]) -> Table {
+fn usage_table(limits: &[&LimitUsageBody]) -> Table {
     let mut table = Table::default();
     table.row(["limit", "rule", "used", "remaining", "resets in", "state"]);
-    let row = |name: String, limit: &Value| {
-        let counter = &limit["counter"];
-        let number = |field: &str| {
-            counter[field]
-                .as_u64()
-                .map_or_else(|| "-".to_owned(), grouped)
-        };
-        let (rule, remaining) = match unknown_attributes(limit).join(" and ") {
-            names if names.is_empty() => (rule_text(&limit["rule"]), number("remaining")),
-            names => (format!("by {names}"), "-".to_owned()),
-        };
-        let reset = span(&counter["reset_after_ms"]);
-        [name, rule, number("used"), remaining, reset, state(limit)]
-    };
     for limit in limits {
-        let tiers = list(limit, "tiers");
-        if tiers.is_empty() {
-            table.row(row(full_name(limit), limit));
+        let name = full_name(limit);
+        let Some(TierUsageBody { attribute, .. }) =
+            limit.tier.as_ref().filter(|_| !limit.tiers.is_empty())
+        else {
+            let (rule, counter) = (limit.rule.as_ref(), limit.counter.as_ref());
+            let mut row = usage_row(name, rule, counter, &limit.depends_on);
+            if limit.error.is_some() {
+                let [.., state] = &mut row;
+                "unknown".clone_into(state);
+            }
+            table.row(row);
             continue;
-        }
-        table.row([full_name(limit)]);
-        let attribute = text(&limit["tier"]["attribute"]);
-        for tier in tiers {
-            let name = match tier["value"].as_str() {
-                Some(value) => format!("  if {attribute}={}", printable(value)),
+        };
+        table.row([name]);
+        for tier in &limit.tiers {
+            let name = match &tier.value {
+                Some(value) => printable(&format!("  if {attribute}={value}")),
                 None => "  otherwise".to_owned(),
             };
-            table.row(row(name, tier));
+            table.row(usage_row(
+                name,
+                tier.rule.as_ref(),
+                tier.counter.as_ref(),
+                &[],
+            ));
         }
     }
     table
 }
 
-fn state(limit: &Value) -> String {
-    let counter = &limit["counter"];
-    match counter["reason"].as_str() {
-        _ if !limit["error"].is_null() => "unknown".to_owned(),
-        None if counter["degraded"] == true => "degraded".to_owned(),
-        Some("banned") if counter["cause"] == "paused" => {
-            format!("paused for {}", span(&counter["retry_after_ms"]))
+/// `unknown` has the attributes that decide the limit's size, and that the query lacks.
+fn usage_row(
+    name: String,
+    rule: Option<&RuleBody>,
+    counter: Option<&CounterUsageBody>,
+    unknown: &[String],
+) -> [String; 6] {
+    let number = |value: Option<u64>| value.map_or_else(|| "-".to_owned(), grouped);
+    let (rule, remaining) = match unknown {
+        [] => (rule_text(rule), counter.map(|counter| counter.remaining)),
+        _ => (printable(&format!("by {}", unknown.join(" and "))), None),
+    };
+    let used = number(counter.map(|counter| counter.used));
+    let reset = span(counter.map(|counter| counter.reset_after_ms));
+    let state = match counter {
+        Some(counter) if counter.degraded && counter.reason.is_none() => "degraded".to_owned(),
+        Some(counter) if is_closed(counter) => {
+            let state = if is_paused(counter) {
+                "paused"
+            } else {
+                "banned"
+            };
+            format!("{state} for {}", span(counter.retry_after_ms))
         }
-        Some("banned") => format!("banned for {}", span(&counter["retry_after_ms"])),
-        _ if !unknown_attributes(limit).is_empty() => "depends on the tier".to_owned(),
-        None => "ok".to_owned(),
-        Some(reason) => printable(reason),
-    }
+        _ if !unknown.is_empty() => "depends on the tier".to_owned(),
+        _ => printable(
+            counter
+                .and_then(|counter| counter.reason.as_deref())
+                .unwrap_or("ok"),
+        ),
+    };
+    [name, rule, used, number(remaining), reset, state]
 }
 
-fn notes_of(limit: &Value) -> Vec<String> {
-    let (tier, mut notes) = (&limit["tier"], Vec::new());
-    notes.extend(refusals_text(limit));
-    notes.extend(limit["error"].as_str().map(printable));
-    if limit["counter"]["degraded"] == true {
+fn notes_of(limit: &LimitUsageBody) -> Vec<String> {
+    let counter = limit.counter.as_ref();
+    let mut notes = Vec::from_iter(refusals_text(limit));
+    notes.extend(limit.error.as_deref().map(printable));
+    if counter.is_some_and(|counter| counter.degraded) {
         notes.push(COUNTS_MISSING.to_owned());
     }
-    notes.extend(unknown_attributes(limit).iter().map(|it| unknown_size(it)));
-    if let Some(note) = unlisted_tier(tier) {
-        notes.push(note);
-    } else if let Some((attribute, value)) = tier["attribute"].as_str().zip(tier["value"].as_str())
-    {
-        notes.push(printable(&format!("tier of {attribute}={value}")));
+    notes.extend(limit.depends_on.iter().map(|name| unknown_size(name)));
+    if let Some(tier) = &limit.tier {
+        let listed = |value| printable(&format!("tier of {}={value}", tier.attribute));
+        notes.extend(unlisted_tier(tier).or_else(|| tier.value.as_ref().map(listed)));
     }
-    if !limit["override"].is_null() {
-        notes.push(format!("set by {}", override_text(&limit["override"])));
+    if let Some(by) = &limit.by {
+        notes.push(format!("set by {}", override_text(by)));
     }
-    if limit["counter"]["reason"] == "banned" && limit["counter"]["cause"] != "paused" {
+    if counter.is_some_and(|counter| is_closed(counter) && !is_paused(counter)) {
         notes.push(HOW_TO_LIFT_A_BAN.to_owned());
     }
-    if !limit["tenant"].is_null() {
+    if limit.tenant.is_some() {
         notes.push("all tenants share this counter".to_owned());
-    } else if limit["attributes"]
-        .as_object()
-        .is_some_and(serde_json::Map::is_empty)
-    {
+    } else if limit.attributes.is_empty() {
         notes.push("all callers share this counter".to_owned());
     }
-    let is_unused = limit["counter"]["used"] == 0 && limit["counter"]["reason"].is_null();
-    notes.extend(rule_details(&limit["rule"]));
-    let conditions = limit["conditions"]
-        .as_array()
-        .filter(|_| !is_unused)
-        .into_iter()
-        .flatten();
-    notes.extend(conditions.map(|it| format!("condition: {}", text(it))));
+    notes.extend(limit.rule.iter().flat_map(rule_details));
+    if counter.is_none_or(|counter| counter.used > 0 || counter.reason.is_some()) {
+        let conditions = limit.conditions.iter();
+        notes.extend(conditions.map(|text| format!("condition: {}", printable(text))));
+    }
     notes
 }
 
-fn unlisted_tier(tier: &Value) -> Option<String> {
-    let attribute = tier["attribute"]
-        .as_str()
-        .filter(|_| tier["unlisted"] == true)?;
-    let value = tier["value"].as_str().unwrap_or("***");
-    Some(printable(&format!(
-        "default tier, because {attribute}={value} is not listed"
-    )))
-}
-
-/// The attributes that decide a limit's size, and that the query lacks.
-fn unknown_attributes(limit: &Value) -> Vec<String> {
-    let names = limit["depends_on"].as_array().into_iter().flatten();
-    names.map(text).collect()
+fn unlisted_tier(tier: &TierUsageBody) -> Option<String> {
+    let (attribute, value) = (&tier.attribute, tier.value.as_deref().unwrap_or("***"));
+    let note = format!("default tier, because {attribute}={value} is not listed");
+    tier.unlisted.then(|| printable(&note))
 }
 
 fn unknown_size(attribute: &str) -> String {
+    let attribute = printable(attribute);
     format!(
         "what remains depends on {attribute}; add {attribute}=VALUE to see the customer's own limit"
     )
@@ -527,42 +544,39 @@ fn assumed_tier(attribute: &str) -> String {
     format!("the default tier is assumed; add {attribute}=VALUE to see the customer's own limit")
 }
 
-fn override_text(value: &Value) -> String {
-    let expiry = value["expires_at_ms"].as_u64().map(Nanos::from_millis);
-    let expiry = expiry.map_or_else(
+fn override_text(body: &OverrideBody) -> String {
+    let OverrideBody { id, note, .. } = body;
+    let expiry = body.expires_at_ms.map_or_else(
         || "permanent".to_owned(),
-        |at| format!("until {}", format_time(at)),
+        |at| format!("until {}", format_time(Nanos::from_millis(at))),
     );
-    let note = value["note"].as_str().filter(|it| !it.is_empty());
-    let note = note.map_or_else(String::new, |it| format!(": {}", printable(it)));
-    format!("override {}, {expiry}{note}", text(&value["id"]))
+    let separator = if note.is_empty() { "" } else { ": " };
+    printable(&format!("override {id}, {expiry}{separator}{note}"))
 }
 
-fn full_name(limit: &Value) -> String {
-    format!("{}/{}", text(&limit["policy"]), text(&limit["name"]))
+fn full_name(limit: &LimitUsageBody) -> String {
+    printable(&format!("{}/{}", limit.policy, limit.name))
 }
 
 /// Milliseconds as a duration, rounded up to a second.
-fn span(millis: &Value) -> String {
+fn span(millis: Option<u64>) -> String {
     let render = |it: u64| duration::render(Nanos::from_millis(it.next_multiple_of(1_000)));
-    millis.as_u64().map_or_else(|| "-".to_owned(), render)
-}
-
-fn text(value: &Value) -> String {
-    value.as_str().map_or_else(|| value.to_string(), printable)
+    millis.map_or_else(|| "-".to_owned(), render)
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
-    use super::{COUNTS_MISSING, usage_text};
+    use super::{COUNTS_MISSING, CounterUsageBody, LimitUsageBody, limits_text};
 
     #[test]
     fn a_counter_that_may_lack_saved_counts_is_marked() {
         for degraded in [false, true] {
-            let counter = json!({"used": 0, "degraded": degraded});
-            let text = usage_text(&json!({"limits": [{"counter": counter}]}));
+            let mut limit = LimitUsageBody::default();
+            limit.counter = Some(CounterUsageBody {
+                degraded,
+                ..CounterUsageBody::default()
+            });
+            let text = limits_text(&[&limit], &[]);
             assert_eq!(text.contains("degraded"), degraded, "{text}");
             assert_eq!(text.contains(COUNTS_MISSING), degraded, "{text}");
         }

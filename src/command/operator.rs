@@ -6,9 +6,9 @@ use std::{
 };
 
 use http::{Method, StatusCode};
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use tollgate_api::Token;
+use tollgate_api::{Token, body::ClusterBody};
 use tollgate_config::{ClientTls, TokenFile};
 
 use super::{Exit, Failure};
@@ -20,19 +20,6 @@ use crate::{
 
 /// The most characters of an unexpected response that an error quotes.
 const MAX_QUOTED: usize = 200;
-
-#[derive(Deserialize, Serialize)]
-struct Switches {
-    kill: bool,
-    shadow: bool,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    warnings: Vec<String>,
-}
-
-#[derive(Deserialize)]
-struct Cluster {
-    switches: Switches,
-}
 
 pub(super) async fn forget(
     ForgetArguments { id, connection }: ForgetArguments,
@@ -63,7 +50,7 @@ pub(super) async fn switch(arguments: SwitchArguments) -> Result<Exit, Failure> 
             };
             parse(&target.send(call).await?)?
         }
-        None => target.get::<Cluster>("/v1/cluster").await?.switches,
+        None => target.get::<ClusterBody>("/v1/cluster").await?.switches,
     };
     if arguments.json {
         output::json(&switches)?;
@@ -176,6 +163,11 @@ pub(super) fn parse<T: DeserializeOwned>(response: &Answer) -> Result<T, Failure
         .map_err(|error| Failure::Runtime(invalid_response(error)))
 }
 
+/// Prints a response as one line of JSON, with any fields that this release does not know.
+pub(super) fn print_json(response: &Answer) -> Result<(), Failure> {
+    Ok(output::json(&parse::<Value>(response)?)?)
+}
+
 /// The message for a response that does not parse.
 pub(super) fn invalid_response(error: impl std::fmt::Display) -> String {
     format!(
@@ -185,8 +177,8 @@ pub(super) fn invalid_response(error: impl std::fmt::Display) -> String {
 }
 
 /// Warns if a response says that the node lacks some policies.
-pub(super) fn note_missing_policies(body: &Value) {
-    if body["lacks_policy_files"] == true {
+pub(super) fn note_missing_policies(lacks_policy_files: bool) {
+    if lacks_policy_files {
         output::note(
             "warning: this node has rejected a policy file, whose limits are not shown; ask another node",
         );

@@ -8,14 +8,17 @@ mod period;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
-use tollgate_api::duration;
-use tollgate_limit::{DEFAULT_POLICY, Nanos, OverrideId, TierNumber};
+use tollgate_api::{
+    body::{LoadedLimitBody, OverrideBody, OverridesBody, PoliciesBody, ValueBody},
+    duration,
+};
+use tollgate_limit::{DEFAULT_POLICY, Nanos, OverrideId};
 use tollgate_logs::format::{Table, grouped};
 use tollgate_node::TokioClock;
 
 use super::{
     Exit, Failure,
-    operator::{Target, parse, printable, with_policy_advice},
+    operator::{Target, parse, print_json, printable, with_policy_advice},
 };
 use crate::{
     arguments::{
@@ -31,11 +34,10 @@ const PATH: &str = "/v1/overrides";
 const MAX_CLOCK_DIFFERENCE_MS: u64 = 60_000;
 const MAX_NAMED_TIERS: usize = 8;
 
+/// A list of overrides with any fields that this release does not know, which an export must keep.
 #[derive(Deserialize, Serialize)]
-struct Page {
+struct Verbatim {
     overrides: Vec<Value>,
-    #[serde(skip_serializing)]
-    next: Option<String>,
 }
 
 pub(super) async fn run(command: OverridesCommand) -> Result<Exit, Failure> {
@@ -56,7 +58,7 @@ pub(super) async fn run(command: OverridesCommand) -> Result<Exit, Failure> {
             remove(body, &selection).await?;
         }
         OverridesCommand::Export(arguments) => {
-            let overrides = fetch_all(&Target::new(&arguments.connection)?).await?;
+            let (_, overrides) = fetch_all(&Target::new(&arguments.connection)?).await?;
             overrides.iter().try_for_each(output::json)?;
         }
         OverridesCommand::Import(arguments) => import::run(&arguments).await?,
@@ -70,7 +72,7 @@ async fn set(arguments: SetArguments) -> Result<(), Failure> {
     if arguments.attributes.is_empty() && !arguments.all_keys {
         require_one_counter(policy.unwrap_or(DEFAULT_POLICY), limit, &target).await?;
     }
-    let body = json!({"policy": policy, "limit": limit, "value": value_json(arguments.value)});
+    let body = json!({"policy": policy, "limit": limit, "value": ValueBody::from(arguments.value)});
     let changed = change(body, arguments.attributes, &arguments.change, &target).await;
     changed.map_err(|failure| with_policy_advice(failure, Some(limit)))
 }
@@ -81,21 +83,18 @@ async fn block(arguments: BlockArguments) -> Result<(), Failure> {
     change(body, arguments.attributes, &arguments.change, &target).await
 }
 
-async fn list(
-    &ListArguments {
-        json,
-        ref connection,
-    }: &ListArguments,
-) -> Result<(), Failure> {
-    let (overrides, next) = (fetch_all(&Target::new(connection)?).await?, None);
-    for one in overrides.iter().filter(|_| !json) {
-        let id = printable(one["id"].as_str().unwrap_or_default());
+async fn list(arguments: &ListArguments) -> Result<(), Failure> {
+    let (bodies, overrides) = fetch_all(&Target::new(&arguments.connection)?).await?;
+    if arguments.json {
+        return Ok(output::json(&Verbatim { overrides })?);
+    }
+    for one in &bodies {
+        let id = printable(&one.id);
         warnings(one).for_each(|it| output::note(format_args!("warning: {id}: {it}")));
     }
-    match json {
-        true => output::json(&Page { overrides, next })?,
-        false if overrides.is_empty() => output::line("no overrides")?,
-        false => output::line(table(&overrides))?,
+    match bodies.is_empty() {
+        true => output::line("no overrides")?,
+        false => output::line(table(&bodies))?,
     }
     Ok(())
 }
@@ -110,17 +109,9 @@ fn split_limit<'a>(limit: &'a str, policy: Option<&'a str>) -> (Option<&'a str>,
 
 /// Fails if the limit has a key, which the operator may have forgotten.
 async fn require_one_counter(policy: &str, limit: &str, target: &Target) -> Result<(), Failure> {
-    let loaded: Value = target.get("/v1/policies").await?;
-    let mut limits = loaded["limits"].as_array().into_iter().flatten();
-    let found = limits.find(|it| it["policy"] == policy && it["name"] == limit);
-    let key = found
-        .and_then(|it| it["key"].as_array())
-        .into_iter()
-        .flatten();
-    let key = Vec::from_iter(
-        key.filter_map(Value::as_str)
-            .map(|name| format!("{name}=VALUE")),
-    );
+    let found = loaded_limit(policy, limit, target).await?;
+    let key = found.iter().flat_map(|found| &found.key);
+    let key = Vec::from_iter(key.map(|name| format!("{name}=VALUE")));
     match key.is_empty() {
         true => Ok(()),
         false => Err(Failure::Usage(printable(&format!(
@@ -130,11 +121,14 @@ async fn require_one_counter(policy: &str, limit: &str, target: &Target) -> Resu
     }
 }
 
-fn value_json(value: TierNumber) -> Value {
-    match value {
-        TierNumber::Units(units) => json!(units),
-        TierNumber::Unlimited => json!("unlimited"),
-    }
+async fn loaded_limit(
+    policy: &str,
+    name: &str,
+    target: &Target,
+) -> Result<Option<LoadedLimitBody>, Failure> {
+    let loaded: PoliciesBody = target.get("/v1/policies").await?;
+    let mut limits = loaded.limits.into_iter();
+    Ok(limits.find(|limit| limit.policy == policy && limit.name == name))
 }
 
 fn attributes_json(attributes: Vec<(String, String)>) -> Result<Value, Failure> {
@@ -170,10 +164,9 @@ async fn remove(mut body: Value, arguments: &Selection) -> Result<(), Failure> {
         body["attributes"] = attributes_json(pairs.ok_or_else(expected)?)?;
     }
     let call = Call::post("/v1/overrides/remove", body.to_string().into());
-    let removed: Page = parse(&target.send(call).await?)?;
+    let removed: OverridesBody = parse(&target.send(call).await?)?;
     for one in &removed.overrides {
-        let id = printable(one["id"].as_str().unwrap_or_default());
-        output::line(format_args!("removed {id}"))?;
+        output::line(format_args!("removed {}", printable(&one.id)))?;
         warnings(one).for_each(|it| output::note(format_args!("warning: {it}")));
     }
     Ok(())
@@ -196,9 +189,10 @@ async fn change(
         body["replace"] = json!(true);
     }
     let call = Call::post(PATH, body.to_string().into());
-    let set: Value = parse(&target.send(call).await?)?;
+    let response = target.send(call).await?;
+    let set: OverrideBody = parse(&response)?;
     match options.json {
-        true => output::json(&set)?,
+        true => print_json(&response)?,
         false => output::line(table(std::slice::from_ref(&set)))?,
     }
     let tiers = higher_tiers(&set, target).await;
@@ -208,20 +202,20 @@ async fn change(
 }
 
 /// Names the tiers that allow more than an override that was just set, because it replaces them too.
-async fn higher_tiers(set: &Value, target: &Target) -> Option<String> {
-    let number = set["value"].as_u64()?;
-    let response = target.send(Call::read("/v1/policies")).await.ok()?;
-    let policies: Value = parse(&response).ok()?;
-    let mut limits = policies["limits"].as_array()?.iter();
-    let limit = limits.find(|it| it["policy"] == set["policy"] && it["name"] == set["limit"])?;
-    let attribute = limit["tier_attribute"].as_str()?;
-    let mut higher = Vec::new();
+async fn higher_tiers(set: &OverrideBody, target: &Target) -> Option<String> {
+    let Some(ValueBody::Units(number)) = set.value else {
+        return None;
+    };
+    let limit = loaded_limit(set.policy.as_ref()?, set.limit.as_ref()?, target)
+        .await
+        .ok()??;
     // A limit that reads a setting from an attribute has only the default tier.
-    for tier in limit["tiers"].as_array().filter(|it| it.len() > 1)? {
-        let size = tier["limit"].as_u64();
-        if size.is_none_or(|it| it > number) {
-            let size = size.map_or_else(|| "unlimited".to_owned(), grouped);
-            higher.push(match tier["value"].as_str() {
+    let attribute = limit.tier_attribute.filter(|_| limit.tiers.len() > 1)?;
+    let mut higher = Vec::new();
+    for tier in limit.tiers {
+        if tier.limit.is_none_or(|size| size > number) {
+            let size = tier.limit.map_or_else(|| "unlimited".to_owned(), grouped);
+            higher.push(match tier.value {
                 Some(value) => format!("{attribute}={value} ({size})"),
                 None => format!("any other {attribute} ({size})"),
             });
@@ -240,12 +234,9 @@ async fn higher_tiers(set: &Value, target: &Target) -> Option<String> {
 }
 
 /// Warns if an override that was just set expires by a clock that differs from this machine's.
-fn clock_warning(set: &Value) -> Option<String> {
-    set["expires_at_ms"].as_u64()?;
-    let (there, here) = (
-        set["set_at_ms"].as_u64()?,
-        TokioClock::system_unix_seconds() * 1000,
-    );
+fn clock_warning(set: &OverrideBody) -> Option<String> {
+    let there = set.expires_at_ms.and(Some(set.set_at_ms))?;
+    let here = TokioClock::system_unix_seconds() * 1000;
     let direction = if there < here { "behind" } else { "ahead of" };
     (there.abs_diff(here) > MAX_CLOCK_DIFFERENCE_MS).then(|| {
         format!(
@@ -255,25 +246,26 @@ fn clock_warning(set: &Value) -> Option<String> {
     })
 }
 
-fn warnings(one: &Value) -> impl Iterator<Item = String> {
-    let warnings = one["warnings"].as_array().into_iter().flatten();
-    warnings.filter_map(Value::as_str).map(printable)
+fn warnings(one: &OverrideBody) -> impl Iterator<Item = String> {
+    one.warnings.iter().map(|warning| printable(warning))
 }
 
-/// All overrides, oldest first.
-async fn fetch_all(target: &Target) -> Result<Vec<Value>, Failure> {
+/// All overrides, oldest first, both parsed and as the node wrote them.
+async fn fetch_all(target: &Target) -> Result<(Vec<OverrideBody>, Vec<Value>), Failure> {
     let (mut all, mut path) = (Vec::new(), PATH.to_owned());
     loop {
-        let page: Page = target.get(&path).await?;
-        all.extend(page.overrides);
+        let response = target.send(Call::read(&path)).await?;
+        let page: OverridesBody = parse(&response)?;
+        let verbatim: Verbatim = parse(&response)?;
+        all.extend(page.overrides.into_iter().zip(verbatim.overrides));
         let Some(next) = page.next else { break };
         path = format!("{PATH}?after={next}");
     }
-    all.sort_by_cached_key(|it| it["set_at_ms"].as_u64());
-    Ok(all)
+    all.sort_by_key(|(body, _)| body.set_at_ms);
+    Ok(all.into_iter().unzip())
 }
 
-fn table(overrides: &[Value]) -> Table {
+fn table(overrides: &[OverrideBody]) -> Table {
     let now = TokioClock::system_unix_seconds();
     let mut table = Table::default();
     table.row([
@@ -286,32 +278,37 @@ fn table(overrides: &[Value]) -> Table {
         "note",
     ]);
     for one in overrides {
-        let text = |field: &str, absent: &str| {
-            let number = || one[field].as_u64().map(|it| it.to_string());
-            let text = one[field].as_str().map(printable).or_else(number);
-            text.unwrap_or_else(|| absent.to_owned())
-        };
-        let attributes = one["attributes"].as_object().map(|attributes| {
-            let pairs = attributes.iter();
-            let pairs = pairs.map(|(name, it)| format!("{name}={}", it.as_str().unwrap_or("")));
-            printable(&pairs.collect::<Vec<_>>().join(", "))
+        let attributes = one.attributes.as_ref().map(|attributes| {
+            let pairs = attributes
+                .iter()
+                .map(|(name, value)| format!("{name}={value}"));
+            pairs.collect::<Vec<_>>().join(", ")
         });
-        let left = one["expires_at_ms"].as_u64().map(|at| {
+        let value = match one.value {
+            Some(ValueBody::Units(units)) => units.to_string(),
+            Some(ValueBody::Unlimited(_)) => "unlimited".to_owned(),
+            None => "blocked".to_owned(),
+        };
+        let left = one.expires_at_ms.map(|at| {
             let seconds = (at / 1000).saturating_sub(now);
             let span = Nanos::from_millis(seconds.saturating_mul(1000));
             format!("in {}", duration::render_rounded(span))
         });
-        let inactive = one["inactive"].as_str().map(printable);
-        let inactive = inactive.map(|why| format!("INACTIVE: {why}. "));
-        table.row([
-            text("id", ""),
-            text("policy", "(all)"),
-            text("limit", "-"),
-            attributes.unwrap_or_else(|| "(all keys)".to_owned()),
-            text("value", "blocked"),
-            left.unwrap_or_else(|| "never".to_owned()),
-            inactive.unwrap_or_default() + &text("note", ""),
-        ]);
+        let inactive = one
+            .inactive
+            .as_ref()
+            .map(|why| format!("INACTIVE: {why}. "));
+        let note = inactive.unwrap_or_default() + &one.note;
+        let cells = [
+            one.id.as_str(),
+            one.policy.as_deref().unwrap_or("(all)"),
+            one.limit.as_deref().unwrap_or("-"),
+            attributes.as_deref().unwrap_or("(all keys)"),
+            &value,
+            left.as_deref().unwrap_or("never"),
+            &note,
+        ];
+        table.row(cells.map(printable));
     }
     table
 }

@@ -7,15 +7,16 @@ use std::{io::IsTerminal as _, time::Duration};
 use http::StatusCode;
 use serde::de::DeserializeOwned;
 use tokio::time::{sleep, timeout};
-use tollgate_api::ClusterWarnings;
+use tollgate_api::{
+    ClusterWarnings,
+    body::{ClusterBody, MemberBody, PersistenceBody},
+};
 use tollgate_logs::format::Table;
 
 use self::expectation::Expectation;
 use super::{
     Exit, Failure,
-    api_bodies::{
-        ClusterResponse, Member, PersistenceStatus, advice_lines, pause_lines, warning_lines,
-    },
+    api_bodies::{advice_lines, handoff_lines, pause_lines, warning_lines},
     operator::{Target, describe_error, invalid_response, printable},
     policies::running_limits,
 };
@@ -70,7 +71,7 @@ pub(super) async fn run(arguments: StatusArguments) -> Result<Exit, Failure> {
 /// The cluster at one moment.
 struct Status {
     json: String,
-    cluster: ClusterResponse,
+    cluster: ClusterBody,
     list: ClusterWarnings,
     warnings: Vec<String>,
     /// Empty without `--expect`.
@@ -89,9 +90,9 @@ impl Status {
         if !response.status.is_success() {
             return Err(describe_error(&response));
         }
-        let mut cluster: ClusterResponse =
+        let mut cluster: ClusterBody =
             serde_json::from_slice(&response.body).map_err(invalid_response)?;
-        cluster.sort_members();
+        sort_members(&mut cluster.members);
         let list: ClusterWarnings = fetch_warnings(node, token).await?;
         let mut running = None;
         if expected.is_some() {
@@ -110,6 +111,14 @@ impl Status {
             list,
         })
     }
+}
+
+/// Sorts by id, with a final number compared by value: n2 comes before n10.
+fn sort_members(members: &mut [MemberBody]) {
+    members.sort_by_cached_key(|MemberBody { id, .. }| {
+        let stem = id.trim_end_matches(|it: char| it.is_ascii_digit());
+        (stem.to_owned(), id.len(), id.clone())
+    });
 }
 
 /// The warnings of all members. The error is a message for the user.
@@ -163,7 +172,7 @@ fn print(status: &Status) -> Result<(), Failure> {
     }
     for line in pause_lines(list)
         .into_iter()
-        .chain(cluster.notices())
+        .chain(handoff_lines(cluster))
         .chain(advice_lines(list))
     {
         output::line(format_args!("\n{line}"))?;
@@ -171,7 +180,7 @@ fn print(status: &Status) -> Result<(), Failure> {
     Ok(())
 }
 
-fn last_write(persistence: &PersistenceStatus) -> String {
+fn last_write(persistence: &PersistenceBody) -> String {
     let Some(millis) = persistence.last_write_age_ms else {
         return "counters not saved yet".to_owned();
     };
@@ -182,8 +191,8 @@ fn last_write(persistence: &PersistenceStatus) -> String {
 
 /// A terminal gets the columns of fingerprints only if a member's differ from those in the first line. Scripts count
 /// columns, so other outputs always have them.
-fn members(cluster: &ClusterResponse, is_terminal: bool) -> Table {
-    let differs = |member: &Member| {
+fn members(cluster: &ClusterBody, is_terminal: bool) -> Table {
+    let differs = |member: &MemberBody| {
         let is_other =
             |theirs: &Option<String>, own| theirs.as_ref().is_some_and(|theirs| theirs != own);
         is_other(&member.placement, &cluster.placement)
@@ -210,7 +219,7 @@ fn members(cluster: &ClusterResponse, is_terminal: bool) -> Table {
     for member in &cluster.members {
         let mut row = vec![
             member.id.clone(),
-            member.phase.clone(),
+            member.phase.as_str().to_owned(),
             if member.reachable { "yes" } else { "no" }.to_owned(),
             member.slots.to_string(),
             member.weight.to_string(),
@@ -268,18 +277,24 @@ pub(super) async fn health(arguments: HealthArguments) -> Result<Exit, Failure> 
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{from_value, json};
+    use crate::command::api_bodies::tests::cluster;
+
+    #[test]
+    fn members_are_sorted_by_their_numbers() {
+        let mut members = cluster(&["h10", "h2", "h1"], 1).members;
+        super::sort_members(&mut members);
+        let ids = Vec::from_iter(members.iter().map(|it| &it.id));
+        assert_eq!(ids, ["h1", "h2", "h10"]);
+    }
 
     #[test]
     fn a_terminal_gets_fingerprints_only_if_they_differ() {
         for (policies, is_terminal, has_columns) in
             [("a", true, false), ("b", true, true), ("a", false, true)]
         {
-            let member = json!({"id": "n2", "phase": "active", "reachable": true, "peer": "127.0.0.1:1",
-                                "api": "127.0.0.1:2", "weight": 1, "slots": 1, "placement": "p", "policies": policies});
-            let cluster =
-                json!({"self": "n1", "placement": "p", "policies": "a", "members": [member]});
-            let table = super::members(&from_value(cluster).unwrap(), is_terminal).to_string();
+            let mut cluster = cluster(&["n2"], 1);
+            cluster.members[0].policies = Some(policies.to_owned());
+            let table = super::members(&cluster, is_terminal).to_string();
             assert_eq!(table.contains("placement"), has_columns, "{table}");
         }
     }

@@ -40,8 +40,6 @@ struct Poller {
     node: Connection,
     token: Option<String>,
     ticks: Interval,
-    /// Whether the responses are printed as they are.
-    is_verbatim: bool,
 }
 
 pub(super) async fn run(arguments: TopArguments) -> Result<Exit, Failure> {
@@ -50,7 +48,6 @@ pub(super) async fn run(arguments: TopArguments) -> Result<Exit, Failure> {
         token: target.token()?,
         node: target.connect(),
         ticks: tokio::time::interval(arguments.interval),
-        is_verbatim: arguments.json,
     };
     (poller.ticks).set_missed_tick_behavior(MissedTickBehavior::Delay);
     // The view leaves nothing on the screen when it ends, so a fixed number of frames is printed instead.
@@ -97,15 +94,7 @@ impl Poller {
         let (node, token) = (&mut self.node, self.token.as_deref());
         let traffic = format!("/v1/cluster/traffic?period={}", period.as_str());
         let cluster: Value = fetch(node, "/v1/cluster", token).await?;
-        let mut traffic: Value = fetch(node, &traffic, token).await?;
-        // The lists at the top level include the refusals in shadow mode.
-        if !self.is_verbatim
-            && let Some(Value::Object(enforced)) = traffic.get_mut("enforced").map(Value::take)
-        {
-            for (name, list) in enforced {
-                traffic[name] = list;
-            }
-        }
+        let traffic: Value = fetch(node, &traffic, token).await?;
         let warnings = timeout(REQUEST_TIMEOUT, fetch_warnings::<Value>(node, token))
             .await
             .map_err(|_elapsed| NO_RESPONSE)??;

@@ -14,7 +14,7 @@ use tollgate_limit::Nanos;
 use tollgate_node::{Clock as _, TokioClock};
 
 use crate::{
-    command::operator::describe_error,
+    command::{api_bodies::LimitResult, operator::describe_error},
     http_client::{Call, Pool},
 };
 
@@ -42,21 +42,7 @@ struct Node {
 pub(super) struct Response {
     pub(super) allowed: bool,
     pub(super) reason: Option<String>,
-    pub(super) limits: Vec<LimitResponse>,
-}
-
-#[derive(Debug, Deserialize)]
-#[expect(clippy::struct_excessive_bools, reason = "the API has these fields")]
-pub(super) struct LimitResponse {
-    pub(super) name: String,
-    pub(super) allowed: bool,
-    pub(super) limit: u64,
-    pub(super) window_ms: u64,
-    pub(super) reset_after_ms: u64,
-    pub(super) decided_by: String,
-    pub(super) node: String,
-    pub(super) degraded: bool,
-    pub(super) shadow: bool,
+    pub(super) limits: Vec<LimitResult>,
 }
 
 /// The result of a check, after any repeats.

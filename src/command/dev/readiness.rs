@@ -4,12 +4,10 @@ use std::time::Duration;
 
 use thiserror::Error;
 use tokio::time::{sleep, timeout};
+use tollgate_api::body::ClusterBody;
 
 use super::layout::NodePlan;
-use crate::{
-    command::api_bodies::ClusterResponse,
-    http_client::{Call, Connection},
-};
+use crate::http_client::{Call, Connection};
 
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -58,7 +56,7 @@ async fn is_ready(nodes: &mut [Connection]) -> bool {
 
 async fn ready_placement(node: &mut Connection, wanted: usize) -> Option<String> {
     let response = node.call(Call::read("/v1/cluster")).await.ok()?;
-    let cluster: ClusterResponse = serde_json::from_slice(&response.body).ok()?;
+    let cluster: ClusterBody = serde_json::from_slice(&response.body).ok()?;
     let is_moving = cluster.handoff.slots_in + cluster.handoff.slots_out > 0;
     (cluster.active() == wanted && !is_moving).then_some(cluster.placement)
 }

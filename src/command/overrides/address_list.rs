@@ -1,7 +1,8 @@
 //! Converts a published list of addresses to the rows of an import, without the deployment's own addresses.
 
 use ipnet::IpNet;
-use serde_json::{Value, json};
+use serde_json::json;
+use tollgate_api::body::PoliciesBody;
 use tollgate_config::network_list;
 use tollgate_limit::{MAX_OVERRIDES, PRIVATE_NETWORKS, overlap, parse_network};
 
@@ -31,22 +32,13 @@ fn text_of(network: IpNet) -> String {
 }
 
 /// The private, trusted and exempt networks, sorted and disjoint. `loaded` is from `GET /v1/policies?networks`.
-pub(super) fn own_networks(loaded: &Value, policy: Option<&str>) -> Vec<IpNet> {
-    let limits = loaded["limits"].as_array().into_iter().flatten();
-    let limits = limits.filter(|limit| policy.is_none_or(|name| limit["policy"] == name));
-    let lists = limits
-        .map(|limit| &limit["exempt_networks"])
-        .chain([&loaded["trusted_proxies"]]);
-    let texts = lists
-        .filter_map(Value::as_array)
-        .flatten()
-        .filter_map(Value::as_str);
-    IpNet::aggregate(
-        &texts
-            .filter_map(parse_network)
-            .chain(PRIVATE_NETWORKS)
-            .collect(),
-    )
+pub(super) fn own_networks(loaded: &PoliciesBody, policy: Option<&str>) -> Vec<IpNet> {
+    let limits = loaded.limits.iter();
+    let limits = limits.filter(|limit| policy.is_none_or(|name| limit.policy == name));
+    let exempt = limits.flat_map(|limit| &limit.exempt_networks);
+    let texts = exempt.chain(&loaded.trusted_proxies);
+    let networks = texts.filter_map(|text| parse_network(text));
+    IpNet::aggregate(&networks.chain(PRIVATE_NETWORKS).collect())
 }
 
 /// Cuts the `own` networks out of the listed blocks. Also returns a text about each row that this changes.

@@ -2,8 +2,8 @@
 //!
 //! An unknown column is an error. Taken as an attribute, it would give blocks that match no check.
 
-use serde::Deserialize;
 use serde_json::{Map, Value, json};
+use tollgate_api::body::LoadedLimitBody;
 use tollgate_events::usage::{cell_value, is_report_column};
 use tollgate_limit::MAX_OVERRIDES;
 use tollgate_logs::access_log::csv_rows;
@@ -16,24 +16,6 @@ const MAX_HEADER_ROW: usize = 32;
 const NO_HEADER: &str = "expected JSON as from `export`, an address or a network on each line, or CSV whose header \
                          names the attributes, such as `user,value`";
 
-/// A limit, as `GET /v1/policies` lists it.
-#[derive(Deserialize)]
-pub(super) struct LoadedLimit {
-    policy: String,
-    name: String,
-    key: Vec<String>,
-    #[serde(default)]
-    key_alternatives: Vec<Vec<String>>,
-}
-
-impl LoadedLimit {
-    /// For each part of the key, the attributes that can supply its value.
-    fn key_parts(&self) -> impl Iterator<Item = &[String]> {
-        let plain = self.key.chunks(1).skip(self.key_alternatives.len());
-        self.key_alternatives.iter().map(Vec::as_slice).chain(plain)
-    }
-}
-
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Column {
     Attribute(String),
@@ -44,7 +26,7 @@ enum Column {
 
 pub(super) fn read(
     text: &str,
-    limits: &[LoadedLimit],
+    limits: &[LoadedLimitBody],
     defaults: &ImportDefaults,
 ) -> Result<Vec<Row>, String> {
     let column = |name: &String| Column::of(name, limits, defaults);
@@ -137,7 +119,7 @@ fn adopt_usage_report(header: &[String], columns: &mut [Column]) -> bool {
 fn report_row(
     columns: &[Column],
     cells: &[String],
-    limits: &[LoadedLimit],
+    limits: &[LoadedLimitBody],
 ) -> Result<Value, String> {
     let cells = Vec::from_iter(cells.iter().map(|cell| cell_value(cell.trim())));
     let field = |name| {
@@ -189,10 +171,10 @@ fn is_total(row: &Value) -> bool {
 }
 
 impl Column {
-    fn of(name: &str, limits: &[LoadedLimit], defaults: &ImportDefaults) -> Self {
+    fn of(name: &str, limits: &[LoadedLimitBody], defaults: &ImportDefaults) -> Self {
         let name = name.trim();
         let folded = name.to_lowercase().replace([' ', '-'], "_");
-        let mut keys = limits.iter().flat_map(LoadedLimit::key_parts).flatten();
+        let mut keys = limits.iter().flat_map(LoadedLimitBody::key_parts).flatten();
         if defaults
             .ignore
             .iter()
@@ -254,12 +236,12 @@ fn row_of(columns: &[Column], cells: &[String]) -> Result<Value, String> {
 /// The one limit that counts by exactly a row's attributes.
 fn only_limit<'l>(
     row: &Value,
-    limits: &'l [LoadedLimit],
+    limits: &'l [LoadedLimitBody],
     defaults: &ImportDefaults,
-) -> Result<&'l LoadedLimit, String> {
+) -> Result<&'l LoadedLimitBody, String> {
     let policy = row["policy"].as_str().or(defaults.policy.as_deref());
     let count = row["attributes"].as_object().map_or(0, Map::len);
-    let fits = |it: &&LoadedLimit| {
+    let fits = |it: &&LoadedLimitBody| {
         policy.is_none_or(|policy| policy == it.policy)
             && it.key.len() == count
             && it

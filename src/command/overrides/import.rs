@@ -6,14 +6,14 @@
 use std::{collections::BTreeMap, mem};
 
 use http::StatusCode;
-use serde::Deserialize;
 use serde_json::{Value, json};
+use tollgate_api::body::{OverrideBody, OverridesBody, PoliciesBody};
 use tollgate_limit::{OverrideId, is_mask};
 use tollgate_node::TokioClock;
 
 use super::{
-    PATH, Page, address_list, clock_warning,
-    csv_table::{LoadedLimit, changed_value},
+    PATH, address_list, clock_warning,
+    csv_table::changed_value,
     import_file::{self, Row},
     warnings,
 };
@@ -35,20 +35,15 @@ const MAX_NAMED: usize = 20;
 const OTHER_SECRET: &str = "this mask was exported from a cluster with another secret, unless the row was edited, and \
                             then selects nothing here; set it again with the credential";
 
-#[derive(Default, Deserialize)]
-struct Loaded {
-    limits: Vec<LoadedLimit>,
-}
-
 pub(super) async fn run(arguments: &ImportArguments) -> Result<(), Failure> {
     let target = &Target::new(&arguments.connection)?;
     let ImportArguments { file, defaults, .. } = arguments;
     let in_file =
         |problem: String| Failure::Usage(printable(&format!("{}: {problem}", file.display())));
     let text = import_file::read_text(file).map_err(|error| in_file(error.to_string()))?;
-    let loaded: Loaded = match import_file::is_csv(&text) {
+    let loaded = match import_file::is_csv(&text) {
         true => target.get("/v1/policies").await?,
-        false => Loaded::default(),
+        false => PoliciesBody::default(),
     };
     let mut rows = import_file::rows(&text, &loaded.limits, defaults).map_err(in_file)?;
     if rows.is_empty() {
@@ -146,7 +141,7 @@ impl Import {
             let response = target.exchange(Call::post(PATH, body.into())).await?;
             let Some((index, field)) = refused_field(&response).filter(|it| it.0 < part.len())
             else {
-                let set: Page = parse(&require_success(response)?)?;
+                let set: OverridesBody = parse(&require_success(response)?)?;
                 part.iter()
                     .zip(&set.overrides)
                     .for_each(|(row, set)| self.record(row, set));
@@ -171,7 +166,7 @@ impl Import {
         Ok(())
     }
 
-    fn record(&mut self, row: &Row, set: &Value) {
+    fn record(&mut self, row: &Row, set: &OverrideBody) {
         self.imported += 1;
         let mut values = row.value["attributes"]
             .as_object()
@@ -179,7 +174,7 @@ impl Import {
             .flat_map(|it| it.values());
         let has_mask = values.any(|it| it.as_str().is_some_and(is_mask));
         // An id is a hash of the override's target, with the same secret as a mask.
-        let is_foreign = has_mask && is_export(&row.value) && row.value["id"] != set["id"];
+        let is_foreign = has_mask && is_export(&row.value) && row.value["id"] != set.id;
         let own = is_foreign.then(|| OTHER_SECRET.to_owned());
         let own = own.or_else(|| changed_value(&row.value).filter(|_| !is_export(&row.value)));
         for warning in warnings(set).chain(own).chain(clock_warning(set)) {

@@ -8,13 +8,10 @@ use std::{
 };
 
 use serde_json::{Value, json};
+use tollgate_api::body::{LoadedLimitBody, ValueBody};
 use tollgate_limit::MAX_OVERRIDES;
 
-use super::{
-    address_list,
-    csv_table::{self, LoadedLimit},
-    split_limit, value_json,
-};
+use super::{address_list, csv_table, split_limit};
 use crate::{arguments::ImportDefaults, output};
 
 const MAX_FILE_BYTES: u64 = 1 << 30;
@@ -84,7 +81,7 @@ fn is_json(text: &str) -> bool {
 /// The rows in the order in which to set them.
 pub(super) fn rows(
     text: &str,
-    limits: &[LoadedLimit],
+    limits: &[LoadedLimitBody],
     defaults: &ImportDefaults,
 ) -> Result<Vec<Row>, String> {
     let mut rows = match (is_json(text), is_csv(text)) {
@@ -174,7 +171,7 @@ impl Row {
             ("limit", json!(named.filter(|_| !is_block).map(|it| it.1))),
             (
                 "value",
-                json!(defaults.value.filter(|_| !is_block).map(value_json)),
+                json!(defaults.value.filter(|_| !is_block).map(ValueBody::from)),
             ),
             (
                 "for",

@@ -1,6 +1,7 @@
 //! `--for period`: asks a node when a key's billing period ends.
 
 use serde_json::Value;
+use tollgate_api::body::UsageBody;
 use tollgate_limit::DEFAULT_POLICY;
 
 use crate::command::{
@@ -30,21 +31,15 @@ pub(super) async fn end_ms(change: &Value, target: &Target) -> Result<u64, Failu
         );
     }
     let path = format!("/v1/usage?{}", query.finish());
-    let usage: Value = target.get(&path).await?;
-    let find = |list: &str| {
-        usage[list]
-            .as_array()?
-            .iter()
-            .find(|limit| limit["name"] == name)
-    };
-    let Some(limit) = find("limits") else {
-        let reason = find("skipped").and_then(|limit| limit["reason"].as_str());
-        let reason = reason.unwrap_or("the policy has no such limit");
+    let usage: UsageBody = target.get(&path).await?;
+    let Some(limit) = usage.limits.iter().find(|limit| limit.name == name) else {
+        let skipped = usage.skipped.iter().find(|limit| limit.name == name);
+        let reason = skipped.map_or("the policy has no such limit", |limit| &limit.reason);
         return Err(unknown(&format!(
             "cannot look up {policy}/{name}: {reason}"
         )));
     };
-    limit["period_end_ms"].as_u64().ok_or_else(|| {
+    limit.period_end_ms.ok_or_else(|| {
         unknown(&format!(
             "the node knows no period of {policy}/{name}; that needs release 0.10.0, a fixed \
              window of an hour or more, and some usage if `starts` reads an attribute"

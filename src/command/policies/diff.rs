@@ -2,9 +2,8 @@
 
 use std::path::Path;
 
-use serde::Deserialize;
 use serde_json::json;
-use tollgate_api::{LimitChange, LimitOutline};
+use tollgate_api::{LimitChange, LimitOutline, body::PoliciesBody};
 use tollgate_config::PolicyFile;
 use tollgate_limit::HashKey;
 use tollgate_logs::format::printable;
@@ -19,16 +18,6 @@ use crate::{
     output,
 };
 
-#[derive(Deserialize)]
-struct Loaded {
-    limits: Vec<LoadedLimit>,
-}
-
-#[derive(Deserialize)]
-struct LoadedLimit {
-    outline: Option<LimitOutline>,
-}
-
 pub(in crate::command) async fn diff(arguments: PoliciesDiffArguments) -> Result<Exit, Failure> {
     let target = Target::new(&arguments.connection)?;
     let new = LimitOutline::all_of(&super::load(&arguments.new)?.policies);
@@ -36,7 +25,7 @@ pub(in crate::command) async fn diff(arguments: PoliciesDiffArguments) -> Result
         Some(path) => limits_in(path)?,
         None => {
             let response = target.send(Call::read("/v1/policies")).await?;
-            note_missing_policies(&parse(&response)?);
+            note_missing_policies(parse::<PoliciesBody>(&response)?.lacks_policy_files);
             running_limits(response)?
         }
     };
@@ -64,7 +53,7 @@ fn limits_in(path: &Path) -> Result<Vec<LimitOutline>, Failure> {
 
 /// The limits in a response to `GET /v1/policies`.
 pub(in crate::command) fn running_limits(response: Answer) -> Result<Vec<LimitOutline>, Failure> {
-    let loaded: Loaded = parse(&require_success(response)?)?;
+    let loaded: PoliciesBody = parse(&require_success(response)?)?;
     let outlines: Option<_> = loaded.limits.into_iter().map(|it| it.outline).collect();
     outlines.ok_or_else(|| {
         Failure::Usage("a node before 0.11.0 does not list the settings of its limits".to_owned())

@@ -282,7 +282,7 @@ mod tests {
     fn checks_without_an_applicable_limit_are_counted_separately() {
         let unlimited = CheckResponse {
             allowed: true,
-            limits: Vec::new(),
+            ..CheckResponse::default()
         };
         let mut worker = Report::default();
         worker.count_decision("192.0.2.1", &unlimited);
@@ -302,7 +302,7 @@ mod tests {
     fn only_failed_checks_are_an_error() {
         let refused = CheckResponse {
             allowed: false,
-            limits: Vec::new(),
+            ..CheckResponse::default()
         };
         let mut report = Report {
             unreadable: 3,

@@ -2,11 +2,11 @@
 
 use std::{collections::BTreeMap, path::Path};
 
-use tollgate_api::{ClusterWarnings, LimitChange, LimitOutline, WarningKind};
+use tollgate_api::{ClusterWarnings, LimitChange, LimitOutline, WarningKind, body::ClusterBody};
 
 use tollgate_embedded::warnings::policy_fingerprints;
 
-use crate::command::{Failure, api_bodies::ClusterResponse, policies};
+use crate::command::{Failure, policies};
 
 /// The policies that every member should run.
 pub(super) struct Expectation {
@@ -28,7 +28,7 @@ impl Expectation {
     /// `running` has the limits of the member that responded, if it lists them.
     pub(super) fn differences(
         &self,
-        cluster: &ClusterResponse,
+        cluster: &ClusterBody,
         list: &ClusterWarnings,
         running: Option<&[LimitOutline]>,
     ) -> Vec<String> {

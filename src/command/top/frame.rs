@@ -4,12 +4,11 @@
 
 use std::fmt;
 
+use tollgate_api::body::{ClusterBody, ClusterTrafficBody, RatesBody, WouldRefuseBody};
 use tollgate_logs::format::{Table, grouped, printable};
 
-use super::snapshot::{
-    Rates, Snapshot, TENANT_HEADINGS, Traffic, WOULD_REFUSE_HEADING, WouldRefuse, format_rate,
-};
-use crate::command::api_bodies::ClusterResponse;
+use super::snapshot::{Snapshot, TENANT_HEADINGS, WOULD_REFUSE_HEADING, format_rate};
+use crate::command::api_bodies::handoff_lines;
 
 /// The most rows in the tables of limits and keys.
 const MAX_ROWS: usize = 12;
@@ -41,10 +40,10 @@ impl Frame {
                 format_rate(traffic.per_second.refused)
             ),
         ];
-        summary.extend(traffic.would_refuse.summary());
+        summary.extend(snapshot.shadow_summary());
         summary.extend(snapshot.pauses());
-        summary.extend(cluster.notices());
-        summary.extend(traffic.exclusions());
+        summary.extend(handoff_lines(cluster));
+        summary.extend(snapshot.exclusions());
         summary.extend(snapshot.unmatched().map(|limit| {
             printable(&format!(
                 "{}/{} matched 0 of {} checks",
@@ -72,7 +71,7 @@ impl Frame {
     }
 }
 
-fn members(cluster: &ClusterResponse, traffic: &Traffic) -> Table {
+fn members(cluster: &ClusterBody, traffic: &ClusterTrafficBody) -> Table {
     let mut table = Table::default();
     table.row([
         "node",
@@ -84,23 +83,23 @@ fn members(cluster: &ClusterResponse, traffic: &Traffic) -> Table {
     ]);
     for member in &cluster.members {
         let own = traffic.members.iter().find(|it| it.id == member.id);
-        let rate = |of: fn(Rates) -> f64| {
+        let rate = |of: fn(RatesBody) -> f64| {
             own.map_or_else(|| "-".to_owned(), |it| format_rate(of(it.per_second)))
         };
         table.row([
             member.id.clone(),
-            member.phase.clone(),
+            member.phase.as_str().to_owned(),
             if member.reachable { "yes" } else { "no" }.to_owned(),
             member.slots.to_string(),
-            rate(Rates::checks),
+            rate(RatesBody::checks),
             rate(|it| it.refused),
         ]);
     }
     table
 }
 
-fn limits(traffic: &Traffic) -> Table {
-    let mut limits: Vec<_> = traffic.limits.iter().collect();
+fn limits(traffic: &ClusterTrafficBody) -> Table {
+    let mut limits: Vec<_> = traffic.enforced.limits.iter().collect();
     limits.sort_by(|a, b| b.per_second.checks().total_cmp(&a.per_second.checks()));
     let mut table = Table::default();
     table.row([
@@ -122,7 +121,7 @@ fn limits(traffic: &Traffic) -> Table {
     table
 }
 
-fn keys(traffic: &Traffic) -> Table {
+fn keys(traffic: &ClusterTrafficBody) -> Table {
     let mut table = Table::default();
     table.row([
         "hottest key, last 10 to 20 s",
@@ -131,7 +130,7 @@ fn keys(traffic: &Traffic) -> Table {
         "checks/s",
         "refused/s",
     ]);
-    for key in traffic.hottest.iter().take(MAX_ROWS) {
+    for key in traffic.enforced.hottest.iter().take(MAX_ROWS) {
         table.row([
             printable(&key.key),
             printable(&key.limit),
@@ -143,7 +142,7 @@ fn keys(traffic: &Traffic) -> Table {
     table
 }
 
-fn shadow(would_refuse: &WouldRefuse) -> [Table; 2] {
+fn shadow(would_refuse: &WouldRefuseBody) -> [Table; 2] {
     let mut limits = Table::default();
     limits.row([
         "shadow limit",
@@ -194,28 +193,27 @@ impl fmt::Display for Frame {
 #[cfg(test)]
 mod tests {
     use serde_json::{from_value, json};
+    use tollgate_api::ClusterWarnings;
 
-    use super::Frame;
+    use super::{ClusterTrafficBody, Frame};
+    use crate::command::api_bodies::tests::cluster;
 
     #[test]
     fn a_missing_member_has_no_rates_and_keys_are_escaped() {
-        let member = |id: &str| {
-            json!({"id": id, "phase": "active", "reachable": true, "peer": "127.0.0.1:1", "api": "127.0.0.1:2",
-                   "weight": 1, "slots": 32768, "placement": "p", "policies": "a"})
-        };
-        let members = [member("n1"), member("n2")];
-        let cluster = json!({"self": "n1", "placement": "p", "policies": "a", "members": members});
+        let cluster = cluster(&["n1", "n2"], 32_768);
         let rates = json!({"admitted": 100, "refused": 20, "by_fallback": 0});
-        let warnings = json!({"warnings": [], "members": [], "bans": []});
-        let traffic = json!({
+        let warnings = ClusterWarnings::default();
+        let mut traffic = json!(ClusterTrafficBody::default());
+        traffic["members"] =
+            json!([{"id": "n1", "uptime_ms": 1, "per_second": rates, "total": rates}]);
+        traffic["missing"] = json!([{"id": "n2", "reason": "unreachable"}]);
+        traffic["enforced"] = json!({
             "refused_keys": [],
-            "members": [{"id": "n1", "per_second": rates}],
-            "missing": [{"id": "n2", "reason": "unreachable"}],
-            "per_second": rates,
-            "limits": [{"policy": "api", "name": "per-ip", "per_second": rates}],
-            "hottest": [{"policy": "api", "limit": "per-ip", "key": "ip=\u{1b}[2J",
-                         "checks_per_second": 40, "refused_per_second": 10}],
+            "limits": [{"policy": "api", "name": "per-ip", "per_second": rates, "total": rates}],
+            "hottest": [{"policy": "api", "limit": "per-ip", "key": "ip=\u{1b}[2J", "blocked": false,
+                         "tier": {}, "checks_per_second": 40, "refused_per_second": 10}],
         });
+        traffic["per_second"] = rates;
         let frame = Frame::new(
             &from_value(json!({"cluster": cluster, "traffic": traffic, "warnings": warnings}))
                 .unwrap(),

@@ -9,12 +9,13 @@ use ratatui::{
     text::Line,
     widgets::{Row, Table, Widget as _},
 };
+use tollgate_api::body::{
+    ClusterTrafficBody, KeyTrafficBody, LimitTrafficBody, RatesBody, RefusedKeyBody,
+    WouldRefuseBody,
+};
 use tollgate_logs::format::{grouped, printable};
 
-use super::snapshot::{
-    KeyRates, LimitRates, Rates, RefusedKey, Snapshot, TENANT_HEADINGS, Traffic,
-    WOULD_REFUSE_HEADING, WouldRefuse, format_rate,
-};
+use super::snapshot::{Snapshot, TENANT_HEADINGS, WOULD_REFUSE_HEADING, format_rate};
 
 /// The colour of refusals and problems.
 pub(super) const ALERT: Style = Style::new().fg(Color::Red);
@@ -40,16 +41,16 @@ struct Cell {
 }
 
 impl Panel {
-    pub(super) fn refused_keys(traffic: &Traffic, period: &str) -> Self {
+    pub(super) fn refused_keys(traffic: &ClusterTrafficBody, period: &str) -> Self {
         const NONE: &str = "no key was refused";
-        let keys = &traffic.refused_keys;
+        let keys = &traffic.enforced.refused_keys;
         let rows = keys.iter().map(|it| refused_key_row(it, true));
         let title = format!("most refused in {period}");
         Self::new(&[&title, "limit", "refused", "last"], 2, rows, NONE)
     }
 
     /// What each limit in shadow mode would refuse, followed by the keys.
-    pub(super) fn would_refuse(WouldRefuse { limits, keys, .. }: &WouldRefuse) -> Self {
+    pub(super) fn would_refuse(WouldRefuseBody { limits, keys, .. }: &WouldRefuseBody) -> Self {
         let limits = limits.iter().map(|limit| {
             vec![
                 Cell::new("all keys"),
@@ -62,11 +63,15 @@ impl Panel {
         Self::new(&headings, 2, rows, "no key would have been refused")
     }
 
-    pub(super) fn busiest_keys(traffic: &Traffic) -> Self {
-        Self::key_rates("busiest, last 10 to 20 s", &traffic.hottest, "no checks")
+    pub(super) fn busiest_keys(traffic: &ClusterTrafficBody) -> Self {
+        Self::key_rates(
+            "busiest, last 10 to 20 s",
+            &traffic.enforced.hottest,
+            "no checks",
+        )
     }
 
-    fn key_rates(title: &str, keys: &[KeyRates], placeholder: &'static str) -> Self {
+    fn key_rates(title: &str, keys: &[KeyTrafficBody], placeholder: &'static str) -> Self {
         let rows = keys.iter().map(|it| {
             vec![
                 Cell::key(&it.key),
@@ -91,7 +96,7 @@ impl Panel {
             cells.extend(["-"; 3].map(Cell::new));
             cells
         });
-        let row = |limit: &LimitRates, share: Option<f64>| {
+        let row = |limit: &LimitTrafficBody, share: Option<f64>| {
             let skipped = share.map_or_else(|| "-".to_owned(), |it| format!("{:.1} %", it * 100.0));
             vec![
                 Cell::limit(&limit.policy, &limit.name),
@@ -104,16 +109,16 @@ impl Panel {
         let mut skipped: BTreeMap<_, _> = (traffic.skipped.iter())
             .map(|it| ((&it.policy, &it.name), it.share))
             .collect();
-        let mut limits: Vec<_> = traffic.limits.iter().collect();
+        let mut limits: Vec<_> = traffic.enforced.limits.iter().collect();
         limits.sort_by_key(|it| Reverse((it.total.refused, it.total.admitted)));
         let decided: Vec<_> = (limits.into_iter())
             .map(|it| row(it, skipped.remove(&(&it.policy, &it.name))))
             .collect();
         let mut only_skipped = skipped.into_iter().map(|((policy, name), share)| {
-            let limit = LimitRates {
+            let limit = LimitTrafficBody {
                 policy: policy.clone(),
                 name: name.clone(),
-                ..LimitRates::default()
+                ..LimitTrafficBody::default()
             };
             row(&limit, Some(share))
         });
@@ -149,17 +154,17 @@ impl Panel {
         members.sort_by_key(|it| (it.reachable, it.id.len(), &it.id));
         let rows = members.into_iter().map(|member| {
             let own = traffic.members.iter().find(|it| it.id == member.id);
-            let rate = |of: fn(Rates) -> f64| {
+            let rate = |of: fn(RatesBody) -> f64| {
                 Cell::new(&own.map_or_else(|| "-".to_owned(), |it| format_rate(of(it.per_second))))
             };
             vec![
                 Cell::new(&member.id),
                 match member.reachable {
-                    true => Cell::new(&member.phase),
+                    true => Cell::new(member.phase.as_str()),
                     false => Cell::new("unreachable").alert_if(true),
                 },
-                Cell::new(&grouped(member.slots)),
-                rate(Rates::checks),
+                Cell::new(&grouped(member.slots as u64)),
+                rate(RatesBody::checks),
                 rate(|it| it.refused),
             ]
         });
@@ -277,7 +282,7 @@ impl Cell {
     }
 }
 
-fn refused_key_row(key: &RefusedKey, is_enforced: bool) -> Vec<Cell> {
+fn refused_key_row(key: &RefusedKeyBody, is_enforced: bool) -> Vec<Cell> {
     vec![
         Cell::key(&key.key),
         Cell::limit(&key.policy, &key.limit),

@@ -14,7 +14,7 @@ use super::{
     panel::{ALERT, Panel, width},
     snapshot::{Snapshot, format_rate},
 };
-use crate::arguments::TopPeriod as Period;
+use crate::{arguments::TopPeriod as Period, command::api_bodies::handoff_lines};
 
 /// The most lines of warnings and of members in the overview.
 const MAX_WARNING_LINES: usize = 4;
@@ -144,7 +144,7 @@ impl View {
             take_lines(&wrap(&text, body.width, ALERT.bold()), &mut body, buffer);
         }
         let (traffic, period) = (&self.snapshot.traffic, self.shown_period.as_str());
-        if let Some(summary) = traffic.would_refuse.summary() {
+        if let Some(summary) = self.snapshot.shadow_summary() {
             take_lines(&wrap(&summary, body.width, Style::new()), &mut body, buffer);
         }
         let panel = match self.tab {
@@ -163,11 +163,9 @@ impl View {
 
     /// Everything that is wrong or unusual, most urgent first.
     fn warnings(&self) -> Vec<String> {
-        let Snapshot {
-            cluster, traffic, ..
-        } = &self.snapshot;
         let listed = self.snapshot.warnings().into_iter();
-        let all = listed.chain(cluster.notices()).chain(traffic.exclusions());
+        let handoff = handoff_lines(&self.snapshot.cluster);
+        let all = listed.chain(handoff).chain(self.snapshot.exclusions());
         all.map(|it| printable(&it)).collect()
     }
 
@@ -197,7 +195,7 @@ impl View {
     fn footer(&self, [open, close]: [&str; 2]) -> Line<'static> {
         let period = format!("period {}", self.period.as_str());
         let has_tenants = !self.snapshot.tenant_rows().is_empty();
-        let has_shadow = self.snapshot.traffic.would_refuse.summary().is_some();
+        let has_shadow = self.snapshot.shadow_summary().is_some();
         let tabs = TABS
             .into_iter()
             .filter(|(tab, _)| *tab != Tab::Tenants || has_tenants)
@@ -303,32 +301,36 @@ fn wrap(text: &str, cells: u16, style: Style) -> Vec<Line<'static>> {
 mod tests {
     use ratatui::{buffer::Buffer, layout::Rect, termina::event::KeyCode};
     use serde_json::{Value, from_value, json};
+    use tollgate_api::{ClusterWarnings, body::ClusterTrafficBody};
 
     use super::{Period, TABS, View};
+    use crate::command::api_bodies::tests::cluster;
 
     /// Twelve members, 80 limits and 20 refused keys.
     fn responses() -> Value {
         let rates = json!({"admitted": 100, "refused": 20, "by_fallback": 0});
         let list =
             |count: u64, item: &dyn Fn(u64) -> Value| (1..=count).map(item).collect::<Value>();
-        let members = list(12, &|it| {
-            json!({"id": format!("n{it}"), "phase": "active", "reachable": true, "peer": "127.0.0.1:1",
-                   "api": "127.0.0.1:2", "weight": 1, "slots": 5461, "placement": "p", "policies": "a"})
-        });
+        let ids: Vec<_> = (1..=12).map(|number| format!("n{number}")).collect();
         let limits = list(80, &|it| {
             json!({"policy": format!("p{it}"), "name": "per-ip", "per_second": rates,
-                   "total": {"admitted": 9, "refused": it}})
+                   "total": {"admitted": 9, "refused": it, "by_fallback": 0}})
         });
         let keys = list(20, &|it| {
-            json!({"policy": "p80", "limit": "per-ip", "key": format!("user=\u{202e}{it}{}", "界".repeat(64)),
-                   "refused": 5000 - it, "idle_ms": 600_000})
+            let key = format!("user=\u{202e}{it}{}", "界".repeat(64));
+            refused_key("p80", &key, 5000 - it, 600_000)
         });
-        json!({
-            "cluster": {"self": "n1", "placement": "p", "policies": "a", "members": members},
-            "warnings": {"warnings": [], "members": [], "bans": []},
-            "traffic": {"members": [], "missing": [], "per_second": rates, "limits": limits, "hottest": [],
-                        "refused_keys": keys, "skipped": [{"policy": "api", "name": "per-key", "share": 1.0}]},
-        })
+        let mut traffic = json!(ClusterTrafficBody::default());
+        traffic["enforced"] = json!({"limits": limits, "hottest": [], "refused_keys": keys});
+        traffic["skipped"] =
+            json!([{"policy": "api", "name": "per-key", "checks": 1, "share": 1.0}]);
+        traffic["per_second"] = rates;
+        json!({"cluster": cluster(&ids, 5461), "warnings": ClusterWarnings::default(), "traffic": traffic})
+    }
+
+    fn refused_key(policy: &str, key: &str, refused: u64, idle_ms: u64) -> Value {
+        json!({"policy": policy, "limit": "per-ip", "key": key, "blocked": false, "tier": {},
+               "seen_with": {}, "refused": refused, "idle_ms": idle_ms})
     }
 
     fn screen(view: &mut View, width: u16, height: u16) -> String {
@@ -389,8 +391,8 @@ mod tests {
     #[test]
     fn shadow_refusals_have_a_line_and_a_tab() {
         let mut responses = responses();
-        let limit = responses["traffic"]["limits"][6].clone();
-        let key = json!({"policy": "p7", "limit": "per-ip", "key": "ip=a", "refused": 5, "idle_ms": 36_000_000});
+        let limit = responses["traffic"]["enforced"]["limits"][6].clone();
+        let key = refused_key("p7", "ip=a", 5, 36_000_000);
         responses["traffic"]["would_refuse"] = json!({"per_second": 2, "total": 7, "limits": [limit], "keys": [key], "unseparated": ["n2"]});
         let mut view = View::new(from_value(responses).unwrap(), Period::default());
         assert_shows(
@@ -411,7 +413,7 @@ mod tests {
     #[test]
     fn a_limit_that_matches_nothing_has_a_row() {
         let mut responses = responses();
-        responses["traffic"]["limits"] = json!([]);
+        responses["traffic"]["enforced"]["limits"] = json!([]);
         let unmatched = json!([{"policy": "api", "name": "export", "checks": 762}]);
         responses["warnings"]["unmatched"] = unmatched;
         let mut view = View::new(from_value(responses).unwrap(), Period::Hour);

@@ -24,7 +24,7 @@ pub struct PoliciesBody {
     pub trusted_proxies: Vec<String>,
 }
 
-#[derive(Debug, Default, Deserialize, Serialize, ToSchema)]
+#[derive(Debug, Deserialize, Serialize, ToSchema)]
 #[schema(as = LoadedLimit)]
 pub struct LoadedLimitBody {
     pub policy: String,
@@ -115,6 +115,13 @@ impl PoliciesBody {
 }
 
 impl LoadedLimitBody {
+    /// For each part of the key, the attributes that can supply its value.
+    pub fn key_parts(&self) -> impl Iterator<Item = &[String]> {
+        let alternatives = self.key_alternatives.as_deref().unwrap_or_default();
+        let plain = self.key.chunks(1).skip(alternatives.len());
+        alternatives.iter().map(Vec::as_slice).chain(plain)
+    }
+
     fn new(limit: &Limit, lists_networks: bool) -> Self {
         let description = limit.description();
         let exempt = description

@@ -8,9 +8,9 @@ use tollgate_limit::{HashKey, Nanos};
 use super::{Judge, LimitVerdict, Run};
 use crate::{
     arguments::VerdictArguments,
-    command::bench::{
-        clients::Inventor,
-        failover::{LimitResponse, Response},
+    command::{
+        api_bodies::LimitResult,
+        bench::{clients::Inventor, failover::Response},
     },
 };
 
@@ -64,16 +64,15 @@ fn judge(settings: &str, phases: &[Phase]) -> LimitVerdict {
     let mut elapsed_ms = 0;
     for phase in phases {
         for _ in 0..phase.checks {
-            let limit = LimitResponse {
+            let limit = LimitResult {
                 name: "a".to_owned(),
                 allowed: phase.is_admitted,
-                limit: 0,
                 window_ms,
                 reset_after_ms: window_ms,
                 decided_by: phase.decided_by.to_owned(),
                 node: phase.node.to_owned(),
                 degraded: phase.is_degraded,
-                shadow: false,
+                ..LimitResult::default()
             };
             let response = Response {
                 allowed: phase.is_admitted,
