@@ -11,7 +11,7 @@ use tollgate_api::{
 use tollgate_limit::Nanos;
 use tollgate_logs::format::format_time;
 
-use super::operator::printable;
+use super::operator::replace_unprintable;
 
 /// The request body of `POST /v1/check`.
 #[derive(Debug, Serialize)]
@@ -81,14 +81,16 @@ pub(super) struct LimitResult {
 /// One line for each warning, escaped for a terminal.
 pub(super) fn warning_lines(list: &ClusterWarnings) -> Vec<String> {
     let warnings = list.warnings.iter();
-    warnings.map(|it| printable(&it.message)).collect()
+    warnings
+        .map(|it| replace_unprintable(&it.message))
+        .collect()
 }
 
 /// One line for each piece of advice, escaped for a terminal.
 pub(super) fn advice_lines(list: &ClusterWarnings) -> Vec<String> {
     let advice = list.advice.iter();
     advice
-        .map(|finding| format!("advice: {}", printable(&finding.message)))
+        .map(|finding| format!("advice: {}", replace_unprintable(&finding.message)))
         .collect()
 }
 
@@ -97,7 +99,7 @@ pub(super) fn pause_lines(list: &ClusterWarnings) -> Vec<String> {
     let pauses = list.pauses.iter();
     let lines = pauses.map(|pause| {
         let name = format!("{}/{} {}", pause.policy, pause.limit, pause.key);
-        printable(&format!(
+        replace_unprintable(&format!(
             "{} is paused until {}, in {}",
             name.trim_start_matches('/').trim_end(),
             format_time(Nanos::from_millis(pause.until_ms)),

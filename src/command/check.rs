@@ -14,7 +14,7 @@ use tollgate_api::body::ExplanationBody;
 use super::{
     Exit, Failure,
     api_bodies::{CheckBody, CheckResponse},
-    operator::{Target, describe_error, printable},
+    operator::{Target, describe_error, replace_unprintable},
 };
 use crate::{
     arguments::CheckArguments,
@@ -63,10 +63,10 @@ pub(super) async fn run(arguments: CheckArguments) -> Result<Exit, Failure> {
         let explanation = explain(&mut node, call).await;
         let explanation = explanation.and_then(|it| serde_json::from_slice(&it.body).ok());
         for line in explanation.into_iter().flat_map(explanation_lines) {
-            output::note(format_args!("  {}", printable(&line)));
+            output::note(format_args!("  {}", replace_unprintable(&line)));
         }
     } else if io::stderr().is_terminal() {
-        output::note(printable(&summary(&parsed)));
+        output::note(replace_unprintable(&summary(&parsed)));
     }
     match (parsed.allowed, response.status) {
         (true, StatusCode::OK) => Ok(Exit::Done),

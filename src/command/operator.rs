@@ -60,7 +60,7 @@ pub(super) async fn switch(arguments: SwitchArguments) -> Result<Exit, Failure> 
         output::line(format_args!("kill: {kill}\nshadow: {shadow}"))?;
     }
     for warning in &switches.warnings {
-        output::note(format_args!("warning: {}", printable(warning)));
+        output::note(format_args!("warning: {}", replace_unprintable(warning)));
     }
     Ok(Exit::Done)
 }
@@ -129,7 +129,7 @@ pub(super) fn with_policy_advice(mut failure: Failure, limit: Option<&str>) -> F
     {
         message.extend([
             "; for a limit of another policy, write --limit POLICY/",
-            &printable(limit),
+            &replace_unprintable(limit),
         ]);
     }
     failure
@@ -146,7 +146,7 @@ pub(super) fn describe_error(response: &Answer) -> String {
     let body = String::from_utf8_lossy(&response.body);
     let start = body.trim().lines().next().unwrap_or("no details");
     let start: String = start.chars().take(MAX_QUOTED).collect();
-    let detail = printable(problem["detail"].as_str().unwrap_or(&start));
+    let detail = replace_unprintable(problem["detail"].as_str().unwrap_or(&start));
     let advice = match response.status {
         StatusCode::UNAUTHORIZED if response.headers.contains_key(Token::HINT_HEADER) => {
             "; run this as the node's user, as with sudo, or pass the token with --token-file; \
@@ -185,6 +185,7 @@ pub(super) fn note_missing_policies(lacks_policy_files: bool) {
     }
 }
 
-pub(super) fn printable(text: &str) -> String {
+/// Writes U+FFFD for each character that [`printable`](tollgate_logs::format::printable) would escape.
+pub(super) fn replace_unprintable(text: &str) -> String {
     text.replace(tollgate_logs::format::is_unprintable, "\u{fffd}")
 }

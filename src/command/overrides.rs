@@ -18,7 +18,7 @@ use tollgate_node::TokioClock;
 
 use super::{
     Exit, Failure,
-    operator::{Target, parse, print_json, printable, with_policy_advice},
+    operator::{Target, parse, print_json, replace_unprintable, with_policy_advice},
 };
 use crate::{
     arguments::{
@@ -89,7 +89,7 @@ async fn list(arguments: &ListArguments) -> Result<(), Failure> {
         return Ok(output::json(&Verbatim { overrides })?);
     }
     for one in &bodies {
-        let id = printable(&one.id);
+        let id = replace_unprintable(&one.id);
         warnings(one).for_each(|it| output::note(format_args!("warning: {id}: {it}")));
     }
     match bodies.is_empty() {
@@ -114,7 +114,7 @@ async fn require_one_counter(policy: &str, limit: &str, target: &Target) -> Resu
     let key = Vec::from_iter(key.map(|name| format!("{name}=VALUE")));
     match key.is_empty() {
         true => Ok(()),
-        false => Err(Failure::Usage(printable(&format!(
+        false => Err(Failure::Usage(replace_unprintable(&format!(
             "this would change {policy}/{limit} for every key; add {} for one, or pass --all-keys",
             key.join(" ")
         )))),
@@ -135,7 +135,7 @@ fn attributes_json(attributes: Vec<(String, String)>) -> Result<Value, Failure> 
     let mut members = Map::new();
     for (name, value) in attributes {
         if members.insert(name.clone(), value.into()).is_some() {
-            let name = printable(&name);
+            let name = replace_unprintable(&name);
             return Err(Failure::Usage(format!("attribute `{name}` is given twice")));
         }
     }
@@ -166,7 +166,7 @@ async fn remove(mut body: Value, arguments: &Selection) -> Result<(), Failure> {
     let call = Call::post("/v1/overrides/remove", body.to_string().into());
     let removed: OverridesBody = parse(&target.send(call).await?)?;
     for one in &removed.overrides {
-        output::line(format_args!("removed {}", printable(&one.id)))?;
+        output::line(format_args!("removed {}", replace_unprintable(&one.id)))?;
         warnings(one).for_each(|it| output::note(format_args!("warning: {it}")));
     }
     Ok(())
@@ -226,7 +226,7 @@ async fn higher_tiers(set: &OverrideBody, target: &Target) -> Option<String> {
         higher.push(format!("and {more} more"));
     }
     (!higher.is_empty()).then(|| {
-        printable(&format!(
+        replace_unprintable(&format!(
             "the override replaces every tier, and these allow more: {}; remove it if the customer moves to one",
             higher.join(", ")
         ))
@@ -247,7 +247,9 @@ fn clock_warning(set: &OverrideBody) -> Option<String> {
 }
 
 fn warnings(one: &OverrideBody) -> impl Iterator<Item = String> {
-    one.warnings.iter().map(|warning| printable(warning))
+    one.warnings
+        .iter()
+        .map(|warning| replace_unprintable(warning))
 }
 
 /// All overrides, oldest first, both parsed and as the node wrote them.
@@ -308,7 +310,7 @@ fn table(overrides: &[OverrideBody]) -> Table {
             left.as_deref().unwrap_or("never"),
             &note,
         ];
-        table.row(cells.map(printable));
+        table.row(cells.map(replace_unprintable));
     }
     table
 }

@@ -17,7 +17,7 @@ use self::expectation::Expectation;
 use super::{
     Exit, Failure,
     api_bodies::{advice_lines, handoff_lines, pause_lines, warning_lines},
-    operator::{Target, describe_error, invalid_response, printable},
+    operator::{Target, describe_error, invalid_response, replace_unprintable},
     policies::running_limits,
 };
 use crate::{
@@ -59,7 +59,7 @@ pub(super) async fn run(arguments: StatusArguments) -> Result<Exit, Failure> {
             false => format!("\nthe cluster does not match {path}:"),
         });
         for difference in &status.differences {
-            output::note(format_args!("  {}", printable(difference)));
+            output::note(format_args!("  {}", replace_unprintable(difference)));
         }
     }
     Ok(match holds(&status) {
@@ -241,8 +241,8 @@ fn members(cluster: &ClusterBody, is_terminal: bool) -> Table {
             member
                 .round_trip_ms
                 .map_or_else(|| "-".to_owned(), |millis| format!("{millis:.1}ms")),
-            printable(member.version.as_deref().unwrap_or("unknown")),
-            printable(member.zone.as_deref().unwrap_or("-")),
+            replace_unprintable(member.version.as_deref().unwrap_or("unknown")),
+            replace_unprintable(member.zone.as_deref().unwrap_or("-")),
         ]);
         table.row(row);
     }

@@ -40,6 +40,14 @@ pub fn long_wait_note(seconds: u64) -> String {
     }
 }
 
+/// Keeps the first `max_chars` characters, and marks a longer text with an ellipsis.
+pub fn shorten(text: &str, max_chars: usize) -> String {
+    match text.char_indices().nth(max_chars) {
+        Some((end, _)) => format!("{}…", text.split_at(end).0),
+        None => text.to_owned(),
+    }
+}
+
 /// Escapes the control and text-direction characters that a terminal would interpret.
 pub fn printable(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());

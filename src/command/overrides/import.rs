@@ -21,7 +21,7 @@ use crate::{
     arguments::ImportArguments,
     command::{
         Exit, Failure,
-        operator::{Target, describe_error, parse, printable, require_success},
+        operator::{Target, describe_error, parse, replace_unprintable, require_success},
     },
     http_client::{Answer, Call},
     output,
@@ -38,8 +38,12 @@ const OTHER_SECRET: &str = "this mask was exported from a cluster with another s
 pub(super) async fn run(arguments: &ImportArguments) -> Result<(), Failure> {
     let target = &Target::new(&arguments.connection)?;
     let ImportArguments { file, defaults, .. } = arguments;
-    let in_file =
-        |problem: String| Failure::Usage(printable(&format!("{}: {problem}", file.display())));
+    let in_file = |problem: String| {
+        Failure::Usage(replace_unprintable(&format!(
+            "{}: {problem}",
+            file.display()
+        )))
+    };
     let text = import_file::read_text(file).map_err(|error| in_file(error.to_string()))?;
     let loaded = match import_file::is_csv(&text) {
         true => target.get("/v1/policies").await?,

@@ -6,14 +6,16 @@ use tollgate_limit::DEFAULT_POLICY;
 
 use crate::command::{
     Failure,
-    operator::{Target, printable},
+    operator::{Target, replace_unprintable},
 };
 
 /// The end for `change`, which is a body of `POST /v1/overrides`, in Unix milliseconds.
 pub(super) async fn end_ms(change: &Value, target: &Target) -> Result<u64, Failure> {
     let unknown = |cause: &str| {
         let advice = "give a duration instead, such as --for 7d";
-        Failure::Usage(printable(&format!("--for period: {cause}; {advice}")))
+        Failure::Usage(replace_unprintable(&format!(
+            "--for period: {cause}; {advice}"
+        )))
     };
     let name = change["limit"]
         .as_str()

@@ -228,9 +228,5 @@ pub(super) fn counted(admits: bool, remaining: u64) -> String {
 }
 
 pub(super) fn shorten(text: impl Display) -> String {
-    let mut text = text.to_string();
-    if let Some((end, _)) = text.char_indices().nth(MAX_TEXT_CHARS) {
-        text.replace_range(end.., "…");
-    }
-    text
+    tollgate_limit::text::shorten(&text.to_string(), MAX_TEXT_CHARS)
 }

@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use tollgate_limit::{KeyHash, SpaceSaving};
+use tollgate_limit::{KeyHash, SpaceSaving, text::shorten};
 
 use super::request_groups::RequestGroups;
 use crate::format::printable;
@@ -41,7 +41,7 @@ impl MostRefused {
         key: KeyHash,
         values: impl Iterator<Item = impl AsRef<str>>,
     ) -> &mut RequestGroups {
-        let shown = values.map(|value| printable(&truncate(value.as_ref())));
+        let shown = values.map(|value| printable(&shorten(value.as_ref(), MAX_SHOWN)));
         let (_, requests) = self
             .0
             .add(key, 1, || (shown.collect(), RequestGroups::default()));
@@ -59,13 +59,6 @@ impl MostRefused {
             too_high_by: key.inherited,
         });
         first.collect()
-    }
-}
-
-fn truncate(value: &str) -> String {
-    match value.char_indices().nth(MAX_SHOWN) {
-        Some((end, _)) => format!("{}…", value.get(..end).unwrap_or_default()),
-        None => value.to_owned(),
     }
 }
 
