@@ -232,14 +232,14 @@ fn period_end(rule: &Rule, unix_ms: u64, reset_after: Nanos) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use tollgate_limit::{Algorithm, Alignment, CalendarUnit, FixedWindow, Zone};
+    use tollgate_limit::{Algorithm, Alignment, CalendarUnit, FixedWindow, TimeZone};
 
     use super::*;
 
     #[test]
     fn nodes_with_different_clocks_name_the_same_period() {
         const DAY_MS: u64 = 86_400_000;
-        let alignment = Alignment::Calendar(CalendarUnit::Month, Zone::utc());
+        let alignment = Alignment::Calendar(CalendarUnit::Month, TimeZone::utc());
         let rule = Rule::new(Algorithm::FixedWindow(FixedWindow {
             limit: 1,
             alignment,

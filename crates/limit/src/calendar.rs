@@ -11,7 +11,7 @@ use std::{cell::RefCell, sync::LazyLock};
 use jiff::{
     Timestamp,
     civil::Date,
-    tz::{TimeZone, TimeZoneDatabase},
+    tz::{self, TimeZoneDatabase},
 };
 
 pub use self::billing_period::PeriodStart;
@@ -75,12 +75,12 @@ impl CalendarUnit {
 
 /// A time zone of the IANA database, and the local time at which its calendar periods start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Zone {
+pub struct TimeZone {
     index: u16,
     start: PeriodStart,
 }
 
-/// The sorted names of all zones. A [`Zone`] has an index into this list.
+/// The sorted names of all zones. A [`TimeZone`] has an index into this list.
 static NAMES: LazyLock<Vec<String>> = LazyLock::new(|| {
     let database = TimeZoneDatabase::bundled();
     let mut names: Vec<_> = database.available().map(|name| name.to_string()).collect();
@@ -94,10 +94,10 @@ const UTC: &str = "UTC";
 
 thread_local! {
     /// The zone that this thread used last. Usually all limits share one zone.
-    static CACHED_ZONE: RefCell<Option<(u16, TimeZone)>> = const { RefCell::new(None) };
+    static CACHED_ZONE: RefCell<Option<(u16, tz::TimeZone)>> = const { RefCell::new(None) };
 }
 
-impl Zone {
+impl TimeZone {
     /// Coordinated universal time.
     #[must_use]
     pub fn utc() -> Self {
@@ -151,12 +151,12 @@ impl Zone {
         (usize::from(number) < NAMES.len()).then(|| Self::at(number))
     }
 
-    fn with_time_zone<T>(self, read: impl FnOnce(&TimeZone) -> T) -> T {
+    fn with_time_zone<T>(self, read: impl FnOnce(&tz::TimeZone) -> T) -> T {
         CACHED_ZONE.with_borrow_mut(|last| {
             last.take_if(|(index, _)| *index != self.index);
             let (_, zone) = last.get_or_insert_with(|| {
                 let zone = TimeZoneDatabase::bundled().get(self.name());
-                (self.index, zone.unwrap_or(TimeZone::UTC))
+                (self.index, zone.unwrap_or(tz::TimeZone::UTC))
             });
             read(zone)
         })
@@ -164,7 +164,7 @@ impl Zone {
 }
 
 /// The start and exclusive end of the calendar window that contains `unix`.
-pub(crate) fn window_at(unit: CalendarUnit, zone: Zone, unix: Nanos) -> (Nanos, Nanos) {
+pub(crate) fn window_at(unit: CalendarUnit, zone: TimeZone, unix: Nanos) -> (Nanos, Nanos) {
     let start = zone.start;
     let found = zone.with_time_zone(|zone| match unit {
         CalendarUnit::Hour => hour_at(zone, unix),
@@ -188,7 +188,7 @@ pub(crate) fn epoch_window_at(window: Window, unix: Nanos) -> (Nanos, Nanos) {
 }
 
 /// The window of the local hour that contains `unix`. A clock change, such as for summer time, splits the hour.
-fn hour_at(zone: &TimeZone, unix: Nanos) -> Option<(Nanos, Nanos)> {
+fn hour_at(zone: &tz::TimeZone, unix: Nanos) -> Option<(Nanos, Nanos)> {
     let at = timestamp(unix)?;
     let local = zone.to_datetime(at).time();
     let minutes = u64::try_from(local.minute()).ok()?;
@@ -213,7 +213,7 @@ fn hour_at(zone: &TimeZone, unix: Nanos) -> Option<(Nanos, Nanos)> {
 /// of its calendar unit, and begins at the `period_start` within that unit.
 fn date_window_at(
     unit: CalendarUnit,
-    zone: &TimeZone,
+    zone: &tz::TimeZone,
     period_start: PeriodStart,
     unix: Nanos,
 ) -> Option<(Nanos, Nanos)> {
@@ -277,7 +277,7 @@ mod tests {
     use jiff::Timestamp;
     use proptest::prelude::*;
 
-    use super::{CalendarUnit, NAMES, Zone, window_at};
+    use super::{CalendarUnit, NAMES, TimeZone, window_at};
     use crate::units::Nanos;
 
     fn unix(text: &str) -> Nanos {
@@ -287,7 +287,7 @@ mod tests {
 
     /// Each row has an instant, and the start and end of its window.
     fn check(zone: &str, unit: CalendarUnit, rows: &[&str]) {
-        let zone = Zone::named(zone).expect("a zone");
+        let zone = TimeZone::named(zone).expect("a zone");
         for row in rows {
             let (at, window) = row.split_once(" in ").expect("a row");
             let (start, end) = window.split_once("..").expect("a range");
@@ -361,12 +361,12 @@ mod tests {
     #[test]
     fn zones_are_looked_up_by_name() {
         assert_eq!(
-            Zone::named("europe/berlin").map(Zone::name),
+            TimeZone::named("europe/berlin").map(TimeZone::name),
             Some("Europe/Berlin")
         );
-        assert_eq!(Zone::utc().name(), "UTC");
-        assert_eq!(Zone::named("Europe/Nowhere"), None);
-        assert_eq!(Zone::named(""), None);
+        assert_eq!(TimeZone::utc().name(), "UTC");
+        assert_eq!(TimeZone::named("Europe/Nowhere"), None);
+        assert_eq!(TimeZone::named(""), None);
         assert!(NAMES.len() > 400, "{}", NAMES.len());
     }
 
@@ -382,7 +382,7 @@ mod tests {
             zone in any::<prop::sample::Index>(),
             at in prop_oneof![0_u64..4_102_444_800_000_000_000, any::<u64>()],
         ) {
-            let zone = Zone::at(u16::try_from(zone.index(NAMES.len())).unwrap());
+            let zone = TimeZone::at(u16::try_from(zone.index(NAMES.len())).unwrap());
             let at = Nanos::new(at.max(31_622_400_000_000_000));
             let (start, end) = window_at(unit, zone, at);
             prop_assert!(start <= at && (at < end || end == Nanos::MAX), "{start:?} {end:?}");

@@ -53,7 +53,7 @@ mod units;
 mod verdict;
 
 pub use self::{
-    calendar::{CalendarUnit, PeriodStart, Zone},
+    calendar::{CalendarUnit, PeriodStart, TimeZone},
     decided_check::{Checking, DecidedCheck, UnlimitedUsage},
     delay_cap::DelayCap,
     direct_counter::{CounterOperation, CounterState, DirectCounter, KeySpace},

@@ -18,7 +18,7 @@ mod rule_kind;
 
 pub use self::{algorithm_kind::AlgorithmKind, rule_kind::RuleKind};
 use crate::{
-    calendar::{CalendarUnit, Zone, epoch_window_at, window_at},
+    calendar::{CalendarUnit, TimeZone, epoch_window_at, window_at},
     units::{Cost, Nanos, Window},
     verdict::{Outcome, Reason, Verdict},
 };
@@ -334,8 +334,8 @@ impl FixedWindow {
 pub enum Alignment {
     /// At whole multiples of the window since 1970-01-01T00:00:00Z.
     Epoch(Window),
-    /// With the calendar of a time zone. The [`Zone`] also holds any custom start of the periods.
-    Calendar(CalendarUnit, Zone),
+    /// With the calendar of a time zone. The [`TimeZone`] also holds any custom start of the periods.
+    Calendar(CalendarUnit, TimeZone),
 }
 
 /// The parameters of a token bucket, which refills at `limit / window`.

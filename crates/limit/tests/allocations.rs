@@ -7,8 +7,8 @@
 use allocation_counter::measure;
 use tollgate_limit::{
     Algorithm, Alignment, Ask, Ban, CalendarUnit, Change, Concurrency, Cost, FixedWindow, KeyHash,
-    LeakyBucket, Mode, Nanos, Rule, SlidingLog, SlidingWindow, Slots, Store, StoreConfig,
-    TokenBucket, Verdict, Window, Zone,
+    LeakyBucket, Mode, Nanos, Rule, SlidingLog, SlidingWindow, Slots, Store, StoreConfig, TimeZone,
+    TokenBucket, Verdict, Window,
 };
 
 const MINUTE: Nanos = Nanos::from_millis(60_000);
@@ -29,7 +29,7 @@ fn sliding(slices: u8) -> Algorithm {
 /// the first rounds.
 fn algorithms() -> Vec<Algorithm> {
     let (limit, window) = (5, minute());
-    let berlin = Zone::named("Europe/Berlin").expect("a zone of the data");
+    let berlin = TimeZone::named("Europe/Berlin").expect("a zone of the data");
     let fixed = |alignment| Algorithm::FixedWindow(FixedWindow { limit, alignment });
     vec![
         sliding(10),

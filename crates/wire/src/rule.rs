@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use tollgate_limit::{
     Algorithm, Alignment, Ban, CalendarUnit, Concurrency, Enforcement, FixedWindow, LeakyBucket,
     MAX_ESCALATION, MAX_LOG_LIMIT, MAX_SLICES, MAX_UNITS, Nanos, PeriodStart, Rule, RuleKind,
-    SlidingLog, SlidingWindow, TokenBucket, Window, Zone,
+    SlidingLog, SlidingWindow, TimeZone, TokenBucket, Window,
 };
 
 use crate::codec::CodecError;
@@ -208,7 +208,7 @@ impl RawAlgorithm<'_> {
 }
 
 impl RawAlgorithm<'static> {
-    fn calendar(limit: u64, unit: CalendarUnit, zone: Zone) -> Self {
+    fn calendar(limit: u64, unit: CalendarUnit, zone: TimeZone) -> Self {
         let (start, zone) = (zone.period_start().map(PeriodStart::parts), zone.name());
         match start {
             Some(start) => Self::BillingPeriod {
@@ -381,7 +381,7 @@ fn calendar(
     zone: &str,
     start: Option<[u8; 5]>,
 ) -> Result<Algorithm, CodecError> {
-    let mut zone = Zone::named(zone).ok_or(CodecError::Malformed)?;
+    let mut zone = TimeZone::named(zone).ok_or(CodecError::Malformed)?;
     if let Some(parts) = start {
         let start = PeriodStart::from_parts(unit, parts).ok_or(CodecError::Malformed)?;
         zone = zone.with_period_start(start);

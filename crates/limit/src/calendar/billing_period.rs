@@ -7,7 +7,7 @@ use jiff::{
     civil::{Date, DateTime, Time},
 };
 
-use super::{CalendarUnit, Zone};
+use super::{CalendarUnit, TimeZone};
 
 const WEEKDAYS: [&str; 7] = [
     "monday",
@@ -38,7 +38,7 @@ impl PeriodStart {
     ///
     /// # Errors
     /// A description of the valid forms.
-    pub fn parse(text: &str, unit: CalendarUnit, zone: Zone) -> Result<Self, &'static str> {
+    pub fn parse(text: &str, unit: CalendarUnit, zone: TimeZone) -> Result<Self, &'static str> {
         let text = text.trim();
         let start = match parse_datetime(text, zone) {
             Some(datetime) => Self::from_datetime(datetime, unit),
@@ -210,7 +210,7 @@ fn parse_time(text: &str) -> Option<[u8; 3]> {
 }
 
 /// Reads a Unix time or an ISO 8601 date, with or without a time and an offset, as a local time of `zone`.
-fn parse_datetime(text: &str, zone: Zone) -> Option<DateTime> {
+fn parse_datetime(text: &str, zone: TimeZone) -> Option<DateTime> {
     let instant = match text.as_bytes() {
         // A year and a hyphen begin an ISO 8601 date.
         [_, _, _, _, b'-', ..] => match text.parse() {
@@ -272,7 +272,7 @@ mod tests {
 
     use super::PeriodStart;
     use crate::{
-        calendar::{CalendarUnit, Zone, window_at},
+        calendar::{CalendarUnit, TimeZone, window_at},
         units::Nanos,
     };
 
@@ -285,7 +285,7 @@ mod tests {
             PeriodStart::parse(
                 text,
                 CalendarUnit::Month,
-                Zone::named("Asia/Kolkata").unwrap(),
+                TimeZone::named("Asia/Kolkata").unwrap(),
             )
         };
         let expected = parse("15 19:50").unwrap();
@@ -373,7 +373,7 @@ mod tests {
         ) {
             let parts = [month % months, day % days, hour, minute, 0];
             let start = PeriodStart::from_parts(unit, parts).unwrap();
-            let zone = Zone::named(name).unwrap().with_period_start(start);
+            let zone = TimeZone::named(name).unwrap().with_period_start(start);
             let years = year - 1..=year + 1;
             let starts: Vec<_> = years.flat_map(|it| starts(name, unit, parts, it)).collect();
             let nanos = |seconds: i64| u64::try_from(seconds).unwrap() * 1_000_000_000;
@@ -389,7 +389,7 @@ mod tests {
     #[test]
     fn every_spelling_of_a_start_is_read() {
         use CalendarUnit::{Day, Hour, Month, Week, Year};
-        let zone = Zone::named("Europe/Berlin").unwrap();
+        let zone = TimeZone::named("Europe/Berlin").unwrap();
         for (unit, texts, expected) in [
             (Day, &["9", "09:00", "2026-01-31T08:00:00Z"][..], "09:00:00"),
             (Week, &["Sunday", "sun", "2026-02-01"], "sunday 00:00:00"),

@@ -13,7 +13,7 @@ use super::{
     },
 };
 use crate::{
-    calendar::{CalendarUnit, PeriodStart, Zone},
+    calendar::{CalendarUnit, PeriodStart, TimeZone},
     policy::spec::{
         AlgorithmSpec, BurstTiers, LimitNumber, LimitOptions, LimitSpec, NumberSource, SpecError,
         TierNumber,
@@ -162,7 +162,7 @@ impl PerCheckRule {
         &self,
         attributes: &Attributes<'_>,
         unit: CalendarUnit,
-        zone: Zone,
+        zone: TimeZone,
     ) -> Result<PeriodStart, InvalidValue<'_>> {
         if let Some(attribute) = &self.starts_from
             && let Some(text) = attributes.value(attribute)

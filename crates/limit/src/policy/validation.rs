@@ -4,7 +4,7 @@
 //! first error is returned, and names the field as it is written in a policy file.
 
 use crate::{
-    calendar::Zone,
+    calendar::TimeZone,
     policy::{
         Policy,
         spec::{
@@ -165,11 +165,11 @@ fn compile_leaky_bucket(
     }))
 }
 
-pub(super) fn compile_zone(name: Option<&str>) -> Result<Zone, SpecError> {
+pub(super) fn compile_zone(name: Option<&str>) -> Result<TimeZone, SpecError> {
     let Some(name) = name else {
-        return Ok(Zone::utc());
+        return Ok(TimeZone::utc());
     };
-    Zone::named(name).ok_or_else(|| {
+    TimeZone::named(name).ok_or_else(|| {
         let problem = format!("{name:?} is not a time zone");
         SpecError::new("time_zone", problem, "a name such as \"Europe/Berlin\"")
     })

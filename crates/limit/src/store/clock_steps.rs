@@ -151,7 +151,7 @@ fn mark_for_sending(cell: &mut [u64], rule: &Rule) -> Option<(KeyHash, Urgency)>
 mod tests {
     use crate::{
         Algorithm, Alignment, CalendarUnit, FixedWindow, Mode, Nanos, Rule, SHARD_COUNT, SlotSet,
-        Store, StoreConfig, Zone,
+        Store, StoreConfig, TimeZone,
         store::tests::{SECOND, ask, key, per_minute, store_since, window},
     };
 
@@ -167,7 +167,10 @@ mod tests {
     fn hourly(scenario: impl Fn(&Store, Rule)) {
         for alignment in [
             Alignment::Epoch(window(HOUR * 1000)),
-            Alignment::Calendar(CalendarUnit::Hour, Zone::named("Europe/Berlin").unwrap()),
+            Alignment::Calendar(
+                CalendarUnit::Hour,
+                TimeZone::named("Europe/Berlin").unwrap(),
+            ),
         ] {
             let rule = Rule::new(Algorithm::FixedWindow(FixedWindow {
                 limit: 10,

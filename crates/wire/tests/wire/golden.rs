@@ -10,7 +10,7 @@ use std::num::NonZeroU64;
 
 use tollgate_limit::{
     Algorithm, Alignment, CalendarUnit, DecidedBy, FixedWindow, MAX_UNITS, Mode, Nanos, Outcome,
-    PeriodStart, Reason, Rule, TraceContext, Verdict, Window, Zone,
+    PeriodStart, Reason, Rule, TimeZone, TraceContext, Verdict, Window,
 };
 use tollgate_wire::{
     decode_gossip, encode_gossip, frame,
@@ -164,17 +164,20 @@ fn rules() {
     for (code, unit) in CalendarUnit::ALL.into_iter().enumerate() {
         let algorithm = Algorithm::FixedWindow(FixedWindow {
             limit: 1,
-            alignment: Alignment::Calendar(unit, Zone::utc()),
+            alignment: Alignment::Calendar(unit, TimeZone::utc()),
         });
         shape(
             Rule::new(algorithm),
             &format!("03 01 {code:02x} 03 555443 00 00 00"),
         );
     }
-    let start = PeriodStart::parse("15 09:30", CalendarUnit::Month, Zone::utc()).unwrap();
+    let start = PeriodStart::parse("15 09:30", CalendarUnit::Month, TimeZone::utc()).unwrap();
     let billing = Algorithm::FixedWindow(FixedWindow {
         limit: 1,
-        alignment: Alignment::Calendar(CalendarUnit::Month, Zone::utc().with_period_start(start)),
+        alignment: Alignment::Calendar(
+            CalendarUnit::Month,
+            TimeZone::utc().with_period_start(start),
+        ),
     });
     shape(Rule::new(billing), "09 01 03 03 555443 000e091e00 00 00 00");
 }

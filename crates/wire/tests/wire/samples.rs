@@ -6,8 +6,8 @@ use tollgate_limit::{
     Algorithm, AlgorithmSpec, Alignment, Ban, Body, CalendarUnit, Change, CheckId, Concurrency,
     Cost, CounterKind, CounterSelection, DecidedBy, DecidedCheck, Enforcement, Fallback,
     FixedWindow, HashKey, KeyHash, LeakyBucket, Limit, LimitCheck, LimitNumber, LimitSpec, Nanos,
-    NodeId, Outcome, Reason, Rule, Series, SlidingLog, SlidingWindow, SlotId, SlotSet, TokenBucket,
-    Verdict, Window, WriterId, Zone,
+    NodeId, Outcome, Reason, Rule, Series, SlidingLog, SlidingWindow, SlotId, SlotSet, TimeZone,
+    TokenBucket, Verdict, Window, WriterId,
 };
 use tollgate_wire::{
     client::{Check, Fault, FaultKind, InlineAlgorithm, InlineLimit, Pairs, Subject},
@@ -72,7 +72,7 @@ pub(crate) fn sliding_window() -> Algorithm {
 /// Every algorithm, and both alignments of the fixed window.
 pub(crate) fn algorithms() -> [Algorithm; 7] {
     let (limit, window) = (100, minute());
-    let berlin = Zone::named("Europe/Berlin").unwrap();
+    let berlin = TimeZone::named("Europe/Berlin").unwrap();
     [
         sliding_window(),
         Algorithm::SlidingLog(SlidingLog { limit, window }),

@@ -5,7 +5,7 @@ use tollgate_config::PolicyFile;
 use tollgate_limit::{
     Algorithm, Alignment, Attributes, Ban, CalendarUnit, Concurrency, Cost, CostSource, Counted,
     Enforcement, Fallback, FixedWindow, LeakyBucket, Limit, Nanos, Policy, Rule, SlidingLog,
-    SlidingWindow, TokenBucket, Window, Zone,
+    SlidingWindow, TimeZone, TokenBucket, Window,
 };
 
 use super::{HEAD, accepted};
@@ -73,7 +73,7 @@ fn each_algorithm_has_its_numbers() {
             "algorithm = \"fixed-window\"\nlimit = 5\ncalendar = \"day\"",
             Algorithm::FixedWindow(FixedWindow {
                 limit: 5,
-                alignment: Alignment::Calendar(CalendarUnit::Day, Zone::utc()),
+                alignment: Alignment::Calendar(CalendarUnit::Day, TimeZone::utc()),
             }),
         ),
         (
@@ -82,7 +82,7 @@ fn each_algorithm_has_its_numbers() {
                 limit: 5,
                 alignment: Alignment::Calendar(
                     CalendarUnit::Month,
-                    Zone::named("Europe/Berlin").unwrap(),
+                    TimeZone::named("Europe/Berlin").unwrap(),
                 ),
             }),
         ),

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 use tollgate_limit::{
     Algorithm, Alignment, Ban, CalendarUnit, Concurrency, Enforcement, Fallback, FixedWindow,
-    LeakyBucket, Outcome, Reason, Rule, SlidingLog, TokenBucket, Verdict, Zone,
+    LeakyBucket, Outcome, Reason, Rule, SlidingLog, TimeZone, TokenBucket, Verdict,
 };
 
 use super::{Substitute, UNDECIDED_RETRY_AFTER, substitute_for};
@@ -30,7 +30,7 @@ fn algorithms(limit: u64, burst: u64) -> [Algorithm; 7] {
     let minute = window(60_000);
     let alignments = [
         Alignment::Epoch(minute),
-        Alignment::Calendar(CalendarUnit::Day, Zone::utc()),
+        Alignment::Calendar(CalendarUnit::Day, TimeZone::utc()),
     ];
     let [epoch, calendar] =
         alignments.map(|alignment| Algorithm::FixedWindow(FixedWindow { limit, alignment }));

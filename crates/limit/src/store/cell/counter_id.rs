@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     algorithm::bucket,
-    calendar::{CalendarUnit, Zone},
+    calendar::{CalendarUnit, TimeZone},
     key::{KeyHash, LimitId},
     rule::{
         Algorithm, Alignment, Concurrency, FixedWindow, LeakyBucket, Rule, SlidingLog,
@@ -238,7 +238,7 @@ fn alignment_of(word: u64) -> Option<Alignment> {
         return Some(Alignment::Epoch(window));
     }
     let unit = usize::try_from(word >> u16::BITS).ok()?;
-    let zone = Zone::from_number(word & u64::from(u16::MAX))?;
+    let zone = TimeZone::from_number(word & u64::from(u16::MAX))?;
     Some(Alignment::Calendar(*CalendarUnit::ALL.get(unit)?, zone))
 }
 

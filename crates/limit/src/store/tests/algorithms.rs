@@ -4,7 +4,7 @@ use jiff::Timestamp;
 
 use super::*;
 use crate::{
-    calendar::{CalendarUnit, Zone},
+    calendar::{CalendarUnit, TimeZone},
     rule::Ban,
     units::MAX_UNITS,
 };
@@ -319,7 +319,7 @@ fn assert_window_end(unit: CalendarUnit, zone: &str, (at, end): (&str, &str)) {
     let (at, end) = (unix(at), unix(end));
     let origin = at.saturating_sub(Nanos::new(500 * SECOND + 17));
     let store = store_since(origin);
-    let zone = Zone::named(zone).expect("a known zone");
+    let zone = TimeZone::named(zone).expect("a known zone");
     let rule = Algorithm::FixedWindow(FixedWindow {
         limit: 3,
         alignment: Alignment::Calendar(unit, zone),

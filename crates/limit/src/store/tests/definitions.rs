@@ -7,7 +7,7 @@ use proptest::{prelude::*, test_runner::TestRunner};
 
 use super::*;
 use crate::{
-    calendar::{CalendarUnit, Zone, epoch_window_at, window_at},
+    calendar::{CalendarUnit, TimeZone, epoch_window_at, window_at},
     rule::Ban,
 };
 
@@ -95,7 +95,7 @@ pub(super) fn small_algorithm() -> impl Strategy<Value = Algorithm> {
             3 => fixed(Alignment::Epoch(window)),
             4 => {
                 let unit = CalendarUnit::ALL[usize::from(slices) % 2];
-                fixed(Alignment::Calendar(unit, Zone::utc()))
+                fixed(Alignment::Calendar(unit, TimeZone::utc()))
             }
             5 => Algorithm::TokenBucket(TokenBucket {
                 limit,

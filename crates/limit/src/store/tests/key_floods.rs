@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use super::*;
 use crate::{
-    calendar::{CalendarUnit, Zone},
+    calendar::{CalendarUnit, TimeZone},
     key::{LimitId, LimitWorth},
     rule::{Ban, Enforcement},
 };
@@ -18,7 +18,7 @@ const BY_ADDRESS: [LimitId; 3] = [LimitId(20), LimitId(21), LimitId(22)];
 const SHADOW: [LimitId; 2] = [LimitId(30), LimitId(31)];
 
 fn monthly(limit: u64) -> Rule {
-    let alignment = Alignment::Calendar(CalendarUnit::Month, Zone::utc());
+    let alignment = Alignment::Calendar(CalendarUnit::Month, TimeZone::utc());
     Rule::new(Algorithm::FixedWindow(FixedWindow { limit, alignment }))
 }
 

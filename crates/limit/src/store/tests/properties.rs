@@ -12,7 +12,7 @@ use crate::{
         admission::{Admission, Usage as _},
         sliding_window::{self, WindowUsage},
     },
-    calendar::{CalendarUnit, Zone},
+    calendar::{CalendarUnit, TimeZone},
     rule::{Ban, Enforcement, MAX_ESCALATION, MAX_LOG_LIMIT},
     units::MAX_UNITS,
 };
@@ -60,7 +60,7 @@ pub(in crate::store) fn algorithms() -> impl Strategy<Value = Algorithm> {
                     "Australia/Lord_Howe",
                     "Asia/Kathmandu",
                 ];
-                let zone = Zone::named(zones[usize::from(slices) % zones.len()]);
+                let zone = TimeZone::named(zones[usize::from(slices) % zones.len()]);
                 fixed(Alignment::Calendar(unit, zone.expect("a known zone")))
             }
             5 => Algorithm::TokenBucket(TokenBucket {

@@ -4,7 +4,7 @@ use proptest::{option, prelude::*};
 use tollgate_limit::{
     Algorithm, Alignment, Ban, CalendarUnit, Concurrency, Enforcement, FixedWindow, LeakyBucket,
     MAX_ESCALATION, MAX_LOG_LIMIT, MAX_SLICES, MAX_UNITS, Nanos, Rule, SlidingLog, SlidingWindow,
-    TokenBucket, Window, Zone,
+    TimeZone, TokenBucket, Window,
 };
 
 fn span() -> impl Strategy<Value = Nanos> {
@@ -36,7 +36,7 @@ fn fixed_window() -> impl Strategy<Value = Algorithm> {
     let alignment = prop_oneof![
         window().prop_map(Alignment::Epoch),
         (unit(), zone)
-            .prop_map(|(unit, zone)| { Alignment::Calendar(unit, Zone::named(zone).unwrap()) }),
+            .prop_map(|(unit, zone)| { Alignment::Calendar(unit, TimeZone::named(zone).unwrap()) }),
     ];
     (0..=MAX_UNITS, alignment)
         .prop_map(|(limit, alignment)| Algorithm::FixedWindow(FixedWindow { limit, alignment }))
