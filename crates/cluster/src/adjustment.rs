@@ -217,20 +217,8 @@ mod tests {
     #[test]
     fn an_adjustment_lives_as_long_as_the_charge_it_changes() {
         let (limit, window) = (10, window(1_000));
-        let bucket = |limit, burst| {
-            Algorithm::TokenBucket(TokenBucket {
-                limit,
-                window,
-                burst,
-            })
-        };
-        let queue = |limit, queue| {
-            Algorithm::LeakyBucket(LeakyBucket {
-                limit,
-                window,
-                queue,
-            })
-        };
+        let bucket = |limit, burst| Algorithm::TokenBucket(TokenBucket::new(limit, window, burst));
+        let queue = |limit, queue| Algorithm::LeakyBucket(LeakyBucket::new(limit, window, queue));
         let log = Algorithm::SlidingLog(SlidingLog { limit, window });
         let permits = Algorithm::Concurrency(Concurrency { limit, ttl: window });
         for (algorithm, life) in [

@@ -240,10 +240,7 @@ mod tests {
     fn nodes_with_different_clocks_name_the_same_period() {
         const DAY_MS: u64 = 86_400_000;
         let alignment = Alignment::Calendar(CalendarUnit::Month, TimeZone::utc());
-        let rule = Rule::new(Algorithm::FixedWindow(FixedWindow {
-            limit: 1,
-            alignment,
-        }));
+        let rule = Rule::new(Algorithm::FixedWindow(FixedWindow::new(1, alignment)));
         let (february, march) = (31 * DAY_MS, 59 * DAY_MS);
         for (owner, end) in [
             (february - 1, february),

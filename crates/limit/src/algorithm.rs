@@ -47,7 +47,7 @@ impl CounterRef<'_> {
         }
     }
 
-    /// A bucket's [ceiling](Rule::ceiling) at its last write.
+    /// A bucket's [ceiling](crate::Algorithm::ceiling) at its last write.
     const fn last_ceiling(self) -> u64 {
         self.recorded_capacity
     }

@@ -20,7 +20,7 @@ use crate::{
         log::{self, Locator, LogUsage},
         sliding_window::{self, WindowUsage},
     },
-    rule::{Algorithm, FixedWindow, Rule, RuleKind},
+    rule::{Algorithm, FixedWindow, Rule},
     units::{Cost, MAX_UNITS, Nanos},
     verdict::{Mode, Outcome, Verdict},
 };
@@ -71,17 +71,15 @@ pub(crate) enum CounterUsage<'a> {
 impl<'a> CounterUsage<'a> {
     pub(crate) fn at(rule: &'a Rule, counter: CounterRef<'a>, clock: ClockReading) -> Self {
         let (words, updated_at, now) = (counter.words, counter.updated_at, clock.now);
-        match rule.kind() {
-            RuleKind::SlidingWindow(params) => {
+        match &rule.algorithm {
+            Algorithm::SlidingWindow(params) => {
                 Self::Sliding(WindowUsage::at(params, words, updated_at, now))
             }
-            RuleKind::SlidingLog(_) | RuleKind::Concurrency(_) => {
+            Algorithm::SlidingLog(_) | Algorithm::Concurrency(_) => {
                 Self::Log(LogUsage::at(words, rule.window(), updated_at, now))
             }
-            RuleKind::FixedWindow(params) | RuleKind::Overdraft(params) => {
-                Self::Fixed(fixed_usage(params, counter, clock))
-            }
-            RuleKind::TokenBucket(_) | RuleKind::LeakyBucket(_) => {
+            Algorithm::FixedWindow(params) => Self::Fixed(fixed_usage(params, counter, clock)),
+            Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => {
                 Self::Bucket(BucketUsage::at(BucketParams::from_rule(rule), counter, now))
             }
         }
@@ -176,7 +174,7 @@ pub(crate) fn decide(
 ) -> Verdict {
     let admission = Admission::of(rule);
     // The default algorithm has a fast path that reads its slices only once.
-    if let RuleKind::SlidingWindow(params) = rule.kind() {
+    if let Algorithm::SlidingWindow(params) = &rule.algorithm {
         return sliding_window::decide(params, &admission, counter, clock.now, cost, mode);
     }
 
@@ -215,19 +213,19 @@ pub(crate) fn charge(
     (units, permit_id): (u64, u64),
 ) -> u64 {
     let now = clock.now;
-    match rule.kind() {
-        RuleKind::SlidingWindow(params) => sliding_window::charge(params, counter, now, units),
-        RuleKind::SlidingLog(params) => {
+    match &rule.algorithm {
+        Algorithm::SlidingWindow(params) => sliding_window::charge(params, counter, now, units),
+        Algorithm::SlidingLog(params) => {
             log::charge(params.window, counter, now, units, None).as_nanos()
         }
-        RuleKind::Concurrency(params) => {
+        Algorithm::Concurrency(params) => {
             log::charge(params.ttl, counter, now, units, NonZeroU64::new(permit_id));
             permit_id
         }
-        RuleKind::FixedWindow(params) | RuleKind::Overdraft(params) => {
+        Algorithm::FixedWindow(params) => {
             let usage = fixed_usage(params, counter.view(), clock);
             // A rule with an *overdraft* also counts refused requests, so only `MAX_UNITS` bounds its count.
-            let units = match rule.has_overdraft() {
+            let units = match params.has_overdraft {
                 true => units.min(MAX_UNITS.saturating_sub(usage.used())),
                 false => units,
             };
@@ -235,7 +233,7 @@ pub(crate) fn charge(
             counter.advance_to(now);
             usage.start()
         }
-        RuleKind::TokenBucket(_) | RuleKind::LeakyBucket(_) => {
+        Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => {
             bucket::charge(BucketParams::from_rule(rule), counter, now, units)
         }
     }
@@ -249,7 +247,7 @@ pub(crate) fn charge_adjustment(
     clock: ClockReading,
     (units, permit_id): (u64, u64),
 ) -> u64 {
-    if let RuleKind::TokenBucket(_) | RuleKind::LeakyBucket(_) = rule.kind() {
+    if let Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) = &rule.algorithm {
         bucket::charge_adjustment(BucketParams::from_rule(rule), counter, clock.now, units)
     } else {
         charge(rule, counter, clock, (units, permit_id))
@@ -265,17 +263,17 @@ pub(crate) fn refund_by_position(
     (position, max_age, cost): (u64, Nanos, Cost),
 ) -> bool {
     let now = clock.now;
-    match rule.kind() {
-        RuleKind::SlidingWindow(params) => {
+    match &rule.algorithm {
+        Algorithm::SlidingWindow(params) => {
             sliding_window::refund_at(params, counter, now, position, cost)
         }
-        RuleKind::SlidingLog(_) => log::refund_at(counter.words, Locator::Instant(position), cost),
-        RuleKind::Concurrency(_) => log::refund_at(counter.words, Locator::Permit(position), cost),
-        RuleKind::FixedWindow(params) | RuleKind::Overdraft(params) => {
+        Algorithm::SlidingLog(_) => log::refund_at(counter.words, Locator::Instant(position), cost),
+        Algorithm::Concurrency(_) => log::refund_at(counter.words, Locator::Permit(position), cost),
+        Algorithm::FixedWindow(params) => {
             let usage = fixed_usage(params, counter.view(), clock);
             fixed_window::refund_at(counter.words, &usage, position, cost)
         }
-        RuleKind::TokenBucket(_) | RuleKind::LeakyBucket(_) => {
+        Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => {
             let params = BucketParams::from_rule(rule);
             let charge = bucket::refund::Charge { cost, max_age };
             bucket::refund::by_position(params, counter, now, charge, bucket::Position(position))
@@ -292,17 +290,17 @@ pub(crate) fn refund_without_position(
     (cost, max_age): (Cost, Nanos),
 ) -> bool {
     let now = clock.now;
-    match rule.kind() {
-        RuleKind::SlidingWindow(params) => {
+    match &rule.algorithm {
+        Algorithm::SlidingWindow(params) => {
             sliding_window::refund_oldest(params, counter, now, cost)
         }
-        RuleKind::SlidingLog(params) => log::refund_oldest(params.window, counter, now, cost),
-        RuleKind::Concurrency(_) => false,
-        RuleKind::FixedWindow(params) | RuleKind::Overdraft(params) => {
+        Algorithm::SlidingLog(params) => log::refund_oldest(params.window, counter, now, cost),
+        Algorithm::Concurrency(_) => false,
+        Algorithm::FixedWindow(params) => {
             let usage = fixed_usage(params, counter.view(), clock);
             fixed_window::refund(counter.words, &usage, cost)
         }
-        RuleKind::TokenBucket(_) | RuleKind::LeakyBucket(_) => {
+        Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => {
             let charge = bucket::refund::Charge { cost, max_age };
             bucket::refund::by_age(BucketParams::from_rule(rule), counter, now, charge)
         }

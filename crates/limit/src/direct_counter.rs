@@ -64,11 +64,11 @@ impl<'a> DirectCounter<'a> {
     pub fn redis(key: &'a [u8], capacity: u64, count: u64, period: Window) -> Self {
         Self {
             name: CounterName::Redis { key },
-            rule: Rule::new(Algorithm::TokenBucket(TokenBucket {
-                limit: count.clamp(1, MAX_UNITS),
-                window: period,
-                burst: capacity.clamp(1, MAX_UNITS),
-            })),
+            rule: Rule::new(Algorithm::TokenBucket(TokenBucket::new(
+                count.clamp(1, MAX_UNITS),
+                period,
+                capacity.clamp(1, MAX_UNITS),
+            ))),
         }
     }
 

@@ -95,7 +95,6 @@ pub use self::{
         MAX_ATTRIBUTES, MAX_NAME_LENGTH, MAX_VALUE_LENGTH, Reading, Repeated, StatedDefaults,
         client_address, header_text, is_credential, is_mask, is_masked_query, parse_address,
     },
-    rule::RuleKind,
     rule::{
         Algorithm, AlgorithmKind, Alignment, Ban, Concurrency, Enforcement, FixedWindow,
         LeakyBucket, MAX_ESCALATION, MAX_LOG_LIMIT, MAX_SLICES, Rule, SlidingLog, SlidingWindow,

@@ -346,11 +346,11 @@ mod tests {
             (1_000, 100_000),
             (1 << 50, 3_600_000),
         ] {
-            let rule = Rule::new(Algorithm::TokenBucket(TokenBucket {
-                limit: 10,
-                window: Window::new(Nanos::from_millis(1_000)).expect("a valid window"),
+            let rule = Rule::new(Algorithm::TokenBucket(TokenBucket::new(
+                10,
+                Window::new(Nanos::from_millis(1_000)).expect("a valid window"),
                 burst,
-            }));
+            )));
             let item = ReceiptItem {
                 limit: "tokens".to_owned(),
                 cost_source: CostSource::default(),

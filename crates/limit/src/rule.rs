@@ -14,9 +14,8 @@
 
 mod algorithm_kind;
 pub(crate) mod bucket_ceiling;
-mod rule_kind;
 
-pub use self::{algorithm_kind::AlgorithmKind, rule_kind::RuleKind};
+pub use self::algorithm_kind::AlgorithmKind;
 use crate::{
     calendar::{CalendarUnit, TimeZone, epoch_window_at, window_at},
     units::{Cost, Nanos, Window},
@@ -34,14 +33,6 @@ pub struct Rule {
     pub enforcement: Enforcement,
     /// The ban for too many reported failures, if the limit has one.
     pub ban: Option<Ban>,
-    /// For a token or leaky bucket, an upper bound on the capacities of all rules that share the bucket.
-    ///
-    /// A caller that moves from a paid plan of 600 to a free plan of 60 keeps its bucket. Both rules have a ceiling of
-    /// 600, so the bucket remembers up to 600 used units. If the ceiling falls, the bucket forgets the units above it.
-    ///
-    /// The constructors and the policy compiler choose the value. For other algorithms, copy it unchanged, because it
-    /// may hold a marker and not a size.
-    pub ceiling: u64,
 }
 
 impl Rule {
@@ -53,7 +44,6 @@ impl Rule {
             set_aside: 0,
             enforcement: Enforcement::Enforced,
             ban: None,
-            ceiling: algorithm.capacity(),
         }
     }
 
@@ -65,19 +55,17 @@ impl Rule {
     /// into a refusal if needed, with [`enforce_overdraft`](Self::enforce_overdraft).
     #[must_use]
     pub fn with_overdraft(limit: u32, window: Window) -> Self {
-        Self {
-            ceiling: bucket_ceiling::OVERDRAFT_MARKER,
-            ..Self::new(Algorithm::FixedWindow(FixedWindow {
-                limit: limit.into(),
-                alignment: Alignment::Epoch(window),
-            }))
-        }
+        Self::new(Algorithm::FixedWindow(FixedWindow {
+            limit: limit.into(),
+            alignment: Alignment::Epoch(window),
+            has_overdraft: true,
+        }))
     }
 
     /// Whether the rule was made by [`with_overdraft`](Self::with_overdraft).
     #[must_use]
     pub const fn has_overdraft(&self) -> bool {
-        matches!(self.kind(), RuleKind::Overdraft(_))
+        matches!(&self.algorithm, Algorithm::FixedWindow(window) if window.has_overdraft)
     }
 
     /// Turns a store's verdict on `cost` into a refusal if [`Verdict::used`] exceeds an overdraft rule's limit. A
@@ -134,14 +122,7 @@ impl Rule {
     /// The most that a counter of this rule holds: the ceiling for a bucket, and the capacity otherwise. Each charge
     /// records this number in the counter, because eviction and replication have no rule at hand.
     pub(crate) const fn recorded_capacity(&self) -> u64 {
-        match self.kind() {
-            RuleKind::TokenBucket(_) | RuleKind::LeakyBucket(_) => self.ceiling,
-            RuleKind::SlidingWindow(_)
-            | RuleKind::SlidingLog(_)
-            | RuleKind::FixedWindow(_)
-            | RuleKind::Overdraft(_)
-            | RuleKind::Concurrency(_) => self.capacity(),
-        }
+        self.algorithm.ceiling()
     }
 
     /// The most that the limit can ever admit at once.
@@ -214,6 +195,38 @@ impl Algorithm {
             Self::LeakyBucket(params) => params.capacity(),
             Self::Concurrency(params) => params.limit,
         }
+    }
+
+    /// For a token or leaky bucket, an upper bound on the capacities of all rules that share the
+    /// bucket. For any other algorithm, its capacity.
+    ///
+    /// A caller that moves from a paid plan of 600 to a free plan of 60 keeps its bucket. Both
+    /// rules have a ceiling of 600, so the bucket remembers up to 600 used units. If the ceiling
+    /// falls, the bucket forgets the units above it.
+    #[must_use]
+    pub const fn ceiling(&self) -> u64 {
+        match self {
+            Self::TokenBucket(params) => params.ceiling,
+            Self::LeakyBucket(params) => params.ceiling,
+            Self::SlidingWindow(_)
+            | Self::SlidingLog(_)
+            | Self::FixedWindow(_)
+            | Self::Concurrency(_) => self.capacity(),
+        }
+    }
+
+    /// Replaces a bucket's [ceiling](Self::ceiling). Returns any other algorithm unchanged.
+    #[must_use]
+    pub const fn with_ceiling(mut self, ceiling: u64) -> Self {
+        match &mut self {
+            Self::TokenBucket(params) => params.ceiling = ceiling,
+            Self::LeakyBucket(params) => params.ceiling = ceiling,
+            Self::SlidingWindow(_)
+            | Self::SlidingLog(_)
+            | Self::FixedWindow(_)
+            | Self::Concurrency(_) => {}
+        }
+        self
     }
 
     /// The `limit` field of any algorithm. It differs from the capacity only for a bucket, where it is the drain rate.
@@ -316,9 +329,21 @@ pub struct FixedWindow {
     pub limit: u64,
     /// Where windows start and end.
     pub alignment: Alignment,
+    /// Whether it also counts the checks that it refuses. Only [`Rule::with_overdraft`] sets this.
+    pub has_overdraft: bool,
 }
 
 impl FixedWindow {
+    /// A window without an overdraft.
+    #[must_use]
+    pub const fn new(limit: u64, alignment: Alignment) -> Self {
+        Self {
+            limit,
+            alignment,
+            has_overdraft: false,
+        }
+    }
+
     /// The start and end of the window that contains Unix time `unix`.
     #[must_use]
     pub fn window_at(&self, unix: Nanos) -> (Nanos, Nanos) {
@@ -347,6 +372,21 @@ pub struct TokenBucket {
     pub window: Window,
     /// The capacity, from 1 (or 0 if `limit` is 0) to [`MAX_UNITS`](crate::MAX_UNITS).
     pub burst: u64,
+    /// See [`Algorithm::ceiling`].
+    pub ceiling: u64,
+}
+
+impl TokenBucket {
+    /// A bucket that no larger tier shares.
+    #[must_use]
+    pub const fn new(limit: u64, window: Window, burst: u64) -> Self {
+        Self {
+            limit,
+            window,
+            burst,
+            ceiling: burst,
+        }
+    }
 }
 
 /// The parameters of a leaky bucket, which drains at `limit / window`.
@@ -358,9 +398,24 @@ pub struct LeakyBucket {
     pub window: Window,
     /// Units that may wait behind the one being served; below [`MAX_UNITS`](crate::MAX_UNITS).
     pub queue: u64,
+    /// See [`Algorithm::ceiling`].
+    pub ceiling: u64,
 }
 
 impl LeakyBucket {
+    /// A bucket that no larger tier shares.
+    #[must_use]
+    pub const fn new(limit: u64, window: Window, queue: u64) -> Self {
+        let mut bucket = Self {
+            limit,
+            window,
+            queue,
+            ceiling: 0,
+        };
+        bucket.ceiling = bucket.capacity();
+        bucket
+    }
+
     /// The queue plus the unit being served, or zero if the limit is zero.
     #[must_use]
     pub const fn capacity(&self) -> u64 {
@@ -393,3 +448,19 @@ pub struct Ban {
 
 /// The largest factor by which bans may grow, in thousandths.
 pub const MAX_ESCALATION: u32 = 1_000_000;
+
+#[cfg(test)]
+mod tests {
+    use super::{Algorithm, Alignment, FixedWindow, Rule};
+    use crate::{Nanos, Window};
+
+    #[test]
+    fn only_its_constructor_makes_an_overdraft() {
+        let second = Window::new(Nanos::from_millis(1_000)).unwrap();
+        let overdraft = Rule::with_overdraft(5, second);
+        assert_eq!((overdraft.has_overdraft(), overdraft.capacity()), (true, 5));
+        let window = FixedWindow::new(5, Alignment::Epoch(second));
+        let plain = Rule::new(Algorithm::FixedWindow(window));
+        assert_eq!((plain.has_overdraft(), plain.capacity()), (false, 5));
+    }
+}

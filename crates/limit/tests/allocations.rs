@@ -30,7 +30,7 @@ fn sliding(slices: u8) -> Algorithm {
 fn algorithms() -> Vec<Algorithm> {
     let (limit, window) = (5, minute());
     let berlin = TimeZone::named("Europe/Berlin").expect("a zone of the data");
-    let fixed = |alignment| Algorithm::FixedWindow(FixedWindow { limit, alignment });
+    let fixed = |alignment| Algorithm::FixedWindow(FixedWindow::new(limit, alignment));
     vec![
         sliding(10),
         sliding(1),
@@ -39,16 +39,8 @@ fn algorithms() -> Vec<Algorithm> {
         fixed(Alignment::Epoch(window)),
         fixed(Alignment::Calendar(CalendarUnit::Hour, berlin)),
         fixed(Alignment::Calendar(CalendarUnit::Month, berlin)),
-        Algorithm::TokenBucket(TokenBucket {
-            limit,
-            window,
-            burst: 3,
-        }),
-        Algorithm::LeakyBucket(LeakyBucket {
-            limit,
-            window,
-            queue: 3,
-        }),
+        Algorithm::TokenBucket(TokenBucket::new(limit, window, 3)),
+        Algorithm::LeakyBucket(LeakyBucket::new(limit, window, 3)),
         Algorithm::Concurrency(Concurrency { limit, ttl: window }),
     ]
 }

@@ -20,7 +20,7 @@ use std::sync::{Arc, Weak};
 
 use thiserror::Error;
 use tollgate_cluster::{AdjustmentEnvelope, SlotState};
-use tollgate_limit::{Ask, Cost, Nanos, NodeId, Rule, Verdict};
+use tollgate_limit::{Algorithm, Ask, Cost, Nanos, NodeId, Rule, Verdict};
 
 pub use self::corrections::CorrectionObserver;
 pub(crate) use self::{
@@ -113,13 +113,12 @@ impl Adjuster {
         &self,
         routes: &Routes,
         deadline: Nanos,
-        Ask { key, rule, .. }: Ask,
+        Ask { key, mut rule, .. }: Ask,
     ) -> Result<CounterReading, CounterUnreachable> {
         // A reading shows whether one more unit fits the limit. So drop any *overdraft*, an allowance beyond the limit.
-        let rule = match rule.has_overdraft() {
-            true => Rule::new(rule.algorithm),
-            false => rule,
-        };
+        if let Algorithm::FixedWindow(window) = &mut rule.algorithm {
+            window.has_overdraft = false;
+        }
         let now = self.local.clock.now();
         let ask = Ask {
             key,

@@ -4,8 +4,8 @@
 use serde::{Deserialize, Serialize};
 use tollgate_limit::{
     Algorithm, Alignment, Ban, CalendarUnit, Concurrency, Enforcement, FixedWindow, LeakyBucket,
-    MAX_ESCALATION, MAX_LOG_LIMIT, MAX_SLICES, MAX_UNITS, Nanos, PeriodStart, Rule, RuleKind,
-    SlidingLog, SlidingWindow, TimeZone, TokenBucket, Window,
+    MAX_ESCALATION, MAX_LOG_LIMIT, MAX_SLICES, MAX_UNITS, Nanos, PeriodStart, Rule, SlidingLog,
+    SlidingWindow, TimeZone, TokenBucket, Window,
 };
 
 use crate::codec::CodecError;
@@ -135,16 +135,11 @@ impl RawRule<'_> {
 
 impl From<&Rule> for RawRule<'static> {
     fn from(rule: &Rule) -> Self {
-        match rule.kind() {
-            RuleKind::Overdraft(_) => return Self::overdraft(rule),
-            RuleKind::SlidingWindow(_)
-            | RuleKind::SlidingLog(_)
-            | RuleKind::FixedWindow(_)
-            | RuleKind::TokenBucket(_)
-            | RuleKind::LeakyBucket(_)
-            | RuleKind::Concurrency(_) => {}
+        if rule.has_overdraft() {
+            return Self::overdraft(rule);
         }
-        let tier_ceiling = (rule.ceiling != rule.capacity()).then_some(rule.ceiling);
+        let tier_ceiling =
+            Some(rule.algorithm.ceiling()).filter(|ceiling| *ceiling != rule.capacity());
         Self {
             algorithm: RawAlgorithm::of(&rule.algorithm, tier_ceiling),
             set_aside: rule.set_aside,
@@ -175,7 +170,7 @@ impl TryFrom<RawRule<'_>> for Rule {
             return Err(CodecError::Malformed);
         }
         Ok(Self {
-            algorithm,
+            algorithm: algorithm.with_ceiling(ceiling),
             set_aside: raw.set_aside,
             enforcement: if raw.shadow {
                 Enforcement::Shadow
@@ -183,7 +178,6 @@ impl TryFrom<RawRule<'_>> for Rule {
                 Enforcement::Enforced
             },
             ban: raw.ban.map(Ban::try_from).transpose()?,
-            ceiling,
         })
     }
 }
@@ -297,10 +291,10 @@ impl TryFrom<RawAlgorithm<'_>> for Algorithm {
             RawAlgorithm::FixedWindow {
                 limit,
                 window_nanos,
-            } => Self::FixedWindow(FixedWindow {
-                limit: at_most(limit, MAX_UNITS)?,
-                alignment: Alignment::Epoch(window(window_nanos)?),
-            }),
+            } => Self::FixedWindow(FixedWindow::new(
+                at_most(limit, MAX_UNITS)?,
+                Alignment::Epoch(window(window_nanos)?),
+            )),
             RawAlgorithm::CalendarWindow { limit, unit, zone } => {
                 calendar(limit, unit, zone, None)?
             }
@@ -331,11 +325,11 @@ impl TryFrom<RawAlgorithm<'_>> for Algorithm {
                 window_nanos,
                 queue,
                 ceiling: _,
-            } => Self::LeakyBucket(LeakyBucket {
-                limit: at_most(limit, MAX_UNITS)?,
-                window: window(window_nanos)?,
-                queue: at_most(queue, MAX_UNITS.saturating_sub(1))?,
-            }),
+            } => Self::LeakyBucket(LeakyBucket::new(
+                at_most(limit, MAX_UNITS)?,
+                window(window_nanos)?,
+                at_most(queue, MAX_UNITS.saturating_sub(1))?,
+            )),
             RawAlgorithm::Concurrency { limit, ttl_nanos } => Self::Concurrency(Concurrency {
                 limit: at_most(limit, MAX_LOG_LIMIT)?,
                 ttl: window(ttl_nanos)?,
@@ -388,21 +382,21 @@ fn calendar(
         // The usual start has its own variant.
         zone.period_start().ok_or(CodecError::Malformed)?;
     }
-    Ok(Algorithm::FixedWindow(FixedWindow {
-        limit: at_most(limit, MAX_UNITS)?,
-        alignment: Alignment::Calendar(unit, zone),
-    }))
+    Ok(Algorithm::FixedWindow(FixedWindow::new(
+        at_most(limit, MAX_UNITS)?,
+        Alignment::Calendar(unit, zone),
+    )))
 }
 
 fn token_bucket((limit, window_nanos): (u64, u64), burst: u64) -> Result<Algorithm, CodecError> {
     if (limit == 0) != (burst == 0) {
         return Err(CodecError::Malformed);
     }
-    Ok(Algorithm::TokenBucket(TokenBucket {
-        limit: at_most(limit, MAX_UNITS)?,
-        window: window(window_nanos)?,
-        burst: at_most(burst, MAX_UNITS)?,
-    }))
+    Ok(Algorithm::TokenBucket(TokenBucket::new(
+        at_most(limit, MAX_UNITS)?,
+        window(window_nanos)?,
+        at_most(burst, MAX_UNITS)?,
+    )))
 }
 
 fn at_most(number: u64, max: u64) -> Result<u64, CodecError> {

@@ -116,9 +116,9 @@ fn fair_share(rule: &Rule, members: usize) -> Rule {
     // `open_capacity` is the capacity less `set_aside`. `ceiling` is the most that a shared bucket may hold.
     let usable = share_of(rule.open_capacity());
     Rule {
-        algorithm,
+        algorithm: algorithm.with_ceiling(share_of(rule.algorithm.ceiling())),
         set_aside: algorithm.capacity().saturating_sub(usable),
-        ceiling: share_of(rule.ceiling),
+
         ..*rule
     }
 }

@@ -15,8 +15,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tollgate_limit::{
-    Algorithm, Ask, Cost, KeyHash, LeakyBucket, Nanos, Outcome, Reason, Rule, RuleKind,
-    TokenBucket, Verdict,
+    Algorithm, Ask, Cost, KeyHash, LeakyBucket, Nanos, Outcome, Reason, Rule, TokenBucket, Verdict,
 };
 
 use super::key_map::KeyMap;
@@ -402,16 +401,16 @@ impl CachedRefusal {
             return None;
         }
         let wait = self.verdict.retry_after?;
-        Some(match self.rule.kind() {
+        Some(match self.rule.algorithm {
             // The window ends for all costs at once.
-            RuleKind::FixedWindow(_) | RuleKind::Overdraft(_) => wait,
-            RuleKind::TokenBucket(&TokenBucket { limit, window, .. })
-            | RuleKind::LeakyBucket(&LeakyBucket { limit, window, .. }) => {
+            Algorithm::FixedWindow(_) => wait,
+            Algorithm::TokenBucket(TokenBucket { limit, window, .. })
+            | Algorithm::LeakyBucket(LeakyBucket { limit, window, .. }) => {
                 let extra_units = cost.units().saturating_sub(self.cost.units());
                 wait.saturating_add(drain_time(extra_units, limit, window.span()))
             }
             // The cost certainly fits once the counter is empty; the cache cannot tell if it fits earlier.
-            RuleKind::SlidingWindow(_) | RuleKind::SlidingLog(_) | RuleKind::Concurrency(_) => {
+            Algorithm::SlidingWindow(_) | Algorithm::SlidingLog(_) | Algorithm::Concurrency(_) => {
                 wait.max(self.verdict.reset_after)
             }
         })
@@ -425,21 +424,21 @@ fn is_cacheable(rule: &Rule) -> bool {
 
 /// How long the refusal may be repeated in the owner's place; `None` if the owner must see the next check.
 fn stays_true_for(ask: &Ask, verdict: &Verdict) -> Option<Nanos> {
-    match ask.rule.kind() {
+    match ask.rule.algorithm {
         // This fixed window counts refused checks too, and the owner would not see those that the
         // cache refuses. That is harmless only once a charge has put the window over its limit, and
         // only until it ends.
-        RuleKind::Overdraft(window) => {
+        Algorithm::FixedWindow(window) if window.has_overdraft => {
             let is_over_limit = ask.cost > Cost::ZERO && verdict.used > window.limit;
             is_over_limit.then_some(verdict.reset_after)
         }
         // A cost that never fits has no retry delay.
-        RuleKind::SlidingWindow(_)
-        | RuleKind::SlidingLog(_)
-        | RuleKind::FixedWindow(_)
-        | RuleKind::TokenBucket(_)
-        | RuleKind::LeakyBucket(_)
-        | RuleKind::Concurrency(_) => Some(verdict.retry_after.unwrap_or(Nanos::MAX)),
+        Algorithm::SlidingWindow(_)
+        | Algorithm::SlidingLog(_)
+        | Algorithm::FixedWindow(_)
+        | Algorithm::TokenBucket(_)
+        | Algorithm::LeakyBucket(_)
+        | Algorithm::Concurrency(_) => Some(verdict.retry_after.unwrap_or(Nanos::MAX)),
     }
 }
 

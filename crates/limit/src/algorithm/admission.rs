@@ -8,7 +8,7 @@
 //! `retry_after` is the wait for a request of the same cost.
 
 use crate::{
-    rule::{Rule, RuleKind},
+    rule::{Algorithm, Rule},
     units::{Cost, Nanos},
     verdict::{Outcome, Reason, Verdict},
 };
@@ -35,14 +35,13 @@ pub(crate) struct Admission {
 
 impl Admission {
     pub(crate) const fn of(rule: &Rule) -> Self {
-        let (reason, has_overdraft) = match rule.kind() {
-            RuleKind::LeakyBucket(_) => (Reason::QueueFull, false),
-            RuleKind::Overdraft(_) => (Reason::LimitExceeded, true),
-            RuleKind::SlidingWindow(_)
-            | RuleKind::SlidingLog(_)
-            | RuleKind::FixedWindow(_)
-            | RuleKind::TokenBucket(_)
-            | RuleKind::Concurrency(_) => (Reason::LimitExceeded, false),
+        let (reason, has_overdraft) = match &rule.algorithm {
+            Algorithm::LeakyBucket(_) => (Reason::QueueFull, false),
+            Algorithm::FixedWindow(window) => (Reason::LimitExceeded, window.has_overdraft),
+            Algorithm::SlidingWindow(_)
+            | Algorithm::SlidingLog(_)
+            | Algorithm::TokenBucket(_)
+            | Algorithm::Concurrency(_) => (Reason::LimitExceeded, false),
         };
         let reason_when_full = match rule.set_aside {
             0 => reason,

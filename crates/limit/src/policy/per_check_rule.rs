@@ -137,7 +137,8 @@ impl PerCheckRule {
             }
             Algorithm::SlidingWindow(_) | Algorithm::SlidingLog(_) | Algorithm::Concurrency(_) => {}
         }
-        rule.ceiling = rule.ceiling.max(self.ceiling).max(rule.capacity());
+        let ceiling = rule.algorithm.ceiling().max(self.ceiling);
+        rule.algorithm = rule.algorithm.with_ceiling(ceiling.max(rule.capacity()));
         Ok(rule)
     }
 

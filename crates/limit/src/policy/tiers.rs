@@ -295,8 +295,8 @@ impl Tier {
 
     const fn set_ceiling(&mut self, ceiling: u64) {
         if let Self::Limited(rules) = self {
-            rules.full.ceiling = ceiling;
-            rules.restricted.ceiling = ceiling;
+            rules.full.algorithm = rules.full.algorithm.with_ceiling(ceiling);
+            rules.restricted.algorithm = rules.restricted.algorithm.with_ceiling(ceiling);
         }
     }
 }

@@ -77,14 +77,16 @@ pub(super) fn compile_algorithm(
             let window = compile_window("window", *window)?;
             Algorithm::SlidingLog(SlidingLog { limit, window })
         }
-        AlgorithmSpec::FixedWindow { window } => Algorithm::FixedWindow(FixedWindow {
+        AlgorithmSpec::FixedWindow { window } => Algorithm::FixedWindow(FixedWindow::new(
             limit,
-            alignment: Alignment::Epoch(compile_window("window", *window)?),
-        }),
-        AlgorithmSpec::CalendarWindow { unit, time_zone } => Algorithm::FixedWindow(FixedWindow {
-            limit,
-            alignment: Alignment::Calendar(*unit, compile_zone(time_zone.as_deref())?),
-        }),
+            Alignment::Epoch(compile_window("window", *window)?),
+        )),
+        AlgorithmSpec::CalendarWindow { unit, time_zone } => {
+            Algorithm::FixedWindow(FixedWindow::new(
+                limit,
+                Alignment::Calendar(*unit, compile_zone(time_zone.as_deref())?),
+            ))
+        }
         AlgorithmSpec::TokenBucket { window, burst } => {
             compile_token_bucket(limit, *window, *burst)?
         }
@@ -140,11 +142,11 @@ pub(super) fn compile_token_bucket(
         (_, Some(burst)) => burst,
     };
     validate_units("burst", burst)?;
-    Ok(Algorithm::TokenBucket(TokenBucket {
+    Ok(Algorithm::TokenBucket(TokenBucket::new(
         limit,
-        window: compile_window("window", window)?,
+        compile_window("window", window)?,
         burst,
-    }))
+    )))
 }
 
 fn compile_leaky_bucket(
@@ -158,11 +160,9 @@ fn compile_leaky_bucket(
         return Err(SpecError::new("queue", problem, "below 2^53"));
     }
     let window = compile_window("window", window)?;
-    Ok(Algorithm::LeakyBucket(LeakyBucket {
-        limit,
-        window,
-        queue,
-    }))
+    Ok(Algorithm::LeakyBucket(LeakyBucket::new(
+        limit, window, queue,
+    )))
 }
 
 pub(super) fn compile_zone(name: Option<&str>) -> Result<TimeZone, SpecError> {

@@ -16,14 +16,9 @@
 //! | One, which holds 60 | 60 | That one |
 //! | `free` holds 60, and `pro` holds 600 | 600 | `pro` |
 //! | Both hold 600, at different rates | 601 | None |
-//!
-//! Other algorithms need no ceiling, so a fixed window can use the field for [`OVERDRAFT_MARKER`].
 
 use super::Rule;
 use crate::units::MAX_UNITS;
-
-/// The ceiling that marks [an overdraft](Rule::with_overdraft). It is above every real ceiling.
-pub(super) const OVERDRAFT_MARKER: u64 = u64::MAX;
 
 /// The ceiling for all these rules of one limit.
 pub(crate) fn for_rules<'a>(rules: impl Iterator<Item = &'a Rule> + Clone) -> u64 {

@@ -172,10 +172,7 @@ mod tests {
                 TimeZone::named("Europe/Berlin").unwrap(),
             ),
         ] {
-            let rule = Rule::new(Algorithm::FixedWindow(FixedWindow {
-                limit: 10,
-                alignment,
-            }));
+            let rule = Rule::new(Algorithm::FixedWindow(FixedWindow::new(10, alignment)));
             scenario(&store_since(seconds(ORIGIN)), rule);
         }
     }

@@ -69,11 +69,11 @@ pub(super) fn sliding_log(limit: u64, seconds: u64) -> Rule {
 }
 
 pub(super) fn token_bucket(limit: u64, seconds: u64, burst: u64) -> Rule {
-    Rule::new(Algorithm::TokenBucket(TokenBucket {
+    Rule::new(Algorithm::TokenBucket(TokenBucket::new(
         limit,
-        window: window(seconds * 1000),
+        window(seconds * 1000),
         burst,
-    }))
+    )))
 }
 
 /// A sliding window.
@@ -150,17 +150,9 @@ pub(super) fn every_algorithm(limit: u64, milliseconds: u64) -> Vec<Algorithm> {
         sliding(10),
         sliding(60),
         Algorithm::SlidingLog(SlidingLog { limit, window }),
-        Algorithm::FixedWindow(FixedWindow { limit, alignment }),
-        Algorithm::TokenBucket(TokenBucket {
-            limit,
-            window,
-            burst: limit,
-        }),
-        Algorithm::LeakyBucket(LeakyBucket {
-            limit,
-            window,
-            queue: limit.saturating_sub(1),
-        }),
+        Algorithm::FixedWindow(FixedWindow::new(limit, alignment)),
+        Algorithm::TokenBucket(TokenBucket::new(limit, window, limit)),
+        Algorithm::LeakyBucket(LeakyBucket::new(limit, window, limit.saturating_sub(1))),
         Algorithm::Concurrency(Concurrency { limit, ttl: window }),
     ]
 }

@@ -28,18 +28,16 @@ impl Scale {
             Algorithm::TokenBucket(it) => {
                 scale(&mut it.limit);
                 scale(&mut it.burst);
+                scale(&mut it.ceiling);
             }
             Algorithm::LeakyBucket(it) => {
                 scale(&mut it.limit);
                 it.queue = self.units(it.queue.saturating_add(1)) - 1;
+                scale(&mut it.ceiling);
             }
             Algorithm::Concurrency(_) => {}
         }
         rule.set_aside = self.units(rule.set_aside).min(rule.capacity());
-        // A greater ceiling is a marker, not a size.
-        if rule.ceiling <= MAX_UNITS {
-            scale(&mut rule.ceiling);
-        }
         rule
     }
 

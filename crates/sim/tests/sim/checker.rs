@@ -242,10 +242,10 @@ fn a_window_holds_its_limit_and_the_classic_estimate_less_than_twice() {
 
 #[test]
 fn a_fixed_window_holds_its_limit_between_its_edges() {
-    let rule = Rule::new(Algorithm::FixedWindow(FixedWindow {
-        limit: 5,
-        alignment: Alignment::Epoch(window(1_000)),
-    }));
+    let rule = Rule::new(Algorithm::FixedWindow(FixedWindow::new(
+        5,
+        Alignment::Epoch(window(1_000)),
+    )));
     let history = || Builder::of(rule).admit(999, 5);
     history().admit(1_000, 5).passes();
     history().admit(998, 1).violates(too_many);
@@ -254,11 +254,11 @@ fn a_fixed_window_holds_its_limit_between_its_edges() {
 
 #[test]
 fn a_bucket_holds_its_burst_plus_what_drains() {
-    let rule = Rule::new(Algorithm::TokenBucket(TokenBucket {
-        limit: 10,
-        window: window(1_000),
-        burst: 5,
-    }));
+    let rule = Rule::new(Algorithm::TokenBucket(TokenBucket::new(
+        10,
+        window(1_000),
+        5,
+    )));
     let history = || Builder::of(rule).admit(1_000, 5);
     history().admit(1_100, 1).admit(1_200, 1).passes();
     history().admit(1_100, 2).violates(too_many);
@@ -448,11 +448,11 @@ fn a_check_that_fits_is_never_refused() {
 
 #[test]
 fn a_bucket_refuses_nothing_that_fits() {
-    let rule = Rule::new(Algorithm::TokenBucket(TokenBucket {
-        limit: 10,
-        window: window(1_000),
-        burst: 5,
-    }));
+    let rule = Rule::new(Algorithm::TokenBucket(TokenBucket::new(
+        10,
+        window(1_000),
+        5,
+    )));
     let history = || Builder::of(rule).admit(1_000, 5);
     history().refuse(1_199, 2).passes();
     history().refuse(1_200, 2).violates(refused);

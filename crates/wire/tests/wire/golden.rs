@@ -115,10 +115,10 @@ fn a_window_with_an_overdraft_is_a_version_1_rule_that_no_policy_has() {
             &format!("{ENDLESS} {golden} 00 00"),
         );
     }
-    let native = Rule::new(Algorithm::FixedWindow(FixedWindow {
-        limit: MAX_UNITS,
-        alignment: Alignment::Epoch(minute),
-    }));
+    let native = Rule::new(Algorithm::FixedWindow(FixedWindow::new(
+        MAX_UNITS,
+        Alignment::Epoch(minute),
+    )));
     for (set_aside, golden) in [(0, "00"), (1 << 33, "fd0000000002000000")] {
         shape(
             Rule {
@@ -153,32 +153,29 @@ fn rules() {
         ),
     );
     // One tier of a bucket whose largest tier holds 300. Other algorithms do not encode a ceiling.
-    let tiered = |algorithm| Rule {
-        ceiling: 300,
-        ..Rule::new(algorithm)
-    };
+    let tiered = |algorithm: Algorithm| Rule::new(algorithm.with_ceiling(300));
     let window = "fd005847f80d000000";
     let [_, _, _, _, token, leaky, _] = algorithms();
     shape(tiered(token), &format!("07 64 {window} c8 fb2c01 00 00 00"));
     shape(tiered(leaky), &format!("08 64 {window} 32 fb2c01 00 00 00"));
     for (code, unit) in CalendarUnit::ALL.into_iter().enumerate() {
-        let algorithm = Algorithm::FixedWindow(FixedWindow {
-            limit: 1,
-            alignment: Alignment::Calendar(unit, TimeZone::utc()),
-        });
+        let algorithm = Algorithm::FixedWindow(FixedWindow::new(
+            1,
+            Alignment::Calendar(unit, TimeZone::utc()),
+        ));
         shape(
             Rule::new(algorithm),
             &format!("03 01 {code:02x} 03 555443 00 00 00"),
         );
     }
     let start = PeriodStart::parse("15 09:30", CalendarUnit::Month, TimeZone::utc()).unwrap();
-    let billing = Algorithm::FixedWindow(FixedWindow {
-        limit: 1,
-        alignment: Alignment::Calendar(
+    let billing = Algorithm::FixedWindow(FixedWindow::new(
+        1,
+        Alignment::Calendar(
             CalendarUnit::Month,
             TimeZone::utc().with_period_start(start),
         ),
-    });
+    ));
     shape(Rule::new(billing), "09 01 03 03 555443 000e091e00 00 00 00");
 }
 

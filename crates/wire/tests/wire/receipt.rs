@@ -353,11 +353,7 @@ fn the_largest_receipt_fits() {
         set_aside: 1 << 53,
         ban: Some(BAN),
         ..Rule::new(tollgate_limit::Algorithm::TokenBucket(
-            tollgate_limit::TokenBucket {
-                limit: 1 << 53,
-                window: rule().window(),
-                burst: 1 << 53,
-            },
+            tollgate_limit::TokenBucket::new(1 << 53, rule().window(), 1 << 53),
         ))
     };
     let largest = |at: usize, attribute: &str| {

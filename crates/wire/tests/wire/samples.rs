@@ -76,24 +76,13 @@ pub(crate) fn algorithms() -> [Algorithm; 7] {
     [
         sliding_window(),
         Algorithm::SlidingLog(SlidingLog { limit, window }),
-        Algorithm::FixedWindow(FixedWindow {
+        Algorithm::FixedWindow(FixedWindow::new(limit, Alignment::Epoch(window))),
+        Algorithm::FixedWindow(FixedWindow::new(
             limit,
-            alignment: Alignment::Epoch(window),
-        }),
-        Algorithm::FixedWindow(FixedWindow {
-            limit,
-            alignment: Alignment::Calendar(CalendarUnit::Month, berlin),
-        }),
-        Algorithm::TokenBucket(TokenBucket {
-            limit,
-            window,
-            burst: 200,
-        }),
-        Algorithm::LeakyBucket(LeakyBucket {
-            limit,
-            window,
-            queue: 50,
-        }),
+            Alignment::Calendar(CalendarUnit::Month, berlin),
+        )),
+        Algorithm::TokenBucket(TokenBucket::new(limit, window, 200)),
+        Algorithm::LeakyBucket(LeakyBucket::new(limit, window, 50)),
         Algorithm::Concurrency(Concurrency { limit, ttl: window }),
     ]
 }
@@ -115,7 +104,6 @@ pub(crate) fn rule_on_all_terms() -> Rule {
         set_aside: 20,
         enforcement: Enforcement::Shadow,
         ban: Some(BAN),
-        ceiling: 100,
     }
 }
 

@@ -398,7 +398,12 @@ fn a_stated_limit_sizes_the_queue_the_burst_and_the_reserved_share() {
                 (capacity, open),
                 "{algorithm} {check}"
             );
-            assert_eq!((key, rule.ceiling), (usual.key, 100));
+            let ceiling = if algorithm.ends_with("bucket") {
+                100
+            } else {
+                capacity
+            };
+            assert_eq!((key, rule.algorithm.ceiling()), (usual.key, ceiling));
         }
     }
 }

@@ -64,43 +64,32 @@ fn each_algorithm_has_its_numbers() {
         ),
         (
             "algorithm = \"fixed-window\"\nlimit = 5\nwindow = \"2m\"",
-            Algorithm::FixedWindow(FixedWindow {
-                limit: 5,
-                alignment: Alignment::Epoch(minutes(2)),
-            }),
+            Algorithm::FixedWindow(FixedWindow::new(5, Alignment::Epoch(minutes(2)))),
         ),
         (
             "algorithm = \"fixed-window\"\nlimit = 5\ncalendar = \"day\"",
-            Algorithm::FixedWindow(FixedWindow {
-                limit: 5,
-                alignment: Alignment::Calendar(CalendarUnit::Day, TimeZone::utc()),
-            }),
+            Algorithm::FixedWindow(FixedWindow::new(
+                5,
+                Alignment::Calendar(CalendarUnit::Day, TimeZone::utc()),
+            )),
         ),
         (
             "algorithm = \"fixed-window\"\nlimit = 5\ncalendar = \"month\"\ntime_zone = \"europe/berlin\"",
-            Algorithm::FixedWindow(FixedWindow {
-                limit: 5,
-                alignment: Alignment::Calendar(
+            Algorithm::FixedWindow(FixedWindow::new(
+                5,
+                Alignment::Calendar(
                     CalendarUnit::Month,
                     TimeZone::named("Europe/Berlin").unwrap(),
                 ),
-            }),
+            )),
         ),
         (
             "algorithm = \"token-bucket\"\nlimit = 5\nwindow = \"1m\"\nburst = 20",
-            Algorithm::TokenBucket(TokenBucket {
-                limit: 5,
-                window: minutes(1),
-                burst: 20,
-            }),
+            Algorithm::TokenBucket(TokenBucket::new(5, minutes(1), 20)),
         ),
         (
             "algorithm = \"leaky-bucket\"\nlimit = 5\nwindow = \"1m\"\nqueue = 7",
-            Algorithm::LeakyBucket(LeakyBucket {
-                limit: 5,
-                window: minutes(1),
-                queue: 7,
-            }),
+            Algorithm::LeakyBucket(LeakyBucket::new(5, minutes(1), 7)),
         ),
         (
             "algorithm = \"concurrency\"\nlimit = 5\nttl = \"3m\"",

@@ -20,7 +20,7 @@ fn check(rule: Rule) -> Ask {
 
 fn hourly(limit: u64) -> Ask {
     let alignment = Alignment::Epoch(window(3_600_000));
-    check(Algorithm::FixedWindow(FixedWindow { limit, alignment }).into())
+    check(Algorithm::FixedWindow(FixedWindow::new(limit, alignment)).into())
 }
 
 /// A response that takes 80 ms, about usage that expires after 500 ms.

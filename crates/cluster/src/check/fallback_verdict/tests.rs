@@ -10,19 +10,11 @@ use super::{Substitute, UNDECIDED_RETRY_AFTER, substitute_for};
 use crate::testing::{at, rule, window};
 
 fn token_bucket(limit: u64, burst: u64) -> Algorithm {
-    Algorithm::TokenBucket(TokenBucket {
-        limit,
-        window: window(60_000),
-        burst,
-    })
+    Algorithm::TokenBucket(TokenBucket::new(limit, window(60_000), burst))
 }
 
 fn leaky_bucket(limit: u64, queue: u64) -> Algorithm {
-    Algorithm::LeakyBucket(LeakyBucket {
-        limit,
-        window: window(60_000),
-        queue,
-    })
+    Algorithm::LeakyBucket(LeakyBucket::new(limit, window(60_000), queue))
 }
 
 /// One algorithm of each kind. The leaky bucket's queue is `burst - 1`.
@@ -33,7 +25,7 @@ fn algorithms(limit: u64, burst: u64) -> [Algorithm; 7] {
         Alignment::Calendar(CalendarUnit::Day, TimeZone::utc()),
     ];
     let [epoch, calendar] =
-        alignments.map(|alignment| Algorithm::FixedWindow(FixedWindow { limit, alignment }));
+        alignments.map(|alignment| Algorithm::FixedWindow(FixedWindow::new(limit, alignment)));
     [
         rule(limit).algorithm,
         Algorithm::SlidingLog(SlidingLog {
@@ -143,7 +135,7 @@ fn fair_keeps_the_other_fields_of_the_rule() {
     };
     let share = Rule {
         algorithm: rule(2).algorithm,
-        ceiling: 2,
+
         ..terms
     };
     assert_eq!(fair(terms, 5), share);

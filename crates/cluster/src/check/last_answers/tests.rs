@@ -43,20 +43,9 @@ fn any_rule() -> impl Strategy<Value = Rule> {
         sliding(1),
         sliding(5),
         Algorithm::SlidingLog(SlidingLog { limit, window }),
-        Algorithm::FixedWindow(FixedWindow {
-            limit,
-            alignment: Alignment::Epoch(window),
-        }),
-        Algorithm::TokenBucket(TokenBucket {
-            limit,
-            window,
-            burst: 30,
-        }),
-        Algorithm::LeakyBucket(LeakyBucket {
-            limit,
-            window,
-            queue: 9,
-        }),
+        Algorithm::FixedWindow(FixedWindow::new(limit, Alignment::Epoch(window))),
+        Algorithm::TokenBucket(TokenBucket::new(limit, window, 30)),
+        Algorithm::LeakyBucket(LeakyBucket::new(limit, window, 9)),
     ];
     prop::sample::select(algorithms.map(Rule::new).to_vec())
 }

@@ -14,7 +14,7 @@ pub(crate) struct BucketParams {
     pub(super) limit: u64,
     pub(super) window: Window,
     pub(super) capacity: u64,
-    /// The largest capacity that any caller of the bucket can have, whatever its plan; see [`Rule::ceiling`].
+    /// The largest capacity that any caller of the bucket can have, whatever its plan.
     pub(super) ceiling: u64,
 }
 
@@ -24,7 +24,7 @@ impl BucketParams {
             limit: rule.algorithm.units_per_window(),
             window: rule.window(),
             capacity: rule.capacity(),
-            ceiling: rule.ceiling,
+            ceiling: rule.algorithm.ceiling(),
         }
     }
 

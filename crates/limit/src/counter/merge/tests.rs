@@ -52,10 +52,7 @@ fn log() -> Rule {
 
 fn fixed() -> Rule {
     let alignment = Alignment::Epoch(window());
-    Rule::new(Algorithm::FixedWindow(FixedWindow {
-        limit: 1000,
-        alignment,
-    }))
+    Rule::new(Algorithm::FixedWindow(FixedWindow::new(1000, alignment)))
 }
 
 fn permits() -> Rule {
@@ -67,20 +64,12 @@ fn permits() -> Rule {
 
 fn token_bucket() -> Rule {
     let window = window();
-    Rule::new(Algorithm::TokenBucket(TokenBucket {
-        limit: 40,
-        window,
-        burst: 40,
-    }))
+    Rule::new(Algorithm::TokenBucket(TokenBucket::new(40, window, 40)))
 }
 
 fn leaky_bucket() -> Rule {
     let window = window();
-    Rule::new(Algorithm::LeakyBucket(LeakyBucket {
-        limit: 40,
-        window,
-        queue: 39,
-    }))
+    Rule::new(Algorithm::LeakyBucket(LeakyBucket::new(40, window, 39)))
 }
 
 /// The rules whose series add up exactly when clocks agree.

@@ -88,12 +88,12 @@ pub(in crate::policy) fn rule_with_limit(rule: &Rule, limit: u64) -> Result<Rule
         }
     }
     set_limit(&mut algorithm, limit);
+    // The ceiling is the largest capacity that any check may give this bucket. An override must not lower it,
+    // because the bucket would then forget its usage above the new ceiling.
+    let ceiling = algorithm.ceiling().max(algorithm.capacity());
     Ok(Rule {
-        algorithm,
+        algorithm: algorithm.with_ceiling(ceiling),
         set_aside: 0,
-        // The ceiling is the largest capacity that any check may give this bucket. An override must not lower it,
-        // because the bucket would then forget its usage above the new ceiling.
-        ceiling: rule.ceiling.max(algorithm.capacity()),
         ..*rule
     })
 }

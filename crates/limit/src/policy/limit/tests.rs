@@ -134,7 +134,11 @@ fn all_tiers_share_the_largest_capacity_as_ceiling() {
         let rules = tiers.select(&attributes(&[("plan", plan)]));
         let rules = rules.expect("a limited tier");
         for rule in [rules.full, rules.restricted] {
-            assert_eq!((rule.capacity(), rule.ceiling), (capacity, 6000), "{plan}");
+            assert_eq!(
+                (rule.capacity(), rule.algorithm.ceiling()),
+                (capacity, 6000),
+                "{plan}"
+            );
         }
     }
 }

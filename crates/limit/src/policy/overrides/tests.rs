@@ -223,7 +223,8 @@ fn an_overridden_rule_equals_the_rule_configured_with_that_number() {
             fixture.set(raise(units));
             spec.limit = LimitNumber::One(units);
             let mut expected = Fixture::new(&spec).applied(check).unwrap().rule;
-            expected.ceiling = expected.ceiling.max(old.ceiling);
+            let ceiling = expected.algorithm.ceiling().max(old.algorithm.ceiling());
+            expected.algorithm = expected.algorithm.with_ceiling(ceiling);
             assert_eq!(fixture.applied(check).unwrap().rule, expected);
         }
     }

@@ -244,7 +244,7 @@ fn alignment_of(word: u64) -> Option<Alignment> {
 
 /// Reconstructs the rule that last charged a cell. Returns `None` for a ban.
 ///
-/// The cell's header records one number, which is normally the limit. For a bucket that number is [`Rule::ceiling`],
+/// The cell's header records one number, which is normally the limit. For a bucket that number is its ceiling,
 /// the largest capacity of any rule that shares the bucket. The bucket's own rate and capacity are in the cell's body.
 pub(in crate::store) fn rule_of(cell: &[u64]) -> Option<Rule> {
     let [_, _, meta, window, _capacity, _time, _role_word, ..] = cell else {
@@ -263,29 +263,25 @@ pub(in crate::store) fn rule_of(cell: &[u64]) -> Option<Rule> {
             limit: recorded,
             window: span?,
         }),
-        StoredKind::FixedWindow => Algorithm::FixedWindow(FixedWindow {
-            limit: recorded,
-            alignment: alignment_of(window)?,
-        }),
-        StoredKind::TokenBucket => Algorithm::TokenBucket(TokenBucket {
-            limit: bucket::limit_of(words),
-            window: span?,
-            burst: bucket::capacity_of(words),
-        }),
-        StoredKind::LeakyBucket => Algorithm::LeakyBucket(LeakyBucket {
-            limit: bucket::limit_of(words),
-            window: span?,
-            // The capacity is the queue plus the unit being served.
-            queue: bucket::capacity_of(words).saturating_sub(1),
-        }),
+        StoredKind::FixedWindow => {
+            Algorithm::FixedWindow(FixedWindow::new(recorded, alignment_of(window)?))
+        }
+        StoredKind::TokenBucket => Algorithm::TokenBucket(TokenBucket::new(
+            bucket::limit_of(words),
+            span?,
+            bucket::capacity_of(words),
+        )),
+        // The capacity is the queue plus the unit being served.
+        StoredKind::LeakyBucket => Algorithm::LeakyBucket(LeakyBucket::new(
+            bucket::limit_of(words),
+            span?,
+            bucket::capacity_of(words).saturating_sub(1),
+        )),
         StoredKind::Concurrency => Algorithm::Concurrency(Concurrency {
             limit: recorded,
             ttl: span?,
         }),
         StoredKind::Ban => return None,
     };
-    Some(Rule {
-        ceiling: recorded,
-        ..Rule::new(algorithm)
-    })
+    Some(Rule::new(algorithm.with_ceiling(recorded)))
 }

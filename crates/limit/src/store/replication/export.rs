@@ -322,9 +322,14 @@ fn without_padding(cell: &[u64], words: &[u64]) -> SeriesWords {
 
 /// Whether a cell counts its key's charges, counts its reported failures, or records its ban.
 fn counter_kind(cell: &[u64]) -> Option<CounterKind> {
+    // A series carries a bucket's ceiling with its counts, so the algorithm omits it.
+    let algorithm = || {
+        let rule = cell::rule_of(cell)?;
+        Some(rule.algorithm.with_ceiling(rule.capacity()))
+    };
     Some(match Identity::of_cell(cell)?.part() {
-        Part::Charges => CounterKind::Charges(cell::rule_of(cell)?.algorithm),
-        Part::Failures => CounterKind::Failures(cell::rule_of(cell)?.algorithm),
+        Part::Charges => CounterKind::Charges(algorithm()?),
+        Part::Failures => CounterKind::Failures(algorithm()?),
         Part::Ban => CounterKind::Ban,
     })
 }

@@ -275,10 +275,7 @@ impl<'a> Incoming<'a> {
             Body::Void => (None, 0, Nanos::ZERO),
         };
         // Several rules can share one bucket. `ceiling` is their largest capacity, which is what a bucket records.
-        let rule = algorithm.map(|algorithm| Rule {
-            ceiling: recorded_capacity,
-            ..Rule::new(algorithm)
-        });
+        let rule = algorithm.map(|algorithm| Rule::new(algorithm.with_ceiling(recorded_capacity)));
         if words.is_some_and(|words| !are_valid_counts(rule.as_ref(), words)) {
             return None;
         }

@@ -22,11 +22,7 @@ fn admitted(store: &Store, now: Nanos, ask: &Ask, tries: usize) -> usize {
 #[test]
 fn a_token_bucket_admits_its_burst_and_then_its_rate() {
     let store = store(16 * MEBIBYTE);
-    let bucket = Algorithm::TokenBucket(TokenBucket {
-        limit: 60,
-        window: window(60_000),
-        burst: 12,
-    });
+    let bucket = Algorithm::TokenBucket(TokenBucket::new(60, window(60_000), 12));
     let one = ask(key(1), bucket.into(), 1);
     assert_eq!(admitted(&store, NOW, &one, 100), 12);
     for half_minute in 1..=120 {
@@ -68,11 +64,7 @@ fn a_token_bucket_admits_its_burst_and_then_its_rate() {
 #[test]
 fn a_leaky_bucket_spaces_requests_evenly() {
     let store = store(16 * MEBIBYTE);
-    let bucket = Algorithm::LeakyBucket(LeakyBucket {
-        limit: 10,
-        window: window(1000),
-        queue: 4,
-    });
+    let bucket = Algorithm::LeakyBucket(LeakyBucket::new(10, window(1000), 4));
     let one = ask(key(1), bucket.into(), 1);
     for place in 0..5 {
         let verdict = consume(&store, NOW, &one);
@@ -110,7 +102,7 @@ fn only_a_fixed_window_admits_twice_its_limit_around_a_boundary() {
     let store = store_since(Nanos::new((ELEVEN - 1000) * SECOND));
     let at = |minute: u64, second: u64| Nanos::new((1000 + minute * 60 + second) * SECOND);
     let (limit, alignment) = (100, Alignment::Epoch(window(60_000)));
-    let fixed = Algorithm::FixedWindow(FixedWindow { limit, alignment });
+    let fixed = Algorithm::FixedWindow(FixedWindow::new(limit, alignment));
     let log = Algorithm::SlidingLog(SlidingLog {
         limit,
         window: window(60_000),
@@ -320,10 +312,7 @@ fn assert_window_end(unit: CalendarUnit, zone: &str, (at, end): (&str, &str)) {
     let origin = at.saturating_sub(Nanos::new(500 * SECOND + 17));
     let store = store_since(origin);
     let zone = TimeZone::named(zone).expect("a known zone");
-    let rule = Algorithm::FixedWindow(FixedWindow {
-        limit: 3,
-        alignment: Alignment::Calendar(unit, zone),
-    });
+    let rule = Algorithm::FixedWindow(FixedWindow::new(3, Alignment::Calendar(unit, zone)));
     let all = ask(key(1), rule.into(), 3);
     let now = at.saturating_sub(origin);
     assert!(store.decide(now, &all, Mode::Consume).is_allowed());

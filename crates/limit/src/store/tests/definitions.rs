@@ -87,7 +87,7 @@ pub(super) fn small_algorithm() -> impl Strategy<Value = Algorithm> {
                 slices,
             })
         };
-        let fixed = |alignment| Algorithm::FixedWindow(FixedWindow { limit, alignment });
+        let fixed = |alignment| Algorithm::FixedWindow(FixedWindow::new(limit, alignment));
         match kind {
             0 => sliding(1),
             1 => sliding(slices.max(2)),
@@ -97,16 +97,8 @@ pub(super) fn small_algorithm() -> impl Strategy<Value = Algorithm> {
                 let unit = CalendarUnit::ALL[usize::from(slices) % 2];
                 fixed(Alignment::Calendar(unit, TimeZone::utc()))
             }
-            5 => Algorithm::TokenBucket(TokenBucket {
-                limit,
-                window,
-                burst: 1 + more,
-            }),
-            6 => Algorithm::LeakyBucket(LeakyBucket {
-                limit,
-                window,
-                queue: more,
-            }),
+            5 => Algorithm::TokenBucket(TokenBucket::new(limit, window, 1 + more)),
+            6 => Algorithm::LeakyBucket(LeakyBucket::new(limit, window, more)),
             _ => Algorithm::Concurrency(Concurrency { limit, ttl: window }),
         }
     })

@@ -19,7 +19,7 @@ const SHADOW: [LimitId; 2] = [LimitId(30), LimitId(31)];
 
 fn monthly(limit: u64) -> Rule {
     let alignment = Alignment::Calendar(CalendarUnit::Month, TimeZone::utc());
-    Rule::new(Algorithm::FixedWindow(FixedWindow { limit, alignment }))
+    Rule::new(Algorithm::FixedWindow(FixedWindow::new(limit, alignment)))
 }
 
 fn sliding(limit: u64, seconds: u64) -> Rule {

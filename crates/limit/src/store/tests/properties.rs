@@ -42,7 +42,7 @@ pub(in crate::store) fn algorithms() -> impl Strategy<Value = Algorithm> {
                 slices,
             })
         };
-        let fixed = |alignment| Algorithm::FixedWindow(FixedWindow { limit, alignment });
+        let fixed = |alignment| Algorithm::FixedWindow(FixedWindow::new(limit, alignment));
         let log_limit = limit.min(MAX_LOG_LIMIT);
         match kind {
             0 => sliding(1),
@@ -63,16 +63,12 @@ pub(in crate::store) fn algorithms() -> impl Strategy<Value = Algorithm> {
                 let zone = TimeZone::named(zones[usize::from(slices) % zones.len()]);
                 fixed(Alignment::Calendar(unit, zone.expect("a known zone")))
             }
-            5 => Algorithm::TokenBucket(TokenBucket {
+            5 => Algorithm::TokenBucket(TokenBucket::new(
                 limit,
                 window,
-                burst: if limit == 0 { 0 } else { other.max(1) },
-            }),
-            6 => Algorithm::LeakyBucket(LeakyBucket {
-                limit,
-                window,
-                queue: other.min(MAX_UNITS - 1),
-            }),
+                if limit == 0 { 0 } else { other.max(1) },
+            )),
+            6 => Algorithm::LeakyBucket(LeakyBucket::new(limit, window, other.min(MAX_UNITS - 1))),
             _ => Algorithm::Concurrency(Concurrency {
                 limit: log_limit,
                 ttl: window,
@@ -93,7 +89,7 @@ fn bans() -> impl Strategy<Value = Option<Ban>> {
 fn rules() -> impl Strategy<Value = Rule> {
     (algorithms(), units(), any::<bool>(), bans()).prop_map(|(algorithm, aside, is_shadow, ban)| {
         Rule {
-            algorithm,
+            algorithm: algorithm.with_ceiling(algorithm.capacity().max(aside)),
             set_aside: if aside % 3 == 0 {
                 aside.min(algorithm.capacity())
             } else {
@@ -105,7 +101,6 @@ fn rules() -> impl Strategy<Value = Rule> {
                 Enforcement::Enforced
             },
             ban,
-            ceiling: algorithm.capacity().max(aside),
         }
     })
 }
@@ -222,7 +217,8 @@ fn with_limit(mut rule: Rule, number: u64) -> Rule {
         Algorithm::Concurrency(rule) => rule.limit = log_limit,
     }
     rule.set_aside = rule.set_aside.min(rule.capacity());
-    rule.ceiling = rule.ceiling.max(rule.capacity());
+    let ceiling = rule.algorithm.ceiling().max(rule.capacity());
+    rule.algorithm = rule.algorithm.with_ceiling(ceiling);
     rule
 }
 

@@ -161,21 +161,10 @@ fn a_ban_refuses_a_check_of_several_limits_and_charges_none() {
 fn tiers(limit: u64, ceiling: u64) -> [Rule; 2] {
     let window = window(60_000);
     [
-        Algorithm::TokenBucket(TokenBucket {
-            limit,
-            window,
-            burst: limit,
-        }),
-        Algorithm::LeakyBucket(LeakyBucket {
-            limit,
-            window,
-            queue: limit - 1,
-        }),
+        Algorithm::TokenBucket(TokenBucket::new(limit, window, limit)),
+        Algorithm::LeakyBucket(LeakyBucket::new(limit, window, limit - 1)),
     ]
-    .map(|algorithm| Rule {
-        ceiling,
-        ..Rule::new(algorithm)
-    })
+    .map(|algorithm| Rule::new(algorithm.with_ceiling(ceiling)))
 }
 
 fn peek_used(store: &Store, rule: Rule) -> u64 {

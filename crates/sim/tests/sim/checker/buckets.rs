@@ -6,11 +6,11 @@ use super::*;
 #[test]
 fn a_bucket_refunds_in_full() {
     let history = || {
-        let bucket = Rule::new(Algorithm::TokenBucket(TokenBucket {
-            limit: 100,
-            window: window(300_000_000_000),
-            burst: 100,
-        }));
+        let bucket = Rule::new(Algorithm::TokenBucket(TokenBucket::new(
+            100,
+            window(300_000_000_000),
+            100,
+        )));
         let history = Builder::of(bucket).admit(10_000, 3).admit(11_000, 4);
         let history = history.admit(12_000, 2);
         history.refund(1, 4, 13_000).refund(0, 3, 14_000)
@@ -25,11 +25,11 @@ fn a_bucket_refunds_in_full() {
 #[test]
 fn a_standbys_unreported_charge_may_remain() {
     let history = |by: DecidedBy| {
-        let bucket = Rule::new(Algorithm::TokenBucket(TokenBucket {
-            limit: 100,
-            window: window(300_000_000_000),
-            burst: 100,
-        }));
+        let bucket = Rule::new(Algorithm::TokenBucket(TokenBucket::new(
+            100,
+            window(300_000_000_000),
+            100,
+        )));
         let rolled_back = |it: &mut Answer| (it.said, it.by) = (Said::Given, by);
         Builder::of(bucket)
             .admit(10_000, 3)

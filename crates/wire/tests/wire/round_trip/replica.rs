@@ -6,12 +6,12 @@ use tollgate_wire::replica::{
     Delivery, Order, put_delivery, put_order, read_delivery, read_order, size_of,
 };
 
-use super::rules::rule;
+use super::rules::algorithm;
 
 fn counter() -> impl Strategy<Value = CounterKind> {
     prop_oneof![
-        rule().prop_map(|rule| CounterKind::Charges(rule.algorithm)),
-        rule().prop_map(|rule| CounterKind::Failures(rule.algorithm)),
+        algorithm().prop_map(CounterKind::Charges),
+        algorithm().prop_map(CounterKind::Failures),
         Just(CounterKind::Ban),
     ]
 }

@@ -39,25 +39,17 @@ fn fixed_window() -> impl Strategy<Value = Algorithm> {
             .prop_map(|(unit, zone)| { Alignment::Calendar(unit, TimeZone::named(zone).unwrap()) }),
     ];
     (0..=MAX_UNITS, alignment)
-        .prop_map(|(limit, alignment)| Algorithm::FixedWindow(FixedWindow { limit, alignment }))
+        .prop_map(|(limit, alignment)| Algorithm::FixedWindow(FixedWindow::new(limit, alignment)))
 }
 
 fn bucket() -> impl Strategy<Value = Algorithm> {
     let numbers = prop_oneof![Just((0, 0)), (1..=MAX_UNITS, 1..=MAX_UNITS)];
     prop_oneof![
         (numbers, window()).prop_map(|((limit, burst), window)| {
-            Algorithm::TokenBucket(TokenBucket {
-                limit,
-                window,
-                burst,
-            })
+            Algorithm::TokenBucket(TokenBucket::new(limit, window, burst))
         }),
         (0..=MAX_UNITS, window(), 0..MAX_UNITS).prop_map(|(limit, window, queue)| {
-            Algorithm::LeakyBucket(LeakyBucket {
-                limit,
-                window,
-                queue,
-            })
+            Algorithm::LeakyBucket(LeakyBucket::new(limit, window, queue))
         }),
     ]
 }
@@ -79,29 +71,26 @@ fn ban() -> impl Strategy<Value = Ban> {
     })
 }
 
-fn is_bucket(algorithm: &Algorithm) -> bool {
-    matches!(
-        algorithm,
-        Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_)
-    )
-}
-
-/// Any valid rule.
-pub(super) fn rule() -> impl Strategy<Value = Rule> {
-    let algorithm = prop_oneof![
+/// Any valid algorithm whose ceiling is its capacity.
+pub(super) fn algorithm() -> impl Strategy<Value = Algorithm> {
+    prop_oneof![
         sliding_window(),
         fixed_window(),
         bucket(),
         log_or_concurrency()
-    ];
+    ]
+}
+
+/// Any valid rule.
+pub(super) fn rule() -> impl Strategy<Value = Rule> {
     let terms = (any::<u64>(), any::<bool>(), option::of(ban()));
-    (algorithm, terms).prop_map(|(algorithm, (part, shadow, ban))| Rule {
-        ceiling: if part % 2 == 0 && is_bucket(&algorithm) {
-            algorithm.capacity() + part % (MAX_UNITS - algorithm.capacity() + 1)
+    (algorithm(), terms).prop_map(|(algorithm, (part, shadow, ban))| Rule {
+        algorithm: if part % 2 == 0 {
+            let headroom = part % (MAX_UNITS - algorithm.capacity() + 1);
+            algorithm.with_ceiling(algorithm.capacity() + headroom)
         } else {
-            algorithm.capacity()
+            algorithm
         },
-        algorithm,
         set_aside: part % (algorithm.capacity() + 1),
         enforcement: if shadow {
             Enforcement::Shadow

@@ -28,17 +28,9 @@ pub(super) fn rules() -> Vec<Rule> {
         sliding(2),
         sliding(10),
         Algorithm::SlidingLog(SlidingLog { limit, window }),
-        Algorithm::FixedWindow(FixedWindow { limit, alignment }),
-        Algorithm::TokenBucket(TokenBucket {
-            limit,
-            window,
-            burst,
-        }),
-        Algorithm::LeakyBucket(LeakyBucket {
-            limit,
-            window,
-            queue: 6,
-        }),
+        Algorithm::FixedWindow(FixedWindow::new(limit, alignment)),
+        Algorithm::TokenBucket(TokenBucket::new(limit, window, burst)),
+        Algorithm::LeakyBucket(LeakyBucket::new(limit, window, 6)),
     ]
     .map(Rule::new)
     .into_iter()

@@ -346,11 +346,7 @@ proptest! {
         steps in prop::collection::vec((0..3_usize, event(), 0..3 * UNIT), 1..50),
     ) {
         let rule = token_bucket();
-        let faster = Rule::new(Algorithm::TokenBucket(TokenBucket {
-            limit: 3 * 40,
-            window: window(),
-            burst: 40,
-        }));
+        let faster = Rule::new(Algorithm::TokenBucket(TokenBucket::new(3 * 40, window(), 40)));
         let charges: Vec<_> = steps.iter().filter(|(_, event, _)| !matches!(event, Event::Refund(_))).cloned().collect();
         for steps in [steps, charges] {
             let (used, reference, given) = with_three_owners(rule, &steps, faster);

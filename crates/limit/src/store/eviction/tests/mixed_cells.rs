@@ -48,20 +48,9 @@ fn rule_of(number: u64) -> Rule {
     let window = window(5000 + number % 11 * 1000);
     let algorithm = match number % 8 {
         0 => Algorithm::SlidingLog(SlidingLog { limit: 12, window }),
-        1 => Algorithm::FixedWindow(FixedWindow {
-            limit,
-            alignment: Alignment::Epoch(window),
-        }),
-        2 => Algorithm::TokenBucket(TokenBucket {
-            limit,
-            window,
-            burst: limit,
-        }),
-        3 => Algorithm::LeakyBucket(LeakyBucket {
-            limit,
-            window,
-            queue: limit,
-        }),
+        1 => Algorithm::FixedWindow(FixedWindow::new(limit, Alignment::Epoch(window))),
+        2 => Algorithm::TokenBucket(TokenBucket::new(limit, window, limit)),
+        3 => Algorithm::LeakyBucket(LeakyBucket::new(limit, window, limit)),
         4 => Algorithm::Concurrency(Concurrency { limit, ttl: window }),
         5 => rule(limit, 7, 60).algorithm,
         _ => rule(limit, 9, 10).algorithm,

@@ -88,16 +88,8 @@ fn step() -> impl Strategy<Value = Step> {
 /// No time passes, so nothing drains.
 fn buckets() -> Vec<Rule> {
     let (limit, window) = (1000, window(60_000));
-    let token = TokenBucket {
-        limit,
-        window,
-        burst: limit,
-    };
-    let leaky = LeakyBucket {
-        limit,
-        window,
-        queue: limit,
-    };
+    let token = TokenBucket::new(limit, window, limit);
+    let leaky = LeakyBucket::new(limit, window, limit);
     vec![
         Algorithm::TokenBucket(token).into(),
         Algorithm::LeakyBucket(leaky).into(),
@@ -113,7 +105,7 @@ fn rules() -> Vec<Rule> {
         rule(limit, 60, 1),
         rule(limit, 60, 10),
         Algorithm::SlidingLog(SlidingLog { limit, window }).into(),
-        Algorithm::FixedWindow(FixedWindow { limit, alignment }).into(),
+        Algorithm::FixedWindow(FixedWindow::new(limit, alignment)).into(),
         Algorithm::Concurrency(Concurrency { limit, ttl: window }).into(),
     ]
 }
