@@ -22,7 +22,7 @@ use std::{
 
 use tollgate_cluster::Zone;
 use tollgate_limit::NodeId;
-use tollgate_node::{Clients, InlineLimits, Seed, Timeouts};
+use tollgate_node::{Clients, InlineLimits, PeerTimeout, Seed, Timeouts};
 
 pub use self::front_ends::{
     Addresses, EnvoySettings, FrontEndOptions, GrpcSettings, GrpcTlsFiles, HttpSettings,
@@ -384,11 +384,11 @@ fn timeouts(source: &Source, raw: &RawNode) -> Result<Timeouts, ConfigError> {
     )?;
     let within = |named: Option<&_>, name| {
         let Some(span) = named.map(toml::Spanned::span) else {
-            return Ok(Timeouts::ADAPTIVE);
+            return Ok(PeerTimeout::Adaptive);
         };
         let timeout = fields::millis(source, named, name, 0)?;
         if timeout <= check_deadline {
-            return Ok(timeout);
+            return Ok(PeerTimeout::Fixed(timeout));
         }
         let wrong = format!(
             "{} ms is longer than check_deadline_ms",

@@ -108,26 +108,40 @@ pub struct Timeouts {
     /// The maximum time to answer a check. With an adaptive `forward`, the default of 50 ms grows with the round trip
     /// between the members, up to 400 ms.
     pub check_deadline: Duration,
-    /// How long to wait for the owner. May be [`Self::ADAPTIVE`].
-    pub forward: Duration,
-    /// How long to wait for the standby. May be [`Self::ADAPTIVE`].
-    pub standby: Duration,
+    /// How long to wait for the owner.
+    pub forward: PeerTimeout,
+    /// How long to wait for the standby.
+    pub standby: PeerTimeout,
     /// How long a joining node looks for others.
     pub join: Duration,
     /// The maximum age of a connection. Its replacement uses the certificates that are current then.
     pub connection_age: Duration,
 }
 
-impl Timeouts {
-    /// A value for `forward` and `standby` that makes them follow each peer's measured round trip.
-    pub const ADAPTIVE: Duration = Duration::ZERO;
+/// How long to wait for a peer's response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PeerTimeout {
+    /// Follows each peer's measured round trip.
+    Adaptive,
+    Fixed(Duration),
+}
 
+impl PeerTimeout {
+    pub(crate) const fn fixed(self) -> Option<Duration> {
+        match self {
+            Self::Adaptive => None,
+            Self::Fixed(timeout) => Some(timeout),
+        }
+    }
+}
+
+impl Timeouts {
     /// The defaults of the `tollgate` program: as [`Default`], with adaptive timeouts.
     #[must_use]
     pub fn adaptive() -> Self {
         Self {
-            forward: Self::ADAPTIVE,
-            standby: Self::ADAPTIVE,
+            forward: PeerTimeout::Adaptive,
+            standby: PeerTimeout::Adaptive,
             ..Self::default()
         }
     }
@@ -137,8 +151,8 @@ impl Default for Timeouts {
     fn default() -> Self {
         Self {
             check_deadline: crate::distance::MIN_DEADLINE,
-            forward: Duration::from_millis(20),
-            standby: Duration::from_millis(20),
+            forward: PeerTimeout::Fixed(Duration::from_millis(20)),
+            standby: PeerTimeout::Fixed(Duration::from_millis(20)),
             join: Duration::from_secs(3),
             connection_age: Duration::from_secs(12 * 3600),
         }

@@ -63,7 +63,9 @@ pub use self::{
     adjustments::{CorrectionObserver, CounterReading, CounterUnreachable},
     check::TimeoutAdvice,
     clock::{Clock, ClockExcursion, TokioClock},
-    config::{Clients, ControlHost, InlineLimits, NodeConfig, Seed, Surroundings, Timeouts},
+    config::{
+        Clients, ControlHost, InlineLimits, NodeConfig, PeerTimeout, Seed, Surroundings, Timeouts,
+    },
     credentials::RoleError,
     direct_counters::Counting,
     down_members::DownMembers,

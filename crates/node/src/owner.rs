@@ -141,7 +141,7 @@ impl LocalNode {
             replicator,
             unreported,
             pause: PauseWatch::new(clock.now(), config.timeouts.check_deadline.into())
-                .with_forward_timeout(config.timeouts.forward.into()),
+                .with_forward_timeout(config.timeouts.forward.fixed().unwrap_or_default().into()),
             activity,
             backlog: Arc::default(),
             awaits_view: AtomicBool::new(false),

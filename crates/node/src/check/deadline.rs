@@ -16,7 +16,7 @@ use super::{
     running_check::{Asks, CheckParams},
 };
 use crate::{
-    config::Timeouts,
+    config::{PeerTimeout, Timeouts},
     distance::{MAX_DEADLINE, MIN_DEADLINE},
     owner::LocalNode,
 };
@@ -109,7 +109,7 @@ impl Timeouts {
 
     /// Whether distance and throttling extend the deadline. A fixed timeout for the owner could not use the time.
     pub(crate) fn is_deadline_adaptive(&self, is_explicit: bool) -> bool {
-        !is_explicit && self.check_deadline == MIN_DEADLINE && self.forward == Self::ADAPTIVE
+        !is_explicit && self.check_deadline == MIN_DEADLINE && self.forward == PeerTimeout::Adaptive
     }
 
     /// What throttling adds to the deadline; `None` if explicit timeouts leave no time to wait longer.
@@ -117,7 +117,7 @@ impl Timeouts {
         if is_deadline_adaptive {
             return Some(MAX_DEADLINE.saturating_sub(MIN_DEADLINE).into());
         }
-        let has_time = self.forward == Self::ADAPTIVE && self.check_deadline > MIN_DEADLINE;
+        let has_time = self.forward == PeerTimeout::Adaptive && self.check_deadline > MIN_DEADLINE;
         has_time.then_some(Nanos::ZERO)
     }
 
@@ -136,7 +136,7 @@ impl Timeouts {
             Route::Standby { .. } => (self.standby, STANDBY_FLOOR, STANDBY_ROUND_TRIPS),
         };
         let budget = Duration::from(budget);
-        if configured != Self::ADAPTIVE {
+        if let PeerTimeout::Fixed(configured) = configured {
             return shrink_to_budget(configured, self.longest_wait().into(), budget).into();
         }
         // With a 48 ms budget, round trips of 1, 15 and 30 ms give the owner 20 (the floor), 34 and 46 (the ceiling).
@@ -162,7 +162,7 @@ impl Timeouts {
         let minimum = round_trip + round_trip / 4;
         // A fixed timeout for the standby can be raised only as far as the configured deadline.
         let (deadline, is_deadline_short) =
-            match is_deadline_adaptive && self.standby == Self::ADAPTIVE {
+            match is_deadline_adaptive && self.standby == PeerTimeout::Adaptive {
                 true => (
                     MAX_DEADLINE,
                     MAX_DEADLINE < round_trip * OWNER_ROUND_TRIPS + MARGIN,
@@ -180,11 +180,11 @@ impl Timeouts {
                 needed: advised_timeout(round_trip * STANDBY_ROUND_TRIPS),
             });
         }
-        let is_too_short = |timeout| timeout != Self::ADAPTIVE && timeout < minimum;
-        let (setting, current, round_trips) = if is_too_short(self.forward) {
-            ("forward_timeout_ms", self.forward, OWNER_ROUND_TRIPS)
-        } else if is_too_short(self.standby) {
-            ("standby_timeout_ms", self.standby, STANDBY_ROUND_TRIPS)
+        let too_short = |timeout: PeerTimeout| timeout.fixed().filter(|fixed| *fixed < minimum);
+        let (setting, current, round_trips) = if let Some(current) = too_short(self.forward) {
+            ("forward_timeout_ms", current, OWNER_ROUND_TRIPS)
+        } else if let Some(current) = too_short(self.standby) {
+            ("standby_timeout_ms", current, STANDBY_ROUND_TRIPS)
         } else {
             return None;
         };
@@ -264,7 +264,7 @@ mod tests {
     #[test]
     fn the_advice_for_the_standby_leaves_time_for_a_relay() {
         let timeouts = Timeouts {
-            standby: Duration::from_millis(28),
+            standby: PeerTimeout::Fixed(Duration::from_millis(28)),
             check_deadline: Duration::from_millis(250),
             ..Timeouts::adaptive()
         };

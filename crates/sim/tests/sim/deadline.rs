@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::advance;
 use tollgate_limit::DecidedBy;
-use tollgate_node::Timeouts;
+use tollgate_node::{PeerTimeout, Timeouts};
 use tollgate_sim::Simulation;
 
 use crate::cluster::{Cluster, check};
@@ -21,8 +21,8 @@ fn a_check_without_a_reply_from_its_owner_meets_its_deadline() {
         let network = simulation.network();
         let timeouts = Timeouts {
             check_deadline: DEADLINE,
-            forward: DEADLINE,
-            standby: DEADLINE,
+            forward: PeerTimeout::Fixed(DEADLINE),
+            standby: PeerTimeout::Fixed(DEADLINE),
             ..Timeouts::default()
         };
         let cluster = Cluster::start(simulation, 3, timeouts).await;

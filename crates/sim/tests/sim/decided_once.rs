@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tollgate_limit::DecidedBy;
-use tollgate_node::Timeouts;
+use tollgate_node::{PeerTimeout, Timeouts};
 use tollgate_sim::Simulation;
 
 use crate::cluster::{Cluster, check, wait_until};
@@ -17,8 +17,8 @@ const OWNER: usize = 1;
 /// next connection.
 const PATIENT: Timeouts = Timeouts {
     check_deadline: Duration::from_secs(20),
-    forward: Duration::from_secs(15),
-    standby: Duration::from_secs(15),
+    forward: PeerTimeout::Fixed(Duration::from_secs(15)),
+    standby: PeerTimeout::Fixed(Duration::from_secs(15)),
     join: Duration::from_secs(3),
     connection_age: Duration::from_secs(3600),
 };

@@ -8,8 +8,8 @@ use tollgate_limit::{
 };
 
 use crate::{
-    Clients, ControlHost, InlineLimits, Node, NodeConfig, Seed, Surroundings, Timeouts,
-    credentials::tests::TestCa,
+    Clients, ControlHost, InlineLimits, Node, NodeConfig, PeerTimeout, Seed, Surroundings,
+    Timeouts, credentials::tests::TestCa,
 };
 
 /// How long a condition may take to come true.
@@ -51,8 +51,8 @@ impl Cluster {
     pub(crate) async fn start_aging(nodes: usize, limits: Vec<LimitSpec>, age: Duration) -> Self {
         let timeouts = Timeouts {
             check_deadline: Duration::from_secs(5),
-            forward: Duration::from_secs(4),
-            standby: Duration::from_secs(4),
+            forward: PeerTimeout::Fixed(Duration::from_secs(4)),
+            standby: PeerTimeout::Fixed(Duration::from_secs(4)),
             connection_age: age,
             ..Timeouts::default()
         };
