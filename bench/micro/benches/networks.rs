@@ -17,8 +17,8 @@ use std::{
 };
 
 use tollgate_limit::{
-    AlgorithmSpec, Ask, Attributes, CallKind, Cost, CounterSelection, HashKey, Limit, LimitNumber,
-    LimitSpec, MissingCost, Mode, Nanos, Policies, Store, StoreConfig,
+    AlgorithmSpec, Amount, Ask, Attributes, CallKind, ConditionSpec, Cost, CounterSelection,
+    HashKey, Limit, LimitSpec, MissingCost, Mode, Nanos, Policies, Store, StoreConfig,
 };
 
 const NETWORKS: u32 = 10_000;
@@ -77,9 +77,9 @@ fn policies(networks: Vec<String>) -> Policies {
         slices: 10,
         hard: false,
     };
-    let mut spec = LimitSpec::new("l", LimitNumber::One(1_000_000), algorithm);
+    let mut spec = LimitSpec::new("l", Amount::Fixed(1_000_000), algorithm);
     spec.key = vec!["ip".to_owned()];
-    spec.matches = vec![("ip".to_owned(), networks)];
+    spec.matches = vec![vec![ConditionSpec::new("ip", networks)]];
     let mut policies = Policies::new();
     policies
         .add("p", Limit::new("p", spec, &HashKey::new([1; 16])).unwrap())

@@ -16,11 +16,11 @@ use futures_util::future::BoxFuture;
 use http::StatusCode;
 use tokio::sync::Semaphore;
 use tollgate_limit::{
-    Action, ActionError, AlgorithmSpec, AmendedLimit, CallKind, ChargedAt, CheckError, CheckId,
-    CheckOptions, Checking, Cost, CostSource, CounterSelection, DecidedBy, DecidedCheck, Decider,
-    HashKey, KeyHash, Limit, LimitCheck, LimitNumber, LimitSpec, MAX_LIMITS_PER_POLICY,
-    MissingCost, Mode, Nanos, NodeId, Outcome, PauseError, Policies, Question, Reason, Receipt,
-    ReceiptTerms, Subject, Verdict,
+    Action, ActionError, AlgorithmSpec, AmendedLimit, Amount, CallKind, ChargedAt, CheckError,
+    CheckId, CheckOptions, Checking, Cost, CostSpec, CounterSelection, DecidedBy, DecidedCheck,
+    Decider, HashKey, KeyHash, Limit, LimitCheck, LimitSpec, MAX_LIMITS_PER_POLICY, MissingCost,
+    Mode, Nanos, NodeId, Outcome, PauseError, Policies, Question, Reason, Receipt, ReceiptTerms,
+    Subject, TierTable, Verdict,
 };
 
 pub(crate) use self::operator::FakeOperator;
@@ -43,7 +43,7 @@ pub(crate) fn spec(name: &str, limit: u64, window_ms: u64, key: &[&str]) -> Limi
         required: name == "required",
         ..LimitSpec::new(
             name,
-            LimitNumber::One(limit),
+            Amount::Fixed(limit),
             AlgorithmSpec::SlidingWindow {
                 window: Nanos::from_millis(window_ms),
                 slices: 10,
@@ -57,7 +57,7 @@ pub(crate) fn spec(name: &str, limit: u64, window_ms: u64, key: &[&str]) -> Limi
 pub(crate) fn spec_of(name: &str, limit: u64, algorithm: AlgorithmSpec) -> LimitSpec {
     LimitSpec {
         key: vec!["ip".to_owned()],
-        ..LimitSpec::new(name, LimitNumber::One(limit), algorithm)
+        ..LimitSpec::new(name, Amount::Fixed(limit), algorithm)
     }
 }
 
@@ -135,15 +135,15 @@ impl FakeChecker {
             ..spec("trial", 100, 60_000, &["ip"])
         };
         let tokens = LimitSpec {
-            cost: CostSource::Attribute("tokens".to_owned()),
+            cost: CostSpec::Terms("tokens".to_owned()),
             ..spec("tokens", 1000, 60_000, &["ip"])
         };
         let tiered = LimitSpec {
-            limit: LimitNumber::By {
+            limit: Amount::Tiered(TierTable {
                 attribute: "plan".to_owned(),
                 values: vec![("pro".to_owned(), tollgate_limit::TierNumber::Unlimited)],
                 default: tollgate_limit::TierNumber::Units(100),
-            },
+            }),
             ..spec("plan", 100, 60_000, &["ip"])
         };
         for (policy, spec) in [

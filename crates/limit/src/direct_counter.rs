@@ -8,7 +8,7 @@ use crate::{
     key::{HashKey, KeyHash, KeyHasher, LimitId},
     policy::{
         Limit,
-        spec::{AlgorithmSpec, LimitNumber, LimitSpec, SpecError},
+        spec::{AlgorithmSpec, Amount, LimitSpec, SpecError},
     },
     request::is_credential,
     rule::{Algorithm, Rule, TokenBucket},
@@ -213,7 +213,7 @@ impl KeySpace {
         let window = Window::MAX;
         let spec = LimitSpec::new(
             name,
-            LimitNumber::One(1),
+            Amount::Fixed(1),
             AlgorithmSpec::FixedWindow { window },
         );
         Limit::internal(&format!("({})", self.name()), spec, hash_key)

@@ -68,7 +68,6 @@ pub use self::{
         duties::{Duty, DutyRecord},
         is_private, overlap,
         share::Share,
-        spec::{StatusSpec, TableId},
     },
     policy::{
         CallKind, ChargedAt, CheckError, CounterSelection, DEFAULT_POLICY, DEFAULT_SLICES, Limit,
@@ -80,8 +79,9 @@ pub use self::{
         },
         parse_network, route_parameters,
         spec::{
-            AlgorithmSpec, BanSpec, BurstTiers, CostSource, Counted, Fallback, LimitNumber,
-            LimitOptions, LimitSpec, NumberSource, SetAsideSpec, SpecError, TierNumber,
+            AlgorithmSpec, Amount, AmountSource, BanSpec, ConditionSpec, CostSource, CostSpec,
+            Counted, Fallback, LimitSpec, Minority, SetAsideSpec, SpecError, StartSpec, StatusSpec,
+            TierNumber, TierTable,
         },
     },
     question::{CallerTimeout, CheckOptions, Question, Subject, TraceContext},

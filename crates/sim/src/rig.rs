@@ -30,7 +30,7 @@ use thiserror::Error;
 use tokio::{sync::mpsc, task::JoinSet};
 use tollgate_cluster::ClusterName;
 use tollgate_limit::{
-    Ask, Limit, LimitOptions, LimitSpec, Nanos, NodeId, Policies, PolicyError, Share, SpecError,
+    Ask, Limit, LimitSpec, Nanos, NodeId, Policies, PolicyError, Share, SpecError,
 };
 use tollgate_node::{
     Node, Span, StartError, Timeouts,
@@ -420,9 +420,11 @@ fn policies(
 ) -> Result<Policies, RigError> {
     let mut policies = Policies::new();
     for spec in limits {
-        let mut options = LimitOptions::default();
-        options.tolerance = tolerances.get(&spec.name).copied();
-        let limit = Limit::with_options(POLICY, spec.clone(), options, &HASH_KEY)?;
+        let spec = LimitSpec {
+            tolerance: tolerances.get(&spec.name).copied(),
+            ..spec.clone()
+        };
+        let limit = Limit::new(POLICY, spec, &HASH_KEY)?;
         policies.add(POLICY, limit)?;
     }
     Ok(policies)

@@ -4,9 +4,9 @@ use std::borrow::Borrow;
 
 use futures_util::FutureExt as _;
 use tollgate_limit::{
-    Action, Attributes, CallKind, CallerTimeout, CheckError, CheckOptions, Checking, Cost,
-    DecidedCheck, Duty, Ending, LimitNumber, LimitSpec, MAX_LIMITS_PER_POLICY, MAX_PAUSE,
-    MAX_RECEIPT_TTL, Mode, Nanos, Question, Subject,
+    Action, Amount, Attributes, CallKind, CallerTimeout, CheckError, CheckOptions, Checking, Cost,
+    DecidedCheck, Duty, Ending, LimitSpec, MAX_LIMITS_PER_POLICY, MAX_PAUSE, MAX_RECEIPT_TTL, Mode,
+    Nanos, Question, Subject,
 };
 use tollgate_wire::{
     client::{
@@ -573,7 +573,7 @@ pub(super) fn spec_of(
         fallback: limit.fallback,
         ..LimitSpec::new(
             limit.name.as_ref(),
-            LimitNumber::One(limit.limit),
+            Amount::Fixed(limit.limit),
             (&limit.algorithm).into(),
         )
     })

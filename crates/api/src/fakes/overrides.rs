@@ -8,9 +8,9 @@ use std::{
 use bytes::BytesMut;
 use futures_util::future::BoxFuture;
 use tollgate_limit::{
-    AlgorithmSpec, Attributes, Ban, Enforcement, HashKey, Limit, LimitCheck, LimitNumber,
-    LimitSpec, Nanos, NodeId, Override, OverrideError, OverrideId, OverrideIndex, OverrideSpec,
-    Policies, Rule, SpecError,
+    AlgorithmSpec, Amount, Attributes, Ban, Enforcement, HashKey, Limit, LimitCheck, LimitSpec,
+    Nanos, NodeId, Override, OverrideError, OverrideId, OverrideIndex, OverrideSpec, Policies,
+    Rule, SpecError,
 };
 
 use crate::{OverrideMetrics, OverrideStore, http::write_limit_members};
@@ -28,7 +28,7 @@ fn policies() -> Arc<Policies> {
     let algorithm = AlgorithmSpec::FixedWindow { window };
     let spec = LimitSpec {
         key: vec!["user".to_owned()],
-        ..LimitSpec::new("per-user", LimitNumber::One(10), algorithm)
+        ..LimitSpec::new("per-user", Amount::Fixed(10), algorithm)
     };
     let (mut policies, limit) = (Policies::new(), Limit::new("default", spec, &HASH_KEY));
     policies.add("default", limit.unwrap()).unwrap();

@@ -112,8 +112,8 @@ pub(crate) mod tests {
     use std::sync::Arc;
 
     use tollgate_limit::{
-        AlgorithmSpec, Cost, CounterSelection, HashKey, Limit, LimitCheck, LimitNumber, LimitSpec,
-        Mode, Nanos, SlotId,
+        AlgorithmSpec, Amount, Cost, CounterSelection, HashKey, Limit, LimitCheck, LimitSpec, Mode,
+        Nanos, SlotId,
     };
 
     use super::{Group, Place, Plan};
@@ -127,7 +127,7 @@ pub(crate) mod tests {
             slices: 10,
             hard: false,
         };
-        let spec = LimitSpec::new(name, LimitNumber::One(10), algorithm);
+        let spec = LimitSpec::new(name, Amount::Fixed(10), algorithm);
         Arc::new(Limit::new("api", spec, &HashKey::new([0; 16])).unwrap())
     }
 

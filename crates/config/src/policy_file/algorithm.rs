@@ -3,15 +3,10 @@
 //! [`AlgorithmKind`] defines which fields each algorithm accepts, and `tollgate-limit` validates their
 //! bounds.
 
-use tollgate_limit::{
-    AlgorithmFields, AlgorithmKind, AlgorithmSpec, CalendarUnit, Nanos, TierNumber,
-};
+use tollgate_limit::{AlgorithmFields, AlgorithmKind, AlgorithmSpec, CalendarUnit, Nanos};
 use toml::Spanned;
 
-use super::{
-    raw_amount::RawNumber,
-    raw_limit::{Places, RawLimit},
-};
+use super::raw_limit::{Places, RawLimit};
 use crate::{error::ConfigError, raw::Span, source::Source};
 
 /// The default window of an `unlimited` limit, whose counter is never used.
@@ -57,7 +52,7 @@ pub(super) fn algorithm_of(
         time_zone: raw.time_zone.clone().map(Spanned::into_inner),
         slices: raw.slices.as_ref().map(|slices| slices.get_ref().0),
         hard: raw.hard.as_ref().map(|hard| *hard.get_ref()),
-        burst: default_burst(source, places, raw)?,
+        burst: raw.burst.as_ref().map(|burst| burst.get_ref().to_spec()),
         queue: raw.queue.as_ref().map(|queue| queue.get_ref().0),
         ttl: duration(raw.ttl.as_ref()),
     };
@@ -70,26 +65,6 @@ pub(super) fn algorithm_of(
     };
     let spec = fields.into_spec(kind);
     spec.ok_or_else(|| source.mistake(places.place(field), field, "is missing", right))
-}
-
-/// The burst of a check that selects no other.
-fn default_burst(
-    source: &Source,
-    places: &Places,
-    raw: &RawLimit,
-) -> Result<Option<u64>, ConfigError> {
-    Ok(match raw.burst.as_ref().map(Spanned::get_ref) {
-        None => None,
-        Some(RawNumber::One(burst)) => Some(*burst),
-        Some(RawNumber::From(from)) => Some(from.default),
-        Some(RawNumber::By(tiers)) => match tiers.default.get_ref().0 {
-            TierNumber::Units(burst) => Some(burst),
-            TierNumber::Unlimited => {
-                let (field, right) = ("burst.default", "a whole number from 1 to 2^53");
-                return Err(source.mistake(places.place(field), field, "is not a burst", right));
-            }
-        },
-    })
 }
 
 fn kind_of(source: &Source, raw: Option<&Spanned<String>>) -> Result<AlgorithmKind, ConfigError> {

@@ -3,15 +3,15 @@
 use std::{ops::Range, sync::Arc};
 
 use tollgate_limit::{
-    AttributeRules, BanSpec, BurstTiers, CostSource, Counted, DEFAULT_IPV6_PREFIX, Fallback,
-    HashKey, Limit, LimitNumber, LimitOptions, LimitSpec, MAX_LIMITS_PER_POLICY, NumberSource,
-    Policies, PolicyError, SetAsideSpec, Share, TableId,
+    Amount, AttributeRules, BanSpec, CostSpec, Counted, DEFAULT_IPV6_PREFIX, Fallback, HashKey,
+    Limit, LimitSpec, MAX_LIMITS_PER_POLICY, Minority, Policies, PolicyError, SetAsideSpec, Share,
+    StartSpec,
 };
 use toml::Spanned;
 
 use super::{
     algorithm,
-    raw_amount::{RawNumber, RawSource},
+    raw_amount::{RawCost, RawNumber},
     raw_limit::{Conditions, Places, RawBan, RawLimit, RawSetAside, RawStatus},
     settings::message_of,
 };
@@ -39,41 +39,8 @@ pub(super) fn add_limit(
     let places = Places::of(raw.get_ref(), raw.span());
     let raw = raw.get_ref();
     check_policy_name(source, raw.policy(), places.place("policy"))?;
-    let spec = spec_of(source, &places, raw)?;
-    let mut options = LimitOptions::default();
-    options.except = raw.except.0.iter().map(Conditions::to_spec).collect();
-    options.absent = raw
-        .absent
-        .iter()
-        .flat_map(|it| it.get_ref().0.clone())
-        .collect();
-    options.falls_back_in_minority = falls_back_in_minority(source, raw.minority.as_ref())?;
-    options.decides_in_minority = raw.minority.is_some() && !options.falls_back_in_minority;
-    options.rules = Arc::clone(rules);
-    options.ipv4_prefix = prefix_of(source, raw, ("ipv4_prefix", 32), raw.ipv4_prefix.as_ref())?;
-    if let Some(ban) = raw.ban.as_ref().map(Spanned::get_ref) {
-        options.ban_after = ban.after.as_ref().map(|it| it.get_ref().0);
-        options.ban_within = ban.within.as_ref().map(|it| it.get_ref().0);
-    }
-    add_variables(raw, &mut options);
-    add_network_lists(raw, &mut options);
-    add_shares(source, raw, &mut options)?;
-    options.is_metered = raw.meter.as_ref().is_some_and(|it| *it.get_ref());
-    options.meters_tenants = raw
-        .meter_tenants
-        .as_ref()
-        .is_some_and(|flag| *flag.get_ref());
-    options.fair_by = raw.fair_by.clone().map(Spanned::into_inner);
-    options.fair_weight = raw
-        .fair_weight
-        .as_ref()
-        .map(|weight| weight.get_ref().to_spec());
-    options.refund_statuses = raw.refund_statuses.as_ref().map(|listed| {
-        let texts = listed.get_ref().0.iter();
-        texts.map(|text| text.to_ascii_lowercase()).collect()
-    });
-    options.refusal_message = message_of(source, raw.refusal_message.clone())?;
-    let limit = Limit::with_options(raw.policy(), spec, options, hash_key)
+    let spec = spec_of(source, &places, raw, rules)?;
+    let limit = Limit::new(raw.policy(), spec, hash_key)
         .map_err(|error| source.spec_mistake(places.place(&error.field), error))?;
     policies.add(raw.policy(), limit).map_err(|error| {
         let first = earlier.iter().find(|other| other.name == raw.name);
@@ -104,122 +71,94 @@ pub(super) fn share_settings(parts: &[&Vec<String>], rules: &mut AttributeRules)
     {}
 }
 
-/// Adds the settings that depend on a check's attributes, other than the tiers of `limit`.
-fn add_variables(raw: &RawLimit, options: &mut LimitOptions) {
-    if raw.matches.0.len() > 1 {
-        options.match_any = raw.matches.0.iter().map(Conditions::to_spec).collect();
-    }
-    if raw.key_parts().any(|part| part.len() > 1) {
-        options.key_alternatives = raw.key_parts().cloned().collect();
-    }
-    let statuses = raw.statuses.as_ref().map(Spanned::get_ref);
-    options.statuses = statuses.map(|entries| entries.iter().map(RawStatus::to_spec).collect());
-    options.cost_tiers = raw.cost_tiers().map(RawNumber::to_spec);
-    let source_of =
-        |it: &RawSource| NumberSource::new(it.from.get_ref().clone(), *it.max.get_ref());
-    if let Some(RawNumber::From(from)) = raw.limit.as_ref().map(Spanned::get_ref) {
-        options.limit_from = Some(source_of(from));
-    }
-    match raw.burst.as_ref().map(Spanned::get_ref) {
-        Some(RawNumber::From(from)) => options.burst_from = Some(source_of(from)),
-        Some(RawNumber::By(tiers)) => {
-            options.burst_tiers =
-                Some(BurstTiers::new(tiers.by.get_ref().clone(), tiers.numbers()));
-        }
-        Some(RawNumber::One(_)) | None => {}
-    }
-    if let Some(starts) = raw.starts.as_ref().map(Spanned::get_ref) {
-        options.starts.clone_from(&starts.default);
-        options.starts_from = starts.from.clone().map(Spanned::into_inner);
-    }
-}
-
-fn add_network_lists(raw: &RawLimit, options: &mut LimitOptions) {
-    let mut add = |tables: &[Conditions], id_of: &dyn Fn(usize) -> TableId| {
-        for (index, table) in tables.iter().enumerate() {
-            for (attribute, values) in &table.0 {
-                let lists = &values.get_ref().lists;
-                if !lists.is_empty() {
-                    let condition = (id_of(index), attribute.clone());
-                    options.network_lists.insert(condition, lists.clone());
-                }
-            }
-        }
-    };
-    match raw.matches.0.len() {
-        1 => add(&raw.matches.0, &|_| TableId::Match),
-        _ => add(&raw.matches.0, &TableId::MatchAny),
-    }
-    add(&raw.except.0, &TableId::Except);
-    for (entry, status) in raw.statuses.iter().flat_map(Spanned::get_ref).enumerate() {
-        for (is_exception, tables) in [(false, &status.0.matches.0), (true, &status.0.except.0)] {
-            add(tables, &|index| TableId::Status {
-                entry,
-                is_exception,
-                index,
-            });
-        }
-    }
-}
-
-/// Adds `tolerance` and `notify_at`.
-fn add_shares(
+fn spec_of(
     source: &Source,
+    places: &Places,
     raw: &RawLimit,
-    options: &mut LimitOptions,
-) -> Result<(), ConfigError> {
-    let share_of = |field, written: &Spanned<Factor>, expected: &str| {
-        let fraction = written.get_ref().0;
-        Share::new(fraction).ok_or_else(|| {
-            let problem = format!("{fraction} is out of range");
-            source.mistake(&written.span(), field, problem, expected)
-        })
-    };
-    if let Some(tolerance) = raw.tolerance.as_ref().filter(|it| it.get_ref().0 != 0.0) {
-        let expected = "a share from 0 to 1, such as 0.05 for 5%";
-        options.tolerance = Some(share_of("tolerance", tolerance, expected)?);
-    }
-    for threshold in raw.notify_at.iter().flat_map(Spanned::get_ref) {
-        let expected = "a share above 0 and at most 1, such as 0.8 for 80%";
-        options
-            .notify_at
-            .push(share_of("notify_at", threshold, expected)?);
-    }
-    options.notify_at.sort_unstable();
-    options.notify_at.dedup();
-    Ok(())
-}
-
-fn spec_of(source: &Source, places: &Places, raw: &RawLimit) -> Result<LimitSpec, ConfigError> {
-    let limit = number_of(source, places, raw)?;
-    let unlimited = limit == LimitNumber::Unlimited;
+    rules: &Arc<AttributeRules>,
+) -> Result<LimitSpec, ConfigError> {
+    let is_on = |flag: &Option<Spanned<bool>>| flag.as_ref().is_some_and(|flag| *flag.get_ref());
+    let has_alternatives = raw.key_parts().any(|part| part.len() > 1);
+    let starts = raw.starts.as_ref().map(Spanned::get_ref);
+    let statuses = raw.statuses.as_ref().map(Spanned::get_ref);
+    let cost = raw.cost.as_ref().map(Spanned::get_ref);
+    let fair_weight = raw.fair_weight.as_ref().map(Spanned::get_ref);
+    let set_aside = raw.set_aside.as_ref().map(Spanned::get_ref);
+    let absent = raw.absent.as_ref().map(Spanned::get_ref);
+    let first_names = raw.key_parts().filter_map(|part| part.first());
+    let alternatives = raw.key_parts().filter(|_| has_alternatives);
     Ok(LimitSpec {
-        algorithm: algorithm::algorithm_of(source, places, raw, unlimited)?,
+        limit: number_of(source, places, raw)?,
+        algorithm: algorithm::algorithm_of(source, places, raw, raw.is_unlimited())?,
         ipv6_prefix: prefix_of(source, raw, ("ipv6_prefix", 128), raw.ipv6_prefix.as_ref())?
             .unwrap_or(DEFAULT_IPV6_PREFIX),
         fallback: fallback_of(source, raw.fallback.as_ref(), raw.share.as_ref())?,
-        cost: raw
-            .cost
-            .as_ref()
-            .map_or(CostSource::Request, |it| it.get_ref().source.clone()),
         count: counted_of(source, raw.count.as_ref())?,
-        ban: raw.ban.as_ref().map(|ban| ban_of(ban.get_ref())),
-        set_aside: raw
-            .set_aside
-            .as_ref()
-            .map(|share| set_aside_of(share.get_ref())),
-        limit,
+        minority: minority_of(source, raw.minority.as_ref())?,
+        ipv4_prefix: prefix_of(source, raw, ("ipv4_prefix", 32), raw.ipv4_prefix.as_ref())?,
+        tolerance: tolerance_of(source, raw)?,
+        notify_at: thresholds_of(source, raw)?,
+        refusal_message: message_of(source, raw.refusal_message.clone())?,
         name: raw.name.get_ref().clone(),
-        matches: match raw.matches.0.as_slice() {
-            [only] => only.to_spec(),
-            _ => Vec::new(),
-        },
-        key: raw
-            .key_parts()
-            .filter_map(|part| part.first().cloned())
-            .collect(),
+        matches: Conditions::to_specs(&raw.matches.0),
+        except: Conditions::to_specs(&raw.except.0),
+        absent: absent.map_or_else(Vec::new, |names| names.0.clone()),
+        attribute_rules: Arc::clone(rules),
+        key: first_names.cloned().collect(),
+        key_alternatives: alternatives.cloned().collect(),
         required: raw.required,
+        starts: starts.map_or_else(StartSpec::default, |starts| StartSpec {
+            attribute: starts.from.clone().map(Spanned::into_inner),
+            default: starts.default.clone(),
+        }),
+        cost: cost.map_or(CostSpec::Request, RawCost::to_spec),
+        statuses: statuses.map(|entries| entries.iter().map(RawStatus::to_spec).collect()),
+        refund_statuses: raw.refund_statuses.as_ref().map(|listed| {
+            let texts = listed.get_ref().0.iter();
+            texts.map(|text| text.to_ascii_lowercase()).collect()
+        }),
+        ban: raw.ban.as_ref().map(|ban| ban_of(ban.get_ref())),
+        set_aside: set_aside.map(set_aside_of),
+        fair_by: raw.fair_by.clone().map(Spanned::into_inner),
+        fair_weight: fair_weight.map(RawNumber::to_spec),
         shadow: raw.shadow,
+        is_metered: is_on(&raw.meter),
+        meters_tenants: is_on(&raw.meter_tenants),
+    })
+}
+
+fn tolerance_of(source: &Source, raw: &RawLimit) -> Result<Option<Share>, ConfigError> {
+    let expected = "a share from 0 to 1, such as 0.05 for 5%";
+    let written = raw
+        .tolerance
+        .as_ref()
+        .filter(|share| share.get_ref().0 != 0.0);
+    written
+        .map(|share| share_of(source, "tolerance", share, expected))
+        .transpose()
+}
+
+fn thresholds_of(source: &Source, raw: &RawLimit) -> Result<Vec<Share>, ConfigError> {
+    let expected = "a share above 0 and at most 1, such as 0.8 for 80%";
+    let mut shares = Vec::new();
+    for share in raw.notify_at.iter().flat_map(Spanned::get_ref) {
+        shares.push(share_of(source, "notify_at", share, expected)?);
+    }
+    shares.sort_unstable();
+    shares.dedup();
+    Ok(shares)
+}
+
+fn share_of(
+    source: &Source,
+    field: &str,
+    written: &Spanned<Factor>,
+    expected: &str,
+) -> Result<Share, ConfigError> {
+    let fraction = written.get_ref().0;
+    Share::new(fraction).ok_or_else(|| {
+        let problem = format!("{fraction} is out of range");
+        source.mistake(&written.span(), field, problem, expected)
     })
 }
 
@@ -233,7 +172,7 @@ fn check_policy_name(source: &Source, name: &str, span: &Range<usize>) -> Result
 }
 
 /// The `limit` field, or `unlimited` in its place.
-fn number_of(source: &Source, places: &Places, raw: &RawLimit) -> Result<LimitNumber, ConfigError> {
+fn number_of(source: &Source, places: &Places, raw: &RawLimit) -> Result<Amount, ConfigError> {
     let unlimited = raw.is_unlimited();
     match raw.limit.as_ref().map(Spanned::get_ref) {
         Some(_) if unlimited => {
@@ -241,7 +180,7 @@ fn number_of(source: &Source, places: &Places, raw: &RawLimit) -> Result<LimitNu
             let wrong = "cannot be combined with unlimited = true";
             Err(source.mistake(places.place("limit"), "limit", wrong, right))
         }
-        None if unlimited => Ok(LimitNumber::Unlimited),
+        None if unlimited => Ok(Amount::Unlimited),
         None => {
             let right = "write limit = 100, or unlimited = true";
             Err(source.mistake(places.place("limit"), "limit", "is missing", right))
@@ -296,6 +235,8 @@ fn ban_of(raw: &RawBan) -> BanSpec {
         length: raw.length.get_ref().0,
         escalate: raw.escalate.as_ref().map_or(1.0, |by| by.get_ref().0),
         longest: raw.max.as_ref().map(|max| max.get_ref().0),
+        after: raw.after.as_ref().map(|after| after.get_ref().0),
+        within: raw.within.as_ref().map(|within| within.get_ref().0),
     }
 }
 
@@ -339,13 +280,14 @@ fn fallback_of(
     }
 }
 
-fn falls_back_in_minority(
+fn minority_of(
     source: &Source,
     minority: Option<&Spanned<String>>,
-) -> Result<bool, ConfigError> {
+) -> Result<Option<Minority>, ConfigError> {
     match minority.map(|text| (text.get_ref().as_str(), text.span())) {
-        None | Some(("decide", _)) => Ok(false),
-        Some(("fallback", _)) => Ok(true),
+        None => Ok(None),
+        Some(("decide", _)) => Ok(Some(Minority::Decide)),
+        Some(("fallback", _)) => Ok(Some(Minority::Fallback)),
         Some((other, span)) => {
             let wrong = format!("unknown value {other:?}");
             let right = "write \"decide\" or \"fallback\"";

@@ -9,7 +9,7 @@ use serde::{
         value::{MapAccessDeserializer, SeqAccessDeserializer},
     },
 };
-use tollgate_limit::{CostSource, LimitNumber, TierNumber};
+use tollgate_limit::{Amount, AmountSource, CostSource, CostSpec, TierNumber, TierTable};
 use toml::Spanned;
 
 use crate::raw::{Texts, Whole};
@@ -23,16 +23,15 @@ pub(super) enum RawNumber {
 }
 
 impl RawNumber {
-    /// The tiers, or else the number that applies unless a check states its own.
-    pub(super) fn to_spec(&self) -> LimitNumber {
+    pub(super) fn to_spec(&self) -> Amount {
         match self {
-            Self::One(number) => LimitNumber::One(*number),
-            Self::From(source) => LimitNumber::One(source.default),
-            Self::By(tiers) => LimitNumber::By {
-                attribute: tiers.by.get_ref().clone(),
-                values: tiers.numbers(),
-                default: tiers.default.get_ref().0,
-            },
+            Self::One(number) => Amount::Fixed(*number),
+            Self::By(tiers) => Amount::Tiered(tiers.to_spec()),
+            Self::From(source) => Amount::FromAttribute(AmountSource {
+                attribute: source.from.get_ref().clone(),
+                default: source.default,
+                max: *source.max.get_ref(),
+            }),
         }
     }
 }
@@ -45,11 +44,14 @@ pub(super) struct RawTiers {
 }
 
 impl RawTiers {
-    pub(super) fn numbers(&self) -> Vec<(String, TierNumber)> {
+    fn to_spec(&self) -> TierTable {
         let values = self.values.iter();
-        values
-            .map(|(value, number)| (value.clone(), number.get_ref().0))
-            .collect()
+        let values = values.map(|(value, number)| (value.clone(), number.get_ref().0));
+        TierTable {
+            attribute: self.by.get_ref().clone(),
+            values: values.collect(),
+            default: self.default.get_ref().0,
+        }
     }
 }
 
@@ -158,10 +160,21 @@ impl Visitor<'_> for TierVisitor {
 /// `cost`: a number, an attribute, a sum written with `+` or as a list, or a number for each tier.
 #[derive(Debug, PartialEq)]
 pub(super) struct RawCost {
-    pub(super) source: CostSource,
+    terms: String,
     pub(super) attributes: Vec<String>,
-    /// With tiers, `source` is their default.
+    /// With tiers, `terms` is their default.
     pub(super) tiers: Option<RawNumber>,
+}
+
+impl RawCost {
+    pub(super) fn to_spec(&self) -> CostSpec {
+        match &self.tiers {
+            Some(RawNumber::By(tiers)) => CostSpec::Tiered(tiers.to_spec()),
+            Some(RawNumber::One(_) | RawNumber::From(_)) | None => {
+                CostSpec::Terms(self.terms.clone())
+            }
+        }
+    }
 }
 
 impl<'de> Deserialize<'de> for RawCost {
@@ -188,10 +201,9 @@ impl<'de> Visitor<'de> for CostVisitor {
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<RawCost, E> {
-        let source = CostSource::Attribute(text.to_owned());
         Ok(RawCost {
-            attributes: source.attributes(),
-            source,
+            terms: text.to_owned(),
+            attributes: CostSource::Attribute(text.to_owned()).attributes(),
             tiers: None,
         })
     }

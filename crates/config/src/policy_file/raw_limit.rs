@@ -9,7 +9,7 @@ use serde::{
         value::{MapAccessDeserializer, SeqAccessDeserializer},
     },
 };
-use tollgate_limit::{DEFAULT_POLICY, StatusSpec};
+use tollgate_limit::{ConditionSpec, DEFAULT_POLICY, StatusSpec};
 use toml::Spanned;
 
 use super::{
@@ -343,11 +343,10 @@ pub(super) struct StatusTable {
 
 impl RawStatus {
     pub(super) fn to_spec(&self) -> StatusSpec {
-        let matches = self.0.matches.0.iter().map(Conditions::to_spec);
         StatusSpec {
             status: self.0.status,
-            matches: matches.filter(|table| !table.is_empty()).collect(),
-            except: self.0.except.0.iter().map(Conditions::to_spec).collect(),
+            matches: Conditions::to_specs(&self.0.matches.0),
+            except: Conditions::to_specs(&self.0.except.0),
             distinct: self.0.distinct.as_ref().map(|name| name.get_ref().clone()),
         }
     }
@@ -391,10 +390,16 @@ const MAX_TABLES: usize = 64;
 pub(super) struct Conditions(pub(super) BTreeMap<String, Spanned<Values>>);
 
 impl Conditions {
-    pub(super) fn to_spec(&self) -> Vec<(String, Vec<String>)> {
-        let entries = self.0.iter();
-        entries
-            .map(|(name, values)| (name.clone(), values.get_ref().texts.clone()))
+    /// Leaves out an empty table, which matches every check.
+    pub(super) fn to_specs(tables: &[Self]) -> Vec<Vec<ConditionSpec>> {
+        let condition = |(name, values): (&String, &Spanned<Values>)| ConditionSpec {
+            attribute: name.clone(),
+            values: values.get_ref().texts.clone(),
+            network_lists: values.get_ref().lists.clone(),
+        };
+        let tables = tables.iter().filter(|table| !table.0.is_empty());
+        tables
+            .map(|table| table.0.iter().map(condition).collect())
             .collect()
     }
 }

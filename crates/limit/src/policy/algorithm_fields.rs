@@ -1,6 +1,6 @@
 //! Builds an algorithm's spec from its fields, for policy files and inline limits alike.
 
-use crate::{AlgorithmKind, AlgorithmSpec, CalendarUnit, DEFAULT_SLICES, Nanos};
+use crate::{AlgorithmKind, AlgorithmSpec, Amount, CalendarUnit, DEFAULT_SLICES, Nanos};
 
 /// The fields of [`AlgorithmKind::ALL_FIELDS`], as written.
 #[derive(Debug, Default)]
@@ -10,7 +10,7 @@ pub struct AlgorithmFields {
     pub time_zone: Option<String>,
     pub slices: Option<u64>,
     pub hard: Option<bool>,
-    pub burst: Option<u64>,
+    pub burst: Option<Amount>,
     pub queue: Option<u64>,
     pub ttl: Option<Nanos>,
 }

@@ -5,7 +5,7 @@
 
 use crate::{
     policy::{
-        spec::{CostSource, LimitNumber, LimitOptions, SpecError, TierNumber},
+        spec::{CostSource, LimitSpec, SpecError, TierNumber},
         tiers::{TierMap, compile_listed},
     },
     request::Attributes,
@@ -132,13 +132,8 @@ pub(super) struct CostTiers {
 }
 
 impl CostTiers {
-    pub(super) fn compile(options: &LimitOptions) -> Result<Option<Box<Self>>, SpecError> {
-        let Some(LimitNumber::By {
-            attribute,
-            values,
-            default,
-        }) = &options.cost_tiers
-        else {
+    pub(super) fn compile(spec: &LimitSpec) -> Result<Option<Box<Self>>, SpecError> {
+        let Some(table) = spec.cost.tiers() else {
             return Ok(None);
         };
         let units = |field: &str, number: TierNumber| match number {
@@ -149,12 +144,12 @@ impl CostTiers {
                 "write 0 to count nothing",
             )),
         };
-        let default = units("cost.default", *default)?;
-        let listed = compile_listed("cost", attribute, values, units)?;
+        let default = units("cost.default", table.default)?;
+        let listed = compile_listed("cost", table, units)?;
         let costs = listed.iter().map(|(_, cost)| *cost).chain([default]);
         Ok(Some(Box::new(Self {
             smallest: costs.filter(|cost| *cost > 0).min().unwrap_or(1),
-            listed: TierMap::new(attribute, &options.rules, listed),
+            listed: TierMap::new(&table.attribute, &spec.attribute_rules, listed),
             default,
         })))
     }

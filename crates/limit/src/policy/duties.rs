@@ -209,13 +209,13 @@ impl Limit {
 #[cfg(test)]
 mod tests {
     use super::Duty;
-    use crate::{AlgorithmSpec, HashKey, Limit, LimitNumber, LimitSpec, Nanos};
+    use crate::{AlgorithmSpec, Amount, HashKey, Limit, LimitSpec, Nanos};
 
     #[test]
     fn a_miss_is_remembered_for_an_hour_and_a_fulfilled_duty_for_a_week() {
         let window = Nanos::from_millis(1_000);
         let algorithm = AlgorithmSpec::FixedWindow { window };
-        let spec = LimitSpec::new("a", LimitNumber::One(1), algorithm);
+        let spec = LimitSpec::new("a", Amount::Fixed(1), algorithm);
         let limit = Limit::new("p", spec, &HashKey::new([1; 16])).unwrap();
         let record = limit.duty(Duty::Report);
         record.record_miss();

@@ -53,7 +53,7 @@ use crate::{
         route::ROUTE,
         set_aside::{SetAside, SetAsideShare},
         share::{self, Share},
-        spec::{CostSource, Counted, Fallback, LimitOptions, LimitSpec, SpecError},
+        spec::{CostSource, Counted, Fallback, LimitSpec, Minority, SpecError},
         tiers::{TierRules, Tiers, compile_tiers, lists_templates},
         validation::{validate_key, validate_name},
     },
@@ -89,7 +89,8 @@ pub struct Limit {
     statuses: Vec<CountedStatus>,
     refunds: Option<Box<Refunds>>,
     refusal_message: Option<String>,
-    /// A hash of all settings, by which nodes notice that their policy files differ.
+    /// A hash of all settings, by which nodes notice that their policy files differ. Zero unless
+    /// the limit is configured.
     fingerprint: u64,
     description: LimitDescription,
     tolerance: Option<Share>,
@@ -116,20 +117,7 @@ impl Limit {
     /// # Errors
     /// [`SpecError`] names the first field that is wrong.
     pub fn new(policy: &str, spec: LimitSpec, hash_key: &HashKey) -> Result<Self, SpecError> {
-        Self::with_options(policy, spec, LimitOptions::default(), hash_key)
-    }
-
-    /// Compiles a limit of a configured policy, with further settings such as exceptions.
-    ///
-    /// # Errors
-    /// [`SpecError`] names the first field that is wrong.
-    pub fn with_options(
-        policy: &str,
-        spec: LimitSpec,
-        options: LimitOptions,
-        hash_key: &HashKey,
-    ) -> Result<Self, SpecError> {
-        Self::compile(policy, Origin::Configured, spec, options, hash_key)
+        Self::compile(policy, Origin::Configured, spec, hash_key)
     }
 
     /// Compiles a limit that came with a check. It can never touch a configured limit's counter.
@@ -147,36 +135,37 @@ impl Limit {
     /// # Errors
     /// [`SpecError`] names the first field that is wrong.
     pub fn internal(policy: &str, spec: LimitSpec, hash_key: &HashKey) -> Result<Self, SpecError> {
-        let options = LimitOptions::default();
-        Self::compile(policy, Origin::InlineOrInternal, spec, options, hash_key)
+        Self::compile(policy, Origin::InlineOrInternal, spec, hash_key)
     }
 
     fn compile(
         policy: &str,
         origin: Origin,
-        spec: LimitSpec,
-        options: LimitOptions,
+        mut spec: LimitSpec,
         hash_key: &HashKey,
     ) -> Result<Self, SpecError> {
         validate_name("name", &spec.name)?;
         validate_key(&spec.key)?;
-        validate_key(&options.key_alternatives.concat())?;
-        let statuses = CountedStatus::compile_all(&spec, &options)?;
-        let refunds = Refunds::compile(&spec, &options)?;
-        fair_share::validate(&spec, &options)?;
-        share::validate(&spec, &options)?;
-        let rules = RuleSelector::compile(&spec, &options)?;
-        let refusal_ban_rule = compile_refusal_ban(&rules.tiers, &options)?;
-        let fingerprint = fingerprint_of(&spec, &options);
-        let metering = (options.is_metered || options.meters_tenants)
-            .then(|| Metering::compile(&spec, &options));
-        let matcher = Matcher::new(&spec, &options);
-        let lists_templates = lists_templates(&spec, &options);
+        validate_key(&spec.key_alternatives.concat())?;
+        let statuses = CountedStatus::compile_all(&spec)?;
+        let refunds = Refunds::compile(&spec)?;
+        fair_share::validate(&spec)?;
+        share::validate(&spec)?;
+        let rules = RuleSelector::compile(&spec)?;
+        let refusal_ban_rule = compile_refusal_ban(&rules.tiers, &spec)?;
+        let metering = (spec.is_metered || spec.meters_tenants).then(|| Metering::compile(&spec));
+        let matcher = Matcher::new(&spec);
+        let lists_templates = lists_templates(&spec);
         let on_missing = OnMissing::of(origin, &spec);
-        let description = match origin {
-            Origin::Configured => LimitDescription::new(&spec, &options, hash_key),
-            Origin::InlineOrInternal => LimitDescription::default(),
+        // An inline limit is compiled for each check, and no node compares or lists it.
+        let (fingerprint, description) = match origin {
+            Origin::Configured => (
+                fingerprint_of(&spec),
+                LimitDescription::new(&spec, hash_key),
+            ),
+            Origin::InlineOrInternal => (0, LimitDescription::default()),
         };
+        let cost = spec.cost.source();
         let identity = LimitIdentity {
             origin,
             policy,
@@ -185,40 +174,42 @@ impl Limit {
             algorithm: rules.representative().map(|rule| &rule.algorithm),
         };
         let key_settings = KeySettings {
-            names: spec.key,
-            alternatives: &options.key_alternatives,
+            names: std::mem::take(&mut spec.key),
+            alternatives: &spec.key_alternatives,
             routes: matcher.routes(),
-            ipv4_prefix: options.ipv4_prefix.unwrap_or(32),
+            ipv4_prefix: spec.ipv4_prefix.unwrap_or(32),
             ipv6_prefix: spec.ipv6_prefix,
-            attribute_rules: Arc::clone(&options.rules),
+            attribute_rules: Arc::clone(&spec.attribute_rules),
         };
         let key_builder = KeyBuilder::new(&identity, key_settings, hash_key);
         Ok(Self {
-            fair_share: FairShare::compile(&options, &key_builder)?,
+            fair_share: FairShare::compile(&spec, &key_builder)?,
+            cost_tiers: CostTiers::compile(&spec)?,
             name: spec.name,
             origin,
             on_missing,
             matcher,
             key_builder,
-            cost_terms: CostTerms::of(&spec.cost),
-            cost_tiers: CostTiers::compile(&options)?,
+            cost_terms: CostTerms::of(&cost),
             lists_templates,
             refusal_ban_rule,
             statuses,
             refunds,
-            refusal_message: options.refusal_message,
+            refusal_message: spec.refusal_message,
             fingerprint,
             description,
-            tolerance: options.tolerance,
-            notify_at: options.notify_at,
+            tolerance: spec.tolerance,
+            notify_at: spec.notify_at,
             metering,
             policy: policy.into(),
             rules,
-            cost: spec.cost,
+            cost,
             counted: spec.count,
             fallback: spec.fallback,
-            falls_back_in_minority: options.falls_back_in_minority
-                || (spec.fallback == Fallback::Deny && !options.decides_in_minority),
+            falls_back_in_minority: match spec.minority {
+                Some(minority) => minority == Minority::Fallback,
+                None => spec.fallback == Fallback::Deny,
+            },
             tally: Arc::default(),
         })
     }
@@ -599,11 +590,11 @@ struct RuleSelector {
 }
 
 impl RuleSelector {
-    fn compile(spec: &LimitSpec, options: &LimitOptions) -> Result<Self, SpecError> {
-        let tiers = compile_tiers(spec, options)?;
-        let per_check = PerCheckRule::compile(spec, options)?;
+    fn compile(spec: &LimitSpec) -> Result<Self, SpecError> {
+        let tiers = compile_tiers(spec)?;
+        let per_check = PerCheckRule::compile(spec)?;
         let set_aside = match &spec.set_aside {
-            Some(it) => Some(Box::new(SetAside::compile(it, &options.rules)?)),
+            Some(it) => Some(Box::new(SetAside::compile(it, &spec.attribute_rules)?)),
             None => None,
         };
         Ok(Self {

@@ -179,19 +179,16 @@ impl Limit {
 #[cfg(test)]
 mod tests {
     use crate::{
-        AlgorithmSpec, HashKey, Limit, LimitNumber, LimitSpec, Nanos, policy::tests::attributes,
+        AlgorithmSpec, Amount, ConditionSpec, HashKey, Limit, LimitSpec, Nanos,
+        policy::tests::attributes,
     };
 
     #[test]
     fn a_limit_that_stops_matching_is_reported_after_an_hour() {
         let window = Nanos::from_millis(1_000);
         let spec = LimitSpec {
-            matches: vec![("tier".to_owned(), vec!["free".to_owned()])],
-            ..LimitSpec::new(
-                "a",
-                LimitNumber::One(1),
-                AlgorithmSpec::FixedWindow { window },
-            )
+            matches: vec![vec![ConditionSpec::new("tier", ["free"])]],
+            ..LimitSpec::new("a", Amount::Fixed(1), AlgorithmSpec::FixedWindow { window })
         };
         let limit = Limit::new("p", spec, &HashKey::new([1; 16])).unwrap();
         assert!(!limit.matches_check(&attributes(&[("tier", "pro")])));

@@ -29,8 +29,8 @@ use super::{
     route::{ROUTE, Routes},
 };
 use crate::{
-    policy::spec::{LimitNumber, LimitOptions, LimitSpec, StatusSpec, TableId},
-    request::{Attributes, is_listed},
+    policy::spec::{Amount, ConditionSpec, LimitSpec, StatusSpec},
+    request::{AttributeRules, Attributes, is_listed},
     units::Cost,
 };
 
@@ -143,47 +143,37 @@ enum Effect {
 }
 
 impl Matcher {
-    pub(super) fn new(spec: &LimitSpec, options: &LimitOptions) -> Self {
-        let rules = &*options.rules;
-        let absent = options.absent.iter();
-        let routes = options
-            .match_any
-            .iter()
-            .flatten()
-            .filter(|(name, _)| name == ROUTE);
-        let templates = Vec::from_iter(routes.flat_map(|(_, values)| values).cloned());
+    pub(super) fn new(spec: &LimitSpec) -> Self {
+        let rules = &*spec.attribute_rules;
+        let absent = spec.absent.iter();
+        let alternatives = spec.match_alternatives();
+        let conditions = alternatives.iter().flatten();
+        let routes = conditions.filter(|condition| condition.attribute == ROUTE);
+        let templates = Vec::from_iter(routes.flat_map(|condition| &condition.values).cloned());
         Self {
-            matches: compile_table(&spec.matches, TableId::Match, options),
-            match_any: compile_tables(&options.match_any, &TableId::MatchAny, options),
+            matches: compile_table(spec.sole_match(), rules),
+            match_any: compile_tables(alternatives, rules),
             routes_of_any: templates
                 .first()
                 .and_then(|_| Routes::new(ROUTE, &templates, rules).map(Box::new)),
-            except: compile_tables(&options.except, &TableId::Except, options),
+            except: compile_tables(&spec.except, rules),
             absent: absent
                 .map(|name| AttributeReader::new(name, rules))
                 .collect(),
             effect: match spec.limit {
-                LimitNumber::Unlimited => Effect::Exempt,
-                LimitNumber::One(_) | LimitNumber::By { .. } => Effect::Limit,
+                Amount::Unlimited => Effect::Exempt,
+                Amount::Fixed(_) | Amount::Tiered(_) | Amount::FromAttribute(_) => Effect::Limit,
             },
         }
     }
 
-    /// The conditions of the entry of `statuses` at this position.
-    pub(super) fn of_status(entry: usize, status: &StatusSpec, options: &LimitOptions) -> Self {
-        let compile = |tables, is_exception| {
-            let id = |index| TableId::Status {
-                entry,
-                is_exception,
-                index,
-            };
-            compile_tables(tables, &id, options)
-        };
+    /// The conditions of an entry of `statuses`.
+    pub(super) fn of_status(status: &StatusSpec, rules: &AttributeRules) -> Self {
         Self {
             matches: Vec::new(),
-            match_any: compile(&status.matches, false),
+            match_any: compile_tables(&status.matches, rules),
             routes_of_any: None,
-            except: compile(&status.except, true),
+            except: compile_tables(&status.except, rules),
             absent: Vec::new(),
             effect: Effect::Limit,
         }
@@ -355,24 +345,16 @@ impl Matcher {
     }
 }
 
-fn compile_tables(
-    tables: &[Vec<(String, Vec<String>)>],
-    id_of: &dyn Fn(usize) -> TableId,
-    options: &LimitOptions,
-) -> Vec<Vec<Condition>> {
-    let tables = tables.iter().enumerate();
+fn compile_tables(tables: &[Vec<ConditionSpec>], rules: &AttributeRules) -> Vec<Vec<Condition>> {
     tables
-        .map(|(index, table)| compile_table(table, id_of(index), options))
+        .iter()
+        .map(|table| compile_table(table, rules))
         .collect()
 }
 
-fn compile_table(
-    table: &[(String, Vec<String>)],
-    id: TableId,
-    options: &LimitOptions,
-) -> Vec<Condition> {
-    let compile = |(name, values): &(String, Vec<String>)| {
-        Condition::new(name, values, &options.rules).with_lists(options.lists_of(id, name))
+fn compile_table(table: &[ConditionSpec], rules: &AttributeRules) -> Vec<Condition> {
+    let compile = |spec: &ConditionSpec| {
+        Condition::new(&spec.attribute, &spec.values, rules).with_lists(&spec.network_lists)
     };
     table.iter().map(compile).collect()
 }

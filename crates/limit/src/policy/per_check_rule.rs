@@ -15,8 +15,7 @@ use super::{
 use crate::{
     calendar::{CalendarUnit, PeriodStart, TimeZone},
     policy::spec::{
-        AlgorithmSpec, BurstTiers, LimitNumber, LimitOptions, LimitSpec, NumberSource, SpecError,
-        TierNumber,
+        AlgorithmSpec, Amount, AmountSource, LimitSpec, SpecError, StartSpec, TierNumber, TierTable,
     },
     request::{AttributeRules, Attributes},
     rule::{Algorithm, Alignment, Rule, bucket_ceiling},
@@ -26,8 +25,8 @@ use crate::{
 /// What a check may change in a limit's configured rule.
 #[derive(Debug)]
 pub(super) struct PerCheckRule {
-    limit_from: Option<NumberSource>,
-    burst_from: Option<NumberSource>,
+    limit_from: Option<AmountSource>,
+    burst_from: Option<AmountSource>,
     /// Bursts that an attribute selects, such as 50 for `plan = pro`.
     burst_tiers: Option<TierMap<u64>>,
     /// The configured `burst` of a token bucket or `queue` of a leaky bucket; `None` if it follows the limit.
@@ -41,42 +40,39 @@ pub(super) struct PerCheckRule {
 
 impl PerCheckRule {
     /// `None` if a check can change nothing.
-    pub(super) fn compile(
-        spec: &LimitSpec,
-        options: &LimitOptions,
-    ) -> Result<Option<Box<Self>>, SpecError> {
-        let has_start = options.starts.is_some() || options.starts_from.is_some();
-        let has_burst = options.burst_from.is_some() || options.burst_tiers.is_some();
-        if !has_start && !has_burst && options.limit_from.is_none() {
+    pub(super) fn compile(spec: &LimitSpec) -> Result<Option<Box<Self>>, SpecError> {
+        let limit_from = spec.limit.source();
+        let burst = spec.algorithm.burst();
+        let has_start = spec.starts != StartSpec::default();
+        let burst_varies = !matches!(burst, None | Some(Amount::Fixed(_)));
+        if !has_start && !burst_varies && limit_from.is_none() {
             return Ok(None);
         }
-        let capacity_at_max_limit = match &options.limit_from {
-            Some(source) => compile_max_limit(spec, source)?.capacity(),
+        let capacity_at_max_limit = match limit_from {
+            Some(source) => {
+                validate_source("limit", source)?;
+                compile_algorithm(&spec.algorithm, source.max, "limit.max")?.capacity()
+            }
             None => 0,
         };
-        let bursts = if has_burst {
-            Bursts::compile(spec, options)?
-        } else {
-            Bursts::default()
-        };
+        let bursts = Bursts::compile(spec)?;
         let default_start = if has_start {
-            compile_default_start(spec, options)?
+            compile_default_start(spec)?
         } else {
             PeriodStart::default()
         };
 
         let bucket_size = configured_bucket_size(&spec.algorithm);
         let largest_capacity = capacity_at_max_limit.max(bursts.largest);
-        let limit_varies =
-            options.limit_from.is_some() || !matches!(spec.limit, LimitNumber::One(_));
+        let limit_varies = !matches!(spec.limit, Amount::Fixed(_));
         // With `burst = 100`, checks that state limits of 60 and 600 get the same capacity at different rates.
         let has_several_rates = bucket_size.is_some() && limit_varies;
         Ok(Some(Box::new(Self {
-            limit_from: options.limit_from.clone(),
-            burst_from: options.burst_from.clone(),
+            limit_from: limit_from.cloned(),
+            burst_from: burst.and_then(Amount::source).cloned(),
             burst_tiers: bursts.tiers,
             bucket_size,
-            starts_from: options.starts_from.clone(),
+            starts_from: spec.starts.attribute.clone(),
             default_start,
             ceiling: bucket_ceiling::for_largest_capacity(largest_capacity, has_several_rates),
         })))
@@ -203,7 +199,7 @@ impl Setting {
     /// The number that a check states, capped at the source's `max`; `None` if it states none.
     fn read<'a>(
         self,
-        source: &'a NumberSource,
+        source: &'a AmountSource,
         attributes: &Attributes<'_>,
     ) -> Result<Option<u64>, InvalidValue<'a>> {
         let Some(text) = attributes.value(&source.attribute) else {
@@ -283,46 +279,54 @@ struct Bursts {
 }
 
 impl Bursts {
-    fn compile(spec: &LimitSpec, options: &LimitOptions) -> Result<Self, SpecError> {
+    fn compile(spec: &LimitSpec) -> Result<Self, SpecError> {
         let AlgorithmSpec::TokenBucket {
             window,
-            burst: Some(default),
-        } = spec.algorithm
+            burst: Some(burst),
+        } = &spec.algorithm
         else {
-            let expected = "a token bucket with a default burst";
-            return Err(SpecError::new("burst", "has no default", expected));
+            return Ok(Self::default());
         };
-        let mut bursts = Self::default();
-        if let Some(source) = &options.burst_from {
-            validate_source("burst", source, default)?;
-            bursts.largest = source.max;
+        match burst {
+            Amount::Fixed(_) => Ok(Self::default()),
+            Amount::FromAttribute(source) => {
+                validate_source("burst", source)?;
+                Ok(Self {
+                    tiers: None,
+                    largest: source.max,
+                })
+            }
+            Amount::Tiered(table) => Self::of_tiers(table, *window, &spec.attribute_rules),
+            Amount::Unlimited => Err(not_a_burst("burst")),
         }
-        if let Some(tiers) = &options.burst_tiers {
-            bursts.add_tiers(tiers, window, &options.rules)?;
-            // The default is the tier of all unlisted values, so it must pass the same test as the others.
-            validate_burst(window, default)?;
-        }
-        Ok(bursts)
     }
 
-    fn add_tiers(
-        &mut self,
-        tiers: &BurstTiers,
+    fn of_tiers(
+        table: &TierTable,
         window: Nanos,
         rules: &AttributeRules,
-    ) -> Result<(), SpecError> {
-        let listed = compile_listed("burst", &tiers.attribute, &tiers.values, |field, number| {
+    ) -> Result<Self, SpecError> {
+        let default = table
+            .default
+            .units()
+            .ok_or_else(|| not_a_burst("burst.default"))?;
+        let listed = compile_listed("burst", table, |field, number| {
             let TierNumber::Units(burst @ 1..) = number else {
-                let expected = "a whole number from 1 to 2^53";
-                return Err(SpecError::new(field, "is not a burst", expected));
+                return Err(not_a_burst(field));
             };
-            validate_burst(window, burst)?;
-            self.largest = self.largest.max(burst);
-            Ok(burst)
+            validate_burst(window, burst).map(|()| burst)
         })?;
-        self.tiers = Some(TierMap::new(&tiers.attribute, rules, listed));
-        Ok(())
+        // The default is the tier of all unlisted values, so it must pass the same test as the others.
+        validate_burst(window, default)?;
+        Ok(Self {
+            largest: listed.iter().map(|(_, burst)| *burst).max().unwrap_or(0),
+            tiers: Some(TierMap::new(&table.attribute, rules, listed)),
+        })
     }
+}
+
+fn not_a_burst(field: &str) -> SpecError {
+    SpecError::new(field, "is not a burst", "a whole number from 1 to 2^53")
 }
 
 /// A burst is valid if a bucket with a positive limit can have it.
@@ -330,9 +334,9 @@ fn validate_burst(window: Nanos, burst: u64) -> Result<(), SpecError> {
     compile_token_bucket(1, window, Some(burst)).map(drop)
 }
 
-const fn configured_bucket_size(algorithm: &AlgorithmSpec) -> Option<u64> {
+fn configured_bucket_size(algorithm: &AlgorithmSpec) -> Option<u64> {
     match algorithm {
-        AlgorithmSpec::TokenBucket { burst, .. } => *burst,
+        AlgorithmSpec::TokenBucket { burst, .. } => burst.as_ref()?.default_units(),
         AlgorithmSpec::LeakyBucket { queue, .. } => *queue,
         AlgorithmSpec::SlidingWindow { .. }
         | AlgorithmSpec::SlidingLog { .. }
@@ -342,33 +346,17 @@ const fn configured_bucket_size(algorithm: &AlgorithmSpec) -> Option<u64> {
     }
 }
 
-/// Validates `limit.from`, and returns the algorithm with the largest limit that a check can state.
-fn compile_max_limit(spec: &LimitSpec, source: &NumberSource) -> Result<Algorithm, SpecError> {
-    let LimitNumber::One(default) = spec.limit else {
-        return Err(SpecError::new(
-            "limit.from",
-            "cannot be combined with tiers",
-            "remove one of the two",
-        ));
-    };
-    validate_source("limit", source, default)?;
-    compile_algorithm(&spec.algorithm, source.max, "limit.max")
-}
-
-fn validate_source(field: &str, source: &NumberSource, default: u64) -> Result<(), SpecError> {
+fn validate_source(field: &str, source: &AmountSource) -> Result<(), SpecError> {
     validate_attribute_name(&format!("{field}.from"), &source.attribute)?;
     let max = format!("{field}.max");
-    if source.max < default {
+    if source.max < source.default {
         let expected = "at least as much as `default`";
         return Err(SpecError::new(&max, "is below `default`", expected));
     }
     validate_units(&max, source.max)
 }
 
-fn compile_default_start(
-    spec: &LimitSpec,
-    options: &LimitOptions,
-) -> Result<PeriodStart, SpecError> {
+fn compile_default_start(spec: &LimitSpec) -> Result<PeriodStart, SpecError> {
     let not_a_calendar = || {
         let expected = "set calendar = \"day\", \"week\", \"month\" or \"year\"";
         SpecError::new(
@@ -384,10 +372,10 @@ fn compile_default_start(
     if unit == CalendarUnit::Hour {
         return Err(not_a_calendar());
     }
-    if let Some(attribute) = &options.starts_from {
+    if let Some(attribute) = &spec.starts.attribute {
         validate_attribute_name("starts.from", attribute)?;
     }
-    let Some(text) = &options.starts else {
+    let Some(text) = &spec.starts.default else {
         return Ok(PeriodStart::default());
     };
     PeriodStart::parse(text, unit, zone).map_err(|expected| {

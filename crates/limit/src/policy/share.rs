@@ -1,8 +1,6 @@
 //! A share of a limit's capacity, and which limits accept the settings that state one: `tolerance` and `notify_at`.
 
-use super::spec::{
-    AlgorithmSpec, Counted, Fallback, LimitNumber, LimitOptions, LimitSpec, SpecError,
-};
+use super::spec::{AlgorithmSpec, Amount, Counted, Fallback, LimitSpec, Minority, SpecError};
 
 const MILLION: u32 = 1_000_000;
 /// The most shares in `notify_at`.
@@ -69,33 +67,33 @@ impl Share {
 }
 
 /// Rejects `tolerance`, `notify_at` and `meter` where they would have no effect or break another setting's guarantee.
-pub(super) fn validate(spec: &LimitSpec, options: &LimitOptions) -> Result<(), SpecError> {
+pub(super) fn validate(spec: &LimitSpec) -> Result<(), SpecError> {
     let conflict = |field, other: &str| {
         let problem = format!("cannot be combined with {other}");
         Err(SpecError::new(field, problem, "remove one of the two"))
     };
     let fields = [
-        ("tolerance", options.tolerance.is_some()),
-        ("notify_at", !options.notify_at.is_empty()),
-        ("meter", options.is_metered),
+        ("tolerance", spec.tolerance.is_some()),
+        ("notify_at", !spec.notify_at.is_empty()),
+        ("meter", spec.is_metered),
     ];
-    if spec.limit == LimitNumber::Unlimited
+    if spec.limit == Amount::Unlimited
         && let Some((field, _)) = fields.into_iter().find(|(_, is_set)| *is_set)
     {
         return conflict(field, "unlimited = true, which counts nothing");
     }
-    if options.notify_at.len() > MAX_THRESHOLDS {
+    if spec.notify_at.len() > MAX_THRESHOLDS {
         let expected = format!("at most {MAX_THRESHOLDS} shares");
         return Err(SpecError::new("notify_at", "is too long", expected));
     }
-    match options.tolerance.and_then(|_| exact_setting(spec, options)) {
+    match spec.tolerance.and_then(|_| exact_setting(spec)) {
         Some(other) => conflict("tolerance", &format!("{other}, which needs exact counts")),
         None => Ok(()),
     }
 }
 
 /// The first setting that requires the owner to decide every admission.
-fn exact_setting(spec: &LimitSpec, options: &LimitOptions) -> Option<&'static str> {
+fn exact_setting(spec: &LimitSpec) -> Option<&'static str> {
     let algorithm = match spec.algorithm {
         AlgorithmSpec::SlidingWindow { hard, .. } => hard.then_some("hard = true"),
         AlgorithmSpec::SlidingLog { .. } => Some("algorithm \"sliding-log\""),
@@ -111,7 +109,7 @@ fn exact_setting(spec: &LimitSpec, options: &LimitOptions) -> Option<&'static st
         spec.set_aside.as_ref().map(|_| "set_aside"),
         (spec.count == Counted::Failures).then_some("count = \"failures\""),
         (spec.fallback == Fallback::Deny).then_some("fallback = \"deny\""),
-        (options.falls_back_in_minority).then_some("minority = \"fallback\""),
+        (spec.minority == Some(Minority::Fallback)).then_some("minority = \"fallback\""),
     ];
     settings.into_iter().flatten().next()
 }

@@ -2,78 +2,73 @@
 //!
 //! The TOML, JSON and binary parsers each build a [`LimitSpec`]. Compiling reports an invalid field as a [`SpecError`].
 
-use std::{collections::BTreeMap, fmt, sync::Arc};
+use std::{fmt::Debug, sync::Arc};
 
 use thiserror::Error;
 
 use super::{networks::NetworkList, share::Share};
-use crate::{calendar::CalendarUnit, request::AttributeRules, units::Nanos};
+use crate::{
+    calendar::CalendarUnit,
+    request::{AttributeRules, DEFAULT_IPV6_PREFIX},
+    units::Nanos,
+};
 
 /// An unvalidated limit. [`Limit::new`](crate::Limit::new) validates it.
 #[derive(Clone, Debug, PartialEq)]
-pub struct LimitSpec {
-    /// `[A-Za-z0-9._-]{1,64}`, unique in its policy.
-    pub name: String,
-    /// Attributes and their patterns. Every attribute must match one of its patterns.
-    pub matches: Vec<(String, Vec<String>)>,
-    /// Attributes that the limit counts by, in order.
-    pub key: Vec<String>,
-    /// The length of the prefix that IPv6 addresses of the key attribute `ip` are grouped by, 1 to 128.
-    pub ipv6_prefix: u8,
-    /// How many units the limit admits.
-    pub limit: LimitNumber,
-    /// The algorithm and its other parameters.
-    pub algorithm: AlgorithmSpec,
-    /// What a check costs on this limit.
-    pub cost: CostSource,
-    /// What the limit counts.
-    pub count: Counted,
-    /// The ban for too many reported failures. Requires [`Counted::Failures`] or [`LimitOptions::ban_after`].
-    pub ban: Option<BanSpec>,
-    /// A share of the capacity that is reserved for certain checks.
-    pub set_aside: Option<SetAsideSpec>,
-    /// Whether the limit is evaluated and counted but not enforced.
-    pub shadow: bool,
-    /// What to do when neither the key's owner nor its standby responds.
-    pub fallback: Fallback,
-    /// Whether a missing key attribute is an error. Otherwise the check skips the limit.
-    pub required: bool,
-}
-
-/// Further settings of a configured limit, for [`Limit::with_options`](crate::Limit::with_options).
-#[derive(Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 #[expect(
     clippy::struct_excessive_bools,
     reason = "they are independent settings"
 )]
-pub struct LimitOptions {
-    /// Exceptions, each in the form of [`LimitSpec::matches`]. The limit does not apply if one matches.
-    pub except: Vec<Vec<(String, Vec<String>)>>,
+pub struct LimitSpec {
+    /// `[A-Za-z0-9._-]{1,64}`, unique in its policy.
+    pub name: String,
+    /// Tables of conditions. If there are any, all conditions of one table must hold.
+    pub matches: Vec<Vec<ConditionSpec>>,
+    /// The limit does not apply if all conditions of one of these tables hold.
+    pub except: Vec<Vec<ConditionSpec>>,
     /// Attributes that must all be absent for the limit to apply.
     pub absent: Vec<String>,
-    /// How the limit's policy derives and compares attributes. All limits of a policy should share these rules.
-    pub rules: Arc<AttributeRules>,
-    /// Whether a node on the minority side of a partition applies the fallback instead of deciding.
-    pub falls_back_in_minority: bool,
-    /// Whether a minority keeps deciding although the fallback is [`Fallback::Deny`]. The fingerprint omits this.
-    pub decides_in_minority: bool,
-    /// Takes the limit from an attribute. [`LimitNumber::One`] is then the default.
-    pub limit_from: Option<NumberSource>,
-    /// Takes a token bucket's burst from an attribute. The spec's burst is then the default.
-    pub burst_from: Option<NumberSource>,
-    /// Selects a token bucket's burst by an attribute. The spec's burst is then the default.
-    pub burst_tiers: Option<BurstTiers>,
-    /// Where calendar periods start, as [`PeriodStart::parse`](crate::PeriodStart::parse) reads it.
-    pub starts: Option<String>,
-    /// The attribute that holds the start of calendar periods. `starts` is then the default.
-    pub starts_from: Option<String>,
-    /// The number of refusals, 1 to 10,000, after which [`LimitSpec::ban`] applies.
-    pub ban_after: Option<u64>,
-    /// The time within which those refusals must occur. `None` is the limit's window.
-    pub ban_within: Option<Nanos>,
+    /// How the limit's policy derives and compares attributes. All its limits share these rules.
+    pub attribute_rules: Arc<AttributeRules>,
+    /// Attributes that the limit counts by, in order.
+    pub key: Vec<String>,
+    /// For each name in `key`, the attributes that can supply its value, including itself. The
+    /// first that is present counts. Empty if no name has an alternative.
+    pub key_alternatives: Vec<Vec<String>>,
     /// The length of the prefix that groups IPv4 addresses in the key, 1 to 32. `None` is 32.
     pub ipv4_prefix: Option<u8>,
+    /// The length of the prefix that groups IPv6 addresses in the key, 1 to 128.
+    pub ipv6_prefix: u8,
+    /// Whether a missing key attribute is an error. Otherwise the check skips the limit.
+    pub required: bool,
+    /// How many units the limit admits.
+    pub limit: Amount,
+    /// The algorithm and its other parameters.
+    pub algorithm: AlgorithmSpec,
+    /// Where calendar periods start.
+    pub starts: StartSpec,
+    /// What a check costs on this limit.
+    pub cost: CostSpec,
+    /// What the limit counts.
+    pub count: Counted,
+    /// The responses that the limit counts in place of requests.
+    pub statuses: Option<Vec<StatusSpec>>,
+    /// The responses that cost nothing, each a status such as `422` or a class such as `5xx`.
+    pub refund_statuses: Option<Vec<String>>,
+    /// The ban for too many failures or refusals.
+    pub ban: Option<BanSpec>,
+    /// A share of the capacity that is reserved for certain checks.
+    pub set_aside: Option<SetAsideSpec>,
+    /// The attributes that identify a tenant, if tenants share the limit fairly.
+    pub fair_by: Option<Vec<String>>,
+    /// The tenants' weights. Only [`Amount::Tiered`] is valid.
+    pub fair_weight: Option<Amount>,
+    /// Whether the limit is evaluated and counted but not enforced.
+    pub shadow: bool,
+    /// What to do when neither the key's owner nor its standby responds.
+    pub fallback: Fallback,
+    /// `None` applies the fallback in a minority only if that is [`Fallback::Deny`].
+    pub minority: Option<Minority>,
     /// The share of the capacity that entry nodes may admit on credit.
     pub tolerance: Option<Share>,
     /// The shares of the capacity at which a key causes an event, sorted and distinct.
@@ -82,176 +77,165 @@ pub struct LimitOptions {
     pub is_metered: bool,
     /// Whether events report each tenant's usage instead. It implies `is_metered`.
     pub meters_tenants: bool,
-    /// The attributes that identify a tenant, if tenants share the limit fairly.
-    pub fair_by: Option<Vec<String>>,
-    /// The tenants' weights. Only [`LimitNumber::By`] is valid.
-    pub fair_weight: Option<LimitNumber>,
-    /// Replaces [`LimitSpec::matches`] with several tables, of which one must match.
-    pub match_any: Vec<Vec<(String, Vec<String>)>>,
-    /// For each name in [`LimitSpec::key`], the attributes that can supply its value, including itself. The first that
-    /// is present counts. Empty if no name has an alternative.
-    pub key_alternatives: Vec<Vec<String>>,
-    /// Selects a fixed cost by an attribute. Only [`LimitNumber::By`] is valid, and [`LimitSpec::cost`] is its default.
-    pub cost_tiers: Option<LimitNumber>,
-    /// The responses that the limit counts in place of requests.
-    pub statuses: Option<Vec<StatusSpec>>,
-    /// The responses that cost nothing under the limit, each a status such as `422` or a class such as `5xx`.
-    pub refund_statuses: Option<Vec<String>>,
     /// Replaces the policy's message in the limit's refusals. It must be valid as a policy's.
     pub refusal_message: Option<String>,
-    /// The networks of the conditions that name files, by table and attribute. Those conditions
-    /// have no values of their own, and their tables are sorted by attribute.
-    pub network_lists: BTreeMap<(TableId, String), Vec<Arc<NetworkList>>>,
 }
 
-impl LimitOptions {
-    /// The files of networks that a condition names.
-    pub(super) fn lists_of(&self, table: TableId, attribute: &str) -> &[Arc<NetworkList>] {
-        let lists = self.network_lists.get(&(table, attribute.to_owned()));
-        lists.map_or(&[], Vec::as_slice)
+impl LimitSpec {
+    /// A limit with defaults for all other settings.
+    #[must_use]
+    pub fn new(name: &str, limit: Amount, algorithm: AlgorithmSpec) -> Self {
+        Self {
+            name: name.to_owned(),
+            matches: Vec::new(),
+            except: Vec::new(),
+            absent: Vec::new(),
+            attribute_rules: Arc::default(),
+            key: Vec::new(),
+            key_alternatives: Vec::new(),
+            ipv4_prefix: None,
+            ipv6_prefix: DEFAULT_IPV6_PREFIX,
+            required: false,
+            limit,
+            algorithm,
+            starts: StartSpec::default(),
+            cost: CostSpec::Request,
+            count: Counted::Requests,
+            statuses: None,
+            refund_statuses: None,
+            ban: None,
+            set_aside: None,
+            fair_by: None,
+            fair_weight: None,
+            shadow: false,
+            fallback: Fallback::LocalFull,
+            minority: None,
+            tolerance: None,
+            notify_at: Vec::new(),
+            is_metered: false,
+            meters_tenants: false,
+            refusal_message: None,
+        }
+    }
+
+    /// The name and text of each setting that ends the fingerprint. `policies diff` also compares
+    /// them. Append a new setting here, as `None` at its default, so that a file without it keeps
+    /// its fingerprint.
+    pub(super) fn appended_settings(&self) -> impl Iterator<Item = (&'static str, String)> {
+        fn text(name: &str, value: Option<impl Debug>) -> Option<(&str, String)> {
+            Some((name, format!("{:?}", value?)))
+        }
+        let settings = [text("refusal_message", self.refusal_message.as_ref())];
+        settings.into_iter().flatten()
+    }
+
+    /// The conditions of `match`, if it is a single table.
+    pub(super) fn sole_match(&self) -> &[ConditionSpec] {
+        match self.matches.as_slice() {
+            [table] => table,
+            _ => &[],
+        }
+    }
+
+    /// The tables of `match`, if it has several.
+    pub(super) fn match_alternatives(&self) -> &[Vec<ConditionSpec>] {
+        match self.matches.as_slice() {
+            [_] => &[],
+            tables => tables,
+        }
     }
 }
 
-/// One of a limit's tables of conditions. The order is that in which the fingerprint hashes them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum TableId {
-    /// [`LimitSpec::matches`].
-    Match,
-    /// An index into [`LimitOptions::except`].
-    Except(usize),
-    /// An index into [`LimitOptions::match_any`].
-    MatchAny(usize),
-    /// A table of an entry of [`LimitOptions::statuses`].
-    Status {
-        entry: usize,
-        is_exception: bool,
-        index: usize,
-    },
+/// An attribute, and the values that it may have: `path = ["/login", "/api/*"]`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ConditionSpec {
+    pub attribute: String,
+    /// Exact values, patterns or networks. Empty if the condition names files.
+    pub values: Vec<String>,
+    /// The networks of each file that the condition names.
+    pub network_lists: Vec<Arc<NetworkList>>,
 }
 
-// Nodes compare their policies by a hash of this output. The options that 0.2.0 lacks appear only
-// if set, so that a file without them hashes as it does on that release.
-impl fmt::Debug for LimitOptions {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fn set<T: fmt::Debug>(out: &mut fmt::DebugStruct<'_, '_>, name: &str, value: Option<T>) {
-            if let Some(value) = value {
-                out.field(name, &value);
-            }
+impl ConditionSpec {
+    /// A condition that names no file.
+    #[must_use]
+    pub fn new(attribute: &str, values: impl IntoIterator<Item: Into<String>>) -> Self {
+        Self {
+            attribute: attribute.to_owned(),
+            values: values.into_iter().map(Into::into).collect(),
+            network_lists: Vec::new(),
         }
-        let out = &mut f.debug_struct("LimitOptions");
-        out.field("except", &self.except);
-        out.field("absent", &self.absent);
-        out.field("rules", &self.rules);
-        out.field("falls_back_in_minority", &self.falls_back_in_minority);
-        set(out, "limit_from", self.limit_from.as_ref());
-        set(out, "burst_from", self.burst_from.as_ref());
-        set(out, "burst_tiers", self.burst_tiers.as_ref());
-        set(out, "starts", self.starts.as_ref());
-        set(out, "starts_from", self.starts_from.as_ref());
-        set(out, "ban_after", self.ban_after);
-        set(out, "ban_within", self.ban_within);
-        set(out, "ipv4_prefix", self.ipv4_prefix);
-        set(out, "tolerance", self.tolerance);
-        set(
-            out,
-            "notify_at",
-            Some(&self.notify_at).filter(|it| !it.is_empty()),
-        );
-        set(out, "meter", self.is_metered.then_some(true));
-        set(out, "meter_tenants", self.meters_tenants.then_some(true));
-        set(out, "fair_by", self.fair_by.as_ref());
-        set(out, "fair_weight", self.fair_weight.as_ref());
-        if !self.match_any.is_empty() {
-            out.field("match_any", &self.match_any);
-        }
-        if !self.key_alternatives.is_empty() {
-            out.field("key_alternatives", &self.key_alternatives);
-        }
-        set(out, "cost_tiers", self.cost_tiers.as_ref());
-        set(out, "statuses", self.statuses.as_ref());
-        set(out, "refund_statuses", self.refund_statuses.as_ref());
-        set(out, "refusal_message", self.refusal_message.as_ref());
-        out.finish()
     }
 }
 
-/// One entry of `statuses`, before validation. Its tables have the form of [`LimitSpec::matches`].
-#[derive(Clone, Default, PartialEq, Eq)]
+/// One entry of `statuses`. Its tables are like those of [`LimitSpec`], and select the requests
+/// whose responses count.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StatusSpec {
     pub status: u64,
-    /// The response counts only if its request matches one of these tables, unless there are none.
-    pub matches: Vec<Vec<(String, Vec<String>)>>,
-    pub except: Vec<Vec<(String, Vec<String>)>>,
+    pub matches: Vec<Vec<ConditionSpec>>,
+    pub except: Vec<Vec<ConditionSpec>>,
     /// An attribute, each of whose values counts once in a window.
     pub distinct: Option<String>,
 }
 
-// As for `LimitOptions`: an entry without `distinct` must hash as it does on release 0.8.0.
-impl fmt::Debug for StatusSpec {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let out = &mut f.debug_struct("StatusSpec");
-        out.field("status", &self.status);
-        out.field("matches", &self.matches);
-        out.field("except", &self.except);
-        if let Some(distinct) = &self.distinct {
-            out.field("distinct", distinct);
+/// A limit, burst or weight.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Amount {
+    /// The same number for all checks.
+    Fixed(u64),
+    /// `{ by = "plan", values = { pro = 600 }, default = 60 }`.
+    Tiered(TierTable),
+    /// `{ from = "quota", default = 60, max = 1000 }`.
+    FromAttribute(AmountSource),
+    /// `unlimited = true`: a matching check is exempt from the whole policy. Only for a limit.
+    Unlimited,
+}
+
+impl Amount {
+    /// The number for a check that selects or states no other; `None` if that is unlimited.
+    pub(super) const fn default_units(&self) -> Option<u64> {
+        match self {
+            Self::Fixed(units) => Some(*units),
+            Self::Tiered(tiers) => tiers.default.units(),
+            Self::FromAttribute(source) => Some(source.default),
+            Self::Unlimited => None,
         }
-        out.finish()
+    }
+
+    pub(super) const fn tiers(&self) -> Option<&TierTable> {
+        match self {
+            Self::Tiered(tiers) => Some(tiers),
+            Self::Fixed(_) | Self::FromAttribute(_) | Self::Unlimited => None,
+        }
+    }
+
+    pub(super) const fn source(&self) -> Option<&AmountSource> {
+        match self {
+            Self::FromAttribute(source) => Some(source),
+            Self::Fixed(_) | Self::Tiered(_) | Self::Unlimited => None,
+        }
     }
 }
 
-/// A number that each check states: `{ from = "quota", max = 100000 }`.
+/// A number for each value of an attribute.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct NumberSource {
-    /// The attribute that holds it.
+pub struct TierTable {
     pub attribute: String,
+    /// Each value once.
+    pub values: Vec<(String, TierNumber)>,
+    /// For any other value, and where the attribute is absent.
+    pub default: TierNumber,
+}
+
+/// A number that each check states in an attribute.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AmountSource {
+    pub attribute: String,
+    /// For a check without the attribute.
+    pub default: u64,
     /// A larger number counts as this one.
     pub max: u64,
-}
-
-impl NumberSource {
-    /// The number in `attribute`, up to `max`.
-    #[must_use]
-    pub const fn new(attribute: String, max: u64) -> Self {
-        Self { attribute, max }
-    }
-}
-
-/// A burst for each value of an attribute: `{ by = "plan", values = { pro = 500 } }`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct BurstTiers {
-    /// The attribute.
-    pub attribute: String,
-    /// Each value once. No burst may be unlimited.
-    pub values: Vec<(String, TierNumber)>,
-}
-
-impl BurstTiers {
-    /// The bursts that `attribute` selects.
-    #[must_use]
-    pub const fn new(attribute: String, values: Vec<(String, TierNumber)>) -> Self {
-        Self { attribute, values }
-    }
-}
-
-/// How much a limit admits.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum LimitNumber {
-    /// The same number for all checks.
-    One(u64),
-    /// By the value of an attribute: `{ by = "plan", values = { free = 60 }, default = 60 }`.
-    By {
-        /// The attribute.
-        attribute: String,
-        /// Each value once.
-        values: Vec<(String, TierNumber)>,
-        /// For any other value, and where the attribute is absent.
-        default: TierNumber,
-    },
-    /// `unlimited = true`: a matching check is exempt from the whole policy.
-    Unlimited,
 }
 
 /// How much one tier admits.
@@ -261,6 +245,15 @@ pub enum TierNumber {
     Units(u64),
     /// The limit does not apply to this tier.
     Unlimited,
+}
+
+impl TierNumber {
+    pub(super) const fn units(self) -> Option<u64> {
+        match self {
+            Self::Units(units) => Some(units),
+            Self::Unlimited => None,
+        }
+    }
 }
 
 /// An algorithm and its parameters other than the limit, before validation.
@@ -297,7 +290,7 @@ pub enum AlgorithmSpec {
         /// The window.
         window: Nanos,
         /// The capacity; `None` means the limit.
-        burst: Option<u64>,
+        burst: Option<Amount>,
     },
     /// A queue that drains at limit / window.
     LeakyBucket {
@@ -311,6 +304,57 @@ pub enum AlgorithmSpec {
         /// The time after which an unreleased permit expires.
         ttl: Nanos,
     },
+}
+
+impl AlgorithmSpec {
+    /// The burst of a token bucket that sets one.
+    pub(super) const fn burst(&self) -> Option<&Amount> {
+        if let Self::TokenBucket { burst, .. } = self {
+            burst.as_ref()
+        } else {
+            None
+        }
+    }
+}
+
+/// Where calendar periods start: `starts = { from = "subscribed_at", default = 15 }`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StartSpec {
+    /// The attribute in which a check may state the start.
+    pub attribute: Option<String>,
+    /// As [`PeriodStart::parse`](crate::PeriodStart::parse) reads it. `None` is the calendar's own.
+    pub default: Option<String>,
+}
+
+/// What a check costs on a limit.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CostSpec {
+    /// The cost of the request.
+    Request,
+    /// A whole number, an attribute, or a sum of these such as `read+written`.
+    Terms(String),
+    /// `{ by = "method", values = { POST = 5 }, default = 1 }`.
+    Tiered(TierTable),
+}
+
+impl CostSpec {
+    /// The form that receipts record, in which tiers are their default.
+    pub(super) fn source(&self) -> CostSource {
+        match self {
+            Self::Request => CostSource::Request,
+            Self::Terms(text) => CostSource::Attribute(text.clone()),
+            Self::Tiered(tiers) => {
+                CostSource::Attribute(tiers.default.units().unwrap_or(0).to_string())
+            }
+        }
+    }
+
+    pub(super) const fn tiers(&self) -> Option<&TierTable> {
+        match self {
+            Self::Tiered(tiers) => Some(tiers),
+            Self::Request | Self::Terms(_) => None,
+        }
+    }
 }
 
 /// Where the cost of a check on a limit comes from.
@@ -344,6 +388,10 @@ pub struct BanSpec {
     pub escalate: f64,
     /// The longest ban: `max`. `None` is 24 hours, or `for` if that is longer.
     pub longest: Option<Nanos>,
+    /// The number of refusals, 1 to 10,000, that start the ban. `None` leaves that to failures.
+    pub after: Option<u64>,
+    /// The time within which those refusals must occur. `None` is the limit's window.
+    pub within: Option<Nanos>,
 }
 
 /// A reserved share, before validation: `set_aside = { by = "priority", values = ["critical"], share = 0.2 }`.
@@ -369,6 +417,15 @@ pub enum Fallback {
     Allow,
     /// Refuse with the reason `undecided`.
     Deny,
+}
+
+/// What a node on the minority side of a partition does with a limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Minority {
+    /// Keep deciding. The fingerprint omits this.
+    Decide,
+    /// Apply the limit's [`Fallback`].
+    Fallback,
 }
 
 /// An invalid field of a spec, and how to correct it. Nothing was changed.

@@ -11,7 +11,7 @@ use crate::{
     key::HashKey,
     policy::{
         CallKind, CheckError,
-        spec::{AlgorithmSpec, LimitNumber, LimitSpec},
+        spec::{AlgorithmSpec, Amount, ConditionSpec, LimitSpec},
     },
     request::Attributes,
     units::{Cost, Nanos},
@@ -27,7 +27,7 @@ pub(crate) fn spec(name: &str, key: &[&str]) -> LimitSpec {
     };
     LimitSpec {
         key: key.iter().map(|&attribute| attribute.to_owned()).collect(),
-        ..LimitSpec::new(name, LimitNumber::One(100), algorithm)
+        ..LimitSpec::new(name, Amount::Fixed(100), algorithm)
     }
 }
 
@@ -57,7 +57,7 @@ fn policy(specs: impl IntoIterator<Item = LimitSpec>) -> Policy {
 fn the_matching_limits_apply_in_their_order() {
     let mut free = spec("free", &["user"]);
     let plans = ["free".to_owned(), "trial*".to_owned()];
-    free.matches = vec![("plan".to_owned(), plans.to_vec())];
+    free.matches = vec![vec![ConditionSpec::new("plan", plans)]];
     let policy = policy([spec("all", &[]), free, spec("per-ip", &["ip"])]);
     let names = |pairs: &[(&str, &str)]| {
         let applied = policy

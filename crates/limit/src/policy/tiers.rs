@@ -24,8 +24,10 @@ use crate::{
         parse_network,
         route::{Case, ROUTE, Routes},
         set_aside::SetAsideShare,
-        spec::{AlgorithmSpec, LimitNumber, LimitOptions, LimitSpec, SpecError, TierNumber},
-        validation::{compile_algorithm, compile_ban, validate_attribute_name, validate_options},
+        spec::{AlgorithmSpec, Amount, AmountSource, LimitSpec, SpecError, TierNumber, TierTable},
+        validation::{
+            compile_algorithm, compile_ban, validate_attribute_name, validate_shared_settings,
+        },
     },
     request::{AttributeRules, Attributes, ascii_lowercase, parse_address},
     rule::{Ban, Enforcement, Rule, bucket_ceiling},
@@ -157,7 +159,7 @@ impl Tiers {
     }
 }
 
-pub(super) fn compile_tiers(spec: &LimitSpec, options: &LimitOptions) -> Result<Tiers, SpecError> {
+pub(super) fn compile_tiers(spec: &LimitSpec) -> Result<Tiers, SpecError> {
     let compiler = TierCompiler {
         algorithm: &spec.algorithm,
         ban: spec.ban.as_ref().map(compile_ban).transpose()?,
@@ -172,58 +174,58 @@ pub(super) fn compile_tiers(spec: &LimitSpec, options: &LimitOptions) -> Result<
             Enforcement::Enforced
         },
     };
-    validate_options(spec, options)?;
+    validate_shared_settings(spec)?;
     match &spec.limit {
-        LimitNumber::One(limit) => Ok(Tiers::One(compiler.rules(*limit, "limit")?)),
-        LimitNumber::Unlimited => {
+        Amount::Fixed(limit) | Amount::FromAttribute(AmountSource { default: limit, .. }) => {
+            Ok(Tiers::One(compiler.rules(*limit, "limit")?))
+        }
+        Amount::Unlimited => {
             // Validate the other parameters anyway: they apply again once `unlimited` is removed.
             compiler.rules(1, "limit")?;
             Ok(Tiers::Exempt)
         }
-        LimitNumber::By {
-            attribute,
-            values,
-            default,
-        } => {
-            let tiers = compile_listed("limit", attribute, values, |field, number| {
-                compiler.tier(number, field)
-            })?;
+        Amount::Tiered(table) => {
+            let tiers =
+                compile_listed("limit", table, |field, number| compiler.tier(number, field))?;
             Ok(Tiers::by_attribute(
-                attribute,
-                &options.rules,
+                &table.attribute,
+                &spec.attribute_rules,
                 tiers,
-                compiler.tier(*default, "limit.default")?,
+                compiler.tier(table.default, "limit.default")?,
             ))
         }
     }
 }
 
 /// Whether a setting of the limit has `by = "route"` and lists a template.
-pub(super) fn lists_templates(spec: &LimitSpec, options: &LimitOptions) -> bool {
+pub(super) fn lists_templates(spec: &LimitSpec) -> bool {
     let is_template = |by: &str, value: &str| by == ROUTE && value.starts_with('/');
-    let has_template = |by: &str, values: &[(String, TierNumber)]| {
-        values.iter().any(|(value, _)| is_template(by, value))
+    let has_template = |table: &TierTable| {
+        let mut values = table.values.iter();
+        values.any(|(value, _)| is_template(&table.attribute, value))
     };
-    let mut numbers = options
-        .cost_tiers
-        .iter()
-        .chain(&options.fair_weight)
-        .chain([&spec.limit]);
-    numbers.any(|number| matches!(number, LimitNumber::By { attribute, values, .. } if has_template(attribute, values)))
-        || options.burst_tiers.iter().any(|tiers| has_template(&tiers.attribute, &tiers.values))
-        || spec.set_aside.iter().any(|share| share.values.iter().any(|value| is_template(&share.attribute, value)))
+    let amounts = [
+        Some(&spec.limit),
+        spec.algorithm.burst(),
+        spec.fair_weight.as_ref(),
+    ];
+    let tables = amounts.into_iter().flatten().filter_map(Amount::tiers);
+    tables.chain(spec.cost.tiers()).any(has_template)
+        || spec.set_aside.iter().any(|share| {
+            let mut values = share.values.iter();
+            values.any(|value| is_template(&share.attribute, value))
+        })
 }
 
 /// Validates a setting's table of tiers. `compile` converts each number, and gets the name of its field for errors.
 pub(super) fn compile_listed<T>(
     setting: &str,
-    attribute: &str,
-    values: &[(String, TierNumber)],
+    table: &TierTable,
     mut compile: impl FnMut(&str, TierNumber) -> Result<T, SpecError>,
 ) -> Result<Vec<(String, T)>, SpecError> {
-    validate_tiers(setting, attribute, values)?;
-    let mut listed = Vec::with_capacity(values.len());
-    for (value, number) in values {
+    validate_tiers(setting, &table.attribute, &table.values)?;
+    let mut listed = Vec::with_capacity(table.values.len());
+    for (value, number) in &table.values {
         let field = format!("{setting}.values.{value}");
         listed.push((value.clone(), compile(&field, *number)?));
     }

@@ -7,12 +7,8 @@ use crate::{
     calendar::TimeZone,
     policy::{
         Policy,
-        spec::{
-            AlgorithmSpec, BanSpec, CostSource, Counted, Fallback, LimitNumber, LimitOptions,
-            LimitSpec, SpecError,
-        },
+        spec::{AlgorithmSpec, Amount, BanSpec, CostSpec, Counted, LimitSpec, SpecError},
     },
-    request::DEFAULT_IPV6_PREFIX,
     rule::{
         Algorithm, Alignment, Ban, Concurrency, FixedWindow, LeakyBucket, MAX_ESCALATION,
         MAX_LOG_LIMIT, MAX_SLICES, SlidingLog, SlidingWindow, TokenBucket,
@@ -28,28 +24,6 @@ pub const DEFAULT_SLICES: u64 = 10;
 pub const MAX_LIMITS_PER_POLICY: usize = 64;
 pub(super) const MAX_KEY_ATTRIBUTES: usize = 16;
 const DEFAULT_LONGEST_BAN: Nanos = Nanos::from_millis(24 * 3600 * 1000);
-
-impl LimitSpec {
-    /// A limit with defaults for all other settings.
-    #[must_use]
-    pub fn new(name: &str, limit: LimitNumber, algorithm: AlgorithmSpec) -> Self {
-        Self {
-            name: name.to_owned(),
-            matches: Vec::new(),
-            key: Vec::new(),
-            ipv6_prefix: DEFAULT_IPV6_PREFIX,
-            limit,
-            algorithm,
-            cost: CostSource::Request,
-            count: Counted::Requests,
-            ban: None,
-            set_aside: None,
-            shadow: false,
-            fallback: Fallback::LocalFull,
-            required: false,
-        }
-    }
-}
 
 pub(super) fn validate_attribute_name(field: &str, name: &str) -> Result<(), SpecError> {
     if name.is_empty() {
@@ -87,9 +61,11 @@ pub(super) fn compile_algorithm(
                 Alignment::Calendar(*unit, compile_zone(time_zone.as_deref())?),
             ))
         }
-        AlgorithmSpec::TokenBucket { window, burst } => {
-            compile_token_bucket(limit, *window, *burst)?
-        }
+        AlgorithmSpec::TokenBucket { window, burst } => compile_token_bucket(
+            limit,
+            *window,
+            burst.as_ref().and_then(Amount::default_units),
+        )?,
         AlgorithmSpec::LeakyBucket { window, queue } => {
             compile_leaky_bucket(limit, *window, *queue)?
         }
@@ -208,9 +184,9 @@ pub(super) fn compile_window(field: &str, window: Nanos) -> Result<Window, SpecE
 }
 
 /// Validates the settings that do not depend on the tier, and their combinations.
-pub(super) fn validate_options(spec: &LimitSpec, options: &LimitOptions) -> Result<(), SpecError> {
-    validate_ban_trigger(spec, options)?;
-    if let Some(prefix) = options.ipv4_prefix.filter(|it| !(1..=32).contains(it)) {
+pub(super) fn validate_shared_settings(spec: &LimitSpec) -> Result<(), SpecError> {
+    validate_ban_trigger(spec)?;
+    if let Some(prefix) = spec.ipv4_prefix.filter(|it| !(1..=32).contains(it)) {
         let problem = format!("{prefix} is out of range");
         return Err(SpecError::new("ipv4_prefix", problem, "from 1 to 32"));
     }
@@ -223,7 +199,7 @@ pub(super) fn validate_options(spec: &LimitSpec, options: &LimitOptions) -> Resu
             expected,
         ));
     }
-    if let CostSource::Attribute(name) = &spec.cost {
+    if let CostSpec::Terms(name) = &spec.cost {
         validate_attribute_name("cost", name)?;
     }
     if !(1..=128).contains(&spec.ipv6_prefix) {
@@ -234,20 +210,25 @@ pub(super) fn validate_options(spec: &LimitSpec, options: &LimitOptions) -> Resu
 }
 
 /// A ban needs something to start it: reported responses or failures, or a number of refusals (`ban.after`).
-fn validate_ban_trigger(spec: &LimitSpec, options: &LimitOptions) -> Result<(), SpecError> {
-    let (field, problem, expected) = match (&spec.ban, options.ban_after) {
-        (Some(_), None) if spec.count == Counted::Requests && options.statuses.is_none() => (
-            "ban",
-            "requires a limit that counts failures",
-            "set statuses = [401] or count = \"failures\", or add after = 10 to ban after that many refusals",
-        ),
-        (_, None) if options.ban_within.is_some() => {
-            ("ban.within", "requires `after`", "add after = 10")
-        }
-        (None, Some(_)) => ("ban.for", "is missing", "write for = \"1h\""),
-        (Some(_), _) | (None, None) => return Ok(()),
+fn validate_ban_trigger(spec: &LimitSpec) -> Result<(), SpecError> {
+    let Some(BanSpec {
+        after: None,
+        within,
+        ..
+    }) = spec.ban
+    else {
+        return Ok(());
     };
-    Err(SpecError::new(field, problem, expected))
+    if spec.count == Counted::Requests && spec.statuses.is_none() {
+        let problem = "requires a limit that counts failures";
+        let expected = "set statuses = [401] or count = \"failures\", or add after = 10 to ban after that many refusals";
+        return Err(SpecError::new("ban", problem, expected));
+    }
+    if within.is_some() {
+        let expected = "add after = 10";
+        return Err(SpecError::new("ban.within", "requires `after`", expected));
+    }
+    Ok(())
 }
 
 #[expect(

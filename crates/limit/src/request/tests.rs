@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
 
 use super::{AttributeRules, Repeated, client_address, is_credential};
-use crate::{AlgorithmSpec, HashKey, KeyHash, Limit, LimitNumber, LimitSpec, Nanos};
+use crate::{AlgorithmSpec, Amount, HashKey, KeyHash, Limit, LimitSpec, Nanos};
 
 fn values<'a>(fields: &[(&str, &'a str)], name: &str) -> Vec<Cow<'a, str>> {
     let found = fields.iter().filter(|(field, _)| *field == name);
@@ -188,7 +188,7 @@ fn counter(fields: &[(&str, &str)]) -> KeyHash {
     let algorithm = AlgorithmSpec::SlidingLog {
         window: Nanos::from_millis(1),
     };
-    let mut spec = LimitSpec::new("l", LimitNumber::One(1), algorithm);
+    let mut spec = LimitSpec::new("l", Amount::Fixed(1), algorithm);
     spec.key = ["method", "path", "host", "query.k", "header.Authorization"]
         .map(String::from)
         .into();

@@ -17,8 +17,8 @@ use std::{
 
 use tollgate_cluster::sabotage::NodeMutant;
 use tollgate_limit::{
-    ActionError, AlgorithmSpec, AmendedLimit, Attributes, CallKind, Cost, DecidedCheck, Decider,
-    Fallback, HashKey, Limit, LimitCheck, LimitNumber, LimitSpec, Mode, Nanos, Question,
+    ActionError, AlgorithmSpec, AmendedLimit, Amount, Attributes, CallKind, Cost, DecidedCheck,
+    Decider, Fallback, HashKey, Limit, LimitCheck, LimitSpec, Mode, Nanos, Question,
     RECEIPT_CLOCK_SKEW, RECEIPT_LIFETIMES, Receipt, SpecError, Subject,
 };
 use tracing::warn;
@@ -283,7 +283,7 @@ fn limit(lifetime: Nanos, hash_key: &HashKey) -> Result<Arc<Limit>, SpecError> {
     let spec = LimitSpec {
         key: vec![ID.to_owned()],
         fallback: Fallback::Deny,
-        ..LimitSpec::new("ids", LimitNumber::One(1), algorithm)
+        ..LimitSpec::new("ids", Amount::Fixed(1), algorithm)
     };
     // Names in policies and checks cannot contain a space, so they cannot collide with this one.
     Limit::internal("used once", spec, hash_key).map(Arc::new)

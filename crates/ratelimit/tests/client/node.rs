@@ -15,8 +15,8 @@ use rustls::{
 };
 use tokio::sync::{Notify, mpsc};
 use tollgate_limit::{
-    AlgorithmSpec, CheckId, Cost, CounterSelection, DecidedCheck, Fallback, HashKey, KeyHash,
-    Limit, LimitCheck, LimitNumber, LimitSpec, Nanos, NodeId, Outcome, Reason, Verdict,
+    AlgorithmSpec, Amount, CheckId, Cost, CounterSelection, DecidedCheck, Fallback, HashKey,
+    KeyHash, Limit, LimitCheck, LimitSpec, Nanos, NodeId, Outcome, Reason, Verdict,
 };
 use tollgate_ratelimit::{Credentials, Fault};
 use tollgate_wire::{
@@ -307,7 +307,7 @@ fn decided(name: &str, window: Nanos, verdict: Verdict) -> LimitCheck {
     let spec = LimitSpec {
         key: vec!["ip".to_owned()],
         fallback: Fallback::Deny,
-        ..LimitSpec::new(name, LimitNumber::One(100), algorithm)
+        ..LimitSpec::new(name, Amount::Fixed(100), algorithm)
     };
     let limit = Limit::inline(spec, &HashKey::new([0; 16])).unwrap();
     let selection = CounterSelection {

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use tollgate_limit::{
-    AlgorithmSpec, AttributeError, Attributes, CallKind, CheckError, CheckOptions, Cost,
-    DecidedCheck, LimitNumber, LimitSpec, Mode, Nanos, Question, Receipt, Subject,
+    AlgorithmSpec, Amount, AttributeError, Attributes, CallKind, CheckError, CheckOptions,
+    ConditionSpec, Cost, DecidedCheck, LimitSpec, Mode, Nanos, Question, Receipt, Subject,
 };
 use tollgate_node::{Clock as _, Node};
 
@@ -17,9 +17,9 @@ pub type Values<'a> = &'a [(&'a str, &'a str)];
 #[must_use]
 pub fn limit(name: &str, units: u64, algorithm: AlgorithmSpec) -> LimitSpec {
     LimitSpec {
-        matches: vec![(name.to_owned(), vec!["*".to_owned()])],
+        matches: vec![vec![ConditionSpec::new(name, ["*"])]],
         key: vec![name.to_owned()],
-        ..LimitSpec::new(name, LimitNumber::One(units), algorithm)
+        ..LimitSpec::new(name, Amount::Fixed(units), algorithm)
     }
 }
 

@@ -1,7 +1,9 @@
 //! The workload of a run: every algorithm and fallback, refunds, resets, permits and bans.
 
 use rand::{RngExt, SeedableRng, rngs::StdRng};
-use tollgate_limit::{AlgorithmSpec, BanSpec, Counted, Ending, Fallback, LimitSpec, Mode, Nanos};
+use tollgate_limit::{
+    AlgorithmSpec, Amount, BanSpec, Counted, Ending, Fallback, LimitSpec, Mode, Nanos,
+};
 
 use crate::{
     load::{FollowUp, LoadSpec},
@@ -32,7 +34,10 @@ pub(super) fn limits(seed: u64) -> Vec<LimitSpec> {
         slices: 10,
         hard: false,
     };
-    let token = |window: Nanos, burst: Option<u64>| TokenBucket { window, burst };
+    let token = |window: Nanos, burst: Option<u64>| TokenBucket {
+        window,
+        burst: burst.map(Amount::Fixed),
+    };
     let leaky = |window: Nanos, queue: Option<u64>| LeakyBucket { window, queue };
     let mut limits = vec![
         limit("lasting", 400, window(HOUR)),
@@ -55,6 +60,8 @@ pub(super) fn limits(seed: u64) -> Vec<LimitSpec> {
                 length: HOUR,
                 escalate: 1.0,
                 longest: None,
+                after: None,
+                within: None,
             }),
             ..limit("login", 5, window(HOUR))
         },

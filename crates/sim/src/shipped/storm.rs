@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
 use tokio::{task::JoinSet, time::sleep};
-use tollgate_limit::{AlgorithmSpec, LimitNumber, LimitSpec, Nanos};
+use tollgate_limit::{AlgorithmSpec, Amount, LimitSpec, Nanos};
 use tollgate_node::Timeouts;
 
 use self::customer::{Customer, Habit, LIMIT};
@@ -136,10 +136,10 @@ fn limits() -> Vec<LimitSpec> {
     let mut limits = ask::every_algorithm(LIMIT, WINDOW);
     for spec in &mut limits {
         if let AlgorithmSpec::TokenBucket { burst, .. } = &mut spec.algorithm {
-            *burst = Some(LIMIT);
+            *burst = Some(Amount::Fixed(LIMIT));
         }
         if is_bucket(&spec.name) {
-            spec.limit = LimitNumber::One(1_000);
+            spec.limit = Amount::Fixed(1_000);
         }
     }
     limits

@@ -37,6 +37,8 @@ fn log_ins() -> LimitSpec {
             length: HOUR,
             escalate: 2.0,
             longest: None,
+            after: None,
+            within: None,
         }),
         ..limit("account", 5, window(MINUTE))
     }

@@ -358,7 +358,7 @@ fn a_fallback_does_not_start_from_what_was_released_or_settled_elsewhere() {
 /// One limit whose cost comes from an attribute, and one that counts checks.
 fn tokens_and_calls(calls: u64) -> [LimitSpec; 2] {
     let tokens = LimitSpec {
-        cost: tollgate_limit::CostSource::Attribute("tokens".to_owned()),
+        cost: tollgate_limit::CostSpec::Terms("tokens".to_owned()),
         ..users()
     };
     [tokens, limit("route", calls, window(HOUR))]
@@ -442,6 +442,8 @@ fn a_failure_reported_for_a_failed_over_check_bans_at_the_owner() {
             length: Nanos::from_millis(600_000),
             escalate: 1.0,
             longest: None,
+            after: None,
+            within: None,
         }),
         fallback: Fallback::LocalFull,
         ..limit("user", 2, window(HOUR))

@@ -4,7 +4,7 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use tokio::time::{sleep, timeout};
 use tollgate_limit::{
-    AlgorithmSpec, Attributes, CallKind, CheckOptions, Cost, DecidedCheck, Fallback, LimitNumber,
+    AlgorithmSpec, Amount, Attributes, CallKind, CheckOptions, Cost, DecidedCheck, Fallback,
     LimitSpec, Mode, Nanos, Question, Subject,
 };
 use tollgate_node::{CounterReading, Node, Timeouts};
@@ -169,7 +169,7 @@ fn spec(fallback: Fallback) -> LimitSpec {
         fallback,
         ..LimitSpec::new(
             LIMIT,
-            LimitNumber::One(LIMIT_UNITS),
+            Amount::Fixed(LIMIT_UNITS),
             AlgorithmSpec::SlidingWindow {
                 window: Nanos::from_millis(3_600_000),
                 slices: 10,

@@ -37,6 +37,8 @@ fn run(nodes: u8, scenario: impl AsyncFnOnce(&Rig)) {
             length: MONTH,
             escalate: 1.0,
             longest: None,
+            after: None,
+            within: None,
         }),
         // The ban outlasts the window.
         ..limit("login", 2, window(Nanos::from_millis(10_000)))

@@ -14,8 +14,8 @@ use std::{ops::Range, sync::Arc, time::Duration};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::time::sleep;
 use tollgate_limit::{
-    ActionError, AlgorithmSpec, CallKind, CheckOptions, DecidedBy, Limit, LimitNumber,
-    LimitOptions, Nanos, Policies, ReceiptTerms, RefusalCause, TierNumber,
+    ActionError, AlgorithmSpec, Amount, CallKind, CheckOptions, DecidedBy, Limit, Nanos, Policies,
+    ReceiptTerms, RefusalCause, TierNumber, TierTable,
 };
 use tollgate_node::Timeouts;
 use tollgate_sim::{
@@ -68,21 +68,18 @@ impl Bucket {
         let node = rig.start(seat).unwrap();
         let algorithm = AlgorithmSpec::TokenBucket {
             window: Nanos::from_millis(60_000),
-            burst: Some(self.burst),
+            burst: Some(Amount::Fixed(self.burst)),
         };
-        let mut options = LimitOptions::default();
-        options.fair_by = Some(vec!["tenant".to_owned()]);
-        options.fair_weight = Some(LimitNumber::By {
+        let mut budget = limit("budget", self.per_minute, algorithm);
+        budget.fair_by = Some(vec!["tenant".to_owned()]);
+        budget.fair_weight = Some(Amount::Tiered(TierTable {
             attribute: "weight".to_owned(),
             values: vec![("3".to_owned(), TierNumber::Units(3))],
             default: TierNumber::Units(1),
-        });
+        }));
         let mut policies = Policies::new();
-        for (spec, options) in [
-            (limit("budget", self.per_minute, algorithm), options),
-            (limit("closed", 0, window(HOUR)), LimitOptions::default()),
-        ] {
-            let limit = Limit::with_options(POLICY, spec, options, &node.config().hash_key);
+        for spec in [budget, limit("closed", 0, window(HOUR))] {
+            let limit = Limit::new(POLICY, spec, &node.config().hash_key);
             policies.add(POLICY, limit.unwrap()).unwrap();
         }
         node.replace_policies(policies);

@@ -23,7 +23,8 @@ use tokio::{
 };
 use tollgate_cluster::Cause;
 use tollgate_limit::{
-    Action, ActionError, AlgorithmSpec, Cost, LimitSpec, Nanos, ReceiptTerms, Usage, UsageItem,
+    Action, ActionError, AlgorithmSpec, Amount, Cost, LimitSpec, Nanos, ReceiptTerms, Usage,
+    UsageItem,
 };
 use tollgate_node::{CorrectionObserver, Node, Timeouts};
 use tollgate_sim::{
@@ -289,7 +290,7 @@ fn limits() -> Vec<LimitSpec> {
     };
     let token = AlgorithmSpec::TokenBucket {
         window: day,
-        burst: Some(UNITS),
+        burst: Some(Amount::Fixed(UNITS)),
     };
     let leaky = AlgorithmSpec::LeakyBucket {
         window: day,

@@ -49,6 +49,8 @@ impl Fixture {
                 length: HOUR,
                 escalate: 1.0,
                 longest: None,
+                after: None,
+                within: None,
             }),
             ..limit("login", 3, window(HOUR))
         };

@@ -6,7 +6,7 @@ use tokio::{
     task::JoinSet,
     time::{advance, sleep},
 };
-use tollgate_limit::{Fallback, Limit, LimitOptions, LimitSpec, Policies};
+use tollgate_limit::{Fallback, Limit, LimitSpec, Minority, Policies};
 use tollgate_node::Timeouts;
 use tollgate_sim::rig::{POLICY, Rig, Seat};
 
@@ -206,11 +206,10 @@ fn a_limit_can_apply_its_fallback_in_a_minority() {
             for (_, node) in rig.nodes() {
                 let spec = LimitSpec {
                     fallback,
+                    minority: Some(Minority::Fallback),
                     ..limit("user", UNITS, window(HOUR))
                 };
-                let mut options = LimitOptions::default();
-                options.falls_back_in_minority = true;
-                let limit = Limit::with_options(POLICY, spec, options, &node.config().hash_key);
+                let limit = Limit::new(POLICY, spec, &node.config().hash_key);
                 let mut policies = Policies::new();
                 policies.add(POLICY, limit.unwrap()).unwrap();
                 node.replace_policies(policies);

@@ -51,6 +51,8 @@ fn run(nodes: u8, scenario: impl AsyncFnOnce(Cluster)) {
                 length: LONG,
                 escalate: 1.0,
                 longest: None,
+                after: None,
+                within: None,
             }),
             ..limit("login", 1, window(Nanos::from_millis(10_000)))
         },

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 use tollgate_limit::{
-    AlgorithmSpec, BanSpec, CallKind, CheckOptions, Cost, CostSource, Counted, DecidedBy,
-    DecidedCheck, Enforcement, Fallback, Limit, LimitOptions, LimitSpec, Nanos, Outcome, Policies,
+    AlgorithmSpec, BanSpec, CallKind, CheckOptions, Cost, CostSpec, Counted, DecidedBy,
+    DecidedCheck, Enforcement, Fallback, Limit, LimitSpec, Minority, Nanos, Outcome, Policies,
     Reason, SetAsideSpec, Share, StatusSpec,
 };
 use tollgate_node::Timeouts;
@@ -28,34 +28,35 @@ const BAN: BanSpec = BanSpec {
     length: HOUR,
     escalate: 1.0,
     longest: None,
+    after: None,
+    within: None,
 };
 
-type Definition = (LimitSpec, LimitOptions);
-type Change = fn(&mut Definition);
+type Change = fn(&mut LimitSpec);
 
-fn plain(name: &str, units: u64) -> Definition {
-    (limit(name, units, window(HOUR)), LimitOptions::default())
+fn plain(name: &str, units: u64) -> LimitSpec {
+    limit(name, units, window(HOUR))
 }
 
-fn count_404((_, options): &mut Definition) {
-    options.statuses = Some(vec![StatusSpec {
+fn count_404(spec: &mut LimitSpec) {
+    spec.statuses = Some(vec![StatusSpec {
         status: 404,
         ..StatusSpec::default()
     }]);
 }
 
-fn scanners(units: u64) -> Definition {
-    let mut definition = plain("scanner", units);
-    count_404(&mut definition);
-    definition.0.ban = Some(BAN);
-    definition
+fn scanners(units: u64) -> LimitSpec {
+    let mut spec = plain("scanner", units);
+    count_404(&mut spec);
+    spec.ban = Some(BAN);
+    spec
 }
 
-fn load(rig: &Rig, limits: &[Definition]) {
+fn load(rig: &Rig, limits: &[LimitSpec]) {
     for (_, node) in rig.nodes() {
         let mut policies = Policies::new();
-        for (spec, options) in limits.iter().cloned() {
-            let limit = Limit::with_options(POLICY, spec, options, &node.config().hash_key);
+        for spec in limits.iter().cloned() {
+            let limit = Limit::new(POLICY, spec, &node.config().hash_key);
             policies.add(POLICY, limit.unwrap()).unwrap();
         }
         node.replace_policies(policies);
@@ -100,78 +101,77 @@ async fn flood(rig: &Rig, values: Values<'_>, options: CheckOptions) -> u64 {
 }
 
 /// A limit of each algorithm and with each option, none of which refuses.
-fn second_limits() -> Vec<Definition> {
+fn second_limits() -> Vec<LimitSpec> {
     let changes: [(&str, Change); 17] = [
         ("statuses", count_404),
         ("statuses-ban", |it| {
             count_404(it);
-            it.0.ban = Some(BAN);
+            it.ban = Some(BAN);
         }),
         ("statuses-shadow", |it| {
             count_404(it);
-            it.0.shadow = true;
+            it.shadow = true;
         }),
         ("distinct", |it| {
             count_404(it);
-            it.1.statuses.as_mut().unwrap()[0].distinct = Some("path".to_owned());
+            it.statuses.as_mut().unwrap()[0].distinct = Some("path".to_owned());
         }),
-        ("shadow", |it| it.0.shadow = true),
+        ("shadow", |it| it.shadow = true),
         ("estimate", |it| {
-            it.0.cost = CostSource::Attribute("tokens".to_owned());
+            it.cost = CostSpec::Terms("tokens".to_owned());
         }),
         ("failures", |it| {
-            it.0.count = Counted::Failures;
-            it.0.ban = Some(BAN);
+            it.count = Counted::Failures;
+            it.ban = Some(BAN);
         }),
         ("ban-after", |it| {
-            it.0.ban = Some(BAN);
-            it.1.ban_after = Some(5);
+            it.ban = Some(BanSpec {
+                after: Some(5),
+                ..BAN
+            });
         }),
         ("set-aside", |it| {
-            it.0.set_aside = Some(SetAsideSpec {
+            it.set_aside = Some(SetAsideSpec {
                 attribute: "priority".to_owned(),
                 values: vec!["high".to_owned()],
                 share: 0.2,
             });
         }),
-        ("fallback-allow", |it| it.0.fallback = Fallback::Allow),
-        ("fallback-deny", |it| it.0.fallback = Fallback::Deny),
-        ("fallback-fair", |it| it.0.fallback = Fallback::LocalFair),
-        ("minority", |it| it.1.falls_back_in_minority = true),
+        ("fallback-allow", |it| it.fallback = Fallback::Allow),
+        ("fallback-deny", |it| it.fallback = Fallback::Deny),
+        ("fallback-fair", |it| it.fallback = Fallback::LocalFair),
+        ("minority", |it| it.minority = Some(Minority::Fallback)),
         ("tolerance", |it| {
-            it.0.algorithm = AlgorithmSpec::FixedWindow { window: HOUR };
-            it.1.tolerance = Share::new(0.05);
+            it.algorithm = AlgorithmSpec::FixedWindow { window: HOUR };
+            it.tolerance = Share::new(0.05);
         }),
-        ("meter", |it| it.1.is_metered = true),
+        ("meter", |it| it.is_metered = true),
         ("notify-at", |it| {
-            it.1.notify_at = Vec::from_iter(Share::new(0.8));
+            it.notify_at = Vec::from_iter(Share::new(0.8));
         }),
         ("fair-by", |it| {
             let window = Nanos::from_millis(60_000);
-            it.0.algorithm = AlgorithmSpec::TokenBucket {
+            it.algorithm = AlgorithmSpec::TokenBucket {
                 window,
                 burst: None,
             };
-            it.1.fair_by = Some(vec!["user".to_owned()]);
+            it.fair_by = Some(vec!["user".to_owned()]);
         }),
     ];
     let algorithms = every_algorithm(5_000, HOUR).into_iter();
     let options = changes.map(|(name, change)| {
-        let mut definition = plain(name, 5_000);
-        change(&mut definition);
-        definition
+        let mut spec = plain(name, 5_000);
+        change(&mut spec);
+        spec
     });
-    algorithms
-        .map(|spec| (spec, LimitOptions::default()))
-        .chain(options)
-        .collect()
+    algorithms.chain(options).collect()
 }
 
 #[test]
 fn a_refused_flood_stays_at_its_entry_node_beside_any_limit() {
     run(3, Timeouts::adaptive(), async |rig| {
         for (number, second) in second_limits().into_iter().enumerate() {
-            let name = second.0.name.clone();
+            let name = second.name.clone();
             load(rig, &[plain("user", 1), second, scanners(1)]);
             let mut options = CheckOptions::default();
             options.is_reservation = name == "estimate";

@@ -6,7 +6,7 @@
 use std::{borrow::Cow, time::Duration};
 
 use serde::{Deserialize, Serialize};
-use tollgate_limit::{AlgorithmSpec, CalendarUnit, Fallback, Nanos};
+use tollgate_limit::{AlgorithmSpec, Amount, CalendarUnit, Fallback, Nanos};
 
 use crate::rule::RawUnit;
 
@@ -138,7 +138,7 @@ impl From<&InlineAlgorithm<'_>> for AlgorithmSpec {
                 burst,
             } => Self::TokenBucket {
                 window: Nanos::new(*window_nanos),
-                burst: *burst,
+                burst: burst.map(Amount::Fixed),
             },
             InlineAlgorithm::LeakyBucket {
                 window_nanos,

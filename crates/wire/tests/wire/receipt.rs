@@ -5,9 +5,9 @@ use std::sync::Arc;
 use allocation_counter::measure;
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use tollgate_limit::{
-    AlgorithmSpec, ChargedAt, Cost, CostSource, Counted, DecidedBy, DecidedCheck, HashKey, KeyHash,
-    KeyHasher, Limit, LimitCheck, LimitNumber, LimitSpec, MAX_LIMITS_PER_POLICY, MAX_NAME_LENGTH,
-    Nanos, Receipt, ReceiptTerms, Rule,
+    AlgorithmSpec, Amount, ChargedAt, Cost, CostSource, CostSpec, Counted, DecidedBy, DecidedCheck,
+    HashKey, KeyHash, KeyHasher, Limit, LimitCheck, LimitSpec, MAX_LIMITS_PER_POLICY,
+    MAX_NAME_LENGTH, Nanos, Receipt, ReceiptTerms, Rule,
 };
 use tollgate_wire::{
     CodecError,
@@ -49,9 +49,9 @@ fn failures(name: &str, attribute: &str) -> Arc<Limit> {
         window: Nanos::from_millis(60_000),
     };
     let spec = LimitSpec {
-        cost: CostSource::Attribute(attribute.to_owned()),
+        cost: CostSpec::Terms(attribute.to_owned()),
         count: Counted::Failures,
-        ..LimitSpec::new(name, LimitNumber::One(100), algorithm)
+        ..LimitSpec::new(name, Amount::Fixed(100), algorithm)
     };
     Arc::new(Limit::inline(spec, &KEY).unwrap())
 }
@@ -203,11 +203,7 @@ fn a_check_without_charges_has_an_empty_receipt() {
 fn a_permit_id_records_only_permits() {
     let permit = |name: &str| {
         let ttl = Nanos::from_millis(60_000);
-        let spec = LimitSpec::new(
-            name,
-            LimitNumber::One(100),
-            AlgorithmSpec::Concurrency { ttl },
-        );
+        let spec = LimitSpec::new(name, Amount::Fixed(100), AlgorithmSpec::Concurrency { ttl });
         let limit = Arc::new(Limit::inline(spec, &KEY).unwrap());
         LimitCheck {
             rule: *limit.representative_rule().unwrap(),

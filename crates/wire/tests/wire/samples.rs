@@ -3,9 +3,9 @@
 use std::{sync::Arc, time::Duration};
 
 use tollgate_limit::{
-    Algorithm, AlgorithmSpec, Alignment, Ban, Body, CalendarUnit, Change, CheckId, Concurrency,
-    Cost, CounterKind, CounterSelection, DecidedBy, DecidedCheck, Enforcement, Fallback,
-    FixedWindow, HashKey, KeyHash, LeakyBucket, Limit, LimitCheck, LimitNumber, LimitSpec, Nanos,
+    Algorithm, AlgorithmSpec, Alignment, Amount, Ban, Body, CalendarUnit, Change, CheckId,
+    Concurrency, Cost, CounterKind, CounterSelection, DecidedBy, DecidedCheck, Enforcement,
+    Fallback, FixedWindow, HashKey, KeyHash, LeakyBucket, Limit, LimitCheck, LimitSpec, Nanos,
     NodeId, Outcome, Reason, Rule, Series, SlidingLog, SlidingWindow, SlotId, SlotSet, TimeZone,
     TokenBucket, Verdict, Window, WriterId,
 };
@@ -272,7 +272,7 @@ pub(crate) fn limit(name: &str) -> Arc<Limit> {
         fallback: Fallback::Deny,
         ..LimitSpec::new(
             name,
-            LimitNumber::One(100),
+            Amount::Fixed(100),
             AlgorithmSpec::SlidingWindow {
                 window: Nanos::from_millis(60_000),
                 slices: 10,

@@ -1,8 +1,8 @@
 //! A policy file has the same fingerprint in every release that can read it, or a mixed cluster would report that its
 //! policies differ.
 //!
-//! The fingerprint hashes `Debug` output. If this test fails, restore that output and leave the values alone: a new
-//! field must appear only when it is set, as in the `Debug` of `LimitOptions`.
+//! If this test fails, restore the text that `limit/fingerprint.rs` in `tollgate-limit` writes, and
+//! leave the values alone. A new field must appear in that text only when it is set.
 
 use std::path::{Path, PathBuf};
 

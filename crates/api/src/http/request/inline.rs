@@ -10,7 +10,7 @@ use std::borrow::Cow;
 use serde::de::{DeserializeSeed as _, IgnoredAny, MapAccess};
 use serde_json::value::RawValue;
 use tollgate_limit::{
-    AlgorithmFields, AlgorithmKind, CalendarUnit, Fallback, LimitNumber, LimitSpec, Nanos,
+    AlgorithmFields, AlgorithmKind, Amount, CalendarUnit, Fallback, LimitSpec, Nanos,
 };
 
 use self::algorithm::{ALGORITHM, CALENDAR, SLICES, TTL, WINDOW, spec_of};
@@ -92,7 +92,7 @@ impl<'a> InlineBody<'a> {
             fallback: fallback_of(self.fallback, self.share)?,
             ..LimitSpec::new(
                 &name,
-                LimitNumber::One(limit),
+                Amount::Fixed(limit),
                 spec_of(self.algorithm.unwrap_or_default(), self.algorithm_fields)?,
             )
         })
@@ -145,7 +145,7 @@ impl<'a> InlineBody<'a> {
                 set_once(&mut algorithm_fields.hard, "limit.hard", hard)
             }
             "burst" => {
-                let burst = units("limit.burst", &map.next_value()?);
+                let burst = units("limit.burst", &map.next_value()?).map(Amount::Fixed);
                 set_once(&mut algorithm_fields.burst, "limit.burst", burst)
             }
             "queue" => {

@@ -1,7 +1,7 @@
 //! `POST /v1/check-request`. The table in `clients/cases.json` compares its attributes with forward-auth's on real nodes.
 
 use serde_json::{Value, json};
-use tollgate_limit::{AlgorithmSpec, DecidedBy, LimitNumber, LimitSpec, Nanos, Outcome, Verdict};
+use tollgate_limit::{AlgorithmSpec, Amount, DecidedBy, LimitSpec, Nanos, Outcome, Verdict};
 
 use super::{TestResponse, Tester};
 use crate::{
@@ -58,7 +58,7 @@ async fn a_description_that_lacks_a_field_is_not_charged() {
 #[tokio::test(start_paused = true)]
 async fn a_check_that_overtakes_a_release_is_admitted() {
     let ttl = Nanos::from_millis(60_000);
-    let permits = LimitSpec::new("l", LimitNumber::One(1), AlgorithmSpec::Concurrency { ttl });
+    let permits = LimitSpec::new("l", Amount::Fixed(1), AlgorithmSpec::Concurrency { ttl });
     let tester = Tester::with(
         HttpConfig::default(),
         FakeChecker::new().and("jobs", permits),

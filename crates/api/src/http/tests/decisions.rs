@@ -141,6 +141,8 @@ async fn a_ban_has_its_problem() {
             length: Nanos::from_millis(60_000),
             escalate: 1.0,
             longest: None,
+            after: None,
+            within: None,
         }),
         ..spec("attempts", 5, 60_000, &["user"])
     };

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use bytes::Bytes;
 use http::{Method, Request, request::Builder};
 use http_body_util::Full;
-use tollgate_limit::{DecidedBy, LimitSpec, Nanos, Outcome, Reason, Verdict};
+use tollgate_limit::{ConditionSpec, DecidedBy, LimitSpec, Nanos, Outcome, Reason, Verdict};
 
 use super::{TestResponse, Tester};
 use crate::{
@@ -23,7 +23,7 @@ fn one(name: &str, key: &[&str]) -> LimitSpec {
 
 fn matching(name: &str, attribute: &str, pattern: &str, key: &[&str]) -> LimitSpec {
     LimitSpec {
-        matches: vec![(attribute.to_owned(), vec![pattern.to_owned()])],
+        matches: vec![vec![ConditionSpec::new(attribute, [pattern])]],
         ..one(name, key)
     }
 }

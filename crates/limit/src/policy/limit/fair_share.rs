@@ -8,7 +8,7 @@ use std::{
 use super::KeyBuilder;
 use crate::{
     policy::{
-        spec::{AlgorithmSpec, LimitNumber, LimitOptions, LimitSpec, SpecError, TierNumber},
+        spec::{AlgorithmSpec, Amount, LimitSpec, SpecError, TierNumber},
         tiers::{TierMap, compile_listed},
         validation::validate_key,
     },
@@ -31,10 +31,10 @@ pub struct FairShare {
 impl FairShare {
     /// `None` without `fair_by`. `key` builds the limit's keys, and tenants are read in the same way.
     pub(super) fn compile(
-        options: &LimitOptions,
+        spec: &LimitSpec,
         key: &KeyBuilder,
     ) -> Result<Option<Box<Self>>, SpecError> {
-        let Some(names) = &options.fair_by else {
+        let Some(names) = &spec.fair_by else {
             return Ok(None);
         };
         let mut share = Self {
@@ -44,18 +44,18 @@ impl FairShare {
             has_seen_tenant: AtomicBool::new(false),
             anonymous_checks: AtomicU64::new(0),
         };
-        match &options.fair_weight {
+        match &spec.fair_weight {
             None => {}
-            Some(LimitNumber::By {
-                attribute,
-                values,
-                default,
-            }) => {
-                let listed = compile_listed("fair_weight", attribute, values, weight)?;
-                share.weights = Some(TierMap::new(attribute, &options.rules, listed));
-                share.default_weight = weight("fair_weight.default", *default)?;
+            Some(Amount::Tiered(table)) => {
+                let listed = compile_listed("fair_weight", table, weight)?;
+                share.weights = Some(TierMap::new(
+                    &table.attribute,
+                    &spec.attribute_rules,
+                    listed,
+                ));
+                share.default_weight = weight("fair_weight.default", table.default)?;
             }
-            Some(LimitNumber::One(_) | LimitNumber::Unlimited) => {
+            Some(Amount::Fixed(_) | Amount::FromAttribute(_) | Amount::Unlimited) => {
                 let expected = "write { by = \"plan\", values = { pro = 3 }, default = 1 }";
                 return Err(SpecError::new(
                     "fair_weight",
@@ -134,13 +134,13 @@ impl FairShare {
 }
 
 /// Rejects `fair_by` where it cannot work.
-pub(super) fn validate(spec: &LimitSpec, options: &LimitOptions) -> Result<(), SpecError> {
+pub(super) fn validate(spec: &LimitSpec) -> Result<(), SpecError> {
     const EXAMPLE: &str = "write fair_by = [\"tenant\"]";
     const REMOVE: &str = "remove one of the two";
-    let Some(names) = &options.fair_by else {
-        return match options.fair_weight {
+    let Some(names) = &spec.fair_by else {
+        return match spec.fair_weight {
             Some(_) => Err(SpecError::new("fair_weight", "requires fair_by", EXAMPLE)),
-            None if options.meters_tenants => {
+            None if spec.meters_tenants => {
                 Err(SpecError::new("meter_tenants", "requires fair_by", EXAMPLE))
             }
             None => Ok(()),
@@ -150,7 +150,7 @@ pub(super) fn validate(spec: &LimitSpec, options: &LimitOptions) -> Result<(), S
     validate_key(names).map_err(|error| SpecError::new("fair_by", error.wrong, error.right))?;
     if names.is_empty() {
         reject("is empty", EXAMPLE)
-    } else if spec.limit == LimitNumber::Unlimited {
+    } else if spec.limit == Amount::Unlimited {
         reject(
             "cannot be combined with unlimited = true, which counts nothing",
             REMOVE,
@@ -160,7 +160,7 @@ pub(super) fn validate(spec: &LimitSpec, options: &LimitOptions) -> Result<(), S
             "works only with a token bucket",
             "write algorithm = \"token-bucket\"",
         )
-    } else if options.tolerance.is_some() {
+    } else if spec.tolerance.is_some() {
         reject(
             "cannot be combined with tolerance, because the owner must see every check",
             REMOVE,

@@ -15,7 +15,7 @@ use crate::{
         NetworkList, parse_network,
         route::ROUTE,
         share::Share,
-        spec::{LimitNumber, LimitOptions, LimitSpec, TableId, TierNumber},
+        spec::{Amount, ConditionSpec, LimitSpec, TierNumber, TierTable},
     },
     request::{AMBIGUOUS_PATH, Attributes, WHOLE_QUERY, credential_masks::Mask},
 };
@@ -47,26 +47,17 @@ pub struct LimitDescription {
 }
 
 fn describe_statuses(
-    options: &LimitOptions,
-    all_of: &impl Fn(TableId, &[(String, Vec<String>)]) -> String,
+    spec: &LimitSpec,
+    all_of: &impl Fn(&[ConditionSpec]) -> String,
 ) -> Option<String> {
-    let entries = options.statuses.as_ref()?.iter().enumerate();
-    let entries = entries.map(|(entry, status)| {
+    let entries = spec.statuses.as_ref()?.iter().map(|status| {
         let mut text = status.status.to_string();
         if let Some(attribute) = &status.distinct {
             text.extend([" once for each ", attribute]);
         }
-        for (word, is_exception, tables) in [
-            (" if ", false, &status.matches),
-            (" unless ", true, &status.except),
-        ] {
+        for (word, tables) in [(" if ", &status.matches), (" unless ", &status.except)] {
             for (index, table) in tables.iter().enumerate() {
-                let id = TableId::Status {
-                    entry,
-                    is_exception,
-                    index,
-                };
-                text.extend([if index == 0 { word } else { " or " }, &all_of(id, table)]);
+                text.extend([if index == 0 { word } else { " or " }, &all_of(table)]);
             }
         }
         text
@@ -74,32 +65,28 @@ fn describe_statuses(
     Some(Vec::from_iter(entries).join(", or "))
 }
 
-fn exempt_networks(spec: &LimitSpec, options: &LimitOptions) -> Vec<Arc<[IpNet]>> {
-    if spec.limit != LimitNumber::Unlimited {
+fn exempt_networks(spec: &LimitSpec) -> Vec<Arc<[IpNet]>> {
+    if spec.limit != Amount::Unlimited {
         return Vec::new();
     }
-    let conditions = spec
-        .matches
-        .iter()
-        .chain(options.match_any.iter().flatten());
-    let addresses = conditions.filter(|(name, _)| options.rules.is_address(name));
-    let values = addresses.flat_map(|(_, values)| values);
+    let conditions = spec.matches.iter().flatten();
+    let addresses =
+        conditions.filter(|condition| spec.attribute_rules.is_address(&condition.attribute));
+    let values = addresses.clone().flat_map(|condition| &condition.values);
     let written = values.filter_map(|value| parse_network(value)).collect();
+    let lists = addresses.flat_map(|condition| &condition.network_lists);
     let mut networks = vec![IpNet::aggregate(&written).into()];
-    for ((table, _), lists) in &options.network_lists {
-        if matches!(table, TableId::Match | TableId::MatchAny(_)) {
-            networks.extend(lists.iter().map(|list| list.aggregated()));
-        }
-    }
+    networks.extend(lists.map(|list| list.aggregated()));
     networks
 }
 
 impl LimitDescription {
-    pub(super) fn new(spec: &LimitSpec, options: &LimitOptions, hash_key: &HashKey) -> Self {
-        let shown = |name: &str, value: &str| match options.rules.is_masked(name) && value != "*" {
-            true => Mask::of(value, hash_key).short().to_string(),
-            false => value.to_owned(),
-        };
+    pub(super) fn new(spec: &LimitSpec, hash_key: &HashKey) -> Self {
+        let shown =
+            |name: &str, value: &str| match spec.attribute_rules.is_masked(name) && value != "*" {
+                true => Mask::of(value, hash_key).short().to_string(),
+                false => value.to_owned(),
+            };
         let describe = |name: &str, values: &[String], networks: &[IpNet]| {
             let listed = values
                 .iter()
@@ -112,29 +99,31 @@ impl LimitDescription {
                 more => format!("{name} = {} and {more} more", listed.join(", ")),
             }
         };
-        let condition = |id, (name, values): &(String, Vec<String>)| {
-            describe(
-                name,
-                values,
-                &NetworkList::union(options.lists_of(id, name)),
-            )
+        let condition = |condition: &ConditionSpec| {
+            let networks = NetworkList::union(&condition.network_lists);
+            describe(&condition.attribute, &condition.values, &networks)
         };
-        let all_of = |id, table: &[(String, Vec<String>)]| {
-            Vec::from_iter(table.iter().map(|entry| condition(id, entry))).join(" and ")
-        };
-        let exceptions = options.except.iter().enumerate();
-        let exceptions = exceptions
-            .map(|(index, table)| format!("except {}", all_of(TableId::Except(index), table)));
-        let matches_any = !options.match_any.is_empty();
-        let any = options.match_any.iter().enumerate();
-        let any = any.map(|(index, table)| all_of(TableId::MatchAny(index), table));
-        let any = Vec::from_iter(any).join(", or ");
-        let absent = options.absent.iter().map(|name| format!("no {name}"));
-        let matches = spec
-            .matches
+        let all_of =
+            |table: &[ConditionSpec]| Vec::from_iter(table.iter().map(condition)).join(" and ");
+        let exceptions = spec
+            .except
             .iter()
-            .map(|entry| condition(TableId::Match, entry))
+            .map(|table| format!("except {}", all_of(table)));
+        let alternatives = spec.match_alternatives();
+        let matches_any = !alternatives.is_empty();
+        let any = Vec::from_iter(alternatives.iter().map(|table| all_of(table))).join(", or ");
+        let absent = spec.absent.iter().map(|name| format!("no {name}"));
+        let matches = spec
+            .sole_match()
+            .iter()
+            .map(condition)
             .chain(matches_any.then_some(any));
+        let tiers = spec.limit.tiers().into_iter().flat_map(|table| {
+            table
+                .values
+                .iter()
+                .map(|(value, number)| (shown(&table.attribute, value), *number))
+        });
         Self {
             set_aside: spec.set_aside.as_ref().and_then(|set_aside| {
                 let callers = describe(&set_aside.attribute, &set_aside.values, &[]);
@@ -143,34 +132,24 @@ impl LimitDescription {
                     Share::new(set_aside.share)?
                 ))
             }),
-            costs: describe_costs(options, &shown),
-            statuses: describe_statuses(options, &all_of),
+            costs: describe_costs(spec, &shown),
+            statuses: describe_statuses(spec, &all_of),
             matches_any,
-            settings: settings_of(spec, options),
-            exempt_networks: exempt_networks(spec, options),
+            settings: settings_of(spec),
+            exempt_networks: exempt_networks(spec),
             conditions: matches.chain(exceptions).chain(absent).collect(),
-            tiers: match &spec.limit {
-                LimitNumber::By {
-                    attribute, values, ..
-                } => values
-                    .iter()
-                    .map(|(value, number)| (shown(attribute, value), *number))
-                    .collect(),
-                LimitNumber::One(_) | LimitNumber::Unlimited => Vec::new(),
-            },
+            tiers: tiers.collect(),
         }
     }
 }
 
-fn describe_costs(options: &LimitOptions, shown: &dyn Fn(&str, &str) -> String) -> Option<String> {
-    let Some(LimitNumber::By {
+fn describe_costs(spec: &LimitSpec, shown: &dyn Fn(&str, &str) -> String) -> Option<String> {
+    let TierTable {
         attribute,
         values,
-        default: TierNumber::Units(default),
-    }) = &options.cost_tiers
-    else {
-        return None;
-    };
+        default,
+    } = spec.cost.tiers()?;
+    let default = default.units()?;
     let mut listed = String::new();
     for (value, cost) in values.iter().take(MAX_LISTED) {
         if let TierNumber::Units(cost) = cost {
@@ -279,22 +258,22 @@ impl Limit {
 #[cfg(test)]
 mod tests {
     use crate::{
-        AlgorithmSpec, Attributes, HashKey, Limit, LimitNumber, LimitSpec, Nanos, TierNumber,
-        policy::tests::attributes,
+        AlgorithmSpec, Amount, Attributes, ConditionSpec, HashKey, Limit, LimitSpec, Nanos,
+        TierNumber, TierTable, policy::tests::attributes,
     };
 
     const SECRET: &str = "sk_live_0123456789abcdef";
 
     fn limit() -> Limit {
-        let number = LimitNumber::By {
+        let number = Amount::Tiered(TierTable {
             attribute: "api_key".to_owned(),
             values: vec![(SECRET.to_owned(), TierNumber::Unlimited)],
             default: TierNumber::Units(5),
-        };
+        });
         let window = Nanos::from_millis(1_000);
         let spec = LimitSpec {
             key: vec!["api_key".to_owned(), "route".to_owned()],
-            matches: vec![("api_key".to_owned(), vec![SECRET.to_owned(); 9])],
+            matches: vec![vec![ConditionSpec::new("api_key", [SECRET; 9])]],
             ..LimitSpec::new("a", number, AlgorithmSpec::FixedWindow { window })
         };
         Limit::new("p", spec, &HashKey::new([1; 16])).unwrap()

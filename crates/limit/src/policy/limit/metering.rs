@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use super::{FairShare, Limit};
 use crate::{
-    Algorithm, Attributes, CallKind, ChargedAt, Cost, CounterSelection, Decider, KeyHash,
-    LimitCheck, LimitNumber, LimitOptions, LimitSpec, Nanos, Policy, Rule, TierNumber,
+    Algorithm, Amount, Attributes, CallKind, ChargedAt, Cost, CounterSelection, Decider, KeyHash,
+    LimitCheck, LimitSpec, Nanos, Policy, Rule, TierNumber, TierTable,
     policy::{
         cost_terms::MissingCost,
         tiers::{TierMap, TierRules},
@@ -48,23 +48,23 @@ pub(super) struct Metering {
 }
 
 impl Metering {
-    pub(super) fn compile(spec: &LimitSpec, options: &LimitOptions) -> Box<Self> {
+    pub(super) fn compile(spec: &LimitSpec) -> Box<Self> {
         let mut metering = Box::new(Self {
             names: Vec::new(),
             tiers: None,
             unlimited_rule: None,
-            is_by_tenant: options.meters_tenants,
+            is_by_tenant: spec.meters_tenants,
         });
-        if let LimitNumber::By {
+        if let Amount::Tiered(TierTable {
             attribute,
             values,
             default,
-        } = &spec.limit
+        }) = &spec.limit
         {
             let names = values.iter().map(|(name, _)| name.as_str());
             let positions = names.clone().map(str::to_owned).zip(0..).collect();
-            metering.tiers = Some(TierMap::new(attribute, &options.rules, positions));
-            let is_credential = options.rules.is_masked(attribute);
+            metering.tiers = Some(TierMap::new(attribute, &spec.attribute_rules, positions));
+            let is_credential = spec.attribute_rules.is_masked(attribute);
             let shown = names.map(|name| match is_credential {
                 true => "***",
                 false => &name[..name.floor_char_boundary(MAX_NAME_BYTES)],

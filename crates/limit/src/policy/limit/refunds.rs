@@ -6,9 +6,7 @@
 use std::ops::RangeInclusive;
 
 use super::Limit;
-use crate::policy::spec::{
-    AlgorithmSpec, Counted, LimitNumber, LimitOptions, LimitSpec, SpecError,
-};
+use crate::policy::spec::{AlgorithmSpec, Amount, Counted, LimitSpec, SpecError};
 
 const MAX_ENTRIES: usize = 16;
 
@@ -20,11 +18,8 @@ pub(super) struct Refunds {
 }
 
 impl Refunds {
-    pub(super) fn compile(
-        spec: &LimitSpec,
-        options: &LimitOptions,
-    ) -> Result<Option<Box<Self>>, SpecError> {
-        let Some(listed) = &options.refund_statuses else {
+    pub(super) fn compile(spec: &LimitSpec) -> Result<Option<Box<Self>>, SpecError> {
+        let Some(listed) = &spec.refund_statuses else {
             return Ok(None);
         };
         let error = |problem, expected| SpecError::new("refund_statuses", problem, expected);
@@ -32,7 +27,7 @@ impl Refunds {
             let problem = format!("has {} entries", listed.len());
             return Err(error(problem, "1 to 16, such as [\"5xx\", 422]"));
         }
-        if let Some(other) = conflicting_setting(spec, options) {
+        if let Some(other) = conflicting_setting(spec) {
             let problem = format!("cannot be combined with {other}");
             return Err(error(problem, "remove one of the two"));
         }
@@ -55,11 +50,11 @@ fn range_of(text: &str) -> Option<RangeInclusive<u16>> {
     Some(bound("00")?..=bound("99")?)
 }
 
-fn conflicting_setting(spec: &LimitSpec, options: &LimitOptions) -> Option<&'static str> {
+fn conflicting_setting(spec: &LimitSpec) -> Option<&'static str> {
     match spec.algorithm {
-        _ if spec.limit == LimitNumber::Unlimited => Some("unlimited = true"),
+        _ if spec.limit == Amount::Unlimited => Some("unlimited = true"),
         _ if spec.count == Counted::Failures => Some("count = \"failures\""),
-        _ if options.statuses.is_some() => Some("statuses"),
+        _ if spec.statuses.is_some() => Some("statuses"),
         AlgorithmSpec::Concurrency { .. } => Some("algorithm \"concurrency\""),
         // The request has had its turn, so a refund would give that turn out twice.
         AlgorithmSpec::LeakyBucket { .. } => Some("algorithm \"leaky-bucket\""),

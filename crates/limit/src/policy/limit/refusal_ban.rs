@@ -7,7 +7,7 @@ use super::Limit;
 use crate::{
     key::KeyHash,
     policy::{
-        spec::{LimitOptions, SpecError},
+        spec::{BanSpec, LimitSpec, SpecError},
         tiers::Tiers,
         validation::compile_window,
     },
@@ -43,10 +43,18 @@ impl Limit {
 /// The rule of the counter that bans a key for its refusals; `None` if the limit has no such ban.
 pub(super) fn compile_refusal_ban(
     tiers: &Tiers,
-    options: &LimitOptions,
+    spec: &LimitSpec,
 ) -> Result<Option<Rule>, SpecError> {
+    let Some(BanSpec {
+        after: Some(after),
+        within,
+        ..
+    }) = spec.ban
+    else {
+        return Ok(None);
+    };
     // Any tier will do, because only the window and the ban are used.
-    let (Some(after), Some(tier)) = (options.ban_after, tiers.representative()) else {
+    let Some(tier) = tiers.representative() else {
         return Ok(None);
     };
     let rule = tier.full;
@@ -54,10 +62,7 @@ pub(super) fn compile_refusal_ban(
         let problem = format!("{after} is out of range");
         return Err(SpecError::new("ban.after", problem, "from 1 to 10000"));
     }
-    let within = compile_window(
-        "ban.within",
-        options.ban_within.unwrap_or_else(|| rule.window().span()),
-    )?;
+    let within = compile_window("ban.within", within.unwrap_or_else(|| rule.window().span()))?;
     // Starting a ban deletes the counters with this rule's algorithm and window. If the limit is a
     // sliding log of the same window, that would include its charges. One more nanosecond avoids that.
     let window = Window::new(within.span().saturating_add(Nanos::new(1))).unwrap_or(within);

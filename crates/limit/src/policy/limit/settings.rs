@@ -8,12 +8,15 @@ use std::{
     net::IpAddr,
 };
 
-use super::Limit;
+use super::{
+    Limit,
+    fingerprint::{Networks, ban_lengths},
+};
 use crate::{
     key::{HashKey, KeyHasher},
     policy::spec::{
-        AlgorithmSpec, CostSource, Counted, Fallback, LimitNumber, LimitOptions, LimitSpec,
-        TableId, TierNumber,
+        AlgorithmSpec, Amount, ConditionSpec, CostSpec, Counted, Fallback, LimitSpec, Minority,
+        TierNumber, TierTable,
     },
     request::{AttributeRules, DEFAULT_IPV6_PREFIX, Repeated, is_listed},
 };
@@ -22,17 +25,17 @@ use crate::{
 pub const HASHED_SETTING: char = '#';
 
 /// The settings that differ from their defaults, by name. The key, the algorithm and its window are left out.
-pub(super) fn settings_of(spec: &LimitSpec, options: &LimitOptions) -> BTreeMap<String, String> {
+pub(super) fn settings_of(spec: &LimitSpec) -> BTreeMap<String, String> {
     let mut settings = Settings::default();
-    settings.add_numbers(spec, options);
-    settings.add_conditions(spec, options);
-    settings.add_effects(spec, options);
+    settings.add_numbers(spec);
+    settings.add_conditions(spec);
+    settings.add_effects(spec);
     let key = spec
         .key
         .iter()
-        .chain(options.key_alternatives.iter().flatten());
+        .chain(spec.key_alternatives.iter().flatten());
     for name in key {
-        settings.add_key_attribute(name, spec, options);
+        settings.add_key_attribute(name, spec);
     }
     settings.0
 }
@@ -41,76 +44,60 @@ pub(super) fn settings_of(spec: &LimitSpec, options: &LimitOptions) -> BTreeMap<
 struct Settings(BTreeMap<String, String>);
 
 impl Settings {
-    fn add_numbers(&mut self, spec: &LimitSpec, options: &LimitOptions) {
-        let rules = &options.rules;
-        self.number("limit", &spec.limit, rules);
-        match spec.algorithm {
-            AlgorithmSpec::SlidingWindow { hard, .. } => self.flag("hard", hard),
-            AlgorithmSpec::TokenBucket { burst, .. } => self.text("burst", burst),
-            AlgorithmSpec::LeakyBucket { queue, .. } => self.text("queue", queue),
+    fn add_numbers(&mut self, spec: &LimitSpec) {
+        let rules = &spec.attribute_rules;
+        self.amount("limit", Some(&spec.limit), rules);
+        match &spec.algorithm {
+            AlgorithmSpec::SlidingWindow { hard, .. } => self.flag("hard", *hard),
+            AlgorithmSpec::TokenBucket { burst, .. } => self.amount("burst", burst.as_ref(), rules),
+            AlgorithmSpec::LeakyBucket { queue, .. } => self.text("queue", *queue),
             AlgorithmSpec::SlidingLog { .. }
             | AlgorithmSpec::FixedWindow { .. }
             | AlgorithmSpec::CalendarWindow { .. }
             | AlgorithmSpec::Concurrency { .. } => {}
         }
-        for (field, source) in [
-            ("limit", &options.limit_from),
-            ("burst", &options.burst_from),
-        ] {
-            self.text(
-                &format!("{field}.from"),
-                source.as_ref().map(|it| &it.attribute),
-            );
-            self.text(&format!("{field}.max"), source.as_ref().map(|it| it.max));
+        match &spec.cost {
+            CostSpec::Request => {}
+            CostSpec::Terms(terms) => self.text("cost", Some(terms)),
+            CostSpec::Tiered(table) => self.tiers("cost", table, rules),
         }
-        if let Some(tiers) = &options.burst_tiers {
-            self.tiers("burst", &tiers.attribute, &tiers.values, rules);
-        }
-        if let Some(tiers) = &options.cost_tiers {
-            self.number("cost", tiers, rules);
-        } else if let CostSource::Attribute(terms) = &spec.cost {
-            self.text("cost", Some(terms));
-        }
-        if let Some(weights) = &options.fair_weight {
-            self.number("fair_weight", weights, rules);
-        }
-        self.text("fair_by", options.fair_by.as_ref().map(|it| it.join(", ")));
-        self.text("starts", options.starts.as_ref());
-        self.text("starts.from", options.starts_from.as_ref());
-        self.text("tolerance", options.tolerance);
+        self.amount("fair_weight", spec.fair_weight.as_ref(), rules);
+        self.text("fair_by", spec.fair_by.as_ref().map(|it| it.join(", ")));
+        self.text("starts", spec.starts.default.as_ref());
+        self.text("starts.from", spec.starts.attribute.as_ref());
+        self.text("tolerance", spec.tolerance);
         self.hash("set_aside", spec.set_aside.as_ref());
     }
 
-    fn add_conditions(&mut self, spec: &LimitSpec, options: &LimitOptions) {
-        let lists = |is_wanted: fn(TableId) -> bool| hash_of_lists(options, is_wanted);
-        let has_match = !spec.matches.is_empty() || !options.match_any.is_empty();
-        let matched = lists(|table| matches!(table, TableId::Match | TableId::MatchAny(_)));
-        self.hash(
-            "match",
-            has_match.then_some((&spec.matches, &options.match_any, matched)),
+    fn add_conditions(&mut self, spec: &LimitSpec) {
+        let omitted = Networks::Omitted;
+        let matches = (
+            omitted.table(spec.sole_match()),
+            omitted.tables(spec.match_alternatives()),
+            hash_of_lists(&spec.matches),
         );
-        let excepted = lists(|table| matches!(table, TableId::Except(_)));
-        self.hash(
-            "except",
-            (!options.except.is_empty()).then_some((&options.except, excepted)),
-        );
-        let counted = lists(|table| matches!(table, TableId::Status { .. }));
-        self.hash(
-            "statuses",
-            options.statuses.as_ref().map(|it| (it, counted)),
-        );
+        self.hash("match", (!spec.matches.is_empty()).then_some(matches));
+        let except = (omitted.tables(&spec.except), hash_of_lists(&spec.except));
+        self.hash("except", (!spec.except.is_empty()).then_some(except));
+        let statuses = spec.statuses.as_ref().map(|entries| {
+            let tables = entries
+                .iter()
+                .flat_map(|entry| entry.matches.iter().chain(&entry.except));
+            (omitted.statuses(entries), hash_of_lists(tables))
+        });
+        self.hash("statuses", statuses);
         self.text(
             "absent",
-            (!options.absent.is_empty()).then(|| options.absent.join(", ")),
+            (!spec.absent.is_empty()).then(|| spec.absent.join(", ")),
         );
         self.flag("required", spec.required);
         self.hash(
             "attributes",
-            Some(&options.rules).filter(|it| ***it != AttributeRules::default()),
+            Some(&spec.attribute_rules).filter(|it| ***it != AttributeRules::default()),
         );
     }
 
-    fn add_effects(&mut self, spec: &LimitSpec, options: &LimitOptions) {
+    fn add_effects(&mut self, spec: &LimitSpec) {
         self.text(
             "count",
             (spec.count == Counted::Failures).then_some("failures"),
@@ -118,7 +105,7 @@ impl Settings {
         self.hash(
             "ban",
             spec.ban
-                .map(|ban| (ban, options.ban_after, options.ban_within)),
+                .map(|ban| (ban_lengths(ban), ban.after, ban.within)),
         );
         self.flag("shadow", spec.shadow);
         match spec.fallback {
@@ -127,32 +114,34 @@ impl Settings {
             Fallback::Allow => self.text("fallback", Some("allow")),
             Fallback::Deny => self.text("fallback", Some("deny")),
         }
-        self.text(
-            "minority",
-            options.falls_back_in_minority.then_some("fallback"),
-        );
-        self.text("minority", options.decides_in_minority.then_some("decide"));
-        let shares = Vec::from_iter(options.notify_at.iter().map(ToString::to_string));
+        let minority = spec.minority.map(|minority| match minority {
+            Minority::Decide => "decide",
+            Minority::Fallback => "fallback",
+        });
+        self.text("minority", minority);
+        let shares = Vec::from_iter(spec.notify_at.iter().map(ToString::to_string));
         self.text("notify_at", (!shares.is_empty()).then(|| shares.join(", ")));
-        self.flag("meter", options.is_metered || options.meters_tenants);
-        self.flag("meter_tenants", options.meters_tenants);
+        self.flag("meter", spec.is_metered || spec.meters_tenants);
+        self.flag("meter_tenants", spec.meters_tenants);
         self.text(
             "refund_statuses",
-            options.refund_statuses.as_ref().map(|it| it.join(", ")),
+            spec.refund_statuses.as_ref().map(|it| it.join(", ")),
         );
-        self.hash("refusal_message", options.refusal_message.as_ref());
+        for (name, text) in spec.appended_settings() {
+            self.hash(name, Some(format_args!("{text}")));
+        }
     }
 
     /// Adds what decides which values of the attribute share a counter, as `SETTING of ATTRIBUTE`.
-    fn add_key_attribute(&mut self, name: &str, spec: &LimitSpec, options: &LimitOptions) {
-        let rules = &options.rules;
+    fn add_key_attribute(&mut self, name: &str, spec: &LimitSpec) {
+        let rules = &spec.attribute_rules;
         let of = |setting: &str| format!("{setting} of {name}");
         self.flag(&of("ignore_case"), is_listed(&rules.ignore_case, name));
         self.flag(&of("trim"), is_listed(&rules.trim, name));
         if rules.is_address(name) {
             self.text(
                 &of("ipv4_prefix"),
-                options.ipv4_prefix.filter(|bits| *bits != 32),
+                spec.ipv4_prefix.filter(|bits| *bits != 32),
             );
             self.text(
                 &of("ipv6_prefix"),
@@ -179,28 +168,23 @@ impl Settings {
         }
     }
 
-    fn number(&mut self, field: &str, number: &LimitNumber, rules: &AttributeRules) {
-        match number {
-            LimitNumber::One(units) => self.text(field, Some(units)),
-            LimitNumber::Unlimited => self.flag("unlimited", true),
-            LimitNumber::By {
-                attribute,
-                values,
-                default,
-            } => {
-                self.text(field, Some(tier_text(*default)));
-                self.tiers(field, attribute, values, rules);
+    fn amount(&mut self, field: &str, amount: Option<&Amount>, rules: &AttributeRules) {
+        match amount {
+            None => {}
+            Some(Amount::Fixed(units)) => self.text(field, Some(units)),
+            Some(Amount::Tiered(table)) => self.tiers(field, table, rules),
+            Some(Amount::FromAttribute(source)) => {
+                self.text(field, Some(source.default));
+                self.text(&format!("{field}.from"), Some(&source.attribute));
+                self.text(&format!("{field}.max"), Some(source.max));
             }
+            Some(Amount::Unlimited) => self.flag("unlimited", true),
         }
     }
 
-    fn tiers(
-        &mut self,
-        field: &str,
-        attribute: &str,
-        values: &[(String, TierNumber)],
-        rules: &AttributeRules,
-    ) {
+    fn tiers(&mut self, field: &str, table: &TierTable, rules: &AttributeRules) {
+        let (attribute, values) = (&table.attribute, &table.values);
+        self.text(field, Some(tier_text(table.default)));
         if rules.is_masked(attribute) {
             return self.hash(&format!("{field} for {attribute}"), Some(values));
         }
@@ -243,13 +227,11 @@ fn hasher() -> KeyHasher {
     KeyHasher::new(&HashKey::new(*b"a single setting"))
 }
 
-fn hash_of_lists(options: &LimitOptions, is_wanted: fn(TableId) -> bool) -> u64 {
+fn hash_of_lists<'a>(tables: impl IntoIterator<Item = &'a Vec<ConditionSpec>>) -> u64 {
     let mut hasher = hasher();
-    let tables = options
-        .network_lists
-        .iter()
-        .filter(|((table, _), _)| is_wanted(*table));
-    for (_, lists) in tables {
+    let conditions = tables.into_iter().flatten();
+    let lists = conditions.map(|condition| &condition.network_lists);
+    for lists in lists.filter(|lists| !lists.is_empty()) {
         for network in lists.iter().flat_map(|list| list.networks()) {
             match network.addr() {
                 IpAddr::V4(address) => hasher.part(&address.octets()),

@@ -12,10 +12,7 @@ use crate::{
     policy::{
         attribute_reader::AttributeReader,
         matcher::Matcher,
-        spec::{
-            AlgorithmSpec, CostSource, Counted, LimitNumber, LimitOptions, LimitSpec, SpecError,
-            StatusSpec,
-        },
+        spec::{AlgorithmSpec, Amount, CostSpec, Counted, LimitSpec, SpecError, StatusSpec},
     },
     request::Attributes,
     rule::{Algorithm, Rule, SlidingLog},
@@ -37,11 +34,8 @@ pub(super) struct CountedStatus {
 }
 
 impl CountedStatus {
-    pub(super) fn compile_all(
-        spec: &LimitSpec,
-        options: &LimitOptions,
-    ) -> Result<Vec<Self>, SpecError> {
-        let Some(entries) = &options.statuses else {
+    pub(super) fn compile_all(spec: &LimitSpec) -> Result<Vec<Self>, SpecError> {
+        let Some(entries) = &spec.statuses else {
             return Ok(Vec::new());
         };
         let error = |problem, expected| SpecError::new("statuses", problem, expected);
@@ -51,13 +45,13 @@ impl CountedStatus {
                 "1 to 64, such as [401, 404]",
             ));
         }
-        if let Some(other) = conflicting_setting(spec, options) {
+        if let Some(other) = conflicting_setting(spec) {
             return Err(error(
                 format!("cannot be combined with {other}"),
                 "remove one of the two",
             ));
         }
-        let compile = |(position, entry): (usize, &StatusSpec)| {
+        let compile = |entry: &StatusSpec| {
             let Ok(status @ 200..=599) = u16::try_from(entry.status) else {
                 return Err(error(
                     format!("{} is out of range", entry.status),
@@ -72,14 +66,14 @@ impl CountedStatus {
             }
             Ok(Self {
                 status,
-                matcher: Matcher::of_status(position, entry, options),
+                matcher: Matcher::of_status(entry, &spec.attribute_rules),
                 distinct: entry
                     .distinct
                     .as_ref()
-                    .map(|name| AttributeReader::new(name, &options.rules)),
+                    .map(|name| AttributeReader::new(name, &spec.attribute_rules)),
             })
         };
-        entries.iter().enumerate().map(compile).collect()
+        entries.iter().map(compile).collect()
     }
 
     pub(super) fn attributes(&self) -> impl Iterator<Item = &str> {
@@ -89,11 +83,11 @@ impl CountedStatus {
 }
 
 /// The first setting that needs a request's check to charge the limit.
-fn conflicting_setting(spec: &LimitSpec, options: &LimitOptions) -> Option<&'static str> {
+fn conflicting_setting(spec: &LimitSpec) -> Option<&'static str> {
     let settings = [
-        (spec.limit == LimitNumber::Unlimited, "unlimited = true"),
+        (spec.limit == Amount::Unlimited, "unlimited = true"),
         (spec.count == Counted::Failures, "count = \"failures\""),
-        (spec.cost != CostSource::Request, "cost"),
+        (spec.cost != CostSpec::Request, "cost"),
         (
             matches!(spec.algorithm, AlgorithmSpec::Concurrency { .. }),
             "algorithm \"concurrency\"",
@@ -103,10 +97,10 @@ fn conflicting_setting(spec: &LimitSpec, options: &LimitOptions) -> Option<&'sta
             "algorithm \"leaky-bucket\"",
         ),
         (spec.set_aside.is_some(), "set_aside"),
-        (options.ban_after.is_some(), "ban.after"),
-        (options.tolerance.is_some(), "tolerance"),
-        (options.is_metered || options.meters_tenants, "meter"),
-        (options.fair_by.is_some(), "fair_by"),
+        (spec.ban.is_some_and(|ban| ban.after.is_some()), "ban.after"),
+        (spec.tolerance.is_some(), "tolerance"),
+        (spec.is_metered || spec.meters_tenants, "meter"),
+        (spec.fair_by.is_some(), "fair_by"),
     ];
     settings
         .into_iter()

@@ -5,7 +5,7 @@ use crate::{
     key::KeyHash,
     policy::{
         CheckError,
-        spec::{AlgorithmSpec, LimitNumber, LimitSpec, TierNumber},
+        spec::{AlgorithmSpec, Amount, LimitSpec, TierNumber, TierTable},
         tests::{HASH_KEY, attributes, spec},
     },
     units::{MAX_UNITS, Nanos},
@@ -37,7 +37,7 @@ fn with(change: impl FnOnce(&mut u64, &mut Nanos, &mut u64, &mut bool)) -> Limit
     };
     let mut limit = 100;
     change(&mut limit, window, slices, hard);
-    spec.limit = LimitNumber::One(limit);
+    spec.limit = Amount::Fixed(limit);
     spec
 }
 
@@ -119,7 +119,7 @@ fn all_tiers_share_the_largest_capacity_as_ceiling() {
         window: Nanos::from_millis(60_000),
         burst: None,
     };
-    spec.limit = LimitNumber::By {
+    spec.limit = Amount::Tiered(TierTable {
         attribute: "plan".to_owned(),
         values: vec![
             ("pro".to_owned(), number(6000)),
@@ -127,9 +127,8 @@ fn all_tiers_share_the_largest_capacity_as_ceiling() {
             ("root".to_owned(), TierNumber::Unlimited),
         ],
         default: number(60),
-    };
-    let tiers = crate::policy::tiers::compile_tiers(&spec, &crate::LimitOptions::default())
-        .expect("a valid spec");
+    });
+    let tiers = crate::policy::tiers::compile_tiers(&spec).expect("a valid spec");
     for (plan, capacity) in [("pro", 6000), ("none", 0), ("free", 60)] {
         let rules = tiers.select(&attributes(&[("plan", plan)]));
         let rules = rules.expect("a limited tier");
@@ -141,18 +140,4 @@ fn all_tiers_share_the_largest_capacity_as_ceiling() {
             );
         }
     }
-}
-
-/// Fingerprints hash this text.
-#[test]
-fn options_of_earlier_releases_keep_their_debug_output() {
-    let options = crate::LimitOptions {
-        absent: vec!["a".to_owned()],
-        ..Default::default()
-    };
-    let rules = format!("{:?}", options.rules);
-    let expected = format!(
-        "LimitOptions {{ except: [], absent: [\"a\"], rules: {rules}, falls_back_in_minority: false }}"
-    );
-    assert_eq!(format!("{options:?}"), expected);
 }

@@ -27,7 +27,7 @@ use crate::{
     policy::{
         CounterSelection, Limit, Policies, Policy,
         route::{self, ROUTE},
-        spec::{AlgorithmSpec, LimitNumber, LimitOptions, LimitSpec, SpecError},
+        spec::{AlgorithmSpec, Amount, ConditionSpec, LimitSpec, SpecError},
         validation::validate_key,
     },
     request::{AttributeRules, Attributes},
@@ -175,16 +175,12 @@ impl Blocks {
         spec.key = block.attribute_names().cloned().collect();
         if let Some(template) = &scope.template {
             // A limit that matches a template can read its parameters from a check's path.
-            spec.matches
-                .push((ROUTE.to_owned(), vec![template.clone()]));
+            spec.matches = vec![vec![ConditionSpec::new(ROUTE, [template])]];
         }
-        let options = LimitOptions {
-            rules: Arc::clone(&scope.attribute_rules),
-            key_alternatives: scope.alternatives.clone(),
-            ..LimitOptions::default()
-        };
+        spec.attribute_rules = Arc::clone(&scope.attribute_rules);
+        spec.key_alternatives.clone_from(&scope.alternatives);
         // The policy's name stays empty here. Each refusal fills in that of its check.
-        let mut placeholder = Limit::with_options("", spec, options, &self.hash_key)?;
+        let mut placeholder = Limit::new("", spec, &self.hash_key)?;
         placeholder.share_tally_of(&self.metrics_limit);
         let (placeholder, columns) = (Arc::new(placeholder), scope.columns_of(block));
         Ok(OverrideTable::new(placeholder, columns, self.hash_key))
@@ -205,7 +201,7 @@ fn placeholder_spec() -> LimitSpec {
     let window = Nanos::from_millis(1_000);
     LimitSpec::new(
         PLACEHOLDER_NAME,
-        LimitNumber::One(0),
+        Amount::Fixed(0),
         AlgorithmSpec::FixedWindow { window },
     )
 }

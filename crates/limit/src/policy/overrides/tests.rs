@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use super::{Override, OverrideIndex, OverrideSpec};
 use crate::{
-    AlgorithmSpec, AttributeRules, CallKind, Cost, HashKey, Limit, LimitCheck, LimitNumber,
-    LimitOptions, LimitSpec, Nanos, Policies, SetAsideSpec, TierNumber, policy::tests::attributes,
-    policy::tests::entry,
+    AlgorithmSpec, Amount, AttributeRules, CallKind, ConditionSpec, Cost, HashKey, Limit,
+    LimitCheck, LimitSpec, Nanos, Policies, SetAsideSpec, TierNumber, TierTable,
+    policy::tests::attributes, policy::tests::entry,
 };
 
 const KEY: HashKey = HashKey::new([1; 16]);
@@ -19,7 +19,7 @@ fn spec(key: &[&str]) -> LimitSpec {
     let algorithm = AlgorithmSpec::FixedWindow { window: MINUTE };
     LimitSpec {
         key: key.iter().map(|it| (*it).to_owned()).collect(),
-        ..LimitSpec::new("l", LimitNumber::One(10), algorithm)
+        ..LimitSpec::new("l", Amount::Fixed(10), algorithm)
     }
 }
 
@@ -46,11 +46,11 @@ impl Fixture {
                 ignore_case: vec![attribute.to_owned()],
                 ..AttributeRules::default()
             };
-            let options = LimitOptions {
-                rules: Arc::new(rules),
-                ..LimitOptions::default()
+            let spec = LimitSpec {
+                attribute_rules: Arc::new(rules),
+                ..spec.clone()
             };
-            let limit = Limit::with_options(name, spec.clone(), options, &KEY);
+            let limit = Limit::new(name, spec, &KEY);
             policies.add(name, limit.unwrap()).unwrap();
         }
         let policies = Arc::new(policies);
@@ -203,7 +203,7 @@ fn the_longest_block_of_the_policy_gives_the_wait() {
 fn an_overridden_rule_equals_the_rule_configured_with_that_number() {
     let window = MINUTE;
     let buckets = [None, Some(3)].into_iter().flat_map(|size| {
-        let (burst, queue) = (size, size);
+        let (burst, queue) = (size.map(Amount::Fixed), size);
         [
             AlgorithmSpec::TokenBucket { window, burst },
             AlgorithmSpec::LeakyBucket { window, queue },
@@ -221,7 +221,7 @@ fn an_overridden_rule_equals_the_rule_configured_with_that_number() {
             let (mut fixture, check) = (Fixture::new(&spec), &[("priority", priority)]);
             let old = fixture.applied(check).unwrap().rule;
             fixture.set(raise(units));
-            spec.limit = LimitNumber::One(units);
+            spec.limit = Amount::Fixed(units);
             let mut expected = Fixture::new(&spec).applied(check).unwrap().rule;
             let ceiling = expected.algorithm.ceiling().max(old.algorithm.ceiling());
             expected.algorithm = expected.algorithm.with_ceiling(ceiling);
@@ -233,11 +233,11 @@ fn an_overridden_rule_equals_the_rule_configured_with_that_number() {
 #[test]
 fn a_number_also_applies_to_an_unlimited_tier() {
     let mut spec = spec(&["user"]);
-    spec.limit = LimitNumber::By {
+    spec.limit = Amount::Tiered(TierTable {
         attribute: "plan".to_owned(),
         values: vec![("gold".to_owned(), TierNumber::Unlimited)],
         default: TierNumber::Units(10),
-    };
+    });
     let mut fixture = Fixture::new(&spec);
     fixture.set(raise(3).with_attributes(&[("user", "a")]));
     assert_eq!(
@@ -319,9 +319,9 @@ fn two_spellings_of_a_blocked_value_are_two_blocks() {
 }
 
 fn routed(key: &[&str]) -> LimitSpec {
-    let templates = ["/users/{id}/orders", "/{any}/{id}/*"].map(str::to_owned);
+    let templates = ["/users/{id}/orders", "/{any}/{id}/*"];
     LimitSpec {
-        matches: vec![("route".to_owned(), templates.into())],
+        matches: vec![vec![ConditionSpec::new("route", templates)]],
         ..spec(key)
     }
 }

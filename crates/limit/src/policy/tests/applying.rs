@@ -7,7 +7,10 @@ use crate::{
     key::KeyHash,
     policy::{
         CallKind, CheckError, CounterSelection, Limit, Policy,
-        spec::{AlgorithmSpec, CostSource, LimitNumber, LimitSpec, SetAsideSpec, TierNumber},
+        spec::{
+            AlgorithmSpec, Amount, ConditionSpec, CostSpec, LimitSpec, SetAsideSpec, TierNumber,
+            TierTable,
+        },
     },
     request::Attributes,
     units::{Cost, MAX_UNITS, Nanos},
@@ -53,7 +56,7 @@ fn a_client_has_one_counter_regardless_of_its_port() {
 #[test]
 fn a_long_unusual_value_in_a_proxied_request_is_counted() {
     let mut per_path = spec("per-path", &["path"]);
-    per_path.matches = vec![("path".to_owned(), vec!["/admin/*".to_owned()])];
+    per_path.matches = vec![vec![ConditionSpec::new("path", ["/admin/*"])]];
     let per_path = limit(per_path);
     let long = |end: &str| format!("/admin/\u{1}\u{7f}\n{}{end}", "x".repeat(2048));
     let proxied = |path: String| {
@@ -103,11 +106,11 @@ fn tiered(default: TierNumber) -> Limit {
         ("staff".to_owned(), TierNumber::Unlimited),
     ];
     limit(LimitSpec {
-        limit: LimitNumber::By {
+        limit: Amount::Tiered(TierTable {
             attribute: "plan".to_owned(),
             values,
             default,
-        },
+        }),
         ..spec("tiers", &["user"])
     })
 }
@@ -134,8 +137,8 @@ fn a_tier_has_its_own_number_and_the_same_counter() {
 
 fn exempting(name: &str, plan: &str) -> LimitSpec {
     LimitSpec {
-        matches: vec![("plan".to_owned(), vec![plan.to_owned()])],
-        limit: LimitNumber::Unlimited,
+        matches: vec![vec![ConditionSpec::new("plan", [plan])]],
+        limit: Amount::Unlimited,
         ..spec(name, &[])
     }
 }
@@ -164,7 +167,7 @@ fn an_exempt_check_has_no_limits_and_no_required_attributes() {
 #[test]
 fn a_cost_comes_from_an_attribute() {
     let mut tokens = spec("tokens", &["user"]);
-    tokens.cost = CostSource::Attribute("tokens".to_owned());
+    tokens.cost = CostSpec::Terms("tokens".to_owned());
     let tokens = limit(tokens);
     let user = ("user", "7");
     let cost = |value: &str| {
@@ -208,7 +211,7 @@ fn a_share_is_set_aside_in_whole_units_rounded_up() {
         (0.2, 0, 0),
     ] {
         let reserved = limit(LimitSpec {
-            limit: LimitNumber::One(units),
+            limit: Amount::Fixed(units),
             set_aside: Some(SetAsideSpec {
                 attribute: "priority".to_owned(),
                 values: vec!["critical".to_owned(), "high".to_owned()],

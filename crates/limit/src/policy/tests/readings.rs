@@ -4,8 +4,8 @@ use super::entry;
 use std::{borrow::Cow, sync::Arc};
 
 use crate::{
-    AlgorithmSpec, AttributeRules, Attributes, Cost, HashKey, Limit, LimitNumber, LimitOptions,
-    LimitSpec, Nanos, OverrideIndex, OverrideSpec, Policies, Reading, TierNumber,
+    AlgorithmSpec, Amount, AttributeRules, Attributes, ConditionSpec, Cost, HashKey, Limit,
+    LimitSpec, Nanos, OverrideIndex, OverrideSpec, Policies, Reading, TierNumber, TierTable,
 };
 
 const KEY: HashKey = HashKey::new([1; 16]);
@@ -28,17 +28,17 @@ fn request<'a>(header: Option<&str>, line: &'a str) -> Attributes<'a> {
     read(&AttributeRules::default(), header, line)
 }
 
-fn spec(number: LimitNumber, condition: &str) -> LimitSpec {
+fn spec(number: Amount, condition: &str) -> LimitSpec {
     let window = Nanos::from_millis(1_000);
     let mut spec = LimitSpec::new("l", number, AlgorithmSpec::FixedWindow { window });
     let condition = condition.split_once('=');
     spec.matches
-        .extend(condition.map(|(name, value)| (name.to_owned(), vec![value.to_owned()])));
+        .extend(condition.map(|(name, value)| vec![ConditionSpec::new(name, [value])]));
     spec
 }
 
 fn limit(condition: &str, key: &str) -> Limit {
-    let mut spec = spec(LimitNumber::One(1), condition);
+    let mut spec = spec(Amount::Fixed(1), condition);
     spec.key = vec![key.to_owned()];
     Limit::new("default", spec, &KEY).unwrap()
 }
@@ -121,7 +121,7 @@ fn an_exemption_applies_only_if_all_readings_match() {
         ("path=/health", PROXY, "/health/", false),
         ("query.k=a", PROXY, "/?k=a&k=b", false),
     ] {
-        let exemption = Limit::new("p", spec(LimitNumber::Unlimited, condition), &KEY).unwrap();
+        let exemption = Limit::new("p", spec(Amount::Unlimited, condition), &KEY).unwrap();
         let matches = exemption.matches(&request(header, line));
         assert_eq!(matches, applies, "{condition} {header:?} {line}");
     }
@@ -154,14 +154,14 @@ fn keys_change_only_for_unusual_spellings() {
 
 #[test]
 fn another_reading_selects_a_tier_but_no_unlimited_one() {
-    let number = LimitNumber::By {
+    let number = Amount::Tiered(TierTable {
         attribute: "path".to_owned(),
         values: vec![
             ("/Export".to_owned(), TierNumber::Units(1)),
             ("/health".to_owned(), TierNumber::Unlimited),
         ],
         default: TierNumber::Units(9),
-    };
+    });
     let limit = Limit::new("p", spec(number, ""), &KEY).unwrap();
     for (line, capacity) in [
         ("/EXPORT/", Some(1)),
@@ -178,11 +178,11 @@ fn another_reading_selects_a_tier_but_no_unlimited_one() {
 fn another_spelling_selects_only_a_smaller_tier() {
     for attribute in ["path", "route"] {
         let values = [("/export", 1), ("/search", 99)];
-        let number = LimitNumber::By {
+        let number = Amount::Tiered(TierTable {
             attribute: attribute.to_owned(),
             values: Vec::from(values.map(|(it, units)| (it.to_owned(), TierNumber::Units(units)))),
             default: TierNumber::Units(9),
-        };
+        });
         let limit = Limit::new("p", spec(number, ""), &KEY).unwrap();
         for (line, capacity) in [("/Export/", 1), ("/search", 99), ("/Search", 9)] {
             let selected = limit.apply(&request(PROXY, line), Cost::ONE).unwrap();
@@ -218,12 +218,12 @@ fn stated_defaults_win_and_keep_the_fingerprint() {
         read(&rules, DJANGO, "/?k=a&k=b").value("query.k"),
         Some("a")
     );
-    let options = LimitOptions {
-        rules: Arc::new(rules.clone()),
-        ..LimitOptions::default()
+    let spec = spec(Amount::Fixed(1), "path=/login");
+    let with_rules = LimitSpec {
+        attribute_rules: Arc::new(rules.clone()),
+        ..spec.clone()
     };
-    let spec = spec(LimitNumber::One(1), "path=/login");
-    let limit = Limit::with_options("p", spec.clone(), options, &KEY).unwrap();
+    let limit = Limit::new("p", with_rules, &KEY).unwrap();
     assert!(!limit.matches(&read(&rules, EXPRESS, "/LOGIN")));
     assert!(!limit.matches(&read(&rules, EXPRESS, "/login/")));
     assert_eq!(

@@ -8,8 +8,8 @@ use crate::{
     policy::{
         Limit,
         spec::{
-            AlgorithmSpec, BanSpec, CostSource, Counted, LimitNumber, LimitSpec, SetAsideSpec,
-            TierNumber,
+            AlgorithmSpec, Amount, BanSpec, CostSpec, Counted, LimitSpec, SetAsideSpec, TierNumber,
+            TierTable,
         },
     },
     rule::Algorithm,
@@ -34,6 +34,8 @@ fn ban(spec: &mut LimitSpec, length: u64, escalate: f64, longest: Option<u64>) {
         length: Nanos::from_millis(length),
         escalate,
         longest: longest.map(Nanos::from_millis),
+        after: None,
+        within: None,
     });
 }
 
@@ -47,11 +49,11 @@ fn set_aside(spec: &mut LimitSpec, attribute: &str, values: usize, share: f64) {
 
 fn tiers(spec: &mut LimitSpec, attribute: &str, values: &[(&str, u64)]) {
     let tier = |&(value, units): &(&str, u64)| (value.to_owned(), TierNumber::Units(units));
-    spec.limit = LimitNumber::By {
+    spec.limit = Amount::Tiered(TierTable {
         attribute: attribute.to_owned(),
         values: values.iter().map(tier).collect(),
         default: TierNumber::Units(1),
-    };
+    });
 }
 
 #[test]
@@ -79,7 +81,7 @@ fn an_invalid_option_names_the_field() {
     refused("limit.values", |it| tiers(it, "plan", &twice));
     let too_large = [("a", 1), ("b", MAX_UNITS + 1)];
     refused("limit.values.b", |it| tiers(it, "plan", &too_large));
-    refused("cost", |it| it.cost = CostSource::Attribute(String::new()));
+    refused("cost", |it| it.cost = CostSpec::Terms(String::new()));
     for prefix in [0, 129] {
         refused("ipv6_prefix", |it| it.ipv6_prefix = prefix);
     }
@@ -89,7 +91,7 @@ fn an_invalid_option_names_the_field() {
 fn an_invalid_algorithm_names_the_field() {
     use AlgorithmSpec::{CalendarWindow, Concurrency, LeakyBucket, SlidingLog, TokenBucket};
     let window = Nanos::from_millis(1000);
-    let (burst, queue) = (Some(0), Some(MAX_UNITS));
+    let (burst, queue) = (Some(Amount::Fixed(0)), Some(MAX_UNITS));
     let (unit, time_zone) = (CalendarUnit::Day, Some("Europe/Atlantis".to_owned()));
     for (field, algorithm) in [
         ("burst", TokenBucket { window, burst }),
@@ -102,7 +104,7 @@ fn an_invalid_algorithm_names_the_field() {
     for algorithm in [SlidingLog { window }, Concurrency { ttl: window }] {
         refused("limit", |it| {
             it.algorithm = algorithm;
-            it.limit = LimitNumber::One(10_001);
+            it.limit = Amount::Fixed(10_001);
         });
     }
     refused("count", |it| {
@@ -110,7 +112,7 @@ fn an_invalid_algorithm_names_the_field() {
         it.count = Counted::Failures;
     });
     refused("window", |it| {
-        it.limit = LimitNumber::Unlimited;
+        it.limit = Amount::Unlimited;
         it.algorithm = SlidingLog {
             window: Nanos::ZERO,
         };
@@ -121,7 +123,7 @@ fn an_invalid_algorithm_names_the_field() {
 fn omitted_parameters_get_their_defaults() {
     let window = Nanos::from_millis(1000);
     let of = |algorithm| {
-        let spec = LimitSpec::new("n", LimitNumber::One(7), algorithm);
+        let spec = LimitSpec::new("n", Amount::Fixed(7), algorithm);
         *limit(spec).representative_rule().expect("it is limited")
     };
     let token = of(AlgorithmSpec::TokenBucket {
@@ -144,9 +146,9 @@ fn omitted_parameters_get_their_defaults() {
     assert_eq!(longest, Some(Nanos::from_millis(48 * 3_600_000)));
     let blocked = AlgorithmSpec::TokenBucket {
         window,
-        burst: Some(5),
+        burst: Some(Amount::Fixed(5)),
     };
-    let blocked = limit(LimitSpec::new("n", LimitNumber::One(0), blocked));
+    let blocked = limit(LimitSpec::new("n", Amount::Fixed(0), blocked));
     let rule = blocked.representative_rule().expect("it is limited");
     assert!(matches!(rule.algorithm, Algorithm::TokenBucket(_)));
     assert_eq!(rule.capacity(), 0, "a block has no burst");
@@ -192,7 +194,7 @@ fn algorithms() -> impl Strategy<Value = AlgorithmSpec> {
             unit: CalendarUnit::ALL[unit],
             time_zone,
         }),
-        (spans(), prop::option::of(numbers()))
+        (spans(), prop::option::of(numbers().prop_map(Amount::Fixed)))
             .prop_map(|(window, burst)| AlgorithmSpec::TokenBucket { window, burst }),
         (spans(), prop::option::of(numbers()))
             .prop_map(|(window, queue)| AlgorithmSpec::LeakyBucket { window, queue }),
@@ -200,18 +202,18 @@ fn algorithms() -> impl Strategy<Value = AlgorithmSpec> {
     ]
 }
 
-fn limits() -> impl Strategy<Value = LimitNumber> {
+fn limits() -> impl Strategy<Value = Amount> {
     let tier =
         prop_oneof![5 => numbers().prop_map(TierNumber::Units), 1 => Just(TierNumber::Unlimited)];
     let values = prop::collection::vec(("[a-c]", tier.clone()), 0..3);
     prop_oneof![
-        6 => numbers().prop_map(LimitNumber::One),
-        2 => (values, tier).prop_map(|(values, default)| LimitNumber::By {
+        6 => numbers().prop_map(Amount::Fixed),
+        2 => (values, tier).prop_map(|(values, default)| Amount::Tiered(TierTable {
             attribute: "plan".to_owned(),
             values,
             default,
-        }),
-        1 => Just(LimitNumber::Unlimited),
+        })),
+        1 => Just(Amount::Unlimited),
     ]
 }
 
@@ -225,9 +227,9 @@ fn specs() -> impl Strategy<Value = LimitSpec> {
             key: vec!["ip".to_owned()],
             ipv6_prefix: prefix,
             cost: if by_attribute {
-                CostSource::Attribute("tokens".to_owned())
+                CostSpec::Terms("tokens".to_owned())
             } else {
-                CostSource::Request
+                CostSpec::Request
             },
             count: if fails {
                 Counted::Failures
@@ -238,6 +240,8 @@ fn specs() -> impl Strategy<Value = LimitSpec> {
                 length,
                 escalate,
                 longest,
+                after: None,
+                within: None,
             }),
             set_aside: share.map(|share| SetAsideSpec {
                 attribute: "plan".to_owned(),

@@ -7,7 +7,7 @@ use crate::{
     key::KeyHash,
     policy::{
         Limit,
-        spec::{AlgorithmSpec, LimitNumber, LimitOptions, NumberSource, TierNumber},
+        spec::{AlgorithmSpec, Amount, AmountSource, TierNumber, TierTable},
     },
     rule::Rule,
     store::{Ask, Change, Store, StoreConfig},
@@ -21,15 +21,20 @@ const WINDOW: Nanos = Nanos::from_millis(MINUTE_MS);
 /// The rules of tiers with these limits a minute and bursts, which the checks state.
 fn stated<const N: usize>(tiers: [(u64, u64); N]) -> [Rule; N] {
     let mut spec = spec("tiers", &[]);
-    spec.limit = LimitNumber::One(1);
-    spec.algorithm = token_bucket(1);
-    let largest_burst = tiers.iter().map(|(_, burst)| *burst).max();
-    let options = LimitOptions {
-        limit_from: Some(NumberSource::new("limit".to_owned(), 1_000_000)),
-        burst_from: largest_burst.map(|max| NumberSource::new("burst".to_owned(), max)),
-        ..LimitOptions::default()
+    let from = |attribute: &str, max| {
+        Amount::FromAttribute(AmountSource {
+            attribute: attribute.to_owned(),
+            default: 1,
+            max,
+        })
     };
-    let compiled = Limit::with_options("api", spec, options, &HASH_KEY).expect("a valid spec");
+    let largest_burst = tiers.iter().map(|(_, burst)| *burst).max();
+    spec.limit = from("limit", 1_000_000);
+    spec.algorithm = AlgorithmSpec::TokenBucket {
+        window: WINDOW,
+        burst: largest_burst.map(|max| from("burst", max)),
+    };
+    let compiled = Limit::new("api", spec, &HASH_KEY).expect("a valid spec");
     tiers.map(|(limit, burst)| {
         let (limit, burst) = (limit.to_string(), burst.to_string());
         let rule = compiled.rule_of(&attributes(&[("limit", &limit), ("burst", &burst)]));
@@ -41,11 +46,11 @@ fn stated<const N: usize>(tiers: [(u64, u64); N]) -> [Rule; N] {
 fn plans(algorithm: AlgorithmSpec) -> [Rule; 2] {
     let mut spec = spec("tiers", &[]);
     spec.algorithm = algorithm;
-    spec.limit = LimitNumber::By {
+    spec.limit = Amount::Tiered(TierTable {
         attribute: "plan".to_owned(),
         values: vec![("pro".to_owned(), TierNumber::Units(6000))],
         default: TierNumber::Units(60),
-    };
+    });
     let compiled = Limit::new("api", spec, &HASH_KEY).expect("a valid spec");
     ["free", "pro"].map(|plan| {
         let rule = compiled.rule_of(&attributes(&[("plan", plan)]));
@@ -56,7 +61,7 @@ fn plans(algorithm: AlgorithmSpec) -> [Rule; 2] {
 const fn token_bucket(burst: u64) -> AlgorithmSpec {
     AlgorithmSpec::TokenBucket {
         window: WINDOW,
-        burst: Some(burst),
+        burst: Some(Amount::Fixed(burst)),
     }
 }
 
@@ -172,7 +177,7 @@ fn tiers_that_share_a_burst_regain_nothing_by_a_switch() {
 fn an_edited_limit_with_the_same_burst_applies_at_once() {
     let [old, new] = [1, 6000].map(|limit| {
         let mut spec = spec("edited", &[]);
-        (spec.limit, spec.algorithm) = (LimitNumber::One(limit), token_bucket(100));
+        (spec.limit, spec.algorithm) = (Amount::Fixed(limit), token_bucket(100));
         let compiled = Limit::new("api", spec, &HASH_KEY).expect("a valid spec");
         *compiled.representative_rule().expect("a limited tier")
     });
@@ -246,11 +251,11 @@ fn the_largest_tier_represents_a_limit_whose_default_is_unlimited() {
     for _ in 0..32 {
         let mut spec = spec("tiers", &[]);
         let tiers = [("free", 60), ("pro", 6000), ("team", 600)];
-        spec.limit = LimitNumber::By {
+        spec.limit = Amount::Tiered(TierTable {
             attribute: "plan".to_owned(),
             values: Vec::from(tiers.map(|(plan, it)| (plan.to_owned(), TierNumber::Units(it)))),
             default: TierNumber::Unlimited,
-        };
+        });
         let compiled = Limit::new("api", spec, &HASH_KEY).expect("a valid spec");
         let capacity = compiled.representative_rule().map(Rule::capacity);
         assert_eq!(capacity, Some(6000));

@@ -1,8 +1,8 @@
 //! The engine's decisions on single checks.
 
 use tollgate_limit::{
-    AlgorithmSpec, CheckError, Cost, CostSource, HashKey, Limit, LimitNumber, LimitSpec, Nanos,
-    Policies, SetAsideSpec, TierNumber,
+    AlgorithmSpec, Amount, CheckError, ConditionSpec, Cost, CostSpec, HashKey, Limit, LimitSpec,
+    Nanos, Policies, SetAsideSpec, TierNumber, TierTable,
 };
 
 use super::{Engine, Outcome};
@@ -12,8 +12,8 @@ fn spec(name: &str, key: &str, limit: u64) -> LimitSpec {
     let algorithm = AlgorithmSpec::FixedWindow {
         window: Nanos::from_millis(60_000),
     };
-    let mut spec = LimitSpec::new(name, LimitNumber::One(limit), algorithm);
-    spec.matches = vec![("method".to_owned(), vec!["GET".to_owned()])];
+    let mut spec = LimitSpec::new(name, Amount::Fixed(limit), algorithm);
+    spec.matches = vec![vec![ConditionSpec::new("method", ["GET"])]];
     spec.key = vec![key.to_owned()];
     spec
 }
@@ -127,12 +127,12 @@ fn a_shadow_limit_is_reported_and_refuses_nothing() {
 #[test]
 fn a_plan_includes_every_attribute_that_a_limit_uses() {
     let mut wide = spec("w", "ip", 1);
-    wide.limit = LimitNumber::By {
+    wide.limit = Amount::Tiered(TierTable {
         attribute: "plan".to_owned(),
         values: vec![("pro".to_owned(), TierNumber::Units(5))],
         default: TierNumber::Units(2),
-    };
-    wide.cost = CostSource::Attribute("tokens".to_owned());
+    });
+    wide.cost = CostSpec::Terms("tokens".to_owned());
     wide.set_aside = Some(SetAsideSpec {
         attribute: "priority".to_owned(),
         values: vec!["high".to_owned()],

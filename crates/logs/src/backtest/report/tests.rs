@@ -1,7 +1,7 @@
 //! The notes and caveats of a report.
 
 use tollgate_limit::{
-    AlgorithmSpec, Attributes, Counted, HashKey, KeyHash, Limit, LimitNumber, LimitSpec, Nanos,
+    AlgorithmSpec, Amount, Attributes, Counted, HashKey, KeyHash, Limit, LimitSpec, Nanos,
     Policies, StoreStats,
 };
 
@@ -17,7 +17,7 @@ fn plans(change: impl FnOnce(&mut LimitSpec)) -> Plans {
         slices: 10,
         hard: false,
     };
-    let mut spec = LimitSpec::new("per-ip", LimitNumber::One(10), algorithm);
+    let mut spec = LimitSpec::new("per-ip", Amount::Fixed(10), algorithm);
     spec.key = vec!["ip".to_owned()];
     change(&mut spec);
     let mut policies = Policies::new();

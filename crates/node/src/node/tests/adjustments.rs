@@ -201,6 +201,8 @@ async fn reported_failures_start_a_ban_and_a_reset_lifts_it_everywhere() {
             length: Nanos::from_millis(3_600_000),
             escalate: 1.0,
             longest: None,
+            after: None,
+            within: None,
         }),
         ..user(2)
     };

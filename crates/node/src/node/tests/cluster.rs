@@ -3,8 +3,8 @@
 use std::{sync::Arc, time::Duration};
 
 use tollgate_limit::{
-    AlgorithmSpec, Attributes, CallKind, CheckOptions, Cost, DecidedCheck, Fallback, HashKey,
-    KeyHash, Limit, LimitNumber, LimitSpec, Mode, Nanos, NodeId, Policies, Question, Subject,
+    AlgorithmSpec, Amount, Attributes, CallKind, CheckOptions, ConditionSpec, Cost, DecidedCheck,
+    Fallback, HashKey, KeyHash, Limit, LimitSpec, Mode, Nanos, NodeId, Policies, Question, Subject,
 };
 
 use crate::{
@@ -26,12 +26,12 @@ pub(crate) struct Cluster {
 
 pub(crate) fn limit(name: &str, limit: u64, fallback: Fallback) -> LimitSpec {
     LimitSpec {
-        matches: vec![(name.to_owned(), vec!["*".to_owned()])],
+        matches: vec![vec![ConditionSpec::new(name, ["*"])]],
         key: vec![name.to_owned()],
         fallback,
         ..LimitSpec::new(
             name,
-            LimitNumber::One(limit),
+            Amount::Fixed(limit),
             AlgorithmSpec::SlidingWindow {
                 window: Nanos::from_millis(3_600_000),
                 slices: 10,

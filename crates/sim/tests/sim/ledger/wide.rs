@@ -4,7 +4,7 @@
 use std::{ops::Range, time::Duration};
 
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
-use tollgate_limit::{AlgorithmSpec, Fallback, LimitSpec, Nanos};
+use tollgate_limit::{AlgorithmSpec, Amount, Fallback, LimitSpec, Nanos};
 use tollgate_sim::{Process, Simulation};
 
 use super::{Audit, Counter, Entry, Fault, Job, STALL_AT_MS, audit, chosen_seeds, rig, start};
@@ -239,7 +239,7 @@ fn limits(fallback: Fallback) -> Vec<LimitSpec> {
     let fixed = AlgorithmSpec::FixedWindow { window: HOUR };
     let draining = AlgorithmSpec::TokenBucket {
         window: Nanos::from_millis(1_000),
-        burst: Some(10_000 * DRAINING_SCALE),
+        burst: Some(Amount::Fixed(10_000 * DRAINING_SCALE)),
     };
     let sliding = AlgorithmSpec::SlidingWindow {
         window: Nanos::from_millis(600_000),
