@@ -11,7 +11,7 @@ mod limit;
 mod lint;
 mod network_files;
 mod raw_amount;
-mod raw_limit;
+mod raw_file;
 mod settings;
 
 use std::{
@@ -26,9 +26,9 @@ pub use self::folder::{FolderTexts, PolicyFolder, RejectedFile};
 pub use self::network_files::NetworkFiles;
 pub use self::settings::{PolicySettings, Settings};
 use self::{
-    limit::{add_limit, share_settings},
+    limit::{RawLimit, add_limit, share_settings},
     lint::Linter,
-    raw_limit::{RawFile, RawLimit},
+    raw_file::RawFile,
 };
 use super::{
     error::ConfigError,

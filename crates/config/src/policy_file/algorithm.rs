@@ -6,7 +6,7 @@
 use tollgate_limit::{AlgorithmFields, AlgorithmKind, AlgorithmSpec, CalendarUnit, Nanos};
 use toml::Spanned;
 
-use super::raw_limit::{Places, RawLimit};
+use super::limit::{Places, RawLimit};
 use crate::{error::ConfigError, raw::Span, source::Source};
 
 /// The default window of an `unlimited` limit, whose counter is never used.

@@ -11,7 +11,7 @@ use std::{
 
 use tollgate_limit::{DEFAULT_POLICY, HashKey, Policies};
 
-use super::{NetworkFiles, PolicyFile, PolicyText, Settings, raw_limit::RawFile};
+use super::{NetworkFiles, PolicyFile, PolicyText, Settings, raw_file::RawFile};
 use crate::{
     ConfigError, Digest, check_no_pipe,
     folder::{check_size, unreadable, visible_entries},

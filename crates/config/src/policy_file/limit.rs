@@ -1,23 +1,26 @@
-//! Converts one `[[limit]]` table to a compiled limit. `algorithm` handles the fields of the algorithms.
+//! One `[[limit]]` table: its serde form, the positions of its fields, and its conversion to a
+//! compiled limit. `algorithm` handles the fields of the algorithms.
 
 use std::{ops::Range, sync::Arc};
 
+use serde::Deserialize;
 use tollgate_limit::{
-    Amount, AttributeRules, BanSpec, CostSpec, Counted, DEFAULT_IPV6_PREFIX, Fallback, HashKey,
-    Limit, LimitSpec, MAX_LIMITS_PER_POLICY, Minority, Policies, PolicyError, SetAsideSpec, Share,
-    StartSpec,
+    Amount, AttributeRules, BanSpec, CostSpec, Counted, DEFAULT_IPV6_PREFIX, DEFAULT_POLICY,
+    Fallback, HashKey, Limit, LimitSpec, MAX_LIMITS_PER_POLICY, Minority, Policies, PolicyError,
+    SetAsideSpec, Share, StartSpec,
 };
 use toml::Spanned;
 
 use super::{
     algorithm,
-    raw_amount::{RawCost, RawNumber},
-    raw_limit::{Conditions, Places, RawBan, RawLimit, RawSetAside, RawStatus},
+    attributes::Names,
+    raw_amount::{RawCost, RawNumber, RawStarts},
+    raw_file::{Conditions, Exceptions, KeyPart, Matches, RawStatus},
     settings::message_of,
 };
 use crate::{
     error::ConfigError,
-    raw::{Factor, Whole},
+    raw::{Factor, Span, Texts, Whole},
     source::Source,
 };
 
@@ -26,6 +29,247 @@ const ADDRESS: &str = "ip";
 const TIERS_BY_ROUTE: &str = "one limit can give each of 1,024 routes its own number: list them in \
     match.route, the most specific first, and in limit = { by = \"route\", values = { ... }, \
     default = 60 }, and add \"route\" to key";
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct RawLimit {
+    pub(super) policy: Option<Spanned<String>>,
+    pub(super) name: Spanned<String>,
+    #[serde(rename = "match", default)]
+    pub(super) matches: Matches,
+    #[serde(default)]
+    pub(super) except: Exceptions,
+    pub(super) absent: Option<Spanned<Names>>,
+    pub(super) key: Option<Spanned<Vec<KeyPart>>>,
+    pub(super) ipv6_prefix: Option<Spanned<Whole>>,
+    pub(super) algorithm: Option<Spanned<String>>,
+    pub(super) limit: Option<Spanned<RawNumber>>,
+    pub(super) unlimited: Option<Spanned<bool>>,
+    pub(super) window: Option<Spanned<Span>>,
+    pub(super) calendar: Option<Spanned<String>>,
+    pub(super) time_zone: Option<Spanned<String>>,
+    pub(super) slices: Option<Spanned<Whole>>,
+    pub(super) hard: Option<Spanned<bool>>,
+    pub(super) burst: Option<Spanned<RawNumber>>,
+    pub(super) queue: Option<Spanned<Whole>>,
+    pub(super) ttl: Option<Spanned<Span>>,
+    pub(super) cost: Option<Spanned<RawCost>>,
+    pub(super) count: Option<Spanned<String>>,
+    pub(super) ban: Option<Spanned<RawBan>>,
+    pub(super) set_aside: Option<Spanned<RawSetAside>>,
+    #[serde(default)]
+    pub(super) shadow: bool,
+    pub(super) fallback: Option<Spanned<String>>,
+    pub(super) share: Option<Spanned<String>>,
+    pub(super) minority: Option<Spanned<String>>,
+    #[serde(default)]
+    pub(super) required: bool,
+    pub(super) starts: Option<Spanned<RawStarts>>,
+    pub(super) ipv4_prefix: Option<Spanned<Whole>>,
+    pub(super) tolerance: Option<Spanned<Factor>>,
+    pub(super) notify_at: Option<Spanned<Vec<Spanned<Factor>>>>,
+    pub(super) meter: Option<Spanned<bool>>,
+    pub(super) meter_tenants: Option<Spanned<bool>>,
+    pub(super) fair_by: Option<Spanned<Vec<String>>>,
+    pub(super) fair_weight: Option<Spanned<RawNumber>>,
+    pub(super) statuses: Option<Spanned<Vec<RawStatus>>>,
+    pub(super) refund_statuses: Option<Spanned<Texts>>,
+    pub(super) refusal_message: Option<Spanned<String>>,
+}
+
+impl RawLimit {
+    pub(super) fn policy(&self) -> &str {
+        self.policy
+            .as_ref()
+            .map_or(DEFAULT_POLICY, |name| name.get_ref())
+    }
+
+    /// For each part of the key, the attributes that can supply its value.
+    pub(super) fn key_parts(&self) -> impl Iterator<Item = &Vec<String>> {
+        self.key
+            .iter()
+            .flat_map(Spanned::get_ref)
+            .map(|part| &part.0)
+    }
+
+    /// Every table of conditions, with the name of its field.
+    pub(super) fn tables(&self) -> impl Iterator<Item = (&'static str, &Conditions)> {
+        let statuses = self.statuses.iter().flat_map(Spanned::get_ref);
+        let of_statuses =
+            statuses.flat_map(|entry| entry.0.matches.0.iter().chain(&entry.0.except.0));
+        let matches = self.matches.0.iter().map(|table| ("match", table));
+        matches
+            .chain(self.except.0.iter().map(|table| ("except", table)))
+            .chain(of_statuses.map(|table| ("statuses", table)))
+    }
+
+    pub(super) fn tables_mut(&mut self) -> impl Iterator<Item = &mut Conditions> {
+        let statuses = self.statuses.iter_mut().flat_map(Spanned::get_mut);
+        statuses
+            .flat_map(|entry| entry.0.matches.0.iter_mut().chain(&mut entry.0.except.0))
+            .chain(&mut self.matches.0)
+            .chain(&mut self.except.0)
+    }
+
+    /// `cost`, if it is a table.
+    pub(super) fn cost_tiers(&self) -> Option<&RawNumber> {
+        self.cost.as_ref()?.get_ref().tiers.as_ref()
+    }
+
+    /// `limit`, `burst`, `fair_weight` and a table in `cost`, each with its name, if present.
+    pub(super) fn numbers(&self) -> impl Iterator<Item = (&'static str, &RawNumber)> {
+        let numbers = [
+            ("limit", &self.limit),
+            ("burst", &self.burst),
+            ("fair_weight", &self.fair_weight),
+        ]
+        .into_iter();
+        numbers
+            .filter_map(|(field, number)| Some((field, number.as_ref()?.get_ref())))
+            .chain(self.cost_tiers().map(|tiers| ("cost", tiers)))
+    }
+
+    /// The attributes that `limit`, `burst` and `starts` are taken from, each with the field's name.
+    pub(super) fn sources(&self) -> impl Iterator<Item = (&'static str, &Spanned<String>)> {
+        let numbers = self.numbers().filter_map(|(field, number)| match number {
+            RawNumber::From(source) => Some((field, &source.from)),
+            RawNumber::One(_) | RawNumber::By(_) => None,
+        });
+        let starts = self
+            .starts
+            .iter()
+            .filter_map(|it| it.get_ref().from.as_ref());
+        numbers.chain(starts.map(|from| ("starts", from)))
+    }
+
+    pub(super) fn is_unlimited(&self) -> bool {
+        self.unlimited.as_ref().is_some_and(|it| *it.get_ref())
+    }
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct RawBan {
+    #[serde(rename = "for")]
+    pub(super) length: Spanned<Span>,
+    pub(super) escalate: Option<Spanned<Factor>>,
+    pub(super) max: Option<Spanned<Span>>,
+    pub(super) after: Option<Spanned<Whole>>,
+    pub(super) within: Option<Spanned<Span>>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct RawSetAside {
+    pub(super) by: Spanned<String>,
+    pub(super) values: Spanned<Texts>,
+    pub(super) share: Spanned<Factor>,
+}
+
+/// The byte ranges of a limit's fields in the file, for error messages.
+#[derive(Debug)]
+pub(super) struct Places {
+    table: Range<usize>,
+    fields: Vec<(String, Range<usize>)>,
+}
+
+impl Places {
+    /// Collects the ranges of the fields that are present. `table` is the range of the whole limit.
+    pub(super) fn of(raw: &RawLimit, table: Range<usize>) -> Self {
+        let mut places = Self {
+            table,
+            fields: Vec::new(),
+        };
+        places.add("policy", raw.policy.as_ref());
+        places.add("name", Some(&raw.name));
+        places.add("key", raw.key.as_ref());
+        places.add("ipv6_prefix", raw.ipv6_prefix.as_ref());
+        places.add("algorithm", raw.algorithm.as_ref());
+        places.add("limit", raw.limit.as_ref());
+        places.add("unlimited", raw.unlimited.as_ref());
+        places.add("window", raw.window.as_ref());
+        places.add("calendar", raw.calendar.as_ref());
+        places.add("time_zone", raw.time_zone.as_ref());
+        places.add("slices", raw.slices.as_ref());
+        places.add("hard", raw.hard.as_ref());
+        places.add("burst", raw.burst.as_ref());
+        places.add("queue", raw.queue.as_ref());
+        places.add("ttl", raw.ttl.as_ref());
+        places.add("cost", raw.cost.as_ref());
+        places.add("count", raw.count.as_ref());
+        places.add("ban", raw.ban.as_ref());
+        places.add("set_aside", raw.set_aside.as_ref());
+        places.add("starts", raw.starts.as_ref());
+        places.add("ipv4_prefix", raw.ipv4_prefix.as_ref());
+        places.add("tolerance", raw.tolerance.as_ref());
+        places.add("notify_at", raw.notify_at.as_ref());
+        places.add("meter", raw.meter.as_ref());
+        places.add("meter_tenants", raw.meter_tenants.as_ref());
+        places.add("fair_by", raw.fair_by.as_ref());
+        places.add("fair_weight", raw.fair_weight.as_ref());
+        places.add("statuses", raw.statuses.as_ref());
+        places.add("refund_statuses", raw.refund_statuses.as_ref());
+        places.add_nested(raw);
+        places
+    }
+
+    fn add_nested(&mut self, raw: &RawLimit) {
+        for (field, number) in raw.numbers() {
+            match number {
+                RawNumber::One(_) => {}
+                RawNumber::By(tiers) => {
+                    self.add(&format!("{field}.by"), Some(&tiers.by));
+                    self.add(&format!("{field}.default"), Some(&tiers.default));
+                    for (value, number) in &tiers.values {
+                        self.add(&format!("{field}.values.{value}"), Some(number));
+                    }
+                }
+                RawNumber::From(source) => {
+                    self.add(&format!("{field}.from"), Some(&source.from));
+                    self.add(&format!("{field}.max"), Some(&source.max));
+                }
+            }
+        }
+        if let Some(ban) = raw.ban.as_ref().map(Spanned::get_ref) {
+            self.add("ban.for", Some(&ban.length));
+            self.add("ban.escalate", ban.escalate.as_ref());
+            self.add("ban.max", ban.max.as_ref());
+            self.add("ban.after", ban.after.as_ref());
+            self.add("ban.within", ban.within.as_ref());
+        }
+        if let Some(share) = raw.set_aside.as_ref().map(Spanned::get_ref) {
+            self.add("set_aside.by", Some(&share.by));
+            self.add("set_aside.values", Some(&share.values));
+            self.add("set_aside.share", Some(&share.share));
+        }
+    }
+
+    fn add<T>(&mut self, name: &str, field: Option<&Spanned<T>>) {
+        if let Some(field) = field {
+            self.fields.push((name.to_owned(), field.span()));
+        }
+    }
+
+    /// The range of a field, if it is present.
+    pub(super) fn written(&self, name: &str) -> Option<&Range<usize>> {
+        let found = self.fields.iter().find(|(known, _)| known == name);
+        found.map(|(_, place)| place)
+    }
+
+    /// The range of a field or, if it is absent, of the nearest enclosing table.
+    pub(super) fn place(&self, name: &str) -> &Range<usize> {
+        let mut open = name;
+        loop {
+            if let Some(place) = self.written(open) {
+                return place;
+            }
+            match open.rsplit_once('.') {
+                Some((parent, _)) => open = parent,
+                None => return &self.table,
+            }
+        }
+    }
+}
 
 /// Compiles one limit and adds it to `policies`. `earlier` holds the previous limits of its policy.
 pub(super) fn add_limit(

@@ -19,8 +19,9 @@ use toml::Spanned;
 
 use super::{
     attributes::RawAttributes,
+    limit::RawLimit,
     raw_amount::RawNumber,
-    raw_limit::{Conditions, RawLimit, RawPolicy},
+    raw_file::{Conditions, RawPolicy},
 };
 use crate::{error::ConfigError, raw::Values, source::Source};
 

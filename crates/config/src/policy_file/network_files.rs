@@ -17,10 +17,7 @@ use std::{
 use ipnet::IpNet;
 use tollgate_limit::{AttributeRules, NetworkList};
 
-use super::{
-    RejectedFile,
-    raw_limit::{RawFile, RawLimit},
-};
+use super::{RejectedFile, limit::RawLimit, raw_file::RawFile};
 use crate::{
     ConfigError, DataDir, Digest,
     folder::unreadable,

@@ -8,7 +8,7 @@ use tollgate_limit::Policies;
 use toml::Spanned;
 
 use super::{
-    NetworkFiles, PolicyFolder, PolicyText, RejectedFile, lint::MAX_WARNINGS, raw_limit::RawPolicy,
+    NetworkFiles, PolicyFolder, PolicyText, RejectedFile, lint::MAX_WARNINGS, raw_file::RawPolicy,
 };
 use crate::{error::ConfigError, raw::Whole, source::Source};
 

@@ -1,7 +1,7 @@
 //! Warns of costs and limits that would charge or admit other amounts than their author expects.
 
 use super::Warning;
-use crate::policy_file::raw_limit::RawLimit;
+use crate::policy_file::limit::RawLimit;
 
 /// `policy` has all limits of the limit's policy. The attributes in `from_caller` are trusted.
 pub(super) fn warnings(

@@ -3,7 +3,7 @@
 use tollgate_limit::{Nanos, TierNumber};
 
 use super::Warning;
-use crate::policy_file::{raw_amount::RawNumber, raw_limit::RawLimit};
+use crate::policy_file::{limit::RawLimit, raw_amount::RawNumber};
 
 /// A bucket should hold what refills in this time.
 const MIN_REFILL: Nanos = Nanos::from_millis(10_000);

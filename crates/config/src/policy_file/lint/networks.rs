@@ -7,7 +7,7 @@ use tollgate_limit::{is_private, parse_network};
 use toml::Spanned;
 
 use super::{Warning, conditions};
-use crate::policy_file::{raw_amount::RawNumber, raw_limit::RawLimit};
+use crate::policy_file::{limit::RawLimit, raw_amount::RawNumber};
 
 /// Published blocklists include the private ranges, which hold a deployment's own probes and offices.
 pub(super) fn blocked_private_range(limit: &RawLimit, limits: &[&RawLimit]) -> Option<Warning> {

@@ -3,7 +3,7 @@
 use tollgate_limit::route_parameters;
 
 use super::{Warning, conditions, named_attributes};
-use crate::policy_file::raw_limit::RawLimit;
+use crate::policy_file::limit::RawLimit;
 
 const PLAIN_TEXT: &str = "has a router's pattern syntax, which is compared as plain text; write parameters as {name}, \
                           and list a template for each optional part or alternative";

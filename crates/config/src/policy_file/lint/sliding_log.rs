@@ -3,7 +3,7 @@
 use tollgate_limit::{AlgorithmKind, TierNumber};
 
 use super::Finding;
-use crate::policy_file::{raw_amount::RawNumber, raw_limit::RawLimit};
+use crate::policy_file::{limit::RawLimit, raw_amount::RawNumber};
 
 /// A full log of this length writes about ten times as much as a sliding window.
 const LONG_LOG: u64 = 300;

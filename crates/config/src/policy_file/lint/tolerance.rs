@@ -1,7 +1,7 @@
 //! Finds the limits that make a check wait for an owner, although another of its limits has a `tolerance`.
 
 use super::{Finding, covers};
-use crate::policy_file::raw_limit::{Conditions, RawLimit};
+use crate::policy_file::{limit::RawLimit, raw_file::Conditions};
 
 pub(super) fn note(limit: &RawLimit, policy: &[&RawLimit]) -> Option<Finding> {
     if !has_tolerance(limit) {
