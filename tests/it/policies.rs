@@ -1,7 +1,9 @@
 //! Policy files, their attributes, and changes at run time.
 
 mod attributes;
+mod check;
 mod diff;
+mod fingerprint;
 pub(crate) mod overrides;
 mod policy_file;
 mod policy_folder;

@@ -1,7 +1,6 @@
 //! Each field of `policies.toml`: a valid value is accepted, and an invalid one gets an exact one-line error.
 
 mod alternatives;
-mod fingerprint;
 mod forms;
 mod large;
 mod notation;

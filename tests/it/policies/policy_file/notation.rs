@@ -1,7 +1,6 @@
 //! Other limiters' notation gets a warning with the right form. Advice on a limit that may work is only a note.
 
 use super::{HEAD, accepted};
-use crate::harness::{run, text};
 
 fn file(lines: &str) -> String {
     format!("{HEAD}limit = 9\nwindow = '1m'\n{lines}\n")
@@ -103,45 +102,5 @@ fn a_limit_that_may_work_gets_at_most_a_note() {
             advice.is_none_or(|advice| settings.notes[0].to_string().contains(advice)),
             "{settings:?}"
         );
-    }
-}
-
-#[test]
-fn a_strict_check_prints_notes_and_what_an_ambiguous_path_loses() {
-    let except = "except.route = '/p/{id}/files/*'";
-    let policies = tempfile::NamedTempFile::new().unwrap();
-    for (lines, request, expected) in [
-        (
-            except,
-            "path=/p/1/files/src%2Fmain.c",
-            "ambiguous, so `except`",
-        ),
-        (except, "path=/p/1/files/main.c", ""),
-        (except, "path=/other%2Fa", ""),
-        (
-            "except.path = '*.css'",
-            "path=/login;.css",
-            "ambiguous, so `except`",
-        ),
-        (
-            "set_aside = { by = 'route', values = ['/a/*'], share = 0.5 }",
-            "path=/a/b%2Fc",
-            "reserved share",
-        ),
-    ] {
-        std::fs::write(&policies, file(lines)).unwrap();
-        let output = run(&[
-            "policies",
-            "check",
-            "--strict",
-            policies.path().to_str().unwrap(),
-            request,
-        ]);
-        let notes = text(&output.stderr);
-        assert!(
-            output.status.success() && notes.contains(expected),
-            "{output:?}"
-        );
-        assert_eq!(notes.is_empty(), expected.is_empty(), "{notes}");
     }
 }

@@ -1,7 +1,6 @@
 //! Limits that load but cannot work get a warning with their position and the right form.
 
 use super::{HEAD, accepted, error_line};
-use crate::harness::{run, text};
 
 fn file(lines: &str) -> String {
     format!("{HEAD}limit = 1\nwindow = \"1m\"\n{lines}\n")
@@ -134,46 +133,5 @@ fn invalid_conditions_and_settings_name_the_right_form() {
     ] {
         let error = error_line(&file(lines));
         assert!(error.contains(advice), "{error}");
-    }
-}
-
-#[test]
-fn policies_check_prints_warnings_and_normalises_the_request() {
-    let policies = tempfile::NamedTempFile::new().unwrap();
-    let limit = file("match = { path = ['/a', '!/b'] }\nkey = ['query.k']");
-    std::fs::write(&policies, limit).unwrap();
-    let check = |more: &[&str]| {
-        run(&[
-            &["policies", "check", policies.path().to_str().unwrap()],
-            more,
-        ]
-        .concat())
-    };
-    let output = check(&["path=//%61?k=1"]);
-    assert_eq!(output.status.code(), Some(2));
-    assert!(text(&output.stderr).starts_with("warning: "));
-    assert!(text(&output.stdout).ends_with("counter: query.k=1\n"));
-    assert!(text(&check(&["--as-given", "path=//a"]).stdout).ends_with("does not match\n"));
-    assert_eq!(check(&["--strict"]).status.code(), Some(2));
-}
-
-#[test]
-fn policies_check_names_the_condition_that_excludes_a_request() {
-    let policies = tempfile::NamedTempFile::new().unwrap();
-    let limit = "unlimited = true\nmatch.path = '/a/*'\nexcept.path = '/a/b'\nabsent = ['user']";
-    std::fs::write(&policies, format!("{HEAD}{limit}")).unwrap();
-    for (path, cause) in [
-        ("path=/a/b", "`except`"),
-        ("path=/a/c", "`absent`"),
-        ("path=/a/c%2F", "ambiguous"),
-    ] {
-        let output = run(&[
-            "policies",
-            "check",
-            policies.path().to_str().unwrap(),
-            path,
-            "user=u",
-        ]);
-        assert!(text(&output.stdout).contains(cause), "{output:?}");
     }
 }
