@@ -5,7 +5,6 @@ mod check;
 mod diff;
 mod fingerprint;
 pub(crate) mod overrides;
-mod policy_file;
 mod policy_folder;
 mod policy_forms;
 pub(crate) mod reload;

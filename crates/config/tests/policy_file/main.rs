@@ -1,4 +1,10 @@
 //! Each field of `policies.toml`: a valid value is accepted, and an invalid one gets an exact one-line error.
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    reason = "a test that cannot go on must fail"
+)]
 
 mod alternatives;
 mod forms;
