@@ -18,7 +18,7 @@ use std::{
 
 use tollgate_limit::{
     AlgorithmSpec, Amount, Ask, Attributes, CallKind, ConditionSpec, Cost, CounterSelection,
-    HashKey, Limit, LimitSpec, MissingCost, Mode, Nanos, Policies, Store, StoreConfig,
+    HashKey, Limit, LimitSpec, Mode, Nanos, Policies, Store, StoreConfig,
 };
 
 const NETWORKS: u32 = 10_000;
@@ -52,13 +52,7 @@ fn compare(everything: &str, length: u8, address: fn(u32) -> IpAddr) {
             };
             let policy = policies.policy("p").unwrap();
             policy
-                .select_each(
-                    &attributes,
-                    Cost::ONE,
-                    CallKind::Check,
-                    MissingCost::SkipLimit,
-                    decide,
-                )
+                .select_each(&attributes, Cost::ONE, CallKind::Check, decide)
                 .unwrap();
         }
         start.elapsed().as_secs_f64()

@@ -17,10 +17,9 @@ use http::StatusCode;
 use tokio::sync::Semaphore;
 use tollgate_limit::{
     Action, ActionError, AlgorithmSpec, AmendedLimit, Amount, CallKind, ChargedAt, CheckError,
-    CheckId, CheckOptions, Checking, Cost, CostSpec, CounterSelection, DecidedBy, DecidedCheck,
-    Decider, HashKey, KeyHash, Limit, LimitCheck, LimitSpec, MAX_LIMITS_PER_POLICY, MissingCost,
-    Mode, Nanos, NodeId, Outcome, PauseError, Policies, Question, Reason, Receipt, ReceiptTerms,
-    Subject, TierTable, Verdict,
+    CheckId, Checking, Cost, CostSpec, CounterSelection, DecidedBy, DecidedCheck, Decider, HashKey,
+    KeyHash, Limit, LimitCheck, LimitSpec, MAX_LIMITS_PER_POLICY, Mode, Nanos, NodeId, Outcome,
+    PauseError, Policies, Question, Reason, Receipt, ReceiptTerms, Subject, TierTable, Verdict,
 };
 
 pub(crate) use self::operator::FakeOperator;
@@ -236,17 +235,11 @@ impl FakeChecker {
                 let policy = policy.ok_or_else(unknown)?;
                 let mut selected = Vec::new();
                 let push = |limit: &_, it| selected.push(LimitCheck::new(limit, it, &node("n2")));
-                policy.select_each(
-                    attributes,
-                    question.cost,
-                    question.call,
-                    MissingCost::SkipLimit,
-                    push,
-                )?;
+                policy.select_each(attributes, question.cost, question.call, push)?;
                 Ok(selected)
             }
             Subject::Inline { limit, key } => {
-                if question.call == CallKind::Check && limit.is_concurrency() {
+                if question.call != CallKind::Acquire && limit.is_concurrency() {
                     return Err(CheckError::OnlyConcurrency);
                 }
                 let selection = limit.apply(key, question.cost)?.unwrap();
@@ -319,12 +312,7 @@ impl Checker for FakeChecker {
         (ORIGIN_MILLIS * 1_000_000 + now.as_nanos()) / 1_000_000_000
     }
 
-    fn check(
-        &self,
-        _now: Nanos,
-        question: &Question<'_>,
-        _: CheckOptions,
-    ) -> Result<Checking, CheckError> {
+    fn check(&self, _now: Nanos, question: &Question<'_>) -> Result<Checking, CheckError> {
         let applied = self.applied(question)?;
         self.started.fetch_add(1, Ordering::Relaxed);
         let limits = applied.iter().map(|one| self.decide(one, question.mode));

@@ -5,9 +5,9 @@ use std::{fmt, pin::Pin, sync::Arc, time::Duration};
 use futures_util::future::BoxFuture;
 use http::StatusCode;
 use tollgate_limit::{
-    Action, ActionError, AmendedLimit, Attributes, CheckError, CheckOptions, Checking,
-    CounterOperation, CounterState, DecidedCheck, DirectCounter, HashKey, KeyHash, Limit,
-    LimitSpec, Nanos, PauseError, Policies, Question, Receipt, ReceiptTerms,
+    Action, ActionError, AmendedLimit, Attributes, CheckError, Checking, CounterOperation,
+    CounterState, DecidedCheck, DirectCounter, HashKey, KeyHash, Limit, LimitSpec, Nanos,
+    PauseError, Policies, Question, Receipt, ReceiptTerms,
 };
 
 use crate::{
@@ -15,7 +15,7 @@ use crate::{
     operator::{CounterError, CounterView, Switches},
     refusal::RefusalStyle,
     request_checker::RequestChecker,
-    tap::Tap,
+    tap::{Source, Tap},
 };
 
 /// A key to pause, with what names it in reports.
@@ -38,12 +38,7 @@ pub trait Checker: Send + Sync + 'static {
     fn wall_seconds(&self, now: Nanos) -> u64;
 
     /// Decides a check, immediately unless it must be forwarded. An invalid check charges nothing.
-    fn check(
-        &self,
-        now: Nanos,
-        question: &Question<'_>,
-        options: CheckOptions,
-    ) -> Result<Checking, CheckError>;
+    fn check(&self, now: Nanos, question: &Question<'_>) -> Result<Checking, CheckError>;
 
     /// Compiles an inline limit.
     ///
@@ -116,6 +111,21 @@ pub trait Checker: Send + Sync + 'static {
 
     /// The header families of a policy's responses. The empty name selects those of inline limits.
     fn headers(&self, policy: &str) -> HeaderFamilies;
+}
+
+/// Starts a check for any front end, and offers it to the tap. `source` runs only while the tap is in use.
+#[inline]
+pub(crate) fn submit<'s>(
+    limiter: &impl Checker,
+    now: Nanos,
+    question: &Question<'_>,
+    source: impl FnOnce() -> Source<'s>,
+) -> Result<Checking, CheckError> {
+    let started = limiter.check(now, question);
+    match limiter.tap().filter(|_| question.call.asks_admission()) {
+        None => started,
+        Some(tap) => tap.observe(source(), question, &limiter.policies(), started),
+    }
 }
 
 /// Runs operations on [`DirectCounter`]s through the same pipeline as a [`Checker`](crate::Checker).

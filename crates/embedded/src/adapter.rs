@@ -38,9 +38,9 @@ use tollgate_config::{
 };
 use tollgate_events::Events;
 use tollgate_limit::{
-    Action, CheckError, CheckOptions, Checking, CounterOperation, DecidedCheck, DirectCounter,
-    HashKey, Limit, LimitCheck, LimitSpec, Nanos, Outcome, PauseError, Policies, Question, Reason,
-    Receipt, ReceiptTerms, Rule,
+    Action, CheckError, Checking, CounterOperation, DecidedCheck, DirectCounter, HashKey, Limit,
+    LimitCheck, LimitSpec, Nanos, Outcome, PauseError, Policies, Question, Reason, Receipt,
+    ReceiptTerms, Rule,
 };
 use tollgate_node::{
     Clock as _, EssentialTasks, InlineLimits, Node, TokioClock,
@@ -282,16 +282,11 @@ impl Checker for NodeAdapter {
         self.node.clock().unix_seconds(now)
     }
 
-    fn check(
-        &self,
-        now: Nanos,
-        question: &Question<'_>,
-        options: CheckOptions,
-    ) -> Result<Checking, CheckError> {
-        let checked = self.node.check(now, question, options);
+    fn check(&self, now: Nanos, question: &Question<'_>) -> Result<Checking, CheckError> {
+        let checked = self.node.check(now, question);
         match self.events.get().filter(|events| events.watches_checks()) {
             None => checked,
-            Some(events) => Ok(self.observe(events, now, question, options, checked?)),
+            Some(events) => Ok(self.observe(events, now, question, checked?)),
         }
     }
 

@@ -50,8 +50,8 @@ use serde_json::{Value, json};
 use tokio::sync::Notify;
 use tollgate_config::EventType;
 use tollgate_limit::{
-    Attributes, Cost, DecidedCheck, Decider, KeyHash, Limit, LimitCheck, MeteredCheck, Policies,
-    Policy, UnlimitedUsage, Usage, UsageItem,
+    Attributes, CallKind, Cost, DecidedCheck, Decider, KeyHash, Limit, LimitCheck, MeteredCheck,
+    Policies, Policy, UnlimitedUsage, Usage, UsageItem,
 };
 use tollgate_node::{Clock as _, CorrectionObserver, TokioClock};
 
@@ -197,7 +197,7 @@ impl Events {
                 }
             } else if decided.rule.ban.is_some() || !decided.limit.notify_at().is_empty() {
                 // An estimate that is settled for less would cause a false notice, and suppress the true one.
-                let estimate = if check.is_reservation {
+                let estimate = if check.call == CallKind::Reserve {
                     decided.charged.units()
                 } else {
                     0

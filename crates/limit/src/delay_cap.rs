@@ -11,7 +11,7 @@ use crate::{
     decided_check::DecidedCheck,
     key::KeyHash,
     policy::{Decider, LimitCheck, LimitRole},
-    question::CheckOptions,
+    question::Turn,
     rule::{Algorithm, LeakyBucket},
     units::{Cost, Nanos},
     verdict::{Outcome, Reason},
@@ -28,17 +28,17 @@ struct ShortenedQueue {
 }
 
 impl DelayCap {
-    /// Shortens the queue of each enforced leaky bucket to the units that drain within the options' `max_delay`. With
-    /// [`CheckOptions::yields`], the check also leaves the queue's last place to other callers.
+    /// Shortens the queue of each enforced leaky bucket to the units that drain within the turn's `max_delay`. With
+    /// [`Turn::yields`], the check also leaves the queue's last place to other callers.
     #[must_use]
-    pub fn shorten(limits: &mut [LimitCheck], options: CheckOptions) -> Self {
+    pub fn shorten(limits: &mut [LimitCheck], turn: Option<Turn>) -> Self {
         let mut shortened = SmallVec::new();
         let takes_turn = |it: &LimitCheck| it.rule.is_enforced() && it.role == LimitRole::Charge;
         for limit in limits.iter_mut().filter(|it| takes_turn(it)) {
             let Algorithm::LeakyBucket(bucket) = limit.rule.algorithm else {
                 continue;
             };
-            let max_ahead = max_units_ahead(bucket, limit.cost, options);
+            let max_ahead = max_units_ahead(bucket, limit.cost, turn);
             let usable_capacity = max_ahead.saturating_add(limit.cost.units());
             let set_aside = bucket.capacity().saturating_sub(usable_capacity);
             if set_aside > limit.rule.set_aside {
@@ -73,9 +73,9 @@ impl DelayCap {
 }
 
 /// The most units that may be queued before a check of `cost`.
-fn max_units_ahead(bucket: LeakyBucket, cost: Cost, options: CheckOptions) -> u64 {
-    let within_delay = units_drained_in(bucket, options.max_delay.unwrap_or(Nanos::MAX));
-    if !options.yields {
+fn max_units_ahead(bucket: LeakyBucket, cost: Cost, turn: Option<Turn>) -> u64 {
+    let within_delay = units_drained_in(bucket, turn.map_or(Nanos::MAX, |turn| turn.max_delay));
+    if !turn.is_some_and(|turn| turn.yields) {
         return within_delay;
     }
     // The queue must have room for this check, and for one more of the same cost.

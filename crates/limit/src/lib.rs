@@ -31,6 +31,7 @@
 
 mod algorithm;
 mod calendar;
+mod call;
 mod counter;
 mod decided_check;
 mod delay_cap;
@@ -54,6 +55,7 @@ mod verdict;
 
 pub use self::{
     calendar::{CalendarUnit, PeriodStart, TimeZone},
+    call::CallKind,
     decided_check::{Checking, DecidedCheck, UnlimitedUsage},
     delay_cap::DelayCap,
     direct_counter::{CounterOperation, CounterState, DirectCounter, KeySpace},
@@ -64,13 +66,12 @@ pub use self::{
     policy::{
         AlgorithmFields, Decider, FairShare, HASHED_SETTING, LimitCheck, LimitRole, MeteredCheck,
         NetworkList, Overridden, PRIVATE_NETWORKS, RefusalCause, Usage,
-        cost_terms::MissingCost,
         duties::{Duty, DutyRecord},
         is_private, overlap,
         share::Share,
     },
     policy::{
-        CallKind, ChargedAt, CheckError, CounterSelection, DEFAULT_POLICY, DEFAULT_SLICES, Limit,
+        ChargedAt, CheckError, CounterSelection, DEFAULT_POLICY, DEFAULT_SLICES, Limit,
         LimitDescription, MAX_LIMITS_PER_POLICY, MatchReport, MiscasedTier, Mismatch,
         MismatchCause, Pattern, Policies, Policy, PolicyError, RecentAddresses, SkipCause, Tally,
         overrides::{
@@ -84,7 +85,7 @@ pub use self::{
             TierNumber, TierTable,
         },
     },
-    question::{CallerTimeout, CheckOptions, Question, Subject, TraceContext},
+    question::{CallerTimeout, Question, Subject, TraceContext, Turn},
     receipt::{
         Action, ActionError, ActualCosts, AmendedLimit, Charge, Ending, Receipt, ReceiptItem,
         ReceiptItems,

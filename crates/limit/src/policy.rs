@@ -42,7 +42,7 @@ pub use self::{
     },
     limit_check::{ChargedAt, Decider, LimitCheck, LimitRole, Overridden, RefusalCause},
     match_recorder::{MatchReport, MiscasedTier},
-    matcher::{CallKind, Mismatch, MismatchCause},
+    matcher::{Mismatch, MismatchCause},
     networks::{NetworkList, parse_network},
     overrides::network_warnings::{PRIVATE_NETWORKS, is_private, overlap},
     pattern::Pattern,
@@ -52,6 +52,7 @@ pub use self::{
     validation::{DEFAULT_POLICY, DEFAULT_SLICES, MAX_LIMITS_PER_POLICY, PolicyError},
 };
 use crate::{
+    call::CallKind,
     key::{HashKey, KeyHasher},
     policy::{spec::SpecError, validation::validate_new_limit},
     request::{AttributeError, AttributeRules, Attributes},

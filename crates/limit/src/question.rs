@@ -3,50 +3,69 @@
 use std::{num::NonZeroU64, sync::Arc};
 
 use crate::{
-    policy::{CallKind, Limit},
+    call::CallKind,
+    policy::Limit,
     request::Attributes,
     units::{Cost, Nanos},
     verdict::Mode,
 };
 
-/// One check: its limits, its cost and whether to charge that cost.
+/// What a caller asks of its entry node.
 #[derive(Clone, Debug)]
 pub struct Question<'a> {
     /// The limits to check.
     pub subject: Subject<'a>,
+    pub call: CallKind,
     /// The units to charge; with [`Mode::Peek`], the units that would be charged.
     pub cost: Cost,
     /// Whether the check charges its cost or only reads the counters.
     pub mode: Mode,
-    /// The kind of call. [`CallKind::Acquire`] also takes permits from concurrency limits, which [`CallKind::Check`]
-    /// skips.
-    pub call: CallKind,
     /// The sampled trace that the check belongs to.
     pub trace: Option<TraceContext>,
+    /// Set if the caller waits for its turn.
+    pub turn: Option<Turn>,
+    /// The least time for which the check's receipt stays valid, up to an hour.
+    pub receipt_ttl: Option<Nanos>,
+    pub caller_timeout: CallerTimeout,
 }
 
-/// Options that accompany a [`Question`]. The node that the client asked applies them, before it forwards the check.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct CheckOptions {
+impl<'a> Question<'a> {
+    /// A cost of 0 peeks at a cost of 1, unless it is an estimate or a refund. A reservation that peeks is a check.
+    #[inline]
+    #[must_use]
+    pub fn new(subject: Subject<'a>, call: CallKind, cost: Cost, mode: Mode) -> Self {
+        let call = match (call, mode) {
+            (CallKind::Reserve, Mode::Peek) => CallKind::Check,
+            _ => call,
+        };
+        let (cost, mode) = match (cost, call) {
+            (_, CallKind::Reserve | CallKind::Refund) => (cost, mode),
+            (Cost::ZERO, _) => (Cost::ONE, Mode::Peek),
+            _ => (cost, mode),
+        };
+        Self {
+            subject,
+            call,
+            cost,
+            mode,
+            trace: None,
+            turn: None,
+            receipt_ttl: None,
+            caller_timeout: CallerTimeout::Patient,
+        }
+    }
+}
+
+/// The terms on which a caller waits in a leaky bucket's queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Turn {
     /// The longest delay that the caller accepts. A leaky bucket refuses the check rather than delay it for longer.
-    pub max_delay: Option<Nanos>,
-    /// Whether the check must leave the last place in a leaky bucket's queue free for other callers.
+    pub max_delay: Nanos,
+    /// Whether the check must leave the last place in the queue free for other callers.
     ///
     /// A full queue frees a place just as it serves a caller. If that caller checks again at once, it always wins the
     /// place, and callers that retry after a refusal starve.
     pub yields: bool,
-    /// Whether the check is a *reservation*: its cost is an estimate, which the caller corrects later.
-    ///
-    /// An ordinary check with a cost of zero only reads the counters. A reservation of zero is admitted only if there
-    /// is room for one unit, and can be corrected like any other.
-    pub is_reservation: bool,
-    /// The least time for which the check's receipt stays valid, up to an hour.
-    pub receipt_ttl: Option<Nanos>,
-    /// How the caller decides to stop waiting.
-    pub caller_timeout: CallerTimeout,
-    /// Makes the check the report of a response, which charges only the limits that count this status.
-    pub response_status: Option<u16>,
 }
 
 /// Whether a caller can wait for a throttled owner.
@@ -98,4 +117,31 @@ pub struct TraceContext {
     pub trace: [u8; 16],
     /// The parent span of the work that follows.
     pub span: NonZeroU64,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cost_of_zero_peeks_unless_it_is_an_estimate_or_a_refund() {
+        let zero = |call, mode| {
+            let subject = Subject::Policy {
+                name: "default",
+                attributes: Attributes::new(),
+            };
+            let request = Question::new(subject, call, Cost::ZERO, mode);
+            (request.call, request.cost, request.mode)
+        };
+        for call in [CallKind::Check, CallKind::Acquire] {
+            assert_eq!(zero(call, Mode::Consume), (call, Cost::ONE, Mode::Peek));
+        }
+        for call in [CallKind::Reserve, CallKind::Refund] {
+            assert_eq!(zero(call, Mode::Consume), (call, Cost::ZERO, Mode::Consume));
+        }
+        assert_eq!(
+            zero(CallKind::Reserve, Mode::Peek),
+            (CallKind::Check, Cost::ONE, Mode::Peek)
+        );
+    }
 }

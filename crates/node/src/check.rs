@@ -37,7 +37,7 @@ use std::sync::{
 use arc_swap::ArcSwap;
 use tollgate_cluster::{Adjustment, SwitchBoard};
 use tollgate_limit::{
-    Ask, CallerTimeout, Change, CheckError, CheckId, CheckOptions, Checking, Cost, Counted,
+    Ask, CallKind, CallerTimeout, Change, CheckError, CheckId, Checking, Cost, Counted,
     DecidedCheck, DelayCap, DirectCounter, Enforcement, LimitCheck, Mode, Nanos, Policies,
     Question, Verdict,
 };
@@ -46,7 +46,6 @@ use tollgate_wire::identity::BootId;
 pub use self::deadline::TimeoutAdvice;
 pub(crate) use self::{
     credit::Credit, forward::Forwarder, own_counters::empty_verdict, pipeline::Pipeline,
-    running_check::Purpose,
 };
 use self::{probe_waiters::SharedNegativeCache, running_check::CheckParams};
 use crate::{
@@ -187,31 +186,26 @@ impl Checker {
         now: Nanos,
         question: &Question<'_>,
         mut applied: Vec<LimitCheck>,
-        options: CheckOptions,
+
         start_bans: impl FnOnce(Checking) -> Checking,
     ) -> Checking {
         let span = question
             .trace
             .and_then(|trace| self.spans.begin(trace, now));
-        let deadline = self.deadline_for(now, options.caller_timeout);
+        let deadline = self.deadline_for(now, question.caller_timeout);
         let params = CheckParams {
-            extendable_deadline: (options.caller_timeout == CallerTimeout::Patient)
+            extendable_deadline: (question.caller_timeout == CallerTimeout::Patient)
                 .then(|| self.usual_deadline(now)),
             trace: span.map(|span| span.context),
-            may_use_credit: !options.is_reservation && options.max_delay.is_none(),
-            ..self.new_params(
-                now,
-                deadline,
-                mode_of(question, options),
-                purpose_of(question, options),
-            )
+            may_use_credit: question.call != CallKind::Reserve && question.turn.is_none(),
+            ..self.new_params(now, deadline, question.mode, question.call)
         };
         let sample = (self.traffic.hot).sample(params.id.number, question, &applied);
         let attributes = question.subject.attributes();
         let is_shared = |applied: &LimitCheck| applied.limit.fair_share().is_some();
-        if options.receipt_ttl.is_some() || applied.iter().any(is_shared) {
-            self.set_terms(attributes, options.receipt_ttl, &mut applied);
-            if sample.is_some() || options.is_reservation {
+        if question.receipt_ttl.is_some() || applied.iter().any(is_shared) {
+            self.set_terms(attributes, question.receipt_ttl, &mut applied);
+            if sample.is_some() || question.call == CallKind::Reserve {
                 self.traffic.tenant_names.record(now, attributes, &applied);
             }
         }
@@ -228,14 +222,14 @@ impl Checker {
         let mut charges_zero = false;
         if params.mode == Mode::Consume {
             for check in &mut applied {
-                check.role = selection::role_of(check, params.purpose, attributes);
+                check.role = selection::role_of(check, params.call, attributes);
                 // A limit can take its cost from an attribute, so this is possible whatever the check's own cost.
                 charges_zero |= check.cost == Cost::ZERO;
             }
         }
         // The client accepts a delay of at most `max_delay`, so shorten the queue of each leaky bucket for this check.
-        let delay_cap = (charges_zero || options.max_delay.is_some())
-            .then(|| DelayCap::shorten(&mut applied, options));
+        let delay_cap = (charges_zero || question.turn.is_some())
+            .then(|| DelayCap::shorten(&mut applied, question.turn));
         let checked = start_bans(self.run(params, applied));
         let checked = self.observe(checked, Observers { sample, span });
         let Some(delay_cap) = delay_cap else {
@@ -260,8 +254,8 @@ impl Checker {
         deadline: Nanos,
         question: &Question<'_>,
     ) -> Result<Checking, CheckError> {
-        let mut applied = self.select(now, question, Purpose::Claim)?;
-        let params = self.new_params(now, deadline, Mode::Consume, Purpose::Claim);
+        let mut applied = self.select(now, question)?;
+        let params = self.new_params(now, deadline, question.mode, question.call);
         // Under either switch, a second use of a receipt would otherwise be admitted.
         for claim in &mut applied {
             claim.rule.enforcement = Enforcement::Enforced;
@@ -272,7 +266,7 @@ impl Checker {
     /// Decides one limit for an operator, without charging it.
     pub(crate) fn peek(&self, check: LimitCheck) -> Checking {
         let now = self.clock.now();
-        let params = self.new_params(now, self.deadline(now), Mode::Peek, Purpose::Check);
+        let params = self.new_params(now, self.deadline(now), Mode::Peek, CallKind::Check);
         self.pipeline.run(params, vec![check])
     }
 
@@ -307,7 +301,7 @@ impl Checker {
                 Cost::ZERO => Mode::Peek,
                 _ => Mode::Consume,
             },
-            purpose: Purpose::Check,
+            call: CallKind::Check,
             may_await_handoff: true,
             // A batch of direct operations must apply in order.
             is_ordered: true,
@@ -340,14 +334,14 @@ impl Checker {
     }
 
     #[inline]
-    fn new_params(&self, now: Nanos, deadline: Nanos, mode: Mode, purpose: Purpose) -> CheckParams {
+    fn new_params(&self, now: Nanos, deadline: Nanos, mode: Mode, call: CallKind) -> CheckParams {
         CheckParams {
             id: self.next_id(),
             now,
             deadline,
             extendable_deadline: None,
             mode,
-            purpose,
+            call,
             may_await_handoff: true,
             is_ordered: false,
             may_use_credit: false,
@@ -374,22 +368,5 @@ impl Checker {
         if let Some(span) = observers.span {
             self.spans.answered(span, decision);
         }
-    }
-}
-
-/// The purpose of a client's call.
-pub(crate) fn purpose_of(question: &Question<'_>, options: CheckOptions) -> Purpose {
-    match options.response_status {
-        Some(status) => Purpose::Report(status),
-        None if options.is_reservation && question.mode == Mode::Consume => Purpose::Reserve,
-        None => Purpose::Check,
-    }
-}
-
-/// Whether a check charges its counters or only reads them. A cost of zero reads, unless it is an estimate.
-pub(crate) fn mode_of(question: &Question<'_>, options: CheckOptions) -> Mode {
-    match question.cost == Cost::ZERO && !options.is_reservation {
-        true => Mode::Peek,
-        false => question.mode,
     }
 }

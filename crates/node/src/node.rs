@@ -34,9 +34,9 @@ use std::{
 
 use tokio::sync::{Mutex, Semaphore, mpsc, watch};
 use tollgate_limit::{
-    Action, ActionError, AmendedLimit, Ask, CheckError, CheckOptions, Checking, Cost,
-    CounterOperation, DecidedCheck, Duty, KeyHash, KeySpace, Limit, LimitCheck, LimitSpec, Mode,
-    Nanos, PauseError, Policies, Question, Receipt, ReceiptTerms, Rule, SlotId, SlotSet, Tally,
+    Action, ActionError, AmendedLimit, Ask, CallKind, CheckError, Checking, Cost, CounterOperation,
+    DecidedCheck, Duty, KeyHash, KeySpace, Limit, LimitCheck, LimitSpec, Mode, Nanos, PauseError,
+    Policies, Question, Receipt, ReceiptTerms, Rule, SlotId, SlotSet, Tally,
 };
 use tollgate_wire::{identity::Phase, peer::Hello};
 
@@ -51,7 +51,7 @@ use crate::{
     adjustments::{
         Actions, Adjuster, CounterReading, CounterUnreachable, ban_if_exhausted, count_refusals,
     },
-    check::{Checker, Purpose, mode_of, purpose_of},
+    check::Checker,
     clock::{Clock as _, TokioClock},
     config::{InlineLimits, NodeConfig},
     credentials::Credentials,
@@ -117,11 +117,9 @@ impl Node {
         self: &Arc<Self>,
         now: Nanos,
         question: &Question<'_>,
-        options: CheckOptions,
     ) -> Result<Checking, CheckError> {
-        let purpose = purpose_of(question, options);
-        let applied = self.checker.select(now, question, purpose)?;
-        if let Purpose::Report(status) = purpose {
+        let applied = self.checker.select(now, question)?;
+        if let CallKind::Report(status) = question.call {
             return Ok(self.report_response(now, question, status, applied));
         }
         if question.mode == Mode::Consume {
@@ -129,17 +127,15 @@ impl Node {
                 check.limit.record_call(question.call);
             }
         }
-        let may_ban = may_refusal_ban(&applied, question, options);
+        let may_ban = may_refusal_ban(&applied, question);
         let start_bans = |checked| {
             if !may_ban {
                 return checked;
             }
-            let deadline = self.checker.deadline_for(now, options.caller_timeout);
+            let deadline = self.checker.deadline_for(now, question.caller_timeout);
             count_refusals(checked, &self.adjuster, &self.checker, deadline)
         };
-        Ok(self
-            .checker
-            .start(now, question, applied, options, start_bans))
+        Ok(self.checker.start(now, question, applied, start_bans))
     }
 
     #[cold]
@@ -490,14 +486,12 @@ impl Node {
     }
 }
 
-/// Whether a refusal of this check can lead to a ban. A caller with `max_delay` is exempt, because it is refused while it
-/// waits for its turn.
+/// Whether a refusal of this check can lead to a ban. A caller that waits for its turn is exempt, because it is
+/// refused while it waits.
 #[inline]
-fn may_refusal_ban(applied: &[LimitCheck], question: &Question<'_>, options: CheckOptions) -> bool {
+fn may_refusal_ban(applied: &[LimitCheck], question: &Question<'_>) -> bool {
     let may_ban = |it: &LimitCheck| {
         it.rule.ban.is_some() && (it.limit.bans_for_refusals() || it.limit.counts_responses())
     };
-    applied.iter().any(may_ban)
-        && mode_of(question, options) == Mode::Consume
-        && options.max_delay.is_none()
+    applied.iter().any(may_ban) && question.mode == Mode::Consume && question.turn.is_none()
 }

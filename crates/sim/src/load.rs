@@ -17,8 +17,7 @@ use parking_lot::Mutex;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::{task::JoinSet, time::sleep};
 use tollgate_limit::{
-    Action, AmendedLimit, CallKind, CheckOptions, Cost, DecidedCheck, Ending, LimitCheck, Mode,
-    Receipt,
+    Action, AmendedLimit, CallKind, Cost, DecidedCheck, Ending, LimitCheck, Mode, Receipt,
 };
 use tollgate_node::Node;
 
@@ -269,9 +268,7 @@ async fn send_check(
 ) -> Option<DecidedCheck> {
     let mut question = ask::question(CallKind::Acquire, values, Cost::new(cost).ok()?).ok()?;
     question.mode = mode;
-    let checked = node
-        .check(node.now(), &question, CheckOptions::default())
-        .ok()?;
+    let checked = node.check(node.now(), &question).ok()?;
     Some(checked.decision().await)
 }
 

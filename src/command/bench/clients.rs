@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, net::Ipv6Addr, sync::Arc};
 
 use tollgate_limit::{
-    Attributes, CallKind, CheckError, Cost, CounterSelection, Limit, MissingCost, Nanos, Policy,
+    Attributes, CallKind, CheckError, Cost, CounterSelection, Limit, Nanos, Policy,
 };
 use tollgate_logs::backtest::{ExactLimiter, SelectedLimit};
 
@@ -158,13 +158,10 @@ impl Inventor<'_> {
             });
         };
         let given = to_attributes(&attributes)?;
-        match self.policy.select_each(
-            &given,
-            Cost::ONE,
-            CallKind::Check,
-            MissingCost::SkipLimit,
-            select,
-        ) {
+        match self
+            .policy
+            .select_each(&given, Cost::ONE, CallKind::Check, select)
+        {
             Ok(()) | Err(CheckError::OnlyConcurrency) => {}
             Err(error) => return Err(Failure::Usage(error.to_string())),
         }

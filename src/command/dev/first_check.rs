@@ -6,9 +6,7 @@
 use std::collections::BTreeMap;
 
 use serde::Serialize;
-use tollgate_limit::{
-    Attributes, CallKind, Cost, DEFAULT_POLICY, Limit, MissingCost, Policies, Policy,
-};
+use tollgate_limit::{Attributes, CallKind, Cost, DEFAULT_POLICY, Limit, Policies, Policy};
 
 /// The placeholder for `ip`, from a range that RFC 5737 reserves for documentation.
 const ADDRESS: &str = "203.0.113.7";
@@ -73,8 +71,8 @@ fn applies(policy: &Policy, body: &Body<'_>) -> bool {
         }
     }
     let mut has_limit = false;
-    let (call, missing_cost) = (CallKind::Check, MissingCost::SkipLimit);
-    let selected = policy.select_each(&attributes, Cost::ONE, call, missing_cost, |_, _| {
+
+    let selected = policy.select_each(&attributes, Cost::ONE, CallKind::Check, |_, _| {
         has_limit = true;
     });
     selected.is_ok() && has_limit

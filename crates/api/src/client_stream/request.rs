@@ -4,9 +4,9 @@ use std::borrow::Borrow;
 
 use futures_util::FutureExt as _;
 use tollgate_limit::{
-    Action, Amount, Attributes, CallKind, CallerTimeout, CheckError, CheckOptions, Checking, Cost,
-    DecidedCheck, Duty, Ending, LimitSpec, MAX_LIMITS_PER_POLICY, MAX_PAUSE, MAX_RECEIPT_TTL, Mode,
-    Nanos, Question, Subject,
+    Action, Amount, Attributes, CallKind, CallerTimeout, CheckError, Checking, Cost, DecidedCheck,
+    Duty, Ending, LimitSpec, MAX_LIMITS_PER_POLICY, MAX_PAUSE, MAX_RECEIPT_TTL, Mode, Nanos,
+    Question, Subject,
 };
 use tollgate_wire::{
     client::{
@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     fault::{Fault, UNITS},
-    limiter::{Acted, Checker},
+    limiter::{Acted, Checker, submit},
     pause, receipts,
     refunds::RefundSupport,
     refusal,
@@ -140,18 +140,13 @@ fn dispatch<'a, L: Checker>(
     now: Nanos,
     request: &Request<'_, impl Borrow<Check<'a>>>,
 ) -> Result<Started, client::Fault> {
-    let mut options = CheckOptions::default();
-    options.caller_timeout = timeout;
-    options.is_reservation = matches!(request, Request::Reserve(_) | Request::ReserveFor(..));
-    if let Request::ReserveFor(_, nanos) = request {
-        options.receipt_ttl = Some(ttl_of(*nanos)?);
-    } else if let Request::ReportHttp(.., status) = request {
-        options.response_status = Some(*status);
-    } else if let Request::PartialHttp(.., status) = request {
-        options.response_status = *status;
-    }
+    let receipt_ttl = match request {
+        Request::ReserveFor(_, nanos) => Some(ttl_of(*nanos)?),
+        _ => None,
+    };
     let handler = Handler {
-        options,
+        timeout,
+        receipt_ttl,
         limiter,
         source,
         now,
@@ -169,23 +164,31 @@ fn dispatch<'a, L: Checker>(
                 Response::Receipted(decision)
             })
         }
-        Request::CheckWithReceipt(check)
-        | Request::Reserve(check)
-        | Request::ReserveFor(check, _) => {
+        Request::CheckWithReceipt(check) => {
             handler.decide(check.borrow(), CallKind::Check, Response::Receipted)
+        }
+        Request::Reserve(check) | Request::ReserveFor(check, _) => {
+            handler.decide(check.borrow(), CallKind::Reserve, Response::Receipted)
         }
         Request::Acquire(check) => {
             handler.decide(check.borrow(), CallKind::Acquire, Response::Receipted)
         }
         Request::CheckHttp(check, http) => {
-            handler.decide_http(check.borrow(), http, Reports::None, None)
+            handler.decide_http(check.borrow(), http, Reports::None, None, None)
         }
-        Request::CheckReportableHttp(check, http) | Request::ReportHttp(check, http, _) => {
-            handler.decide_http(check.borrow(), http, Reports::of(http), None)
+        Request::CheckReportableHttp(check, http) => {
+            handler.decide_http(check.borrow(), http, Reports::of(http), None, None)
         }
-        Request::PartialHttp(check, http, partial, _) => {
-            handler.decide_http(check.borrow(), http, Reports::of(http), Some(*partial))
+        Request::ReportHttp(check, http, status) => {
+            handler.decide_http(check.borrow(), http, Reports::of(http), Some(*status), None)
         }
+        Request::PartialHttp(check, http, partial, status) => handler.decide_http(
+            check.borrow(),
+            http,
+            Reports::of(http),
+            *status,
+            Some(*partial),
+        ),
         Request::RefundCost(check) => handler.refund_cost(check.borrow()),
         Request::Pause(check, only, nanos) => {
             handler.pause(check.borrow(), *only, Nanos::new(*nanos))
@@ -267,7 +270,8 @@ impl Reports {
 struct Handler<'a, L> {
     limiter: &'a L,
     source: &'static str,
-    options: CheckOptions,
+    timeout: CallerTimeout,
+    receipt_ttl: Option<Nanos>,
     now: Nanos,
     id: u64,
 }
@@ -279,27 +283,18 @@ impl<L: Checker> Handler<'_, L> {
         call: CallKind,
         respond: fn(DecidedCheck) -> Response,
     ) -> Result<Started, client::Fault> {
-        let checked = self.with_question(check, call, |question| {
-            if question.cost == Cost::ZERO && !self.options.is_reservation {
-                (question.cost, question.mode) = (Cost::ONE, Mode::Peek);
-            }
-            let checking = self.limiter.check(self.now, question, self.options)?;
-            match self.limiter.tap() {
-                None => Ok(checking),
-                Some(tap) => tap.observe(
-                    Source::plain(self.source),
-                    question,
-                    &self.limiter.policies(),
-                    Ok(checking),
-                ),
-            }
+        let started = self.with_question(check, call, |question| {
+            let source = || Source::plain(self.source);
+            Ok(submit(self.limiter, self.now, question, source))
         })?;
         let id = self.id;
-        Ok(match checked {
-            Checking::Now(decision) => Started::Now(respond(decision)),
-            Checking::Later(decision) => {
+        Ok(match started {
+            Ok(Checking::Now(decision)) => Started::Now(respond(decision)),
+            Ok(Checking::Later(decision)) => {
                 Started::Later(Box::pin(async move { (id, respond(decision.await)) }))
             }
+            // Not an `Err`, because the tap has seen this check.
+            Err(error) => Started::Now(Response::Fault(fault_of_check(error))),
         })
     }
 
@@ -309,6 +304,7 @@ impl<L: Checker> Handler<'_, L> {
         check: &Check<'_>,
         http: &HttpRequest<'_>,
         reports: Reports,
+        status: Option<u16>,
         partial: Option<PartialRequest<'_>>,
     ) -> Result<Started, client::Fault> {
         let checker = self
@@ -332,7 +328,7 @@ impl<L: Checker> Handler<'_, L> {
             }
         };
         let accepts_html = accepts_html(http);
-        let request = (http, self.options.response_status, partial);
+        let request = (http, status, partial);
         let started = checker.start_request(
             self.now,
             &check.subject,
@@ -385,7 +381,7 @@ impl<L: Checker> Handler<'_, L> {
         if check.peek {
             return Err(bad_request(Fault::peeking_refund()));
         }
-        let adjusting = self.with_question(check, CallKind::Check, |question| {
+        let adjusting = self.with_question(check, CallKind::Refund, |question| {
             self.limiter.refund(self.now, question)
         })?;
         Ok(self.adjust(adjusting))
@@ -433,8 +429,7 @@ impl<L: Checker> Handler<'_, L> {
     }
 
     fn redeem(&self, receipt: &str, action: Action) -> Started {
-        let timeout = self.options.caller_timeout;
-        match receipts::redeem(self.limiter, self.now, receipt, action, timeout) {
+        match receipts::redeem(self.limiter, self.now, receipt, action, self.timeout) {
             Ok(Ok(adjusting)) => self.adjust(adjusting),
             Ok(Err(invalid)) => Started::Now(Response::Fault(bad_request(invalid))),
             Err(_invalid) => Started::Now(Response::Rejected(Rejection::UnknownReceipt)),
@@ -456,7 +451,7 @@ impl<L: Checker> Handler<'_, L> {
         &self,
         check: &Check<'_>,
         call: CallKind,
-        submit: impl FnOnce(&mut Question<'_>) -> Result<T, CheckError>,
+        run: impl FnOnce(&Question<'_>) -> Result<T, CheckError>,
     ) -> Result<T, client::Fault> {
         let cost = cost_of(check.cost)?;
         let mode = if check.peek {
@@ -465,16 +460,13 @@ impl<L: Checker> Handler<'_, L> {
             Mode::Consume
         };
         // The attributes are large, so they are filled in where they stay.
-        let mut question = Question {
-            subject: Subject::Policy {
-                name: "",
-                attributes: Attributes::new(),
-            },
-            cost,
-            mode,
-            call,
-            trace: None,
+        let subject = Subject::Policy {
+            name: "",
+            attributes: Attributes::new(),
         };
+        let mut question = Question::new(subject, call, cost, mode);
+        question.receipt_ttl = self.receipt_ttl;
+        question.caller_timeout = self.timeout;
         match &check.subject {
             client::Subject::Policy {
                 name: policy,
@@ -489,7 +481,7 @@ impl<L: Checker> Handler<'_, L> {
                 question.subject = self.inline_subject(limit, key, call)?;
             }
         }
-        submit(&mut question).map_err(fault_of_check)
+        run(&question).map_err(fault_of_check)
     }
 
     #[inline(never)]

@@ -295,9 +295,8 @@ impl<C: Checker, O: Operator> Http<C, O> {
                 Dispatch::Check(limit::CallKind::Check, caller, IncomingBody::new(request))
             }
             (Endpoint::Reserve, true) => {
-                let mut incoming = IncomingBody::needing_receipt(request);
-                incoming.options.is_reservation = true;
-                Dispatch::Check(limit::CallKind::Check, caller, incoming)
+                let incoming = IncomingBody::needing_receipt(request);
+                Dispatch::Check(limit::CallKind::Reserve, caller, incoming)
             }
             (Endpoint::Acquire, true) => Dispatch::Check(
                 limit::CallKind::Acquire,

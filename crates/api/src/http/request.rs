@@ -19,7 +19,7 @@ use http::{HeaderMap, HeaderName, Request, StatusCode, header};
 use http_body_util::BodyExt as _;
 use hyper::body::Body;
 use thiserror::Error;
-use tollgate_limit::{CheckOptions, Nanos, TraceContext};
+use tollgate_limit::{Nanos, TraceContext};
 
 use super::{MAX_BODY, response::problem::Problem};
 use crate::{
@@ -138,8 +138,7 @@ pub(super) struct IncomingBody<B> {
     pub(super) is_json: bool,
     /// What the query asks the response to wait for.
     pub(super) wait: Result<Wait, InvalidWait>,
-    /// Options that follow from the route.
-    pub(super) options: CheckOptions,
+
     /// The request's trace context, if it is sampled.
     pub(super) trace: Option<TraceContext>,
     /// Whether the client sent `Prefer: return=minimal`.
@@ -157,7 +156,7 @@ impl<B: Body<Data = Bytes>> IncomingBody<B> {
             is_json: is_json(&head.headers),
             is_minimal: prefers_minimal(&head.headers),
             trace: trace_of(&head.headers),
-            options: CheckOptions::default(),
+
             wait: head.uri.query().map_or(Ok(Wait::No), parse_wait),
             is_too_large: claimed > MAX_DRAINED || (claimed > MAX_BODY && expects_continue()),
             body,

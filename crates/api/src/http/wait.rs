@@ -22,8 +22,8 @@ use tokio::{
     time::{sleep, timeout},
 };
 use tollgate_limit::{
-    Action, Algorithm, CheckOptions, Checking, Cost, DecidedCheck, KeyHash, Nanos, Outcome, Reason,
-    Receipt, ReceiptTerms, RefusalCause,
+    Action, Algorithm, Checking, Cost, DecidedCheck, KeyHash, Nanos, Outcome, Reason, Receipt,
+    ReceiptTerms, RefusalCause, Turn,
 };
 
 use self::lines::{Head, Lines};
@@ -57,7 +57,7 @@ pub(super) struct Waiters {
 pub(super) struct WaitingCheck<'a> {
     /// The request's body.
     pub(super) request: &'a [u8],
-    pub(super) options: CheckOptions,
+
     pub(super) max_wait: Nanos,
     pub(super) on_close: OnClose<'a>,
 }
@@ -107,9 +107,8 @@ impl Waiters {
         &self,
         checker: &C,
         check: WaitingCheck<'_>,
-        attempt: impl Fn(CheckOptions) -> Result<Checking, Problem>,
+        attempt: impl Fn(Turn) -> Result<Checking, Problem>,
     ) -> Result<DecidedCheck, Problem> {
-        let mut options = check.options;
         let ended = pin!(self.ended.notified());
         let mut ended = check.on_close.or_closed(ended);
         let permit = self.permits.try_acquire();
@@ -130,12 +129,11 @@ impl Waiters {
                 true => Nanos::ZERO,
                 false => until(deadline),
             };
-            (options.max_delay, options.yields) = (Some(left), head.is_none());
-            let checked = attempt(options)?;
-            let mut decision = match checked {
-                Checking::Now(decision) => decision,
-                Checking::Later(decision) => decision.await,
+            let turn = Turn {
+                max_delay: left,
+                yields: head.is_none(),
             };
+            let mut decision = attempt(turn)?.decision().await;
             if decision.is_allowed() {
                 head = None;
                 let wait = decision.delay();

@@ -15,12 +15,14 @@ const STANDARD: [&str; 4] = ["ip", "method", "host", "path"];
 const MAX_TEXT_CHARS: usize = 256;
 
 /// How a check reached the node.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy)]
 pub(crate) struct Source<'a> {
     pub(crate) call: &'static str,
     /// Empty if the request has none; `None` if the check does not come with its request's headers.
     pub(crate) user_agent: Option<&'a [u8]>,
     pub(crate) untrusted_proxy: Option<IpAddr>,
+    /// Whether the request has a header. True if the check does not come with its request's headers.
+    pub(crate) has_header: &'a dyn Fn(&str) -> bool,
 }
 
 impl Source<'_> {
@@ -29,6 +31,7 @@ impl Source<'_> {
             call,
             user_agent: None,
             untrusted_proxy: None,
+            has_header: &|_| true,
         }
     }
 }
@@ -39,19 +42,6 @@ impl Tap {
     pub(crate) fn observe(
         self: &Arc<Self>,
         source: Source<'_>,
-        question: &Question<'_>,
-        policies: &Policies,
-        checking: Result<Checking, CheckError>,
-    ) -> Result<Checking, CheckError> {
-        self.observe_request(source, &|_| true, question, policies, checking)
-    }
-
-    /// As [`Self::observe`], for a check whose address the node has read from the request's headers.
-    #[cold]
-    pub(crate) fn observe_request(
-        self: &Arc<Self>,
-        source: Source<'_>,
-        has_header: &dyn Fn(&str) -> bool,
         question: &Question<'_>,
         policies: &Policies,
         checking: Result<Checking, CheckError>,
@@ -81,7 +71,7 @@ impl Tap {
             ..TappedCheck::default()
         };
         if let Some(policy) = policy {
-            check.absent_attributes = absent_attributes(policy, attributes, has_header);
+            check.absent_attributes = absent_attributes(policy, attributes, source.has_header);
         }
         let read = policy.map_or(&[][..], Policy::attributes);
         for (attribute, value) in attributes.iter() {

@@ -17,9 +17,7 @@ mod warnings;
 use std::path::Path;
 
 use tollgate_config::PolicyFile;
-use tollgate_limit::{
-    Attributes, CallKind, CheckError, Cost, HashKey, LimitCheck, MissingCost, NodeId, Policy,
-};
+use tollgate_limit::{Attributes, CallKind, CheckError, Cost, HashKey, LimitCheck, NodeId, Policy};
 
 /// What comes before each example: lines 1 and 2.
 const HEAD: &str = "[[limit]]\nname = \"a\"\n";
@@ -37,13 +35,7 @@ fn select(
 ) -> Result<Vec<LimitCheck>, CheckError> {
     let (mut selected, entry) = (Vec::new(), NodeId::new("n1").unwrap());
     let push = |limit: &_, selection| selected.push(LimitCheck::new(limit, selection, &entry));
-    policy.select_each(
-        attributes,
-        cost,
-        CallKind::Check,
-        MissingCost::SkipLimit,
-        push,
-    )?;
+    policy.select_each(attributes, cost, CallKind::Check, push)?;
     Ok(selected)
 }
 

@@ -9,8 +9,8 @@ use tollgate_config::{ConfigError, PolicyFile};
 use tollgate_events::{CONFIRMATION_DELAY, Events, recent};
 use tollgate_limit::text::format_time;
 use tollgate_limit::{
-    Attributes, CheckOptions, Checking, Cost, DecidedCheck, Limit, LimitCheck, MeteredCheck, Mode,
-    Nanos, Outcome, Policies, Question, Reason, Subject,
+    Attributes, Checking, DecidedCheck, Limit, LimitCheck, MeteredCheck, Mode, Nanos, Outcome,
+    Policies, Question, Reason, Subject,
 };
 use tollgate_node::{Clock as _, Node};
 use tollgate_wire::identity::Phase;
@@ -48,7 +48,7 @@ impl NodeAdapter {
         events: &Arc<Events>,
         now: Nanos,
         question: &Question<'_>,
-        options: CheckOptions,
+
         mut checked: Checking,
     ) -> Checking {
         let Question {
@@ -64,11 +64,7 @@ impl NodeAdapter {
         else {
             return checked;
         };
-        let is_reservation = options.is_reservation;
-        if question.mode == Mode::Peek
-            || options.response_status.is_some()
-            || (cost == Cost::ZERO && !is_reservation)
-        {
+        if question.mode == Mode::Peek || !call.asks_admission() {
             return checked;
         }
         let unix = Nanos::from_millis(self.node.clock().unix_millis(now));
@@ -78,7 +74,7 @@ impl NodeAdapter {
                     attributes,
                     cost,
                     call,
-                    is_reservation,
+
                     unix,
                 };
                 record(&self.node, events, name, &check, decision);
@@ -95,7 +91,7 @@ impl NodeAdapter {
                         attributes: &attributes,
                         cost,
                         call,
-                        is_reservation,
+
                         unix,
                     };
                     record(&node, &events, &policy, &check, &mut decision);

@@ -4,6 +4,7 @@
 //! [`CostTiers`] replaces a fixed number with one that an attribute selects.
 
 use crate::{
+    call::CallKind,
     policy::{
         spec::{CostSource, LimitSpec, SpecError, TierNumber},
         tiers::{TierMap, compile_listed},
@@ -39,10 +40,19 @@ pub(super) struct InvalidTerm<'a> {
 
 /// What happens to a check that has none of a limit's cost attributes.
 #[derive(Clone, Copy, Debug)]
-pub enum MissingCost {
+pub(crate) enum MissingCost {
     SkipLimit,
     /// The limit applies at no cost, so that the caller can report the actual cost later.
     ChargeZero,
+}
+
+impl MissingCost {
+    pub(crate) fn of(call: CallKind) -> Self {
+        match call == CallKind::Reserve {
+            true => Self::ChargeZero,
+            false => Self::SkipLimit,
+        }
+    }
 }
 
 /// The value of one attribute in a sum.

@@ -29,20 +29,11 @@ use super::{
     route::{ROUTE, Routes},
 };
 use crate::{
+    call::CallKind,
     policy::spec::{Amount, ConditionSpec, LimitSpec, StatusSpec},
     request::{AttributeRules, Attributes, is_listed},
     units::Cost,
 };
-
-/// The kind of call, which determines whether a policy's concurrency limits apply.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub enum CallKind {
-    /// A plain check. It skips concurrency limits, because the caller would never release their permits.
-    #[default]
-    Check,
-    /// A call that also acquires permits, so that concurrency limits apply too.
-    Acquire,
-}
 
 impl Policy {
     /// Passes on each limit that applies to a check, in the order of the file. There are none if an exemption matches.
@@ -52,13 +43,14 @@ impl Policy {
         attributes: &Attributes<'_>,
         cost: Cost,
         call: CallKind,
-        missing_cost: MissingCost,
+
         mut on_selected: impl FnMut(&'a Arc<Limit>, CounterSelection),
     ) -> Result<(), CheckError> {
         // An exemption wins wherever it is in the file, so an exempt check need not have required attributes.
         if self.exemption(attributes).is_some() {
             return Ok(());
         }
+        let missing_cost = MissingCost::of(call);
         let mut skipped_concurrency = false;
         let mut has_selected = false;
         for limit in self
@@ -66,7 +58,7 @@ impl Policy {
             .iter()
             .filter(|limit| limit.matches_check(attributes))
         {
-            if call == CallKind::Check && limit.is_concurrency() {
+            if call != CallKind::Acquire && limit.is_concurrency() {
                 limit.record_skipped_permit(attributes);
                 skipped_concurrency = true;
                 continue;

@@ -119,7 +119,7 @@ impl Policy {
         let mut selected = Vec::new();
         let push =
             |limit: &_, selection| selected.push(LimitCheck::new(limit, selection, &entry()));
-        self.select_each(attributes, cost, call, crate::MissingCost::SkipLimit, push)?;
+        self.select_each(attributes, cost, call, push)?;
         Ok(selected)
     }
 }

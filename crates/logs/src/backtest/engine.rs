@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use tollgate_limit::{
     Ask, Attributes, CallKind, CheckError, Cost, Counted, CounterSelection, Ending, KeyHash, Limit,
-    MissingCost, Mode, Nanos, Policies, Policy, Rule, Store, StoreConfig, StoreStats, Tenant,
+    Mode, Nanos, Policies, Policy, Rule, Store, StoreConfig, StoreStats, Tenant,
 };
 
 use super::{
@@ -88,13 +88,7 @@ impl Engine {
         let select = |limit, CounterSelection { key, rule, cost }| {
             applied.push((limit, Ask { key, rule, cost }));
         };
-        match policy.select_each(
-            &attributes,
-            cost,
-            CallKind::Check,
-            MissingCost::SkipLimit,
-            select,
-        ) {
+        match policy.select_each(&attributes, cost, CallKind::Check, select) {
             // A log does not record when a request ended, so concurrency limits are skipped.
             Err(CheckError::OnlyConcurrency) => return Ok(attributes),
             other => other?,

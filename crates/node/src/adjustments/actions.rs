@@ -20,8 +20,8 @@ use std::sync::{Arc, OnceLock};
 use futures_util::future::join_all;
 use tollgate_cluster::{Adjustment, AdjustmentEnvelope};
 use tollgate_limit::{
-    Action, ActionError, Algorithm, AmendedLimit, Ask, Change, CheckError, Cost, DecidedCheck,
-    KeyHash, Nanos, Question, Receipt, ReceiptTerms, Rule, SpecError,
+    Action, ActionError, Algorithm, AmendedLimit, Ask, CallKind, Change, CheckError, Cost,
+    DecidedCheck, KeyHash, Nanos, Question, Receipt, ReceiptTerms, Rule, SpecError,
 };
 
 use super::{
@@ -32,7 +32,7 @@ use super::{
     counter_update::{CounterUpdate, Updates, updates_for, updates_without_receipt},
 };
 use crate::{
-    check::{Checker, Purpose},
+    check::Checker,
     clock::{Clock as _, TokioClock},
     config::NodeConfig,
 };
@@ -145,7 +145,8 @@ impl Actions {
         impl Future<Output = Result<Vec<AmendedLimit>, ActionError>> + Send + use<>,
         CheckError,
     > {
-        let mut applied = self.checker.select(now, question, Purpose::Refund)?;
+        debug_assert_eq!(question.call, CallKind::Refund);
+        let mut applied = self.checker.select(now, question)?;
         self.checker
             .set_terms(question.subject.attributes(), None, &mut applied);
         let updates = updates_without_receipt(&applied);

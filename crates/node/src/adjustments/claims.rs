@@ -112,16 +112,9 @@ impl Claims {
         let mut key = Attributes::new();
         key.insert(ID, receipt.id.to_string())
             .map_err(|_never| ActionError::Unknown)?;
-        let question = Question {
-            subject: Subject::Inline {
-                limit: Arc::clone(self.limit_for(lifetime)),
-                key,
-            },
-            cost: Cost::ONE,
-            mode: Mode::Consume,
-            call: CallKind::Check,
-            trace: None,
-        };
+        let limit = Arc::clone(self.limit_for(lifetime));
+        let subject = Subject::Inline { limit, key };
+        let question = Question::new(subject, CallKind::Claim, Cost::ONE, Mode::Consume);
         let checked = self
             .checker
             .claim(now, timing.deadline, &question)

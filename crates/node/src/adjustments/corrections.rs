@@ -4,8 +4,8 @@
 use std::{fmt, sync::Arc};
 
 use tollgate_limit::{
-    Action, ActionError, CallKind, Cost, LimitCheck, MeteredCheck, Nanos, Policies, Question,
-    Receipt, ReceiptTerms, Subject, Usage,
+    Action, ActionError, Cost, LimitCheck, MeteredCheck, Nanos, Policies, Question, Receipt,
+    ReceiptTerms, Subject, Usage,
 };
 
 /// Learns of the refunds and settlements of metered limits, once for each receipt. Its calls must not block.
@@ -75,8 +75,7 @@ impl Corrections {
             let check = MeteredCheck {
                 attributes,
                 cost: question.cost,
-                call: CallKind::Check,
-                is_reservation: false,
+                call: question.call,
                 unix,
             };
             for limit in policy.limits() {

@@ -12,7 +12,7 @@ use std::{future::Future, sync::Arc};
 use futures_util::future::join_all;
 use smallvec::SmallVec;
 use tollgate_cluster::{Indices, Place, Plan, SlotState};
-use tollgate_limit::{Checking, DecidedCheck, LimitRole};
+use tollgate_limit::{CallKind, Checking, DecidedCheck, LimitRole};
 use tollgate_wire::peer::Route;
 use tracing::error;
 
@@ -22,7 +22,7 @@ use super::{
     forward::{Forward, Forwarder},
     own_counters::{Replica, decide_as_standby},
     probe_waiters::Probe,
-    running_check::{Finality, GroupOutcome, Purpose, RunningCheck},
+    running_check::{Finality, GroupOutcome, RunningCheck},
 };
 use crate::{
     clock::Clock as _,
@@ -239,7 +239,7 @@ impl Dispatcher {
         let mut routed = RoutedGroups::new();
         // A *claim* is an internal check that lets a client use a refund token only once. It must not fail over,
         // because a slow owner and its standby would each admit one use.
-        if check.params.purpose == Purpose::Claim {
+        if check.params.call == CallKind::Claim {
             self.fallback.decide(now, check, group.limits);
             return routed;
         }

@@ -7,13 +7,13 @@
 use std::sync::Arc;
 
 use tollgate_cluster::{Adjustment, ChargeSource};
-use tollgate_limit::{Charge, DecidedCheck, Decider, LimitCheck, Mode, Nanos};
+use tollgate_limit::{CallKind, Charge, DecidedCheck, Decider, LimitCheck, Mode, Nanos};
 
 use super::{
     credit::Credit,
     known_usage::KnownUsage,
     probe_waiters::SharedNegativeCache,
-    running_check::{CheckParams, Purpose, RunningCheck},
+    running_check::{CheckParams, RunningCheck},
 };
 use crate::{
     adjustments::{backlog::Stop, router::AdjustmentRouter},
@@ -61,7 +61,7 @@ impl Finisher {
             (ChargeSource::Peer, true) => {
                 // The rollback frees capacity, so a cached refusal of the key may no longer be true.
                 self.cache.forget(charge.key);
-                if !limit.degraded && params.purpose != Purpose::Reserve {
+                if !limit.degraded && params.call != CallKind::Reserve {
                     let answers = &self.router.fallback_counters.last_answers;
                     answers.refund(now, charge.key, charge.cost);
                 }
@@ -110,13 +110,17 @@ impl Finisher {
         let is_blocked = limits
             .last()
             .is_some_and(|it| it.is_block() && it.refuses());
-        match params.purpose {
-            Purpose::Check | Purpose::Reserve if is_blocked => self.traffic.count_blocked(),
-            Purpose::Check | Purpose::Reserve => self.traffic.count(params.now, limits),
+        match params.call {
+            CallKind::Check | CallKind::Acquire | CallKind::Reserve if is_blocked => {
+                self.traffic.count_blocked()
+            }
+            CallKind::Check | CallKind::Acquire | CallKind::Reserve => {
+                self.traffic.count(params.now, limits)
+            }
             // An internal check, which is not client traffic.
-            Purpose::Claim => {}
+            CallKind::Claim => {}
             // The request's own check has been counted.
-            Purpose::Report(_) | Purpose::Refund => return,
+            CallKind::Report(_) | CallKind::Refund => return,
         }
         for limit in limits {
             // Limits that a caller defines in the check itself share one tally.

@@ -7,7 +7,7 @@
 use std::{borrow::Cow, sync::Arc};
 
 use tollgate_cluster::{ChargeSource, Failure, LimitVerdict, OwnerResponse};
-use tollgate_limit::{DecidedBy, Nanos, NodeId, Tenants, Verdict};
+use tollgate_limit::{CallKind, DecidedBy, Nanos, NodeId, Tenants, Verdict};
 use tollgate_wire::{
     identity::BootId,
     peer::{Decider, Route},
@@ -19,7 +19,7 @@ use super::{
     known_usage::without_estimate,
     probe_waiters::SharedNegativeCache,
     retry_loop::Retry,
-    running_check::{Asks, CheckParams, Finality, GroupOutcome, Purpose},
+    running_check::{Asks, CheckParams, Finality, GroupOutcome},
 };
 use crate::{
     config::Timeouts,
@@ -160,7 +160,7 @@ impl Forwarder {
             Err(_no_longer_a_member) => return Err(PEER_UNAVAILABLE),
         };
         let attribution = Attribution::of(decider.as_ref(), forward.link.peer(), sent.boot);
-        if forward.params.purpose != Purpose::Claim {
+        if forward.params.call != CallKind::Claim {
             self.remember(now, forward, &attribution, &verdicts);
         }
         Ok(GroupOutcome::Decided {

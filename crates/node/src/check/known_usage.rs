@@ -9,14 +9,14 @@ use std::sync::Arc;
 
 use tollgate_cluster::{LastAnswers, LimitVerdict};
 use tollgate_limit::{
-    Cost, Counted, DecidedBy, Fallback, LimitCheck, LimitRole, Mode, Nanos, Outcome, Reason,
-    Verdict,
+    CallKind, Cost, Counted, DecidedBy, Fallback, LimitCheck, LimitRole, Mode, Nanos, Outcome,
+    Reason, Verdict,
 };
 
 use super::{
     fallback::lacks_majority,
     own_counters::own_verdict,
-    running_check::{CheckParams, Purpose, RunningCheck},
+    running_check::{CheckParams, RunningCheck},
 };
 use crate::{fallback_counters::FallbackCounters, owner::LocalNode};
 
@@ -73,7 +73,7 @@ impl KnownUsage {
             };
             // The usage in an admission includes a charge that the refusal rolls back.
             let is_obsolete = is_refused && answer.verdict.is_allowed();
-            if answer.degraded && !is_obsolete && params.purpose != Purpose::Claim {
+            if answer.degraded && !is_obsolete && params.call != CallKind::Claim {
                 self.remember(now, params, limit, answer, has_peers);
             }
         }
@@ -99,7 +99,7 @@ impl KnownUsage {
             verdict.is_allowed() && params.mode == Mode::Consume && limit.role == LimitRole::Charge;
         // A client gives these charges back through any node, which this one would not see.
         let is_temporary =
-            params.purpose == Purpose::Reserve || limit.limit.counted() == Counted::Failures;
+            params.call == CallKind::Reserve || limit.limit.counted() == Counted::Failures;
         let charged = match is_charged && !(is_temporary && has_peers) {
             true => limit.cost,
             false => Cost::ZERO,
@@ -136,7 +136,7 @@ impl KnownUsage {
     /// The verdict by the remembered usage, if that applies to the limit.
     fn verdict(&self, now: Nanos, params: &CheckParams, limit: &LimitCheck) -> Option<Verdict> {
         // A report must reach its counter, and a tenant's verdict says nothing about other tenants.
-        let applies = matches!(params.purpose, Purpose::Check | Purpose::Reserve)
+        let applies = params.call.asks_admission()
             && limit.rule.is_enforced()
             && limit.tenant.is_none()
             && !limit.is_uncounted();
@@ -150,7 +150,7 @@ impl KnownUsage {
 
 /// Leaves an admitted estimate out of the usage, because the client settles it through any node.
 pub(super) fn without_estimate(params: &CheckParams, cost: Cost, mut verdict: Verdict) -> Verdict {
-    if verdict.is_allowed() && params.mode == Mode::Consume && params.purpose == Purpose::Reserve {
+    if verdict.is_allowed() && params.mode == Mode::Consume && params.call == CallKind::Reserve {
         verdict.used = verdict.used.saturating_sub(cost.units());
     }
     verdict

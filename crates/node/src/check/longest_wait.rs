@@ -17,7 +17,7 @@ use super::{
     dispatcher::{CheckPlan, Dispatcher},
     forward::Forward,
     own_counters::{decide_as_owner, exact_verdict},
-    running_check::{CheckParams, Finality, GroupOutcome, Purpose, RunningCheck},
+    running_check::{CheckParams, Finality, GroupOutcome, RunningCheck},
 };
 use crate::{clock::Clock as _, link::SentRequest};
 
@@ -80,8 +80,7 @@ pub(super) fn finish_refused(
 
 /// The first limit that refuses, and its wait. `None` if no other limit could lengthen it.
 fn first_wait(check: &RunningCheck) -> Option<(usize, Nanos)> {
-    if check.applied.len() < 2 || !matches!(check.params.purpose, Purpose::Check | Purpose::Reserve)
-    {
+    if check.applied.len() < 2 || !check.params.call.asks_admission() {
         return None;
     }
     let (limit, verdict) = check.combiner.first_refusal()?;

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use tollgate_limit::{
-    Ask, Checking, CounterSelection, DecidedCheck, LimitCheck, LimitRole, Mode, Nanos, Outcome,
-    Question, Reason,
+    Ask, CallKind, Checking, CounterSelection, DecidedCheck, LimitCheck, LimitRole, Mode, Nanos,
+    Outcome, Question, Reason,
 };
 
-use super::{Checker, Observers, Purpose};
+use super::{Checker, Observers};
 use crate::{clock::Clock as _, telemetry::hot_keys::Sample};
 
 impl Checker {
@@ -90,7 +90,7 @@ impl Checker {
             now,
             self.deadline(now),
             Mode::Consume,
-            Purpose::Report(status),
+            CallKind::Report(status),
         );
         self.run(params, vec![limit])
     }

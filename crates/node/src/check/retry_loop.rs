@@ -30,14 +30,14 @@ use tollgate_cluster::{
     Attempts as StepsTaken, ChargeSource, Failure, NewestOwner, NextStep, SlotState, next_step,
     sabotage::NodeMutant,
 };
-use tollgate_limit::{Mode, Nanos};
+use tollgate_limit::{CallKind, Mode, Nanos};
 use tollgate_wire::{identity::BootId, peer::Route};
 
 use super::{
     deadline::{attempt_timeout, extend_if_throttled, skips_standby},
     forward::{Forward, Forwarder, PEER_UNAVAILABLE},
     own_counters::{Replica, decide_as_owner, decide_as_standby},
-    running_check::{Asks, Finality, GroupOutcome, Purpose},
+    running_check::{Asks, Finality, GroupOutcome},
 };
 use crate::{
     clock::Clock as _,
@@ -178,7 +178,7 @@ impl<'a> Retry<'a> {
         let (local, Forward { asks, params, .. }) = (&self.forwarder.local, &*self.forward);
         // A peer may already have admitted this claim. Only that peer can tell this retry from a second use of the
         // token.
-        if params.purpose == Purpose::Claim && !self.in_doubt.is_empty() {
+        if params.call == CallKind::Claim && !self.in_doubt.is_empty() {
             return None;
         }
         // This is a loop because another handoff can take the keys away just before the decision. `decide_as_owner`
@@ -248,7 +248,7 @@ impl<'a> Retry<'a> {
     async fn ask_standby(&mut self, now: Nanos, routes: &Routes) -> Option<GroupOutcome> {
         // A claim must not fail over.
         let (local, params) = (&self.forwarder.local, &self.forward.params);
-        if params.purpose == Purpose::Claim {
+        if params.call == CallKind::Claim {
             return Some(GroupOutcome::Undecided);
         }
         self.steps_taken.standby = true;

@@ -7,7 +7,7 @@
 use smallvec::SmallVec;
 use tollgate_cluster::{ChargeSource, Combiner, Indices, LimitVerdict, sabotage::NodeMutant};
 use tollgate_limit::{
-    Ask, CheckId, LimitCheck, LimitRole, Mode, Nanos, Tenant, Tenants, TraceContext,
+    Ask, CallKind, CheckId, LimitCheck, LimitRole, Mode, Nanos, Tenant, Tenants, TraceContext,
 };
 
 use crate::link::AskGroup;
@@ -112,7 +112,7 @@ pub(super) struct CheckParams {
     /// The deadline without any extension, if the caller could wait for a throttled member.
     pub(super) extendable_deadline: Option<Nanos>,
     pub(super) mode: Mode,
-    pub(super) purpose: Purpose,
+    pub(super) call: CallKind,
     /// Whether the check may still wait for counters that their previous owner is handing off to this node.
     pub(super) may_await_handoff: bool,
     /// Whether later checks of the key must not overtake this one. Such a check never waits for another check's
@@ -149,24 +149,6 @@ impl CheckParams {
                 && !NodeMutant::PartialChargeIsFinal.is_active(),
         }
     }
-}
-
-/// The kind of call for which limits are selected and decided.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Purpose {
-    /// Charge or read them. A cost of zero tests whether one unit fits.
-    Check,
-    /// Charge them an estimate, which may be zero, and correct it later.
-    Reserve,
-    /// Subtract the cost from their counters. A block does not prevent that.
-    Refund,
-    /// Charge a response with this status to those that count it.
-    Report(u16),
-    /// An internal check that marks a receipt as used.
-    ///
-    /// A claim never fails over, because a slow owner and its standby would each accept one use. Each receipt has a key
-    /// of its own, so a claim is not worth caching or sampling.
-    Claim,
 }
 
 /// Whether a group's charge is expected to stay.

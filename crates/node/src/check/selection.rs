@@ -10,11 +10,11 @@
 //! admits, and a block appears as an extra limit that always refuses.
 
 use tollgate_limit::{
-    Attributes, CallKind, CheckError, Cost, Enforcement, LimitCheck, LimitRole, MissingCost, Nanos,
-    NodeId, Policy, Question, Subject,
+    Attributes, CallKind, CheckError, Cost, Enforcement, LimitCheck, LimitRole, Nanos, NodeId,
+    Policy, Question, Subject,
 };
 
-use super::{Checker, Purpose};
+use super::Checker;
 use crate::clock::Clock as _;
 
 /// The limits of a check for which one allocation suffices.
@@ -27,14 +27,10 @@ impl Checker {
         &self,
         now: Nanos,
         question: &Question<'_>,
-        purpose: Purpose,
     ) -> Result<Vec<LimitCheck>, CheckError> {
         let mut selected = Vec::with_capacity(USUAL_LIMITS);
         let entry = &self.pipeline.local.node;
-        let cost = match purpose {
-            Purpose::Check | Purpose::Claim | Purpose::Report(_) => question.cost.max(Cost::ONE),
-            Purpose::Reserve | Purpose::Refund => question.cost,
-        };
+        let Question { cost, call, .. } = *question;
         // Read the switch once. If it changed between two reads, a check could be both charged and blocked.
         let is_shadow = self.switches.is_shadow();
         match &question.subject {
@@ -48,12 +44,11 @@ impl Checker {
                     policy: policies.policy(name).ok_or_else(unknown)?,
                     attributes,
                     cost,
-                    call: question.call,
-                    purpose,
+                    call,
                     is_shadow,
                     entry,
                 };
-                if let Purpose::Report(status) = purpose {
+                if let CallKind::Report(status) = call {
                     self.select_from_policy(now, &query, &mut selected)?;
                     selected.retain(|check| {
                         !check.is_uncounted() && check.limit.counts_status(status, attributes)
@@ -63,17 +58,17 @@ impl Checker {
                     self.select_from_policy(now, &query, &mut selected)?;
                 }
             }
-            Subject::Inline { .. } if matches!(purpose, Purpose::Report(_)) => {}
+            Subject::Inline { .. } if matches!(call, CallKind::Report(_)) => {}
             Subject::Inline { limit, key } => {
                 // A plain check skips concurrency limits, so it would have no limit left to decide.
-                if question.call == CallKind::Check && limit.is_concurrency() {
+                if call != CallKind::Acquire && limit.is_concurrency() {
                     return Err(CheckError::OnlyConcurrency);
                 }
                 // Of the overrides, only a block in all policies concerns a limit that came with its check.
                 let overrides = self
                     .state
                     .index_if_nonempty()
-                    .filter(|_| limit.is_inline() && self.applies_blocks(purpose));
+                    .filter(|_| limit.is_inline() && self.applies_blocks(call));
                 let block = overrides.and_then(|overrides| {
                     let policy = ("", Policy::of_inline_limits());
                     overrides.block_check(policy, key, self.clock.unix_millis(now), entry)
@@ -107,7 +102,7 @@ impl Checker {
         };
         let (policy, attributes) = ((query.name, query.policy), query.attributes);
         let unix_ms = self.clock.unix_millis(now);
-        let block = match self.applies_blocks(query.purpose) {
+        let block = match self.applies_blocks(query.call) {
             true => overrides.block_check(policy, attributes, unix_ms, query.entry),
             false => None,
         };
@@ -118,15 +113,15 @@ impl Checker {
             overrides.override_limits(policy, attributes, terms, unix_ms, query.entry, selected)?;
         }
         selected.extend(block);
-        if query.purpose == Purpose::Refund {
+        if query.call == CallKind::Refund {
             selected.retain(|limit| !limit.is_uncounted());
         }
         Ok(())
     }
 
     /// The kill switch admits every check, even a blocked one.
-    fn applies_blocks(&self, purpose: Purpose) -> bool {
-        purpose != Purpose::Refund && !self.switches.is_killed()
+    fn applies_blocks(&self, call: CallKind) -> bool {
+        call != CallKind::Refund && !self.switches.is_killed()
     }
 
     /// Gives each selected limit the check's tenant and receipt TTL.
@@ -157,11 +152,11 @@ impl Checker {
 #[inline]
 pub(super) fn role_of(
     check: &LimitCheck,
-    purpose: Purpose,
+    call: CallKind,
     attributes: &Attributes<'_>,
 ) -> LimitRole {
     let limit = &check.limit;
-    let is_zero_estimate = purpose == Purpose::Reserve
+    let is_zero_estimate = call == CallKind::Reserve
         && check.cost == Cost::ZERO
         && check.rule.is_enforced()
         && (limit.cost_attributes().next().is_some() || limit.has_estimate(attributes));
@@ -178,7 +173,6 @@ struct PolicyQuery<'a, 'v> {
     attributes: &'a Attributes<'v>,
     cost: Cost,
     call: CallKind,
-    purpose: Purpose,
     is_shadow: bool,
     entry: &'a NodeId,
 }
@@ -186,22 +180,13 @@ struct PolicyQuery<'a, 'v> {
 impl PolicyQuery<'_, '_> {
     #[inline]
     fn select_without_overrides(&self, selected: &mut Vec<LimitCheck>) -> Result<(), CheckError> {
-        let (call, missing_cost) = match self.purpose {
-            Purpose::Check | Purpose::Claim | Purpose::Refund => {
-                (self.call, MissingCost::SkipLimit)
-            }
-            Purpose::Reserve => (CallKind::Check, MissingCost::ChargeZero),
-            Purpose::Report(status) => return self.select_for_response(status, selected),
-        };
-        self.policy.select_each(
-            self.attributes,
-            self.cost,
-            call,
-            missing_cost,
-            |limit, selection| {
+        if let CallKind::Report(status) = self.call {
+            return self.select_for_response(status, selected);
+        }
+        self.policy
+            .select_each(self.attributes, self.cost, self.call, |limit, selection| {
                 selected.push(LimitCheck::new(limit, selection, self.entry));
-            },
-        )
+            })
     }
 
     /// Ignores the policy's other limits, because a log may lack their attributes.

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use futures_util::FutureExt as _;
 use tollgate_cluster::ChargeSource;
 use tollgate_limit::{
-    Ask, CheckId, Cost, CounterSelection, DecidedBy, Enforcement, Fallback, LimitCheck, LimitRole,
-    Mode, Nanos, Verdict,
+    Ask, CallKind, CheckId, Cost, CounterSelection, DecidedBy, Enforcement, Fallback, LimitCheck,
+    LimitRole, Mode, Nanos, Verdict,
 };
 use tollgate_wire::peer::Route;
 
 use super::{
     forward::Forward,
-    running_check::{Asks, CheckParams, Finality, GroupOutcome, Purpose, RunningCheck},
+    running_check::{Asks, CheckParams, Finality, GroupOutcome, RunningCheck},
 };
 use crate::node::tests::cluster::{Cluster, key_of, limit};
 
@@ -185,7 +185,7 @@ fn params(now: Nanos, mode: Mode) -> CheckParams {
         now,
         deadline: Nanos::MAX,
         mode,
-        purpose: Purpose::Check,
+        call: CallKind::Check,
         may_await_handoff: true,
         is_ordered: false,
         may_use_credit: false,

@@ -537,7 +537,6 @@ fn add_to(sketch: &mut SpaceSaving<KeyCount>, key: KeyHash, added: KeyCount) {
 
 #[cfg(test)]
 mod tests {
-    use tollgate_limit::CheckOptions;
 
     use std::sync::Arc;
 
@@ -550,10 +549,7 @@ mod tests {
     };
 
     fn check(node: &Arc<Node>, now: Nanos, user: &str) {
-        drop(
-            node.check(now, &question(&[("user", user)]), CheckOptions::default())
-                .unwrap(),
-        );
+        drop(node.check(now, &question(&[("user", user)])).unwrap());
     }
 
     #[tokio::test]

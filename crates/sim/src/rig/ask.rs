@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use tollgate_limit::{
-    AlgorithmSpec, Amount, AttributeError, Attributes, CallKind, CheckError, CheckOptions,
-    ConditionSpec, Cost, DecidedCheck, LimitSpec, Mode, Nanos, Question, Receipt, Subject,
+    AlgorithmSpec, Amount, AttributeError, Attributes, CallKind, CheckError, ConditionSpec, Cost,
+    DecidedCheck, LimitSpec, Mode, Nanos, Question, Receipt, Subject,
 };
 use tollgate_node::{Clock as _, Node};
 
@@ -82,16 +82,11 @@ pub fn question(
     values: Values<'_>,
     cost: Cost,
 ) -> Result<Question<'_>, AttributeError> {
-    Ok(Question {
-        subject: Subject::Policy {
-            name: POLICY,
-            attributes: attributes(values)?,
-        },
-        cost,
-        mode: Mode::Consume,
-        call,
-        trace: None,
-    })
+    let subject = Subject::Policy {
+        name: POLICY,
+        attributes: attributes(values)?,
+    };
+    Ok(Question::new(subject, call, cost, Mode::Consume))
 }
 
 /// Sends a check and waits for the decision.
@@ -103,11 +98,7 @@ pub async fn ask(
     values: Values<'_>,
     cost: Cost,
 ) -> Result<DecidedCheck, CheckError> {
-    let checked = node.check(
-        node.now(),
-        &question(CallKind::Check, values, cost)?,
-        CheckOptions::default(),
-    )?;
+    let checked = node.check(node.now(), &question(CallKind::Check, values, cost)?)?;
     Ok(checked.decision().await)
 }
 

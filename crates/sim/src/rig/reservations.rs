@@ -10,9 +10,7 @@ use std::{
     time::Duration,
 };
 
-use tollgate_limit::{
-    Action, ActionError, ActualCosts, CallKind, CheckOptions, Cost, Nanos, Receipt,
-};
+use tollgate_limit::{Action, ActionError, ActualCosts, CallKind, Cost, Nanos, Receipt};
 use tollgate_node::Node;
 
 use super::{Rig, ask};
@@ -172,11 +170,7 @@ impl Reservation {
         for _ in 0..=earlier_charges {
             let values = [(&*limit, &*value)];
             let question = ask::question(call, &values, Cost::new(units).ok()?).ok()?;
-            let decision = node
-                .check(node.now(), &question, CheckOptions::default())
-                .ok()?
-                .decision()
-                .await;
+            let decision = node.check(node.now(), &question).ok()?.decision().await;
             receipt = Some(ask::receipt(node, &decision));
         }
         Some(Self {

@@ -19,7 +19,7 @@ use rand::{
     seq::{IndexedRandom as _, SliceRandom as _},
 };
 use tokio::time::sleep;
-use tollgate_limit::{CallKind, CheckError, CheckOptions, Cost, DecidedBy, DecidedCheck, Nanos};
+use tollgate_limit::{CallKind, CheckError, Cost, DecidedBy, DecidedCheck, Nanos};
 use tollgate_node::{Node, Persistence, Timeouts};
 
 use super::{FORM_TIMEOUT, SETTLE, count};
@@ -113,7 +113,6 @@ async fn charge(node: &Arc<Node>, limit: &str, value: &str) -> Result<DecidedChe
     let checked = node.check(
         node.now(),
         &ask::question(call, &[(limit, value)], Cost::ONE)?,
-        CheckOptions::default(),
     )?;
     Ok(checked.decision().await)
 }

@@ -4,9 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::sleep;
 use tollgate_limit::{
-    Action, ActionError, ActualCosts, AlgorithmSpec, AmendedLimit, Attributes, CallKind,
-    CheckOptions, Cost, DecidedCheck, KeyHash, Mode, Nanos, Question, Receipt, Rule, Subject,
-    Verdict,
+    Action, ActionError, ActualCosts, AlgorithmSpec, AmendedLimit, Attributes, CallKind, Cost,
+    DecidedCheck, KeyHash, Mode, Nanos, Question, Receipt, Rule, Subject, Verdict,
 };
 use tollgate_node::{CounterUnreachable, Node};
 
@@ -32,47 +31,28 @@ fn question(call: CallKind, values: Values<'_>, units: u64) -> Question<'_> {
     for (name, value) in values {
         attributes.insert(*name, *value).unwrap();
     }
-    Question {
-        subject: Subject::Policy {
-            name: POLICY,
-            attributes,
-        },
-        cost: cost(units),
-        mode: Mode::Consume,
-        call,
-        trace: None,
-    }
+    let subject = Subject::Policy {
+        name: POLICY,
+        attributes,
+    };
+    Question::new(subject, call, cost(units), Mode::Consume)
 }
 
 /// Sends a check of this cost.
 pub(crate) async fn ask(node: &Arc<Node>, values: Values<'_>, units: u64) -> DecidedCheck {
-    let checked = node.check(
-        node.now(),
-        &question(CallKind::Check, values, units),
-        CheckOptions::default(),
-    );
+    let checked = node.check(node.now(), &question(CallKind::Check, values, units));
     checked.unwrap().decision().await
 }
 
 /// Reserves an estimate.
 pub(crate) async fn reserve(node: &Arc<Node>, values: Values<'_>, units: u64) -> DecidedCheck {
-    let mut options = CheckOptions::default();
-    options.is_reservation = true;
-    let checked = node.check(
-        node.now(),
-        &question(CallKind::Check, values, units),
-        options,
-    );
+    let checked = node.check(node.now(), &question(CallKind::Reserve, values, units));
     checked.unwrap().decision().await
 }
 
 /// Sends a check that also acquires permits.
 pub(crate) async fn acquire(node: &Arc<Node>, values: Values<'_>) -> DecidedCheck {
-    let checked = node.check(
-        node.now(),
-        &question(CallKind::Acquire, values, 1),
-        CheckOptions::default(),
-    );
+    let checked = node.check(node.now(), &question(CallKind::Acquire, values, 1));
     checked.unwrap().decision().await
 }
 
@@ -92,7 +72,7 @@ pub(crate) fn settling(units: u64) -> Action {
 
 /// Refunds this cost without a receipt.
 pub(crate) async fn refund(node: &Arc<Node>, values: Values<'_>, units: u64) -> ActionResult {
-    let question = question(CallKind::Check, values, units);
+    let question = question(CallKind::Refund, values, units);
     let refund = Arc::clone(node).refund(node.now(), &question);
     refund.unwrap().await
 }

@@ -4,7 +4,7 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use tokio::time::{sleep, timeout};
 use tollgate_limit::{
-    AlgorithmSpec, Amount, Attributes, CallKind, CheckOptions, Cost, DecidedCheck, Fallback,
+    AlgorithmSpec, Amount, Attributes, CallKind, CallerTimeout, Cost, DecidedCheck, Fallback,
     LimitSpec, Mode, Nanos, Question, Subject,
 };
 use tollgate_node::{CounterReading, Node, Timeouts};
@@ -132,25 +132,22 @@ impl Cluster {
 
 /// Sends a check of one unit.
 pub(crate) async fn check(node: &Arc<Node>, key: &str) -> DecidedCheck {
-    check_with(node, key, CheckOptions::default()).await
+    check_with(node, key, CallerTimeout::Patient).await
 }
 
-/// Like `check`, with these options.
-pub(crate) async fn check_with(node: &Arc<Node>, key: &str, options: CheckOptions) -> DecidedCheck {
-    let question = Question {
-        subject: Subject::Policy {
-            name: POLICY,
-            attributes: attributes(key),
-        },
-        cost: Cost::ONE,
-        mode: Mode::Consume,
-        call: CallKind::Check,
-        trace: None,
+/// Like `check`, with this kind of timeout.
+pub(crate) async fn check_with(
+    node: &Arc<Node>,
+    key: &str,
+    timeout: CallerTimeout,
+) -> DecidedCheck {
+    let subject = Subject::Policy {
+        name: POLICY,
+        attributes: attributes(key),
     };
-    node.check(node.now(), &question, options)
-        .unwrap()
-        .decision()
-        .await
+    let mut question = Question::new(subject, CallKind::Check, Cost::ONE, Mode::Consume);
+    question.caller_timeout = timeout;
+    node.check(node.now(), &question).unwrap().decision().await
 }
 
 /// Waits in virtual time until a condition holds.

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use tokio::{task::JoinSet, time::sleep};
-use tollgate_limit::{CallerTimeout, CheckOptions, DecidedBy, DecidedCheck};
+use tollgate_limit::{CallerTimeout, DecidedBy, DecidedCheck};
 use tollgate_node::{Node, TimeoutAdvice, Timeouts};
 use tollgate_sim::{LinkConditions, Simulation, rig::Seat};
 
@@ -68,10 +68,8 @@ async fn timed_check(
     key: &str,
     timeout: CallerTimeout,
 ) -> (DecidedCheck, Duration) {
-    let mut options = CheckOptions::default();
-    options.caller_timeout = timeout;
     let start = node.now();
-    let decision = check_with(node, key, options).await;
+    let decision = check_with(node, key, timeout).await;
     (decision, node.now().saturating_sub(start).into())
 }
 

@@ -14,8 +14,8 @@ use std::{ops::Range, sync::Arc, time::Duration};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::time::sleep;
 use tollgate_limit::{
-    ActionError, AlgorithmSpec, Amount, CallKind, CheckOptions, DecidedBy, Limit, Nanos, Policies,
-    ReceiptTerms, RefusalCause, TierNumber, TierTable,
+    ActionError, AlgorithmSpec, Amount, CallKind, DecidedBy, Limit, Nanos, Policies, ReceiptTerms,
+    RefusalCause, TierNumber, TierTable,
 };
 use tollgate_node::Timeouts;
 use tollgate_sim::{
@@ -483,13 +483,9 @@ fn a_ttl_lets_a_long_call_settle_once() {
         let values = of("a");
         let mut reserved = Vec::new();
         for ttl in [None, Some(400_000), Some(400_000), Some(400_000)] {
-            let mut options = CheckOptions::default();
-            options.receipt_ttl = ttl.map(Nanos::from_millis);
-            let checked = entry.check(
-                entry.now(),
-                &question(CallKind::Check, &values, cost(50)).unwrap(),
-                options,
-            );
+            let mut question = question(CallKind::Check, &values, cost(50)).unwrap();
+            question.receipt_ttl = ttl.map(Nanos::from_millis);
+            let checked = entry.check(entry.now(), &question);
             let decision = checked.unwrap().decision().await;
             reserved.push((receipt(&entry, &decision), ReceiptTerms::of(&decision)));
         }

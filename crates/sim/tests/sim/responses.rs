@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 use tollgate_limit::{
-    AlgorithmSpec, BanSpec, CallKind, CheckOptions, Cost, CostSpec, Counted, DecidedBy,
-    DecidedCheck, Enforcement, Fallback, Limit, LimitSpec, Minority, Nanos, Outcome, Policies,
-    Reason, SetAsideSpec, Share, StatusSpec,
+    AlgorithmSpec, BanSpec, CallKind, Cost, CostSpec, Counted, DecidedBy, DecidedCheck,
+    Enforcement, Fallback, Limit, LimitSpec, Minority, Nanos, Outcome, Policies, Reason,
+    SetAsideSpec, Share, StatusSpec,
 };
 use tollgate_node::Timeouts;
 use tollgate_sim::{
@@ -63,21 +63,19 @@ fn load(rig: &Rig, limits: &[LimitSpec]) {
     }
 }
 
-async fn send(rig: &Rig, seat: Seat, values: Values<'_>, options: CheckOptions) -> DecidedCheck {
+async fn send(rig: &Rig, seat: Seat, values: Values<'_>, call: CallKind) -> DecidedCheck {
     let node = rig.node(seat).unwrap();
-    let question = question(CallKind::Acquire, values, Cost::ONE).unwrap();
-    let checked = node.check(node.now(), &question, options);
+    let question = question(call, values, Cost::ONE).unwrap();
+    let checked = node.check(node.now(), &question);
     checked.unwrap().decision().await
 }
 
 async fn check(rig: &Rig, values: Values<'_>) -> DecidedCheck {
-    send(rig, ENTRY, values, CheckOptions::default()).await
+    send(rig, ENTRY, values, CallKind::Acquire).await
 }
 
 async fn report(rig: &Rig, seat: Seat, scanner: &str) {
-    let mut options = CheckOptions::default();
-    options.response_status = Some(404);
-    send(rig, seat, &[("scanner", scanner)], options).await;
+    send(rig, seat, &[("scanner", scanner)], CallKind::Report(404)).await;
 }
 
 fn is_banned(decision: &DecidedCheck) -> bool {
@@ -86,7 +84,7 @@ fn is_banned(decision: &DecidedCheck) -> bool {
 }
 
 /// Sends a check each millisecond, all of which must be refused. Returns the percentage that peers have decided.
-async fn flood(rig: &Rig, values: Values<'_>, options: CheckOptions) -> u64 {
+async fn flood(rig: &Rig, values: Values<'_>, call: CallKind) -> u64 {
     const CHECKS: u64 = 1_200;
     let forwarded = || -> u64 {
         let nodes = rig.nodes().into_iter();
@@ -94,7 +92,7 @@ async fn flood(rig: &Rig, values: Values<'_>, options: CheckOptions) -> u64 {
     };
     let before = forwarded();
     for _ in 0..CHECKS {
-        assert!(!send(rig, ENTRY, values, options).await.is_allowed());
+        assert!(!send(rig, ENTRY, values, call).await.is_allowed());
         sleep(Duration::from_millis(1)).await;
     }
     (forwarded() - before) * 100 / CHECKS
@@ -159,12 +157,12 @@ fn second_limits() -> Vec<LimitSpec> {
         }),
     ];
     let algorithms = every_algorithm(5_000, HOUR).into_iter();
-    let options = changes.map(|(name, change)| {
+    let call = changes.map(|(name, change)| {
         let mut spec = plain(name, 5_000);
         change(&mut spec);
         spec
     });
-    algorithms.chain(options).collect()
+    algorithms.chain(call).collect()
 }
 
 #[test]
@@ -173,8 +171,10 @@ fn a_refused_flood_stays_at_its_entry_node_beside_any_limit() {
         for (number, second) in second_limits().into_iter().enumerate() {
             let name = second.name.clone();
             load(rig, &[plain("user", 1), second, scanners(1)]);
-            let mut options = CheckOptions::default();
-            options.is_reservation = name == "estimate";
+            let call = match name == "estimate" {
+                true => CallKind::Reserve,
+                false => CallKind::Acquire,
+            };
             for (first_owner, second_owner) in [(1, 2), (2, 1), (2, 2), (2, 3)] {
                 let from = number * 10_000 + usize::from(first_owner * 3 + second_owner) * 100;
                 let at = |owner, limit| rig.value_at(Seat(owner), limit, from).unwrap();
@@ -185,7 +185,7 @@ fn a_refused_flood_stays_at_its_entry_node_beside_any_limit() {
                 report(rig, ENTRY, &scanner).await;
                 for refused in [("user", user.as_str()), ("scanner", &scanner)] {
                     let values = [refused, (&name, &other), ("tokens", "0")];
-                    let percent = flood(rig, &values, options).await;
+                    let percent = flood(rig, &values, call).await;
                     assert!(percent < 2, "{percent}% of {values:?}");
                 }
             }
@@ -236,10 +236,7 @@ fn a_banned_check_keeps_no_charge_even_if_its_caller_is_gone() {
             report(rig, second, &scanner).await;
             let values = [("user", user.as_str()), ("scanner", &scanner)];
             let question = question(CallKind::Check, &values, Cost::ONE).unwrap();
-            drop(
-                node.check(node.now(), &question, CheckOptions::default())
-                    .unwrap(),
-            );
+            drop(node.check(node.now(), &question).unwrap());
             sleep(Duration::from_secs(2)).await;
             assert!(is_banned(&check(rig, &values).await));
             sleep(Duration::from_secs(1)).await;

@@ -9,9 +9,7 @@ use std::{
 };
 
 use tokio::time::{advance, sleep, timeout};
-use tollgate_limit::{
-    Action, CallerTimeout, CheckOptions, DecidedBy, DecidedCheck, Nanos, ReceiptTerms,
-};
+use tollgate_limit::{Action, CallerTimeout, DecidedBy, DecidedCheck, Nanos, ReceiptTerms};
 use tollgate_node::{CpuLimit, Timeouts};
 use tollgate_sim::{Simulation, rig::Seat};
 
@@ -74,10 +72,9 @@ impl Limited {
 
     async fn timed_check(&self, timeout: CallerTimeout) -> (DecidedCheck, Duration) {
         let entry = &self.cluster.nodes[ENTRY];
-        let mut options = CheckOptions::default();
-        options.caller_timeout = timeout;
+
         let start = entry.now();
-        let decision = check_with(entry, &self.key, options).await;
+        let decision = check_with(entry, &self.key, timeout).await;
         (decision, entry.now().saturating_sub(start).into())
     }
 

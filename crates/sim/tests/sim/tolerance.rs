@@ -8,8 +8,8 @@ use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::{task::JoinSet, time::sleep};
 use tollgate_cluster::sabotage::{self, NodeMutant};
 use tollgate_limit::{
-    Action, AlgorithmSpec, CalendarUnit, CallKind, CheckOptions, Checking, Cost, DecidedBy,
-    DecidedCheck, Mode, Nanos, OverrideSpec, TierNumber,
+    Action, AlgorithmSpec, CalendarUnit, CallKind, Checking, Cost, DecidedBy, DecidedCheck, Mode,
+    Nanos, OverrideSpec, TierNumber,
 };
 use tollgate_node::{Node, Timeouts};
 use tollgate_sim::{
@@ -374,9 +374,7 @@ fn hot_key(algorithm: AlgorithmSpec, percent: u64) -> Shares {
             while checks < LIMIT * percent * millisecond / 1_000_000 {
                 let node = &nodes[random.random_range(0..6)].1;
                 let question = question(CallKind::Check, &[("user", "a")], Cost::ONE).unwrap();
-                let checked = node
-                    .check(node.now(), &question, CheckOptions::default())
-                    .unwrap();
+                let checked = node.check(node.now(), &question).unwrap();
                 checks += 1;
                 local += u64::from(matches!(checked, Checking::Now(_)));
                 decisions.spawn(checked.decision());

@@ -3,7 +3,7 @@
 use std::{num::NonZeroU64, time::Duration};
 
 use tokio::{sync::mpsc, time::timeout};
-use tollgate_limit::{CallKind, CheckOptions, Cost, TraceContext};
+use tollgate_limit::{CallKind, Cost, TraceContext};
 use tollgate_node::{Span, SpanOperation, Timeouts};
 use tollgate_sim::{
     Simulation,
@@ -48,9 +48,7 @@ fn spans(inject: impl Fn(&Rig)) -> Vec<Span> {
         let values = [("user", &*user)];
         let mut asked = question(CallKind::Check, &values, Cost::ONE).unwrap();
         asked.trace = Some(CLIENT);
-        let checked = entry
-            .check(entry.now(), &asked, CheckOptions::default())
-            .unwrap();
+        let checked = entry.check(entry.now(), &asked).unwrap();
         assert!(checked.decision().await.is_allowed());
         let mut spans = Vec::new();
         while let Ok(Some(span)) = timeout(Duration::from_secs(1), receiver.recv()).await {

@@ -8,7 +8,7 @@ use tollgate_config::PolicyFile;
 use tollgate_events::{Destination, Events, Outbox, Process, Recorder, Step, WriteError};
 use tollgate_limit::{
     Attributes, CallKind, CheckId, Cost, DecidedCheck, Decider, HashKey, LimitCheck, MeteredCheck,
-    MissingCost, Nanos, NodeId, Outcome, Policies, Verdict,
+    Nanos, NodeId, Outcome, Policies, Verdict,
 };
 use tollgate_node::{Clock as _, CorrectionObserver as _, TokioClock};
 use tollgate_wire::receipt;
@@ -230,13 +230,7 @@ impl World {
             });
         };
         policy
-            .select_each(
-                &attributes,
-                cost,
-                CallKind::Check,
-                MissingCost::ChargeZero,
-                admit,
-            )
+            .select_each(&attributes, cost, CallKind::Reserve, admit)
             .unwrap();
         let id = CheckId { boot: 1, number: 1 };
         let mut decision = DecidedCheck::new(id, limits);
@@ -244,8 +238,7 @@ impl World {
         let check = MeteredCheck {
             attributes: &attributes,
             cost,
-            call: CallKind::Check,
-            is_reservation: true,
+            call: CallKind::Reserve,
             unix,
         };
         node.events

@@ -7,8 +7,8 @@ use std::{borrow::Cow, num::NonZeroU32};
 
 use serde::de::{self, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess};
 use tollgate_limit::{
-    Attributes, CallKind, CheckError, CheckOptions, Checking, Cost, DEFAULT_POLICY, LimitSpec,
-    Mode, Nanos, Question, SpecError, Subject, TraceContext,
+    Attributes, CallKind, CheckError, Checking, Cost, DEFAULT_POLICY, LimitSpec, Mode, Nanos,
+    Question, SpecError, Subject, TraceContext, Turn,
 };
 
 use super::{
@@ -22,7 +22,7 @@ use super::{
 use crate::{
     fault::{ACQUIRE, Fault},
     http::MAX_CHECKS,
-    limiter::{Acted, Checker},
+    limiter::{Acted, Checker, submit},
     tap::Source,
 };
 
@@ -97,30 +97,20 @@ impl<'a> CheckRequest<'a> {
         }
     }
 
-    /// Submits the check. A cost of 0 peeks at a cost of 1, except in a reservation.
+    /// Submits the check.
     pub(crate) fn submit<C: Checker>(
-        mut self,
+        self,
         call: CallKind,
         checker: &C,
         (now, trace): (Nanos, Option<TraceContext>),
-        mut options: CheckOptions,
+        turn: Option<Turn>,
     ) -> Result<Checking, CheckError> {
-        options.receipt_ttl = self.ttl_ms.map(|ttl| Nanos::from_millis(ttl.get().into()));
-        if self.cost == Cost::ZERO && !options.is_reservation {
-            self.cost = Cost::ONE;
-            self.mode = Mode::Peek;
-        }
-        self.with_question((call, trace), checker, |question| {
-            let checking = checker.check(now, question, options);
-            match checker.tap() {
-                None => checking,
-                Some(tap) => tap.observe(
-                    Source::plain("check"),
-                    question,
-                    &checker.policies(),
-                    checking,
-                ),
-            }
+        let receipt_ttl = self.ttl_ms.map(|ttl| Nanos::from_millis(ttl.get().into()));
+        self.with_question(call, checker, |question| {
+            question.trace = trace;
+            question.turn = turn;
+            question.receipt_ttl = receipt_ttl;
+            submit(checker, now, question, || Source::plain("check"))
         })
     }
 
@@ -133,63 +123,51 @@ impl<'a> CheckRequest<'a> {
         if self.mode == Mode::Peek {
             return Err(Fault::peeking_refund());
         }
-        Ok(
-            self.with_question((CallKind::Check, None), checker, |question| {
-                checker.refund(now, question)
-            }),
-        )
+        Ok(self.with_question(CallKind::Refund, checker, |question| {
+            checker.refund(now, question)
+        }))
     }
 
     pub(super) fn with_question<C: Checker, T>(
         self,
-        (call, trace): (CallKind, Option<TraceContext>),
+        call: CallKind,
         checker: &C,
-        run: impl FnOnce(&Question<'_>) -> Result<T, CheckError>,
+        run: impl FnOnce(&mut Question<'_>) -> Result<T, CheckError>,
     ) -> Result<T, CheckError> {
-        let options = QuestionOptions {
-            cost: self.cost,
-            mode: self.mode,
-            call,
-            trace,
-        };
+        let Self { cost, mode, .. } = self;
         match self.subject {
             CheckSubject::Policy {
                 name: Cow::Borrowed(name),
                 attributes,
-            } => run(&options.question(Subject::Policy { name, attributes })),
+            } => run(&mut Question::new(
+                Subject::Policy { name, attributes },
+                call,
+                cost,
+                mode,
+            )),
             CheckSubject::Policy {
                 name: Cow::Owned(name),
                 attributes,
             } => {
                 let attributes = reborrow(&attributes)?;
                 let name = name.as_str();
-                run(&options.question(Subject::Policy { name, attributes }))
+                run(&mut Question::new(
+                    Subject::Policy { name, attributes },
+                    call,
+                    cost,
+                    mode,
+                ))
             }
             CheckSubject::Inline { spec, key } => {
                 let limit = checker.inline_limit(*spec)?;
-                run(&options.question(Subject::Inline { limit, key })).map_err(blame_algorithm)
+                run(&mut Question::new(
+                    Subject::Inline { limit, key },
+                    call,
+                    cost,
+                    mode,
+                ))
+                .map_err(blame_algorithm)
             }
-        }
-    }
-}
-
-/// The fields of a [`Question`] other than its subject.
-#[derive(Clone, Copy)]
-struct QuestionOptions {
-    cost: Cost,
-    mode: Mode,
-    call: CallKind,
-    trace: Option<TraceContext>,
-}
-
-impl QuestionOptions {
-    const fn question(self, subject: Subject<'_>) -> Question<'_> {
-        Question {
-            subject,
-            cost: self.cost,
-            mode: self.mode,
-            call: self.call,
-            trace: self.trace,
         }
     }
 }

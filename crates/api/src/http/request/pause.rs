@@ -42,7 +42,7 @@ impl<'a> PauseRequest<'a> {
         checker: &C,
     ) -> Result<Result<Vec<PauseTarget>, Fault>, CheckError> {
         self.check
-            .with_question((CallKind::Acquire, None), checker, |question| {
+            .with_question(CallKind::Acquire, checker, |question| {
                 pause::targets(checker, &question.subject, self.limit_name.as_deref())
             })
     }

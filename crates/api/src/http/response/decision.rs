@@ -298,13 +298,12 @@ fn write_body(
     text(out, "{\"id\":\"");
     sealer.id(decision, |id| text(out, id));
     text(out, "\"");
-    match call {
-        CallKind::Check => {}
-        CallKind::Acquire => sealer.permit_id(decision, |id| {
+    if call == CallKind::Acquire {
+        sealer.permit_id(decision, |id| {
             text(out, ",\"permit_id\":\"");
             text(out, id);
             text(out, "\"");
-        }),
+        });
     }
     text(out, ",\"allowed\":");
     boolean(out, refusal.is_none());

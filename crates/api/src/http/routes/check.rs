@@ -7,7 +7,7 @@ use bytes::{Bytes, BytesMut};
 use futures_util::future::join_all;
 use http::{Response, header};
 use hyper::body::Body;
-use tollgate_limit::{CallKind, CheckOptions, Checking, DecidedCheck, Nanos};
+use tollgate_limit::{CallKind, Checking, DecidedCheck, Nanos};
 
 use crate::{
     fault::Fault,
@@ -61,7 +61,7 @@ pub(crate) async fn decide<C: Checker, B: Body<Data = Bytes>>(
     incoming: IncomingBody<B>,
 ) -> Result<Response<ResponseBody>, Problem> {
     let (wait, trace, is_minimal) = (incoming.wait?, incoming.trace, incoming.is_minimal);
-    let options = incoming.options;
+
     let on_close = context.on_close;
     let layout = |families| HeaderLayout {
         families,
@@ -81,14 +81,13 @@ pub(crate) async fn decide<C: Checker, B: Body<Data = Bytes>>(
         // A copy, so that waiters hold none of the buffers that bodies are read into.
         let check = body.to_vec();
         drop(body);
-        let attempt = |options| {
+        let attempt = |turn| {
             on_close.require_caller()?;
-            let checked = parse(&check)?.submit(call, checker, (checker.now(), trace), options);
+            let checked = parse(&check)?.submit(call, checker, (checker.now(), trace), Some(turn));
             checked.map_err(|error| Problem::of_check(error, checker))
         };
         let waiting = WaitingCheck {
             request: &check,
-            options,
             max_wait,
             on_close,
         };
@@ -106,7 +105,7 @@ pub(crate) async fn decide<C: Checker, B: Body<Data = Bytes>>(
     let (families, checked) = {
         let check = parse_within(context.scope, &body)?;
         let families = checker.headers(check.policy());
-        (families, check.submit(call, checker, (now, trace), options))
+        (families, check.submit(call, checker, (now, trace), None))
     };
     drop(body);
     let decision = match checked.map_err(|error| Problem::of_check(error, checker))? {
@@ -164,12 +163,7 @@ pub(crate) async fn decide_batch<C: Checker, B: Body<Data = Bytes>>(
         for check in checks.by_ref() {
             let checked = check.map_err(Problem::from).and_then(|check| {
                 scope.require(check.policy())?;
-                let checked = check.submit(
-                    CallKind::Check,
-                    checker,
-                    (now, trace),
-                    CheckOptions::default(),
-                );
+                let checked = check.submit(CallKind::Check, checker, (now, trace), None);
                 checked.map_err(|error| Problem::of_check(error, checker))
             });
             started.push(decided(checked));

@@ -356,7 +356,7 @@ impl<'a> DescribedRequest<'a> {
         self.lines("accept").iter().any(|line| accepts_html(line))
     }
 
-    fn source(&self) -> Source<'_> {
+    fn source<'s>(&'s self, has_header: &'s dyn Fn(&str) -> bool) -> Source<'s> {
         let (pairs, _) = self.fields.headers.as_chunks();
         let header = |wanted| {
             pairs
@@ -366,6 +366,7 @@ impl<'a> DescribedRequest<'a> {
         let is_untrusted = |peer: &IpAddr| !self.trusted.iter().any(|it| it.contains(peer));
         let proxy = header("x-forwarded-for").and_then(|_| parse_address(&self.fields.peer));
         Source {
+            has_header,
             call: Endpoint::CheckRequest.label(),
             user_agent: Some(header("user-agent").map_or(b"", |[_, value]| value.as_bytes())),
             untrusted_proxy: proxy.filter(is_untrusted),

@@ -14,8 +14,8 @@ use http::{
 use hyper::body::Body;
 use ipnet::IpNet;
 use tollgate_limit::{
-    Attributes, CallKind, CheckError, CheckOptions, Checking, Cost, DecidedCheck, Duty,
-    MAX_ATTRIBUTES, Mode, Nanos, Policy, Question, Subject, client_address, header_text,
+    Attributes, CallKind, CheckError, Checking, Cost, DecidedCheck, Duty, MAX_ATTRIBUTES, Mode,
+    Nanos, Policy, Question, Subject, client_address, header_text,
 };
 
 use crate::{
@@ -33,7 +33,7 @@ use crate::{
         },
         withdrawal::OnClose,
     },
-    limiter::Checker,
+    limiter::{Checker, submit},
     refusal::{Grounds, Notice, RefusalStyle, accepts_html},
     tap::Source,
     token::TokenSet,
@@ -112,7 +112,7 @@ async fn decide<C: Checker>(
         ))
     };
     let started_at = checker.now();
-    let (decision, now) = match submit(checker, started_at, url, proxied) {
+    let (decision, now) = match start_check(checker, started_at, url, proxied) {
         Ok(Checking::Now(decision)) => (decision, started_at),
         Ok(Checking::Later(decision)) => (decision.await, checker.now()),
         Err(error) => {
@@ -153,7 +153,7 @@ async fn decide<C: Checker>(
     Ok(response)
 }
 
-fn submit<C: Checker>(
+fn start_check<C: Checker>(
     checker: &C,
     now: Nanos,
     url: &AuthUrl<'_>,
@@ -163,32 +163,16 @@ fn submit<C: Checker>(
     let policy = policies.policy(url.policy);
     let wanted = policy.map(|it| wanted_attributes(checker, it));
     let wanted = wanted.unwrap_or_default();
-    let question = Question {
-        subject: Subject::Policy {
-            name: url.policy,
-            attributes: policy
-                .map(|it| proxied.attributes(it, &wanted))
-                .unwrap_or_default(),
-        },
-        cost: Cost::ONE,
-        mode: Mode::Consume,
-        call: CallKind::Check,
-        trace: trace_of(&proxied.head.headers),
+    let subject = Subject::Policy {
+        name: url.policy,
+        attributes: policy
+            .map(|it| proxied.attributes(it, &wanted))
+            .unwrap_or_default(),
     };
-    let checking = checker.check(now, &question, CheckOptions::default());
-    match checker.tap() {
-        None => checking,
-        Some(tap) => {
-            let has_header = |name: &str| proxied.head.headers.contains_key(name);
-            tap.observe_request(
-                proxied.source(),
-                &has_header,
-                &question,
-                &policies,
-                checking,
-            )
-        }
-    }
+    let mut question = Question::new(subject, CallKind::Check, Cost::ONE, Mode::Consume);
+    question.trace = trace_of(&proxied.head.headers);
+    let has_header = |name: &str| proxied.head.headers.contains_key(name);
+    submit(checker, now, &question, || proxied.source(&has_header))
 }
 
 /// The attributes of a policy, and those that only a block uses.
@@ -331,9 +315,10 @@ impl<'r> ProxiedRequest<'r> {
         attributes
     }
 
-    fn source(&self) -> Source<'r> {
+    fn source<'s>(&'s self, has_header: &'s dyn Fn(&str) -> bool) -> Source<'s> {
         let headers = &self.head.headers;
         Source {
+            has_header,
             call: Endpoint::ForwardAuth.label(),
             user_agent: Some(
                 headers

@@ -7,7 +7,7 @@ use futures_util::{FutureExt as _, future::join_all};
 use http::Request;
 use http_body_util::Full;
 use tokio::time::Instant;
-use tollgate_limit::{CheckId, CheckOptions, Checking, DecidedBy, DecidedCheck, Nanos, Verdict};
+use tollgate_limit::{CheckId, Checking, DecidedBy, DecidedCheck, Nanos, Turn, Verdict};
 
 use super::{MAX_WAITERS, Waiters, WaitingCheck};
 use crate::{
@@ -86,15 +86,15 @@ async fn waiters_beyond_the_bound_may_not_be_delayed() {
         .stub("per-key", after(1000), DecidedBy::Owner);
     let may_wait = async || {
         let allowed = Cell::new(None);
-        let attempt = |options: CheckOptions| {
-            allowed.set(options.max_delay);
+        let attempt = |turn: Turn| {
+            allowed.set(Some(turn.max_delay));
             let limits = vec![tester.checker.decided("api", "per-key")];
             let id = CheckId { boot: 0, number: 0 };
             Ok(Checking::Now(DecidedCheck::new(id, limits)))
         };
         let check = WaitingCheck {
             request: CHECK.as_bytes(),
-            options: CheckOptions::default(),
+
             max_wait: Nanos::from_millis(5000),
             on_close: OnClose::default(),
         };

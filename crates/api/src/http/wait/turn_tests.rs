@@ -20,9 +20,9 @@ use tokio::{
     time::{Instant, sleep},
 };
 use tollgate_limit::{
-    Action, Ask, Change, CheckError, CheckId, CheckOptions, Checking, Cost, DecidedCheck, DelayCap,
-    HashKey, Limit, LimitCheck, LimitSpec, Nanos, PauseError, Policies, Question, Receipt,
-    ReceiptTerms, Store, StoreConfig, Subject,
+    Action, Ask, Change, CheckError, CheckId, Checking, Cost, DecidedCheck, DelayCap, HashKey,
+    Limit, LimitCheck, LimitSpec, Nanos, PauseError, Policies, Question, Receipt, ReceiptTerms,
+    Store, StoreConfig, Subject,
 };
 
 use crate::{
@@ -66,18 +66,13 @@ impl Checker for Entry {
         now.ceil_seconds()
     }
 
-    fn check(
-        &self,
-        _now: Nanos,
-        question: &Question<'_>,
-        options: CheckOptions,
-    ) -> Result<Checking, CheckError> {
+    fn check(&self, _now: Nanos, question: &Question<'_>) -> Result<Checking, CheckError> {
         let Subject::Inline { limit, key } = &question.subject else {
             panic!("not an inline limit");
         };
         let it = limit.apply(key, question.cost)?.unwrap();
         let mut applied = [LimitCheck::new(limit, it, &node("n1"))];
-        let cap = DelayCap::shorten(&mut applied, options);
+        let cap = DelayCap::shorten(&mut applied, question.turn);
         let [applied] = applied;
         let (owner, latency, mode) = (Arc::clone(&self.owner), self.latency, question.mode);
         Ok(Checking::Later(Box::pin(async move {

@@ -148,11 +148,7 @@ impl Limit {
 
     /// The limit's cost for a check that no counter has priced. `None`, tallied as skipped, if it is missing or invalid.
     fn uncounted_cost(&self, check: &MeteredCheck<'_, '_>) -> Option<Cost> {
-        let missing = match check.is_reservation {
-            true => MissingCost::ChargeZero,
-            false => MissingCost::SkipLimit,
-        };
-        self.cost_for(check.attributes, check.cost, missing)
+        self.cost_for(check.attributes, check.cost, MissingCost::of(check.call))
             .unwrap_or_else(|error| {
                 self.record_skip(error.faulty_attribute()?, check.attributes);
                 None
@@ -166,7 +162,7 @@ pub struct MeteredCheck<'a, 'v> {
     pub attributes: &'a Attributes<'v>,
     pub cost: Cost,
     pub call: CallKind,
-    pub is_reservation: bool,
+
     pub unix: Nanos,
 }
 

@@ -8,8 +8,8 @@ use std::sync::{
 use tollgate_cluster::{Adjustment, AdjustmentEnvelope};
 use tollgate_limit::{
     Action, ActionError, ActualCosts, AlgorithmSpec, AmendedLimit, Ask, BanSpec, CallKind, Change,
-    CheckOptions, Cost, Counted, DecidedBy, DecidedCheck, Ending, Fallback, LimitSpec, Nanos,
-    Outcome, Question, Reason, Receipt, SlotSet,
+    Cost, Counted, DecidedBy, DecidedCheck, Ending, Fallback, LimitSpec, Mode, Nanos, Outcome,
+    Question, Reason, Receipt, SlotSet,
 };
 
 use super::cluster::{Cluster, await_that, key_of, limit};
@@ -27,20 +27,13 @@ fn user(units: u64) -> LimitSpec {
 }
 
 fn question(user: &str, cost: u64, call: CallKind) -> Question<'_> {
-    Question {
-        cost: Cost::new(cost).unwrap(),
-        call,
-        ..super::cluster::question(&[("user", user)])
-    }
+    let subject = super::cluster::question(&[("user", user)]).subject;
+    Question::new(subject, call, Cost::new(cost).unwrap(), Mode::Consume)
 }
 
 /// Runs a check that may take permits, and returns its decision and receipt.
 async fn ask(node: &Arc<Node>, user: &str, cost: u64) -> (DecidedCheck, Receipt) {
-    let checked = node.check(
-        node.now(),
-        &question(user, cost, CallKind::Acquire),
-        CheckOptions::default(),
-    );
+    let checked = node.check(node.now(), &question(user, cost, CallKind::Acquire));
     let decision = checked.unwrap().decision().await;
     let receipt = Receipt::of(&decision, node.clock.unix_seconds(node.now()));
     (decision, receipt)
@@ -117,7 +110,7 @@ async fn refund_and_settle_apply_once_through_any_node() {
         }
     }
     assert!(!ask(entry, &user, 1).await.0.is_allowed());
-    let question = question(&user, 50, CallKind::Check);
+    let question = question(&user, 50, CallKind::Refund);
     let refunded = Arc::clone(other).refund(other.now(), &question).unwrap();
     assert_eq!(used_in(&refunded.await), 60);
     assert_eq!(cluster.used(1, "user", &user), 60);
@@ -413,8 +406,8 @@ async fn a_check_does_not_wait_for_a_probe_that_has_ended() {
     for admitted in [true, true, false] {
         assert_eq!(ask(entry, &user, 1).await.0.is_allowed(), admitted);
     }
-    let question = |cost| question(&user, cost, CallKind::Check);
-    let refunded = Arc::clone(owner).refund(owner.now(), &question(2)).unwrap();
+    let refund = question(&user, 2, CallKind::Refund);
+    let refunded = Arc::clone(owner).refund(owner.now(), &refund).unwrap();
     assert_eq!(used_in(&refunded.await), 0);
     // The entry node learns of the refund from its first check after the cached refusal expires.
     let known_until = entry.now().saturating_add(Nanos::from_millis(1_000));
@@ -422,7 +415,7 @@ async fn a_check_does_not_wait_for_a_probe_that_has_ended() {
     let now = entry.now();
     let [probe, other] = [(); 2].map(|()| {
         entry
-            .check(now, &question(1), CheckOptions::default())
+            .check(now, &question(&user, 1, CallKind::Check))
             .unwrap()
     });
     for checked in [probe, other] {

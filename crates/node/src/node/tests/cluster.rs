@@ -3,8 +3,8 @@
 use std::{sync::Arc, time::Duration};
 
 use tollgate_limit::{
-    AlgorithmSpec, Amount, Attributes, CallKind, CheckOptions, ConditionSpec, Cost, DecidedCheck,
-    Fallback, HashKey, KeyHash, Limit, LimitSpec, Mode, Nanos, NodeId, Policies, Question, Subject,
+    AlgorithmSpec, Amount, Attributes, CallKind, ConditionSpec, Cost, DecidedCheck, Fallback,
+    HashKey, KeyHash, Limit, LimitSpec, Mode, Nanos, NodeId, Policies, Question, Subject,
 };
 
 use crate::{
@@ -191,9 +191,7 @@ pub(crate) fn policies(limits: &[LimitSpec]) -> Policies {
 }
 
 pub(crate) async fn check(node: &Arc<Node>, keys: &[(&str, &str)]) -> DecidedCheck {
-    let checked = node
-        .check(node.now(), &question(keys), CheckOptions::default())
-        .unwrap();
+    let checked = node.check(node.now(), &question(keys)).unwrap();
     checked.decision().await
 }
 
@@ -203,16 +201,11 @@ pub(crate) fn question<'a>(keys: &[(&'a str, &'a str)]) -> Question<'a> {
     for (name, value) in keys {
         attributes.insert(*name, *value).unwrap();
     }
-    Question {
-        subject: Subject::Policy {
-            name: "default",
-            attributes,
-        },
-        cost: Cost::ONE,
-        mode: Mode::Consume,
-        call: CallKind::Check,
-        trace: None,
-    }
+    let subject = Subject::Policy {
+        name: "default",
+        attributes,
+    };
+    Question::new(subject, CallKind::Check, Cost::ONE, Mode::Consume)
 }
 
 pub(crate) fn key_of(limit: &Limit, attribute: &str, value: &str) -> KeyHash {

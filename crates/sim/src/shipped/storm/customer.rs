@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use rand::{RngExt as _, rngs::StdRng, seq::IndexedRandom as _};
 use tokio::time::sleep;
-use tollgate_limit::{Action, CallKind, CheckOptions, Cost, DecidedBy, DecidedCheck, Receipt};
+use tollgate_limit::{Action, CallKind, Cost, DecidedBy, DecidedCheck, Receipt};
 use tollgate_node::Node;
 
 use super::{Weather, is_bucket};
@@ -211,12 +211,7 @@ impl Customer {
         };
         let values = [(&*self.limit, &*self.value)];
         let question = ask::question(call, &values, Cost::new(units).ok()?).ok()?;
-        Some(
-            node.check(node.now(), &question, CheckOptions::default())
-                .ok()?
-                .decision()
-                .await,
-        )
+        Some(node.check(node.now(), &question).ok()?.decision().await)
     }
 
     async fn refund(&mut self) {

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::{task::JoinSet, time::sleep};
-use tollgate_limit::{CallKind, CheckOptions, Nanos, ReceiptTerms};
+use tollgate_limit::{CallKind, Nanos, ReceiptTerms};
 use tollgate_node::Node;
 use tollgate_sim::rig::{Rig, ask::question};
 
@@ -241,16 +241,19 @@ async fn check([entry, other]: [Arc<Node>; 2], record: Record, weight: u32, call
     let tenant = format!("{}-{}", record.group, record.tenant);
     let weight = weight.to_string();
     let values = [("budget", "b"), ("tenant", &tenant), ("weight", &weight)];
-    let mut options = CheckOptions::default();
-    options.is_reservation = call.estimate != call.actual;
+    let is_estimate = call.estimate != call.actual;
+    let kind = if is_estimate {
+        CallKind::Reserve
+    } else {
+        CallKind::Check
+    };
     let checked = entry.check(
         entry.now(),
-        &question(CallKind::Check, &values, cost(call.estimate)).unwrap(),
-        options,
+        &question(kind, &values, cost(call.estimate)).unwrap(),
     );
     let decision = checked.unwrap().decision().await;
     let is_admitted = decision.is_allowed();
-    if is_admitted && options.is_reservation {
+    if is_admitted && is_estimate {
         let receipt = receipt(&entry, &decision);
         sleep(SETTLE_AFTER).await;
         other

@@ -4,13 +4,15 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use http::HeaderValue;
 use tollgate_limit::{
-    Attributes, CallKind, CheckError, CheckOptions, Checking, Cost, Counted, Limit, Mode, Nanos,
-    Policy, Question, Reading, Subject, TraceContext,
+    Attributes, CallKind, CheckError, Checking, Counted, Limit, Mode, Nanos, Policy, Question,
+    Reading, Subject, TraceContext,
 };
 
 use super::{DescribedRequest, fields};
 use crate::{
-    fault::Fault, http::routes::forward_auth::wanted_attributes, limiter::Checker,
+    fault::Fault,
+    http::routes::forward_auth::wanted_attributes,
+    limiter::{Checker, submit},
     request_checker::StartedRequest,
 };
 
@@ -39,9 +41,9 @@ impl DescribedRequest<'_> {
         };
         let Some(policy) = policy else {
             let attributes = Attributes::new();
-            let question = self.question(Subject::Policy { name, attributes }, trace);
+            let subject = Subject::Policy { name, attributes };
             return Ok(StartedRequest {
-                checked: self.submit(checker, now, &question),
+                checked: self.start_check(checker, now, subject, trace),
                 warning: None,
                 wanted_reports: None,
                 fields: None,
@@ -82,7 +84,7 @@ impl DescribedRequest<'_> {
         };
         let news = Some(needed).filter(|needed| sent != Some(needed));
         Ok(StartedRequest {
-            checked: self.submit(checker, now, &self.question(subject, trace)),
+            checked: self.start_check(checker, now, subject, trace),
             warning,
             wanted_reports,
             fields: news.and_then(|list| list.try_into().ok()),
@@ -112,44 +114,23 @@ impl DescribedRequest<'_> {
         key
     }
 
-    /// A cost of 0 peeks at a cost of 1, as in a check.
-    fn question<'q>(&self, subject: Subject<'q>, trace: Option<TraceContext>) -> Question<'q> {
-        let (cost, mode) = match self.cost {
-            Cost::ZERO => (Cost::ONE, Mode::Peek),
-            cost => (cost, Mode::Consume),
-        };
-        Question {
-            subject,
-            cost,
-            mode,
-            call: match self.takes_permits() {
-                true => CallKind::Acquire,
-                false => CallKind::Check,
-            },
-            trace,
-        }
-    }
-
     #[inline]
-    fn submit(
+    fn start_check(
         &self,
         checker: &impl Checker,
         now: Nanos,
-        question: &Question<'_>,
+        subject: Subject<'_>,
+        trace: Option<TraceContext>,
     ) -> Result<Checking, CheckError> {
-        let mut options = CheckOptions::default();
-        options.response_status = self.fields.status;
-        let checking = checker.check(now, question, options);
-        match checker.tap().filter(|_| self.fields.status.is_none()) {
-            None => checking,
-            Some(tap) => tap.observe_request(
-                self.source(),
-                &|name| !self.lines(name).is_empty(),
-                question,
-                &checker.policies(),
-                checking,
-            ),
-        }
+        let call = match self.fields.status {
+            Some(status) => CallKind::Report(status),
+            None if self.takes_permits() => CallKind::Acquire,
+            None => CallKind::Check,
+        };
+        let mut question = Question::new(subject, call, self.cost, Mode::Consume);
+        question.trace = trace;
+        let has_header = |name: &str| !self.lines(name).is_empty();
+        submit(checker, now, &question, || self.source(&has_header))
     }
 }
 
