@@ -19,7 +19,7 @@ use tollgate_limit::{
     Action, ActionError, AlgorithmSpec, AmendedLimit, Amount, CallKind, ChargedAt, CheckError,
     CheckId, Checking, Cost, CostSpec, CounterSelection, DecidedBy, DecidedCheck, Decider, HashKey,
     KeyHash, Limit, LimitCheck, LimitSpec, MAX_LIMITS_PER_POLICY, Mode, Nanos, NodeId, Outcome,
-    PauseError, Policies, Question, Reason, Receipt, ReceiptTerms, Subject, TierTable, Verdict,
+    PauseError, Policies, Question, Reason, Receipt, Subject, TierTable, Verdict,
 };
 
 pub(crate) use self::operator::FakeOperator;
@@ -344,7 +344,7 @@ impl Checker for FakeChecker {
         &self.hash_key
     }
 
-    fn act(&self, _now: Nanos, receipt: Receipt, _: ReceiptTerms, action: Action) -> Acted {
+    fn act(&self, _now: Nanos, receipt: Receipt, action: Action) -> Acted {
         let action_error = *self.action_error.lock().unwrap();
         // An adjustment of a fallback counter is reported as pending.
         let amended = receipt.items.iter().map(|item| {

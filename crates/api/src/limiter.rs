@@ -7,7 +7,7 @@ use http::StatusCode;
 use tollgate_limit::{
     Action, ActionError, AmendedLimit, Attributes, CheckError, Checking, CounterOperation,
     CounterState, DecidedCheck, DirectCounter, HashKey, KeyHash, Limit, LimitSpec, Nanos,
-    PauseError, Policies, Question, Receipt, ReceiptTerms,
+    PauseError, Policies, Question, Receipt,
 };
 
 use crate::{
@@ -50,7 +50,7 @@ pub trait Checker: Send + Sync + 'static {
     fn receipt_key(&self) -> &HashKey;
 
     /// Settles, refunds, reports or releases an earlier charge, within the check deadline.
-    fn act(&self, now: Nanos, receipt: Receipt, terms: ReceiptTerms, action: Action) -> Acted;
+    fn act(&self, now: Nanos, receipt: Receipt, action: Action) -> Acted;
 
     /// Refunds a check's cost without a receipt, oldest counts first, within the check deadline.
     /// Permits and bans are unaffected.

@@ -5,7 +5,7 @@
 
 use tollgate_limit::{
     Action, ActualCosts, Attributes, CallerTimeout, Cost, Counted, DecidedCheck, HashKey, Nanos,
-    Receipt, ReceiptTerms,
+    Receipt,
 };
 use tollgate_wire::receipt::{self, Contents, NotAReceipt};
 
@@ -62,14 +62,14 @@ pub(crate) fn redeem<L: Checker>(
     action: Action,
     timeout: CallerTimeout,
 ) -> Result<Result<Acted, Fault>, NotAReceipt> {
-    let (receipt, mut terms) = receipt::open_with_terms(id, limiter.receipt_key())?;
-    terms.caller_timeout = timeout;
+    let mut receipt = receipt::open(id, limiter.receipt_key())?;
+    receipt.terms.caller_timeout = timeout;
     if let Action::Settle(settling) = &action
-        && let Some(fault) = incomplete_sum(&receipt, &terms, settling)
+        && let Some(fault) = incomplete_sum(&receipt, settling)
     {
         return Ok(Err(fault));
     }
-    Ok(Ok(limiter.act(now, receipt, terms, action)))
+    Ok(Ok(limiter.act(now, receipt, action)))
 }
 
 /// Verifies a receipt and withdraws its check, whose request will not run.
@@ -78,9 +78,9 @@ pub(crate) fn withdraw<L: Checker>(
     now: Nanos,
     id: &str,
 ) -> Result<Acted, NotAReceipt> {
-    let (mut receipt, mut terms) = receipt::open_with_terms(id, limiter.receipt_key())?;
-    receipt.forfeit_turns(&mut terms);
-    Ok(limiter.act(now, receipt, terms, Action::Refund))
+    let mut receipt = receipt::open(id, limiter.receipt_key())?;
+    receipt.forfeit_turns();
+    Ok(limiter.act(now, receipt, Action::Refund))
 }
 
 /// Verifies a receipt and refunds its charges to these limits. That is the receipt's one use.
@@ -90,23 +90,27 @@ pub(crate) fn refund_limits<L: Checker>(
     id: &str,
     limits: &[&str],
 ) -> Result<Acted, NotAReceipt> {
-    let (mut receipt, mut terms) = receipt::open_with_terms(id, limiter.receipt_key())?;
-    receipt.keep_limits(&mut terms, limits);
-    terms.caller_timeout = CallerTimeout::Patient;
-    Ok(limiter.act(now, receipt, terms, Action::Refund))
+    let mut receipt = receipt::open(id, limiter.receipt_key())?;
+    receipt.keep_limits(limits);
+    receipt.terms.caller_timeout = CallerTimeout::Patient;
+    Ok(limiter.act(now, receipt, Action::Refund))
 }
 
-/// Whether every limit that a refund would lower has `refund_statuses` or counts failures. Whoever may check may make
-/// such a refund, which gains it nothing over not checking. An invalid receipt lowers none.
+/// Whether every limit that a refund would lower has `refund_statuses` or counts failures. A caller that may check may
+/// make such a refund, which gains it nothing over not checking. An invalid receipt lowers none.
 ///
 /// A receipt does not name its policy, so a limit of the same name in any policy counts.
 pub(crate) fn is_refund_expected<L: Checker>(limiter: &L, id: &str, only: Option<&[&str]>) -> bool {
-    let Ok((receipt, terms)) = receipt::open_with_terms(id, limiter.receipt_key()) else {
+    let Ok(receipt) = receipt::open(id, limiter.receipt_key()) else {
         return true;
     };
     let charges = receipt.items.iter().filter(|item| !item.is_permit());
     let charges = charges.map(|item| (&*item.limit, item.counted));
-    let usage = terms.usage.iter().map(|item| (&*item.limit, item.counted));
+    let usage = receipt
+        .terms
+        .usage
+        .iter()
+        .map(|item| (&*item.limit, item.counted));
     let policies = limiter.policies();
     charges
         .chain(usage)
@@ -115,16 +119,13 @@ pub(crate) fn is_refund_expected<L: Checker>(limiter: &L, id: &str, only: Option
 }
 
 /// Names the first term that a settle request leaves out of a sum.
-fn incomplete_sum(
-    receipt: &Receipt,
-    terms: &ReceiptTerms,
-    settling: &ActualCosts,
-) -> Option<Fault> {
+fn incomplete_sum(receipt: &Receipt, settling: &ActualCosts) -> Option<Fault> {
     let charges = receipt
         .items
         .iter()
         .map(|item| (&item.limit, &item.cost_source));
-    let usage = terms
+    let usage = receipt
+        .terms
         .usage
         .iter()
         .map(|item| (&item.limit, &item.cost_source));

@@ -39,8 +39,7 @@ use tollgate_config::{
 use tollgate_events::Events;
 use tollgate_limit::{
     Action, CheckError, Checking, CounterOperation, DecidedCheck, DirectCounter, HashKey, Limit,
-    LimitCheck, LimitSpec, Nanos, Outcome, PauseError, Policies, Question, Reason, Receipt,
-    ReceiptTerms, Rule,
+    LimitCheck, LimitSpec, Nanos, Outcome, PauseError, Policies, Question, Reason, Receipt, Rule,
 };
 use tollgate_node::{
     Clock as _, EssentialTasks, InlineLimits, Node, TokioClock,
@@ -298,10 +297,10 @@ impl Checker for NodeAdapter {
         &self.node.config().hash_key
     }
 
-    fn act(&self, now: Nanos, receipt: Receipt, terms: ReceiptTerms, action: Action) -> Acted {
+    fn act(&self, now: Nanos, receipt: Receipt, action: Action) -> Acted {
         duties::record_action(&self.node, &receipt, &action);
         let node = Arc::clone(&self.node);
-        Box::pin(async move { node.act_with_terms(now, receipt, &terms, action).await })
+        Box::pin(async move { node.act(now, receipt, action).await })
     }
 
     fn pause(

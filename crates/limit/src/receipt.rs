@@ -98,6 +98,7 @@ pub struct Receipt {
     pub made: u64,
     /// What it charged; empty if it was refused or peeked.
     pub items: ReceiptItems,
+    pub terms: ReceiptTerms,
 }
 
 impl Receipt {
@@ -109,6 +110,10 @@ impl Receipt {
             id: decision.id,
             made,
             items: items.collect(),
+            terms: ReceiptTerms {
+                usage: UsageItem::all_of(decision).collect(),
+                ..ReceiptTerms::of(decision)
+            },
         }
     }
 
@@ -136,30 +141,40 @@ impl Receipt {
     }
 
     /// Leaves out the charges that a withdrawal does not return: those of leaky buckets. The queued checks keep their
-    /// turns, so a refund would give one out twice. `terms` keeps the receipt valid for as long as before.
-    pub fn forfeit_turns(&mut self, terms: &mut ReceiptTerms) {
-        terms.ttl = Some(terms.lifetime_of(self));
+    /// turns, so a refund would give one out twice. The receipt stays valid for as long as before.
+    pub fn forfeit_turns(&mut self) {
+        self.terms.ttl = Some(self.lifetime());
         self.items
             .retain(|item| !matches!(item.charge.rule.algorithm, Algorithm::LeakyBucket(_)));
     }
 
-    /// Leaves out the charges and usage of all other limits. `terms` keeps the receipt valid for as long as before, and
+    /// Leaves out the charges and usage of all other limits. The receipt stays valid for as long as before, and
     /// so keeps the record of its use in the same place.
-    pub fn keep_limits(&mut self, terms: &mut ReceiptTerms, names: &[&str]) {
-        terms.ttl = Some(terms.lifetime_of(self));
+    pub fn keep_limits(&mut self, names: &[&str]) {
+        self.terms.ttl = Some(self.lifetime());
         self.items.retain(|item| names.contains(&&*item.limit));
-        terms.usage.retain(|item| names.contains(&&*item.limit));
+        self.terms
+            .usage
+            .retain(|item| names.contains(&&*item.limit));
     }
 
-    /// How long the receipt is valid: as long as any charge may still count, up to one hour. A charge counts
+    /// How long the receipt is valid: its TTL, or as long as any charge may still count, up to one hour. A charge counts
     /// for its window, its permit's TTL, or the time that a full bucket takes to drain if that is longer.
     #[must_use]
     pub fn lifetime(&self) -> Nanos {
+        // Units without a counter never expire.
+        if self.terms.usage.iter().any(|item| !item.usage.is_counted) {
+            return MAX_RECEIPT_TTL;
+        }
         let lifetimes = self.items.iter().map(|item| {
             let rule = &item.charge.rule;
             rule.algorithm.refill_time().max(rule.window().span())
         });
-        lifetimes.max().unwrap_or(Nanos::ZERO).min(MAX_RECEIPT_TTL)
+        lifetimes
+            .chain(self.terms.ttl)
+            .max()
+            .unwrap_or(Nanos::ZERO)
+            .min(MAX_RECEIPT_TTL)
     }
 }
 
@@ -177,15 +192,6 @@ pub struct ReceiptTerms {
 }
 
 impl ReceiptTerms {
-    /// The terms as they are after sealing and opening the receipt.
-    #[must_use]
-    pub fn with_usage(decision: &DecidedCheck) -> Self {
-        Self {
-            usage: UsageItem::all_of(decision).collect(),
-            ..Self::of(decision)
-        }
-    }
-
     #[inline]
     #[must_use]
     pub fn of(decision: &DecidedCheck) -> Self {

@@ -36,7 +36,7 @@ use tokio::sync::{Mutex, Semaphore, mpsc, watch};
 use tollgate_limit::{
     Action, ActionError, AmendedLimit, Ask, CallKind, CheckError, Checking, Cost, CounterOperation,
     DecidedCheck, Duty, KeyHash, KeySpace, Limit, LimitCheck, LimitSpec, Mode, Nanos, PauseError,
-    Policies, Question, Receipt, ReceiptTerms, Rule, SlotId, SlotSet, Tally,
+    Policies, Question, Receipt, Rule, SlotId, SlotSet, Tally,
 };
 use tollgate_wire::{identity::Phase, peer::Hello};
 
@@ -181,24 +181,12 @@ impl Node {
     /// # Errors
     /// [`ActionError`]: nothing was changed.
     pub async fn act(
-        self: &Arc<Self>,
-        now: Nanos,
-        receipt: Receipt,
-        action: Action,
-    ) -> Result<Vec<AmendedLimit>, ActionError> {
-        self.act_with_terms(now, receipt, &ReceiptTerms::default(), action)
-            .await
-    }
-
-    /// As [`act`](Self::act), for a receipt with a TTL or tenants.
-    pub async fn act_with_terms(
         &self,
         now: Nanos,
         receipt: Receipt,
-        terms: &ReceiptTerms,
         action: Action,
     ) -> Result<Vec<AmendedLimit>, ActionError> {
-        self.actions.act(now, receipt, terms, action).await
+        self.actions.act(now, receipt, action).await
     }
 
     /// Refuses a key's checks for at least `length`. Returns the time until its pause ends, within the check deadline.

@@ -232,14 +232,6 @@ fn put_receipt(
 /// # Errors
 /// [`NotAReceipt`] if the text is malformed or its seal is wrong.
 pub fn open(text: &str, key: &HashKey) -> Result<Receipt, NotAReceipt> {
-    open_with_terms(text, key).map(|(receipt, _terms)| receipt)
-}
-
-/// As [`open`], with the receipt's TTL and tenants.
-///
-/// # Errors
-/// Those of [`open`].
-pub fn open_with_terms(text: &str, key: &HashKey) -> Result<(Receipt, ReceiptTerms), NotAReceipt> {
     if text.len() > MAX_RECEIPT_TEXT {
         return Err(NotAReceipt);
     }
@@ -257,7 +249,7 @@ pub fn open_with_terms(text: &str, key: &HashKey) -> Result<(Receipt, ReceiptTer
     read_receipt(*version, body).map_err(|_malformed| NotAReceipt)
 }
 
-fn read_receipt(version: u8, mut body: &[u8]) -> Result<(Receipt, ReceiptTerms), CodecError> {
+fn read_receipt(version: u8, mut body: &[u8]) -> Result<Receipt, CodecError> {
     let head: RawReceipt = codec::take(&mut body)?;
     if usize::from(head.items) > MAX_LIMITS_PER_POLICY {
         return Err(CodecError::Malformed);
@@ -276,15 +268,15 @@ fn read_receipt(version: u8, mut body: &[u8]) -> Result<(Receipt, ReceiptTerms),
         }
     }
     codec::end(body)?;
-    let receipt = Receipt {
+    Ok(Receipt {
         id: CheckId {
             boot: head.boot,
             number: head.number,
         },
         made: head.made,
         items,
-    };
-    Ok((receipt, terms))
+        terms,
+    })
 }
 
 /// The MAC covers the version byte, so a receipt cannot be passed off as another version.

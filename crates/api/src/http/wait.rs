@@ -23,7 +23,7 @@ use tokio::{
 };
 use tollgate_limit::{
     Action, Algorithm, Checking, Cost, DecidedCheck, KeyHash, Nanos, Outcome, Reason, Receipt,
-    ReceiptTerms, RefusalCause, Turn,
+    RefusalCause, Turn,
 };
 
 use self::lines::{Head, Lines};
@@ -273,14 +273,10 @@ fn next_attempt(decision: &DecidedCheck, left: Nanos) -> Option<(KeyHash, Nanos)
 async fn withdraw<C: Checker>(checker: &C, decision: &mut DecidedCheck) {
     let now = checker.now();
     let receipt = Receipt::of(decision, checker.wall_seconds(now));
-    let terms = ReceiptTerms::with_usage(decision);
+
     for action in [Action::Release, Action::Refund] {
         // A check without permits has nothing to release. A refund that fails only over-counts.
-        drop(
-            checker
-                .act(now, receipt.clone(), terms.clone(), action)
-                .await,
-        );
+        drop(checker.act(now, receipt.clone(), action).await);
     }
     for limit in &mut decision.limits {
         limit.charged = Cost::ZERO;

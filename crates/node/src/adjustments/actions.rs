@@ -21,7 +21,7 @@ use futures_util::future::join_all;
 use tollgate_cluster::{Adjustment, AdjustmentEnvelope};
 use tollgate_limit::{
     Action, ActionError, Algorithm, AmendedLimit, Ask, CallKind, Change, CheckError, Cost,
-    DecidedCheck, KeyHash, Nanos, Question, Receipt, ReceiptTerms, Rule, SpecError,
+    DecidedCheck, KeyHash, Nanos, Question, Receipt, Rule, SpecError,
 };
 
 use super::{
@@ -75,14 +75,14 @@ impl Actions {
         self: &Arc<Self>,
         now: Nanos,
         mut receipt: Receipt,
-        terms: &ReceiptTerms,
+
         action: Action,
     ) -> Result<Vec<AmendedLimit>, ActionError> {
         if matches!(action, Action::Settle(_)) {
             receipt.find_limits(&self.checker.policies.load());
         }
-        let corrections = self.corrections(&receipt, terms, &action)?;
-        let updates = match updates_for(&receipt, terms, &action, self.adjuster.local.boot) {
+        let corrections = self.corrections(&receipt, &action)?;
+        let updates = match updates_for(&receipt, &action, self.adjuster.local.boot) {
             // A check under the kill switch has charged nothing, which is no mistake of its caller.
             Err(_) if self.checker.switches.is_killed() => Updates::new(),
             Err(ActionError::Nothing { .. }) if !corrections.is_empty() => Updates::new(),
@@ -101,10 +101,10 @@ impl Actions {
             false => self.reserve_room(&updates)?,
         };
         let timing = Timing {
-            deadline: self.checker.deadline_for(now, terms.caller_timeout),
+            deadline: self.checker.deadline_for(now, receipt.terms.caller_timeout),
             ..self.receipt_timing(now, &receipt)
         };
-        let lifetime = terms.lifetime_of(&receipt);
+        let lifetime = receipt.lifetime();
         // An expired receipt gets the same error as one that is not recognised. This age is in whole seconds, and a
         // receipt is still accepted in the second in which it equals the lifetime. The call may have arrived in time, and
         // then waited through a stall of this node.
@@ -182,9 +182,9 @@ impl Actions {
     /// Its caller never got the receipt, so this needs no claim.
     pub(crate) async fn withdraw(&self, decided_at: Nanos, decision: &DecidedCheck) {
         let receipt = Receipt::of(decision, self.clock.unix_seconds(decided_at));
-        let terms = ReceiptTerms::with_usage(decision);
+
         let updates = [Action::Release, Action::Refund].map(|action| {
-            updates_for(&receipt, &terms, &action, self.adjuster.local.boot).unwrap_or_default()
+            updates_for(&receipt, &action, self.adjuster.local.boot).unwrap_or_default()
         });
         // A leaky bucket keeps the charge. The queued checks keep their turns, so a refund would give one out twice.
         let is_turn = |update: &CounterUpdate| {
@@ -196,7 +196,7 @@ impl Actions {
                 .flatten()
                 .filter(|update| !is_turn(update)),
         );
-        if let Ok(corrections) = self.corrections(&receipt, &terms, &Action::Refund) {
+        if let Ok(corrections) = self.corrections(&receipt, &Action::Refund) {
             corrections.record();
         }
         let room = self.adjuster.backlog.reserve(others.len());
@@ -259,14 +259,9 @@ impl Actions {
         join_all(applying.collect::<Vec<_>>()).await
     }
 
-    fn corrections(
-        &self,
-        receipt: &Receipt,
-        terms: &ReceiptTerms,
-        action: &Action,
-    ) -> Result<Corrections, ActionError> {
+    fn corrections(&self, receipt: &Receipt, action: &Action) -> Result<Corrections, ActionError> {
         let observer = self.observer.get().cloned();
-        Corrections::of_action(observer, receipt, terms, action)
+        Corrections::of_action(observer, receipt, action)
     }
 
     /// Changes one counter, or only reads it if it is settled at the charged cost. Returns the client's response.

@@ -5,7 +5,7 @@ use std::{fmt, sync::Arc};
 
 use tollgate_limit::{
     Action, ActionError, Cost, LimitCheck, MeteredCheck, Nanos, Policies, Question, Receipt,
-    ReceiptTerms, Subject, Usage,
+    Subject, Usage,
 };
 
 /// Learns of the refunds and settlements of metered limits, once for each receipt. Its calls must not block.
@@ -40,11 +40,11 @@ impl Corrections {
     pub(super) fn of_action(
         observer: Option<Arc<dyn CorrectionObserver>>,
         receipt: &Receipt,
-        terms: &ReceiptTerms,
+
         action: &Action,
     ) -> Result<Self, ActionError> {
         let mut items = Vec::new();
-        for item in terms.usage.clone() {
+        for item in receipt.terms.usage.clone() {
             if let Some(actual) = item.cost_after(action)? {
                 items.push(Correction {
                     limit: item.limit,

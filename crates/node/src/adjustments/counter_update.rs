@@ -16,7 +16,7 @@ use smallvec::SmallVec;
 use tollgate_cluster::Adjustment;
 use tollgate_limit::{
     Action, ActionError, AmendedLimit, Ask, Change, ChargedAt, Cost, Counted, Ending, LimitCheck,
-    Nanos, Receipt, ReceiptItem, ReceiptTerms, Tenant,
+    Nanos, Receipt, ReceiptItem, Tenant,
 };
 use tollgate_wire::identity::BootId;
 
@@ -70,7 +70,7 @@ impl CounterUpdate {
 /// The updates that an action requires, if the process `own_boot` carries it out.
 pub(super) fn updates_for(
     receipt: &Receipt,
-    terms: &ReceiptTerms,
+
     action: &Action,
     own_boot: BootId,
 ) -> Result<Updates, ActionError> {
@@ -95,7 +95,7 @@ pub(super) fn updates_for(
             limit_name: item.limit.as_str().into(),
             charge: ask_of(item, item.charge.cost),
             first_stop: first_stop(item, entry, is_rollback, own_boot),
-            tenant: terms.tenant_of(item.charge.key),
+            tenant: receipt.terms.tenant_of(item.charge.key),
             adjustment,
             charged_by: is_rollback.then_some(BootId(item.charge.boot)),
         });

@@ -14,8 +14,8 @@ use std::{ops::Range, sync::Arc, time::Duration};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::time::sleep;
 use tollgate_limit::{
-    ActionError, AlgorithmSpec, Amount, CallKind, DecidedBy, Limit, Nanos, Policies, ReceiptTerms,
-    RefusalCause, TierNumber, TierTable,
+    ActionError, AlgorithmSpec, Amount, CallKind, DecidedBy, Limit, Nanos, Policies, RefusalCause,
+    TierNumber, TierTable,
 };
 use tollgate_node::Timeouts;
 use tollgate_sim::{
@@ -460,14 +460,9 @@ fn rollbacks_refunds_and_settlements_change_a_tenants_use() {
         }
         sleep(SECOND / 100).await;
         assert_eq!(percents().await, [50, 50]);
-        let terms = ReceiptTerms::of(&reserved);
+
         entry
-            .act_with_terms(
-                entry.now(),
-                receipt(&entry, &reserved),
-                &terms,
-                settling(160),
-            )
+            .act(entry.now(), receipt(&entry, &reserved), settling(160))
             .await
             .unwrap();
         assert_eq!(percents().await, [80, 20]);
@@ -487,12 +482,11 @@ fn a_ttl_lets_a_long_call_settle_once() {
             question.receipt_ttl = ttl.map(Nanos::from_millis);
             let checked = entry.check(entry.now(), &question);
             let decision = checked.unwrap().decision().await;
-            reserved.push((receipt(&entry, &decision), ReceiptTerms::of(&decision)));
+            reserved.push(receipt(&entry, &decision));
         }
         let settle = async |index: usize, units| {
-            let (receipt, terms) = &reserved[index];
             entry
-                .act_with_terms(entry.now(), receipt.clone(), terms, settling(units))
+                .act(entry.now(), reserved[index].clone(), settling(units))
                 .await
         };
         sleep(75 * SECOND).await;

@@ -23,8 +23,7 @@ use tokio::{
 };
 use tollgate_cluster::Cause;
 use tollgate_limit::{
-    Action, ActionError, AlgorithmSpec, Amount, Cost, LimitSpec, Nanos, ReceiptTerms, Usage,
-    UsageItem,
+    Action, ActionError, AlgorithmSpec, Amount, Cost, LimitSpec, Nanos, Usage, UsageItem,
 };
 use tollgate_node::{CorrectionObserver, Node, Timeouts};
 use tollgate_sim::{
@@ -429,14 +428,12 @@ impl Job {
             in_doubt: lost_responses
                 + u64::from(is_adjustment_in_doubt) * self.reserved.abs_diff(self.actual),
         };
-        let Some(receipt) = receipt else {
+        let Some(mut receipt) = receipt else {
             return finish(None, false);
         };
-        let mut terms = ReceiptTerms::default();
         if !is_permit {
-            terms
-                .usage
-                .push(UsageItem::of_charge(&receipt.items[0], Nanos::ZERO));
+            let usage = UsageItem::of_charge(&receipt.items[0], Nanos::ZERO);
+            receipt.terms.usage.push(usage);
             bill.units.fetch_add(self.reserved.cast_signed(), Relaxed);
         }
         let action = match self.actual {
@@ -449,11 +446,8 @@ impl Job {
         let asked = network.now();
         // A client repeats a call that gets 503.
         for Entry { node, runtime, .. } in [self.adjusted_at.clone(), self.adjusted_at] {
-            let (receipt, terms, action) = (receipt.clone(), terms.clone(), action.clone());
-            let acting = runtime.spawn(async move {
-                node.act_with_terms(node.now(), receipt, &terms, action)
-                    .await
-            });
+            let (receipt, action) = (receipt.clone(), action.clone());
+            let acting = runtime.spawn(async move { node.act(node.now(), receipt, action).await });
             match timeout(PATIENCE, acting).await.unwrap().unwrap() {
                 Ok(limits) => {
                     let is_pending = limits.iter().any(|it| it.now.is_none());

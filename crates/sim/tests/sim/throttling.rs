@@ -9,7 +9,7 @@ use std::{
 };
 
 use tokio::time::{advance, sleep, timeout};
-use tollgate_limit::{Action, CallerTimeout, DecidedBy, DecidedCheck, Nanos, ReceiptTerms};
+use tollgate_limit::{Action, CallerTimeout, DecidedBy, DecidedCheck, Nanos};
 use tollgate_node::{CpuLimit, Timeouts};
 use tollgate_sim::{Simulation, rig::Seat};
 
@@ -189,12 +189,9 @@ fn a_refund_waits_for_a_throttled_owner_only_if_its_caller_can() {
         limited.throttle_owner().await;
         let entry = &limited.cluster.nodes[ENTRY];
         for caller_timeout in [CallerTimeout::Short, CallerTimeout::Patient] {
-            let receipt = receipt(entry, &check(entry, &limited.key).await);
-            let terms = ReceiptTerms {
-                caller_timeout,
-                ..ReceiptTerms::default()
-            };
-            let refund = entry.act_with_terms(entry.now(), receipt, &terms, Action::Refund);
+            let mut receipt = receipt(entry, &check(entry, &limited.key).await);
+            receipt.terms.caller_timeout = caller_timeout;
+            let refund = entry.act(entry.now(), receipt, Action::Refund);
             let response = limited.during_a_stop(timeout(USUAL_DEADLINE, refund)).await;
             assert_eq!(response.is_ok(), caller_timeout == CallerTimeout::Short);
             sleep(3 * DETECTION).await;

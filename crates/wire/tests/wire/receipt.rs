@@ -7,11 +7,11 @@ use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use tollgate_limit::{
     AlgorithmSpec, Amount, ChargedAt, Cost, CostSource, CostSpec, Counted, DecidedBy, DecidedCheck,
     HashKey, KeyHash, KeyHasher, Limit, LimitCheck, LimitSpec, MAX_LIMITS_PER_POLICY,
-    MAX_NAME_LENGTH, Nanos, Receipt, ReceiptTerms, Rule,
+    MAX_NAME_LENGTH, Nanos, Receipt, Rule,
 };
 use tollgate_wire::{
     CodecError,
-    receipt::{Contents, MAX_RECEIPT_TEXT, NotAReceipt, open, open_with_terms, seal},
+    receipt::{Contents, MAX_RECEIPT_TEXT, NotAReceipt, open, seal},
 };
 
 use crate::samples::{
@@ -97,10 +97,7 @@ fn only_a_receipt_with_terms_has_version_2() {
         text,
         forged(&[&[2], &plain[1..plain.len() - 8], &terms].concat())
     );
-    assert_eq!(
-        open_with_terms(&text, &KEY),
-        Ok((Receipt::of(&decision, MADE), ReceiptTerms::of(&decision)))
-    );
+    assert_eq!(open(&text, &KEY), Ok(Receipt::of(&decision, MADE)));
 }
 
 #[test]
@@ -117,7 +114,7 @@ fn metered_usage_keeps_its_bytes() {
     let of_tenant = (&b"\x02\0\x05\x06"[..], "l0", (5, 6), 7, true);
     for (units, limit, (high, low), cost, is_counted) in [counted, uncounted, of_tenant] {
         let text = forged(&[&[2], &plain[1..plain.len() - 8], terms, units].concat());
-        let (_, terms) = open_with_terms(&text, &KEY).unwrap();
+        let terms = open(&text, &KEY).unwrap().terms;
         let [item] = terms.usage.as_slice() else {
             panic!("one item")
         };

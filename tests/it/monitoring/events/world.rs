@@ -273,8 +273,8 @@ impl World {
             return;
         };
         let node = &self.nodes[&number];
-        let (receipt, terms) = receipt::open_with_terms(&text, &KEY).unwrap();
-        for item in terms.usage {
+        let receipt = receipt::open(&text, &KEY).unwrap();
+        for item in receipt.terms.usage {
             let cost = Cost::new(actual.unsigned_abs()).unwrap();
             node.events
                 .correct(&item.limit, &item.usage, cost, Some(receipt.made));

@@ -21,8 +21,8 @@ use tokio::{
 };
 use tollgate_limit::{
     Action, Ask, Change, CheckError, CheckId, Checking, Cost, DecidedCheck, DelayCap, HashKey,
-    Limit, LimitCheck, LimitSpec, Nanos, PauseError, Policies, Question, Receipt, ReceiptTerms,
-    Store, StoreConfig, Subject,
+    Limit, LimitCheck, LimitSpec, Nanos, PauseError, Policies, Question, Receipt, Store,
+    StoreConfig, Subject,
 };
 
 use crate::{
@@ -105,7 +105,7 @@ impl Checker for Entry {
         &KEY
     }
 
-    fn act(&self, now: Nanos, receipt: Receipt, _: ReceiptTerms, action: Action) -> Acted {
+    fn act(&self, now: Nanos, receipt: Receipt, action: Action) -> Acted {
         let items = receipt.items.iter();
         for item in items.filter(|it| it.is_permit() == (action == Action::Release)) {
             let (key, rule, cost) = (item.charge.key, item.charge.rule, item.charge.cost);

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::{task::JoinSet, time::sleep};
-use tollgate_limit::{CallKind, Nanos, ReceiptTerms};
+use tollgate_limit::{CallKind, Nanos};
 use tollgate_node::Node;
 use tollgate_sim::rig::{Rig, ask::question};
 
@@ -257,12 +257,7 @@ async fn check([entry, other]: [Arc<Node>; 2], record: Record, weight: u32, call
         let receipt = receipt(&entry, &decision);
         sleep(SETTLE_AFTER).await;
         other
-            .act_with_terms(
-                other.now(),
-                receipt,
-                &ReceiptTerms::of(&decision),
-                settling(call.actual),
-            )
+            .act(other.now(), receipt, settling(call.actual))
             .await
             .unwrap();
     }
