@@ -267,7 +267,13 @@ impl FakeChecker {
         LimitCheck {
             charged: if is_charged { applied.cost } else { Cost::ZERO },
             verdict,
-            decider: Decider::of(decided_by, &verdict),
+            decider: match decided_by {
+                DecidedBy::Owner => Decider::Owner,
+                DecidedBy::Standby => Decider::Standby,
+                DecidedBy::Cached => Decider::NegativeCache,
+                DecidedBy::Fallback => Decider::Fallback,
+                DecidedBy::Switch => Decider::KillSwitch,
+            },
             boot: 1,
             degraded: decided_by == DecidedBy::Fallback,
             ..applied.clone()

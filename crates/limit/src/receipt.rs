@@ -226,18 +226,6 @@ impl ReceiptTerms {
             .iter()
             .find_map(|(known, tenant)| (*known == key).then_some(*tenant))
     }
-
-    /// How long `receipt` is valid. The TTL can only lengthen [`Receipt::lifetime`].
-    #[must_use]
-    pub fn lifetime_of(&self, receipt: &Receipt) -> Nanos {
-        // Units without a counter never expire.
-        if self.usage.iter().any(|item| !item.usage.is_counted) {
-            return MAX_RECEIPT_TTL;
-        }
-        self.ttl
-            .unwrap_or_default()
-            .clamp(receipt.lifetime(), MAX_RECEIPT_TTL)
-    }
 }
 
 /// An action on a receipt. Each receipt allows one action, once. Releases may be repeated and then have no effect.
@@ -371,6 +359,7 @@ mod tests {
                 },
             };
             let receipt = Receipt {
+                terms: super::ReceiptTerms::default(),
                 id: CheckId { boot: 0, number: 0 },
                 made: 0,
                 items: [item].into_iter().collect(),

@@ -1,6 +1,6 @@
 //! Decides a check on this node's fallback counters when neither the key's owner nor its standby can.
 //!
-//! Say that node A cannot reach a key's owner B, nor the key's standby. A must still answer its client, so A counts the
+//! Fixed that node A cannot reach a key's owner B, nor the key's standby. A must still answer its client, so A counts the
 //! key by itself. When B is reachable again, A takes those counts out and reports them to B.
 //!
 //! A limit also falls back when all nodes are stopping, so that no key has an owner. And it can be set to fall back on
@@ -202,7 +202,8 @@ impl FallbackCounters {
         // to `Peek`, which only reads the counters.
 
         // 1. `Deny` limits.
-        let refuses = |it: &Substitute| matches!(it, Substitute::Say(said) if !said.is_allowed());
+        let refuses =
+            |it: &Substitute| matches!(it, Substitute::Fixed(verdict) if !verdict.is_allowed());
         let is_denied = substitutes.iter().any(refuses);
         let mut mode = if is_denied { Mode::Peek } else { mode };
 
@@ -231,10 +232,10 @@ impl FallbackCounters {
                     Some(self.force_charge(now, &with_rule(applied, *rule), mode))
                 }
                 // `Deny`.
-                Substitute::Say(_refusal) => None,
+                Substitute::Fixed(_refusal) => None,
             };
-            // `said` returns the fixed admission or refusal if there is one, and otherwise the counter's verdict.
-            let client_verdict = substitute.said(counter_verdict);
+            // `verdict` returns the fixed admission or refusal if there is one, and otherwise the counter's verdict.
+            let client_verdict = substitute.verdict(counter_verdict);
             verdicts.extend(client_verdict);
         }
         FallbackVerdicts {

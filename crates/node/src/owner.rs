@@ -39,7 +39,7 @@ use tollgate_limit::{
     Ask, Change, DecidedBy, KeyHash, Mode, Nanos, NodeId, SlotId, SlotSet, Slots, Store,
     StoreConfig, Tenant, UseCorrection, Verdict,
 };
-use tollgate_wire::{identity::BootId, peer::Decider};
+use tollgate_wire::{identity::BootId, peer::Attribution};
 
 use self::{
     handoff_driver::HandoffDriver, replicator::Replicator, silent_seeds::SilentSeeds,
@@ -270,7 +270,7 @@ impl LocalNode {
         })
     }
 
-    /// The metadata for an owner's response to a peer. A [`Decider`] names the deciding node, and says how far the peer
+    /// The metadata for an owner's response to a peer. A [`Attribution`] names the deciding node, and says how far the peer
     /// can trust the verdicts.
     ///
     /// The peer does not cache a degraded refusal. It caches a refusal only briefly if the key has a provisional
@@ -282,10 +282,10 @@ impl LocalNode {
         is_degraded: bool,
         asks: &[Ask],
         verdicts: &[Verdict],
-    ) -> Option<Decider> {
+    ) -> Option<Attribution> {
         let mut refusing = refusing(asks, verdicts);
         let provisional = refusing.any(|ask| self.provisional.is_flagged(now, ask.key));
-        (is_degraded || provisional).then(|| Decider {
+        (is_degraded || provisional).then(|| Attribution {
             provisional,
             ..self.decider(DecidedBy::Owner, is_degraded)
         })
@@ -406,8 +406,8 @@ impl LocalNode {
     }
 
     /// Response metadata that names this node as the one that decided, in the role `by`.
-    pub(crate) fn decider(&self, by: DecidedBy, degraded: bool) -> Decider {
-        Decider {
+    pub(crate) fn decider(&self, by: DecidedBy, degraded: bool) -> Attribution {
+        Attribution {
             node: self.node.as_str().to_owned(),
             boot: self.boot,
             by,

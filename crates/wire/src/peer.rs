@@ -28,7 +28,7 @@ pub use self::{
     },
     operator_state::{StateEntry, StateMessage, StateValue, StateVersion},
     reply::{
-        Decider, PENDING_VERSION, Reply, Verdicts, is_pending, put_pending, put_reply,
+        Attribution, PENDING_VERSION, Reply, Verdicts, is_pending, put_pending, put_reply,
         put_verdicts, read_reply, read_verdict,
     },
     request::{

@@ -7,17 +7,14 @@
 //! check's other groups made are listed for rollback.
 
 use smallvec::SmallVec;
-use tollgate_limit::{
-    Charge, Cost, DecidedBy, Decider, LimitCheck, LimitRole, Mode, NodeId, Verdict,
-};
+use tollgate_limit::{Charge, Cost, Decider, LimitCheck, LimitRole, Mode, NodeId, Verdict};
 
 /// One limit's verdict, and the node that decided it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LimitVerdict {
     /// The verdict.
     pub verdict: Verdict,
-    /// The role in which the node decided, such as owner or standby.
-    pub decided_by: DecidedBy,
+    pub decider: Decider,
     /// The node that decided.
     pub node: NodeId,
     /// The boot of the node that decided.
@@ -165,7 +162,7 @@ impl Combiner {
             // An *overdraft* rule counts costs beyond its limit, so the store admits them. The caller must see a
             // refusal. Unlike other refusals, this one rolls nothing back.
             limit.verdict = limit.rule.enforce_overdraft(limit.cost, answer.verdict);
-            limit.decider = Decider::of(answer.decided_by, &answer.verdict);
+            limit.decider = answer.decider;
             limit.node = answer.node;
             limit.boot = answer.boot;
             limit.degraded = answer.degraded;

@@ -20,23 +20,23 @@ pub enum Substitute {
     /// the caller forces the count with a [`Change::Charge`](tollgate_limit::Change::Charge).
     Count(Rule, Verdict),
     /// Return this verdict and charge nothing.
-    Say(Verdict),
+    Fixed(Verdict),
 }
 
 impl Substitute {
     /// The verdict for the client. `decided` is the verdict of the local counter, if there is one.
     ///
-    /// `Decide` returns the counter's verdict. `Count` and `Say` return their fixed verdict. `Count` adds the counter's
+    /// `Decide` returns the counter's verdict. `Count` and `Fixed` return their fixed verdict. `Count` adds the counter's
     /// `charged_slice` to it, so that a rollback can find the charge.
     #[must_use]
-    pub fn said(&self, decided: Option<Verdict>) -> Option<Verdict> {
+    pub fn verdict(&self, decided: Option<Verdict>) -> Option<Verdict> {
         match self {
             Self::Decide(_) => decided,
             Self::Count(_, verdict) => Some(Verdict {
                 charged_slice: decided.map_or(0, |decided| decided.charged_slice),
                 ..*verdict
             }),
-            Self::Say(verdict) => Some(*verdict),
+            Self::Fixed(verdict) => Some(*verdict),
         }
     }
 }
@@ -60,7 +60,7 @@ pub fn substitute_for(rule: &Rule, fallback: Fallback, members: usize) -> Substi
             };
             Substitute::Count(*rule, verdict)
         }
-        Fallback::Deny => Substitute::Say(Verdict {
+        Fallback::Deny => Substitute::Fixed(Verdict {
             outcome: Outcome::Refuse(Reason::Undecided),
             used: 0,
             remaining: 0,

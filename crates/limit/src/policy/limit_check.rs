@@ -231,20 +231,6 @@ pub enum Decider {
 }
 
 impl Decider {
-    /// The decider of a verdict that names its source as responses and peers do.
-    #[inline]
-    #[must_use]
-    pub const fn of(decided_by: DecidedBy, verdict: &Verdict) -> Self {
-        match decided_by {
-            DecidedBy::Owner => Self::Owner,
-            DecidedBy::Standby => Self::Standby,
-            DecidedBy::Cached if verdict.is_allowed() => Self::Credit,
-            DecidedBy::Cached => Self::NegativeCache,
-            DecidedBy::Fallback => Self::Fallback,
-            DecidedBy::Switch => Self::KillSwitch,
-        }
-    }
-
     /// How responses and metrics name it.
     #[inline]
     #[must_use]

@@ -18,7 +18,8 @@ use tollgate_cluster::{
     CreditTerms, LimitVerdict, OwnerResponse,
 };
 use tollgate_limit::{
-    Algorithm, Ask, Change, Cost, DecidedBy, KeyHash, LimitCheck, Mode, Nanos, TokenBucket, Verdict,
+    Algorithm, Ask, Change, Cost, DecidedBy, Decider, KeyHash, LimitCheck, Mode, Nanos,
+    TokenBucket, Verdict,
 };
 use tollgate_wire::peer::Route;
 
@@ -150,7 +151,7 @@ impl Credit {
         Some(LimitVerdict {
             // No process can locate this charge, so a refund must subtract its cost at the owner.
             boot: FALLBACK_BOOT.0,
-            ..exact_verdict(&self.local, verdict, DecidedBy::Cached)
+            ..exact_verdict(&self.local, verdict, Decider::Credit)
         })
     }
 

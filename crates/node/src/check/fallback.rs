@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use smallvec::SmallVec;
 use tollgate_cluster::{Cause, ChargeSource};
-use tollgate_limit::{DecidedBy, Fallback, LimitCheck, Nanos};
+use tollgate_limit::{Decider, Fallback, LimitCheck, Nanos};
 
 use super::{
     own_counters::own_verdict,
@@ -83,7 +83,7 @@ impl FallbackDecider {
         }
         let degraded = true;
         let verdicts = decided.verdicts.into_iter();
-        let verdicts = verdicts.map(|it| own_verdict(local, it, DecidedBy::Fallback, degraded));
+        let verdicts = verdicts.map(|it| own_verdict(local, it, Decider::Fallback, degraded));
         check
             .combiner
             .record_group(ChargeSource::Fallback, limits, verdicts);

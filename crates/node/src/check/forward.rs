@@ -7,10 +7,10 @@
 use std::{borrow::Cow, sync::Arc};
 
 use tollgate_cluster::{ChargeSource, Failure, LimitVerdict, OwnerResponse};
-use tollgate_limit::{CallKind, DecidedBy, Nanos, NodeId, Tenants, Verdict};
+use tollgate_limit::{CallKind, DecidedBy, Decider, Nanos, NodeId, Tenants, Verdict};
 use tollgate_wire::{
     identity::BootId,
-    peer::{Decider, Route},
+    peer::{Attribution, Route},
 };
 
 use super::{
@@ -159,7 +159,7 @@ impl Forwarder {
             Ok(Response::Failed(failure)) => return Err(failure),
             Err(_no_longer_a_member) => return Err(PEER_UNAVAILABLE),
         };
-        let attribution = Attribution::of(decider.as_ref(), forward.link.peer(), sent.boot);
+        let attribution = Responder::of(decider.as_ref(), forward.link.peer(), sent.boot);
         if forward.params.call != CallKind::Claim {
             self.remember(now, forward, &attribution, &verdicts);
         }
@@ -174,9 +174,9 @@ impl Forwarder {
 
     /// Caches an owner's refusals, unless the owner may have been missing counts. Also records each limit's usage, from
     /// which this node starts counting if it later has to decide without the owner.
-    fn remember(&self, now: Nanos, forward: &Forward, by: &Attribution<'_>, verdicts: &[Verdict]) {
+    fn remember(&self, now: Nanos, forward: &Forward, by: &Responder<'_>, verdicts: &[Verdict]) {
         let (sent_at, asks) = (forward.params.now, forward.asks.as_slice());
-        let is_exact = by.role == DecidedBy::Owner && !by.is_degraded;
+        let is_exact = by.role == Decider::Owner && !by.is_degraded;
         if is_exact {
             let by_tenant = (!forward.tenants.is_empty()).then(|| forward.asks_by_tenant());
             let asks = by_tenant.as_deref().unwrap_or(asks);
@@ -202,26 +202,29 @@ impl Forwarder {
 }
 
 /// Which node decided a group, and how far its verdicts can be trusted.
-struct Attribution<'a> {
+struct Responder<'a> {
     node: Cow<'a, NodeId>,
     boot: BootId,
-    role: DecidedBy,
+    role: Decider,
     /// Whether the node may have been missing counts.
     is_degraded: bool,
     /// Whether a refusal rests on a charge that may still be rolled back.
     is_provisional: bool,
 }
 
-impl<'a> Attribution<'a> {
+impl<'a> Responder<'a> {
     /// A response that names no `decider` was decided by the peer itself, as owner and with complete counts.
-    fn of(decider: Option<&Decider>, peer: &'a NodeId, peer_boot: BootId) -> Self {
+    fn of(decider: Option<&Attribution>, peer: &'a NodeId, peer_boot: BootId) -> Self {
         if let Some(decider) = decider
             && let Some(node) = NodeId::new(&decider.node)
         {
             return Self {
                 node: Cow::Owned(node),
                 boot: decider.boot,
-                role: decider.by,
+                role: match decider.by == DecidedBy::Standby {
+                    true => Decider::Standby,
+                    false => Decider::Owner,
+                },
                 is_degraded: decider.degraded,
                 is_provisional: decider.provisional,
             };
@@ -229,7 +232,7 @@ impl<'a> Attribution<'a> {
         Self {
             node: Cow::Borrowed(peer),
             boot: peer_boot,
-            role: DecidedBy::Owner,
+            role: Decider::Owner,
             is_degraded: false,
             is_provisional: false,
         }
@@ -238,7 +241,7 @@ impl<'a> Attribution<'a> {
     fn attach_to(&self, verdict: Verdict) -> LimitVerdict {
         LimitVerdict {
             verdict,
-            decided_by: self.role,
+            decider: self.role,
             node: NodeId::clone(&self.node),
             boot: self.boot.0,
             degraded: self.is_degraded,

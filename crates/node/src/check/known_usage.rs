@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use tollgate_cluster::{LastAnswers, LimitVerdict};
 use tollgate_limit::{
-    CallKind, Cost, Counted, DecidedBy, Fallback, LimitCheck, LimitRole, Mode, Nanos, Outcome,
+    CallKind, Cost, Counted, Decider, Fallback, LimitCheck, LimitRole, Mode, Nanos, Outcome,
     Reason, Verdict,
 };
 
@@ -40,7 +40,10 @@ impl KnownUsage {
                 && !known.is_allowed()
             {
                 degradation.count(now, Some(cause), &[limit.ask()]);
-                check.record_uncharged(index, own_verdict(local, known, DecidedBy::Cached, true));
+                check.record_uncharged(
+                    index,
+                    own_verdict(local, known, Decider::NegativeCache, true),
+                );
                 return;
             }
         }
@@ -62,7 +65,7 @@ impl KnownUsage {
                     charged_slice: answer.verdict.charged_slice,
                     ..known
                 };
-                answer.decided_by = DecidedBy::Cached;
+                answer.decider = Decider::NegativeCache;
                 combiner.refuse();
             }
         }
@@ -89,7 +92,7 @@ impl KnownUsage {
     ) {
         let (ask, mut verdict) = (limit.ask(), answer.verdict);
         if !self.may_lack_counts(now, limit, answer) {
-            if answer.decided_by == DecidedBy::Owner {
+            if answer.decider == Decider::Owner {
                 let verdict = without_estimate(params, ask.cost, verdict);
                 self.answers().record_verdict(now, &ask, &verdict);
             }
@@ -104,7 +107,7 @@ impl KnownUsage {
             true => limit.cost,
             false => Cost::ZERO,
         };
-        if answer.decided_by == DecidedBy::Fallback {
+        if answer.decider == Decider::Fallback {
             if charged == Cost::ZERO {
                 return;
             }
@@ -126,10 +129,13 @@ impl KnownUsage {
 
     fn may_lack_counts(&self, now: Nanos, limit: &LimitCheck, answer: &LimitVerdict) -> bool {
         answer.degraded
-            && match answer.decided_by {
-                DecidedBy::Owner => self.local.degradation.lost.was_lost(now, limit.key.slot()),
-                DecidedBy::Standby | DecidedBy::Fallback => true,
-                DecidedBy::Cached | DecidedBy::Switch => false,
+            && match answer.decider {
+                Decider::Owner => self.local.degradation.lost.was_lost(now, limit.key.slot()),
+                Decider::Standby | Decider::Fallback => true,
+                Decider::NegativeCache
+                | Decider::Credit
+                | Decider::KillSwitch
+                | Decider::Override => false,
             }
     }
 
@@ -157,7 +163,7 @@ pub(super) fn without_estimate(params: &CheckParams, cost: Cost, mut verdict: Ve
 }
 
 fn is_admitted_by_setting(limit: &LimitCheck, answer: &LimitVerdict) -> bool {
-    answer.decided_by == DecidedBy::Fallback && limit.limit.fallback() == Fallback::Allow
+    answer.decider == Decider::Fallback && limit.limit.fallback() == Fallback::Allow
 }
 
 fn is_stricter(known: &Verdict, decided: &Verdict) -> bool {

@@ -10,7 +10,7 @@ use std::{
 };
 
 use tollgate_cluster::{Indices, PeekId, PeekTurn};
-use tollgate_limit::{Algorithm, Checking, DecidedBy, Mode, Nanos};
+use tollgate_limit::{Algorithm, Checking, Decider, Mode, Nanos};
 use tollgate_wire::peer::Route;
 
 use super::{
@@ -138,7 +138,7 @@ fn add_cached_refusals(
         {
             check.record_uncharged(
                 limit,
-                exact_verdict(&forwarder.local, verdict, DecidedBy::Cached),
+                exact_verdict(&forwarder.local, verdict, Decider::NegativeCache),
             );
         }
     }

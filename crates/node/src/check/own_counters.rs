@@ -5,7 +5,7 @@
 
 use smallvec::SmallVec;
 use tollgate_cluster::{Cause, ChargeSource, LimitVerdict, sabotage::NodeMutant};
-use tollgate_limit::{DecidedBy, Nanos, Reason, Rule, Verdict};
+use tollgate_limit::{Decider, Nanos, Reason, Rule, Verdict};
 
 use super::running_check::GroupOutcome;
 use crate::{link::AskGroup, owner::LocalNode, routes::Routes};
@@ -36,7 +36,7 @@ pub(super) fn decide_as_owner(
     let verdicts = verdicts
         .iter()
         .zip(&causes)
-        .map(|(verdict, cause)| own_verdict(local, *verdict, DecidedBy::Owner, cause.is_some()));
+        .map(|(verdict, cause)| own_verdict(local, *verdict, Decider::Owner, cause.is_some()));
     Some(GroupOutcome::Decided {
         source: ChargeSource::Store,
         verdicts: verdicts.collect(),
@@ -70,7 +70,7 @@ pub(super) fn decide_as_standby(
     local.decide_on_replica(now, group, &mut verdicts);
     let verdicts = verdicts
         .iter()
-        .map(|verdict| own_verdict(local, *verdict, DecidedBy::Standby, cause.is_some()));
+        .map(|verdict| own_verdict(local, *verdict, Decider::Standby, cause.is_some()));
     GroupOutcome::Decided {
         source: ChargeSource::Store,
         verdicts: verdicts.collect(),
@@ -79,23 +79,19 @@ pub(super) fn decide_as_standby(
 
 /// A verdict of this node that is not degraded.
 #[inline]
-pub(super) fn exact_verdict(
-    local: &LocalNode,
-    verdict: Verdict,
-    decided_by: DecidedBy,
-) -> LimitVerdict {
-    own_verdict(local, verdict, decided_by, false)
+pub(super) fn exact_verdict(local: &LocalNode, verdict: Verdict, decider: Decider) -> LimitVerdict {
+    own_verdict(local, verdict, decider, false)
 }
 
 pub(super) fn own_verdict(
     local: &LocalNode,
     verdict: Verdict,
-    decided_by: DecidedBy,
+    decider: Decider,
     degraded: bool,
 ) -> LimitVerdict {
     LimitVerdict {
         verdict,
-        decided_by,
+        decider,
         node: local.node.clone(),
         boot: local.boot.0,
         degraded,

@@ -23,8 +23,8 @@ use std::{slice, sync::Arc};
 use smallvec::SmallVec;
 use tollgate_cluster::CacheLookup;
 use tollgate_limit::{
-    Ask, Checking, DecidedBy, DecidedCheck, Decider, KeyHash, LimitCheck, LimitRole, Mode, Nanos,
-    Outcome, Slots, Verdict,
+    Ask, Checking, DecidedCheck, Decider, KeyHash, LimitCheck, LimitRole, Mode, Nanos, Outcome,
+    Slots, Verdict,
 };
 
 use super::{
@@ -260,7 +260,7 @@ impl Pipeline {
                 retry_after: Some(Nanos::ZERO),
                 ..empty_verdict(&check.applied[limit].rule)
             };
-            let admission = exact_verdict(&self.local, verdict, DecidedBy::Switch);
+            let admission = exact_verdict(&self.local, verdict, Decider::KillSwitch);
             check.record_uncharged(limit, admission);
         }
         self.finisher.finish(params.now, check)
@@ -318,7 +318,7 @@ impl Pipeline {
             let ask = check.refusal_ask(limit);
             match self.cache.refusals.lookup_or_probe(now, deadline, &ask) {
                 CacheLookup::Denied(verdict) => {
-                    let refusal = exact_verdict(&self.local, verdict, DecidedBy::Cached);
+                    let refusal = exact_verdict(&self.local, verdict, Decider::NegativeCache);
                     check.record_uncharged(limit, refusal);
                     break;
                 }

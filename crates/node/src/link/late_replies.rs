@@ -25,7 +25,7 @@ use smallvec::SmallVec;
 use tokio::{sync::oneshot, time::timeout};
 use tollgate_cluster::{Adjustment, AdjustmentEnvelope};
 use tollgate_limit::{Ask, Change, Cost, Nanos, Verdict};
-use tollgate_wire::{identity::BootId, peer::Decider};
+use tollgate_wire::{identity::BootId, peer::Attribution};
 
 use super::{Link, RequestId};
 use crate::{
@@ -72,7 +72,7 @@ enum Progress {
 /// The verdicts of a late reply, and the node that decided them (`None` if the peer did, as owner).
 #[derive(Debug)]
 pub(crate) struct LateReply {
-    pub(crate) decider: Option<Decider>,
+    pub(crate) decider: Option<Attribution>,
     pub(crate) verdicts: SmallVec<[Verdict; 1]>,
 }
 

@@ -21,7 +21,7 @@ use tollgate_wire::{
     CodecError,
     identity::BootId,
     peer::{
-        CheckHead, Decider, PeerAsk, Request, Route, put_check, reset_notice,
+        Attribution, CheckHead, PeerAsk, Request, Route, put_check, reset_notice,
         sharing::{self, SharingRequest},
     },
 };
@@ -61,7 +61,7 @@ pub(crate) struct PeerCheck<'a> {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Response {
     /// The arrival time, the node that decided (`None` if the peer did, as owner) and one verdict per limit.
-    Verdicts(Nanos, Option<Decider>, SmallVec<[Verdict; 1]>),
+    Verdicts(Nanos, Option<Attribution>, SmallVec<[Verdict; 1]>),
     /// The state of a counter, in reply to [`Link::read`].
     Counter(Option<Verdict>),
     Failed(Failure),

@@ -248,8 +248,12 @@ fn handle_reply(link: &Link, now: Nanos, id: FrameId, mut body: &[u8]) -> Result
         None => link.mark_unreliable(now),
     };
     match read_reply(&mut body)? {
-        Reply::Verdicts(Verdicts { count, said }) => {
-            complete(Response::Verdicts(now, said, read_verdicts(count, body)?));
+        Reply::Verdicts(Verdicts { count, attribution }) => {
+            complete(Response::Verdicts(
+                now,
+                attribution,
+                read_verdicts(count, body)?,
+            ));
         }
         Reply::Counter(counter) => complete(Response::Counter(counter)),
         // The peer passed the check on to another node, and timed out itself.

@@ -17,7 +17,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use tollgate_cluster::DedupRing;
 use tollgate_limit::{DecidedBy, Nanos, Verdict};
-use tollgate_wire::{identity::BootId, peer::Decider};
+use tollgate_wire::{identity::BootId, peer::Attribution};
 
 use super::apply_adjustments::AdjustmentHistory;
 use crate::{link::AskGroup, owner::LocalNode};
@@ -45,7 +45,7 @@ pub(super) enum Undecided {
 
 /// The verdicts of one sender's recent checks.
 ///
-/// The methods append a check's verdicts to `verdicts`, which must be empty. They return the [`Decider`], the part of
+/// The methods append a check's verdicts to `verdicts`, which must be empty. They return the [`Attribution`], the part of
 /// the reply that says which node decided, and how.
 #[derive(Debug)]
 pub(super) struct CheckHistory {
@@ -71,7 +71,7 @@ impl Decided {
 
 impl CheckHistory {
     /// Decides the limits in `group` as the owner of their keys. Returns `Ok(None)` for an ordinary first decision,
-    /// whose reply omits the `Decider`.
+    /// whose reply omits the `Attribution`.
     #[inline]
     pub(super) fn decide_as_owner<V: Extend<Verdict> + AsRef<[Verdict]>>(
         &self,
@@ -79,7 +79,7 @@ impl CheckHistory {
         arrival: Arrival,
         group: AskGroup<'_>,
         verdicts: &mut V,
-    ) -> Result<Option<Decider>, Undecided> {
+    ) -> Result<Option<Attribution>, Undecided> {
         let (now, asks) = (arrival.now, group.asks);
         let decided = self.decide_once(local, arrival, verdicts, |verdicts| {
             // Test this before deciding. Missing counts could arrive just after the decision, and make it look exact.
@@ -107,7 +107,7 @@ impl CheckHistory {
         group: AskGroup<'_>,
         is_replica_degraded: bool,
         verdicts: &mut V,
-    ) -> Result<Decider, Undecided> {
+    ) -> Result<Attribution, Undecided> {
         let decided = self.decide_once(local, arrival, verdicts, |verdicts| {
             local.decide_on_replica(arrival.now, group, verdicts);
             Ok(Decided::first(is_replica_degraded))
@@ -159,7 +159,7 @@ impl CheckHistory {
         number: u64,
         role: DecidedBy,
         verdicts: &mut impl Extend<Verdict>,
-    ) -> Option<Decider> {
+    ) -> Option<Attribution> {
         let earlier = copy_earlier_verdicts(&self.ring.lock(), number, verdicts)?;
         local.metrics.repeated.increment();
         let is_degraded = earlier.is_degraded || role == DecidedBy::Standby;
@@ -186,8 +186,8 @@ fn copy_earlier_verdicts(
     })
 }
 
-fn decider_of_duplicate(local: &LocalNode, role: DecidedBy, is_degraded: bool) -> Decider {
-    Decider {
+fn decider_of_duplicate(local: &LocalNode, role: DecidedBy, is_degraded: bool) -> Attribution {
+    Attribution {
         repeated: true,
         ..local.decider(role, is_degraded)
     }

@@ -21,7 +21,7 @@ use tollgate_cluster::SlotState;
 use tollgate_limit::{Ask, DecidedBy, Nanos, NodeId, Tenant, TraceContext, Verdict};
 use tollgate_wire::{
     CodecError, frame,
-    peer::{CheckHead, Decider, PENDING_VERSION, Reply, Route, put_pending, put_verdicts},
+    peer::{Attribution, CheckHead, PENDING_VERSION, Reply, Route, put_pending, put_verdicts},
 };
 
 use super::{
@@ -60,7 +60,7 @@ pub(super) struct CheckHandler {
 /// What [`CheckHandler::decide_now`] could do with a check.
 enum Handling {
     /// Respond with the verdicts in the buffer. `None` stands for an ordinary decision by this node as owner.
-    Verdicts(Option<Decider>),
+    Verdicts(Option<Attribution>),
     Reject(Reply),
     Defer,
 }
@@ -161,7 +161,7 @@ impl CheckHandler {
 
     /// Records the decision in the check's trace, unless it only repeats an earlier one.
     #[inline]
-    fn record_span(&mut self, batch: Batch<'_>, frame_id: u64, decider: Option<&Decider>) {
+    fn record_span(&mut self, batch: Batch<'_>, frame_id: u64, decider: Option<&Attribution>) {
         let is_duplicate = decider.is_some_and(|it| it.repeated);
         if !is_duplicate && let Some(span) = self.begin_span(batch, frame_id) {
             let is_relayed = false;

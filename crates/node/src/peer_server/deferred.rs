@@ -26,7 +26,7 @@ use tollgate_limit::{Ask, DecidedBy, Mode, Nanos, NodeId, Tenants, Verdict};
 use tollgate_wire::{
     CodecError, frame,
     identity::BootId,
-    peer::{Decider, Reply, Route, put_reply, put_verdicts},
+    peer::{Attribution, Reply, Route, put_reply, put_verdicts},
 };
 
 use super::{
@@ -89,8 +89,8 @@ enum RelayError {
 /// What this node sends back to the sender.
 #[derive(Debug)]
 enum Answer {
-    /// The [`Decider`] says which node decided, and how. `None` stands for an ordinary decision by this node as owner.
-    Verdicts(Option<Decider>, Verdicts),
+    /// The [`Attribution`] says which node decided, and how. `None` stands for an ordinary decision by this node as owner.
+    Verdicts(Option<Attribution>, Verdicts),
     /// A reply without verdicts: `NotOwner`, `TooLate` or `NoAnswer`.
     Failed(Reply),
 }
@@ -429,10 +429,10 @@ impl DeferredCheck {
 fn relayed_answer(
     link: &Link,
     boot: BootId,
-    decider: Option<Decider>,
+    decider: Option<Attribution>,
     verdicts: Verdicts,
 ) -> Answer {
-    let decider = decider.unwrap_or_else(|| Decider {
+    let decider = decider.unwrap_or_else(|| Attribution {
         node: link.peer().as_str().to_owned(),
         boot,
         by: DecidedBy::Owner,

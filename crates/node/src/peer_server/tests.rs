@@ -343,14 +343,15 @@ async fn inv_one_owner_a_foreign_key_is_not_decided() {
     let replies = send_on_link(&cluster, 99, &frames, 3).await;
     for body in &replies {
         let Reply::Verdicts(Verdicts {
-            said: Some(said), ..
+            attribution: Some(attribution),
+            ..
         }) = read_reply(&mut &**body).unwrap()
         else {
             panic!("{body:?}")
         };
-        assert_eq!(said.node, other.config().node.as_str());
+        assert_eq!(attribution.node, other.config().node.as_str());
         assert_eq!(
-            (said.boot, said.by, said.degraded),
+            (attribution.boot, attribution.by, attribution.degraded),
             (other.local.boot, DecidedBy::Owner, false)
         );
     }

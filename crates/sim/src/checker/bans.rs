@@ -17,7 +17,11 @@ pub(super) fn check(key: &KeyHistory<'_>, violations: &mut Vec<Violation>) {
     let Some(ban) = key.rule.ban else { return };
     let amends = key.amends.iter().copied();
     let failures: Vec<&Amend> = amends.filter(|it| it.what == Amended::Failure).collect();
-    let banned = key.answers.iter().copied().filter(|it| it.said == BANNED);
+    let banned = key
+        .answers
+        .iter()
+        .copied()
+        .filter(|it| it.attribution == BANNED);
     let first_refusal = banned.min_by_key(|it| it.latest());
     violations.extend(first_refusal.and_then(|answer| banned_early(key, &failures, answer)));
 
@@ -27,7 +31,7 @@ pub(super) fn check(key: &KeyHistory<'_>, violations: &mut Vec<Violation>) {
         return;
     };
     let ignored = key.answers.iter().find(|it| {
-        it.said != BANNED
+        it.attribution != BANNED
             && since.saturating_add(PROPAGATION) < it.asked
             && it.latest() < first.asked.saturating_add(ban.length)
             && !it.degraded

@@ -58,7 +58,7 @@ impl<'a> KeyHistory<'a> {
         amends.sort_by_key(|amend| amend.asked);
         let holds = history.holds.iter().filter(|held| held.key == name);
         let copies = history.copies.iter().filter(|copied| copied.key == name);
-        let rolled_back = answers.iter().filter(|it| it.said == Said::Given);
+        let rolled_back = answers.iter().filter(|it| it.attribution == Said::Given);
         let mut key = Self {
             unreplicated: BTreeSet::new(),
             peak_arrivals: peak_arrivals(&answers),

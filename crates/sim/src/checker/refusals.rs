@@ -24,7 +24,7 @@ pub(super) fn check(key: &KeyHistory<'_>, violations: &mut Vec<Violation>) {
     let capacity = key.rule.open_capacity().saturating_sub(key.tolerance);
     for answer in &key.answers {
         let Said::Refused(Reason::LimitExceeded | Reason::QueueFull | Reason::SetAside) =
-            answer.said
+            answer.attribution
         else {
             continue;
         };
@@ -90,7 +90,7 @@ fn charged_before<'a>(
     });
     let reset = reset.map(|amend| amend.asked).max();
     let charged = move |answer: &&Answer| {
-        let charged = match answer.said {
+        let charged = match answer.attribution {
             Said::Admitted => answer.admitted() > 0,
             Said::Nothing => true,
             Said::Given => {

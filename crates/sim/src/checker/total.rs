@@ -70,7 +70,10 @@ fn refunded(key: &KeyHistory<'_>) -> (u64, u64) {
             least_refunded = least_refunded.saturating_add(units);
         }
     }
-    let rollbacks = key.answers.iter().filter(|it| it.said == Said::Given);
+    let rollbacks = key
+        .answers
+        .iter()
+        .filter(|it| it.attribution == Said::Given);
     // No client sees whether a rollback was acknowledged, so any lost message may have caused a repeat.
     let rollbacks = rollbacks.filter(|answer| key.recovery_from_loss(answer.asked).is_some());
     let late = key.history.rollbacks.iter();
@@ -93,7 +96,7 @@ fn bucket_residue(key: &KeyHistory<'_>) -> u64 {
         return 0;
     }
     let by_standby = || key.answers.iter().filter(|it| it.by == DecidedBy::Standby);
-    let rollbacks = by_standby().filter(|it| it.said == Said::Given);
+    let rollbacks = by_standby().filter(|it| it.attribution == Said::Given);
     let rollbacks = rollbacks.fold(1_u64, |sum, it| sum.saturating_add(it.cost));
     let refunded = key.amends.iter().filter_map(|amend| match amend.what {
         Amended::Refund { units, of } => {
@@ -168,7 +171,7 @@ const SHORTEST_TIMEOUT: Nanos = Nanos::from_millis(5);
 fn unknown(key: &KeyHistory<'_>) -> u64 {
     let is_in_flight = |answer: &Answer| {
         let timeout = answer.asked.saturating_add(SHORTEST_TIMEOUT);
-        let charges = match answer.said {
+        let charges = match answer.attribution {
             Said::Admitted | Said::Refused(_) => answer.answered.is_none_or(|at| at >= timeout),
             Said::Given | Said::Nothing => true,
             Said::Peeked => false,

@@ -16,13 +16,13 @@ pub struct Verdicts {
     pub count: u8,
     /// Details of the decision. `None`, which takes no bytes, means that the responder decided as the
     /// owner with no flag set.
-    pub said: Option<Decider>,
+    pub attribution: Option<Attribution>,
 }
 
 /// The node that decided a check, and flags that qualify the decision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
-pub struct Decider {
+pub struct Attribution {
     /// The node.
     pub node: String,
     /// Its boot.
@@ -90,15 +90,15 @@ enum RawReply<'a> {
     VerdictsWithDecider {
         count: u8,
         #[serde(borrow)]
-        said: RawDecider<'a>,
+        attribution: RawAttribution<'a>,
     },
     NoAnswer,
 }
 
-/// The wire form of a [`Decider`].
+/// The wire form of a [`Attribution`].
 #[derive(Clone, Copy, Serialize, Deserialize)]
 #[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
-struct RawDecider<'a> {
+struct RawAttribution<'a> {
     #[serde(deserialize_with = "codec::name")]
     node: &'a str,
     boot: BootId,
@@ -115,8 +115,8 @@ enum RawRole {
     Standby,
 }
 
-impl From<RawDecider<'_>> for Decider {
-    fn from(raw: RawDecider<'_>) -> Self {
+impl From<RawAttribution<'_>> for Attribution {
+    fn from(raw: RawAttribution<'_>) -> Self {
         Self {
             node: raw.node.to_owned(),
             boot: raw.boot,
@@ -155,7 +155,7 @@ pub fn is_pending(body: &[u8]) -> bool {
 #[inline]
 pub fn put_reply(body: &mut Vec<u8>, reply: &Reply) -> Result<(), CodecError> {
     let raw = match reply {
-        Reply::Verdicts(head) => raw_verdicts(head.count, head.said.as_ref())?,
+        Reply::Verdicts(head) => raw_verdicts(head.count, head.attribution.as_ref())?,
         Reply::NotOwner { placement } => RawReply::NotOwner {
             placement: *placement,
         },
@@ -175,48 +175,48 @@ pub fn put_reply(body: &mut Vec<u8>, reply: &Reply) -> Result<(), CodecError> {
     codec::put(body, &raw)
 }
 
-/// Appends the response to a check to a body; `said` is as in [`Verdicts`].
+/// Appends the response to a check to a body; `attribution` is as in [`Verdicts`].
 ///
 /// # Errors
-/// [`CodecError::TooLarge`] with more than 255 verdicts, or if `said` has a role other than owner or
+/// [`CodecError::TooLarge`] with more than 255 verdicts, or if `attribution` has a role other than owner or
 /// standby, or a node name that is too long.
 #[inline]
 pub fn put_verdicts(
     body: &mut Vec<u8>,
-    said: Option<&Decider>,
+    attribution: Option<&Attribution>,
     verdicts: &[Verdict],
 ) -> Result<(), CodecError> {
     let count = u8::try_from(verdicts.len()).map_err(|_error| CodecError::TooLarge)?;
-    codec::put(body, &raw_verdicts(count, said)?)?;
+    codec::put(body, &raw_verdicts(count, attribution)?)?;
     verdicts
         .iter()
         .try_for_each(|verdict| codec::put(body, &RawVerdict::from(verdict)))
 }
 
 #[inline]
-fn raw_verdicts(count: u8, said: Option<&Decider>) -> Result<RawReply<'_>, CodecError> {
-    let Some(said) = said else {
+fn raw_verdicts(count: u8, attribution: Option<&Attribution>) -> Result<RawReply<'_>, CodecError> {
+    let Some(attribution) = attribution else {
         return Ok(RawReply::Verdicts { count });
     };
-    let by = match said.by {
+    let by = match attribution.by {
         DecidedBy::Owner => RawRole::Owner,
         DecidedBy::Standby => RawRole::Standby,
         DecidedBy::Cached | DecidedBy::Fallback | DecidedBy::Switch => {
             return Err(CodecError::TooLarge);
         }
     };
-    if said.node.len() > NodeId::MAX_LENGTH {
+    if attribution.node.len() > NodeId::MAX_LENGTH {
         return Err(CodecError::TooLarge);
     }
     Ok(RawReply::VerdictsWithDecider {
         count,
-        said: RawDecider {
-            node: &said.node,
-            boot: said.boot,
+        attribution: RawAttribution {
+            node: &attribution.node,
+            boot: attribution.boot,
             by,
-            degraded: said.degraded,
-            repeated: said.repeated,
-            provisional: said.provisional,
+            degraded: attribution.degraded,
+            repeated: attribution.repeated,
+            provisional: attribution.provisional,
         },
     })
 }
@@ -229,11 +229,14 @@ fn raw_verdicts(count: u8, said: Option<&Decider>) -> Result<RawReply<'_>, Codec
 pub fn read_reply(body: &mut &[u8]) -> Result<Reply, CodecError> {
     let reply = match codec::take(body)? {
         RawReply::Verdicts { count } => {
-            return Ok(Reply::Verdicts(Verdicts { count, said: None }));
+            return Ok(Reply::Verdicts(Verdicts {
+                count,
+                attribution: None,
+            }));
         }
-        RawReply::VerdictsWithDecider { count, said } => {
-            let said = Some(said.into());
-            return Ok(Reply::Verdicts(Verdicts { count, said }));
+        RawReply::VerdictsWithDecider { count, attribution } => {
+            let attribution = Some(attribution.into());
+            return Ok(Reply::Verdicts(Verdicts { count, attribution }));
         }
         RawReply::NotOwner { placement } => Reply::NotOwner { placement },
         RawReply::TooLate => Reply::TooLate,

@@ -16,14 +16,14 @@ use tollgate_wire::{
     decode_gossip, encode_gossip, frame,
     identity::{BootId, Identity, Phase},
     peer::{
-        CheckHead, Decider, Hello, Reply, Request, Route, Verdicts, put_check, put_reply,
+        Attribution, CheckHead, Hello, Reply, Request, Route, Verdicts, put_check, put_reply,
         put_request, put_verdicts, read_ask, read_reply, read_request, read_verdict,
     },
 };
 
 use crate::samples::{
-    CHANGES, algorithms, allowed, amend, ask, hex, identity, refused, rule_on_all_terms, said,
-    switches, unhex,
+    CHANGES, algorithms, allowed, amend, ask, attribution, hex, identity, refused,
+    rule_on_all_terms, switches, unhex,
 };
 
 const ASK: &str = "03 fd0807060504030201 fd1817161514131211 07";
@@ -269,20 +269,20 @@ fn peer_replies() {
 fn verdicts_between_peers() {
     verdicts(None, &format!("00 02 {ALLOWED} {REFUSED}"));
     verdicts(
-        Some(said()),
+        Some(attribution()),
         &format!("07 02 02 6e31 fbbbaa 01 01 00 00 {ALLOWED} {REFUSED}"),
     );
-    let owner = Decider {
+    let owner = Attribution {
         by: DecidedBy::Owner,
         degraded: false,
         repeated: true,
-        ..said()
+        ..attribution()
     };
     verdicts(
         Some(owner.clone()),
         &format!("07 02 02 6e31 fbbbaa 00 00 01 00 {ALLOWED} {REFUSED}"),
     );
-    let provisional = Decider {
+    let provisional = Attribution {
         repeated: false,
         provisional: true,
         ..owner
@@ -294,12 +294,15 @@ fn verdicts_between_peers() {
 }
 
 #[track_caller]
-fn verdicts(said: Option<Decider>, golden: &str) {
+fn verdicts(attribution: Option<Attribution>, golden: &str) {
     let mut body = Vec::new();
-    put_verdicts(&mut body, said.as_ref(), &[allowed(), refused()]).unwrap();
+    put_verdicts(&mut body, attribution.as_ref(), &[allowed(), refused()]).unwrap();
     assert_eq!(hex(&body), hex(&unhex(golden)));
     let body = &mut &*body;
-    let head = Verdicts { count: 2, said };
+    let head = Verdicts {
+        count: 2,
+        attribution,
+    };
     assert_eq!(read_reply(body), Ok(Reply::Verdicts(head)));
     assert_eq!(read_verdict(body), Ok(allowed()));
     assert_eq!(read_verdict(body), Ok(refused()));

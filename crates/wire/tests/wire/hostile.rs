@@ -21,8 +21,8 @@ use tollgate_wire::{
 };
 
 use crate::samples::{
-    CHANGES, algorithms, allowed, amend, ask, decision, deliveries, fault, identity,
-    inline_calendar_check, inline_check, orders, policy_check, refused, rule_on_all_terms, said,
+    CHANGES, algorithms, allowed, amend, ask, attribution, decision, deliveries, fault, identity,
+    inline_calendar_check, inline_check, orders, policy_check, refused, rule_on_all_terms,
     switches, unhex,
 };
 
@@ -68,7 +68,7 @@ fn bodies() -> Vec<Vec<u8>> {
         body(&|out| put_request(out, &Request::Switches(switches()))),
         body(&|out| put_check_of_peers(out, &relayed(), [ask()])),
         body(&|out| put_verdicts(out, None, &[allowed(), refused()])),
-        body(&|out| put_verdicts(out, Some(&said()), &[allowed(), refused()])),
+        body(&|out| put_verdicts(out, Some(&attribution()), &[allowed(), refused()])),
         body(&|out| put_reply(out, &Reply::Counter(Some(refused())))),
         body(&|out| put_reply(out, &Reply::Fault("no".to_owned()))),
         body(&|out| put_check(out, &policy_check())),

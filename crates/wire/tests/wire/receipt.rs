@@ -5,7 +5,7 @@ use std::sync::Arc;
 use allocation_counter::measure;
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use tollgate_limit::{
-    AlgorithmSpec, Amount, ChargedAt, Cost, CostSource, CostSpec, Counted, DecidedBy, DecidedCheck,
+    AlgorithmSpec, Amount, ChargedAt, Cost, CostSource, CostSpec, Counted, DecidedCheck, Decider,
     HashKey, KeyHash, KeyHasher, Limit, LimitCheck, LimitSpec, MAX_LIMITS_PER_POLICY,
     MAX_NAME_LENGTH, Nanos, Receipt, Rule,
 };
@@ -149,20 +149,18 @@ fn costs_of_attributes_and_failures_are_kept() {
 
 #[test]
 fn the_deciding_role_determines_where_the_charge_is() {
-    for (decided_by, at) in [
-        (DecidedBy::Owner, Some(ChargedAt::Owner)),
-        (DecidedBy::Standby, Some(ChargedAt::Standby)),
-        (DecidedBy::Fallback, Some(ChargedAt::Local)),
-        // An admission on credit.
-        (DecidedBy::Cached, Some(ChargedAt::Owner)),
-        (DecidedBy::Switch, None),
+    for (decider, at) in [
+        (Decider::Owner, Some(ChargedAt::Owner)),
+        (Decider::Standby, Some(ChargedAt::Standby)),
+        (Decider::Fallback, Some(ChargedAt::Local)),
+        (Decider::Credit, Some(ChargedAt::Owner)),
+        (Decider::KillSwitch, None),
     ] {
         let mut decision = charged(&[rule()]);
-        decision.limits[0].decider =
-            tollgate_limit::Decider::of(decided_by, &decision.limits[0].verdict);
+        decision.limits[0].decider = decider;
         let receipt = open(&sealed(&decision, Contents::All), &KEY).unwrap();
         let found = receipt.items.first().map(|item| item.at);
-        assert_eq!(found, at, "{decided_by:?}");
+        assert_eq!(found, at, "{decider:?}");
     }
 }
 
@@ -229,7 +227,7 @@ fn a_permit_id_records_only_permits() {
 #[test]
 fn golden_bytes() {
     let mut decision = charged(&[rule_on_all_terms()]);
-    decision.limits[0].decider = tollgate_limit::Decider::Fallback;
+    decision.limits[0].decider = Decider::Fallback;
     let body = unhex(
         "01 fd11100f0e0d0c0b0a 05 fc00f15365 01 \
          02 6c30 00 00 01 fd0807060504030201 fd1817161514131211 \

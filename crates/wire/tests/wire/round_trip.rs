@@ -22,7 +22,7 @@ use tollgate_wire::{
     decode_gossip, encode_gossip, frame,
     identity::{BootId, Identity, MAX_TAIL, Phase},
     peer::{
-        Amend, CheckHead, Decider, Hello, PeerAsk, Register, Reply, Request, Route, Switches,
+        Amend, Attribution, CheckHead, Hello, PeerAsk, Register, Reply, Request, Route, Switches,
         put_check, put_reply, put_request, put_verdicts, read_ask, read_reply, read_request,
         read_verdict,
     },
@@ -129,10 +129,10 @@ fn register() -> impl Strategy<Value = Register> {
     })
 }
 
-fn said() -> impl Strategy<Value = Decider> {
+fn attribution() -> impl Strategy<Value = Attribution> {
     let by = prop::sample::select(vec![DecidedBy::Owner, DecidedBy::Standby]);
     ("[A-Za-z0-9._-]{1,64}", any::<(u64, bool, bool, bool)>(), by).prop_map(
-        |(node, (boot, degraded, repeated, provisional), by)| Decider {
+        |(node, (boot, degraded, repeated, provisional), by)| Attribution {
             node,
             boot: BootId(boot),
             by,
@@ -327,13 +327,13 @@ proptest! {
     }
 
     #[test]
-    fn verdicts(said in option::of(said()), sent in vec(verdict(), 0..=64)) {
+    fn verdicts(attribution in option::of(attribution()), sent in vec(verdict(), 0..=64)) {
         let mut body = Vec::new();
-        put_verdicts(&mut body, said.as_ref(), &sent).unwrap();
+        put_verdicts(&mut body, attribution.as_ref(), &sent).unwrap();
         let body = &mut &*body;
         let Ok(Reply::Verdicts(head)) = read_reply(body) else { panic!("no verdicts") };
         prop_assert_eq!(usize::from(head.count), sent.len());
-        prop_assert_eq!(head.said, said);
+        prop_assert_eq!(head.attribution, attribution);
         for verdict in sent {
             prop_assert_eq!(read_verdict(body), Ok(verdict));
         }

@@ -12,7 +12,7 @@ use tollgate_limit::{
 use tollgate_wire::{
     client::{Check, Fault, FaultKind, InlineAlgorithm, InlineLimit, Pairs, Subject},
     identity::{BootId, Identity, Phase},
-    peer::{Amend, Decider, PeerAsk, Register, Switches},
+    peer::{Amend, Attribution, PeerAsk, Register, Switches},
     replica::{Delivery, Order},
 };
 
@@ -134,8 +134,8 @@ pub(crate) fn refused() -> Verdict {
 }
 
 /// The standby `n1`, deciding from an incomplete replica.
-pub(crate) fn said() -> Decider {
-    Decider {
+pub(crate) fn attribution() -> Attribution {
+    Attribution {
         node: "n1".to_owned(),
         boot: BootId(0xaabb),
         by: DecidedBy::Standby,

@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 use tollgate_limit::{
-    Charge, Cost, DecidedBy, Enforcement, LimitCheck, Mode, NodeId, Outcome, Reason, Verdict,
+    Charge, Cost, Decider, Enforcement, LimitCheck, Mode, NodeId, Outcome, Reason, Verdict,
 };
 
 use crate::check::plan::{
@@ -51,7 +51,7 @@ fn answer(outcome: Outcome, by: usize, charged_slice: u64) -> LimitVerdict {
     };
     LimitVerdict {
         verdict,
-        decided_by: DecidedBy::Owner,
+        decider: Decider::Owner,
         node: nth_node(by),
         boot: BOOT,
         degraded: false,

@@ -44,7 +44,7 @@ fn algorithms(limit: u64, burst: u64) -> [Algorithm; 7] {
 fn fair(rule: Rule, members: usize) -> Rule {
     match substitute_for(&rule, Fallback::LocalFair, members) {
         Substitute::Decide(share) => share,
-        other @ (Substitute::Count(..) | Substitute::Say(_)) => panic!("{other:?}"),
+        other @ (Substitute::Count(..) | Substitute::Fixed(_)) => panic!("{other:?}"),
     }
 }
 
@@ -172,13 +172,13 @@ proptest! {
 #[test]
 fn deny_refuses_without_a_counter() {
     let substitute = substitute_for(&rule(10), Fallback::Deny, 3);
-    let Substitute::Say(deny) = substitute else {
+    let Substitute::Fixed(deny) = substitute else {
         panic!("{substitute:?}")
     };
     assert_eq!(deny.outcome, Outcome::Refuse(Reason::Undecided));
     assert_eq!(deny.retry_after, Some(UNDECIDED_RETRY_AFTER));
     assert_eq!(UNDECIDED_RETRY_AFTER.ceil_seconds(), 1);
-    assert_eq!(substitute.said(None), Some(deny));
+    assert_eq!(substitute.verdict(None), Some(deny));
 }
 
 #[test]
@@ -196,11 +196,11 @@ fn allow_admits_and_counts_with_the_full_rule() {
         charged_slice: 77,
         ..allow
     };
-    assert_eq!(substitute.said(None), Some(allow));
-    let verdict = substitute.said(Some(refused)).unwrap();
+    assert_eq!(substitute.verdict(None), Some(allow));
+    let verdict = substitute.verdict(Some(refused)).unwrap();
     assert!(verdict.is_allowed());
     assert_eq!(verdict.charged_slice, 77);
     let decided = Substitute::Decide(rule(10));
-    assert_eq!(decided.said(Some(refused)), Some(refused));
-    assert_eq!(decided.said(None), None);
+    assert_eq!(decided.verdict(Some(refused)), Some(refused));
+    assert_eq!(decided.verdict(None), None);
 }

@@ -25,7 +25,11 @@ fn failures(count: u64) -> Builder {
 fn a_ban_needs_enough_failures() {
     let banned = |history: Builder| {
         let history = history.admit(500, 1);
-        check(&history.but(|it| it.said = Said::Refused(Reason::Banned)).0)
+        check(
+            &history
+                .but(|it| it.attribution = Said::Refused(Reason::Banned))
+                .0,
+        )
     };
     assert_eq!(banned(failures(2)), []);
     assert!(matches!(

@@ -1,6 +1,6 @@
 //! Golden bytes of the client protocol.
 
-use tollgate_limit::{CalendarUnit, DecidedBy, Enforcement, Fallback, Rule};
+use tollgate_limit::{CalendarUnit, DecidedBy, Decider, Enforcement, Fallback, Rule};
 use tollgate_wire::client::{
     self, Check, Fault, FaultKind, InlineAlgorithm, Subject, put_decision, put_fault, read_answer,
     read_check,
@@ -170,17 +170,16 @@ fn faults_to_clients() {
 #[test]
 fn deciders() {
     let deciders = [
-        DecidedBy::Owner,
-        DecidedBy::Standby,
-        DecidedBy::Cached,
-        DecidedBy::Fallback,
-        DecidedBy::Switch,
+        (Decider::Owner, DecidedBy::Owner),
+        (Decider::Standby, DecidedBy::Standby),
+        (Decider::Credit, DecidedBy::Cached),
+        (Decider::Fallback, DecidedBy::Fallback),
+        (Decider::KillSwitch, DecidedBy::Switch),
     ];
-    for (code, decided_by) in (0_u8..).zip(deciders) {
+    for (code, (decider, decided_by)) in (0_u8..).zip(deciders) {
         let mut decision = decision();
         decision.limits.truncate(1);
-        decision.limits[0].decider =
-            tollgate_limit::Decider::of(decided_by, &decision.limits[0].verdict);
+        decision.limits[0].decider = decider;
         let mut body = Vec::new();
         put_decision(&mut body, &decision).unwrap();
         // The code precedes the node's name, its length and the last two booleans.

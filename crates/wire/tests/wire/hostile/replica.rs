@@ -6,7 +6,7 @@ use tollgate_wire::{
     CodecError,
     frame::{HEADER_LENGTH, MAX_PEER_FRAME},
     peer::{
-        Decider, Register, Reply, Request, Switches, put_request, put_verdicts, read_reply,
+        Attribution, Register, Reply, Request, Switches, put_request, put_verdicts, read_reply,
         read_request,
     },
     replica::{
@@ -16,7 +16,7 @@ use tollgate_wire::{
 };
 
 use super::{ALLOCATION_BASE, ALLOCATION_PER_BYTE};
-use crate::samples::{allowed, deliveries, orders, said, series, unhex};
+use crate::samples::{allowed, attribution, deliveries, orders, series, unhex};
 
 const HEAD: &str = "01 02 03 04 05";
 const MINUTE: &str = "fd005847f80d000000";
@@ -240,8 +240,11 @@ fn node_names_are_bounded() {
     assert!(!switches(65));
     let put = |node: String| {
         let mut body = Vec::new();
-        let said = Decider { node, ..said() };
-        put_verdicts(&mut body, Some(&said), &[allowed()]).map(|()| body)
+        let attribution = Attribution {
+            node,
+            ..attribution()
+        };
+        put_verdicts(&mut body, Some(&attribution), &[allowed()]).map(|()| body)
     };
     let body = put("n".repeat(64)).unwrap();
     assert!(matches!(read_reply(&mut &*body), Ok(Reply::Verdicts(_))));

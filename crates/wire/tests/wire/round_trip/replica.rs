@@ -109,7 +109,7 @@ proptest! {
         let size = size_of(&sent);
         let mut body = Vec::new();
         put_delivery(&mut body, &Delivery::Batch(vec![sent])).unwrap();
-        prop_assert!(body.len() - 2 <= size, "{} bytes, said {size}", body.len());
-        prop_assert!(size <= body.len() + 100, "{} bytes, said {size}", body.len());
+        prop_assert!(body.len() - 2 <= size, "{} bytes, attribution {size}", body.len());
+        prop_assert!(size <= body.len() + 100, "{} bytes, attribution {size}", body.len());
     }
 }
