@@ -485,6 +485,12 @@ pub(super) fn follow(recipe: Recipe, proxy: &Proxy, dev: &Dev, node: usize) -> (
         .next()
         .unwrap()
         .replace("haproxy.log", "log");
+    // The probe's row is older than the command, so `tail` must start behind it.
+    until("the proxy has logged its last probe", DEADLINE, || {
+        let rows = fs::read_to_string(proxy.path(&log)).ok()?;
+        let is_probe = |row: &&str| row.contains("/private") && row.contains("401");
+        rows.lines().find(is_probe).map(drop)
+    });
     let mut tail = Process::spawn(
         Command::new("tail")
             .args(words)
@@ -496,13 +502,7 @@ pub(super) fn follow(recipe: Recipe, proxy: &Proxy, dev: &Dev, node: usize) -> (
             .split_whitespace()
             .chain(["--trusted-proxies", "127.0.0.1,127.0.0.8,127.0.0.9"]),
     );
-    // A buffered row about the proxy's start would be older than the command.
-    until("the proxy has logged its first request", DEADLINE, || {
-        fs::read_to_string(proxy.path(&log))
-            .ok()?
-            .contains("/private")
-            .then_some(())
-    });
+
     (
         Follower::with_options(dev, node, tail.0.stdout.take().unwrap(), &options),
         tail,
