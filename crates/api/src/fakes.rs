@@ -1,8 +1,8 @@
 //! A checker and an operator for tests: real policies and keys, counters in a map, canned verdicts.
 
-mod inspector;
 mod operator;
 pub(crate) mod overrides;
+mod traffic;
 
 use std::{
     collections::HashMap,

@@ -32,7 +32,7 @@ use crate::{
         Authentication, ByteStream, FrontEnd, Origin, Pacer, Protocol, ProtocolTally,
         RequestBudget, Stage, Unauthenticated,
     },
-    operator::{Inspector, Operator},
+    operator::Operator,
     token::{Token, TokenSet, bearer},
 };
 
@@ -126,10 +126,8 @@ impl Session {
         self.server
             .tally
             .count(Protocol::Grpc, 1, result.is_err().into());
-        if let Err(status) = &result
-            && let Some(tap) = self.server.operator.inspector().and_then(Inspector::tap)
-        {
-            tap.observe_rejection("grpc", status.message());
+        if let Err(status) = &result {
+            self.server.operator.tap_rejection("grpc", status.message());
         }
         let mut response = result.unwrap_or_else(Status::into_http);
         if !is_grpc {

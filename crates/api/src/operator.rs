@@ -4,7 +4,6 @@
 mod cluster;
 pub(crate) mod cluster_traffic;
 mod events;
-mod inspector;
 pub(crate) mod json;
 pub(crate) mod limit_changes;
 mod metrics;
@@ -15,10 +14,20 @@ pub(crate) mod tenants;
 pub(crate) mod usage;
 pub(crate) mod warnings;
 
-use std::pin::Pin;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
+use futures_util::future::BoxFuture;
+use serde_json::Value;
 use thiserror::Error;
-use tollgate_limit::{AttributeError, LimitCheck, NodeId};
+use tollgate_limit::{
+    AttributeError, Attributes, Cost, CounterSelection, KeyHash, Limit, LimitCheck, NodeId,
+    Overridden, Override, OverrideChange, OverrideError, OverrideId, OverrideSpec, Rule, SpecError,
+    Verdict,
+};
+use tollgate_wire::peer::{KeyRefusals, TrafficReport};
 
 pub(crate) use self::metrics::ProtocolCount;
 pub use self::{
@@ -27,21 +36,21 @@ pub use self::{
         ShortTimeout,
     },
     events::{ClusterEvents, EventMetrics, RecentEvent},
-    inspector::{ClusterRefusals, IdentifiedCounter, Inspector, MemberTraffic},
     metrics::{
         Breaker, FollowerMetrics, KeyTraffic, LatencyHistogram, LimitMetrics, LimitTraffic,
         Metrics, OwnerMetrics, PeerMetrics, ReloadMetrics, ReplicaMetrics, StoreMetrics,
         TrafficView,
     },
-    overrides::{OverrideMetrics, OverrideStore},
+    overrides::OverrideMetrics,
     tenants::{BucketBody, TenantBody, TenantReports, TenantsBody},
     warnings::{
         BannedKey, ClusterWarning, ClusterWarnings, MemberPolicies, PausedKey, UnmatchedChecks,
         WarningKind,
     },
 };
+use crate::tap::{TapQuery, TappedChecks};
 
-/// The node as the operator endpoints see it.
+/// The node, and through it the cluster, as the operator endpoints see them.
 pub trait Operator: Send + Sync + 'static {
     /// The cluster as this node sees it: `GET /v1/cluster`.
     fn cluster(&self) -> ClusterView;
@@ -59,26 +68,14 @@ pub trait Operator: Send + Sync + 'static {
     fn traffic(&self) -> TrafficView;
 
     /// The state of one counter: `GET /v1/keys`. Bounded by the check deadline.
-    fn counter(
-        &self,
-        query: CounterQuery,
-    ) -> Pin<Box<dyn Future<Output = Result<CounterView, CounterError>> + Send>>;
+    fn counter(&self, query: CounterQuery) -> BoxFuture<'_, Result<CounterView, CounterError>>;
 
     /// Resets one counter and lifts its ban: `DELETE /v1/keys`. Bounded by the check deadline.
-    fn reset(
-        &self,
-        query: CounterQuery,
-    ) -> Pin<Box<dyn Future<Output = Result<(), CounterError>> + Send>>;
+    fn reset(&self, query: CounterQuery) -> BoxFuture<'_, Result<(), CounterError>>;
 
     /// Sets a cluster-wide switch and returns the state of both: `PUT /v1/switches/*`. The change
     /// applies on this node at once, and on the others within a second.
     fn set_switch(&self, switch: Switch, on: bool) -> Switches;
-
-    /// The overrides and blocks: `/v1/overrides`.
-    fn overrides(&self) -> Option<&dyn OverrideStore>;
-
-    /// The view of all members: `/v1/cluster/traffic`, `/v1/usage`, and masked keys.
-    fn inspector(&self) -> Option<&dyn Inspector>;
 
     /// Stops counting a node that is down as a voter: `DELETE /v1/members/{id}`.
     ///
@@ -91,6 +88,104 @@ pub trait Operator: Send + Sync + 'static {
 
     /// The node's metrics: `GET /metrics`.
     fn metrics(&self) -> Metrics;
+
+    /// The node's wall clock, in Unix milliseconds.
+    fn unix_ms(&self) -> u64;
+
+    /// The traffic of every member, this node first. The history has steps of `step_ms`, and the last complete one
+    /// ended `lag_ms` ago.
+    fn cluster_traffic(&self, step_ms: u32, lag_ms: u32) -> BoxFuture<'_, Vec<MemberTraffic>>;
+
+    /// Asks every member which tenants use its shared buckets.
+    fn cluster_tenants(&self) -> BoxFuture<'_, TenantReports>;
+
+    /// Asks every member for its problems.
+    fn cluster_warnings(&self) -> BoxFuture<'_, ClusterWarnings>;
+
+    /// The recent number of warnings of each kind. It does not wait for slow members.
+    fn warning_counts(&self) -> BoxFuture<'_, Vec<(&'static str, u64)>>;
+
+    /// Asks every member for its recent events: those of `policies`, or else all.
+    fn cluster_events(&self, policies: Option<BTreeSet<String>>) -> BoxFuture<'_, ClusterEvents>;
+
+    /// Asks every member for the checks that it has sampled for a tap.
+    fn cluster_tap(&self, query: TapQuery) -> BoxFuture<'_, TappedChecks>;
+
+    /// Shows a call that was rejected before its check to the node's tap, if that is in use.
+    fn tap_rejection(&self, protocol: &'static str, message: &str);
+
+    /// Asks every member for its recent refusals of these counters.
+    fn cluster_refusals(&self, keys: Vec<KeyHash>) -> BoxFuture<'_, ClusterRefusals>;
+
+    /// Records that a client admitted this many requests without a check.
+    fn count_unchecked(&self, requests: u32);
+
+    /// Records that a client gave up on this many refunds and settlements.
+    fn count_undelivered(&self, adjustments: u32);
+
+    /// Publishes an operator's change. `data` is called only if events are on.
+    fn audit(&self, data: &dyn Fn() -> Value);
+
+    /// The counters of those [aliases](Limit::alias_of) that a member knows.
+    fn resolve_aliases(&self, aliases: Vec<KeyHash>) -> BoxFuture<'_, BTreeMap<KeyHash, KeyHash>>;
+
+    /// The longer form in which an override stores a mask from a report, if one does.
+    fn full_mask(&self, mask: &str) -> Option<String>;
+
+    /// The override that sets a limit's number for these attributes.
+    fn override_for(&self, limit: &Limit, attributes: &Attributes<'_>) -> Option<Arc<Override>>;
+
+    /// The block that refuses checks of a policy with these attributes.
+    fn block_for(&self, policy: &str, attributes: &Attributes<'_>) -> Option<Arc<Override>>;
+
+    /// Reads a counter at its owner.
+    fn read_identified(
+        &self,
+        counter: IdentifiedCounter,
+    ) -> BoxFuture<'_, Result<CounterView, CounterError>>;
+
+    /// Resets a counter and lifts its ban.
+    fn reset_identified(
+        &self,
+        counter: IdentifiedCounter,
+    ) -> BoxFuture<'_, Result<(), CounterError>>;
+
+    /// Sets all of these overrides or none, and completes when they are saved.
+    fn set_overrides(
+        &self,
+        specs: Vec<OverrideSpec>,
+    ) -> BoxFuture<'_, Result<Vec<OverrideChange>, OverrideError>>;
+
+    /// Removes an override, and completes when that is saved.
+    fn remove_override(&self, id: OverrideId) -> BoxFuture<'_, Result<(), OverrideError>>;
+
+    /// Completes when the changes of overrides and switches so far are saved.
+    fn commit(&self) -> BoxFuture<'_, Result<(), OverrideError>>;
+
+    /// At most `count` overrides in the order of their ids, starting after `after`.
+    ///
+    /// # Errors
+    /// [`OverrideError::CatchingUp`].
+    fn overrides(
+        &self,
+        after: Option<OverrideId>,
+        count: usize,
+    ) -> Result<Vec<Arc<Override>>, OverrideError>;
+
+    /// Why an override does not apply under this node's policies; `None` if it does.
+    fn why_inactive(&self, value: &Override) -> Option<SpecError>;
+
+    /// Why an override may not select the checks that the operator has in mind.
+    fn override_warnings(&self, value: &Override) -> Vec<String>;
+
+    /// Further warnings for an override that was just set.
+    fn change_warnings(&self, value: &Override) -> Vec<String>;
+
+    /// Why the change that was just made may be missing on most of the cluster.
+    fn reach_warning(&self) -> Option<&'static str>;
+
+    /// Whether an override has exactly these attributes, in any spelling.
+    fn override_has_attributes(&self, value: &Override, given: &[(String, String)]) -> bool;
 }
 
 /// One of the cluster's switches.
@@ -120,6 +215,45 @@ pub struct CounterQuery {
     pub limit: String,
     /// The limit's key attributes, and the attributes that select its tier. Others are ignored.
     pub attributes: Vec<(String, String)>,
+}
+
+/// A member, and its traffic or the reason why that is missing.
+pub type MemberTraffic = (NodeId, Result<TrafficReport, String>);
+
+/// The recent refusals of some counters.
+#[derive(Debug, Default)]
+pub struct ClusterRefusals {
+    /// One entry from each member that responded.
+    pub by_key: BTreeMap<KeyHash, Vec<KeyRefusals>>,
+    /// The other members, each with the reason.
+    pub missing: BTreeMap<String, String>,
+}
+
+/// A counter that an operator reads or resets.
+#[derive(Clone, Debug)]
+pub struct IdentifiedCounter {
+    pub limit: Arc<Limit>,
+    pub key: KeyHash,
+    pub rule: Rule,
+    /// The override that gave the rule its number.
+    pub override_id: Option<OverrideId>,
+}
+
+impl IdentifiedCounter {
+    /// The counter as a peek for one unit at `owner` shows it.
+    #[must_use]
+    pub fn reading(&self, verdict: Verdict, owner: &NodeId) -> LimitCheck {
+        let selection = CounterSelection {
+            key: self.key,
+            rule: self.rule,
+            cost: Cost::ZERO,
+        };
+        LimitCheck {
+            verdict,
+            overridden: self.override_id.map(Overridden::Number),
+            ..LimitCheck::new(&self.limit, selection, owner)
+        }
+    }
 }
 
 /// The state and placement of one counter.

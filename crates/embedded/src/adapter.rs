@@ -6,11 +6,9 @@
 
 mod events;
 mod health;
-mod inspector;
 mod long_limits;
 mod metrics;
 mod operator;
-mod overrides;
 mod reload_state;
 mod tap;
 
@@ -25,6 +23,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::future::BoxFuture;
 use http::StatusCode;
 use parking_lot::Mutex;
 use tollgate_api::{
@@ -51,7 +50,6 @@ pub(crate) use self::events::require_no_meter;
 use self::{
     health::WarningCounts,
     long_limits::LongLimits,
-    overrides::Pending,
     reload_state::{ActiveCertificate, ActivePolicies, Reloads},
 };
 use crate::{
@@ -307,7 +305,7 @@ impl Checker for NodeAdapter {
         &self,
         target: PauseTarget,
         length: Nanos,
-    ) -> Pending<'static, Result<Nanos, PauseError>> {
+    ) -> BoxFuture<'static, Result<Nanos, PauseError>> {
         let (node, events) = (Arc::clone(&self.node), self.events.get().cloned());
         Box::pin(async move {
             let left = node.pause(target.key, length).await?;
@@ -322,7 +320,7 @@ impl Checker for NodeAdapter {
         &'a self,
         decided_at: Nanos,
         decision: &'a mut DecidedCheck,
-    ) -> Pending<'a, ()> {
+    ) -> BoxFuture<'a, ()> {
         Box::pin(self.node.confirm_turn(decided_at, decision))
     }
 

@@ -2,19 +2,19 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use tollgate_api::{ClusterWarning, Inspector, WarningKind};
+use tollgate_api::{ClusterWarning, Operator, WarningKind};
 use tracing::warn;
 
 /// Each survey asks every member. The interval grows with the cluster, so that a member's load does not.
 const INTERVAL_PER_MEMBER: Duration = Duration::from_secs(5);
 
 /// Logs each warning and piece of advice when it appears. Runs until it is dropped.
-pub(crate) async fn log_warnings(inspector: &dyn Inspector) {
+pub(crate) async fn log_warnings(operator: &dyn Operator) {
     let mut logged = BTreeSet::new();
     let mut members = 1;
     loop {
         tokio::time::sleep(INTERVAL_PER_MEMBER * members).await;
-        let survey = inspector.cluster_warnings().await;
+        let survey = operator.cluster_warnings().await;
         let findings = || survey.warnings.iter().chain(&survey.advice);
         for warning in findings() {
             if !logged.contains(&identity(warning)) {

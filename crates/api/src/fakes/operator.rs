@@ -1,33 +1,49 @@
-//! A fake operator with one node and one counter of the policy `api`.
+//! A fake operator with canned reports.
+//!
+//! Every counter is exhausted, and no mask is known. The `ip` values `blocked` and `unlimited` have
+//! such an override. It validates new overrides but stores none, and always lists three blocks.
 
 use std::{
-    pin::Pin,
+    collections::{BTreeMap, BTreeSet},
+    future::ready,
     sync::{
-        Arc, Mutex,
+        Arc, Mutex, OnceLock,
         atomic::{AtomicU64, Ordering},
         mpsc,
     },
     time::Duration,
 };
 
-use tollgate_limit::{HashKey, KeyHash, Limit, Nanos, NodeId, Outcome, Reason};
+use futures_util::future::BoxFuture;
+use serde_json::Value;
+use tollgate_limit::{
+    Attributes, HashKey, KeyHash, Limit, Nanos, NodeId, Outcome, Override, OverrideChange,
+    OverrideError, OverrideId, OverrideSpec, Reason, SpecError, TierNumber,
+};
 use tollgate_wire::identity::Phase;
 
-use super::{REFUSED, node, spec};
-use crate::operator::{
-    Breaker, ClusterView, ConnectivityView, CounterError, CounterQuery, CounterView,
-    FollowerMetrics, ForgetError, HandoffView, IdentifiedCounter, KeyTraffic, LatencyHistogram,
-    LimitMetrics, LimitTraffic, MemberView, Metrics, Operator, OverrideStore as _, OwnerMetrics,
-    PathView, PeerMetrics, PersistenceView, Readiness, ReloadMetrics, ReplicaMetrics, ShortTimeout,
-    StoreMetrics, Switch, Switches, TrafficView,
+use super::{
+    REFUSED, node,
+    overrides::{block, compile, index},
+    spec,
+    traffic::{report, report_with_period},
 };
+use crate::operator::{
+    Breaker, ClusterEvents, ClusterRefusals, ClusterView, ClusterWarnings, ConnectivityView,
+    CounterError, CounterQuery, CounterView, FollowerMetrics, ForgetError, HandoffView,
+    IdentifiedCounter, KeyTraffic, LatencyHistogram, LimitMetrics, LimitTraffic, MemberTraffic,
+    MemberView, Metrics, Operator, OverrideMetrics, OwnerMetrics, PathView, PeerMetrics,
+    PersistenceView, Readiness, ReloadMetrics, ReplicaMetrics, ShortTimeout, StoreMetrics, Switch,
+    Switches, TenantReports, TrafficView,
+};
+use crate::tap::{TapQuery, TappedChecks};
 
 pub(crate) struct FakeOperator {
     pub(crate) readiness: Mutex<Readiness>,
     /// Counters that were reset.
     pub(crate) resets: Mutex<Vec<CounterQuery>>,
     pub(crate) persistence: Mutex<Option<PersistenceView>>,
-    pub(crate) overrides: super::overrides::FakeOverrides,
+    pub(crate) reach_warning: OnceLock<&'static str>,
     pub(crate) switches: Mutex<Switches>,
     /// If set, `metrics` blocks until the sender is dropped.
     pub(crate) metrics_gate: Mutex<Option<mpsc::Receiver<()>>>,
@@ -41,7 +57,7 @@ impl FakeOperator {
             readiness: Mutex::new(Readiness::Ready),
             resets: Mutex::default(),
             persistence: Mutex::default(),
-            overrides: super::overrides::FakeOverrides::default(),
+            reach_warning: OnceLock::new(),
             switches: Mutex::default(),
             metrics_gate: Mutex::default(),
             gathered: AtomicU64::new(0),
@@ -147,31 +163,17 @@ impl Operator for FakeOperator {
         }
     }
 
-    fn counter(
-        &self,
-        query: CounterQuery,
-    ) -> Pin<Box<dyn Future<Output = Result<CounterView, CounterError>> + Send>> {
+    fn counter(&self, query: CounterQuery) -> BoxFuture<'_, Result<CounterView, CounterError>> {
         let view = counter(&query);
         Box::pin(async move { view })
     }
 
-    fn reset(
-        &self,
-        query: CounterQuery,
-    ) -> Pin<Box<dyn Future<Output = Result<(), CounterError>> + Send>> {
+    fn reset(&self, query: CounterQuery) -> BoxFuture<'_, Result<(), CounterError>> {
         let reset = counter(&query).map(drop);
         if reset.is_ok() {
             self.resets.lock().unwrap().push(query);
         }
         Box::pin(async move { reset })
-    }
-
-    fn overrides(&self) -> Option<&dyn crate::OverrideStore> {
-        Some(&self.overrides)
-    }
-
-    fn inspector(&self) -> Option<&dyn crate::Inspector> {
-        Some(&super::inspector::FakeInspector)
     }
 
     fn set_switch(&self, switch: Switch, on: bool) -> Switches {
@@ -255,9 +257,146 @@ impl Operator for FakeOperator {
             version: "0.1.0",
             connectivity: self.connectivity(),
             persistence: self.persistence(),
-            overrides: Some(self.overrides.override_metrics()),
+            overrides: Some(OverrideMetrics::default()),
             ..Metrics::default()
         }
+    }
+
+    fn unix_ms(&self) -> u64 {
+        1_700_000_001_500
+    }
+
+    fn cluster_traffic(&self, _step_ms: u32, _lag_ms: u32) -> BoxFuture<'_, Vec<MemberTraffic>> {
+        Box::pin(ready(vec![
+            (node("n1"), Ok(report_with_period())),
+            (node("n2"), Ok(report(5_000))),
+            (node("n3"), Err("unreachable".to_owned())),
+        ]))
+    }
+
+    fn resolve_aliases(&self, _: Vec<KeyHash>) -> BoxFuture<'_, BTreeMap<KeyHash, KeyHash>> {
+        Box::pin(ready(BTreeMap::new()))
+    }
+
+    fn full_mask(&self, _: &str) -> Option<String> {
+        None
+    }
+
+    fn override_for(&self, limit: &Limit, attributes: &Attributes<'_>) -> Option<Arc<Override>> {
+        let mut unlimited = Override::new(OverrideId::new(0xa00));
+        unlimited.limit = Some(limit.name().to_owned());
+        unlimited.value = TierNumber::Unlimited;
+        (attributes.value("ip") == Some("unlimited")).then(|| Arc::new(unlimited))
+    }
+
+    fn block_for(&self, _: &str, attributes: &Attributes<'_>) -> Option<Arc<Override>> {
+        let block = Override::new(OverrideId::new(0xb00));
+        (attributes.value("ip") == Some("blocked")).then(|| Arc::new(block))
+    }
+
+    fn read_identified(
+        &self,
+        counter: IdentifiedCounter,
+    ) -> BoxFuture<'_, Result<CounterView, CounterError>> {
+        let state = counter.reading(REFUSED, &node("n2"));
+        let (owner, standby) = (Some(node("n2")), None);
+        Box::pin(ready(Ok(CounterView {
+            state,
+            owner,
+            standby,
+        })))
+    }
+
+    fn reset_identified(&self, _: IdentifiedCounter) -> BoxFuture<'_, Result<(), CounterError>> {
+        Box::pin(ready(Ok(())))
+    }
+
+    fn cluster_tenants(&self) -> BoxFuture<'_, TenantReports> {
+        Box::pin(async { TenantReports::default() })
+    }
+
+    fn cluster_warnings(&self) -> BoxFuture<'_, ClusterWarnings> {
+        Box::pin(async { ClusterWarnings::default() })
+    }
+
+    fn warning_counts(&self) -> BoxFuture<'_, Vec<(&'static str, u64)>> {
+        Box::pin(async { Vec::new() })
+    }
+
+    fn cluster_events(&self, _policies: Option<BTreeSet<String>>) -> BoxFuture<'_, ClusterEvents> {
+        Box::pin(async { ClusterEvents::default() })
+    }
+
+    fn cluster_tap(&self, _query: TapQuery) -> BoxFuture<'_, TappedChecks> {
+        Box::pin(async { TappedChecks::default() })
+    }
+
+    fn tap_rejection(&self, _protocol: &'static str, _message: &str) {}
+
+    fn cluster_refusals(&self, _keys: Vec<KeyHash>) -> BoxFuture<'_, ClusterRefusals> {
+        Box::pin(async { ClusterRefusals::default() })
+    }
+
+    fn count_unchecked(&self, _requests: u32) {}
+
+    fn count_undelivered(&self, _adjustments: u32) {}
+
+    fn audit(&self, _data: &dyn Fn() -> Value) {}
+
+    fn set_overrides(
+        &self,
+        specs: Vec<OverrideSpec>,
+    ) -> BoxFuture<'_, Result<Vec<OverrideChange>, OverrideError>> {
+        let change = |entry| OverrideChange {
+            entry,
+            replaced: None,
+            is_prolonged: false,
+        };
+        Box::pin(async move { Ok(compile(specs)?.into_iter().map(change).collect()) })
+    }
+
+    fn remove_override(&self, id: OverrideId) -> BoxFuture<'_, Result<(), OverrideError>> {
+        let listed = self.overrides(None, 3).unwrap();
+        let is_listed = listed.iter().any(|entry| entry.id == id);
+        Box::pin(ready(
+            is_listed.then_some(()).ok_or(OverrideError::UnknownId),
+        ))
+    }
+
+    fn commit(&self) -> BoxFuture<'_, Result<(), OverrideError>> {
+        Box::pin(ready(Ok(())))
+    }
+
+    fn overrides(
+        &self,
+        after: Option<OverrideId>,
+        count: usize,
+    ) -> Result<Vec<Arc<Override>>, OverrideError> {
+        let mut all = compile(["a", "b", "c"].map(block).into())?;
+        all.sort_by_key(|entry| entry.id);
+        all.retain(|entry| Some(entry.id) > after);
+        all.truncate(count);
+        Ok(all)
+    }
+
+    fn why_inactive(&self, _value: &Override) -> Option<SpecError> {
+        None
+    }
+
+    fn override_warnings(&self, value: &Override) -> Vec<String> {
+        index().warnings(value)
+    }
+
+    fn change_warnings(&self, _value: &Override) -> Vec<String> {
+        Vec::new()
+    }
+
+    fn reach_warning(&self) -> Option<&'static str> {
+        self.reach_warning.get().copied()
+    }
+
+    fn override_has_attributes(&self, value: &Override, given: &[(String, String)]) -> bool {
+        index().has_attributes(value, given)
     }
 }
 

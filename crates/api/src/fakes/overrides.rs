@@ -1,26 +1,16 @@
-//! An [`OverrideStore`] that validates overrides and stores none. It always lists three blocks.
+//! The overrides of the fake operator.
 
-use std::{
-    future::ready,
-    sync::{Arc, OnceLock},
-};
+use std::sync::Arc;
 
 use bytes::BytesMut;
-use futures_util::future::BoxFuture;
 use tollgate_limit::{
     AlgorithmSpec, Amount, Attributes, Ban, Enforcement, HashKey, Limit, LimitCheck, LimitSpec,
-    Nanos, NodeId, Override, OverrideError, OverrideId, OverrideIndex, OverrideSpec, Policies,
-    Rule, SpecError,
+    Nanos, NodeId, Override, OverrideError, OverrideIndex, OverrideSpec, Policies, Rule,
 };
 
-use crate::{OverrideMetrics, OverrideStore, http::write_limit_members};
+use crate::http::write_limit_members;
 
 const HASH_KEY: HashKey = HashKey::new([3; 16]);
-
-#[derive(Debug, Default)]
-pub(crate) struct FakeOverrides {
-    pub(crate) reach_warning: OnceLock<&'static str>,
-}
 
 /// The policy `default`, with the limit `per-user`.
 fn policies() -> Arc<Policies> {
@@ -35,12 +25,19 @@ fn policies() -> Arc<Policies> {
     Arc::new(policies)
 }
 
-fn compile(specs: Vec<OverrideSpec>) -> Result<Vec<Arc<Override>>, OverrideError> {
-    let index = OverrideIndex::new(policies(), HASH_KEY).unwrap();
-    Ok(index.compile(specs, 0)?.into_iter().map(Arc::new).collect())
+pub(super) fn index() -> OverrideIndex {
+    OverrideIndex::new(policies(), HASH_KEY).unwrap()
 }
 
-fn block(user: &str) -> OverrideSpec {
+pub(super) fn compile(specs: Vec<OverrideSpec>) -> Result<Vec<Arc<Override>>, OverrideError> {
+    Ok(index()
+        .compile(specs, 0)?
+        .into_iter()
+        .map(Arc::new)
+        .collect())
+}
+
+pub(super) fn block(user: &str) -> OverrideSpec {
     OverrideSpec::block().with_attributes(&[("user", user)])
 }
 
@@ -70,53 +67,4 @@ pub(crate) fn blocked_limit_state() -> serde_json::Value {
     write_limit_members(&mut json, &decision);
     json.extend_from_slice(b"}");
     serde_json::from_slice(&json).unwrap()
-}
-
-impl OverrideStore for FakeOverrides {
-    fn set(
-        &self,
-        specs: Vec<OverrideSpec>,
-    ) -> BoxFuture<'_, Result<Vec<Arc<Override>>, OverrideError>> {
-        Box::pin(ready(compile(specs)))
-    }
-
-    fn remove(&self, id: OverrideId) -> BoxFuture<'_, Result<(), OverrideError>> {
-        let is_listed = self.list(None, 3).unwrap().iter().any(|it| it.id == id);
-        Box::pin(ready(
-            is_listed.then_some(()).ok_or(OverrideError::UnknownId),
-        ))
-    }
-
-    fn commit(&self) -> BoxFuture<'_, Result<(), OverrideError>> {
-        Box::pin(ready(Ok(())))
-    }
-
-    fn list(
-        &self,
-        after: Option<OverrideId>,
-        count: usize,
-    ) -> Result<Vec<Arc<Override>>, OverrideError> {
-        let mut all = compile(["a", "b", "c"].map(block).into())?;
-        all.sort_by_key(|it| it.id);
-        all.retain(|it| Some(it.id) > after);
-        all.truncate(count);
-        Ok(all)
-    }
-
-    fn why_inactive(&self, _value: &Override) -> Option<SpecError> {
-        None
-    }
-
-    fn warnings(&self, value: &Override) -> Vec<String> {
-        let index = OverrideIndex::new(policies(), HASH_KEY).unwrap();
-        index.warnings(value)
-    }
-
-    fn reach_warning(&self) -> Option<&'static str> {
-        self.reach_warning.get().copied()
-    }
-
-    fn override_metrics(&self) -> OverrideMetrics {
-        OverrideMetrics::default()
-    }
 }

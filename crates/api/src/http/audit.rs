@@ -56,22 +56,20 @@ pub(super) fn record(operator: &dyn Operator, caller: &Caller, change: &Change) 
         new = change.new,
         "an operator made a change"
     );
-    if let Some(inspector) = operator.inspector() {
-        inspector.audit(&|| {
-            json!({
-                "action": change.action.name(),
-                "token": caller.grant.as_ref().map(|it| &it.name),
-                "address": address,
-                "id": change.id,
-                "policy": change.policy,
-                "envoy": change.is_envoy,
-                "limit": change.limit,
-                "target": change.attributes,
-                "old": change.old,
-                "new": change.new,
-            })
-        });
-    }
+    operator.audit(&|| {
+        json!({
+            "action": change.action.name(),
+            "token": caller.grant.as_ref().map(|it| &it.name),
+            "address": address,
+            "id": change.id,
+            "policy": change.policy,
+            "envoy": change.is_envoy,
+            "limit": change.limit,
+            "target": change.attributes,
+            "old": change.old,
+            "new": change.new,
+        })
+    });
 }
 
 impl Change {

@@ -17,13 +17,12 @@ static UNDELIVERED: HeaderName = HeaderName::from_static("tollgate-undelivered")
 pub(super) fn report(operator: &impl Operator, endpoint: Endpoint, headers: &HeaderMap) {
     if (has_header(headers, &UNCHECKED) || has_header(headers, &UNDELIVERED))
         && endpoint.takes_unchecked_count()
-        && let Some(inspector) = operator.inspector()
     {
         if let Some(count) = count(headers, &UNCHECKED) {
-            inspector.count_unchecked(count);
+            operator.count_unchecked(count);
         }
         if let Some(count) = count(headers, &UNDELIVERED) {
-            inspector.count_undelivered(count);
+            operator.count_undelivered(count);
         }
     }
 }

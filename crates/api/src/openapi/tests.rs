@@ -416,12 +416,7 @@ async fn every_documented_field_of_an_operator_response_is_written() {
     for name in ["Handoff", "Motion"] {
         assert_eq!(all(&[&cluster["motion"]]), properties(name));
     }
-    tester
-        .operator
-        .overrides
-        .reach_warning
-        .set("cut off")
-        .unwrap();
+    tester.operator.reach_warning.set("cut off").unwrap();
     let switched = tester
         .put("/v1/switches/kill", r#"{"on": false}"#)
         .await

@@ -1,75 +1,12 @@
-//! The trait through which the operator endpoints change overrides and blocks, and their JSON form.
+//! The JSON form of overrides and blocks.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::collections::BTreeMap;
 
-use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
-use tollgate_limit::{
-    Override, OverrideChange, OverrideError, OverrideId, OverrideSpec, SpecError, TierNumber,
-};
+use tollgate_limit::{Override, TierNumber};
 use utoipa::ToSchema;
 
-/// The cluster's overrides and blocks, through one node.
-pub trait OverrideStore: Send + Sync {
-    /// Sets all of these overrides or none, and completes when they are saved.
-    fn set(
-        &self,
-        specs: Vec<OverrideSpec>,
-    ) -> BoxFuture<'_, Result<Vec<Arc<Override>>, OverrideError>>;
-
-    /// Removes an override, and completes when that is saved.
-    fn remove(&self, id: OverrideId) -> BoxFuture<'_, Result<(), OverrideError>>;
-
-    /// Completes when the changes so far, including those of the switches, are saved.
-    fn commit(&self) -> BoxFuture<'_, Result<(), OverrideError>>;
-
-    /// At most `count` overrides in the order of their ids, starting after `after`.
-    ///
-    /// # Errors
-    /// [`OverrideError::CatchingUp`].
-    fn list(
-        &self,
-        after: Option<OverrideId>,
-        count: usize,
-    ) -> Result<Vec<Arc<Override>>, OverrideError>;
-
-    /// Why an override does not apply under this node's policies; `None` if it does.
-    fn why_inactive(&self, value: &Override) -> Option<SpecError>;
-
-    /// Why an override may not select the checks that the operator has in mind.
-    fn warnings(&self, value: &Override) -> Vec<String>;
-
-    /// The numbers for `GET /metrics`.
-    fn override_metrics(&self) -> OverrideMetrics;
-
-    /// As [`set`](Self::set), and also returns what each override replaced.
-    fn change(
-        &self,
-        specs: Vec<OverrideSpec>,
-    ) -> BoxFuture<'_, Result<Vec<OverrideChange>, OverrideError>> {
-        let change = |entry| OverrideChange {
-            entry,
-            replaced: None,
-            is_prolonged: false,
-        };
-        Box::pin(async move { Ok(self.set(specs).await?.into_iter().map(change).collect()) })
-    }
-
-    /// What the operator should know about an override that was just set, in addition to its [`warnings`](Self::warnings).
-    fn change_warnings(&self, _value: &Override) -> Vec<String> {
-        Vec::new()
-    }
-
-    /// Why the change that was just made may be missing on most of the cluster.
-    fn reach_warning(&self) -> Option<&'static str> {
-        None
-    }
-
-    /// Whether an override has exactly these attributes, in any spelling.
-    fn has_attributes(&self, _value: &Override, _given: &[(String, String)]) -> bool {
-        false
-    }
-}
+use super::Operator;
 
 /// The numbers of a node's overrides.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -154,7 +91,7 @@ pub struct OverridesBody {
 }
 
 impl OverrideBody {
-    pub(crate) fn new(value: &Override, store: &dyn OverrideStore) -> Self {
+    pub(crate) fn new(value: &Override, operator: &dyn Operator) -> Self {
         let attributes = value.attributes.iter();
         let attributes = attributes.map(|it| (it.name.clone(), it.value.clone()));
         Self {
@@ -167,8 +104,8 @@ impl OverrideBody {
             note: value.note.clone(),
             set_at_ms: value.set_at_ms,
             expires_at_ms: value.expires_at_ms,
-            inactive: store.why_inactive(value).map(|it| it.wrong),
-            warnings: store.warnings(value),
+            inactive: operator.why_inactive(value).map(|it| it.wrong),
+            warnings: operator.override_warnings(value),
         }
     }
 

@@ -23,7 +23,7 @@ use utoipa::ToSchema;
 use self::tiers::TierView;
 pub use self::tiers::TierViewBody;
 use super::{
-    CounterError, CounterView, IdentifiedCounter, Inspector, OverrideStore,
+    CounterError, CounterView, IdentifiedCounter, Operator,
     overrides::OverrideBody,
     policies::RuleBody,
     refusals::{RefusalHistoryBody, RefusalsBody},
@@ -35,7 +35,7 @@ pub(crate) const MAX_COUNTERS: usize = Inspection::MAX_ALIASES;
 
 /// The attributes of an operator's query, in which a mask stands for its credential.
 pub(crate) struct Customer<'a> {
-    inspector: &'a dyn Inspector,
+    operator: &'a dyn Operator,
     attributes: Attributes<'a>,
     /// The same, before short masks were completed from the overrides.
     given: Attributes<'a>,
@@ -129,11 +129,11 @@ pub(crate) async fn read_usage<'p>(
 
 impl<'a> Customer<'a> {
     pub(crate) fn new(
-        inspector: &'a dyn Inspector,
+        operator: &'a dyn Operator,
         pairs: &'a [(String, String)],
     ) -> Result<Self, AttributeError> {
         let mut customer = Self {
-            inspector,
+            operator,
             attributes: Attributes::new(),
             given: Attributes::new(),
             guessed: None,
@@ -159,7 +159,7 @@ impl<'a> Customer<'a> {
 
     fn insert(&mut self, name: &'a str, value: &'a str) -> Result<(), AttributeError> {
         self.given.insert(name, value)?;
-        let full = is_mask(value).then(|| self.inspector.full_mask(value));
+        let full = is_mask(value).then(|| self.operator.full_mask(value));
         match full.flatten() {
             Some(full) => self.attributes.insert(name, full),
             None => self.attributes.insert(name, value),
@@ -198,17 +198,17 @@ impl<'a> Customer<'a> {
     /// The block or `unlimited` override that decides the customer's checks of a limit of `policy`, if any.
     pub(crate) fn ruling(&self, policy: &Policy, limit: &Limit) -> Option<Ruling> {
         let block = self
-            .inspector
+            .operator
             .block_for(limit.policy(), &self.as_one_caller(policy));
         block.map(Ruling::Blocked).or_else(|| {
-            let by = self.inspector.override_for(limit, &self.attributes)?;
+            let by = self.operator.override_for(limit, &self.attributes)?;
             (by.value == TierNumber::Unlimited).then_some(Ruling::Unlimited(by))
         })
     }
 
     /// If each key has its own start, a used counter knows the end better than the query does.
     fn period_end_ms(&self, limit: &Limit, view: Option<&CounterView>) -> Option<u64> {
-        let now_ms = self.inspector.unix_ms();
+        let now_ms = self.operator.unix_ms();
         let by_rule = limit.period_end_ms(&self.attributes, Nanos::from_millis(now_ms))?;
         let Some(start) = limit.start_attribute() else {
             return Some(by_rule);
@@ -226,7 +226,7 @@ impl<'a> Customer<'a> {
     fn plan<'p>(&self, policies: &[(&str, &'p Policy)]) -> Plan<'p> {
         let (mut found, mut skipped, mut blocks) = (Vec::new(), Vec::new(), Vec::new());
         for &(name, policy) in policies {
-            let block = self.inspector.block_for(name, &self.as_one_caller(policy));
+            let block = self.operator.block_for(name, &self.as_one_caller(policy));
             let block = block.filter(|it| !blocks.contains(it));
             blocks.extend(block);
             let is_given = |name: &String| self.attributes.value(name).is_some();
@@ -265,7 +265,11 @@ impl<'a> Customer<'a> {
         let reads = plan.found.into_iter().map(|mut found| async move {
             found.key = self.key_of(found.limit, keys);
             let view = match self.identify(&found, keys) {
-                Ok(counter) => self.inspector.read(counter).await.map_err(UsageError::from),
+                Ok(counter) => self
+                    .operator
+                    .read_identified(counter)
+                    .await
+                    .map_err(UsageError::from),
                 Err(error) => Err(error),
             };
             if view.is_ok() || found.rule.is_none() {
@@ -326,7 +330,7 @@ impl<'a> Customer<'a> {
     }
 
     fn find<'p>(&self, limit: &'p Arc<Limit>) -> Found<'p> {
-        let by = self.inspector.override_for(limit, &self.attributes);
+        let by = self.operator.override_for(limit, &self.attributes);
         let rule = match &by {
             Some(by) => limit.rule_under(by, &self.attributes),
             None => limit.rule_of(&self.attributes),
@@ -352,7 +356,7 @@ impl<'a> Customer<'a> {
         let aliases = masked
             .filter_map(|it| it.alias_of(&self.attributes))
             .collect();
-        self.inspector.resolve_aliases(aliases).await
+        self.operator.resolve_aliases(aliases).await
     }
 
     fn key_of(&self, limit: &Limit, resolved: &BTreeMap<KeyHash, KeyHash>) -> Option<KeyHash> {
@@ -560,14 +564,14 @@ impl UsageBody {
     pub(crate) fn new(
         usages: &[Usage<'_>],
         customers: &[Customer<'_>],
-        store: &dyn OverrideStore,
+        operator: &dyn Operator,
     ) -> Self {
         let mut body = Self::default();
         let (mut blocks, mut skipped) = (BTreeSet::new(), BTreeSet::new());
         for (usage, customer) in usages.iter().zip(customers) {
-            body.add_limits(usage, customer, store);
+            body.add_limits(usage, customer, operator);
             for block in usage.blocks.iter().filter(|it| blocks.insert(it.id)) {
-                body.blocks.push(OverrideBody::new(block, store));
+                body.blocks.push(OverrideBody::new(block, operator));
             }
             for (limit, reason) in &usage.skipped {
                 let (policy, name) = (limit.policy(), limit.name());
@@ -584,13 +588,13 @@ impl UsageBody {
     }
 
     /// Asks the members for the recent refusals of the listed counters, and whether they know their tenants.
-    pub(crate) async fn add_refusals(&mut self, inspector: &dyn Inspector) {
-        let now_ms = inspector.unix_ms();
+    pub(crate) async fn add_refusals(&mut self, operator: &dyn Operator) {
+        let now_ms = operator.unix_ms();
         let keys = BTreeSet::from_iter(self.limits.iter().filter_map(LimitUsageBody::refusal_key));
         let has_tenant = self.limits.iter().any(|limit| limit.tenant.is_some());
-        let tenants = OptionFuture::from(has_tenant.then(|| inspector.cluster_tenants()));
+        let tenants = OptionFuture::from(has_tenant.then(|| operator.cluster_tenants()));
         let (refusals, tenants) =
-            join(inspector.cluster_refusals(Vec::from_iter(keys)), tenants).await;
+            join(operator.cluster_refusals(Vec::from_iter(keys)), tenants).await;
         let tenants = tenants.unwrap_or_default();
         for limit in &mut self.limits {
             limit.refusals = limit
@@ -613,12 +617,7 @@ impl UsageBody {
             .for_each(OverrideBody::redact_if_shared);
     }
 
-    fn add_limits(
-        &mut self,
-        usage: &Usage<'_>,
-        customer: &Customer<'_>,
-        store: &dyn OverrideStore,
-    ) {
+    fn add_limits(&mut self, usage: &Usage<'_>, customer: &Customer<'_>, operator: &dyn Operator) {
         let given = &customer.attributes;
         let limits = usage.limits.iter().map(|(found, view)| {
             let limit = &**found.limit;
@@ -641,7 +640,7 @@ impl UsageBody {
                     .map(str::to_owned)
                     .collect(),
                 tiers: Vec::from_iter(found.tiers.iter().map(|it| TierViewBody::new(limit, it))),
-                by: found.by.as_ref().map(|it| OverrideBody::new(it, store)),
+                by: found.by.as_ref().map(|it| OverrideBody::new(it, operator)),
                 counter: view.as_ref().ok().map(CounterUsageBody::new),
                 period_end_ms: customer.period_end_ms(limit, view.as_ref().ok()),
                 error: view

@@ -102,7 +102,7 @@ impl Tap {
 
     /// Records a call that was rejected before it became a check. `error` must not quote the call's values.
     #[cold]
-    pub(crate) fn observe_rejection(self: &Arc<Self>, call: &str, error: impl Display) {
+    pub fn observe_rejection(self: &Arc<Self>, call: &str, error: impl Display) {
         if let Some(sample) = self.sample(&Candidate::OPAQUE) {
             sample.record(TappedCheck {
                 call: call.to_owned(),

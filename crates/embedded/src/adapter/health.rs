@@ -9,7 +9,7 @@ use tollgate_limit::{Nanos, NodeId};
 use tollgate_node::{InspectionError, Node, TokioClock};
 use tollgate_wire::{frame::MAX_PEER_FRAME, identity::Phase, peer::health::HealthReport};
 
-use super::{NodeAdapter, metrics::to_u64, overrides, switches};
+use super::{NodeAdapter, metrics::to_u64, operator::override_warnings, switches};
 use crate::warnings::{
     MEMBERS, Survey,
     bans::{self, ListedBans},
@@ -162,7 +162,7 @@ impl NodeAdapter {
         add(&mut report, WarningKind::Evictions, texts);
         let advice = node.quota_memory_advice();
         add(&mut report, WarningKind::QuotaMemory, advice);
-        let texts = overrides::warnings(node);
+        let texts = override_warnings(node);
         add(&mut report, WarningKind::Overrides, texts);
         add(&mut report, WarningKind::Events, self.event_problems());
         if let Some(mut persistence) = self.persistence() {

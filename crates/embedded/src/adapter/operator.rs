@@ -1,24 +1,45 @@
-//! Implements the operator endpoints: cluster status, traffic, counters, switches and readiness.
+//! Implements the operator endpoints.
 
 use std::{
-    pin::Pin,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, atomic::Ordering},
 };
 
+use futures_util::future::BoxFuture;
+use serde_json::Value;
 use tollgate_api::{
-    ClusterView, ConnectivityView, CounterError, CounterQuery, CounterView, ForgetError,
-    HandoffView, IdentifiedCounter, Inspector, KeyTraffic, LimitMetrics, LimitTraffic, MemberView,
-    Metrics, Operator, OverrideStore, PathView, PersistenceView, Readiness, ShortTimeout, Switch,
-    Switches, TrafficView,
+    ClusterEvents, ClusterRefusals, ClusterView, ClusterWarnings, ConnectivityView, CounterError,
+    CounterQuery, CounterView, ForgetError, HandoffView, IdentifiedCounter, KeyTraffic,
+    LimitMetrics, LimitTraffic, MemberTraffic, MemberView, Metrics, Operator, OverrideMetrics,
+    PathView, PersistenceView, Readiness, ShortTimeout, Switch, Switches, TapQuery, TappedChecks,
+    TenantReports, TrafficView,
 };
-use tollgate_limit::{Attributes, DecidedBy, Limit, NodeId, Tally};
+use tollgate_limit::{
+    Attributes, DecidedBy, KeyHash, Limit, NodeId, Override, OverrideChange, OverrideError,
+    OverrideId, OverrideSpec, SpecError, Tally,
+};
 use tollgate_node::{
-    Connectivity, HotKey, MemberReport, Node, PeerReport, PersistenceReport, TokioClock,
+    Clock as _, Connectivity, HotKey, MemberReport, Node, PeerReport, PersistenceReport, TokioClock,
 };
 
-use super::{NodeAdapter, metrics, overrides, read_counter, switches};
+use super::{
+    NodeAdapter, events, health,
+    metrics::{self, to_u64},
+    read_counter, switches, tap,
+};
+use crate::warnings::fair_share;
 
 impl NodeAdapter {
+    fn override_metrics(&self) -> OverrideMetrics {
+        let (report, mut metrics) = (self.node.overrides_report(), OverrideMetrics::default());
+        metrics.overrides = to_u64(report.overrides);
+        metrics.inactive = to_u64(report.inactive);
+        metrics.tombstones = to_u64(report.tombstones);
+        metrics.is_save_failing = report.save_error.is_some();
+        metrics.is_damaged = report.damaged_file.is_some();
+        metrics
+    }
+
     /// The connectivity, with every problem but those of overrides.
     pub(super) fn node_problems(&self) -> ConnectivityView {
         let mut view = connectivity_view(self.node.connectivity());
@@ -44,8 +65,8 @@ impl Operator for NodeAdapter {
             certificate_remaining: self.certificates.remaining().into(),
             switches: switches(&self.node),
             motion: HandoffView {
-                incoming: metrics::to_u64(report.replicas.incoming_slots),
-                outgoing: metrics::to_u64(report.replicas.outgoing_slots),
+                incoming: to_u64(report.replicas.incoming_slots),
+                outgoing: to_u64(report.replicas.outgoing_slots),
                 is_warm: report.replicas.is_warm,
             },
             members: report
@@ -58,16 +79,8 @@ impl Operator for NodeAdapter {
 
     fn connectivity(&self) -> ConnectivityView {
         let mut view = self.node_problems();
-        view.problems.extend(overrides::warnings(&self.node));
+        view.problems.extend(override_warnings(&self.node));
         view
-    }
-
-    fn overrides(&self) -> Option<&dyn OverrideStore> {
-        Some(self)
-    }
-
-    fn inspector(&self) -> Option<&dyn Inspector> {
-        Some(self)
     }
 
     fn forget_member(&self, id: &NodeId) -> Result<(), ForgetError> {
@@ -92,26 +105,12 @@ impl Operator for NodeAdapter {
         traffic_view(&self.node)
     }
 
-    fn counter(
-        &self,
-        query: CounterQuery,
-    ) -> Pin<Box<dyn Future<Output = Result<CounterView, CounterError>> + Send>> {
-        let limit = limit_of(&self.node, &query);
-        let node = Arc::clone(&self.node);
-        Box::pin(async move { read_counter(&node, identify(&node, limit?, query)?).await })
+    fn counter(&self, query: CounterQuery) -> BoxFuture<'_, Result<CounterView, CounterError>> {
+        Box::pin(async { self.read_identified(identify(&self.node, query)?).await })
     }
 
-    fn reset(
-        &self,
-        query: CounterQuery,
-    ) -> Pin<Box<dyn Future<Output = Result<(), CounterError>> + Send>> {
-        let limit = limit_of(&self.node, &query);
-        let node = Arc::clone(&self.node);
-        Box::pin(async move {
-            let counter = identify(&node, limit?, query)?;
-            let reset = node.reset(counter.key, counter.rule).await;
-            reset.map_err(|_unreachable| CounterError::Unreachable)
-        })
+    fn reset(&self, query: CounterQuery) -> BoxFuture<'_, Result<(), CounterError>> {
+        Box::pin(async { self.reset_identified(identify(&self.node, query)?).await })
     }
 
     fn set_switch(&self, switch: Switch, on: bool) -> Switches {
@@ -172,6 +171,228 @@ impl Operator for NodeAdapter {
             ..metrics::snapshot(&self.node)
         }
     }
+
+    fn unix_ms(&self) -> u64 {
+        self.node.clock().unix_millis(self.node.now())
+    }
+
+    fn cluster_traffic(&self, step_ms: u32, lag_ms: u32) -> BoxFuture<'_, Vec<MemberTraffic>> {
+        Box::pin(async move {
+            let reports = self.node.cluster_traffic(step_ms, lag_ms).await.into_iter();
+            reports
+                .map(|(node, report)| (node, report.map_err(|error| error.to_string())))
+                .collect()
+        })
+    }
+
+    fn cluster_tenants(&self) -> BoxFuture<'_, TenantReports> {
+        Box::pin(async move {
+            let mut gathered = TenantReports::default();
+            let policies = self.node.policies();
+            if fair_share::shared_limits(&policies).next().is_none() {
+                return gathered;
+            }
+            let (tenants, buckets) =
+                tokio::join!(self.node.cluster_tenants(), self.node.cluster_buckets());
+            gathered.buckets = buckets;
+            for (node, response) in tenants {
+                match response {
+                    Ok(report) => gathered.reports.push(report),
+                    Err(error) => {
+                        gathered.missing.insert(node.to_string(), error.to_string());
+                    }
+                }
+            }
+            gathered
+        })
+    }
+
+    fn cluster_warnings(&self) -> BoxFuture<'_, ClusterWarnings> {
+        Box::pin(health::cluster_warnings(&self.node))
+    }
+
+    fn warning_counts(&self) -> BoxFuture<'_, Vec<(&'static str, u64)>> {
+        Box::pin(self.warning_counts.read(&self.node))
+    }
+
+    fn cluster_events(&self, policies: Option<BTreeSet<String>>) -> BoxFuture<'_, ClusterEvents> {
+        Box::pin(events::cluster_events(&self.node, policies))
+    }
+
+    fn cluster_tap(&self, query: TapQuery) -> BoxFuture<'_, TappedChecks> {
+        Box::pin(async move { tap::poll_cluster(&self.node, &query).await })
+    }
+
+    fn tap_rejection(&self, protocol: &'static str, message: &str) {
+        if let Some(tap) = self.tap.if_in_use() {
+            tap.observe_rejection(protocol, message);
+        }
+    }
+
+    fn cluster_refusals(&self, keys: Vec<KeyHash>) -> BoxFuture<'_, ClusterRefusals> {
+        Box::pin(async move {
+            let mut found = ClusterRefusals::default();
+            let departure = *self.last_departure.lock();
+            let complete_ms = departure.map_or(u64::MAX, |at| {
+                self.node.now().saturating_sub(at).ceil_millis()
+            });
+            for (member, response) in self.node.cluster_refusals(keys.clone()).await {
+                let reason = match response {
+                    Ok(refusals) => {
+                        for (key, mut refusals) in keys.iter().zip(refusals) {
+                            refusals.covered_ms = refusals.covered_ms.min(complete_ms);
+                            found.by_key.entry(*key).or_default().push(refusals);
+                        }
+                        continue;
+                    }
+                    Err(error) => error.to_string(),
+                };
+                found.missing.insert(member.to_string(), reason);
+            }
+            found
+        })
+    }
+
+    fn count_unchecked(&self, requests: u32) {
+        self.unchecked.lock().add(self.node.now(), requests.into());
+        if let Some(events) = self.events.get() {
+            events.count_unchecked(requests.into());
+        }
+    }
+
+    fn count_undelivered(&self, adjustments: u32) {
+        if let Some(events) = self.events.get() {
+            events.count_undelivered(adjustments.into());
+        }
+    }
+
+    fn audit(&self, data: &dyn Fn() -> Value) {
+        if let Some(events) = self.events.get() {
+            events.audit(&data());
+        }
+    }
+
+    fn resolve_aliases(&self, aliases: Vec<KeyHash>) -> BoxFuture<'_, BTreeMap<KeyHash, KeyHash>> {
+        Box::pin(self.node.resolve_aliases(aliases))
+    }
+
+    fn full_mask(&self, mask: &str) -> Option<String> {
+        self.node.full_mask(mask)
+    }
+
+    fn override_for(&self, limit: &Limit, attributes: &Attributes<'_>) -> Option<Arc<Override>> {
+        self.node.override_for(limit, attributes)
+    }
+
+    fn block_for(&self, policy: &str, attributes: &Attributes<'_>) -> Option<Arc<Override>> {
+        let block = self.node.block_for(policy, attributes)?;
+        let id = block.override_id()?;
+        let previous = OverrideId::new(id.number().saturating_sub(1));
+        let next = self.node.overrides(Some(previous), 1).ok()?.pop();
+        next.filter(|it| it.id == id)
+    }
+
+    fn read_identified(
+        &self,
+        counter: IdentifiedCounter,
+    ) -> BoxFuture<'_, Result<CounterView, CounterError>> {
+        Box::pin(read_counter(&self.node, counter))
+    }
+
+    fn reset_identified(
+        &self,
+        counter: IdentifiedCounter,
+    ) -> BoxFuture<'_, Result<(), CounterError>> {
+        Box::pin(async move {
+            let reset = self.node.reset(counter.key, counter.rule).await;
+            reset.map_err(|_unreachable| CounterError::Unreachable)
+        })
+    }
+
+    fn remove_override(&self, id: OverrideId) -> BoxFuture<'_, Result<(), OverrideError>> {
+        Box::pin(self.node.remove_override(id))
+    }
+
+    fn commit(&self) -> BoxFuture<'_, Result<(), OverrideError>> {
+        Box::pin(self.node.commit_operator_state())
+    }
+
+    fn overrides(
+        &self,
+        after: Option<OverrideId>,
+        count: usize,
+    ) -> Result<Vec<Arc<Override>>, OverrideError> {
+        self.node.overrides(after, count)
+    }
+
+    fn why_inactive(&self, value: &Override) -> Option<SpecError> {
+        self.node.why_inactive(value)
+    }
+
+    fn override_warnings(&self, value: &Override) -> Vec<String> {
+        self.node.override_warnings(value)
+    }
+
+    fn set_overrides(
+        &self,
+        specs: Vec<OverrideSpec>,
+    ) -> BoxFuture<'_, Result<Vec<OverrideChange>, OverrideError>> {
+        Box::pin(self.node.set_overrides(specs))
+    }
+
+    fn change_warnings(&self, value: &Override) -> Vec<String> {
+        let mut warnings = self.node.network_warnings(value);
+        let uncovered = self.front_ends_without_policies.lock().clone();
+        if value.is_block() && !uncovered.is_empty() {
+            warnings.push(format!(
+                "blocks do not apply to {}, where checks name no policy",
+                uncovered.join(" or ")
+            ));
+        }
+        let switches = switches(&self.node);
+        if switches.kill || switches.shadow {
+            let name = if switches.kill { "kill" } else { "shadow" };
+            warnings.push(format!(
+                "the {name} switch is on, so no check is refused; `tollgate switch {name} off` ends that"
+            ));
+        }
+        warnings
+    }
+
+    fn reach_warning(&self) -> Option<&'static str> {
+        self.node.reach_warning()
+    }
+
+    fn override_has_attributes(&self, value: &Override, given: &[(String, String)]) -> bool {
+        self.node.override_has_attributes(value, given)
+    }
+}
+
+/// The warnings about overrides that `status` shows.
+pub(super) fn override_warnings(node: &Node) -> Vec<String> {
+    let (report, mut warnings) = (node.overrides_report(), Vec::new());
+    if report.inactive > 0 {
+        warnings.push(format!(
+            "{} of the overrides do not fit this node's policies; `tollgate overrides list` says why",
+            report.inactive
+        ));
+    }
+    if report.stale_masks > 0 {
+        warnings.push(format!(
+            "{} of the overrides may no longer match their credential after a reload; `tollgate overrides list` marks them",
+            report.stale_masks
+        ));
+    }
+    if let Some(file) = &report.damaged_file {
+        warnings.push(format!(
+            "the saved overrides were damaged, so blocks may be lost unless another member had them; \
+             check `tollgate overrides list`, and then delete {}",
+            file.display()
+        ));
+    }
+    let failure = report.save_error;
+    warnings.extend(failure.map(|it| format!("cannot save overrides and switches: {it}; a restart may lose them, so check the disk of data_dir")));
+    warnings
 }
 
 /// The limit that a query names.
@@ -192,11 +413,8 @@ fn limit_of(node: &Node, query: &CounterQuery) -> Result<Arc<Limit>, CounterErro
 }
 
 /// The counter that a query names, under any override.
-fn identify(
-    node: &Node,
-    limit: Arc<Limit>,
-    query: CounterQuery,
-) -> Result<IdentifiedCounter, CounterError> {
+fn identify(node: &Node, query: CounterQuery) -> Result<IdentifiedCounter, CounterError> {
+    let limit = limit_of(node, &query)?;
     let mut attributes = Attributes::new();
     for (name, value) in query.attributes {
         attributes.insert(name, value)?;

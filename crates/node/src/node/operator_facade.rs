@@ -20,18 +20,6 @@ impl Node {
     pub async fn set_overrides(
         &self,
         specs: Vec<OverrideSpec>,
-    ) -> Result<Vec<Arc<Override>>, OverrideError> {
-        let changes = self.change_overrides(specs).await?;
-        Ok(changes.into_iter().map(|it| it.entry).collect())
-    }
-
-    /// As [`set_overrides`](Self::set_overrides), and also returns what each override replaced.
-    ///
-    /// # Errors
-    /// [`OverrideError`].
-    pub async fn change_overrides(
-        &self,
-        specs: Vec<OverrideSpec>,
     ) -> Result<Vec<OverrideChange>, OverrideError> {
         let changes = self.operator_state.set_overrides(specs)?;
         self.operator_state.commit().await.map(|()| changes)

@@ -59,7 +59,11 @@ fn lasting(mut spec: OverrideSpec, lifetime: Nanos) -> OverrideSpec {
 }
 
 async fn set(node: &Node, spec: OverrideSpec) -> Arc<Override> {
-    node.set_overrides(vec![spec]).await.unwrap().remove(0)
+    node.set_overrides(vec![spec])
+        .await
+        .unwrap()
+        .remove(0)
+        .entry
 }
 
 fn listed(node: &Node) -> Option<Vec<Arc<Override>>> {
@@ -309,7 +313,8 @@ fn what_is_acknowledged_survives_killing_all_nodes_at_once() {
 fn replacing_every_node_in_turn_keeps_the_overrides_without_any_disk() {
     run(3, false, async |rig| {
         let specs = (0..600).map(|it| raise(&it.to_string(), it)).collect();
-        let mut all = node(rig, 1).set_overrides(specs).await.unwrap();
+        let changes = node(rig, 1).set_overrides(specs).await.unwrap();
+        let mut all: Vec<_> = changes.into_iter().map(|change| change.entry).collect();
         node(rig, 1)
             .remove_override(all.remove(0).id)
             .await

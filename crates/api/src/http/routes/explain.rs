@@ -25,7 +25,7 @@ use crate::{
     },
     limiter::Checker,
     operator::{
-        Inspector, Operator,
+        Operator,
         json::{CountedResponsesBody, ExplanationBody, LimitExplanationBody},
     },
 };
@@ -39,7 +39,7 @@ pub(super) async fn explain<C: Checker, O: Operator>(
     body.and_then(|body| {
         respond_to(
             &*shared.checker,
-            shared.operator.inspector(),
+            &*shared.operator,
             &shared.config.trusted_proxies,
             &caller,
             &body,
@@ -50,7 +50,7 @@ pub(super) async fn explain<C: Checker, O: Operator>(
 
 fn respond_to(
     checker: &impl Checker,
-    inspector: Option<&dyn Inspector>,
+    operator: &impl Operator,
     trusted_proxies: &[IpNet],
     caller: &Caller,
     body: &[u8],
@@ -67,7 +67,7 @@ fn respond_to(
         .ok_or_else(|| Problem::unknown_policy(check.policy(), &policies))?;
     let limits = policy.limits().iter();
     let names = attributes.iter().map(|(name, _)| name);
-    let block = inspector.and_then(|it| it.block_for(check.policy(), attributes));
+    let block = operator.block_for(check.policy(), attributes);
     let body = ExplanationBody {
         responses: counted_responses(checker, check.policy(), policy, trusted_proxies),
         blocked_by: block.map(|it| it.id.to_string()),

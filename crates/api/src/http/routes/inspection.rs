@@ -8,7 +8,7 @@ use axum::{
     extract::{Query, State},
     response::Response,
 };
-use http::{StatusCode, Uri};
+use http::Uri;
 use tollgate_limit::Policy;
 use tollgate_wire::peer::TrafficReport;
 
@@ -24,7 +24,7 @@ use crate::{
     },
     limiter::Checker,
     operator::{
-        ClusterWarning, Inspector, Operator, WarningKind,
+        ClusterWarning, Operator, WarningKind,
         cluster_traffic::ClusterTrafficBody,
         policies::PoliciesBody,
         tenants::TenantsBody,
@@ -46,10 +46,10 @@ pub(super) async fn cluster_traffic<C: Checker, O: Operator>(
     let scope = caller.scope();
     let body = async {
         let step_ms = period_ms(&uri)? / TrafficReport::STEPS;
-        let inspector = inspector(&shared)?;
-        let now_ms = inspector.unix_ms();
+        let operator = &shared.operator;
+        let now_ms = operator.unix_ms();
         let lag_ms = u32::try_from(now_ms % u64::from(step_ms)).unwrap_or(0);
-        let mut gathered = inspector.cluster_traffic(step_ms, lag_ms).await;
+        let mut gathered = operator.cluster_traffic(step_ms, lag_ms).await;
         for report in gathered.iter_mut().filter_map(|(_, it)| it.as_mut().ok()) {
             restrict(report, scope);
         }
@@ -83,33 +83,31 @@ pub(super) async fn cluster_warnings<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
     Extension(caller): Extension<Caller>,
 ) -> Response {
-    let body = async {
-        let (mut found, scope) = (inspector(&shared)?.cluster_warnings().await, caller.scope());
-        for member in &mut found.members {
-            member.policies.retain(|name, _| scope.contains(name));
-        }
-        found
-            .warnings
-            .retain(|it| it.policy.as_deref().is_none_or(|name| scope.contains(name)));
-        found
-            .unmatched
-            .retain(|limit| scope.contains(&limit.policy));
-        found.advice.retain(|finding| {
-            finding
-                .policy
-                .as_deref()
-                .map_or_else(|| scope.is_all(), |name| scope.contains(name))
-        });
-        found.bans.retain(|ban| scope.contains(&ban.policy));
-        found.shadow_bans.retain(|ban| scope.contains(&ban.policy));
-        found.pauses.retain(|pause| scope.contains(&pause.policy));
-        if !scope.is_all() {
-            redact(&mut found.warnings, scope);
-        }
-        found.scope = scope.0.cloned();
-        Ok(to_json(&found))
-    };
-    json_response(body.await)
+    let mut found = shared.operator.cluster_warnings().await;
+    let scope = caller.scope();
+    for member in &mut found.members {
+        member.policies.retain(|name, _| scope.contains(name));
+    }
+    found
+        .warnings
+        .retain(|it| it.policy.as_deref().is_none_or(|name| scope.contains(name)));
+    found
+        .unmatched
+        .retain(|limit| scope.contains(&limit.policy));
+    found.advice.retain(|finding| {
+        finding
+            .policy
+            .as_deref()
+            .map_or_else(|| scope.is_all(), |name| scope.contains(name))
+    });
+    found.bans.retain(|ban| scope.contains(&ban.policy));
+    found.shadow_bans.retain(|ban| scope.contains(&ban.policy));
+    found.pauses.retain(|pause| scope.contains(&pause.policy));
+    if !scope.is_all() {
+        redact(&mut found.warnings, scope);
+    }
+    found.scope = scope.0.cloned();
+    json_response(Ok(to_json(&found)))
 }
 
 /// Hides the texts that could quote any policy, and merges the warnings that then read the same.
@@ -150,13 +148,9 @@ pub(super) async fn cluster_tenants<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
     Extension(caller): Extension<Caller>,
 ) -> Response {
-    let body = async {
-        let reports = inspector(&shared)?.cluster_tenants().await;
-        Ok(to_json(&TenantsBody::new(reports, |policy| {
-            caller.scope().contains(policy)
-        })))
-    };
-    json_response(body.await)
+    let reports = shared.operator.cluster_tenants().await;
+    let body = TenantsBody::new(reports, |policy| caller.scope().contains(policy));
+    json_response(Ok(to_json(&body)))
 }
 
 /// `GET /v1/cluster/events`.
@@ -164,11 +158,9 @@ pub(super) async fn cluster_events<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
     Extension(caller): Extension<Caller>,
 ) -> Response {
-    let body = async {
-        let policies = caller.scope().0.cloned();
-        Ok(to_json(&inspector(&shared)?.cluster_events(policies).await))
-    };
-    json_response(body.await)
+    let policies = caller.scope().0.cloned();
+    let events = shared.operator.cluster_events(policies).await;
+    json_response(Ok(to_json(&events)))
 }
 
 /// `GET /v1/cluster/tap?session=&policy=&attr.<name>=&user_agent=&path=`.
@@ -179,7 +171,7 @@ pub(super) async fn cluster_tap<C: Checker, O: Operator>(
 ) -> Response {
     let body = async {
         let query = tap_query(&uri, caller.scope())?;
-        Ok(to_json(&inspector(&shared)?.cluster_tap(query).await))
+        Ok(to_json(&shared.operator.cluster_tap(query).await))
     };
     json_response(body.await)
 }
@@ -234,8 +226,7 @@ pub(super) async fn usage<C: Checker, O: Operator>(
     let scope = caller.scope();
     let body = async {
         let query = AttributeQuery::parse(&uri, ["policy", "value"], PARAMETERS)?;
-        let (inspector, loaded) = (inspector(&shared)?, shared.checker.policies());
-        let store = shared.operator.overrides().ok_or_else(unsupported)?;
+        let (operator, loaded) = (&*shared.operator, shared.checker.policies());
         let mut policies: Vec<_> = loaded
             .iter()
             .filter(|(name, _)| scope.contains(name))
@@ -251,7 +242,7 @@ pub(super) async fn usage<C: Checker, O: Operator>(
                 return Err(Problem::unknown_policy(wanted, &loaded));
             }
         }
-        let mut customers = customers(inspector, &policies, &query.attributes, value.as_deref())?;
+        let mut customers = customers(operator, &policies, &query.attributes, value.as_deref())?;
         if !scope.is_all() {
             for customer in &mut customers {
                 customer.restrict_masks(&policies);
@@ -261,9 +252,9 @@ pub(super) async fn usage<C: Checker, O: Operator>(
             let problem = format!("more than {MAX_COUNTERS} limits apply");
             Fault::new("policy", problem, "the name of one policy")
         })?;
-        let mut body = UsageBody::new(&usage, &customers, store);
+        let mut body = UsageBody::new(&usage, &customers, operator);
         body.lacks_policy_files = shared.checker.lacks_policy_files();
-        body.add_refusals(inspector).await;
+        body.add_refusals(operator).await;
         if !scope.is_all() {
             body.redact_shared_blocks();
         }
@@ -274,13 +265,13 @@ pub(super) async fn usage<C: Checker, O: Operator>(
 
 /// The customer with these attributes or, if there is a bare value, one for each attribute that it may belong to.
 fn customers<'a>(
-    inspector: &'a dyn Inspector,
+    operator: &'a dyn Operator,
     policies: &[(&str, &'a Policy)],
     attributes: &'a [(String, String)],
     value: Option<&'a str>,
 ) -> Result<Vec<Customer<'a>>, Fault> {
     const EXPECTED: &str = "the value of an attribute, such as `42`";
-    let given = || Customer::new(inspector, attributes).map_err(|it| Fault::attribute("attr", &it));
+    let given = || Customer::new(operator, attributes).map_err(|it| Fault::attribute("attr", &it));
     match value {
         None if attributes.is_empty() => {
             let expected = "at least one attribute, such as `attr.user=42`, or a `value`";
@@ -315,17 +306,6 @@ pub(super) async fn policies<C: Checker, O: Operator>(
     body.lacks_policy_files = shared.checker.lacks_policy_files();
     let body = to_json(&body);
     std::future::ready(json_response(Ok(body))).await
-}
-
-fn inspector<C, O: Operator>(shared: &Shared<C, O>) -> Result<&dyn Inspector, Problem> {
-    shared.operator.inspector().ok_or_else(unsupported)
-}
-
-fn unsupported() -> Problem {
-    Problem::new(
-        StatusCode::NOT_FOUND,
-        "this server cannot inspect a cluster",
-    )
 }
 
 fn period_ms(uri: &Uri) -> Result<u32, Fault> {

@@ -34,7 +34,7 @@ use crate::{
     },
     limiter::Checker,
     operator::{
-        CounterError, CounterQuery, CounterView, Inspector, Operator,
+        CounterError, CounterQuery, CounterView, Operator,
         json::CounterBody,
         usage::{Customer, Ruling, UsageError},
     },
@@ -51,12 +51,12 @@ pub(super) struct AttributeQuery<const N: usize> {
 }
 
 /// The counter that a request names.
-enum Target<'s> {
+enum Target {
     Descriptor(DescriptorQuery),
     /// The node computes the key from the query.
     Configured(CounterQuery),
     /// A counter of an inline limit, or one that a masked key stands for.
-    Identified(&'s dyn Inspector, IdentifiedCounter),
+    Identified(IdentifiedCounter),
 }
 
 /// `GET /v1/keys`.
@@ -109,7 +109,7 @@ pub(super) async fn reset<C: Checker, O: Operator>(
                     .await
             }
             Target::Configured(query) => shared.operator.reset(query).await,
-            Target::Identified(inspector, counter) => inspector.clear(counter).await,
+            Target::Identified(counter) => shared.operator.reset_identified(counter).await,
         };
         if matches!(reset, Ok(()) | Err(CounterError::Unreachable)) {
             // The owner may have applied a request that timed out.
@@ -141,7 +141,7 @@ fn usage_text(state: &LimitCheck) -> String {
     }
 }
 
-impl Target<'_> {
+impl Target {
     /// Returns the name of the policy or domain, and the counter.
     async fn read<C, O: Operator>(
         &self,
@@ -156,9 +156,9 @@ impl Target<'_> {
                 query.policy.clone(),
                 shared.operator.counter(query.clone()).await,
             ),
-            Self::Identified(inspector, counter) => (
+            Self::Identified(counter) => (
                 counter.limit.policy().to_owned(),
-                inspector.read(counter.clone()).await,
+                shared.operator.read_identified(counter.clone()).await,
             ),
         })
     }
@@ -175,7 +175,7 @@ impl Target<'_> {
             Self::Configured(query) => policies
                 .policy(&query.policy)
                 .and_then(|policy| policy.limit(&query.limit)),
-            Self::Identified(_, counter) => Some(&counter.limit),
+            Self::Identified(counter) => Some(&counter.limit),
         };
         let tenant = limit.and_then(|limit| {
             limit
@@ -214,7 +214,7 @@ impl Target<'_> {
                 return Some((limit.name().to_owned(), key));
             }
             Self::Configured(query) => policies.policy(&query.policy)?.limit(&query.limit)?,
-            Self::Identified(_, counter) => &counter.limit,
+            Self::Identified(counter) => &counter.limit,
         };
         let mut given = Attributes::new();
         given.accept_masks();
@@ -231,11 +231,11 @@ impl Target<'_> {
     }
 }
 
-async fn target<'s, C: Checker, O: Operator>(
-    shared: &'s Shared<C, O>,
+async fn target<C: Checker, O: Operator>(
+    shared: &Shared<C, O>,
     scope: Scope<'_>,
     uri: &Uri,
-) -> Result<Target<'s>, Problem> {
+) -> Result<Target, Problem> {
     let masked = pairs(uri)?.into_iter().find(|(name, value)| {
         is_mask(value) || (name == "attr.url.query" && is_masked_query(value))
     });
@@ -250,17 +250,16 @@ async fn target<'s, C: Checker, O: Operator>(
     }
     let AttributeQuery { named, attributes } =
         AttributeQuery::parse(uri, ["policy", "limit", "inline"], PARAMETERS)?;
-    let (limit, inspector) = match (named, shared.operator.inspector()) {
-        ([None, None, Some(json)], Some(inspector)) => {
+    let limit = match named {
+        [None, None, Some(json)] => {
             scope.require_all("use inline limits")?;
-            let limit = inline_limit(&*shared.checker, &json, &attributes)?;
-            (limit, inspector)
+            inline_limit(&*shared.checker, &json, &attributes)?
         }
-        ([_, _, Some(_)], _) => {
+        [_, _, Some(_)] => {
             let expected = "either `inline`, or `policy` and `limit`";
             return Err(Fault::new("inline", "cannot be used here", expected).into());
         }
-        ([policy, limit, None], inspector) => {
+        [policy, limit, None] => {
             let policy = policy.unwrap_or_else(|| DEFAULT_POLICY.to_owned());
             let limit =
                 limit.ok_or_else(|| Fault::new("limit", "missing", "the name of a limit"))?;
@@ -269,7 +268,7 @@ async fn target<'s, C: Checker, O: Operator>(
             Problem::unless_decidable(&policy, &*shared.checker)?;
             scope.require_loaded(&policy, &policies)?;
             let known = policies.policy(&policy).and_then(|it| it.limit(&limit));
-            let Some(found) = known.cloned().zip(masked.and(inspector)) else {
+            let Some(found) = masked.and(known.cloned()) else {
                 return Ok(Target::Configured(CounterQuery {
                     policy,
                     limit,
@@ -279,9 +278,9 @@ async fn target<'s, C: Checker, O: Operator>(
             found
         }
     };
-    let customer = Customer::new(inspector, &attributes).map_err(CounterError::from)?;
+    let customer = Customer::new(&*shared.operator, &attributes).map_err(CounterError::from)?;
     match customer.counter(&limit).await {
-        Ok(counter) => Ok(Target::Identified(inspector, counter)),
+        Ok(counter) => Ok(Target::Identified(counter)),
         Err(UsageError::Counter(error)) => Err(error.into()),
         Err(error @ UsageError::UnknownMask { .. }) => {
             Err(Problem::new(StatusCode::NOT_FOUND, error.to_string()))
@@ -350,10 +349,10 @@ fn apply_ruling<C: Checker, O: Operator>(
         Some((name.strip_prefix("attr.")?.to_owned(), value.clone()))
     };
     let attributes: Vec<_> = query.iter().filter_map(attribute).collect();
-    let (inspector, policies) = (shared.operator.inspector()?, shared.checker.policies());
-    let customer = Customer::new(inspector, &attributes).ok()?;
+    let (operator, policies) = (&*shared.operator, shared.checker.policies());
+    let customer = Customer::new(operator, &attributes).ok()?;
     let ruling = customer.ruling(policies.policy(state.limit.policy())?, &state.limit)?;
-    let time_until = |unix_ms: u64| Nanos::from_millis(unix_ms.saturating_sub(inspector.unix_ms()));
+    let time_until = |unix_ms: u64| Nanos::from_millis(unix_ms.saturating_sub(operator.unix_ms()));
     (state.verdict.outcome, state.verdict.retry_after) = match &ruling {
         Ruling::Blocked(by) => (
             Outcome::Refuse(Reason::Banned),

@@ -63,10 +63,7 @@ pub(super) async fn metrics<C: Checker, O: Operator>(
 ) -> Response {
     let format = Format::negotiate(&headers);
     let state = Arc::clone(&shared);
-    let warnings = match shared.operator.inspector() {
-        Some(inspector) => inspector.warning_counts().await,
-        None => Vec::new(),
-    };
+    let warnings = shared.operator.warning_counts().await;
     let render = move || {
         let counts = Counts {
             requests: state.tally.read(),

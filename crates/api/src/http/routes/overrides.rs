@@ -38,8 +38,8 @@ use crate::{
     },
     limiter::Checker,
     operator::{
-        Inspector, Operator,
-        overrides::{OverrideBody, OverrideStore, OverridesBody},
+        Operator,
+        overrides::{OverrideBody, OverridesBody},
         usage::Customer,
     },
 };
@@ -58,7 +58,7 @@ pub(super) async fn set<C: Checker, O: Operator>(
     request: Request<Body>,
 ) -> Response {
     let setting = async {
-        let store = store(&shared)?;
+        let operator = &*shared.operator;
         let incoming = IncomingBody::new(request);
         let bytes = request::json_body(shared.body_limits(), incoming, EXAMPLE).await?;
         let json = serde_json::from_slice(&bytes);
@@ -69,23 +69,24 @@ pub(super) async fn set<C: Checker, O: Operator>(
         for spec in &specs {
             require_scope(caller.scope(), spec, &policies)?;
         }
-        let changes = change(&*shared.operator, store, &caller, &specs).await;
+        let changes = change(operator, &caller, &specs).await;
         let changes = changes.map_err(|error| problem(error, is_batch))?;
-        let reach = store.reach_warning();
-        let mut overrides = bodies(changes.iter().map(|it| &it.entry).collect(), store).await;
+        let reach = operator.reach_warning();
+        let mut overrides = bodies(changes.iter().map(|it| &it.entry).collect(), operator).await;
         for ((body, spec), change) in overrides.iter_mut().zip(&specs).zip(&changes) {
             tokio::task::consume_budget().await;
             body.warnings.extend(spec.credential_warnings(&policies));
             body.warnings.extend(change_warnings::replaced(change));
             body.warnings.extend(reach.map(str::to_owned));
-            body.warnings.extend(store.change_warnings(&change.entry));
+            body.warnings
+                .extend(operator.change_warnings(&change.entry));
             let proxies = &shared.config.trusted_proxies;
             body.warnings
                 .extend(change_warnings::trusted_proxy(&change.entry, proxies));
             // Finding a ban takes a request to the key's owner, which a batch cannot afford.
-            if let Some(inspector) = shared.operator.inspector().filter(|_| !is_batch) {
+            if !is_batch {
                 body.warnings
-                    .extend(ban_warning(inspector, &policies, spec).await);
+                    .extend(ban_warning(operator, &policies, spec).await);
             }
         }
         Ok(match overrides.as_slice() {
@@ -115,11 +116,10 @@ fn policy_of(spec: &OverrideSpec) -> Option<&str> {
 /// Sets overrides, and records that.
 async fn change(
     operator: &dyn Operator,
-    store: &dyn OverrideStore,
     caller: &Caller,
     specs: &[OverrideSpec],
 ) -> Result<Vec<OverrideChange>, OverrideError> {
-    let result = store.change(specs.to_vec()).await;
+    let result = operator.set_overrides(specs.to_vec()).await;
     for it in result.as_deref().unwrap_or_default() {
         tokio::task::consume_budget().await;
         audit::record(
@@ -128,7 +128,7 @@ async fn change(
             &Change::override_set(it.replaced.as_deref(), &it.entry),
         );
     }
-    // Unsaved overrides apply from memory, but the store returns neither their ids nor their masked keys.
+    // Unsaved overrides apply from memory, but the node returns neither their ids nor their masked keys.
     if matches!(result, Err(OverrideError::NotSaved(_))) {
         for spec in specs {
             let value = audit::value_text(spec.limit.as_deref(), spec.value);
@@ -142,18 +142,18 @@ async fn change(
 }
 
 /// Describes overrides. It yields now and then, because checks share the thread.
-async fn bodies(overrides: Vec<&Arc<Override>>, store: &dyn OverrideStore) -> Vec<OverrideBody> {
+async fn bodies(overrides: Vec<&Arc<Override>>, operator: &dyn Operator) -> Vec<OverrideBody> {
     let mut bodies = Vec::new();
     for entry in overrides {
         tokio::task::consume_budget().await;
-        bodies.push(OverrideBody::new(entry, store));
+        bodies.push(OverrideBody::new(entry, operator));
     }
     bodies
 }
 
 /// Warns if an override gives a new number to a banned key, because the ban stays.
 async fn ban_warning(
-    inspector: &dyn Inspector,
+    operator: &dyn Operator,
     policies: &Policies,
     spec: &OverrideSpec,
 ) -> Option<String> {
@@ -162,9 +162,9 @@ async fn ban_warning(
     if spec.value == TierNumber::Unlimited || limit.representative_rule()?.ban.is_none() {
         return None;
     }
-    let customer = Customer::new(inspector, spec.attributes.as_deref().unwrap_or_default()).ok()?;
+    let customer = Customer::new(operator, spec.attributes.as_deref().unwrap_or_default()).ok()?;
     let counter = customer.counter(limit).await.ok()?;
-    let verdict = inspector.read(counter).await.ok()?.state.verdict;
+    let verdict = operator.read_identified(counter).await.ok()?.state.verdict;
     (verdict.outcome == Outcome::Refuse(Reason::Banned)).then(|| {
         format!(
             "this key is banned, and a new limit does not lift the ban; a reset does: \
@@ -182,8 +182,8 @@ pub(super) async fn list<C: Checker, O: Operator>(
     uri: Uri,
 ) -> Response {
     let listing = async {
-        let (store, (after, size)) = (store(&shared)?, page_query(&uri)?);
-        let found = search(store, after, size + 1, |it| {
+        let (operator, (after, size)) = (&*shared.operator, page_query(&uri)?);
+        let found = search(operator, after, size + 1, |it| {
             caller.scope().contains_override(it)
         })
         .await;
@@ -191,7 +191,7 @@ pub(super) async fn list<C: Checker, O: Operator>(
         let page = found.iter().take(size);
         let last = found.get(size - 1).filter(|_| found.len() > size);
         Ok(to_json(&OverridesBody {
-            overrides: bodies(page.collect(), store).await,
+            overrides: bodies(page.collect(), operator).await,
             next: last.map(|it| it.id.to_string()),
         }))
     };
@@ -205,15 +205,15 @@ pub(super) async fn remove<C: Checker, O: Operator>(
     uri: Uri,
 ) -> Response {
     let removing = async {
-        let store = store(&shared)?;
+        let operator = &*shared.operator;
         let id = uri.path().strip_prefix(Endpoint::Override.path());
         let id = id
             .and_then(OverrideId::parse)
             .ok_or_else(|| Fault::new("id", "invalid", ID))?;
-        let entry = find(store, caller.scope(), id).map_err(|it| problem(it, false))?;
-        remove_entry(&*shared.operator, store, &caller, &entry).await?;
+        let entry = find(operator, caller.scope(), id).map_err(|it| problem(it, false))?;
+        remove_entry(operator, &caller, &entry).await?;
         let mut response = no_content(Ok(()));
-        let warning = store.reach_warning().and_then(|it| it.parse().ok());
+        let warning = operator.reach_warning().and_then(|it| it.parse().ok());
         response
             .headers_mut()
             .extend(warning.map(|it| (WARNING, it)));
@@ -225,11 +225,10 @@ pub(super) async fn remove<C: Checker, O: Operator>(
 /// Removes an override, and records that.
 async fn remove_entry(
     operator: &dyn Operator,
-    store: &dyn OverrideStore,
     caller: &Caller,
     entry: &Override,
 ) -> Result<(), Problem> {
-    let result = store.remove(entry.id).await;
+    let result = operator.remove_override(entry.id).await;
     if matches!(result, Ok(()) | Err(OverrideError::NotSaved(_))) {
         audit::record(operator, caller, &Change::override_removed(entry));
     }
@@ -237,26 +236,26 @@ async fn remove_entry(
 }
 
 fn find(
-    store: &dyn OverrideStore,
+    operator: &dyn Operator,
     scope: Scope<'_>,
     id: OverrideId,
 ) -> Result<Arc<Override>, OverrideError> {
     let previous = OverrideId::new(id.number().saturating_sub(1));
-    let next = store.list(Some(previous), 1)?.pop();
+    let next = operator.overrides(Some(previous), 1)?.pop();
     next.filter(|it| it.id == id && scope.contains_override(it))
         .ok_or(OverrideError::UnknownId)
 }
 
 /// The first `count` selected overrides after an id.
 async fn search(
-    store: &dyn OverrideStore,
+    operator: &dyn Operator,
     mut after: Option<OverrideId>,
     count: usize,
     is_selected: impl Fn(&Override) -> bool,
 ) -> Result<Vec<Arc<Override>>, OverrideError> {
     let mut found = Vec::new();
     while found.len() < count {
-        let page = store.list(after, SEARCH_STEP)?;
+        let page = operator.overrides(after, SEARCH_STEP)?;
         let Some(last) = page.last() else { break };
         after = Some(last.id);
         found.extend(page.into_iter().filter(|it| is_selected(it)));
@@ -264,11 +263,6 @@ async fn search(
     }
     found.truncate(count);
     Ok(found)
-}
-
-fn store<C, O: Operator>(shared: &Shared<C, O>) -> Result<&dyn OverrideStore, Problem> {
-    let missing = || Problem::new(StatusCode::NOT_FOUND, "this server has no overrides");
-    shared.operator.overrides().ok_or_else(missing)
 }
 
 pub(super) fn json_response(result: Result<Vec<u8>, Problem>) -> Response {

@@ -74,13 +74,10 @@ async fn apply<C, O: Operator>(
     let mut change = Change::new(Action::SetSwitch, old, new);
     change.id = Some(name.to_owned());
     audit::record(&*shared.operator, caller, &change);
-    if let Some(store) = shared.operator.overrides() {
-        let saved = store.commit().await;
-        saved.map_err(|error| Problem::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?;
-        switches
-            .warnings
-            .extend(store.reach_warning().map(str::to_owned));
-    }
+    let saved = shared.operator.commit().await;
+    saved.map_err(|error| Problem::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?;
+    let reach = shared.operator.reach_warning();
+    switches.warnings.extend(reach.map(str::to_owned));
     let json = response::to_json(&switches);
     let mut response = Response::new(ResponseBody::new(json.into()));
     response.headers_mut().insert(header::CONTENT_TYPE, JSON);

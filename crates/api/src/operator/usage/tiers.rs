@@ -64,7 +64,7 @@ impl Customer<'_> {
                     rule,
                     override_id: None,
                 };
-                counter = Some(self.inspector.read(applied).await.ok()?);
+                counter = Some(self.operator.read_identified(applied).await.ok()?);
             }
             views.push(TierView {
                 value,

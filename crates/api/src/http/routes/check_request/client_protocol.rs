@@ -46,15 +46,11 @@ impl<N: Checker + Operator> RequestChecker for N {
             // After a fault, the client reports its count again.
             Err(error) if error.faulty_attribute().is_none() => {}
             Ok(_) | Err(_) => {
-                if http.unchecked > 0
-                    && let Some(inspector) = self.inspector()
-                {
-                    inspector.count_unchecked(http.unchecked.min(MAX_UNCHECKED));
+                if http.unchecked > 0 {
+                    self.count_unchecked(http.unchecked.min(MAX_UNCHECKED));
                 }
-                if let Some(count) = http.undelivered()
-                    && let Some(inspector) = self.inspector()
-                {
-                    inspector.count_undelivered(count.min(MAX_UNCHECKED));
+                if let Some(count) = http.undelivered() {
+                    self.count_undelivered(count.min(MAX_UNCHECKED));
                 }
             }
         }

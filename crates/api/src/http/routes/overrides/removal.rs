@@ -6,7 +6,7 @@ use axum::{Extension, body::Body, extract::State, response::Response};
 use http::{Request, StatusCode};
 use tollgate_limit::{Override, OverrideError, OverrideId, Policies};
 
-use super::{bodies, body, find, json_response, problem, remove_entry, search, store};
+use super::{bodies, body, find, json_response, problem, remove_entry, search};
 use crate::{
     http::{
         Shared,
@@ -16,11 +16,7 @@ use crate::{
         scope::Scope,
     },
     limiter::Checker,
-    operator::{
-        Inspector, Operator,
-        overrides::{OverrideStore, OverridesBody},
-        usage::Customer,
-    },
+    operator::{Operator, overrides::OverridesBody, usage::Customer},
 };
 
 pub(super) const EXAMPLE: &str =
@@ -42,7 +38,7 @@ pub(in crate::http::routes) async fn remove<C: Checker, O: Operator>(
     request: Request<Body>,
 ) -> Response {
     let removing = async {
-        let (store, scope) = (store(&shared)?, caller.scope());
+        let (operator, scope) = (&*shared.operator, caller.scope());
         let incoming = IncomingBody::new(request);
         let bytes = request::json_body(shared.body_limits(), incoming, EXAMPLE).await?;
         let json = serde_json::from_slice(&bytes);
@@ -53,12 +49,12 @@ pub(in crate::http::routes) async fn remove<C: Checker, O: Operator>(
             scope.require(policy)?;
         }
         let found = selector
-            .search(store, scope)
+            .search(operator, scope)
             .await
             .map_err(|it| problem(it, false))?;
-        let (inspector, policies) = (shared.operator.inspector(), shared.checker.policies());
+        let policies = shared.checker.policies();
         let still_blocked =
-            |pairs: &[(String, String)]| remaining_block(inspector?, &policies, scope, pairs);
+            |pairs: &[(String, String)]| remaining_block(operator, &policies, scope, pairs);
         let Some(first) = found.first() else {
             if selector.id.is_some() {
                 return Err(problem(OverrideError::UnknownId, false));
@@ -79,15 +75,15 @@ pub(in crate::http::routes) async fn remove<C: Checker, O: Operator>(
             return Err(Problem::new(StatusCode::CONFLICT, detail));
         }
         for entry in &found {
-            remove_entry(&*shared.operator, store, &caller, entry).await?;
+            remove_entry(operator, &caller, entry).await?;
         }
-        let mut overrides = bodies(found.iter().collect(), store).await;
+        let mut overrides = bodies(found.iter().collect(), operator).await;
         for (body, entry) in overrides.iter_mut().zip(&found) {
             let pairs = entry.attributes.iter();
             let pairs: Vec<_> = pairs
                 .map(|it| (it.name.clone(), it.value.clone()))
                 .collect();
-            body.warnings = Vec::from_iter(store.reach_warning().map(str::to_owned));
+            body.warnings = Vec::from_iter(operator.reach_warning().map(str::to_owned));
             body.warnings
                 .extend(still_blocked(&pairs).filter(|_| entry.is_block()));
         }
@@ -102,19 +98,19 @@ pub(in crate::http::routes) async fn remove<C: Checker, O: Operator>(
 impl Selector {
     async fn search(
         &self,
-        store: &dyn OverrideStore,
+        operator: &dyn Operator,
         scope: Scope<'_>,
     ) -> Result<Vec<Arc<Override>>, OverrideError> {
         if let Some(id) = self.id {
-            let found = find(store, scope, id)?;
+            let found = find(operator, scope, id)?;
             return Ok(Vec::from_iter(self.has_target_of(&found).then_some(found)));
         }
         let is_selected = |it: &Override| {
             scope.contains_override(it)
                 && self.has_target_of(it)
-                && store.has_attributes(it, &self.attributes)
+                && operator.override_has_attributes(it, &self.attributes)
         };
-        search(store, None, usize::MAX, is_selected).await
+        search(operator, None, usize::MAX, is_selected).await
     }
 
     fn has_target_of(&self, entry: &Override) -> bool {
@@ -134,15 +130,15 @@ fn target(entry: &Override) -> String {
 
 /// Names a block that refuses these attributes, such as one of a larger network.
 fn remaining_block(
-    inspector: &dyn Inspector,
+    operator: &dyn Operator,
     policies: &Policies,
     scope: Scope<'_>,
     pairs: &[(String, String)],
 ) -> Option<String> {
-    let customer = Customer::new(inspector, pairs).ok()?;
+    let customer = Customer::new(operator, pairs).ok()?;
     let mut all = policies.iter().filter(|(name, _)| scope.contains(name));
     let block =
-        all.find_map(|(name, policy)| inspector.block_for(name, &customer.as_one_caller(policy)))?;
+        all.find_map(|(name, policy)| operator.block_for(name, &customer.as_one_caller(policy)))?;
     if !scope.contains_override(&block) {
         return Some("a block in all policies still refuses this caller".to_owned());
     }
