@@ -2,6 +2,7 @@
 
 mod operator;
 pub(crate) mod overrides;
+mod reports;
 mod traffic;
 
 use std::{

@@ -3,7 +3,7 @@
 //!
 //! A check is parsed, decided and rendered in one pass. This crate reaches the node only through
 //! the traits [`Checker`], [`front_end::DirectLimiter`] and [`Operator`].
-//! It is independent of placement, peers and QUIC, and takes the time from the limiter.
+//! It renders the reports of `tollgate_cluster`, is independent of peers and QUIC, and takes the time from the limiter.
 //!
 //! Internal to Tollgate: any release may change this crate. Use `tollgate-ratelimit` or `tollgate-embedded`.
 
@@ -66,13 +66,10 @@ pub use self::{
         ChangeKind, Fate, KeyAttribute, LimitChange, LimitOutline, SettingChange,
     },
     operator::{
-        BannedKey, Breaker, BucketBody, ClusterEvents, ClusterRefusals, ClusterView,
-        ClusterWarning, ClusterWarnings, ConnectivityView, CounterError, CounterQuery, CounterView,
-        EventMetrics, FollowerMetrics, ForgetError, HandoffView, IdentifiedCounter, KeyTraffic,
-        LatencyHistogram, LimitMetrics, LimitTraffic, MemberPolicies, MemberTraffic, MemberView,
-        Metrics, Operator, OverrideMetrics, OwnerMetrics, PathView, PausedKey, PeerMetrics,
-        PersistenceView, Readiness, RecentEvent, ReloadMetrics, ReplicaMetrics, ShortTimeout,
-        StoreMetrics, Switch, Switches, TenantBody, TenantReports, TenantsBody, TrafficView,
+        BannedKey, BucketBody, ClusterEvents, ClusterRefusals, ClusterView, ClusterWarning,
+        ClusterWarnings, CounterError, CounterQuery, CounterView, EventMetrics, IdentifiedCounter,
+        MemberPolicies, MemberTraffic, Metrics, Operator, PausedKey, Readiness, RecentEvent,
+        ReloadMetrics, Switches, TenantBody, TenantReports, TenantsBody, TrafficView,
         UnmatchedChecks, WarningKind,
     },
     refusal::RefusalStyle,

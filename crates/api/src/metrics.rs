@@ -1,7 +1,7 @@
 //! Renders metrics in the OpenMetrics and Prometheus text formats.
 //!
 //! Names are `tollgate_<subsystem>_<noun>_<unit>`; the encoder adds `_total` to counters. Label
-//! values come only from the configuration, member ids and enums.
+//! values come only from the configuration, member ids and enums, and never from keys.
 
 mod cluster;
 mod scrape;
@@ -14,37 +14,14 @@ use prometheus_client::{
     metrics::MetricType,
     registry::Registry,
 };
+use tollgate_cluster::report::LimitReport;
+use tollgate_wire::identity::Phase;
 
 pub(crate) use self::scrape::{Format, Scrapes};
 use crate::{
     front_end::RequestBudget,
-    operator::{Breaker, LimitMetrics, Metrics, Operator, PeerMetrics, ProtocolCount},
+    operator::{Metrics, Operator, ProtocolCount},
 };
-
-/// A per-peer counter's name, help text and accessor.
-type PeerCounter = (&'static str, &'static str, fn(&PeerMetrics) -> u64);
-const PEER_COUNTERS: [PeerCounter; 4] = [
-    (
-        "tollgate_peer_forwarded",
-        "Checks forwarded, by peer",
-        |peer| peer.forwarded,
-    ),
-    (
-        "tollgate_peer_timeouts",
-        "Forwarded checks that timed out, by peer",
-        |peer| peer.timeouts,
-    ),
-    (
-        "tollgate_peer_breaker_openings",
-        "Times the circuit breaker opened, by peer",
-        |peer| peer.openings,
-    ),
-    (
-        "tollgate_peer_connects",
-        "Outgoing connections established, by peer",
-        |peer| peer.connects,
-    ),
-];
 
 /// The names of the policy file's reload metrics.
 const POLICY_RELOADS: [&str; 3] = [
@@ -97,7 +74,7 @@ pub(crate) fn render(
 ) -> String {
     let mut registry = Registry::default();
     registry.register_collector(Box::new(Scrape {
-        node: operator.metrics(),
+        metrics: operator.metrics(),
         counts,
         envoy,
         budget,
@@ -114,36 +91,31 @@ pub(crate) fn render(
 /// The values of one scrape.
 #[derive(Debug)]
 struct Scrape {
-    node: Metrics,
+    metrics: Metrics,
     counts: Counts,
     envoy: Option<Arc<dyn RuleMetrics>>,
     budget: RequestBudget,
 }
 
 impl Collector for Scrape {
-    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let status = &self.metrics.status;
         self.encode_limits(&mut encoder)?;
         self.encode_store(&mut encoder)?;
         self.encode_memory(&mut encoder)?;
         self.encode_cluster(&mut encoder)?;
         self.encode_reloads(&mut encoder)?;
         self.encode_owner(&mut encoder)?;
-        cluster::encode_replication(&self.node, &mut encoder)?;
-        self.encode_peers(&mut encoder)?;
-        cluster::encode_connectivity(&self.node.connectivity, &mut encoder)?;
-        if let Some(view) = &self.node.persistence {
-            let mut view = view.clone();
-            view.damaged |= self.node.overrides.is_some_and(|it| it.is_damaged);
-            cluster::encode_persistence(&view, &mut encoder)?;
-        }
-        if let Some(overrides) = &self.node.overrides {
-            cluster::encode_overrides(overrides, &mut encoder)?;
-        }
-        if let Some(events) = &self.node.events {
+        cluster::encode_replication(&self.metrics, &mut encoder)?;
+        cluster::encode_peers(status, &mut encoder)?;
+        cluster::encode_connectivity(status, &mut encoder)?;
+        cluster::encode_persistence(status, &mut encoder)?;
+        cluster::encode_overrides(&status.overrides, &mut encoder)?;
+        if let Some(events) = &self.metrics.events {
             cluster::encode_events(events, &mut encoder)?;
         }
         cluster::encode_warnings(&self.counts.warnings, &mut encoder)?;
-        self.encode_forwarding(&mut encoder)?;
+        cluster::encode_forwarding(status, &mut encoder)?;
         self.encode_protocols(&mut encoder)?;
         if let Some(rules) = &self.envoy {
             rules.encode(&mut encoder)?;
@@ -161,18 +133,18 @@ impl Collector for Scrape {
             "tollgate_build_info",
             "Always 1; the label holds the Tollgate version",
         )?;
-        build.value(&[("version", self.node.version)], 1)
+        build.value(&[("version", self.metrics.version)], 1)
     }
 }
 
 impl Scrape {
-    fn encode_limits(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
+    fn encode_limits(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let mut checks = Family::counter(
             encoder,
             "tollgate_limit_checks",
             "Limit decisions, by policy, limit, outcome and source of the decision",
         )?;
-        for limit in &self.node.limits {
+        for limit in &self.metrics.limits {
             let outcomes = [("allowed", &limit.allowed), ("refused", &limit.refused)];
             for (outcome, counts) in outcomes {
                 for (decided_by, count) in counts {
@@ -187,7 +159,7 @@ impl Scrape {
             "tollgate_limit_refusals",
             "Refused checks, by policy, limit and reason",
         )?;
-        for limit in &self.node.limits {
+        for limit in &self.metrics.limits {
             for (reason, count) in &limit.reasons {
                 let [policy, name] = labels_of(limit);
                 refusals.value(&[policy, name, ("reason", reason.as_str())], *count)?;
@@ -198,32 +170,23 @@ impl Scrape {
             "tollgate_limit_skipped",
             "Checks that skipped a limit because a key attribute was absent",
         )?;
-        for limit in &self.node.limits {
+        for limit in &self.metrics.limits {
             skipped.value(&labels_of(limit), limit.skipped)?;
         }
-        for (family, help, counts) in [
-            (
-                "tollgate_limit_remote_checks",
-                "Limit decisions that another node made; the others were local",
-                &self.node.remote_checks,
-            ),
-            (
-                "tollgate_limit_shadow_refusals",
-                "Checks that a limit would have refused, had it not been in shadow mode",
-                &self.node.shadow_refusals,
-            ),
-        ] {
-            let mut family = Family::counter(encoder, family, help)?;
-            for limit in &self.node.limits {
-                let labels @ [(_, policy), (_, name)] = labels_of(limit);
-                let count = counts.get(&(policy.to_owned(), name.to_owned()));
-                family.value(&labels, count.copied().unwrap_or(0))?;
-            }
+        let help = "Limit decisions that another node made; the others were local";
+        let mut remote = Family::counter(encoder, "tollgate_limit_remote_checks", help)?;
+        for limit in &self.metrics.limits {
+            remote.value(&labels_of(limit), limit.remote)?;
+        }
+        let help = "Checks that a limit would have refused, had it not been in shadow mode";
+        let mut shadow = Family::counter(encoder, "tollgate_limit_shadow_refusals", help)?;
+        for limit in &self.metrics.limits {
+            shadow.value(&labels_of(limit), limit.shadow_refusals)?;
         }
         Ok(())
     }
 
-    fn encode_protocols(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
+    fn encode_protocols(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let help = "Requests and commands answered, by protocol";
         let mut calls = Family::counter(encoder, "tollgate_protocol_calls", help)?;
         for count in &self.counts.protocols {
@@ -236,13 +199,13 @@ impl Scrape {
         }
         let help = "Requests that clients admitted without a check, as reported to this node";
         Family::counter(encoder, "tollgate_unchecked_requests", help)?
-            .value(&[], self.node.unchecked_requests)?;
+            .value(&[], self.metrics.unchecked_requests)?;
         let help = "Admissions that were rolled back because the caller withdrew the check";
         Family::counter(encoder, "tollgate_withdrawn_admissions", help)?
-            .value(&[], self.node.withdrawn_admissions)?;
+            .value(&[], self.metrics.withdrawn_admissions)?;
         let help = "Adjustments that this node dropped, and stalls between counting and responding";
         Family::counter(encoder, "tollgate_lost_adjustments", help)?
-            .value(&[], self.node.lost_adjustments)?;
+            .value(&[], self.metrics.node.lost_adjustments)?;
         let help = "Memory reserved for buffered requests, on all listeners";
         Family::gauge(encoder, "tollgate_request_budget_used_bytes", help)?
             .value(&[], self.budget.used_bytes() as u64)?;
@@ -251,8 +214,8 @@ impl Scrape {
             .value(&[], self.budget.refusals())
     }
 
-    fn encode_store(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let store = &self.node.store;
+    fn encode_store(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let store = &self.metrics.node.store;
         for (name, help, value) in [
             ("tollgate_store_keys", "Counters in the store", store.keys),
             (
@@ -263,7 +226,7 @@ impl Scrape {
             (
                 "tollgate_store_limit_bytes",
                 "Memory budget for counters",
-                store.bytes_max,
+                store.max_bytes,
             ),
         ] {
             Family::gauge(encoder, name, help)?.value(&[], value)?;
@@ -274,22 +237,22 @@ impl Scrape {
             "Counters evicted, by kind: expired, or under memory pressure live and at_limit",
         )?;
         evictions.value(&[("kind", "expired")], store.expired)?;
-        evictions.value(&[("kind", "live")], store.evicted_live)?;
+        evictions.value(&[("kind", "live")], store.evicted)?;
         evictions.value(&[("kind", "at_limit")], store.evicted_at_limit)
     }
 
-    fn encode_memory(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
+    fn encode_memory(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let help = "Memory of the counters, by policy and limit";
         let mut bytes = Family::gauge(encoder, "tollgate_limit_memory_bytes", help)?;
-        for ((policy, limit), memory) in &self.node.limit_memory {
+        for ((policy, limit), memory) in &self.metrics.limit_memory {
             bytes.value(&[("policy", policy), ("limit", limit)], memory.bytes as u64)?;
         }
         let help = "Live counters evicted, by policy and limit";
         let mut evictions = Family::counter(encoder, "tollgate_limit_evictions", help)?;
-        for ((policy, limit), memory) in &self.node.limit_memory {
+        for ((policy, limit), memory) in &self.metrics.limit_memory {
             evictions.value(&[("policy", policy), ("limit", limit)], memory.evicted)?;
         }
-        let receipts = self.node.receipt_memory;
+        let receipts = self.metrics.node.receipts;
         let help = "Memory of the used receipts";
         Family::gauge(encoder, "tollgate_receipts_used_bytes", help)?
             .value(&[], receipts.bytes as u64)?;
@@ -301,16 +264,22 @@ impl Scrape {
             .value(&[], receipts.forgotten)
     }
 
-    fn encode_cluster(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
+    fn encode_cluster(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let mut members = Family::gauge(
             encoder,
             "tollgate_cluster_members",
             "Cluster members known to this node, by phase",
         )?;
-        members.value(&[("phase", "joining")], self.node.members_joining)?;
-        members.value(&[("phase", "active")], self.node.members_active)?;
-        members.value(&[("phase", "leaving")], self.node.members_leaving)?;
-        let switches = self.node.switches;
+        for (name, phase) in [
+            ("joining", Phase::Joining),
+            ("active", Phase::Active),
+            ("leaving", Phase::Leaving),
+        ] {
+            let all = self.metrics.status.members.iter();
+            let count = all.filter(|member| member.identity.phase == phase).count();
+            members.value(&[("phase", name)], count as u64)?;
+        }
+        let switches = self.metrics.status.switches;
         let name = "tollgate_switch_on";
         let help = "1 if the cluster-wide switch is on, by switch";
         let mut on = Family::gauge(encoder, name, help)?;
@@ -318,14 +287,14 @@ impl Scrape {
         on.value(&[("switch", "shadow")], switches.shadow.into())
     }
 
-    fn encode_reloads(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let node = &self.node;
+    fn encode_reloads(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let metrics = &self.metrics;
         for (names, help, file) in [
-            (POLICY_RELOADS, POLICY_RELOADS_HELP, &node.policies),
+            (POLICY_RELOADS, POLICY_RELOADS_HELP, &metrics.policies),
             (
                 CERTIFICATE_RELOADS,
                 CERTIFICATE_RELOADS_HELP,
-                &node.certificates,
+                &metrics.certificates,
             ),
         ] {
             let ([reloads, failures, rejected], [reloads_help, failures_help, rejected_help]) =
@@ -336,93 +305,60 @@ impl Scrape {
         }
         let help = "1 if this node renews its own certificate from a cluster secret";
         Family::gauge(encoder, "tollgate_certificate_renews", help)?
-            .value(&[], self.node.renews_certificate.into())?;
-        if !self.node.listener_certificates.is_empty() {
+            .value(&[], self.metrics.renews_certificate.into())?;
+        if !self.metrics.listener_certificates.is_empty() {
             let name = "tollgate_listener_certificate_remaining_seconds";
             let help = "Time until a listener's certificate expires; negative after expiry";
             let mut family = Family::gauge(encoder, name, help)?;
-            for (listener, remaining) in &self.node.listener_certificates {
+            for (listener, remaining) in &self.metrics.listener_certificates {
                 family.float(&[("listener", listener)], *remaining)?;
             }
         }
         let name = "tollgate_certificate_remaining_seconds";
         let help = "Time until this node's certificate expires; negative after expiry";
-        let remaining = self.node.certificate_remaining_seconds;
+        let remaining = self.metrics.certificate_remaining_seconds;
         Family::gauge(encoder, name, help)?.float(&[], remaining)
     }
 
-    fn encode_owner(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let owner = &self.node.owner;
+    fn encode_owner(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let node = &self.metrics.node;
+        let counters = &node.counters;
         let name = "tollgate_owner_checks";
         let help = "Forwarded checks received as the key's owner, by outcome";
         let mut checks = Family::counter(encoder, name, help)?;
         for (outcome, count) in [
-            ("decided", owner.decided),
-            ("repeated", owner.repeated),
-            ("not_owner", owner.not_owner),
-            ("too_late", owner.too_late),
+            ("decided", &counters.decided_for_peers),
+            ("repeated", &counters.repeated),
+            ("not_owner", &counters.not_owner),
+            ("too_late", &counters.too_late),
         ] {
-            checks.value(&[("outcome", outcome)], count)?;
+            checks.value(&[("outcome", outcome)], count.value())?;
         }
         let name = "tollgate_owner_refunds";
         let help = "Charges refunded or rolled back";
-        Family::counter(encoder, name, help)?.value(&[], owner.given_back)?;
+        Family::counter(encoder, name, help)?.value(&[], counters.rollbacks.value())?;
         let name = "tollgate_degraded_admissions";
         let help = "Limit decisions that admitted a request with possibly incomplete counts";
-        Family::counter(encoder, name, help)?.value(&[], self.node.degraded_admissions)?;
+        Family::counter(encoder, name, help)?.value(&[], counters.degraded_admissions.value())?;
         let name = "tollgate_degraded_decisions";
         let help = "Limit decisions that this node made and marked degraded, by cause";
         let mut degraded = Family::counter(encoder, name, help)?;
-        for (cause, count) in &self.node.degraded_decisions {
-            degraded.value(&[("cause", cause)], *count)?;
+        for (cause, count) in &node.degraded_decisions {
+            degraded.value(&[("cause", cause.name())], *count)?;
         }
         let name = "tollgate_fallback_keys";
         let help = "Local fallback counters, for keys decided without their owner";
-        Family::gauge(encoder, name, help)?.value(&[], self.node.local_shares)?;
+        Family::gauge(encoder, name, help)?.value(&[], node.fallback_keys)?;
         let name = "tollgate_node_pauses";
         let help = "Process pauses detected";
-        Family::counter(encoder, name, help)?.value(&[], self.node.pauses)?;
+        Family::counter(encoder, name, help)?.value(&[], counters.stalls.value())?;
         let name = "tollgate_log_dropped_lines";
         let help = "Log lines dropped because the log buffer was full";
-        Family::counter(encoder, name, help)?.value(&[], self.node.dropped_log_lines)
-    }
-
-    fn encode_peers(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let peers = &self.node.peers;
-        let name = "tollgate_peer_breaker_open";
-        let help = "1 if the circuit breaker is open, by peer";
-        let mut breakers = Family::gauge(encoder, name, help)?;
-        for peer in peers {
-            let open = match peer.breaker {
-                Breaker::Closed => 0,
-                Breaker::Open => 1,
-            };
-            breakers.value(&[("peer", peer.node.as_str())], open)?;
-        }
-        for (name, help, count_of) in PEER_COUNTERS {
-            let mut counter = Family::counter(encoder, name, help)?;
-            for peer in peers {
-                counter.value(&[("peer", peer.node.as_str())], count_of(peer))?;
-            }
-        }
-        Ok(())
-    }
-
-    fn encode_forwarding(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let name = "tollgate_forward_latency_seconds";
-        let help = "Time from queueing a check for a peer to reading its reply";
-        let kind = MetricType::Histogram;
-        let mut encoder = encoder.encode_descriptor(name, help, None, kind)?;
-        let latency = &self.node.forward_latency;
-        let bucketed: u64 = latency.buckets.iter().map(|(_, count)| count).sum();
-        let mut buckets = latency.buckets.clone();
-        buckets.push((f64::INFINITY, latency.count.saturating_sub(bucketed)));
-        let count = latency.count.max(bucketed);
-        encoder.encode_histogram::<NoLabelSet>(latency.sum_seconds, count, &buckets, None)
+        Family::counter(encoder, name, help)?.value(&[], self.metrics.dropped_log_lines)
     }
 }
 
-fn labels_of(limit: &LimitMetrics) -> [(&str, &str); 2] {
+fn labels_of(limit: &LimitReport) -> [(&str, &str); 2] {
     [("policy", &limit.policy), ("limit", &limit.limit)]
 }
 
@@ -459,11 +395,11 @@ impl<'e> Family<'e> {
     }
 
     /// Writes a floating-point sample of a gauge.
-    fn float(&mut self, labels: &[(&str, &str)], value: f64) -> Result<(), fmt::Error> {
+    fn float(&mut self, labels: &[(&str, &str)], value: f64) -> fmt::Result {
         self.encoder.encode_family(&labels)?.encode_gauge(&value)
     }
 
-    pub(crate) fn value(&mut self, labels: &[(&str, &str)], value: u64) -> Result<(), fmt::Error> {
+    pub(crate) fn value(&mut self, labels: &[(&str, &str)], value: u64) -> fmt::Result {
         let mut encoder = self.encoder.encode_family(&labels)?;
         match self.kind {
             Kind::Counter => encoder.encode_counter::<NoLabelSet, _, u64>(&value, None),

@@ -1,7 +1,6 @@
 //! The trait through which the operator endpoints inspect and control the node, and the data that
 //! it returns.
 
-mod cluster;
 pub(crate) mod cluster_traffic;
 mod events;
 pub(crate) mod json;
@@ -22,8 +21,13 @@ use std::{
 use futures_util::future::BoxFuture;
 use serde_json::Value;
 use thiserror::Error;
+pub use tollgate_cluster::report::Switches;
+use tollgate_cluster::{
+    ForgetError, Switch,
+    report::{HotReport, LimitReport, PersistenceReport, StatusReport},
+};
 use tollgate_limit::{
-    AttributeError, Attributes, Cost, CounterSelection, KeyHash, Limit, LimitCheck, NodeId,
+    AttributeError, Attributes, Cost, CounterSelection, KeyHash, Limit, LimitCheck, Nanos, NodeId,
     Overridden, Override, OverrideChange, OverrideError, OverrideId, OverrideSpec, Rule, SpecError,
     Verdict,
 };
@@ -31,17 +35,8 @@ use tollgate_wire::peer::{KeyRefusals, TrafficReport};
 
 pub(crate) use self::metrics::ProtocolCount;
 pub use self::{
-    cluster::{
-        ClusterView, ConnectivityView, HandoffView, MemberView, PathView, PersistenceView,
-        ShortTimeout,
-    },
     events::{ClusterEvents, EventMetrics, RecentEvent},
-    metrics::{
-        Breaker, FollowerMetrics, KeyTraffic, LatencyHistogram, LimitMetrics, LimitTraffic,
-        Metrics, OwnerMetrics, PeerMetrics, ReloadMetrics, ReplicaMetrics, StoreMetrics,
-        TrafficView,
-    },
-    overrides::OverrideMetrics,
+    metrics::{Metrics, ReloadMetrics},
     tenants::{BucketBody, TenantBody, TenantReports, TenantsBody},
     warnings::{
         BannedKey, ClusterWarning, ClusterWarnings, MemberPolicies, PausedKey, UnmatchedChecks,
@@ -55,14 +50,8 @@ pub trait Operator: Send + Sync + 'static {
     /// The cluster as this node sees it: `GET /v1/cluster`.
     fn cluster(&self) -> ClusterView;
 
-    /// Round trips and partitions, for `GET /v1/cluster` and `GET /metrics`.
-    fn connectivity(&self) -> ConnectivityView;
-
-    /// Whether the node renews its own certificate, so that a near expiry needs no action.
-    fn renews_certificate(&self) -> bool;
-
-    /// The health of persistence, for `GET /v1/cluster` and `GET /metrics`.
-    fn persistence(&self) -> Option<PersistenceView>;
+    /// The health of persistence, if it is enabled.
+    fn persistence(&self) -> Option<PersistenceReport>;
 
     /// The checks that this node has received: `GET /v1/traffic`.
     fn traffic(&self) -> TrafficView;
@@ -188,22 +177,27 @@ pub trait Operator: Send + Sync + 'static {
     fn override_has_attributes(&self, value: &Override, given: &[(String, String)]) -> bool;
 }
 
-/// One of the cluster's switches.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Switch {
-    /// Admits every check without counting it.
-    Kill,
-    /// Counts and decides checks, but refuses none.
-    Shadow,
+/// The node's status, and that of the files that configure it.
+#[derive(Clone, Debug)]
+pub struct ClusterView {
+    pub this: NodeId,
+    pub status: StatusReport,
+    /// Why the last policy reload failed, in one line; `None` if it succeeded.
+    pub policies_error: Option<String>,
+    /// The same for the certificates.
+    pub certificates_error: Option<String>,
+    /// Time until the active certificate expires; zero after expiry.
+    pub certificate_remaining: Nanos,
+    /// Whether the node renews its own certificate, so that a near expiry needs no action.
+    pub renews_certificate: bool,
 }
 
-/// The state of the cluster's switches.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Switches {
-    /// Admits every check without counting it.
-    pub kill: bool,
-    /// Counts and decides checks, but refuses none.
-    pub shadow: bool,
+/// The checks that one node has received, including those that it forwarded.
+#[derive(Clone, Debug)]
+pub struct TrafficView {
+    pub this: NodeId,
+    pub limits: Vec<LimitReport>,
+    pub hot: HotReport,
 }
 
 /// Identifies one counter.
@@ -300,22 +294,6 @@ pub enum CounterError {
     /// Neither the owner nor the standby responded in time. The request can be retried.
     #[error("the request to the key's owner timed out")]
     Unreachable,
-}
-
-/// A member that was not forgotten. Nothing was changed.
-#[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum ForgetError {
-    /// It is running, or has not been declared down yet.
-    #[error(
-        "the node is still a member; stop it, and wait until `tollgate status` no longer lists it"
-    )]
-    StillMember,
-    /// The id is wrong, or the cluster has a majority without that node.
-    #[error(
-        "no member is waiting for a node with this id; `tollgate status` names the missing nodes, and the host by which to forget a silent seed"
-    )]
-    NotMissing,
 }
 
 /// Whether the node accepts checks.

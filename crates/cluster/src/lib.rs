@@ -42,6 +42,7 @@ mod ownership;
 mod pause;
 mod placement;
 mod replication_stream;
+pub mod report;
 pub mod sabotage;
 mod series_transfer;
 mod slot_tokens;
@@ -93,7 +94,7 @@ pub use self::{
         joining::{
             JOIN_TIMEOUT, JoinTimeoutOutcome, Joining, REFUSED_AGAIN_AFTER, Seeds, WARM_TIMEOUT,
         },
-        quorum::{MINORITY_TIMEOUT, Quorum},
+        quorum::{ForgetError, MINORITY_TIMEOUT, Quorum},
     },
     ownership::Ownership,
     pause::{HEARTBEAT, Pause, PauseWatch, REPLACED_AFTER},

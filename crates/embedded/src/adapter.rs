@@ -7,7 +7,6 @@
 mod events;
 mod health;
 mod long_limits;
-mod metrics;
 mod operator;
 mod reload_state;
 mod tap;
@@ -364,7 +363,7 @@ impl Checker for NodeAdapter {
     }
 
     fn is_enforcing(&self) -> bool {
-        let Switches { kill, shadow } = switches(&self.node);
+        let Switches { kill, shadow } = self.node.switches();
         !kill && !shadow
     }
 
@@ -421,14 +420,6 @@ async fn read_counter(
     })
 }
 
-/// The cluster's switches, as far as this node knows.
-fn switches(node: &Node) -> Switches {
-    Switches {
-        kill: node.is_switched(tollgate_cluster::Switch::Kill),
-        shadow: node.is_switched(tollgate_cluster::Switch::Shadow),
-    }
-}
-
 impl DirectLimiter for NodeAdapter {
     fn count(&self, operations: &[CounterOperation<'_>], timeout: Option<Duration>) -> Counting {
         match self.node.count(operations, timeout) {
@@ -464,7 +455,7 @@ impl DirectLimiter for NodeAdapter {
     }
 
     fn switches(&self) -> Switches {
-        switches(&self.node)
+        self.node.switches()
     }
 
     fn allows_inline_limits(&self) -> bool {

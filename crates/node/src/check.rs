@@ -43,7 +43,6 @@ use tollgate_limit::{
 };
 use tollgate_wire::identity::BootId;
 
-pub use self::deadline::TimeoutAdvice;
 pub(crate) use self::{
     credit::Credit, forward::Forwarder, own_counters::empty_verdict, pipeline::Pipeline,
 };

@@ -61,7 +61,6 @@ mod view;
 
 pub use self::{
     adjustments::{CorrectionObserver, CounterReading, CounterUnreachable},
-    check::TimeoutAdvice,
     clock::{Clock, ClockExcursion, TokioClock},
     config::{
         Clients, ControlHost, InlineLimits, NodeConfig, PeerTimeout, Seed, Surroundings, Timeouts,
@@ -69,18 +68,11 @@ pub use self::{
     credentials::RoleError,
     direct_counters::Counting,
     down_members::DownMembers,
-    node::{
-        Connectivity, ForgetError, InspectionError, MemberDetails, MemberReport, Node, NodeReport,
-        NodeSetup, PeerPath, PeerReport, StartError,
-    },
-    operator_state::OverridesReport,
+    node::{InspectionError, Node, NodeSetup, StartError},
     owner::{FORMER_PEERS_WAIT, id_of_address},
-    owner::{FollowerReport, ReplicaReport},
-    persistence::{Persistence, PersistenceReport, Replay, SavedOperatorState, Storage},
+    persistence::{Persistence, Replay, SavedOperatorState, Storage},
     task::{EssentialTasks, TaskFailure, spawn_boxed},
     telemetry::{
-        hot_keys::{HotKey, HotReport},
-        metrics::{LATENCY_BOUNDS_MICROS, LatencyReading},
         spans::{MAX_SPANS, Span, SpanOperation},
         traffic::LimitActivity,
     },

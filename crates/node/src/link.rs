@@ -36,7 +36,7 @@ use std::sync::{
 use parking_lot::Mutex;
 use quinn::Connection;
 use tokio::sync::Notify;
-use tollgate_cluster::{Breaker, BreakerTransition};
+use tollgate_cluster::{Breaker, BreakerTransition, report::Counter};
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::identity::BootId;
 use tracing::{info, warn};
@@ -55,12 +55,8 @@ pub(crate) use self::{
     session::open_stream,
 };
 use crate::{
-    activity::Activity,
-    adjustments::backlog::AdjustmentBacklog,
-    clock::TokioClock,
-    status::StatusBoard,
-    telemetry::metrics::{Latencies, MetricCounter},
-    transport::Tunnel,
+    activity::Activity, adjustments::backlog::AdjustmentBacklog, clock::TokioClock,
+    status::StatusBoard, telemetry::latencies::Latencies, transport::Tunnel,
 };
 
 /// A peer counts as unresponsive once a reply has been outstanding for this long.
@@ -119,9 +115,9 @@ pub(crate) struct LinkContext {
 pub(crate) struct LinkCounters {
     /// The time from request to reply, for replies that arrived in time.
     pub(crate) latencies: Latencies,
-    pub(crate) timeouts: MetricCounter,
-    pub(crate) breaker_openings: MetricCounter,
-    pub(crate) connects: MetricCounter,
+    pub(crate) timeouts: Counter,
+    pub(crate) breaker_openings: Counter,
+    pub(crate) connects: Counter,
 }
 
 /// The fingerprints of a peer's placement and policies, from its latest pong.

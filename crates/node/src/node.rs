@@ -33,6 +33,7 @@ use std::{
 };
 
 use tokio::sync::{Mutex, Semaphore, mpsc, watch};
+use tollgate_cluster::report::{HotReport, PersistenceReport, TimeoutAdvice};
 use tollgate_limit::{
     Action, ActionError, AmendedLimit, Ask, CallKind, CheckError, Checking, Cost, CounterOperation,
     DecidedCheck, Duty, KeyHash, KeySpace, Limit, LimitCheck, LimitSpec, Mode, Nanos, PauseError,
@@ -41,13 +42,10 @@ use tollgate_limit::{
 use tollgate_wire::{identity::Phase, peer::Hello};
 
 pub use self::{
-    forget_member::ForgetError,
     inspection::InspectionError,
-    report::{Connectivity, MemberDetails, MemberReport, NodeReport, PeerPath, PeerReport},
     start::{NodeSetup, StartError},
 };
 use crate::{
-    TimeoutAdvice,
     adjustments::{
         Actions, Adjuster, CounterReading, CounterUnreachable, ban_if_exhausted, count_refusals,
     },
@@ -61,11 +59,11 @@ use crate::{
     operator_state::OperatorState,
     owner::LocalNode,
     peer_server::PeerServer,
-    persistence::{PersistenceReport, Persister},
+    persistence::Persister,
     replication::ReplicationDriver,
     routes::RouteTable,
     status::StatusBoard,
-    telemetry::{hot_keys::HotReport, limit_memory::limit_worths, traffic::Traffic},
+    telemetry::{limit_memory::limit_worths, traffic::Traffic},
     throttling::CpuLimit,
     transport::{
         Http3Connection, Transport, client_queues::AuthorizedStream, tls_config::TlsError,
@@ -105,8 +103,7 @@ pub struct Node {
     inspection_permits: Semaphore,
     /// Set by [`refresh_placements`](Self::refresh_placements), until the link monitor has seen it.
     wants_placements: AtomicBool,
-    /// Counts the outcomes of checks whose limits come with the request. `traffic` has the same reference, but a
-    /// `const` accessor cannot reach it through the `Arc`.
+    /// Counts the outcomes of checks whose limits come with the request.
     inline_tally: &'static Tally,
 }
 
@@ -401,12 +398,6 @@ impl Node {
         self.control.change_address(ip);
     }
 
-    /// The outcomes of checks with inline limits, which come with the request instead of from a policy.
-    #[must_use]
-    pub const fn inline_tally(&self) -> &Tally {
-        self.inline_tally
-    }
-
     /// Compiles a limit that came with a check.
     ///
     /// # Errors
@@ -440,12 +431,6 @@ impl Node {
         self.local
             .handoff
             .read_tokens(|tokens| tokens.ownership.tokens.tokens().clone())
-    }
-
-    /// How many adjustments this node has dropped or failed to acknowledge, and about when it last did.
-    pub fn lost_adjustments(&self) -> (u64, Option<Nanos>) {
-        let losses = self.adjuster.backlog.losses.lock();
-        (losses.count, losses.logged_at)
     }
 
     /// Calls `callback` whenever this node rolls back a charge whose reply came too late to be used. The simulator

@@ -14,17 +14,16 @@ mod pull;
 mod reindex;
 mod saver;
 
-use std::{
-    path::PathBuf,
-    sync::{
-        Arc, OnceLock,
-        atomic::{AtomicBool, Ordering},
-    },
+use std::sync::{
+    Arc, OnceLock,
+    atomic::{AtomicBool, Ordering},
 };
 
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::watch;
-use tollgate_cluster::{Author, StateChange, StateMap, Switch, SwitchBoard};
+use tollgate_cluster::{
+    Author, StateChange, StateMap, Switch, SwitchBoard, report::OverridesReport,
+};
 use tollgate_limit::{NodeId, OverrideIndex};
 use tollgate_wire::{
     identity::BootId,
@@ -77,24 +76,6 @@ pub(crate) struct Context {
     pub(crate) clock: TokioClock,
     pub(crate) routes: Arc<RouteTable>,
     pub(crate) statuses: Arc<StatusBoard>,
-}
-
-/// A node's counts of overrides, and what keeps them from being applied or saved.
-#[derive(Clone, Debug, Default)]
-#[non_exhaustive]
-pub struct OverridesReport {
-    /// Overrides and blocks.
-    pub overrides: usize,
-    /// Those that do not fit this node's policies, and so do not apply.
-    pub inactive: usize,
-    /// Those whose mask may no longer match, because a reload changed `ignore_case` or `trim`.
-    pub stale_masks: usize,
-    /// Removed and expired overrides that the node remembers.
-    pub tombstones: usize,
-    /// Why changes are not being saved.
-    pub save_error: Option<String>,
-    /// A damaged file of overrides that was set aside, until the operator deletes it.
-    pub damaged_file: Option<PathBuf>,
 }
 
 impl OperatorState {

@@ -34,6 +34,7 @@ use std::sync::{
 use parking_lot::Mutex;
 use tollgate_cluster::{
     Adjustment, Cause, Handoff, PauseWatch, ProvisionalCharges, SlotState, SlotStates,
+    report::{Counters, ReplicaReport},
 };
 use tollgate_limit::{
     Ask, Change, DecidedBy, KeyHash, Mode, Nanos, NodeId, SlotId, SlotSet, Slots, Store,
@@ -41,15 +42,12 @@ use tollgate_limit::{
 };
 use tollgate_wire::{identity::BootId, peer::Attribution};
 
+pub use self::silent_seeds::{FORMER_PEERS_WAIT, id_of_address};
 use self::{
     handoff_driver::HandoffDriver, replicator::Replicator, silent_seeds::SilentSeeds,
     token_driver::TokenDriver, unreported::Unreported,
 };
 pub(crate) use self::{order_queue::OrderQueue, replicator::FollowerStream};
-pub use self::{
-    replicator::FollowerReport,
-    silent_seeds::{FORMER_PEERS_WAIT, id_of_address},
-};
 use crate::{
     activity::Activity,
     adjustments::{
@@ -62,7 +60,7 @@ use crate::{
     gossip::Control,
     link::AskGroup,
     routes::{RouteTable, Routes, Target},
-    telemetry::{memory_warnings::MemoryWatch, metrics::NodeMetrics},
+    telemetry::memory_warnings::MemoryWatch,
     view::View,
 };
 
@@ -101,7 +99,7 @@ pub(crate) struct LocalNode {
     /// The conditions that degrade decisions, such as being on the minority side of a partition.
     pub(crate) degradation: Degradation,
     pub(crate) outages: Outages,
-    pub(crate) metrics: NodeMetrics,
+    pub(crate) metrics: Counters,
     /// Warns when the store is nearly full.
     pub(crate) memory: Mutex<MemoryWatch>,
     /// The keys with recent provisional charges: see [`try_decide`](Self::try_decide).
@@ -147,7 +145,7 @@ impl LocalNode {
             awaits_view: AtomicBool::new(false),
             degradation,
             outages: Outages::default(),
-            metrics: NodeMetrics::default(),
+            metrics: Counters::default(),
             memory: Mutex::default(),
             provisional: ProvisionalCharges::new(),
         }
@@ -417,7 +415,6 @@ impl LocalNode {
         }
     }
 
-    /// A snapshot of the statistics. The fields of [`ReplicaReport`] are public API, and keep their older names.
     pub(crate) fn replica_report(&self) -> ReplicaReport {
         let (incoming_slots, outgoing_slots) = self.handoff.moving_slots();
         let incoming_slots =
@@ -432,32 +429,9 @@ impl LocalNode {
             taken_in: totals.merged.load(Ordering::Relaxed),
             reconciled: totals.merged_from_reports.load(Ordering::Relaxed),
             lost: totals.rejected.load(Ordering::Relaxed),
-            owed_slots: self.unreported.pending_slot_count(),
+            unreported_slots: self.unreported.pending_slot_count(),
         }
     }
-}
-
-/// Statistics on one node's replication and handoffs.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ReplicaReport {
-    /// Slots that this node owns and whose final delta has not arrived.
-    pub incoming_slots: usize,
-    /// Slots that this node still decides although another node owns them.
-    pub outgoing_slots: usize,
-    /// While joining: whether this node has replicated all the slots that it will own.
-    pub is_warm: bool,
-    /// Series sent to the nodes that keep replicas.
-    pub sent: u64,
-    /// Slots whose final delta was sent to their new owner.
-    pub handed_over_slots: u64,
-    /// Received series that were new to this node.
-    pub taken_in: u64,
-    /// The part of `taken_in` that other nodes counted in this node's place, or restored from disk, and then sent here.
-    pub reconciled: u64,
-    /// Received series that the store could not keep.
-    pub lost: u64,
-    /// Slots with counts that their owner has not acknowledged.
-    pub owed_slots: usize,
 }
 
 /// The limits that have refused a check.

@@ -149,24 +149,6 @@ impl SavedOperatorState {
     }
 }
 
-/// The health of a node's persistence.
-#[derive(Clone, Debug)]
-#[non_exhaustive]
-pub struct PersistenceReport {
-    /// The time since the last successful write. It grows while nothing changes.
-    pub last_write_age: Option<Duration>,
-    /// Why changes are not being saved.
-    pub error: Option<String>,
-    /// Failed writes since the start.
-    pub failures: u64,
-    /// The space in use.
-    pub bytes: u64,
-    /// Whether part of the saved state was unreadable at the start.
-    pub damaged: bool,
-    /// Whether the cluster may still lack saved state, so that responses are degraded.
-    pub incomplete: bool,
-}
-
 /// Runs a task that writes to a [`Storage`].
 pub(crate) fn spawn_writer(
     host: ControlHost,

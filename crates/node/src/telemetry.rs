@@ -1,11 +1,11 @@
-//! Observability: metrics, traffic history, hot and closed keys, memory warnings, trace spans and a throttle for log lines.
+//! Observability: latencies, traffic history, hot and closed keys, memory warnings, trace spans and a throttle for log lines.
 
 pub(crate) mod banned_keys;
 pub(crate) mod closed_keys;
 pub(crate) mod hot_keys;
+pub(crate) mod latencies;
 pub(crate) mod limit_memory;
 pub(crate) mod memory_warnings;
-pub(crate) mod metrics;
 mod refusal_history;
 pub(crate) mod spans;
 pub(crate) mod tenant_names;

@@ -246,7 +246,7 @@ fn warnings(rig: &Rig) -> impl Iterator<Item = String> {
     rig.nodes().into_iter().flat_map(|(seat, node)| {
         let causes = node.degraded_causes().into_iter();
         let causes = causes.map(|cause| format!("degraded by {}", cause.name()));
-        let warnings = node.connectivity().warnings.into_iter().chain(causes);
+        let warnings = node.status().problems.into_iter().chain(causes);
         warnings.map(move |warning| format!("{seat} warns: {warning}"))
     })
 }
@@ -279,10 +279,10 @@ fn has_lost_slots(rig: &Rig, faults: &[Fault]) -> bool {
     let mut gaps = times.windows(2).map(|it| it[1].saturating_sub(it[0]));
     gaps.any(|gap| gap < RECOVERY)
         && rig.nodes().iter().all(|(_, node)| {
-            let state = node.connectivity();
+            let state = node.status();
             !state.minority
                 && state
-                    .warnings
+                    .problems
                     .iter()
                     .any(|it| it.contains("lost every copy"))
         })

@@ -72,7 +72,10 @@ const EDGES: [(&str, &[&str]); 16] = [
     ("crates/envoy", &[]),
     ("crates/logs", &["limit"]),
     ("crates/no-schema", &[]),
-    ("crates/api", &["limit", "wire", "envoy", "no-schema"]),
+    (
+        "crates/api",
+        &["limit", "wire", "cluster", "envoy", "no-schema"],
+    ),
     ("crates/ratelimit", &["limit", "wire", "tls"]),
     (
         "crates/config",

@@ -16,24 +16,24 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use serde_json::Value;
+use tollgate_cluster::{
+    ForgetError, Switch,
+    report::{LimitReport, PersistenceReport, StatusReport},
+};
 use tollgate_limit::{
     Attributes, HashKey, KeyHash, Limit, Nanos, NodeId, Outcome, Override, OverrideChange,
-    OverrideError, OverrideId, OverrideSpec, Reason, SpecError, TierNumber,
+    OverrideError, OverrideId, OverrideSpec, Reason, SpecError, Tally, TierNumber,
 };
-use tollgate_wire::identity::Phase;
 
 use super::{
     REFUSED, node,
     overrides::{block, compile, index},
-    spec,
+    reports, spec,
     traffic::{report, report_with_period},
 };
 use crate::operator::{
-    Breaker, ClusterEvents, ClusterRefusals, ClusterView, ClusterWarnings, ConnectivityView,
-    CounterError, CounterQuery, CounterView, FollowerMetrics, ForgetError, HandoffView,
-    IdentifiedCounter, KeyTraffic, LatencyHistogram, LimitMetrics, LimitTraffic, MemberTraffic,
-    MemberView, Metrics, Operator, OverrideMetrics, OwnerMetrics, PathView, PeerMetrics,
-    PersistenceView, Readiness, ReloadMetrics, ReplicaMetrics, ShortTimeout, StoreMetrics, Switch,
+    ClusterEvents, ClusterRefusals, ClusterView, ClusterWarnings, CounterError, CounterQuery,
+    CounterView, IdentifiedCounter, MemberTraffic, Metrics, Operator, Readiness, ReloadMetrics,
     Switches, TenantReports, TrafficView,
 };
 use crate::tap::{TapQuery, TappedChecks};
@@ -42,7 +42,7 @@ pub(crate) struct FakeOperator {
     pub(crate) readiness: Mutex<Readiness>,
     /// Counters that were reset.
     pub(crate) resets: Mutex<Vec<CounterQuery>>,
-    pub(crate) persistence: Mutex<Option<PersistenceView>>,
+    pub(crate) persistence: Mutex<Option<PersistenceReport>>,
     pub(crate) reach_warning: OnceLock<&'static str>,
     pub(crate) switches: Mutex<Switches>,
     /// If set, `metrics` blocks until the sender is dropped.
@@ -64,6 +64,14 @@ impl FakeOperator {
         }
     }
 
+    fn status(&self) -> StatusReport {
+        StatusReport {
+            switches: *self.switches.lock().unwrap(),
+            persistence: self.persistence(),
+            ..reports::status()
+        }
+    }
+
     fn pass_metrics_gate(&self) {
         if let Some(gate) = self.metrics_gate.lock().unwrap().take() {
             let opened = gate.recv_timeout(Duration::from_secs(10));
@@ -73,93 +81,26 @@ impl FakeOperator {
 }
 
 impl Operator for FakeOperator {
-    fn persistence(&self) -> Option<PersistenceView> {
+    fn persistence(&self) -> Option<PersistenceReport> {
         self.persistence.lock().unwrap().clone()
-    }
-
-    fn renews_certificate(&self) -> bool {
-        false
     }
 
     fn cluster(&self) -> ClusterView {
         ClusterView {
             this: node("n1"),
-            placement: 0xabc,
-            policies: 0xdef,
+            status: self.status(),
             policies_error: None,
             certificates_error: Some("n1.pem: wrong".to_owned()),
             certificate_remaining: Nanos::from_millis(23),
-            switches: *self.switches.lock().unwrap(),
-            motion: HandoffView {
-                incoming: 20,
-                outgoing: 21,
-                is_warm: true,
-            },
-            members: vec![MemberView {
-                id: node("n1"),
-                boot: 1,
-                phase: Phase::Active,
-                reachable: true,
-                peer: "127.0.0.1:7601".parse().unwrap(),
-                api: "127.0.0.1:7600".parse().unwrap(),
-                weight: 1,
-                slots: 65_536,
-                placement: Some(0xabc),
-                policies: None,
-                replication_lag_ms: Some(22),
-            }],
-        }
-    }
-
-    fn connectivity(&self) -> ConnectivityView {
-        let path = |round_trip_us, relay: Option<&str>| {
-            let round_trip = Duration::from_micros(round_trip_us);
-            let deadline = Duration::from_millis(50);
-            PathView {
-                round_trip: Some(round_trip),
-                relayed_by: relay.map(node),
-                short_timeout: Some(ShortTimeout::new(
-                    "check_deadline_ms",
-                    deadline,
-                    round_trip * 2,
-                )),
-            }
-        };
-        let peers = [
-            (node("n1"), path(70_250, Some("n3"))),
-            (node("n2"), path(125_000, None)),
-            (node("n3"), path(60_000, None)),
-            (node("n4"), PathView::default()),
-        ];
-        ConnectivityView {
-            minority: true,
-            peers: peers.into(),
-            missing: vec![node("n5"), node("n6")],
-            is_refused: false,
-            problems: vec!["the secrets differ".to_owned()],
-            versions: [(node("n1"), "0.3.0".to_owned())].into(),
-            zones: [(node("n1"), "eu-1a".to_owned())].into(),
+            renews_certificate: false,
         }
     }
 
     fn traffic(&self) -> TrafficView {
         TrafficView {
             this: node("n1"),
-            limits: vec![LimitTraffic {
-                policy: "api".to_owned(),
-                limit: "per-key".to_owned(),
-                admitted: 51,
-                refused: 52,
-                by_fallback: 53,
-            }],
-            counted: Nanos::from_millis(15_000),
-            keys: vec![KeyTraffic {
-                policy: "api".to_owned(),
-                limit: "per-key".to_owned(),
-                key: "api_key=<b>\"k".to_owned(),
-                checks: 54,
-                refused: 55,
-            }],
+            limits: vec![reports::limit()],
+            hot: reports::hot_keys(),
         }
     }
 
@@ -200,29 +141,13 @@ impl Operator for FakeOperator {
     fn metrics(&self) -> Metrics {
         self.gathered.fetch_add(1, Ordering::Relaxed);
         self.pass_metrics_gate();
-        let mut odd = LimitMetrics::new("we\"ird\\pol\nicy", "per-key");
+        let unused = Tally::default();
+        let mut odd = LimitReport::new("we\"ird\\pol\nicy", "per-key", &unused);
         odd.skipped = 3;
         Metrics {
-            limits: vec![odd, LimitMetrics::inline()],
-            store: StoreMetrics {
-                keys: 5,
-                bytes: 640,
-                bytes_max: 1 << 28,
-                ..StoreMetrics::default()
-            },
-            forward_latency: LatencyHistogram {
-                buckets: vec![(0.001, 2), (0.01, 3)],
-                sum_seconds: 0.5,
-                count: 7,
-            },
-            peers: vec![peer_metrics()],
-            owner: OwnerMetrics {
-                decided: 11,
-                repeated: 12,
-                not_owner: 13,
-                too_late: 14,
-                given_back: 15,
-            },
+            status: self.status(),
+            node: reports::numbers(),
+            limits: vec![odd, LimitReport::new("", "inline", &unused)],
             policies: ReloadMetrics {
                 reloads: 18,
                 failures: 19,
@@ -235,29 +160,7 @@ impl Operator for FakeOperator {
             },
             certificate_remaining_seconds: -42.5,
             dropped_log_lines: 50,
-            replicas: ReplicaMetrics {
-                incoming_slots: 20,
-                outgoing_slots: 21,
-                sent: 29,
-                handed_over_slots: 22,
-                taken_in: 23,
-                reconciled: 24,
-                lost: 25,
-                owed_slots: 26,
-                foreign_counters: 27,
-            },
-            known_denials: 28,
-            switches: *self.switches.lock().unwrap(),
-            degraded_admissions: 30,
-            local_shares: 16,
-            pauses: 17,
-            members_joining: 0,
-            members_active: 3,
-            members_leaving: 0,
             version: "0.1.0",
-            connectivity: self.connectivity(),
-            persistence: self.persistence(),
-            overrides: Some(OverrideMetrics::default()),
             ..Metrics::default()
         }
     }
@@ -397,22 +300,6 @@ impl Operator for FakeOperator {
 
     fn override_has_attributes(&self, value: &Override, given: &[(String, String)]) -> bool {
         index().has_attributes(value, given)
-    }
-}
-
-fn peer_metrics() -> PeerMetrics {
-    PeerMetrics {
-        node: node("n2"),
-        breaker: Breaker::Open,
-        forwarded: 7,
-        timeouts: 1,
-        openings: 4,
-        connects: 5,
-        follower: Some(FollowerMetrics {
-            lag_seconds: 0.25,
-            waiting_series: 31,
-            slots_to_copy: 32,
-        }),
     }
 }
 

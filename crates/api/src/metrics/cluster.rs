@@ -2,34 +2,51 @@
 
 use std::{fmt, time::Duration};
 
-use prometheus_client::encoding::DescriptorEncoder;
-
-use super::Family;
-use crate::Metrics;
-use crate::operator::{
-    ConnectivityView, EventMetrics, FollowerMetrics, OverrideMetrics, PersistenceView, WarningKind,
+use prometheus_client::{
+    encoding::{DescriptorEncoder, NoLabelSet},
+    metrics::MetricType,
+};
+use tollgate_cluster::report::{
+    LATENCY_BOUNDS_MICROS, LinkReport, OverridesReport, ReplicaReport, StatusReport,
 };
 
-/// A per-follower gauge's name, help text and accessor.
-type FollowerGauge = (&'static str, &'static str, fn(&FollowerMetrics) -> u64);
-/// The per-follower gauges with integer values.
-const FOLLOWER_GAUGES: [FollowerGauge; 2] = [
+use super::Family;
+use crate::operator::{EventMetrics, Metrics, WarningKind};
+
+/// A per-peer counter's name, help text and accessor.
+type PeerCounter = (&'static str, &'static str, fn(&LinkReport) -> u64);
+const PEER_COUNTERS: [PeerCounter; 4] = [
     (
-        "tollgate_replication_waiting_series",
-        "Counter updates queued for replication, by peer",
-        |follower| follower.waiting_series,
+        "tollgate_peer_forwarded",
+        "Checks forwarded, by peer",
+        |link| {
+            link.latencies
+                .buckets
+                .into_iter()
+                .fold(link.timeouts, u64::saturating_add)
+        },
     ),
     (
-        "tollgate_replication_waiting_slots",
-        "Slots queued for a full copy, by peer",
-        |follower| follower.slots_to_copy,
+        "tollgate_peer_timeouts",
+        "Forwarded checks that timed out, by peer",
+        |link| link.timeouts,
+    ),
+    (
+        "tollgate_peer_breaker_openings",
+        "Times the circuit breaker opened, by peer",
+        |link| link.breaker_openings,
+    ),
+    (
+        "tollgate_peer_connects",
+        "Outgoing connections established, by peer",
+        |link| link.connects,
     ),
 ];
 
 pub(super) fn encode_warnings(
     counts: &[(&str, u64)],
     encoder: &mut DescriptorEncoder<'_>,
-) -> Result<(), fmt::Error> {
+) -> fmt::Result {
     for (name, help, is_advice) in [
         (
             "tollgate_cluster_warnings",
@@ -55,7 +72,7 @@ pub(super) fn encode_warnings(
 pub(super) fn encode_events(
     events: &EventMetrics,
     encoder: &mut DescriptorEncoder<'_>,
-) -> Result<(), fmt::Error> {
+) -> fmt::Result {
     let help = "Events that this node has created";
     Family::counter(encoder, "tollgate_events", help)?.value(&[], events.created)?;
     let help = "Events that wait in memory, once for each destination";
@@ -71,23 +88,25 @@ pub(super) fn encode_events(
 }
 
 pub(super) fn encode_replication(
-    node: &Metrics,
+    metrics: &Metrics,
     encoder: &mut DescriptorEncoder<'_>,
-) -> Result<(), fmt::Error> {
-    encode_transfers(node, encoder)?;
-    encode_followers(node, encoder)?;
+) -> fmt::Result {
+    encode_transfers(&metrics.status.replicas, encoder)?;
+    let name = "tollgate_store_foreign_series";
+    let help = "Stored counter states written by other nodes, including replicas";
+    Family::gauge(encoder, name, help)?.value(&[], metrics.node.store.foreign)?;
+    encode_followers(&metrics.status, encoder)?;
     let name = "tollgate_known_denials_keys";
     let help = "Keys in the negative cache";
-    Family::gauge(encoder, name, help)?.value(&[], node.known_denials)
+    Family::gauge(encoder, name, help)?.value(&[], metrics.node.cached_refusals as u64)
 }
 
-fn encode_transfers(node: &Metrics, encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-    let replicas = &node.replicas;
+fn encode_transfers(replicas: &ReplicaReport, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
     let name = "tollgate_cluster_moving_slots";
     let help = "Slots being rebalanced to or from this node, by direction";
     let mut moving = Family::gauge(encoder, name, help)?;
-    moving.value(&[("direction", "in")], replicas.incoming_slots)?;
-    moving.value(&[("direction", "out")], replicas.outgoing_slots)?;
+    moving.value(&[("direction", "in")], replicas.incoming_slots as u64)?;
+    moving.value(&[("direction", "out")], replicas.outgoing_slots as u64)?;
     for (name, help, count) in [
         (
             "tollgate_replica_sent_series",
@@ -119,61 +138,108 @@ fn encode_transfers(node: &Metrics, encoder: &mut DescriptorEncoder<'_>) -> Resu
     }
     let name = "tollgate_replica_owed_slots";
     let help = "Slots with local counts that the owner has not acknowledged";
-    Family::gauge(encoder, name, help)?.value(&[], replicas.owed_slots)?;
-    let name = "tollgate_store_foreign_series";
-    let help = "Stored counter states written by other nodes, including replicas";
-    Family::gauge(encoder, name, help)?.value(&[], replicas.foreign_counters)
+    Family::gauge(encoder, name, help)?.value(&[], replicas.unreported_slots as u64)
 }
 
-fn encode_followers(node: &Metrics, encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
+fn encode_followers(status: &StatusReport, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
     let followers = || {
-        let peers = node.peers.iter();
-        peers.filter_map(|peer| Some((peer.node.as_str(), peer.follower.as_ref()?)))
+        status
+            .links()
+            .filter_map(|(peer, link)| Some(([("peer", peer.as_str())], link.follower?)))
     };
-    let name = "tollgate_replication_lag_seconds";
     let help = "Age of the oldest change not yet replicated, by peer";
-    let mut lag = Family::gauge(encoder, name, help)?;
-    for (peer, follower) in followers() {
-        lag.float(&[("peer", peer)], follower.lag_seconds)?;
+    let mut lag = Family::gauge(encoder, "tollgate_replication_lag_seconds", help)?;
+    for (labels, follower) in followers() {
+        lag.float(&labels, seconds(follower.lag.as_nanos()))?;
     }
-    for (name, help, gauge_of) in FOLLOWER_GAUGES {
-        let mut gauge = Family::gauge(encoder, name, help)?;
-        for (peer, follower) in followers() {
-            gauge.value(&[("peer", peer)], gauge_of(follower))?;
+    let help = "Counter updates queued for replication, by peer";
+    let mut series = Family::gauge(encoder, "tollgate_replication_waiting_series", help)?;
+    for (labels, follower) in followers() {
+        series.value(&labels, follower.waiting_series as u64)?;
+    }
+    let help = "Slots queued for a full copy, by peer";
+    let mut slots = Family::gauge(encoder, "tollgate_replication_waiting_slots", help)?;
+    for (labels, follower) in followers() {
+        slots.value(&labels, follower.slots_to_copy as u64)?;
+    }
+    Ok(())
+}
+
+pub(super) fn encode_peers(
+    status: &StatusReport,
+    encoder: &mut DescriptorEncoder<'_>,
+) -> fmt::Result {
+    let help = "1 if the circuit breaker is open, by peer";
+    let mut breakers = Family::gauge(encoder, "tollgate_peer_breaker_open", help)?;
+    for peer in status.peers() {
+        let is_open = !peer.is_reachable;
+        breakers.value(&[("peer", peer.identity.node.as_str())], is_open.into())?;
+    }
+    for (name, help, count_of) in PEER_COUNTERS {
+        let mut counter = Family::counter(encoder, name, help)?;
+        for (peer, link) in status.links() {
+            counter.value(&[("peer", peer.as_str())], count_of(link))?;
         }
     }
     Ok(())
 }
 
-pub(super) fn encode_connectivity(
-    view: &ConnectivityView,
+/// Writes the latencies of all links as one histogram.
+pub(super) fn encode_forwarding(
+    status: &StatusReport,
     encoder: &mut DescriptorEncoder<'_>,
-) -> Result<(), fmt::Error> {
+) -> fmt::Result {
+    let readings = || status.links().map(|(_, link)| &link.latencies);
+    let bounds = LATENCY_BOUNDS_MICROS.map(|micros| seconds(micros * 1_000));
+    let bounds = bounds.into_iter().chain([f64::INFINITY]);
+    let counts = (0..).map(|bucket| readings().map(|reading| reading.buckets[bucket]).sum());
+    let buckets: Vec<(f64, u64)> = bounds.zip(counts).collect();
+    let count = buckets.iter().map(|(_, count)| count).sum();
+    let sum = seconds(readings().map(|reading| reading.sum_nanos).sum());
+    let name = "tollgate_forward_latency_seconds";
+    let help = "Time from queueing a check for a peer to reading its reply";
+    let mut encoder = encoder.encode_descriptor(name, help, None, MetricType::Histogram)?;
+    encoder.encode_histogram::<NoLabelSet>(sum, count, &buckets, None)
+}
+
+#[expect(
+    clippy::cast_precision_loss,
+    reason = "metrics do not need nanosecond precision"
+)]
+fn seconds(nanos: u64) -> f64 {
+    nanos as f64 / 1e9
+}
+
+pub(super) fn encode_connectivity(
+    status: &StatusReport,
+    encoder: &mut DescriptorEncoder<'_>,
+) -> fmt::Result {
     let help = "1 if this node has lost the majority of the last stable membership";
-    Family::gauge(encoder, "tollgate_cluster_minority", help)?.value(&[], view.minority.into())?;
+    Family::gauge(encoder, "tollgate_cluster_minority", help)?
+        .value(&[], status.minority.into())?;
 
     let help = "Shortest round trip of the last three pings, by peer";
     let mut gauge = Family::gauge(encoder, "tollgate_peer_round_trip_seconds", help)?;
-    for (peer, path) in &view.peers {
-        if let Some(round_trip) = path.round_trip {
+    for (peer, link) in status.links() {
+        if let Some(round_trip) = link.round_trip {
             gauge.float(&[("peer", peer.as_str())], round_trip.as_secs_f64())?;
         }
     }
 
     let help = "1 if another member relays traffic around a broken link, by peer";
     let mut gauge = Family::gauge(encoder, "tollgate_peer_relayed", help)?;
-    for (peer, path) in &view.peers {
-        gauge.value(&[("peer", peer.as_str())], path.relayed_by.is_some().into())?;
+    for (peer, link) in status.links() {
+        gauge.value(&[("peer", peer.as_str())], link.relayed_by.is_some().into())?;
     }
 
     let help = "Value that a timeout setting needs to cover the round trip; present only while it is too short";
     let mut gauge = Family::gauge(encoder, "tollgate_peer_timeout_needed_seconds", help)?;
-    for (peer, path) in &view.peers {
-        if let Some(short) = path.short_timeout {
+    for (peer, link) in status.links() {
+        if let Some(short) = link.short_timeout {
             let labels = [("peer", peer.as_str()), ("setting", short.setting)];
             gauge.float(
                 &labels,
-                Duration::from_millis(short.needed_ms).as_secs_f64(),
+                Duration::from_millis(short.needed_ms()).as_secs_f64(),
             )?;
         }
     }
@@ -181,10 +247,13 @@ pub(super) fn encode_connectivity(
 }
 
 pub(super) fn encode_persistence(
-    view: &PersistenceView,
+    status: &StatusReport,
     encoder: &mut DescriptorEncoder<'_>,
-) -> Result<(), fmt::Error> {
-    if let Some(age) = view.last_write_age {
+) -> fmt::Result {
+    let Some(report) = &status.persistence else {
+        return Ok(());
+    };
+    if let Some(age) = report.last_write_age {
         let help = "Time since the last successful write; grows while nothing changes";
         Family::gauge(encoder, "tollgate_persistence_last_write_age_seconds", help)?
             .float(&[], age.as_secs_f64())?;
@@ -193,57 +262,57 @@ pub(super) fn encode_persistence(
         (
             "tollgate_persistence_failing",
             "1 while changes are not being saved",
-            u64::from(view.error.is_some()),
+            u64::from(report.error.is_some()),
         ),
         (
             "tollgate_persistence_incomplete",
             "1 while the cluster may lack saved counters",
-            view.incomplete.into(),
+            report.incomplete.into(),
         ),
         (
             "tollgate_persistence_damaged",
             "1 if a damaged state file was set aside at startup",
-            view.damaged.into(),
+            u64::from(report.damaged || status.overrides.damaged_file.is_some()),
         ),
         (
             "tollgate_persistence_disk_bytes",
             "Size of the state files in use",
-            view.bytes,
+            report.bytes,
         ),
     ] {
         Family::gauge(encoder, name, help)?.value(&[], value)?;
     }
     let help = "Writes that failed or stalled";
-    Family::counter(encoder, "tollgate_persistence_failures", help)?.value(&[], view.failures)
+    Family::counter(encoder, "tollgate_persistence_failures", help)?.value(&[], report.failures)
 }
 
 pub(super) fn encode_overrides(
-    metrics: &OverrideMetrics,
+    report: &OverridesReport,
     encoder: &mut DescriptorEncoder<'_>,
-) -> Result<(), fmt::Error> {
+) -> fmt::Result {
     for (name, help, value) in [
         (
             "tollgate_overrides_entries",
             "Overrides and blocks",
-            metrics.overrides,
+            report.overrides,
         ),
         (
             "tollgate_overrides_inactive",
             "Overrides and blocks that do not fit this node's policies",
-            metrics.inactive,
+            report.inactive,
         ),
         (
             "tollgate_overrides_tombstones",
             "Removed and expired overrides that the node remembers",
-            metrics.tombstones,
+            report.tombstones,
         ),
         (
             "tollgate_overrides_save_failing",
             "1 while overrides and switches are not being saved",
-            metrics.is_save_failing.into(),
+            report.save_error.is_some().into(),
         ),
     ] {
-        Family::gauge(encoder, name, help)?.value(&[], value)?;
+        Family::gauge(encoder, name, help)?.value(&[], value as u64)?;
     }
     Ok(())
 }

@@ -5,14 +5,12 @@
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
-use tollgate_limit::NodeId;
+use tollgate_cluster::report::{HotKey, LimitReport, MemberReport, PersistenceReport};
+use tollgate_limit::{DecidedBy, NodeId};
 use tollgate_wire::identity::Phase;
 use utoipa::ToSchema;
 
-use super::{
-    ClusterView, ConnectivityView, KeyTraffic, LimitTraffic, MemberView, PersistenceView,
-    ProtocolCount, Switches, TrafficView,
-};
+use super::{ClusterView, ProtocolCount, Switches, TrafficView};
 use crate::token::Grant;
 
 /// The most keys in each list of a traffic response.
@@ -56,39 +54,31 @@ pub struct ClusterBody {
 }
 
 impl ClusterBody {
-    pub(crate) fn new(
-        view: &ClusterView,
-        connectivity: &ConnectivityView,
-        persistence: Option<&PersistenceView>,
-        certificate_renews: bool,
-    ) -> Self {
-        let members = view.members.iter();
-        let members = members.map(|member| MemberBody::new(member, connectivity));
+    pub(crate) fn new(view: &ClusterView) -> Self {
+        let status = &view.status;
+        let mut warnings = status.network_warnings();
+        if let Some(persistence) = &status.persistence {
+            warnings.extend(persistence.warnings(status.is_refused, &[]));
+        }
         Self {
             this: view.this.to_string(),
-            placement: hex(view.placement),
-            policies: hex(view.policies),
+            placement: hex(status.placement),
+            policies: hex(status.policies),
             policies_error: view.policies_error.clone(),
             certificates_error: view.certificates_error.clone(),
             certificate_remaining_ms: view.certificate_remaining.as_nanos() / 1_000_000,
-            certificate_renews,
-            switches: view.switches.into(),
+            certificate_renews: view.renews_certificate,
+            switches: status.switches.into(),
             handoff: HandoffBody {
-                slots_in: view.motion.incoming,
-                slots_out: view.motion.outgoing,
-                warm: view.motion.is_warm,
+                slots_in: status.replicas.incoming_slots as u64,
+                slots_out: status.replicas.outgoing_slots as u64,
+                warm: status.replicas.is_warm,
             },
-            minority: connectivity.minority,
-            missing: connectivity.missing.iter().map(NodeId::to_string).collect(),
-            persistence: persistence.map(PersistenceBody::new),
-            warnings: [
-                connectivity.warnings(),
-                persistence
-                    .map(|it| it.warnings(connectivity.is_refused))
-                    .unwrap_or_default(),
-            ]
-            .concat(),
-            members: members.collect(),
+            minority: status.minority,
+            missing: status.missing.iter().map(NodeId::to_string).collect(),
+            persistence: status.persistence.as_ref().map(PersistenceBody::new),
+            warnings,
+            members: status.members.iter().map(MemberBody::new).collect(),
             token: None,
         }
     }
@@ -154,14 +144,14 @@ pub struct PersistenceBody {
 }
 
 impl PersistenceBody {
-    fn new(view: &PersistenceView) -> Self {
+    fn new(report: &PersistenceReport) -> Self {
         Self {
-            last_write_age_ms: view
+            last_write_age_ms: report
                 .last_write_age
                 .map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
-            error: view.error.clone(),
-            disk_bytes: view.bytes,
-            incomplete: view.incomplete,
+            error: report.error.clone(),
+            disk_bytes: report.bytes,
+            incomplete: report.incomplete,
         }
     }
 }
@@ -202,30 +192,30 @@ pub struct MemberBody {
 }
 
 impl MemberBody {
-    fn new(member: &MemberView, connectivity: &ConnectivityView) -> Self {
-        let path = connectivity.peers.get(&member.id);
-        let round_trip = path.and_then(|path| path.round_trip);
-        let short_timeout = path.and_then(|path| path.short_timeout);
+    fn new(member: &MemberReport) -> Self {
+        let MemberReport { identity, link, .. } = member;
         Self {
-            id: member.id.to_string(),
-            boot: hex(member.boot),
-            phase: member.phase.into(),
-            reachable: member.reachable,
-            peer: member.peer,
-            api: member.api,
-            weight: member.weight,
+            id: identity.node.to_string(),
+            boot: hex(identity.boot.0),
+            phase: identity.phase.into(),
+            reachable: member.is_reachable,
+            peer: identity.peer,
+            api: identity.api,
+            weight: identity.weight,
             slots: member.slots,
             placement: member.placement.map(hex),
             policies: member.policies.map(hex),
-            replication_lag_ms: member.replication_lag_ms,
-            version: connectivity.versions.get(&member.id).cloned(),
-            zone: connectivity.zones.get(&member.id).cloned(),
-            round_trip_ms: round_trip.map(|time| (time.as_secs_f64() * 1e6).round() / 1e3),
-            relayed_by: path.and_then(|path| path.relayed_by.as_ref().map(NodeId::to_string)),
-            short_timeout: short_timeout.map(|short| ShortTimeoutBody {
+            replication_lag_ms: link.follower.map(|follower| follower.lag.ceil_millis()),
+            version: member.release.clone(),
+            zone: member.zone.clone(),
+            round_trip_ms: link
+                .round_trip
+                .map(|time| (time.as_secs_f64() * 1e6).round() / 1e3),
+            relayed_by: link.relayed_by.as_ref().map(NodeId::to_string),
+            short_timeout: link.short_timeout.map(|short| ShortTimeoutBody {
                 setting: short.setting.to_owned(),
-                current_ms: short.current_ms,
-                needed_ms: short.needed_ms,
+                current_ms: short.current_ms(),
+                needed_ms: short.needed_ms(),
             }),
         }
     }
@@ -288,7 +278,8 @@ pub(crate) struct TrafficBody<'a> {
 
 impl<'a> TrafficBody<'a> {
     pub(crate) fn new(view: &'a TrafficView, protocols: Vec<ProtocolCount>) -> Self {
-        let mut refused: Vec<_> = view.keys.iter().filter(|key| key.refused > 0).collect();
+        let keys = &view.hot.keys;
+        let mut refused: Vec<_> = keys.iter().filter(|key| key.refused > 0).collect();
         refused.sort_by_key(|key| std::cmp::Reverse(key.refused));
         let mut limits: Vec<_> = view.limits.iter().map(LimitBody::from).collect();
         // Inline limits, which have no policy, come last.
@@ -297,8 +288,8 @@ impl<'a> TrafficBody<'a> {
             this: view.this.as_str(),
             limits,
             protocols,
-            counted_ms: view.counted.ceil_millis(),
-            hottest: view.keys.iter().take(MAX_KEYS).map(KeyBody::from).collect(),
+            counted_ms: view.hot.length.ceil_millis(),
+            hottest: keys.iter().take(MAX_KEYS).map(KeyBody::from).collect(),
             most_refused: refused
                 .into_iter()
                 .take(MAX_KEYS)
@@ -321,14 +312,15 @@ struct LimitBody<'a> {
     by_fallback: u64,
 }
 
-impl<'a> From<&'a LimitTraffic> for LimitBody<'a> {
-    fn from(limit: &'a LimitTraffic) -> Self {
+impl<'a> From<&'a LimitReport> for LimitBody<'a> {
+    fn from(limit: &'a LimitReport) -> Self {
+        let decisions = limit.decisions();
         Self {
             policy: &limit.policy,
             name: &limit.limit,
-            admitted: limit.admitted,
-            refused: limit.refused,
-            by_fallback: limit.by_fallback,
+            admitted: total(limit.allowed),
+            refused: total(limit.refused),
+            by_fallback: total(decisions.filter(|(decider, _)| *decider == DecidedBy::Fallback)),
         }
     }
 }
@@ -345,16 +337,21 @@ struct KeyBody<'a> {
     refused: u64,
 }
 
-impl<'a> From<&'a KeyTraffic> for KeyBody<'a> {
-    fn from(key: &'a KeyTraffic) -> Self {
+impl<'a> From<&'a HotKey> for KeyBody<'a> {
+    fn from(key: &'a HotKey) -> Self {
         Self {
             policy: &key.policy,
             limit: &key.limit,
-            key: &key.key,
+            key: &key.name,
             checks: key.checks,
             refused: key.refused,
         }
     }
+}
+
+fn total(decisions: impl IntoIterator<Item = (DecidedBy, u64)>) -> u64 {
+    let counts = decisions.into_iter().map(|(_, count)| count);
+    counts.fold(0, u64::saturating_add)
 }
 
 fn hex(number: u64) -> String {
@@ -363,25 +360,19 @@ fn hex(number: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use tollgate_limit::{Nanos, NodeId};
+    use tollgate_cluster::report::{HotReport, LimitReport};
+    use tollgate_limit::{NodeId, Tally};
 
-    use super::{LimitTraffic, TrafficBody, TrafficView};
+    use super::{TrafficBody, TrafficView};
 
     #[test]
     fn limits_are_sorted_by_name_with_inline_limits_last() {
-        let limit = |(policy, limit): (&str, &str)| LimitTraffic {
-            policy: policy.to_owned(),
-            limit: limit.to_owned(),
-            admitted: 1,
-            refused: 2,
-            by_fallback: 3,
-        };
+        let limit = |(policy, limit)| LimitReport::new(policy, limit, &Tally::default());
         let limits = [("", "inline"), ("web", "a"), ("api", "b"), ("api", "a")];
         let view = TrafficView {
             this: NodeId::new("n1").unwrap(),
             limits: limits.map(limit).into(),
-            counted: Nanos::ZERO,
-            keys: Vec::new(),
+            hot: HotReport::default(),
         };
         let listed = TrafficBody::new(&view, Vec::new()).limits;
         let listed: Vec<_> = listed.iter().map(|it| (it.policy, it.name)).collect();

@@ -8,22 +8,6 @@ use utoipa::ToSchema;
 
 use super::Operator;
 
-/// The numbers of a node's overrides.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct OverrideMetrics {
-    /// Overrides and blocks.
-    pub overrides: u64,
-    /// Those that do not fit this node's policies.
-    pub inactive: u64,
-    /// Removed and expired overrides that the node remembers.
-    pub tombstones: u64,
-    /// Whether changes are not being saved.
-    pub is_save_failing: bool,
-    /// Whether a damaged file of overrides was set aside, and has not been deleted.
-    pub is_damaged: bool,
-}
-
 /// An override or a block.
 #[derive(Debug, Deserialize, Serialize, ToSchema)]
 #[schema(as = Override)]

@@ -26,6 +26,7 @@
 
 use std::collections::BTreeMap;
 
+use thiserror::Error;
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::identity::Phase;
 
@@ -35,6 +36,21 @@ pub const MINORITY_TIMEOUT: Nanos = Nanos::from_millis(300_000);
 const MAJORITY_TIMEOUT: Nanos = Nanos::from_millis(10_000);
 /// How long rule 2 still counts an expired voter, from its last report.
 const EXPIRED_VOTER_RETENTION: Nanos = MINORITY_TIMEOUT;
+
+/// An operator could not make the cluster forget a member. Nothing was changed.
+#[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
+pub enum ForgetError {
+    /// It is running, or has not been declared down yet.
+    #[error(
+        "the node is still a member; stop it, and wait until `tollgate status` no longer lists it"
+    )]
+    StillMember,
+    /// The id is wrong, or the cluster neither misses that node nor warns of it.
+    #[error(
+        "no member is waiting for a node with this id; `tollgate status` names the missing nodes, and the host by which to forget a silent seed"
+    )]
+    NotMissing,
+}
 
 /// The voters as one node sees them.
 ///

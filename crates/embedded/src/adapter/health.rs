@@ -5,11 +5,12 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use tokio::{task::spawn_blocking, time::timeout};
 use tollgate_api::{ClusterWarnings, Operator as _, WarningKind};
+use tollgate_cluster::report::MemberReport;
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_node::{InspectionError, Node, TokioClock};
 use tollgate_wire::{frame::MAX_PEER_FRAME, identity::Phase, peer::health::HealthReport};
 
-use super::{NodeAdapter, metrics::to_u64, operator::override_warnings, switches};
+use super::NodeAdapter;
 use crate::warnings::{
     MEMBERS, Survey,
     bans::{self, ListedBans},
@@ -43,10 +44,10 @@ impl WarningCounts {
             let refresh = tokio::spawn(async move {
                 let (survey, _) = ask_members(&node).await;
                 let findings = || survey.warnings.iter().chain(&survey.advice);
-                let count = |kind| to_u64(findings().filter(|it| it.kind == kind).count());
+                let count = |kind| findings().filter(|it| it.kind == kind).count() as u64;
                 let kinds = WarningKind::ALL.iter().map(|kind| kind.name());
                 *counts.latest.lock() = kinds.map(|kind| (kind, count(kind))).collect();
-                let cache_ms = CACHE_MS_PER_MEMBER * to_u64(node.view().members.len() + 1);
+                let cache_ms = CACHE_MS_PER_MEMBER * (node.view().members.len() as u64 + 1);
                 *expiry = node.now().saturating_add(Nanos::from_millis(cache_ms));
             });
             // A slow refresh continues, and serves the next scrape.
@@ -138,10 +139,18 @@ impl NodeAdapter {
         }
     }
 
+    /// The problems with this node's configuration that the node itself does not know.
+    pub(super) fn configuration_problems(&self) -> Vec<String> {
+        let mut problems: Vec<_> = self.address_warning.lock().iter().cloned().collect();
+        problems.extend(self.token_warnings.lock().values().flatten().cloned());
+        problems.extend(self.long_limits.warning(self.node.now()));
+        problems
+    }
+
     fn health_report(&self) -> HealthReport {
         let (node, cluster) = (&*self.node, self.cluster());
         let mut report = health_report::observe(node);
-        report.fingerprint = format!("{:016x}", cluster.policies);
+        report.fingerprint = format!("{:016x}", cluster.status.policies);
         report.policies = policy_fingerprints(&node.policies(), &self.policies.settings());
         report.anonymous_checks = fair_share::anonymous_checks(&node.policies());
         duties::add_to_report(&node.policies(), &self.policies.settings(), &mut report);
@@ -156,21 +165,20 @@ impl NodeAdapter {
         add(&mut report, WarningKind::TooFewMembers, too_few);
         let rejected_commands = self.rejected_commands.lock().warning(node.now());
         add(&mut report, WarningKind::RedisCommands, rejected_commands);
-        let connectivity = self.node_problems();
-        add(&mut report, WarningKind::Node, connectivity.warnings());
+        let mut status = node.status();
+        status.problems.extend(self.configuration_problems());
+        add(&mut report, WarningKind::Node, status.network_warnings());
         let texts = node.eviction_warnings();
         add(&mut report, WarningKind::Evictions, texts);
         let advice = node.quota_memory_advice();
         add(&mut report, WarningKind::QuotaMemory, advice);
-        let texts = override_warnings(node);
+        let texts = status.overrides.warnings();
         add(&mut report, WarningKind::Overrides, texts);
         add(&mut report, WarningKind::Events, self.event_problems());
         if let Some(mut persistence) = self.persistence() {
             // Every restart restores counters before the node is ready.
             persistence.incomplete &= node.is_active() && node.is_restored();
-            persistence.awaited =
-                Vec::from_iter(node.awaited_members().iter().map(ToString::to_string));
-            let texts = persistence.warnings(connectivity.is_refused);
+            let texts = persistence.warnings(status.is_refused, &node.awaited_members());
             add(&mut report, WarningKind::Persistence, texts);
         }
         let rejected = |files, error: Option<String>| Some(rejected_files(files, MEMBERS, &error?));
@@ -180,7 +188,7 @@ impl NodeAdapter {
         let texts = rejected("certificates", cluster.certificates_error);
         add(&mut report, WarningKind::Certificates, texts);
         let remaining_ms = cluster.certificate_remaining.ceil_millis();
-        let expiry = certificate_expiry(MEMBERS, remaining_ms, self.renews_certificate());
+        let expiry = certificate_expiry(MEMBERS, remaining_ms, cluster.renews_certificate);
         add(&mut report, WarningKind::Certificates, expiry);
         for (listener, lifetime) in &*self.listener_certificates.lock() {
             let text = listener_certificate(
@@ -204,7 +212,7 @@ impl NodeAdapter {
 /// Adds the signs that counts were recently inexact.
 fn add_inexact_counts(report: &mut HealthReport, node: &Node) {
     health_report::add_degraded_causes(report, node);
-    if let (_, Some(at)) = node.lost_adjustments()
+    if let Some(at) = node.adjustment_lost_at()
         && node.now().saturating_sub(at).ceil_seconds() <= 600
     {
         let text = format!(
@@ -255,19 +263,22 @@ async fn ask_members(node: &Arc<Node>) -> (ClusterWarnings, ListedBans) {
 }
 
 /// Releases 0.8.0 and 0.9.0 speak the protocol of 0.10.0, so only their statuses tell them apart.
-fn older_members(node: &Node) -> Vec<String> {
-    let members = node.connectivity().members.into_iter();
+fn older_members(members: &[MemberReport]) -> Vec<String> {
     let is_older = |release: &String| ["0.8.", "0.9."].iter().any(|it| release.starts_with(it));
-    let older = members.filter(|(_, member)| member.version.as_ref().is_some_and(is_older));
-    older.map(|(id, _)| id.to_string()).collect()
+    let older = members
+        .iter()
+        .filter(|member| member.release.as_ref().is_some_and(is_older));
+    older
+        .map(|member| member.identity.node.to_string())
+        .collect()
 }
 
 fn survey(node: &Node, responses: Vec<(NodeId, Result<String, InspectionError>)>) -> Survey {
-    let members = node.report().members;
+    let members = node.status().members;
     let mut survey = Survey {
-        switches: switches(node),
+        switches: node.switches(),
         of_policies: credit::small_limits(node),
-        older: older_members(node),
+        older: older_members(&members),
         ..Survey::default()
     };
     for (id, response) in responses {

@@ -8,101 +8,50 @@ use std::{
 use futures_util::future::BoxFuture;
 use serde_json::Value;
 use tollgate_api::{
-    ClusterEvents, ClusterRefusals, ClusterView, ClusterWarnings, ConnectivityView, CounterError,
-    CounterQuery, CounterView, ForgetError, HandoffView, IdentifiedCounter, KeyTraffic,
-    LimitMetrics, LimitTraffic, MemberTraffic, MemberView, Metrics, Operator, OverrideMetrics,
-    PathView, PersistenceView, Readiness, ShortTimeout, Switch, Switches, TapQuery, TappedChecks,
-    TenantReports, TrafficView,
+    ClusterEvents, ClusterRefusals, ClusterView, ClusterWarnings, CounterError, CounterQuery,
+    CounterView, IdentifiedCounter, MemberTraffic, Metrics, Operator, Readiness, Switches,
+    TapQuery, TappedChecks, TenantReports, TrafficView,
 };
+use tollgate_cluster::{ForgetError, Switch, report::PersistenceReport};
 use tollgate_limit::{
-    Attributes, DecidedBy, KeyHash, Limit, NodeId, Override, OverrideChange, OverrideError,
-    OverrideId, OverrideSpec, SpecError, Tally,
+    Attributes, KeyHash, Limit, NodeId, Override, OverrideChange, OverrideError, OverrideId,
+    OverrideSpec, SpecError,
 };
-use tollgate_node::{
-    Clock as _, Connectivity, HotKey, MemberReport, Node, PeerReport, PersistenceReport, TokioClock,
-};
+use tollgate_node::{Clock as _, Node, TokioClock};
 
-use super::{
-    NodeAdapter, events, health,
-    metrics::{self, to_u64},
-    read_counter, switches, tap,
-};
+use super::{NodeAdapter, events, health, read_counter, tap};
 use crate::warnings::fair_share;
-
-impl NodeAdapter {
-    fn override_metrics(&self) -> OverrideMetrics {
-        let (report, mut metrics) = (self.node.overrides_report(), OverrideMetrics::default());
-        metrics.overrides = to_u64(report.overrides);
-        metrics.inactive = to_u64(report.inactive);
-        metrics.tombstones = to_u64(report.tombstones);
-        metrics.is_save_failing = report.save_error.is_some();
-        metrics.is_damaged = report.damaged_file.is_some();
-        metrics
-    }
-
-    /// The connectivity, with every problem but those of overrides.
-    pub(super) fn node_problems(&self) -> ConnectivityView {
-        let mut view = connectivity_view(self.node.connectivity());
-        view.problems.extend(self.address_warning.lock().clone());
-        view.problems
-            .extend(self.token_warnings.lock().values().flatten().cloned());
-        view.problems
-            .extend(self.long_limits.warning(self.node.now()));
-        view
-    }
-}
 
 impl Operator for NodeAdapter {
     fn cluster(&self) -> ClusterView {
         self.node.refresh_placements();
-        let report = self.node.report();
+        let mut status = self.node.status();
+        status.problems.extend(self.configuration_problems());
+        status.problems.extend(status.overrides.warnings());
         ClusterView {
             this: self.node.config().node.clone(),
-            placement: report.placement,
-            policies: report.policies,
+            status,
             policies_error: self.policies.reloads.rejection([&self.envoy_reloads]),
             certificates_error: self.certificates.reloads.rejection(&self.tls_reloads),
             certificate_remaining: self.certificates.remaining().into(),
-            switches: switches(&self.node),
-            motion: HandoffView {
-                incoming: to_u64(report.replicas.incoming_slots),
-                outgoing: to_u64(report.replicas.outgoing_slots),
-                is_warm: report.replicas.is_warm,
-            },
-            members: report
-                .members
-                .iter()
-                .map(|member| member_view(member, &report.peers))
-                .collect(),
+            renews_certificate: self.certificates.renews,
         }
     }
 
-    fn connectivity(&self) -> ConnectivityView {
-        let mut view = self.node_problems();
-        view.problems.extend(override_warnings(&self.node));
-        view
-    }
-
     fn forget_member(&self, id: &NodeId) -> Result<(), ForgetError> {
-        self.node.forget_member(id).map_err(|error| {
-            if error == tollgate_node::ForgetError::StillMember {
-                ForgetError::StillMember
-            } else {
-                ForgetError::NotMissing
-            }
-        })
+        self.node.forget_member(id)
     }
 
-    fn renews_certificate(&self) -> bool {
-        self.certificates.renews
-    }
-
-    fn persistence(&self) -> Option<PersistenceView> {
-        self.node.persistence().map(persistence_view)
+    fn persistence(&self) -> Option<PersistenceReport> {
+        self.node.persistence()
     }
 
     fn traffic(&self) -> TrafficView {
-        traffic_view(&self.node)
+        TrafficView {
+            this: self.node.config().node.clone(),
+            limits: self.node.limit_reports(),
+            hot: self.node.hot_keys(),
+        }
     }
 
     fn counter(&self, query: CounterQuery) -> BoxFuture<'_, Result<CounterView, CounterError>> {
@@ -114,12 +63,8 @@ impl Operator for NodeAdapter {
     }
 
     fn set_switch(&self, switch: Switch, on: bool) -> Switches {
-        let switch = match switch {
-            Switch::Kill => tollgate_cluster::Switch::Kill,
-            Switch::Shadow => tollgate_cluster::Switch::Shadow,
-        };
         self.node.set_switch(switch, on);
-        switches(&self.node)
+        self.node.switches()
     }
 
     fn readiness(&self) -> Readiness {
@@ -150,25 +95,20 @@ impl Operator for NodeAdapter {
             )
         });
         Metrics {
+            status: self.node.status(),
+            node: self.node.report(),
+            limits: self.node.limit_reports(),
             limit_memory: self.node.limit_memory(),
-            receipt_memory: self.node.receipt_memory(),
             listener_certificates: certificates.collect(),
-            remote_checks: metrics::by_limit(&self.node, Tally::remote),
-            shadow_refusals: metrics::by_limit(&self.node, Tally::shadow_refusals),
             unchecked_requests,
-            degraded_decisions: metrics::degraded_decisions(&self.node),
-            lost_adjustments: self.node.lost_adjustments().0,
             withdrawn_admissions: self.withdrawn_admissions.load(Ordering::Relaxed),
             events: self.events.get().map(|events| events.status.metrics()),
-            connectivity: self.connectivity(),
-            persistence: self.persistence(),
-            overrides: Some(self.override_metrics()),
             renews_certificate: self.certificates.renews,
             policies: self.policies.reloads.metrics([&self.envoy_reloads]),
             certificates: self.certificates.reloads.metrics(&self.tls_reloads),
             certificate_remaining_seconds: seconds(self.certificates.remaining_seconds()),
             dropped_log_lines: self.log.0(),
-            ..metrics::snapshot(&self.node)
+            version: env!("CARGO_PKG_VERSION"),
         }
     }
 
@@ -349,7 +289,7 @@ impl Operator for NodeAdapter {
                 uncovered.join(" or ")
             ));
         }
-        let switches = switches(&self.node);
+        let switches = self.node.switches();
         if switches.kill || switches.shadow {
             let name = if switches.kill { "kill" } else { "shadow" };
             warnings.push(format!(
@@ -366,33 +306,6 @@ impl Operator for NodeAdapter {
     fn override_has_attributes(&self, value: &Override, given: &[(String, String)]) -> bool {
         self.node.override_has_attributes(value, given)
     }
-}
-
-/// The warnings about overrides that `status` shows.
-pub(super) fn override_warnings(node: &Node) -> Vec<String> {
-    let (report, mut warnings) = (node.overrides_report(), Vec::new());
-    if report.inactive > 0 {
-        warnings.push(format!(
-            "{} of the overrides do not fit this node's policies; `tollgate overrides list` says why",
-            report.inactive
-        ));
-    }
-    if report.stale_masks > 0 {
-        warnings.push(format!(
-            "{} of the overrides may no longer match their credential after a reload; `tollgate overrides list` marks them",
-            report.stale_masks
-        ));
-    }
-    if let Some(file) = &report.damaged_file {
-        warnings.push(format!(
-            "the saved overrides were damaged, so blocks may be lost unless another member had them; \
-             check `tollgate overrides list`, and then delete {}",
-            file.display()
-        ));
-    }
-    let failure = report.save_error;
-    warnings.extend(failure.map(|it| format!("cannot save overrides and switches: {it}; a restart may lose them, so check the disk of data_dir")));
-    warnings
 }
 
 /// The limit that a query names.
@@ -443,102 +356,10 @@ fn identify(node: &Node, query: CounterQuery) -> Result<IdentifiedCounter, Count
     })
 }
 
-fn member_view(member: &MemberReport, peers: &[PeerReport]) -> MemberView {
-    let identity = &member.identity;
-    let peer = peers.iter().find(|peer| peer.node == identity.node);
-    let follower = peer.and_then(|peer| peer.follower);
-    MemberView {
-        id: identity.node.clone(),
-        boot: identity.boot.0,
-        phase: identity.phase,
-        reachable: member.is_reachable,
-        peer: identity.peer,
-        api: identity.api,
-        weight: identity.weight,
-        slots: member.slots,
-        placement: member.placement,
-        policies: member.policies,
-        replication_lag_ms: follower.map(|follower| follower.lag.ceil_millis()),
-    }
-}
-
 #[expect(
     clippy::cast_precision_loss,
     reason = "no certificate lives for millions of years"
 )]
 const fn seconds(seconds: i64) -> f64 {
     seconds as f64
-}
-
-fn traffic_view(node: &Node) -> TrafficView {
-    let hot = node.hot_keys();
-    TrafficView {
-        this: node.config().node.clone(),
-        limits: metrics::limits(node)
-            .into_iter()
-            .map(limit_traffic)
-            .collect(),
-        counted: hot.length,
-        keys: hot.keys.into_iter().map(key_traffic).collect(),
-    }
-}
-
-fn limit_traffic(metrics: LimitMetrics) -> LimitTraffic {
-    let sum = |totals: &[(DecidedBy, u64)]| {
-        let counts = totals.iter().map(|(_, count)| *count);
-        counts.fold(0, u64::saturating_add)
-    };
-    let by_fallback = metrics.allowed.iter().chain(&metrics.refused);
-    let by_fallback = by_fallback.filter(|(by, _)| *by == DecidedBy::Fallback);
-    LimitTraffic {
-        admitted: sum(&metrics.allowed),
-        refused: sum(&metrics.refused),
-        by_fallback: by_fallback.fold(0, |sum, (_, count)| sum.saturating_add(*count)),
-        policy: metrics.policy,
-        limit: metrics.limit,
-    }
-}
-
-fn key_traffic(hot: HotKey) -> KeyTraffic {
-    KeyTraffic {
-        policy: hot.policy,
-        limit: hot.limit,
-        key: hot.name,
-        checks: hot.checks,
-        refused: hot.refused,
-    }
-}
-
-fn connectivity_view(connectivity: Connectivity) -> ConnectivityView {
-    let mut view = ConnectivityView::default();
-    view.minority = connectivity.minority;
-    view.missing = connectivity.missing;
-    view.is_refused = connectivity.is_refused;
-    view.problems = connectivity.warnings;
-    for (id, member) in connectivity.members {
-        view.versions
-            .extend(member.version.map(|it| (id.clone(), it)));
-        view.zones.extend(member.zone.map(|it| (id, it)));
-    }
-    for peer in connectivity.peers {
-        let mut path = PathView::default();
-        path.round_trip = peer.round_trip;
-        path.relayed_by = peer.relayed_by;
-        path.short_timeout = peer
-            .advice
-            .map(|it| ShortTimeout::new(it.setting, it.current, it.needed));
-        view.peers.insert(peer.id, path);
-    }
-    view
-}
-
-fn persistence_view(report: PersistenceReport) -> PersistenceView {
-    let mut view = PersistenceView::default();
-    view.last_write_age = report.last_write_age;
-    view.error = report.error;
-    view.failures = report.failures;
-    view.bytes = report.bytes;
-    view.damaged = report.damaged;
-    view.incomplete = report.incomplete;
-    view
 }

@@ -29,7 +29,7 @@ impl Durability {
         let quota_window = node.shortest_quota_window();
         let loses_quotas =
             quota_window.is_some_and(|window| !is_saved || Some(window) < self.min_window);
-        let loses_overrides = !is_saved && node.overrides_report().overrides > 0;
+        let loses_overrides = !is_saved && node.status().overrides.overrides > 0;
         let policies = node.policies();
         let mut limits = policies.iter().flat_map(|(_, policy)| policy.limits());
         let loses_usage = self.is_data_dir_temporary

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use tollgate_cluster::{Failure, SlotState};
+use tollgate_cluster::{Failure, SlotState, report::TimeoutAdvice};
 use tollgate_limit::{LimitCheck, Nanos};
 use tollgate_wire::peer::Route;
 
@@ -196,18 +196,6 @@ impl Timeouts {
             needed,
         })
     }
-}
-
-/// A setting that is too short for a peer's round trip.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct TimeoutAdvice {
-    /// Its name in `node.toml`.
-    pub setting: &'static str,
-    /// Its value.
-    pub current: Duration,
-    /// A value that covers the round trip.
-    pub needed: Duration,
 }
 
 /// Shrinks a timeout that was meant for `full_budget`, so that a check with less time can still fail over.

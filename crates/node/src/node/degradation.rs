@@ -14,12 +14,6 @@ impl Node {
         self.local.degradation.mark_until(cause, until);
     }
 
-    /// How many degraded decisions this node has made for this cause.
-    #[must_use]
-    pub fn degraded_decisions(&self, cause: Cause) -> u64 {
-        self.local.degradation.counts.total(cause)
-    }
-
     /// The causes that would mark a response now, and those that have marked one in the last minute.
     #[must_use]
     pub fn degraded_causes(&self) -> BTreeSet<Cause> {

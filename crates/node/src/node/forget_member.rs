@@ -6,24 +6,12 @@
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
-use thiserror::Error;
+use tollgate_cluster::ForgetError;
 use tollgate_limit::NodeId;
 use tracing::warn;
 
 use super::Node;
 use crate::{down_members::DownMembers, owner::id_of_address, view::View};
-
-/// [`Node::forget_member`] failed. Nothing was changed.
-#[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum ForgetError {
-    /// The node is running, or has not been declared down yet.
-    #[error("the node is still a member")]
-    StillMember,
-    /// The id is wrong, or the cluster neither misses that node nor warns of it.
-    #[error("no member is waiting for this node")]
-    NotMissing,
-}
 
 impl Node {
     /// Stops counting a node that is down as a voter, on every member that this node reaches. If `id` is the host of a

@@ -2,15 +2,13 @@
 
 use std::sync::Arc;
 
-use tollgate_cluster::Switch;
+use tollgate_cluster::{Switch, report::Switches};
 use tollgate_limit::{
     Attributes, Limit, LimitCheck, Override, OverrideChange, OverrideError, OverrideId,
     OverrideSpec, SpecError,
 };
-use tollgate_wire::peer::Switches;
 
 use super::Node;
-use crate::operator_state::OverridesReport;
 
 impl Node {
     /// Sets all of these overrides or none. Returns when they are [committed](Self::commit_operator_state).
@@ -135,12 +133,6 @@ impl Node {
         Arc::clone(self.operator_state.index().blocked_limit())
     }
 
-    /// Counts this node's overrides, and reports what keeps them from being applied or saved.
-    #[must_use]
-    pub fn overrides_report(&self) -> OverridesReport {
-        self.operator_state.report()
-    }
-
     /// Whether this node has received the cluster's overrides and switches since it started.
     #[must_use]
     pub fn has_operator_state(&self) -> bool {
@@ -164,6 +156,9 @@ impl Node {
     /// The switches as this node knows them.
     #[must_use]
     pub fn switches(&self) -> Switches {
-        self.operator_state.switches.registers()
+        Switches {
+            kill: self.is_switched(Switch::Kill),
+            shadow: self.is_switched(Switch::Shadow),
+        }
     }
 }

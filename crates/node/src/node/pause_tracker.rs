@@ -43,7 +43,7 @@ impl PauseTracker {
             }
         }
         if let Some(pause) = local.pause.heartbeat(now) {
-            local.metrics.pauses.increment();
+            local.metrics.stalls.increment();
             self.log.record(now, pause.length);
         }
         if self.rules.poll_view(now, |since| has_view(node, since)) {

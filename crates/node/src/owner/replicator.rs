@@ -20,7 +20,7 @@ use std::{
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tollgate_cluster::{MergeCounts, ReplicationSender, merge_series};
+use tollgate_cluster::{MergeCounts, ReplicationSender, merge_series, report::FollowerReport};
 use tollgate_limit::{Nanos, NodeId, SHARD_COUNT, SLOT_COUNT, Series, SlotId, SlotSet, Store};
 use tollgate_wire::{
     identity::BootId,
@@ -63,17 +63,6 @@ pub(crate) struct ReplicationTotals {
     pub(crate) merged_from_reports: AtomicU64,
     /// Received series that the store could not keep.
     pub(crate) rejected: AtomicU64,
-}
-
-/// Statistics on the replication backlog of one follower.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct FollowerReport {
-    /// How long the oldest unsent change has waited.
-    pub lag: Nanos,
-    /// Series that wait to be sent.
-    pub waiting_series: usize,
-    /// Slots that wait to be copied in full.
-    pub slots_to_copy: usize,
 }
 
 impl Replicator {

@@ -75,7 +75,7 @@ impl AdjustmentHistory {
             return server.not_owner();
         }
         if adjustment.is_rollback() {
-            local.metrics.given_back.increment();
+            local.metrics.rollbacks.increment();
         }
         Reply::Done
     }

@@ -24,11 +24,12 @@ use std::{collections::BTreeMap, io, sync::Arc};
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use tollgate_cluster::report::PersistenceReport;
 use tollgate_limit::{LimitId, LimitMemory, Nanos, NodeId, SlotSet, StoreStats};
 use tollgate_wire::{identity::Phase, peer::Absence, replica::saved::Progress};
 
 use super::{
-    Persistence, PersistenceReport, missing_nodes,
+    Persistence, missing_nodes,
     recovery::Recovery,
     replay::Loader,
     roster::{Roster, are_counters_in_place},

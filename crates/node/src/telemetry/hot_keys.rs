@@ -23,6 +23,7 @@ use std::{
 
 use parking_lot::Mutex;
 use smallvec::SmallVec;
+use tollgate_cluster::report::{HotKey, HotReport};
 use tollgate_limit::{
     DecidedCheck, DirectCounter, KeyHash, Limit, LimitCheck, Nanos, Question, SpaceSaving, Tracked,
 };
@@ -94,30 +95,6 @@ pub(crate) struct Sample {
     names: SmallVec<[(KeyHash, Arc<KeyName>); 2]>,
     /// The number of checks that it represents.
     weight: u64,
-}
-
-/// A frequently checked key.
-#[derive(Clone, Debug)]
-pub struct HotKey {
-    /// The name of its policy; empty for an inline limit.
-    pub policy: String,
-    /// The name of its limit.
-    pub limit: String,
-    /// Its key attributes as comma-separated `name=value` pairs. Long values are truncated.
-    pub name: String,
-    /// The estimated number of checks.
-    pub checks: u64,
-    /// The estimated number of those that this limit refused.
-    pub refused: u64,
-}
-
-/// A node's most frequently checked keys.
-#[derive(Clone, Debug, Default)]
-pub struct HotReport {
-    /// The time that the report covers.
-    pub length: Nanos,
-    /// The keys, most frequent first.
-    pub keys: Vec<HotKey>,
 }
 
 impl Default for HotKeys {

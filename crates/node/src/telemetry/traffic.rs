@@ -15,6 +15,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use tollgate_cluster::report::Counter;
 use tollgate_limit::{DecidedBy, Decider, Limit, LimitCheck, MatchReport, Nanos, Store, Tally};
 use tollgate_wire::peer::{
     CheckCounts, Inspection, LimitChecks, LimitCounts, PeriodReport, TrafficReport,
@@ -25,7 +26,6 @@ use self::shadow::{RefusalsByMode, ShadowHistory};
 use super::{
     closed_keys::ClosedKeys,
     hot_keys::{HotKeys, RefusalKind},
-    metrics::MetricCounter,
     refusal_history::RefusalHistory,
     tenant_names::TenantNames,
 };
@@ -48,11 +48,11 @@ pub(crate) struct Traffic {
     /// number. It is leaked, once per start, because `Node::inline_tally` is `const` and cannot dereference an `Arc`.
     pub(crate) inline_tally: &'static Tally,
     refusals: RefusalHistory,
-    admitted: MetricCounter,
-    refused: MetricCounter,
-    by_fallback: MetricCounter,
+    admitted: Counter,
+    refused: Counter,
+    by_fallback: Counter,
     /// The admitted checks that a limit in shadow mode would have refused.
-    would_refuse: MetricCounter,
+    would_refuse: Counter,
     started: Nanos,
     histories: Mutex<Histories>,
 }
@@ -130,10 +130,10 @@ impl Traffic {
             tenant_names: TenantNames::default(),
             closed_keys: ClosedKeys::default(),
             inline_tally,
-            admitted: MetricCounter::default(),
-            refused: MetricCounter::default(),
-            by_fallback: MetricCounter::default(),
-            would_refuse: MetricCounter::default(),
+            admitted: Counter::default(),
+            refused: Counter::default(),
+            by_fallback: Counter::default(),
+            would_refuse: Counter::default(),
             started: now,
             histories: Mutex::new(Histories {
                 checks: History::new(CHECKS_INTERVAL, zero),

@@ -33,7 +33,7 @@ impl Rig {
                 && Some(node.view().placement.fingerprint()) == first
         };
         let agrees = |node: &Node| {
-            let report = node.report();
+            let report = node.status();
             let placement = report.placement;
             report.replicas.incoming_slots + report.replicas.outgoing_slots == 0
                 && report.members.len() == nodes.len()

@@ -88,7 +88,7 @@ fn adjust_while_cut(cut: Cut, length: Duration) {
         let without_receipt = timeout(IN_TIME, refund(entry, values, 7)).await;
         assert_eq!(without_receipt.expect("in time").unwrap()[0].now, None);
         sleep(length).await;
-        let members = |node: &Arc<Node>| node.report().members.len();
+        let members = |node: &Arc<Node>| node.status().members.len();
         assert!(cluster.nodes.iter().all(|node| members(node) == 3));
         simulation.network().heal_all();
         cluster.settle().await;
@@ -178,7 +178,7 @@ fn an_adjustment_for_a_crashed_owner_is_answered_in_time_and_reaches_the_next_ow
         let reset = timeout(IN_TIME, cluster.reset(ENTRY, "user", &user)).await;
         assert!(reset.expect("in time").is_err());
         wait_until("the owner is declared down", || {
-            entry.report().members.len() == 2 && cluster.nodes[OTHER].report().members.len() == 2
+            entry.status().members.len() == 2 && cluster.nodes[OTHER].status().members.len() == 2
         })
         .await;
         sleep(Duration::from_secs(2)).await;
@@ -278,7 +278,7 @@ fn permits_granted_by_fallback_are_released_on_the_granting_node() {
         network.heal_all();
         sleep(Duration::from_secs(10)).await;
         assert_eq!(cluster.used(OTHER, "job", &job).await, 1);
-        assert_eq!(other.lost_adjustments().0, 0);
+        assert_eq!(other.report().lost_adjustments, 0);
     });
 }
 
@@ -321,9 +321,9 @@ fn the_refund_of_a_fallback_is_reported_as_lost_only_if_its_node_has_not_left() 
             sleep(Duration::from_secs(if has_left { 2 } else { 20 })).await;
             assert_eq!(cluster.used(OTHER, "user", &user).await, 0);
             // An absent node may still return with the charge.
-            assert_eq!(other.lost_adjustments().0, 0);
+            assert_eq!(other.report().lost_adjustments, 0);
             sleep(Duration::from_secs(285)).await;
-            assert_eq!(other.lost_adjustments().0, u64::from(!has_left));
+            assert_eq!(other.report().lost_adjustments, u64::from(!has_left));
         });
     }
 }

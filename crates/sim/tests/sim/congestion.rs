@@ -52,10 +52,7 @@ fn many_silent_members_keep_their_slots_for_a_while() {
                 .block_both(Seat(one).address(), Seat(other).address());
         }
         sleep(Duration::from_secs(2)).await;
-        assert!(
-            entry.connectivity().minority,
-            "patience must not delay the marks"
-        );
+        assert!(entry.status().minority, "patience must not delay the marks");
         sleep(Duration::from_secs(3)).await;
         rig.network().heal_all();
         sleep(Duration::from_secs(15)).await;

@@ -257,7 +257,7 @@ fn a_split_of_ten_minutes_stays_marked_and_merges() {
             let decision = key.ask(&major, 10).await;
             assert!(decision.is_allowed() && !decision.is_degraded(), "{key:?}");
         }
-        assert_eq!(minor.connectivity().missing.len(), 2);
+        assert_eq!(minor.status().missing.len(), 2);
         heal(rig).await;
         for key in &keys {
             let expected = 110 + u64::from(key.limit == "leaky");

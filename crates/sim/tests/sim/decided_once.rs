@@ -30,7 +30,7 @@ fn a_check_whose_reply_is_lost_is_sent_again_and_decided_once() {
         let cluster = Cluster::start(simulation, NODES, PATIENT).await;
         let key = cluster.key_of(OWNER).await;
         let owner = &cluster.nodes[OWNER];
-        let before = owner.report();
+        let before = owner.report().counters;
 
         network.block(cluster.address(OWNER), cluster.address(ENTRY));
         let asked = tokio::spawn({
@@ -38,14 +38,15 @@ fn a_check_whose_reply_is_lost_is_sent_again_and_decided_once() {
             async move { check(&entry, &key).await }
         });
         wait_until("the owner decides", || {
-            owner.report().decided_for_peers > before.decided_for_peers
+            owner.report().counters.decided_for_peers.value() > before.decided_for_peers.value()
         })
         .await;
         wait_until("the entry node closes the connection", || {
-            let peers = cluster.nodes[ENTRY].report().peers;
-            peers
+            let status = cluster.nodes[ENTRY].status();
+            status
+                .peers()
                 .iter()
-                .any(|peer| peer.node == owner.config().node && !peer.is_usable)
+                .any(|peer| peer.identity.node == owner.config().node && !peer.is_reachable)
         })
         .await;
         assert!(!asked.is_finished(), "the reply was not lost");
@@ -60,9 +61,16 @@ fn a_check_whose_reply_is_lost_is_sent_again_and_decided_once() {
             (limit.decider.reported(), limit.degraded),
             (DecidedBy::Owner, false)
         );
-        let after = owner.report();
-        assert_eq!(after.repeated, before.repeated + 1, "it was sent again");
-        assert_eq!(after.decided_for_peers, before.decided_for_peers + 1);
+        let after = owner.report().counters;
+        assert_eq!(
+            after.repeated.value(),
+            before.repeated.value() + 1,
+            "it was sent again"
+        );
+        assert_eq!(
+            after.decided_for_peers.value(),
+            before.decided_for_peers.value() + 1
+        );
         assert_eq!(cluster.counter(OWNER, &key).await.verdict.used, 1);
     });
     run.unwrap();

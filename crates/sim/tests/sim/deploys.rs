@@ -3,8 +3,9 @@
 use std::{cell::Cell, collections::BTreeSet, time::Duration};
 
 use tokio::{task::JoinSet, time::sleep};
+use tollgate_cluster::ForgetError;
 use tollgate_limit::{DecidedCheck, NodeId};
-use tollgate_node::{ForgetError, Timeouts};
+use tollgate_node::Timeouts;
 use tollgate_sim::{
     LinkConditions, Simulation,
     rig::{Deployment, Dns, Launch, Rig, Seat, Settings},
@@ -69,12 +70,12 @@ pub(crate) fn separate(rig: &Rig, side: &[u8], other_side: &[u8]) {
 
 fn minority(rig: &Rig) -> Vec<u8> {
     let mut nodes = rig.nodes();
-    nodes.retain(|(_, node)| node.connectivity().minority);
+    nodes.retain(|(_, node)| node.status().minority);
     nodes.iter().map(|(seat, _)| seat.0).collect()
 }
 
 pub(crate) fn warnings(rig: &Rig, seat: Seat) -> String {
-    rig.node(seat).unwrap().connectivity().warnings.join("\n")
+    rig.node(seat).unwrap().status().problems.join("\n")
 }
 
 fn id(seat: u8) -> NodeId {
@@ -474,7 +475,7 @@ fn an_operator_can_forget_a_member_that_is_down() {
         }
         sleep(Duration::from_secs(20)).await;
         assert_eq!(minority(rig), [3, 4]);
-        assert_eq!(node.connectivity().missing, [id(1), id(2)]);
+        assert_eq!(node.status().missing, [id(1), id(2)]);
         assert_eq!(node.forget_member(&id(9)), Err(ForgetError::NotMissing));
         assert_eq!(node.forget_member(&id(2)), Ok(()));
         sleep(Duration::from_secs(2)).await;
@@ -506,7 +507,7 @@ fn a_clone_is_refused_until_the_original_stops() {
         };
         let clone = rig.start_with(Seat(4), launch).unwrap();
         sleep(Duration::from_secs(15)).await;
-        assert!(!clone.is_active() && clone.connectivity().is_refused);
+        assert!(!clone.is_active() && clone.status().is_refused);
         assert!(warnings(rig, Seat(4)).contains("10.0.0.3:7601"));
         assert!(
             check_all(rig, Seat(4))

@@ -3,8 +3,9 @@
 use std::{sync::Arc, time::Duration};
 
 use tokio::{task::JoinSet, time::sleep};
+use tollgate_cluster::report::TimeoutAdvice;
 use tollgate_limit::{CallerTimeout, DecidedBy, DecidedCheck};
-use tollgate_node::{Node, TimeoutAdvice, Timeouts};
+use tollgate_node::{Node, Timeouts};
 use tollgate_sim::{LinkConditions, Simulation, rig::Seat};
 
 use crate::cluster::{Cluster, LIMIT_UNITS, check, check_with, wait_until};
@@ -100,11 +101,10 @@ fn run(round_trip_ms: u64, test: impl AsyncFnOnce(&Simulation, Cluster)) {
 }
 
 fn advice(cluster: &Cluster) -> Vec<TimeoutAdvice> {
-    let paths = cluster
-        .nodes
-        .iter()
-        .flat_map(|node| node.connectivity().peers);
-    paths.filter_map(|path| path.advice).collect()
+    let members = cluster.nodes.iter().flat_map(|node| node.status().members);
+    members
+        .filter_map(|member| member.link.short_timeout)
+        .collect()
 }
 
 #[test]
@@ -191,9 +191,8 @@ fn failover_is_quick_again_once_the_links_are_fast() {
         let (entry, key) = (&cluster.nodes[0], cluster.key_of(1).await);
         set_round_trip(simulation, 2);
         wait_until("short round trips", || {
-            let mut paths = entry.connectivity().peers.into_iter();
-            paths.all(|path| {
-                path.round_trip
+            entry.status().links().all(|(_, link)| {
+                link.round_trip
                     .is_some_and(|round_trip| round_trip.as_millis() < 5)
             })
         })

@@ -69,7 +69,7 @@ fn idle_packets_per_second(nodes: u8) -> u64 {
         assert!(rig.is_settled());
         assert_eq!(generations(), first, "a live node was declared down");
         for (_, node) in rig.nodes() {
-            assert!(node.report().peers.iter().all(|peer| peer.connects == 1));
+            assert!(node.status().links().all(|(_, link)| link.connects == 1));
         }
         rate
     })
@@ -119,10 +119,9 @@ fn a_round_trip_that_the_deadline_covers_is_exact() {
                     assert!(!decision.is_degraded());
                     admitted += u64::from(decision.is_allowed());
                     assert!(
-                        node.connectivity()
-                            .peers
-                            .iter()
-                            .all(|it| it.advice.is_none())
+                        node.status()
+                            .links()
+                            .all(|(_, link)| link.short_timeout.is_none())
                     );
                 }
                 assert_eq!(admitted, 10, "{round_trip} ms");
@@ -134,11 +133,11 @@ fn a_round_trip_that_the_deadline_covers_is_exact() {
 #[test]
 fn a_round_trip_beyond_the_deadline_names_the_setting_until_it_recovers() {
     run(3, Timeouts::adaptive(), async |rig| {
-        let path = || rig.node(Seat(1)).unwrap().connectivity().peers.remove(0);
+        let path = || rig.node(Seat(1)).unwrap().status().peers()[0].link.clone();
         set_round_trip(rig, 220).await;
         assert!((220..225).contains(&path().round_trip.unwrap().as_millis()));
-        assert_eq!(path().advice.unwrap().setting, "check_deadline_ms");
+        assert_eq!(path().short_timeout.unwrap().setting, "check_deadline_ms");
         set_round_trip(rig, 2).await;
-        assert_eq!(path().advice, None);
+        assert_eq!(path().short_timeout, None);
     });
 }

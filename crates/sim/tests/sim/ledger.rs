@@ -84,7 +84,8 @@ fn calls_that_waited_through_a_stall_are_settled_and_released_at_another_node() 
             });
             let stall = Fault::Stall(process, Duration::from_millis(stall_ms));
             let audit = audit(&rig, &entries, stall, jobs.collect()).await;
-            let by_fallback = entries[2].node.degraded_decisions(Cause::Fallback);
+            let by_fallback =
+                entries[2].node.report().degraded_decisions[Cause::Fallback as usize].1;
             assert!(by_fallback > 0 || stall_ms == 7_000);
             audit
         });
@@ -236,7 +237,9 @@ async fn audit(rig: &Rig, entries: &[Entry], fault: Fault<'_>, jobs: Vec<Job>) -
             wrong_counters.push(format!("{limit}/{value} has {used}, not {expected}"));
         }
     }
-    let has_warned = entries.iter().any(|it| it.node.lost_adjustments().0 > 0);
+    let has_warned = entries
+        .iter()
+        .any(|it| it.node.report().lost_adjustments > 0);
     Audit {
         fault,
         refused,

@@ -180,7 +180,7 @@ fn an_idle_node_soon_notices_that_it_is_cut_off() {
                 network.block_both(cluster.address(0), cluster.address(peer));
             }
             let start = network.now();
-            wait_until("the minority", || node.connectivity().minority).await;
+            wait_until("the minority", || node.status().minority).await;
             network.now() - start
         });
         assert!(took <= millis(1_750), "{took:?} in phase {phase}");

@@ -17,7 +17,7 @@ async fn crash_the_owner(simulation: &Simulation, cluster: &Cluster) {
     simulation.network().unplug(cluster.address(OWNER));
     let left = [&cluster.nodes[ENTRY], &cluster.nodes[OTHER]];
     wait_until("the owner is declared down", || {
-        left.iter().all(|node| node.report().members.len() == 2)
+        left.iter().all(|node| node.status().members.len() == 2)
     })
     .await;
     sleep(Duration::from_secs(2)).await;
@@ -46,7 +46,7 @@ async fn wait_for_the_first_removal(simulation: &Simulation, cluster: &Cluster) 
     for sender in [2, 3] {
         network.set_link(cluster.address(sender), cluster.address(1), slow);
     }
-    let has_removed = |node: &Arc<Node>| node.report().members.len() == 3;
+    let has_removed = |node: &Arc<Node>| node.status().members.len() == 3;
     wait_until("a removal", || survivors.iter().any(has_removed)).await;
     network.reset_links();
 }

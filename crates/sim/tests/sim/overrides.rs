@@ -204,7 +204,7 @@ fn a_block_charges_nothing_yields_to_the_switches_and_expires() {
         }
         sleep(Duration::from_secs(5)).await;
         assert_eq!(ask(&entry, key, 1).await.limits[0].verdict.used, 2);
-        let report = entry.overrides_report();
+        let report = entry.status().overrides;
         assert_eq!((report.overrides, report.tombstones), (0, 1));
     });
 }
@@ -366,10 +366,10 @@ fn a_change_that_cannot_be_saved_applies_and_is_not_acknowledged() {
             );
             assert!(!ask(&node(rig, 1), &[("user", user)], 1).await.is_allowed());
         }
-        assert!(node(rig, 1).overrides_report().save_error.is_some());
+        assert!(node(rig, 1).status().overrides.save_error.is_some());
         disk.set_fault(None);
         sleep(SPREAD).await;
-        assert_eq!(node(rig, 1).overrides_report().save_error, None);
+        assert_eq!(node(rig, 1).status().overrides.save_error, None);
         rig.crash(Seat(1));
         sleep(Duration::from_secs(1)).await;
         assert_eq!(join(rig, 1).await.unwrap().len(), 2);

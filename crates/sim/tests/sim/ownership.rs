@@ -9,8 +9,9 @@ mod random;
 use std::{collections::BTreeSet, ops::Range, sync::Arc, time::Duration};
 
 use tokio::{task::JoinSet, time::sleep};
+use tollgate_cluster::ForgetError;
 use tollgate_limit::{Action, DecidedBy, DecidedCheck, NodeId};
-use tollgate_node::{ForgetError, Node, Timeouts};
+use tollgate_node::{Node, Timeouts};
 use tollgate_sim::{
     LinkConditions, Process, Simulation,
     rig::{Dns, Launch, Rig, Seat, Settings},
@@ -365,7 +366,7 @@ fn a_minority_marks_until_it_has_the_counts_of_the_majority() {
             }
             assert!(spent.len() > 800, "{}", spent.len());
             sleep(SECOND).await;
-            assert!(node(rig, 4).connectivity().minority, "after {seconds} s");
+            assert!(node(rig, 4).status().minority, "after {seconds} s");
             rig.network().heal_all();
             let mut retries = JoinSet::new();
             for key in spent {

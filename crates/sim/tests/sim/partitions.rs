@@ -82,7 +82,7 @@ fn split_two_from_three(rig: &Rig) {
 fn minority(rig: &Rig) -> Vec<u8> {
     let nodes = rig.nodes().into_iter();
     nodes
-        .filter(|(_, node)| node.connectivity().minority)
+        .filter(|(_, node)| node.status().minority)
         .map(|(seat, _)| seat.0)
         .collect()
 }
@@ -92,7 +92,8 @@ fn a_broken_link_is_bypassed_until_it_is_repaired() {
     for is_one_way in [false, true] {
         run(5, Timeouts::adaptive(), async |rig| {
             let is_relayed = || {
-                rig.node(Seat(1)).unwrap().connectivity().peers[0]
+                rig.node(Seat(1)).unwrap().status().peers()[0]
+                    .link
                     .relayed_by
                     .is_some()
             };
@@ -123,8 +124,8 @@ fn a_silent_peer_is_not_reported_as_a_broken_link() {
             for _ in 0..millis / 10 {
                 sleep(Duration::from_millis(10)).await;
                 for (seat, node) in &nodes[..4] {
-                    for peer in node.connectivity().peers {
-                        assert_eq!(peer.relayed_by, None, "from {seat} to {}", peer.id);
+                    for (peer, link) in node.status().links() {
+                        assert_eq!(link.relayed_by, None, "from {seat} to {peer}");
                     }
                 }
             }

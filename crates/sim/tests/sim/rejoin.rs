@@ -31,7 +31,7 @@ fn a_rejoined_owner_does_not_mistake_new_checks_for_duplicates() {
         wait_until("the others declare it down", || {
             [ENTRY, 2]
                 .iter()
-                .all(|node| cluster.nodes[*node].report().members.len() == 2)
+                .all(|node| cluster.nodes[*node].status().members.len() == 2)
         })
         .await;
         network.heal_all();

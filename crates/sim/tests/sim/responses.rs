@@ -88,7 +88,9 @@ async fn flood(rig: &Rig, values: Values<'_>, call: CallKind) -> u64 {
     const CHECKS: u64 = 1_200;
     let forwarded = || -> u64 {
         let nodes = rig.nodes().into_iter();
-        nodes.map(|(_, node)| node.report().decided_for_peers).sum()
+        nodes
+            .map(|(_, node)| node.report().counters.decided_for_peers.value())
+            .sum()
     };
     let before = forwarded();
     for _ in 0..CHECKS {

@@ -266,7 +266,7 @@ fn a_partition_of_over_an_hour_keeps_the_counts_of_both_sides_and_is_reported() 
         scenario.charge(&rig, 6).await;
         sleep(REST).await;
         assert_eq!(size(&rig).cells, 6 * 12 * 2);
-        rig.node(Seat(1)).unwrap().connectivity().warnings
+        rig.node(Seat(1)).unwrap().status().problems
     });
     let warnings = finished.unwrap().output.join("\n");
     let expected = "1 members came back after they were taken for stopped, and 0 counters";

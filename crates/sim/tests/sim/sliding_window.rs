@@ -179,7 +179,9 @@ fn wait_of(decision: &DecidedCheck) -> Duration {
 
 fn forwarded(rig: &Rig) -> u64 {
     let nodes = rig.nodes().into_iter();
-    nodes.map(|(_, node)| node.report().decided_for_peers).sum()
+    nodes
+        .map(|(_, node)| node.report().counters.decided_for_peers.value())
+        .sum()
 }
 
 #[test]

@@ -214,7 +214,7 @@ fn past_the_budget_the_oldest_receipts_are_rejected_with_a_warning() {
             );
             sleep(Duration::from_secs(1)).await;
         }
-        let warnings = node.connectivity().warnings.join("\n");
+        let warnings = node.status().problems.join("\n");
         assert!(
             warnings.contains("memory for used receipts is full"),
             "{warnings}"
@@ -254,8 +254,8 @@ fn a_day_of_settlements_and_hourly_floods_is_exact_in_level_memory() {
                     store.evicted > 0 && store.bytes <= store.max_bytes,
                     "{store:?}"
                 );
-                assert_eq!(node.receipt_memory().forgotten, 0);
-                bytes += node.receipt_memory().bytes;
+                assert_eq!(node.report().receipts.forgotten, 0);
+                bytes += node.report().receipts.bytes;
             }
             println!("hour {hour}: {bytes} bytes of used receipts");
             receipt_bytes.push(bytes);

@@ -86,7 +86,7 @@ fn a_refund_of_a_standbys_charge_is_not_taken_from_the_owners_counts() {
                 }
                 sleep(Duration::from_millis(100)).await;
                 assert_eq!(
-                    entry.report().members.len(),
+                    entry.status().members.len(),
                     3,
                     "the owner is still a member"
                 );
@@ -139,7 +139,7 @@ fn an_unreachable_standby_does_not_block_a_refund_indefinitely() {
                 .unwrap();
         }
         sleep(Duration::from_secs(10)).await;
-        let members = cluster.nodes[ENTRY].report().members.len();
+        let members = cluster.nodes[ENTRY].status().members.len();
         assert_eq!(members, 3, "the standby is still a member");
         let left = cluster.used(ENTRY, "user", &user).await;
         // The standby may also own a receipt, which then cannot be claimed yet.
@@ -169,7 +169,7 @@ fn a_running_owner_behind_a_broken_link_is_reached_through_a_detour() {
         sleep(Duration::from_secs(1)).await;
         assert_eq!(asked().await, (DecidedBy::Owner, false));
         sleep(Duration::from_secs(15)).await;
-        assert_eq!(cluster.nodes[OTHER].report().members.len(), 3);
+        assert_eq!(cluster.nodes[OTHER].status().members.len(), 3);
         assert_eq!(asked().await, (DecidedBy::Owner, false));
         while ask(&cluster.nodes[OWNER], &[("user", &*user)], 1)
             .await

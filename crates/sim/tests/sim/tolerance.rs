@@ -388,8 +388,10 @@ fn hot_key(algorithm: AlgorithmSpec, percent: u64) -> Shares {
         let decisions = decisions.join_all().await;
         assert!(!decisions.iter().any(DecidedCheck::is_degraded));
         let admitted: u64 = decisions.iter().map(|it| u64::from(it.is_allowed())).sum();
-        let peers = nodes.iter().flat_map(|(_, node)| node.report().peers);
-        let requests: u64 = peers.flat_map(|it| it.latencies.buckets).sum();
+        let members = nodes.iter().flat_map(|(_, node)| node.status().members);
+        let requests: u64 = members
+            .flat_map(|member| member.link.latencies.buckets)
+            .sum();
         Shares {
             local: local * 1_000 / checks,
             requests: (requests * 1_000).div_ceil(checks),

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use axum::{Extension, body::Body, extract::State, response::Response};
 use http::{Request, StatusCode};
+use tollgate_cluster::ForgetError;
 use tollgate_limit::NodeId;
 
 use crate::{
@@ -20,7 +21,7 @@ use crate::{
     },
     limiter::Checker,
     operator::{
-        ForgetError, Operator,
+        Operator,
         json::{ClusterBody, TrafficBody},
     },
 };
@@ -32,7 +33,7 @@ pub(super) async fn traffic<C: Checker, O: Operator>(
 ) -> Response {
     let (mut view, scope) = (shared.operator.traffic(), caller.scope());
     view.limits.retain(|it| scope.contains(&it.policy));
-    view.keys.retain(|it| scope.contains(&it.policy));
+    view.hot.keys.retain(|it| scope.contains(&it.policy));
     let body = to_json(&TrafficBody::new(&view, shared.protocols.read()));
     std::future::ready(respond(StatusCode::OK, JSON, body)).await
 }
@@ -42,18 +43,16 @@ pub(super) async fn cluster<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
     Extension(caller): Extension<Caller>,
 ) -> Response {
-    let operator = &shared.operator;
-    let (mut view, mut connectivity) = (operator.cluster(), operator.connectivity());
+    let mut view = shared.operator.cluster();
     if !caller.scope().is_all() {
         // These texts can quote any policy.
         const HIDDEN: &str = "a token without `policies` can see the details";
         view.policies_error = view.policies_error.map(|_| HIDDEN.to_owned());
-        if !connectivity.problems.is_empty() {
-            connectivity.problems = vec![format!("this node has a problem; {HIDDEN}")];
+        if !view.status.problems.is_empty() {
+            view.status.problems = vec![format!("this node has a problem; {HIDDEN}")];
         }
     }
-    let (persistence, renews) = (operator.persistence(), operator.renews_certificate());
-    let mut body = ClusterBody::new(&view, &connectivity, persistence.as_ref(), renews);
+    let mut body = ClusterBody::new(&view);
     body.token = caller.grant.as_deref().filter(|it| it.is_named()).cloned();
     std::future::ready(respond(StatusCode::OK, JSON, to_json(&body))).await
 }

@@ -7,6 +7,7 @@ use std::{borrow::Cow, sync::Arc};
 use axum::{Extension, body::Body, extract::State};
 use http::{Request, Response, StatusCode, header};
 use serde::de::{self, DeserializeSeed as _, IgnoredAny, MapAccess};
+use tollgate_cluster::Switch;
 
 use crate::{
     fault::Fault,
@@ -22,7 +23,7 @@ use crate::{
         response::{self, JSON, ResponseBody, problem::Problem},
     },
     limiter::Checker,
-    operator::{Operator, Switch, json::SwitchesBody},
+    operator::{Operator, json::SwitchesBody},
 };
 
 /// `PUT /v1/switches/kill`.
@@ -64,7 +65,7 @@ async fn apply<C, O: Operator>(
     let body = request::json_body(shared.body_limits(), incoming, SWITCH_EXAMPLE).await?;
     let on = read_switch(&body);
     let on = on.map_err(|error| request::not_json(&body, &error, SWITCH_EXAMPLE))??;
-    let before = shared.operator.cluster().switches;
+    let before = shared.operator.cluster().status.switches;
     let mut switches = SwitchesBody::from(shared.operator.set_switch(switch, on));
     let (name, was_on) = match switch {
         Switch::Kill => ("kill", before.kill),

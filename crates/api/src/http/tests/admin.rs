@@ -88,28 +88,49 @@ async fn probes_report_liveness_and_readiness() {
 async fn the_cluster_view_is_rendered() {
     let response = Tester::new().get("/v1/cluster").await;
     assert_eq!(response.status, 200);
-    let member = json!({
-        "id": "n1", "boot": "0000000000000001", "phase": "active", "reachable": true,
-        "peer": "127.0.0.1:7601", "api": "127.0.0.1:7600", "weight": 1, "slots": 65536,
-        "placement": "0000000000000abc", "policies": null, "replication_lag_ms": 22,
-        "round_trip_ms": 70.25, "relayed_by": "n3", "version": "0.3.0", "zone": "eu-1a",
-        "short_timeout": {"setting": "check_deadline_ms", "current_ms": 50, "needed_ms": 141}
+    let member = |id: &str, details: serde_json::Value| {
+        let mut member = json!({
+            "id": id, "boot": "0000000000000001", "phase": "active", "reachable": true,
+            "peer": "127.0.0.1:7601", "api": "127.0.0.1:7600", "weight": 1, "slots": 0,
+            "placement": null, "policies": null, "replication_lag_ms": null, "round_trip_ms": null,
+            "relayed_by": null, "version": null, "zone": null, "short_timeout": null
+        });
+        for (name, value) in details.as_object().unwrap() {
+            member[name] = value.clone();
+        }
+        member
+    };
+    let short =
+        |ms: u64| json!({"setting": "check_deadline_ms", "current_ms": 50, "needed_ms": ms});
+    let this = json!({"slots": 65536, "placement": "0000000000000abc", "version": "0.3.0", "zone": "eu-1a"});
+    let troubled = json!({
+        "reachable": false, "replication_lag_ms": 250, "round_trip_ms": 70.25, "relayed_by": "n3",
+        "short_timeout": short(141)
     });
+    let distant = json!({"round_trip_ms": 125.0, "short_timeout": short(250)});
+    let leaving = json!({"phase": "leaving", "round_trip_ms": 60.0, "short_timeout": short(120)});
+    let members = [
+        member("n1", this),
+        member("n2", troubled),
+        member("n3", distant),
+        member("n4", json!({"phase": "joining"})),
+        member("n7", leaving),
+    ];
     let view = json!({
         "self": "n1", "placement": "0000000000000abc", "policies": "0000000000000def",
         "policies_error": null,
         "certificates_error": "n1.pem: wrong", "certificate_remaining_ms": 23,
         "certificate_renews": false,
         "switches": {"kill": false, "shadow": false},
-        "motion": {"slots_in": 20, "slots_out": 21, "warm": true}, "members": [member],
+        "motion": {"slots_in": 20, "slots_out": 21, "warm": true}, "members": members,
         "minority": true, "missing": ["n5", "n6"], "persistence": null,
         "warnings": [
             "the secrets differ",
             "this node cannot reach a majority of the cluster, so its responses are degraded; \
              repair the network or restart n5, n6, or run `tollgate members forget ID` for each \
              node that is gone for good",
-            "the direct link to n1 is down; n3 relays its traffic; check UDP between the two nodes",
-            "check_deadline_ms = 50 does not cover the round trip to n2, so limits can be exceeded; \
+            "the direct link to n2 is down; n3 relays its traffic; check UDP between the two nodes",
+            "check_deadline_ms = 50 does not cover the round trip to n3, so limits can be exceeded; \
              set it to at least 250",
         ]
     });

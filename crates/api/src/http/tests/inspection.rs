@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use http::Request;
 use http_body_util::Full;
 use serde_json::json;
+use tollgate_cluster::report::PersistenceReport;
 
 use super::Tester;
-use crate::operator::PersistenceView;
 
 #[tokio::test]
 async fn traffic_is_summed_and_missing_members_are_named() {
@@ -85,9 +85,9 @@ async fn usage_masks_credentials_and_never_reads_an_unknown_mask_as_unused() {
 async fn a_reset_that_fails_during_a_restore_names_the_cause() {
     let tester = Tester::new();
     for incomplete in [false, true] {
-        let persistence = PersistenceView {
+        let persistence = PersistenceReport {
             incomplete,
-            ..PersistenceView::default()
+            ..PersistenceReport::default()
         };
         *tester.operator.persistence.lock().unwrap() = Some(persistence);
         let request = Request::delete("/v1/keys?policy=api&limit=gone").header("host", "127.0.0.1");

@@ -111,7 +111,7 @@ async fn connectivity_is_reported_by_peer() {
             value(&samples, "tollgate_peer_timeout_needed_seconds", &labels),
         ]
     };
-    assert_eq!(of("n1"), [Some(0.07025), Some(1.0), Some(0.141)]);
+    assert_eq!(of("n2"), [Some(0.07025), Some(1.0), Some(0.141)]);
     assert_eq!(of("n4"), [None, Some(0.0), None]);
 }
 

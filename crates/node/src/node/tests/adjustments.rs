@@ -70,10 +70,10 @@ async fn a_withdrawal_that_cannot_be_delivered_is_logged_and_counted() {
     node.local.store.close(&SlotSet::all());
     node.withdraw(node.now(), &second).await;
     assert_eq!(log_lines(&["WARN", "a charge stays"]).len(), 1);
-    assert_eq!(node.lost_adjustments().0, 1);
+    assert_eq!(node.report().lost_adjustments, 1);
     let refused = node.act(node.now(), receipt, Action::Refund).await;
     assert_eq!(refused, Err(ActionError::Unreachable));
-    assert_eq!(node.lost_adjustments().0, 2);
+    assert_eq!(node.report().lost_adjustments, 2);
 }
 
 #[tokio::test]
@@ -263,7 +263,7 @@ async fn receipt_claims_are_not_tallied_or_cached() {
         let (_, bought) = ask(entry, &user, 1).await;
         act(entry, &bought, Action::Refund).await.unwrap();
     }
-    let tally = entry.inline_tally();
+    let tally = entry.inline_tally;
     assert_eq!(tally.allowed(DecidedBy::Owner), 0);
     let policies = entry.policies();
     let limit = policies.policy("default").unwrap().limit("user").unwrap();
@@ -339,7 +339,7 @@ async fn an_adjustment_sent_to_the_wrong_node_reaches_the_owner_once() {
 async fn replacing_policies_keeps_counters_and_tallies_and_changes_the_fingerprint() {
     let cluster = Cluster::start(3, vec![user(40)]).await;
     let user_value = cluster.owned_by(1, "user", 0);
-    let before = cluster.nodes[0].report().policies;
+    let before = cluster.nodes[0].status().policies;
     let mut clients = tokio::task::JoinSet::new();
     let asked = Arc::new(AtomicU64::new(0));
     for node in cluster.nodes.clone() {
@@ -383,12 +383,12 @@ async fn replacing_policies_keeps_counters_and_tallies_and_changes_the_fingerpri
     assert_eq!(reported, 900 + late + 1);
     // The other nodes see the fingerprint of a node with different policies.
     cluster.nodes[0].replace_policies(super::cluster::policies(&[user(7)]));
-    let own = cluster.nodes[0].report().policies;
+    let own = cluster.nodes[0].status().policies;
     assert_ne!(own, before);
     let name = &cluster.nodes[0].config().node;
     await_that("the others know", || {
         cluster.nodes[1..].iter().all(|node| {
-            let members = node.report().members;
+            let members = node.status().members;
             let reported = members.iter().find(|member| member.identity.node == *name);
             reported.is_some_and(|member| member.policies == Some(own))
         })

@@ -120,7 +120,7 @@ impl Cluster {
                     && routes.links().all(|link| link.is_usable())
                     && routes.links().count() + 1 == members
                     && node.is_settled()
-                    && node.report().replicas.incoming_slots == 0
+                    && node.status().replicas.incoming_slots == 0
             })
         })
         .await;

@@ -90,7 +90,11 @@ async fn fallback_counts_are_reported_when_the_owner_is_back() {
         assert_eq!(decision.limits[0].decider.reported(), DecidedBy::Fallback);
     }
     assert_eq!(cluster.used(0, "user", &own), 0);
-    assert_eq!(entry.report().replicas.owed_slots, 1, "its share is known");
+    assert_eq!(
+        entry.status().replicas.unreported_slots,
+        1,
+        "its share is known"
+    );
     await_that("the owner has merged the fallback counts", || {
         cluster.used(0, "user", &own) == 5
     })
@@ -167,7 +171,7 @@ async fn switches_apply_on_every_node_within_a_second() {
 async fn a_flood_of_refused_checks_does_not_reach_the_owner() {
     let cluster = Cluster::start(2, vec![limit("user", 2, Fallback::Deny)]).await;
     let user = cluster.owned_by(1, "user", 0);
-    let before = cluster.nodes[1].report().decided_for_peers;
+    let before = cluster.nodes[1].report().counters.decided_for_peers.value();
     let started = cluster.nodes[0].clock().now();
     for _ in 0..100 {
         let values = [("user", &*user)];
@@ -177,7 +181,7 @@ async fn a_flood_of_refused_checks_does_not_reach_the_owner() {
         assert!(admitted <= 2);
     }
     let elapsed = cluster.nodes[0].clock().now().saturating_sub(started);
-    let reached = cluster.nodes[1].report().decided_for_peers - before;
+    let reached = cluster.nodes[1].report().counters.decided_for_peers.value() - before;
     // The first twenty at once, and then a probe a second.
     assert!(
         reached <= 20 + elapsed.ceil_seconds(),

@@ -66,15 +66,10 @@ async fn run(simulation: &Simulation) -> Result<(), String> {
         }
         rig.network().heal_all();
         rig.network().reset_links();
-        while !rig.is_settled()
-            || rig
-                .nodes()
-                .iter()
-                .any(|(_, node)| node.connectivity().minority)
-        {
+        while !rig.is_settled() || rig.nodes().iter().any(|(_, node)| node.status().minority) {
             // A minority can be left without the voters that have since departed.
             for (_, node) in rig.nodes() {
-                let missing = node.connectivity().missing;
+                let missing = node.status().missing;
                 let has_departed = |id: &&NodeId| rig.node(Seat::of(id).unwrap()).is_none();
                 for id in missing.iter().filter(has_departed) {
                     // This fails while the node still lists it as a member.
@@ -93,12 +88,9 @@ async fn run(simulation: &Simulation) -> Result<(), String> {
     let nodes = rig.nodes();
     let tokens: usize = nodes.iter().map(|(_, node)| node.slot_tokens().len()).sum();
     let (_, entry) = nodes[0].clone();
-    let has_lost_slots = nodes.iter().any(|(_, node)| {
-        node.connectivity()
-            .warnings
-            .concat()
-            .contains("lost every copy")
-    });
+    let has_lost_slots = nodes
+        .iter()
+        .any(|(_, node)| node.status().problems.concat().contains("lost every copy"));
     let is_unmarked = check_all(entry, 1_000_000..1_000_100)
         .await
         .iter()
