@@ -31,6 +31,7 @@ use tollgate_limit::{
     Overridden, Override, OverrideChange, OverrideError, OverrideId, OverrideSpec, Rule, SpecError,
     Verdict,
 };
+pub use tollgate_wire::peer::health::WarningKind;
 use tollgate_wire::peer::{KeyRefusals, TrafficReport};
 
 pub(crate) use self::metrics::ProtocolCount;
@@ -40,7 +41,6 @@ pub use self::{
     tenants::{BucketBody, TenantBody, TenantReports, TenantsBody},
     warnings::{
         BannedKey, ClusterWarning, ClusterWarnings, MemberPolicies, PausedKey, UnmatchedChecks,
-        WarningKind,
     },
 };
 use crate::tap::{TapQuery, TappedChecks};

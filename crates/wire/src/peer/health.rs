@@ -2,12 +2,16 @@
 //!
 //! Members of different releases exchange it as JSON, so a field may be added but not changed.
 
+mod finding;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
 };
 
 use serde::{Deserialize, Serialize};
+
+pub use self::finding::WarningKind;
 
 #[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
