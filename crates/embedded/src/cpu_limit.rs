@@ -9,8 +9,7 @@ use std::{
 use parking_lot::Mutex;
 use tollgate_limit::Nanos;
 use tollgate_node::CpuLimit;
-
-use crate::warnings::MEMBERS;
+use tollgate_wire::peer::health::{Finding, MEMBERS, WarningKind};
 
 /// How often the limits are read. They can change while the process runs.
 const RELOAD_INTERVAL: Nanos = Nanos::from_millis(5_000);
@@ -68,7 +67,7 @@ impl CgroupCpu {
         }))
     }
 
-    pub(crate) fn warning(&self, now: Nanos) -> Option<String> {
+    pub(crate) fn warning(&self, now: Nanos) -> Option<Finding> {
         let samples @ [.., oldest] = self.0.lock().throttled;
         oldest.filter(|(at, _)| now.saturating_sub(*at) < WARNING_WINDOW)?;
         let quota = samples.iter().flatten().find_map(|(_, quota)| *quota);
@@ -77,15 +76,15 @@ impl CgroupCpu {
             period_ms,
         }) = quota
         else {
-            return Some(format!(
+            return Some(WarningKind::CpuLimit.finding(format!(
                 "a CPU limit of a parent cgroup, such as a pod's or an ECS task's, throttled {MEMBERS} in the last \
                  10 s, so checks wait or fail over; raise or remove the limit"
-            ));
+            )));
         };
-        Some(format!(
+        Some(WarningKind::CpuLimit.finding(format!(
             "a CPU limit of {millicores} millicores throttled {MEMBERS} in the last 10 s, for up to \
              {period_ms} ms at a time, so checks wait or fail over; raise or remove the limit"
-        ))
+        )))
     }
 }
 
@@ -210,7 +209,7 @@ mod tests {
                 assert!(cpu.was_throttled(at(second)), "{membership}");
                 assert!(!cpu.was_throttled(at(second)));
             }
-            assert!(cpu.warning(at(10)).unwrap().contains(limit));
+            assert!(cpu.warning(at(10)).unwrap().text.contains(limit));
             assert_eq!(cpu.warning(at(11)), None);
         }
     }
@@ -228,7 +227,7 @@ mod tests {
                 write(&mount, "cpu.stat.local", &format!("{field} {second}0\n"));
                 assert!(cpu.was_throttled(at(second)));
             }
-            assert!(cpu.warning(at(3)).unwrap().contains("parent cgroup"));
+            assert!(cpu.warning(at(3)).unwrap().text.contains("parent cgroup"));
         }
     }
 

@@ -27,7 +27,7 @@ use tollgate_cluster::MAX_MEMBERS;
 use tollgate_limit::Nanos;
 use tollgate_limit::text::{format_time, printable};
 use tollgate_node::credentials::Lifetime;
-use tollgate_wire::peer::health::HealthReport;
+use tollgate_wire::peer::health::{Finding, HealthReport, MEMBERS};
 
 pub use self::health_report::policy_fingerprints;
 pub(crate) use self::{redis_commands::RejectedCommands, unchecked::UncheckedRequests};
@@ -246,10 +246,7 @@ impl Survey {
     }
 }
 
-/// In the text of a member's own problem, stands for all members that have it.
-pub(crate) const MEMBERS: &str = "{members}";
-
-pub fn switch_warnings(Switches { kill, shadow }: Switches) -> Vec<ClusterWarning> {
+fn switch_warnings(Switches { kill, shadow }: Switches) -> Vec<ClusterWarning> {
     let switches = [
         kill.then_some(("kill", "everything is admitted, nothing is counted")),
         shadow.then_some(("shadow", "nothing is denied")),
@@ -262,23 +259,24 @@ pub fn switch_warnings(Switches { kill, shadow }: Switches) -> Vec<ClusterWarnin
     warnings.collect()
 }
 
-/// The message for `files`, such as "policies", that a node failed to reload.
-pub fn rejected_files(files: &str, node: &str, error: &str) -> String {
+/// The message for `files`, such as "policies", that this node failed to reload.
+pub(crate) fn rejected_files(files: &str, error: &str) -> String {
     format!(
-        "the newest {files} of {node} are not in force: {error}; the last valid ones apply until \
+        "the newest {files} of {MEMBERS} are not in force: {error}; the last valid ones apply until \
          you fix the file"
     )
 }
 
-/// The message for a certificate that expires soon. One that the node renews is reported only once it has expired.
-pub fn certificate_expiry(node: &str, remaining_ms: u64, renews: bool) -> Option<String> {
+/// Warns of a certificate that expires soon. One that the node renews is reported only once it has expired.
+pub(crate) fn certificate_expiry(node: &str, remaining_ms: u64, renews: bool) -> Option<Finding> {
     let when = match remaining_ms / HOUR_MS {
         _ if remaining_ms == 0 => "has expired".to_owned(),
         _ if renews || remaining_ms > EXPIRY_WARNING_MS => return None,
         hours @ 0..48 => format!("expires within {} h", hours + 1),
         hours => format!("expires in {} days", hours / 24),
     };
-    Some(format!("the certificate of {node} {when}; issue a new one"))
+    let text = format!("the certificate of {node} {when}; issue a new one");
+    Some(WarningKind::Certificates.finding(text))
 }
 
 /// Why clients refuse a certificate at the Unix second `now`. It completes "the certificate".
@@ -299,10 +297,15 @@ pub(crate) fn certificate_invalidity(lifetime: Lifetime, now: u64) -> Option<Str
 }
 
 /// Warns only in the last quarter of a lifetime, by when automatic renewal has replaced a short-lived certificate.
-pub(crate) fn listener_certificate(listener: &str, lifetime: Lifetime, now: u64) -> Option<String> {
+pub(crate) fn listener_certificate(
+    listener: &str,
+    lifetime: Lifetime,
+    now: u64,
+) -> Option<Finding> {
     let holder = format!("the {listener} listener on {MEMBERS}");
     if let Some(problem) = certificate_invalidity(lifetime, now) {
-        return Some(format!("the certificate of {holder} {problem}"));
+        let text = format!("the certificate of {holder} {problem}");
+        return Some(WarningKind::Certificates.finding(text));
     }
     let remaining = lifetime.until_unix_seconds - now;
     let may_be_renewed = remaining > (lifetime.until_unix_seconds - lifetime.from_unix_seconds) / 4;
@@ -310,7 +313,7 @@ pub(crate) fn listener_certificate(listener: &str, lifetime: Lifetime, now: u64)
 }
 
 /// Names the members whose fingerprint differs from the most common one. The node `this` wins a tie.
-pub fn policy_difference<'a>(
+fn policy_difference<'a>(
     this: &str,
     fingerprints: impl Iterator<Item = (&'a str, impl Ord)>,
 ) -> Option<ClusterWarning> {

@@ -1,12 +1,13 @@
 //! [`Node`], the facade through which the front ends use a running node.
 //!
 //! The submodules start it (`start`), run its background tasks (`router`, `maintenance`, `monitor`, `voters`,
-//! `settled_cluster`, `detour`), report its state (`report`) and that of all members (`inspection`), change the
+//! `settled_cluster`, `detour`), report its state (`report`, `findings`) and that of all members (`inspection`), change the
 //! operator state (`operator_facade`) and stop it (`leave`).
 
 mod closed_keys;
 mod degradation;
 mod detour;
+mod findings;
 mod forget_member;
 mod inspection;
 mod leave;

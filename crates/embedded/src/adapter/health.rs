@@ -4,15 +4,19 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::{task::spawn_blocking, time::timeout};
-use tollgate_api::{ClusterWarnings, Operator as _, WarningKind};
+use tollgate_api::{ClusterView, ClusterWarnings, Operator as _, WarningKind};
 use tollgate_cluster::report::MemberReport;
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_node::{InspectionError, Node, TokioClock};
-use tollgate_wire::{frame::MAX_PEER_FRAME, identity::Phase, peer::health::HealthReport};
+use tollgate_wire::{
+    frame::MAX_PEER_FRAME,
+    identity::Phase,
+    peer::health::{Finding, HealthReport, MEMBERS},
+};
 
 use super::NodeAdapter;
 use crate::warnings::{
-    MEMBERS, Survey,
+    Survey,
     bans::{self, ListedBans},
     certificate_expiry, cluster_size, credit,
     durability::Durability,
@@ -83,31 +87,20 @@ impl NodeAdapter {
         }
         let adapter = Arc::downgrade(self);
         self.node.set_health_source(Box::new(move || {
-            let report = adapter.upgrade().map(|adapter| {
-                let mut report = adapter.health_report();
-                let kind = WarningKind::NotDurable.name();
-                let advice = durability.advice(&adapter.node);
-                report
-                    .open_advice
-                    .extend(advice.map(|text| (kind.to_owned(), text)));
-                let kind = WarningKind::CountsDiscarded.name();
-                let advice = adapter.long_limits.advice(adapter.node.now());
-                report
-                    .open_advice
-                    .extend(advice.map(|text| (kind.to_owned(), text)));
-                report
-            });
+            let report = adapter
+                .upgrade()
+                .map(|adapter| adapter.health_report(durability));
             let json = report.and_then(|it| serde_json::to_string(&it).ok());
             json.filter(|it| it.len() <= MAX_REPORT_BYTES)
                 .unwrap_or_default()
         }));
         tollgate_node::spawn_boxed(adopt_down_members(Arc::clone(&self.node)));
-        tollgate_node::spawn_boxed(Arc::clone(self).follow_departures());
+        tollgate_node::spawn_boxed(Arc::clone(self).follow_departures(durability));
     }
 
     /// A leaving member may be the only one on which a limit has applied. This node then drops its skipped checks of
     /// that limit, which alone would cause a false warning. The same holds for the duties that its callers have fulfilled.
-    async fn follow_departures(self: Arc<Self>) {
+    async fn follow_departures(self: Arc<Self>, durability: Durability) {
         let (mut views, mut asked) = (self.node.view_changes(), BTreeSet::new());
         let mut known =
             BTreeSet::from_iter(self.node.view().members.iter().map(|member| member.boot));
@@ -130,7 +123,7 @@ impl NodeAdapter {
                     && let Some(json) = self.node.peer_health(member).await
                     && let Ok(theirs) = serde_json::from_str(&json)
                 {
-                    let ids: Vec<_> = self.health_report().applied_on(&theirs).collect();
+                    let ids: Vec<_> = self.health_report(durability).applied_on(&theirs).collect();
                     self.node.forget_skips(&ids);
                     duties::adopt(&policies, &theirs);
                 }
@@ -147,7 +140,7 @@ impl NodeAdapter {
         problems
     }
 
-    fn health_report(&self) -> HealthReport {
+    fn health_report(&self, durability: Durability) -> HealthReport {
         let (node, cluster) = (&*self.node, self.cluster());
         let mut report = health_report::observe(node);
         report.fingerprint = format!("{:016x}", cluster.status.policies);
@@ -157,83 +150,58 @@ impl NodeAdapter {
         bans::add_to_report(node, &mut report);
         report.closed_keys = node.closed_keys();
         self.unchecked.lock().add_to_report(node.now(), &mut report);
+        report.add(durability.advice(node, cluster.status.overrides.overrides > 0));
+        report.add(self.long_limits.advice(node.now()));
         // A leaving node outlives its connections, and would report their loss.
-        if node.view().phase() == Phase::Leaving {
-            return report;
+        if node.view().phase() != Phase::Leaving {
+            report.add(node.findings());
+            health_report::add_rejected_files(&mut report, &self.policies.rejected.load());
+            report.add(self.findings(&cluster));
         }
-        let too_few = self.size_warning.lock().clone();
-        add(&mut report, WarningKind::TooFewMembers, too_few);
-        let rejected_commands = self.rejected_commands.lock().warning(node.now());
-        add(&mut report, WarningKind::RedisCommands, rejected_commands);
-        let mut status = node.status();
-        status.problems.extend(self.configuration_problems());
-        add(&mut report, WarningKind::Node, status.network_warnings());
-        let texts = node.eviction_warnings();
-        add(&mut report, WarningKind::Evictions, texts);
-        let advice = node.quota_memory_advice();
-        add(&mut report, WarningKind::QuotaMemory, advice);
-        let texts = status.overrides.warnings();
-        add(&mut report, WarningKind::Overrides, texts);
-        add(&mut report, WarningKind::Events, self.event_problems());
-        if let Some(mut persistence) = self.persistence() {
-            // Every restart restores counters before the node is ready.
-            persistence.incomplete &= node.is_active() && node.is_restored();
-            let texts = persistence.warnings(status.is_refused, &node.awaited_members());
-            add(&mut report, WarningKind::Persistence, texts);
-        }
-        let rejected = |files, error: Option<String>| Some(rejected_files(files, MEMBERS, &error?));
-        health_report::add_rejected_files(&mut report, &self.policies.rejected.load());
-        let texts = rejected("policies", self.envoy_reloads.rejection([]));
-        add(&mut report, WarningKind::PoliciesRejected, texts);
-        let texts = rejected("certificates", cluster.certificates_error);
-        add(&mut report, WarningKind::Certificates, texts);
-        let remaining_ms = cluster.certificate_remaining.ceil_millis();
-        let expiry = certificate_expiry(MEMBERS, remaining_ms, cluster.renews_certificate);
-        add(&mut report, WarningKind::Certificates, expiry);
-        for (listener, lifetime) in &*self.listener_certificates.lock() {
-            let text = listener_certificate(
-                listener.name(),
-                *lifetime,
-                TokioClock::system_unix_seconds(),
-            );
-            add(&mut report, WarningKind::Certificates, text);
-        }
-        let texts = credit::full_accounts(node);
-        add(&mut report, WarningKind::NoCredit, texts);
-        let texts = fair_share::full_tables(node);
-        add(&mut report, WarningKind::FairShare, texts);
-        let throttled = self.cpu_limit.warning(node.now());
-        add(&mut report, WarningKind::CpuLimit, throttled);
-        add_inexact_counts(&mut report, node);
         report
     }
-}
 
-/// Adds the signs that counts were recently inexact.
-fn add_inexact_counts(report: &mut HealthReport, node: &Node) {
-    health_report::add_degraded_causes(report, node);
-    if let Some(at) = node.adjustment_lost_at()
-        && node.now().saturating_sub(at).ceil_seconds() <= 600
-    {
-        let text = format!(
-            "adjustments or responses to peers may have been lost on {MEMBERS} in the last ten minutes, so some \
-             counts may be wrong; see the log, and check the members' CPU and network"
+    /// The problems of the parts around the node.
+    fn findings(&self, cluster: &ClusterView) -> Vec<Finding> {
+        let now = self.node.now();
+        let mut findings = Vec::new();
+        findings.extend(
+            self.size_warning
+                .lock()
+                .clone()
+                .map(|text| WarningKind::TooFewMembers.finding(text)),
         );
-        add(report, WarningKind::LostAdjustments, [text]);
+        findings.extend(self.rejected_commands.lock().warning(now));
+        for text in self.configuration_problems() {
+            findings.push(WarningKind::Node.finding(text));
+        }
+        for text in self.event_problems() {
+            findings.push(WarningKind::Events.finding(text));
+        }
+        if let Some(error) = self.envoy_reloads.rejection([]) {
+            findings
+                .push(WarningKind::PoliciesRejected.finding(rejected_files("policies", &error)));
+        }
+        if let Some(error) = &cluster.certificates_error {
+            findings.push(WarningKind::Certificates.finding(rejected_files("certificates", error)));
+        }
+        let remaining_ms = cluster.certificate_remaining.ceil_millis();
+        findings.extend(certificate_expiry(
+            MEMBERS,
+            remaining_ms,
+            cluster.renews_certificate,
+        ));
+        let unix_seconds = TokioClock::system_unix_seconds();
+        for (listener, lifetime) in &*self.listener_certificates.lock() {
+            findings.extend(listener_certificate(
+                listener.name(),
+                *lifetime,
+                unix_seconds,
+            ));
+        }
+        findings.extend(self.cpu_limit.warning(now));
+        findings
     }
-    if node.recent_checks().by_fallback > 0 {
-        let text = format!(
-            "fallbacks decided checks on {MEMBERS} in the last 10 s, so counts are not exact; \
-             check the members' CPU and network, or raise check_deadline_ms"
-        );
-        add(report, WarningKind::Fallback, [text]);
-    }
-}
-
-/// Adds problems that this node has found by itself.
-fn add(report: &mut HealthReport, kind: WarningKind, texts: impl IntoIterator<Item = String>) {
-    let problems = texts.into_iter().map(|text| (kind.name().to_owned(), text));
-    report.problems.extend(problems);
 }
 
 /// Asks every member. Returns within about 4 s.

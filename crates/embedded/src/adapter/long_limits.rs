@@ -13,9 +13,8 @@ use serde::{Deserialize, Serialize};
 use tollgate_api::{LimitChange, LimitOutline};
 use tollgate_config::DataDir;
 use tollgate_limit::{Nanos, Policies};
+use tollgate_wire::peer::health::{Finding, MEMBERS, WarningKind};
 use tracing::{info, warn};
-
-use crate::warnings::MEMBERS;
 
 /// The most harmless changes that one reload logs.
 const MAX_LOGGED: usize = 100;
@@ -124,7 +123,7 @@ impl LongLimits {
     }
 
     /// Advice for the node's status, if a reload discarded counts or bans. That may well be intended.
-    pub(super) fn advice(&self, now: Nanos) -> Option<String> {
+    pub(super) fn advice(&self, now: Nanos) -> Option<Finding> {
         let state = self.0.lock();
         let shown = state
             .discarded_by_reload
@@ -133,7 +132,9 @@ impl LongLimits {
         let losses = shown.filter_map(|(old, _)| state.loss_of(old));
         let losses = Vec::from_iter(losses.map(|change| change.to_string())).join("; ");
         (!losses.is_empty()).then(|| {
-            format!("a reload on {MEMBERS} discarded counts or bans, which return if you undo it: {losses}")
+            WarningKind::CountsDiscarded.finding(format!(
+                "a reload on {MEMBERS} discarded counts or bans, which return if you undo it: {losses}"
+            ))
         })
     }
 
@@ -247,7 +248,8 @@ mod tests {
         let limits = LongLimits::default();
         let reload = |names: [&str; 2]| {
             limits.replace_envoy_rules(Nanos::ZERO, names.map(str::to_owned).into());
-            limits.advice(Nanos::ZERO).unwrap_or_default()
+            let advice = limits.advice(Nanos::ZERO);
+            advice.map(|finding| finding.text).unwrap_or_default()
         };
         assert_eq!(reload(["a", "b"]), "");
         assert!(reload(["a2", "b"]).ends_with("undo it: a: counts end (removed)"));

@@ -1,10 +1,9 @@
 //! Warns of a `tolerance` that has no effect.
 
 use tollgate_api::{ClusterWarning, WarningKind};
-use tollgate_cluster::MAX_CREDIT_ACCOUNTS;
 use tollgate_node::Node;
 
-use super::{MEMBERS, callers::policy_warning};
+use super::callers::policy_warning;
 
 /// The limits that are too small to give each member credit for one check.
 pub(crate) fn small_limits(node: &Node) -> Vec<ClusterWarning> {
@@ -27,13 +26,4 @@ pub(crate) fn small_limits(node: &Node) -> Vec<ClusterWarning> {
         (tolerance.floor_of(capacity) < units).then(|| policy_warning(WarningKind::NoCredit, policy, &message))
     });
     warnings.collect()
-}
-
-pub(crate) fn full_accounts(node: &Node) -> Option<String> {
-    (node.credit_accounts() >= MAX_CREDIT_ACCOUNTS).then(|| {
-        format!(
-            "all {MAX_CREDIT_ACCOUNTS} credit accounts are in use on {MEMBERS}, so checks of further \
-             keys wait for their owners; set tolerance only on limits with fewer keys"
-        )
-    })
 }

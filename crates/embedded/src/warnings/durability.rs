@@ -3,8 +3,7 @@
 use tollgate_config::NodeSettings;
 use tollgate_limit::Nanos;
 use tollgate_node::Node;
-
-use super::MEMBERS;
+use tollgate_wire::peer::health::{Finding, MEMBERS, WarningKind};
 
 /// What a node's settings keep, and where.
 #[derive(Clone, Copy, Debug)]
@@ -24,12 +23,12 @@ impl Durability {
         }
     }
 
-    pub(crate) fn advice(self, node: &Node) -> Option<String> {
+    pub(crate) fn advice(self, node: &Node, has_overrides: bool) -> Option<Finding> {
         let is_saved = self.min_window.is_some() && !self.is_data_dir_temporary;
         let quota_window = node.shortest_quota_window();
         let loses_quotas =
             quota_window.is_some_and(|window| !is_saved || Some(window) < self.min_window);
-        let loses_overrides = !is_saved && node.status().overrides.overrides > 0;
+        let loses_overrides = !is_saved && has_overrides;
         let policies = node.policies();
         let mut limits = policies.iter().flat_map(|(_, policy)| policy.limits());
         let loses_usage = self.is_data_dir_temporary
@@ -49,8 +48,8 @@ impl Durability {
         } else {
             "persistence.min_window is longer than a quota's window; lower it"
         };
-        (!lost.is_empty())
-            .then(|| format!("a stop of all nodes would lose {lost}: on {MEMBERS}, {cause}"))
+        let text = format!("a stop of all nodes would lose {lost}: on {MEMBERS}, {cause}");
+        (!lost.is_empty()).then_some(WarningKind::NotDurable.finding(text))
     }
 }
 

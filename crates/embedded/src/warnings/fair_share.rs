@@ -1,16 +1,14 @@
 //! Warns of a `fair_by` that has no effect.
 
 use tollgate_api::{ClusterWarning, WarningKind};
-use tollgate_limit::{FairShare, Limit, Nanos, Policies};
+use tollgate_limit::{FairShare, Limit, Policies};
 use tollgate_node::Node;
 use tollgate_wire::peer::health::HealthReport;
 
-use super::{MEMBERS, callers::policy_warning, group};
+use super::{callers::policy_warning, group};
 
 /// A limit that has seen no tenant causes a warning after this many checks.
 const MIN_ANONYMOUS: u64 = 100;
-/// How long a lack of memory is reported.
-const EXHAUSTION_REPORTED_FOR: Nanos = Nanos::from_millis(60_000);
 
 /// This node's part of [`HealthReport::anonymous_checks`].
 pub(crate) fn anonymous_checks(policies: &Policies) -> Vec<(u64, Option<u64>)> {
@@ -44,16 +42,6 @@ pub(crate) fn plain_buckets(
         Some(policy_warning(WarningKind::FairShare, policy, &message))
     });
     warnings.collect()
-}
-
-pub(crate) fn full_tables(node: &Node) -> Option<String> {
-    let age = node.now().saturating_sub(node.shares_exhausted_at()?);
-    (age < EXHAUSTION_REPORTED_FOR).then(|| {
-format!(
-            "the tables of tenants are full on {MEMBERS}, so some buckets are first come, first served; set fair_by \
-             only on limits with fewer keys, or add nodes"
-)
-})
 }
 
 pub(crate) fn shared_limits(policies: &Policies) -> impl Iterator<Item = (&Limit, &FairShare)> {

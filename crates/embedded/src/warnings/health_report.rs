@@ -2,13 +2,14 @@
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
-use tollgate_api::WarningKind;
 use tollgate_config::{RejectedFile, Settings};
 use tollgate_limit::{HashKey, KeyHasher, Nanos, NodeId, Policies, RecentAddresses};
 use tollgate_node::{Clock as _, DownMembers, LimitActivity, Node};
-use tollgate_wire::peer::health::{Addresses, HealthReport, SkippingLimit, UnmatchedLimit};
+use tollgate_wire::peer::health::{
+    Addresses, HealthReport, MEMBERS, SkippingLimit, UnmatchedLimit, WarningKind,
+};
 
-use super::{MEMBERS, group, rejected_files};
+use super::{group, rejected_files};
 
 /// The most limits with each kind of problem in a report, and the most policies with addresses.
 pub(super) const MAX_ENTRIES: usize = 500;
@@ -84,18 +85,6 @@ fn add_matches(report: &mut HealthReport, LimitActivity { limit, applied, .. }: 
     }
 }
 
-/// One line for each cause of degraded responses. Ordinary deploys can mark a few, so it is advice.
-pub(crate) fn add_degraded_causes(report: &mut HealthReport, node: &Node) {
-    report.advice.extend(node.degraded_causes().into_iter().map(|cause| {
-        let (name, reason, end) = (cause.name(), cause.reason(), cause.end());
-        let text = format!(
-            "responses of {MEMBERS} are degraded, or were in the last minute, with the cause `{name}`: \
-             {reason}; such marks end {end}"
-        );
-        (WarningKind::Degraded.name().to_owned(), text)
-    }));
-}
-
 pub(crate) fn add_rejected_files(report: &mut HealthReport, files: &[RejectedFile]) {
     for file in files.iter().take(MAX_REJECTED_FILES) {
         let error = file.error.to_string();
@@ -104,8 +93,8 @@ pub(crate) fn add_rejected_files(report: &mut HealthReport, files: &[RejectedFil
             error.lines().next().unwrap_or_default()
         );
         let text = match file.is_missing {
-            false if file.is_list => rejected_files("networks", MEMBERS, &error),
-            false => rejected_files("policies", MEMBERS, &error),
+            false if file.is_list => rejected_files("networks", &error),
+            false => rejected_files("policies", &error),
             true => format!(
                 "the newest policies of {MEMBERS} are not in force: {error}; there is no last good version, so \
                  its limits do not apply, and checks of unknown policies get 503 until you fix the file"
@@ -114,9 +103,7 @@ pub(crate) fn add_rejected_files(report: &mut HealthReport, files: &[RejectedFil
         report
             .file_policies
             .insert(text.clone(), file.policies.clone());
-        report
-            .problems
-            .push((WarningKind::PoliciesRejected.name().to_owned(), text));
+        report.add([WarningKind::PoliciesRejected.finding(text)]);
     }
 }
 

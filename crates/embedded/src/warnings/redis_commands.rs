@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 
 use tollgate_limit::Nanos;
+use tollgate_wire::peer::health::{Finding, MEMBERS, WarningKind};
 
-use super::{MEMBERS, MINUTE_MS};
+use super::MINUTE_MS;
 
 /// How long the warning lasts after the last rejection.
 const DURATION: Nanos = Nanos::from_millis(10 * MINUTE_MS);
@@ -29,13 +30,13 @@ impl RejectedCommands {
         self.expires = now.saturating_add(DURATION);
     }
 
-    pub(crate) fn warning(&self, now: Nanos) -> Option<String> {
+    pub(crate) fn warning(&self, now: Nanos) -> Option<Finding> {
         (now < self.expires && self.count >= MIN_REJECTIONS).then(|| {
-            format!(
+            WarningKind::RedisCommands.finding(format!(
                 "the Redis port of {MEMBERS} keeps rejecting {}, so the limits of that client may not apply; the \
                  port stores no data, so use CL.THROTTLE or the HTTP API",
                 Vec::from_iter(self.names.iter().copied()).join(", ")
-            )
+            ))
         })
     }
 }
@@ -52,7 +53,7 @@ mod tests {
         }
         assert_eq!(rejected.warning(Nanos::ZERO), None);
         rejected.add(Nanos::ZERO, "GET");
-        let warning = rejected.warning(Nanos::ZERO).unwrap();
+        let warning = rejected.warning(Nanos::ZERO).unwrap().text;
         assert!(warning.contains("rejecting GET, SET, so"), "{warning}");
         assert_eq!(rejected.warning(DURATION), None);
         rejected.add(DURATION, "GET");

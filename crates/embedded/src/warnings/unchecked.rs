@@ -36,8 +36,7 @@ impl UncheckedRequests {
         if now < self.warning_end {
             report.unchecked = self.recent;
             // Members of 0.4.0 ignore the count, and show this text instead.
-            let text = message("requests", MEMBERS);
-            report.problems.push((KIND.name().to_owned(), text));
+            report.add([KIND.finding(message("requests", MEMBERS))]);
         }
     }
 }

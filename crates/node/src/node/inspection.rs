@@ -21,7 +21,7 @@ use tollgate_wire::{
     frame,
     identity::Identity,
     peer::{
-        CheckCounts, Hello, Inspection, KeyRefusals, Request, TrafficReport,
+        Hello, Inspection, KeyRefusals, Request, TrafficReport,
         health::{ClosedKey, KeyLabel, ListedBan},
         put_request,
         sharing::{BucketReport, TenantReport},
@@ -165,12 +165,6 @@ impl Node {
         bans.report(self.now(), &self.policies())
     }
 
-    /// When the tables of tenants last needed more memory than they may have.
-    #[must_use]
-    pub fn shares_exhausted_at(&self) -> Option<Nanos> {
-        self.local.store.shares_exhausted_at()
-    }
-
     /// Sets the function that writes this node's health report, which must fit a frame. Only the first call counts.
     pub fn set_health_source(&self, source: Box<dyn Fn() -> String + Send + Sync>) {
         self.traffic
@@ -247,22 +241,10 @@ impl Node {
         self.traffic.limit_activity(self.now())
     }
 
-    /// The number of keys for which this node has a credit account.
-    #[must_use]
-    pub fn credit_accounts(&self) -> usize {
-        self.checker.credit().accounts.count()
-    }
-
     /// Leaves the checks that these limits have skipped so far out of their [activity](Self::limit_activity), and
     /// counts them as having matched.
     pub fn forget_skips(&self, counters_ids: &[u64]) {
         self.traffic.forget_skips(counters_ids);
-    }
-
-    /// The checks that this node received in the last 10 s.
-    #[must_use]
-    pub fn recent_checks(&self) -> CheckCounts {
-        self.traffic.recent_checks(self.now())
     }
 
     /// Maps each [alias](tollgate_limit::Limit::alias_of) that some member knows to the key of its counter. Looks up

@@ -193,21 +193,6 @@ impl Node {
         memory_by_name(by_id, &self.policies())
     }
 
-    /// Names the limits that have lost live counters in the last hour.
-    #[must_use]
-    pub fn eviction_warnings(&self) -> Vec<String> {
-        self.local.memory.lock().limit_warnings(self.now())
-    }
-
-    #[must_use]
-    pub fn quota_memory_advice(&self) -> Option<String> {
-        let lasting_bytes = self.local.store.lasting_bytes() as u64;
-        self.local
-            .memory
-            .lock()
-            .quota_advice(lasting_bytes, self.config.max_memory_bytes)
-    }
-
     /// The shortest window of a configured quota. If only Envoy, Redis or inline limits have
     /// counted quotas, it is a day, their shortest possible window.
     pub fn shortest_quota_window(&self) -> Option<Nanos> {
@@ -221,11 +206,6 @@ impl Node {
             .filter_map(|limit| Some(limit.representative_rule()?.window().span()));
         let shortest = windows.filter(|window| *window >= DAY).min();
         shortest.or_else(|| self.local.store.has_quotas().then_some(DAY))
-    }
-
-    /// About when this node last dropped an adjustment, or failed to acknowledge one.
-    pub fn adjustment_lost_at(&self) -> Option<Nanos> {
-        self.adjuster.backlog.losses.lock().logged_at
     }
 
     fn store_stats(&self) -> StoreStats {

@@ -12,6 +12,7 @@ use tollgate_sim::{
     Simulation,
     rig::{Launch, Rig, Seat, Settings},
 };
+use tollgate_wire::peer::health::WarningKind;
 
 use crate::asking::{HOUR, act, ask, limit, receipt, settling, window};
 
@@ -168,7 +169,10 @@ fn load_and_restart(nodes: u8, limits: &'static [&'static str], keys: u64, settl
         }
         sleep(Duration::from_secs(30)).await;
         for (_, node) in cluster.rig.nodes() {
-            let warnings = node.eviction_warnings().join("\n");
+            let findings = node.findings().into_iter();
+            let evictions = findings.filter(|finding| finding.kind == WarningKind::Evictions);
+            let texts: Vec<_> = evictions.map(|finding| finding.text).collect();
+            let warnings = texts.join("\n");
             let last = limits.last().unwrap();
             assert!(
                 warnings.contains(&format!("counters of default/{}", limits[0])),

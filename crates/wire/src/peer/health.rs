@@ -11,7 +11,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-pub use self::finding::WarningKind;
+pub use self::finding::{Finding, MEMBERS, WarningKind};
 
 #[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
@@ -160,6 +160,20 @@ pub struct Addresses {
 }
 
 impl HealthReport {
+    /// Adds each finding to the list in which the members of every release expect its kind.
+    pub fn add(&mut self, findings: impl IntoIterator<Item = Finding>) {
+        for Finding { kind, text } in findings {
+            let list = if kind == WarningKind::Degraded {
+                &mut self.advice
+            } else if WarningKind::is_advice(kind.name()) && kind != WarningKind::QuotaMemory {
+                &mut self.open_advice
+            } else {
+                &mut self.problems
+            };
+            list.push((kind.name().to_owned(), text));
+        }
+    }
+
     /// The limits that skip or fail to match every check here, but have applied on a member with the same policy.
     pub fn applied_on<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = u64> {
         let skipping = self
@@ -174,5 +188,27 @@ impl HealthReport {
             other.applied.contains(id) && self.policies.get(*policy) == other.policies.get(*policy)
         });
         limits.map(|(id, _)| id)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{HealthReport, WarningKind};
+
+    #[test]
+    fn each_kind_goes_to_the_list_in_which_older_members_expect_it() {
+        use WarningKind::{CountsDiscarded, Degraded, Node, NotDurable, QuotaMemory};
+        let mut report = HealthReport::default();
+        let kinds = [Node, QuotaMemory, Degraded, NotDurable, CountsDiscarded];
+        report.add(kinds.map(|kind| kind.finding(String::new())));
+        let names = |list: Vec<(String, String)>| -> Vec<_> {
+            list.into_iter().map(|(kind, _)| kind).collect()
+        };
+        assert_eq!(names(report.problems), ["node", "quota_memory"]);
+        assert_eq!(names(report.advice), ["degraded"]);
+        assert_eq!(
+            names(report.open_advice),
+            ["not_durable", "counts_discarded"]
+        );
     }
 }

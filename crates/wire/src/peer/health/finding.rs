@@ -1,4 +1,15 @@
-//! The kinds of warnings.
+//! A problem that a member finds, and the kinds of such problems.
+
+/// In the text of a member's own finding, stands for all members that have it.
+pub const MEMBERS: &str = "{members}";
+
+/// A problem, or a piece of advice.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Finding {
+    pub kind: WarningKind,
+    /// The cause and the fix. Equal texts of several members become one warning.
+    pub text: String,
+}
 
 macro_rules! warning_kinds {
     ($($variant:ident = $name:literal, public: $is_public:literal;)*) => {
@@ -70,6 +81,11 @@ warning_kinds! {
 }
 
 impl WarningKind {
+    /// A finding of this kind.
+    pub const fn finding(self, text: String) -> Finding {
+        Finding { kind: self, text }
+    }
+
     /// Whether a limit with this kind of finding may work all the same, for example because the call that it lacks is rare.
     pub fn is_advice(name: &str) -> bool {
         matches!(
