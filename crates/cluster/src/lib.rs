@@ -39,7 +39,6 @@ mod failover_reports;
 mod handoff;
 mod membership;
 mod ownership;
-mod pause;
 mod placement;
 mod replication_stream;
 pub mod report;
@@ -47,6 +46,7 @@ pub mod sabotage;
 mod series_transfer;
 mod slot_tokens;
 mod stall_rules;
+mod stall_watch;
 mod state_map;
 mod switch_board;
 #[cfg(test)]
@@ -97,12 +97,12 @@ pub use self::{
         quorum::{ForgetError, MINORITY_TIMEOUT, Quorum},
     },
     ownership::Ownership,
-    pause::{HEARTBEAT, Pause, PauseWatch, REPLACED_AFTER},
     placement::{MAX_MEMBERS, Member, MemberIndex, Placement, Zone},
     replication_stream::{MAX_QUEUED, MAX_QUEUED_BYTES, ReplicationSender},
     series_transfer::{MergeCounts, merge_series},
     slot_tokens::SlotTokens,
     stall_rules::{StallActions, StallRules},
+    stall_watch::{HEARTBEAT, Pause, PauseWatch, REPLACED_AFTER},
     state_map::{Author, MAX_TOMBSTONES, StateChange, StateMap},
     switch_board::{Switch, SwitchBoard},
     timeout_slack::TimeoutSlack,

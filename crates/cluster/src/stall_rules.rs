@@ -6,7 +6,7 @@
 
 use tollgate_limit::Nanos;
 
-use crate::pause::{PauseWatch, Threshold};
+use crate::stall_watch::{PauseWatch, Threshold};
 
 /// How long after its last stall a node waits for the cluster's view. It then decides again, without its tokens.
 const VIEW_TIMEOUT: Nanos = Nanos::from_millis(1_000);

@@ -14,11 +14,11 @@ mod leave;
 mod maintenance;
 mod monitor;
 mod operator_facade;
-mod pause_tracker;
 mod report;
 mod router;
 mod schedule;
 mod settled_cluster;
+mod stall_tracker;
 mod start;
 #[cfg(test)]
 pub(crate) mod tests;

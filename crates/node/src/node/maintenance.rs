@@ -14,9 +14,9 @@ use tracing::warn;
 use super::{
     Node,
     monitor::{MAX_PEERS_WATCHED_BY_PROBES, Monitor},
-    pause_tracker::PauseTracker,
     schedule::{IDLE_FULL_RUN_INTERVAL, Schedule, WakeWindow},
     settled_cluster::ClusterStateTracker,
+    stall_tracker::PauseTracker,
 };
 use crate::{clock::Clock as _, telemetry::memory_warnings::CLEAR_BELOW_PERCENT};
 
