@@ -7,7 +7,7 @@
 //! or randomness, and depends on neither the gossip library nor the encoding of messages.
 //!
 //! Named invariants: INV-SAME-PLACEMENT ([`Placement`]), INV-ONE-SELF ([`Membership`]),
-//! INV-LATE-COUNTS-NOTHING ([`PauseWatch`]), INV-DECIDED-ONCE ([`DedupRing`]), INV-GIVEN-BACK-ONCE
+//! INV-LATE-COUNTS-NOTHING ([`StallWatch`]), INV-DECIDED-ONCE ([`DedupRing`]), INV-GIVEN-BACK-ONCE
 //! ([`AdjustmentWindow`]), INV-REFUSAL-KEEPS-NOTHING ([`Combiner`]), INV-DENIAL-SOUND ([`NegativeCache`]),
 //! INV-SWITCHES-CONVERGE ([`SwitchBoard`]), INV-STATE-CONVERGES ([`StateMap`]),
 //! INV-OWED-UNTIL-ACKNOWLEDGED ([`ReportScheduler`]), INV-CREDIT-BOUNDED (`CreditAccounts`),
@@ -102,7 +102,7 @@ pub use self::{
     series_transfer::{MergeCounts, merge_series},
     slot_tokens::SlotTokens,
     stall_rules::{StallActions, StallRules},
-    stall_watch::{HEARTBEAT, Pause, PauseWatch, REPLACED_AFTER},
+    stall_watch::{HEARTBEAT, LongStall, REPLACED_AFTER, StallWatch},
     state_map::{Author, MAX_TOMBSTONES, StateChange, StateMap},
     switch_board::{Switch, SwitchBoard},
     timeout_slack::TimeoutSlack,

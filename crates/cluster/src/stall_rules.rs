@@ -6,7 +6,7 @@
 
 use tollgate_limit::Nanos;
 
-use crate::stall_watch::{PauseWatch, Threshold};
+use crate::stall_watch::{StallWatch, Threshold};
 
 /// How long after its last stall a node waits for the cluster's view. It then decides again, without its tokens.
 const VIEW_TIMEOUT: Nanos = Nanos::from_millis(1_000);
@@ -31,12 +31,12 @@ pub struct StallActions {
 }
 
 impl StallRules {
-    /// Judges the time since the last heartbeat. Carry out the actions before the next [`PauseWatch::heartbeat`],
+    /// Judges the time since the last heartbeat. Carry out the actions before the next [`StallWatch::heartbeat`],
     /// because checks see the stall themselves only until then.
     pub fn handle_gap(
         &mut self,
         now: Nanos,
-        watch: &PauseWatch,
+        watch: &StallWatch,
         has_peers: bool,
     ) -> Option<StallActions> {
         let is_late = watch.exceeds(now, Threshold::Late);
@@ -79,7 +79,7 @@ impl StallRules {
 #[cfg(test)]
 mod tests {
     use super::StallRules;
-    use crate::{PauseWatch, testing::at};
+    use crate::{StallWatch, testing::at};
 
     const START: u64 = 10_000;
 
@@ -90,7 +90,7 @@ mod tests {
             for deadline in [50, 610, 2_000, 5_000] {
                 for stall in [100, 250, 251, 600, 601, 1_000, 1_001, 6_000] {
                     let watch =
-                        PauseWatch::new(at(START), at(deadline)).with_forward_timeout(at(forward));
+                        StallWatch::new(at(START), at(deadline)).with_forward_timeout(at(forward));
                     let (mut rules, now) = (StallRules::default(), at(START + stall));
                     let actions = rules.handle_gap(now, &watch, true);
                     let revokes = actions.is_some_and(|actions| actions.revokes_tokens);
@@ -119,7 +119,7 @@ mod tests {
         {
             let mut rules = StallRules::default();
             let mut stall = |from| {
-                let watch = PauseWatch::new(at(from), at(50));
+                let watch = StallWatch::new(at(from), at(50));
                 rules
                     .handle_gap(at(from + 60), &watch, has_peers)?
                     .starved_until

@@ -21,7 +21,7 @@ use std::sync::{
     atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
 };
 
-use tollgate_cluster::{Cause, PauseWatch, SlotStates};
+use tollgate_cluster::{Cause, SlotStates, StallWatch};
 use tollgate_limit::{Ask, Nanos, Rule};
 
 use self::cause_counts::CauseCounts;
@@ -70,7 +70,7 @@ impl Degradation {
         &self,
         now: Nanos,
         slots: &SlotStates,
-        pause: &PauseWatch,
+        stalls: &StallWatch,
         ask: &Ask,
     ) -> Option<Cause> {
         let slot = ask.key.slot();
@@ -78,7 +78,7 @@ impl Degradation {
             return Some(Cause::OverdueHandoff);
         }
         // Read the stall first. The tokens are revoked before the heartbeat that ends it.
-        let of_token = match pause.have_peers_failed_over(now) && self.tokens.has_peers() {
+        let of_token = match stalls.have_peers_failed_over(now) && self.tokens.has_peers() {
             true => Some(Cause::Stall),
             false => (!self.tokens.is_unmarked(slot)).then(|| self.tokens.cause()),
         };

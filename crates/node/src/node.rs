@@ -204,7 +204,7 @@ impl Node {
 
     /// How long a client's request that is read now may have waited because this process was stalled.
     pub fn recent_stall(&self) -> Nanos {
-        self.local.pause.recent_stall(self.now())
+        self.local.stalls.recent_stall(self.now())
     }
 
     /// Refunds the cost of `question`, oldest charges first, on every matching limit except concurrency

@@ -33,7 +33,7 @@ use std::sync::{
 
 use parking_lot::Mutex;
 use tollgate_cluster::{
-    Adjustment, Cause, Handoff, PauseWatch, ProvisionalCharges, SlotState, SlotStates,
+    Adjustment, Cause, Handoff, ProvisionalCharges, SlotState, SlotStates, StallWatch,
     report::{Counters, ReplicaReport},
 };
 use tollgate_limit::{
@@ -90,9 +90,9 @@ pub(crate) struct LocalNode {
     /// The slots in which this node has counted in the owner's place. It must *report* (send) those counts to the
     /// owner.
     pub(crate) unreported: Arc<Unreported>,
-    /// Detects that this process was paused.
-    pub(crate) pause: PauseWatch,
-    /// Whether this node may have been replaced during a pause, and has yet to find out.
+    /// Detects that this process did not run.
+    pub(crate) stalls: StallWatch,
+    /// Whether this node may have been replaced during a stall, and has yet to find out.
     pub(crate) awaits_view: AtomicBool,
     /// Wakes the maintenance task, which sleeps while the node is idle.
     pub(crate) activity: Arc<Activity>,
@@ -138,7 +138,7 @@ impl LocalNode {
             handoff,
             replicator,
             unreported,
-            pause: PauseWatch::new(clock.now(), config.timeouts.check_deadline.into())
+            stalls: StallWatch::new(clock.now(), config.timeouts.check_deadline.into())
                 .with_forward_timeout(config.timeouts.forward.fixed().unwrap_or_default().into()),
             activity,
             backlog: Arc::default(),
@@ -169,10 +169,10 @@ impl LocalNode {
             .apply_to_tokens(now, |tokens| event(tokens, now))
     }
 
-    /// Whether peers may have taken over this node's slots during a pause, so that it must not act as their owner.
+    /// Whether peers may have taken over this node's slots during a stall, so that it must not act as their owner.
     #[inline]
     pub(crate) fn may_be_replaced(&self, now: Nanos) -> bool {
-        (self.pause.may_be_replaced(now) && self.degradation.tokens.has_peers())
+        (self.stalls.may_be_replaced(now) && self.degradation.tokens.has_peers())
             || self.awaits_view.load(Ordering::Acquire)
     }
 
@@ -264,7 +264,7 @@ impl LocalNode {
     pub(crate) fn cause_as_owner(&self, now: Nanos, asks: &[Ask]) -> Option<Cause> {
         asks.iter().find_map(|ask| {
             self.degradation
-                .cause_as_owner(now, &self.slot_states, &self.pause, ask)
+                .cause_as_owner(now, &self.slot_states, &self.stalls, ask)
         })
     }
 
@@ -331,7 +331,7 @@ impl LocalNode {
             *change != Change::Refund && !self.degradation.tokens.is_unmarked(ask.key.slot());
         // A rollback that is tied to one process is sent only to the process that made the charge.
         let may_lack_charge = ((has_other_owner || lacks_token) && adjustment.suits_any_owner())
-            || (self.pause.was_recently_paused(now) && !view.members.is_empty())
+            || (self.stalls.is_late(now) && !view.members.is_empty())
             || self.may_regain_charge(now, adjustment);
         let is_applied = match is_refund && may_lack_charge {
             true => self.store.refund_if_charged(now, ask, *change, Slots::Open),
@@ -391,7 +391,7 @@ impl LocalNode {
             }
         }
         let extension = self.activity.deadline_extension(now);
-        self.pause.set_deadline_extension(extension);
+        self.stalls.set_deadline_extension(extension);
     }
 
     /// Why this node's replica may lack counts of these keys, so that a failover to it is degraded.

@@ -108,7 +108,7 @@ impl Actions {
         // An expired receipt gets the same error as one that is not recognised. This age is in whole seconds, and a
         // receipt is still accepted in the second in which it equals the lifetime. The call may have arrived in time, and
         // then waited through a stall of this node.
-        let stall = self.adjuster.local.pause.recent_stall(now);
+        let stall = self.adjuster.local.stalls.recent_stall(now);
         let max_age = lifetime
             .saturating_add(stall)
             .min(self.claims.max_age(lifetime));

@@ -93,7 +93,7 @@ impl Outages {
         self.was_cut_off_under_load.swap(false, Ordering::Relaxed)
     }
 
-    pub(crate) fn record_pause(&self, now: Nanos) {
+    pub(crate) fn record_stall(&self, now: Nanos) {
         self.last_pause_at.store(now.as_nanos(), Ordering::Relaxed);
     }
 

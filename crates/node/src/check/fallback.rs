@@ -59,9 +59,9 @@ impl FallbackDecider {
         // in which all nodes are stopping, a minority partition, and the checks that waited through a pause of this
         // process. The fallback then starts from those counts. At other times they may be a former owner's, and so
         // older than the last answer.
-        let was_paused = local.pause.was_recently_paused(now) || local.may_be_replaced(now);
+        let was_stalled = local.stalls.is_late(now) || local.may_be_replaced(now);
         for applied in &applied {
-            let are_current = active_members == 0 || was_paused || lacks_majority(local, applied);
+            let are_current = active_members == 0 || was_stalled || lacks_majority(local, applied);
             let are_best_known = applied.limit.fallback() == Fallback::LocalFull
                 && !counters.has_last_answer(now, applied.key);
             if (are_current || are_best_known)

@@ -59,7 +59,7 @@ pub(super) fn decide_as_standby(
     group: AskGroup<'_>,
     replica: Replica,
 ) -> GroupOutcome {
-    if local.pause.was_recently_paused(now) {
+    if local.stalls.is_late(now) {
         return GroupOutcome::Undecided;
     }
     let cause = local

@@ -145,7 +145,7 @@ impl Driver {
         let mut now = self.clock.now();
         while !self.is_stopped {
             // `now` is deliberately still the time of the last pass. If the process was paused during that pass, this
-            // deadline is already past, which is how `rejoin_if_paused` notices the pause.
+            // deadline is already past, which is how `rejoin_if_stalled` notices the pause.
             let deadline = self.next_deadline(now);
             // A pause raises the patience, but must not excuse itself.
             let patience = self.local.congestion().patience();
@@ -155,7 +155,7 @@ impl Driver {
                 tokio::time::sleep(span).await;
             }
             now = self.clock.now();
-            self.rejoin_if_paused(now, deadline, patience);
+            self.rejoin_if_stalled(now, deadline, patience);
             if matches!(wake, Wake::Abandoned) {
                 break;
             }
@@ -191,7 +191,7 @@ impl Driver {
     }
 
     /// Records how late the loop woke up, and rejoins the cluster if peers would not have waited that long.
-    fn rejoin_if_paused(&mut self, now: Nanos, deadline: Nanos, patience: Nanos) {
+    fn rejoin_if_stalled(&mut self, now: Nanos, deadline: Nanos, patience: Nanos) {
         let late = now.saturating_sub(deadline);
         self.local.record_lateness(now, late);
         if late > self.local.swim.suspicion_timeout().saturating_add(patience) {

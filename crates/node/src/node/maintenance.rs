@@ -1,6 +1,6 @@
 //! Runs all timed work on counters in one periodic task, because a wakeup costs more than the work.
 //!
-//! Each run detects pauses of this process and replicates the changes that are due. A *full run* also checks the links
+//! Each run detects stalls of this process and replicates the changes that are due. A *full run* also checks the links
 //! to the peers and removes expired state. Full runs are at least 100 ms apart.
 //!
 //! [`Schedule`] decides when the task runs.
@@ -16,7 +16,7 @@ use super::{
     monitor::{MAX_PEERS_WATCHED_BY_PROBES, Monitor},
     schedule::{IDLE_FULL_RUN_INTERVAL, Schedule, WakeWindow},
     settled_cluster::ClusterStateTracker,
-    stall_tracker::PauseTracker,
+    stall_tracker::StallTracker,
 };
 use crate::{clock::Clock as _, telemetry::memory_warnings::CLEAR_BELOW_PERCENT};
 
@@ -50,7 +50,7 @@ struct Maintenance {
     slack: TimeoutSlack,
     /// When the latest overload counts as over. The slack takes much longer to decay.
     recovered_at: Nanos,
-    pauses: PauseTracker,
+    stalls: StallTracker,
     link_monitor: Monitor,
     /// Determines whether the cluster is stable enough for the store to compact counters.
     cluster_state: ClusterStateTracker,
@@ -65,7 +65,7 @@ impl Maintenance {
             schedule: Schedule::default(),
             slack: TimeoutSlack::default(),
             recovered_at: Nanos::ZERO,
-            pauses: PauseTracker::default(),
+            stalls: StallTracker::default(),
             link_monitor: Monitor::new(rng_seed),
             cluster_state: ClusterStateTracker::default(),
             next_cache_sweep: Nanos::ZERO,
@@ -90,10 +90,10 @@ impl Maintenance {
         if !self.schedule.is_idle || self.schedule.is_full_run_due(now) {
             node.local.detect_throttling(now, &node.routes);
         }
-        self.pauses.heartbeat(node, now);
+        self.stalls.heartbeat(node, now);
         let mut next_send = self.send_counters(node, now);
         // A pong does not wake this task.
-        if self.pauses.rules.awaits_view() {
+        if self.stalls.rules.awaits_view() {
             next_send = Some(now);
         }
 

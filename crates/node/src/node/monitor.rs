@@ -115,7 +115,7 @@ impl Monitor {
         let mut peers = Vec::with_capacity(routes.view.members.len());
         for (member, link) in routes.peers() {
             // A tick would take this node's stall for the peer's silence, and close a connection with unread replies.
-            has_link_work |= node.local.pause.may_be_replaced(now) || link.tick(now, slack);
+            has_link_work |= node.local.stalls.may_be_replaced(now) || link.tick(now, slack);
             peers.push(Peer::new(member, link, socket, now, slack));
         }
         // Least recently pinged first. Ties are random, since neighbouring names often share a side of a partition.

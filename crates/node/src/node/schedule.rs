@@ -97,12 +97,12 @@ impl Schedule {
     pub(super) async fn sleep(&mut self, local: &LocalNode, window: WakeWindow) {
         let clock = &local.clock;
         self.planned_wakeup = Some(window.deadline);
-        local.pause.expect_sleep_until(window.deadline);
+        local.stalls.expect_sleep_until(window.deadline);
         let event = timeout_at(clock.instant(window.deadline), local.activity.woken()).await;
         self.is_idle &= event.is_err();
         if clock.now() < window.not_before {
             self.planned_wakeup = Some(window.not_before);
-            local.pause.expect_sleep_until(window.not_before);
+            local.stalls.expect_sleep_until(window.not_before);
             sleep_until(clock.instant(window.not_before)).await;
         }
     }

@@ -1,4 +1,4 @@
-//! Drives the [`StallRules`], and counts and logs the pauses of this process.
+//! Drives the [`StallRules`], and counts and logs the long stalls of this process.
 //!
 //! Each run of the maintenance task is a heartbeat, and a stall shows as a heartbeat that comes late. A stall that ends
 //! before the next heartbeat is due goes unnoticed: up to 0.5 s when idle, or 0.1 s under light load.
@@ -17,18 +17,18 @@ use crate::telemetry::LogThrottle;
 const VIEW_SAMPLE: usize = 4;
 
 #[derive(Debug, Default)]
-pub(super) struct PauseTracker {
+pub(super) struct StallTracker {
     pub(super) rules: StallRules,
-    log: PauseLog,
+    log: StallLog,
 }
 
-impl PauseTracker {
-    /// Gives the pause detector its heartbeat, and handles any stall since the previous one.
+impl StallTracker {
+    /// Gives the stall detector its heartbeat, and handles any stall since the previous one.
     pub(super) fn heartbeat(&mut self, node: &Node, now: Nanos) {
         let local = &node.local;
         let has_peers = local.degradation.tokens.has_peers();
-        if let Some(actions) = self.rules.handle_gap(now, &local.pause, has_peers) {
-            local.outages.record_pause(now);
+        if let Some(actions) = self.rules.handle_gap(now, &local.stalls, has_peers) {
+            local.outages.record_stall(now);
             if actions.revokes_tokens {
                 local.token_event(|tokens, _now| tokens.ownership.handle_stall());
             }
@@ -42,9 +42,9 @@ impl PauseTracker {
                 local.degradation.mark_until(Cause::Starvation, until);
             }
         }
-        if let Some(pause) = local.pause.heartbeat(now) {
+        if let Some(stall) = local.stalls.heartbeat(now) {
             local.metrics.stalls.increment();
-            self.log.record(now, pause.length);
+            self.log.record(now, stall.length);
         }
         if self.rules.poll_view(now, |since| has_view(node, since)) {
             local.awaits_view.store(false, Ordering::Release);
@@ -52,14 +52,14 @@ impl PauseTracker {
     }
 }
 
-/// Whether the routes reflect what the cluster did during the pause.
+/// Whether the routes reflect what the cluster did during the stall.
 fn has_view(node: &Node, resumed_at: Nanos) -> bool {
     let routes = node.routes.load();
     match routes.view.phase() {
         // The node has closed its slots.
         Phase::Joining => true,
         Phase::Active => routes.active_links().any(|link| {
-            // A longer round trip belongs to a ping from before the pause.
+            // A longer round trip belongs to a ping from before the stall.
             let round_trip = link.health().round_trips.sample_since(resumed_at);
             round_trip.is_some_and(|round_trip| round_trip < REPLACED_AFTER)
                 && link.fingerprints().map(|pong| pong.placement)
@@ -70,20 +70,20 @@ fn has_view(node: &Node, resumed_at: Nanos) -> bool {
     }
 }
 
-/// Aggregates pauses into one warning a minute.
+/// Aggregates long stalls into one warning a minute.
 #[derive(Debug, Default)]
-struct PauseLog {
+struct StallLog {
     throttle: LogThrottle,
-    since_last_warning: PauseSummary,
+    since_last_warning: StallSummary,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
-struct PauseSummary {
+struct StallSummary {
     count: u64,
     longest: Nanos,
 }
 
-impl PauseLog {
+impl StallLog {
     fn record(&mut self, now: Nanos, length: Nanos) {
         let length_ms = length.ceil_millis();
         match self.add(now, length) {
@@ -96,8 +96,8 @@ impl PauseLog {
         }
     }
 
-    /// Adds a pause. If a warning is due, returns the pauses since the last one.
-    fn add(&mut self, now: Nanos, length: Nanos) -> Option<PauseSummary> {
+    /// Adds a stall. If a warning is due, returns the stalls since the last one.
+    fn add(&mut self, now: Nanos, length: Nanos) -> Option<StallSummary> {
         let summary = &mut self.since_last_warning;
         summary.count = summary.count.saturating_add(1);
         summary.longest = summary.longest.max(length);
@@ -110,14 +110,14 @@ impl PauseLog {
 mod tests {
     use tollgate_limit::Nanos;
 
-    use super::{PauseLog, PauseSummary};
+    use super::{StallLog, StallSummary};
 
     #[test]
-    fn the_first_pause_is_logged_at_once_and_later_ones_once_a_minute() {
+    fn the_first_stall_is_logged_at_once_and_later_ones_once_a_minute() {
         let at = |second: u64| Nanos::from_millis(second * 1_000);
         let long = Nanos::from_millis;
-        let warning = |count, longest| Some(PauseSummary { count, longest });
-        let mut log = PauseLog::default();
+        let warning = |count, longest| Some(StallSummary { count, longest });
+        let mut log = StallLog::default();
         assert_eq!(log.add(at(1), long(60)), warning(1, long(60)));
         assert_eq!(log.add(at(2), long(400)), None);
         assert_eq!(log.add(at(60), long(70)), None);

@@ -275,7 +275,7 @@ impl DeferredCheck {
             number: self.origin.number,
             // The deadline is counted from when this node read the check. If this process was paused before that, the
             // sender may have given up long ago and had the check charged elsewhere. A late check is rejected.
-            is_late: self.server.local.pause.was_recently_paused(now),
+            is_late: self.server.local.stalls.is_late(now),
         }
     }
 

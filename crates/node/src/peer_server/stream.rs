@@ -150,10 +150,10 @@ impl Stream {
     }
 
     pub(super) fn begin_batch<'a>(&mut self, server: &'a Arc<PeerServer>, now: Nanos) -> Batch<'a> {
-        let mut is_late = server.local.pause.was_recently_paused(now);
+        let mut is_late = server.local.stalls.is_late(now);
         if is_late {
             server.local.detect_throttling(now, &server.routes);
-            is_late = server.local.pause.was_recently_paused(now);
+            is_late = server.local.stalls.is_late(now);
         }
         let has_outlived_link = self.has_outlived_link(server, now);
         if !has_outlived_link {
@@ -171,10 +171,10 @@ impl Stream {
     /// them once it has rejoined, because the replies that a join needs arrive behind them on the same socket. A leaving
     /// node never gets that proof.
     fn has_outlived_link(&self, server: &PeerServer, now: Nanos) -> bool {
-        let pause = &server.local.pause;
+        let stalls = &server.local.stalls;
         let is_back =
             || server.view.load().phase() == Phase::Active && !server.local.may_be_replaced(now);
-        pause.may_be_replaced(now) || (pause.may_be_replaced(self.fresh_at) && !is_back())
+        stalls.may_be_replaced(now) || (stalls.may_be_replaced(self.fresh_at) && !is_back())
     }
 
     fn handle_frame(

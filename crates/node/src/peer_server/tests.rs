@@ -428,7 +428,7 @@ async fn inv_late_counts_nothing_a_check_that_waited_through_a_long_pause_is_not
     let paused = &cluster.nodes[1];
     let foreign_key = key(paused, false);
     let resumed_at = paused.now().saturating_add(Nanos::from_millis(10_000));
-    paused.local.pause.heartbeat(resumed_at);
+    paused.local.stalls.heartbeat(resumed_at);
     let replies = send_on_link(&cluster, 99, &[numbered_check(1, foreign_key)], 1).await;
     assert_eq!(reply(&replies[0]), Reply::TooLate);
     assert_eq!(used(&cluster.nodes[0], foreign_key), 0);
@@ -443,7 +443,7 @@ async fn inv_late_counts_nothing_requests_that_waited_through_a_pause_are_reject
     let now = owner.now();
     owner
         .local
-        .pause
+        .stalls
         .heartbeat(now.saturating_add(Nanos::from_millis(10_000)));
     let replies = send_on_link(&cluster, 99, &[numbered_check(1, key), charge(0, key)], 2).await;
     assert_eq!(reply(&replies[0]), Reply::TooLate);
@@ -467,7 +467,7 @@ async fn inv_late_counts_nothing_a_stream_from_before_a_long_pause_is_late_while
     let (mut old, mut new) = (open(at(0)), open(at(20)));
     // A pause of ten seconds, and then two check deadlines without one.
     for second in 10..=20 {
-        server.local.pause.heartbeat(at(second));
+        server.local.stalls.heartbeat(at(second));
     }
     for (phase, is_late) in [
         (Phase::Joining, true),

@@ -123,7 +123,7 @@ async fn a_fallback_charge_is_refunded_at_the_owner_once_reported() {
     let user = cluster.owned_by(0, "user", 0);
     // Simulate a pause, so that the fallback decides.
     let later = entry.now().saturating_add(Nanos::from_millis(10_000));
-    entry.local.pause.heartbeat(later);
+    entry.local.stalls.heartbeat(later);
     let (decision, bought) = ask(entry, &user, 30).await;
     assert_eq!(decision.limits[0].decider.reported(), DecidedBy::Fallback);
     await_that("the share is reported", || {

@@ -84,7 +84,7 @@ async fn fallback_counts_are_reported_when_the_owner_is_back() {
     let now = entry.clock().now();
     let later = now.saturating_add(tollgate_limit::Nanos::from_millis(10_000));
     let own = cluster.owned_by(0, "user", 0);
-    entry.local.pause.heartbeat(later);
+    entry.local.stalls.heartbeat(later);
     for _ in 0..5 {
         let decision = cluster.check(0, &[("user", &own)]).await;
         assert_eq!(decision.limits[0].decider.reported(), DecidedBy::Fallback);
@@ -109,11 +109,11 @@ async fn a_leaving_node_reports_its_fallback_counts() {
     // Simulate a pause, so that the fallback decides.
     let now = entry.clock().now();
     let later = now.saturating_add(tollgate_limit::Nanos::from_millis(60_000));
-    entry.local.pause.heartbeat(later);
+    entry.local.stalls.heartbeat(later);
     for leaves in [false, true] {
         if leaves {
             entry.hand_over().await;
-            cluster.nodes[1].local.pause.heartbeat(later);
+            cluster.nodes[1].local.stalls.heartbeat(later);
         }
         for _ in 0..5 {
             let decision = cluster.check(0, &[("user", &own)]).await;
