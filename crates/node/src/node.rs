@@ -38,7 +38,7 @@ use tollgate_cluster::report::{HotReport, PersistenceReport, TimeoutAdvice};
 use tollgate_limit::{
     Action, ActionError, AmendedLimit, Ask, CallKind, CheckError, Checking, Cost, CounterOperation,
     DecidedCheck, Duty, KeyHash, KeySpace, Limit, LimitCheck, LimitSpec, Mode, Nanos, PauseError,
-    Policies, Question, Receipt, Rule, SlotId, SlotSet, Tally,
+    Policies, Question, Receipt, Rule, SlotId, SlotSet,
 };
 use tollgate_wire::{identity::Phase, peer::Hello};
 
@@ -104,8 +104,6 @@ pub struct Node {
     inspection_permits: Semaphore,
     /// Set by [`refresh_placements`](Self::refresh_placements), until the link monitor has seen it.
     wants_placements: AtomicBool,
-    /// Counts the outcomes of checks whose limits come with the request.
-    inline_tally: &'static Tally,
 }
 
 /// Checks, and other operations on counters.

@@ -125,7 +125,7 @@ impl Finisher {
         for limit in limits {
             // Limits that a caller defines in the check itself share one tally.
             let tally = match limit.limit.is_inline() && !limit.is_block() {
-                true => self.traffic.inline_tally,
+                true => &self.traffic.inline_tally,
                 false => limit.limit.tally(),
             };
             tally.count_as(

@@ -166,7 +166,7 @@ impl Node {
         let policies = self.policies();
         let configured = policies.iter().flat_map(|(_, policy)| policy.limits());
         let mut reports: Vec<_> = configured.map(|limit| report(limit)).collect();
-        reports.push(LimitReport::new("", "inline", self.inline_tally));
+        reports.push(LimitReport::new("", "inline", &self.traffic.inline_tally));
         let direct = KeySpace::ALL
             .iter()
             .map(|space| report(self.direct_limit(*space)));

@@ -232,7 +232,6 @@ impl NodeSetup {
             fallback: shared.fallback,
             statuses: shared.statuses,
             operator_state: shared.operator_state,
-            inline_tally: shared.traffic.inline_tally,
             traffic: shared.traffic,
             inspection_permits: Semaphore::new(MAX_INSPECTIONS),
             checker,

@@ -45,8 +45,8 @@ pub(crate) struct Traffic {
     pub(crate) tenant_names: TenantNames,
     pub(crate) closed_keys: ClosedKeys,
     /// One tally for all *inline* limits, which come with a request instead of from a policy and so are unbounded in
-    /// number. It is leaked, once per start, because `Node::inline_tally` is `const` and cannot dereference an `Arc`.
-    pub(crate) inline_tally: &'static Tally,
+    /// number.
+    pub(crate) inline_tally: Tally,
     refusals: RefusalHistory,
     admitted: Counter,
     refused: Counter,
@@ -120,7 +120,8 @@ impl Traffic {
             at: now,
             totals: CheckCounts::default(),
         };
-        let inline_tally: &'static Tally = Box::leak(Box::<Tally>::default());
+        let inline_tally = Tally::default();
+        let inline_refusals = RefusalsByMode::new(now, &inline_tally);
         Self {
             health: OnceLock::new(),
             events: OnceLock::new(),
@@ -139,7 +140,7 @@ impl Traffic {
                 checks: History::new(CHECKS_INTERVAL, zero),
                 inline: History::new(LIMIT_INTERVAL, zero),
                 would_refuse: ShadowHistory::new(CHECKS_INTERVAL, now, 0),
-                inline_refusals: RefusalsByMode::new(now, inline_tally),
+                inline_refusals,
                 matches_aged_at: now,
                 limits: BTreeMap::new(),
             }),
@@ -228,11 +229,11 @@ impl Traffic {
         histories.checks.record(now, || self.totals());
         histories
             .inline
-            .record(now, || totals_of(self.inline_tally));
+            .record(now, || totals_of(&self.inline_tally));
         histories
             .would_refuse
             .record(now, &|| self.would_refuse.value());
-        histories.inline_refusals.record(now, self.inline_tally);
+        histories.inline_refusals.record(now, &self.inline_tally);
         for (limit, history) in histories.limits.values_mut() {
             history.refusals.record(now, limit.tally());
             history.decided.record(now, || totals_of(limit.tally()));
@@ -360,7 +361,7 @@ impl Traffic {
         let limits = histories.limits.values();
         let limits =
             limits.map(|(it, history)| (it.policy(), it.name(), it.tally(), &history.decided));
-        let inline = ("", "inline", self.inline_tally, &histories.inline);
+        let inline = ("", "inline", &self.inline_tally, &histories.inline);
         let mut busiest = Vec::new();
         for (policy, name, tally, history) in limits.chain([inline]) {
             let totals = totals_of(tally);

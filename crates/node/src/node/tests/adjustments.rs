@@ -263,7 +263,7 @@ async fn receipt_claims_are_not_tallied_or_cached() {
         let (_, bought) = ask(entry, &user, 1).await;
         act(entry, &bought, Action::Refund).await.unwrap();
     }
-    let tally = entry.inline_tally;
+    let tally = &entry.traffic.inline_tally;
     assert_eq!(tally.allowed(DecidedBy::Owner), 0);
     let policies = entry.policies();
     let limit = policies.policy("default").unwrap().limit("user").unwrap();

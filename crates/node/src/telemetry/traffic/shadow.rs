@@ -96,7 +96,7 @@ pub(super) fn report(
     let inline = (
         "",
         "inline",
-        traffic.inline_tally,
+        &traffic.inline_tally,
         &histories.inline_refusals,
     );
     for (policy, name, tally, history) in limits.chain([inline]) {
