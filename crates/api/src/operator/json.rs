@@ -56,7 +56,7 @@ pub struct ClusterBody {
 impl ClusterBody {
     pub(crate) fn new(view: &ClusterView) -> Self {
         let status = &view.status;
-        let mut warnings = status.network_warnings();
+        let mut warnings = status.connectivity_warnings();
         if let Some(persistence) = &status.persistence {
             warnings.extend(persistence.warnings(status.is_refused, &[]));
         }

@@ -51,7 +51,7 @@ impl StatusReport {
 
     /// The `problems`, then those of the partitions and links. A short setting is reported once, for the peer that needs the most.
     #[must_use]
-    pub fn network_warnings(&self) -> Vec<String> {
+    pub fn connectivity_warnings(&self) -> Vec<String> {
         let mut warnings = self.problems.clone();
         let missing: Vec<_> = self.missing.iter().map(NodeId::as_str).collect();
         let cure = format!(

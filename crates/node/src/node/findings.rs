@@ -21,7 +21,7 @@ impl Node {
         let mut add = |kind: WarningKind, texts: Vec<String>| {
             findings.extend(texts.into_iter().map(|text| kind.finding(text)));
         };
-        add(WarningKind::Node, status.network_warnings());
+        add(WarningKind::Node, status.connectivity_warnings());
         let evictions = self.local.memory.lock().limit_warnings(now);
         add(WarningKind::Evictions, evictions);
         add(WarningKind::Overrides, status.overrides.warnings());
