@@ -2,10 +2,10 @@ package tollgate
 
 import (
 	"bufio"
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"net/http"
 	"runtime"
 	"strings"
@@ -136,12 +136,15 @@ func (n *node) seal(b *batch) int {
 func splitResponses(whole *response, count int) []*response {
 	reader := bufio.NewReader(strings.NewReader(whole.text))
 	responses := make([]*response, count)
+	var body bytes.Buffer
 	for i := range responses {
-		responses[i] = &response{node: whole.node, status: whole.status}
 		if part, err := http.ReadResponse(reader, nil); err == nil {
-			body, _ := io.ReadAll(part.Body) // A truncated body is not JSON.
-			text := string(body)
+			body.Reset()
+			body.ReadFrom(part.Body) // A truncated body is not JSON.
+			text := body.String()
 			responses[i] = &response{whole.node, part.StatusCode, part.Header, text, parseBody(text)}
+		} else {
+			responses[i] = &response{node: whole.node, status: whole.status}
 		}
 	}
 	return responses

@@ -25,8 +25,11 @@ const TOO_LARGE = { status: 431, error: 'request_too_large', message: 'The reque
 const UNDECIDED = { status: 503, error: 'temporarily_undecided', message: 'Temporarily unavailable, retry in 1 second' };
 const FAILED = { status: 500, error: 'internal_error', message: 'Internal server error' };
 
-/** The key under which a response holds the decision whose headers it has. */
-const strictest = Symbol('strictest');
+/**
+ * The key under which a response holds the decision whose headers it has, and the limiters that have admitted its
+ * request. It is one key, because Express changes each response's prototype, which makes a new property slow.
+ */
+const checks = Symbol('checks');
 /** The key under which a response holds each limiter's function that refunds by status. */
 const refunders = Symbol('refunders');
 /** The key under which a response holds each limiter's function that releases its permit. */
@@ -84,8 +87,6 @@ class Limiter {
   #failureStatuses;
   #warned = new Set();
   #known = { fields: new Fields('') };
-  // The key under which a request that this limiter has admitted holds its response.
-  #admitted = Symbol('admitted');
 
   constructor(options = {}) {
     checkOptions(options, ['client', 'policy', 'limit', 'cost', 'trustedProxies', 'failureStatuses', ...FUNCTION_OPTIONS]);
@@ -114,7 +115,9 @@ class Limiter {
   /** Resolves to whether the handler may run. If not, the request has a response or its end user has left. */
   async admit(request, response) {
     const { skip, onDecision, onRefusal } = this.#options;
-    if (request[this.#admitted] === response && !response.writableEnded) return true;
+    const earlier = (response[checks] ??= { strictest: null, admissions: [] });
+    const hasAdmitted = earlier.admissions.some((one) => one.limiter === this && one.request === request);
+    if (hasAdmitted && !response.writableEnded) return true;
     const peer = peerAddress(request.socket);
     if (skip && (await skip(request))) return true;
     if (!peer) {
@@ -134,10 +137,9 @@ class Limiter {
       if (decision.allowed) this.#refund(decision, result.refunds ?? [], response.statusCode);
       return false;
     }
-    setHeadersIfStrictest(response, decision);
+    setHeadersIfStrictest(response, earlier, decision);
     if (decision.allowed) {
-      // eslint-disable-next-line require-atomic-updates
-      request[this.#admitted] = response;
+      earlier.admissions.push({ limiter: this, request });
       // An ID has one use, so the outcome of a login goes first.
       if (result.report) onStatus(response, result.report);
       if (result.refunds?.length) this.#refundByStatus(request, response, decision, result.refunds);
@@ -291,15 +293,15 @@ class Limiter {
 }
 
 /** With stacked limiters, the response has the headers of a refusal, or else of the decision with the least room. */
-function setHeadersIfStrictest(response, decision) {
-  const previous = response[strictest];
+function setHeadersIfStrictest(response, earlier, decision) {
+  const previous = earlier.strictest;
   if (previous) {
     const [left, leftBefore] = [decision, previous].map(({ remaining }) => remaining ?? Infinity);
     const isLooser = left === leftBefore ? decision.resetAfterMs < previous.resetAfterMs : left > leftBefore;
     if (decision.allowed && isLooser) return;
     for (const name in previous.headers) response.removeHeader(name);
   }
-  response[strictest] = decision;
+  earlier.strictest = decision;
   for (const name in decision.headers) response.setHeader(name, decision.headers[name]);
 }
 
