@@ -3,7 +3,8 @@
 
 use std::{fmt::Debug, sync::LazyLock};
 
-use tollgate_limit::{Ask, Cost, Counter, KeyHash, Mode, Nanos, Rule, Series, Store, StoreConfig};
+use tollgate_store::{Store, StoreConfig};
+use tollgate_limit::{Ask, Cost, Counter, KeyHash, Mode, Nanos, Rule, Series};
 use tollgate_wire::{
     CodecError, decode_gossip, encode_gossip,
     frame::{self, MAX_PEER_FRAME},

@@ -17,9 +17,10 @@ use std::{
 };
 
 use tollgate_limit::{
-    AlgorithmSpec, Amount, Ask, Attributes, CallKind, ConditionSpec, Cost, CounterSelection,
-    HashKey, Limit, LimitSpec, Mode, Nanos, Policies, Store, StoreConfig,
+    AlgorithmSpec, Amount, Ask, Attributes, CallKind, ConditionSpec, Cost, HashKey, Limit,
+    LimitSpec, Mode, Nanos, Policies,
 };
+use tollgate_store::{Store, StoreConfig};
 
 const NETWORKS: u32 = 10_000;
 const ROUNDS: usize = 201;
@@ -47,7 +48,7 @@ fn compare(everything: &str, length: u8, address: fn(u32) -> IpAddr) {
         for client in &clients {
             let mut attributes = Attributes::new();
             attributes.insert("ip", client).unwrap();
-            let decide = |_: &_, CounterSelection { key, rule, cost }| {
+            let decide = |_: &_, Ask { key, rule, cost }| {
                 black_box(store.decide(Nanos::ZERO, &Ask { key, rule, cost }, Mode::Consume));
             };
             let policy = policies.policy("p").unwrap();

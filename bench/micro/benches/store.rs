@@ -22,8 +22,9 @@ use criterion::{
 use governor::{DefaultKeyedRateLimiter, Quota, RateLimiter};
 use tollgate_limit::{
     Algorithm, Ask, Cost, HashKey, KeyHash, KeyHasher, Mode, Nanos, Rule, Series, SlidingWindow,
-    Store, StoreConfig, Window,
+    Window,
 };
+use tollgate_store::{Store, StoreConfig};
 
 /// The allocator of the `tollgate` binary.
 #[global_allocator]

@@ -17,10 +17,10 @@ use futures_util::future::BoxFuture;
 use http::StatusCode;
 use tokio::sync::Semaphore;
 use tollgate_limit::{
-    Action, ActionError, AlgorithmSpec, AmendedLimit, Amount, CallKind, ChargedAt, CheckError,
-    CheckId, Checking, Cost, CostSpec, CounterSelection, DecidedBy, DecidedCheck, Decider, HashKey,
-    KeyHash, Limit, LimitCheck, LimitSpec, MAX_LIMITS_PER_POLICY, Mode, Nanos, NodeId, Outcome,
-    PauseError, Policies, Question, Reason, Receipt, Subject, TierTable, Verdict,
+    Action, ActionError, AlgorithmSpec, AmendedLimit, Amount, Ask, CallKind, ChargedAt, CheckError,
+    CheckId, Checking, Cost, CostSpec, DecidedBy, DecidedCheck, Decider, HashKey, KeyHash, Limit,
+    LimitCheck, LimitSpec, MAX_LIMITS_PER_POLICY, Mode, Nanos, NodeId, Outcome, PauseError,
+    Policies, Question, Reason, Receipt, Subject, TierTable, Verdict,
 };
 
 pub(crate) use self::operator::FakeOperator;
@@ -215,7 +215,7 @@ impl FakeChecker {
     pub(crate) fn decided(&self, policy: &str, limit: &str) -> LimitCheck {
         let policy = self.policies.policy(policy).unwrap();
         let limit = policy.limit(limit).unwrap();
-        let selection = CounterSelection {
+        let selection = Ask {
             key: KeyHash::from_halves(0, 0),
             rule: *limit.representative_rule().unwrap(),
             cost: Cost::ONE,

@@ -29,7 +29,8 @@ mod full_copy;
 
 use std::collections::VecDeque;
 
-use tollgate_limit::{Nanos, Series, SlotSet, Store};
+use tollgate_limit::{Nanos, Series, SlotSet};
+use tollgate_store::Store;
 use tollgate_wire::replica::{self, BATCH_BYTES, Delivery, MAX_BATCH};
 
 pub use self::bounded_queue::{MAX_QUEUED, MAX_QUEUED_BYTES};
@@ -327,7 +328,8 @@ fn batches(series: impl IntoIterator<Item = Series>) -> impl Iterator<Item = Del
 mod mutants {
     use std::collections::VecDeque;
 
-    use tollgate_limit::{Nanos, Series, SlotSet, Store};
+    use tollgate_limit::{Nanos, Series, SlotSet};
+    use tollgate_store::Store;
 
     use super::ALL_COUNTERS;
 

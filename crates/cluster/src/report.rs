@@ -7,7 +7,8 @@ mod status;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use tollgate_limit::{DecidedBy, Nanos, Reason, ReceiptMemory, StoreStats, Tally};
+use tollgate_limit::{DecidedBy, Nanos, Reason, Tally};
+use tollgate_store::{ReceiptMemory, StoreStats};
 
 pub use self::status::{
     FollowerReport, LATENCY_BOUNDS_MICROS, LatencyReading, LinkReport, MemberReport,

@@ -3,7 +3,8 @@
 //! The sender holds it as a [`WaitingSeries`], which keeps the age of its counts right. The receiver passes it to
 //! [`merge_series`]. The senders are `replication_stream` and `failover_reports`.
 
-use tollgate_limit::{MergeOutcome, Nanos, Series, Store};
+use tollgate_limit::{MergeOutcome, Nanos, Series};
+use tollgate_store::Store;
 
 /// The outcome of a merge, in numbers of series.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -64,9 +65,8 @@ use self::mutants::merge;
 mod mutants {
     use std::{cell::RefCell, collections::HashMap};
 
-    use tollgate_limit::{
-        Body, CounterKind, KeyHash, MergeOutcome, Nanos, Series, Store, WriterId,
-    };
+    use tollgate_limit::{Body, CounterKind, KeyHash, MergeOutcome, Nanos, Series, WriterId};
+    use tollgate_store::Store;
 
     use crate::sabotage::{self, Sabotage};
 

@@ -142,11 +142,11 @@ impl TimeZone {
     }
 
     /// The zone's index, which is stable only within this process.
-    pub(crate) const fn number(self) -> u16 {
+    pub const fn number(self) -> u16 {
         self.index
     }
 
-    pub(crate) fn from_number(number: u64) -> Option<Self> {
+    pub fn from_number(number: u64) -> Option<Self> {
         let number = u16::try_from(number).ok()?;
         (usize::from(number) < NAMES.len()).then(|| Self::at(number))
     }
@@ -164,7 +164,7 @@ impl TimeZone {
 }
 
 /// The start and exclusive end of the calendar window that contains `unix`.
-pub(crate) fn window_at(unit: CalendarUnit, zone: TimeZone, unix: Nanos) -> (Nanos, Nanos) {
+pub fn window_at(unit: CalendarUnit, zone: TimeZone, unix: Nanos) -> (Nanos, Nanos) {
     let start = zone.start;
     let found = zone.with_time_zone(|zone| match unit {
         CalendarUnit::Hour => hour_at(zone, unix),
@@ -177,7 +177,7 @@ pub(crate) fn window_at(unit: CalendarUnit, zone: TimeZone, unix: Nanos) -> (Nan
 }
 
 /// The start and exclusive end of the epoch-aligned window that contains `unix`.
-pub(crate) fn epoch_window_at(window: Window, unix: Nanos) -> (Nanos, Nanos) {
+pub fn epoch_window_at(window: Window, unix: Nanos) -> (Nanos, Nanos) {
     let span = window.span();
     let within = unix
         .as_nanos()

@@ -158,7 +158,7 @@ mod tests {
     use std::sync::Arc;
 
     use crate::{
-        CheckId, CounterSelection, DecidedCheck, LimitCheck,
+        Ask, CheckId, DecidedCheck, LimitCheck,
         key::KeyHash,
         policy::{
             Limit,
@@ -171,7 +171,7 @@ mod tests {
 
     fn limit(name: &str, verdict: Verdict) -> LimitCheck {
         let limit = Arc::new(Limit::new("p", spec(name, &[]), &HASH_KEY).unwrap());
-        let selection = CounterSelection {
+        let selection = Ask {
             key: KeyHash::from_halves(0, 0),
             rule: *limit.representative_rule().unwrap(),
             cost: Cost::ONE,

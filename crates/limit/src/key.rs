@@ -13,6 +13,8 @@ use siphasher::sip128::{Hasher128 as _, SipHasher13};
 
 /// The number of slots in the key space.
 pub const SLOT_COUNT: usize = 65_536;
+/// The number of shards: runs of 64 slots, each of which has one lock in the store and one word in a set of slots.
+pub const SHARD_COUNT: usize = 1024;
 
 /// The cluster's secret for hashing keys: 128 bits, the same on every node for the cluster's life.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -143,7 +145,7 @@ impl LimitId {
         Self(u32::try_from(hasher.finish().low() >> 32).unwrap_or(0) | 1 << 31)
     }
 
-    pub(crate) const fn is_configured(self) -> bool {
+    pub const fn is_configured(self) -> bool {
         self.0 >> 31 == 1
     }
 }

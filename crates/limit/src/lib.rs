@@ -1,11 +1,11 @@
-//! Rate limit policies, algorithms and the counter store.
+//! Rate limit policies, rules and units, and the types of a check.
 //!
 //! The glossary in the manual defines terms such as slot, series, owner and standby.
 //!
 //! The crate is pure: callers pass in the time as [`Nanos`] of one monotonic clock. It depends on no clock, I/O, async
 //! runtime or serde, and contains no wire formats or cluster code.
 //!
-//! A [`Policy`] selects the limits that apply to a check and hashes their keys, the [`Store`] on the node that owns
+//! A [`Policy`] selects the limits that apply to a check and hashes their keys, the store on the node that owns
 //! each key returns a [`Verdict`], and a [`DecidedCheck`] combines the verdicts.
 //!
 //! Internal to Tollgate: any release may change this crate. Use `tollgate-ratelimit` or `tollgate-embedded`.
@@ -29,10 +29,9 @@
     )
 )]
 
-mod algorithm;
 mod calendar;
 mod call;
-mod counter;
+mod counter_request;
 mod decided_check;
 mod delay_cap;
 mod direct_counter;
@@ -44,24 +43,25 @@ mod question;
 mod receipt;
 mod request;
 mod rule;
-mod series;
+pub mod series;
 mod slot_set;
 mod space_saving;
-mod store;
+
 mod tenant;
 pub mod text;
 mod units;
 mod verdict;
 
 pub use self::{
-    calendar::{CalendarUnit, PeriodStart, TimeZone},
+    calendar::{CalendarUnit, PeriodStart, TimeZone, epoch_window_at, window_at},
     call::CallKind,
+    counter_request::{Ask, Change, MAX_PAUSE, PauseError},
     decided_check::{Checking, DecidedCheck, UnlimitedUsage},
     delay_cap::DelayCap,
     direct_counter::{CounterOperation, CounterState, DirectCounter, KeySpace},
     header_rules::{MAX_HEADER_INTEGER, header_window},
     ids::{CheckId, NodeId},
-    key::{HashKey, KeyHash, KeyHasher, SLOT_COUNT, SlotId},
+    key::{HashKey, KeyHash, KeyHasher, SHARD_COUNT, SLOT_COUNT, SlotId},
     key::{LimitId, LimitWorth},
     policy::{
         AlgorithmFields, Decider, FairShare, HASHED_SETTING, LimitCheck, LimitRole, MeteredCheck,
@@ -71,9 +71,9 @@ pub use self::{
         share::Share,
     },
     policy::{
-        ChargedAt, CheckError, CounterSelection, DEFAULT_POLICY, DEFAULT_SLICES, Limit,
-        LimitDescription, MAX_LIMITS_PER_POLICY, MatchReport, MiscasedTier, Mismatch,
-        MismatchCause, Pattern, Policies, Policy, PolicyError, RecentAddresses, SkipCause, Tally,
+        ChargedAt, CheckError, DEFAULT_POLICY, DEFAULT_SLICES, Limit, LimitDescription,
+        MAX_LIMITS_PER_POLICY, MatchReport, MiscasedTier, Mismatch, MismatchCause, Pattern,
+        Policies, Policy, PolicyError, RecentAddresses, SkipCause, Tally,
         overrides::{
             MAX_OVERRIDES, Override, OverrideAttribute, OverrideChange, OverrideError, OverrideId,
             OverrideIndex, OverrideSpec,
@@ -99,19 +99,11 @@ pub use self::{
     rule::{
         Algorithm, AlgorithmKind, Alignment, Ban, Concurrency, Enforcement, FixedWindow,
         LeakyBucket, MAX_ESCALATION, MAX_LOG_LIMIT, MAX_SLICES, Rule, SlidingLog, SlidingWindow,
-        TokenBucket,
+        TokenBucket, bucket_ceiling,
     },
     series::{Body, CounterKind, MergeOutcome, Series, SeriesWords, WriterId},
     slot_set::SlotSet,
     space_saving::{SpaceSaving, Tracked},
-    store::{
-        Ask, Change, ClusterState, MIN_REPLICATED_WINDOW, SEND_AFTER, SHARD_COUNT, Store,
-        StoreConfig, StoreStats,
-    },
-    store::{
-        LimitMemory, MAX_PAUSE, PauseError, RECEIPT_CLOCK_SKEW, RECEIPT_LIFETIMES, ReceiptMemory,
-        Slots,
-    },
     tenant::{SharedBucket, Tenant, TenantShare, Tenants, UseCorrection},
     units::{Cost, MAX_UNITS, Nanos, OutOfRange, Window},
     verdict::{DecidedBy, Mode, Outcome, Reason, Verdict},

@@ -37,9 +37,7 @@ pub(crate) use self::limit::period_at;
 pub use self::{
     address_sample::RecentAddresses,
     algorithm_fields::AlgorithmFields,
-    limit::{
-        CounterSelection, FairShare, HASHED_SETTING, Limit, LimitDescription, MeteredCheck, Usage,
-    },
+    limit::{FairShare, HASHED_SETTING, Limit, LimitDescription, MeteredCheck, Usage},
     limit_check::{ChargedAt, Decider, LimitCheck, LimitRole, Overridden, RefusalCause},
     match_recorder::{MatchReport, MiscasedTier},
     matcher::{Mismatch, MismatchCause},

@@ -13,7 +13,7 @@
 //! Invariant: a rule's parameters are within their bounds. The policy compiler and the wire decoder validate them.
 
 mod algorithm_kind;
-pub(crate) mod bucket_ceiling;
+pub mod bucket_ceiling;
 
 pub use self::algorithm_kind::AlgorithmKind;
 use crate::{
@@ -121,7 +121,7 @@ impl Rule {
 
     /// The most that a counter of this rule holds: the ceiling for a bucket, and the capacity otherwise. Each charge
     /// records this number in the counter, because eviction and replication have no rule at hand.
-    pub(crate) const fn recorded_capacity(&self) -> u64 {
+    pub const fn recorded_capacity(&self) -> u64 {
         self.algorithm.ceiling()
     }
 
@@ -230,7 +230,7 @@ impl Algorithm {
     }
 
     /// The `limit` field of any algorithm. It differs from the capacity only for a bucket, where it is the drain rate.
-    pub(crate) const fn units_per_window(&self) -> u64 {
+    pub const fn units_per_window(&self) -> u64 {
         match self {
             Self::TokenBucket(params) => params.limit,
             Self::LeakyBucket(params) => params.limit,

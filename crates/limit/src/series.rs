@@ -13,7 +13,8 @@
 //! charge at 97 s is dated 527 s. This ignores the time in transit, so counts expire late by the delivery delay, and
 //! never early.
 
-pub(crate) mod span;
+pub mod hints;
+pub mod span;
 
 use smallvec::SmallVec;
 
@@ -56,10 +57,10 @@ pub enum CounterKind {
 
 /// The writer id reserved for a *baseline*. A node that cannot reach a key's owner starts its own counter from the
 /// usage that the owner last reported. It stores that usage as a series of this writer, and never sends it.
-pub(crate) const BASELINE_WRITER: u64 = u64::MAX;
+pub const BASELINE_WRITER: u64 = u64::MAX;
 
 /// The highest version. It marks a series that can never change.
-pub(crate) const FINAL_VERSION: u64 = (1 << 48) - 1;
+pub const FINAL_VERSION: u64 = (1 << 48) - 1;
 
 /// The counts of a series as `u64` words, in its algorithm's layout. Those of the default window need no allocation.
 pub type SeriesWords = SmallVec<[u64; 14]>;
@@ -115,20 +116,20 @@ pub enum MergeOutcome {
 
 /// A borrowed series, with times on its writer's clock.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct SeriesRef<'a> {
+pub struct SeriesRef<'a> {
     /// The number of its [`WriterId`].
-    pub(crate) writer: u64,
+    pub writer: u64,
     /// The time of the last charge.
-    pub(crate) updated_at: Nanos,
+    pub updated_at: Nanos,
     /// The local clock minus the writer's, in two's complement.
-    pub(crate) clock_offset: u64,
+    pub clock_offset: u64,
     /// The counts, encoded by the counter's algorithm.
-    pub(crate) words: &'a [u64],
+    pub words: &'a [u64],
 }
 
 impl<'a> SeriesRef<'a> {
     /// Wraps the words of a *total*, the sum of a counter's series, as a series on the local clock.
-    pub(crate) const fn from_total(updated_at: Nanos, words: &'a [u64]) -> Self {
+    pub const fn from_total(updated_at: Nanos, words: &'a [u64]) -> Self {
         Self {
             // A total has no writer, and this id is never read.
             writer: BASELINE_WRITER,
@@ -139,40 +140,40 @@ impl<'a> SeriesRef<'a> {
     }
 
     /// The series as seen from a local clock that is ahead by `nanos`.
-    pub(crate) const fn ahead_by(self, nanos: u64) -> Self {
+    pub const fn ahead_by(self, nanos: u64) -> Self {
         Self {
             clock_offset: self.clock_offset.wrapping_add(nanos),
             ..self
         }
     }
 
-    pub(crate) const fn is_on_local_clock(&self) -> bool {
+    pub const fn is_on_local_clock(&self) -> bool {
         self.clock_offset == 0
     }
 
     /// The writer's clock minus the local one, in nanoseconds.
-    pub(crate) const fn writer_clock_lead(&self) -> i64 {
+    pub const fn writer_clock_lead(&self) -> i64 {
         self.clock_offset.wrapping_neg().cast_signed()
     }
 
     /// Converts a time on the writer's clock to the local clock.
-    pub(crate) const fn to_local_clock(self, time: Nanos) -> Nanos {
+    pub const fn to_local_clock(self, time: Nanos) -> Nanos {
         Nanos::new(add_clock_offset(time.as_nanos(), self.clock_offset))
     }
 
     /// Like [`Self::to_local_clock`], but no later than `not_after`.
-    pub(crate) fn local_time(&self, time: Nanos, not_after: Nanos) -> Nanos {
+    pub fn local_time(&self, time: Nanos, not_after: Nanos) -> Nanos {
         self.to_local_clock(time).min(not_after)
     }
 
     /// The time of the last charge on the local clock, no later than `not_after`.
-    pub(crate) fn local_updated_at(&self, not_after: Nanos) -> Nanos {
+    pub fn local_updated_at(&self, not_after: Nanos) -> Nanos {
         self.local_time(self.updated_at, not_after)
     }
 }
 
 /// The time of the last charge in any of `series` on the local clock, no later than `not_after`.
-pub(crate) fn last_update<'a>(
+pub fn last_update<'a>(
     series: impl Iterator<Item = SeriesRef<'a>>,
     not_after: Nanos,
 ) -> Option<Nanos> {
@@ -181,27 +182,27 @@ pub(crate) fn last_update<'a>(
 
 /// The series that a counter has from other nodes, as one of them changes from `old` to `new`.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct SeriesUpdate<'a> {
+pub struct SeriesUpdate<'a> {
     /// The id of the series that changes.
-    pub(crate) writer: u64,
+    pub writer: u64,
     /// The other series. If `writer` is a sum, the update removes those that it supersedes.
-    pub(crate) others: &'a [SeriesRef<'a>],
+    pub others: &'a [SeriesRef<'a>],
     /// `None` if the series is being added.
-    pub(crate) old: Option<SeriesRef<'a>>,
+    pub old: Option<SeriesRef<'a>>,
     /// `None` if the series is being deleted.
-    pub(crate) new: Option<SeriesRef<'a>>,
+    pub new: Option<SeriesRef<'a>>,
 }
 
 impl<'a> SeriesUpdate<'a> {
-    pub(crate) fn before(self) -> impl Iterator<Item = SeriesRef<'a>> {
+    pub fn before(self) -> impl Iterator<Item = SeriesRef<'a>> {
         self.others.iter().copied().chain(self.old)
     }
 
-    pub(crate) fn after(self) -> impl Iterator<Item = SeriesRef<'a>> + Clone {
+    pub fn after(self) -> impl Iterator<Item = SeriesRef<'a>> + Clone {
         self.unchanged().chain(self.new)
     }
 
-    pub(crate) fn unchanged(self) -> impl Iterator<Item = SeriesRef<'a>> + Clone {
+    pub fn unchanged(self) -> impl Iterator<Item = SeriesRef<'a>> + Clone {
         let others = self.others.iter().copied();
         others.filter(move |other| !supersedes(self.writer, other.writer))
     }
@@ -210,18 +211,18 @@ impl<'a> SeriesUpdate<'a> {
 /// The writer ids that the merge of a token or leaky bucket must recognise. A bucket's `words` also list the charges
 /// that its writer has heard of from other writers. Those can include this node's own charges, or deleted ones.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct BucketWriters<'a> {
+pub struct BucketWriters<'a> {
     /// The id under which this node writes.
-    pub(crate) local: u64,
+    pub local: u64,
     /// The writers whose series have been replaced by a tombstone. Their charges no longer count.
-    pub(crate) deleted: &'a [u64],
+    pub deleted: &'a [u64],
     /// The same list before the update that is being merged. The difference is what that update deletes.
-    pub(crate) deleted_before: &'a [u64],
+    pub deleted_before: &'a [u64],
 }
 
 impl<'a> BucketWriters<'a> {
     /// For an operation that does not change which writers are deleted.
-    pub(crate) const fn new(local: u64, deleted: &'a [u64]) -> Self {
+    pub const fn new(local: u64, deleted: &'a [u64]) -> Self {
         Self {
             local,
             deleted,
@@ -231,7 +232,8 @@ impl<'a> BucketWriters<'a> {
 }
 
 /// Owns the lists of the [`BucketWriters`] for one update.
-pub(crate) struct OwnedBucketWriters {
+#[derive(Debug)]
+pub struct OwnedBucketWriters {
     local: u64,
     deleted: SmallVec<[u64; 2]>,
     deleted_before: SmallVec<[u64; 2]>,
@@ -239,7 +241,7 @@ pub(crate) struct OwnedBucketWriters {
 
 impl OwnedBucketWriters {
     /// `deleted_before` are the writers that have a tombstone so far.
-    pub(crate) fn new(
+    pub fn new(
         local: u64,
         mut deleted_before: SmallVec<[u64; 2]>,
         update: SeriesUpdate<'_>,
@@ -258,7 +260,7 @@ impl OwnedBucketWriters {
         }
     }
 
-    pub(crate) fn borrowed(&self) -> BucketWriters<'_> {
+    pub fn borrowed(&self) -> BucketWriters<'_> {
         BucketWriters {
             local: self.local,
             deleted: &self.deleted,
@@ -268,7 +270,7 @@ impl OwnedBucketWriters {
 }
 
 /// The [`SeriesRef::clock_offset`] of a series that was sent at `sent_at` on its writer's clock and arrives at `now`.
-pub(crate) const fn clock_offset(now: Nanos, sent_at: u64, updated_at: Nanos) -> u64 {
+pub const fn clock_offset(now: Nanos, sent_at: u64, updated_at: Nanos) -> u64 {
     // A faulty writer may date its last charge after `sent_at`. Use the later time, so no charge is in the future.
     let is_faulty = updated_at.as_nanos().wrapping_sub(sent_at).cast_signed() > 0;
     let writer_now = if is_faulty {
@@ -280,6 +282,6 @@ pub(crate) const fn clock_offset(now: Nanos, sent_at: u64, updated_at: Nanos) ->
 }
 
 /// Adds a two's complement `offset` to an instant, saturating at both ends.
-pub(crate) const fn add_clock_offset(instant: u64, offset: u64) -> u64 {
+pub const fn add_clock_offset(instant: u64, offset: u64) -> u64 {
     instant.saturating_add_signed(offset.cast_signed())
 }

@@ -357,7 +357,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::SlotSet;
-    use crate::{key::SlotId, store::SHARD_COUNT};
+    use crate::key::{SHARD_COUNT, SlotId};
 
     fn set(slots: &BTreeSet<u16>) -> SlotSet {
         slots.iter().copied().map(SlotId::new).collect()

@@ -85,7 +85,7 @@ pub struct Verdict {
     pub reset_after: Nanos,
     /// How long the caller should delay the request; zero except for `leaky-bucket`.
     pub delay: Nanos,
-    /// The charge's position, which [`Store::adjust`](crate::Store::adjust) needs for a refund: a sliding
+    /// The charge's position, which the store needs for a refund: a sliding
     /// window's slice, a fixed window's start, a log entry's instant, a bucket's cumulative charges or a
     /// permit's number. If nothing was charged, `u64::MAX` here means that the client will report the cost later.
     pub charged_slice: u64,
@@ -96,7 +96,7 @@ impl Verdict {
     const COST_PENDING: u64 = u64::MAX;
 
     /// Admits a check without a counter. Other verdicts that no counter gives start from this one.
-    pub(crate) const UNCOUNTED: Self = Self {
+    pub const UNCOUNTED: Self = Self {
         outcome: Outcome::Allow,
         used: 0,
         remaining: 0,

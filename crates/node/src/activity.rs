@@ -11,7 +11,8 @@ use tokio::{
     sync::{Notify, watch},
     time::{error::Elapsed, timeout},
 };
-use tollgate_limit::{Nanos, Store};
+use tollgate_limit::Nanos;
+use tollgate_store::Store;
 
 use crate::{
     congestion::{Congestion, CongestionGauge, SEVERE_ABOVE},

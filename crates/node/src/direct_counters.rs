@@ -20,8 +20,8 @@ use std::{
 use futures_util::future::{BoxFuture, join_all};
 use tollgate_cluster::{Adjustment, AdjustmentEnvelope};
 use tollgate_limit::{
-    Ask, Change, Checking, Cost, CounterOperation, CounterSelection, CounterState, DecidedCheck,
-    HashKey, KeyHash, KeySpace, Limit, LimitCheck, Nanos, SpecError, Verdict,
+    Ask, Change, Checking, Cost, CounterOperation, CounterState, DecidedCheck, HashKey, KeyHash,
+    KeySpace, Limit, LimitCheck, Nanos, SpecError, Verdict,
 };
 
 use crate::{
@@ -116,7 +116,7 @@ impl DirectCounters {
 
     fn prepare(&self, index: usize, operation: &CounterOperation<'_>) -> Operation {
         let counter = &operation.counter;
-        let selection = CounterSelection {
+        let selection = Ask {
             key: counter.key(&self.hash_key),
             rule: counter.rule(),
             cost: operation.cost,

@@ -28,8 +28,9 @@ use smallvec::SmallVec;
 use tollgate_cluster::{Adjustment, LastAnswers, Substitute, sabotage::NodeMutant, substitute_for};
 use tollgate_limit::{
     Ask, Change, CounterKind, Fallback, KeyHash, LimitCheck, Mode, Nanos, Rule, Series, SlotSet,
-    Slots, Store, StoreConfig, Verdict,
+    Verdict,
 };
+use tollgate_store::{Slots, Store, StoreConfig};
 use tollgate_wire::identity::BootId;
 
 /// Stands in for the process that made a charge, if it reached the key's owner from a fallback counter or from credit.

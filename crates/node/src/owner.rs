@@ -37,9 +37,10 @@ use tollgate_cluster::{
     report::{Counters, ReplicaReport},
 };
 use tollgate_limit::{
-    Ask, Change, DecidedBy, KeyHash, Mode, Nanos, NodeId, SlotId, SlotSet, Slots, Store,
-    StoreConfig, Tenant, UseCorrection, Verdict,
+    Ask, Change, DecidedBy, KeyHash, Mode, Nanos, NodeId, SlotId, SlotSet, Tenant, UseCorrection,
+    Verdict,
 };
+use tollgate_store::{Slots, Store, StoreConfig};
 use tollgate_wire::{identity::BootId, peer::Attribution};
 
 pub use self::silent_seeds::{FORMER_PEERS_WAIT, id_of_address};

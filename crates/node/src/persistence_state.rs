@@ -7,7 +7,8 @@ mod journal;
 mod status_exchange;
 
 use parking_lot::Mutex;
-use tollgate_limit::{Nanos, Series, SlotSet, Store};
+use tollgate_limit::{Nanos, Series, SlotSet};
+use tollgate_store::Store;
 use tollgate_wire::replica::saved::Record;
 
 pub(crate) use self::{

@@ -20,10 +20,9 @@ mod grid;
 pub(crate) mod log;
 pub(crate) mod sliding_window;
 
-use crate::{
-    rule::Rule,
+use tollgate_limit::{
+    Nanos, Rule,
     series::{SeriesRef, last_update},
-    units::Nanos,
 };
 
 /// A counter's state, borrowed for reading.
@@ -47,7 +46,7 @@ impl CounterRef<'_> {
         }
     }
 
-    /// A bucket's [ceiling](crate::Algorithm::ceiling) at its last write.
+    /// A bucket's [ceiling](tollgate_limit::Algorithm::ceiling) at its last write.
     const fn last_ceiling(self) -> u64 {
         self.recorded_capacity
     }

@@ -11,18 +11,17 @@ pub(crate) mod merge;
 
 use std::num::NonZeroU64;
 
+use tollgate_limit::{
+    Algorithm, Cost, FixedWindow, MAX_UNITS, Mode, Nanos, Outcome, Rule, Verdict,
+};
+
 pub(crate) use crate::algorithm::{CounterMut, CounterRef};
-use crate::{
-    algorithm::{
-        admission::{Admission, Usage},
-        bucket::{self, BucketParams, BucketUsage},
-        fixed_window::{self, FixedUsage},
-        log::{self, Locator, LogUsage},
-        sliding_window::{self, WindowUsage},
-    },
-    rule::{Algorithm, FixedWindow, Rule},
-    units::{Cost, MAX_UNITS, Nanos},
-    verdict::{Mode, Outcome, Verdict},
+use crate::algorithm::{
+    admission::{Admission, Usage},
+    bucket::{self, BucketParams, BucketUsage},
+    fixed_window::{self, FixedUsage},
+    log::{self, Locator, LogUsage},
+    sliding_window::{self, WindowUsage},
 };
 
 /// The monotonic time, and the offset that converts it to Unix time.

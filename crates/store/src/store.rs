@@ -62,16 +62,17 @@ use std::{
 };
 
 use parking_lot::{Mutex, MutexGuard};
+use tollgate_limit::{
+    Algorithm, Ask, Change, KeyHash, LimitId, LimitWorth, Nanos, Rule, SHARD_COUNT, SLOT_COUNT,
+    Verdict,
+};
 
 pub use self::{
     accounts::LimitMemory,
-    adjust::Change,
-    atomic_check::Ask,
     compaction::ClusterState,
     open_slots::Slots,
-    pause::{MAX_PAUSE, PauseError},
     replication::urgency::{MIN_REPLICATED_WINDOW, SEND_AFTER},
-    used_receipts::{RECEIPT_CLOCK_SKEW, RECEIPT_LIFETIMES, ReceiptMemory},
+    used_receipts::{RECEIPT_CLOCK_SKEW, RECEIPT_LIFETIMES, ReceiptMemory, is_packed_receipts},
 };
 use self::{
     adjust::NO_PERMIT,
@@ -84,15 +85,7 @@ use self::{
     shard::{Shard, room},
     slot_mask::SlotMask,
 };
-use crate::{
-    key::{KeyHash, LimitId, LimitWorth, SLOT_COUNT},
-    rule::{Algorithm, Rule},
-    units::Nanos,
-    verdict::Verdict,
-};
 
-/// The number of shards in a store.
-pub const SHARD_COUNT: usize = 1024;
 const SLOTS_PER_SHARD: usize = SLOT_COUNT / SHARD_COUNT;
 
 /// The settings of a [`Store`].

@@ -7,9 +7,10 @@
 use allocation_counter::measure;
 use tollgate_limit::{
     Algorithm, Alignment, Ask, Ban, CalendarUnit, Change, Concurrency, Cost, FixedWindow, KeyHash,
-    LeakyBucket, Mode, Nanos, Rule, SlidingLog, SlidingWindow, Slots, Store, StoreConfig, TimeZone,
-    TokenBucket, Verdict, Window,
+    LeakyBucket, Mode, Nanos, Rule, SlidingLog, SlidingWindow, TimeZone, TokenBucket, Verdict,
+    Window,
 };
+use tollgate_store::{Slots, Store, StoreConfig};
 
 const MINUTE: Nanos = Nanos::from_millis(60_000);
 

@@ -2,9 +2,7 @@
 
 use std::{collections::BTreeMap, net::Ipv6Addr, sync::Arc};
 
-use tollgate_limit::{
-    Attributes, CallKind, CheckError, Cost, CounterSelection, Limit, Nanos, Policy,
-};
+use tollgate_limit::{Ask, Attributes, CallKind, CheckError, Cost, Limit, Nanos, Policy};
 use tollgate_logs::backtest::{ExactLimiter, SelectedLimit};
 
 use crate::{
@@ -148,7 +146,7 @@ impl Inventor<'_> {
             }
         }
         let mut limits = Vec::new();
-        let select = |limit, CounterSelection { key, rule, cost }| {
+        let select = |limit, Ask { key, rule, cost }| {
             let limit = Arc::clone(limit);
             limits.push(SelectedLimit {
                 limit,

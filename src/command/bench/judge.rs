@@ -11,8 +11,9 @@ use std::{
 };
 
 use serde::Serialize;
-use tollgate_limit::{Algorithm, KeyHash, MIN_REPLICATED_WINDOW, Nanos};
+use tollgate_limit::{Algorithm, KeyHash, Nanos};
 use tollgate_logs::backtest::{ExactLimiter, SelectedLimit};
+use tollgate_store::MIN_REPLICATED_WINDOW;
 
 use super::{clients::Client, failover::Response};
 

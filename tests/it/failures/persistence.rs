@@ -10,8 +10,9 @@ use std::{
 
 use flate2::read::GzDecoder;
 use serde_json::{Value, json};
-use tollgate_limit::{CounterKind, Rule, Store, StoreConfig};
+use tollgate_limit::{CounterKind, Rule};
 use tollgate_storage::Log;
+use tollgate_store::{Store, StoreConfig};
 use tollgate_wire::replica::saved::Record;
 
 use crate::harness::{Dev, DevOptions, PATIENT, Signal, is_node, run, send_signal, text, until};

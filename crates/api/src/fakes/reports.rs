@@ -6,7 +6,8 @@ use tollgate_cluster::report::{
     Counter, FollowerReport, HotKey, HotReport, LatencyReading, LimitReport, LinkReport,
     MemberReport, NodeReport, ReplicaReport, StatusReport, TimeoutAdvice,
 };
-use tollgate_limit::{DecidedBy, Nanos, StoreStats, Tally};
+use tollgate_limit::{DecidedBy, Nanos, Tally};
+use tollgate_store::StoreStats;
 use tollgate_wire::identity::{BootId, Identity, Phase};
 
 use super::node;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 use tollgate_cluster::report::{LimitReport, NodeReport, StatusReport};
-use tollgate_limit::LimitMemory;
+use tollgate_store::LimitMemory;
 use utoipa::ToSchema;
 
 use super::EventMetrics;

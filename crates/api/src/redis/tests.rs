@@ -18,9 +18,9 @@ use tokio::{
     sync::watch,
 };
 use tollgate_limit::{
-    Ask, Cost, CounterOperation, CounterState, DirectCounter, HashKey, Mode, Nanos, Store,
-    StoreConfig,
+    Ask, Cost, CounterOperation, CounterState, DirectCounter, HashKey, Mode, Nanos,
 };
+use tollgate_store::{Store, StoreConfig};
 
 use super::{Redis, RedisConfig};
 use crate::{

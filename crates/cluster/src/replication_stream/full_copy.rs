@@ -14,7 +14,8 @@
 //! The third state schedules no copy, because the handoff will do that job. The state ends with the handoff: the slot
 //! is in sync if the handoff is sent, and needs a copy if the handoff is cancelled.
 
-use tollgate_limit::{SlotId, SlotSet, Store};
+use tollgate_limit::{SlotId, SlotSet};
+use tollgate_store::Store;
 
 /// The other sets are subsets of `subscribed`.
 #[derive(Debug, Default)]

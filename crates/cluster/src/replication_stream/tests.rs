@@ -1,9 +1,9 @@
 //! Tests of the replication stream to one follower.
 
 use tollgate_limit::{
-    Algorithm, Ask, Cost, KeyHash, Mode, Nanos, Outcome, Rule, SlidingLog, SlotSet, Slots, Store,
-    StoreConfig,
+    Algorithm, Ask, Cost, KeyHash, Mode, Nanos, Outcome, Rule, SlidingLog, SlotSet,
 };
+use tollgate_store::{Slots, Store, StoreConfig};
 use tollgate_wire::replica::{Delivery, MAX_BATCH};
 
 use super::{MAX_QUEUED, MAX_QUEUED_BYTES, ReplicationSender};

@@ -6,8 +6,8 @@ use serde::{
     Deserialize, Deserializer,
     de::{self, MapAccess, Visitor, value::MapAccessDeserializer},
 };
-use tollgate_limit::MIN_REPLICATED_WINDOW;
 use tollgate_node::Persistence;
+use tollgate_store::MIN_REPLICATED_WINDOW;
 use toml::Spanned;
 
 use crate::{

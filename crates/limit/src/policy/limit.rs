@@ -44,7 +44,8 @@ pub(super) use self::{
     overridden_rule::rule_with_limit,
 };
 use crate::{
-    key::{HashKey, KeyHash},
+    Ask,
+    key::HashKey,
     policy::{
         CheckError, Tally,
         cost_terms::{CostTerms, CostTiers, MissingCost},
@@ -97,17 +98,6 @@ pub struct Limit {
     notify_at: Vec<Share>,
     metering: Option<Box<Metering>>,
     fair_share: Option<Box<FairShare>>,
-}
-
-/// How a limit applies to a check: its counter, its rule, and what the check costs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct CounterSelection {
-    /// The counter's key.
-    pub key: KeyHash,
-    /// The rule of the check's tier.
-    pub rule: Rule,
-    /// What the check costs on this limit; with [`Cost::ZERO`] it is admitted and not counted.
-    pub cost: Cost,
 }
 
 /// Compiling.
@@ -518,7 +508,7 @@ impl Limit {
         &self,
         attributes: &Attributes<'_>,
         cost: Cost,
-    ) -> Result<Option<CounterSelection>, CheckError> {
+    ) -> Result<Option<Ask>, CheckError> {
         self.apply_with(attributes, cost, MissingCost::SkipLimit)
     }
 
@@ -530,7 +520,7 @@ impl Limit {
         attributes: &Attributes<'_>,
         check_cost: Cost,
         missing_cost: MissingCost,
-    ) -> Result<Option<CounterSelection>, CheckError> {
+    ) -> Result<Option<Ask>, CheckError> {
         let tier = self.rules.tiers.select_or_else(attributes, |tiers| {
             if let Some((sent, listed)) = tiers.find_in_other_case(attributes) {
                 self.record_miscased_tier(tiers.attribute(), sent, listed);
@@ -557,7 +547,7 @@ impl Limit {
             }
         };
         match self.cost_for(attributes, check_cost, missing_cost) {
-            Ok(cost) => Ok(cost.map(|cost| CounterSelection { key, rule, cost })),
+            Ok(cost) => Ok(cost.map(|cost| Ask { key, rule, cost })),
             // This includes a missing term of a limit that is not optional, which stays an error.
             Err(error) => self.on_invalid_value(error, tier, attributes),
         }

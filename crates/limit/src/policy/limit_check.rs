@@ -6,8 +6,8 @@
 use std::{cmp::Reverse, sync::Arc};
 
 use crate::{
-    Ask, Cost, CounterSelection, DecidedBy, KeyHash, Limit, Nanos, NodeId, Outcome, OverrideId,
-    Reason, Rule, Tenant, Usage, Verdict,
+    Ask, Cost, DecidedBy, KeyHash, Limit, Nanos, NodeId, Outcome, OverrideId, Reason, Rule, Tenant,
+    Usage, Verdict,
 };
 
 /// One limit's part of a check.
@@ -44,7 +44,7 @@ impl LimitCheck {
     /// A limit that the entry node has selected and not yet decided.
     #[inline]
     #[must_use]
-    pub fn new(limit: &Arc<Limit>, selection: CounterSelection, entry: &NodeId) -> Self {
+    pub fn new(limit: &Arc<Limit>, selection: Ask, entry: &NodeId) -> Self {
         Self {
             limit: Arc::clone(limit),
             key: selection.key,

@@ -22,13 +22,14 @@
 use std::sync::Arc;
 
 use super::{
-    CheckError, CounterSelection, Limit, Policy,
+    CheckError, Limit, Policy,
     attribute_reader::AttributeReader,
     condition::Condition,
     cost_terms::MissingCost,
     route::{ROUTE, Routes},
 };
 use crate::{
+    Ask,
     call::CallKind,
     policy::spec::{Amount, ConditionSpec, LimitSpec, StatusSpec},
     request::{AttributeRules, Attributes, is_listed},
@@ -44,7 +45,7 @@ impl Policy {
         cost: Cost,
         call: CallKind,
 
-        mut on_selected: impl FnMut(&'a Arc<Limit>, CounterSelection),
+        mut on_selected: impl FnMut(&'a Arc<Limit>, Ask),
     ) -> Result<(), CheckError> {
         // An exemption wins wherever it is in the file, so an exempt check need not have required attributes.
         if self.exemption(attributes).is_some() {

@@ -3,7 +3,6 @@
 mod applying;
 mod readings;
 mod specs;
-mod switching_tiers;
 
 use super::{Limit, MAX_LIMITS_PER_POLICY, Policies, Policy, PolicyError};
 use crate::{

@@ -39,10 +39,10 @@ pub(crate) fn for_largest_capacity(capacity: u64, has_several_rates: bool) -> u6
 
 /// The numbers that a bucket compares between one check's rule and the next.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct BucketRule {
-    pub(crate) rate: u64,
-    pub(crate) capacity: u64,
-    pub(crate) ceiling: u64,
+pub struct BucketRule {
+    pub rate: u64,
+    pub capacity: u64,
+    pub ceiling: u64,
 }
 
 impl BucketRule {
@@ -56,7 +56,7 @@ impl BucketRule {
 /// The numbers cannot always tell. An edit of a tier below the top can pass for a switch, and an upgrade that coincides
 /// with a new ceiling passes for an edit. Either affects only how the usage from before the change drains.
 #[inline]
-pub(crate) const fn is_switch(last: BucketRule, current: BucketRule) -> bool {
+pub const fn is_switch(last: BucketRule, current: BucketRule) -> bool {
     if current.capacity < last.capacity {
         // A downgrade never ends in the top tier, so a smaller top tier comes from an edit.
         return !current.is_top_tier();

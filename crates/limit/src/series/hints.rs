@@ -1,10 +1,35 @@
-//! Takes the hints out of a replicated series, and puts them back.
+//! The length of a sliding window's words, and the removal of its hints for nodes that cannot read them.
 
-use super::{count_words, word_count};
 use crate::{
     rule::Algorithm,
     series::{Body, CounterKind, Series, SeriesWords},
 };
+
+/// The hints that one word holds.
+pub const LANES_PER_WORD: usize = 4;
+
+/// The words of a sliding window: its counts, and then its hints.
+#[must_use]
+pub fn word_count(slices: u8) -> usize {
+    count_words(slices).saturating_add(hint_words(slices))
+}
+
+/// The words that hold the counts. A series of 0.10.0 has no others.
+#[must_use]
+pub fn count_words(slices: u8) -> usize {
+    usize::from(slices).saturating_add(1)
+}
+
+/// The words that hold the hints of a window. The classic estimate, with one slice, has none.
+#[must_use]
+pub fn hint_words(slices: u8) -> usize {
+    match slices {
+        0 | 1 => 0,
+        _ => usize::from(slices)
+            .saturating_add(2)
+            .div_ceil(LANES_PER_WORD),
+    }
+}
 
 impl Series {
     /// Removes the words that say when a sliding window's units were charged, which 0.10.0 cannot read. Without them,

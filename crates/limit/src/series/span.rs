@@ -26,14 +26,14 @@ use crate::units::Nanos;
 
 /// Two seconds of wall time, counted from the start of 2026. The count wraps after 34 years.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Tick(u64);
+pub struct Tick(u64);
 
 impl Tick {
-    pub(crate) const fn at(unix: Nanos) -> Self {
+    pub const fn at(unix: Nanos) -> Self {
         Self::from_bits((unix.as_nanos() / TICK_NANOS).wrapping_sub(TICKS_BEFORE_2026))
     }
 
-    pub(crate) const fn next(self) -> Self {
+    pub const fn next(self) -> Self {
         Self::from_bits(self.0.wrapping_add(1))
     }
 
@@ -44,7 +44,7 @@ impl Tick {
 
 /// The role in which a store began a series.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Author {
+pub enum Author {
     Holder,
     Standby,
 }
@@ -58,24 +58,24 @@ impl Author {
         }
     }
 
-    pub(crate) const fn has_begun(self, writer: u64) -> bool {
+    pub const fn has_begun(self, writer: u64) -> bool {
         writer >> AUTHOR_SHIFT == self.tag()
     }
 }
 
 /// The parts of a plain series' id.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct PlainId {
-    pub(crate) author: Author,
-    pub(crate) tick: Tick,
+pub struct PlainId {
+    pub author: Author,
+    pub tick: Tick,
     /// Whether the store was cut off from the majority.
-    pub(crate) is_of_minority: bool,
+    pub is_of_minority: bool,
     /// Tells the series of one tick apart. Only the highest bits are used.
-    pub(crate) salt: u64,
+    pub salt: u64,
 }
 
 impl PlainId {
-    pub(crate) fn writer(self) -> u64 {
+    pub fn writer(self) -> u64 {
         self.author.tag() << AUTHOR_SHIFT
             | self.tick.0 << TICK_SHIFT
             | u64::from(self.is_of_minority) << SALT_BITS
@@ -83,7 +83,7 @@ impl PlainId {
     }
 
     /// Whether `writer` differs from this id only in its tick.
-    pub(crate) fn is_like(self, writer: u64) -> bool {
+    pub fn is_like(self, writer: u64) -> bool {
         let tick = Span::of(writer).first;
         Self { tick, ..self }.writer() == writer
     }
@@ -91,9 +91,9 @@ impl PlainId {
 
 /// The series whose units a series may hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Span {
-    pub(crate) first: Tick,
-    pub(crate) last: Tick,
+pub struct Span {
+    pub first: Tick,
+    pub last: Tick,
     /// Whether it includes the series that began in a minority. After an hour, the majority folds its series without
     /// having heard from the minority. That sum must not swallow what the minority has counted meanwhile.
     has_minority: bool,
@@ -102,7 +102,7 @@ pub(crate) struct Span {
 
 impl Span {
     #[inline]
-    pub(crate) fn of(writer: u64) -> Self {
+    pub fn of(writer: u64) -> Self {
         let (first, last) = (
             Tick::from_bits(writer >> TICK_BITS),
             Tick::from_bits(writer),
@@ -126,12 +126,12 @@ impl Span {
         }
     }
 
-    pub(crate) const fn is_sum(self) -> bool {
+    pub const fn is_sum(self) -> bool {
         self.is_sum
     }
 
     /// The span of a sum of both.
-    pub(crate) fn join(self, other: Self) -> Self {
+    pub fn join(self, other: Self) -> Self {
         Self {
             first: self.first.min(other.first),
             last: self.last.max(other.last),
@@ -141,7 +141,7 @@ impl Span {
     }
 
     /// The id of the sum with this span.
-    pub(crate) fn sum_writer(self) -> u64 {
+    pub fn sum_writer(self) -> u64 {
         SUM_TAG << SUM_TAG_SHIFT
             | u64::from(self.has_minority) << SUM_MINORITY_SHIFT
             | self.first.0 << TICK_BITS
@@ -149,7 +149,7 @@ impl Span {
     }
 
     /// Whether this sum and `other` may hold the same unit. False unless this is a sum.
-    pub(crate) fn overlaps(self, other: Self) -> bool {
+    pub fn overlaps(self, other: Self) -> bool {
         self.is_sum
             && (other.is_sum || self.has_minority || !other.has_minority)
             && self.first <= other.last
@@ -170,7 +170,7 @@ impl Span {
 
 /// Whether the series of `writer` takes the place of the series of `other`.
 #[inline]
-pub(crate) fn supersedes(writer: u64, other: u64) -> bool {
+pub fn supersedes(writer: u64, other: u64) -> bool {
     let span = Span::of(writer);
     span.is_sum && {
         let other = Span::of(other);

@@ -3,7 +3,8 @@
 //! An *alternative* is the whole policy with one limit scaled. It has its own counters for every limit, so its
 //! result equals that of a second backtest with the edited file. All alternatives share one store.
 
-use tollgate_limit::{Algorithm, KeyHash, MAX_LOG_LIMIT, MAX_UNITS, Nanos, Rule, Store};
+use tollgate_limit::{Algorithm, KeyHash, MAX_LOG_LIMIT, MAX_UNITS, Nanos, Rule};
+use tollgate_store::Store;
 
 use super::decision::{LoggedCheck, decide};
 

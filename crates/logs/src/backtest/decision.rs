@@ -1,9 +1,9 @@
 //! Decides one logged request in a store, and then reports its response as middleware would.
 
 use tollgate_limit::{
-    Ask, Change, Counted, Ending, Limit, Mode, Nanos, Slots, Store, Tenant, Tenants, UseCorrection,
-    Verdict,
+    Ask, Change, Counted, Ending, Limit, Mode, Nanos, Tenant, Tenants, UseCorrection, Verdict,
 };
+use tollgate_store::{Slots, Store};
 
 /// One limit's part of a logged request.
 #[derive(Clone, Copy)]

@@ -6,9 +6,10 @@
 use std::sync::Arc;
 
 use tollgate_limit::{
-    Ask, Attributes, CallKind, CheckError, Cost, Counted, CounterSelection, Ending, KeyHash, Limit,
-    Mode, Nanos, Policies, Policy, Rule, Store, StoreConfig, StoreStats, Tenant,
+    Ask, Attributes, CallKind, CheckError, Cost, Counted, Ending, KeyHash, Limit, Mode, Nanos,
+    Policies, Policy, Rule, Tenant,
 };
+use tollgate_store::{Store, StoreConfig, StoreStats};
 
 use super::{
     alternatives::Scale,
@@ -85,7 +86,7 @@ impl Engine {
         let policy = self.policies.policy(plan.policy()).ok_or_else(unknown)?;
         let attributes = self.attributes(plan, values);
         let mut applied = Vec::new();
-        let select = |limit, CounterSelection { key, rule, cost }| {
+        let select = |limit, Ask { key, rule, cost }| {
             applied.push((limit, Ask { key, rule, cost }));
         };
         match policy.select_each(&attributes, cost, CallKind::Check, select) {

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use tollgate_limit::{Ask, Cost, KeyHash, Limit, Nanos, Rule, Store, Verdict};
+use tollgate_limit::{Ask, Cost, KeyHash, Limit, Nanos, Rule, Verdict};
+use tollgate_store::Store;
 
 use super::{
     decision::{LoggedCheck, decide},

@@ -4,7 +4,8 @@ mod html;
 mod text;
 
 use serde::{Serialize, Serializer};
-use tollgate_limit::{CostSource, Counted, Limit, Nanos, Rule, StoreStats};
+use tollgate_limit::{CostSource, Counted, Limit, Nanos, Rule};
+use tollgate_store::StoreStats;
 
 use super::{
     alternatives::{Scale, units_per_window},

@@ -18,9 +18,10 @@ use std::{
 use tollgate_cluster::sabotage::NodeMutant;
 use tollgate_limit::{
     ActionError, AlgorithmSpec, AmendedLimit, Amount, Attributes, CallKind, Cost, DecidedCheck,
-    Decider, Fallback, HashKey, Limit, LimitCheck, LimitSpec, Mode, Nanos, Question,
-    RECEIPT_CLOCK_SKEW, RECEIPT_LIFETIMES, Receipt, SpecError, Subject,
+    Decider, Fallback, HashKey, Limit, LimitCheck, LimitSpec, Mode, Nanos, Question, Receipt,
+    SpecError, Subject,
 };
+use tollgate_store::{RECEIPT_CLOCK_SKEW, RECEIPT_LIFETIMES};
 use tracing::warn;
 
 use super::{

@@ -24,8 +24,9 @@ use smallvec::SmallVec;
 use tollgate_cluster::CacheLookup;
 use tollgate_limit::{
     Ask, Checking, DecidedCheck, Decider, KeyHash, LimitCheck, LimitRole, Mode, Nanos, Outcome,
-    Slots, Verdict,
+    Verdict,
 };
+use tollgate_store::Slots;
 
 use super::{
     deadline::await_handoff,

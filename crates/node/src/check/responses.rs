@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use tollgate_limit::{
-    Ask, CallKind, Checking, CounterSelection, DecidedCheck, LimitCheck, LimitRole, Mode, Nanos,
-    Outcome, Question, Reason,
+    Ask, CallKind, Checking, DecidedCheck, LimitCheck, LimitRole, Mode, Nanos, Outcome, Question,
+    Reason,
 };
 
 use super::{Checker, Observers};
@@ -66,11 +66,7 @@ impl Checker {
         mut limit: LimitCheck,
         Ask { key, rule, cost }: Ask,
     ) -> Checking {
-        let marker = LimitCheck::new(
-            &limit.limit,
-            CounterSelection { key, rule, cost },
-            &limit.node,
-        );
+        let marker = LimitCheck::new(&limit.limit, Ask { key, rule, cost }, &limit.node);
         let marked = self.charge_alone(now, status, marker);
         let checker = Arc::clone(self);
         Checking::Later(Box::pin(async move {

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use futures_util::FutureExt as _;
 use tollgate_cluster::ChargeSource;
 use tollgate_limit::{
-    Ask, CallKind, CheckId, Cost, CounterSelection, DecidedBy, Enforcement, Fallback, LimitCheck,
-    LimitRole, Mode, Nanos, Verdict,
+    Ask, CallKind, CheckId, Cost, DecidedBy, Enforcement, Fallback, LimitCheck, LimitRole, Mode,
+    Nanos, Verdict,
 };
 use tollgate_wire::peer::Route;
 
@@ -109,7 +109,7 @@ async fn the_fast_path_decides_as_the_stages_do() {
         let applied = |user: &str| {
             Vec::from_iter(case.iter().map(|&(name, role, enforcement)| {
                 let limit = cluster.limit(0, name);
-                let selection = CounterSelection {
+                let selection = Ask {
                     key: key_of(&limit, name, &format!("{user}{number}")),
                     rule: *limit.representative_rule().unwrap(),
                     cost: Cost::ONE,
@@ -136,7 +136,7 @@ async fn the_fast_path_decides_as_the_stages_do() {
 fn fall_back(cluster: &Cluster, user: &str, mode: Mode) -> Verdict {
     let (node, limit) = (&cluster.nodes[0], cluster.limit(0, "user"));
     let dispatcher = &node.checker.pipeline.dispatcher;
-    let selection = CounterSelection {
+    let selection = Ask {
         key: key_of(&limit, "user", user),
         rule: *limit.representative_rule().unwrap(),
         cost: Cost::ONE,

@@ -4,7 +4,8 @@
 //! this node's reach, goes on counting for others.
 
 use tollgate_cluster::{Cause, SlotStates};
-use tollgate_limit::{Ask, MIN_REPLICATED_WINDOW, Nanos};
+use tollgate_limit::{Ask, Nanos};
+use tollgate_store::MIN_REPLICATED_WINDOW;
 
 use super::Degradation;
 use crate::{gossip::DETECTION_BOUND, link::Health, routes::Routes};

@@ -6,7 +6,8 @@ use tollgate_cluster::{
     Cause,
     report::{LimitReport, LinkReport, MemberReport, NodeReport, StatusReport},
 };
-use tollgate_limit::{KeySpace, Limit, LimitMemory, LimitWorth, Nanos, StoreStats};
+use tollgate_limit::{KeySpace, Limit, LimitWorth, Nanos};
+use tollgate_store::{LimitMemory, StoreStats};
 use tollgate_wire::identity::Identity;
 
 use super::Node;

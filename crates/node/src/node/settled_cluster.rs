@@ -24,7 +24,8 @@
 
 use std::sync::Arc;
 
-use tollgate_limit::{ClusterState, Nanos};
+use tollgate_limit::Nanos;
+use tollgate_store::ClusterState;
 use tollgate_wire::{identity::Phase, replica::SUM_VERSION};
 
 use super::Node;

@@ -17,7 +17,8 @@ use tokio::{
     sync::{Mutex, Semaphore, mpsc},
 };
 use tollgate_cluster::{Zone, cluster_fingerprint};
-use tollgate_limit::{OverrideIndex, Policies, SpecError, StoreConfig};
+use tollgate_limit::{OverrideIndex, Policies, SpecError};
+use tollgate_store::StoreConfig;
 use tollgate_wire::identity::BootId;
 
 use super::{

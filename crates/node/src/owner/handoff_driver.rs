@@ -12,7 +12,8 @@ use std::{sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, futures::Notified};
 use tollgate_cluster::{Handoff, HandoffAction, HandoffView, Placement, SlotStates};
-use tollgate_limit::{Nanos, NodeId, SlotSet, Store};
+use tollgate_limit::{Nanos, NodeId, SlotSet};
+use tollgate_store::Store;
 use tollgate_wire::{
     identity::{BootId, Phase},
     replica::{Order, tokens::Grant},

@@ -21,7 +21,8 @@ use std::{
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tollgate_cluster::{MergeCounts, ReplicationSender, merge_series, report::FollowerReport};
-use tollgate_limit::{Nanos, NodeId, SHARD_COUNT, SLOT_COUNT, Series, SlotId, SlotSet, Store};
+use tollgate_limit::{Nanos, NodeId, SHARD_COUNT, SLOT_COUNT, Series, SlotId, SlotSet};
+use tollgate_store::Store;
 use tollgate_wire::{
     identity::BootId,
     replica::{
@@ -118,7 +119,7 @@ impl Replicator {
         let has_closed_slots = || store.open_subset(slots).len() < slots.len();
         if !series.is_empty() && !has_closed_slots() {
             // The store never tracks these.
-            series.retain(Series::is_packed_receipts);
+            series.retain(tollgate_store::is_packed_receipts);
         }
         self.publish(&followers, now, &series);
     }

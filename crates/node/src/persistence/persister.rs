@@ -25,7 +25,8 @@ use std::{collections::BTreeMap, io, sync::Arc};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tollgate_cluster::report::PersistenceReport;
-use tollgate_limit::{LimitId, LimitMemory, Nanos, NodeId, SlotSet, StoreStats};
+use tollgate_limit::{LimitId, Nanos, NodeId, SlotSet};
+use tollgate_store::{LimitMemory, StoreStats};
 use tollgate_wire::{identity::Phase, peer::Absence, replica::saved::Progress};
 
 use super::{

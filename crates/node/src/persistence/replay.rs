@@ -12,7 +12,8 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use tokio::time::sleep;
 
-use tollgate_limit::{LimitId, LimitWorth, Nanos, SHARD_COUNT, SlotSet, Store, StoreConfig};
+use tollgate_limit::{LimitId, LimitWorth, Nanos, SHARD_COUNT, SlotSet};
+use tollgate_store::{Store, StoreConfig};
 use tollgate_wire::replica::saved::{Departure, Record, Timestamp};
 
 use super::{

@@ -25,9 +25,8 @@ use std::{
 
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout_at};
-use tollgate_limit::{
-    LimitId, LimitMemory, Nanos, SEND_AFTER, SHARD_COUNT, Series, SlotSet, Store, StoreStats,
-};
+use tollgate_limit::{LimitId, Nanos, SHARD_COUNT, Series, SlotSet};
+use tollgate_store::{LimitMemory, SEND_AFTER, Store, StoreStats};
 use tracing::error;
 
 use super::{

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use tollgate_limit::{Limit, LimitId, LimitMemory, LimitWorth, Nanos, Policies};
+use tollgate_limit::{Limit, LimitId, LimitWorth, Nanos, Policies};
+use tollgate_store::LimitMemory;
 
 /// How long the status shows an eviction.
 pub(super) const EVICTION_SHOWN_FOR: Nanos = Nanos::from_millis(3_600_000);

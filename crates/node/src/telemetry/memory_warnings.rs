@@ -6,7 +6,8 @@
 use std::collections::BTreeMap;
 
 use tollgate_cluster::{MemberIndex, Placement};
-use tollgate_limit::{LimitMemory, Nanos, Store, StoreConfig, StoreStats};
+use tollgate_limit::Nanos;
+use tollgate_store::{LimitMemory, Store, StoreConfig, StoreStats};
 use tracing::warn;
 
 use super::{
@@ -265,7 +266,8 @@ pub(crate) const fn live_evictions(stats: &StoreStats) -> u64 {
 #[cfg(test)]
 mod tests {
     use tollgate_cluster::Placement;
-    use tollgate_limit::{Nanos, NodeId, StoreStats};
+    use tollgate_limit::{Nanos, NodeId};
+    use tollgate_store::StoreStats;
 
     use super::MemoryWatch;
 

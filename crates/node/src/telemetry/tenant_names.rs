@@ -6,7 +6,8 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tollgate_limit::{Attributes, KeyHash, LimitCheck, Nanos, Store};
+use tollgate_limit::{Attributes, KeyHash, LimitCheck, Nanos};
+use tollgate_store::Store;
 use tollgate_wire::peer::sharing::{TenantName, TenantReport};
 
 use super::hot_keys::text_of;

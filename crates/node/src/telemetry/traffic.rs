@@ -16,7 +16,8 @@ use std::{
 
 use parking_lot::Mutex;
 use tollgate_cluster::report::Counter;
-use tollgate_limit::{DecidedBy, Decider, Limit, LimitCheck, MatchReport, Nanos, Store, Tally};
+use tollgate_limit::{DecidedBy, Decider, Limit, LimitCheck, MatchReport, Nanos, Tally};
+use tollgate_store::Store;
 use tollgate_wire::peer::{
     CheckCounts, Inspection, LimitChecks, LimitCounts, PeriodReport, TrafficReport,
     sharing::{BucketReport, TenantReport},

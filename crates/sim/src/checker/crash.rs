@@ -4,7 +4,8 @@
 //! before it crashed, replication may have stopped when that fault began. If other nodes were faulty too, the replica
 //! may be incomplete or gone, and all earlier admissions may be lost.
 
-use tollgate_limit::{DecidedBy, Nanos, NodeId, SEND_AFTER};
+use tollgate_limit::{DecidedBy, Nanos, NodeId};
+use tollgate_store::SEND_AFTER;
 use tollgate_wire::identity::BootId;
 
 use super::key_history::{

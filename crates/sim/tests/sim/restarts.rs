@@ -7,12 +7,13 @@ use std::{
 };
 
 use tokio::{task::JoinSet, time::sleep};
-use tollgate_limit::{AlgorithmSpec, LimitSpec, Nanos, StoreStats};
+use tollgate_limit::{AlgorithmSpec, LimitSpec, Nanos};
 use tollgate_node::Timeouts;
 use tollgate_sim::{
     Simulation,
     rig::{Launch, Rig, Seat, Settings, ask::every_algorithm},
 };
+use tollgate_store::StoreStats;
 
 use crate::asking::{acquire, refund};
 

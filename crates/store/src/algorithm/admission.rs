@@ -7,11 +7,7 @@
 //! Invariants: `0 <= remaining <= capacity`; a request that fits is admitted (P9 in `docs/reference/guarantees.md`);
 //! `retry_after` is the wait for a request of the same cost.
 
-use crate::{
-    rule::{Algorithm, Rule},
-    units::{Cost, Nanos},
-    verdict::{Outcome, Reason, Verdict},
-};
+use tollgate_limit::{Algorithm, Cost, Nanos, Outcome, Reason, Rule, Verdict};
 
 /// A counter's usage at one instant. Each algorithm implements this.
 pub(crate) trait Usage {

@@ -23,6 +23,8 @@ pub(crate) mod refund;
 mod starting_point;
 mod tier_switch;
 
+use tollgate_limit::{Algorithm, Cost, Nanos, Outcome, Rule};
+
 pub(crate) use self::{
     charge_sum::Position,
     layout::{WORDS, capacity_of, limit_of},
@@ -32,11 +34,6 @@ use self::{
     history::History, params::Parts, starting_point::StartingPoint, tier_switch::TierSwitch,
 };
 use super::{CounterMut, CounterRef, admission::Usage};
-use crate::{
-    rule::{Algorithm, Rule},
-    units::{Cost, Nanos},
-    verdict::Outcome,
-};
 
 /// A bucket's usage at one instant, as one tier sees it.
 #[derive(Clone, Copy, Debug)]

@@ -8,11 +8,9 @@
 
 pub(crate) mod merge;
 
+use tollgate_limit::{Cost, FixedWindow, Nanos};
+
 use super::{admission::Usage, units_in};
-use crate::{
-    rule::FixedWindow,
-    units::{Cost, Nanos},
-};
 
 pub(crate) const WORDS: usize = 3;
 

@@ -12,8 +12,9 @@
 
 use std::num::NonZeroU64;
 
+use tollgate_limit::Nanos;
+
 use super::{to_u64, units_in};
-use crate::units::Nanos;
 
 /// How a window is cut into slices.
 #[derive(Clone, Copy, Debug)]

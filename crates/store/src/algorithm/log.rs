@@ -11,10 +11,11 @@ mod ring;
 
 use std::num::NonZeroU64;
 
+use tollgate_limit::{Cost, Nanos, Window};
+
 pub(crate) use self::ring::words_for;
 use self::ring::{Entry, Ring, RingMut};
 use super::{CounterMut, admission::Usage};
-use crate::units::{Cost, Nanos, Window};
 
 const MIN_ENTRIES: usize = 3;
 pub(crate) const MIN_WORDS: usize = words_for(MIN_ENTRIES);

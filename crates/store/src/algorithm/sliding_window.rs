@@ -19,9 +19,9 @@ pub(crate) mod merge;
 mod oldest_slice;
 mod ring;
 mod scale;
-mod series_hints;
 
-pub(crate) use self::ring::{count_words, word_count};
+use tollgate_limit::{Cost, Mode, Nanos, Outcome, SlidingWindow, Verdict};
+
 use self::{
     hints::{Hint, Hints},
     oldest_slice::Decay,
@@ -33,11 +33,7 @@ use super::{
     grid::{Cursor, LiveCounts, units_at, update_count},
     to_u64, units_in,
 };
-use crate::{
-    rule::SlidingWindow,
-    units::{Cost, Nanos},
-    verdict::{Mode, Outcome, Verdict},
-};
+pub(crate) use tollgate_limit::series::hints::{count_words, word_count};
 
 /// Decides one check, and charges it if it is admitted and not a peek.
 #[inline]

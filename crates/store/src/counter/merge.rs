@@ -27,19 +27,19 @@
 //! - A negative count is one writer's refund of another's charge. It counts as zero until that charge arrives.
 //! - A series is encoded as `u64` *words*. A peer's are untrusted: malformed ones count for little and never panic.
 
-use super::{ClockReading, CounterMut, CounterRef, refund_without_position, word_count};
-use crate::{
-    algorithm::{
-        bucket, fixed_window,
-        log::{self, merge::EntryKind},
-        sliding_window,
-    },
-    rule::{Algorithm, FixedWindow, Rule, SlidingWindow},
+use tollgate_limit::{
+    Algorithm, Cost, FixedWindow, Nanos, Rule, SlidingWindow, Window,
     series::{
         Body, BucketWriters, CounterKind, FINAL_VERSION, Series, SeriesRef, SeriesUpdate,
         SeriesWords,
     },
-    units::{Cost, Nanos, Window},
+};
+
+use super::{ClockReading, CounterMut, CounterRef, refund_without_position, word_count};
+use crate::algorithm::{
+    bucket, fixed_window,
+    log::{self, merge::EntryKind},
+    sliding_window,
 };
 
 /// The module that implements an algorithm, with the parameters that its merge needs.

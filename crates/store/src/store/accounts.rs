@@ -17,9 +17,9 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use tollgate_limit::{LimitId, LimitWorth};
 
 use super::cell::{Account, AccountKind};
-use crate::key::{LimitId, LimitWorth};
 
 /// The rest of the memory keeps short limits working.
 const LASTING_PERCENT: usize = 90;

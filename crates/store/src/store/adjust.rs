@@ -8,9 +8,13 @@
 //! window subtracts from its oldest counts. A bucket then refunds the 10 units minus what may have drained meanwhile.
 
 use smallvec::SmallVec;
+use tollgate_limit::{
+    Algorithm, Ask, Change, Cost, KeyHash, Nanos, Rule,
+    series::{BASELINE_WRITER, BucketWriters, SeriesRef, SeriesUpdate, SeriesWords},
+};
 
 use super::{
-    Ask, ban,
+    ban,
     cell::{
         self, CounterId, Part,
         foreign::{OwnedSeries, SeriesHeader},
@@ -24,60 +28,10 @@ use super::{
     table::Lookup,
     used_receipts, write,
 };
-use crate::{
-    counter::{self, ClockReading, merge},
-    key::KeyHash,
-    rule::{Algorithm, Rule},
-    series::{BASELINE_WRITER, BucketWriters, SeriesRef, SeriesUpdate, SeriesWords},
-    units::{Cost, Nanos},
-};
+use crate::counter::{self, ClockReading, merge};
 
 /// The permit number of a charge that grants no permit of a concurrency limit.
 pub(super) const NO_PERMIT: u64 = 0;
-
-/// An adjustment: a change to a counter other than a check. [`Store::adjust`](crate::Store::adjust) applies it.
-///
-/// A refund should return only what its charge still adds to the counter. Say that a charge of 10 goes into an empty
-/// bucket that drains 1 unit per second. After 4 s only 6 are left, and refunding 10 could erase later charges. The
-/// three refunds differ in how much the caller knows about the charge:
-///
-/// | Variant | The caller knows |
-/// | --- | --- |
-/// | `GiveBack` | That this store made the charge, where in the counter it went, and how long ago |
-/// | `RefundOf` | Only how long ago the charge was made |
-/// | `Refund` | Nothing, so the whole cost is subtracted |
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Change {
-    /// Rolls back one charge of this store, down to zero, or releases a permit. Does nothing once the charge has
-    /// expired.
-    ///
-    /// A bucket refunds only the part of the charge that has not drained; older charges drain first. Where it cannot
-    /// tell that part exactly, it refunds less, but at least the cost minus what can drain in `age`.
-    GiveBack {
-        /// Where in the counter the charge went, such as a window's time slice: its
-        /// [`Verdict::charged_slice`](crate::Verdict::charged_slice).
-        slice: u64,
-        /// An upper bound on the time since the charge.
-        age: Nanos,
-    },
-    /// Refunds the cost from the oldest counts, down to zero. Releases no permit.
-    Refund,
-    /// Like `Refund`, for a charge that another store made, whose `charged_slice` means nothing here.
-    ///
-    /// A bucket refunds the cost minus what can drain in `age`: possibly too little, never too much.
-    RefundOf {
-        /// The time since the charge.
-        age: Nanos,
-    },
-    /// Charges the cost even if that exceeds the limit.
-    Charge,
-    /// Counts the cost as failures. If the rule has a ban, reaching the limit bans the key.
-    ///
-    /// A cost of zero counts nothing, and bans the key only if its charges have already exhausted the limit.
-    Failure,
-    /// Deletes all counts of the key, and lifts its ban and its pause.
-    Reset,
-}
 
 /// Applies an adjustment. Returns false if a refund found nothing to subtract. A forced charge of a concurrency limit
 /// gives the number `permit` to the permit that it grants.

@@ -15,6 +15,7 @@
 
 use parking_lot::MutexGuard;
 use smallvec::SmallVec;
+use tollgate_limit::{Ask, Cost, KeyHash, MAX_UNITS, Mode, Nanos, Outcome, Rule, Tenant, Verdict};
 
 use super::{
     Slots, Store, ban,
@@ -29,36 +30,16 @@ use super::{
     table::Lookup,
     used_receipts, write,
 };
-use crate::{
-    counter::{self, ClockReading, CounterRef},
-    key::KeyHash,
-    rule::Rule,
-    tenant::Tenant,
-    units::{Cost, MAX_UNITS, Nanos},
-    verdict::{Mode, Outcome, Verdict},
-};
+use crate::counter::{self, ClockReading, CounterRef};
 
 /// A check of up to this many limits is decided without allocating.
 const INLINE_ASKS: usize = 4;
 /// Says that no earlier limit of the same check is about to charge the same counter.
 const NOTHING_PENDING: Cost = Cost::ZERO;
 
-/// A request to charge one counter. A check has one ask for each limit that applies to it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Ask {
-    /// The counter's key.
-    pub key: KeyHash,
-    /// The algorithm and its parameters.
-    pub rule: Rule,
-    /// The units to charge. A check of [`Cost::ZERO`] is admitted and not counted.
-    pub cost: Cost,
-}
-
-impl Ask {
-    fn shares_counter_with(&self, other: &Self) -> bool {
-        let identity = |ask: &Self| Identity::of(&ask.rule.algorithm, Part::Charges);
-        self.key == other.key && identity(self) == identity(other)
-    }
+fn share_counter(one: &Ask, other: &Ask) -> bool {
+    let identity = |ask: &Ask| Identity::of(&ask.rule.algorithm, Part::Charges);
+    one.key == other.key && identity(one) == identity(other)
 }
 
 /// The units that the asks before `asks[index]` will charge to the same counter.
@@ -66,7 +47,7 @@ fn pending_before(asks: &[Ask], index: usize) -> Cost {
     let Some((before, [ask, ..])) = asks.split_at_checked(index) else {
         return Cost::ZERO;
     };
-    let same = before.iter().filter(|other| other.shares_counter_with(ask));
+    let same = before.iter().filter(|other| share_counter(other, ask));
     let units = same.fold(0_u64, |sum, other| sum.saturating_add(other.cost.units()));
     // No limit exceeds `MAX_UNITS`, so clamping cannot change the outcome. `Cost::new` accepts any clamped value.
     Cost::new(units.min(MAX_UNITS)).unwrap_or(Cost::ZERO)

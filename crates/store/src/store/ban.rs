@@ -8,12 +8,13 @@
 
 mod state;
 
+use tollgate_limit::{Ask, Ban, Cost, KeyHash, Nanos, Rule, Verdict};
+
 use self::state::begin;
 pub(super) use self::state::{
     WORDS, end, extend, is_valid, level, level_zero_at, merge, remaining,
 };
 use super::{
-    Ask,
     adjust::{self, NO_PERMIT},
     cell::{
         self, CounterId, Part, Role, foreign,
@@ -28,10 +29,6 @@ use super::{
 use crate::{
     algorithm::admission::Usage as _,
     counter::{ClockReading, CounterUsage},
-    key::KeyHash,
-    rule::{Ban, Rule},
-    units::{Cost, Nanos},
-    verdict::Verdict,
 };
 
 /// The verdict for a banned or paused key, whatever its count.
@@ -88,7 +85,7 @@ pub(super) fn record_failure(shard: &mut Shard, clock: ClockReading, ask: &Ask) 
     }
 }
 
-/// What a [`Change::Failure`](crate::Change::Failure) asks for. The wire has only its cost.
+/// What a [`Change::Failure`](tollgate_limit::Change::Failure) asks for. The wire has only its cost.
 enum Failure {
     /// Bans the key if its charges have exhausted the limit.
     BanIfExhausted,

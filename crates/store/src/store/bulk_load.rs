@@ -11,6 +11,8 @@
 
 use std::sync::Arc;
 
+use tollgate_limit::{KeyHash, Nanos, SlotSet, series::Series};
+
 use super::{
     Store,
     cell::{self, Role, foreign},
@@ -21,7 +23,6 @@ use super::{
     table::Table,
     used_receipts,
 };
-use crate::{key::KeyHash, series::Series, slot_set::SlotSet, units::Nanos};
 
 impl Store {
     /// Fills the saved store. Like [`merge`](Self::merge) for each series, but faster for new keys in closed slots.
@@ -171,13 +172,9 @@ fn copy(cell: &[u64], table: &mut Table) {
 
 #[cfg(test)]
 mod tests {
-    use crate::{
-        series::Series,
-        slot_set::SlotSet,
-        store::{Change, Store, tests::*},
-        units::Nanos,
-        verdict::Mode,
-    };
+    use tollgate_limit::{Change, Mode, Nanos, SlotSet, series::Series};
+
+    use crate::store::{Store, tests::*};
 
     fn export_all(store: &Store, now: Nanos) -> Vec<Series> {
         exported(store, now, &SlotSet::all())

@@ -38,16 +38,13 @@ pub(super) mod total;
 
 use std::ops::Range;
 
+use tollgate_limit::{KeyHash, LimitId, Nanos, series::FINAL_VERSION};
+
 pub(super) use self::{
     clock_lead::ClockLead,
     counter_id::{Account, AccountKind, CounterId, Identity, Part, rule_of},
 };
-use crate::{
-    algorithm::sliding_window,
-    key::{KeyHash, LimitId},
-    series::FINAL_VERSION,
-    units::Nanos,
-};
+use crate::algorithm::sliding_window;
 
 const HEADER_WORDS: usize = 8;
 

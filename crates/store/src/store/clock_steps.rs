@@ -11,6 +11,8 @@
 //! [`ClockSteps::apply`] moves the key's count from the 12:05 window to the 12:00 window. If a second step undoes the
 //! first, the count moves to the 12:05 window again. Otherwise it would expire, and the key would start from zero.
 
+use tollgate_limit::{Algorithm, KeyHash, Nanos, Rule};
+
 use super::{
     cell::{
         self, Role,
@@ -19,12 +21,7 @@ use super::{
     replication::urgency::Urgency,
     table::Table,
 };
-use crate::{
-    counter::ClockReading,
-    key::KeyHash,
-    rule::{Algorithm, Rule},
-    units::Nanos,
-};
+use crate::counter::ClockReading;
 
 /// What a shard remembers about the steps of the wall clock.
 #[derive(Clone, Copy, Debug)]
@@ -149,9 +146,13 @@ fn mark_for_sending(cell: &mut [u64], rule: &Rule) -> Option<(KeyHash, Urgency)>
 /// Fixed windows when the wall clock is corrected.
 #[cfg(test)]
 mod tests {
-    use crate::{
+    use tollgate_limit::{
         Algorithm, Alignment, CalendarUnit, FixedWindow, Mode, Nanos, Rule, SHARD_COUNT, SlotSet,
-        Store, StoreConfig, TimeZone,
+        TimeZone,
+    };
+
+    use crate::{
+        Store, StoreConfig,
         store::tests::{SECOND, ask, key, per_minute, store_since, window},
     };
 

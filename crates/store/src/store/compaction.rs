@@ -15,15 +15,17 @@
 
 use std::sync::atomic::Ordering;
 
+use tollgate_limit::{Nanos, SHARD_COUNT};
+
 use super::{
-    SHARD_COUNT, Store,
+    Store,
     cell::{CounterId, Role, total::Written},
     replication::{continuation, fold, retirement},
     shard::{Shard, exclusive_slots::MemoryPressure, room},
     slot_mask::SlotMask,
     write,
 };
-use crate::{counter::merge, units::Nanos};
+use crate::counter::merge;
 
 /// A failover has ended, and the standby retires its series, once it has not charged the counter for this long.
 const FAILOVER_ENDS_AFTER: Nanos = Nanos::from_millis(5_000);

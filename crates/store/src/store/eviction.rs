@@ -32,6 +32,8 @@
 pub(super) mod class;
 pub(super) mod victim_cache;
 
+use tollgate_limit::{KeyHash, Nanos};
+
 use self::{
     class::{EvictionClass, is_unexpired_total},
     victim_cache::{KeyState, VictimCache},
@@ -42,7 +44,7 @@ use super::{
     cell::{self, Account, CounterId, Role, total},
     table::Table,
 };
-use crate::{counter::ClockReading, key::KeyHash, units::Nanos};
+use crate::counter::ClockReading;
 
 const BATCH_DIVISOR: usize = 16;
 const ACCOUNT_BATCH_DIVISOR: usize = 4;

@@ -17,16 +17,14 @@ mod tables;
 use std::iter;
 
 use smallvec::SmallVec;
+use tollgate_limit::{
+    Ask, Cost, KeyHash, Mode, Nanos, Outcome, Reason, SharedBucket, Tenant, TenantShare,
+    UseCorrection, Verdict,
+};
 
 pub(super) use self::tables::{ShareBudget, ShareTables};
-use super::{Ask, Store, adjust::NO_PERMIT, atomic_check::LockedShards, shard::Shard, shard_of};
-use crate::{
-    counter,
-    key::KeyHash,
-    tenant::{SharedBucket, Tenant, TenantShare, UseCorrection},
-    units::{Cost, Nanos},
-    verdict::{Mode, Outcome, Reason, Verdict},
-};
+use super::{Store, adjust::NO_PERMIT, atomic_check::LockedShards, shard::Shard, shard_of};
+use crate::counter;
 
 impl Store {
     /// Decides a token bucket that `tenant` shares with others.

@@ -13,7 +13,9 @@ use std::sync::{
     atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
 };
 
-use super::{SHARD_COUNT, accounts::Accounts, cell::Account, used_receipts::ReceiptBudget};
+use tollgate_limit::SHARD_COUNT;
+
+use super::{accounts::Accounts, cell::Account, used_receipts::ReceiptBudget};
 
 const HEADROOM_DIVISOR: usize = 64;
 const SATURATED_AFTER: usize = 64;
@@ -185,15 +187,9 @@ impl Budget {
 /// One budget for all shards: counts are exact while memory is free, and a copy fits where its original did.
 #[cfg(test)]
 mod tests {
-    use crate::{
-        key::KeyHash,
-        rule::Rule,
-        series::MergeOutcome,
-        slot_set::SlotSet,
-        store::{SHARD_COUNT, Store, StoreConfig, tests::*},
-        units::Nanos,
-        verdict::Mode,
-    };
+    use tollgate_limit::{KeyHash, Mode, Nanos, Rule, SHARD_COUNT, SlotSet, series::MergeOutcome};
+
+    use crate::store::{Store, StoreConfig, tests::*};
 
     /// Checks the keys in turn, each time at a new instant, and returns how often each was admitted.
     fn admissions(store: &Store, keys: &[KeyHash], rule: Rule, rounds: u64) -> Vec<u64> {
@@ -319,7 +315,7 @@ mod tests {
         assert_eq!(copy.owned_keys(), 4);
         copy.close(&[asks[1].key.slot()].into_iter().collect());
         assert_eq!(copy.owned_keys(), 3, "a replica is not owned");
-        copy.adjust(NOW, &asks[0], crate::Change::Reset);
+        copy.adjust(NOW, &asks[0], tollgate_limit::Change::Reset);
         assert_eq!(copy.owned_keys(), 2);
         copy.sweep(later(3600), SHARD_COUNT);
         assert_eq!(copy.owned_keys(), 0);

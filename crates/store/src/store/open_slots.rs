@@ -17,18 +17,15 @@
 
 use std::sync::atomic::Ordering;
 
+use tollgate_limit::{Ask, Change, Cost, Nanos, SlotSet, series::Series};
+
 use super::{
-    Ask, Change, Store, adjust,
+    Store, adjust,
     replication::export::{self, CounterFilter, Scope},
     slot_mask::SlotMask,
     used_receipts,
 };
-use crate::{
-    counter::merge::finalize,
-    series::Series,
-    slot_set::SlotSet,
-    units::{Cost, Nanos},
-};
+use crate::counter::merge::finalize;
 
 /// The slots in which a check may be decided.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,30 +3,15 @@
 //! A pause is a ban that does not escalate, so it is replicated, handed off and saved like one. It is stored under a
 //! second key in the same slot, which keeps it apart from the limit's own ban. The counts stay as they are.
 
-use super::{Store, ban, replication::retirement, slot_mask::SlotMask, table::Table};
-use crate::{
-    key::KeyHash,
-    rule::{Algorithm, Rule, SlidingLog},
-    units::{Nanos, Window},
-    verdict::Verdict,
-};
+use tollgate_limit::{Algorithm, KeyHash, MAX_PAUSE, Nanos, Rule, SlidingLog, Verdict, Window};
 
-/// The longest pause.
-pub const MAX_PAUSE: Nanos = Nanos::from_millis(3_600_000);
+use super::{Store, ban, replication::retirement, slot_mask::SlotMask, table::Table};
 
 /// Every write of a cell records a rule's capacity, which means nothing for a pause.
 const ANY_RULE: Rule = Rule::new(Algorithm::SlidingLog(SlidingLog {
     limit: 1,
     window: Window::SHORTEST,
 }));
-
-/// Why a cluster has not confirmed a pause.
-#[derive(Clone, Copy, Debug, thiserror::Error, PartialEq, Eq)]
-pub enum PauseError {
-    /// The key may or may not be paused. The caller can repeat the request.
-    #[error("the owner of a key did not confirm the pause in time; repeat the request")]
-    Unreachable,
-}
 
 impl Store {
     /// Pauses a key for `length`, unless it is already paused for longer. A length of zero therefore only reads.

@@ -37,13 +37,13 @@ pub(super) mod urgency;
 
 use std::sync::atomic::Ordering;
 
+use tollgate_limit::{
+    Nanos, SlotSet,
+    series::{MergeOutcome, Series},
+};
+
 use self::export::{CounterFilter, Scope};
 use super::{Store, slot_mask::SlotMask, used_receipts};
-use crate::{
-    series::{MergeOutcome, Series},
-    slot_set::SlotSet,
-    units::Nanos,
-};
 
 /// With changes in more shards, batches are large anyway, and one burst of them would delay checks.
 const MAX_GATHERED_SHARDS: usize = 64;

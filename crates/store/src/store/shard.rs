@@ -31,6 +31,11 @@ pub(super) mod writer_ids;
 
 use std::sync::Arc;
 
+use tollgate_limit::{
+    KeyHash, Nanos,
+    series::span::{Author, PlainId, Span, Tick},
+};
+
 use self::{exclusive_slots::Slots, writer_ids::WriterIds};
 use super::{
     cell::{self, CounterId, total},
@@ -49,12 +54,7 @@ use super::{
     table::Table,
     used_receipts::{self, Fingerprints},
 };
-use crate::{
-    counter::ClockReading,
-    key::KeyHash,
-    series::span::{Author, PlainId, Span, Tick},
-    units::Nanos,
-};
+use crate::counter::ClockReading;
 
 /// The table's index cannot address the cells of a larger shard.
 const MAX_SHARD_BYTES: usize = 64 << 20;

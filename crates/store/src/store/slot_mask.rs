@@ -1,7 +1,8 @@
 //! A set of the 64 slots of one shard. A [`SlotSet`] covers the whole store, with one mask per shard.
 
+use tollgate_limit::{KeyHash, SlotSet};
+
 use super::SLOTS_PER_SHARD;
-use crate::{key::KeyHash, slot_set::SlotSet};
 
 /// One bit for each slot of a shard. Keys that are passed to a mask must belong to that shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -1,12 +1,14 @@
 //! Summarises a table that nothing writes to, so that background work need not visit its cells.
 
+use tollgate_limit::Nanos;
+
 use super::{
     cell::{self, CounterId, Role},
     eviction::class::empty_at,
     slot_mask::SlotMask,
     table::Table,
 };
-use crate::{counter::ClockReading, units::Nanos};
+use crate::counter::ClockReading;
 
 /// What a scan of a table would find. It holds until the next write, or the next step of the wall clock.
 #[derive(Clone, Copy, Debug)]
@@ -44,12 +46,9 @@ impl Summary {
 
 #[cfg(test)]
 mod tests {
-    use crate::{
-        rule::Rule,
-        store::{Ask, SHARD_COUNT, Store, shard_of, tests::*},
-        units::Nanos,
-        verdict::Mode,
-    };
+    use tollgate_limit::{Ask, Mode, Nanos, Rule, SHARD_COUNT};
+
+    use crate::store::{Store, shard_of, tests::*};
 
     fn sweep_three_times(store: &Store, now: Nanos) -> usize {
         (0..3).map(|_| store.sweep(now, SHARD_COUNT)).sum()

@@ -8,6 +8,10 @@
 use std::sync::Arc;
 
 use smallvec::SmallVec;
+use tollgate_limit::{
+    KeyHash, LimitId, Nanos, Rule,
+    series::{SeriesRef, span::supersedes},
+};
 
 use super::{
     accounts::Accounts,
@@ -20,12 +24,6 @@ use super::{
     hash_index::Index,
     slot_mask::SlotMask,
     summary::Summary,
-};
-use crate::{
-    key::{KeyHash, LimitId},
-    rule::Rule,
-    series::{SeriesRef, span::supersedes},
-    units::Nanos,
 };
 
 /// Lists of a counter's cells hold this many without allocating.

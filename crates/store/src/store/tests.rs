@@ -4,27 +4,26 @@ mod adjustments;
 mod algorithms;
 mod bans;
 mod definitions;
+mod direct_counters;
 mod fair_share;
 mod key_floods;
 mod memory_shares;
 pub(super) mod properties;
 mod rule_options;
+mod specs;
+mod switching_tiers;
 
 use std::{sync::mpsc, thread, time::Duration};
 
-use super::{Ask, Change, SHARD_COUNT, Store, StoreConfig};
-use crate::{
-    Slots,
-    key::KeyHash,
-    rule::{
-        Algorithm, Alignment, Concurrency, FixedWindow, LeakyBucket, Rule, SlidingLog,
-        SlidingWindow, TokenBucket,
-    },
+use tollgate_limit::{
+    Algorithm, Alignment, Ask, Change, Concurrency, Cost, FixedWindow, KeyHash, LeakyBucket, Mode,
+    Nanos, Outcome, Reason, Rule, SHARD_COUNT, SlidingLog, SlidingWindow, SlotSet, TokenBucket,
+    Verdict, Window,
     series::{MergeOutcome, Series},
-    slot_set::SlotSet,
-    units::{Cost, Nanos, Window},
-    verdict::{Mode, Outcome, Reason, Verdict},
 };
+
+use super::{Store, StoreConfig};
+use crate::Slots;
 
 pub(super) const SECOND: u64 = 1_000_000_000;
 pub(super) const NOW: Nanos = Nanos::new(1000 * SECOND);

@@ -16,19 +16,17 @@ mod tests;
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 
+use tollgate_limit::{
+    Algorithm, Ask, KeyHash, LimitId, Nanos, Outcome, Reason, SlidingWindow, Verdict,
+    series::{BASELINE_WRITER, Body, CounterKind, MergeOutcome, Series, WriterId},
+};
+
 pub(super) use self::fingerprints::Fingerprints;
 use super::{
-    Ask, SLOTS_PER_SHARD, Store,
+    SLOTS_PER_SHARD, Store,
     cell::{self, CounterId, foreign, total},
     shard::Shard,
     slot_mask::SlotMask,
-};
-use crate::{
-    key::{KeyHash, LimitId},
-    rule::{Algorithm, SlidingWindow},
-    series::{BASELINE_WRITER, Body, CounterKind, MergeOutcome, Series, WriterId},
-    units::Nanos,
-    verdict::{Outcome, Reason, Verdict},
 };
 
 /// A receipt's lifetime is rounded up to one of these, so that three rules cover all claims.
@@ -72,14 +70,12 @@ impl Store {
     }
 }
 
-impl Series {
-    /// Whether the words are the fingerprints of one slot's used receipts. Releases before 0.7.0 refuse such a series,
-    /// because no counts are ever sent under its writer id.
-    #[must_use]
-    pub fn is_packed_receipts(&self) -> bool {
-        self.writer.number() == BASELINE_WRITER
-            && matches!(&self.counter, CounterKind::Charges(algorithm) if is_claim(algorithm))
-    }
+/// Whether a series has the fingerprints of one slot's used receipts. Releases before 0.7.0 refuse such a series,
+/// because no counts are ever sent under its writer id.
+#[must_use]
+pub fn is_packed_receipts(series: &Series) -> bool {
+    series.writer.number() == BASELINE_WRITER
+        && matches!(&series.counter, CounterKind::Charges(algorithm) if is_claim(algorithm))
 }
 
 /// Whether a counter records a claim. A claim arrives without a limit id, so its algorithm identifies it.

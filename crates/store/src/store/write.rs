@@ -1,5 +1,7 @@
 //! Writes a counter's total for a check or an adjustment, and then tells the evictor and the replicas.
 
+use tollgate_limit::{KeyHash, Nanos, Rule};
+
 use super::{
     cell::{
         self, CounterId,
@@ -15,9 +17,6 @@ use super::{
 use crate::{
     algorithm::fixed_window,
     counter::{self, ClockReading, CounterMut, CounterUsage},
-    key::KeyHash,
-    rule::Rule,
-    units::Nanos,
 };
 
 /// Adds the empty total of a new counter.

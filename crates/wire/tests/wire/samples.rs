@@ -3,11 +3,11 @@
 use std::{sync::Arc, time::Duration};
 
 use tollgate_limit::{
-    Algorithm, AlgorithmSpec, Alignment, Amount, Ban, Body, CalendarUnit, Change, CheckId,
-    Concurrency, Cost, CounterKind, CounterSelection, DecidedBy, DecidedCheck, Enforcement,
-    Fallback, FixedWindow, HashKey, KeyHash, LeakyBucket, Limit, LimitCheck, LimitSpec, Nanos,
-    NodeId, Outcome, Reason, Rule, Series, SlidingLog, SlidingWindow, SlotId, SlotSet, TimeZone,
-    TokenBucket, Verdict, Window, WriterId,
+    Algorithm, AlgorithmSpec, Alignment, Amount, Ask, Ban, Body, CalendarUnit, Change, CheckId,
+    Concurrency, Cost, CounterKind, DecidedBy, DecidedCheck, Enforcement, Fallback, FixedWindow,
+    HashKey, KeyHash, LeakyBucket, Limit, LimitCheck, LimitSpec, Nanos, NodeId, Outcome, Reason,
+    Rule, Series, SlidingLog, SlidingWindow, SlotId, SlotSet, TimeZone, TokenBucket, Verdict,
+    Window, WriterId,
 };
 use tollgate_wire::{
     client::{Check, Fault, FaultKind, InlineAlgorithm, InlineLimit, Pairs, Subject},
@@ -288,7 +288,7 @@ const ENTRY_BOOT: u64 = 0x0a0b_0c0d_0e0f_1011;
 
 /// The decision of a limit with this rule and charge.
 pub(crate) fn limit_decision(name: &str, rule: Rule, charged: Cost) -> LimitCheck {
-    let selection = CounterSelection {
+    let selection = Ask {
         key: key(),
         rule,
         cost: charged,

@@ -2,9 +2,8 @@
 
 use std::borrow::Cow;
 
-use tollgate_limit::{
-    Ask, Cost, CounterKind, KeyHash, LimitId, Mode, Nanos, NodeId, SlotSet, Store, StoreConfig,
-};
+use tollgate_limit::{Ask, Cost, CounterKind, KeyHash, LimitId, Mode, Nanos, NodeId, SlotSet};
+use tollgate_store::{Store, StoreConfig};
 use tollgate_wire::{
     identity::BootId,
     limit_ids,

@@ -21,9 +21,9 @@ use tokio::{
 };
 use tollgate_limit::{
     Action, Ask, Change, CheckError, CheckId, Checking, Cost, DecidedCheck, DelayCap, HashKey,
-    Limit, LimitCheck, LimitSpec, Nanos, PauseError, Policies, Question, Receipt, Store,
-    StoreConfig, Subject,
+    Limit, LimitCheck, LimitSpec, Nanos, PauseError, Policies, Question, Receipt, Subject,
 };
+use tollgate_store::{Store, StoreConfig};
 
 use crate::{
     PauseTarget, RefusalStyle, RequestChecker, Tap,

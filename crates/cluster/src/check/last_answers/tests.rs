@@ -3,8 +3,9 @@
 use proptest::prelude::*;
 use tollgate_limit::{
     Algorithm, Alignment, Ask, Cost, FixedWindow, KeyHash, LeakyBucket, Mode, Rule, SlidingLog,
-    SlidingWindow, Store, StoreConfig, TokenBucket,
+    SlidingWindow, TokenBucket,
 };
+use tollgate_store::{Store, StoreConfig};
 
 use super::{LastAnswers, MAX_LAST_ANSWERS};
 use crate::testing::{at, rule, window};

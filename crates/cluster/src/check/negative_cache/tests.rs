@@ -3,9 +3,9 @@
 mod model;
 
 use tollgate_limit::{
-    Algorithm, Ask, Concurrency, Enforcement, Mode, Nanos, Outcome, Reason, Rule, Store,
-    StoreConfig, Verdict,
+    Algorithm, Ask, Concurrency, Enforcement, Mode, Nanos, Outcome, Reason, Rule, Verdict,
 };
+use tollgate_store::{Store, StoreConfig};
 
 use super::{
     CacheLookup::{self, Denied, Nothing, Probe, Wait},

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use super::{FairShare, Limit};
 use crate::{
-    Algorithm, Amount, Attributes, CallKind, ChargedAt, Cost, CounterSelection, Decider, KeyHash,
-    LimitCheck, LimitSpec, Nanos, Policy, Rule, TierNumber, TierTable,
+    Algorithm, Amount, Ask, Attributes, CallKind, ChargedAt, Cost, Decider, KeyHash, LimitCheck,
+    LimitSpec, Nanos, Policy, Rule, TierNumber, TierTable,
     policy::{
         cost_terms::MissingCost,
         tiers::{TierMap, TierRules},
@@ -195,12 +195,7 @@ impl MeteredCheck<'_, '_> {
 
     /// The usage on a limit that was selected.
     #[must_use]
-    pub fn usage_of_selected(
-        &self,
-        limit: &Limit,
-        selection: CounterSelection,
-        is_counted: bool,
-    ) -> Usage {
+    pub fn usage_of_selected(&self, limit: &Limit, selection: Ask, is_counted: bool) -> Usage {
         let period = period_at(&selection.rule, self.unix);
         Usage {
             period,
@@ -211,7 +206,7 @@ impl MeteredCheck<'_, '_> {
 
     /// Applies a metered limit of `policy` even if the check's tier is unlimited.
     #[must_use]
-    pub fn apply_metered(&self, policy: &Policy, limit: &Limit) -> Option<CounterSelection> {
+    pub fn apply_metered(&self, policy: &Policy, limit: &Limit) -> Option<Ask> {
         let attributes = self.attributes;
         let applies = limit.is_metered()
             && limit.matches(attributes)
@@ -228,7 +223,7 @@ impl MeteredCheck<'_, '_> {
             Some(stated.unwrap_or(rule))
         })?;
         let key = limit.key_builder.hash(attributes);
-        Some(CounterSelection {
+        Some(Ask {
             key: key
                 .map_err(|missing| limit.record_skip(missing.name, attributes))
                 .ok()?,

@@ -12,8 +12,9 @@
 //!
 //! A skipped limit neither counts nor refuses the check. The skip is recorded in the limit's metrics, its `Tally`.
 
-use super::{CounterSelection, Limit, key_builder::Origin};
+use super::{Limit, key_builder::Origin};
 use crate::{
+    Ask,
     key::KeyHash,
     policy::{
         CheckError,
@@ -167,7 +168,7 @@ impl Limit {
         error: CheckError,
         tier: &TierRules,
         attributes: &Attributes<'_>,
-    ) -> Result<Option<CounterSelection>, CheckError> {
+    ) -> Result<Option<Ask>, CheckError> {
         if tier.is_shadow() && self.is_optional() && attributes.are_proxied() {
             self.record_skip(error.faulty_attribute().unwrap_or_default(), attributes);
             return Ok(None);

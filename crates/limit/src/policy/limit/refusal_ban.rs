@@ -5,6 +5,7 @@
 
 use super::Limit;
 use crate::{
+    counter_request::Ask,
     key::KeyHash,
     policy::{
         spec::{BanSpec, LimitSpec, SpecError},
@@ -12,7 +13,6 @@ use crate::{
         validation::compile_window,
     },
     rule::{Algorithm, MAX_LOG_LIMIT, Rule, SlidingLog},
-    store::Ask,
     units::{Cost, Nanos, Window},
     verdict::{Outcome, Reason, Verdict},
 };

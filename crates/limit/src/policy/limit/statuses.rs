@@ -8,6 +8,7 @@
 
 use super::Limit;
 use crate::{
+    counter_request::Ask,
     key::LimitId,
     policy::{
         attribute_reader::AttributeReader,
@@ -16,7 +17,6 @@ use crate::{
     },
     request::Attributes,
     rule::{Algorithm, Rule, SlidingLog},
-    store::Ask,
     units::Cost,
     verdict::{Outcome, Reason, Verdict},
 };

@@ -21,11 +21,12 @@ use super::{
     table::{Column, OverrideTable, Row},
 };
 use crate::{
+    Ask,
     ids::NodeId,
     key::HashKey,
     policy::limit_check::{Decider, LimitCheck, Overridden},
     policy::{
-        CounterSelection, Limit, Policies, Policy,
+        Limit, Policies, Policy,
         route::{self, ROUTE},
         spec::{AlgorithmSpec, Amount, ConditionSpec, LimitSpec, SpecError},
         validation::validate_key,
@@ -333,7 +334,7 @@ pub(super) fn refusal(
         }),
         verdict,
         decider: Decider::Override,
-        ..LimitCheck::new(placeholder, CounterSelection { key, rule, cost }, entry)
+        ..LimitCheck::new(placeholder, Ask { key, rule, cost }, entry)
     })
 }
 

@@ -4,9 +4,10 @@ use std::collections::HashSet;
 
 use super::{attributes, limit, policy, spec};
 use crate::{
+    Ask,
     key::KeyHash,
     policy::{
-        CallKind, CheckError, CounterSelection, Limit, Policy,
+        CallKind, CheckError, Limit, Policy,
         spec::{
             AlgorithmSpec, Amount, ConditionSpec, CostSpec, LimitSpec, SetAsideSpec, TierNumber,
             TierTable,
@@ -21,7 +22,7 @@ fn key_of(limit: &Limit, attributes: &Attributes<'_>) -> KeyHash {
     key.expect("all attributes are there")
 }
 
-fn apply(limit: &Limit, pairs: &[(&str, &str)]) -> Option<CounterSelection> {
+fn apply(limit: &Limit, pairs: &[(&str, &str)]) -> Option<Ask> {
     let applied = limit.apply(&attributes(pairs), Cost::ONE);
     applied.expect("no fault")
 }

@@ -1,9 +1,9 @@
 //! The notes and caveats of a report.
 
 use tollgate_limit::{
-    AlgorithmSpec, Amount, Attributes, Counted, HashKey, KeyHash, Limit, LimitSpec, Nanos,
-    Policies, StoreStats,
+    AlgorithmSpec, Amount, Attributes, Counted, HashKey, KeyHash, Limit, LimitSpec, Nanos, Policies,
 };
+use tollgate_store::StoreStats;
 
 use super::{LogSummary, Report, share};
 use crate::backtest::{

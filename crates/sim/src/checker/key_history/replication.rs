@@ -1,6 +1,7 @@
 //! Which admissions may not have been replicated when two nodes decided for the same key.
 
-use tollgate_limit::{DecidedBy, Nanos, NodeId, SEND_AFTER};
+use tollgate_limit::{DecidedBy, Nanos, NodeId};
+use tollgate_store::SEND_AFTER;
 
 use super::KeyHistory;
 use crate::history::{Answer, Fault, Held};

@@ -16,8 +16,9 @@
 //! Invariant: a bucket's own positions lie between the time of this node's first write to it and the current sum, here
 //! between 5,000 and 5,003. So 1,010 is recognised as old.
 
+use tollgate_limit::Nanos;
+
 use super::layout;
-use crate::units::Nanos;
 
 /// The sum in a position wraps, which is harmless unless 2^56 units are charged between a charge and its refund.
 const SUM_BITS: u32 = 56;

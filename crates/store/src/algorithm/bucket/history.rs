@@ -18,15 +18,12 @@
 //! `docs/internals/decisions/0014-track-bucket-charges-in-slices-for-refunds.md`.
 
 use smallvec::SmallVec;
+use tollgate_limit::{Nanos, Window, series::SeriesRef};
 
 use super::{
     BucketParams, Position, charge_sum::SLICE_PERIOD, layout, params::Parts, refund::Charge,
 };
-use crate::{
-    algorithm::grid::{Cursor, Grid, units_at},
-    series::SeriesRef,
-    units::{Nanos, Window},
-};
+use crate::algorithm::grid::{Cursor, Grid, units_at};
 
 /// The history is stored as two `u64` words, for [`Recorded::span`] and [`Recorded::since`], and a ring of counts.
 pub(super) const WORDS: usize = RING_START + RING_LENGTH;

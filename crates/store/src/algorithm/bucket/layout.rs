@@ -11,11 +11,12 @@
 //! The level is in [`Parts`], which are fractions of a unit. A unit has as many parts as the window has nanoseconds. A
 //! bucket that does not exist has no words, and missing words read as zero.
 
+use tollgate_limit::{Nanos, Window};
+
 use super::{
     history,
     params::{Parts, Tier},
 };
-use crate::units::{Nanos, Window};
 
 const LEVEL_HIGH: usize = 0;
 const LEVEL_LOW: usize = 1;

@@ -30,6 +30,10 @@ pub(crate) mod writer_change;
 use std::cmp::Reverse;
 
 use smallvec::SmallVec;
+use tollgate_limit::{
+    Nanos, Window,
+    series::{BASELINE_WRITER, BucketWriters, SeriesRef, SeriesUpdate, SeriesWords},
+};
 
 use self::{
     encoding::{BucketState, MAX_OTHER_WRITERS, encode_other_writers},
@@ -42,11 +46,7 @@ use super::{
     layout,
     params::{Parts, Tier},
 };
-use crate::{
-    algorithm::{CounterMut, CounterRef},
-    series::{BASELINE_WRITER, BucketWriters, SeriesRef, SeriesUpdate, SeriesWords},
-    units::{Nanos, Window},
-};
+use crate::algorithm::{CounterMut, CounterRef};
 
 /// Builds a total from `series`. The charges of the `deleted` writers, such as those from before a reset of the key,
 /// are left out.

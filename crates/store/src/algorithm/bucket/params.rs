@@ -3,10 +3,7 @@
 //! Draining whole units would need rounding, so the level is measured in [`Parts`]. A unit has as many parts as the
 //! window has nanoseconds. At 5 per second, a unit is 10^9 parts, and exactly 5 parts drain per nanosecond.
 
-use crate::{
-    rule::{Rule, bucket_ceiling::BucketRule},
-    units::{Nanos, Window},
-};
+use tollgate_limit::{Nanos, Rule, Window, bucket_ceiling::BucketRule};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BucketParams {

@@ -18,13 +18,12 @@
 //! Invariant: a refund leaves the level where it would be without the charge, or higher if that cannot be determined.
 //! It never removes a later charge, so unrefunded admissions stay within the limit.
 
+use tollgate_limit::{Cost, Nanos};
+
 use super::{
     BucketParams, Position, StartingPoint, charge_sum, history::History, layout, params::Parts,
 };
-use crate::{
-    algorithm::CounterMut,
-    units::{Cost, Nanos},
-};
+use crate::algorithm::CounterMut;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Charge {

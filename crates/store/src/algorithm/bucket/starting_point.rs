@@ -18,8 +18,10 @@
 //! The date advances by only 4 s, which adds 4 for `free`. The stored level is `pro`'s level at 4 s, plus 4. The stored
 //! tier stays `pro`, because the stored level drains at `pro`'s rate.
 
+use tollgate_limit::Nanos;
+
 use super::{BucketParams, BucketUsage, layout, params::Parts, tier_switch::TierSwitch};
-use crate::{algorithm::CounterRef, units::Nanos};
+use crate::algorithm::CounterRef;
 
 /// What a write stores, before its charge is added or its refund is subtracted.
 #[derive(Clone, Copy, Debug)]

@@ -1,15 +1,13 @@
 //! Tests of the bucket: worked examples, and random calls compared with exact fractions.
 
 use proptest::prelude::*;
+use tollgate_limit::{Cost, MAX_UNITS, Nanos, Window};
 
 use super::{
     BucketParams, BucketUsage, Position, WORDS, charge,
     refund::{self, Charge},
 };
-use crate::{
-    algorithm::{OwnedCounter, admission::Usage as _},
-    units::{Cost, MAX_UNITS, Nanos, Window},
-};
+use crate::algorithm::{OwnedCounter, admission::Usage as _};
 
 const SECOND: u64 = 1_000_000_000;
 

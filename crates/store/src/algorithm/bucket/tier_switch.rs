@@ -20,11 +20,13 @@
 //! | 60 s | 400 | 20, because the excess is now hidden |
 //! | 70 s | 300 | 10 |
 
+use tollgate_limit::{Nanos, bucket_ceiling};
+
 use super::{
     BucketParams, layout,
     params::{Parts, Tier},
 };
-use crate::{algorithm::CounterRef, rule::bucket_ceiling, units::Nanos};
+use crate::algorithm::CounterRef;
 
 /// A bucket that was last written under another tier than the caller's current one.
 #[derive(Clone, Copy, Debug)]

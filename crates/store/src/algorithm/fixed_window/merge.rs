@@ -6,14 +6,13 @@
 //! Windows are in wall time, so all nodes share their boundaries. Earlier windows are ignored: they have ended, or
 //! their node's clock is behind. A count is signed, because a node that refunds another node's charge goes below zero.
 
-use super::WindowCount;
-use crate::{
-    algorithm::{CounterMut, units_in},
-    calendar::{CalendarUnit, epoch_window_at},
-    rule::{Alignment, FixedWindow},
+use tollgate_limit::{
+    Alignment, CalendarUnit, FixedWindow, Nanos, epoch_window_at,
     series::{SeriesRef, SeriesUpdate, SeriesWords},
-    units::Nanos,
 };
+
+use super::WindowCount;
+use crate::algorithm::{CounterMut, units_in};
 
 /// An upper bound on how much daylight saving, or another change of a zone's offset, can lengthen a calendar window.
 const CLOCK_CHANGE: Nanos = CalendarUnit::Day.nominal().span();

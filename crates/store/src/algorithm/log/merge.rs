@@ -20,6 +20,11 @@
 
 mod entries;
 
+use tollgate_limit::{
+    MAX_LOG_LIMIT, Nanos,
+    series::{SeriesRef, SeriesUpdate, SeriesWords, last_update},
+};
+
 use self::entries::Entries;
 pub(crate) use self::entries::EntryKind;
 use super::{
@@ -27,12 +32,7 @@ use super::{
     ring::{HEADER_WORDS, Ring},
     words_for,
 };
-use crate::{
-    algorithm::{CounterMut, CounterRef, units_in},
-    rule::MAX_LOG_LIMIT,
-    series::{SeriesRef, SeriesUpdate, SeriesWords, last_update},
-    units::Nanos,
-};
+use crate::algorithm::{CounterMut, CounterRef, units_in};
 
 /// The store may round a series' words up, by the room for this many entries.
 const MAX_PADDING_ENTRIES: usize = MIN_ENTRIES;

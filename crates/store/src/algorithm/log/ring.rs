@@ -14,10 +14,9 @@
 
 use std::num::NonZeroU64;
 
-use crate::{
-    algorithm::{to_u64, units_in},
-    units::Nanos,
-};
+use tollgate_limit::Nanos;
+
+use crate::algorithm::{to_u64, units_in};
 
 pub(super) const HEADER_WORDS: usize = 2;
 const ENTRY_WORDS: usize = 3;

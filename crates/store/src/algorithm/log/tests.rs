@@ -3,12 +3,10 @@
 use std::num::NonZeroU64;
 
 use proptest::prelude::*;
+use tollgate_limit::{Cost, Nanos, Window};
 
 use super::{Locator, LogUsage, MIN_WORDS, charge, copy_to, refund_at, refund_oldest, words_for};
-use crate::{
-    algorithm::{CounterMut, admission::Usage as _},
-    units::{Cost, Nanos, Window},
-};
+use crate::algorithm::{CounterMut, admission::Usage as _};
 
 const WINDOW: u64 = 10_000_000;
 

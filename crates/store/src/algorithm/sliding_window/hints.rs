@@ -15,18 +15,10 @@
 
 use std::num::NonZeroU64;
 
+use tollgate_limit::series::hints::LANES_PER_WORD;
+
 use super::scale::{Rounding, scale};
 use crate::algorithm::grid::{Cursor, Grid};
-
-/// The words that hold the hints of a window. The classic estimate, with one slice, has none.
-pub(super) fn word_count(slices: u8) -> usize {
-    match slices {
-        0 | 1 => 0,
-        _ => usize::from(slices)
-            .saturating_add(2)
-            .div_ceil(LANES_PER_WORD),
-    }
-}
 
 /// When the units of a slice were charged, in nanoseconds from its start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -232,7 +224,6 @@ fn shift_of(lane: usize) -> u32 {
     u32::try_from(lane % LANES_PER_WORD).map_or(0, |index| index.saturating_mul(u16::BITS))
 }
 
-const LANES_PER_WORD: usize = 4;
 const LANE_MASK: u64 = 0xffff;
 const RATE_LANE: usize = 0;
 const MANTISSA_BITS: u32 = 10;

@@ -16,21 +16,20 @@
 //! Hints follow their counts. A series' hints bound that series alone, so any series can be missing or deleted.
 
 use smallvec::SmallVec;
+use tollgate_limit::{
+    Nanos, SlidingWindow,
+    series::{SeriesRef, SeriesUpdate, SeriesWords},
+};
 
 use super::{
     hints::{Hint, HintedUnits, Rate},
     ring::{self, Ring, grid_of},
     sum_units,
 };
-use crate::{
-    algorithm::{
-        CounterMut, CounterRef,
-        grid::{Grid, count_at, units_at, update_count},
-        units_in,
-    },
-    rule::SlidingWindow,
-    series::{SeriesRef, SeriesUpdate, SeriesWords},
-    units::Nanos,
+use crate::algorithm::{
+    CounterMut, CounterRef,
+    grid::{Grid, count_at, units_at, update_count},
+    units_in,
 };
 
 /// Builds a total from all `series` of a counter.

@@ -1,21 +1,9 @@
 //! Changes the counts of a sliding window together with their hints.
 
-use super::hints::{self, Hint, HintedUnits, Hints};
-use crate::{
-    algorithm::grid::{Cursor, Grid, units_at},
-    rule::SlidingWindow,
-    units::Nanos,
-};
+use tollgate_limit::{Nanos, SlidingWindow};
 
-/// The words of a sliding window: its counts, and then its hints.
-pub(crate) fn word_count(slices: u8) -> usize {
-    count_words(slices).saturating_add(hints::word_count(slices))
-}
-
-/// The words that hold the counts. A series of 0.10.0 has no others.
-pub(crate) fn count_words(slices: u8) -> usize {
-    usize::from(slices).saturating_add(1)
-}
+use super::hints::{Hint, HintedUnits, Hints};
+use crate::algorithm::grid::{Cursor, Grid, units_at};
 
 pub(super) fn grid_of(params: &SlidingWindow) -> Grid {
     Grid::new(params.window.span(), params.slices)

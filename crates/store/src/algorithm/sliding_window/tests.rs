@@ -3,16 +3,14 @@
 use std::ops::RangeInclusive;
 
 use proptest::prelude::*;
+use tollgate_limit::{
+    Algorithm, Cost, MAX_UNITS, Mode, Nanos, Outcome, Reason, Rule, SlidingWindow, Verdict, Window,
+};
 
 use super::{WindowUsage, charge, decide, refund_at, refund_oldest, word_count};
-use crate::{
-    algorithm::{
-        OwnedCounter,
-        admission::{Admission, Usage as _},
-    },
-    rule::{Algorithm, Rule, SlidingWindow},
-    units::{Cost, MAX_UNITS, Nanos, Window},
-    verdict::{Mode, Outcome, Reason, Verdict},
+use crate::algorithm::{
+    OwnedCounter,
+    admission::{Admission, Usage as _},
 };
 
 const SECOND: u64 = 1_000_000_000;

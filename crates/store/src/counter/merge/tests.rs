@@ -6,6 +6,12 @@ mod properties;
 
 use std::collections::BTreeMap;
 
+use tollgate_limit::{
+    Algorithm, Alignment, Concurrency, Cost, FixedWindow, LeakyBucket, Nanos, Rule, SlidingLog,
+    SlidingWindow, TokenBucket, Window,
+    series::{SeriesUpdate, SeriesWords, clock_offset},
+};
+
 use super::{BucketWriters, SeriesRef, build_total, local_series, update_total, words_needed};
 use crate::{
     algorithm::{OwnedCounter, admission::Usage as _, log},
@@ -13,12 +19,6 @@ use crate::{
         ClockReading, CounterMut, CounterUsage, charge, refund_by_position,
         refund_without_position, word_count,
     },
-    rule::{
-        Algorithm, Alignment, Concurrency, FixedWindow, LeakyBucket, Rule, SlidingLog,
-        SlidingWindow, TokenBucket,
-    },
-    series::{SeriesUpdate, SeriesWords, clock_offset},
-    units::{Cost, Nanos, Window},
 };
 
 const WINDOW: u64 = 40_000_000;

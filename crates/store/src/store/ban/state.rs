@@ -7,11 +7,7 @@
 //! A ban is stored and replicated as three `u64` words, which [`BanState`] names. When several stores have banned a
 //! key, the latest end and the highest level apply.
 
-use crate::{
-    rule::Ban,
-    series::add_clock_offset,
-    units::{Nanos, Window},
-};
+use tollgate_limit::{Ban, Nanos, Window, series::add_clock_offset};
 
 pub(in crate::store) const WORDS: usize = 3;
 /// The level stops rising here, which bounds the exponent.
@@ -163,9 +159,10 @@ fn length_at(ban: &Ban, level: u64) -> Nanos {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use tollgate_limit::{Ban, Nanos};
 
     use super::{MAX_LEVEL, WORDS, begin, is_valid, level_zero_at, merge, remaining};
-    use crate::{rule::Ban, store::eviction::class::EvictionClass, units::Nanos};
+    use crate::store::eviction::class::EvictionClass;
 
     const HOUR: u64 = 3_600_000;
 

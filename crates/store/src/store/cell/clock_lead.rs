@@ -9,7 +9,9 @@
 //! Invariant: a lead is rounded down. The window's clock is then slightly slow, so counts never expire early. They are
 //! late by less than one unit: 1 ms for a lead of up to 12 days, and at most a hundred-millionth of a longer lead.
 
-use crate::{counter::merge, rule::Rule, series::SeriesRef};
+use tollgate_limit::{Rule, series::SeriesRef};
+
+use crate::counter::merge;
 
 /// The upper two bits select a unit, in nanoseconds. The last reaches 34 years, which exceeds any window.
 const UNITS: [u64; 4] = [1_000_000, 10_000_000, 100_000_000, 1_000_000_000];

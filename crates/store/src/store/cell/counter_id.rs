@@ -6,21 +6,16 @@
 //! Two words of a cell's header hold its [`Identity`]: `window` holds the window, and `meta` holds the part, algorithm
 //! and slice count as bit fields.
 
+use tollgate_limit::{
+    Algorithm, Alignment, CalendarUnit, Concurrency, FixedWindow, KeyHash, LeakyBucket, LimitId,
+    Nanos, Rule, SlidingLog, SlidingWindow, TimeZone, TokenBucket, Window,
+};
+
 use super::{
     FAILURES_FLAG, IDENTITY_MASK, KIND_MASK, KIND_SHIFT, SLICES_MASK, SLIDING_WINDOW_KIND,
     body_range, key_of, packed, recorded_capacity,
 };
-use crate::{
-    algorithm::bucket,
-    calendar::{CalendarUnit, TimeZone},
-    key::{KeyHash, LimitId},
-    rule::{
-        Algorithm, Alignment, Concurrency, FixedWindow, LeakyBucket, Rule, SlidingLog,
-        SlidingWindow, TokenBucket,
-    },
-    store::replication::urgency,
-    units::{Nanos, Window},
-};
+use crate::{algorithm::bucket, store::replication::urgency};
 
 /// One counter in a shard: a key, and which of that key's counters it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

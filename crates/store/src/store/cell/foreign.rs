@@ -8,17 +8,17 @@
 //!
 //! Invariant: a foreign series has exactly the version and words that its writer sent.
 
+use tollgate_limit::{
+    Algorithm, Nanos, Rule,
+    series::{SeriesRef, SeriesWords},
+};
+
 use super::{
     CounterId, FOREIGN_FLAG, Header, RETIRED_FLAG, Role, TIME, body_mut, body_range, extra_field,
     extra_field_position, has_flag, init_extra_field, length, recorded_capacity, role, set_flag,
     set_word, version, word, writer,
 };
-use crate::{
-    counter::word_count,
-    rule::{Algorithm, Rule},
-    series::{SeriesRef, SeriesWords},
-    units::Nanos,
-};
+use crate::counter::word_count;
 
 /// Everything about a series except its counts.
 #[derive(Clone, Copy, Debug)]

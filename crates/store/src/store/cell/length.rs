@@ -12,11 +12,10 @@
 //! Some cells store an *extra field* for replication. The field normally fits into the header. If it does not, the cell
 //! is *wide*, and the field counts as one more word of the body.
 
+use tollgate_limit::{Algorithm, MAX_LOG_LIMIT, Rule};
+
 use super::{CounterId, HEADER_WORDS, packed};
-use crate::{
-    algorithm::log,
-    rule::{Algorithm, MAX_LOG_LIMIT, Rule},
-};
+use crate::algorithm::log;
 
 /// The longest body that is never padded. A longer body is this plus a multiple of [`LENGTH_STEP`].
 const MAX_EXACT_BODY: usize = 34;

@@ -3,11 +3,12 @@
 //! Say B's series is reset at version 7. Its tombstone then rejects a delayed copy of version 7 or lower, while version
 //! 8 replaces the tombstone. In the store, a tombstone is a cell with only a header.
 
+use tollgate_limit::Nanos;
+
 use super::{
     CounterId, Header, RECORDED_CAPACITY, Role, TIME, TOMBSTONE_FLAG, length, role, version, word,
     writer,
 };
-use crate::units::Nanos;
 
 /// Deletes the series of `writer` up to and including `version`.
 #[derive(Clone, Copy, Debug)]

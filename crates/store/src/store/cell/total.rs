@@ -24,6 +24,10 @@
 //! | *Wide* | window | capacity | writer id, counts |
 
 use smallvec::SmallVec;
+use tollgate_limit::{
+    Nanos, Rule,
+    series::{BucketWriters, SeriesUpdate},
+};
 
 use super::{
     ClockLead, CounterId, EXPLICIT_WRITER_FLAG, HEADER_WORDS, Header, INCLUDES_FOREIGN_FLAG, META,
@@ -33,10 +37,7 @@ use super::{
 };
 use crate::{
     counter::{ClockReading, CounterMut, CounterRef, merge},
-    rule::Rule,
-    series::{BucketWriters, SeriesUpdate},
     store::replication::urgency::{self, Urgency},
-    units::Nanos,
 };
 
 const VERSION_INCREMENT: u64 = 1 << VERSION_SHIFT;

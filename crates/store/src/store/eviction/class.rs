@@ -5,17 +5,16 @@
 //! The parameter `local` is the current time on this store's clock. A total or a foreign series may keep its times on
 //! another clock. Its usage is then computed on that clock, but the times in the resulting class are local.
 
+use tollgate_limit::{Algorithm, Nanos, Rule, series::SeriesRef};
+
 use crate::{
     algorithm::{admission::Usage as _, sliding_window},
     counter::{ClockReading, CounterRef, CounterUsage, merge},
-    rule::{Algorithm, Rule},
-    series::SeriesRef,
     store::{
         ban,
         cell::{self, CounterId, Role, foreign, tombstone::Tombstone, total},
         table::Table,
     },
-    units::Nanos,
 };
 
 /// The classes, in the order in which they are evicted.

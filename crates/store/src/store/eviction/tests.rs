@@ -5,21 +5,14 @@ mod mixed_cells;
 use std::collections::HashMap;
 
 use proptest::prelude::*;
+use tollgate_limit::{KeyHash, Mode, Nanos, Rule};
 
 use super::class::EvictionClass;
-use crate::{
-    key::KeyHash,
-    rule::Rule,
-    store::{
-        Store,
-        memory_budget::Priority,
-        shard::{Shard, room},
-        tests::{
-            BUDGET, MEBIBYTE, NOW, SECOND, ask, key, key_in_shard, one, per_minute, rule, store,
-        },
-    },
-    units::Nanos,
-    verdict::Mode,
+use crate::store::{
+    Store,
+    memory_budget::Priority,
+    shard::{Shard, room},
+    tests::{BUDGET, MEBIBYTE, NOW, SECOND, ask, key, key_in_shard, one, per_minute, rule, store},
 };
 
 /// One of three cell lengths. The limit varies, so that some keys reach it with one charge.

@@ -10,7 +10,9 @@
 //! Invariant: a key that is not dirty stays at its limit until its time in the queue. If it is not queued, it stays at
 //! its limit at least until the horizon.
 
-use crate::{key::KeyHash, store::cell::Account, units::Nanos};
+use tollgate_limit::{KeyHash, Nanos};
+
+use crate::store::cell::Account;
 
 const MIN_CAPACITY: usize = 4;
 

@@ -18,15 +18,7 @@ use std::{
 };
 
 use hashbrown::HashTable;
-
-use crate::{
-    key::KeyHash,
-    rule::Rule,
-    store::Ask,
-    tenant::{Tenant, TenantShare, UseCorrection},
-    units::Nanos,
-    verdict::Mode,
-};
+use tollgate_limit::{Ask, KeyHash, Mode, Nanos, Rule, Tenant, TenantShare, UseCorrection};
 
 /// The most bytes in all tables of a store.
 const MAX_BYTES: usize = 8 << 20;

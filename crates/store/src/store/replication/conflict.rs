@@ -11,16 +11,19 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use tollgate_limit::{
+    Nanos,
+    series::{MergeOutcome, SeriesRef},
+};
+
 use super::{export, merge_series::Incoming, retirement, tombstones};
 use crate::{
     counter::{ClockReading, merge},
-    series::{MergeOutcome, SeriesRef},
     store::{
         cell::{self, CounterId, tombstone::Tombstone, total},
         shard::{Shard, writer_ids::VERSION_STEP},
         slot_mask::SlotMask,
     },
-    units::Nanos,
 };
 
 /// Handles `incoming` if it has a writer id of this store, and adds any conflict to `conflicts`.

@@ -11,11 +11,14 @@
 //!
 //! Invariant: a continuation moves no unit to another id, and makes none expire earlier.
 
+use tollgate_limit::{
+    Rule,
+    series::{BASELINE_WRITER, SeriesRef, span::Span},
+};
+
 use super::sum::Sum;
 use crate::{
     counter::{ClockReading, merge},
-    rule::Rule,
-    series::{BASELINE_WRITER, SeriesRef, span::Span},
     store::{
         cell::{CounterId, foreign::OwnedSeries, total},
         memory_budget::Priority,

@@ -18,14 +18,16 @@
 //! numbers are sent. The receiver concludes that the charge is 3 s old.
 
 use smallvec::SmallVec;
+use tollgate_limit::{
+    KeyHash, Nanos,
+    series::{
+        BASELINE_WRITER, Body, BucketWriters, CounterKind, Series, SeriesRef, SeriesWords, WriterId,
+    },
+};
 
 use super::outbox::Work;
 use crate::{
     counter::merge,
-    key::KeyHash,
-    series::{
-        BASELINE_WRITER, Body, BucketWriters, CounterKind, Series, SeriesRef, SeriesWords, WriterId,
-    },
     store::{
         arena::Handle,
         cell::{
@@ -37,7 +39,6 @@ use crate::{
         slot_mask::SlotMask,
         table::{INLINE_CELLS, Table},
     },
-    units::Nanos,
 };
 
 /// A scan visits every cell of a shard. To keep scans rare, a caller's smaller batch size is raised to this.

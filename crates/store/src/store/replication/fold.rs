@@ -10,6 +10,13 @@
 //! - [`make_room_for_series`] folds the idlest neighbours of a full counter.
 
 use smallvec::SmallVec;
+use tollgate_limit::{
+    Nanos, Rule,
+    series::{
+        BucketWriters, FINAL_VERSION,
+        span::{Span, Tick, supersedes},
+    },
+};
 
 use super::{
     export,
@@ -18,11 +25,6 @@ use super::{
 };
 use crate::{
     counter::{ClockReading, merge},
-    rule::Rule,
-    series::{
-        BucketWriters, FINAL_VERSION,
-        span::{Span, Tick, supersedes},
-    },
     store::{
         ClusterState, ban,
         cell::{
@@ -33,7 +35,6 @@ use crate::{
         eviction::class::EvictionClass,
         shard::{Shard, exclusive_slots::MemoryPressure, writer_ids::is_holder_series},
     },
-    units::Nanos,
 };
 
 /// The most series of a counter. A store refuses a further one if it cannot fold any.

@@ -15,17 +15,18 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use smallvec::SmallVec;
-
-use super::{conflict, fold, tombstones, urgency::Urgency};
-use crate::{
-    counter::{ClockReading, merge},
-    key::LimitId,
-    rule::{Algorithm, MAX_SLICES, Rule},
+use tollgate_limit::{
+    Algorithm, LimitId, MAX_SLICES, Nanos, Rule,
     series::{
         BASELINE_WRITER, Body, CounterKind, FINAL_VERSION, MergeOutcome, OwnedBucketWriters,
         Series, SeriesRef, SeriesUpdate, clock_offset,
         span::{Span, supersedes},
     },
+};
+
+use super::{conflict, fold, tombstones, urgency::Urgency};
+use crate::{
+    counter::{ClockReading, merge},
     store::{
         ban,
         cell::{
@@ -39,7 +40,6 @@ use crate::{
         shard::{Shard, insert, room, writer_ids::is_holder_series},
         used_receipts,
     },
-    units::Nanos,
 };
 
 /// Stores a series if it is its writer's newest. Adds to `conflicts` if a peer has written this store's own series.
@@ -49,7 +49,7 @@ pub(in crate::store) fn merge_series(
     series: &Series,
     conflicts: &AtomicU64,
 ) -> MergeOutcome {
-    if series.is_packed_receipts() {
+    if crate::is_packed_receipts(series) {
         return used_receipts::merge(shard, now, series);
     }
     let Some(mut incoming) = Incoming::validate(now, series) else {

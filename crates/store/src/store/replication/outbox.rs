@@ -16,8 +16,9 @@ use std::sync::{
     atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
+use tollgate_limit::{Nanos, SHARD_COUNT};
+
 use super::urgency::{self, Urgency};
-use crate::{store::SHARD_COUNT, units::Nanos};
 
 const CELLS_PER_ENTRY: usize = 8;
 const MIN_QUEUE_LIMIT: usize = 32;

@@ -12,15 +12,13 @@
 //! A standby retires its idle series too, at the *final version*, which promises no more changes. The holder can then
 //! add them to its own series, which saves memory.
 
+use tollgate_limit::{Nanos, series::FINAL_VERSION};
+
 use super::{export, urgency::Urgency};
-use crate::{
-    series::FINAL_VERSION,
-    store::{
-        cell::{self, CounterId, Role, foreign, total},
-        shard::{Shard, insert, room, writer_ids::is_holder_series},
-        slot_mask::SlotMask,
-    },
-    units::Nanos,
+use crate::store::{
+    cell::{self, CounterId, Role, foreign, total},
+    shard::{Shard, insert, room, writer_ids::is_holder_series},
+    slot_mask::SlotMask,
 };
 
 /// Call this before every write to `slots`. If any of `slots` is pending, all pending slots of the shard are retired

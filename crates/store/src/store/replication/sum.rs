@@ -10,14 +10,15 @@
 //! own counts by subtraction: 10 - 4 - 5 = 1.
 
 use smallvec::SmallVec;
+use tollgate_limit::{
+    KeyHash, Nanos, Rule,
+    series::{BASELINE_WRITER, SeriesRef},
+};
 
 use super::{continuation, export, fold};
 use crate::{
     algorithm::{admission::Usage as _, bucket, log},
     counter::{self, ClockReading, CounterMut, CounterRef, merge},
-    key::KeyHash,
-    rule::Rule,
-    series::{BASELINE_WRITER, SeriesRef},
     store::{
         cell::{
             self, ClockLead, CounterId, Part,
@@ -29,7 +30,6 @@ use crate::{
         shard::{Shard, insert, room},
         table::{Lookup, Table},
     },
-    units::Nanos,
 };
 
 /// Calls `read` with the key's total, or `None` if it has no counts. Stores nothing.

@@ -11,15 +11,12 @@ mod window_bound;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use crate::{
-    key::{KeyHash, SlotId},
-    rule::{Algorithm, Ban, Rule},
+use tollgate_limit::{
+    Algorithm, Ask, Ban, Change, KeyHash, Mode, Nanos, Rule, SHARD_COUNT, SlotId, SlotSet,
     series::{MergeOutcome, Series},
-    slot_set::SlotSet,
-    store::{Ask, Change, SHARD_COUNT, Store, StoreConfig, tests::*},
-    units::Nanos,
-    verdict::Mode,
 };
+
+use crate::store::{Store, StoreConfig, tests::*};
 
 const DAY: u64 = 86_400;
 

@@ -6,13 +6,14 @@
 //! A tombstone stays until every copy of the counts has expired, unless memory is full: see [`store_tombstone`].
 
 use smallvec::SmallVec;
+use tollgate_limit::{
+    KeyHash, Nanos, Rule,
+    series::{BASELINE_WRITER, FINAL_VERSION, SeriesRef},
+};
 
 use super::urgency::Urgency;
 use crate::{
     counter::{ClockReading, merge},
-    key::KeyHash,
-    rule::Rule,
-    series::{BASELINE_WRITER, FINAL_VERSION, SeriesRef},
     store::{
         ban,
         cell::{
@@ -24,7 +25,6 @@ use crate::{
         memory_budget::Priority,
         shard::{Shard, insert, room},
     },
-    units::Nanos,
 };
 
 /// The minimum lifetime of the tombstone of a ban, which has no window to derive one from.
@@ -152,13 +152,9 @@ pub(super) fn lasting_expiry(
 /// A delayed copy cannot restore the counts that a reset or a ban has deleted.
 #[cfg(test)]
 mod tests {
-    use crate::{
-        rule::{Ban, Rule},
-        series::MergeOutcome,
-        store::{Change, ClusterState, SHARD_COUNT, tests::*},
-        units::Nanos,
-        verdict::Mode,
-    };
+    use tollgate_limit::{Ban, Change, Mode, Nanos, Rule, SHARD_COUNT, series::MergeOutcome};
+
+    use crate::store::{ClusterState, tests::*};
 
     #[test]
     fn a_delayed_copy_does_not_undo_a_reset() {

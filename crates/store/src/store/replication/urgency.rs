@@ -4,7 +4,7 @@
 //! *urgent*, and is sent at once, when its unsent units reach 1/32 of its limit. A counter whose window is shorter than
 //! [`MIN_REPLICATED_WINDOW`] is not replicated. The `outbox` module queues the counters until they are sent.
 
-use crate::units::{Nanos, Window};
+use tollgate_limit::{Nanos, Window};
 
 /// The longest time that a charge waits before it is ready to be sent.
 pub const SEND_AFTER: Nanos = Nanos::from_millis(250);
@@ -78,12 +78,10 @@ pub(super) const fn deadline(now: Nanos) -> Nanos {
 
 #[cfg(test)]
 mod tests {
+    use tollgate_limit::{Mode, Nanos, SHARD_COUNT};
+
     use super::SEND_AFTER;
-    use crate::{
-        store::{SHARD_COUNT, tests::*},
-        units::Nanos,
-        verdict::Mode,
-    };
+    use crate::store::tests::*;
 
     fn just_before(instant: Nanos) -> Nanos {
         instant.saturating_sub(Nanos::new(1))

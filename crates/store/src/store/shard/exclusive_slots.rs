@@ -17,7 +17,9 @@
 //!
 //! [`Slots::continuable`] draws the conclusion. The slots also carry a note for refunds; see [`MovedCharges`].
 
-use crate::{key::KeyHash, store::slot_mask::SlotMask, units::Nanos};
+use tollgate_limit::{KeyHash, Nanos};
+
+use crate::store::slot_mask::SlotMask;
 
 /// How long a shard must receive no counts from another holder before its slots become exclusive again.
 const QUIET_PERIOD: Nanos = Nanos::from_millis(3_000);

@@ -6,14 +6,15 @@
 //! removed total, its *version floor*, and a new total starts above that floor.
 
 use smallvec::SmallVec;
+use tollgate_limit::{
+    KeyHash, LimitId, Nanos, Rule,
+    series::{BASELINE_WRITER, BucketWriters, SeriesUpdate},
+};
 
 use super::{Shard, room};
 use crate::{
     algorithm::log,
     counter::{ClockReading, CounterRef, merge},
-    key::{KeyHash, LimitId},
-    rule::Rule,
-    series::{BASELINE_WRITER, BucketWriters, SeriesUpdate},
     store::{
         arena::Handle,
         cell::{
@@ -24,7 +25,6 @@ use crate::{
         },
         memory_budget::Priority,
     },
-    units::Nanos,
 };
 
 const NANOS_PER_MICROSECOND: u64 = 1000;

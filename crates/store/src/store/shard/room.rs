@@ -20,13 +20,12 @@
 //! resized exists twice. Shards do not wait for each other, so each may add one cell to the same free space. And a
 //! shard without cells of the paying account adds a required cell anyway, for which the next write reclaims memory.
 
+use tollgate_limit::Nanos;
+
 use super::{MAX_SHARD_BYTES, Shard, exclusive_slots::MemoryPressure};
-use crate::{
-    store::{
-        cell::Account,
-        memory_budget::{Priority, ReclaimOutcome, Victims},
-    },
-    units::Nanos,
+use crate::store::{
+    cell::Account,
+    memory_budget::{Priority, ReclaimOutcome, Victims},
 };
 
 pub(in crate::store) fn fits(shard: &Shard, cell_len: usize, priority: Priority) -> bool {

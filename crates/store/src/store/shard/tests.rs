@@ -1,17 +1,13 @@
 //! How the rings of sliding logs and permits grow within the budget, and what happens if they cannot.
 
+use tollgate_limit::{Algorithm, Change, Concurrency, KeyHash, Mode, Nanos, Rule};
+
 use super::{Shard, room};
-use crate::{
-    key::KeyHash,
-    rule::{Algorithm, Concurrency, Rule},
-    store::{
-        Change, adjust,
-        cell::{CounterId, Part, total},
-        memory_budget::Priority,
-        tests::{BUDGET, NOW, key_in_shard, one, refund_at, rule, sliding_log, window},
-    },
-    units::Nanos,
-    verdict::Mode,
+use crate::store::{
+    adjust,
+    cell::{CounterId, Part, total},
+    memory_budget::Priority,
+    tests::{BUDGET, NOW, key_in_shard, one, refund_at, rule, sliding_log, window},
 };
 
 fn permits(limit: u64) -> Rule {

@@ -10,20 +10,20 @@
 //! - A drops its counts. Starting from zero under id 7 would overwrite the 50 in other stores, so A uses id 8.
 //!
 //! Only a counter that is never folded uses the slot's id as it is. Any other takes its *salt* from it, and adds the
-//! time at which its series began: see [`span`](crate::series::span).
+//! time at which its series began: see [`span`](tollgate_limit::series::span).
 
-use crate::{
-    key::KeyHash,
+use tollgate_limit::{
+    KeyHash, Nanos,
     series::{
         FINAL_VERSION,
         span::{Author, Tick},
     },
-    store::{
-        SLOTS_PER_SHARD,
-        cell::{self, Role, foreign::OwnedSeries, total},
-        slot_mask::{SlotMask, position_in_shard},
-    },
-    units::Nanos,
+};
+
+use crate::store::{
+    SLOTS_PER_SHARD,
+    cell::{self, Role, foreign::OwnedSeries, total},
+    slot_mask::{SlotMask, position_in_shard},
 };
 
 /// The highest version at which another store may go on writing a series. The margin leaves that store 2^40 versions

@@ -1,13 +1,9 @@
 //! Worked examples of each algorithm, including calendar windows.
 
 use jiff::Timestamp;
+use tollgate_limit::{Ban, CalendarUnit, MAX_UNITS, TimeZone};
 
 use super::*;
-use crate::{
-    calendar::{CalendarUnit, TimeZone},
-    rule::Ban,
-    units::MAX_UNITS,
-};
 
 fn consume(store: &Store, now: Nanos, ask: &Ask) -> Verdict {
     store.decide(now, ask, Mode::Consume)

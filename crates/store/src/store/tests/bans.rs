@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use tollgate_limit::Ban;
+
 use super::*;
-use crate::rule::Ban;
 
 /// Five failures in ten minutes.
 fn five_in_ten_minutes(ban: Ban) -> Rule {

@@ -4,12 +4,9 @@
 use std::cell::Cell;
 
 use proptest::{prelude::*, test_runner::TestRunner};
+use tollgate_limit::{Ban, CalendarUnit, TimeZone, epoch_window_at, window_at};
 
 use super::*;
-use crate::{
-    calendar::{CalendarUnit, TimeZone, epoch_window_at, window_at},
-    rule::Ban,
-};
 
 /// A reference implementation that recomputes the usage from a list of all charges.
 #[derive(Clone, Debug, Default)]

@@ -2,8 +2,10 @@
 
 use std::{collections::BTreeMap, num::NonZeroU32};
 
+use tollgate_limit::{Ask, Cost, Mode, Nanos, Outcome, Reason, SHARD_COUNT, Tenant, Verdict};
+
 use super::{MEBIBYTE, NOW, SECOND, key, split_mix, store, token_bucket};
-use crate::{Ask, Cost, Mode, Nanos, Outcome, Reason, SHARD_COUNT, Slots, Store, Tenant, Verdict};
+use crate::{Slots, Store};
 
 fn ask(bucket: u64, burst: u64, cost: u64) -> Ask {
     Ask {

@@ -2,12 +2,9 @@
 
 use std::ops::RangeInclusive;
 
+use tollgate_limit::{Ban, CalendarUnit, Enforcement, LimitId, LimitWorth, TimeZone};
+
 use super::*;
-use crate::{
-    calendar::{CalendarUnit, TimeZone},
-    key::{LimitId, LimitWorth},
-    rule::{Ban, Enforcement},
-};
 
 const DAY: u64 = 86_400;
 const QUOTA: LimitId = LimitId(10);

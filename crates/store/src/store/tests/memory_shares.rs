@@ -2,11 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use tollgate_limit::LimitId;
+
 use super::*;
-use crate::{
-    key::LimitId,
-    store::{ClusterState, cell},
-};
+use crate::store::{ClusterState, cell};
 
 const QUOTA: LimitId = LimitId(10);
 const FLOOD: LimitId = LimitId(11);

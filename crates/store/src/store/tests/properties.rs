@@ -4,17 +4,15 @@
 use std::{cell::Cell, collections::HashMap};
 
 use proptest::{prelude::*, test_runner::TestRunner};
+use tollgate_limit::{
+    Ban, CalendarUnit, Enforcement, MAX_ESCALATION, MAX_LOG_LIMIT, MAX_UNITS, TimeZone,
+};
 
 use super::*;
-use crate::{
-    algorithm::{
-        OwnedCounter,
-        admission::{Admission, Usage as _},
-        sliding_window::{self, WindowUsage},
-    },
-    calendar::{CalendarUnit, TimeZone},
-    rule::{Ban, Enforcement, MAX_ESCALATION, MAX_LOG_LIMIT},
-    units::MAX_UNITS,
+use crate::algorithm::{
+    OwnedCounter,
+    admission::{Admission, Usage as _},
+    sliding_window::{self, WindowUsage},
 };
 
 fn units() -> impl Strategy<Value = u64> {

@@ -1,10 +1,9 @@
 //! Set-aside shares, shadow limits, and tiers that share a bucket.
 
+use tollgate_limit::{Ban, Enforcement};
+
 use super::*;
-use crate::{
-    rule::{Ban, Enforcement},
-    store::{eviction::class::EvictionClass, shard::Shard},
-};
+use crate::store::{eviction::class::EvictionClass, shard::Shard};
 
 /// Two of ten units are set aside, so other callers can use eight.
 #[test]

@@ -1,26 +1,24 @@
 //! A key that moves between the tiers of a bucket: compiled limits, decided by a store.
 
 use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
-
-use super::{HASH_KEY, attributes, spec};
-use crate::{
-    key::KeyHash,
-    policy::{
-        Limit,
-        spec::{AlgorithmSpec, Amount, AmountSource, TierNumber, TierTable},
-    },
-    rule::Rule,
-    store::{Ask, Change, Store, StoreConfig},
-    units::{Cost, Nanos},
-    verdict::{Mode, Verdict},
+use tollgate_limit::{
+    AlgorithmSpec, Amount, AmountSource, Ask, Change, Cost, KeyHash, Limit, LimitSpec, Mode, Nanos,
+    Rule, TierNumber, TierTable, Verdict,
 };
+
+use super::specs::{HASH_KEY, attributes};
+use crate::store::{Store, StoreConfig};
 
 const MINUTE_MS: u64 = 60_000;
 const WINDOW: Nanos = Nanos::from_millis(MINUTE_MS);
 
+fn spec(name: &str) -> LimitSpec {
+    LimitSpec::new(name, Amount::Fixed(100), token_bucket(100))
+}
+
 /// The rules of tiers with these limits a minute and bursts, which the checks state.
 fn stated<const N: usize>(tiers: [(u64, u64); N]) -> [Rule; N] {
-    let mut spec = spec("tiers", &[]);
+    let mut spec = spec("tiers");
     let from = |attribute: &str, max| {
         Amount::FromAttribute(AmountSource {
             attribute: attribute.to_owned(),
@@ -44,7 +42,7 @@ fn stated<const N: usize>(tiers: [(u64, u64); N]) -> [Rule; N] {
 
 /// The rules of the tiers `free` and `pro`, which admit 60 and 6,000 a minute.
 fn plans(algorithm: AlgorithmSpec) -> [Rule; 2] {
-    let mut spec = spec("tiers", &[]);
+    let mut spec = spec("tiers");
     spec.algorithm = algorithm;
     spec.limit = Amount::Tiered(TierTable {
         attribute: "plan".to_owned(),
@@ -176,7 +174,7 @@ fn tiers_that_share_a_burst_regain_nothing_by_a_switch() {
 #[test]
 fn an_edited_limit_with_the_same_burst_applies_at_once() {
     let [old, new] = [1, 6000].map(|limit| {
-        let mut spec = spec("edited", &[]);
+        let mut spec = spec("edited");
         (spec.limit, spec.algorithm) = (Amount::Fixed(limit), token_bucket(100));
         let compiled = Limit::new("api", spec, &HASH_KEY).expect("a valid spec");
         *compiled.representative_rule().expect("a limited tier")
@@ -249,7 +247,7 @@ proptest! {
 #[test]
 fn the_largest_tier_represents_a_limit_whose_default_is_unlimited() {
     for _ in 0..32 {
-        let mut spec = spec("tiers", &[]);
+        let mut spec = spec("tiers");
         let tiers = [("free", 60), ("pro", 6000), ("team", 600)];
         spec.limit = Amount::Tiered(TierTable {
             attribute: "plan".to_owned(),

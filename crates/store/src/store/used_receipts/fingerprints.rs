@@ -12,12 +12,9 @@
 //! Shard, slot and key bits add up to 56 bits of a keyed hash. Among a million used receipts, a new one is therefore
 //! mistaken for used with a probability of 1 in 70 billion.
 
-use crate::{
-    key::KeyHash,
-    rule::Algorithm,
-    store::slot_mask::{SlotMask, position_in_shard},
-    units::Nanos,
-};
+use tollgate_limit::{Algorithm, KeyHash, Nanos};
+
+use crate::store::slot_mask::{SlotMask, position_in_shard};
 
 const TICK_NANOS: u64 = 4_000_000_000;
 const TICK_BITS: u32 = 10;

@@ -1,12 +1,8 @@
 //! Used receipts fit their budget, and none works twice.
 
-use crate::{
-    series::MergeOutcome,
-    slot_set::SlotSet,
-    store::{Ask, Change, SHARD_COUNT, Slots, Store, tests::*},
-    units::Nanos,
-    verdict::Mode,
-};
+use tollgate_limit::{Ask, Change, Mode, Nanos, SHARD_COUNT, SlotSet, series::MergeOutcome};
+
+use crate::store::{Slots, Store, tests::*};
 
 fn claim(number: u64) -> Ask {
     one(key(number), rule(1, 3660, 1))
@@ -97,7 +93,10 @@ fn packed_claims_can_be_rolled_back_merged_again_and_dropped_with_their_slots() 
         [false, false, true]
     );
     let series = exported(&store, now, &SlotSet::all());
-    for packed in series.iter().filter(|series| series.is_packed_receipts()) {
+    for packed in series
+        .iter()
+        .filter(|series| crate::is_packed_receipts(series))
+    {
         assert_eq!(store.merge(later(61), packed), MergeOutcome::Known);
     }
     store.forget(&SlotSet::all());

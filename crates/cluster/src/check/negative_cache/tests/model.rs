@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, HashMap};
 use proptest::prelude::*;
 use tollgate_limit::{
     Algorithm, Alignment, Ask, FixedWindow, KeyHash, LeakyBucket, Mode, Nanos, Rule, SlidingLog,
-    SlidingWindow, Store, StoreConfig, TokenBucket, Verdict,
+    SlidingWindow, TokenBucket, Verdict,
 };
+use tollgate_store::{Store, StoreConfig};
 
 use super::{MAX_REFUSAL_TTL, ask, at, window};
 use crate::check::negative_cache::{CacheLookup, NegativeCache, ProbeTicket};

@@ -4,14 +4,12 @@
 //! [`Progress`]: how much it has charged and refunded. Up to [`MAX_OTHER_WRITERS`] records follow, with the progress of
 //! the other writers whose charges the level includes.
 
+use tollgate_limit::{MAX_UNITS, Nanos, Window, series::SeriesRef};
+
 use super::progress::WriterProgress;
-use crate::{
-    algorithm::bucket::{
-        layout::{self, HEADER_WORDS, Progress, WORDS},
-        params::{Parts, Tier},
-    },
-    series::SeriesRef,
-    units::{MAX_UNITS, Nanos, Window},
+use crate::algorithm::bucket::{
+    layout::{self, HEADER_WORDS, Progress, WORDS},
+    params::{Parts, Tier},
 };
 
 /// The most other writers that a series lists.

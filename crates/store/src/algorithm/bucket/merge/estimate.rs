@@ -20,16 +20,16 @@
 use std::{cmp::Reverse, iter};
 
 use smallvec::SmallVec;
+use tollgate_limit::{
+    Nanos, Window,
+    series::{SeriesRef, span::supersedes},
+};
 
 use super::{
     encoding::{BucketState, decode_other_writers},
     progress::{DisjointWriters, VersionVector, WriterProgress},
 };
-use crate::{
-    algorithm::bucket::{layout, params::Parts},
-    series::{SeriesRef, span::supersedes},
-    units::{Nanos, Window},
-};
+use crate::algorithm::bucket::{layout, params::Parts};
 
 /// One writer's level, with the progress that the level includes.
 #[derive(Clone, Debug)]

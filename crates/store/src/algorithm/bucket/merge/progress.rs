@@ -8,11 +8,9 @@
 use std::cmp::Ordering;
 
 use smallvec::SmallVec;
+use tollgate_limit::series::span::{Span, supersedes};
 
-use crate::{
-    algorithm::bucket::layout::Progress,
-    series::span::{Span, supersedes},
-};
+use crate::algorithm::bucket::layout::Progress;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct WriterProgress {

@@ -15,14 +15,12 @@
 //! | A node continues a series, or folds several | [`inherit_charges`] |
 //! | A node starts from a level that another node already counts | [`clear_local_charges`] |
 
+use tollgate_limit::{Nanos, Window, series::SeriesRef};
+
 use super::encoding::{BucketState, lists_other_writers};
-use crate::{
-    algorithm::bucket::{
-        charge_sum,
-        layout::{self, Progress, WORDS},
-    },
-    series::SeriesRef,
-    units::{Nanos, Window},
+use crate::algorithm::bucket::{
+    charge_sum,
+    layout::{self, Progress, WORDS},
 };
 
 /// Prepares the last series that a writer sends, `elapsed` after its last charge.

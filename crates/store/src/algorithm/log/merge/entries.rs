@@ -17,12 +17,12 @@
 use std::num::NonZeroU64;
 
 use smallvec::SmallVec;
-
-use crate::{
-    algorithm::log::ring::{Entry, Ring},
+use tollgate_limit::{
+    Nanos, Window,
     series::{SeriesRef, SeriesUpdate},
-    units::{Nanos, Window},
 };
+
+use crate::algorithm::log::ring::{Entry, Ring};
 
 /// How far apart a refund and its charge may be dated: the assumed maximum difference between two network delays.
 const REFUND_TOLERANCE: Nanos = Nanos::from_millis(250);

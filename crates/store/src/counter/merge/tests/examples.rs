@@ -1,5 +1,7 @@
 //! Examples of merging, with expected values worked out in advance.
 
+use tollgate_limit::{Algorithm, MAX_LOG_LIMIT, Mode, Nanos, Rule, series::clock_offset};
+
 use super::{
     Foreign, Node, SLICE, START, SeriesRef, UNIT, UNIX_ORIGIN, WINDOW, cost, fixed, leaky_bucket,
     length, log, merge_all, permits, sliding, summed, token_bucket, window,
@@ -7,10 +9,6 @@ use super::{
 use crate::{
     algorithm::OwnedCounter,
     counter::{ClockReading, decide, merge, refund_by_position},
-    rule::{Algorithm, MAX_LOG_LIMIT, Rule},
-    series::clock_offset,
-    units::Nanos,
-    verdict::Mode,
 };
 
 #[test]

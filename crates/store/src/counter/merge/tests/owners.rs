@@ -1,13 +1,10 @@
 //! Compares buckets with successive or concurrent owners against one bucket that receives every charge.
 
 use proptest::{prelude::*, sample::Index};
+use tollgate_limit::{Algorithm, Nanos, Rule, TokenBucket};
 
 use super::{Node, START, Sent, UNIT, cost, leaky_bucket, token_bucket, window};
-use crate::{
-    counter::refund_by_position,
-    rule::{Algorithm, Rule, TokenBucket},
-    units::Nanos,
-};
+use crate::counter::refund_by_position;
 
 /// The most series that a deciding store holds without compacting.
 const MAX_WRITERS: usize = 8;

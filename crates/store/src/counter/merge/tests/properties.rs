@@ -1,6 +1,10 @@
 //! Properties of merging under arbitrary charges, refunds and delivery orders.
 
 use proptest::prelude::*;
+use tollgate_limit::{
+    Algorithm, Nanos, Rule,
+    series::{SeriesUpdate, SeriesWords},
+};
 
 use super::{
     Foreign, Node, SLICE, START, Sent, SeriesRef, UNIX_ORIGIN, WINDOW, empty_total, leaky_bucket,
@@ -9,9 +13,6 @@ use super::{
 use crate::{
     algorithm::admission::Usage as _,
     counter::{ClockReading, merge},
-    rule::{Algorithm, Rule},
-    series::{SeriesUpdate, SeriesWords},
-    units::Nanos,
 };
 
 #[derive(Clone, Debug)]

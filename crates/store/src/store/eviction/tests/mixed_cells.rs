@@ -3,22 +3,17 @@
 use std::collections::HashMap;
 
 use proptest::prelude::*;
+use tollgate_limit::{
+    Algorithm, Alignment, Ask, Ban, Change, Concurrency, FixedWindow, KeyHash, LeakyBucket, Mode,
+    Nanos, Outcome, Reason, Rule, SlidingLog, TokenBucket,
+};
 
 use super::{EvictionClass, recovery};
-use crate::{
-    key::KeyHash,
-    rule::{
-        Algorithm, Alignment, Ban, Concurrency, FixedWindow, LeakyBucket, Rule, SlidingLog,
-        TokenBucket,
-    },
-    store::{
-        Ask, Change, adjust,
-        cell::{self, Role},
-        shard::Shard,
-        tests::{BUDGET, NOW, key_in_shard, one, refund_at, rule, window},
-    },
-    units::Nanos,
-    verdict::{Mode, Outcome, Reason},
+use crate::store::{
+    adjust,
+    cell::{self, Role},
+    shard::Shard,
+    tests::{BUDGET, NOW, key_in_shard, one, refund_at, rule, window},
 };
 
 /// A key, and the `meta` and window words that distinguish its cells.

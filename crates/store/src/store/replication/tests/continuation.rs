@@ -1,14 +1,13 @@
 //! A counter keeps one series through handoffs and failures, and its counts stay exact.
 
+use tollgate_limit::series::Body;
+
 use super::*;
-use crate::{
-    series::Body,
-    store::{
-        ClusterState,
-        cell::{CounterId, Part},
-        replication::{export, merge_series},
-        shard::Shard,
-    },
+use crate::store::{
+    ClusterState,
+    cell::{CounterId, Part},
+    replication::{export, merge_series},
+    shard::Shard,
 };
 
 const YEAR_MS: u64 = 365 * DAY * 1_000;

@@ -2,9 +2,9 @@
 //! stores report the same usage.
 
 use proptest::{prelude::*, sample::Index};
+use tollgate_limit::{Alignment, Concurrency, FixedWindow, LeakyBucket, SlidingLog, TokenBucket};
 
 use super::*;
-use crate::rule::{Alignment, Concurrency, FixedWindow, LeakyBucket, SlidingLog, TokenBucket};
 
 const STORES: u64 = 3;
 const KEYS: u64 = 2;

@@ -1,11 +1,11 @@
 //! Arbitrary and forged series cause no panic and break no bound.
 
 use proptest::prelude::*;
+use tollgate_limit::series::{Body, CounterKind, WriterId};
 
 use super::*;
 use crate::{
     algorithm::bucket::merge::encoding::MAX_OTHER_WRITERS,
-    series::{Body, CounterKind, WriterId},
     store::{replication::fold::MAX_SERIES, tests::properties::algorithms},
 };
 

@@ -45,8 +45,8 @@ fn a_refund_by_another_store_survives_repeated_merges() {
 
 #[test]
 fn a_refund_lasts_as_long_as_the_charge_that_it_cancels_in_a_slow_bucket() {
-    let second = crate::Window::new(Nanos::from_millis(1_000)).unwrap();
-    let bucket = Algorithm::TokenBucket(crate::TokenBucket::new(1, second, 100));
+    let second = tollgate_limit::Window::new(Nanos::from_millis(1_000)).unwrap();
+    let bucket = Algorithm::TokenBucket(tollgate_limit::TokenBucket::new(1, second, 100));
     let ask = ask(key(1), bucket.into(), 60);
     let (charger, owner) = (store_of(1), store_of(2));
     charger.decide(NOW, &ask, Mode::Consume);

@@ -1,13 +1,14 @@
 //! A counter takes no more memory after a restart or a handoff, and keeps its limit and its slice boundaries.
 
-use super::*;
-use crate::{
+use tollgate_limit::{
+    MAX_UNITS,
     series::{Body, WriterId},
-    store::{
-        ClusterState,
-        cell::{CounterId, Part},
-    },
-    units::MAX_UNITS,
+};
+
+use super::*;
+use crate::store::{
+    ClusterState,
+    cell::{CounterId, Part},
 };
 
 const MONTH_MS: u64 = 30 * DAY * 1_000;

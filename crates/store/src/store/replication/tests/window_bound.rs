@@ -1,12 +1,12 @@
 //! The default sliding window beside a `sliding-log` on the same input: it never counts less (P1), and wastes little.
 
 use proptest::{prelude::*, sample::Index, test_runner::RngSeed};
+use tollgate_limit::{MAX_SLICES, SlidingLog};
 
 use super::{
     continuation::{fail_over, first_holder, hand_off, member, settle},
     *,
 };
-use crate::rule::{MAX_SLICES, SlidingLog};
 
 const WINDOW: u64 = 60 * SECOND;
 const LIMITS: [u64; 4] = [1, 5, 100, 1_000];
