@@ -25,7 +25,7 @@ use tollgate_limit::{
 
 pub(crate) use self::operator::FakeOperator;
 use crate::{
-    PauseTarget, RequestChecker, Tap,
+    PauseTarget, Tap,
     header_families::HeaderFamilies,
     limiter::{Acted, Checker},
 };
@@ -457,7 +457,7 @@ impl Checker for FakeChecker {
         StatusCode::SERVICE_UNAVAILABLE
     }
 
-    fn request_checker(&self) -> Option<&dyn RequestChecker> {
-        None
-    }
+    fn count_unchecked(&self, _requests: u32) {}
+
+    fn count_undelivered(&self, _adjustments: u32) {}
 }

@@ -32,6 +32,10 @@ use http::{Response, StatusCode, Version};
 pub use self::config::HttpConfig;
 #[cfg(test)]
 pub(crate) use self::response::decision::write_limit_members;
+pub(crate) use self::routes::check_request::{
+    FIELDS, REPORT,
+    client_protocol::{render_response, start_request},
+};
 #[cfg(feature = "http")]
 pub use self::{dispatch::Http, server::Multiplexed};
 use self::{

@@ -49,7 +49,7 @@ pub mod redis;
 mod refunds;
 mod refusal;
 mod repeated_member;
-mod request_checker;
+
 mod tap;
 mod token;
 
@@ -74,7 +74,6 @@ pub use self::{
     },
     refusal::RefusalStyle,
     repeated_member::repeated_member,
-    request_checker::{RequestChecker, StartedRequest},
     tap::{Tap, TapQuery, TappedCheck, TappedChecks, TappedLimit},
     token::{Grant, Role, TokenSet},
     token::{Token, TokenError},

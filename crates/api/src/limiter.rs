@@ -14,7 +14,6 @@ use crate::{
     header_families::HeaderFamilies,
     operator::{CounterError, CounterView, Switches},
     refusal::RefusalStyle,
-    request_checker::RequestChecker,
     tap::{Source, Tap},
 };
 
@@ -106,8 +105,11 @@ pub trait Checker: Send + Sync + 'static {
     /// How the policy's refusals are shown to end users, if it has a message or a page.
     fn refusal_style(&self, policy: &str) -> Option<Arc<RefusalStyle>>;
 
-    /// What decides the HTTP requests that the Rust middleware describes, if this limiter can.
-    fn request_checker(&self) -> Option<&dyn RequestChecker>;
+    /// Records that a client admitted this many requests without a check.
+    fn count_unchecked(&self, requests: u32);
+
+    /// Records that a client gave up on this many refunds and settlements.
+    fn count_undelivered(&self, adjustments: u32);
 
     /// The header families of a policy's responses. The empty name selects those of inline limits.
     fn headers(&self, policy: &str) -> HeaderFamilies;

@@ -106,12 +106,6 @@ pub trait Operator: Send + Sync + 'static {
     /// Asks every member for its recent refusals of these counters.
     fn cluster_refusals(&self, keys: Vec<KeyHash>) -> BoxFuture<'_, ClusterRefusals>;
 
-    /// Records that a client admitted this many requests without a check.
-    fn count_unchecked(&self, requests: u32);
-
-    /// Records that a client gave up on this many refunds and settlements.
-    fn count_undelivered(&self, adjustments: u32);
-
     /// Publishes an operator's change. `data` is called only if events are on.
     fn audit(&self, data: &dyn Fn() -> Value);
 

@@ -27,7 +27,7 @@ use http::StatusCode;
 use parking_lot::Mutex;
 use tollgate_api::{
     Acted, Checker, CounterError, CounterView, HeaderFamilies, IdentifiedCounter, PauseTarget,
-    RefusalStyle, RequestChecker, Switches, Tap,
+    RefusalStyle, Switches, Tap,
     front_end::{Counting, DirectLimiter},
 };
 use tollgate_config::{
@@ -383,8 +383,17 @@ impl Checker for NodeAdapter {
         self.policies.refusal_style(policy)
     }
 
-    fn request_checker(&self) -> Option<&dyn RequestChecker> {
-        Some(self)
+    fn count_unchecked(&self, requests: u32) {
+        self.unchecked.lock().add(self.node.now(), requests.into());
+        if let Some(events) = self.events.get() {
+            events.count_unchecked(requests.into());
+        }
+    }
+
+    fn count_undelivered(&self, adjustments: u32) {
+        if let Some(events) = self.events.get() {
+            events.count_undelivered(adjustments.into());
+        }
     }
 
     fn headers(&self, policy: &str) -> HeaderFamilies {

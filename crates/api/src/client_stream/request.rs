@@ -23,6 +23,7 @@ use super::{
 };
 use crate::{
     fault::{Fault, UNITS},
+    http::start_request,
     limiter::{Acted, Checker, submit},
     pause, receipts,
     refunds::RefundSupport,
@@ -307,10 +308,6 @@ impl<L: Checker> Handler<'_, L> {
         status: Option<u16>,
         partial: Option<PartialRequest<'_>>,
     ) -> Result<Started, client::Fault> {
-        let checker = self
-            .limiter
-            .request_checker()
-            .ok_or_else(unsupported_request)?;
         if check.peek {
             return Err(bad_request(Fault::new("peek", "true", "a cost of 0")));
         }
@@ -329,7 +326,8 @@ impl<L: Checker> Handler<'_, L> {
         };
         let accepts_html = accepts_html(http);
         let request = (http, status, partial);
-        let started = checker.start_request(
+        let started = start_request(
+            self.limiter,
             self.now,
             &check.subject,
             inline,

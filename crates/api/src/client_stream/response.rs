@@ -9,9 +9,9 @@ use tollgate_wire::{
 
 use crate::{
     fault::{Cause, Fault},
+    http::{FIELDS, REPORT, render_response},
     limiter::Checker,
     receipts::ReceiptSealer,
-    request_checker::{FIELDS, REPORT},
 };
 
 /// The result of one request.
@@ -93,11 +93,9 @@ impl Response {
                 })
             }
             Self::Http(http) => frame::put_versioned(output, HTTP_REQUEST_VERSION, id, |body| {
-                // The request started, so the limiter has a request checker.
-                let checker = limiter.request_checker().ok_or(CodecError::Malformed)?;
                 let outcome = http.outcome.as_ref().map_err(String::as_str);
                 let mut response =
-                    checker.render_response(outcome, &http.policy, http.accepts_html);
+                    render_response(limiter, outcome, &http.policy, http.accepts_html);
                 for (name, value) in [(&REPORT, &http.wanted_reports), (&FIELDS, &http.fields)] {
                     if let Some(value) = value.as_ref().and_then(|it| it.to_str().ok()) {
                         response.headers.extend([name.as_str(), "\n", value, "\n"]);

@@ -240,10 +240,6 @@ impl Operator for FakeOperator {
         Box::pin(async { ClusterRefusals::default() })
     }
 
-    fn count_unchecked(&self, _requests: u32) {}
-
-    fn count_undelivered(&self, _adjustments: u32) {}
-
     fn audit(&self, _data: &dyn Fn() -> Value) {}
 
     fn set_overrides(

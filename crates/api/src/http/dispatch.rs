@@ -272,7 +272,7 @@ impl<C: Checker, O: Operator> Http<C, O> {
                 let (body, timeout) = (request.into_body(), shared.config.body_timeout);
                 return Ok(Dispatch::boxed(withdrawal::ask_to_resend(body, timeout)));
             }
-            unchecked::report(&*shared.operator, endpoint, request.headers());
+            unchecked::report(&*shared.checker, endpoint, request.headers());
         }
         Ok(self.choose_handler(endpoint, caller, request, on_close))
     }

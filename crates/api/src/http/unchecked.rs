@@ -6,7 +6,7 @@ use http::{HeaderMap, HeaderName};
 use super::request::has_header;
 use crate::{
     endpoint::{Endpoint, MAX_UNCHECKED},
-    operator::Operator,
+    limiter::Checker,
 };
 
 static UNCHECKED: HeaderName = HeaderName::from_static("tollgate-unchecked");
@@ -14,15 +14,15 @@ static UNDELIVERED: HeaderName = HeaderName::from_static("tollgate-undelivered")
 
 /// Passes on the counts of an authorized request, if it has any.
 #[inline]
-pub(super) fn report(operator: &impl Operator, endpoint: Endpoint, headers: &HeaderMap) {
+pub(super) fn report(checker: &impl Checker, endpoint: Endpoint, headers: &HeaderMap) {
     if (has_header(headers, &UNCHECKED) || has_header(headers, &UNDELIVERED))
         && endpoint.takes_unchecked_count()
     {
         if let Some(count) = count(headers, &UNCHECKED) {
-            operator.count_unchecked(count);
+            checker.count_unchecked(count);
         }
         if let Some(count) = count(headers, &UNDELIVERED) {
-            operator.count_undelivered(count);
+            checker.count_undelivered(count);
         }
     }
 }

@@ -193,19 +193,6 @@ impl Operator for NodeAdapter {
         })
     }
 
-    fn count_unchecked(&self, requests: u32) {
-        self.unchecked.lock().add(self.node.now(), requests.into());
-        if let Some(events) = self.events.get() {
-            events.count_unchecked(requests.into());
-        }
-    }
-
-    fn count_undelivered(&self, adjustments: u32) {
-        if let Some(events) = self.events.get() {
-            events.count_undelivered(adjustments.into());
-        }
-    }
-
     fn audit(&self, data: &dyn Fn() -> Value) {
         if let Some(events) = self.events.get() {
             events.audit(&data());

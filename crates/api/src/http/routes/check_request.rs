@@ -6,7 +6,7 @@
 //!
 //! Invariant: no value that an end user on a public address chooses can cause an error response.
 
-mod client_protocol;
+pub(in crate::http) mod client_protocol;
 mod fields;
 mod start;
 
@@ -29,6 +29,7 @@ use tollgate_limit::{
     AttributeRules, Attributes, Checking, Cost, DecidedCheck, Duty, Limit, MAX_ATTRIBUTES, Nanos,
     Policy, Reading, client_address, header_text, is_private, parse_address,
 };
+use tollgate_wire::client::FIELDS_HEADER;
 
 use self::start::Unstarted;
 use crate::{
@@ -51,10 +52,13 @@ use crate::{
     limiter::Checker,
     refunds::RefundSupport,
     refusal::{Grounds, Notice, RefusalStyle, accepts_html},
-    request_checker::{FIELDS, REPORT},
     tap::Source,
 };
 
+/// The response header that lists the parts of a request that its check reads.
+pub(crate) static FIELDS: HeaderName = HeaderName::from_static(FIELDS_HEADER);
+/// The response header that lists the reports for which limits wait. In a call, it announces support for refunds.
+pub(crate) static REPORT: HeaderName = HeaderName::from_static("tollgate-report");
 const EXAMPLE: &str =
     "a JSON object such as {\"peer\": \"203.0.113.7\", \"method\": \"GET\", \"target\": \"/\"}";
 /// The request header in which middleware says how its framework reads requests.

@@ -26,7 +26,7 @@ use tollgate_limit::{
 use tollgate_store::{Store, StoreConfig};
 
 use crate::{
-    PauseTarget, RefusalStyle, RequestChecker, Tap,
+    PauseTarget, RefusalStyle, Tap,
     fakes::{FakeOperator, node},
     front_end::{Origin, Reach},
     header_families::HeaderFamilies,
@@ -181,9 +181,9 @@ impl Checker for Entry {
         None
     }
 
-    fn request_checker(&self) -> Option<&dyn RequestChecker> {
-        None
-    }
+    fn count_unchecked(&self, _requests: u32) {}
+
+    fn count_undelivered(&self, _adjustments: u32) {}
 }
 
 struct Cluster {

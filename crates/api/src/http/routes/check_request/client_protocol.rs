@@ -6,94 +6,89 @@ use http::header;
 use tollgate_limit::{CheckError, Cost, Counted, DecidedCheck, Limit, Nanos, Reading};
 use tollgate_wire::client::{Fault, FaultKind, HttpRequest, HttpResponse, PartialRequest, Subject};
 
-use super::{DescribedRequest, Fields, Text, Unstarted, respond};
-use crate::{
-    endpoint::MAX_UNCHECKED,
-    http::withdrawal::OnClose,
-    limiter::Checker,
-    operator::Operator,
-    request_checker::{RequestChecker, StartedRequest},
-};
+use super::{DescribedRequest, Fields, Text, Unstarted, respond, start::StartedRequest};
+use crate::{endpoint::MAX_UNCHECKED, http::withdrawal::OnClose, limiter::Checker};
 
-impl<N: Checker + Operator> RequestChecker for N {
-    fn start_request(
-        &self,
-        now: Nanos,
-        subject: &Subject<'_>,
-        inline: Option<Arc<Limit>>,
-        cost: Cost,
-        (http, status, partial): (&HttpRequest<'_>, Option<u16>, Option<PartialRequest<'_>>),
-    ) -> Result<StartedRequest, Fault> {
-        let request = describe(subject, cost, http, status, partial).map_err(bad_request)?;
-        let reading = Some(Reading::parse(http.reading));
-        let started = request.start(self, now, inline, reading, None);
-        let mut started = started.map_err(|unstarted| match unstarted {
-            Unstarted::Miswired(fault) => bad_request(fault),
-            Unstarted::Incomplete(list) => PartialRequest::incomplete(list),
-        })?;
-        // Middleware of 0.10.0 would pass the header on to the end user.
-        started.fields.take_if(|_| partial.is_none());
-        match &started.checked {
-            Err(CheckError::UnknownPolicy { name }) if self.lacks_policy_files() => {
-                return Err(Fault {
-                    kind: FaultKind::Unavailable,
-                    field: Some("policy".to_owned()),
-                    message: format!(
-                        "`{name:.64}` is not loaded, and may be in a file that this node rejected"
-                    ),
-                });
+/// Derives the request's attributes and starts its check. `inline` is the subject's limit, if it has one.
+/// With a status, the call is the report of a response. After a fault, no check was attempted.
+pub(crate) fn start_request(
+    checker: &impl Checker,
+    now: Nanos,
+    subject: &Subject<'_>,
+    inline: Option<Arc<Limit>>,
+    cost: Cost,
+    (http, status, partial): (&HttpRequest<'_>, Option<u16>, Option<PartialRequest<'_>>),
+) -> Result<StartedRequest, Fault> {
+    let request = describe(subject, cost, http, status, partial).map_err(bad_request)?;
+    let reading = Some(Reading::parse(http.reading));
+    let started = request.start(checker, now, inline, reading, None);
+    let mut started = started.map_err(|unstarted| match unstarted {
+        Unstarted::Miswired(fault) => bad_request(fault),
+        Unstarted::Incomplete(list) => PartialRequest::incomplete(list),
+    })?;
+    // Middleware of 0.10.0 would pass the header on to the end user.
+    started.fields.take_if(|_| partial.is_none());
+    match &started.checked {
+        Err(CheckError::UnknownPolicy { name }) if checker.lacks_policy_files() => {
+            return Err(Fault {
+                kind: FaultKind::Unavailable,
+                field: Some("policy".to_owned()),
+                message: format!(
+                    "`{name:.64}` is not loaded, and may be in a file that this node rejected"
+                ),
+            });
+        }
+        // After a fault, the client reports its count again.
+        Err(error) if error.faulty_attribute().is_none() => {}
+        Ok(_) | Err(_) => {
+            if http.unchecked > 0 {
+                checker.count_unchecked(http.unchecked.min(MAX_UNCHECKED));
             }
-            // After a fault, the client reports its count again.
-            Err(error) if error.faulty_attribute().is_none() => {}
-            Ok(_) | Err(_) => {
-                if http.unchecked > 0 {
-                    self.count_unchecked(http.unchecked.min(MAX_UNCHECKED));
-                }
-                if let Some(count) = http.undelivered() {
-                    self.count_undelivered(count.min(MAX_UNCHECKED));
-                }
+            if let Some(count) = http.undelivered() {
+                checker.count_undelivered(count.min(MAX_UNCHECKED));
             }
         }
-        Ok(started)
     }
+    Ok(started)
+}
 
-    fn render_response(
-        &self,
-        outcome: Result<&DecidedCheck, &str>,
-        policy: &str,
-        accepts_html: bool,
-    ) -> HttpResponse {
-        let now = Checker::now(self);
-        let response = respond(
-            self,
-            outcome,
-            policy,
-            &|| accepts_html,
-            now,
-            OnClose::default(),
-        );
-        let (head, body) = response.into_parts();
-        let mut headers = String::new();
-        for (name, value) in &head.headers {
-            if name != header::CONTENT_TYPE {
-                headers.extend([
-                    name.as_str(),
-                    "\n",
-                    value.to_str().unwrap_or_default(),
-                    "\n",
-                ]);
-            }
+/// The response for a decision, or else for the name of an invalid attribute.
+pub(crate) fn render_response(
+    checker: &impl Checker,
+    outcome: Result<&DecidedCheck, &str>,
+    policy: &str,
+    accepts_html: bool,
+) -> HttpResponse {
+    let now = checker.now();
+    let response = respond(
+        checker,
+        outcome,
+        policy,
+        &|| accepts_html,
+        now,
+        OnClose::default(),
+    );
+    let (head, body) = response.into_parts();
+    let mut headers = String::new();
+    for (name, value) in &head.headers {
+        if name != header::CONTENT_TYPE {
+            headers.extend([
+                name.as_str(),
+                "\n",
+                value.to_str().unwrap_or_default(),
+                "\n",
+            ]);
         }
-        let mut limits = outcome.iter().flat_map(|decision| &decision.limits);
-        HttpResponse {
-            status: head.status.as_u16(),
-            headers,
-            refusal: match head.status.is_success() {
-                true => String::new(),
-                false => String::from_utf8_lossy(&body.into_bytes()).into_owned(),
-            },
-            counts_failures: limits.any(|check| check.limit.counted() != Counted::Requests),
-        }
+    }
+    let mut limits = outcome.iter().flat_map(|decision| &decision.limits);
+    HttpResponse {
+        status: head.status.as_u16(),
+        headers,
+        refusal: match head.status.is_success() {
+            true => String::new(),
+            false => String::from_utf8_lossy(&body.into_bytes()).into_owned(),
+        },
+        counts_failures: limits.any(|check| check.limit.counted() != Counted::Requests),
     }
 }
 

@@ -13,8 +13,18 @@ use crate::{
     fault::Fault,
     http::routes::forward_auth::wanted_attributes,
     limiter::{Checker, submit},
-    request_checker::StartedRequest,
 };
+
+/// A request's check, and the headers that its middleware gets besides the decision.
+#[derive(Debug)]
+pub(crate) struct StartedRequest {
+    pub(crate) checked: Result<Checking, CheckError>,
+    pub(crate) warning: Option<HeaderValue>,
+    /// The value of [`REPORT`], if the policy takes reports.
+    pub(crate) wanted_reports: Option<HeaderValue>,
+    /// The value of [`FIELDS`], unless the caller has it.
+    pub(crate) fields: Option<HeaderValue>,
+}
 
 /// Why nothing was charged.
 pub(super) enum Unstarted {
