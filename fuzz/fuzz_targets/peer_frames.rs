@@ -10,7 +10,7 @@ use tollgate_wire::{
     frame::{self, MAX_PEER_FRAME},
     identity::Identity,
     peer::{self, MemberStatus, Request},
-    relay::Relayed,
+    detour::Relayed,
     replica::{
         self, Delivery,
         tokens::{TokenDelivery, TokenOrder},

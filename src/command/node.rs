@@ -1,12 +1,9 @@
-//! `tollgate node`: gives a node its arguments, signals, allocator and log. `tollgate-embedded` assembles it.
+//! `tollgate node`: gives a node its arguments, signals, allocator and log. `tollgate-server` assembles it.
 
 mod process;
 
 use tollgate_config::NodeSettings;
-use tollgate_embedded::{
-    StartError,
-    assembly::{Runtimes, Startup},
-};
+use tollgate_server::{Runtimes, StartError, Startup};
 
 use super::{
     Exit, Failure,

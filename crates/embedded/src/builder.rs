@@ -3,8 +3,9 @@
 use std::{fmt, net::SocketAddr, path::PathBuf};
 
 use tollgate_config::{ConfigError, Embedding, NodeOverrides, NodeSettings};
+use tollgate_server::ABSENT_SETTINGS;
 
-use crate::{Node, StartError, assembly::ABSENT_SETTINGS};
+use crate::{Node, StartError};
 
 /// Configures and starts a [`Node`].
 ///

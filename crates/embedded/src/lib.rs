@@ -16,7 +16,7 @@
 //! ```
 //!
 //! The crate installs no signal handler, allocator, log subscriber or rustls provider, and never exits the process. It
-//! logs with `tracing`, under the targets of `tollgate node`, which is built on it.
+//! logs with `tracing`, under the targets of `tollgate node`.
 //!
 //! # Features
 //!
@@ -33,30 +33,14 @@
 //! | `traces` | Trace export over OTLP |
 
 #![warn(missing_docs, clippy::missing_errors_doc, clippy::missing_panics_doc)]
-#![cfg_attr(
-    not(feature = "default"),
-    allow(dead_code, unused_imports, reason = "the full build reports these")
-)]
 
-mod adapter;
-#[doc(hidden)]
-pub mod assembly;
 mod builder;
-mod cgroup;
-mod cpu_limit;
-mod error;
-#[cfg(feature = "all-protocols")]
-mod http3;
 mod local_calls;
 mod node;
-mod reload;
-#[cfg(feature = "traces")]
-mod traces;
 mod warning_log;
-#[doc(hidden)]
-pub mod warnings;
 
 pub use tollgate_config::ConfigError;
 pub use tollgate_ratelimit as client;
+pub use tollgate_server::StartError;
 
-pub use self::{builder::Builder, error::StartError, node::Node};
+pub use self::{builder::Builder, node::Node};

@@ -12,9 +12,8 @@ use tokio::{
 };
 use tollgate_api::{LocalCall, Operator as _, PendingCall, Readiness};
 use tollgate_ratelimit::{Check, CheckError, local::Reply};
+use tollgate_server::{NodeAdapter, Running};
 use tollgate_wire::client::{Request, Response};
-
-use crate::{adapter::NodeAdapter, assembly::Running};
 
 /// The most calls that wait for peers. Further ones start later, because in a flood their deadlines would pass in the
 /// node's queues.

@@ -15,15 +15,11 @@ use tollgate_ratelimit::{
     Check, CheckError, Client,
     local::{LocalNode, Reply},
 };
+use tollgate_server::{Runtimes, Startup};
 use tollgate_wire::client::Request;
 use tracing::error;
 
-use crate::{
-    StartError,
-    assembly::{Runtimes, Startup},
-    local_calls::LocalCalls,
-    warning_log::log_warnings,
-};
+use crate::{StartError, local_calls::LocalCalls, warning_log::log_warnings};
 
 /// How long a stopped node waits for its helper threads, which may hang in a read.
 const THREAD_TIMEOUT: Duration = Duration::from_secs(1);
@@ -55,10 +51,11 @@ impl Node {
             stop,
             thread: Some(thread),
         };
-        let panicked = |_closed| StartError::system("the node's thread panicked");
+        let panicked = |_closed| StartError::System("the node's thread panicked".to_owned());
         let calls = starting.await.map_err(panicked)??;
         let host = Arc::new(Host { calls, thread });
-        let client = Client::local(Arc::clone(&host) as _).map_err(StartError::system)?;
+        let client = Client::local(Arc::clone(&host) as _);
+        let client = client.map_err(|error| StartError::System(error.to_string()))?;
         Ok(Self { client, host })
     }
 

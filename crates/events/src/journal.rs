@@ -12,7 +12,7 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use tollgate_storage::{Log, OpenError};
+use tollgate_disk::{Log, OpenError};
 use tracing::warn;
 
 use crate::{

@@ -10,7 +10,6 @@
 //!
 //! Internal to Tollgate: any release may change this crate. Use `tollgate-ratelimit` or `tollgate-embedded`.
 
-#![doc(hidden)]
 #![cfg_attr(
     not(all(feature = "usage", feature = "writer")),
     allow(dead_code, reason = "the full build reports it")

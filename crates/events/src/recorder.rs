@@ -9,7 +9,7 @@ use std::{
 };
 
 use tollgate_config::EventType;
-use tollgate_storage::OpenError;
+use tollgate_disk::OpenError;
 
 use crate::{
     Events, JOURNAL_FOLDER,

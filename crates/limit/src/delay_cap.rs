@@ -8,10 +8,10 @@
 use smallvec::SmallVec;
 
 use crate::{
-    decided_check::DecidedCheck,
+    check_request::Turn,
+    decision::DecidedCheck,
     key::KeyHash,
     policy::{Decider, LimitCheck, LimitRole},
-    question::Turn,
     rule::{Algorithm, LeakyBucket},
     units::{Cost, Nanos},
     verdict::{Outcome, Reason},

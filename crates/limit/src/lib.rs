@@ -31,15 +31,15 @@
 
 mod calendar;
 mod call;
+mod check_request;
 mod counter_request;
-mod decided_check;
+mod decision;
 mod delay_cap;
 mod direct_counter;
 mod header_rules;
 mod ids;
 mod key;
 mod policy;
-mod question;
 mod receipt;
 mod request;
 mod rule;
@@ -55,8 +55,9 @@ mod verdict;
 pub use self::{
     calendar::{CalendarUnit, PeriodStart, TimeZone, epoch_window_at, window_at},
     call::CallKind,
+    check_request::{CallerTimeout, Question, Subject, TraceContext, Turn},
     counter_request::{Ask, Change, MAX_PAUSE, PauseError},
-    decided_check::{Checking, DecidedCheck, UnlimitedUsage},
+    decision::{Checking, DecidedCheck, UnlimitedUsage},
     delay_cap::DelayCap,
     direct_counter::{CounterOperation, CounterState, DirectCounter, KeySpace},
     header_rules::{MAX_HEADER_INTEGER, header_window},
@@ -85,7 +86,6 @@ pub use self::{
             TierNumber, TierTable,
         },
     },
-    question::{CallerTimeout, Question, Subject, TraceContext, Turn},
     receipt::{
         Action, ActionError, ActualCosts, AmendedLimit, Charge, Ending, Receipt, ReceiptItem,
         ReceiptItems,

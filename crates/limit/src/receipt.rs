@@ -12,14 +12,14 @@ use thiserror::Error;
 
 pub use self::usage_item::UsageItem;
 use crate::{
-    decided_check::DecidedCheck,
+    check_request::CallerTimeout,
+    decision::DecidedCheck,
     ids::{CheckId, NodeId},
     key::{KeyHash, LimitId},
     policy::{
         ChargedAt, LimitCheck, Policies,
         spec::{CostSource, Counted},
     },
-    question::CallerTimeout,
     rule::{Algorithm, Rule},
     tenant::Tenant,
     units::{Cost, Nanos},

@@ -3,7 +3,7 @@
 //! Startup validates all configuration, binds the ports, starts the node, waits briefly for its peers, and
 //! only then serves clients. Each part that a Cargo feature can leave out is a module, with a stand-in in `absent`.
 
-mod absent;
+pub(crate) mod absent;
 mod address_watch;
 #[cfg(feature = "events")]
 mod events;
@@ -44,13 +44,13 @@ use self::{
     traces::Traces,
 };
 pub use self::{running::Running, runtimes::Runtimes};
-pub use crate::adapter::DroppedLogLines;
+
 #[cfg(feature = "traces")]
 use crate::traces;
 use crate::{
     StartError,
-    adapter::{NodeAdapter, require_no_meter},
     reload::{TlsListeners, Watcher, watch_files},
+    service::{DroppedLogLines, NodeAdapter, require_no_meter},
     warnings::durability::Durability,
 };
 

@@ -26,7 +26,7 @@ use tollgate_node::transport::Http3Connection;
 use tracing::debug;
 
 use self::bounded::{BoundedConnection, BoundedStream};
-use crate::adapter::NodeAdapter;
+use crate::service::NodeAdapter;
 
 /// The most concurrent requests of one connection.
 const MAX_STREAMS: u16 = 128;

@@ -31,7 +31,7 @@ use self::{
     tokens::TokenSource,
 };
 pub(crate) use self::{listener_tls::TlsListeners, watcher::Watcher};
-use crate::adapter::NodeAdapter;
+use crate::service::NodeAdapter;
 
 /// The polling interval while the files are unchanged.
 const POLL_INTERVAL: Duration = Duration::from_millis(750);

@@ -70,7 +70,7 @@ impl fmt::Debug for LogLosses {
 
 /// A running node, with the state that the front ends need beside it.
 #[derive(Debug)]
-pub(crate) struct NodeAdapter {
+pub struct NodeAdapter {
     node: Arc<Node>,
     policies: ActivePolicies,
     certificates: ActiveCertificate,

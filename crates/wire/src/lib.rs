@@ -14,13 +14,13 @@
 
 pub mod client;
 mod codec;
+pub mod detour;
 pub mod frame;
 pub mod identity;
 pub mod limit_ids;
 pub mod name;
 pub mod peer;
 pub mod receipt;
-pub mod relay;
 pub mod replica;
 mod rule;
 mod verdict;

@@ -20,10 +20,10 @@ use tokio::{
 };
 use tollgate_api::ClusterWarnings;
 use tollgate_config::ClientTls;
-use tollgate_embedded::warnings::policy_fingerprints;
 use tollgate_limit::{Nanos, Policy};
 use tollgate_logs::format::{Table, printable};
 use tollgate_node::{Clock as _, TokioClock};
+use tollgate_server::policy_fingerprints;
 
 use super::{
     clients::{Client, Inventor},

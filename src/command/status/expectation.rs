@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, path::Path};
 
 use tollgate_api::{ClusterWarnings, LimitChange, LimitOutline, WarningKind, body::ClusterBody};
 
-use tollgate_embedded::warnings::policy_fingerprints;
+use tollgate_server::policy_fingerprints;
 
 use crate::command::{Failure, policies};
 

@@ -10,8 +10,8 @@ use std::{
 
 use flate2::read::GzDecoder;
 use serde_json::{Value, json};
+use tollgate_disk::Log;
 use tollgate_limit::{CounterKind, Rule};
-use tollgate_storage::Log;
 use tollgate_store::{Store, StoreConfig};
 use tollgate_wire::replica::saved::Record;
 

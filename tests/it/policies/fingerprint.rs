@@ -7,8 +7,8 @@
 use std::path::{Path, PathBuf};
 
 use tollgate_config::PolicyFile;
-use tollgate_embedded::warnings::policy_fingerprints;
 use tollgate_limit::HashKey;
+use tollgate_server::policy_fingerprints;
 
 /// `policies` in 0.10.0's `/v1/cluster`.
 const WHOLE_FILE: &str = "dd52ab30a97f635c";

@@ -68,10 +68,10 @@ const EDGES: [(&str, &[&str]); 16] = [
     ("crates/cluster", &["limit", "wire"]),
     ("crates/tls", &["wire"]),
     ("crates/node", &["limit", "wire", "cluster", "tls"]),
-    ("crates/storage", &[]),
+    ("crates/disk", &[]),
     ("crates/envoy", &[]),
     ("crates/logs", &["limit"]),
-    ("crates/no-schema", &[]),
+    ("crates/api/no-schema", &[]),
     (
         "crates/api",
         &["limit", "wire", "cluster", "envoy", "no-schema"],

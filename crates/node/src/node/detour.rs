@@ -10,7 +10,7 @@ use std::sync::Arc;
 use quinn::RecvStream;
 use rand::{rngs::StdRng, seq::IteratorRandom as _};
 use tollgate_limit::{Nanos, NodeId};
-use tollgate_wire::relay::{Hop, Relayed};
+use tollgate_wire::detour::{Hop, Relayed};
 
 use super::monitor::{OVERDUE_AFTER, Peer};
 use crate::{

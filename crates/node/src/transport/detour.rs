@@ -27,7 +27,7 @@ use quinn::{
 };
 use tokio::sync::mpsc;
 use tollgate_limit::{Nanos, NodeId};
-use tollgate_wire::relay::{self, Hop, Relayed};
+use tollgate_wire::detour::{self, Hop, Relayed};
 
 use super::peer_protocol;
 use crate::clock::{Clock as _, TokioClock};
@@ -287,7 +287,7 @@ pub(crate) struct Tunnel {
 impl Tunnel {
     /// Opens a tunnel on a dialled connection. Returns `None` if the remote node's release is too old to relay.
     pub(crate) fn open(remote_node: NodeId, connection: Connection) -> Option<Self> {
-        if !peer_protocol(&connection)?.supports(relay::VERSION) {
+        if !peer_protocol(&connection)?.supports(detour::VERSION) {
             return None;
         }
         let remote_address = connection.remote_address();

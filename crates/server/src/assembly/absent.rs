@@ -4,7 +4,7 @@
 
 use tollgate_config::AbsentSetting;
 
-pub(crate) const ABSENT_SETTINGS: &[AbsentSetting] = &[
+pub const ABSENT_SETTINGS: &[AbsentSetting] = &[
     #[cfg(not(feature = "http"))]
     AbsentSetting {
         name: "http",

@@ -11,7 +11,7 @@ use tollgate_config::{QuicSettings, own_address};
 use tollgate_node::Node;
 use tracing::warn;
 
-use crate::adapter::NodeAdapter;
+use crate::service::NodeAdapter;
 
 const PERIOD: Duration = Duration::from_secs(3);
 /// How many periods `status` mentions a change of address.

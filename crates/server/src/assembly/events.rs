@@ -7,7 +7,7 @@ use tollgate_events::{Events, Process};
 pub(super) use tollgate_events::{Sinks, Writer};
 use tollgate_node::{Clock as _, Node};
 
-use crate::{StartError, adapter::NodeAdapter};
+use crate::{StartError, service::NodeAdapter};
 
 pub(super) fn open(file: &NodeSettings) -> Result<Option<Sinks>, StartError> {
     let sinks = file

@@ -7,7 +7,7 @@ use tollgate_api::{Http, HttpConfig};
 use tollgate_config::{Listener, NodeSettings};
 
 use super::{front_ends::FrontEnds, protocols::Protocols, sockets::BoundSockets};
-use crate::{StartError, adapter::NodeAdapter};
+use crate::{StartError, service::NodeAdapter};
 
 /// File descriptors that clients cannot take: for listeners, saved counters, reloads and DNS.
 const RESERVED_DESCRIPTORS: u64 = 128;

@@ -13,10 +13,9 @@ use tollgate_node::{Node, credentials::Credentials, transport::Http3Connection};
 
 use super::{front_ends::FrontEnds, sockets::BoundSockets};
 use crate::{
-    StartError,
-    adapter::NodeAdapter,
-    http3,
+    StartError, http3,
     reload::{GrpcFiles, Watch},
+    service::NodeAdapter,
 };
 
 /// Startup calls the methods in their order here.

@@ -11,7 +11,7 @@ use tollgate_node::Node;
 use tracing::{error, info, warn};
 
 use super::{events::Writer, front_ends::FrontEnds, traces::Traces};
-use crate::{StartError, adapter::NodeAdapter, reload::Watcher};
+use crate::{StartError, reload::Watcher, service::NodeAdapter};
 
 /// The time limit for leaving the cluster.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(9);
@@ -23,11 +23,11 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// A node that serves clients.
 pub struct Running {
-    pub(crate) node: Arc<Node>,
-    pub(crate) adapter: Arc<NodeAdapter>,
-    pub(crate) front_ends: FrontEnds,
+    pub node: Arc<Node>,
+    pub adapter: Arc<NodeAdapter>,
+    pub front_ends: FrontEnds,
     /// The UDP socket, whose port is free once all its references are gone.
-    pub(crate) socket: Arc<dyn fmt::Debug + Send + Sync>,
+    pub socket: Arc<dyn fmt::Debug + Send + Sync>,
     pub(super) watcher: Arc<Watcher>,
     pub(super) traces: Option<Traces>,
     pub(super) events: Option<Writer>,

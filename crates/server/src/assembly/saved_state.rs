@@ -4,8 +4,8 @@ use std::{io, path::PathBuf, pin::Pin};
 
 use tollgate_cluster::cluster_fingerprint;
 use tollgate_config::NodeSettings;
+use tollgate_disk::{Log, OpenError};
 use tollgate_node::{NodeConfig, Persistence, Replay, SavedOperatorState, Storage};
-use tollgate_storage::{Log, OpenError};
 use tollgate_wire::peer::StateEntry;
 use tracing::{error, warn};
 

@@ -9,7 +9,7 @@ use tollgate_node::{
 };
 
 use super::Source;
-use crate::adapter::NodeAdapter;
+use crate::service::NodeAdapter;
 
 /// The certificate files of a running node.
 #[derive(Debug)]

@@ -14,7 +14,7 @@ use tollgate_envoy::{Config, Unit};
 use tracing::{error, info, warn};
 
 use super::{Source, Watch};
-use crate::adapter::NodeAdapter;
+use crate::service::NodeAdapter;
 
 /// The validated files, loaded before any port is bound.
 #[derive(Debug, Default)]

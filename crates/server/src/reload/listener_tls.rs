@@ -9,7 +9,7 @@ use tollgate_node::{TokioClock, credentials::Lifetime};
 use tracing::{error, info, warn};
 
 use super::{Source, Watch};
-use crate::{adapter::NodeAdapter, warnings::certificate_invalidity};
+use crate::{service::NodeAdapter, warnings::certificate_invalidity};
 
 /// The listeners that use TLS, loaded before any port is bound.
 #[derive(Clone, Debug)]

@@ -9,7 +9,7 @@ use tollgate_config::{
 };
 
 use super::{Source, Watch};
-use crate::adapter::{NodeAdapter, require_no_meter};
+use crate::service::{NodeAdapter, require_no_meter};
 
 /// The policy file of a running node.
 #[derive(Debug)]

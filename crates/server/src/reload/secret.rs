@@ -6,7 +6,7 @@ use tollgate_config::{ConfigError, Digest, SecretFile, check_no_pipe};
 use tollgate_node::TokioClock;
 
 use super::Source;
-use crate::adapter::NodeAdapter;
+use crate::service::NodeAdapter;
 
 /// The secrets of a running node.
 #[derive(Debug)]

@@ -7,7 +7,7 @@ use tollgate_config::{ConfigError, Digest, Listener, ListenerTokens, TokenFile, 
 use tracing::{info, warn};
 
 use super::{Source, Watch};
-use crate::adapter::NodeAdapter;
+use crate::service::NodeAdapter;
 
 /// The token files of one listener.
 pub(crate) struct TokenSource {
