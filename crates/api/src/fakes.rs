@@ -18,8 +18,8 @@ use http::StatusCode;
 use tokio::sync::Semaphore;
 use tollgate_limit::{
     Action, ActionError, AlgorithmSpec, AmendedLimit, Amount, Ask, CallKind, ChargedAt, CheckError,
-    CheckId, Checking, Cost, CostSpec, DecidedBy, DecidedCheck, Decider, HashKey, KeyHash, Limit,
-    LimitCheck, LimitSpec, MAX_LIMITS_PER_POLICY, Mode, Nanos, NodeId, Outcome, PauseError,
+    CheckId, Cost, CostSpec, DecidedBy, DecidedCheck, Decider, HashKey, KeyHash, Limit, LimitCheck,
+    LimitSpec, MAX_LIMITS_PER_POLICY, Mode, Nanos, NodeId, NowOrLater, Outcome, PauseError,
     Policies, Question, Reason, Receipt, Subject, TierTable, Verdict,
 };
 
@@ -319,7 +319,11 @@ impl Checker for FakeChecker {
         (ORIGIN_MILLIS * 1_000_000 + now.as_nanos()) / 1_000_000_000
     }
 
-    fn check(&self, _now: Nanos, question: &Question<'_>) -> Result<Checking, CheckError> {
+    fn check(
+        &self,
+        _now: Nanos,
+        question: &Question<'_>,
+    ) -> Result<NowOrLater<DecidedCheck>, CheckError> {
         let applied = self.applied(question)?;
         self.started.fetch_add(1, Ordering::Relaxed);
         let limits = applied.iter().map(|one| self.decide(one, question.mode));
@@ -331,10 +335,10 @@ impl Checker for FakeChecker {
             limits.collect(),
         );
         if !matches!(question.subject, Subject::Policy { name: "later", .. }) {
-            return Ok(Checking::Now(decision));
+            return Ok(NowOrLater::Now(decision));
         }
         let gate = Arc::clone(&self.gate);
-        Ok(Checking::Later(Box::pin(async move {
+        Ok(NowOrLater::Later(Box::pin(async move {
             gate.acquire().await.unwrap().forget();
             decision
         })))

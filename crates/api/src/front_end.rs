@@ -34,7 +34,7 @@ pub(crate) use self::{
     pacer::Pacer,
     unauthenticated::Authentication,
 };
-pub use crate::limiter::{Counting, DirectLimiter};
+pub use crate::limiter::DirectLimiter;
 
 /// The pause after a failed accept, as when file descriptors have run out.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(20);

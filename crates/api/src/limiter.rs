@@ -5,9 +5,9 @@ use std::{fmt, pin::Pin, sync::Arc, time::Duration};
 use futures_util::future::BoxFuture;
 use http::StatusCode;
 use tollgate_limit::{
-    Action, ActionError, AmendedLimit, Attributes, CheckError, Checking, CounterOperation,
-    CounterState, DecidedCheck, DirectCounter, HashKey, KeyHash, Limit, LimitSpec, Nanos,
-    PauseError, Policies, Question, Receipt,
+    Action, ActionError, AmendedLimit, Attributes, CheckError, CounterOperation, CounterState,
+    DecidedCheck, DirectCounter, HashKey, KeyHash, Limit, LimitSpec, Nanos, NowOrLater, PauseError,
+    Policies, Question, Receipt,
 };
 
 use crate::{
@@ -37,7 +37,11 @@ pub trait Checker: Send + Sync + 'static {
     fn wall_seconds(&self, now: Nanos) -> u64;
 
     /// Decides a check, immediately unless it must be forwarded. An invalid check charges nothing.
-    fn check(&self, now: Nanos, question: &Question<'_>) -> Result<Checking, CheckError>;
+    fn check(
+        &self,
+        now: Nanos,
+        question: &Question<'_>,
+    ) -> Result<NowOrLater<DecidedCheck>, CheckError>;
 
     /// Compiles an inline limit.
     ///
@@ -122,7 +126,7 @@ pub(crate) fn submit<'s>(
     now: Nanos,
     question: &Question<'_>,
     source: impl FnOnce() -> Source<'s>,
-) -> Result<Checking, CheckError> {
+) -> Result<NowOrLater<DecidedCheck>, CheckError> {
     let started = limiter.check(now, question);
     match limiter.tap().filter(|_| question.call.asks_admission()) {
         None => started,
@@ -166,31 +170,4 @@ pub trait DirectLimiter: Send + Sync + 'static {
 
     /// Records that the caller of an admitted request has withdrawn it.
     fn count_withdrawal(&self);
-}
-
-/// The result of [`DirectLimiter::count`].
-pub enum Counting {
-    /// No operation had to wait.
-    Now(Vec<CounterState>),
-    /// At least one did.
-    Later(BoxFuture<'static, Vec<CounterState>>),
-}
-
-impl Counting {
-    /// The states, in the order of the operations.
-    pub async fn states(self) -> Vec<CounterState> {
-        match self {
-            Self::Now(states) => states,
-            Self::Later(states) => states.await,
-        }
-    }
-}
-
-impl fmt::Debug for Counting {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Now(states) => f.debug_tuple("Now").field(states).finish(),
-            Self::Later(_) => f.write_str("Later"),
-        }
-    }
 }

@@ -3,7 +3,7 @@
 //! A check is admitted if no enforced limit refuses it, and its delay is the longest of theirs. The *headline* is the
 //! enforced limit that represents the whole response.
 
-use std::{cmp::Reverse, fmt, pin::Pin, sync::Arc};
+use std::{cmp::Reverse, sync::Arc};
 
 use crate::{CheckId, Cost, Counted, Duty, Limit, LimitCheck, Nanos, Outcome, Reason, Usage};
 
@@ -111,45 +111,6 @@ impl DecidedCheck {
     /// The enforced limit with the fewest units left. The later reset breaks a tie, and then the earlier position.
     fn enforced(&self) -> impl Iterator<Item = &LimitCheck> {
         self.limits.iter().filter(|limit| limit.rule.is_enforced())
-    }
-}
-
-/// The result of starting a check.
-pub enum Checking {
-    Now(DecidedCheck),
-    /// The check waits for another node. The future completes within the check's deadline.
-    Later(Pin<Box<dyn Future<Output = DecidedCheck> + Send>>),
-}
-
-impl Checking {
-    /// Waits for the decision, if necessary.
-    pub async fn decision(self) -> DecidedCheck {
-        match self {
-            Self::Now(decision) => decision,
-            Self::Later(decision) => decision.await,
-        }
-    }
-
-    /// Changes or inspects the decision as soon as it exists.
-    #[must_use]
-    pub fn on_decision(self, visit: impl FnOnce(&mut DecidedCheck) + Send + 'static) -> Self {
-        let visited = |mut decision| {
-            visit(&mut decision);
-            decision
-        };
-        match self {
-            Self::Now(decision) => Self::Now(visited(decision)),
-            Self::Later(decision) => Self::Later(Box::pin(async { visited(decision.await) })),
-        }
-    }
-}
-
-impl fmt::Debug for Checking {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Now(decision) => f.debug_tuple("Now").field(decision).finish(),
-            Self::Later(_) => f.write_str("Later"),
-        }
     }
 }
 

@@ -39,6 +39,7 @@ mod direct_counter;
 mod header_rules;
 mod ids;
 mod key;
+mod now_or_later;
 mod policy;
 mod receipt;
 mod request;
@@ -57,13 +58,14 @@ pub use self::{
     call::CallKind,
     check_request::{CallerTimeout, Question, Subject, TraceContext, Turn},
     counter_request::{Ask, Change, MAX_PAUSE, PauseError},
-    decision::{Checking, DecidedCheck, UnlimitedUsage},
+    decision::{DecidedCheck, UnlimitedUsage},
     delay_cap::DelayCap,
     direct_counter::{CounterOperation, CounterState, DirectCounter, KeySpace},
     header_rules::{MAX_HEADER_INTEGER, header_window},
     ids::{CheckId, NodeId},
     key::{HashKey, KeyHash, KeyHasher, SHARD_COUNT, SLOT_COUNT, SlotId},
     key::{LimitId, LimitWorth},
+    now_or_later::NowOrLater,
     policy::{
         AlgorithmFields, Decider, FairShare, HASHED_SETTING, LimitCheck, LimitRole, MeteredCheck,
         NetworkList, Overridden, PRIVATE_NETWORKS, RefusalCause, Usage,

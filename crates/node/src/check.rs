@@ -5,7 +5,7 @@
 //!
 //! 1. `select` turns the client's [`Question`] into two [`LimitCheck`]s, each with a key, a rule and a cost.
 //! 2. `start` passes them to the pipeline, which has each decided by the node that owns its key.
-//! 3. The two verdicts make up one [`DecidedCheck`]. The caller gets it as [`Checking`]: at once, or as a future.
+//! 3. The two verdicts make up one [`DecidedCheck`]. The caller gets it as [`NowOrLater`]: at once, or as a future.
 //!
 //! There are four other ways in. `charge_response` counts a reported response, and `peek` serves look-ups.
 //! `check_direct` serves Envoy and Redis clients, which name one counter and so need no
@@ -37,9 +37,9 @@ use std::sync::{
 use arc_swap::ArcSwap;
 use tollgate_cluster::{Adjustment, SwitchBoard};
 use tollgate_limit::{
-    Ask, CallKind, CallerTimeout, Change, CheckError, CheckId, Checking, Cost, Counted,
-    DecidedCheck, DelayCap, DirectCounter, Enforcement, LimitCheck, Mode, Nanos, Policies,
-    Question, Verdict,
+    Ask, CallKind, CallerTimeout, Change, CheckError, CheckId, Cost, Counted, DecidedCheck,
+    DelayCap, DirectCounter, Enforcement, LimitCheck, Mode, Nanos, NowOrLater, Policies, Question,
+    Verdict,
 };
 use tollgate_wire::identity::BootId;
 
@@ -186,8 +186,8 @@ impl Checker {
         question: &Question<'_>,
         mut applied: Vec<LimitCheck>,
 
-        start_bans: impl FnOnce(Checking) -> Checking,
-    ) -> Checking {
+        start_bans: impl FnOnce(NowOrLater<DecidedCheck>) -> NowOrLater<DecidedCheck>,
+    ) -> NowOrLater<DecidedCheck> {
         let span = question
             .trace
             .and_then(|trace| self.spans.begin(trace, now));
@@ -234,7 +234,7 @@ impl Checker {
         let Some(delay_cap) = delay_cap else {
             return checked;
         };
-        checked.on_decision(move |decision| {
+        checked.when_ready(move |decision| {
             // The decision shows the configured queue.
             delay_cap.restore(decision);
             // The client can still report the actual cost of a limit that was charged zero.
@@ -252,7 +252,7 @@ impl Checker {
         now: Nanos,
         deadline: Nanos,
         question: &Question<'_>,
-    ) -> Result<Checking, CheckError> {
+    ) -> Result<NowOrLater<DecidedCheck>, CheckError> {
         let mut applied = self.select(now, question)?;
         let params = self.new_params(now, deadline, question.mode, question.call);
         // Under either switch, a second use of a receipt would otherwise be admitted.
@@ -263,7 +263,7 @@ impl Checker {
     }
 
     /// Decides one limit for an operator, without charging it.
-    pub(crate) fn peek(&self, check: LimitCheck) -> Checking {
+    pub(crate) fn peek(&self, check: LimitCheck) -> NowOrLater<DecidedCheck> {
         let now = self.clock.now();
         let params = self.new_params(now, self.deadline(now), Mode::Peek, CallKind::Check);
         self.pipeline.run(params, vec![check])
@@ -290,7 +290,7 @@ impl Checker {
         now: Nanos,
         deadline: Nanos,
         check: DirectCheck,
-    ) -> Checking {
+    ) -> NowOrLater<DecidedCheck> {
         let params = CheckParams {
             id: check.id,
             now,
@@ -316,20 +316,24 @@ impl Checker {
 
     /// Decides the limits of a check. While the operator's kill switch is on, it admits them uncounted.
     #[inline]
-    fn run(&self, params: CheckParams, applied: Vec<LimitCheck>) -> Checking {
+    fn run(&self, params: CheckParams, applied: Vec<LimitCheck>) -> NowOrLater<DecidedCheck> {
         match self.switches.is_killed() {
-            true => Checking::Now(self.pipeline.bypass(params, applied)),
+            true => NowOrLater::Now(self.pipeline.bypass(params, applied)),
             false => self.pipeline.run(params, applied),
         }
     }
 
     #[inline]
-    fn observe(self: &Arc<Self>, checked: Checking, observers: Observers) -> Checking {
+    fn observe(
+        self: &Arc<Self>,
+        checked: NowOrLater<DecidedCheck>,
+        observers: Observers,
+    ) -> NowOrLater<DecidedCheck> {
         if observers.sample.is_none() && observers.span.is_none() {
             return checked;
         }
         let checker = Arc::clone(self);
-        checked.on_decision(move |decision| checker.notify(observers, decision))
+        checked.when_ready(move |decision| checker.notify(observers, decision))
     }
 
     #[inline]

@@ -20,8 +20,8 @@ use std::{
 use futures_util::future::{BoxFuture, join_all};
 use tollgate_cluster::{Adjustment, AdjustmentEnvelope};
 use tollgate_limit::{
-    Ask, Change, Checking, Cost, CounterOperation, CounterState, DecidedCheck, HashKey, KeyHash,
-    KeySpace, Limit, LimitCheck, Nanos, SpecError, Verdict,
+    Ask, Change, Cost, CounterOperation, CounterState, DecidedCheck, HashKey, KeyHash, KeySpace,
+    Limit, LimitCheck, Nanos, NowOrLater, SpecError, Verdict,
 };
 
 use crate::{
@@ -30,23 +30,6 @@ use crate::{
     clock::Clock as _,
     config::NodeConfig,
 };
-
-/// The result of [`Node::count`](crate::Node::count): one state per operation, in order.
-pub enum Counting {
-    /// No operation had to wait.
-    Now(Vec<CounterState>),
-    /// At least one operation has to wait.
-    Later(BoxFuture<'static, Vec<CounterState>>),
-}
-
-impl fmt::Debug for Counting {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Now(states) => f.debug_tuple("Now").field(states).finish(),
-            Self::Later(_) => f.write_str("Later"),
-        }
-    }
-}
 
 #[derive(Debug)]
 pub(crate) struct DirectCounters {
@@ -81,7 +64,7 @@ impl DirectCounters {
         self: &Arc<Self>,
         operations: &[CounterOperation<'_>],
         timeout: Option<Duration>,
-    ) -> Counting {
+    ) -> NowOrLater<Vec<CounterState>> {
         let now = self.now();
         let deadline = timeout.map_or(Nanos::MAX, |timeout| now.saturating_add(timeout.into()));
         let mut finished = Vec::with_capacity(operations.len());
@@ -101,10 +84,10 @@ impl DirectCounters {
             }
         }
         if queues.is_empty() {
-            return Counting::Now(finished.into_iter().map(|it| it.state).collect());
+            return NowOrLater::Now(finished.into_iter().map(|it| it.state).collect());
         }
         let this = Arc::clone(self);
-        Counting::Later(Box::pin(async move {
+        NowOrLater::Later(Box::pin(async move {
             let draining = queues
                 .into_values()
                 .map(|queue| queue.drain(&this, deadline));
@@ -165,11 +148,11 @@ impl DirectCounters {
             self.forget_inexact_refusal(&ask);
         }
         let decision = match self.checker.check_direct(now, deadline, check) {
-            Checking::Now(decision) => {
+            NowOrLater::Now(decision) => {
                 let state = self.state_of(now, &ask, &decision);
                 return Started::Finished(Finished { index, state });
             }
-            Checking::Later(decision) => decision,
+            NowOrLater::Later(decision) => decision,
         };
         let this = Arc::clone(self);
         let finished = Box::pin(async move {
@@ -256,7 +239,7 @@ impl DirectCounters {
         let ask = check.applied.ask();
         check.applied.cost = Cost::ZERO;
         let read = self.checker.check_direct(self.now(), deadline, check);
-        let decision = read.decision().await;
+        let decision = read.resolve().await;
         self.state_of(self.now(), &ask, &decision)
     }
 

@@ -66,7 +66,6 @@ pub use self::{
         Clients, ControlHost, InlineLimits, NodeConfig, PeerTimeout, Seed, Surroundings, Timeouts,
     },
     credentials::RoleError,
-    direct_counters::Counting,
     down_members::DownMembers,
     node::{InspectionError, Node, NodeSetup, StartError},
     owner::{FORMER_PEERS_WAIT, id_of_address},

@@ -36,9 +36,9 @@ use std::{
 use tokio::sync::{Mutex, Semaphore, mpsc, watch};
 use tollgate_cluster::report::{HotReport, PersistenceReport, TimeoutAdvice};
 use tollgate_limit::{
-    Action, ActionError, AmendedLimit, Ask, CallKind, CheckError, Checking, Cost, CounterOperation,
-    DecidedCheck, Duty, KeyHash, KeySpace, Limit, LimitCheck, LimitSpec, Mode, Nanos, PauseError,
-    Policies, Question, Receipt, Rule, SlotId, SlotSet,
+    Action, ActionError, AmendedLimit, Ask, CallKind, CheckError, Cost, CounterOperation,
+    CounterState, DecidedCheck, Duty, KeyHash, KeySpace, Limit, LimitCheck, LimitSpec, Mode, Nanos,
+    NowOrLater, PauseError, Policies, Question, Receipt, Rule, SlotId, SlotSet,
 };
 use tollgate_wire::{identity::Phase, peer::Hello};
 
@@ -54,7 +54,7 @@ use crate::{
     clock::{Clock as _, TokioClock},
     config::{InlineLimits, NodeConfig},
     credentials::Credentials,
-    direct_counters::{Counting, DirectCounters},
+    direct_counters::DirectCounters,
     fallback_counters::FallbackCounters,
     gossip::Control,
     operator_state::OperatorState,
@@ -113,7 +113,7 @@ impl Node {
         self: &Arc<Self>,
         now: Nanos,
         question: &Question<'_>,
-    ) -> Result<Checking, CheckError> {
+    ) -> Result<NowOrLater<DecidedCheck>, CheckError> {
         let applied = self.checker.select(now, question)?;
         if let CallKind::Report(status) = question.call {
             return Ok(self.report_response(now, question, status, applied));
@@ -141,7 +141,7 @@ impl Node {
         question: &Question<'_>,
         status: u16,
         applied: Vec<LimitCheck>,
-    ) -> Checking {
+    ) -> NowOrLater<DecidedCheck> {
         for check in &applied {
             check.limit.duty(Duty::ReportResponse).record_met();
         }
@@ -160,7 +160,7 @@ impl Node {
         &self,
         operations: &[CounterOperation<'_>],
         timeout: Option<Duration>,
-    ) -> Counting {
+    ) -> NowOrLater<Vec<CounterState>> {
         self.direct_counters.count(operations, timeout)
     }
 

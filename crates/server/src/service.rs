@@ -27,8 +27,7 @@ use http::StatusCode;
 use parking_lot::Mutex;
 use tollgate_api::{
     Acted, Checker, CounterError, CounterView, HeaderFamilies, IdentifiedCounter, PauseTarget,
-    RefusalStyle, Switches, Tap,
-    front_end::{Counting, DirectLimiter},
+    RefusalStyle, Switches, Tap, front_end::DirectLimiter,
 };
 use tollgate_config::{
     ConfigError, CredentialTexts, DataDir, Identity, Listener, NetworkFiles, PolicyFile,
@@ -36,8 +35,9 @@ use tollgate_config::{
 };
 use tollgate_events::Events;
 use tollgate_limit::{
-    Action, CheckError, Checking, CounterOperation, DecidedCheck, DirectCounter, HashKey, Limit,
-    LimitCheck, LimitSpec, Nanos, Outcome, PauseError, Policies, Question, Reason, Receipt, Rule,
+    Action, CheckError, CounterOperation, CounterState, DecidedCheck, DirectCounter, HashKey,
+    Limit, LimitCheck, LimitSpec, Nanos, NowOrLater, Outcome, PauseError, Policies, Question,
+    Reason, Receipt, Rule,
 };
 use tollgate_node::{
     Clock as _, EssentialTasks, InlineLimits, Node, TokioClock,
@@ -278,7 +278,11 @@ impl Checker for NodeAdapter {
         self.node.clock().unix_seconds(now)
     }
 
-    fn check(&self, now: Nanos, question: &Question<'_>) -> Result<Checking, CheckError> {
+    fn check(
+        &self,
+        now: Nanos,
+        question: &Question<'_>,
+    ) -> Result<NowOrLater<DecidedCheck>, CheckError> {
         let checked = self.node.check(now, question);
         match self.events.get().filter(|events| events.watches_checks()) {
             None => checked,
@@ -430,11 +434,12 @@ async fn read_counter(
 }
 
 impl DirectLimiter for NodeAdapter {
-    fn count(&self, operations: &[CounterOperation<'_>], timeout: Option<Duration>) -> Counting {
-        match self.node.count(operations, timeout) {
-            tollgate_node::Counting::Now(states) => Counting::Now(states),
-            tollgate_node::Counting::Later(states) => Counting::Later(states),
-        }
+    fn count(
+        &self,
+        operations: &[CounterOperation<'_>],
+        timeout: Option<Duration>,
+    ) -> NowOrLater<Vec<CounterState>> {
+        self.node.count(operations, timeout)
     }
 
     fn read_counter(

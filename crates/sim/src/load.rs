@@ -269,7 +269,7 @@ async fn send_check(
     let mut question = ask::question(CallKind::Acquire, values, Cost::new(cost).ok()?).ok()?;
     question.mode = mode;
     let checked = node.check(node.now(), &question).ok()?;
-    Some(checked.decision().await)
+    Some(checked.resolve().await)
 }
 
 /// Sends a follow-up to a seat's node, if it runs.

@@ -4,8 +4,8 @@ use std::borrow::Borrow;
 
 use futures_util::FutureExt as _;
 use tollgate_limit::{
-    Action, Amount, Attributes, CallKind, CallerTimeout, CheckError, Checking, Cost, DecidedCheck,
-    Duty, Ending, LimitSpec, MAX_LIMITS_PER_POLICY, MAX_PAUSE, MAX_RECEIPT_TTL, Mode, Nanos,
+    Action, Amount, Attributes, CallKind, CallerTimeout, CheckError, Cost, DecidedCheck, Duty,
+    Ending, LimitSpec, MAX_LIMITS_PER_POLICY, MAX_PAUSE, MAX_RECEIPT_TTL, Mode, Nanos, NowOrLater,
     Question, Subject,
 };
 use tollgate_wire::{
@@ -290,8 +290,8 @@ impl<L: Checker> Handler<'_, L> {
         })?;
         let id = self.id;
         Ok(match started {
-            Ok(Checking::Now(decision)) => Started::Now(respond(decision)),
-            Ok(Checking::Later(decision)) => {
+            Ok(NowOrLater::Now(decision)) => Started::Now(respond(decision)),
+            Ok(NowOrLater::Later(decision)) => {
                 Started::Later(Box::pin(async move { (id, respond(decision.await)) }))
             }
             // Not an `Err`, because the tap has seen this check.
@@ -363,8 +363,8 @@ impl<L: Checker> Handler<'_, L> {
         };
         let id = self.id;
         match started.checked {
-            Ok(Checking::Now(decision)) => Ok(Started::Now(respond(Ok(decision)))),
-            Ok(Checking::Later(decision)) => Ok(Started::Later(Box::pin(async move {
+            Ok(NowOrLater::Now(decision)) => Ok(Started::Now(respond(Ok(decision)))),
+            Ok(NowOrLater::Later(decision)) => Ok(Started::Later(Box::pin(async move {
                 (id, respond(Ok(decision.await)))
             }))),
             Err(error) => match error.faulty_attribute() {

@@ -69,7 +69,7 @@ impl<'a> Plan<'a> {
 
     pub(super) async fn charge(&mut self, limiter: &dyn DirectLimiter, timeout: Option<Duration>) {
         let operations: Vec<_> = self.counted().map(Counted::operation).collect();
-        let states = limiter.count(&operations, timeout).states().await;
+        let states = limiter.count(&operations, timeout).resolve().await;
         for (counted, state) in self
             .items
             .iter_mut()
@@ -101,7 +101,7 @@ impl<'a> Plan<'a> {
                 refund
             })
             .collect();
-        let states = limiter.count(&refunds, timeout).states().await;
+        let states = limiter.count(&refunds, timeout).resolve().await;
         for (counted, mut state) in passed.into_iter().zip(states) {
             state.degraded |= counted.is_degraded();
             counted.state = Some(state);

@@ -27,7 +27,8 @@ use tokio::{
 };
 use tollgate_envoy::{Config, json::parse_request, messages::SHOULD_RATE_LIMIT};
 use tollgate_limit::{
-    Ask, CounterOperation, CounterState, DirectCounter, HashKey, Nanos, Outcome, Verdict,
+    Ask, CounterOperation, CounterState, DirectCounter, HashKey, Nanos, NowOrLater, Outcome,
+    Verdict,
 };
 use tonic::{Code, Status, body::Body};
 
@@ -42,7 +43,7 @@ use crate::{
     fakes::FakeOperator,
     front_end::{FrontEnd as _, Origin, Reach, RequestBudget, Stage, Unauthenticated},
     http::MAX_BODY,
-    limiter::{Counting, DirectLimiter},
+    limiter::DirectLimiter,
     operator::{CounterError, CounterView, Readiness, Switches},
     token::Token,
 };
@@ -359,12 +360,16 @@ fn charge_in_window(operation: &CounterOperation<'_>) -> CounterState {
 }
 
 impl DirectLimiter for Timeouts {
-    fn count(&self, operations: &[CounterOperation<'_>], timeout: Option<Duration>) -> Counting {
+    fn count(
+        &self,
+        operations: &[CounterOperation<'_>],
+        timeout: Option<Duration>,
+    ) -> NowOrLater<Vec<CounterState>> {
         self.0.lock().unwrap().push(timeout);
         let refunds = operations.iter().map(|operation| operation.is_refund);
         self.1.lock().unwrap().extend(refunds);
         let states = operations.iter().map(charge_in_window).collect();
-        Counting::Later(Box::pin(async {
+        NowOrLater::Later(Box::pin(async {
             sleep(Duration::from_millis(5)).await;
             states
         }))

@@ -22,7 +22,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 use tollgate_limit::{
-    Action, Algorithm, Checking, Cost, DecidedCheck, KeyHash, Nanos, Outcome, Reason, Receipt,
+    Action, Algorithm, Cost, DecidedCheck, KeyHash, Nanos, NowOrLater, Outcome, Reason, Receipt,
     RefusalCause, Turn,
 };
 
@@ -107,7 +107,7 @@ impl Waiters {
         &self,
         checker: &C,
         check: WaitingCheck<'_>,
-        attempt: impl Fn(Turn) -> Result<Checking, Problem>,
+        attempt: impl Fn(Turn) -> Result<NowOrLater<DecidedCheck>, Problem>,
     ) -> Result<DecidedCheck, Problem> {
         let ended = pin!(self.ended.notified());
         let mut ended = check.on_close.or_closed(ended);
@@ -133,7 +133,7 @@ impl Waiters {
                 max_delay: left,
                 yields: head.is_none(),
             };
-            let mut decision = attempt(turn)?.decision().await;
+            let mut decision = attempt(turn)?.resolve().await;
             if decision.is_allowed() {
                 head = None;
                 let wait = decision.delay();

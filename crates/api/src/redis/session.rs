@@ -397,7 +397,7 @@ impl<'a> Batch<'a> {
     async fn finish(&self, limiter: &dyn DirectLimiter, output: &mut Replies) {
         let mut copied = 0;
         if !self.operations.is_empty() {
-            let states = limiter.count(&self.operations, None).states().await;
+            let states = limiter.count(&self.operations, None).resolve().await;
             let is_shadow = limiter.switches().shadow;
             if let Some(tap) = limiter.tap() {
                 for (operation, state) in self.operations.iter().zip(&states) {

@@ -18,7 +18,7 @@ use tokio::{
     sync::watch,
 };
 use tollgate_limit::{
-    Ask, Cost, CounterOperation, CounterState, DirectCounter, HashKey, Mode, Nanos,
+    Ask, Cost, CounterOperation, CounterState, DirectCounter, HashKey, Mode, Nanos, NowOrLater,
 };
 use tollgate_store::{Store, StoreConfig};
 
@@ -26,7 +26,7 @@ use super::{Redis, RedisConfig};
 use crate::{
     Tap,
     front_end::{FrontEnd as _, Origin, Reach, Stage},
-    limiter::{Counting, DirectLimiter},
+    limiter::DirectLimiter,
     operator::{CounterError, CounterView, Switches},
 };
 
@@ -52,7 +52,11 @@ impl Default for FakeLimiter {
 }
 
 impl DirectLimiter for FakeLimiter {
-    fn count(&self, operations: &[CounterOperation<'_>], _: Option<Duration>) -> Counting {
+    fn count(
+        &self,
+        operations: &[CounterOperation<'_>],
+        _: Option<Duration>,
+    ) -> NowOrLater<Vec<CounterState>> {
         self.calls.fetch_add(1, Ordering::Relaxed);
         let states = operations.iter().map(|operation| {
             self.refunds
@@ -72,7 +76,7 @@ impl DirectLimiter for FakeLimiter {
                 Nanos::ZERO,
             )
         });
-        Counting::Now(states.collect())
+        NowOrLater::Now(states.collect())
     }
 
     fn read_counter(

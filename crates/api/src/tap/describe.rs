@@ -3,8 +3,8 @@
 use std::{fmt::Display, net::IpAddr, sync::Arc};
 
 use tollgate_limit::{
-    Attributes, CallKind, CheckError, Checking, CounterOperation, CounterState, DecidedCheck,
-    Decider, Limit, LimitCheck, Outcome, Policies, Policy, Question, RefusalCause, Subject,
+    Attributes, CallKind, CheckError, CounterOperation, CounterState, DecidedCheck, Decider, Limit,
+    LimitCheck, NowOrLater, Outcome, Policies, Policy, Question, RefusalCause, Subject,
 };
 
 use super::{Candidate, Tap, TappedCheck, TappedLimit, filter::passes};
@@ -44,8 +44,8 @@ impl Tap {
         source: Source<'_>,
         question: &Question<'_>,
         policies: &Policies,
-        checking: Result<Checking, CheckError>,
-    ) -> Result<Checking, CheckError> {
+        checking: Result<NowOrLater<DecidedCheck>, CheckError>,
+    ) -> Result<NowOrLater<DecidedCheck>, CheckError> {
         let (name, attributes) = match &question.subject {
             Subject::Policy { name, attributes } => (Some(*name), attributes),
             Subject::Inline { key, .. } => (None, key),
@@ -87,7 +87,7 @@ impl Tap {
             Ok(checking) => {
                 let explained = policy.map(|policy| explain(policy, attributes, question.call));
                 check.limits = explained.unwrap_or_default();
-                Ok(checking.on_decision(move |decision| {
+                Ok(checking.when_ready(move |decision| {
                     add_verdicts(&mut check, decision);
                     sample.record(check);
                 }))

@@ -14,7 +14,8 @@ use std::sync::Arc;
 
 use tollgate_cluster::{Adjustment, AdjustmentEnvelope};
 use tollgate_limit::{
-    Ask, Change, Checking, Cost, DecidedCheck, Decider, LimitCheck, Nanos, Outcome, Reason, Verdict,
+    Ask, Change, Cost, DecidedCheck, Decider, LimitCheck, Nanos, NowOrLater, Outcome, Reason,
+    Verdict,
 };
 
 use super::{
@@ -25,19 +26,19 @@ use crate::{check::Checker, clock::Clock as _};
 
 /// Reports the refusals of a check once it is decided.
 pub(crate) fn count_refusals(
-    checked: Checking,
+    checked: NowOrLater<DecidedCheck>,
     adjuster: &Arc<Adjuster>,
     checker: &Arc<Checker>,
     deadline: Nanos,
-) -> Checking {
+) -> NowOrLater<DecidedCheck> {
     let has_nothing_to_report =
         |it: &DecidedCheck| it.limits.iter().all(|it| refusal_of(it).is_none());
-    if matches!(&checked, Checking::Now(decision) if has_nothing_to_report(decision)) {
+    if matches!(&checked, NowOrLater::Now(decision) if has_nothing_to_report(decision)) {
         return checked;
     }
     let (adjuster, checker) = (Arc::clone(adjuster), Arc::clone(checker));
-    Checking::Later(Box::pin(async move {
-        let mut decision = checked.decision().await;
+    NowOrLater::Later(Box::pin(async move {
+        let mut decision = checked.resolve().await;
         for limit in &mut decision.limits {
             // Reserve no room in the retry queue, so that a flood of refusals cannot displace refunds.
             if let Some(refusal) = refusal_of(limit)

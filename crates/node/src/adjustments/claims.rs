@@ -120,7 +120,7 @@ impl Claims {
             .checker
             .claim(now, timing.deadline, &question)
             .map_err(|_never| ActionError::Unknown)?;
-        let decision = checked.decision().await;
+        let decision = checked.resolve().await;
         let is_fallback = |limit: &LimitCheck| limit.decider == Decider::Fallback;
         let waited = self.adjuster.local.clock.now().saturating_sub(now);
         let max_age = timing

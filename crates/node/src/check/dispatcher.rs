@@ -12,7 +12,7 @@ use std::{future::Future, sync::Arc};
 use futures_util::future::join_all;
 use smallvec::SmallVec;
 use tollgate_cluster::{Indices, Place, Plan, SlotState};
-use tollgate_limit::{CallKind, Checking, DecidedCheck, LimitRole};
+use tollgate_limit::{CallKind, DecidedCheck, LimitRole, NowOrLater};
 use tollgate_wire::peer::Route;
 use tracing::error;
 
@@ -177,15 +177,15 @@ impl Dispatcher {
         plan: &CheckPlan<'a>,
         mut check: RunningCheck,
         probe: Option<Probe>,
-    ) -> Checking {
+    ) -> NowOrLater<DecidedCheck> {
         let now = check.params.now;
         let routed = self.route_or_decide(routes, plan, &mut check);
         if check.is_refused() {
-            return Checking::Now(self.finisher.finish(now, check));
+            return NowOrLater::Now(self.finisher.finish(now, check));
         }
         let sent = self.send_all(&mut check, routed);
         if sent.is_empty() {
-            return Checking::Now(self.finisher.finish(now, check));
+            return NowOrLater::Now(self.finisher.finish(now, check));
         }
         // Only another limit's refusal causes a rollback. Without one, it does not matter if the caller drops this future.
         let may_roll_back = match check.count(LimitRole::Charge) {
@@ -199,7 +199,7 @@ impl Dispatcher {
             _ => true,
         };
         if !may_roll_back {
-            return Checking::Later(Box::pin(self.gather(check, sent, probe)));
+            return NowOrLater::Later(Box::pin(self.gather(check, sent, probe)));
         }
         self.gather_in_task(check, sent, probe)
     }
@@ -308,12 +308,12 @@ impl Dispatcher {
         mut check: RunningCheck,
         sent: SentGroups,
         probe: Option<Probe>,
-    ) -> Checking {
+    ) -> NowOrLater<DecidedCheck> {
         let groups = sent.iter().map(|group| &group.limits);
         let sent_limits: Indices = groups.flatten().copied().collect();
         let task = tokio::spawn(self.gather(check.clone(), sent, probe));
         let this = Arc::clone(self);
-        Checking::Later(Box::pin(async move {
+        NowOrLater::Later(Box::pin(async move {
             task.await.unwrap_or_else(|error| {
                 error!(%error, "the task of a forwarded check failed");
                 let now = this.forwarder.local.clock.now();

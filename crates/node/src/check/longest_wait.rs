@@ -10,7 +10,7 @@ use std::{
 };
 
 use tollgate_cluster::{Indices, PeekId, PeekTurn};
-use tollgate_limit::{Algorithm, Checking, Decider, Mode, Nanos};
+use tollgate_limit::{Algorithm, DecidedCheck, Decider, Mode, Nanos, NowOrLater};
 use tollgate_wire::peer::Route;
 
 use super::{
@@ -26,11 +26,11 @@ pub(super) fn finish_refused(
     dispatcher: &Arc<Dispatcher>,
     plan: &CheckPlan<'_>,
     mut check: RunningCheck,
-) -> Checking {
+) -> NowOrLater<DecidedCheck> {
     let CheckParams { now, deadline, .. } = check.params;
     let (forwarder, finisher) = (&dispatcher.forwarder, &dispatcher.finisher);
     let Some((refusing, wait)) = first_wait(&check) else {
-        return Checking::Now(finisher.finish(now, check));
+        return NowOrLater::Now(finisher.finish(now, check));
     };
     add_local_refusals(dispatcher, plan, &mut check);
     let remote = left_out(&check, plan.remote().flat_map(|group| group.limits));
@@ -48,7 +48,7 @@ pub(super) fn finish_refused(
     let peeks = match turn {
         PeekTurn::Skip => {
             add_cached_refusals(dispatcher, now, &mut check, &remote);
-            return Checking::Now(finisher.finish(now, check));
+            return NowOrLater::Now(finisher.finish(now, check));
         }
         PeekTurn::Peek => Some(send_peeks(dispatcher, plan, &check)),
         PeekTurn::Wait => None,
@@ -72,7 +72,7 @@ pub(super) fn finish_refused(
         this.finisher.finish(now, check)
     });
     let this = Arc::clone(dispatcher);
-    Checking::Later(Box::pin(async move {
+    NowOrLater::Later(Box::pin(async move {
         let finished = task.await;
         finished.unwrap_or_else(|_shutdown| this.finisher.finish(now, unfinished))
     }))

@@ -23,7 +23,7 @@ use std::{slice, sync::Arc};
 use smallvec::SmallVec;
 use tollgate_cluster::CacheLookup;
 use tollgate_limit::{
-    Ask, Checking, DecidedCheck, Decider, KeyHash, LimitCheck, LimitRole, Mode, Nanos, Outcome,
+    Ask, DecidedCheck, Decider, KeyHash, LimitCheck, LimitRole, Mode, Nanos, NowOrLater, Outcome,
     Verdict,
 };
 use tollgate_store::Slots;
@@ -112,9 +112,9 @@ impl Pipeline {
         self: &Arc<Self>,
         params: CheckParams,
         mut applied: Vec<LimitCheck>,
-    ) -> Checking {
+    ) -> NowOrLater<DecidedCheck> {
         match self.fast_path(&params, &mut applied) {
-            true => Checking::Now(DecidedCheck::new(params.id, applied)),
+            true => NowOrLater::Now(DecidedCheck::new(params.id, applied)),
             false => self.run_stages(params, applied),
         }
     }
@@ -203,12 +203,12 @@ impl Pipeline {
         self: &Arc<Self>,
         params: CheckParams,
         applied: Vec<LimitCheck>,
-    ) -> Checking {
+    ) -> NowOrLater<DecidedCheck> {
         let routes = self.routes.load();
         let mut check = RunningCheck::new(params, applied);
         self.finisher.known_usage.refuse_lost_keys(&mut check);
         if check.is_refused() {
-            return Checking::Now(self.finisher.finish(params.now, check));
+            return NowOrLater::Now(self.finisher.finish(params.now, check));
         }
         // There is no plan while a counter of the check is still on its way to this node.
         let Some(mut plan) = CheckPlan::new(&self.local, &routes, &check) else {
@@ -220,7 +220,7 @@ impl Pipeline {
                 drop(probe);
                 longest_wait::finish_refused(&self.dispatcher, &plan, check)
             }
-            Ok(_) if !plan.has_remote() => Checking::Now(self.finisher.finish(params.now, check)),
+            Ok(_) if !plan.has_remote() => NowOrLater::Now(self.finisher.finish(params.now, check)),
             Ok(probe) => self.dispatcher.dispatch(&routes, &plan, check, probe),
         }
     }
@@ -339,14 +339,18 @@ impl Pipeline {
     }
 
     /// Runs a check again after a wait. It must not have charged anything.
-    fn restart_after(self: &Arc<Self>, wait: Wait, check: RunningCheck) -> Checking {
+    fn restart_after(
+        self: &Arc<Self>,
+        wait: Wait,
+        check: RunningCheck,
+    ) -> NowOrLater<DecidedCheck> {
         let RunningCheck {
             mut params,
             applied,
             ..
         } = check;
         let pipeline = Arc::clone(self);
-        Checking::Later(Box::pin(async move {
+        NowOrLater::Later(Box::pin(async move {
             let Self { local, cache, .. } = &*pipeline;
             match wait {
                 Wait::Handoff => {
@@ -359,7 +363,7 @@ impl Pipeline {
                 }
             }
             params.now = local.clock.now();
-            pipeline.run(params, applied).decision().await
+            pipeline.run(params, applied).resolve().await
         }))
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use tollgate_limit::{
-    Ask, CallKind, Checking, DecidedCheck, LimitCheck, LimitRole, Mode, Nanos, Outcome, Question,
+    Ask, CallKind, DecidedCheck, LimitCheck, LimitRole, Mode, Nanos, NowOrLater, Outcome, Question,
     Reason,
 };
 
@@ -22,7 +22,7 @@ impl Checker {
         status: u16,
         applied: Vec<LimitCheck>,
         finish: impl Fn(LimitCheck) -> F + Send + Sync + 'static,
-    ) -> Checking {
+    ) -> NowOrLater<DecidedCheck> {
         let observers = Observers {
             sample: Some(Sample::only_for_bans(question, &applied)),
             span: None,
@@ -36,7 +36,7 @@ impl Checker {
                 None => self.charge_alone(now, status, limit),
                 Some(marker) => self.charge_unless_repeated(now, status, limit, marker),
             };
-            charged.decision()
+            charged.resolve()
         }));
         let checker = Arc::clone(self);
         let id = self.next_id();
@@ -52,7 +52,7 @@ impl Checker {
             checker.notify(observers, &decision);
             decision
         });
-        Checking::Later(Box::pin(async move {
+        NowOrLater::Later(Box::pin(async move {
             task.await
                 .unwrap_or_else(|_shutdown| DecidedCheck::new(id, Vec::new()))
         }))
@@ -65,23 +65,23 @@ impl Checker {
         status: u16,
         mut limit: LimitCheck,
         Ask { key, rule, cost }: Ask,
-    ) -> Checking {
+    ) -> NowOrLater<DecidedCheck> {
         let marker = LimitCheck::new(&limit.limit, Ask { key, rule, cost }, &limit.node);
         let marked = self.charge_alone(now, status, marker);
         let checker = Arc::clone(self);
-        Checking::Later(Box::pin(async move {
+        NowOrLater::Later(Box::pin(async move {
             // A marker that no node could decide has another outcome, so its response counts.
             let is_repeat =
                 |it: &LimitCheck| it.verdict.outcome == Outcome::Refuse(Reason::LimitExceeded);
-            if marked.decision().await.limits.iter().any(is_repeat) {
+            if marked.resolve().await.limits.iter().any(is_repeat) {
                 limit.role = LimitRole::NeedsRoom;
             }
             let charged = checker.charge_alone(checker.clock.now(), status, limit);
-            charged.decision().await
+            charged.resolve().await
         }))
     }
 
-    fn charge_alone(&self, now: Nanos, status: u16, limit: LimitCheck) -> Checking {
+    fn charge_alone(&self, now: Nanos, status: u16, limit: LimitCheck) -> NowOrLater<DecidedCheck> {
         let params = self.new_params(
             now,
             self.deadline(now),

@@ -123,7 +123,7 @@ async fn the_fast_path_decides_as_the_stages_do() {
             let params = params(now, mode);
             let mut fast = applied("a");
             assert!(pipeline.fast_path(&params, &mut fast));
-            let mut staged = pipeline.run_stages(params, applied("b")).decision().await;
+            let mut staged = pipeline.run_stages(params, applied("b")).resolve().await;
             for (staged, fast) in staged.limits.iter_mut().zip(&fast) {
                 staged.key = fast.key;
             }

@@ -7,11 +7,11 @@ use tokio::{sync::Semaphore, task::spawn_blocking, time::sleep};
 use tollgate_api::{ClusterEvents, PauseTarget};
 use tollgate_config::{ConfigError, PolicyFile};
 use tollgate_events::{CONFIRMATION_DELAY, Events, recent};
-use tollgate_limit::text::format_time;
 use tollgate_limit::{
-    Attributes, Checking, DecidedCheck, Limit, LimitCheck, MeteredCheck, Mode, Nanos, Outcome,
-    Policies, Question, Reason, Subject,
+    Attributes, DecidedCheck, Limit, LimitCheck, MeteredCheck, Mode, Nanos, Outcome, Policies,
+    Question, Reason, Subject,
 };
+use tollgate_limit::{DecidedCheck, NowOrLater, text::format_time};
 use tollgate_node::{Clock as _, Node};
 use tollgate_wire::identity::Phase;
 use tracing::info;
@@ -49,8 +49,8 @@ impl NodeAdapter {
         now: Nanos,
         question: &Question<'_>,
 
-        mut checked: Checking,
-    ) -> Checking {
+        mut checked: NowOrLater<DecidedCheck>,
+    ) -> NowOrLater<DecidedCheck> {
         let Question {
             subject:
                 Subject::Policy {
@@ -69,7 +69,7 @@ impl NodeAdapter {
         }
         let unix = Nanos::from_millis(self.node.clock().unix_millis(now));
         match checked {
-            Checking::Now(ref mut decision) => {
+            NowOrLater::Now(ref mut decision) => {
                 let check = MeteredCheck {
                     attributes,
                     cost,
@@ -80,12 +80,12 @@ impl NodeAdapter {
                 record(&self.node, events, name, &check, decision);
                 checked
             }
-            Checking::Later(decision) if self.is_watched(name) => {
+            NowOrLater::Later(decision) if self.is_watched(name) => {
                 let node = Arc::clone(&self.node);
                 let events = Arc::clone(events);
                 let policy = name.to_owned();
                 let attributes = attributes.to_static();
-                Checking::Later(Box::pin(async move {
+                NowOrLater::Later(Box::pin(async move {
                     let mut decision = decision.await;
                     let check = MeteredCheck {
                         attributes: &attributes,
@@ -98,7 +98,7 @@ impl NodeAdapter {
                     decision
                 }))
             }
-            Checking::Later(_) => checked,
+            NowOrLater::Later(_) => checked,
         }
     }
 

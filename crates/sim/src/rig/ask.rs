@@ -99,7 +99,7 @@ pub async fn ask(
     cost: Cost,
 ) -> Result<DecidedCheck, CheckError> {
     let checked = node.check(node.now(), &question(CallKind::Check, values, cost)?)?;
-    Ok(checked.decision().await)
+    Ok(checked.resolve().await)
 }
 
 /// The receipt of a decision, which any node accepts.

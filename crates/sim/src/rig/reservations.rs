@@ -170,7 +170,7 @@ impl Reservation {
         for _ in 0..=earlier_charges {
             let values = [(&*limit, &*value)];
             let question = ask::question(call, &values, Cost::new(units).ok()?).ok()?;
-            let decision = node.check(node.now(), &question).ok()?.decision().await;
+            let decision = node.check(node.now(), &question).ok()?.resolve().await;
             receipt = Some(ask::receipt(node, &decision));
         }
         Some(Self {

@@ -114,7 +114,7 @@ async fn charge(node: &Arc<Node>, limit: &str, value: &str) -> Result<DecidedChe
         node.now(),
         &ask::question(call, &[(limit, value)], Cost::ONE)?,
     )?;
-    Ok(checked.decision().await)
+    Ok(checked.resolve().await)
 }
 
 impl Run {

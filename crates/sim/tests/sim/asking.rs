@@ -41,19 +41,19 @@ fn question(call: CallKind, values: Values<'_>, units: u64) -> Question<'_> {
 /// Sends a check of this cost.
 pub(crate) async fn ask(node: &Arc<Node>, values: Values<'_>, units: u64) -> DecidedCheck {
     let checked = node.check(node.now(), &question(CallKind::Check, values, units));
-    checked.unwrap().decision().await
+    checked.unwrap().resolve().await
 }
 
 /// Reserves an estimate.
 pub(crate) async fn reserve(node: &Arc<Node>, values: Values<'_>, units: u64) -> DecidedCheck {
     let checked = node.check(node.now(), &question(CallKind::Reserve, values, units));
-    checked.unwrap().decision().await
+    checked.unwrap().resolve().await
 }
 
 /// Sends a check that also acquires permits.
 pub(crate) async fn acquire(node: &Arc<Node>, values: Values<'_>) -> DecidedCheck {
     let checked = node.check(node.now(), &question(CallKind::Acquire, values, 1));
-    checked.unwrap().decision().await
+    checked.unwrap().resolve().await
 }
 
 pub(crate) type ActionResult = Result<Vec<AmendedLimit>, ActionError>;

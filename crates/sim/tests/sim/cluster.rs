@@ -147,7 +147,7 @@ pub(crate) async fn check_with(
     };
     let mut question = Question::new(subject, CallKind::Check, Cost::ONE, Mode::Consume);
     question.caller_timeout = timeout;
-    node.check(node.now(), &question).unwrap().decision().await
+    node.check(node.now(), &question).unwrap().resolve().await
 }
 
 /// Waits in virtual time until a condition holds.

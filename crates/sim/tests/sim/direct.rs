@@ -5,9 +5,9 @@ use std::{sync::Arc, time::Duration};
 use tokio::time::sleep;
 use tollgate_cluster::Switch;
 use tollgate_limit::{
-    CounterOperation, CounterState, DecidedBy, DirectCounter, KeySpace, Nanos, Window,
+    CounterOperation, CounterState, DecidedBy, DirectCounter, KeySpace, Nanos, NowOrLater, Window,
 };
-use tollgate_node::{Counting, Node, Timeouts};
+use tollgate_node::{Node, Timeouts};
 use tollgate_sim::{LinkConditions, Simulation, rig::Seat};
 
 use crate::{asking::HOUR, cluster::Cluster};
@@ -60,13 +60,6 @@ fn run(counter: DirectCounter<'_>, scenario: impl AsyncFnOnce(&Cluster, Roles)) 
     run.unwrap();
 }
 
-async fn states(counting: Counting) -> Vec<CounterState> {
-    match counting {
-        Counting::Now(states) => states,
-        Counting::Later(states) => states.await,
-    }
-}
-
 async fn one(node: &Node, operation: CounterOperation<'_>) -> CounterState {
     states(node.count(&[operation], None)).await[0]
 }
@@ -89,7 +82,7 @@ fn concurrent_batches_share_one_count_and_need_no_round_trip_per_charge() {
             let (start, charges) = (network.now(), vec![counter.charge(1); 1000]);
             assert!(matches!(
                 roles.owner.count(&charges[..100], None),
-                Counting::Now(_)
+                NowOrLater::Now(_)
             ));
             let (first, second) = tokio::join!(
                 batch(&roles.entry, &charges),
@@ -268,7 +261,7 @@ fn a_refund_in_fallback_takes_effect_at_once_and_reaches_the_owner_once() {
             one(&entry, counter.charge(4)).await;
             cluster.rig.suspend(seat(&entry));
             // Reads time out until both circuit breakers are open.
-            while let Counting::Later(read) = entry.count(&[counter.charge(0)], None) {
+            while let NowOrLater::Later(read) = entry.count(&[counter.charge(0)], None) {
                 read.await;
             }
             let found = batch(&entry, &[counter.charge(3), counter.refund(2)]).await;

@@ -481,7 +481,7 @@ fn a_ttl_lets_a_long_call_settle_once() {
             let mut question = question(CallKind::Check, &values, cost(50)).unwrap();
             question.receipt_ttl = ttl.map(Nanos::from_millis);
             let checked = entry.check(entry.now(), &question);
-            let decision = checked.unwrap().decision().await;
+            let decision = checked.unwrap().resolve().await;
             reserved.push(receipt(&entry, &decision));
         }
         let settle = async |index: usize, units| {

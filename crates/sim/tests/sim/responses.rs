@@ -67,7 +67,7 @@ async fn send(rig: &Rig, seat: Seat, values: Values<'_>, call: CallKind) -> Deci
     let node = rig.node(seat).unwrap();
     let question = question(call, values, Cost::ONE).unwrap();
     let checked = node.check(node.now(), &question);
-    checked.unwrap().decision().await
+    checked.unwrap().resolve().await
 }
 
 async fn check(rig: &Rig, values: Values<'_>) -> DecidedCheck {

@@ -8,8 +8,8 @@ use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::{task::JoinSet, time::sleep};
 use tollgate_cluster::sabotage::{self, NodeMutant};
 use tollgate_limit::{
-    Action, AlgorithmSpec, CalendarUnit, CallKind, Checking, Cost, DecidedBy, DecidedCheck, Mode,
-    Nanos, OverrideSpec, TierNumber,
+    Action, AlgorithmSpec, CalendarUnit, CallKind, Cost, DecidedBy, DecidedCheck, Mode, Nanos,
+    NowOrLater, OverrideSpec, TierNumber,
 };
 use tollgate_node::{Node, Timeouts};
 use tollgate_sim::{
@@ -376,8 +376,8 @@ fn hot_key(algorithm: AlgorithmSpec, percent: u64) -> Shares {
                 let question = question(CallKind::Check, &[("user", "a")], Cost::ONE).unwrap();
                 let checked = node.check(node.now(), &question).unwrap();
                 checks += 1;
-                local += u64::from(matches!(checked, Checking::Now(_)));
-                decisions.spawn(checked.decision());
+                local += u64::from(matches!(checked, NowOrLater::Now(_)));
+                decisions.spawn(checked.resolve());
                 exact += u64::from(
                     ask(&nodes[1].1, &[("exact", &exact_value)], 1)
                         .await

@@ -49,7 +49,7 @@ fn spans(inject: impl Fn(&Rig)) -> Vec<Span> {
         let mut asked = question(CallKind::Check, &values, Cost::ONE).unwrap();
         asked.trace = Some(CLIENT);
         let checked = entry.check(entry.now(), &asked).unwrap();
-        assert!(checked.decision().await.is_allowed());
+        assert!(checked.resolve().await.is_allowed());
         let mut spans = Vec::new();
         while let Ok(Some(span)) = timeout(Duration::from_secs(1), receiver.recv()).await {
             spans.push(span);

@@ -328,7 +328,7 @@ pub(crate) fn charged(rules: &[Rule]) -> DecidedCheck {
     });
     DecidedCheck {
         limits: limits.collect(),
-        ..decision()
+        ..resolve()
     }
 }
 

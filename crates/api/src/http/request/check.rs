@@ -7,8 +7,8 @@ use std::{borrow::Cow, num::NonZeroU32};
 
 use serde::de::{self, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess};
 use tollgate_limit::{
-    Attributes, CallKind, CheckError, Checking, Cost, DEFAULT_POLICY, LimitSpec, Mode, Nanos,
-    Question, SpecError, Subject, TraceContext, Turn,
+    Attributes, CallKind, CheckError, Cost, DEFAULT_POLICY, DecidedCheck, LimitSpec, Mode, Nanos,
+    NowOrLater, Question, SpecError, Subject, TraceContext, Turn,
 };
 
 use super::{
@@ -104,7 +104,7 @@ impl<'a> CheckRequest<'a> {
         checker: &C,
         (now, trace): (Nanos, Option<TraceContext>),
         turn: Option<Turn>,
-    ) -> Result<Checking, CheckError> {
+    ) -> Result<NowOrLater<DecidedCheck>, CheckError> {
         let receipt_ttl = self.ttl_ms.map(|ttl| Nanos::from_millis(ttl.get().into()));
         self.with_question(call, checker, |question| {
             question.trace = trace;

@@ -7,7 +7,7 @@ use bytes::{Bytes, BytesMut};
 use futures_util::future::join_all;
 use http::{Response, header};
 use hyper::body::Body;
-use tollgate_limit::{CallKind, Checking, DecidedCheck, Nanos};
+use tollgate_limit::{CallKind, DecidedCheck, Nanos, NowOrLater};
 
 use crate::{
     fault::Fault,
@@ -109,8 +109,8 @@ pub(crate) async fn decide<C: Checker, B: Body<Data = Bytes>>(
     };
     drop(body);
     let decision = match checked.map_err(|error| Problem::of_check(error, checker))? {
-        Checking::Now(decision) => decision,
-        Checking::Later(decision) => {
+        NowOrLater::Now(decision) => decision,
+        NowOrLater::Later(decision) => {
             let decision = decision.await;
             now = checker.now();
             decision
@@ -191,8 +191,10 @@ pub(crate) async fn decide_batch<C: Checker, B: Body<Data = Bytes>>(
     Ok(response)
 }
 
-async fn decided(checked: Result<Checking, Problem>) -> Result<DecidedCheck, Problem> {
-    Ok(checked?.decision().await)
+async fn decided(
+    checked: Result<NowOrLater<DecidedCheck>, Problem>,
+) -> Result<DecidedCheck, Problem> {
+    Ok(checked?.resolve().await)
 }
 
 fn write_item(

@@ -26,7 +26,7 @@ use serde::Deserialize;
 use serde_json::{json, value::RawValue};
 use smallvec::SmallVec;
 use tollgate_limit::{
-    AttributeRules, Attributes, Checking, Cost, DecidedCheck, Duty, Limit, MAX_ATTRIBUTES, Nanos,
+    AttributeRules, Attributes, Cost, DecidedCheck, Duty, Limit, MAX_ATTRIBUTES, Nanos, NowOrLater,
     Policy, Reading, client_address, header_text, is_private, parse_address,
 };
 use tollgate_wire::client::FIELDS_HEADER;
@@ -109,8 +109,8 @@ pub(in crate::http) async fn decide<C: Checker, O, B: Body<Data = Bytes>>(
     };
     let is_browser = || request.accepts_html();
     let mut decision = match started.checked {
-        Ok(Checking::Now(decision)) => decision,
-        Ok(Checking::Later(decision)) => {
+        Ok(NowOrLater::Now(decision)) => decision,
+        Ok(NowOrLater::Later(decision)) => {
             let decision = decision.await;
             now = checker.now();
             decision
@@ -133,8 +133,8 @@ pub(in crate::http) async fn decide<C: Checker, O, B: Body<Data = Bytes>>(
         // After a reload in the meantime, the refusal stands.
         if let Some(Ok(checking)) = start(started_at).ok().map(|again| again.checked) {
             let repeated = match checking {
-                Checking::Now(decision) => decision,
-                Checking::Later(decision) => decision.await,
+                NowOrLater::Now(decision) => decision,
+                NowOrLater::Later(decision) => decision.await,
             };
             // A second refusal may be due to the first attempt, whose rollback can still be on its way.
             if repeated.is_allowed() {

@@ -14,8 +14,8 @@ use http::{
 use hyper::body::Body;
 use ipnet::IpNet;
 use tollgate_limit::{
-    Attributes, CallKind, CheckError, Checking, Cost, DecidedCheck, Duty, MAX_ATTRIBUTES, Mode,
-    Nanos, Policy, Question, Subject, client_address, header_text,
+    Attributes, CallKind, CheckError, Cost, DecidedCheck, Duty, MAX_ATTRIBUTES, Mode, Nanos,
+    NowOrLater, Policy, Question, Subject, client_address, header_text,
 };
 
 use crate::{
@@ -113,8 +113,8 @@ async fn decide<C: Checker>(
     };
     let started_at = checker.now();
     let (decision, now) = match start_check(checker, started_at, url, proxied) {
-        Ok(Checking::Now(decision)) => (decision, started_at),
-        Ok(Checking::Later(decision)) => (decision.await, checker.now()),
+        Ok(NowOrLater::Now(decision)) => (decision, started_at),
+        Ok(NowOrLater::Later(decision)) => (decision.await, checker.now()),
         Err(error) => {
             let Some(name) = error.faulty_attribute() else {
                 let status = url.undecided_status;
@@ -158,7 +158,7 @@ fn start_check<C: Checker>(
     now: Nanos,
     url: &AuthUrl<'_>,
     proxied: &ProxiedRequest<'_>,
-) -> Result<Checking, CheckError> {
+) -> Result<NowOrLater<DecidedCheck>, CheckError> {
     let policies = checker.policies();
     let policy = policies.policy(url.policy);
     let wanted = policy.map(|it| wanted_attributes(checker, it));

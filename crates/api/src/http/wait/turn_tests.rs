@@ -20,8 +20,8 @@ use tokio::{
     time::{Instant, sleep},
 };
 use tollgate_limit::{
-    Action, Ask, Change, CheckError, CheckId, Checking, Cost, DecidedCheck, DelayCap, HashKey,
-    Limit, LimitCheck, LimitSpec, Nanos, PauseError, Policies, Question, Receipt, Subject,
+    Action, Ask, Change, CheckError, CheckId, Cost, DecidedCheck, DelayCap, HashKey, Limit,
+    LimitCheck, LimitSpec, Nanos, NowOrLater, PauseError, Policies, Question, Receipt, Subject,
 };
 use tollgate_store::{Store, StoreConfig};
 
@@ -66,7 +66,11 @@ impl Checker for Entry {
         now.ceil_seconds()
     }
 
-    fn check(&self, _now: Nanos, question: &Question<'_>) -> Result<Checking, CheckError> {
+    fn check(
+        &self,
+        _now: Nanos,
+        question: &Question<'_>,
+    ) -> Result<NowOrLater<DecidedCheck>, CheckError> {
         let Subject::Inline { limit, key } = &question.subject else {
             panic!("not an inline limit");
         };
@@ -75,7 +79,7 @@ impl Checker for Entry {
         let cap = DelayCap::shorten(&mut applied, question.turn);
         let [applied] = applied;
         let (owner, latency, mode) = (Arc::clone(&self.owner), self.latency, question.mode);
-        Ok(Checking::Later(Box::pin(async move {
+        Ok(NowOrLater::Later(Box::pin(async move {
             sleep(latency).await;
             let verdict = owner.store.decide(owner.now(), &applied.ask(), mode);
             sleep(latency).await;

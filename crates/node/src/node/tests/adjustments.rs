@@ -34,7 +34,7 @@ fn question(user: &str, cost: u64, call: CallKind) -> Question<'_> {
 /// Runs a check that may take permits, and returns its decision and receipt.
 async fn ask(node: &Arc<Node>, user: &str, cost: u64) -> (DecidedCheck, Receipt) {
     let checked = node.check(node.now(), &question(user, cost, CallKind::Acquire));
-    let decision = checked.unwrap().decision().await;
+    let decision = checked.unwrap().resolve().await;
     let receipt = Receipt::of(&decision, node.clock.unix_seconds(node.now()));
     (decision, receipt)
 }
@@ -419,7 +419,7 @@ async fn a_check_does_not_wait_for_a_probe_that_has_ended() {
             .unwrap()
     });
     for checked in [probe, other] {
-        let decision = checked.decision().await;
+        let decision = checked.resolve().await;
         assert!(decision.is_allowed());
         assert_eq!(decision.limits[0].decider.reported(), DecidedBy::Owner);
     }

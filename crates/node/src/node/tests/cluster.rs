@@ -192,7 +192,7 @@ pub(crate) fn policies(limits: &[LimitSpec]) -> Policies {
 
 pub(crate) async fn check(node: &Arc<Node>, keys: &[(&str, &str)]) -> DecidedCheck {
     let checked = node.check(node.now(), &question(keys)).unwrap();
-    checked.decision().await
+    checked.resolve().await
 }
 
 /// A check of cost one with these attributes.

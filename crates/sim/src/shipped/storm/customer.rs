@@ -211,7 +211,7 @@ impl Customer {
         };
         let values = [(&*self.limit, &*self.value)];
         let question = ask::question(call, &values, Cost::new(units).ok()?).ok()?;
-        Some(node.check(node.now(), &question).ok()?.decision().await)
+        Some(node.check(node.now(), &question).ok()?.resolve().await)
     }
 
     async fn refund(&mut self) {

@@ -251,7 +251,7 @@ async fn check([entry, other]: [Arc<Node>; 2], record: Record, weight: u32, call
         entry.now(),
         &question(kind, &values, cost(call.estimate)).unwrap(),
     );
-    let decision = checked.unwrap().decision().await;
+    let decision = checked.unwrap().resolve().await;
     let is_admitted = decision.is_allowed();
     if is_admitted && is_estimate {
         let receipt = receipt(&entry, &decision);

@@ -4,8 +4,8 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use http::HeaderValue;
 use tollgate_limit::{
-    Attributes, CallKind, CheckError, Checking, Counted, Limit, Mode, Nanos, Policy, Question,
-    Reading, Subject, TraceContext,
+    Attributes, CallKind, CheckError, Counted, DecidedCheck, Limit, Mode, Nanos, NowOrLater,
+    Policy, Question, Reading, Subject, TraceContext,
 };
 
 use super::{DescribedRequest, fields};
@@ -18,7 +18,7 @@ use crate::{
 /// A request's check, and the headers that its middleware gets besides the decision.
 #[derive(Debug)]
 pub(crate) struct StartedRequest {
-    pub(crate) checked: Result<Checking, CheckError>,
+    pub(crate) checked: Result<NowOrLater<DecidedCheck>, CheckError>,
     pub(crate) warning: Option<HeaderValue>,
     /// The value of [`REPORT`], if the policy takes reports.
     pub(crate) wanted_reports: Option<HeaderValue>,
@@ -131,7 +131,7 @@ impl DescribedRequest<'_> {
         now: Nanos,
         subject: Subject<'_>,
         trace: Option<TraceContext>,
-    ) -> Result<Checking, CheckError> {
+    ) -> Result<NowOrLater<DecidedCheck>, CheckError> {
         let call = match self.fields.status {
             Some(status) => CallKind::Report(status),
             None if self.takes_permits() => CallKind::Acquire,
