@@ -4,7 +4,7 @@
 use std::{fmt::Debug, sync::LazyLock};
 
 use tollgate_store::{Store, StoreConfig};
-use tollgate_limit::{Ask, Cost, Counter, KeyHash, Mode, Nanos, Rule, Series};
+use tollgate_limit::{CounterRequest, Cost, Counter, KeyHash, Mode, Nanos, Rule, Series};
 use tollgate_wire::{
     CodecError, decode_gossip, encode_gossip,
     frame::{self, MAX_PEER_FRAME},
@@ -37,7 +37,7 @@ fn decode(body: &[u8]) {
     let mut rest = body;
     if peer::read_request(&mut rest).is_ok() {
         assert!(!peer::is_unknown_request(body));
-        while peer::read_ask(&mut rest).is_ok() {}
+        while peer::read_peer_request(&mut rest).is_ok() {}
     }
     let mut rest = body;
     if peer::read_reply(&mut rest).is_ok() {
@@ -99,7 +99,7 @@ fn merge(batch: &[Series]) {
 
 fn decide(key: KeyHash, rule: Rule) {
     let cost = Cost::ONE;
-    let verdict = STORE.decide(NOW, &Ask { key, rule, cost }, Mode::Consume);
+    let verdict = STORE.decide(NOW, &CounterRequest { key, rule, cost }, Mode::Consume);
     assert!(verdict.remaining <= rule.capacity());
     STORE.remove(key);
 }

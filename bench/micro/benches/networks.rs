@@ -17,7 +17,7 @@ use std::{
 };
 
 use tollgate_limit::{
-    AlgorithmSpec, Amount, Ask, Attributes, CallKind, ConditionSpec, Cost, HashKey, Limit,
+    AlgorithmSpec, Amount, Attributes, Call, ConditionSpec, Cost, CounterRequest, HashKey, Limit,
     LimitSpec, Mode, Nanos, Policies,
 };
 use tollgate_store::{Store, StoreConfig};
@@ -48,12 +48,16 @@ fn compare(everything: &str, length: u8, address: fn(u32) -> IpAddr) {
         for client in &clients {
             let mut attributes = Attributes::new();
             attributes.insert("ip", client).unwrap();
-            let decide = |_: &_, Ask { key, rule, cost }| {
-                black_box(store.decide(Nanos::ZERO, &Ask { key, rule, cost }, Mode::Consume));
+            let decide = |_: &_, CounterRequest { key, rule, cost }| {
+                black_box(store.decide(
+                    Nanos::ZERO,
+                    &CounterRequest { key, rule, cost },
+                    Mode::Consume,
+                ));
             };
             let policy = policies.policy("p").unwrap();
             policy
-                .select_each(&attributes, Cost::ONE, CallKind::Check, decide)
+                .select_each(&attributes, Cost::ONE, Call::Check, decide)
                 .unwrap();
         }
         start.elapsed().as_secs_f64()

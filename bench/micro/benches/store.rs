@@ -21,8 +21,8 @@ use criterion::{
 };
 use governor::{DefaultKeyedRateLimiter, Quota, RateLimiter};
 use tollgate_limit::{
-    Algorithm, Ask, Cost, HashKey, KeyHash, KeyHasher, Mode, Nanos, Rule, Series, SlidingWindow,
-    Window,
+    Algorithm, Cost, CounterRequest, HashKey, KeyHash, KeyHasher, Mode, Nanos, Rule, Series,
+    SlidingWindow, Window,
 };
 use tollgate_store::{Store, StoreConfig};
 
@@ -124,13 +124,13 @@ impl Tollgate {
 
 impl Checks for Tollgate {
     fn check(&self, name: &String, running: u64) -> bool {
-        let ask = Ask {
+        let request = CounterRequest {
             key: self.key(name),
             rule: self.rule,
             cost: Cost::ONE,
         };
         let now = Nanos::new(START + running * NANOS_PER_CHECK);
-        self.store.decide(now, &ask, Mode::Consume).is_allowed()
+        self.store.decide(now, &request, Mode::Consume).is_allowed()
     }
 }
 
@@ -231,14 +231,14 @@ fn replica(criterion: &mut Criterion) {
     let decide = |running: u64| {
         let now = Nanos::new(START + running * NANOS_PER_CHECK);
         for name in &names {
-            let ask = Ask {
+            let request = CounterRequest {
                 key: owner.key(name),
                 rule: owner.rule,
                 cost: Cost::new(u64::from(LIMIT / 32)).expect("a cost in its bounds"),
             };
             owner
                 .store
-                .adjust(now, &ask, tollgate_limit::Change::Charge);
+                .adjust(now, &request, tollgate_limit::Change::Charge);
         }
         now
     };

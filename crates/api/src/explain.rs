@@ -2,7 +2,7 @@
 //!
 //! Nothing here changes a counter or a metric.
 
-use tollgate_limit::{Attributes, CallKind, Limit, Mismatch, MismatchCause, Policy};
+use tollgate_limit::{Attributes, Call, Limit, Mismatch, MismatchCause, Policy};
 
 /// Why the policy does not select `limit` for a check with these attributes; `None` if it does.
 #[must_use]
@@ -65,10 +65,10 @@ pub(crate) fn why_unapplied(
     policy: &Policy,
     limit: &Limit,
     attributes: &Attributes<'_>,
-    call: CallKind,
+    call: Call,
 ) -> Option<String> {
     let only_acquire = || "it limits concurrency, so only /v1/acquire uses it".to_owned();
     exclusion(policy, limit, attributes)
         .or_else(|| missing_attribute(limit, attributes))
-        .or_else(|| (limit.is_concurrency() && call != CallKind::Acquire).then(only_acquire))
+        .or_else(|| (limit.is_concurrency() && call != Call::Acquire).then(only_acquire))
 }

@@ -17,10 +17,10 @@ use futures_util::future::BoxFuture;
 use http::StatusCode;
 use tokio::sync::Semaphore;
 use tollgate_limit::{
-    Action, ActionError, AlgorithmSpec, AmendedLimit, Amount, Ask, CallKind, ChargedAt, CheckError,
-    CheckId, Cost, CostSpec, DecidedBy, DecidedCheck, Decider, HashKey, KeyHash, Limit, LimitCheck,
-    LimitSpec, MAX_LIMITS_PER_POLICY, Mode, Nanos, NodeId, NowOrLater, Outcome, PauseError,
-    Policies, Question, Reason, Receipt, Subject, TierTable, Verdict,
+    Action, ActionError, AlgorithmSpec, AmendedLimit, Amount, Call, ChargedAt, CheckError, CheckId,
+    CheckRequest, Cost, CostSpec, CounterRequest, DecidedBy, Decider, Decision, HashKey, KeyHash,
+    Limit, LimitCheck, LimitSpec, MAX_LIMITS_PER_POLICY, Mode, Nanos, NodeId, NowOrLater, Outcome,
+    PauseError, Policies, Reason, Receipt, Subject, TierTable, Verdict,
 };
 
 pub(crate) use self::operator::FakeOperator;
@@ -215,7 +215,7 @@ impl FakeChecker {
     pub(crate) fn decided(&self, policy: &str, limit: &str) -> LimitCheck {
         let policy = self.policies.policy(policy).unwrap();
         let limit = policy.limit(limit).unwrap();
-        let selection = Ask {
+        let selection = CounterRequest {
             key: KeyHash::from_halves(0, 0),
             rule: *limit.representative_rule().unwrap(),
             cost: Cost::ONE,
@@ -226,8 +226,8 @@ impl FakeChecker {
         )
     }
 
-    fn applied(&self, question: &Question<'_>) -> Result<Vec<LimitCheck>, CheckError> {
-        match &question.subject {
+    fn applied(&self, request: &CheckRequest<'_>) -> Result<Vec<LimitCheck>, CheckError> {
+        match &request.subject {
             Subject::Policy { name, attributes } => {
                 let policy = self.policies.policy(name);
                 let unknown = || CheckError::UnknownPolicy {
@@ -236,14 +236,14 @@ impl FakeChecker {
                 let policy = policy.ok_or_else(unknown)?;
                 let mut selected = Vec::new();
                 let push = |limit: &_, it| selected.push(LimitCheck::new(limit, it, &node("n2")));
-                policy.select_each(attributes, question.cost, question.call, push)?;
+                policy.select_each(attributes, request.cost, request.call, push)?;
                 Ok(selected)
             }
             Subject::Inline { limit, key } => {
-                if question.call != CallKind::Acquire && limit.is_concurrency() {
+                if request.call != Call::Acquire && limit.is_concurrency() {
                     return Err(CheckError::OnlyConcurrency);
                 }
-                let selection = limit.apply(key, question.cost)?.unwrap();
+                let selection = limit.apply(key, request.cost)?.unwrap();
                 Ok(vec![LimitCheck::new(limit, selection, &node("n2"))])
             }
         }
@@ -322,19 +322,19 @@ impl Checker for FakeChecker {
     fn check(
         &self,
         _now: Nanos,
-        question: &Question<'_>,
-    ) -> Result<NowOrLater<DecidedCheck>, CheckError> {
-        let applied = self.applied(question)?;
+        request: &CheckRequest<'_>,
+    ) -> Result<NowOrLater<Decision>, CheckError> {
+        let applied = self.applied(request)?;
         self.started.fetch_add(1, Ordering::Relaxed);
-        let limits = applied.iter().map(|one| self.decide(one, question.mode));
-        let decision = DecidedCheck::new(
+        let limits = applied.iter().map(|one| self.decide(one, request.mode));
+        let decision = Decision::new(
             CheckId {
                 boot: 0xb007,
                 number: self.number.fetch_add(1, Ordering::Relaxed),
             },
             limits.collect(),
         );
-        if !matches!(question.subject, Subject::Policy { name: "later", .. }) {
+        if !matches!(request.subject, Subject::Policy { name: "later", .. }) {
             return Ok(NowOrLater::Now(decision));
         }
         let gate = Arc::clone(&self.gate);
@@ -374,8 +374,8 @@ impl Checker for FakeChecker {
         Box::pin(async move { result })
     }
 
-    fn refund(&self, _now: Nanos, question: &Question<'_>) -> Result<Acted, CheckError> {
-        let applied = self.applied(question)?;
+    fn refund(&self, _now: Nanos, request: &CheckRequest<'_>) -> Result<Acted, CheckError> {
+        let applied = self.applied(request)?;
         let mut refunds = self.refunds.lock().unwrap();
         let amended = applied.iter().map(|one| {
             refunds.push((one.limit.name().to_owned(), one.cost.units()));
@@ -394,7 +394,7 @@ impl Checker for FakeChecker {
         Nanos::from_millis(self.stall_ms.load(Ordering::Relaxed))
     }
 
-    fn withdraw(&self, _decided_at: Nanos, _decision: DecidedCheck) {
+    fn withdraw(&self, _decided_at: Nanos, _decision: Decision) {
         self.withdrawn.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -438,12 +438,12 @@ impl Checker for FakeChecker {
     fn confirm_turn<'a>(
         &'a self,
         _decided_at: Nanos,
-        _decision: &'a mut DecidedCheck,
+        _decision: &'a mut Decision,
     ) -> BoxFuture<'a, ()> {
         Box::pin(async {})
     }
 
-    fn abandon(&self, _decision: &DecidedCheck) {}
+    fn abandon(&self, _decision: &Decision) {}
 
     fn tap(&self) -> Option<&Arc<Tap>> {
         None

@@ -5,9 +5,9 @@ use std::{fmt, pin::Pin, sync::Arc, time::Duration};
 use futures_util::future::BoxFuture;
 use http::StatusCode;
 use tollgate_limit::{
-    Action, ActionError, AmendedLimit, Attributes, CheckError, CounterOperation, CounterState,
-    DecidedCheck, DirectCounter, HashKey, KeyHash, Limit, LimitSpec, Nanos, NowOrLater, PauseError,
-    Policies, Question, Receipt,
+    Action, ActionError, AmendedLimit, Attributes, CheckError, CheckRequest, CounterOperation,
+    CounterState, Decision, DirectCounter, HashKey, KeyHash, Limit, LimitSpec, Nanos, NowOrLater,
+    PauseError, Policies, Receipt,
 };
 
 use crate::{
@@ -40,8 +40,8 @@ pub trait Checker: Send + Sync + 'static {
     fn check(
         &self,
         now: Nanos,
-        question: &Question<'_>,
-    ) -> Result<NowOrLater<DecidedCheck>, CheckError>;
+        request: &CheckRequest<'_>,
+    ) -> Result<NowOrLater<Decision>, CheckError>;
 
     /// Compiles an inline limit.
     ///
@@ -60,7 +60,7 @@ pub trait Checker: Send + Sync + 'static {
     ///
     /// # Errors
     /// [`CheckError`] if the check is invalid. Nothing was changed.
-    fn refund(&self, now: Nanos, question: &Question<'_>) -> Result<Acted, CheckError>;
+    fn refund(&self, now: Nanos, request: &CheckRequest<'_>) -> Result<Acted, CheckError>;
 
     /// The active policies.
     fn policies(&self) -> Arc<Policies>;
@@ -79,17 +79,17 @@ pub trait Checker: Send + Sync + 'static {
     fn confirm_turn<'a>(
         &'a self,
         decided_at: Nanos,
-        decision: &'a mut DecidedCheck,
+        decision: &'a mut Decision,
     ) -> BoxFuture<'a, ()>;
 
     /// Takes back the metered usage of an admitted check whose caller has left during its delay.
-    fn abandon(&self, decision: &DecidedCheck);
+    fn abandon(&self, decision: &Decision);
 
     /// How long a request that is read now may have waited because the node was stalled.
     fn recent_stall(&self) -> Nanos;
 
     /// Rolls back the charges, permits and usage of an admission whose caller has withdrawn it. Returns at once.
-    fn withdraw(&self, decided_at: Nanos, decision: DecidedCheck);
+    fn withdraw(&self, decided_at: Nanos, decision: Decision);
 
     /// The node's tap, while it is in use.
     fn tap(&self) -> Option<&Arc<Tap>>;
@@ -124,13 +124,13 @@ pub trait Checker: Send + Sync + 'static {
 pub(crate) fn submit<'s>(
     limiter: &impl Checker,
     now: Nanos,
-    question: &Question<'_>,
+    request: &CheckRequest<'_>,
     source: impl FnOnce() -> Source<'s>,
-) -> Result<NowOrLater<DecidedCheck>, CheckError> {
-    let started = limiter.check(now, question);
-    match limiter.tap().filter(|_| question.call.asks_admission()) {
+) -> Result<NowOrLater<Decision>, CheckError> {
+    let started = limiter.check(now, request);
+    match limiter.tap().filter(|_| request.call.asks_admission()) {
         None => started,
-        Some(tap) => tap.observe(source(), question, &limiter.policies(), started),
+        Some(tap) => tap.observe(source(), request, &limiter.policies(), started),
     }
 }
 

@@ -4,7 +4,7 @@
 //! `[A-Za-z0-9_-]` and needs no escaping.
 
 use tollgate_limit::{
-    Action, ActualCosts, Attributes, CallerTimeout, Cost, Counted, DecidedCheck, HashKey, Nanos,
+    Action, ActualCosts, Attributes, CallerTimeout, Cost, Counted, Decision, HashKey, Nanos,
     Receipt,
 };
 use tollgate_wire::receipt::{self, Contents, NotAReceipt};
@@ -33,12 +33,12 @@ impl<'a> ReceiptSealer<'a> {
     }
 
     /// Passes the receipt of the whole charge to `write`.
-    pub(crate) fn id(self, decision: &DecidedCheck, write: impl FnMut(&str)) {
+    pub(crate) fn id(self, decision: &Decision, write: impl FnMut(&str)) {
         self.seal(decision, Contents::All, write);
     }
 
     /// Passes the receipt of the permits to `write`, if the check was admitted and took any.
-    pub(crate) fn permit_id(self, decision: &DecidedCheck, write: impl FnMut(&str)) {
+    pub(crate) fn permit_id(self, decision: &Decision, write: impl FnMut(&str)) {
         let mut limits = decision.limits.iter();
         let has_permits = limits.any(|one| one.limit.is_concurrency() && one.charged > Cost::ZERO);
         if has_permits && decision.is_allowed() {
@@ -46,7 +46,7 @@ impl<'a> ReceiptSealer<'a> {
         }
     }
 
-    fn seal(self, decision: &DecidedCheck, contents: Contents, mut write: impl FnMut(&str)) {
+    fn seal(self, decision: &Decision, contents: Contents, mut write: impl FnMut(&str)) {
         if receipt::seal(decision, contents, self.unix_seconds, self.key, &mut write).is_err() {
             debug_assert!(false, "a policy has fewer limits than a receipt holds");
             write(&decision.id.to_string());

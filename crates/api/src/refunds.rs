@@ -1,7 +1,7 @@
 //! Tells middleware which responses to refund, and records whether it can, for the cluster's advice.
 
 use http::HeaderValue;
-use tollgate_limit::{DecidedCheck, Duty};
+use tollgate_limit::{Decision, Duty};
 
 /// What a caller can do for limits with `refund_statuses`.
 #[derive(Clone, Copy, Debug)]
@@ -15,7 +15,7 @@ impl RefundSupport {
     #[inline]
     pub(crate) fn add_entries(
         self,
-        decision: &DecidedCheck,
+        decision: &Decision,
         mut wanted: Option<HeaderValue>,
     ) -> Option<HeaderValue> {
         let counted = decision.limits.iter().map(|check| &check.limit);

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use tollgate_limit::{DecidedCheck, Outcome, Reason, text::rounded_wait};
+use tollgate_limit::{Decision, Outcome, Reason, text::rounded_wait};
 
 /// A policy's settings for the refusals that end users get.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,11 +55,11 @@ impl RefusalStyle {
     pub(crate) fn of_refusal(
         of_policy: Option<Arc<Self>>,
         grounds: Grounds<'_>,
-        decision: Option<&DecidedCheck>,
+        decision: Option<&Decision>,
     ) -> Option<Arc<Self>> {
         let headline = decision
             .filter(|_| matches!(grounds, Grounds::Limited(_) | Grounds::Banned(_)))
-            .and_then(DecidedCheck::headline);
+            .and_then(Decision::headline);
         let Some(message) = headline.and_then(|check| check.limit.refusal_message()) else {
             return of_policy;
         };
@@ -120,7 +120,7 @@ impl RefusalStyle {
 impl Grounds<'_> {
     /// `None` if the check is admitted.
     #[inline]
-    pub(crate) fn of(decision: &DecidedCheck) -> Option<Self> {
+    pub(crate) fn of(decision: &Decision) -> Option<Self> {
         if decision.is_allowed() {
             return None;
         }

@@ -21,7 +21,7 @@
 //!
 //! Until it expires, the sender retries an adjustment that the owner has not acknowledged.
 
-use tollgate_limit::{Algorithm, Ask, Change, Charge, Nanos, SlotId};
+use tollgate_limit::{Algorithm, Change, Charge, CounterRequest, Nanos, SlotId};
 use tollgate_wire::identity::BootId;
 
 /// Added to the stated age of a charge, because a token bucket refunds too much if that age is too low.
@@ -33,7 +33,7 @@ pub(crate) const AGE_MARGIN: Nanos = Nanos::from_millis(2_100);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Adjustment {
     /// The counter, its rule and the units.
-    pub ask: Ask,
+    pub request: CounterRequest,
     /// What to do with those units.
     pub change: Change,
 }
@@ -44,7 +44,7 @@ impl Adjustment {
     pub const fn rollback_of(charge: &Charge, age: Nanos) -> Self {
         let (key, rule, cost, slice) = (charge.key, charge.rule, charge.cost, charge.slice);
         Self {
-            ask: Ask { key, rule, cost },
+            request: CounterRequest { key, rule, cost },
             change: Change::GiveBack { slice, age },
         }
     }
@@ -59,7 +59,7 @@ impl Adjustment {
     /// window and a full bucket's drain time. A reset also lasts as long as the longest ban, which it must lift.
     #[must_use]
     pub fn lifetime(&self) -> Nanos {
-        let rule = &self.ask.rule;
+        let rule = &self.request.rule;
         let window = rule.window().span();
         let charge_lifetime = rule.algorithm.refill_time().max(window);
         let ban = match self.change {
@@ -104,7 +104,7 @@ impl Adjustment {
     pub const fn suits_any_owner(&self) -> bool {
         match self.change {
             Change::GiveBack { .. } => matches!(
-                self.ask.rule.algorithm,
+                self.request.rule.algorithm,
                 Algorithm::Concurrency(_) | Algorithm::FixedWindow(_)
             ),
             Change::Refund
@@ -185,7 +185,7 @@ impl AdjustmentEnvelope {
     /// The slot of the adjusted key.
     #[must_use]
     pub fn slot(&self) -> SlotId {
-        self.amendment.ask.key.slot()
+        self.amendment.request.key.slot()
     }
 
     /// Adapts the adjustment to the key's current owner and updates its age.
@@ -222,7 +222,7 @@ mod tests {
         let log = Algorithm::SlidingLog(SlidingLog { limit, window });
         let permits = Algorithm::Concurrency(Concurrency { limit, ttl: window });
         for (algorithm, life) in [
-            (rollback(0).ask.rule.algorithm, at(1_000)),
+            (rollback(0).request.rule.algorithm, at(1_000)),
             (log, at(1_000)),
             (permits, at(1_000)),
             (bucket(10, 10), at(1_000)),
@@ -242,7 +242,7 @@ mod tests {
                 Change::Reset,
             ] {
                 let mut changed = adjustment(change);
-                changed.ask.rule.algorithm = algorithm;
+                changed.request.rule.algorithm = algorithm;
                 assert_eq!(changed.lifetime(), life, "{algorithm:?}");
             }
         }
@@ -267,7 +267,7 @@ mod tests {
     fn a_reset_lives_as_long_as_a_ban() {
         let with_ban = |change| {
             let mut banned = adjustment(change);
-            banned.ask.rule.ban = Some(Ban {
+            banned.request.rule.ban = Some(Ban {
                 length: at(5_000),
                 escalation: 2_000,
                 longest: at(60_000),

@@ -1,8 +1,8 @@
 //! Values that the unit tests share.
 
 use tollgate_limit::{
-    Algorithm, Ask, Change, Cost, KeyHash, Nanos, NodeId, Outcome, Rule, SlidingWindow, SlotId,
-    SlotSet, Verdict, Window,
+    Algorithm, Change, Cost, CounterRequest, KeyHash, Nanos, NodeId, Outcome, Rule, SlidingWindow,
+    SlotId, SlotSet, Verdict, Window,
 };
 
 use crate::Adjustment;
@@ -34,8 +34,8 @@ pub(crate) fn key_in(slot: u16, number: u64) -> KeyHash {
 }
 
 /// A cost for the key with this number, under a limit of 10 per minute.
-pub(crate) fn ask(key: u64, cost: u64) -> Ask {
-    Ask {
+pub(crate) fn request(key: u64, cost: u64) -> CounterRequest {
+    CounterRequest {
         key: KeyHash::from_halves(key << 40, key),
         rule: rule(10),
         cost: Cost::new(cost).unwrap(),
@@ -77,7 +77,7 @@ pub(crate) fn adjustment(change: Change) -> Adjustment {
     let key = KeyHash::from_halves(1, 2);
     let cost = Cost::ONE;
     Adjustment {
-        ask: Ask { key, rule, cost },
+        request: CounterRequest { key, rule, cost },
         change,
     }
 }

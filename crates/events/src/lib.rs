@@ -49,8 +49,8 @@ use serde_json::{Value, json};
 use tokio::sync::Notify;
 use tollgate_config::EventType;
 use tollgate_limit::{
-    Attributes, CallKind, Cost, DecidedCheck, Decider, KeyHash, Limit, LimitCheck, MeteredCheck,
-    Policies, Policy, UnlimitedUsage, Usage, UsageItem,
+    Attributes, Call, Cost, Decider, Decision, KeyHash, Limit, LimitCheck, MeteredCheck, Policies,
+    Policy, UnlimitedUsage, Usage, UsageItem,
 };
 use tollgate_node::{Clock as _, CorrectionObserver, TokioClock};
 
@@ -179,7 +179,7 @@ impl Events {
     pub fn observe(
         &self,
         check: &MeteredCheck<'_, '_>,
-        decision: &mut DecidedCheck,
+        decision: &mut Decision,
         confirm: impl Fn(&LimitCheck),
     ) {
         let is_admitted = decision.is_allowed();
@@ -196,7 +196,7 @@ impl Events {
                 }
             } else if decided.rule.ban.is_some() || !decided.limit.notify_at().is_empty() {
                 // An estimate that is settled for less would cause a false notice, and suppress the true one.
-                let estimate = if check.call == CallKind::Reserve {
+                let estimate = if check.call == Call::Reserve {
                     decided.charged.units()
                 } else {
                     0
@@ -224,7 +224,7 @@ impl Events {
         &self,
         check: &MeteredCheck<'_, '_>,
         policy: &Policy,
-        decision: &mut DecidedCheck,
+        decision: &mut Decision,
     ) {
         for limit in policy
             .limits()
@@ -297,7 +297,7 @@ impl Events {
     }
 
     /// Takes back the usage of a check whose caller never got the response.
-    pub fn abandon(&self, decision: &DecidedCheck) {
+    pub fn abandon(&self, decision: &Decision) {
         for item in UsageItem::all_of(decision) {
             self.correct(&item.limit, &item.usage, Cost::ZERO, None);
         }

@@ -2,7 +2,7 @@
 
 /// What a request does to its limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CallKind {
+pub enum Call {
     /// Charges or reads them. It skips concurrency limits, because the caller would never release their permits.
     Check,
     /// A check that also takes permits from concurrency limits.
@@ -20,7 +20,7 @@ pub enum CallKind {
     Claim,
 }
 
-impl CallKind {
+impl Call {
     /// Whether the call asks to admit an application's request.
     #[inline]
     #[must_use]

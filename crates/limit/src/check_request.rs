@@ -1,9 +1,9 @@
-//! A rate limit check, independent of its protocol. Each protocol's server parses its requests into a [`Question`].
+//! A rate limit check, independent of its protocol. Each protocol's server parses its requests into a [`CheckRequest`].
 
 use std::{num::NonZeroU64, sync::Arc};
 
 use crate::{
-    call::CallKind,
+    call::Call,
     policy::Limit,
     request::Attributes,
     units::{Cost, Nanos},
@@ -12,10 +12,10 @@ use crate::{
 
 /// What a caller asks of its entry node.
 #[derive(Clone, Debug)]
-pub struct Question<'a> {
+pub struct CheckRequest<'a> {
     /// The limits to check.
     pub subject: Subject<'a>,
-    pub call: CallKind,
+    pub call: Call,
     /// The units to charge; with [`Mode::Peek`], the units that would be charged.
     pub cost: Cost,
     /// Whether the check charges its cost or only reads the counters.
@@ -29,17 +29,17 @@ pub struct Question<'a> {
     pub caller_timeout: CallerTimeout,
 }
 
-impl<'a> Question<'a> {
+impl<'a> CheckRequest<'a> {
     /// A cost of 0 peeks at a cost of 1, unless it is an estimate or a refund. A reservation that peeks is a check.
     #[inline]
     #[must_use]
-    pub fn new(subject: Subject<'a>, call: CallKind, cost: Cost, mode: Mode) -> Self {
+    pub fn new(subject: Subject<'a>, call: Call, cost: Cost, mode: Mode) -> Self {
         let call = match (call, mode) {
-            (CallKind::Reserve, Mode::Peek) => CallKind::Check,
+            (Call::Reserve, Mode::Peek) => Call::Check,
             _ => call,
         };
         let (cost, mode) = match (cost, call) {
-            (_, CallKind::Reserve | CallKind::Refund) => (cost, mode),
+            (_, Call::Reserve | Call::Refund) => (cost, mode),
             (Cost::ZERO, _) => (Cost::ONE, Mode::Peek),
             _ => (cost, mode),
         };
@@ -130,18 +130,18 @@ mod tests {
                 name: "default",
                 attributes: Attributes::new(),
             };
-            let request = Question::new(subject, call, Cost::ZERO, mode);
+            let request = CheckRequest::new(subject, call, Cost::ZERO, mode);
             (request.call, request.cost, request.mode)
         };
-        for call in [CallKind::Check, CallKind::Acquire] {
+        for call in [Call::Check, Call::Acquire] {
             assert_eq!(zero(call, Mode::Consume), (call, Cost::ONE, Mode::Peek));
         }
-        for call in [CallKind::Reserve, CallKind::Refund] {
+        for call in [Call::Reserve, Call::Refund] {
             assert_eq!(zero(call, Mode::Consume), (call, Cost::ZERO, Mode::Consume));
         }
         assert_eq!(
-            zero(CallKind::Reserve, Mode::Peek),
-            (CallKind::Check, Cost::ONE, Mode::Peek)
+            zero(Call::Reserve, Mode::Peek),
+            (Call::Check, Cost::ONE, Mode::Peek)
         );
     }
 }

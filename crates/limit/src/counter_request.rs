@@ -11,7 +11,7 @@ pub const MAX_PAUSE: Nanos = Nanos::from_millis(3_600_000);
 
 /// A request to charge one counter. A check has one ask for each limit that applies to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Ask {
+pub struct CounterRequest {
     /// The counter's key.
     pub key: KeyHash,
     /// The algorithm and its parameters.

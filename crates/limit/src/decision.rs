@@ -9,7 +9,7 @@ use crate::{CheckId, Cost, Counted, Duty, Limit, LimitCheck, Nanos, Outcome, Rea
 
 /// A check whose limits have their verdicts.
 #[derive(Clone, Debug)]
-pub struct DecidedCheck {
+pub struct Decision {
     pub id: CheckId,
     /// The limits that were decided. Those after a refusal may be missing.
     pub limits: Vec<LimitCheck>,
@@ -23,7 +23,7 @@ pub struct UnlimitedUsage {
     pub usage: Usage,
 }
 
-impl DecidedCheck {
+impl Decision {
     /// A refusal for lack of a permit waits at most a second, because a permit rarely lasts until it expires.
     #[must_use]
     pub fn new(id: CheckId, mut limits: Vec<LimitCheck>) -> Self {
@@ -119,7 +119,7 @@ mod tests {
     use std::sync::Arc;
 
     use crate::{
-        Ask, CheckId, DecidedCheck, LimitCheck,
+        CheckId, CounterRequest, Decision, LimitCheck,
         key::KeyHash,
         policy::{
             Limit,
@@ -132,7 +132,7 @@ mod tests {
 
     fn limit(name: &str, verdict: Verdict) -> LimitCheck {
         let limit = Arc::new(Limit::new("p", spec(name, &[]), &HASH_KEY).unwrap());
-        let selection = Ask {
+        let selection = CounterRequest {
             key: KeyHash::from_halves(0, 0),
             rule: *limit.representative_rule().unwrap(),
             cost: Cost::ONE,
@@ -155,7 +155,7 @@ mod tests {
 
     fn check(verdicts: &[Verdict], headline: Option<&str>) {
         let names = ["a", "b", "c"].iter().zip(verdicts);
-        let decision = DecidedCheck::new(
+        let decision = Decision::new(
             CheckId { boot: 0, number: 0 },
             names.map(|(name, verdict)| limit(name, *verdict)).collect(),
         );
@@ -182,7 +182,7 @@ mod tests {
         let mut shadow = limit("shadow", refused);
         shadow.rule.enforcement = Enforcement::Shadow;
         let other = limit("other", verdict(Outcome::Allow, 50, Some(0), 1));
-        let mut decision = DecidedCheck::new(CheckId { boot: 0, number: 0 }, vec![shadow, other]);
+        let mut decision = Decision::new(CheckId { boot: 0, number: 0 }, vec![shadow, other]);
         assert!(decision.is_allowed());
         let headline = decision.headline().map(|limit| limit.limit.name());
         assert_eq!(headline, Some("other"));

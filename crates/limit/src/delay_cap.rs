@@ -9,7 +9,7 @@ use smallvec::SmallVec;
 
 use crate::{
     check_request::Turn,
-    decision::DecidedCheck,
+    decision::Decision,
     key::KeyHash,
     policy::{Decider, LimitCheck, LimitRole},
     rule::{Algorithm, LeakyBucket},
@@ -53,7 +53,7 @@ impl DelayCap {
     }
 
     /// Makes the decision describe the configured queues. A turn that is too late is refused as `queue_full`.
-    pub fn restore(&self, decision: &mut DecidedCheck) {
+    pub fn restore(&self, decision: &mut Decision) {
         for limit in &mut decision.limits {
             let Some(queue) = self.0.iter().find(|queue| queue.key == limit.key) else {
                 continue;

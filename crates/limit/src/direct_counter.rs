@@ -5,7 +5,7 @@
 //! The key is a hash of the protocol, the window and those bytes, so changing only the limit keeps the counts.
 
 use crate::{
-    counter_request::Ask,
+    counter_request::CounterRequest,
     key::{HashKey, KeyHash, KeyHasher, LimitId},
     policy::{
         Limit,
@@ -266,21 +266,21 @@ pub struct CounterState {
 }
 
 impl CounterState {
-    /// The state at Unix time `unix`, from the `verdict` that the counter's owner gave on the request `ask`. If another
+    /// The state at Unix time `unix`, from the `verdict` that the counter's owner gave on the request `request`. If another
     /// node decided, the caller must correct `decided_by` and `degraded`.
     #[must_use]
-    pub fn new(ask: &Ask, verdict: &Verdict, unix: Nanos) -> Self {
+    pub fn new(request: &CounterRequest, verdict: &Verdict, unix: Nanos) -> Self {
         // The store counts an Envoy request beyond the limit (an *overdraft*) without refusing it, so refuse it here.
-        let verdict = ask.rule.enforce_overdraft(ask.cost, *verdict);
+        let verdict = request.rule.enforce_overdraft(request.cost, *verdict);
         let is_over = !verdict.is_allowed();
         let reset_after = match verdict.reset_after {
             // An unused window still reports when it ends.
-            Nanos::ZERO => ask.rule.window_left(unix).unwrap_or_default(),
+            Nanos::ZERO => request.rule.window_left(unix).unwrap_or_default(),
             reset_after => reset_after,
         };
         Self {
             is_over,
-            capacity: ask.rule.capacity(),
+            capacity: request.rule.capacity(),
             used: verdict.used,
             remaining: verdict.remaining,
             retry_after: verdict.retry_after.filter(|_| is_over),
@@ -288,7 +288,7 @@ impl CounterState {
             decided_by: DecidedBy::Owner,
             degraded: false,
             charged_window: Some(verdict.charged_slice)
-                .filter(|start| ask.rule.has_overdraft() && *start > 0),
+                .filter(|start| request.rule.has_overdraft() && *start > 0),
         }
     }
 }

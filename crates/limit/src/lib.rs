@@ -6,7 +6,7 @@
 //! runtime or serde, and contains no wire formats or cluster code.
 //!
 //! A [`Policy`] selects the limits that apply to a check and hashes their keys, the store on the node that owns
-//! each key returns a [`Verdict`], and a [`DecidedCheck`] combines the verdicts.
+//! each key returns a [`Verdict`], and a [`Decision`] combines the verdicts.
 //!
 //! Internal to Tollgate: any release may change this crate. Use `tollgate-ratelimit` or `tollgate-embedded`.
 
@@ -55,10 +55,10 @@ mod verdict;
 
 pub use self::{
     calendar::{CalendarUnit, PeriodStart, TimeZone, epoch_window_at, window_at},
-    call::CallKind,
-    check_request::{CallerTimeout, Question, Subject, TraceContext, Turn},
-    counter_request::{Ask, Change, MAX_PAUSE, PauseError},
-    decision::{DecidedCheck, UnlimitedUsage},
+    call::Call,
+    check_request::{CallerTimeout, CheckRequest, Subject, TraceContext, Turn},
+    counter_request::{Change, CounterRequest, MAX_PAUSE, PauseError},
+    decision::{Decision, UnlimitedUsage},
     delay_cap::DelayCap,
     direct_counter::{CounterOperation, CounterState, DirectCounter, KeySpace},
     header_rules::{MAX_HEADER_INTEGER, header_window},

@@ -50,7 +50,7 @@ pub use self::{
     validation::{DEFAULT_POLICY, DEFAULT_SLICES, MAX_LIMITS_PER_POLICY, PolicyError},
 };
 use crate::{
-    call::CallKind,
+    call::Call,
     key::{HashKey, KeyHasher},
     policy::{spec::SpecError, validation::validate_new_limit},
     request::{AttributeError, AttributeRules, Attributes},

@@ -13,7 +13,7 @@ use thiserror::Error;
 pub use self::usage_item::UsageItem;
 use crate::{
     check_request::CallerTimeout,
-    decision::DecidedCheck,
+    decision::Decision,
     ids::{CheckId, NodeId},
     key::{KeyHash, LimitId},
     policy::{
@@ -104,7 +104,7 @@ pub struct Receipt {
 impl Receipt {
     /// The receipt for a decision made at Unix second `made`.
     #[must_use]
-    pub fn of(decision: &DecidedCheck, made: u64) -> Self {
+    pub fn of(decision: &Decision, made: u64) -> Self {
         let items = decision.limits.iter().filter_map(ReceiptItem::of);
         Self {
             id: decision.id,
@@ -194,7 +194,7 @@ pub struct ReceiptTerms {
 impl ReceiptTerms {
     #[inline]
     #[must_use]
-    pub fn of(decision: &DecidedCheck) -> Self {
+    pub fn of(decision: &Decision) -> Self {
         let mut terms = Self::default();
         for limit in decision
             .limits

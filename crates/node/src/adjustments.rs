@@ -20,7 +20,7 @@ use std::sync::{Arc, Weak};
 
 use thiserror::Error;
 use tollgate_cluster::{AdjustmentEnvelope, SlotState};
-use tollgate_limit::{Algorithm, Ask, Cost, Nanos, NodeId, Rule, Verdict};
+use tollgate_limit::{Algorithm, Cost, CounterRequest, Nanos, NodeId, Rule, Verdict};
 
 pub use self::corrections::CorrectionObserver;
 pub(crate) use self::{
@@ -80,9 +80,9 @@ impl Adjuster {
         room: Option<BacklogRoom>,
         rule_to_read: Rule,
     ) -> Result<CounterReading, CounterUnreachable> {
-        let counter = Ask {
+        let counter = CounterRequest {
             rule: rule_to_read,
-            ..envelope.adjustment().ask
+            ..envelope.adjustment().request
         };
         let routes = self.routes_after_handoff(deadline, counter).await;
         let now = self.local.clock.now();
@@ -101,7 +101,7 @@ impl Adjuster {
     }
 
     /// Returns the current routes. If this node has just become the owner, it first waits for the handoff.
-    async fn routes_after_handoff(&self, deadline: Nanos, counter: Ask) -> Arc<Routes> {
+    async fn routes_after_handoff(&self, deadline: Nanos, counter: CounterRequest) -> Arc<Routes> {
         if self.local.slot_state(&[counter]) == SlotState::Awaiting {
             self.local.await_handoff(&[counter], deadline).await;
         }
@@ -113,14 +113,14 @@ impl Adjuster {
         &self,
         routes: &Routes,
         deadline: Nanos,
-        Ask { key, mut rule, .. }: Ask,
+        CounterRequest { key, mut rule, .. }: CounterRequest,
     ) -> Result<CounterReading, CounterUnreachable> {
         // A reading shows whether one more unit fits the limit. So drop any *overdraft*, an allowance beyond the limit.
         if let Algorithm::FixedWindow(window) = &mut rule.algorithm {
             window.has_overdraft = false;
         }
         let now = self.local.clock.now();
-        let ask = Ask {
+        let request = CounterRequest {
             key,
             rule,
             cost: Cost::ONE,
@@ -129,8 +129,10 @@ impl Adjuster {
             Target::Local => (&self.local.node, self.local.store.read(now, key, &rule)),
             Target::Unavailable => return Err(CounterUnreachable),
             Target::Peer(link) => {
-                let request = link.read(now, deadline, &ask).ok_or(CounterUnreachable)?;
-                match request.response.await {
+                let sent = link
+                    .read(now, deadline, &request)
+                    .ok_or(CounterUnreachable)?;
+                match sent.response.await {
                     Ok(Response::Counter(counter)) => (link.peer(), counter),
                     Ok(Response::Verdicts(..) | Response::Failed(_)) | Err(_) => {
                         return Err(CounterUnreachable);

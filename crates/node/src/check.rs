@@ -3,9 +3,9 @@
 //! The [`Checker`] gives the check an id and a deadline, has the [`Pipeline`] decide it, and records the result for the
 //! hot-key report and for tracing. Say that a client's check falls under two limits, one per user and one per address:
 //!
-//! 1. `select` turns the client's [`Question`] into two [`LimitCheck`]s, each with a key, a rule and a cost.
+//! 1. `select` turns the client's [`CheckRequest`] into two [`LimitCheck`]s, each with a key, a rule and a cost.
 //! 2. `start` passes them to the pipeline, which has each decided by the node that owns its key.
-//! 3. The two verdicts make up one [`DecidedCheck`]. The caller gets it as [`NowOrLater`]: at once, or as a future.
+//! 3. The two verdicts make up one [`Decision`]. The caller gets it as [`NowOrLater`]: at once, or as a future.
 //!
 //! There are four other ways in. `charge_response` counts a reported response, and `peek` serves look-ups.
 //! `check_direct` serves Envoy and Redis clients, which name one counter and so need no
@@ -37,8 +37,8 @@ use std::sync::{
 use arc_swap::ArcSwap;
 use tollgate_cluster::{Adjustment, SwitchBoard};
 use tollgate_limit::{
-    Ask, CallKind, CallerTimeout, Change, CheckError, CheckId, Cost, Counted, DecidedCheck,
-    DelayCap, DirectCounter, Enforcement, LimitCheck, Mode, Nanos, NowOrLater, Policies, Question,
+    Call, CallerTimeout, Change, CheckError, CheckId, CheckRequest, Cost, Counted, CounterRequest,
+    Decision, DelayCap, DirectCounter, Enforcement, LimitCheck, Mode, Nanos, NowOrLater, Policies,
     Verdict,
 };
 use tollgate_wire::identity::BootId;
@@ -128,25 +128,29 @@ impl Checker {
     }
 
     /// Applies an adjustment to the usage that this node remembers. Call it before the adjustment is sent.
-    pub(crate) fn remember_adjustment(&self, now: Nanos, Adjustment { ask, change }: &Adjustment) {
+    pub(crate) fn remember_adjustment(
+        &self,
+        now: Nanos,
+        Adjustment { request, change }: &Adjustment,
+    ) {
         let answers = &self.fallback_counters().last_answers;
         match change {
             Change::GiveBack { .. } | Change::Refund | Change::RefundOf { .. } => {
-                answers.refund(now, ask.key, ask.cost);
+                answers.refund(now, request.key, request.cost);
             }
-            Change::Charge => answers.charge(now, ask.key, ask.cost),
-            Change::Reset => answers.forget(ask.key),
+            Change::Charge => answers.charge(now, request.key, request.cost),
+            Change::Reset => answers.forget(request.key),
             Change::Failure => {}
         }
     }
 
     /// Remembers a counter's state as its owner has reported it after an adjustment.
-    pub(crate) fn remember_reading(&self, now: Nanos, ask: &Ask, verdict: &Verdict) {
+    pub(crate) fn remember_reading(&self, now: Nanos, request: &CounterRequest, verdict: &Verdict) {
         let answers = &self.fallback_counters().last_answers;
         let lost = &self.pipeline.local.degradation.lost;
-        match lost.was_lost(now, ask.key.slot()) {
-            true => answers.record_partial_verdict(now, ask, verdict, Cost::ZERO),
-            false => answers.record_verdict(now, ask, verdict),
+        match lost.was_lost(now, request.key.slot()) {
+            true => answers.record_partial_verdict(now, request, verdict, Cost::ZERO),
+            false => answers.record_verdict(now, request, verdict),
         }
     }
 
@@ -183,28 +187,26 @@ impl Checker {
     pub(crate) fn start(
         self: &Arc<Self>,
         now: Nanos,
-        question: &Question<'_>,
+        request: &CheckRequest<'_>,
         mut applied: Vec<LimitCheck>,
 
-        start_bans: impl FnOnce(NowOrLater<DecidedCheck>) -> NowOrLater<DecidedCheck>,
-    ) -> NowOrLater<DecidedCheck> {
-        let span = question
-            .trace
-            .and_then(|trace| self.spans.begin(trace, now));
-        let deadline = self.deadline_for(now, question.caller_timeout);
+        start_bans: impl FnOnce(NowOrLater<Decision>) -> NowOrLater<Decision>,
+    ) -> NowOrLater<Decision> {
+        let span = request.trace.and_then(|trace| self.spans.begin(trace, now));
+        let deadline = self.deadline_for(now, request.caller_timeout);
         let params = CheckParams {
-            extendable_deadline: (question.caller_timeout == CallerTimeout::Patient)
+            extendable_deadline: (request.caller_timeout == CallerTimeout::Patient)
                 .then(|| self.usual_deadline(now)),
             trace: span.map(|span| span.context),
-            may_use_credit: question.call != CallKind::Reserve && question.turn.is_none(),
-            ..self.new_params(now, deadline, question.mode, question.call)
+            may_use_credit: request.call != Call::Reserve && request.turn.is_none(),
+            ..self.new_params(now, deadline, request.mode, request.call)
         };
-        let sample = (self.traffic.hot).sample(params.id.number, question, &applied);
-        let attributes = question.subject.attributes();
+        let sample = (self.traffic.hot).sample(params.id.number, request, &applied);
+        let attributes = request.subject.attributes();
         let is_shared = |applied: &LimitCheck| applied.limit.fair_share().is_some();
-        if question.receipt_ttl.is_some() || applied.iter().any(is_shared) {
-            self.set_terms(attributes, question.receipt_ttl, &mut applied);
-            if sample.is_some() || question.call == CallKind::Reserve {
+        if request.receipt_ttl.is_some() || applied.iter().any(is_shared) {
+            self.set_terms(attributes, request.receipt_ttl, &mut applied);
+            if sample.is_some() || request.call == Call::Reserve {
                 self.traffic.tenant_names.record(now, attributes, &applied);
             }
         }
@@ -216,7 +218,7 @@ impl Checker {
             applied
                 .iter()
                 .any(bans_for_failures)
-                .then(|| Sample::only_for_bans(question, &applied))
+                .then(|| Sample::only_for_bans(request, &applied))
         });
         let mut charges_zero = false;
         if params.mode == Mode::Consume {
@@ -227,8 +229,8 @@ impl Checker {
             }
         }
         // The client accepts a delay of at most `max_delay`, so shorten the queue of each leaky bucket for this check.
-        let delay_cap = (charges_zero || question.turn.is_some())
-            .then(|| DelayCap::shorten(&mut applied, question.turn));
+        let delay_cap = (charges_zero || request.turn.is_some())
+            .then(|| DelayCap::shorten(&mut applied, request.turn));
         let checked = start_bans(self.run(params, applied));
         let checked = self.observe(checked, Observers { sample, span });
         let Some(delay_cap) = delay_cap else {
@@ -251,10 +253,10 @@ impl Checker {
         self: &Arc<Self>,
         now: Nanos,
         deadline: Nanos,
-        question: &Question<'_>,
-    ) -> Result<NowOrLater<DecidedCheck>, CheckError> {
-        let mut applied = self.select(now, question)?;
-        let params = self.new_params(now, deadline, question.mode, question.call);
+        request: &CheckRequest<'_>,
+    ) -> Result<NowOrLater<Decision>, CheckError> {
+        let mut applied = self.select(now, request)?;
+        let params = self.new_params(now, deadline, request.mode, request.call);
         // Under either switch, a second use of a receipt would otherwise be admitted.
         for claim in &mut applied {
             claim.rule.enforcement = Enforcement::Enforced;
@@ -263,9 +265,9 @@ impl Checker {
     }
 
     /// Decides one limit for an operator, without charging it.
-    pub(crate) fn peek(&self, check: LimitCheck) -> NowOrLater<DecidedCheck> {
+    pub(crate) fn peek(&self, check: LimitCheck) -> NowOrLater<Decision> {
         let now = self.clock.now();
-        let params = self.new_params(now, self.deadline(now), Mode::Peek, CallKind::Check);
+        let params = self.new_params(now, self.deadline(now), Mode::Peek, Call::Check);
         self.pipeline.run(params, vec![check])
     }
 
@@ -290,7 +292,7 @@ impl Checker {
         now: Nanos,
         deadline: Nanos,
         check: DirectCheck,
-    ) -> NowOrLater<DecidedCheck> {
+    ) -> NowOrLater<Decision> {
         let params = CheckParams {
             id: check.id,
             now,
@@ -300,7 +302,7 @@ impl Checker {
                 Cost::ZERO => Mode::Peek,
                 _ => Mode::Consume,
             },
-            call: CallKind::Check,
+            call: Call::Check,
             may_await_handoff: true,
             // A batch of direct operations must apply in order.
             is_ordered: true,
@@ -316,7 +318,7 @@ impl Checker {
 
     /// Decides the limits of a check. While the operator's kill switch is on, it admits them uncounted.
     #[inline]
-    fn run(&self, params: CheckParams, applied: Vec<LimitCheck>) -> NowOrLater<DecidedCheck> {
+    fn run(&self, params: CheckParams, applied: Vec<LimitCheck>) -> NowOrLater<Decision> {
         match self.switches.is_killed() {
             true => NowOrLater::Now(self.pipeline.bypass(params, applied)),
             false => self.pipeline.run(params, applied),
@@ -326,9 +328,9 @@ impl Checker {
     #[inline]
     fn observe(
         self: &Arc<Self>,
-        checked: NowOrLater<DecidedCheck>,
+        checked: NowOrLater<Decision>,
         observers: Observers,
-    ) -> NowOrLater<DecidedCheck> {
+    ) -> NowOrLater<Decision> {
         if observers.sample.is_none() && observers.span.is_none() {
             return checked;
         }
@@ -337,7 +339,7 @@ impl Checker {
     }
 
     #[inline]
-    fn new_params(&self, now: Nanos, deadline: Nanos, mode: Mode, call: CallKind) -> CheckParams {
+    fn new_params(&self, now: Nanos, deadline: Nanos, mode: Mode, call: Call) -> CheckParams {
         CheckParams {
             id: self.next_id(),
             now,
@@ -359,7 +361,7 @@ impl Checker {
         }
     }
 
-    fn notify(&self, observers: Observers, decision: &DecidedCheck) {
+    fn notify(&self, observers: Observers, decision: &Decision) {
         if let Some(sample) = observers.sample {
             self.traffic.hot.record(
                 self.clock.now(),

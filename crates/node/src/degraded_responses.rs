@@ -22,7 +22,7 @@ use std::sync::{
 };
 
 use tollgate_cluster::{Cause, SlotStates, StallWatch};
-use tollgate_limit::{Ask, Nanos, Rule};
+use tollgate_limit::{CounterRequest, Nanos, Rule};
 
 use self::cause_counts::CauseCounts;
 pub(crate) use self::token_flags::TokenFlags;
@@ -55,13 +55,16 @@ pub(crate) struct Degradation {
 impl Degradation {
     /// Why any decision of this key on this node is degraded, whatever the node's role.
     #[inline]
-    pub(crate) fn cause(&self, now: Nanos, ask: &Ask) -> Option<Cause> {
-        if self.is_recovery_incomplete() && self.is_affected_by_recovery(&ask.rule) {
+    pub(crate) fn cause(&self, now: Nanos, request: &CounterRequest) -> Option<Cause> {
+        if self.is_recovery_incomplete() && self.is_affected_by_recovery(&request.rule) {
             return Some(Cause::Restore);
         }
-        let of_slot = || self.has_lost_counts(now, ask).then_some(Cause::LostSlots);
+        let of_slot = || {
+            self.has_lost_counts(now, request)
+                .then_some(Cause::LostSlots)
+        };
         let cause = self.causes_of_node(now).next().or_else(of_slot);
-        cause.filter(|_| !self.is_receipt_rule(&ask.rule))
+        cause.filter(|_| !self.is_receipt_rule(&request.rule))
     }
 
     /// Why an owner's decision is degraded. An owner that does not hold the slot has given up on its handoff.
@@ -71,9 +74,9 @@ impl Degradation {
         now: Nanos,
         slots: &SlotStates,
         stalls: &StallWatch,
-        ask: &Ask,
+        request: &CounterRequest,
     ) -> Option<Cause> {
-        let slot = ask.key.slot();
+        let slot = request.key.slot();
         if !slots.holds(slot) {
             return Some(Cause::OverdueHandoff);
         }
@@ -82,14 +85,14 @@ impl Degradation {
             true => Some(Cause::Stall),
             false => (!self.tokens.is_unmarked(slot)).then(|| self.tokens.cause()),
         };
-        self.cause(now, ask)
-            .or_else(|| of_token.filter(|_| !self.is_receipt_rule(&ask.rule)))
+        self.cause(now, request)
+            .or_else(|| of_token.filter(|_| !self.is_receipt_rule(&request.rule)))
     }
 
     /// The same for a key that another node owns, which may be the owner only of a separate cluster.
-    pub(crate) fn cause_as_peer(&self, now: Nanos, ask: &Ask) -> Option<Cause> {
-        let is_unproven = !self.tokens.is_established() && !self.is_receipt_rule(&ask.rule);
-        self.cause(now, ask)
+    pub(crate) fn cause_as_peer(&self, now: Nanos, request: &CounterRequest) -> Option<Cause> {
+        let is_unproven = !self.tokens.is_established() && !self.is_receipt_rule(&request.rule);
+        self.cause(now, request)
             .or_else(|| is_unproven.then(|| self.tokens.cause()))
     }
 
@@ -114,9 +117,12 @@ impl Degradation {
 
     /// Counts a decision of these limits, if it has a cause. Claims of receipts are no responses, and do not count.
     #[inline]
-    pub(crate) fn count(&self, now: Nanos, cause: Option<Cause>, asks: &[Ask]) {
+    pub(crate) fn count(&self, now: Nanos, cause: Option<Cause>, requests: &[CounterRequest]) {
         let Some(cause) = cause else { return };
-        for _ in asks.iter().filter(|ask| !self.is_receipt_rule(&ask.rule)) {
+        for _ in requests
+            .iter()
+            .filter(|request| !self.is_receipt_rule(&request.rule))
+        {
             self.counts.increment(now, cause);
         }
     }
@@ -162,9 +168,9 @@ impl Degradation {
 
     /// Whether the key's slot recently lost all copies. "Recently" is one window, but at most five minutes.
     #[inline]
-    pub(crate) fn has_lost_counts(&self, now: Nanos, ask: &Ask) -> bool {
-        let window = || ask.rule.window().span();
-        self.lost.affects(now, ask.key.slot(), window)
+    pub(crate) fn has_lost_counts(&self, now: Nanos, request: &CounterRequest) -> bool {
+        let window = || request.rule.window().span();
+        self.lost.affects(now, request.key.slot(), window)
     }
 
     pub(crate) fn is_recovery_incomplete(&self) -> bool {

@@ -20,8 +20,8 @@ use std::{
 use futures_util::future::{BoxFuture, join_all};
 use tollgate_cluster::{Adjustment, AdjustmentEnvelope};
 use tollgate_limit::{
-    Ask, Change, Cost, CounterOperation, CounterState, DecidedCheck, HashKey, KeyHash, KeySpace,
-    Limit, LimitCheck, Nanos, NowOrLater, SpecError, Verdict,
+    Change, Cost, CounterOperation, CounterRequest, CounterState, Decision, HashKey, KeyHash,
+    KeySpace, Limit, LimitCheck, Nanos, NowOrLater, SpecError, Verdict,
 };
 
 use crate::{
@@ -99,7 +99,7 @@ impl DirectCounters {
 
     fn prepare(&self, index: usize, operation: &CounterOperation<'_>) -> Operation {
         let counter = &operation.counter;
-        let selection = Ask {
+        let selection = CounterRequest {
             key: counter.key(&self.hash_key),
             rule: counter.rule(),
             cost: operation.cost,
@@ -142,14 +142,14 @@ impl DirectCounters {
         index: usize,
         check: DirectCheck,
     ) -> Started {
-        let ask = check.applied.ask();
-        let is_remote = self.adjuster.local.is_decided_elsewhere(ask);
+        let request = check.applied.request();
+        let is_remote = self.adjuster.local.is_decided_elsewhere(request);
         if is_remote {
-            self.forget_inexact_refusal(&ask);
+            self.forget_inexact_refusal(&request);
         }
         let decision = match self.checker.check_direct(now, deadline, check) {
             NowOrLater::Now(decision) => {
-                let state = self.state_of(now, &ask, &decision);
+                let state = self.state_of(now, &request, &decision);
                 return Started::Finished(Finished { index, state });
             }
             NowOrLater::Later(decision) => decision,
@@ -159,8 +159,8 @@ impl DirectCounters {
             let decision = decision.await;
             // An earlier operation's refusal may have been cached while this one was in flight. This one may have
             // changed the count since, so later operations must not repeat that refusal.
-            this.forget_inexact_refusal(&ask);
-            let state = this.state_of(this.now(), &ask, &decision);
+            this.forget_inexact_refusal(&request);
+            let state = this.state_of(this.now(), &request, &decision);
             Finished { index, state }
         });
         match is_remote {
@@ -173,20 +173,23 @@ impl DirectCounters {
     ///
     /// These protocols must report that number. A refused cost of 1 shows that none remain, whereas a refused cost of 5
     /// leaves anything from 0 to 4.
-    fn forget_inexact_refusal(&self, ask: &Ask) {
-        self.checker.negative_cache().refusals.forget_inexact(ask);
+    fn forget_inexact_refusal(&self, request: &CounterRequest) {
+        self.checker
+            .negative_cache()
+            .refusals
+            .forget_inexact(request);
     }
 
     async fn refund(&self, deadline: Nanos, check: DirectCheck, change: Change) -> CounterState {
-        let ask = check.applied.ask();
-        let has_effect = ask.cost > Cost::ZERO;
+        let request = check.applied.request();
+        let has_effect = request.cost > Cost::ZERO;
         let mut confirmed = None;
         if has_effect {
-            confirmed = self.deliver_refund(deadline, ask, change).await;
-            self.checker.negative_cache().forget(ask.key);
+            confirmed = self.deliver_refund(deadline, request, change).await;
+            self.checker.negative_cache().forget(request.key);
         }
         let mut state = match confirmed {
-            Some(verdict) => self.accept_confirmed_state(&ask, &verdict),
+            Some(verdict) => self.accept_confirmed_state(&request, &verdict),
             None => {
                 let mut state = self.read(deadline, check).await;
                 // The reading may not include the refund.
@@ -201,12 +204,17 @@ impl DirectCounters {
     }
 
     /// Returns the counter's new state if the key's owner confirms the refund.
-    async fn deliver_refund(&self, deadline: Nanos, ask: Ask, change: Change) -> Option<Verdict> {
+    async fn deliver_refund(
+        &self,
+        deadline: Nanos,
+        request: CounterRequest,
+        change: Change,
+    ) -> Option<Verdict> {
         let now = self.now();
-        let refund = Adjustment { ask, change };
+        let refund = Adjustment { request, change };
         self.checker.remember_adjustment(now, &refund);
         // A late refund must not reduce the next window's count.
-        let window_left = ask.rule.window_left(self.unix_time(now));
+        let window_left = request.rule.window_left(self.unix_time(now));
         let expires = now.saturating_add(window_left.unwrap_or_else(|| refund.lifetime()));
         let envelope = AdjustmentEnvelope::for_any_owner(refund, expires);
         let (adjuster, stop) = (&self.adjuster, Stop::Fallback(self.adjuster.local.boot));
@@ -216,39 +224,39 @@ impl DirectCounters {
             adjuster.router.submit(now, &routes, stop, envelope, room);
             return None;
         }
-        let reading = adjuster.deliver_and_read(deadline, stop, envelope, room, ask.rule);
+        let reading = adjuster.deliver_and_read(deadline, stop, envelope, room, request.rule);
         Some(reading.await.ok()?.verdict)
     }
 
     /// Turns the owner's verdict into the counter's state, and remembers its count for a later fallback.
-    fn accept_confirmed_state(&self, ask: &Ask, verdict: &Verdict) -> CounterState {
+    fn accept_confirmed_state(&self, request: &CounterRequest, verdict: &Verdict) -> CounterState {
         let now = self.now();
         // If the owner fails later, the fallback counter starts from this count.
-        self.checker.remember_reading(now, ask, verdict);
-        let mut state = CounterState::new(ask, verdict, self.unix_time(now));
+        self.checker.remember_reading(now, request, verdict);
+        let mut state = CounterState::new(request, verdict, self.unix_time(now));
         let local = &self.adjuster.local;
-        let cause = match local.slot_states.holds(ask.key.slot()) {
-            true => local.cause_as_owner(now, &[*ask]),
-            false => local.degradation.cause_as_peer(now, ask),
+        let cause = match local.slot_states.holds(request.key.slot()) {
+            true => local.cause_as_owner(now, &[*request]),
+            false => local.degradation.cause_as_peer(now, request),
         };
         state.degraded = cause.is_some();
         state
     }
 
     async fn read(&self, deadline: Nanos, mut check: DirectCheck) -> CounterState {
-        let ask = check.applied.ask();
+        let request = check.applied.request();
         check.applied.cost = Cost::ZERO;
         let read = self.checker.check_direct(self.now(), deadline, check);
         let decision = read.resolve().await;
-        self.state_of(self.now(), &ask, &decision)
+        self.state_of(self.now(), &request, &decision)
     }
 
     /// The counter's state according to a check's decision. A decision that lists no limit reads as an unused counter.
-    fn state_of(&self, now: Nanos, ask: &Ask, decision: &DecidedCheck) -> CounterState {
+    fn state_of(&self, now: Nanos, request: &CounterRequest, decision: &Decision) -> CounterState {
         let Some(limit) = decision.limits.first() else {
-            return CounterState::new(ask, &empty_verdict(&ask.rule), self.unix_time(now));
+            return CounterState::new(request, &empty_verdict(&request.rule), self.unix_time(now));
         };
-        let mut state = CounterState::new(ask, &limit.verdict, self.unix_time(now));
+        let mut state = CounterState::new(request, &limit.verdict, self.unix_time(now));
         state.decided_by = limit.decider.reported();
         state.degraded = limit.degraded;
         state

@@ -27,8 +27,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use smallvec::SmallVec;
 use tollgate_cluster::{Adjustment, LastAnswers, Substitute, sabotage::NodeMutant, substitute_for};
 use tollgate_limit::{
-    Ask, Change, CounterKind, Fallback, KeyHash, LimitCheck, Mode, Nanos, Rule, Series, SlotSet,
-    Verdict,
+    Change, CounterKind, CounterRequest, Fallback, KeyHash, LimitCheck, Mode, Nanos, Rule, Series,
+    SlotSet, Verdict,
 };
 use tollgate_store::{Slots, Store, StoreConfig};
 use tollgate_wire::identity::BootId;
@@ -75,15 +75,15 @@ impl FallbackCounters {
     /// Applies a later change to a counter, and returns what the owner must get. That is the part of a refund whose
     /// charge has been reported, or a failure, because only the owner imposes bans.
     pub(crate) fn adjust(&self, now: Nanos, mut adjustment: Adjustment) -> Option<Adjustment> {
-        let Adjustment { ask, change } = &mut adjustment;
+        let Adjustment { request, change } = &mut adjustment;
         if matches!(change, Change::Charge | Change::Failure) {
-            self.counters.adjust(now, ask, *change);
+            self.counters.adjust(now, request, *change);
             return (*change == Change::Failure).then_some(adjustment);
         }
         if self.in_use.load(Ordering::Relaxed) {
-            ask.cost = self.counters.refund_local(now, ask, *change);
+            request.cost = self.counters.refund_local(now, request, *change);
         }
-        (ask.cost.units() > 0).then_some(adjustment)
+        (request.cost.units() > 0).then_some(adjustment)
     }
 
     /// Takes the counters in `slots` out of the store, so that the caller can report them to their owner or save them.
@@ -164,22 +164,22 @@ impl FallbackCounters {
     /// Starts a `LocalFull` counter from the owner's last answer, unless it has charges or started after that answer.
     ///
     /// A peek or a refusal also starts a counter, which no report removes. So a later answer must replace it.
-    fn start_from_last_answer(&self, now: Nanos, ask: &Ask) {
-        let Some(answered_at) = self.last_answers.answered_at(ask.key) else {
+    fn start_from_last_answer(&self, now: Nanos, request: &CounterRequest) {
+        let Some(answered_at) = self.last_answers.answered_at(request.key) else {
             return;
         };
-        if let Some(used) = self.last_answers.used(now, ask.key) {
+        if let Some(used) = self.last_answers.used(now, request.key) {
             self.counters
-                .renew_baseline(now, ask.key, &ask.rule, used, answered_at);
+                .renew_baseline(now, request.key, &request.rule, used, answered_at);
         }
     }
 
     /// Charges the cost even if it does not fit, and returns the counter's own verdict.
-    fn force_charge(&self, now: Nanos, ask: &Ask, mode: Mode) -> Verdict {
+    fn force_charge(&self, now: Nanos, request: &CounterRequest, mode: Mode) -> Verdict {
         self.in_use.store(true, Ordering::Relaxed);
-        let mut verdict = self.counters.decide(now, ask, mode);
+        let mut verdict = self.counters.decide(now, request, mode);
         if mode == Mode::Consume && !verdict.is_allowed() {
-            verdict.charged_slice = self.counters.force_charge(now, ask);
+            verdict.charged_slice = self.counters.force_charge(now, request);
         }
         verdict
     }
@@ -209,15 +209,15 @@ impl FallbackCounters {
         let mut mode = if is_denied { Mode::Peek } else { mode };
 
         // 2. `LocalFull` and `LocalFair` limits. The store charges all of them or none.
-        let asks = self.prepare_counters(now, limits, &substitutes);
+        let requests = self.prepare_counters(now, limits, &substitutes);
         let mut local_verdicts = SmallVec::<[Verdict; 2]>::new();
-        if !asks.is_empty() {
+        if !requests.is_empty() {
             self.in_use.store(true, Ordering::Relaxed);
             self.counters
-                .decide_group(now, &asks, &[], mode, Slots::Any, &mut local_verdicts);
+                .decide_group(now, &requests, &[], mode, Slots::Any, &mut local_verdicts);
         }
-        let mut decided = asks.iter().zip(&local_verdicts);
-        if decided.any(|(ask, verdict)| ask.rule.is_enforced() && !verdict.is_allowed()) {
+        let mut decided = requests.iter().zip(&local_verdicts);
+        if decided.any(|(request, verdict)| request.rule.is_enforced() && !verdict.is_allowed()) {
             mode = Mode::Peek;
         }
 
@@ -251,18 +251,18 @@ impl FallbackCounters {
         now: Nanos,
         limits: &[&LimitCheck],
         substitutes: &[Substitute],
-    ) -> SmallVec<[Ask; 2]> {
-        let mut asks = SmallVec::new();
+    ) -> SmallVec<[CounterRequest; 2]> {
+        let mut requests = SmallVec::new();
         for (applied, substitute) in limits.iter().zip(substitutes) {
             if let Substitute::Decide(rule) = substitute {
-                let ask = with_rule(applied, *rule);
+                let request = with_rule(applied, *rule);
                 if applied.limit.fallback() == Fallback::LocalFull {
-                    self.start_from_last_answer(now, &ask);
+                    self.start_from_last_answer(now, &request);
                 }
-                asks.push(ask);
+                requests.push(request);
             }
         }
-        asks
+        requests
     }
 }
 
@@ -273,7 +273,7 @@ pub(crate) struct FallbackVerdicts {
 }
 
 /// The key and cost of a check's limit, under the rule of its counter.
-fn with_rule(applied: &LimitCheck, rule: Rule) -> Ask {
-    let Ask { key, cost, .. } = applied.ask();
-    Ask { key, rule, cost }
+fn with_rule(applied: &LimitCheck, rule: Rule) -> CounterRequest {
+    let CounterRequest { key, cost, .. } = applied.request();
+    CounterRequest { key, rule, cost }
 }

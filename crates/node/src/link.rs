@@ -49,7 +49,7 @@ pub(crate) use self::{
     connection::{Dialler, Replicate, run},
     health::Health,
     late_replies::HandledCharges,
-    requests::{AskGroup, PeerCheck, RequestId, Response, SentRequest},
+    requests::{PeerCheck, RequestGroup, RequestId, Response, SentRequest},
     send_adjustments::AdjustmentRejected,
     send_queue::{MAX_SHAPES, Shape},
     session::open_stream,

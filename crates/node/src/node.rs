@@ -36,9 +36,9 @@ use std::{
 use tokio::sync::{Mutex, Semaphore, mpsc, watch};
 use tollgate_cluster::report::{HotReport, PersistenceReport, TimeoutAdvice};
 use tollgate_limit::{
-    Action, ActionError, AmendedLimit, Ask, CallKind, CheckError, Cost, CounterOperation,
-    CounterState, DecidedCheck, Duty, KeyHash, KeySpace, Limit, LimitCheck, LimitSpec, Mode, Nanos,
-    NowOrLater, PauseError, Policies, Question, Receipt, Rule, SlotId, SlotSet,
+    Action, ActionError, AmendedLimit, Call, CheckError, CheckRequest, Cost, CounterOperation,
+    CounterRequest, CounterState, Decision, Duty, KeyHash, KeySpace, Limit, LimitCheck, LimitSpec,
+    Mode, Nanos, NowOrLater, PauseError, Policies, Receipt, Rule, SlotId, SlotSet,
 };
 use tollgate_wire::{identity::Phase, peer::Hello};
 
@@ -112,43 +112,43 @@ impl Node {
     pub fn check(
         self: &Arc<Self>,
         now: Nanos,
-        question: &Question<'_>,
-    ) -> Result<NowOrLater<DecidedCheck>, CheckError> {
-        let applied = self.checker.select(now, question)?;
-        if let CallKind::Report(status) = question.call {
-            return Ok(self.report_response(now, question, status, applied));
+        request: &CheckRequest<'_>,
+    ) -> Result<NowOrLater<Decision>, CheckError> {
+        let applied = self.checker.select(now, request)?;
+        if let Call::Report(status) = request.call {
+            return Ok(self.report_response(now, request, status, applied));
         }
-        if question.mode == Mode::Consume {
+        if request.mode == Mode::Consume {
             for check in &applied {
-                check.limit.record_call(question.call);
+                check.limit.record_call(request.call);
             }
         }
-        let may_ban = may_refusal_ban(&applied, question);
+        let may_ban = may_refusal_ban(&applied, request);
         let start_bans = |checked| {
             if !may_ban {
                 return checked;
             }
-            let deadline = self.checker.deadline_for(now, question.caller_timeout);
+            let deadline = self.checker.deadline_for(now, request.caller_timeout);
             count_refusals(checked, &self.adjuster, &self.checker, deadline)
         };
-        Ok(self.checker.start(now, question, applied, start_bans))
+        Ok(self.checker.start(now, request, applied, start_bans))
     }
 
     #[cold]
     fn report_response(
         &self,
         now: Nanos,
-        question: &Question<'_>,
+        request: &CheckRequest<'_>,
         status: u16,
         applied: Vec<LimitCheck>,
-    ) -> NowOrLater<DecidedCheck> {
+    ) -> NowOrLater<Decision> {
         for check in &applied {
             check.limit.duty(Duty::ReportResponse).record_met();
         }
         let adjuster = Arc::clone(&self.adjuster);
         let checker = Arc::clone(&self.checker);
         self.checker
-            .charge_response(now, question, status, applied, move |limit| {
+            .charge_response(now, request, status, applied, move |limit| {
                 ban_if_exhausted(Arc::clone(&adjuster), Arc::clone(&checker), limit)
             })
     }
@@ -191,12 +191,12 @@ impl Node {
     }
 
     /// Turns a delayed admission into a refusal if one of its keys has been paused since `decided_at`.
-    pub async fn confirm_turn(&self, decided_at: Nanos, decision: &mut DecidedCheck) {
+    pub async fn confirm_turn(&self, decided_at: Nanos, decision: &mut Decision) {
         self.actions.confirm_turn(decided_at, decision).await;
     }
 
     /// Rolls back the charges, permits and usage of an admission whose response was never sent.
-    pub async fn withdraw(&self, decided_at: Nanos, decision: &DecidedCheck) {
+    pub async fn withdraw(&self, decided_at: Nanos, decision: &Decision) {
         self.actions.withdraw(decided_at, decision).await;
     }
 
@@ -205,7 +205,7 @@ impl Node {
         self.local.stalls.recent_stall(self.now())
     }
 
-    /// Refunds the cost of `question`, oldest charges first, on every matching limit except concurrency
+    /// Refunds the cost of `request`, oldest charges first, on every matching limit except concurrency
     /// limits. Bans stay. The future returns [`ActionError::Unreachable`] if nothing was changed.
     ///
     /// # Errors
@@ -213,12 +213,12 @@ impl Node {
     pub fn refund(
         self: Arc<Self>,
         now: Nanos,
-        question: &Question<'_>,
+        request: &CheckRequest<'_>,
     ) -> Result<
         impl Future<Output = Result<Vec<AmendedLimit>, ActionError>> + Send + use<>,
         CheckError,
     > {
-        Arc::clone(&self.actions).refund(now, question)
+        Arc::clone(&self.actions).refund(now, request)
     }
 
     /// Clears a key's counter, ban and pause at its owner. Retries stop at the check deadline, because a late reset
@@ -246,8 +246,8 @@ impl Node {
     ) -> Result<CounterReading, CounterUnreachable> {
         let deadline = self.checker.deadline(self.now());
         let (routes, cost) = (self.routes.load_full(), Cost::ONE);
-        let ask = Ask { key, rule, cost };
-        self.adjuster.read_counter(&routes, deadline, ask).await
+        let request = CounterRequest { key, rule, cost };
+        self.adjuster.read_counter(&routes, deadline, request).await
     }
 }
 
@@ -434,7 +434,10 @@ impl Node {
 
     /// Calls `callback` whenever this node rolls back a charge whose reply came too late to be used. The simulator
     /// records these, since no response reveals them. Only the first callback is kept, and it must not block.
-    pub fn observe_late_rollbacks(&self, callback: impl Fn(&Ask) + Send + Sync + 'static) {
+    pub fn observe_late_rollbacks(
+        &self,
+        callback: impl Fn(&CounterRequest) + Send + Sync + 'static,
+    ) {
         self.adjuster.backlog.late_rollbacks.set(Box::new(callback));
     }
 }
@@ -461,9 +464,9 @@ impl Node {
 /// Whether a refusal of this check can lead to a ban. A caller that waits for its turn is exempt, because it is
 /// refused while it waits.
 #[inline]
-fn may_refusal_ban(applied: &[LimitCheck], question: &Question<'_>) -> bool {
+fn may_refusal_ban(applied: &[LimitCheck], request: &CheckRequest<'_>) -> bool {
     let may_ban = |it: &LimitCheck| {
         it.rule.ban.is_some() && (it.limit.bans_for_refusals() || it.limit.counts_responses())
     };
-    applied.iter().any(may_ban) && question.mode == Mode::Consume && question.turn.is_none()
+    applied.iter().any(may_ban) && request.mode == Mode::Consume && request.turn.is_none()
 }

@@ -37,8 +37,8 @@ use tollgate_cluster::{
     report::{Counters, ReplicaReport},
 };
 use tollgate_limit::{
-    Ask, Change, DecidedBy, KeyHash, Mode, Nanos, NodeId, SlotId, SlotSet, Tenant, UseCorrection,
-    Verdict,
+    Change, CounterRequest, DecidedBy, KeyHash, Mode, Nanos, NodeId, SlotId, SlotSet, Tenant,
+    UseCorrection, Verdict,
 };
 use tollgate_store::{Slots, Store, StoreConfig};
 use tollgate_wire::{identity::BootId, peer::Attribution};
@@ -59,7 +59,7 @@ use crate::{
     config::NodeConfig,
     degraded_responses::Degradation,
     gossip::Control,
-    link::AskGroup,
+    link::RequestGroup,
     routes::{RouteTable, Routes, Target},
     telemetry::memory_warnings::MemoryWatch,
     view::View,
@@ -177,10 +177,10 @@ impl LocalNode {
             || self.awaits_view.load(Ordering::Acquire)
     }
 
-    /// The state of the slots of these keys. [`SlotState::of_all`] combines states that differ. An [`Ask`] is one
+    /// The state of the slots of these keys. [`SlotState::of_all`] combines states that differ. An [`CounterRequest`] is one
     /// limit of a check, with its key. Costs one atomic read per held slot.
-    pub(crate) fn slot_state(&self, asks: &[Ask]) -> SlotState {
-        let slots = || asks.iter().map(|ask| ask.key.slot());
+    pub(crate) fn slot_state(&self, requests: &[CounterRequest]) -> SlotState {
+        let slots = || requests.iter().map(|request| request.key.slot());
         if slots().all(|slot| self.slot_states.holds(slot)) {
             return SlotState::Held;
         }
@@ -188,9 +188,9 @@ impl LocalNode {
     }
 
     /// Whether a check of this key is forwarded to another node.
-    pub(crate) fn is_decided_elsewhere(&self, ask: Ask) -> bool {
+    pub(crate) fn is_decided_elsewhere(&self, request: CounterRequest) -> bool {
         matches!(
-            self.slot_state(&[ask]),
+            self.slot_state(&[request]),
             SlotState::NotHeld | SlotState::HandedOff(_)
         )
     }
@@ -201,27 +201,32 @@ impl LocalNode {
     /// the charge is rolled back. Before that rollback, the charge can make this node refuse another check. Peers cache
     /// refusals, but must not cache that one for long. So this function flags the keys of provisional charges, and
     /// [`decider_as_owner`](Self::decider_as_owner) passes the flag on.
-    pub(crate) fn try_decide<V>(&self, now: Nanos, group: AskGroup<'_>, verdicts: &mut V) -> bool
+    pub(crate) fn try_decide<V>(
+        &self,
+        now: Nanos,
+        group: RequestGroup<'_>,
+        verdicts: &mut V,
+    ) -> bool
     where
         V: Extend<Verdict> + AsRef<[Verdict]>,
     {
-        let AskGroup {
-            asks,
+        let RequestGroup {
+            requests,
             tenants,
             mode,
             is_provisional,
         } = group;
         let decide = |verdicts: &mut V| {
             self.store
-                .decide_group(now, asks, tenants, mode, Slots::Open, verdicts)
+                .decide_group(now, requests, tenants, mode, Slots::Open, verdicts)
         };
         let mut is_decided = false;
         if is_provisional {
             // The keys are flagged while the closure runs. They stay so for 100 ms if it returns true, for "charged".
-            self.provisional.flag_while(now, asks, || {
+            self.provisional.flag_while(now, requests, || {
                 is_decided = decide(verdicts);
                 // A group is charged only if none of its limits refuses.
-                is_decided && refusing(asks, verdicts.as_ref()).next().is_none()
+                is_decided && refusing(requests, verdicts.as_ref()).next().is_none()
             });
         } else {
             is_decided = decide(verdicts);
@@ -245,8 +250,8 @@ impl LocalNode {
         tenant: Tenant,
         adjustment: &Adjustment,
     ) {
-        let key = adjustment.ask.key;
-        let cost = i64::try_from(adjustment.ask.cost.units()).unwrap_or(i64::MAX);
+        let key = adjustment.request.key;
+        let cost = i64::try_from(adjustment.request.cost.units()).unwrap_or(i64::MAX);
         let units = match adjustment.change {
             Change::Charge => cost,
             Change::GiveBack { .. } | Change::Refund | Change::RefundOf { .. } => -cost,
@@ -262,10 +267,10 @@ impl LocalNode {
 
     /// Why a decision as owner of these keys is degraded, that is, possibly inexact.
     #[inline]
-    pub(crate) fn cause_as_owner(&self, now: Nanos, asks: &[Ask]) -> Option<Cause> {
-        asks.iter().find_map(|ask| {
+    pub(crate) fn cause_as_owner(&self, now: Nanos, requests: &[CounterRequest]) -> Option<Cause> {
+        requests.iter().find_map(|request| {
             self.degradation
-                .cause_as_owner(now, &self.slot_states, &self.stalls, ask)
+                .cause_as_owner(now, &self.slot_states, &self.stalls, request)
         })
     }
 
@@ -279,11 +284,11 @@ impl LocalNode {
         &self,
         now: Nanos,
         is_degraded: bool,
-        asks: &[Ask],
+        requests: &[CounterRequest],
         verdicts: &[Verdict],
     ) -> Option<Attribution> {
-        let mut refusing = refusing(asks, verdicts);
-        let provisional = refusing.any(|ask| self.provisional.is_flagged(now, ask.key));
+        let mut refusing = refusing(requests, verdicts);
+        let provisional = refusing.any(|request| self.provisional.is_flagged(now, request.key));
         (is_degraded || provisional).then(|| Attribution {
             provisional,
             ..self.decider(DecidedBy::Owner, is_degraded)
@@ -306,15 +311,15 @@ impl LocalNode {
     pub(crate) fn decide_on_replica(
         &self,
         now: Nanos,
-        group: AskGroup<'_>,
+        group: RequestGroup<'_>,
         out: &mut impl Extend<Verdict>,
     ) {
-        let AskGroup { asks, mode, .. } = group;
+        let RequestGroup { requests, mode, .. } = group;
         self.store
-            .decide_group(now, asks, group.tenants, mode, Slots::Any, out);
+            .decide_group(now, requests, group.tenants, mode, Slots::Any, out);
         if mode == Mode::Consume {
             self.unreported
-                .record_replica_charges(asks.iter().map(|ask| ask.key.slot()));
+                .record_replica_charges(requests.iter().map(|request| request.key.slot()));
             self.activity.mark_counter_changed();
         }
     }
@@ -322,29 +327,31 @@ impl LocalNode {
     /// Adjusts a counter that this node decides. Returns false, with nothing changed, if the sender must try again:
     /// the slot is closed, or the charge to undo is not here and may still arrive.
     pub(crate) fn try_adjust(&self, now: Nanos, view: &View, adjustment: &Adjustment) -> bool {
-        let Adjustment { ask, change } = adjustment;
+        let Adjustment { request, change } = adjustment;
         let is_refund = !matches!(change, Change::Charge | Change::Failure | Change::Reset);
         // Just after a partition, this node still decides slots whose owners have had the counters all along.
-        let owner = view.placement.owner(ask.key.slot());
+        let owner = view.placement.owner(request.key.slot());
         let has_other_owner = owner.is_some() && owner != view.own;
         // A refund without a receipt does not wait for the token, because it would take later charges.
         let lacks_token =
-            *change != Change::Refund && !self.degradation.tokens.is_unmarked(ask.key.slot());
+            *change != Change::Refund && !self.degradation.tokens.is_unmarked(request.key.slot());
         // A rollback that is tied to one process is sent only to the process that made the charge.
         let may_lack_charge = ((has_other_owner || lacks_token) && adjustment.suits_any_owner())
             || (self.stalls.is_late(now) && !view.members.is_empty())
             || self.may_regain_charge(now, adjustment);
         let is_applied = match is_refund && may_lack_charge {
-            true => self.store.refund_if_charged(now, ask, *change, Slots::Open),
+            true => self
+                .store
+                .refund_if_charged(now, request, *change, Slots::Open),
             false if is_refund && self.outages.has_just_given_up(now) => {
                 self.refund_or_report(now, adjustment)
             }
-            false => self.store.adjust_if_open(now, ask, *change),
+            false => self.store.adjust_if_open(now, request, *change),
         };
         // Without a receipt, missing units look the same as units that were never charged.
         if !is_applied
             && *change == Change::Refund
-            && self.slot_states.holds(ask.key.slot())
+            && self.slot_states.holds(request.key.slot())
             && self.outages.may_be_unreplicated(now, adjustment)
         {
             self.backlog.record_waiting_refund(now);
@@ -353,20 +360,23 @@ impl LocalNode {
         is_applied
     }
 
-    fn refund_or_report(&self, now: Nanos, Adjustment { ask, change }: &Adjustment) -> bool {
-        if self.store.refund_if_charged(now, ask, *change, Slots::Open) {
+    fn refund_or_report(&self, now: Nanos, Adjustment { request, change }: &Adjustment) -> bool {
+        if self
+            .store
+            .refund_if_charged(now, request, *change, Slots::Open)
+        {
             return true;
         }
         self.backlog.record_loss(now, CHARGE_MISSING);
-        self.store.adjust_if_open(now, ask, *change)
+        self.store.adjust_if_open(now, request, *change)
     }
 
     /// Whether the key's owner may lack the charge that an adjustment undoes, and a restore or a returning node would
     /// bring it back.
     pub(crate) fn may_regain_charge(&self, now: Nanos, adjustment: &Adjustment) -> bool {
-        let ask = &adjustment.ask;
-        let is_missing = self.degradation.awaits_saved_counts(&ask.rule)
-            || self.degradation.awaits_missing_node(now, ask);
+        let request = &adjustment.request;
+        let is_missing = self.degradation.awaits_saved_counts(&request.rule)
+            || self.degradation.awaits_missing_node(now, request);
         (is_missing && adjustment.suits_any_owner())
             || self.outages.may_be_unreplicated(now, adjustment)
     }
@@ -374,10 +384,12 @@ impl LocalNode {
     /// Rolls back a charge on this node's replica, and reports that to the owner at once. Returns false, with nothing
     /// changed, if the replica lacks the charge.
     pub(crate) fn try_adjust_replica(&self, now: Nanos, rollback: &Adjustment) -> bool {
-        let Adjustment { ask, change } = rollback;
-        let is_applied = self.store.refund_if_charged(now, ask, *change, Slots::Any);
+        let Adjustment { request, change } = rollback;
+        let is_applied = self
+            .store
+            .refund_if_charged(now, request, *change, Slots::Any);
         if is_applied {
-            self.unreported.record_replica_rollback(ask.key.slot());
+            self.unreported.record_replica_rollback(request.key.slot());
             self.activity.mark_counter_changed();
         }
         is_applied
@@ -396,11 +408,15 @@ impl LocalNode {
     }
 
     /// Why this node's replica may lack counts of these keys, so that a failover to it is degraded.
-    pub(crate) fn cause_as_standby(&self, routes: &Routes, asks: &[Ask]) -> Option<Cause> {
+    pub(crate) fn cause_as_standby(
+        &self,
+        routes: &Routes,
+        requests: &[CounterRequest],
+    ) -> Option<Cause> {
         let now = self.clock.now();
-        asks.iter().find_map(|ask| {
+        requests.iter().find_map(|request| {
             self.degradation
-                .cause_as_standby(now, routes, &self.slot_states, ask)
+                .cause_as_standby(now, routes, &self.slot_states, request)
         })
     }
 
@@ -437,11 +453,12 @@ impl LocalNode {
 
 /// The limits that have refused a check.
 pub(crate) fn refusing<'a>(
-    asks: &'a [Ask],
+    requests: &'a [CounterRequest],
     verdicts: &'a [Verdict],
-) -> impl Iterator<Item = &'a Ask> {
-    let each = asks.iter().zip(verdicts);
-    let refuses =
-        |(ask, verdict): &(&Ask, &Verdict)| ask.rule.is_enforced() && !verdict.is_allowed();
-    each.filter(refuses).map(|(ask, _verdict)| ask)
+) -> impl Iterator<Item = &'a CounterRequest> {
+    let each = requests.iter().zip(verdicts);
+    let refuses = |(request, verdict): &(&CounterRequest, &Verdict)| {
+        request.rule.is_enforced() && !verdict.is_allowed()
+    };
+    each.filter(refuses).map(|(request, _verdict)| request)
 }

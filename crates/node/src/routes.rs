@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use arc_swap::{ArcSwap, Guard};
 use tokio::sync::{Notify, futures::Notified};
 use tollgate_cluster::{MemberIndex, Placement, failover_target};
-use tollgate_limit::{Ask, Nanos, NodeId, SlotId};
+use tollgate_limit::{CounterRequest, Nanos, NodeId, SlotId};
 use tollgate_wire::{
     identity::{BootId, Identity},
     peer::MemberStatus,
@@ -138,8 +138,10 @@ impl Routes {
     }
 
     /// The link to the peer that owns all of these keys, if one does.
-    pub(crate) fn common_owner(&self, asks: &[Ask]) -> Option<&Arc<Link>> {
-        let mut owners = asks.iter().map(|ask| self.owner(ask.key.slot()));
+    pub(crate) fn common_owner(&self, requests: &[CounterRequest]) -> Option<&Arc<Link>> {
+        let mut owners = requests
+            .iter()
+            .map(|request| self.owner(request.key.slot()));
         let first = owners.next()??;
         self.link(first)
             .filter(|_| owners.all(|owner| owner == Some(first)))

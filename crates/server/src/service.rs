@@ -35,8 +35,8 @@ use tollgate_config::{
 };
 use tollgate_events::Events;
 use tollgate_limit::{
-    Action, CheckError, CounterOperation, CounterState, DecidedCheck, DirectCounter, HashKey,
-    Limit, LimitCheck, LimitSpec, Nanos, NowOrLater, Outcome, PauseError, Policies, Question,
+    Action, CheckError, CheckRequest, CounterOperation, CounterState, Decision, DirectCounter,
+    HashKey, Limit, LimitCheck, LimitSpec, Nanos, NowOrLater, Outcome, PauseError, Policies,
     Reason, Receipt, Rule,
 };
 use tollgate_node::{
@@ -281,12 +281,12 @@ impl Checker for NodeAdapter {
     fn check(
         &self,
         now: Nanos,
-        question: &Question<'_>,
-    ) -> Result<NowOrLater<DecidedCheck>, CheckError> {
-        let checked = self.node.check(now, question);
+        request: &CheckRequest<'_>,
+    ) -> Result<NowOrLater<Decision>, CheckError> {
+        let checked = self.node.check(now, request);
         match self.events.get().filter(|events| events.watches_checks()) {
             None => checked,
-            Some(events) => Ok(self.observe(events, now, question, checked?)),
+            Some(events) => Ok(self.observe(events, now, request, checked?)),
         }
     }
 
@@ -322,12 +322,12 @@ impl Checker for NodeAdapter {
     fn confirm_turn<'a>(
         &'a self,
         decided_at: Nanos,
-        decision: &'a mut DecidedCheck,
+        decision: &'a mut Decision,
     ) -> BoxFuture<'a, ()> {
         Box::pin(self.node.confirm_turn(decided_at, decision))
     }
 
-    fn abandon(&self, decision: &DecidedCheck) {
+    fn abandon(&self, decision: &Decision) {
         if let Some(events) = self.events.get() {
             events.abandon(decision);
         }
@@ -337,7 +337,7 @@ impl Checker for NodeAdapter {
         self.node.recent_stall()
     }
 
-    fn withdraw(&self, decided_at: Nanos, decision: DecidedCheck) {
+    fn withdraw(&self, decided_at: Nanos, decision: Decision) {
         self.withdrawn_admissions.fetch_add(1, Ordering::Relaxed);
         let node = Arc::clone(&self.node);
         tollgate_node::spawn_boxed(async move { node.withdraw(decided_at, &decision).await });
@@ -348,9 +348,9 @@ impl Checker for NodeAdapter {
         self.tap.if_in_use()
     }
 
-    fn refund(&self, now: Nanos, question: &Question<'_>) -> Result<Acted, CheckError> {
-        let refund = Arc::clone(&self.node).refund(now, question)?;
-        duties::record_refund(&self.node, question);
+    fn refund(&self, now: Nanos, request: &CheckRequest<'_>) -> Result<Acted, CheckError> {
+        let refund = Arc::clone(&self.node).refund(now, request)?;
+        duties::record_refund(&self.node, request);
         Ok(Box::pin(refund))
     }
 

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::{task::JoinSet, time::sleep};
 use tollgate_limit::{
-    Action, AmendedLimit, CallKind, Cost, DecidedCheck, Ending, LimitCheck, Mode, Receipt,
+    Action, AmendedLimit, Call, Cost, Decision, Ending, LimitCheck, Mode, Receipt,
 };
 use tollgate_node::Node;
 
@@ -265,10 +265,10 @@ async fn send_check(
     values: ask::Values<'_>,
     cost: u64,
     mode: Mode,
-) -> Option<DecidedCheck> {
-    let mut question = ask::question(CallKind::Acquire, values, Cost::new(cost).ok()?).ok()?;
-    question.mode = mode;
-    let checked = node.check(node.now(), &question).ok()?;
+) -> Option<Decision> {
+    let mut request = ask::request(Call::Acquire, values, Cost::new(cost).ok()?).ok()?;
+    request.mode = mode;
+    let checked = node.check(node.now(), &request).ok()?;
     Some(checked.resolve().await)
 }
 

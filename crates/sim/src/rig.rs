@@ -1,6 +1,6 @@
 //! A test rig of production nodes on the simulated network: `n1`, `n2`, … at 10.0.0.1, 10.0.0.2, …
 //!
-//! The rig starts, stops and inspects nodes, and sends them checks ([`ask`](self::ask::ask)), all through their public
+//! The rig starts, stops and inspects nodes, and sends them checks ([`request`](self::request::request)), all through their public
 //! API.
 //!
 //! Invariants: a boot's randomness derives from the run's seed, the seat and the boot's number. Wall time is simulated
@@ -30,7 +30,7 @@ use thiserror::Error;
 use tokio::{sync::mpsc, task::JoinSet};
 use tollgate_cluster::ClusterName;
 use tollgate_limit::{
-    Ask, Limit, LimitSpec, Nanos, NodeId, Policies, PolicyError, Share, SpecError,
+    CounterRequest, Limit, LimitSpec, Nanos, NodeId, Policies, PolicyError, Share, SpecError,
 };
 use tollgate_node::{
     Node, Span, StartError, Timeouts,
@@ -88,7 +88,7 @@ struct Shared {
     tolerances: Mutex<BTreeMap<String, Share>>,
     is_persistent: AtomicBool,
     clock_shift_ms: AtomicI64,
-    late_rollbacks: Arc<Mutex<Vec<(Duration, Ask)>>>,
+    late_rollbacks: Arc<Mutex<Vec<(Duration, CounterRequest)>>>,
     pending_adjustments: Mutex<Vec<(Seat, Duration)>>,
 }
 
@@ -249,14 +249,14 @@ impl Rig {
             Arc::clone(&self.shared.late_rollbacks),
             self.network().clone(),
         );
-        node.observe_late_rollbacks(move |ask| log.lock().push((network.now(), *ask)));
+        node.observe_late_rollbacks(move |request| log.lock().push((network.now(), *request)));
         state.node = Some(Arc::clone(&node));
         Ok(node)
     }
 
     /// The charges that nodes have rolled back because their reply came too late, and when.
     #[must_use]
-    pub fn late_rollbacks(&self) -> Vec<(Duration, Ask)> {
+    pub fn late_rollbacks(&self) -> Vec<(Duration, CounterRequest)> {
         self.shared.late_rollbacks.lock().clone()
     }
 

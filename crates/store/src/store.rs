@@ -63,8 +63,8 @@ use std::{
 
 use parking_lot::{Mutex, MutexGuard};
 use tollgate_limit::{
-    Algorithm, Ask, Change, KeyHash, LimitId, LimitWorth, Nanos, Rule, SHARD_COUNT, SLOT_COUNT,
-    Verdict,
+    Algorithm, Change, CounterRequest, KeyHash, LimitId, LimitWorth, Nanos, Rule, SHARD_COUNT,
+    SLOT_COUNT, Verdict,
 };
 
 pub use self::{
@@ -231,17 +231,22 @@ impl Store {
         }
     }
 
-    /// Applies an adjustment of `ask.cost` units. Returns false if a refund found nothing to subtract.
-    pub fn adjust(&self, now: Nanos, ask: &Ask, change: Change) -> bool {
-        let permit = self.issue_permit(&ask.rule);
-        let mut shard = self.lock_to_write(now, ask.key);
-        adjust::apply(&mut shard, now, ask, change, permit)
+    /// Applies an adjustment of `request.cost` units. Returns false if a refund found nothing to subtract.
+    pub fn adjust(&self, now: Nanos, request: &CounterRequest, change: Change) -> bool {
+        let permit = self.issue_permit(&request.rule);
+        let mut shard = self.lock_to_write(now, request.key);
+        adjust::apply(&mut shard, now, request, change, permit)
     }
 
     /// Charges the cost even if it exceeds the limit. Returns its [`Verdict::charged_slice`].
-    pub fn force_charge(&self, now: Nanos, ask: &Ask) -> u64 {
-        let permit = self.issue_permit(&ask.rule);
-        adjust::charge(&mut self.lock_to_write(now, ask.key), now, ask, permit)
+    pub fn force_charge(&self, now: Nanos, request: &CounterRequest) -> u64 {
+        let permit = self.issue_permit(&request.rule);
+        adjust::charge(
+            &mut self.lock_to_write(now, request.key),
+            now,
+            request,
+            permit,
+        )
     }
 
     /// A new number that identifies a permit, if the rule is a concurrency limit.

@@ -6,9 +6,9 @@
 
 use allocation_counter::measure;
 use tollgate_limit::{
-    Algorithm, Alignment, Ask, Ban, CalendarUnit, Change, Concurrency, Cost, FixedWindow, KeyHash,
-    LeakyBucket, Mode, Nanos, Rule, SlidingLog, SlidingWindow, TimeZone, TokenBucket, Verdict,
-    Window,
+    Algorithm, Alignment, Ban, CalendarUnit, Change, Concurrency, Cost, CounterRequest,
+    FixedWindow, KeyHash, LeakyBucket, Mode, Nanos, Rule, SlidingLog, SlidingWindow, TimeZone,
+    TokenBucket, Verdict, Window,
 };
 use tollgate_store::{Slots, Store, StoreConfig};
 
@@ -46,9 +46,9 @@ fn algorithms() -> Vec<Algorithm> {
     ]
 }
 
-fn ask(number: u64, rule: Rule) -> Ask {
+fn request(number: u64, rule: Rule) -> CounterRequest {
     let spread = number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    Ask {
+    CounterRequest {
         key: KeyHash::from_halves(spread, spread.rotate_left(32)),
         rule,
         cost: Cost::ONE,
@@ -56,28 +56,28 @@ fn ask(number: u64, rule: Rule) -> Ask {
 }
 
 /// Admitted, refused, peeked at, given back, alone and by fours, over three windows.
-fn check_all(store: &Store, from: Nanos, asks: &[Ask], verdicts: &mut Vec<Verdict>) {
+fn check_all(store: &Store, from: Nanos, requests: &[CounterRequest], verdicts: &mut Vec<Verdict>) {
     for second in 0..180 {
         let now = from.saturating_add(Nanos::from_millis(second * 1000));
         verdicts.clear();
-        for ask in asks {
-            let verdict = store.decide(now, ask, Mode::Consume);
+        for request in requests {
+            let verdict = store.decide(now, request, Mode::Consume);
             let slice = verdict.charged_slice;
             if second % 7 == 0 && verdict.is_allowed() {
                 store.adjust(
                     now,
-                    ask,
+                    request,
                     Change::GiveBack {
                         slice,
                         age: Nanos::MAX,
                     },
                 );
-                store.adjust(now, ask, Change::Refund);
+                store.adjust(now, request, Change::Refund);
             }
             verdicts.push(verdict);
-            verdicts.push(store.decide(now, ask, Mode::Peek));
+            verdicts.push(store.decide(now, request, Mode::Peek));
         }
-        for four in asks.chunks(4) {
+        for four in requests.chunks(4) {
             store.decide_group(now, four, &[], Mode::Consume, Slots::Any, verdicts);
         }
     }
@@ -95,24 +95,24 @@ fn a_known_key_allocates_nothing() {
         ban: Some(ban),
         ..Rule::new(sliding(10))
     };
-    let mut asks: Vec<Ask> = (1..)
+    let mut requests: Vec<CounterRequest> = (1..)
         .zip(algorithms())
-        .map(|(number, algorithm)| ask(number, algorithm.into()))
+        .map(|(number, algorithm)| request(number, algorithm.into()))
         .collect();
-    asks.extend([ask(1, sliding(10).into()), ask(99, banned)]);
+    requests.extend([request(1, sliding(10).into()), request(99, banned)]);
     let mut verdicts = Vec::with_capacity(1000);
     let start = Nanos::from_millis(10_000_000);
     for _ in 0..5 {
-        store.adjust(start, &ask(99, banned), Change::Failure);
+        store.adjust(start, &request(99, banned), Change::Failure);
     }
-    let first = measure(|| check_all(&store, start, &asks, &mut verdicts));
+    let first = measure(|| check_all(&store, start, &requests, &mut verdicts));
     assert!(
         first.count_total > 0,
         "a new key does allocate, and it is seen"
     );
     for round in 1..6 {
         let from = start.saturating_add(Nanos::from_millis(round * 181_000));
-        let again = measure(|| check_all(&store, from, &asks, &mut verdicts));
+        let again = measure(|| check_all(&store, from, &requests, &mut verdicts));
         assert_eq!(again.count_total, 0, "round {round}");
     }
     assert!(verdicts.iter().any(|verdict| !verdict.is_allowed()));

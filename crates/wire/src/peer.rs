@@ -21,7 +21,7 @@ mod switches;
 pub mod throttled;
 
 pub use self::{
-    check::{CheckHead, MAX_ASKS, PeerAsk, Route},
+    check::{CheckHead, MAX_ASKS, PeerRequest, Route},
     inspection::{
         CheckCounts, Inspection, KeyCounts, KeyRefusals, LimitChecks, LimitCounts, PeriodReport,
         RefusedKey, ShadowReport, TrafficReport,
@@ -32,8 +32,8 @@ pub use self::{
         put_verdicts, read_reply, read_verdict,
     },
     request::{
-        Amend, Hello, Request, is_unknown_request, put_check, put_request, read_ask, read_request,
-        shape_number,
+        Amend, Hello, Request, is_unknown_request, put_check, put_request, read_peer_request,
+        read_request, shape_number,
     },
     status::{Absence, Loss, MemberStatus},
     switches::{Register, Switches},

@@ -14,9 +14,8 @@ use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use tollgate_limit::{
-    Charge, ChargedAt, CheckId, Cost, CostSource, Counted, DecidedCheck, HashKey, KeyHash,
-    KeyHasher, LimitCheck, MAX_LIMITS_PER_POLICY, Nanos, Receipt, ReceiptItem, ReceiptItems,
-    ReceiptTerms,
+    Charge, ChargedAt, CheckId, Cost, CostSource, Counted, Decision, HashKey, KeyHash, KeyHasher,
+    LimitCheck, MAX_LIMITS_PER_POLICY, Nanos, Receipt, ReceiptItem, ReceiptItems, ReceiptTerms,
 };
 
 use crate::{
@@ -146,7 +145,7 @@ thread_local! {
 /// [`CodecError::TooLarge`] if the decision has more limits, or longer attribute names, than a valid
 /// check can. `write` is not called.
 pub fn seal(
-    decision: &DecidedCheck,
+    decision: &Decision,
     contents: Contents,
     made: u64,
     key: &HashKey,
@@ -176,7 +175,7 @@ pub fn seal(
 
 fn put_receipt(
     bytes: &mut Vec<u8>,
-    decision: &DecidedCheck,
+    decision: &Decision,
     contents: Contents,
     made: u64,
 ) -> Result<(), CodecError> {

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, net::Ipv6Addr, sync::Arc};
 
-use tollgate_limit::{Ask, Attributes, CallKind, CheckError, Cost, Limit, Nanos, Policy};
+use tollgate_limit::{Attributes, Call, CheckError, Cost, CounterRequest, Limit, Nanos, Policy};
 use tollgate_logs::backtest::{ExactLimiter, SelectedLimit};
 
 use crate::{
@@ -146,7 +146,7 @@ impl Inventor<'_> {
             }
         }
         let mut limits = Vec::new();
-        let select = |limit, Ask { key, rule, cost }| {
+        let select = |limit, CounterRequest { key, rule, cost }| {
             let limit = Arc::clone(limit);
             limits.push(SelectedLimit {
                 limit,
@@ -158,7 +158,7 @@ impl Inventor<'_> {
         let given = to_attributes(&attributes)?;
         match self
             .policy
-            .select_each(&given, Cost::ONE, CallKind::Check, select)
+            .select_each(&given, Cost::ONE, Call::Check, select)
         {
             Ok(()) | Err(CheckError::OnlyConcurrency) => {}
             Err(error) => return Err(Failure::Usage(error.to_string())),

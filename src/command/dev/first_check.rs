@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use serde::Serialize;
-use tollgate_limit::{Attributes, CallKind, Cost, DEFAULT_POLICY, Limit, Policies, Policy};
+use tollgate_limit::{Attributes, Call, Cost, DEFAULT_POLICY, Limit, Policies, Policy};
 
 /// The placeholder for `ip`, from a range that RFC 5737 reserves for documentation.
 const ADDRESS: &str = "203.0.113.7";
@@ -72,7 +72,7 @@ fn applies(policy: &Policy, body: &Body<'_>) -> bool {
     }
     let mut has_limit = false;
 
-    let selected = policy.select_each(&attributes, Cost::ONE, CallKind::Check, |_, _| {
+    let selected = policy.select_each(&attributes, Cost::ONE, Call::Check, |_, _| {
         has_limit = true;
     });
     selected.is_ok() && has_limit

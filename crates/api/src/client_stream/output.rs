@@ -3,7 +3,7 @@
 use std::{collections::VecDeque, io};
 
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
-use tollgate_limit::{DecidedCheck, Nanos};
+use tollgate_limit::{Decision, Nanos};
 use tollgate_wire::client::WITHDRAWABLE_ID;
 
 use super::response::Response;
@@ -29,7 +29,7 @@ struct Admission {
     /// The number of responses before this one.
     position: u64,
     decided_at: Nanos,
-    decision: DecidedCheck,
+    decision: Decision,
 }
 
 impl Output {

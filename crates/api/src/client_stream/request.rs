@@ -4,9 +4,9 @@ use std::borrow::Borrow;
 
 use futures_util::FutureExt as _;
 use tollgate_limit::{
-    Action, Amount, Attributes, CallKind, CallerTimeout, CheckError, Cost, DecidedCheck, Duty,
-    Ending, LimitSpec, MAX_LIMITS_PER_POLICY, MAX_PAUSE, MAX_RECEIPT_TTL, Mode, Nanos, NowOrLater,
-    Question, Subject,
+    Action, Amount, Attributes, Call, CallerTimeout, CheckError, CheckRequest, Cost, Decision,
+    Duty, Ending, LimitSpec, MAX_LIMITS_PER_POLICY, MAX_PAUSE, MAX_RECEIPT_TTL, Mode, Nanos,
+    NowOrLater, Subject,
 };
 use tollgate_wire::{
     client::{
@@ -154,10 +154,10 @@ fn dispatch<'a, L: Checker>(
         id,
     };
     match request {
-        Request::Check(check) => handler.decide(check.borrow(), CallKind::Check, Response::Answer),
+        Request::Check(check) => handler.decide(check.borrow(), Call::Check, Response::Answer),
         // This is the `TollgateLayer` of 0.10.0, which ignores delays and the policy's settings, and reports no outcome.
         Request::CheckWithReceipt(check) if sender == Sender::TowerLayer => {
-            handler.decide(check.borrow(), CallKind::Check, |decision| {
+            handler.decide(check.borrow(), Call::Check, |decision| {
                 decision.record_no_follow_up();
                 if let Some(check) = decision.limits.first() {
                     check.limit.duty(Duty::FollowSettings).record_miss();
@@ -166,13 +166,13 @@ fn dispatch<'a, L: Checker>(
             })
         }
         Request::CheckWithReceipt(check) => {
-            handler.decide(check.borrow(), CallKind::Check, Response::Receipted)
+            handler.decide(check.borrow(), Call::Check, Response::Receipted)
         }
         Request::Reserve(check) | Request::ReserveFor(check, _) => {
-            handler.decide(check.borrow(), CallKind::Reserve, Response::Receipted)
+            handler.decide(check.borrow(), Call::Reserve, Response::Receipted)
         }
         Request::Acquire(check) => {
-            handler.decide(check.borrow(), CallKind::Acquire, Response::Receipted)
+            handler.decide(check.borrow(), Call::Acquire, Response::Receipted)
         }
         Request::CheckHttp(check, http) => {
             handler.decide_http(check.borrow(), http, Reports::None, None, None)
@@ -281,12 +281,12 @@ impl<L: Checker> Handler<'_, L> {
     fn decide(
         &self,
         check: &Check<'_>,
-        call: CallKind,
-        respond: fn(DecidedCheck) -> Response,
+        call: Call,
+        respond: fn(Decision) -> Response,
     ) -> Result<Started, client::Fault> {
-        let started = self.with_question(check, call, |question| {
+        let started = self.with_request(check, call, |request| {
             let source = || Source::plain(self.source);
-            Ok(submit(self.limiter, self.now, question, source))
+            Ok(submit(self.limiter, self.now, request, source))
         })?;
         let id = self.id;
         Ok(match started {
@@ -348,7 +348,7 @@ impl<L: Checker> Handler<'_, L> {
             Reports::StatusesAndRefunds => (started.wanted_reports, true),
         };
         let support = RefundSupport { reads_entries };
-        let respond = move |outcome: Result<DecidedCheck, String>| {
+        let respond = move |outcome: Result<Decision, String>| {
             let wanted_reports = match &outcome {
                 Ok(decision) => support.add_entries(decision, wanted_reports),
                 Err(_) => wanted_reports,
@@ -379,8 +379,8 @@ impl<L: Checker> Handler<'_, L> {
         if check.peek {
             return Err(bad_request(Fault::peeking_refund()));
         }
-        let adjusting = self.with_question(check, CallKind::Refund, |question| {
-            self.limiter.refund(self.now, question)
+        let adjusting = self.with_request(check, Call::Refund, |request| {
+            self.limiter.refund(self.now, request)
         })?;
         Ok(self.adjust(adjusting))
     }
@@ -391,8 +391,8 @@ impl<L: Checker> Handler<'_, L> {
         only: Option<&str>,
         length: Nanos,
     ) -> Result<Started, client::Fault> {
-        let targets = self.with_question(check, CallKind::Acquire, |question| {
-            pause::targets(self.limiter, &question.subject, only)
+        let targets = self.with_request(check, Call::Acquire, |request| {
+            pause::targets(self.limiter, &request.subject, only)
         })?;
         let pausing = pause::apply(
             self.limiter,
@@ -445,11 +445,11 @@ impl<L: Checker> Handler<'_, L> {
         }
     }
 
-    fn with_question<T>(
+    fn with_request<T>(
         &self,
         check: &Check<'_>,
-        call: CallKind,
-        run: impl FnOnce(&Question<'_>) -> Result<T, CheckError>,
+        call: Call,
+        run: impl FnOnce(&CheckRequest<'_>) -> Result<T, CheckError>,
     ) -> Result<T, client::Fault> {
         let cost = cost_of(check.cost)?;
         let mode = if check.peek {
@@ -462,24 +462,24 @@ impl<L: Checker> Handler<'_, L> {
             name: "",
             attributes: Attributes::new(),
         };
-        let mut question = Question::new(subject, call, cost, mode);
-        question.receipt_ttl = self.receipt_ttl;
-        question.caller_timeout = self.timeout;
+        let mut request = CheckRequest::new(subject, call, cost, mode);
+        request.receipt_ttl = self.receipt_ttl;
+        request.caller_timeout = self.timeout;
         match &check.subject {
             client::Subject::Policy {
                 name: policy,
                 attributes: pairs,
             } => {
-                if let Subject::Policy { name, attributes } = &mut question.subject {
+                if let Subject::Policy { name, attributes } = &mut request.subject {
                     *name = policy;
                     insert_pairs(attributes, "attributes", pairs)?;
                 }
             }
             client::Subject::Inline { limit, key } => {
-                question.subject = self.inline_subject(limit, key, call)?;
+                request.subject = self.inline_subject(limit, key, call)?;
             }
         }
-        run(&question).map_err(fault_of_check)
+        run(&request).map_err(fault_of_check)
     }
 
     #[inline(never)]
@@ -487,12 +487,10 @@ impl<L: Checker> Handler<'_, L> {
         &self,
         limit: &InlineLimit<'_>,
         key: &'a Pairs<'_>,
-        call: CallKind,
+        call: Call,
     ) -> Result<Subject<'a>, client::Fault> {
         let spec = spec_of(limit, key)?;
-        if call != CallKind::Acquire
-            && matches!(limit.algorithm, InlineAlgorithm::Concurrency { .. })
-        {
+        if call != Call::Acquire && matches!(limit.algorithm, InlineAlgorithm::Concurrency { .. }) {
             let problem = "`concurrency` limits cannot be used in a plain check";
             let expected = "another algorithm, or an acquire request";
             return Err(bad_request(Fault::new(

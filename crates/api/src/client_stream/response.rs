@@ -1,6 +1,6 @@
 //! Writes responses as frames, and converts errors to the protocol's faults.
 
-use tollgate_limit::{ActionError, AmendedLimit, CheckError, DecidedCheck};
+use tollgate_limit::{ActionError, AmendedLimit, CheckError, Decision};
 use tollgate_wire::{
     CodecError,
     client::{self, ADJUSTMENTS_VERSION, FaultKind, HTTP_REQUEST_VERSION, Rejection},
@@ -16,8 +16,8 @@ use crate::{
 
 /// The result of one request.
 pub(super) enum Response {
-    Answer(DecidedCheck),
-    Receipted(DecidedCheck),
+    Answer(Decision),
+    Receipted(Decision),
     Adjusted(Vec<AmendedLimit>),
     Rejected(Rejection),
     Fault(client::Fault),
@@ -27,7 +27,7 @@ pub(super) enum Response {
 /// What the response to a described HTTP request depends on.
 pub(super) struct HttpOutcome {
     /// The decision, or else the name of an invalid attribute.
-    pub(super) outcome: Result<DecidedCheck, String>,
+    pub(super) outcome: Result<Decision, String>,
     pub(super) policy: String,
     pub(super) accepts_html: bool,
     pub(super) wanted_reports: Option<http::HeaderValue>,
@@ -35,7 +35,7 @@ pub(super) struct HttpOutcome {
 }
 
 impl Response {
-    pub(super) fn into_decision(self) -> Option<DecidedCheck> {
+    pub(super) fn into_decision(self) -> Option<Decision> {
         match self {
             Self::Answer(decision) | Self::Receipted(decision) => Some(decision),
             Self::Http(http) => http.outcome.ok(),
@@ -110,7 +110,7 @@ impl Response {
 
 fn put_receipted<L: Checker>(
     limiter: &L,
-    decision: &DecidedCheck,
+    decision: &Decision,
     body: &mut Vec<u8>,
 ) -> Result<(), CodecError> {
     let sealer = ReceiptSealer::at(limiter.now(), limiter);

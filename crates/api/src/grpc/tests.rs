@@ -27,8 +27,8 @@ use tokio::{
 };
 use tollgate_envoy::{Config, json::parse_request, messages::SHOULD_RATE_LIMIT};
 use tollgate_limit::{
-    Ask, CounterOperation, CounterState, DirectCounter, HashKey, Nanos, NowOrLater, Outcome,
-    Verdict,
+    CounterOperation, CounterRequest, CounterState, DirectCounter, HashKey, Nanos, NowOrLater,
+    Outcome, Verdict,
 };
 use tonic::{Code, Status, body::Body};
 
@@ -341,7 +341,7 @@ fn charge_in_window(operation: &CounterOperation<'_>) -> CounterState {
         operation.charged_window,
         operation.is_refund.then_some(WINDOW)
     );
-    let ask = Ask {
+    let request = CounterRequest {
         key: operation.counter.key(&HashKey::new([7; 16])),
         rule: operation.counter.rule(),
         cost: operation.cost,
@@ -356,7 +356,7 @@ fn charge_in_window(operation: &CounterOperation<'_>) -> CounterState {
         delay: Nanos::ZERO,
         charged_slice: WINDOW,
     };
-    CounterState::new(&ask, &verdict, Nanos::ZERO)
+    CounterState::new(&request, &verdict, Nanos::ZERO)
 }
 
 impl DirectLimiter for Timeouts {

@@ -60,7 +60,7 @@ pub struct Http<C, O> {
 
 /// How a request is handled. Everything except a check is boxed, to keep the future of a check small.
 enum Dispatch<'h, B> {
-    Check(limit::CallKind, Caller, IncomingBody<B>),
+    Check(limit::Call, Caller, IncomingBody<B>),
     Other(Pin<Box<dyn Future<Output = Response<ResponseBody>> + Send + 'h>>),
 }
 
@@ -292,14 +292,14 @@ impl<C: Checker, O: Operator> Http<C, O> {
         let shared = &*self.shared;
         match (endpoint, request.method() == Method::POST) {
             (Endpoint::Check, true) => {
-                Dispatch::Check(limit::CallKind::Check, caller, IncomingBody::new(request))
+                Dispatch::Check(limit::Call::Check, caller, IncomingBody::new(request))
             }
             (Endpoint::Reserve, true) => {
                 let incoming = IncomingBody::needing_receipt(request);
-                Dispatch::Check(limit::CallKind::Reserve, caller, incoming)
+                Dispatch::Check(limit::Call::Reserve, caller, incoming)
             }
             (Endpoint::Acquire, true) => Dispatch::Check(
-                limit::CallKind::Acquire,
+                limit::Call::Acquire,
                 caller,
                 IncomingBody::needing_receipt(request),
             ),

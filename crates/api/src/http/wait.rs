@@ -22,7 +22,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 use tollgate_limit::{
-    Action, Algorithm, Cost, DecidedCheck, KeyHash, Nanos, NowOrLater, Outcome, Reason, Receipt,
+    Action, Algorithm, Cost, Decision, KeyHash, Nanos, NowOrLater, Outcome, Reason, Receipt,
     RefusalCause, Turn,
 };
 
@@ -86,7 +86,7 @@ impl Waiters {
 
     /// Returns whether to repeat a refused check once. Middleware releases a permit in the background, so an end user
     /// who sends one request at a time can overtake their own release.
-    pub(super) async fn awaits_release(&self, now: Nanos, decision: &DecidedCheck) -> bool {
+    pub(super) async fn awaits_release(&self, now: Nanos, decision: &Decision) -> bool {
         let waits = lacks_only_permits(decision) && *self.next_release_wait.lock() <= now;
         if waits {
             sleep(RELEASE_LAG.into()).await;
@@ -95,7 +95,7 @@ impl Waiters {
     }
 
     /// Takes the decision of such a repeat.
-    pub(super) fn end_release_wait(&self, now: Nanos, decision: &DecidedCheck) {
+    pub(super) fn end_release_wait(&self, now: Nanos, decision: &Decision) {
         if lacks_only_permits(decision) {
             *self.next_release_wait.lock() = now.saturating_add(RELEASE_BACKOFF);
         }
@@ -107,8 +107,8 @@ impl Waiters {
         &self,
         checker: &C,
         check: WaitingCheck<'_>,
-        attempt: impl Fn(Turn) -> Result<NowOrLater<DecidedCheck>, Problem>,
-    ) -> Result<DecidedCheck, Problem> {
+        attempt: impl Fn(Turn) -> Result<NowOrLater<Decision>, Problem>,
+    ) -> Result<Decision, Problem> {
         let ended = pin!(self.ended.notified());
         let mut ended = check.on_close.or_closed(ended);
         let permit = self.permits.try_acquire();
@@ -176,7 +176,7 @@ impl Waiters {
     }
 }
 
-fn lacks_only_permits(decision: &DecidedCheck) -> bool {
+fn lacks_only_permits(decision: &Decision) -> bool {
     let mut refusing = decision.limits.iter().filter(|check| check.refuses());
     !decision.is_allowed()
         && refusing.all(|check| {
@@ -188,11 +188,11 @@ fn lacks_only_permits(decision: &DecidedCheck) -> bool {
 /// Abandons a decision if it is dropped early, as happens when the caller disconnects.
 struct WaitingCaller<'a, C: Checker> {
     checker: &'a C,
-    decision: Option<DecidedCheck>,
+    decision: Option<Decision>,
 }
 
 impl<'a, C: Checker> WaitingCaller<'a, C> {
-    fn new(checker: &'a C, decision: &DecidedCheck) -> Self {
+    fn new(checker: &'a C, decision: &Decision) -> Self {
         Self {
             checker,
             decision: Some(decision.clone()),
@@ -214,7 +214,7 @@ impl<C: Checker> Drop for WaitingCaller<'_, C> {
 
 /// Sleeps for `wait`, or until `ended`, and subtracts the time slept from the decision's times.
 async fn delay(
-    decision: &mut DecidedCheck,
+    decision: &mut Decision,
     wait: Nanos,
     ended: impl Future<Output = ()>,
     now: impl Fn() -> Nanos,
@@ -238,7 +238,7 @@ async fn delay(
 
 /// The key that a refused check waits for, and the pause before its next attempt. `None` if it cannot proceed
 /// within `left`.
-fn next_attempt(decision: &DecidedCheck, left: Nanos) -> Option<(KeyHash, Nanos)> {
+fn next_attempt(decision: &Decision, left: Nanos) -> Option<(KeyHash, Nanos)> {
     let mut longest: Option<(KeyHash, Nanos)> = None;
     for limit in decision.limits.iter().filter(|limit| limit.refuses()) {
         let verdict = &limit.verdict;
@@ -270,7 +270,7 @@ fn next_attempt(decision: &DecidedCheck, left: Nanos) -> Option<(KeyHash, Nanos)
 }
 
 /// Turns an admitted check into a refusal, because the node stops before its turn. Returns its charges and permits.
-async fn withdraw<C: Checker>(checker: &C, decision: &mut DecidedCheck) {
+async fn withdraw<C: Checker>(checker: &C, decision: &mut Decision) {
     let now = checker.now();
     let receipt = Receipt::of(decision, checker.wall_seconds(now));
 

@@ -25,7 +25,7 @@ use hyper::body::Body;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tokio::{runtime::Handle, time::sleep};
-use tollgate_limit::{DecidedCheck, Nanos};
+use tollgate_limit::{Decision, Nanos};
 
 use super::{request::discard, response::problem::Problem};
 use crate::{endpoint::CALLER_GONE, limiter::Checker};
@@ -98,7 +98,7 @@ pub(super) struct Withdrawal {
 
 struct Admission {
     decided_at: Nanos,
-    decision: DecidedCheck,
+    decision: Decision,
 }
 
 impl Withdrawal {
@@ -174,7 +174,7 @@ impl<'a> OnClose<'a> {
     }
 
     /// Takes a final decision, to roll it back if its response is not sent.
-    pub(super) fn keep(self, decided_at: Nanos, decision: DecidedCheck) {
+    pub(super) fn keep(self, decided_at: Nanos, decision: Decision) {
         if let Some(withdrawal) = self.0
             && decision.is_allowed()
         {

@@ -18,7 +18,8 @@ use tokio::{
     sync::watch,
 };
 use tollgate_limit::{
-    Ask, Cost, CounterOperation, CounterState, DirectCounter, HashKey, Mode, Nanos, NowOrLater,
+    Cost, CounterOperation, CounterRequest, CounterState, DirectCounter, HashKey, Mode, Nanos,
+    NowOrLater,
 };
 use tollgate_store::{Store, StoreConfig};
 
@@ -61,7 +62,7 @@ impl DirectLimiter for FakeLimiter {
         let states = operations.iter().map(|operation| {
             self.refunds
                 .fetch_add(operation.is_refund.into(), Ordering::Relaxed);
-            let ask = Ask {
+            let request = CounterRequest {
                 key: operation.counter.key(&HashKey::new([7; 16])),
                 rule: operation.counter.rule(),
                 cost: if operation.is_refund {
@@ -71,8 +72,8 @@ impl DirectLimiter for FakeLimiter {
                 },
             };
             CounterState::new(
-                &ask,
-                &self.store.decide(Nanos::ZERO, &ask, Mode::Consume),
+                &request,
+                &self.store.decide(Nanos::ZERO, &request, Mode::Consume),
                 Nanos::ZERO,
             )
         });

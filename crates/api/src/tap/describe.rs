@@ -3,8 +3,8 @@
 use std::{fmt::Display, net::IpAddr, sync::Arc};
 
 use tollgate_limit::{
-    Attributes, CallKind, CheckError, CounterOperation, CounterState, DecidedCheck, Decider, Limit,
-    LimitCheck, NowOrLater, Outcome, Policies, Policy, Question, RefusalCause, Subject,
+    Attributes, Call, CheckError, CheckRequest, CounterOperation, CounterState, Decider, Decision,
+    Limit, LimitCheck, NowOrLater, Outcome, Policies, Policy, RefusalCause, Subject,
 };
 
 use super::{Candidate, Tap, TappedCheck, TappedLimit, filter::passes};
@@ -42,11 +42,11 @@ impl Tap {
     pub(crate) fn observe(
         self: &Arc<Self>,
         source: Source<'_>,
-        question: &Question<'_>,
+        request: &CheckRequest<'_>,
         policies: &Policies,
-        checking: Result<NowOrLater<DecidedCheck>, CheckError>,
-    ) -> Result<NowOrLater<DecidedCheck>, CheckError> {
-        let (name, attributes) = match &question.subject {
+        checking: Result<NowOrLater<Decision>, CheckError>,
+    ) -> Result<NowOrLater<Decision>, CheckError> {
+        let (name, attributes) = match &request.subject {
             Subject::Policy { name, attributes } => (Some(*name), attributes),
             Subject::Inline { key, .. } => (None, key),
         };
@@ -85,7 +85,7 @@ impl Tap {
         }
         match checking {
             Ok(checking) => {
-                let explained = policy.map(|policy| explain(policy, attributes, question.call));
+                let explained = policy.map(|policy| explain(policy, attributes, request.call));
                 check.limits = explained.unwrap_or_default();
                 Ok(checking.when_ready(move |decision| {
                     add_verdicts(&mut check, decision);
@@ -156,7 +156,7 @@ fn absent_attributes(
 }
 
 /// Every limit of the policy, before any has its verdict.
-fn explain(policy: &Policy, attributes: &Attributes<'_>, call: CallKind) -> Vec<TappedLimit> {
+fn explain(policy: &Policy, attributes: &Attributes<'_>, call: Call) -> Vec<TappedLimit> {
     let explain = |limit: &Arc<Limit>| {
         let reason = why_unapplied(policy, limit, attributes, call);
         TappedLimit {
@@ -169,7 +169,7 @@ fn explain(policy: &Policy, attributes: &Attributes<'_>, call: CallKind) -> Vec<
     limits.map(explain).collect()
 }
 
-fn add_verdicts(check: &mut TappedCheck, decision: &DecidedCheck) {
+fn add_verdicts(check: &mut TappedCheck, decision: &Decision) {
     check.allowed = Some(decision.is_allowed());
     for decided in &decision.limits {
         let limit = verdict(decided);

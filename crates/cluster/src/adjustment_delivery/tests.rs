@@ -105,7 +105,7 @@ fn a_rejected_adjustment_is_returned_once() {
     queue.push(at(0), rollback(1)).unwrap();
     queue.push(at(0), charge).unwrap();
     let mut release = rollback(9);
-    release.ask.rule.algorithm = Algorithm::Concurrency(Concurrency {
+    release.request.rule.algorithm = Algorithm::Concurrency(Concurrency {
         limit: 5,
         ttl: window(1_000),
     });
@@ -214,7 +214,7 @@ fn a_rollback_becomes_a_refund_for_another_boot() {
     assert_eq!(queued.for_owner(at(500), other), refund);
     assert_eq!(refund.for_owner(at(500), other), refund);
     assert_eq!(
-        refund.amendment.ask, queued.amendment.ask,
+        refund.amendment.request, queued.amendment.request,
         "the cost is unchanged"
     );
     let for_any = change(rollback(7), None);

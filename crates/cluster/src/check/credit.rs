@@ -10,7 +10,7 @@
 
 use std::mem;
 
-use tollgate_limit::{Ask, Cost, KeyHash, Nanos, Outcome, Reason, Rule, Share, Verdict};
+use tollgate_limit::{Cost, CounterRequest, KeyHash, Nanos, Outcome, Reason, Rule, Share, Verdict};
 
 use super::key_map::KeyMap;
 use crate::sabotage::NodeMutant;
@@ -85,21 +85,26 @@ impl Default for CreditAccounts {
 impl CreditAccounts {
     /// Holds credit for a check, and returns its verdict. The caller must then [`commit`](Self::commit) or
     /// [`release`](Self::release) it. `None` means that the check must go to the owner.
-    pub fn hold(&self, now: Nanos, ask: &Ask, terms: &CreditTerms) -> Option<Verdict> {
-        let credit = terms.credit(&ask.rule);
-        if credit == 0 || ask.cost == Cost::ZERO {
+    pub fn hold(
+        &self,
+        now: Nanos,
+        request: &CounterRequest,
+        terms: &CreditTerms,
+    ) -> Option<Verdict> {
+        let credit = terms.credit(&request.rule);
+        if credit == 0 || request.cost == Cost::ZERO {
             return None;
         }
-        let hold = |account: &mut Account| account.hold(now, ask, credit, terms.valid_from());
-        if let Some(verdict) = self.0.update(ask.key, hold) {
+        let hold = |account: &mut Account| account.hold(now, request, credit, terms.valid_from());
+        if let Some(verdict) = self.0.update(request.key, hold) {
             return verdict;
         }
         let reading = terms
-            .may_assume_unused(now, &ask.rule)
+            .may_assume_unused(now, &request.rule)
             .then(|| Reading::unused(now));
-        let account = Account::new(now, ask.rule, reading);
-        self.0.set(ask.key, account, |_existing, _new| None);
-        self.0.update(ask.key, hold)?
+        let account = Account::new(now, request.rule, reading);
+        self.0.set(request.key, account, |_existing, _new| None);
+        self.0.update(request.key, hold)?
     }
 
     /// Frees the credit of a check that another limit has refused.
@@ -139,17 +144,22 @@ impl CreditAccounts {
     }
 
     /// Takes what the key owes. The caller sends it, and then calls [`handle_charged`](Self::handle_charged).
-    pub fn poll_charge(&self, key: KeyHash) -> Option<Ask> {
+    pub fn poll_charge(&self, key: KeyHash) -> Option<CounterRequest> {
         let (rule, owed) = self
             .0
             .update(key, |it| (it.rule, mem::take(&mut it.owed)))?;
         let cost = Cost::new(owed).ok().filter(|it| *it > Cost::ZERO)?;
-        Some(Ask { key, rule, cost })
+        Some(CounterRequest { key, rule, cost })
     }
 
     /// The owner has applied `charge`. The verdict of `response` includes it, as does that of any request that is sent
     /// after `visible_after`.
-    pub fn handle_charged(&self, charge: &Ask, visible_after: Nanos, response: &OwnerResponse) {
+    pub fn handle_charged(
+        &self,
+        charge: &CounterRequest,
+        visible_after: Nanos,
+        response: &OwnerResponse,
+    ) {
         self.0.update(charge.key, |account| {
             account.unread = account.unread.saturating_sub(charge.cost.units());
             account.used_at = account.used_at.max(response.received_at);
@@ -159,32 +169,32 @@ impl CreditAccounts {
     }
 
     /// Takes the response to a forwarded check as a reading. Returns whether the key has an account.
-    pub fn handle_forwarded(&self, ask: &Ask, response: &OwnerResponse) -> bool {
+    pub fn handle_forwarded(&self, request: &CounterRequest, response: &OwnerResponse) -> bool {
         let update = |account: &mut Account| {
-            if account.rule != ask.rule {
+            if account.rule != request.rule {
                 account.reading = None;
                 if account.unread > 0 {
                     return;
                 }
-                account.rule = ask.rule;
+                account.rule = request.rule;
             }
             account.handle_response(response);
         };
-        !self.0.is_empty() && self.0.update(ask.key, update).is_some()
+        !self.0.is_empty() && self.0.update(request.key, update).is_some()
     }
 
     /// Takes the counter's state after a refund, settlement or reset as a reading. That state does not say whether the
     /// owner is degraded, so it only replaces a reading that is just as valid.
-    pub fn handle_adjusted(&self, ask: &Ask, response: &OwnerResponse) -> bool {
+    pub fn handle_adjusted(&self, request: &CounterRequest, response: &OwnerResponse) -> bool {
         let update = |account: &mut Account| {
-            let old = account.reading.filter(|_| account.rule == ask.rule);
+            let old = account.reading.filter(|_| account.rule == request.rule);
             account.handle_response(response);
             account.reading = old.zip(account.reading).map(|(old, new)| Reading {
                 sent_at: old.sent_at.min(new.sent_at),
                 ..new
             });
         };
-        !self.0.is_empty() && self.0.update(ask.key, update).is_some()
+        !self.0.is_empty() && self.0.update(request.key, update).is_some()
     }
 
     /// Drops the unused accounts. Scans the whole map, one shard at a time.
@@ -228,7 +238,13 @@ impl Account {
         }
     }
 
-    fn hold(&mut self, now: Nanos, ask: &Ask, credit: u64, valid_from: Nanos) -> Option<Verdict> {
+    fn hold(
+        &mut self,
+        now: Nanos,
+        request: &CounterRequest,
+        credit: u64,
+        valid_from: Nanos,
+    ) -> Option<Verdict> {
         self.used_at = self.used_at.max(now);
         if NodeMutant::CreditWithoutReading.is_active()
             && self.reading.is_none_or(|it| it.sent_at < valid_from)
@@ -238,8 +254,8 @@ impl Account {
         let reading = self
             .reading
             .filter(|it| it.sent_at >= valid_from && now >= it.fits_at)?;
-        let unread = self.unread.saturating_add(ask.cost.units());
-        if self.rule != ask.rule || unread > credit {
+        let unread = self.unread.saturating_add(request.cost.units());
+        if self.rule != request.rule || unread > credit {
             return None;
         }
         // The bound does not need this estimate. It leaves the last units of a limit to the owner.

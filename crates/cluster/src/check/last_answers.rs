@@ -10,8 +10,8 @@
 //! most one slice.
 
 use tollgate_limit::{
-    Algorithm, Ask, Cost, KeyHash, LeakyBucket, Nanos, Outcome, Reason, Rule, SlidingWindow,
-    TokenBucket, Verdict, Window,
+    Algorithm, Cost, CounterRequest, KeyHash, LeakyBucket, Nanos, Outcome, Reason, Rule,
+    SlidingWindow, TokenBucket, Verdict, Window,
 };
 
 use super::key_map::KeyMap;
@@ -41,17 +41,23 @@ impl LastAnswers {
     }
 
     /// Records the verdict of a node that has the key's counts, unless a newer one is stored.
-    pub fn record_verdict(&self, now: Nanos, ask: &Ask, verdict: &Verdict) {
-        self.replace(ask.key, LastAnswer::of(now, &ask.rule, verdict));
+    pub fn record_verdict(&self, now: Nanos, request: &CounterRequest, verdict: &Verdict) {
+        self.replace(request.key, LastAnswer::of(now, &request.rule, verdict));
     }
 
     /// Records the verdict of a node that may lack counts, and has `charged` these units. It never lowers the usage.
-    pub fn record_partial_verdict(&self, now: Nanos, ask: &Ask, verdict: &Verdict, charged: Cost) {
-        if holds_permits(&ask.rule) {
+    pub fn record_partial_verdict(
+        &self,
+        now: Nanos,
+        request: &CounterRequest,
+        verdict: &Verdict,
+        charged: Cost,
+    ) {
+        if holds_permits(&request.rule) {
             return;
         }
-        let answer = LastAnswer::of(now, &ask.rule, verdict);
-        self.insert(ask.key, answer, |old, new| {
+        let answer = LastAnswer::of(now, &request.rule, verdict);
+        self.insert(request.key, answer, |old, new| {
             let old = old.charge(now, charged);
             let is_old_higher = old.used_at(now) >= new.used_at(now).max(1);
             let keeps_old = old.is_banned(now) || (is_old_higher && !new.is_banned(now));
@@ -73,11 +79,11 @@ impl LastAnswers {
 
     /// The verdict that the remembered usage gives, before any charge. `None` if no usage or ban is left.
     #[must_use]
-    pub fn verdict(&self, now: Nanos, ask: &Ask) -> Option<Verdict> {
-        let answer = self.answers.read(ask.key, |answer| *answer)?;
+    pub fn verdict(&self, now: Nanos, request: &CounterRequest) -> Option<Verdict> {
+        let answer = self.answers.read(request.key, |answer| *answer)?;
         // A permit can be released through any node.
-        let has_usage = answer.used_at(now) > 0 && !holds_permits(&ask.rule);
-        (has_usage || answer.is_banned(now)).then(|| answer.verdict(now, ask))
+        let has_usage = answer.used_at(now) > 0 && !holds_permits(&request.rule);
+        (has_usage || answer.is_banned(now)).then(|| answer.verdict(now, request))
     }
 
     /// What is left of the usage in the owner's last response; `None` if there was none within the last window.
@@ -244,17 +250,18 @@ impl LastAnswer {
         self
     }
 
-    fn verdict(&self, now: Nanos, ask: &Ask) -> Verdict {
-        let (rule, used) = (&ask.rule, self.used_at(now));
+    fn verdict(&self, now: Nanos, request: &CounterRequest) -> Verdict {
+        let (rule, used) = (&request.rule, self.used_at(now));
         let reset_after = self.empty_at.saturating_sub(now);
         let wait_until_within = |room| match used <= room {
             true => Nanos::ZERO,
             false => reset_after.saturating_sub(self.drain_time(room)),
         };
-        let room = rule.open_capacity().checked_sub(ask.cost.units());
+        let room = rule.open_capacity().checked_sub(request.cost.units());
         // The counter itself refuses a cost that never fits, and an overdraft is charged whatever the usage.
-        let fits =
-            ask.cost == Cost::ZERO || rule.has_overdraft() || room.is_none_or(|room| used <= room);
+        let fits = request.cost == Cost::ZERO
+            || rule.has_overdraft()
+            || room.is_none_or(|room| used <= room);
         let outcome = match rule.algorithm {
             _ if fits => Outcome::Allow,
             _ if rule.set_aside > 0 => Outcome::Refuse(Reason::SetAside),

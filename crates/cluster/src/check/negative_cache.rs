@@ -15,7 +15,8 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tollgate_limit::{
-    Algorithm, Ask, Cost, KeyHash, LeakyBucket, Nanos, Outcome, Reason, Rule, TokenBucket, Verdict,
+    Algorithm, Cost, CounterRequest, KeyHash, LeakyBucket, Nanos, Outcome, Reason, Rule,
+    TokenBucket, Verdict,
 };
 
 use super::key_map::KeyMap;
@@ -76,32 +77,40 @@ impl NegativeCache {
     }
 
     /// Looks up a check whose deadline is `until`. Costs one atomic read while the cache is empty.
-    pub fn lookup_or_probe(&self, now: Nanos, until: Nanos, ask: &Ask) -> CacheLookup {
+    pub fn lookup_or_probe(
+        &self,
+        now: Nanos,
+        until: Nanos,
+        request: &CounterRequest,
+    ) -> CacheLookup {
         if self.entries.is_empty() {
             return CacheLookup::Nothing;
         }
-        match self.entries.read(ask.key, |entry| entry.lookup(now, ask)) {
+        match self
+            .entries
+            .read(request.key, |entry| entry.lookup(now, request))
+        {
             None => CacheLookup::Nothing,
             Some(EntryLookup::Known(lookup)) => lookup,
-            Some(EntryLookup::NeedsProbe) => self.try_start_probe(now, until, ask),
+            Some(EntryLookup::NeedsProbe) => self.try_start_probe(now, until, request),
         }
     }
 
-    /// The unexpired refusal of `ask`, if there is one. Starts no probe.
+    /// The unexpired refusal of `request`, if there is one. Starts no probe.
     #[must_use]
-    pub fn refusal(&self, now: Nanos, ask: &Ask) -> Option<Verdict> {
-        self.entries.read(ask.key, |Entry { refusal, .. }| {
-            let applies = refusal.covers(ask) && now < refusal.expires;
-            applies.then(|| refusal.verdict_at(now, ask.cost))
+    pub fn refusal(&self, now: Nanos, request: &CounterRequest) -> Option<Verdict> {
+        self.entries.read(request.key, |Entry { refusal, .. }| {
+            let applies = refusal.covers(request) && now < refusal.expires;
+            applies.then(|| refusal.verdict_at(now, request.cost))
         })?
     }
 
     /// Repeats the lookup under the write lock, so that only one check becomes the probe.
-    fn try_start_probe(&self, now: Nanos, until: Nanos, ask: &Ask) -> CacheLookup {
-        let (key, number) = (ask.key, self.next_probe.fetch_add(1, Ordering::Relaxed));
+    fn try_start_probe(&self, now: Nanos, until: Nanos, request: &CounterRequest) -> CacheLookup {
+        let (key, number) = (request.key, self.next_probe.fetch_add(1, Ordering::Relaxed));
         let lookup = self
             .entries
-            .update(key, |entry| match entry.lookup(now, ask) {
+            .update(key, |entry| match entry.lookup(now, request) {
                 EntryLookup::Known(lookup) => lookup,
                 EntryLookup::NeedsProbe => {
                     entry.probe = Some(Probe { number, until });
@@ -112,13 +121,13 @@ impl NegativeCache {
         lookup.unwrap_or(CacheLookup::Nothing)
     }
 
-    /// Updates the cache from an owner's response, which has one verdict per ask. `is_provisional` means that a charge
+    /// Updates the cache from an owner's response, which has one verdict per request. `is_provisional` means that a charge
     /// that may yet be rolled back may have caused the refusal. Do not pass degraded verdicts.
     pub fn handle_answers(
         &self,
         sent_at: Nanos,
         received_at: Nanos,
-        (asks, verdicts): (&[Ask], &[Verdict]),
+        (requests, verdicts): (&[CounterRequest], &[Verdict]),
         is_provisional: bool,
     ) {
         let round_trip = RoundTrip {
@@ -129,29 +138,36 @@ impl NegativeCache {
             true => PROVISIONAL_REFUSAL_TTL,
             false => max_refusal_ttl(),
         };
-        for (ask, verdict) in asks.iter().zip(verdicts) {
-            // The costs of asks with the same key add up, so the verdict does not apply to either cost alone.
-            if asks.iter().filter(|other| other.key == ask.key).count() > 1 {
+        for (request, verdict) in requests.iter().zip(verdicts) {
+            // The costs of requests with the same key add up, so the verdict does not apply to either cost alone.
+            if requests
+                .iter()
+                .filter(|other| other.key == request.key)
+                .count()
+                > 1
+            {
                 continue;
             }
             // An *overdraft* rule charges even beyond its limit, so the owner's verdict is always an admission. Turn it
             // into the refusal that the client sees if the count is over the limit.
-            let verdict = ask.rule.enforce_overdraft(ask.cost, *verdict);
+            let verdict = request.rule.enforce_overdraft(request.cost, *verdict);
             if verdict.is_allowed() {
-                self.remove_contradicted(sent_at, ask);
-            } else if let Some(refusal) = CachedRefusal::new(round_trip, ask, verdict, max_ttl) {
+                self.remove_contradicted(sent_at, request);
+            } else if let Some(refusal) = CachedRefusal::new(round_trip, request, verdict, max_ttl)
+            {
                 self.entries
-                    .set(ask.key, Entry::new(refusal), Entry::replacement);
+                    .set(request.key, Entry::new(refusal), Entry::replacement);
             }
         }
     }
 
-    /// Removes a refusal that a later admission of `ask` contradicts, as happens after a refund.
-    fn remove_contradicted(&self, sent_at: Nanos, ask: &Ask) {
+    /// Removes a refusal that a later admission of `request` contradicts, as happens after a refund.
+    fn remove_contradicted(&self, sent_at: Nanos, request: &CounterRequest) {
         if !self.entries.is_empty() {
-            self.entries.remove_if(ask.key, |Entry { refusal, .. }| {
-                refusal.covers(ask) && sent_at >= refusal.round_trip.sent_at
-            });
+            self.entries
+                .remove_if(request.key, |Entry { refusal, .. }| {
+                    refusal.covers(request) && sent_at >= refusal.round_trip.sent_at
+                });
         }
     }
 
@@ -189,10 +205,10 @@ impl NegativeCache {
 
     /// Removes the key's entry if smaller checks may have used up its `remaining` since. Callers that report that
     /// number call this first.
-    pub fn forget_inexact(&self, ask: &Ask) {
-        let is_inexact = |entry: &Entry| !entry.refusal.has_exact_remaining(&ask.rule);
+    pub fn forget_inexact(&self, request: &CounterRequest) {
+        let is_inexact = |entry: &Entry| !entry.refusal.has_exact_remaining(&request.rule);
         if !self.entries.is_empty() {
-            self.entries.remove_if(ask.key, is_inexact);
+            self.entries.remove_if(request.key, is_inexact);
         }
     }
 
@@ -258,12 +274,12 @@ impl Entry {
         is_superseded.then_some(Self { probe, ..new })
     }
 
-    fn lookup(&self, now: Nanos, ask: &Ask) -> EntryLookup {
-        if !self.refusal.covers(ask) || self.is_removable(now) {
+    fn lookup(&self, now: Nanos, request: &CounterRequest) -> EntryLookup {
+        if !self.refusal.covers(request) || self.is_removable(now) {
             return EntryLookup::Known(CacheLookup::Nothing);
         }
         if now < self.refusal.expires {
-            let verdict = self.refusal.verdict_at(now, ask.cost);
+            let verdict = self.refusal.verdict_at(now, request.cost);
             return EntryLookup::Known(CacheLookup::Denied(verdict));
         }
         match self.probe {
@@ -320,24 +336,29 @@ impl CachedRefusal {
     /// Returns `None` if the refusal cannot be cached or has already expired.
     ///
     /// The lifetime counts from when the request was sent, which is before the owner read its clock.
-    fn new(round_trip: RoundTrip, ask: &Ask, verdict: Verdict, max_ttl: Nanos) -> Option<Self> {
-        if !is_cacheable(&ask.rule) {
+    fn new(
+        round_trip: RoundTrip,
+        request: &CounterRequest,
+        verdict: Verdict,
+        max_ttl: Nanos,
+    ) -> Option<Self> {
+        if !is_cacheable(&request.rule) {
             return None;
         }
-        let ttl = stays_true_for(ask, &verdict)?.min(max_ttl);
+        let ttl = stays_true_for(request, &verdict)?.min(max_ttl);
         let expires = round_trip.sent_at.saturating_add(ttl);
         (expires > round_trip.received_at).then_some(Self {
-            rule: ask.rule,
-            cost: ask.cost,
+            rule: request.rule,
+            cost: request.cost,
             verdict,
             round_trip,
             expires,
         })
     }
 
-    /// Whether this refusal implies that `ask` is refused too.
-    fn covers(&self, ask: &Ask) -> bool {
-        self.cost <= ask.cost && self.rule == ask.rule
+    /// Whether this refusal implies that `request` is refused too.
+    fn covers(&self, request: &CounterRequest) -> bool {
+        self.cost <= request.cost && self.rule == request.rule
     }
 
     /// Whether `other` should replace this refusal of the same key.
@@ -423,13 +444,13 @@ fn is_cacheable(rule: &Rule) -> bool {
 }
 
 /// How long the refusal may be repeated in the owner's place; `None` if the owner must see the next check.
-fn stays_true_for(ask: &Ask, verdict: &Verdict) -> Option<Nanos> {
-    match ask.rule.algorithm {
+fn stays_true_for(request: &CounterRequest, verdict: &Verdict) -> Option<Nanos> {
+    match request.rule.algorithm {
         // This fixed window counts refused checks too, and the owner would not see those that the
         // cache refuses. That is harmless only once a charge has put the window over its limit, and
         // only until it ends.
         Algorithm::FixedWindow(window) if window.has_overdraft => {
-            let is_over_limit = ask.cost > Cost::ZERO && verdict.used > window.limit;
+            let is_over_limit = request.cost > Cost::ZERO && verdict.used > window.limit;
             is_over_limit.then_some(verdict.reset_after)
         }
         // A cost that never fits has no retry delay.

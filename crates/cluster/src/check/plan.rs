@@ -112,8 +112,8 @@ pub(crate) mod tests {
     use std::sync::Arc;
 
     use tollgate_limit::{
-        AlgorithmSpec, Amount, Ask, Cost, HashKey, Limit, LimitCheck, LimitSpec, Mode, Nanos,
-        SlotId,
+        AlgorithmSpec, Amount, Cost, CounterRequest, HashKey, Limit, LimitCheck, LimitSpec, Mode,
+        Nanos, SlotId,
     };
 
     use super::{Group, Place, Plan};
@@ -135,7 +135,7 @@ pub(crate) mod tests {
     pub(crate) fn applied_in(slots: &[u16]) -> Vec<LimitCheck> {
         let applied = slots.iter().enumerate().map(|(number, slot)| {
             let limit = limit(&format!("l{number}"));
-            let selection = Ask {
+            let selection = CounterRequest {
                 key: key_in(*slot, 0),
                 rule: *limit.representative_rule().unwrap(),
                 cost: Cost::ONE,

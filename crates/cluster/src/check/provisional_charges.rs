@@ -10,7 +10,7 @@
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
-use tollgate_limit::{Ask, KeyHash, Nanos};
+use tollgate_limit::{CounterRequest, KeyHash, Nanos};
 
 use crate::sabotage::{self, Sabotage};
 
@@ -42,9 +42,18 @@ impl ProvisionalCharges {
         }
     }
 
-    /// Runs `decide` with the keys of `asks` flagged. They stay flagged if it returns true: it charged them.
-    pub fn flag_while(&self, now: Nanos, asks: &[Ask], decide: impl FnOnce() -> bool) {
-        let buckets = || asks.iter().filter_map(|ask| self.bucket(ask.key));
+    /// Runs `decide` with the keys of `requests` flagged. They stay flagged if it returns true: it charged them.
+    pub fn flag_while(
+        &self,
+        now: Nanos,
+        requests: &[CounterRequest],
+        decide: impl FnOnce() -> bool,
+    ) {
+        let buckets = || {
+            requests
+                .iter()
+                .filter_map(|request| self.bucket(request.key))
+        };
         for bucket in buckets() {
             bucket.deciding.fetch_add(1, Ordering::Relaxed);
         }
@@ -87,18 +96,18 @@ mod tests {
     use tollgate_limit::{KeyHash, Nanos};
 
     use super::{BUCKETS, PROVISIONAL_CHARGE_TTL, ProvisionalCharges};
-    use crate::testing::ask;
+    use crate::testing::request;
 
     const NOW: Nanos = Nanos::from_millis(1_000);
 
     fn key(number: u64) -> KeyHash {
-        ask(number, 1).key
+        request(number, 1).key
     }
 
     #[test]
     fn a_charge_is_provisional_until_its_ttl_expires() {
         let charges = ProvisionalCharges::new();
-        charges.flag_while(NOW, &[ask(1, 1), ask(2, 1)], || true);
+        charges.flag_while(NOW, &[request(1, 1), request(2, 1)], || true);
         let until = NOW.saturating_add(PROVISIONAL_CHARGE_TTL);
         let last = until.saturating_sub(Nanos::new(1));
         for charged in [1, 2, BUCKETS + 1] {
@@ -112,16 +121,16 @@ mod tests {
     #[test]
     fn an_earlier_clock_reading_does_not_shorten_the_ttl() {
         let charges = ProvisionalCharges::new();
-        charges.flag_while(NOW, &[ask(1, 1)], || true);
+        charges.flag_while(NOW, &[request(1, 1)], || true);
         let earlier = NOW.saturating_sub(PROVISIONAL_CHARGE_TTL);
-        charges.flag_while(earlier, &[ask(1, 1)], || true);
+        charges.flag_while(earlier, &[request(1, 1)], || true);
         assert!(charges.is_flagged(NOW, key(1)));
     }
 
     #[test]
     fn a_key_is_flagged_while_it_is_being_charged() {
         let charges = ProvisionalCharges::new();
-        charges.flag_while(NOW, &[ask(1, 1)], || {
+        charges.flag_while(NOW, &[request(1, 1)], || {
             // At this point another thread could already lock the counter and see the charge.
             assert!(charges.is_flagged(NOW, key(1)));
             true
@@ -131,7 +140,7 @@ mod tests {
     #[test]
     fn a_refused_check_leaves_no_flag() {
         let charges = ProvisionalCharges::new();
-        charges.flag_while(NOW, &[ask(1, 1)], || false);
+        charges.flag_while(NOW, &[request(1, 1)], || false);
         assert!(!charges.is_flagged(NOW, key(1)));
     }
 }

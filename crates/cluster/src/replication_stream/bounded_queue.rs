@@ -55,7 +55,7 @@ impl Queue {
         self.series_count < MAX_QUEUED && self.series_bytes < MAX_QUEUED_BYTES
     }
 
-    /// The caller must first ask [`Self::has_room_for_change`].
+    /// The caller must first request [`Self::has_room_for_change`].
     pub(super) fn push_change(&mut self, now: Nanos, series: Series) {
         self.series_count = self.series_count.saturating_add(1);
         self.series_bytes = self.series_bytes.saturating_add(memory_of(&series));

@@ -1,7 +1,7 @@
 //! Tests of the replication stream to one follower.
 
 use tollgate_limit::{
-    Algorithm, Ask, Cost, KeyHash, Mode, Nanos, Outcome, Rule, SlidingLog, SlotSet,
+    Algorithm, Cost, CounterRequest, KeyHash, Mode, Nanos, Outcome, Rule, SlidingLog, SlotSet,
 };
 use tollgate_store::{Slots, Store, StoreConfig};
 use tollgate_wire::replica::{Delivery, MAX_BATCH};
@@ -18,8 +18,8 @@ fn store(number: u64) -> Store {
     })
 }
 
-fn ask(key: KeyHash, cost: u64) -> Ask {
-    Ask {
+fn request(key: KeyHash, cost: u64) -> CounterRequest {
+    CounterRequest {
         key,
         rule: rule(1_000),
         cost: Cost::new(cost).unwrap(),
@@ -27,12 +27,12 @@ fn ask(key: KeyHash, cost: u64) -> Ask {
 }
 
 fn charge(store: &Store, now: Nanos, key: KeyHash, cost: u64) -> bool {
-    let verdict = store.decide_one(now, &ask(key, cost), None, Mode::Consume, Slots::Open);
+    let verdict = store.decide_one(now, &request(key, cost), None, Mode::Consume, Slots::Open);
     verdict.is_some_and(|verdict| verdict.outcome == Outcome::Allow)
 }
 
 fn used(store: &Store, now: Nanos, key: KeyHash) -> u64 {
-    let read = store.read(now, key, &ask(key, 1).rule);
+    let read = store.read(now, key, &request(key, 1).rule);
     read.map_or(0, |verdict| verdict.used)
 }
 
@@ -208,12 +208,12 @@ fn the_queue_is_bounded_in_bytes() {
     const ENTRIES: u64 = 8_000;
     let (owner, standby) = (store(1), store(2));
     let mut sender = in_sync(&SlotSet::all(), &owner, &standby);
-    let log = Ask {
+    let log = CounterRequest {
         rule: Rule::new(Algorithm::SlidingLog(SlidingLog {
             limit: 10_000,
             window: window(3_600_000),
         })),
-        ..ask(key_in(1, 1), 1)
+        ..request(key_in(1, 1), 1)
     };
     let mut now = at(1);
     let mut change = |sender: &mut ReplicationSender, times| {

@@ -17,7 +17,7 @@ mod warnings;
 use std::path::Path;
 
 use tollgate_config::PolicyFile;
-use tollgate_limit::{Attributes, CallKind, CheckError, Cost, HashKey, LimitCheck, NodeId, Policy};
+use tollgate_limit::{Attributes, Call, CheckError, Cost, HashKey, LimitCheck, NodeId, Policy};
 
 /// What comes before each example: lines 1 and 2.
 const HEAD: &str = "[[limit]]\nname = \"a\"\n";
@@ -35,7 +35,7 @@ fn select(
 ) -> Result<Vec<LimitCheck>, CheckError> {
     let (mut selected, entry) = (Vec::new(), NodeId::new("n1").unwrap());
     let push = |limit: &_, selection| selected.push(LimitCheck::new(limit, selection, &entry));
-    policy.select_each(attributes, cost, CallKind::Check, push)?;
+    policy.select_each(attributes, cost, Call::Check, push)?;
     Ok(selected)
 }
 

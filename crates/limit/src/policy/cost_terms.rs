@@ -4,7 +4,7 @@
 //! [`CostTiers`] replaces a fixed number with one that an attribute selects.
 
 use crate::{
-    call::CallKind,
+    call::Call,
     policy::{
         spec::{CostSource, LimitSpec, SpecError, TierNumber},
         tiers::{TierMap, compile_listed},
@@ -47,8 +47,8 @@ pub(crate) enum MissingCost {
 }
 
 impl MissingCost {
-    pub(crate) fn of(call: CallKind) -> Self {
-        match call == CallKind::Reserve {
+    pub(crate) fn of(call: Call) -> Self {
+        match call == Call::Reserve {
             true => Self::ChargeZero,
             false => Self::SkipLimit,
         }

@@ -4,7 +4,7 @@
 
 use std::sync::atomic::{AtomicU16, Ordering::Relaxed};
 
-use super::{CallKind, Limit};
+use super::{Call, Limit};
 use crate::{policy::spec::Counted, request::Attributes};
 
 /// Misses are remembered for at least an hour after the last one, in ticks of ten minutes.
@@ -110,12 +110,12 @@ impl Limit {
 
     /// Records a call that is about to charge this limit.
     #[inline]
-    pub fn record_call(&self, call: CallKind) {
+    pub fn record_call(&self, call: Call) {
         if self.counted() == Counted::Failures || self.refunds_responses() {
             self.duty(Duty::Report).record_miss();
         } else if self.counts_responses() {
             self.duty(Duty::ReportResponse).record_miss();
-        } else if call == CallKind::Acquire && self.is_concurrency() {
+        } else if call == Call::Acquire && self.is_concurrency() {
             self.duty(Duty::Acquire).record_met();
         }
     }

@@ -44,7 +44,7 @@ pub(super) use self::{
     overridden_rule::rule_with_limit,
 };
 use crate::{
-    Ask,
+    CounterRequest,
     key::HashKey,
     policy::{
         CheckError, Tally,
@@ -508,7 +508,7 @@ impl Limit {
         &self,
         attributes: &Attributes<'_>,
         cost: Cost,
-    ) -> Result<Option<Ask>, CheckError> {
+    ) -> Result<Option<CounterRequest>, CheckError> {
         self.apply_with(attributes, cost, MissingCost::SkipLimit)
     }
 
@@ -520,7 +520,7 @@ impl Limit {
         attributes: &Attributes<'_>,
         check_cost: Cost,
         missing_cost: MissingCost,
-    ) -> Result<Option<Ask>, CheckError> {
+    ) -> Result<Option<CounterRequest>, CheckError> {
         let tier = self.rules.tiers.select_or_else(attributes, |tiers| {
             if let Some((sent, listed)) = tiers.find_in_other_case(attributes) {
                 self.record_miscased_tier(tiers.attribute(), sent, listed);
@@ -547,7 +547,7 @@ impl Limit {
             }
         };
         match self.cost_for(attributes, check_cost, missing_cost) {
-            Ok(cost) => Ok(cost.map(|cost| Ask { key, rule, cost })),
+            Ok(cost) => Ok(cost.map(|cost| CounterRequest { key, rule, cost })),
             // This includes a missing term of a limit that is not optional, which stays an error.
             Err(error) => self.on_invalid_value(error, tier, attributes),
         }

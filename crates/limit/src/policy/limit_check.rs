@@ -1,13 +1,13 @@
 //! The state of a check on its entry node, from the selection of its limits to the response.
 //!
 //! Selection lists one [`LimitCheck`] for each limit that applies. The pipeline writes the verdicts into that list, and
-//! the response and the receipt are built from it as a [`DecidedCheck`](crate::DecidedCheck).
+//! the response and the receipt are built from it as a [`Decision`](crate::Decision).
 
 use std::{cmp::Reverse, sync::Arc};
 
 use crate::{
-    Ask, Cost, DecidedBy, KeyHash, Limit, Nanos, NodeId, Outcome, OverrideId, Reason, Rule, Tenant,
-    Usage, Verdict,
+    Cost, CounterRequest, DecidedBy, KeyHash, Limit, Nanos, NodeId, Outcome, OverrideId, Reason,
+    Rule, Tenant, Usage, Verdict,
 };
 
 /// One limit's part of a check.
@@ -44,7 +44,7 @@ impl LimitCheck {
     /// A limit that the entry node has selected and not yet decided.
     #[inline]
     #[must_use]
-    pub fn new(limit: &Arc<Limit>, selection: Ask, entry: &NodeId) -> Self {
+    pub fn new(limit: &Arc<Limit>, selection: CounterRequest, entry: &NodeId) -> Self {
         Self {
             limit: Arc::clone(limit),
             key: selection.key,
@@ -66,8 +66,8 @@ impl LimitCheck {
 
     /// The request to send to the key's owner.
     #[must_use]
-    pub const fn ask(&self) -> Ask {
-        Ask {
+    pub const fn request(&self) -> CounterRequest {
+        CounterRequest {
             key: self.key,
             rule: self.rule,
             cost: match self.role {
@@ -154,7 +154,10 @@ impl LimitCheck {
             let may_be_ban = self.rule.ban.is_some() || self.is_block();
             return (!may_be_ban).then_some(RefusalCause::Paused);
         }
-        let wanted = self.verdict.used.saturating_add(self.ask().cost.units());
+        let wanted = self
+            .verdict
+            .used
+            .saturating_add(self.request().cost.units());
         // The limit's own `set_aside` gives the same reason, but only if the cost does not fit.
         let is_share = self.tenant.is_some()
             && self.verdict.outcome == Outcome::Refuse(Reason::SetAside)

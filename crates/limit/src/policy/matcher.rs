@@ -29,8 +29,8 @@ use super::{
     route::{ROUTE, Routes},
 };
 use crate::{
-    Ask,
-    call::CallKind,
+    CounterRequest,
+    call::Call,
     policy::spec::{Amount, ConditionSpec, LimitSpec, StatusSpec},
     request::{AttributeRules, Attributes, is_listed},
     units::Cost,
@@ -43,9 +43,9 @@ impl Policy {
         &'a self,
         attributes: &Attributes<'_>,
         cost: Cost,
-        call: CallKind,
+        call: Call,
 
-        mut on_selected: impl FnMut(&'a Arc<Limit>, Ask),
+        mut on_selected: impl FnMut(&'a Arc<Limit>, CounterRequest),
     ) -> Result<(), CheckError> {
         // An exemption wins wherever it is in the file, so an exempt check need not have required attributes.
         if self.exemption(attributes).is_some() {
@@ -59,7 +59,7 @@ impl Policy {
             .iter()
             .filter(|limit| limit.matches_check(attributes))
         {
-            if call != CallKind::Acquire && limit.is_concurrency() {
+            if call != Call::Acquire && limit.is_concurrency() {
                 limit.record_skipped_permit(attributes);
                 skipped_concurrency = true;
                 continue;

@@ -9,7 +9,7 @@ use crate::{
     LimitCheck,
     key::HashKey,
     policy::{
-        CallKind, CheckError,
+        Call, CheckError,
         spec::{AlgorithmSpec, Amount, ConditionSpec, LimitSpec},
     },
     request::Attributes,
@@ -60,7 +60,7 @@ fn the_matching_limits_apply_in_their_order() {
     let policy = policy([spec("all", &[]), free, spec("per-ip", &["ip"])]);
     let names = |pairs: &[(&str, &str)]| {
         let applied = policy
-            .select(&attributes(pairs), Cost::ONE, CallKind::Check)
+            .select(&attributes(pairs), Cost::ONE, Call::Check)
             .expect("nothing is required");
         let names = applied
             .iter()
@@ -83,7 +83,7 @@ fn a_required_attribute_must_be_present() {
     let mut per_user = spec("per-user", &["user"]);
     per_user.required = true;
     let error = policy([per_user])
-        .select(&attributes(&[("user", "")]), Cost::ONE, CallKind::Check)
+        .select(&attributes(&[("user", "")]), Cost::ONE, Call::Check)
         .expect_err("absent");
     let limit = "per-user".to_owned();
     let attribute = "user".to_owned();
@@ -113,7 +113,7 @@ impl Policy {
         &self,
         attributes: &Attributes<'_>,
         cost: Cost,
-        call: CallKind,
+        call: Call,
     ) -> Result<Vec<LimitCheck>, CheckError> {
         let mut selected = Vec::new();
         let push =

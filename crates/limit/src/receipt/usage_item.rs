@@ -2,7 +2,7 @@
 
 use super::{Action, ActionError, Ending, ReceiptItem};
 use crate::{
-    Cost, CostSource, Counted, DecidedCheck, Limit, Nanos,
+    Cost, CostSource, Counted, Decision, Limit, Nanos,
     policy::{Usage, period_at},
 };
 
@@ -26,7 +26,7 @@ impl UsageItem {
     }
 
     /// The usage that a decision carries.
-    pub fn all_of(decision: &DecidedCheck) -> impl Iterator<Item = Self> {
+    pub fn all_of(decision: &Decision) -> impl Iterator<Item = Self> {
         let limits = decision.limits.iter();
         let unlimited = decision.unlimited_usage.iter();
         limits

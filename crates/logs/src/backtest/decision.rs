@@ -1,7 +1,8 @@
 //! Decides one logged request in a store, and then reports its response as middleware would.
 
 use tollgate_limit::{
-    Ask, Change, Counted, Ending, Limit, Mode, Nanos, Tenant, Tenants, UseCorrection, Verdict,
+    Change, Counted, CounterRequest, Ending, Limit, Mode, Nanos, Tenant, Tenants, UseCorrection,
+    Verdict,
 };
 use tollgate_store::{Slots, Store};
 
@@ -11,19 +12,19 @@ pub(super) struct LoggedCheck<'a> {
     pub(super) limit: &'a Limit,
     /// The index of the limit in its policy.
     pub(super) number: usize,
-    pub(super) ask: Ask,
+    pub(super) request: CounterRequest,
     pub(super) tenant: Option<Tenant>,
     /// How the response is reported to this limit. A status in its `statuses` is a failure, and one in its
     /// `refund_statuses` is a success, because that returns the charge.
     pub(super) ending: Option<Ending>,
     /// Set if the response counts only once for its value.
-    pub(super) marker: Option<Ask>,
+    pub(super) marker: Option<CounterRequest>,
 }
 
 /// Returns a verdict for each check.
 pub(super) fn decide(store: &Store, now: Nanos, checks: &[LoggedCheck<'_>]) -> Vec<Verdict> {
     let refuses = |check: &LoggedCheck<'_>, verdict: &Verdict| {
-        !verdict.is_allowed() && check.ask.rule.is_enforced()
+        !verdict.is_allowed() && check.request.rule.is_enforced()
     };
     let of_responses = || {
         checks
@@ -33,7 +34,7 @@ pub(super) fn decide(store: &Store, now: Nanos, checks: &[LoggedCheck<'_>]) -> V
     };
     let peeks = Vec::from_iter(
         of_responses()
-            .map(|(index, check)| (index, check, store.decide(now, &check.ask, Mode::Peek))),
+            .map(|(index, check)| (index, check, store.decide(now, &check.request, Mode::Peek))),
     );
     // A node asks no other limit after such a refusal.
     let mode = match peeks
@@ -48,13 +49,13 @@ pub(super) fn decide(store: &Store, now: Nanos, checks: &[LoggedCheck<'_>]) -> V
             .iter()
             .filter(|check| !check.limit.counts_responses())
     };
-    let asks = Vec::from_iter(of_requests().map(|check| check.ask));
+    let requests = Vec::from_iter(of_requests().map(|check| check.request));
     let mut tenants = Tenants::new();
     if checks.iter().any(|check| check.tenant.is_some()) {
         tenants.extend(of_requests().map(|check| check.tenant));
     }
     let mut verdicts = Vec::with_capacity(checks.len());
-    store.decide_group(now, &asks, &tenants, mode, Slots::Any, &mut verdicts);
+    store.decide_group(now, &requests, &tenants, mode, Slots::Any, &mut verdicts);
     for (index, _, verdict) in peeks {
         verdicts.insert(index, verdict);
     }
@@ -66,7 +67,7 @@ pub(super) fn decide(store: &Store, now: Nanos, checks: &[LoggedCheck<'_>]) -> V
     };
     let is_admitted = !decided().any(|(check, verdict)| refuses(check, verdict));
     for (check, verdict) in decided() {
-        if let Some(refusal) = check.limit.refusal_to_count(check.ask.key, verdict) {
+        if let Some(refusal) = check.limit.refusal_to_count(check.request.key, verdict) {
             store.adjust(now, &refusal, Change::Failure);
         }
         if is_admitted && verdict.is_allowed() {
@@ -77,28 +78,28 @@ pub(super) fn decide(store: &Store, now: Nanos, checks: &[LoggedCheck<'_>]) -> V
 }
 
 fn report(store: &Store, now: Nanos, check: &LoggedCheck<'_>, verdict: &Verdict) {
-    let (ask, change) = match (check.ending, check.limit.counted()) {
-        (Some(Ending::Failure), Counted::Failures) => (Some(check.ask), Change::Failure),
+    let (request, change) = match (check.ending, check.limit.counted()) {
+        (Some(Ending::Failure), Counted::Failures) => (Some(check.request), Change::Failure),
         (Some(Ending::Success), _) => {
-            let key = check.ask.key;
+            let key = check.request.key;
             if let Some(tenant) = check.tenant {
-                let units = -i64::try_from(check.ask.cost.units()).unwrap_or(i64::MAX);
+                let units = -i64::try_from(check.request.cost.units()).unwrap_or(i64::MAX);
                 store.correct_use(now, &UseCorrection { key, tenant, units });
             }
             let (slice, age) = (verdict.charged_slice, Nanos::ZERO);
-            (Some(check.ask), Change::GiveBack { slice, age })
+            (Some(check.request), Change::GiveBack { slice, age })
         }
         (Some(Ending::Failure), Counted::Requests) => {
             let is_repeat = |marker| !store.decide(now, &marker, Mode::Consume).is_allowed();
             if check.marker.is_some_and(is_repeat) {
                 return;
             }
-            let charged = store.decide(now, &check.ask, Mode::Consume);
-            (check.ask.ban_after_report(&charged), Change::Failure)
+            let charged = store.decide(now, &check.request, Mode::Consume);
+            (check.request.ban_after_report(&charged), Change::Failure)
         }
         (None, _) => return,
     };
-    if let Some(ask) = ask {
-        store.adjust(now, &ask, change);
+    if let Some(request) = request {
+        store.adjust(now, &request, change);
     }
 }

@@ -6,8 +6,8 @@
 use std::sync::Arc;
 
 use tollgate_limit::{
-    Ask, Attributes, CallKind, CheckError, Cost, Counted, Ending, KeyHash, Limit, Mode, Nanos,
-    Policies, Policy, Rule, Tenant,
+    Attributes, Call, CheckError, Cost, Counted, CounterRequest, Ending, KeyHash, Limit, Mode,
+    Nanos, Policies, Policy, Rule, Tenant,
 };
 use tollgate_store::{Store, StoreConfig, StoreStats};
 
@@ -86,26 +86,27 @@ impl Engine {
         let policy = self.policies.policy(plan.policy()).ok_or_else(unknown)?;
         let attributes = self.attributes(plan, values);
         let mut applied = Vec::new();
-        let select = |limit, Ask { key, rule, cost }| {
-            applied.push((limit, Ask { key, rule, cost }));
+        let select = |limit, CounterRequest { key, rule, cost }| {
+            applied.push((limit, CounterRequest { key, rule, cost }));
         };
-        match policy.select_each(&attributes, cost, CallKind::Check, select) {
+        match policy.select_each(&attributes, cost, Call::Check, select) {
             // A log does not record when a request ended, so concurrency limits are skipped.
             Err(CheckError::OnlyConcurrency) => return Ok(attributes),
             other => other?,
         }
         let status = parse_status(Details::new(values).status);
-        let checks = Vec::from_iter(applied.into_iter().filter_map(|(limit, ask)| {
+        let checks = Vec::from_iter(applied.into_iter().filter_map(|(limit, request)| {
             Some(LoggedCheck {
                 limit,
                 number: policy
                     .limits()
                     .iter()
                     .position(|it| Arc::ptr_eq(it, limit))?,
-                ask,
+                request,
                 tenant: limit.fair_share().map(|share| share.tenant_of(&attributes)),
                 ending: self.ending(limit, status, &attributes),
-                marker: status.and_then(|status| limit.distinct_marker(&ask, status, &attributes)),
+                marker: status
+                    .and_then(|status| limit.distinct_marker(&request, status, &attributes)),
             })
         }));
         let first = outcomes.len();
@@ -121,17 +122,25 @@ impl Engine {
                 true => check.ending.is_none() || repeats.contains(&check.number),
                 false => check.limit.refunds_responses() && check.ending.is_some(),
             };
-            let may_ban = check.limit.counts_responses() && check.ask.rule.ban.is_some();
-            let starts_ban = (may_ban && !is_free && verdict.is_allowed())
-                .then(|| !self.store.decide(now, &check.ask, Mode::Peek).is_allowed());
+            let may_ban = check.limit.counts_responses() && check.request.rule.ban.is_some();
+            let starts_ban = (may_ban && !is_free && verdict.is_allowed()).then(|| {
+                !self
+                    .store
+                    .decide(now, &check.request, Mode::Peek)
+                    .is_allowed()
+            });
             outcomes.push(Outcome {
                 starts_ban,
                 limit: check.number,
-                key: check.ask.key,
+                key: check.request.key,
                 tenant: check.tenant,
-                cost: if is_free { Cost::ZERO } else { check.ask.cost },
+                cost: if is_free {
+                    Cost::ZERO
+                } else {
+                    check.request.cost
+                },
                 is_admitted: verdict.is_allowed(),
-                refuses: !verdict.is_allowed() && check.ask.rule.is_enforced(),
+                refuses: !verdict.is_allowed() && check.request.rule.is_enforced(),
                 refused_if_scaled: [false; 2],
             });
         }

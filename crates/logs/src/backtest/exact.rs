@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tollgate_limit::{Ask, Cost, KeyHash, Limit, Nanos, Rule, Verdict};
+use tollgate_limit::{Cost, CounterRequest, KeyHash, Limit, Nanos, Rule, Verdict};
 use tollgate_store::Store;
 
 use super::{
@@ -40,7 +40,7 @@ impl ExactLimiter {
                     .map(|(number, applied)| LoggedCheck {
                         limit: &applied.limit,
                         number,
-                        ask: Ask {
+                        request: CounterRequest {
                             key: applied.key,
                             rule: applied.rule,
                             cost: applied.cost,

@@ -20,8 +20,8 @@ use std::sync::{Arc, OnceLock};
 use futures_util::future::join_all;
 use tollgate_cluster::{Adjustment, AdjustmentEnvelope};
 use tollgate_limit::{
-    Action, ActionError, Algorithm, AmendedLimit, Ask, CallKind, Change, CheckError, Cost,
-    DecidedCheck, KeyHash, Nanos, Question, Receipt, Rule, SpecError,
+    Action, ActionError, Algorithm, AmendedLimit, Call, Change, CheckError, CheckRequest, Cost,
+    CounterRequest, Decision, KeyHash, Nanos, Receipt, Rule, SpecError,
 };
 
 use super::{
@@ -140,22 +140,22 @@ impl Actions {
     pub(crate) fn refund(
         self: Arc<Self>,
         now: Nanos,
-        question: &Question<'_>,
+        request: &CheckRequest<'_>,
     ) -> Result<
         impl Future<Output = Result<Vec<AmendedLimit>, ActionError>> + Send + use<>,
         CheckError,
     > {
-        debug_assert_eq!(question.call, CallKind::Refund);
-        let mut applied = self.checker.select(now, question)?;
+        debug_assert_eq!(request.call, Call::Refund);
+        let mut applied = self.checker.select(now, request)?;
         self.checker
-            .set_terms(question.subject.attributes(), None, &mut applied);
+            .set_terms(request.subject.attributes(), None, &mut applied);
         let updates = updates_without_receipt(&applied);
         let unix = self.clock.unix_origin().saturating_add(now);
         let policies = self.checker.policies.load();
         let corrections = Corrections::of_refund(
             self.observer.get().cloned(),
             &policies,
-            question,
+            request,
             &applied,
             unix,
         );
@@ -180,7 +180,7 @@ impl Actions {
 
     /// Returns the charges and permits of a check that was decided at `decided_at`, and whose request will not run.
     /// Its caller never got the receipt, so this needs no claim.
-    pub(crate) async fn withdraw(&self, decided_at: Nanos, decision: &DecidedCheck) {
+    pub(crate) async fn withdraw(&self, decided_at: Nanos, decision: &Decision) {
         let receipt = Receipt::of(decision, self.clock.unix_seconds(decided_at));
 
         let updates = [Action::Release, Action::Refund].map(|action| {
@@ -212,14 +212,14 @@ impl Actions {
         let deadline = self.timing(self.clock.now()).deadline;
         let cost = Cost::ZERO;
         let reset = Adjustment {
-            ask: Ask { key, rule, cost },
+            request: CounterRequest { key, rule, cost },
             change: Change::Reset,
         };
         let envelope = AdjustmentEnvelope::for_any_owner(reset, deadline);
         let delivery = self
             .adjuster
             .deliver_and_read(deadline, Stop::Owner, envelope, None, rule);
-        let reading = self.after_credit(reset.ask, delivery).await;
+        let reading = self.after_credit(reset.request, delivery).await;
         // A refusal that was in flight may have been cached meanwhile.
         self.checker.negative_cache().forget(key);
         // Otherwise a peer that is cut off later would hold the key to the usage that it remembers.
@@ -279,12 +279,12 @@ impl Actions {
         };
         if let Some((tenant, reading)) = update.tenant.zip(reading.as_ref())
             && let Some(Adjustment {
-                ask,
+                request,
                 change: Change::Charge,
             }) = &update.adjustment
         {
             let closed_keys = &self.checker.traffic.closed_keys;
-            closed_keys.record_settlement(timing.now, ask, tenant, &reading.verdict);
+            closed_keys.record_settlement(timing.now, request, tenant, &reading.verdict);
         }
         update.response(reading)
     }
@@ -299,13 +299,13 @@ impl Actions {
     ) -> Option<CounterReading> {
         let (adjuster, Timing { now, deadline, .. }) = (&self.adjuster, timing);
         // A refusal that this node has cached may no longer be true.
-        self.checker.negative_cache().forget(adjustment.ask.key);
+        self.checker.negative_cache().forget(adjustment.request.key);
         self.checker.remember_adjustment(now, &adjustment);
         let expires = now.saturating_add(adjustment.life_left(timing.min_charge_age));
         if let Some(tenant) = update.tenant.filter(|_| expires > now) {
             self.checker
                 .negative_cache()
-                .forget(tenant.part_of(adjustment.ask.key));
+                .forget(tenant.part_of(adjustment.request.key));
             adjuster
                 .local
                 .correct_use(now, &adjuster.routes.load(), tenant, &adjustment);
@@ -324,7 +324,7 @@ impl Actions {
         );
         let reading = self.after_credit(update.charge, reading).await.ok()?;
         // A later fallback must not start from the count before this change.
-        let (fallback, key) = (self.checker.fallback_counters(), adjustment.ask.key);
+        let (fallback, key) = (self.checker.fallback_counters(), adjustment.request.key);
         if fallback.has_last_answer(now, key) {
             self.checker
                 .remember_reading(self.clock.now(), &update.charge, &reading.verdict);
@@ -334,14 +334,14 @@ impl Actions {
 
     fn after_credit(
         &self,
-        counter: Ask,
+        counter: CounterRequest,
         delivery: impl Future<Output = Result<CounterReading, CounterUnreachable>>,
     ) -> impl Future<Output = Result<CounterReading, CounterUnreachable>> {
         let credit = self.checker.credit();
         credit.around_adjustment(counter, delivery, |it| Some(it.as_ref().ok()?.verdict))
     }
 
-    async fn read(&self, deadline: Nanos, counter: Ask) -> Option<CounterReading> {
+    async fn read(&self, deadline: Nanos, counter: CounterRequest) -> Option<CounterReading> {
         let routes = self.adjuster.routes_after_handoff(deadline, counter).await;
         let reading = self.adjuster.read_counter(&routes, deadline, counter);
         reading.await.ok()

@@ -15,7 +15,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 use tollgate_cluster::AdjustmentEnvelope;
-use tollgate_limit::{Ask, Nanos, NodeId};
+use tollgate_limit::{CounterRequest, Nanos, NodeId};
 use tollgate_wire::identity::BootId;
 use tracing::warn;
 
@@ -260,16 +260,16 @@ impl AdjustmentBacklog {
 #[derive(Default)]
 pub(crate) struct RollbackObserver(OnceLock<Box<Callback>>);
 
-type Callback = dyn Fn(&Ask) + Send + Sync;
+type Callback = dyn Fn(&CounterRequest) + Send + Sync;
 
 impl RollbackObserver {
     pub(crate) fn set(&self, callback: Box<Callback>) {
         self.0.get_or_init(|| callback);
     }
 
-    pub(crate) fn notify(&self, ask: &Ask) {
+    pub(crate) fn notify(&self, request: &CounterRequest) {
         if let Some(callback) = self.0.get() {
-            callback(ask);
+            callback(request);
         }
     }
 }

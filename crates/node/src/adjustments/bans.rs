@@ -14,8 +14,8 @@ use std::sync::Arc;
 
 use tollgate_cluster::{Adjustment, AdjustmentEnvelope};
 use tollgate_limit::{
-    Ask, Change, Cost, DecidedCheck, Decider, LimitCheck, Nanos, NowOrLater, Outcome, Reason,
-    Verdict,
+    Change, Cost, CounterRequest, Decider, Decision, LimitCheck, Nanos, NowOrLater, Outcome,
+    Reason, Verdict,
 };
 
 use super::{
@@ -26,13 +26,12 @@ use crate::{check::Checker, clock::Clock as _};
 
 /// Reports the refusals of a check once it is decided.
 pub(crate) fn count_refusals(
-    checked: NowOrLater<DecidedCheck>,
+    checked: NowOrLater<Decision>,
     adjuster: &Arc<Adjuster>,
     checker: &Arc<Checker>,
     deadline: Nanos,
-) -> NowOrLater<DecidedCheck> {
-    let has_nothing_to_report =
-        |it: &DecidedCheck| it.limits.iter().all(|it| refusal_of(it).is_none());
+) -> NowOrLater<Decision> {
+    let has_nothing_to_report = |it: &Decision| it.limits.iter().all(|it| refusal_of(it).is_none());
     if matches!(&checked, NowOrLater::Now(decision) if has_nothing_to_report(decision)) {
         return checked;
     }
@@ -46,7 +45,7 @@ pub(crate) fn count_refusals(
             {
                 // The cached refusal dates from before the ban.
                 checker.negative_cache().forget(limit.key);
-                checker.remember_reading(adjuster.local.clock.now(), &limit.ask(), &banned);
+                checker.remember_reading(adjuster.local.clock.now(), &limit.request(), &banned);
                 // `banned` is the verdict for a cost of one. The check's own cost may wait longer, or never fit.
                 let waits = limit.verdict.retry_after.zip(banned.retry_after);
                 let retry_after = waits.map(|(own, ban)| own.max(ban));
@@ -68,7 +67,7 @@ pub(crate) async fn ban_if_exhausted(
 ) -> LimitCheck {
     // A cached refusal may date from before a reset.
     if limit.decider != Decider::NegativeCache
-        && let Some(failure) = limit.ask().ban_after_report(&limit.verdict)
+        && let Some(failure) = limit.request().ban_after_report(&limit.verdict)
     {
         // Only the last charge is retried, so that a key takes one place in the retry queue.
         let room = limit
@@ -79,7 +78,7 @@ pub(crate) async fn ban_if_exhausted(
         let deadline = checker.deadline(adjuster.local.clock.now());
         if let Some(banned) = send_failure(&adjuster, &limit, failure, room, deadline).await {
             checker.negative_cache().forget(limit.key);
-            checker.remember_reading(adjuster.local.clock.now(), &limit.ask(), &banned);
+            checker.remember_reading(adjuster.local.clock.now(), &limit.request(), &banned);
             limit.verdict = banned;
         }
     }
@@ -89,13 +88,14 @@ pub(crate) async fn ban_if_exhausted(
 }
 
 /// The failure that this verdict causes, if any.
-fn refusal_of(limit: &LimitCheck) -> Option<Ask> {
+fn refusal_of(limit: &LimitCheck) -> Option<CounterRequest> {
     if limit.limit.counts_responses() {
         let is_exact = limit.decider == Decider::Owner && !limit.degraded;
-        let failure = limit.ask().ban_after_report(&limit.verdict)?;
+        let failure = limit.request().ban_after_report(&limit.verdict)?;
         // The check is no failure itself, so the owner decides from the charges alone.
         let cost = Cost::ZERO;
-        return (is_exact && !limit.verdict.is_allowed()).then_some(Ask { cost, ..failure });
+        return (is_exact && !limit.verdict.is_allowed())
+            .then_some(CounterRequest { cost, ..failure });
     }
     let mut refusal = limit.limit.refusal_to_count(limit.key, &limit.verdict)?;
     // The shadow switch changes only the check's own rule.
@@ -107,13 +107,13 @@ fn refusal_of(limit: &LimitCheck) -> Option<Ask> {
 async fn send_failure(
     adjuster: &Adjuster,
     limit: &LimitCheck,
-    failure: Ask,
+    failure: CounterRequest,
     room: Option<BacklogRoom>,
     deadline: Nanos,
 ) -> Option<Verdict> {
     let now = adjuster.local.clock.now();
     let adjustment = Adjustment {
-        ask: failure,
+        request: failure,
         change: Change::Failure,
     };
     let expires = now.saturating_add(failure.rule.window().span());

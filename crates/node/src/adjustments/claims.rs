@@ -17,8 +17,8 @@ use std::{
 
 use tollgate_cluster::sabotage::NodeMutant;
 use tollgate_limit::{
-    ActionError, AlgorithmSpec, AmendedLimit, Amount, Attributes, CallKind, Cost, DecidedCheck,
-    Decider, Fallback, HashKey, Limit, LimitCheck, LimitSpec, Mode, Nanos, Question, Receipt,
+    ActionError, AlgorithmSpec, AmendedLimit, Amount, Attributes, Call, CheckRequest, Cost,
+    Decider, Decision, Fallback, HashKey, Limit, LimitCheck, LimitSpec, Mode, Nanos, Receipt,
     SpecError, Subject,
 };
 use tollgate_store::{RECEIPT_CLOCK_SKEW, RECEIPT_LIFETIMES};
@@ -115,10 +115,10 @@ impl Claims {
             .map_err(|_never| ActionError::Unknown)?;
         let limit = Arc::clone(self.limit_for(lifetime));
         let subject = Subject::Inline { limit, key };
-        let question = Question::new(subject, CallKind::Claim, Cost::ONE, Mode::Consume);
+        let request = CheckRequest::new(subject, Call::Claim, Cost::ONE, Mode::Consume);
         let checked = self
             .checker
-            .claim(now, timing.deadline, &question)
+            .claim(now, timing.deadline, &request)
             .map_err(|_never| ActionError::Unknown)?;
         let decision = checked.resolve().await;
         let is_fallback = |limit: &LimitCheck| limit.decider == Decider::Fallback;
@@ -150,7 +150,7 @@ impl Claims {
     }
 
     /// Undoes a claim that was just made.
-    fn roll_back(&self, now: Nanos, decision: &DecidedCheck) {
+    fn roll_back(&self, now: Nanos, decision: &Decision) {
         // `Receipt::of` only serves to list the decision's charges here, so its time does not matter.
         let (charges, age) = (Receipt::of(decision, 0).items, Nanos::ZERO);
         let (router, routes) = (&self.adjuster.router, self.adjuster.routes.load());

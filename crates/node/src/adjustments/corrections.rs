@@ -4,7 +4,7 @@
 use std::{fmt, sync::Arc};
 
 use tollgate_limit::{
-    Action, ActionError, Cost, LimitCheck, MeteredCheck, Nanos, Policies, Question, Receipt,
+    Action, ActionError, CheckRequest, Cost, LimitCheck, MeteredCheck, Nanos, Policies, Receipt,
     Subject, Usage,
 };
 
@@ -64,18 +64,18 @@ impl Corrections {
     pub(super) fn of_refund(
         observer: Option<Arc<dyn CorrectionObserver>>,
         policies: &Policies,
-        question: &Question<'_>,
+        request: &CheckRequest<'_>,
         counted: &[LimitCheck],
         unix: Nanos,
     ) -> Self {
         let mut items = Vec::new();
-        if let Subject::Policy { name, attributes } = &question.subject
+        if let Subject::Policy { name, attributes } = &request.subject
             && let Some(policy) = policies.policy(name)
         {
             let check = MeteredCheck {
                 attributes,
-                cost: question.cost,
-                call: question.call,
+                cost: request.cost,
+                call: request.call,
                 unix,
             };
             for limit in policy.limits() {

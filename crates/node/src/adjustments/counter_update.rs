@@ -15,8 +15,8 @@ use std::{cmp::Ordering, sync::Arc};
 use smallvec::SmallVec;
 use tollgate_cluster::Adjustment;
 use tollgate_limit::{
-    Action, ActionError, AmendedLimit, Ask, Change, ChargedAt, Cost, Counted, Ending, LimitCheck,
-    Nanos, Receipt, ReceiptItem, Tenant,
+    Action, ActionError, AmendedLimit, Change, ChargedAt, Cost, Counted, CounterRequest, Ending,
+    LimitCheck, Nanos, Receipt, ReceiptItem, Tenant,
 };
 use tollgate_wire::identity::BootId;
 
@@ -33,7 +33,7 @@ pub(super) type Updates = SmallVec<[CounterUpdate; 2]>;
 pub(super) struct CounterUpdate {
     limit_name: Arc<str>,
     /// The counter's key and rule, and the cost that was charged.
-    pub(super) charge: Ask,
+    pub(super) charge: CounterRequest,
     pub(super) first_stop: Stop,
     pub(super) tenant: Option<Tenant>,
     /// `None` if the counter is only read.
@@ -45,13 +45,13 @@ pub(super) struct CounterUpdate {
 impl CounterUpdate {
     /// The refund of a cost for which the client has no receipt. It subtracts the cost from the oldest counts.
     fn refund_without_receipt(applied: &LimitCheck) -> Self {
-        let (ask, change) = (applied.ask(), Change::Refund);
+        let (request, change) = (applied.request(), Change::Refund);
         Self {
             limit_name: applied.limit.name().into(),
-            charge: ask,
+            charge: request,
             first_stop: Stop::Owner,
             tenant: applied.tenant,
-            adjustment: (ask.cost > Cost::ZERO).then_some(Adjustment { ask, change }),
+            adjustment: (request.cost > Cost::ZERO).then_some(Adjustment { request, change }),
             charged_by: None,
         }
     }
@@ -82,7 +82,7 @@ pub(super) fn updates_for(
                 Some(Adjustment::rollback_of(&item.charge, UNKNOWN_AGE))
             }
             Action::Report(Ending::Failure) => Some(Adjustment {
-                ask: ask_of(item, item.charge.cost),
+                request: request_of(item, item.charge.cost),
                 change: Change::Failure,
             }),
             Action::Settle(costs) => match costs.cost_of(&item.cost_source)? {
@@ -93,7 +93,7 @@ pub(super) fn updates_for(
         let is_rollback = adjustment.is_some_and(|it| it.is_rollback());
         updates.push(CounterUpdate {
             limit_name: item.limit.as_str().into(),
-            charge: ask_of(item, item.charge.cost),
+            charge: request_of(item, item.charge.cost),
             first_stop: first_stop(item, entry, is_rollback, own_boot),
             tenant: receipt.terms.tenant_of(item.charge.key),
             adjustment,
@@ -171,12 +171,12 @@ fn correction_to(actual: Cost, item: &ReceiptItem) -> Option<Adjustment> {
         Ordering::Less => Adjustment::rollback_of(&item.charge, UNKNOWN_AGE).change,
     };
     let difference = Cost::new(actual.units().abs_diff(charged.units()));
-    let ask = ask_of(item, difference.unwrap_or(Cost::ZERO));
-    Some(Adjustment { ask, change })
+    let request = request_of(item, difference.unwrap_or(Cost::ZERO));
+    Some(Adjustment { request, change })
 }
 
-const fn ask_of(item: &ReceiptItem, cost: Cost) -> Ask {
-    Ask {
+const fn request_of(item: &ReceiptItem, cost: Cost) -> CounterRequest {
+    CounterRequest {
         key: item.charge.key,
         rule: item.charge.rule,
         cost,

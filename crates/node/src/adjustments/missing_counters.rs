@@ -45,10 +45,14 @@ impl Adjuster {
         updates: &Updates,
     ) -> bool {
         for refund in updates.iter().filter_map(|it| it.adjustment) {
-            if self.local.degradation.awaits_missing_node(now, &refund.ask) {
-                let routes = self.routes_after_handoff(deadline, refund.ask).await;
-                let reading = self.read_counter(&routes, deadline, refund.ask).await;
-                if !reading.is_ok_and(|it| it.verdict.used >= refund.ask.cost.units()) {
+            if self
+                .local
+                .degradation
+                .awaits_missing_node(now, &refund.request)
+            {
+                let routes = self.routes_after_handoff(deadline, refund.request).await;
+                let reading = self.read_counter(&routes, deadline, refund.request).await;
+                if !reading.is_ok_and(|it| it.verdict.used >= refund.request.cost.units()) {
                     return true;
                 }
             }

@@ -6,9 +6,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tollgate_limit::{
-    Cost, DecidedCheck, Decider, KeyHash, LimitCheck, Nanos, PauseError, Verdict,
-};
+use tollgate_limit::{Cost, Decider, Decision, KeyHash, LimitCheck, Nanos, PauseError, Verdict};
 
 use super::Actions;
 use crate::{clock::Clock as _, link::Response, routes::Target};
@@ -33,7 +31,7 @@ impl Actions {
 
     /// Turns an admitted check into a refusal if one of its keys was paused while it waited for its turn. If an owner
     /// does not respond, the admission stands.
-    pub(crate) async fn confirm_turn(&self, decided_at: Nanos, decision: &mut DecidedCheck) {
+    pub(crate) async fn confirm_turn(&self, decided_at: Nanos, decision: &mut Decision) {
         if self.checker.switches.is_killed() || self.checker.switches.is_shadow() {
             return;
         }

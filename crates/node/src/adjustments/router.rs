@@ -347,7 +347,7 @@ impl AdjustmentRouter {
         routes: &Routes,
         adjustment: &RoutedAdjustment,
     ) -> bool {
-        let algorithm = adjustment.envelope.adjustment().ask.rule.algorithm;
+        let algorithm = adjustment.envelope.adjustment().request.rule.algorithm;
         matches!(algorithm, Algorithm::Concurrency(_))
             && match self.next_step(now, routes, adjustment) {
                 Step::SendToOwner | Step::GiveUp(_) => false,
@@ -413,12 +413,12 @@ impl AdjustmentRouter {
     /// Whether the counts to remove may still be on their way to the owner, from a disk or in this
     /// node's report.
     fn would_overtake_counts(&self, envelope: &AdjustmentEnvelope) -> bool {
-        let Adjustment { ask, change } = envelope.adjustment();
+        let Adjustment { request, change } = envelope.adjustment();
         let awaits_restore = matches!(change, Change::Refund | Change::Reset)
-            && self.local.degradation.awaits_saved_counts(&ask.rule);
+            && self.local.degradation.awaits_saved_counts(&request.rule);
         let follows_report = envelope.boot == Some(FALLBACK_BOOT) && change != Change::Failure;
         let unreported = &self.local.unreported;
-        awaits_restore || (follows_report && unreported.reports().is_unreported(ask.key.slot()))
+        awaits_restore || (follows_report && unreported.reports().is_unreported(request.key.slot()))
     }
 }
 

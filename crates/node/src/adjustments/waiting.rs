@@ -8,7 +8,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use tollgate_cluster::{Adjustment, MINORITY_TIMEOUT};
-use tollgate_limit::{Algorithm, Ask, Change, Nanos, Rule};
+use tollgate_limit::{Algorithm, Change, CounterRequest, Nanos, Rule};
 
 use crate::degraded_responses::Degradation;
 
@@ -44,9 +44,9 @@ impl Outages {
     pub(crate) fn may_be_unreplicated(
         &self,
         now: Nanos,
-        Adjustment { ask, change }: &Adjustment,
+        Adjustment { request, change }: &Adjustment,
     ) -> bool {
-        let longest_wait = match (change, ask.rule.algorithm) {
+        let longest_wait = match (change, request.rule.algorithm) {
             // A permit has a number, so only one from before the failure can be missing.
             (Change::GiveBack { age, .. }, Algorithm::Concurrency(_)) => MINORITY_TIMEOUT.min(*age),
             (Change::GiveBack { .. } | Change::RefundOf { .. }, _) if self.is_member_absent() => {
@@ -55,7 +55,7 @@ impl Outages {
             (Change::GiveBack { age, .. } | Change::RefundOf { age }, _) => {
                 (*age).clamp(SHORT_REFUND_WAIT, MINORITY_TIMEOUT)
             }
-            (Change::Refund, _) if often_exceeds_usage(ask) => return false,
+            (Change::Refund, _) if often_exceeds_usage(request) => return false,
             (Change::Refund, _) => SHORT_REFUND_WAIT,
             (Change::Charge | Change::Failure | Change::Reset, _) => return false,
         };
@@ -116,11 +116,11 @@ impl Degradation {
 
     /// Whether such counts may be on a node that is down. The wait for that node can take five
     /// minutes.
-    pub(crate) fn awaits_missing_node(&self, now: Nanos, ask: &Ask) -> bool {
+    pub(crate) fn awaits_missing_node(&self, now: Nanos, request: &CounterRequest) -> bool {
         let is_on_missing_disk = self.is_recovery_incomplete()
-            && self.is_saved_to_disk(&ask.rule)
+            && self.is_saved_to_disk(&request.rule)
             && (self.is_former_member_down() || !self.is_restore_in_progress());
-        is_on_missing_disk || self.has_lost_counts(now, ask)
+        is_on_missing_disk || self.has_lost_counts(now, request)
     }
 }
 
@@ -130,7 +130,7 @@ fn since(event: &AtomicU64, now: Nanos) -> Nanos {
 
 /// Whether a refund without a receipt finds too few units even in a healthy cluster: it resets its
 /// key, or a bucket drains its cost within the wait. If it waited, it would take later charges.
-fn often_exceeds_usage(Ask { rule, cost, .. }: &Ask) -> bool {
+fn often_exceeds_usage(CounterRequest { rule, cost, .. }: &CounterRequest) -> bool {
     let is_bucket = matches!(
         rule.algorithm,
         Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_)

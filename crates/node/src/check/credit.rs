@@ -18,7 +18,7 @@ use tollgate_cluster::{
     CreditTerms, LimitVerdict, OwnerResponse,
 };
 use tollgate_limit::{
-    Algorithm, Ask, Change, Cost, DecidedBy, Decider, KeyHash, LimitCheck, Mode, Nanos,
+    Algorithm, Change, Cost, CounterRequest, DecidedBy, Decider, KeyHash, LimitCheck, Mode, Nanos,
     TokenBucket, Verdict,
 };
 use tollgate_wire::peer::Route;
@@ -31,7 +31,7 @@ use crate::{
     adjustments::backlog::{AdjustmentBacklog, BacklogRoom, RoutedAdjustment, Stop},
     clock::Clock as _,
     fallback_counters::{FALLBACK_BOOT, FallbackCounters},
-    link::{AdjustmentRejected, AskGroup, Link, PeerCheck, Response, SentRequest},
+    link::{AdjustmentRejected, Link, PeerCheck, RequestGroup, Response, SentRequest},
     owner::LocalNode,
     routes::{RouteTable, Routes, Target},
 };
@@ -135,17 +135,17 @@ impl Credit {
             members: routes.view.placement.members().len(),
             members_since: routes.placement_since,
         };
-        let ask = applied.ask();
+        let request = applied.request();
         if !owner.is_usable()
             || self.is_congested(Some(owner))
-            || self.local.degradation.cause(now, &ask).is_some()
+            || self.local.degradation.cause(now, &request).is_some()
         {
             return None;
         }
-        let mut verdict = self.accounts.hold(now, &ask, &terms)?;
+        let mut verdict = self.accounts.hold(now, &request, &terms)?;
         estimate_times(
             &mut verdict,
-            &ask,
+            &request,
             self.local.clock.unix_origin().saturating_add(now),
         );
         Some(LimitVerdict {
@@ -270,11 +270,11 @@ impl Credit {
         &self,
         now: Nanos,
         owner: Option<&'a Arc<Link>>,
-        ask: Ask,
+        request: CounterRequest,
         room: BacklogRoom,
     ) -> Option<(&'a Arc<Link>, u64)> {
         let change = Change::Charge;
-        let charge = Adjustment { ask, change };
+        let charge = Adjustment { request, change };
         let expires = now.saturating_add(charge.lifetime());
         let envelope = AdjustmentEnvelope::for_any_owner(charge, expires);
         let room = match owner {
@@ -293,7 +293,7 @@ impl Credit {
 
     fn handle_delivered(
         &self,
-        charge: &Ask,
+        charge: &CounterRequest,
         visible_after: Nanos,
         response: Option<(OwnerResponse, bool)>,
     ) {
@@ -322,23 +322,23 @@ impl Credit {
     #[inline]
     pub(super) fn handle_forwarded(
         &self,
-        ask: &Ask,
+        request: &CounterRequest,
         response: &OwnerResponse,
         is_provisional: bool,
     ) {
-        if self.accounts.handle_forwarded(ask, response) {
-            self.cache_excess(ask, response, is_provisional);
+        if self.accounts.handle_forwarded(request, response) {
+            self.cache_excess(request, response, is_provisional);
         }
     }
 
     /// Runs an adjustment, after the charges that it must not overtake. `verdict_of` gives the counter's new state.
     pub(crate) async fn around_adjustment<T>(
         self: &Arc<Self>,
-        ask: Ask,
+        request: CounterRequest,
         adjustment: impl Future<Output = T>,
         verdict_of: fn(&T) -> Option<Verdict>,
     ) -> T {
-        self.charge(ask.key);
+        self.charge(request.key);
         let sent_at = self.local.clock.now();
         let result = adjustment.await;
         let response = OwnerResponse {
@@ -346,29 +346,41 @@ impl Credit {
             received_at: self.local.clock.now(),
             verdict: verdict_of(&result),
         };
-        if self.accounts.handle_adjusted(&ask, &response) {
-            self.cache.forget(ask.key);
+        if self.accounts.handle_adjusted(&request, &response) {
+            self.cache.forget(request.key);
         }
         result
     }
 
     /// Caches the refusal of a key that is beyond its capacity. The entry's lifetime counts from the response, as the
     /// suspension of credit does. Otherwise the checks of one round trip between the two would wait for the owner.
-    fn cache_excess(&self, ask: &Ask, response: &OwnerResponse, is_provisional: bool) {
-        if let Some(verdict) = response.verdict.filter(|it| it.used > ask.rule.capacity()) {
+    fn cache_excess(
+        &self,
+        request: &CounterRequest,
+        response: &OwnerResponse,
+        is_provisional: bool,
+    ) {
+        if let Some(verdict) = response
+            .verdict
+            .filter(|it| it.used > request.rule.capacity())
+        {
             let at = response.received_at;
             self.cache
                 .refusals
-                .handle_answers(at, at, (&[*ask], &[verdict]), is_provisional);
+                .handle_answers(at, at, (&[*request], &[verdict]), is_provisional);
         }
     }
 }
 
 impl PendingReading {
-    fn request(now: Nanos, (link, sequence): (&Arc<Link>, u64), charge: &Ask) -> Option<Self> {
+    fn request(
+        now: Nanos,
+        (link, sequence): (&Arc<Link>, u64),
+        charge: &CounterRequest,
+    ) -> Option<Self> {
         let peek = PeerCheck {
-            group: AskGroup {
-                asks: &[one_unit_of(charge)],
+            group: RequestGroup {
+                requests: &[one_unit_of(charge)],
                 tenants: &[],
                 mode: Mode::Peek,
                 is_provisional: false,
@@ -406,25 +418,25 @@ impl PendingReading {
     }
 }
 
-const fn one_unit_of(charge: &Ask) -> Ask {
-    Ask {
+const fn one_unit_of(charge: &CounterRequest) -> CounterRequest {
+    CounterRequest {
         cost: Cost::ONE,
         ..*charge
     }
 }
 
 /// Extends the times of a reading by the charge that is being admitted at Unix time `unix`.
-fn estimate_times(verdict: &mut Verdict, ask: &Ask, unix: Nanos) {
-    if let Algorithm::FixedWindow(window) = ask.rule.algorithm {
+fn estimate_times(verdict: &mut Verdict, request: &CounterRequest, unix: Nanos) {
+    if let Algorithm::FixedWindow(window) = request.rule.algorithm {
         let (start, end) = window.window_at(unix);
         verdict.charged_slice = start.as_nanos();
         verdict.reset_after = end.saturating_sub(unix);
         verdict.more_after = verdict.reset_after;
-    } else if let Algorithm::TokenBucket(bucket) = ask.rule.algorithm {
+    } else if let Algorithm::TokenBucket(bucket) = request.rule.algorithm {
         let time_for =
             |burst| Algorithm::TokenBucket(TokenBucket { burst, ..bucket }).refill_time();
         (verdict.more_after, verdict.reset_after) = (time_for(1), time_for(verdict.used));
-    } else if let Algorithm::SlidingWindow(window) = ask.rule.algorithm {
+    } else if let Algorithm::SlidingWindow(window) = request.rule.algorithm {
         let has_older_charges = verdict.reset_after > Nanos::ZERO;
         // The classic estimate keeps a charge for up to two windows.
         let span = window.window.span();
@@ -439,7 +451,7 @@ fn estimate_times(verdict: &mut Verdict, ask: &Ask, unix: Nanos) {
             false => verdict.reset_after,
         };
     }
-    if verdict.remaining < ask.cost.units() {
+    if verdict.remaining < request.cost.units() {
         verdict.retry_after = Some(verdict.more_after);
     }
 }

@@ -13,7 +13,7 @@ use tollgate_wire::peer::Route;
 
 use super::{
     forward::{Forward, Forwarder},
-    running_check::{Asks, CheckParams},
+    running_check::{CheckParams, CounterRequests},
 };
 use crate::{
     config::{PeerTimeout, Timeouts},
@@ -88,15 +88,15 @@ pub(super) async fn await_handoff(
     params: &CheckParams,
     applied: &[LimitCheck],
 ) -> bool {
-    let asks: Asks = applied.iter().map(LimitCheck::ask).collect();
+    let requests: CounterRequests = applied.iter().map(LimitCheck::request).collect();
     // At least one key is awaited here. If the keys together are `NotHeld`, another of them is on a peer.
-    let needs_peers_too = local.slot_state(&asks) == SlotState::NotHeld && asks.len() > 1;
+    let needs_peers_too = local.slot_state(&requests) == SlotState::NotHeld && requests.len() > 1;
     let until = match needs_peers_too {
         // Keep half the time for asking them.
         true => Nanos::new(params.now.as_nanos().midpoint(params.deadline.as_nanos())),
         false => params.deadline,
     };
-    local.await_handoff(&asks, until).await
+    local.await_handoff(&requests, until).await
 }
 
 impl Timeouts {

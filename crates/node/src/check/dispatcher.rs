@@ -12,7 +12,7 @@ use std::{future::Future, sync::Arc};
 use futures_util::future::join_all;
 use smallvec::SmallVec;
 use tollgate_cluster::{Indices, Place, Plan, SlotState};
-use tollgate_limit::{CallKind, DecidedCheck, LimitRole, NowOrLater};
+use tollgate_limit::{Call, Decision, LimitRole, NowOrLater};
 use tollgate_wire::peer::Route;
 use tracing::error;
 
@@ -177,7 +177,7 @@ impl Dispatcher {
         plan: &CheckPlan<'a>,
         mut check: RunningCheck,
         probe: Option<Probe>,
-    ) -> NowOrLater<DecidedCheck> {
+    ) -> NowOrLater<Decision> {
         let now = check.params.now;
         let routed = self.route_or_decide(routes, plan, &mut check);
         if check.is_refused() {
@@ -239,7 +239,7 @@ impl Dispatcher {
         let mut routed = RoutedGroups::new();
         // A *claim* is an internal check that lets a client use a refund token only once. It must not fail over,
         // because a slow owner and its standby would each admit one use.
-        if check.params.call == CallKind::Claim {
+        if check.params.call == Call::Claim {
             self.fallback.decide(now, check, group.limits);
             return routed;
         }
@@ -253,11 +253,11 @@ impl Dispatcher {
             }
         }
         if !here.is_empty() {
-            let asks = check.asks(&here);
+            let requests = check.requests(&here);
             let tenants = check.tenants(&here);
             let group = check
                 .params_for(&here)
-                .group(&asks, &tenants, Finality::Final);
+                .group(&requests, &tenants, Finality::Final);
             match decide_as_standby(local, now, routes, group, Replica::MayBeCurrent) {
                 GroupOutcome::Undecided => without_standby.append(&mut here),
                 outcome @ (GroupOutcome::Decided { .. } | GroupOutcome::Split(_)) => {
@@ -285,7 +285,7 @@ impl Dispatcher {
                 params,
                 link: Arc::clone(group.link),
                 route: group.route,
-                asks: check.asks(&group.limits),
+                requests: check.requests(&group.limits),
                 tenants: check.tenants(&group.limits),
                 finality,
             };
@@ -308,7 +308,7 @@ impl Dispatcher {
         mut check: RunningCheck,
         sent: SentGroups,
         probe: Option<Probe>,
-    ) -> NowOrLater<DecidedCheck> {
+    ) -> NowOrLater<Decision> {
         let groups = sent.iter().map(|group| &group.limits);
         let sent_limits: Indices = groups.flatten().copied().collect();
         let task = tokio::spawn(self.gather(check.clone(), sent, probe));
@@ -329,7 +329,7 @@ impl Dispatcher {
         mut check: RunningCheck,
         mut sent: SentGroups,
         probe: Option<Probe>,
-    ) -> impl Future<Output = DecidedCheck> + use<> {
+    ) -> impl Future<Output = Decision> + use<> {
         let this = Arc::clone(self);
         async move {
             let forwarder = &this.forwarder;

@@ -79,7 +79,9 @@ impl FallbackDecider {
                 true => Cause::Minority,
                 false => Cause::Fallback,
             };
-            local.degradation.count(now, Some(cause), &[applied.ask()]);
+            local
+                .degradation
+                .count(now, Some(cause), &[applied.request()]);
         }
         let degraded = true;
         let verdicts = decided.verdicts.into_iter();

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use tollgate_cluster::{Adjustment, ChargeSource};
-use tollgate_limit::{CallKind, Charge, DecidedCheck, Decider, LimitCheck, Mode, Nanos};
+use tollgate_limit::{Call, Charge, Decider, Decision, LimitCheck, Mode, Nanos};
 
 use super::{
     credit::Credit,
@@ -34,7 +34,7 @@ pub(super) struct Finisher {
 }
 
 impl Finisher {
-    pub(super) fn finish(&self, now: Nanos, mut check: RunningCheck) -> DecidedCheck {
+    pub(super) fn finish(&self, now: Nanos, mut check: RunningCheck) -> Decision {
         if check.combiner.is_degraded() {
             let has_peers = !self.routes.load().view.members.is_empty();
             self.known_usage.reconcile(now, &mut check, has_peers);
@@ -61,7 +61,7 @@ impl Finisher {
             (ChargeSource::Peer, true) => {
                 // The rollback frees capacity, so a cached refusal of the key may no longer be true.
                 self.cache.forget(charge.key);
-                if !limit.degraded && params.call != CallKind::Reserve {
+                if !limit.degraded && params.call != Call::Reserve {
                     let answers = &self.router.fallback_counters.last_answers;
                     answers.refund(now, charge.key, charge.cost);
                 }
@@ -76,14 +76,14 @@ impl Finisher {
             limit.boot = self.local.boot.0;
         }
         self.count_in_metrics(&params, &limits);
-        DecidedCheck::new(params.id, limits)
+        Decision::new(params.id, limits)
     }
 
     /// Undoes a charge that this node made as the key's owner, or on its replica in the owner's place.
     fn roll_back_in_store(&self, now: Nanos, age: Nanos, charge: &Charge) {
         let (local, slot) = (&self.local, charge.key.slot());
-        let Adjustment { ask, change } = Adjustment::rollback_of(charge, age);
-        local.store.adjust(now, &ask, change);
+        let Adjustment { request, change } = Adjustment::rollback_of(charge, age);
+        local.store.adjust(now, &request, change);
         // A charge on the replica may already have been reported to the owner, which then needs the rollback too.
         if !local.slot_states.holds(slot) {
             local.unreported.record_replica_rollback(slot);
@@ -111,16 +111,14 @@ impl Finisher {
             .last()
             .is_some_and(|it| it.is_block() && it.refuses());
         match params.call {
-            CallKind::Check | CallKind::Acquire | CallKind::Reserve if is_blocked => {
+            Call::Check | Call::Acquire | Call::Reserve if is_blocked => {
                 self.traffic.count_blocked()
             }
-            CallKind::Check | CallKind::Acquire | CallKind::Reserve => {
-                self.traffic.count(params.now, limits)
-            }
+            Call::Check | Call::Acquire | Call::Reserve => self.traffic.count(params.now, limits),
             // An internal check, which is not client traffic.
-            CallKind::Claim => {}
+            Call::Claim => {}
             // The request's own check has been counted.
-            CallKind::Report(_) | CallKind::Refund => return,
+            Call::Report(_) | Call::Refund => return,
         }
         for limit in limits {
             // Limits that a caller defines in the check itself share one tally.

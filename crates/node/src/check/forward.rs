@@ -7,7 +7,7 @@
 use std::{borrow::Cow, sync::Arc};
 
 use tollgate_cluster::{ChargeSource, Failure, LimitVerdict, OwnerResponse};
-use tollgate_limit::{CallKind, DecidedBy, Decider, Nanos, NodeId, Tenants, Verdict};
+use tollgate_limit::{Call, DecidedBy, Decider, Nanos, NodeId, Tenants, Verdict};
 use tollgate_wire::{
     identity::BootId,
     peer::{Attribution, Route},
@@ -19,13 +19,13 @@ use super::{
     known_usage::without_estimate,
     probe_waiters::SharedNegativeCache,
     retry_loop::Retry,
-    running_check::{Asks, CheckParams, Finality, GroupOutcome},
+    running_check::{CheckParams, CounterRequests, Finality, GroupOutcome},
 };
 use crate::{
     config::Timeouts,
     fallback_counters::FallbackCounters,
     gossip::Control,
-    link::{AskGroup, Link, PeerCheck, RequestId, Response, SentRequest},
+    link::{Link, PeerCheck, RequestGroup, RequestId, Response, SentRequest},
     owner::LocalNode,
     routes::RouteTable,
 };
@@ -51,23 +51,24 @@ pub(super) struct Forward {
     pub(super) params: CheckParams,
     pub(super) link: Arc<Link>,
     pub(super) route: Route,
-    pub(super) asks: Asks,
+    pub(super) requests: CounterRequests,
     pub(super) tenants: Tenants,
     pub(super) finality: Finality,
 }
 
 impl Forward {
-    pub(super) fn group(&self) -> AskGroup<'_> {
-        self.params.group(&self.asks, &self.tenants, self.finality)
+    pub(super) fn group(&self) -> RequestGroup<'_> {
+        self.params
+            .group(&self.requests, &self.tenants, self.finality)
     }
 
-    /// The asks under the keys by which their refusals are cached. One tenant's refusal says nothing about another.
-    fn asks_by_tenant(&self) -> Asks {
-        let mut asks = self.asks.clone();
-        for (ask, tenant) in asks.iter_mut().zip(&self.tenants) {
-            ask.key = tenant.map_or(ask.key, |tenant| tenant.part_of(ask.key));
+    /// The requests under the keys by which their refusals are cached. One tenant's refusal says nothing about another.
+    fn requests_by_tenant(&self) -> CounterRequests {
+        let mut requests = self.requests.clone();
+        for (request, tenant) in requests.iter_mut().zip(&self.tenants) {
+            request.key = tenant.map_or(request.key, |tenant| tenant.part_of(request.key));
         }
-        asks
+        requests
     }
 
     /// Addresses further attempts to the standby. They carry the id of the `unanswered` request to the owner, or an id
@@ -149,7 +150,7 @@ impl Forwarder {
     ) -> Result<GroupOutcome, Failure> {
         let (now, decider, verdicts) = match (&mut sent.response).await {
             Ok(Response::Verdicts(now, decider, verdicts))
-                if verdicts.len() == forward.asks.len() =>
+                if verdicts.len() == forward.requests.len() =>
             {
                 (now, decider, verdicts)
             }
@@ -160,7 +161,7 @@ impl Forwarder {
             Err(_no_longer_a_member) => return Err(PEER_UNAVAILABLE),
         };
         let attribution = Responder::of(decider.as_ref(), forward.link.peer(), sent.boot);
-        if forward.params.call != CallKind::Claim {
+        if forward.params.call != Call::Claim {
             self.remember(now, forward, &attribution, &verdicts);
         }
         Ok(GroupOutcome::Decided {
@@ -175,20 +176,20 @@ impl Forwarder {
     /// Caches an owner's refusals, unless the owner may have been missing counts. Also records each limit's usage, from
     /// which this node starts counting if it later has to decide without the owner.
     fn remember(&self, now: Nanos, forward: &Forward, by: &Responder<'_>, verdicts: &[Verdict]) {
-        let (sent_at, asks) = (forward.params.now, forward.asks.as_slice());
+        let (sent_at, requests) = (forward.params.now, forward.requests.as_slice());
         let is_exact = by.role == Decider::Owner && !by.is_degraded;
         if is_exact {
-            let by_tenant = (!forward.tenants.is_empty()).then(|| forward.asks_by_tenant());
-            let asks = by_tenant.as_deref().unwrap_or(asks);
+            let by_tenant = (!forward.tenants.is_empty()).then(|| forward.requests_by_tenant());
+            let requests = by_tenant.as_deref().unwrap_or(requests);
             let refusals = &self.cache.refusals;
-            refusals.handle_answers(sent_at, now, (asks, verdicts), by.is_provisional);
+            refusals.handle_answers(sent_at, now, (requests, verdicts), by.is_provisional);
         }
-        for (ask, verdict) in asks.iter().zip(verdicts) {
+        for (request, verdict) in requests.iter().zip(verdicts) {
             // `KnownUsage` records the degraded verdicts.
             if !by.is_degraded {
-                let verdict = without_estimate(&forward.params, ask.cost, *verdict);
+                let verdict = without_estimate(&forward.params, request.cost, *verdict);
                 let answers = &self.fallback_counters.last_answers;
-                answers.record_verdict(now, ask, &verdict);
+                answers.record_verdict(now, request, &verdict);
             }
             let response = OwnerResponse {
                 sent_at,
@@ -196,7 +197,7 @@ impl Forwarder {
                 verdict: is_exact.then_some(*verdict),
             };
             self.credit
-                .handle_forwarded(ask, &response, by.is_provisional);
+                .handle_forwarded(request, &response, by.is_provisional);
         }
     }
 }

@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use tollgate_cluster::{LastAnswers, LimitVerdict};
 use tollgate_limit::{
-    CallKind, Cost, Counted, Decider, Fallback, LimitCheck, LimitRole, Mode, Nanos, Outcome,
-    Reason, Verdict,
+    Call, Cost, Counted, Decider, Fallback, LimitCheck, LimitRole, Mode, Nanos, Outcome, Reason,
+    Verdict,
 };
 
 use super::{
@@ -34,12 +34,12 @@ impl KnownUsage {
         let degradation = &local.degradation;
         for (index, limit) in check.applied.iter().enumerate() {
             if degradation.lost.was_lost(now, limit.key.slot())
-                && let Some(cause) = degradation.cause(now, &limit.ask())
+                && let Some(cause) = degradation.cause(now, &limit.request())
                 && !(lacks_majority(local, limit) && limit.limit.fallback() == Fallback::Allow)
                 && let Some(known) = self.verdict(now, &check.params, limit)
                 && !known.is_allowed()
             {
-                degradation.count(now, Some(cause), &[limit.ask()]);
+                degradation.count(now, Some(cause), &[limit.request()]);
                 check.record_uncharged(
                     index,
                     own_verdict(local, known, Decider::NegativeCache, true),
@@ -76,7 +76,7 @@ impl KnownUsage {
             };
             // The usage in an admission includes a charge that the refusal rolls back.
             let is_obsolete = is_refused && answer.verdict.is_allowed();
-            if answer.degraded && !is_obsolete && params.call != CallKind::Claim {
+            if answer.degraded && !is_obsolete && params.call != Call::Claim {
                 self.remember(now, params, limit, answer, has_peers);
             }
         }
@@ -90,11 +90,11 @@ impl KnownUsage {
         answer: &mut LimitVerdict,
         has_peers: bool,
     ) {
-        let (ask, mut verdict) = (limit.ask(), answer.verdict);
+        let (request, mut verdict) = (limit.request(), answer.verdict);
         if !self.may_lack_counts(now, limit, answer) {
             if answer.decider == Decider::Owner {
-                let verdict = without_estimate(params, ask.cost, verdict);
-                self.answers().record_verdict(now, &ask, &verdict);
+                let verdict = without_estimate(params, request.cost, verdict);
+                self.answers().record_verdict(now, &request, &verdict);
             }
             return;
         }
@@ -102,7 +102,7 @@ impl KnownUsage {
             verdict.is_allowed() && params.mode == Mode::Consume && limit.role == LimitRole::Charge;
         // A client gives these charges back through any node, which this one would not see.
         let is_temporary =
-            params.call == CallKind::Reserve || limit.limit.counted() == Counted::Failures;
+            params.call == Call::Reserve || limit.limit.counted() == Counted::Failures;
         let charged = match is_charged && !(is_temporary && has_peers) {
             true => limit.cost,
             false => Cost::ZERO,
@@ -117,7 +117,7 @@ impl KnownUsage {
             verdict.used = verdict.used.saturating_sub(limit.cost.units());
         }
         self.answers()
-            .record_partial_verdict(now, &ask, &verdict, charged);
+            .record_partial_verdict(now, &request, &verdict, charged);
         if !is_admitted_by_setting(limit, answer)
             && let Some(known) = self.verdict(now, params, limit)
             && known.used > answer.verdict.used
@@ -146,7 +146,7 @@ impl KnownUsage {
             && limit.rule.is_enforced()
             && limit.tenant.is_none()
             && !limit.is_uncounted();
-        applies.then(|| self.answers().verdict(now, &limit.ask()))?
+        applies.then(|| self.answers().verdict(now, &limit.request()))?
     }
 
     fn answers(&self) -> &LastAnswers {
@@ -156,7 +156,7 @@ impl KnownUsage {
 
 /// Leaves an admitted estimate out of the usage, because the client settles it through any node.
 pub(super) fn without_estimate(params: &CheckParams, cost: Cost, mut verdict: Verdict) -> Verdict {
-    if verdict.is_allowed() && params.mode == Mode::Consume && params.call == CallKind::Reserve {
+    if verdict.is_allowed() && params.mode == Mode::Consume && params.call == Call::Reserve {
         verdict.used = verdict.used.saturating_sub(cost.units());
     }
     verdict

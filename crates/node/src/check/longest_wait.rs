@@ -10,7 +10,7 @@ use std::{
 };
 
 use tollgate_cluster::{Indices, PeekId, PeekTurn};
-use tollgate_limit::{Algorithm, DecidedCheck, Decider, Mode, Nanos, NowOrLater};
+use tollgate_limit::{Algorithm, Decider, Decision, Mode, Nanos, NowOrLater};
 use tollgate_wire::peer::Route;
 
 use super::{
@@ -26,7 +26,7 @@ pub(super) fn finish_refused(
     dispatcher: &Arc<Dispatcher>,
     plan: &CheckPlan<'_>,
     mut check: RunningCheck,
-) -> NowOrLater<DecidedCheck> {
+) -> NowOrLater<Decision> {
     let CheckParams { now, deadline, .. } = check.params;
     let (forwarder, finisher) = (&dispatcher.forwarder, &dispatcher.finisher);
     let Some((refusing, wait)) = first_wait(&check) else {
@@ -38,7 +38,7 @@ pub(super) fn finish_refused(
         forwarder
             .cache
             .refusals
-            .refusal(now, &check.refusal_ask(*limit))
+            .refusal(now, &check.refusal_request(*limit))
     };
     let id = peek_id(&check, refusing, &remote);
     let turn = match remote.iter().all(|limit| cached(limit).is_some()) {
@@ -111,8 +111,8 @@ fn add_local_refusals(dispatcher: &Dispatcher, plan: &CheckPlan<'_>, check: &mut
     if limits.is_empty() {
         return;
     }
-    let (asks, tenants) = (check.asks(&limits), check.tenants(&limits));
-    let group = peeking(check).group(&asks, &tenants, Finality::Final);
+    let (requests, tenants) = (check.requests(&limits), check.tenants(&limits));
+    let group = peeking(check).group(&requests, &tenants, Finality::Final);
     let outcome = decide_as_owner(&dispatcher.forwarder.local, check.params.now, group);
     if let Some(GroupOutcome::Decided { verdicts, .. }) = outcome {
         for (limit, answer) in limits.into_iter().zip(verdicts) {
@@ -134,7 +134,7 @@ fn add_cached_refusals(
         if let Some(verdict) = forwarder
             .cache
             .refusals
-            .refusal(now, &check.refusal_ask(limit))
+            .refusal(now, &check.refusal_request(limit))
         {
             check.record_uncharged(
                 limit,
@@ -147,8 +147,8 @@ fn add_cached_refusals(
 fn peek_id(check: &RunningCheck, refusing: usize, others: &[usize]) -> PeekId {
     let mut hasher = DefaultHasher::new();
     for &limit in others {
-        let ask = check.refusal_ask(limit);
-        (ask.key, ask.cost).hash(&mut hasher);
+        let request = check.refusal_request(limit);
+        (request.key, request.cost).hash(&mut hasher);
     }
     PeekId {
         refused: check.applied[refusing].refusal_key(),
@@ -171,7 +171,7 @@ fn send_peeks(
             params: peeking(check),
             link: Arc::clone(link),
             route: Route::Owner,
-            asks: check.asks(&limits),
+            requests: check.requests(&limits),
             tenants: check.tenants(&limits),
             finality: Finality::Final,
         };

@@ -8,30 +8,30 @@ use tollgate_cluster::{Cause, ChargeSource, LimitVerdict, sabotage::NodeMutant};
 use tollgate_limit::{Decider, Nanos, Reason, Rule, Verdict};
 
 use super::running_check::GroupOutcome;
-use crate::{link::AskGroup, owner::LocalNode, routes::Routes};
+use crate::{link::RequestGroup, owner::LocalNode, routes::Routes};
 
 /// Decides as the owner. Returns `None`, with nothing charged, if this node has just begun to hand off one of the keys'
 /// slots.
 pub(super) fn decide_as_owner(
     local: &LocalNode,
     now: Nanos,
-    group: AskGroup<'_>,
+    group: RequestGroup<'_>,
 ) -> Option<GroupOutcome> {
     if local.may_be_replaced(now) && !NodeMutant::PausedOwnerDecides.is_active() {
         return Some(GroupOutcome::Undecided);
     }
     // Read this before deciding: counts that arrive after the decision do not make it exact.
     let causes: SmallVec<[Option<Cause>; 16]> = group
-        .asks
+        .requests
         .chunks(1)
-        .map(|ask| local.cause_as_owner(now, ask))
+        .map(|request| local.cause_as_owner(now, request))
         .collect();
     let mut verdicts = SmallVec::<[Verdict; 2]>::new();
     if !local.try_decide(now, group, &mut verdicts) {
         return None;
     }
-    for (ask, cause) in group.asks.chunks(1).zip(&causes) {
-        local.degradation.count(now, *cause, ask);
+    for (request, cause) in group.requests.chunks(1).zip(&causes) {
+        local.degradation.count(now, *cause, request);
     }
     let verdicts = verdicts
         .iter()
@@ -56,16 +56,16 @@ pub(super) fn decide_as_standby(
     local: &LocalNode,
     now: Nanos,
     routes: &Routes,
-    group: AskGroup<'_>,
+    group: RequestGroup<'_>,
     replica: Replica,
 ) -> GroupOutcome {
     if local.stalls.is_late(now) {
         return GroupOutcome::Undecided;
     }
     let cause = local
-        .cause_as_standby(routes, group.asks)
+        .cause_as_standby(routes, group.requests)
         .or_else(|| (replica == Replica::Stale).then_some(Cause::OwnerRunning));
-    local.degradation.count(now, cause, group.asks);
+    local.degradation.count(now, cause, group.requests);
     let mut verdicts = SmallVec::<[Verdict; 2]>::new();
     local.decide_on_replica(now, group, &mut verdicts);
     let verdicts = verdicts

@@ -23,8 +23,8 @@ use std::{slice, sync::Arc};
 use smallvec::SmallVec;
 use tollgate_cluster::CacheLookup;
 use tollgate_limit::{
-    Ask, DecidedCheck, Decider, KeyHash, LimitCheck, LimitRole, Mode, Nanos, NowOrLater, Outcome,
-    Verdict,
+    CounterRequest, Decider, Decision, KeyHash, LimitCheck, LimitRole, Mode, Nanos, NowOrLater,
+    Outcome, Verdict,
 };
 use tollgate_store::Slots;
 
@@ -38,7 +38,7 @@ use super::{
     longest_wait,
     own_counters::{decide_as_owner, empty_verdict, exact_verdict},
     probe_waiters::{Probe, SharedNegativeCache},
-    running_check::{Asks, CheckParams, Finality, RunningCheck, tenants_of},
+    running_check::{CheckParams, CounterRequests, Finality, RunningCheck, tenants_of},
 };
 use crate::{
     adjustments::router::AdjustmentRouter,
@@ -112,9 +112,9 @@ impl Pipeline {
         self: &Arc<Self>,
         params: CheckParams,
         mut applied: Vec<LimitCheck>,
-    ) -> NowOrLater<DecidedCheck> {
+    ) -> NowOrLater<Decision> {
         match self.fast_path(&params, &mut applied) {
-            true => NowOrLater::Now(DecidedCheck::new(params.id, applied)),
+            true => NowOrLater::Now(Decision::new(params.id, applied)),
             false => self.run_stages(params, applied),
         }
     }
@@ -137,18 +137,18 @@ impl Pipeline {
 
     /// The stages handle the cases in which counts may be missing, or a peer may have taken over during a pause.
     #[inline]
-    fn needs_stages(&self, now: Nanos, asks: &[Ask]) -> bool {
-        self.local.cause_as_owner(now, asks).is_some() || self.local.may_be_replaced(now)
+    fn needs_stages(&self, now: Nanos, requests: &[CounterRequest]) -> bool {
+        self.local.cause_as_owner(now, requests).is_some() || self.local.may_be_replaced(now)
     }
 
     #[inline]
     fn decide_one(&self, params: &CheckParams, limit: &mut LimitCheck) -> bool {
         let (store, mode) = (&self.local.store, params.mode_for(limit.role));
-        let ask = limit.ask();
-        if limit.is_uncounted() || self.needs_stages(params.now, slice::from_ref(&ask)) {
+        let request = limit.request();
+        if limit.is_uncounted() || self.needs_stages(params.now, slice::from_ref(&request)) {
             return false;
         }
-        let Some(verdict) = store.decide_one(params.now, &ask, limit.tenant, mode, Slots::Open)
+        let Some(verdict) = store.decide_one(params.now, &request, limit.tenant, mode, Slots::Open)
         else {
             return false;
         };
@@ -161,8 +161,9 @@ impl Pipeline {
     fn decide_several(&self, params: &CheckParams, applied: &mut [LimitCheck]) -> bool {
         let is_charged = |limit: &LimitCheck| limit.role == LimitRole::Charge;
         let charged = applied.iter().filter(|limit| is_charged(limit));
-        let asks: Asks = charged.clone().map(LimitCheck::ask).collect();
-        if charged.clone().any(LimitCheck::is_uncounted) || self.needs_stages(params.now, &asks) {
+        let requests: CounterRequests = charged.clone().map(LimitCheck::request).collect();
+        if charged.clone().any(LimitCheck::is_uncounted) || self.needs_stages(params.now, &requests)
+        {
             return false;
         }
         let tenants = tenants_of(charged);
@@ -174,11 +175,11 @@ impl Pipeline {
         }
         let (store, CheckParams { now, mode, .. }) = (&self.local.store, *params);
         let mut verdicts = SmallVec::<[Verdict; 2]>::new();
-        if !store.decide_group(now, &asks, &tenants, mode, Slots::Open, &mut verdicts) {
+        if !store.decide_group(now, &requests, &tenants, mode, Slots::Open, &mut verdicts) {
             return false;
         }
         // The store has only read the counters of a group that it refuses.
-        let mode = refusing(&asks, &verdicts)
+        let mode = refusing(&requests, &verdicts)
             .next()
             .map_or(mode, |_| Mode::Peek);
         let charged = applied.iter_mut().filter(|limit| is_charged(limit));
@@ -203,7 +204,7 @@ impl Pipeline {
         self: &Arc<Self>,
         params: CheckParams,
         applied: Vec<LimitCheck>,
-    ) -> NowOrLater<DecidedCheck> {
+    ) -> NowOrLater<Decision> {
         let routes = self.routes.load();
         let mut check = RunningCheck::new(params, applied);
         self.finisher.known_usage.refuse_lost_keys(&mut check);
@@ -250,7 +251,7 @@ impl Pipeline {
     }
 
     /// Admits a check without counting it, as the operator's kill switch requires.
-    pub(super) fn bypass(&self, params: CheckParams, applied: Vec<LimitCheck>) -> DecidedCheck {
+    pub(super) fn bypass(&self, params: CheckParams, applied: Vec<LimitCheck>) -> Decision {
         let mut check = RunningCheck::new(params, applied);
         for limit in 0..check.applied.len() {
             if check.applied[limit].is_uncounted() {
@@ -277,14 +278,16 @@ impl Pipeline {
         let now = check.params.now;
         let local = check.with_role(plan.local(), role);
         if !local.is_empty() {
-            let asks = check.asks(&local);
+            let requests = check.requests(&local);
             let tenants = check.tenants(&local);
             // A peer's refusal of another limit would roll these charges back.
             let finality = match plan.has_remote() {
                 true => Finality::Provisional,
                 false => Finality::Final,
             };
-            let group = check.params_for(&local).group(&asks, &tenants, finality);
+            let group = check
+                .params_for(&local)
+                .group(&requests, &tenants, finality);
             match decide_as_owner(&self.local, now, group) {
                 Some(outcome) => self.fallback.record_or_decide(now, check, &local, outcome),
                 // A handoff of one of the keys is under way.
@@ -316,8 +319,8 @@ impl Pipeline {
                 && probe.is_none()
                 && now < deadline
                 && !check.params.is_ordered;
-            let ask = check.refusal_ask(limit);
-            match self.cache.refusals.lookup_or_probe(now, deadline, &ask) {
+            let request = check.refusal_request(limit);
+            match self.cache.refusals.lookup_or_probe(now, deadline, &request) {
                 CacheLookup::Denied(verdict) => {
                     let refusal = exact_verdict(&self.local, verdict, Decider::NegativeCache);
                     check.record_uncharged(limit, refusal);
@@ -329,7 +332,7 @@ impl Pipeline {
                 // Decline, so that the key's next check becomes the probe.
                 CacheLookup::Probe(ticket) => self.cache.refusals.cancel_probe(ticket),
                 CacheLookup::Wait(until) if may_wait => {
-                    let key = ask.key;
+                    let key = request.key;
                     return Err(Wait::Probe { key, until });
                 }
                 CacheLookup::Wait(_) | CacheLookup::Nothing => {}
@@ -339,11 +342,7 @@ impl Pipeline {
     }
 
     /// Runs a check again after a wait. It must not have charged anything.
-    fn restart_after(
-        self: &Arc<Self>,
-        wait: Wait,
-        check: RunningCheck,
-    ) -> NowOrLater<DecidedCheck> {
+    fn restart_after(self: &Arc<Self>, wait: Wait, check: RunningCheck) -> NowOrLater<Decision> {
         let RunningCheck {
             mut params,
             applied,

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use tollgate_limit::{
-    Ask, CallKind, DecidedCheck, LimitCheck, LimitRole, Mode, Nanos, NowOrLater, Outcome, Question,
-    Reason,
+    Call, CheckRequest, CounterRequest, Decision, LimitCheck, LimitRole, Mode, Nanos, NowOrLater,
+    Outcome, Reason,
 };
 
 use super::{Checker, Observers};
@@ -18,20 +18,20 @@ impl Checker {
     pub(crate) fn charge_response<F: Future<Output = LimitCheck> + Send>(
         self: &Arc<Self>,
         now: Nanos,
-        question: &Question<'_>,
+        request: &CheckRequest<'_>,
         status: u16,
         applied: Vec<LimitCheck>,
         finish: impl Fn(LimitCheck) -> F + Send + Sync + 'static,
-    ) -> NowOrLater<DecidedCheck> {
+    ) -> NowOrLater<Decision> {
         let observers = Observers {
-            sample: Some(Sample::only_for_bans(question, &applied)),
+            sample: Some(Sample::only_for_bans(request, &applied)),
             span: None,
         };
-        let attributes = question.subject.attributes();
+        let attributes = request.subject.attributes();
         let charges = Vec::from_iter(applied.into_iter().map(|limit| {
             let charged = match limit
                 .limit
-                .distinct_marker(&limit.ask(), status, attributes)
+                .distinct_marker(&limit.request(), status, attributes)
             {
                 None => self.charge_alone(now, status, limit),
                 Some(marker) => self.charge_unless_repeated(now, status, limit, marker),
@@ -48,13 +48,13 @@ impl Checker {
                     .into_iter()
                     .flat_map(|charge| charge.limits),
             );
-            let decision = DecidedCheck::new(id, join_all(limits.into_iter().map(finish)).await);
+            let decision = Decision::new(id, join_all(limits.into_iter().map(finish)).await);
             checker.notify(observers, &decision);
             decision
         });
         NowOrLater::Later(Box::pin(async move {
             task.await
-                .unwrap_or_else(|_shutdown| DecidedCheck::new(id, Vec::new()))
+                .unwrap_or_else(|_shutdown| Decision::new(id, Vec::new()))
         }))
     }
 
@@ -64,9 +64,13 @@ impl Checker {
         now: Nanos,
         status: u16,
         mut limit: LimitCheck,
-        Ask { key, rule, cost }: Ask,
-    ) -> NowOrLater<DecidedCheck> {
-        let marker = LimitCheck::new(&limit.limit, Ask { key, rule, cost }, &limit.node);
+        CounterRequest { key, rule, cost }: CounterRequest,
+    ) -> NowOrLater<Decision> {
+        let marker = LimitCheck::new(
+            &limit.limit,
+            CounterRequest { key, rule, cost },
+            &limit.node,
+        );
         let marked = self.charge_alone(now, status, marker);
         let checker = Arc::clone(self);
         NowOrLater::Later(Box::pin(async move {
@@ -81,13 +85,8 @@ impl Checker {
         }))
     }
 
-    fn charge_alone(&self, now: Nanos, status: u16, limit: LimitCheck) -> NowOrLater<DecidedCheck> {
-        let params = self.new_params(
-            now,
-            self.deadline(now),
-            Mode::Consume,
-            CallKind::Report(status),
-        );
+    fn charge_alone(&self, now: Nanos, status: u16, limit: LimitCheck) -> NowOrLater<Decision> {
+        let params = self.new_params(now, self.deadline(now), Mode::Consume, Call::Report(status));
         self.run(params, vec![limit])
     }
 }

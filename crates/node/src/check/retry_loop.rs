@@ -30,14 +30,14 @@ use tollgate_cluster::{
     Attempts as StepsTaken, ChargeSource, Failure, NewestOwner, NextStep, SlotState, next_step,
     sabotage::NodeMutant,
 };
-use tollgate_limit::{CallKind, Mode, Nanos};
+use tollgate_limit::{Call, Mode, Nanos};
 use tollgate_wire::{identity::BootId, peer::Route};
 
 use super::{
     deadline::{attempt_timeout, extend_if_throttled, skips_standby},
     forward::{Forward, Forwarder, PEER_UNAVAILABLE},
     own_counters::{Replica, decide_as_owner, decide_as_standby},
-    running_check::{Asks, Finality, GroupOutcome},
+    running_check::{CounterRequests, Finality, GroupOutcome},
 };
 use crate::{
     clock::Clock as _,
@@ -97,7 +97,7 @@ impl<'a> Retry<'a> {
         mut steps_taken: StepsTaken,
     ) -> Self {
         // A single limit cannot be split, so that step counts as taken.
-        steps_taken.apart = forward.asks.len() == 1;
+        steps_taken.apart = forward.requests.len() == 1;
         Self {
             forwarder,
             forward,
@@ -175,16 +175,21 @@ impl<'a> Retry<'a> {
     ///
     /// A new owner first waits for the handoff. It stops waiting at the check's deadline.
     async fn decide_here_if_owner(&self) -> Option<GroupOutcome> {
-        let (local, Forward { asks, params, .. }) = (&self.forwarder.local, &*self.forward);
+        let (
+            local,
+            Forward {
+                requests, params, ..
+            },
+        ) = (&self.forwarder.local, &*self.forward);
         // A peer may already have admitted this claim. Only that peer can tell this retry from a second use of the
         // token.
-        if params.call == CallKind::Claim && !self.in_doubt.is_empty() {
+        if params.call == Call::Claim && !self.in_doubt.is_empty() {
             return None;
         }
         // This is a loop because another handoff can take the keys away just before the decision. `decide_as_owner`
         // then returns `None`.
-        while is_owner(&local.slot_state(asks)) {
-            let have_counters_arrived = local.await_handoff(asks, params.deadline).await;
+        while is_owner(&local.slot_state(requests)) {
+            let have_counters_arrived = local.await_handoff(requests, params.deadline).await;
             let now = local.clock.now();
             if let Some(outcome) = decide_as_owner(local, now, self.forward.group()) {
                 return Some(outcome);
@@ -198,15 +203,15 @@ impl<'a> Retry<'a> {
 
     /// The node that can decide all keys of the group now, or `Unavailable` if there is no such node.
     fn current_decider<'r>(&self, routes: &'r Routes) -> Target<'r> {
-        let asks = &self.forward.asks;
-        let link = match self.forwarder.local.slot_state(asks) {
+        let requests = &self.forward.requests;
+        let link = match self.forwarder.local.slot_state(requests) {
             SlotState::Held | SlotState::Overdue => return Target::Local,
             // This node has just passed all the keys to the node `to`.
-            SlotState::HandedOff(to) => asks
+            SlotState::HandedOff(to) => requests
                 .first()
-                .and_then(|ask| routes.link_after_handoff(ask.key.slot(), &to)),
+                .and_then(|request| routes.link_after_handoff(request.key.slot(), &to)),
             // This node does not have the counters, or not yet. Look for a peer that owns all the keys.
-            SlotState::Awaiting | SlotState::NotHeld => routes.common_owner(asks),
+            SlotState::Awaiting | SlotState::NotHeld => routes.common_owner(requests),
         };
         link.map_or(Target::Unavailable, Target::Peer)
     }
@@ -248,7 +253,7 @@ impl<'a> Retry<'a> {
     async fn ask_standby(&mut self, now: Nanos, routes: &Routes) -> Option<GroupOutcome> {
         // A claim must not fail over.
         let (local, params) = (&self.forwarder.local, &self.forward.params);
-        if params.call == CallKind::Claim {
+        if params.call == Call::Claim {
             return Some(GroupOutcome::Undecided);
         }
         self.steps_taken.standby = true;
@@ -262,7 +267,9 @@ impl<'a> Retry<'a> {
                 self.forward.redirect_to_standby(standby, last_in_doubt);
                 self.send(None).await
             }
-            Target::Unavailable if self.forward.asks.len() == 1 => Some(GroupOutcome::Undecided),
+            Target::Unavailable if self.forward.requests.len() == 1 => {
+                Some(GroupOutcome::Undecided)
+            }
             Target::Unavailable => Some(self.ask_apart(SplitTo::Standbys).await),
         }
     }
@@ -270,8 +277,8 @@ impl<'a> Retry<'a> {
     /// The node to which all keys of the group fail over, or `Unavailable` if there is no such node.
     fn common_standby<'r>(&self, routes: &'r Routes) -> Target<'r> {
         let failed = Some(self.forward.link.peer());
-        let asks = self.forward.asks.iter();
-        let mut standbys = asks.map(|ask| routes.failover(ask.key.slot(), failed));
+        let requests = self.forward.requests.iter();
+        let mut standbys = requests.map(|request| routes.failover(request.key.slot(), failed));
         match standbys.next() {
             Some(first) if standbys.all(|standby| standby == first) => first,
             Some(_) | None => Target::Unavailable,
@@ -294,11 +301,11 @@ impl<'a> Retry<'a> {
     /// The group's requests in doubt stay with `self`. No part uses their charges, so `self` has all of them rolled
     /// back.
     async fn ask_apart(&self, to: SplitTo) -> GroupOutcome {
-        let asks = self.forward.asks.iter().enumerate();
-        let parts = asks.map(|(index, ask)| async move {
+        let requests = self.forward.requests.iter().enumerate();
+        let parts = requests.map(|(index, request)| async move {
             let mut part = Forward {
                 link: Arc::clone(&self.forward.link),
-                asks: Asks::from_slice(&[*ask]),
+                requests: CounterRequests::from_slice(&[*request]),
                 tenants: self
                     .forward
                     .tenants
@@ -373,8 +380,8 @@ impl<'a> Retry<'a> {
         }
         // If the standby passed a request on to the owner, both of them report the owner's one charge. So the links
         // share a record of the charge to keep, and of the charges that they have rolled back already.
-        let asks = self.forward.asks.clone();
-        let handled = Arc::new(HandledCharges::new(asks, self.charge_to_keep(outcome)));
+        let requests = self.forward.requests.clone();
+        let handled = Arc::new(HandledCharges::new(requests, self.charge_to_keep(outcome)));
         for doubt in self.in_doubt {
             let link = doubt.link;
             link.roll_back_late_reply(doubt.number, doubt.dedup_id, Arc::clone(&handled));

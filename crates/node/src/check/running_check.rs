@@ -7,10 +7,11 @@
 use smallvec::SmallVec;
 use tollgate_cluster::{ChargeSource, Combiner, Indices, LimitVerdict, sabotage::NodeMutant};
 use tollgate_limit::{
-    Ask, CallKind, CheckId, LimitCheck, LimitRole, Mode, Nanos, Tenant, Tenants, TraceContext,
+    Call, CheckId, CounterRequest, LimitCheck, LimitRole, Mode, Nanos, Tenant, Tenants,
+    TraceContext,
 };
 
-use crate::link::AskGroup;
+use crate::link::RequestGroup;
 
 /// A check in progress. The pipeline refers to a limit by its index in `applied`.
 #[derive(Clone)]
@@ -70,21 +71,21 @@ impl RunningCheck {
         tenants_of(limits.iter().map(|limit| &self.applied[*limit]))
     }
 
-    /// A limit's ask, with the key by which its refusals are cached.
+    /// A limit's request, with the key by which its refusals are cached.
     #[inline]
-    pub(super) fn refusal_ask(&self, limit: usize) -> Ask {
-        Ask {
+    pub(super) fn refusal_request(&self, limit: usize) -> CounterRequest {
+        CounterRequest {
             key: self.applied[limit].refusal_key(),
-            ..self.applied[limit].ask()
+            ..self.applied[limit].request()
         }
     }
 
-    pub(super) fn asks(&self, limits: &[usize]) -> Asks {
-        let mut asks = Asks::new();
+    pub(super) fn requests(&self, limits: &[usize]) -> CounterRequests {
+        let mut requests = CounterRequests::new();
         for limit in limits {
-            asks.push(self.applied[*limit].ask());
+            requests.push(self.applied[*limit].request());
         }
-        asks
+        requests
     }
 }
 
@@ -99,7 +100,7 @@ pub(super) fn tenants_of<'a>(limits: impl Iterator<Item = &'a LimitCheck> + Clon
 }
 
 /// Limits in the form that an owner decides: key, rule and cost.
-pub(super) type Asks = SmallVec<[Ask; 2]>;
+pub(super) type CounterRequests = SmallVec<[CounterRequest; 2]>;
 
 /// The parameters that all limits of a check share.
 #[derive(Clone, Copy, Debug)]
@@ -112,7 +113,7 @@ pub(super) struct CheckParams {
     /// The deadline without any extension, if the caller could wait for a throttled member.
     pub(super) extendable_deadline: Option<Nanos>,
     pub(super) mode: Mode,
-    pub(super) call: CallKind,
+    pub(super) call: Call,
     /// Whether the check may still wait for counters that their previous owner is handing off to this node.
     pub(super) may_await_handoff: bool,
     /// Whether later checks of the key must not overtake this one. Such a check never waits for another check's
@@ -132,15 +133,15 @@ impl CheckParams {
         }
     }
 
-    /// The request to decide `asks` together.
+    /// The request to decide `requests` together.
     pub(super) fn group<'a>(
         &self,
-        asks: &'a [Ask],
+        requests: &'a [CounterRequest],
         tenants: &'a [Option<Tenant>],
         finality: Finality,
-    ) -> AskGroup<'a> {
-        AskGroup {
-            asks,
+    ) -> RequestGroup<'a> {
+        RequestGroup {
+            requests,
             tenants,
             mode: self.mode,
             is_provisional: finality == Finality::Provisional

@@ -10,8 +10,8 @@
 //! admits, and a block appears as an extra limit that always refuses.
 
 use tollgate_limit::{
-    Attributes, CallKind, CheckError, Cost, Enforcement, LimitCheck, LimitRole, Nanos, NodeId,
-    Policy, Question, Subject,
+    Attributes, Call, CheckError, CheckRequest, Cost, Enforcement, LimitCheck, LimitRole, Nanos,
+    NodeId, Policy, Subject,
 };
 
 use super::Checker;
@@ -26,14 +26,14 @@ impl Checker {
     pub(crate) fn select(
         &self,
         now: Nanos,
-        question: &Question<'_>,
+        request: &CheckRequest<'_>,
     ) -> Result<Vec<LimitCheck>, CheckError> {
         let mut selected = Vec::with_capacity(USUAL_LIMITS);
         let entry = &self.pipeline.local.node;
-        let Question { cost, call, .. } = *question;
+        let CheckRequest { cost, call, .. } = *request;
         // Read the switch once. If it changed between two reads, a check could be both charged and blocked.
         let is_shadow = self.switches.is_shadow();
-        match &question.subject {
+        match &request.subject {
             Subject::Policy { name, attributes } => {
                 let policies = self.policies.load();
                 let unknown = || CheckError::UnknownPolicy {
@@ -48,7 +48,7 @@ impl Checker {
                     is_shadow,
                     entry,
                 };
-                if let CallKind::Report(status) = call {
+                if let Call::Report(status) = call {
                     self.select_from_policy(now, &query, &mut selected)?;
                     selected.retain(|check| {
                         !check.is_uncounted() && check.limit.counts_status(status, attributes)
@@ -58,10 +58,10 @@ impl Checker {
                     self.select_from_policy(now, &query, &mut selected)?;
                 }
             }
-            Subject::Inline { .. } if matches!(call, CallKind::Report(_)) => {}
+            Subject::Inline { .. } if matches!(call, Call::Report(_)) => {}
             Subject::Inline { limit, key } => {
                 // A plain check skips concurrency limits, so it would have no limit left to decide.
-                if call != CallKind::Acquire && limit.is_concurrency() {
+                if call != Call::Acquire && limit.is_concurrency() {
                     return Err(CheckError::OnlyConcurrency);
                 }
                 // Of the overrides, only a block in all policies concerns a limit that came with its check.
@@ -113,15 +113,15 @@ impl Checker {
             overrides.override_limits(policy, attributes, terms, unix_ms, query.entry, selected)?;
         }
         selected.extend(block);
-        if query.call == CallKind::Refund {
+        if query.call == Call::Refund {
             selected.retain(|limit| !limit.is_uncounted());
         }
         Ok(())
     }
 
     /// The kill switch admits every check, even a blocked one.
-    fn applies_blocks(&self, call: CallKind) -> bool {
-        call != CallKind::Refund && !self.switches.is_killed()
+    fn applies_blocks(&self, call: Call) -> bool {
+        call != Call::Refund && !self.switches.is_killed()
     }
 
     /// Gives each selected limit the check's tenant and receipt TTL.
@@ -150,13 +150,9 @@ impl Checker {
 ///
 /// An omitted cost attribute counts as an estimate of zero.
 #[inline]
-pub(super) fn role_of(
-    check: &LimitCheck,
-    call: CallKind,
-    attributes: &Attributes<'_>,
-) -> LimitRole {
+pub(super) fn role_of(check: &LimitCheck, call: Call, attributes: &Attributes<'_>) -> LimitRole {
     let limit = &check.limit;
-    let is_zero_estimate = call == CallKind::Reserve
+    let is_zero_estimate = call == Call::Reserve
         && check.cost == Cost::ZERO
         && check.rule.is_enforced()
         && (limit.cost_attributes().next().is_some() || limit.has_estimate(attributes));
@@ -172,7 +168,7 @@ struct PolicyQuery<'a, 'v> {
     policy: &'a Policy,
     attributes: &'a Attributes<'v>,
     cost: Cost,
-    call: CallKind,
+    call: Call,
     is_shadow: bool,
     entry: &'a NodeId,
 }
@@ -180,7 +176,7 @@ struct PolicyQuery<'a, 'v> {
 impl PolicyQuery<'_, '_> {
     #[inline]
     fn select_without_overrides(&self, selected: &mut Vec<LimitCheck>) -> Result<(), CheckError> {
-        if let CallKind::Report(status) = self.call {
+        if let Call::Report(status) = self.call {
             return self.select_for_response(status, selected);
         }
         self.policy

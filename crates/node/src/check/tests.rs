@@ -5,14 +5,14 @@ use std::sync::Arc;
 use futures_util::FutureExt as _;
 use tollgate_cluster::ChargeSource;
 use tollgate_limit::{
-    Ask, CallKind, CheckId, Cost, DecidedBy, Enforcement, Fallback, LimitCheck, LimitRole, Mode,
-    Nanos, Verdict,
+    Call, CheckId, Cost, CounterRequest, DecidedBy, Enforcement, Fallback, LimitCheck, LimitRole,
+    Mode, Nanos, Verdict,
 };
 use tollgate_wire::peer::Route;
 
 use super::{
     forward::Forward,
-    running_check::{Asks, CheckParams, Finality, GroupOutcome, RunningCheck},
+    running_check::{CheckParams, CounterRequests, Finality, GroupOutcome, RunningCheck},
 };
 use crate::node::tests::cluster::{Cluster, key_of, limit};
 
@@ -25,7 +25,7 @@ async fn a_partial_charge_is_provisional_when_its_retry_lands_locally() {
     let limit = &policies.policy("default").unwrap().limits()[0];
     for (number, finality) in [(1_u16, Finality::Final), (1_000, Finality::Provisional)] {
         let user = cluster.owned_by(0, "user", usize::from(number));
-        let ask = Ask {
+        let request = CounterRequest {
             key: key_of(limit, "user", &user),
             rule: *limit.representative_rule().unwrap(),
             cost: Cost::ONE,
@@ -41,7 +41,7 @@ async fn a_partial_charge_is_provisional_when_its_retry_lands_locally() {
                 link: 99,
                 number,
             },
-            asks: Asks::from_slice(&[ask]),
+            requests: CounterRequests::from_slice(&[request]),
             finality,
         };
         let mut sent = forwarder.send(now, &forward, None).unwrap();
@@ -49,9 +49,11 @@ async fn a_partial_charge_is_provisional_when_its_retry_lands_locally() {
         assert!(
             matches!(outcome, GroupOutcome::Decided { source, .. } if source == ChargeSource::Store)
         );
-        let denial = node.local.store.decide(node.now(), &ask, Mode::Peek);
+        let denial = node.local.store.decide(node.now(), &request, Mode::Peek);
         assert!(!denial.is_allowed());
-        let response = node.local.decider_as_owner(now, false, &[ask], &[denial]);
+        let response = node
+            .local
+            .decider_as_owner(now, false, &[request], &[denial]);
         assert_eq!(
             response.is_some_and(|it| it.provisional),
             finality == Finality::Provisional
@@ -109,7 +111,7 @@ async fn the_fast_path_decides_as_the_stages_do() {
         let applied = |user: &str| {
             Vec::from_iter(case.iter().map(|&(name, role, enforcement)| {
                 let limit = cluster.limit(0, name);
-                let selection = Ask {
+                let selection = CounterRequest {
                     key: key_of(&limit, name, &format!("{user}{number}")),
                     rule: *limit.representative_rule().unwrap(),
                     cost: Cost::ONE,
@@ -136,7 +138,7 @@ async fn the_fast_path_decides_as_the_stages_do() {
 fn fall_back(cluster: &Cluster, user: &str, mode: Mode) -> Verdict {
     let (node, limit) = (&cluster.nodes[0], cluster.limit(0, "user"));
     let dispatcher = &node.checker.pipeline.dispatcher;
-    let selection = Ask {
+    let selection = CounterRequest {
         key: key_of(&limit, "user", user),
         rule: *limit.representative_rule().unwrap(),
         cost: Cost::ONE,
@@ -185,7 +187,7 @@ fn params(now: Nanos, mode: Mode) -> CheckParams {
         now,
         deadline: Nanos::MAX,
         mode,
-        call: CallKind::Check,
+        call: Call::Check,
         may_await_handoff: true,
         is_ordered: false,
         may_use_credit: false,

@@ -4,7 +4,7 @@
 //! this node's reach, goes on counting for others.
 
 use tollgate_cluster::{Cause, SlotStates};
-use tollgate_limit::{Ask, Nanos};
+use tollgate_limit::{CounterRequest, Nanos};
 use tollgate_store::MIN_REPLICATED_WINDOW;
 
 use super::Degradation;
@@ -20,15 +20,15 @@ impl Degradation {
         now: Nanos,
         routes: &Routes,
         slots: &SlotStates,
-        ask: &Ask,
+        request: &CounterRequest,
     ) -> Option<Cause> {
-        let slot = ask.key.slot();
+        let slot = request.key.slot();
         let owner_boot = routes.owner_boot(slot);
         let owner_link = routes.owner(slot).and_then(|owner| routes.link(owner));
-        let is_complete = ask.rule.window().span() >= MIN_REPLICATED_WINDOW
+        let is_complete = request.rule.window().span() >= MIN_REPLICATED_WINDOW
             && owner_boot.is_some_and(|boot| slots.has_complete_replica(slot, boot));
         let is_running = owner_link.is_some_and(|link| seems_to_be_running(now, &link.health()));
-        self.cause_as_peer(now, ask)
+        self.cause_as_peer(now, request)
             .or_else(|| (!is_complete).then_some(Cause::IncompleteReplica))
             .or_else(|| is_running.then_some(Cause::OwnerRunning))
     }

@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tokio::{sync::oneshot, time::timeout};
 use tollgate_cluster::{Adjustment, AdjustmentEnvelope};
-use tollgate_limit::{Ask, Change, Cost, Nanos, Verdict};
+use tollgate_limit::{Change, Cost, CounterRequest, Nanos, Verdict};
 use tollgate_wire::{identity::BootId, peer::Attribution};
 
 use super::{Link, RequestId};
@@ -205,8 +205,8 @@ impl Link {
             return;
         }
         let age = now.saturating_sub(unused.sent_at);
-        for rollback in rollbacks(&charges.asks, age, &verdicts) {
-            self.backlog.late_rollbacks.notify(&rollback.ask);
+        for rollback in rollbacks(&charges.requests, age, &verdicts) {
+            self.backlog.late_rollbacks.notify(&rollback.request);
             let expires = now.saturating_add(rollback.life_left(age));
             let envelope = AdjustmentEnvelope::new(rollback, expires, Some(charged_by));
             // If the peer relayed the check, the node-wide backlog routes the rollback to the node that charged.
@@ -227,17 +227,22 @@ impl Link {
     }
 }
 
-/// One rollback (`GiveBack`) for each limit that a check has charged. An [`Ask`] is one limit's key, rule and cost. If
+/// One rollback (`GiveBack`) for each limit that a check has charged. An [`CounterRequest`] is one limit's key, rule and cost. If
 /// an enforced (not shadow) limit refused the check, nothing was charged.
-fn rollbacks(asks: &[Ask], age: Nanos, verdicts: &[Verdict]) -> SmallVec<[Adjustment; 2]> {
-    let limits = || asks.iter().zip(verdicts);
-    if limits().any(|(ask, verdict)| ask.rule.is_enforced() && !verdict.is_allowed()) {
+fn rollbacks(
+    requests: &[CounterRequest],
+    age: Nanos,
+    verdicts: &[Verdict],
+) -> SmallVec<[Adjustment; 2]> {
+    let limits = || requests.iter().zip(verdicts);
+    if limits().any(|(request, verdict)| request.rule.is_enforced() && !verdict.is_allowed()) {
         return SmallVec::new();
     }
-    let charged = limits().filter(|(ask, verdict)| verdict.is_allowed() && ask.cost > Cost::ZERO);
+    let charged =
+        limits().filter(|(request, verdict)| verdict.is_allowed() && request.cost > Cost::ZERO);
     charged
-        .map(|(ask, verdict)| Adjustment {
-            ask: *ask,
+        .map(|(request, verdict)| Adjustment {
+            request: *request,
             change: Change::GiveBack {
                 slice: verdict.charged_slice,
                 age,
@@ -250,7 +255,7 @@ fn rollbacks(asks: &[Ask], age: Nanos, verdicts: &[Verdict]) -> SmallVec<[Adjust
 #[derive(Debug)]
 pub(crate) struct HandledCharges {
     /// The limits of the check, from which rollbacks are built.
-    asks: SmallVec<[Ask; 2]>,
+    requests: SmallVec<[CounterRequest; 2]>,
     /// At most one entry for each route that the check took.
     handled: Mutex<SmallVec<[ChargeId; 2]>>,
 }
@@ -264,10 +269,13 @@ struct ChargeId {
 
 impl HandledCharges {
     /// `kept` is the charge behind the check's response, if a peer made it. It is never rolled back.
-    pub(crate) fn new(asks: SmallVec<[Ask; 2]>, kept: Option<(BootId, RequestId)>) -> Self {
+    pub(crate) fn new(
+        requests: SmallVec<[CounterRequest; 2]>,
+        kept: Option<(BootId, RequestId)>,
+    ) -> Self {
         let kept = kept.map(|(boot, request)| ChargeId { boot, request });
         Self {
-            asks,
+            requests,
             handled: Mutex::new(kept.into_iter().collect()),
         }
     }

@@ -15,13 +15,13 @@ use smallvec::SmallVec;
 use tokio::{sync::oneshot, time::timeout_at};
 use tollgate_cluster::{Failure, InFlight, Pending};
 use tollgate_limit::{
-    Ask, KeyHash, Mode, Nanos, Tenant, Tenants, TraceContext, UseCorrection, Verdict,
+    CounterRequest, KeyHash, Mode, Nanos, Tenant, Tenants, TraceContext, UseCorrection, Verdict,
 };
 use tollgate_wire::{
     CodecError,
     identity::BootId,
     peer::{
-        Attribution, CheckHead, PeerAsk, Request, Route, put_check, reset_notice,
+        Attribution, CheckHead, PeerRequest, Request, Route, put_check, reset_notice,
         sharing::{self, SharingRequest},
     },
 };
@@ -32,11 +32,11 @@ use crate::{clock::Clock as _, throttling};
 /// A timeout that this node notices later than this is its own fault, and is not held against the peer.
 const OWN_LATENESS: Nanos = Nanos::from_millis(10);
 
-/// The limits of one check that one peer decides atomically. Each [`Ask`] is a key, a rule and a cost.
+/// The limits of one check that one peer decides atomically. Each [`CounterRequest`] is a key, a rule and a cost.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct AskGroup<'a> {
-    pub(crate) asks: &'a [Ask],
-    /// The tenant of each ask, or empty if no limit has `fair_by`.
+pub(crate) struct RequestGroup<'a> {
+    pub(crate) requests: &'a [CounterRequest],
+    /// The tenant of each request, or empty if no limit has `fair_by`.
     pub(crate) tenants: &'a [Option<Tenant>],
     pub(crate) mode: Mode,
     /// Whether other nodes decide the rest of the check, so that the charge may be rolled back.
@@ -46,7 +46,7 @@ pub(crate) struct AskGroup<'a> {
 /// A group of limits as it is sent to a peer.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PeerCheck<'a> {
-    pub(crate) group: AskGroup<'a>,
+    pub(crate) group: RequestGroup<'a>,
     pub(crate) deadline: Nanos,
     /// Replaces `deadline` if the peer replies that it is waiting for the key's counters, or for another node.
     pub(crate) extended_deadline: Option<Nanos>,
@@ -128,39 +128,44 @@ impl Waiter {
 impl Link {
     /// Sends a check. Returns `None` if the link is not usable or a queue is full.
     pub(crate) fn send(&self, now: Nanos, check: PeerCheck<'_>) -> Option<SentRequest> {
-        let (deadline, asks) = (check.deadline, check.group.asks);
+        let (deadline, requests) = (check.deadline, check.group.requests);
         let extended_deadline = check.extended_deadline.unwrap_or(deadline);
         let head = CheckHead {
             budget_micros: budget_micros(now, extended_deadline),
             mode: check.group.mode,
             is_provisional: check.group.is_provisional,
-            asks: u8::try_from(asks.len()).ok()?,
+            requests: u8::try_from(requests.len()).ok()?,
             way: check.route,
         };
         let retry_of = check.retry_of;
         self.send_request(now, deadline, extended_deadline, retry_of, |writer, id| {
-            let mut peer_asks = SmallVec::<[PeerAsk; 2]>::new();
-            for ask in asks {
-                peer_asks.push(writer.peer_ask(ask)?);
+            let mut peer_requests = SmallVec::<[PeerRequest; 2]>::new();
+            for request in requests {
+                peer_requests.push(writer.peer_request(request)?);
             }
             if let Some(trace) = check.trace {
                 writer.request(id, deadline, &Request::Trace(trace))?;
             }
             let tenants = check.group.tenants;
             if tenants.is_empty() {
-                return writer.frame(id, deadline, |body| put_check(body, &head, peer_asks));
+                return writer.frame(id, deadline, |body| put_check(body, &head, peer_requests));
             }
             writer.versioned_frame(sharing::VERSION, id, deadline, |body| {
                 SharingRequest::Tenants(Tenants::from_slice(tenants)).put(body)?;
-                put_check(body, &head, peer_asks)
+                put_check(body, &head, peer_requests)
             })
         })
     }
 
     /// Requests the state of a counter. Returns `None` as [`send`](Self::send) does.
-    pub(crate) fn read(&self, now: Nanos, deadline: Nanos, ask: &Ask) -> Option<SentRequest> {
+    pub(crate) fn read(
+        &self,
+        now: Nanos,
+        deadline: Nanos,
+        request: &CounterRequest,
+    ) -> Option<SentRequest> {
         self.send_request(now, deadline, deadline, None, |writer, id| {
-            let request = Request::Read(writer.peer_ask(ask)?);
+            let request = Request::Read(writer.peer_request(request)?);
             writer.request(id, deadline, &request)
         })
     }

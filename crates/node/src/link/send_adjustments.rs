@@ -127,7 +127,7 @@ impl Link {
         let queued = self.send_queue.put(|writer| {
             let request = Request::Amend(Amend {
                 sequence,
-                ask: writer.peer_ask(&adjustment.ask)?,
+                request: writer.peer_request(&adjustment.request)?,
                 change: adjustment.change,
             });
             writer.request(FrameId::adjustment(sequence), Nanos::MAX, &request)

@@ -19,10 +19,10 @@ use std::{
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tokio::sync::Notify;
-use tollgate_limit::{Ask, LimitId, Nanos, Rule};
+use tollgate_limit::{CounterRequest, LimitId, Nanos, Rule};
 use tollgate_wire::{
     CodecError, frame, limit_ids,
-    peer::{PeerAsk, Request, put_request},
+    peer::{PeerRequest, Request, put_request},
 };
 
 use super::session::FrameId;
@@ -159,12 +159,15 @@ pub(super) struct FrameWriter<'a> {
 
 impl FrameWriter<'_> {
     /// Converts one limit of a check to its wire form, which has a number in place of the rule.
-    pub(super) fn peer_ask(&mut self, ask: &Ask) -> Result<PeerAsk, CodecError> {
+    pub(super) fn peer_request(
+        &mut self,
+        request: &CounterRequest,
+    ) -> Result<PeerRequest, CodecError> {
         let number = self.rule_number(&Shape {
-            rule: ask.rule,
-            limit: ask.key.limit(),
+            rule: request.rule,
+            limit: request.key.limit(),
         })?;
-        Ok(PeerAsk::new(number, ask.key, ask.cost))
+        Ok(PeerRequest::new(number, request.key, request.cost))
     }
 
     /// Returns the number of a rule on this stream. If the rule is new, first queues the frame that defines the number.

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use tollgate_cluster::Cause;
-use tollgate_limit::{Ask, Cost, KeyHash, Limit, LimitCheck, Rule};
+use tollgate_limit::{Cost, CounterRequest, KeyHash, Limit, LimitCheck, Rule};
 
 use super::Node;
 
@@ -39,11 +39,11 @@ impl Node {
     /// Whether a check of this counter would be marked. Only a check's response carries the owner's mark, so this peeks.
     pub async fn is_counter_degraded(&self, limit: &Arc<Limit>, key: KeyHash, rule: Rule) -> bool {
         let cost = Cost::ONE;
-        let check = LimitCheck::new(limit, Ask { key, rule, cost }, &self.config.node);
+        let check = LimitCheck::new(limit, CounterRequest { key, rule, cost }, &self.config.node);
         let cause = self
             .local
             .degradation
-            .cause_as_peer(self.now(), &check.ask());
+            .cause_as_peer(self.now(), &check.request());
         cause.is_some() || self.checker.peek(check).resolve().await.is_degraded()
     }
 }

@@ -6,12 +6,12 @@ mod survival;
 
 use std::time::Duration;
 
-use tollgate_limit::{DecidedBy, DecidedCheck, Fallback, LimitCheck, Outcome, Reason};
+use tollgate_limit::{DecidedBy, Decision, Fallback, LimitCheck, Outcome, Reason};
 
 use self::cluster::{Cluster, await_that, check, limit};
 
 #[track_caller]
-fn only_limit(decision: &DecidedCheck) -> &LimitCheck {
+fn only_limit(decision: &Decision) -> &LimitCheck {
     assert_eq!(decision.limits.len(), 1, "{decision:?}");
     &decision.limits[0]
 }
@@ -22,12 +22,12 @@ async fn a_key_is_decided_by_its_owner_from_any_entry_node() {
     for owner in 0..3 {
         let key = cluster.owned_by(owner, "user", 0);
         let mut admitted = 0;
-        for ask in 0..9 {
-            let decision = cluster.check(ask % 3, &[("user", &key)]).await;
+        for request in 0..9 {
+            let decision = cluster.check(request % 3, &[("user", &key)]).await;
             let limit = only_limit(&decision);
             if limit.decider.reported() == DecidedBy::Cached {
                 assert!(!decision.is_allowed(), "only refusals are cached");
-                assert_eq!(limit.node, cluster.nodes[ask % 3].config().node);
+                assert_eq!(limit.node, cluster.nodes[request % 3].config().node);
             } else {
                 assert_eq!(limit.decider.reported(), DecidedBy::Owner);
                 assert_eq!(limit.node, cluster.nodes[owner].config().node);

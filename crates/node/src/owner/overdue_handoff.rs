@@ -6,15 +6,15 @@
 
 use tokio::time::timeout_at;
 use tollgate_cluster::SlotState;
-use tollgate_limit::{Ask, Nanos, SlotSet};
+use tollgate_limit::{CounterRequest, Nanos, SlotSet};
 
 use super::LocalNode;
 
 impl LocalNode {
     /// Waits until each slot of these keys is decided either here or elsewhere, and returns whether that happened by
     /// `until`. If not, the awaited slots become `Overdue`.
-    pub(crate) async fn await_handoff(&self, asks: &[Ask], until: Nanos) -> bool {
-        let slots: SlotSet = asks.iter().map(|ask| ask.key.slot()).collect();
+    pub(crate) async fn await_handoff(&self, requests: &[CounterRequest], until: Nanos) -> bool {
+        let slots: SlotSet = requests.iter().map(|request| request.key.slot()).collect();
         loop {
             // Subscribe first, so that a change right after the test is not missed.
             let changed = self.handoff.changed();

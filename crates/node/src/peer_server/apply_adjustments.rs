@@ -87,7 +87,7 @@ fn adopter_of(server: &PeerServer, adjustment: &Adjustment) -> Option<Arc<Adjust
     let (Change::GiveBack { .. } | Change::RefundOf { .. }) = adjustment.change else {
         return None;
     };
-    let key = adjustment.ask.key;
+    let key = adjustment.request.key;
     let router = server
         .router
         .upgrade()
@@ -116,8 +116,8 @@ enum Destination {
 
 impl Destination {
     fn of(local: &LocalNode, adjustment: &Adjustment) -> Self {
-        let ask = &adjustment.ask;
-        match local.slot_state(std::slice::from_ref(ask)) {
+        let request = &adjustment.request;
+        match local.slot_state(std::slice::from_ref(request)) {
             // This node is the owner, and has the counters.
             SlotState::Held => Self::Store,
             // This node is the new owner, but it decides and changes nothing while it waits for the handoff.
@@ -130,7 +130,7 @@ impl Destination {
             // Another node is the owner. This node can only undo a charge that it made on its replica, and has not yet
             // reported to that owner.
             SlotState::NotHeld | SlotState::HandedOff(_) => {
-                let slot = ask.key.slot();
+                let slot = request.key.slot();
                 match adjustment.is_rollback() && local.unreported.has_replica_charges(slot) {
                     true => Self::Replica,
                     false => Self::OtherNode,

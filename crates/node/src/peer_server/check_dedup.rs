@@ -20,7 +20,7 @@ use tollgate_limit::{DecidedBy, Nanos, Verdict};
 use tollgate_wire::{identity::BootId, peer::Attribution};
 
 use super::apply_adjustments::AdjustmentHistory;
-use crate::{link::AskGroup, owner::LocalNode};
+use crate::{link::RequestGroup, owner::LocalNode};
 
 /// The most callers with a history. Beyond it one is evicted, preferably one that is not in use.
 const MAX_CALLERS: usize = 1_024;
@@ -77,17 +77,17 @@ impl CheckHistory {
         &self,
         local: &LocalNode,
         arrival: Arrival,
-        group: AskGroup<'_>,
+        group: RequestGroup<'_>,
         verdicts: &mut V,
     ) -> Result<Option<Attribution>, Undecided> {
-        let (now, asks) = (arrival.now, group.asks);
+        let (now, requests) = (arrival.now, group.requests);
         let decided = self.decide_once(local, arrival, verdicts, |verdicts| {
             // Test this before deciding. Missing counts could arrive just after the decision, and make it look exact.
-            let cause = local.cause_as_owner(now, asks);
+            let cause = local.cause_as_owner(now, requests);
             if !local.try_decide(now, group, verdicts) {
                 return Err(Undecided::SlotClosed);
             }
-            local.degradation.count(now, cause, asks);
+            local.degradation.count(now, cause, requests);
             Ok(Decided::first(cause.is_some()))
         })?;
         if decided.is_duplicate {
@@ -96,7 +96,7 @@ impl CheckHistory {
             return Ok(Some(decider));
         }
         local.metrics.decided_for_peers.increment();
-        Ok(local.decider_as_owner(now, decided.is_degraded, asks, verdicts.as_ref()))
+        Ok(local.decider_as_owner(now, decided.is_degraded, requests, verdicts.as_ref()))
     }
 
     /// Decides the limits in `group` on this node's replica, in place of their unreachable owner.
@@ -104,7 +104,7 @@ impl CheckHistory {
         &self,
         local: &LocalNode,
         arrival: Arrival,
-        group: AskGroup<'_>,
+        group: RequestGroup<'_>,
         is_replica_degraded: bool,
         verdicts: &mut V,
     ) -> Result<Attribution, Undecided> {

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tollgate_cluster::SlotState;
-use tollgate_limit::{Ask, DecidedBy, Nanos, NodeId, Tenant, TraceContext, Verdict};
+use tollgate_limit::{CounterRequest, DecidedBy, Nanos, NodeId, Tenant, TraceContext, Verdict};
 use tollgate_wire::{
     CodecError, frame,
     peer::{Attribution, CheckHead, PENDING_VERSION, Reply, Route, put_pending, put_verdicts},
@@ -30,7 +30,7 @@ use super::{
     deferred::DeferredCheck,
     stream::{Batch, write_reply},
 };
-use crate::{link::AskGroup, telemetry::spans::OpenSpan, transport::frames::StreamError};
+use crate::{link::RequestGroup, telemetry::spans::OpenSpan, transport::frames::StreamError};
 
 /// The most deferred checks of one stream.
 const MAX_DEFERRED: usize = 4_096;
@@ -40,7 +40,7 @@ pub(super) struct IncomingCheck<'a> {
     /// The id that the response must carry.
     pub(super) frame_id: u64,
     pub(super) head: &'a CheckHead,
-    pub(super) asks: &'a [Ask],
+    pub(super) requests: &'a [CounterRequest],
     pub(super) tenants: &'a [Option<Tenant>],
 }
 
@@ -117,11 +117,11 @@ impl CheckHandler {
         let verdicts = &mut self.verdicts;
         verdicts.clear();
         let is_relayed = matches!(check.head.way, Route::Relayed { .. });
-        match local.slot_state(check.asks) {
+        match local.slot_state(check.requests) {
             // This node owns the keys. It has their counters, or has given up waiting for them.
             SlotState::Held | SlotState::Overdue => {
-                let group = AskGroup {
-                    asks: check.asks,
+                let group = RequestGroup {
+                    requests: check.requests,
                     tenants: check.tenants,
                     mode: check.head.mode,
                     is_provisional: check.head.is_provisional,
@@ -182,7 +182,7 @@ impl CheckHandler {
         let deferred = DeferredCheck {
             server: Arc::clone(server),
             sender: self.peer.clone(),
-            asks: check.asks.into(),
+            requests: check.requests.into(),
             tenants: check.tenants.into(),
             mode: head.mode,
             is_provisional: head.is_provisional,
@@ -200,7 +200,7 @@ impl CheckHandler {
             history.reject(&server.local, batch.now, origin.number);
             return write_reply(out, frame_id, &Reply::TooLate);
         };
-        // A peer that asked this node as the owner would soon time out and ask another node. Tell it to wait longer.
+        // A peer that asked this node as the owner would soon time out and request another node. Tell it to wait longer.
         if head.way == Route::Owner {
             frame::put_versioned(out, PENDING_VERSION, frame_id, |body| {
                 put_pending(body);

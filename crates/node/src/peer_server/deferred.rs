@@ -22,7 +22,7 @@ use std::sync::Arc;
 
 use smallvec::SmallVec;
 use tollgate_cluster::{AskedAs, Cause, Disposition, Failure, OwnerStatus, SlotState};
-use tollgate_limit::{Ask, DecidedBy, Mode, Nanos, NodeId, Tenants, Verdict};
+use tollgate_limit::{CounterRequest, DecidedBy, Mode, Nanos, NodeId, Tenants, Verdict};
 use tollgate_wire::{
     CodecError, frame,
     identity::BootId,
@@ -36,7 +36,7 @@ use super::{
 };
 use crate::{
     clock::Clock as _,
-    link::{AskGroup, HandledCharges, Link, PeerCheck, Response, SentRequest},
+    link::{HandledCharges, Link, PeerCheck, RequestGroup, Response, SentRequest},
     telemetry::spans::OpenSpan,
 };
 
@@ -51,7 +51,7 @@ pub(super) struct DeferredCheck {
     pub(super) server: Arc<PeerServer>,
     /// The node from which the check arrived, which may have relayed it.
     pub(super) sender: NodeId,
-    pub(super) asks: SmallVec<[Ask; 2]>,
+    pub(super) requests: SmallVec<[CounterRequest; 2]>,
     pub(super) tenants: Tenants,
     pub(super) mode: Mode,
     /// Whether other limits of the check are decided elsewhere, so that this charge may be rolled back.
@@ -187,12 +187,12 @@ impl DeferredCheck {
             .deadline
             .saturating_sub(round_trip)
             .saturating_sub(TIMER_MARGIN);
-        self.server.local.await_handoff(&self.asks, until).await
+        self.server.local.await_handoff(&self.requests, until).await
     }
 
     /// Chooses what to do with the check, from the current state of its slots.
     fn disposition(&self, now: Nanos) -> Disposition {
-        let slots = self.server.local.slot_state(&self.asks);
+        let slots = self.server.local.slot_state(&self.requests);
         let (role, owner) = (self.asked_as(), self.remote_owner());
         Disposition::choose(role, &slots, (now, self.deadline), owner.as_ref())
     }
@@ -207,14 +207,14 @@ impl DeferredCheck {
         self.asked_as() == AskedAs::Owner
             && view.own.is_some()
             && self.remote_owner().is_some_and(|owner| !owner.is_usable)
-            && self.asks.iter().all(|ask| {
-                view.placement.standby(ask.key.slot()) == view.own
-                    && !local.degradation.is_receipt_rule(&ask.rule)
+            && self.requests.iter().all(|request| {
+                view.placement.standby(request.key.slot()) == view.own
+                    && !local.degradation.is_receipt_rule(&request.rule)
             })
     }
 
     fn is_owner(&self) -> bool {
-        let state = self.server.local.slot_state(&self.asks);
+        let state = self.server.local.slot_state(&self.requests);
         matches!(
             state,
             SlotState::Held | SlotState::Awaiting | SlotState::Overdue
@@ -232,7 +232,7 @@ impl DeferredCheck {
     /// The peer that owns all of the keys, if there is one.
     fn remote_owner(&self) -> Option<OwnerStatus> {
         let routes = self.server.routes.load();
-        let link = routes.common_owner(&self.asks)?;
+        let link = routes.common_owner(&self.requests)?;
         Some(OwnerStatus {
             owner: link.peer().clone(),
             is_usable: link.is_usable(),
@@ -240,7 +240,7 @@ impl DeferredCheck {
             has_copy: self
                 .server
                 .local
-                .cause_as_standby(&routes, &self.asks)
+                .cause_as_standby(&routes, &self.requests)
                 .is_none(),
         })
     }
@@ -279,9 +279,9 @@ impl DeferredCheck {
         }
     }
 
-    fn group(&self) -> AskGroup<'_> {
-        AskGroup {
-            asks: &self.asks,
+    fn group(&self) -> RequestGroup<'_> {
+        RequestGroup {
+            requests: &self.requests,
             tenants: &self.tenants,
             mode: self.mode,
             is_provisional: self.is_provisional,
@@ -328,7 +328,7 @@ impl DeferredCheck {
         // back all that a late reply has charged.
         let answer = self.decide_on_replica_or_fail(error);
         let charge_to_keep = None;
-        let charges = HandledCharges::new(self.asks.clone(), charge_to_keep);
+        let charges = HandledCharges::new(self.requests.clone(), charge_to_keep);
         link.roll_back_late_reply(number, link.request_id(number), Arc::new(charges));
         answer
     }
@@ -382,7 +382,9 @@ impl DeferredCheck {
 
     async fn receive(&self, link: &Link, sent: SentRequest) -> Result<Answer, RelayError> {
         match sent.response.await {
-            Ok(Response::Verdicts(_, decider, verdicts)) if verdicts.len() == self.asks.len() => {
+            Ok(Response::Verdicts(_, decider, verdicts))
+                if verdicts.len() == self.requests.len() =>
+            {
                 Ok(relayed_answer(link, sent.boot, decider, verdicts))
             }
             // The response does not match the request, so the peer is faulty.
@@ -403,7 +405,7 @@ impl DeferredCheck {
         if now >= self.deadline {
             return None;
         }
-        if self.server.local.slot_state(&self.asks) == SlotState::Held
+        if self.server.local.slot_state(&self.requests) == SlotState::Held
             && let Ok(answer) = self.decide_as_owner(now)
         {
             return Some(answer);
@@ -413,10 +415,10 @@ impl DeferredCheck {
         let decider = history.decide_as_standby(local, arrival, group, is_degraded, &mut verdicts);
         if is_degraded && decider.as_ref().is_ok_and(|decider| !decider.repeated) {
             // Without a cause of its own, the replica is marked because the owner has responded to the relay.
-            let cause = local.cause_as_standby(&self.server.routes.load(), &self.asks);
+            let cause = local.cause_as_standby(&self.server.routes.load(), &self.requests);
             local
                 .degradation
-                .count(now, cause.or(Some(Cause::OwnerRunning)), &self.asks);
+                .count(now, cause.or(Some(Cause::OwnerRunning)), &self.requests);
         }
         Some(decider.map_or(Answer::Failed(Reply::TooLate), |decider| {
             Answer::Verdicts(Some(decider), verdicts)

@@ -6,15 +6,16 @@
 use std::sync::{Arc, atomic::Ordering};
 
 use tollgate_cluster::{Adjustment, SlotState};
-use tollgate_limit::{Ask, LimitId, Nanos, NodeId, Tenant};
+use tollgate_limit::{CounterRequest, LimitId, Nanos, NodeId, Tenant};
 use tollgate_wire::{
     CodecError, frame,
     frame::Frame,
     identity::Phase,
     limit_ids,
     peer::{
-        Amend, CheckHead, Hello, Inspection, MemberStatus, PeerAsk, Reply, Request, StateMessage,
-        is_unknown_request, put_reply, read_ask, read_request, reset_notice, shape_number,
+        Amend, CheckHead, Hello, Inspection, MemberStatus, PeerRequest, Reply, Request,
+        StateMessage, is_unknown_request, put_reply, read_peer_request, read_request, reset_notice,
+        shape_number,
         sharing::{self, SharingRequest},
         throttled,
     },
@@ -47,7 +48,7 @@ pub(super) struct Stream {
     fresh_at: Nanos,
     shapes: Shapes,
     /// The limits of the current check. The buffer is reused.
-    asks: Vec<Ask>,
+    requests: Vec<CounterRequest>,
 }
 
 /// What the stream carries from here on.
@@ -112,7 +113,7 @@ impl Stream {
             has_counted: false,
             fresh_at: now,
             shapes: Shapes::default(),
-            asks: Vec::new(),
+            requests: Vec::new(),
         }
     }
 
@@ -225,8 +226,8 @@ impl Stream {
                 self.has_counted |= matches!(reply, Reply::Done);
                 write_reply(out, id, &reply)?;
             }
-            Request::Read(ask) => {
-                let reply = read_counter(batch, self.shapes.resolve(&ask)?);
+            Request::Read(request) => {
+                let reply = read_counter(batch, self.shapes.resolve(&request)?);
                 write_reply(out, id, &reply)?;
             }
             Request::Ping => write_reply(out, id, &pong(server))?,
@@ -241,7 +242,7 @@ impl Stream {
         Ok(StreamKind::Requests)
     }
 
-    /// The body of `frame` starts at the asks.
+    /// The body of `frame` starts at the requests.
     #[inline]
     fn handle_check(
         &mut self,
@@ -252,11 +253,11 @@ impl Stream {
         out: &mut Vec<u8>,
     ) -> Result<(), RequestError> {
         self.has_counted |= !batch.is_late;
-        self.read_asks(head.asks, frame.body)?;
+        self.read_peer_requests(head.requests, frame.body)?;
         let check = IncomingCheck {
             frame_id: frame.id,
             head,
-            asks: &self.asks,
+            requests: &self.requests,
             tenants,
         };
         Ok(self.checks.handle(batch, check, out)?)
@@ -274,7 +275,7 @@ impl Stream {
         match request {
             SharingRequest::Tenants(tenants) => {
                 if let Request::Check(head) = read_request(&mut frame.body)?
-                    && usize::from(head.asks) == tenants.len()
+                    && usize::from(head.requests) == tenants.len()
                 {
                     return self.handle_check(batch, frame, &head, tenants, out);
                 }
@@ -337,12 +338,12 @@ impl Stream {
         }
     }
 
-    fn read_asks(&mut self, count: u8, mut body: &[u8]) -> Result<(), RequestError> {
-        self.asks.clear();
+    fn read_peer_requests(&mut self, count: u8, mut body: &[u8]) -> Result<(), RequestError> {
+        self.requests.clear();
         for _ in 0..count {
-            let ask = read_ask(&mut body)?;
-            let ask = self.shapes.resolve(&ask)?;
-            self.asks.push(ask);
+            let request = read_peer_request(&mut body)?;
+            let request = self.shapes.resolve(&request)?;
+            self.requests.push(request);
         }
         if body.is_empty() {
             Ok(())
@@ -354,7 +355,7 @@ impl Stream {
     /// Applies a refund, rollback or other later change to a counter. The wire calls such an adjustment `Amend`.
     fn handle_adjustment(&self, batch: Batch<'_>, amend: &Amend) -> Result<Reply, RequestError> {
         let adjustment = Adjustment {
-            ask: self.shapes.resolve(&amend.ask)?,
+            request: self.shapes.resolve(&amend.request)?,
             change: amend.change,
         };
         let arrival = batch.arrival(amend.sequence);
@@ -387,23 +388,23 @@ impl Shapes {
         Ok(())
     }
 
-    fn resolve(&self, ask: &PeerAsk) -> Result<Ask, RequestError> {
-        let rule = self.rules.get(usize::from(ask.shape));
+    fn resolve(&self, request: &PeerRequest) -> Result<CounterRequest, RequestError> {
+        let rule = self.rules.get(usize::from(request.shape));
         let rule =
-            *rule.ok_or_else(|| StreamError::Malformed(format!("no shape {}", ask.shape)))?;
+            *rule.ok_or_else(|| StreamError::Malformed(format!("no shape {}", request.shape)))?;
         let Shape { rule, limit } = rule.ok_or(RequestError::Unsupported("rule"))?;
-        Ok(Ask {
-            key: ask.key().with_limit(limit),
+        Ok(CounterRequest {
+            key: request.key().with_limit(limit),
             rule,
-            cost: ask.cost()?,
+            cost: request.cost()?,
         })
     }
 }
 
-fn read_counter(Batch { server, now, .. }: Batch<'_>, ask: Ask) -> Reply {
-    match server.local.slot_state(&[ask]) {
+fn read_counter(Batch { server, now, .. }: Batch<'_>, request: CounterRequest) -> Reply {
+    match server.local.slot_state(&[request]) {
         SlotState::Held | SlotState::Overdue => {
-            Reply::Counter(server.local.store.read(now, ask.key, &ask.rule))
+            Reply::Counter(server.local.store.read(now, request.key, &request.rule))
         }
         SlotState::Awaiting | SlotState::HandedOff(_) | SlotState::NotHeld => server.not_owner(),
     }

@@ -4,15 +4,15 @@ use std::{sync::Arc, time::Duration};
 
 use quinn::Connection;
 use tollgate_limit::{
-    Algorithm, Ask, Change, Cost, DecidedBy, Fallback, KeyHash, Mode, Nanos, Rule, SlidingWindow,
-    Window,
+    Algorithm, Change, Cost, CounterRequest, DecidedBy, Fallback, KeyHash, Mode, Nanos, Rule,
+    SlidingWindow, Window,
 };
 use tollgate_wire::{
     frame::{self, HEADER_LENGTH, MAX_PEER_FRAME, split},
     identity::Phase,
     peer::{
-        Amend, CheckHead, Hello, PeerAsk, Reply, Request, Route, Verdicts, put_check, put_request,
-        read_reply, read_verdict,
+        Amend, CheckHead, Hello, PeerRequest, Reply, Request, Route, Verdicts, put_check,
+        put_request, read_reply, read_verdict,
     },
     version::PEER,
 };
@@ -110,18 +110,18 @@ fn raw(body: &[u8]) -> Vec<u8> {
     bytes
 }
 
-fn check(asks: u8, shape: u16, given: usize) -> Vec<u8> {
+fn check(requests: u8, shape: u16, given: usize) -> Vec<u8> {
     let head = CheckHead {
         budget_micros: 1000,
         mode: Mode::Consume,
         is_provisional: false,
-        asks,
+        requests,
         way: Route::Owner,
     };
-    let ask = PeerAsk::new(shape, KeyHash::from_halves(1, 2), Cost::ONE);
+    let request = PeerRequest::new(shape, KeyHash::from_halves(1, 2), Cost::ONE);
     let mut bytes = Vec::new();
-    let asks = std::iter::repeat_n(ask, given);
-    frame::put(&mut bytes, 7, |body| put_check(body, &head, asks)).unwrap();
+    let requests = std::iter::repeat_n(request, given);
+    frame::put(&mut bytes, 7, |body| put_check(body, &head, requests)).unwrap();
     bytes
 }
 
@@ -191,12 +191,12 @@ async fn an_unknown_version_and_a_foreign_key_get_error_replies() {
     let owner = &cluster.nodes[1];
     let mut unknown_version = request(&Request::Ping);
     unknown_version[HEADER_LENGTH - 9] = 99;
-    let ask = PeerAsk::new(0, key(owner, false), Cost::ONE);
+    let counter = PeerRequest::new(0, key(owner, false), Cost::ONE);
     let bytes = [
         request(&Request::Hello(hello(&cluster))),
         unknown_version,
         shape(),
-        request(&Request::Read(ask)),
+        request(&Request::Read(counter)),
     ];
     let replies = replies_to(&cluster, &bytes.concat(), 2).await;
     let placement = owner.view().placement.fingerprint();
@@ -261,19 +261,19 @@ fn routed_check(way: Route, number: u64, key: KeyHash) -> Vec<u8> {
         budget_micros: 5_000_000,
         mode: Mode::Consume,
         is_provisional: false,
-        asks: 1,
+        requests: 1,
         way,
     };
     let mut bytes = Vec::new();
-    let asks = [PeerAsk::new(0, key, Cost::ONE)];
-    frame::put(&mut bytes, number, |body| put_check(body, &head, asks)).unwrap();
+    let requests = [PeerRequest::new(0, key, Cost::ONE)];
+    frame::put(&mut bytes, number, |body| put_check(body, &head, requests)).unwrap();
     bytes
 }
 
 fn adjustment(sequence: u64, key: KeyHash, change: Change) -> Vec<u8> {
     request(&Request::Amend(Amend {
         sequence,
-        ask: PeerAsk::new(0, key, Cost::ONE),
+        request: PeerRequest::new(0, key, Cost::ONE),
         change,
     }))
 }
@@ -381,7 +381,7 @@ async fn inv_given_back_once_a_duplicate_rollback_is_applied_once() {
     let cluster = Cluster::start(2, Vec::new()).await;
     let owner = &cluster.nodes[1];
     let key = key(owner, true);
-    let charge = Ask {
+    let charge = CounterRequest {
         key,
         rule: rule(5),
         cost: Cost::ONE,

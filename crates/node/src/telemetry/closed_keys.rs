@@ -8,7 +8,8 @@ use std::{collections::BTreeMap, sync::Arc};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tollgate_limit::{
-    Ask, KeyHash, Limit, LimitCheck, Nanos, Outcome, Reason, RefusalCause, Rule, Tenant, Verdict,
+    CounterRequest, KeyHash, Limit, LimitCheck, Nanos, Outcome, Reason, RefusalCause, Rule, Tenant,
+    Verdict,
 };
 use tollgate_wire::peer::{
     health::{ClosedKey, Closure, KeyLabel, Settlement},
@@ -73,7 +74,7 @@ impl ClosedKeys {
     pub(crate) fn record_settlement(
         &self,
         now: Nanos,
-        excess: &Ask,
+        excess: &CounterRequest,
         tenant: Tenant,
         verdict: &Verdict,
     ) {
@@ -97,7 +98,7 @@ impl ClosedKeys {
             self.update_pause(refusal.key, name, end, |_| ());
         } else if refusal.tenant.is_some() && wait > refusal.rule.window().span() {
             // The wait may be that of a large cost, so the debt is not reported before the bucket has been read.
-            self.update_debt(&refusal.ask(), now, |debt| {
+            self.update_debt(&refusal.request(), now, |debt| {
                 debt.name.get_or_insert_with(name);
             });
         }
@@ -140,7 +141,7 @@ impl ClosedKeys {
         self.entry(&mut self.pauses.lock(), key, new).map(update)
     }
 
-    fn update_debt(&self, bucket: &Ask, end: Nanos, update: impl FnOnce(&mut Debt)) {
+    fn update_debt(&self, bucket: &CounterRequest, end: Nanos, update: impl FnOnce(&mut Debt)) {
         let new = || Debt {
             name: None,
             rule: bucket.rule,

@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tollgate_cluster::report::{HotKey, HotReport};
 use tollgate_limit::{
-    DecidedCheck, DirectCounter, KeyHash, Limit, LimitCheck, Nanos, Question, SpaceSaving, Tracked,
+    CheckRequest, Decision, DirectCounter, KeyHash, Limit, LimitCheck, Nanos, SpaceSaving, Tracked,
 };
 use tollgate_wire::peer::{KeyCounts, PeriodReport, RefusedKey, TrafficReport};
 
@@ -119,12 +119,12 @@ impl Default for HotKeys {
 impl Sample {
     /// Builds a key's name only if `known_name` has none that still fits.
     fn new(
-        question: &Question<'_>,
+        request: &CheckRequest<'_>,
         applied: &[LimitCheck],
         weight: u64,
         known_name: impl Fn(&LimitCheck) -> Option<Arc<KeyName>>,
     ) -> Box<Self> {
-        let attributes = question.subject.attributes();
+        let attributes = request.subject.attributes();
         let aliased_key = |check: &LimitCheck| {
             let alias = check.limit.alias_of(attributes)?;
             Some(AliasedKey {
@@ -146,8 +146,8 @@ impl Sample {
     }
 
     /// Names the keys of a check that represents no traffic, in case one is banned.
-    pub(crate) fn only_for_bans(question: &Question<'_>, applied: &[LimitCheck]) -> Box<Self> {
-        Self::new(question, applied, 0, |_| None)
+    pub(crate) fn only_for_bans(request: &CheckRequest<'_>, applied: &[LimitCheck]) -> Box<Self> {
+        Self::new(request, applied, 0, |_| None)
     }
 }
 
@@ -156,11 +156,11 @@ impl HotKeys {
     pub(crate) fn sample(
         &self,
         number: u64,
-        question: &Question<'_>,
+        request: &CheckRequest<'_>,
         applied: &[LimitCheck],
     ) -> Option<Box<Sample>> {
         let weight = self.weight_if_sampled(number)?;
-        Some(Sample::new(question, applied, weight, |check| {
+        Some(Sample::new(request, applied, weight, |check| {
             self.known_name(check)
         }))
     }
@@ -201,7 +201,7 @@ impl HotKeys {
         &self,
         now: Nanos,
         sample: Sample,
-        decision: &DecidedCheck,
+        decision: &Decision,
         closed_keys: &ClosedKeys,
     ) {
         self.list_bans(now, &sample, decision);
@@ -264,12 +264,12 @@ impl HotKeys {
         }
     }
 
-    fn list_bans(&self, now: Nanos, sample: &Sample, decision: &DecidedCheck) {
+    fn list_bans(&self, now: Nanos, sample: &Sample, decision: &Decision) {
         // If a report exhausts a limit while its owner stalls, the ban starts later. A report has no weight.
         let is_ban_pending = |limit: &LimitCheck| {
             sample.weight == 0
                 && limit.limit.counts_responses()
-                && limit.ask().ban_after_report(&limit.verdict).is_some()
+                && limit.request().ban_after_report(&limit.verdict).is_some()
         };
         for limit in decision
             .limits
@@ -522,11 +522,11 @@ mod tests {
     use super::{PERIOD, RefusalKind, SAMPLES_PER_PERIOD};
     use crate::node::{
         Node,
-        tests::cluster::{Cluster, limit, question},
+        tests::cluster::{Cluster, limit, request},
     };
 
     fn check(node: &Arc<Node>, now: Nanos, user: &str) {
-        drop(node.check(now, &question(&[("user", user)])).unwrap());
+        drop(node.check(now, &request(&[("user", user)])).unwrap());
     }
 
     #[tokio::test]

@@ -8,7 +8,7 @@ use std::{
 };
 
 use tokio::sync::mpsc;
-use tollgate_limit::{DecidedBy, DecidedCheck, Nanos, TraceContext, Verdict};
+use tollgate_limit::{DecidedBy, Decision, Nanos, TraceContext, Verdict};
 
 use crate::clock::{Clock, TokioClock};
 
@@ -85,7 +85,7 @@ impl Spans {
     }
 
     /// Ends the entry node's span.
-    pub(crate) fn answered(&self, open: OpenSpan, decision: &DecidedCheck) {
+    pub(crate) fn answered(&self, open: OpenSpan, decision: &Decision) {
         let limits = decision.limits.iter();
         let limits = limits.map(|it| {
             let (policy, name) = (it.policy(), it.limit.name());

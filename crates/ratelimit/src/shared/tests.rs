@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use tokio::time;
-use tollgate_limit::{CheckId, DecidedCheck};
+use tollgate_limit::{CheckId, Decision};
 use tollgate_wire::{
     client::{self, Check, Fault, FaultKind, Request},
     frame,
@@ -185,7 +185,7 @@ async fn permits_that_no_caller_receives_are_released() {
             .unwrap()
     };
     let grant = |id, permit_id| {
-        let decision = DecidedCheck::new(
+        let decision = Decision::new(
             CheckId {
                 boot: 1,
                 number: id,

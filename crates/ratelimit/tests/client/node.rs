@@ -15,7 +15,7 @@ use rustls::{
 };
 use tokio::sync::{Notify, mpsc};
 use tollgate_limit::{
-    AlgorithmSpec, Amount, Ask, CheckId, Cost, DecidedCheck, Fallback, HashKey, KeyHash, Limit,
+    AlgorithmSpec, Amount, Ask, CheckId, Cost, Decision, Fallback, HashKey, KeyHash, Limit,
     LimitCheck, LimitSpec, Nanos, NodeId, Outcome, Reason, Verdict,
 };
 use tollgate_ratelimit::{Credentials, Fault};
@@ -287,7 +287,7 @@ fn put(out: &mut Vec<u8>, received: Received, outcome: Outcome, retry_after: Opt
 }
 
 fn put_limits(out: &mut Vec<u8>, received: Received, limits: Vec<LimitCheck>) {
-    let decision = DecidedCheck::new(
+    let decision = Decision::new(
         CheckId {
             boot: 1,
             number: received.number(),

@@ -8,10 +8,10 @@ use tollgate_api::{ClusterEvents, PauseTarget};
 use tollgate_config::{ConfigError, PolicyFile};
 use tollgate_events::{CONFIRMATION_DELAY, Events, recent};
 use tollgate_limit::{
-    Attributes, DecidedCheck, Limit, LimitCheck, MeteredCheck, Mode, Nanos, Outcome, Policies,
-    Question, Reason, Subject,
+    Attributes, CheckRequest, Decision, Limit, LimitCheck, MeteredCheck, Mode, Nanos, Outcome,
+    Policies, Reason, Subject,
 };
-use tollgate_limit::{DecidedCheck, NowOrLater, text::format_time};
+use tollgate_limit::{Decision, NowOrLater, text::format_time};
 use tollgate_node::{Clock as _, Node};
 use tollgate_wire::identity::Phase;
 use tracing::info;
@@ -47,11 +47,11 @@ impl NodeAdapter {
         &self,
         events: &Arc<Events>,
         now: Nanos,
-        question: &Question<'_>,
+        request: &CheckRequest<'_>,
 
-        mut checked: NowOrLater<DecidedCheck>,
-    ) -> NowOrLater<DecidedCheck> {
-        let Question {
+        mut checked: NowOrLater<Decision>,
+    ) -> NowOrLater<Decision> {
+        let CheckRequest {
             subject:
                 Subject::Policy {
                     name,
@@ -60,11 +60,11 @@ impl NodeAdapter {
             cost,
             call,
             ..
-        } = *question
+        } = *request
         else {
             return checked;
         };
-        if question.mode == Mode::Peek || !call.asks_admission() {
+        if request.mode == Mode::Peek || !call.asks_admission() {
             return checked;
         }
         let unix = Nanos::from_millis(self.node.clock().unix_millis(now));
@@ -165,7 +165,7 @@ fn record(
     events: &Arc<Events>,
     policy: &str,
     check: &MeteredCheck<'_, '_>,
-    decision: &mut DecidedCheck,
+    decision: &mut Decision,
 ) {
     events.observe(check, decision, |estimate| {
         confirm(

@@ -10,8 +10,8 @@ use std::{
 use tollgate_api::{ClusterWarning, WarningKind};
 use tollgate_config::{PolicySettings, Settings};
 use tollgate_limit::{
-    Action, Counted, DecidedBy, Duty, Ending, Limit, Policies, Question, Receipt, Repeated, Rule,
-    Subject,
+    Action, CheckRequest, Counted, DecidedBy, Duty, Ending, Limit, Policies, Receipt, Repeated,
+    Rule, Subject,
 };
 use tollgate_node::Node;
 use tollgate_wire::peer::health::{HealthReport, MissedDuty};
@@ -62,8 +62,8 @@ pub(crate) fn record_action(node: &Node, receipt: &Receipt, action: &Action) {
 }
 
 /// Records a refund without a receipt, with which an application behind a proxy can take back a success.
-pub(crate) fn record_refund(node: &Node, question: &Question<'_>) {
-    if let Subject::Policy { name, attributes } = &question.subject
+pub(crate) fn record_refund(node: &Node, request: &CheckRequest<'_>) {
+    if let Subject::Policy { name, attributes } = &request.subject
         && let Some(policy) = node.policies().policy(name)
     {
         for limit in policy.limits() {

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use tollgate_limit::{
-    AlgorithmSpec, Amount, AttributeError, Attributes, CallKind, CheckError, ConditionSpec, Cost,
-    DecidedCheck, LimitSpec, Mode, Nanos, Question, Receipt, Subject,
+    AlgorithmSpec, Amount, AttributeError, Attributes, Call, CheckError, CheckRequest,
+    ConditionSpec, Cost, Decision, LimitSpec, Mode, Nanos, Receipt, Subject,
 };
 use tollgate_node::{Clock as _, Node};
 
@@ -77,33 +77,29 @@ pub fn attributes<'a>(values: Values<'a>) -> Result<Attributes<'a>, AttributeErr
 ///
 /// # Errors
 /// [`AttributeError`].
-pub fn question(
-    call: CallKind,
+pub fn request(
+    call: Call,
     values: Values<'_>,
     cost: Cost,
-) -> Result<Question<'_>, AttributeError> {
+) -> Result<CheckRequest<'_>, AttributeError> {
     let subject = Subject::Policy {
         name: POLICY,
         attributes: attributes(values)?,
     };
-    Ok(Question::new(subject, call, cost, Mode::Consume))
+    Ok(CheckRequest::new(subject, call, cost, Mode::Consume))
 }
 
 /// Sends a check and waits for the decision.
 ///
 /// # Errors
 /// [`CheckError`] if the scenario built an invalid check.
-pub async fn ask(
-    node: &Arc<Node>,
-    values: Values<'_>,
-    cost: Cost,
-) -> Result<DecidedCheck, CheckError> {
-    let checked = node.check(node.now(), &question(CallKind::Check, values, cost)?)?;
+pub async fn ask(node: &Arc<Node>, values: Values<'_>, cost: Cost) -> Result<Decision, CheckError> {
+    let checked = node.check(node.now(), &request(Call::Check, values, cost)?)?;
     Ok(checked.resolve().await)
 }
 
 /// The receipt of a decision, which any node accepts.
 #[must_use]
-pub fn receipt(entry: &Arc<Node>, decision: &DecidedCheck) -> Receipt {
+pub fn receipt(entry: &Arc<Node>, decision: &Decision) -> Receipt {
     Receipt::of(decision, entry.clock().unix_seconds(entry.now()))
 }

@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use tollgate_limit::{Action, ActionError, ActualCosts, CallKind, Cost, Nanos, Receipt};
+use tollgate_limit::{Action, ActionError, ActualCosts, Call, Cost, Nanos, Receipt};
 use tollgate_node::Node;
 
 use super::{Rig, ask};
@@ -160,17 +160,17 @@ impl Reservation {
             })
         };
         let (call, units, action, actual) = match key % 3 {
-            _ if limit == "permit" => (CallKind::Acquire, 1, Action::Release, 0),
-            0 => (CallKind::Check, RESERVED, Action::Refund, 0),
-            1 => (CallKind::Check, RESERVED, settle(3), 3),
-            _ => (CallKind::Check, RESERVED, settle(12), 12),
+            _ if limit == "permit" => (Call::Acquire, 1, Action::Release, 0),
+            0 => (Call::Check, RESERVED, Action::Refund, 0),
+            1 => (Call::Check, RESERVED, settle(3), 3),
+            _ => (Call::Check, RESERVED, settle(12), 12),
         };
         // Every other key also has a charge that stays, which reveals a refund that is applied twice.
         let (earlier_charges, mut receipt) = (key % 2, None);
         for _ in 0..=earlier_charges {
             let values = [(&*limit, &*value)];
-            let question = ask::question(call, &values, Cost::new(units).ok()?).ok()?;
-            let decision = node.check(node.now(), &question).ok()?.resolve().await;
+            let request = ask::request(call, &values, Cost::new(units).ok()?).ok()?;
+            let decision = node.check(node.now(), &request).ok()?.resolve().await;
             receipt = Some(ask::receipt(node, &decision));
         }
         Some(Self {

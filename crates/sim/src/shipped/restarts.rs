@@ -19,7 +19,7 @@ use rand::{
     seq::{IndexedRandom as _, SliceRandom as _},
 };
 use tokio::time::sleep;
-use tollgate_limit::{CallKind, CheckError, Cost, DecidedBy, DecidedCheck, Nanos};
+use tollgate_limit::{Call, CheckError, Cost, DecidedBy, Decision, Nanos};
 use tollgate_node::{Node, Persistence, Timeouts};
 
 use super::{FORM_TIMEOUT, SETTLE, count};
@@ -104,15 +104,15 @@ pub(super) async fn scenario(simulation: &Simulation, report: Report) -> Result<
     Ok(run.report.into_inner())
 }
 
-async fn charge(node: &Arc<Node>, limit: &str, value: &str) -> Result<DecidedCheck, CheckError> {
+async fn charge(node: &Arc<Node>, limit: &str, value: &str) -> Result<Decision, CheckError> {
     let call = if limit == "permit" {
-        CallKind::Acquire
+        Call::Acquire
     } else {
-        CallKind::Check
+        Call::Check
     };
     let checked = node.check(
         node.now(),
-        &ask::question(call, &[(limit, value)], Cost::ONE)?,
+        &ask::request(call, &[(limit, value)], Cost::ONE)?,
     )?;
     Ok(checked.resolve().await)
 }

@@ -4,8 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::sleep;
 use tollgate_limit::{
-    Action, ActionError, ActualCosts, AlgorithmSpec, AmendedLimit, Attributes, CallKind, Cost,
-    DecidedCheck, KeyHash, Mode, Nanos, Question, Receipt, Rule, Subject, Verdict,
+    Action, ActionError, ActualCosts, AlgorithmSpec, AmendedLimit, Attributes, Call, CheckRequest,
+    Cost, Decision, KeyHash, Mode, Nanos, Receipt, Rule, Subject, Verdict,
 };
 use tollgate_node::{CounterUnreachable, Node};
 
@@ -26,7 +26,7 @@ pub(crate) fn cost(units: u64) -> Cost {
     Cost::new(units).unwrap()
 }
 
-fn question(call: CallKind, values: Values<'_>, units: u64) -> Question<'_> {
+fn request(call: Call, values: Values<'_>, units: u64) -> CheckRequest<'_> {
     let mut attributes = Attributes::new();
     for (name, value) in values {
         attributes.insert(*name, *value).unwrap();
@@ -35,24 +35,24 @@ fn question(call: CallKind, values: Values<'_>, units: u64) -> Question<'_> {
         name: POLICY,
         attributes,
     };
-    Question::new(subject, call, cost(units), Mode::Consume)
+    CheckRequest::new(subject, call, cost(units), Mode::Consume)
 }
 
 /// Sends a check of this cost.
-pub(crate) async fn ask(node: &Arc<Node>, values: Values<'_>, units: u64) -> DecidedCheck {
-    let checked = node.check(node.now(), &question(CallKind::Check, values, units));
+pub(crate) async fn ask(node: &Arc<Node>, values: Values<'_>, units: u64) -> Decision {
+    let checked = node.check(node.now(), &request(Call::Check, values, units));
     checked.unwrap().resolve().await
 }
 
 /// Reserves an estimate.
-pub(crate) async fn reserve(node: &Arc<Node>, values: Values<'_>, units: u64) -> DecidedCheck {
-    let checked = node.check(node.now(), &question(CallKind::Reserve, values, units));
+pub(crate) async fn reserve(node: &Arc<Node>, values: Values<'_>, units: u64) -> Decision {
+    let checked = node.check(node.now(), &request(Call::Reserve, values, units));
     checked.unwrap().resolve().await
 }
 
 /// Sends a check that also acquires permits.
-pub(crate) async fn acquire(node: &Arc<Node>, values: Values<'_>) -> DecidedCheck {
-    let checked = node.check(node.now(), &question(CallKind::Acquire, values, 1));
+pub(crate) async fn acquire(node: &Arc<Node>, values: Values<'_>) -> Decision {
+    let checked = node.check(node.now(), &request(Call::Acquire, values, 1));
     checked.unwrap().resolve().await
 }
 
@@ -72,8 +72,8 @@ pub(crate) fn settling(units: u64) -> Action {
 
 /// Refunds this cost without a receipt.
 pub(crate) async fn refund(node: &Arc<Node>, values: Values<'_>, units: u64) -> ActionResult {
-    let question = question(CallKind::Refund, values, units);
-    let refund = Arc::clone(node).refund(node.now(), &question);
+    let request = request(Call::Refund, values, units);
+    let refund = Arc::clone(node).refund(node.now(), &request);
     refund.unwrap().await
 }
 

@@ -4,8 +4,8 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use tokio::time::{sleep, timeout};
 use tollgate_limit::{
-    AlgorithmSpec, Amount, Attributes, CallKind, CallerTimeout, Cost, DecidedCheck, Fallback,
-    LimitSpec, Mode, Nanos, Question, Subject,
+    AlgorithmSpec, Amount, Attributes, Call, CallerTimeout, CheckRequest, Cost, Decision, Fallback,
+    LimitSpec, Mode, Nanos, Subject,
 };
 use tollgate_node::{CounterReading, Node, Timeouts};
 use tollgate_sim::{
@@ -131,23 +131,19 @@ impl Cluster {
 }
 
 /// Sends a check of one unit.
-pub(crate) async fn check(node: &Arc<Node>, key: &str) -> DecidedCheck {
+pub(crate) async fn check(node: &Arc<Node>, key: &str) -> Decision {
     check_with(node, key, CallerTimeout::Patient).await
 }
 
 /// Like `check`, with this kind of timeout.
-pub(crate) async fn check_with(
-    node: &Arc<Node>,
-    key: &str,
-    timeout: CallerTimeout,
-) -> DecidedCheck {
+pub(crate) async fn check_with(node: &Arc<Node>, key: &str, timeout: CallerTimeout) -> Decision {
     let subject = Subject::Policy {
         name: POLICY,
         attributes: attributes(key),
     };
-    let mut question = Question::new(subject, CallKind::Check, Cost::ONE, Mode::Consume);
-    question.caller_timeout = timeout;
-    node.check(node.now(), &question).unwrap().resolve().await
+    let mut request = CheckRequest::new(subject, Call::Check, Cost::ONE, Mode::Consume);
+    request.caller_timeout = timeout;
+    node.check(node.now(), &request).unwrap().resolve().await
 }
 
 /// Waits in virtual time until a condition holds.

@@ -4,8 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::sleep;
 use tollgate_limit::{
-    Action, AlgorithmSpec, BanSpec, Counted, DecidedCheck, Ending, Fallback, LimitSpec, Nanos,
-    NodeId, Outcome, Reason,
+    Action, AlgorithmSpec, BanSpec, Counted, Decision, Ending, Fallback, LimitSpec, Nanos, NodeId,
+    Outcome, Reason,
 };
 use tollgate_node::{Node, Timeouts};
 use tollgate_sim::{
@@ -79,7 +79,7 @@ impl Key {
         limits.iter().copied().flat_map(of_limit).collect()
     }
 
-    async fn ask(&self, node: &Arc<Node>, units: u64) -> DecidedCheck {
+    async fn ask(&self, node: &Arc<Node>, units: u64) -> Decision {
         ask(node, &[(self.limit, &self.value)], units).await
     }
 

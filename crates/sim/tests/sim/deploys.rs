@@ -4,7 +4,7 @@ use std::{cell::Cell, collections::BTreeSet, time::Duration};
 
 use tokio::{task::JoinSet, time::sleep};
 use tollgate_cluster::ForgetError;
-use tollgate_limit::{DecidedCheck, NodeId};
+use tollgate_limit::{Decision, NodeId};
 use tollgate_node::Timeouts;
 use tollgate_sim::{
     LinkConditions, Simulation,
@@ -44,7 +44,7 @@ fn with_pods(replicas: usize, zones: u8, scenario: impl AsyncFnOnce(&Rig, Deploy
 }
 
 /// One check of every key.
-async fn check_all(rig: &Rig, entry: Seat) -> Vec<DecidedCheck> {
+async fn check_all(rig: &Rig, entry: Seat) -> Vec<Decision> {
     let (node, mut decisions) = (rig.node(entry).unwrap(), Vec::new());
     for key in 0..KEYS {
         decisions.push(ask(&node, &[("user", &key.to_string())], 1).await);
@@ -54,7 +54,7 @@ async fn check_all(rig: &Rig, entry: Seat) -> Vec<DecidedCheck> {
 
 async fn assert_counts(rig: &Rig, entry: Seat, used: u64) {
     let decisions = check_all(rig, entry).await;
-    let seen = |it: &DecidedCheck| (it.limits[0].verdict.used, it.is_degraded());
+    let seen = |it: &Decision| (it.limits[0].verdict.used, it.is_degraded());
     let seen: BTreeSet<_> = decisions.iter().map(seen).collect();
     assert_eq!(seen, [(used, false)].into(), "at {entry}");
 }
@@ -226,7 +226,7 @@ fn groups_that_started_apart_merge_and_add_up_their_counts() {
                     check_all(rig, entry)
                         .await
                         .iter()
-                        .all(DecidedCheck::is_degraded)
+                        .all(Decision::is_degraded)
                 );
             }
             assert!(warnings(rig, Seat(1)).contains("never responded: 10.0.0.3:7601"));
@@ -350,7 +350,7 @@ fn keys_that_lost_both_copies_are_marked_on_every_node() {
         deployment.roll_by_quarters().await.unwrap();
         for seat in deployment.pods() {
             let decisions = check_all(rig, seat).await;
-            let marked: Vec<_> = decisions.iter().map(DecidedCheck::is_degraded).collect();
+            let marked: Vec<_> = decisions.iter().map(Decision::is_degraded).collect();
             assert_eq!(marked, lost, "at {seat}");
             assert!(warnings(rig, seat).contains("lost every copy"));
         }
@@ -513,7 +513,7 @@ fn a_clone_is_refused_until_the_original_stops() {
             check_all(rig, Seat(4))
                 .await
                 .iter()
-                .all(DecidedCheck::is_degraded)
+                .all(Decision::is_degraded)
         );
         assert_counts(rig, Seat(3), 2).await;
         rig.leave(Seat(3)).await;

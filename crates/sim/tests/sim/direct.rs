@@ -61,12 +61,12 @@ fn run(counter: DirectCounter<'_>, scenario: impl AsyncFnOnce(&Cluster, Roles)) 
 }
 
 async fn one(node: &Node, operation: CounterOperation<'_>) -> CounterState {
-    states(node.count(&[operation], None)).await[0]
+    node.count(&[operation], None).resolve().await[0]
 }
 
 /// Whether each operation was over the limit, and what was used after it.
 async fn batch(node: &Node, operations: &[CounterOperation<'_>]) -> Vec<(bool, u64)> {
-    let states = states(node.count(operations, None)).await;
+    let states = node.count(operations, None).resolve().await;
     states.iter().map(|it| (it.is_over, it.used)).collect()
 }
 
@@ -239,7 +239,10 @@ fn the_fallback_answers_within_the_timeout_and_its_debt_is_counted_once() {
                 network.block(seat(peer).address(), seat(&entry).address());
             }
             let start = network.now();
-            let state = states(entry.count(&[counter.charge(3)], Some(timeout))).await[0];
+            let state = entry
+                .count(&[counter.charge(3)], Some(timeout))
+                .resolve()
+                .await[0];
             // Timers round up to a millisecond.
             assert!(network.now() <= start + timeout + Duration::from_millis(1));
             assert_eq!(
@@ -395,12 +398,12 @@ fn every_operation_in_a_minority_is_degraded() {
     let counter = window(5, HOUR);
     run(counter, async |cluster, Roles { owner, .. }| {
         let operations = [counter.charge(2), counter.refund(1), counter.charge(0)];
-        let healthy = states(owner.count(&operations, None)).await;
+        let healthy = owner.count(&operations, None).resolve().await;
         assert!(healthy.iter().all(|state| !state.degraded), "{healthy:?}");
         sleep(30 * SECOND).await;
         cluster.rig.suspend(seat(&owner));
         sleep(10 * SECOND).await;
-        let isolated = states(owner.count(&operations, None)).await;
+        let isolated = owner.count(&operations, None).resolve().await;
         assert!(isolated.iter().all(|state| state.degraded), "{isolated:?}");
     });
 }

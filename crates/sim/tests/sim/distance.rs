@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::{task::JoinSet, time::sleep};
 use tollgate_cluster::report::TimeoutAdvice;
-use tollgate_limit::{CallerTimeout, DecidedBy, DecidedCheck};
+use tollgate_limit::{CallerTimeout, DecidedBy, Decision};
 use tollgate_node::{Node, Timeouts};
 use tollgate_sim::{LinkConditions, Simulation, rig::Seat};
 
@@ -45,7 +45,7 @@ impl Tally {
         let results = checks.join_all().await;
         let decisions = || results.iter().map(|(decision, _)| decision);
         let admitted = || decisions().filter(|decision| decision.is_allowed());
-        let has_failed_over = |decision: &DecidedCheck| {
+        let has_failed_over = |decision: &Decision| {
             !matches!(
                 decision.limits[0].decider.reported(),
                 DecidedBy::Owner | DecidedBy::Cached
@@ -64,18 +64,14 @@ impl Tally {
     }
 }
 
-async fn timed_check(
-    node: &Arc<Node>,
-    key: &str,
-    timeout: CallerTimeout,
-) -> (DecidedCheck, Duration) {
+async fn timed_check(node: &Arc<Node>, key: &str, timeout: CallerTimeout) -> (Decision, Duration) {
     let start = node.now();
     let decision = check_with(node, key, timeout).await;
     (decision, node.now().saturating_sub(start).into())
 }
 
 /// Checks keys of every owner at once.
-async fn check_many_keys(node: &Arc<Node>) -> Vec<DecidedCheck> {
+async fn check_many_keys(node: &Arc<Node>) -> Vec<Decision> {
     let checks = (0..50).map(|number| {
         let node = Arc::clone(node);
         async move { check(&node, &format!("k{number}")).await }

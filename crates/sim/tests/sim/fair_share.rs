@@ -14,16 +14,16 @@ use std::{ops::Range, sync::Arc, time::Duration};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::time::sleep;
 use tollgate_limit::{
-    ActionError, AlgorithmSpec, Amount, CallKind, DecidedBy, Limit, Nanos, Policies, RefusalCause,
+    ActionError, AlgorithmSpec, Amount, Call, DecidedBy, Limit, Nanos, Policies, RefusalCause,
     TierNumber, TierTable,
 };
 use tollgate_node::Timeouts;
 use tollgate_sim::{
     Simulation,
-    rig::{POLICY, Rig, Seat, Settings, ask::question},
+    rig::{POLICY, Rig, Seat, Settings, ask::request},
 };
 
-use self::load::{Call, Group, Log, group, mean_cost};
+use self::load::{Group, Log, ModelCall, group, mean_cost};
 use crate::{
     asking::{HOUR, ask, cost, limit, receipt, refund, settling, used_in, window},
     fleet::PATIENCE,
@@ -55,7 +55,7 @@ impl Bucket {
     }
 
     /// The bucket for as many checks, at the mean cost of `calls`.
-    fn scaled_to(self, calls: &[Call]) -> Self {
+    fn scaled_to(self, calls: &[ModelCall]) -> Self {
         let mean = mean_cost(calls) as u64;
         Self {
             per_minute: self.per_minute * mean,
@@ -142,7 +142,7 @@ fn mixed() -> [Group; 4] {
 }
 
 /// The context and generated tokens of a model's calls, from the CSV file `TOLLGATE_LLM_TOKENS` or else the excerpt.
-fn llm_calls(estimate: fn(u64, u64) -> u64) -> Arc<[Call]> {
+fn llm_calls(estimate: fn(u64, u64) -> u64) -> Arc<[ModelCall]> {
     let excerpt = concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/../../../../tests/data/llm-tokens-excerpt.csv"
@@ -154,7 +154,7 @@ fn llm_calls(estimate: fn(u64, u64) -> u64) -> Arc<[Call]> {
     let calls = text.lines().skip(1).map(|line| {
         let [context, generated] =
             [1, 2].map(|column| line.split(',').nth(column).unwrap().parse().unwrap());
-        Call {
+        ModelCall {
             estimate: estimate(context, generated),
             actual: context + generated,
         }
@@ -162,7 +162,7 @@ fn llm_calls(estimate: fn(u64, u64) -> u64) -> Arc<[Call]> {
     calls.collect()
 }
 
-fn with_calls(calls: &[Call], group: &Group) -> Group {
+fn with_calls(calls: &[ModelCall], group: &Group) -> Group {
     Group {
         calls: calls.into(),
         ..group.clone()
@@ -478,9 +478,9 @@ fn a_ttl_lets_a_long_call_settle_once() {
         let values = of("a");
         let mut reserved = Vec::new();
         for ttl in [None, Some(400_000), Some(400_000), Some(400_000)] {
-            let mut question = question(CallKind::Check, &values, cost(50)).unwrap();
-            question.receipt_ttl = ttl.map(Nanos::from_millis);
-            let checked = entry.check(entry.now(), &question);
+            let mut request = request(Call::Check, &values, cost(50)).unwrap();
+            request.receipt_ttl = ttl.map(Nanos::from_millis);
+            let checked = entry.check(entry.now(), &request);
             let decision = checked.unwrap().resolve().await;
             reserved.push(receipt(&entry, &decision));
         }

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use tokio::{task::JoinSet, time::sleep};
-use tollgate_limit::{DecidedBy, DecidedCheck, Fallback};
+use tollgate_limit::{DecidedBy, Decision, Fallback};
 use tollgate_node::Timeouts;
 use tollgate_sim::{LinkConditions, Simulation, rig::Seat};
 
@@ -154,7 +154,7 @@ fn assert_relayed_checks_count_once(delay_ms: u64) {
         let checks = async {
             sleep(Duration::from_millis(100)).await;
             (2..=3).for_each(|from| delay(from, 4, delay_ms));
-            assert!(check_all().await.iter().all(DecidedCheck::is_allowed));
+            assert!(check_all().await.iter().all(Decision::is_allowed));
             sleep(Duration::from_millis(delay_ms)).await;
             rig.network().reset_links();
         };

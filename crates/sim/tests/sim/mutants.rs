@@ -6,7 +6,7 @@ use std::{fmt::Debug, sync::Arc, time::Duration};
 use tokio::time::{advance, sleep};
 use tollgate_cluster::sabotage::{self, NodeMutant, Sabotage};
 use tollgate_limit::{
-    Action, BanSpec, Counted, DecidedBy, DecidedCheck, Ending, Fallback, LimitSpec, NodeId, SlotId,
+    Action, BanSpec, Counted, DecidedBy, Decision, Ending, Fallback, LimitSpec, NodeId, SlotId,
 };
 use tollgate_node::{Node, Timeouts};
 use tollgate_sim::{
@@ -94,7 +94,7 @@ impl Fixture {
         self.rig.node(seat).unwrap()
     }
 
-    async fn check(&self, seat: Seat, cost: u64) -> DecidedCheck {
+    async fn check(&self, seat: Seat, cost: u64) -> Decision {
         ask(&self.node(seat), &[("user", &self.user)], cost).await
     }
 
@@ -105,11 +105,11 @@ impl Fixture {
         assert!(!ask(&self.node(seat), &values, cost).await.is_allowed());
     }
 
-    async fn log_in(&self) -> DecidedCheck {
+    async fn log_in(&self) -> Decision {
         ask(&self.node(ENTRY), &[("login", &self.account)], 1).await
     }
 
-    async fn log_in_by_fallback(&self) -> DecidedCheck {
+    async fn log_in_by_fallback(&self) -> Decision {
         self.block(ENTRY, OWNER);
         self.block(ENTRY, STANDBY);
         let decision = self.log_in().await;
@@ -118,14 +118,14 @@ impl Fixture {
         decision
     }
 
-    async fn report_failure(&self, decision: &DecidedCheck) {
+    async fn report_failure(&self, decision: &Decision) {
         let (node, failure) = (self.node(ENTRY), Action::Report(Ending::Failure));
         act(&node, &receipt(&node, decision), failure)
             .await
             .unwrap();
     }
 
-    async fn refund(&self, seat: Seat, decision: &DecidedCheck) {
+    async fn refund(&self, seat: Seat, decision: &Decision) {
         let node = self.node(seat);
         act(&node, &receipt(&node, decision), Action::Refund)
             .await

@@ -10,7 +10,7 @@ use std::{collections::BTreeSet, ops::Range, sync::Arc, time::Duration};
 
 use tokio::{task::JoinSet, time::sleep};
 use tollgate_cluster::ForgetError;
-use tollgate_limit::{Action, DecidedBy, DecidedCheck, NodeId};
+use tollgate_limit::{Action, DecidedBy, Decision, NodeId};
 use tollgate_node::{Node, Timeouts};
 use tollgate_sim::{
     LinkConditions, Process, Simulation,
@@ -28,16 +28,16 @@ const SECOND: Duration = Duration::from_secs(1);
 /// The default check deadline, one between the stall that revokes tokens and the one that replaces a node, and one above both.
 const DEADLINES_MS: [u64; 3] = [50, 610, 2_000];
 
-async fn check(node: Arc<Node>, key: u64) -> DecidedCheck {
+async fn check(node: Arc<Node>, key: u64) -> Decision {
     ask(&node, &[("user", &key.to_string())], UNITS).await
 }
 
-async fn check_all(node: Arc<Node>, keys: Range<u64>) -> Vec<DecidedCheck> {
+async fn check_all(node: Arc<Node>, keys: Range<u64>) -> Vec<Decision> {
     let checks = keys.map(|key| check(Arc::clone(&node), key));
     checks.collect::<JoinSet<_>>().join_all().await
 }
 
-fn is_unmarked_admission(decision: &DecidedCheck) -> bool {
+fn is_unmarked_admission(decision: &Decision) -> bool {
     decision.is_allowed() && !decision.is_degraded()
 }
 
@@ -228,7 +228,7 @@ fn a_dead_seed_is_given_up_after_five_minutes_or_when_it_is_forgotten() {
                 check_all(node(rig, 2), 0..20)
                     .await
                     .iter()
-                    .all(DecidedCheck::is_degraded)
+                    .all(Decision::is_degraded)
             );
             if is_forgotten {
                 assert!(warnings(rig, Seat(1)).contains("`tollgate members forget 10.0.0.3`"));
@@ -335,7 +335,7 @@ fn a_slot_that_is_reopened_after_its_recipient_departs_is_marked() {
 }
 
 /// The nodes that have admitted one of these checks unmarked, as its owner.
-fn unmarked_owners(decisions: &[DecidedCheck]) -> BTreeSet<&NodeId> {
+fn unmarked_owners(decisions: &[Decision]) -> BTreeSet<&NodeId> {
     let unmarked = decisions
         .iter()
         .filter(|decision| is_unmarked_admission(decision));

@@ -6,7 +6,7 @@ use std::{io::ErrorKind, sync::Arc, time::Duration};
 
 use tokio::time::sleep;
 use tollgate_limit::{
-    Action, ActionError, AlgorithmSpec, BanSpec, CalendarUnit, Counted, DecidedCheck, Ending,
+    Action, ActionError, AlgorithmSpec, BanSpec, CalendarUnit, Counted, Decision, Ending,
     LimitSpec, Nanos, Receipt,
 };
 use tollgate_node::{Node, Timeouts};
@@ -108,7 +108,7 @@ impl Cluster {
             .for_each(|seat| drop(self.0.crash(Seat(seat))));
     }
 
-    async fn ask(&self, limit: &str, key: usize, units: u64) -> DecidedCheck {
+    async fn ask(&self, limit: &str, key: usize, units: u64) -> Decision {
         let values = &[(limit, &*key.to_string())];
         match limit {
             "permit" => acquire(&self.entry(), values).await,

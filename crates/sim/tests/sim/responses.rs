@@ -4,16 +4,16 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 use tollgate_limit::{
-    AlgorithmSpec, BanSpec, CallKind, Cost, CostSpec, Counted, DecidedBy, DecidedCheck,
-    Enforcement, Fallback, Limit, LimitSpec, Minority, Nanos, Outcome, Policies, Reason,
-    SetAsideSpec, Share, StatusSpec,
+    AlgorithmSpec, BanSpec, Call, Cost, CostSpec, Counted, DecidedBy, Decision, Enforcement,
+    Fallback, Limit, LimitSpec, Minority, Nanos, Outcome, Policies, Reason, SetAsideSpec, Share,
+    StatusSpec,
 };
 use tollgate_node::Timeouts;
 use tollgate_sim::{
     LinkConditions,
     rig::{
         POLICY, Rig, Seat,
-        ask::{every_algorithm, question},
+        ask::{every_algorithm, request},
     },
 };
 
@@ -63,28 +63,28 @@ fn load(rig: &Rig, limits: &[LimitSpec]) {
     }
 }
 
-async fn send(rig: &Rig, seat: Seat, values: Values<'_>, call: CallKind) -> DecidedCheck {
+async fn send(rig: &Rig, seat: Seat, values: Values<'_>, call: Call) -> Decision {
     let node = rig.node(seat).unwrap();
-    let question = question(call, values, Cost::ONE).unwrap();
-    let checked = node.check(node.now(), &question);
+    let request = request(call, values, Cost::ONE).unwrap();
+    let checked = node.check(node.now(), &request);
     checked.unwrap().resolve().await
 }
 
-async fn check(rig: &Rig, values: Values<'_>) -> DecidedCheck {
-    send(rig, ENTRY, values, CallKind::Acquire).await
+async fn check(rig: &Rig, values: Values<'_>) -> Decision {
+    send(rig, ENTRY, values, Call::Acquire).await
 }
 
 async fn report(rig: &Rig, seat: Seat, scanner: &str) {
-    send(rig, seat, &[("scanner", scanner)], CallKind::Report(404)).await;
+    send(rig, seat, &[("scanner", scanner)], Call::Report(404)).await;
 }
 
-fn is_banned(decision: &DecidedCheck) -> bool {
+fn is_banned(decision: &Decision) -> bool {
     let mut limits = decision.limits.iter();
     limits.any(|it| it.verdict.outcome == Outcome::Refuse(Reason::Banned))
 }
 
 /// Sends a check each millisecond, all of which must be refused. Returns the percentage that peers have decided.
-async fn flood(rig: &Rig, values: Values<'_>, call: CallKind) -> u64 {
+async fn flood(rig: &Rig, values: Values<'_>, call: Call) -> u64 {
     const CHECKS: u64 = 1_200;
     let forwarded = || -> u64 {
         let nodes = rig.nodes().into_iter();
@@ -174,8 +174,8 @@ fn a_refused_flood_stays_at_its_entry_node_beside_any_limit() {
             let name = second.name.clone();
             load(rig, &[plain("user", 1), second, scanners(1)]);
             let call = match name == "estimate" {
-                true => CallKind::Reserve,
-                false => CallKind::Acquire,
+                true => Call::Reserve,
+                false => Call::Acquire,
             };
             for (first_owner, second_owner) in [(1, 2), (2, 1), (2, 2), (2, 3)] {
                 let from = number * 10_000 + usize::from(first_owner * 3 + second_owner) * 100;
@@ -237,8 +237,8 @@ fn a_banned_check_keeps_no_charge_even_if_its_caller_is_gone() {
             let scanner = rig.value_at(second, "scanner", number * 100).unwrap();
             report(rig, second, &scanner).await;
             let values = [("user", user.as_str()), ("scanner", &scanner)];
-            let question = question(CallKind::Check, &values, Cost::ONE).unwrap();
-            drop(node.check(node.now(), &question).unwrap());
+            let request = request(Call::Check, &values, Cost::ONE).unwrap();
+            drop(node.check(node.now(), &request).unwrap());
             sleep(Duration::from_secs(2)).await;
             assert!(is_banned(&check(rig, &values).await));
             sleep(Duration::from_secs(1)).await;

@@ -13,7 +13,7 @@ use tokio::{
     task::JoinSet,
     time::{Instant, sleep, sleep_until},
 };
-use tollgate_limit::{DecidedCheck, LimitSpec, Nanos};
+use tollgate_limit::{Decision, LimitSpec, Nanos};
 use tollgate_node::Timeouts;
 use tollgate_sim::{
     Simulation,
@@ -166,7 +166,7 @@ fn short_and_long() -> Vec<LimitSpec> {
     vec![limit("short", 3, short), limit("long", 3, window(HOUR))]
 }
 
-fn wait_of(decision: &DecidedCheck) -> Duration {
+fn wait_of(decision: &Decision) -> Duration {
     assert!(!decision.is_allowed());
     decision
         .headline()

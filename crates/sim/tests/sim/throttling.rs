@@ -9,7 +9,7 @@ use std::{
 };
 
 use tokio::time::{advance, sleep, timeout};
-use tollgate_limit::{Action, CallerTimeout, DecidedBy, DecidedCheck, Nanos};
+use tollgate_limit::{Action, CallerTimeout, DecidedBy, Decision, Nanos};
 use tollgate_node::{CpuLimit, Timeouts};
 use tollgate_sim::{Simulation, rig::Seat};
 
@@ -70,7 +70,7 @@ impl Limited {
         sleep(DETECTION).await;
     }
 
-    async fn timed_check(&self, timeout: CallerTimeout) -> (DecidedCheck, Duration) {
+    async fn timed_check(&self, timeout: CallerTimeout) -> (Decision, Duration) {
         let entry = &self.cluster.nodes[ENTRY];
 
         let start = entry.now();
@@ -96,7 +96,7 @@ impl Limited {
     }
 }
 
-fn is_exact(decision: &DecidedCheck) -> bool {
+fn is_exact(decision: &Decision) -> bool {
     decision.limits[0].decider.reported() == DecidedBy::Owner && !decision.is_degraded()
 }
 

@@ -8,14 +8,14 @@ use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::{task::JoinSet, time::sleep};
 use tollgate_cluster::sabotage::{self, NodeMutant};
 use tollgate_limit::{
-    Action, AlgorithmSpec, CalendarUnit, CallKind, Cost, DecidedBy, DecidedCheck, Mode, Nanos,
-    NowOrLater, OverrideSpec, TierNumber,
+    Action, AlgorithmSpec, CalendarUnit, Call, Cost, DecidedBy, Decision, Mode, Nanos, NowOrLater,
+    OverrideSpec, TierNumber,
 };
 use tollgate_node::{Node, Timeouts};
 use tollgate_sim::{
     LinkConditions, Simulation,
     load::{Load, LoadSpec, admitted},
-    rig::{Rig, Seat, Settings, ask::question},
+    rig::{Rig, Seat, Settings, ask::request},
 };
 
 use crate::{
@@ -100,11 +100,11 @@ impl<'a> Key<'a> {
         self.rig.node(ENTRY).unwrap()
     }
 
-    async fn check(&self, cost: u64) -> DecidedCheck {
+    async fn check(&self, cost: u64) -> Decision {
         ask(&self.entry(), &[("user", &self.value)], cost).await
     }
 
-    async fn on_credit(&self, cost: u64) -> DecidedCheck {
+    async fn on_credit(&self, cost: u64) -> Decision {
         let decision = self.check(cost).await;
         assert!(is_on_credit(&decision), "{decision:?}");
         decision
@@ -120,7 +120,7 @@ impl<'a> Key<'a> {
     }
 }
 
-fn is_on_credit(decision: &DecidedCheck) -> bool {
+fn is_on_credit(decision: &Decision) -> bool {
     decision.is_allowed()
         && !decision.is_degraded()
         && decision.limits[0].decider.reported() == DecidedBy::Cached
@@ -373,8 +373,8 @@ fn hot_key(algorithm: AlgorithmSpec, percent: u64) -> Shares {
             sleep(SECOND / 1_000).await;
             while checks < LIMIT * percent * millisecond / 1_000_000 {
                 let node = &nodes[random.random_range(0..6)].1;
-                let question = question(CallKind::Check, &[("user", "a")], Cost::ONE).unwrap();
-                let checked = node.check(node.now(), &question).unwrap();
+                let request = request(Call::Check, &[("user", "a")], Cost::ONE).unwrap();
+                let checked = node.check(node.now(), &request).unwrap();
                 checks += 1;
                 local += u64::from(matches!(checked, NowOrLater::Now(_)));
                 decisions.spawn(checked.resolve());
@@ -386,7 +386,7 @@ fn hot_key(algorithm: AlgorithmSpec, percent: u64) -> Shares {
             }
         }
         let decisions = decisions.join_all().await;
-        assert!(!decisions.iter().any(DecidedCheck::is_degraded));
+        assert!(!decisions.iter().any(Decision::is_degraded));
         let admitted: u64 = decisions.iter().map(|it| u64::from(it.is_allowed())).sum();
         let members = nodes.iter().flat_map(|(_, node)| node.status().members);
         let requests: u64 = members

@@ -3,13 +3,13 @@
 use std::{num::NonZeroU64, time::Duration};
 
 use tokio::{sync::mpsc, time::timeout};
-use tollgate_limit::{CallKind, Cost, TraceContext};
+use tollgate_limit::{Call, Cost, TraceContext};
 use tollgate_node::{Span, SpanOperation, Timeouts};
 use tollgate_sim::{
     Simulation,
     rig::{
         Rig, Seat, Settings,
-        ask::{limit, question, window},
+        ask::{limit, request, window},
     },
 };
 
@@ -46,7 +46,7 @@ fn spans(inject: impl Fn(&Rig)) -> Vec<Span> {
         inject(&rig);
         let entry = rig.node(ENTRY).unwrap();
         let values = [("user", &*user)];
-        let mut asked = question(CallKind::Check, &values, Cost::ONE).unwrap();
+        let mut asked = request(Call::Check, &values, Cost::ONE).unwrap();
         asked.trace = Some(CLIENT);
         let checked = entry.check(entry.now(), &asked).unwrap();
         assert!(checked.resolve().await.is_allowed());

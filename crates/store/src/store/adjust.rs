@@ -9,7 +9,7 @@
 
 use smallvec::SmallVec;
 use tollgate_limit::{
-    Algorithm, Ask, Change, Cost, KeyHash, Nanos, Rule,
+    Algorithm, Change, Cost, CounterRequest, KeyHash, Nanos, Rule,
     series::{BASELINE_WRITER, BucketWriters, SeriesRef, SeriesUpdate, SeriesWords},
 };
 
@@ -35,70 +35,90 @@ pub(super) const NO_PERMIT: u64 = 0;
 
 /// Applies an adjustment. Returns false if a refund found nothing to subtract. A forced charge of a concurrency limit
 /// gives the number `permit` to the permit that it grants.
-pub(super) fn apply(shard: &mut Shard, now: Nanos, ask: &Ask, change: Change, permit: u64) -> bool {
+pub(super) fn apply(
+    shard: &mut Shard,
+    now: Nanos,
+    request: &CounterRequest,
+    change: Change,
+    permit: u64,
+) -> bool {
     let clock = shard.clock(now);
-    let ask = &prepare(shard, now, ask);
+    let request = &prepare(shard, now, request);
     match change {
         // This store made the charge, and `slice` is the position that the check reported.
         Change::GiveBack { slice, age } => {
-            let position = is_position_valid(shard, now, ask, age).then_some(slice);
-            refund(shard, clock, ask, position, age)
+            let position = is_position_valid(shard, now, request, age).then_some(slice);
+            refund(shard, clock, request, position, age)
         }
         // Another store made the charge, so only its age is known.
-        Change::RefundOf { age } => refund(shard, clock, ask, None, age),
+        Change::RefundOf { age } => refund(shard, clock, request, None, age),
         // The caller names no charge and wants the whole cost back. At an age of zero, nothing has drained.
-        Change::Refund => refund(shard, clock, ask, None, Nanos::ZERO),
+        Change::Refund => refund(shard, clock, request, None, Nanos::ZERO),
         Change::Charge => {
-            let id = CounterId::new(ask.key, &ask.rule, Part::Charges);
-            force_charge(shard, clock, id, &ask.rule, ask.cost.units(), permit);
+            let id = CounterId::new(request.key, &request.rule, Part::Charges);
+            force_charge(
+                shard,
+                clock,
+                id,
+                &request.rule,
+                request.cost.units(),
+                permit,
+            );
             true
         }
         Change::Failure => {
-            ban::record_failure(shard, clock, ask);
+            ban::record_failure(shard, clock, request);
             true
         }
         Change::Reset => {
-            reset(shard, clock, ask.key);
-            reset(shard, clock, pause::key_of(ask.key));
-            reset(shard, clock, ban::shadow_key(ask.key));
-            shard.shares.reset(ask.key);
+            reset(shard, clock, request.key);
+            reset(shard, clock, pause::key_of(request.key));
+            reset(shard, clock, ban::shadow_key(request.key));
+            shard.shares.reset(request.key);
             true
         }
     }
 }
 
 /// Applies [`Change::Charge`], and returns the charge's position.
-pub(super) fn charge(shard: &mut Shard, now: Nanos, ask: &Ask, permit: u64) -> u64 {
-    let Ask { key, rule, cost } = prepare(shard, now, ask);
+pub(super) fn charge(shard: &mut Shard, now: Nanos, request: &CounterRequest, permit: u64) -> u64 {
+    let CounterRequest { key, rule, cost } = prepare(shard, now, request);
     let id = CounterId::new(key, &rule, Part::Charges);
     force_charge(shard, shard.clock(now), id, &rule, cost.units(), permit)
 }
 
-fn prepare(shard: &mut Shard, now: Nanos, ask: &Ask) -> Ask {
-    let key = shard.table.share_limit(ask.key);
+fn prepare(shard: &mut Shard, now: Nanos, request: &CounterRequest) -> CounterRequest {
+    let key = shard.table.share_limit(request.key);
     // If the key was handed to another node, that node now writes the counts that this store had. This call makes them
     // read-only here. The adjustment then goes into a new total on top of them.
     retirement::run_if_pending(shard, now, SlotMask::of(key));
-    Ask { key, ..*ask }
+    CounterRequest { key, ..*request }
 }
 
 /// Applies a refund only if the counter has all that it should subtract. Returns whether it was applied.
-pub(super) fn refund_if_charged(shard: &mut Shard, now: Nanos, ask: &Ask, refund: Change) -> bool {
-    let drained = match (ask.rule.algorithm, refund) {
-        (Algorithm::Concurrency(_), _) => return apply(shard, now, ask, refund, NO_PERMIT),
+pub(super) fn refund_if_charged(
+    shard: &mut Shard,
+    now: Nanos,
+    request: &CounterRequest,
+    refund: Change,
+) -> bool {
+    let drained = match (request.rule.algorithm, refund) {
+        (Algorithm::Concurrency(_), _) => return apply(shard, now, request, refund, NO_PERMIT),
         // The position is the start of the charge's window, which has ended.
         (Algorithm::FixedWindow(params), Change::GiveBack { slice, .. })
             if slice < params.window_at(shard.clock(now).to_unix(now)).0.as_nanos() =>
         {
             u128::MAX
         }
-        _ => drained_since_charge(&ask.rule, refund),
+        _ => drained_since_charge(&request.rule, refund),
     };
-    let used = shard.read(now, ask.key, &ask.rule).map_or(0, |it| it.used);
-    let is_charged = drained.saturating_add(used.into()) >= ask.cost.units().into()
-        || used_receipts::roll_back(shard, now, ask);
+    let used = shard
+        .read(now, request.key, &request.rule)
+        .map_or(0, |it| it.used);
+    let is_charged = drained.saturating_add(used.into()) >= request.cost.units().into()
+        || used_receipts::roll_back(shard, now, request);
     if is_charged {
-        apply(shard, now, ask, refund, NO_PERMIT);
+        apply(shard, now, request, refund, NO_PERMIT);
     }
     is_charged
 }
@@ -119,35 +139,46 @@ fn drained_since_charge(rule: &Rule, refund: Change) -> u128 {
 }
 
 /// Applies as much of a refund as this store has charged beyond its baseline. Returns the rest.
-pub(super) fn refund_local(shard: &mut Shard, now: Nanos, ask: &Ask, refund: Change) -> Cost {
-    let id = CounterId::new(ask.key, &ask.rule, Part::Charges);
-    let local_usage = |shard: &Shard| sum::local_usage(shard, shard.clock(now), id, &ask.rule);
+pub(super) fn refund_local(
+    shard: &mut Shard,
+    now: Nanos,
+    request: &CounterRequest,
+    refund: Change,
+) -> Cost {
+    let id = CounterId::new(request.key, &request.rule, Part::Charges);
+    let local_usage = |shard: &Shard| sum::local_usage(shard, shard.clock(now), id, &request.rule);
     let before = local_usage(shard);
     if before == 0 {
-        return ask.cost;
+        return request.cost;
     }
     if id.identity.is_bucket() {
-        let local = Cost::new(before).map_or(ask.cost, |local| local.min(ask.cost));
+        let local = Cost::new(before).map_or(request.cost, |local| local.min(request.cost));
         // A refund by position needs the whole cost, from which it subtracts what has drained.
         let has_position = matches!(refund, Change::GiveBack { .. });
-        let cost = if has_position { ask.cost } else { local };
-        if !apply(shard, now, &Ask { cost, ..*ask }, refund, NO_PERMIT) {
-            return ask.cost;
+        let cost = if has_position { request.cost } else { local };
+        if !apply(
+            shard,
+            now,
+            &CounterRequest { cost, ..*request },
+            refund,
+            NO_PERMIT,
+        ) {
+            return request.cost;
         }
         // Another refund may have taken the rest. If it can have drained, the owner would refund none of it, so it gets no
         // place in the backlog.
-        let rest = rest_of(ask.cost, local.units());
-        let has_drained = drained_since_charge(&ask.rule, refund) >= rest.units().into();
+        let rest = rest_of(request.cost, local.units());
+        let has_drained = drained_since_charge(&request.rule, refund) >= rest.units().into();
         return if has_drained { Cost::ZERO } else { rest };
     }
     // The baseline has the oldest units, which a refund without a position would take. So it is left out meanwhile.
     let baseline = shard.table.writer_cell(id, BASELINE_WRITER);
     let baseline = baseline.and_then(OwnedSeries::of);
     let baseline = baseline.as_ref().map(OwnedSeries::borrowed);
-    replace_baseline(shard, now, id, &ask.rule, (baseline, None));
-    apply(shard, now, ask, refund, NO_PERMIT);
-    replace_baseline(shard, now, id, &ask.rule, (None, baseline));
-    rest_of(ask.cost, before.saturating_sub(local_usage(shard)))
+    replace_baseline(shard, now, id, &request.rule, (baseline, None));
+    apply(shard, now, request, refund, NO_PERMIT);
+    replace_baseline(shard, now, id, &request.rule, (None, baseline));
+    rest_of(request.cost, before.saturating_sub(local_usage(shard)))
 }
 
 /// Changes the baseline that the total of a window or a log includes.
@@ -252,16 +283,21 @@ fn mark_as_baseline(shard: &mut Shard, now: Nanos, id: CounterId) {
 ///
 /// When a key moves between stores, its total is rebuilt, and a charge can end up in another slice. The shard's
 /// `moved_charges` remembers when that last happened.
-fn is_position_valid(shard: &Shard, now: Nanos, ask: &Ask, max_age: Nanos) -> bool {
+fn is_position_valid(shard: &Shard, now: Nanos, request: &CounterRequest, max_age: Nanos) -> bool {
     let charged_at = now.saturating_sub(max_age);
-    let may_have_moved = || shard.slots.moved_charges.may_include(ask.key, charged_at);
-    match ask.rule.algorithm {
+    let may_have_moved = || {
+        shard
+            .slots
+            .moved_charges
+            .may_include(request.key, charged_at)
+    };
+    match request.rule.algorithm {
         // These positions are Unix times and permit numbers, which mean the same in every total.
         Algorithm::FixedWindow(_) | Algorithm::Concurrency(_) => true,
         Algorithm::SlidingWindow(_) | Algorithm::SlidingLog(_) => {
             // An expired charge must refund nothing. A refund by position does that, because it finds no charge there.
             // A refund without a position would subtract from newer charges.
-            let has_expired = max_age >= ask.rule.window().span();
+            let has_expired = max_age >= request.rule.window().span();
             has_expired || !may_have_moved()
         }
         // A bucket's position is a slice too. Without it, the refund still allows for the charge's age.
@@ -269,16 +305,16 @@ fn is_position_valid(shard: &Shard, now: Nanos, ask: &Ask, max_age: Nanos) -> bo
     }
 }
 
-/// Takes back a charge of `ask.cost` that is at most `age` old. Returns whether anything was subtracted.
+/// Takes back a charge of `request.cost` that is at most `age` old. Returns whether anything was subtracted.
 fn refund(
     shard: &mut Shard,
     clock: ClockReading,
-    ask: &Ask,
+    request: &CounterRequest,
     position: Option<u64>,
     age: Nanos,
 ) -> bool {
-    let (rule, cost) = (&ask.rule, ask.cost);
-    let id = CounterId::new(ask.key, rule, Part::Charges);
+    let (rule, cost) = (&request.rule, request.cost);
+    let id = CounterId::new(request.key, rule, Part::Charges);
     sum::materialize(shard, clock, id, rule);
     shard.last_refund_at = clock.now;
     // A refund without a position, here or by another writer, may have taken this charge's units as the oldest.
@@ -297,7 +333,7 @@ fn refund(
         |words: &[u64]| merge::charged_units(rule, SeriesRef::from_total(clock.now, words));
     let mut has_subtracted = false;
     let mut is_unplaced = position.is_none();
-    let was_packed = used_receipts::roll_back(shard, clock.now, ask);
+    let was_packed = used_receipts::roll_back(shard, clock.now, request);
     write::update_total(shard, clock.now, id, rule, |mut state, total_clock| {
         has_subtracted = match position {
             Some(position) if may_be_taken => {

@@ -15,7 +15,9 @@
 
 use parking_lot::MutexGuard;
 use smallvec::SmallVec;
-use tollgate_limit::{Ask, Cost, KeyHash, MAX_UNITS, Mode, Nanos, Outcome, Rule, Tenant, Verdict};
+use tollgate_limit::{
+    Cost, CounterRequest, KeyHash, MAX_UNITS, Mode, Nanos, Outcome, Rule, Tenant, Verdict,
+};
 
 use super::{
     Slots, Store, ban,
@@ -33,21 +35,21 @@ use super::{
 use crate::counter::{self, ClockReading, CounterRef};
 
 /// A check of up to this many limits is decided without allocating.
-const INLINE_ASKS: usize = 4;
+const INLINE_REQUESTS: usize = 4;
 /// Says that no earlier limit of the same check is about to charge the same counter.
 const NOTHING_PENDING: Cost = Cost::ZERO;
 
-fn share_counter(one: &Ask, other: &Ask) -> bool {
-    let identity = |ask: &Ask| Identity::of(&ask.rule.algorithm, Part::Charges);
+fn share_counter(one: &CounterRequest, other: &CounterRequest) -> bool {
+    let identity = |request: &CounterRequest| Identity::of(&request.rule.algorithm, Part::Charges);
     one.key == other.key && identity(one) == identity(other)
 }
 
-/// The units that the asks before `asks[index]` will charge to the same counter.
-fn pending_before(asks: &[Ask], index: usize) -> Cost {
-    let Some((before, [ask, ..])) = asks.split_at_checked(index) else {
+/// The units that the requests before `requests[index]` will charge to the same counter.
+fn pending_before(requests: &[CounterRequest], index: usize) -> Cost {
+    let Some((before, [request, ..])) = requests.split_at_checked(index) else {
         return Cost::ZERO;
     };
-    let same = before.iter().filter(|other| share_counter(other, ask));
+    let same = before.iter().filter(|other| share_counter(other, request));
     let units = same.fold(0_u64, |sum, other| sum.saturating_add(other.cost.units()));
     // No limit exceeds `MAX_UNITS`, so clamping cannot change the outcome. `Cost::new` accepts any clamped value.
     Cost::new(units.min(MAX_UNITS)).unwrap_or(Cost::ZERO)
@@ -55,34 +57,34 @@ fn pending_before(asks: &[Ask], index: usize) -> Cost {
 
 impl Store {
     /// Decides one limit. A refusal or a peek charges nothing, and reports the current usage.
-    pub fn decide(&self, now: Nanos, ask: &Ask, mode: Mode) -> Verdict {
-        let permit = self.issue_permit(&ask.rule);
-        let mut shard = self.lock_to_write(now, ask.key);
-        shard.decide(now, ask, mode, permit)
+    pub fn decide(&self, now: Nanos, request: &CounterRequest, mode: Mode) -> Verdict {
+        let permit = self.issue_permit(&request.rule);
+        let mut shard = self.lock_to_write(now, request.key);
+        shard.decide(now, request, mode, permit)
     }
 
     /// As [`decide`](Self::decide), with the tenant of a shared bucket. `None` if `slots` lacks the key.
     pub fn decide_one(
         &self,
         now: Nanos,
-        ask: &Ask,
+        request: &CounterRequest,
         tenant: Option<Tenant>,
         mode: Mode,
         slots: Slots,
     ) -> Option<Verdict> {
-        let permit = self.issue_permit(&ask.rule);
-        let mut shard = self.lock_to_write(now, ask.key);
-        if slots == Slots::Open && !shard.slots.is_open(ask.key) {
+        let permit = self.issue_permit(&request.rule);
+        let mut shard = self.lock_to_write(now, request.key);
+        if slots == Slots::Open && !shard.slots.is_open(request.key) {
             return None;
         }
         Some(match tenant {
-            None => shard.decide(now, ask, mode, permit),
-            Some(tenant) => self.decide_share(&mut shard, now, ask, tenant, mode),
+            None => shard.decide(now, request, mode, permit),
+            Some(tenant) => self.decide_share(&mut shard, now, request, tenant, mode),
         })
     }
 
-    /// Decides all limits of one check atomically, and appends one verdict for each ask, in order. `tenants` has an
-    /// entry for each ask, or is empty. Does nothing and returns false if `slots` lacks a key.
+    /// Decides all limits of one check atomically, and appends one verdict for each request, in order. `tenants` has an
+    /// entry for each request, or is empty. Does nothing and returns false if `slots` lacks a key.
     ///
     /// If an enforced limit refuses, nothing is charged. A shadow limit that refuses skips only its own charge.
     #[expect(
@@ -92,26 +94,31 @@ impl Store {
     pub fn decide_group(
         &self,
         now: Nanos,
-        asks: &[Ask],
+        requests: &[CounterRequest],
         tenants: &[Option<Tenant>],
         mode: Mode,
         slots: Slots,
         out: &mut impl Extend<Verdict>,
     ) -> bool {
         // One key needs neither lock ordering nor a dry run.
-        if let [ask] = asks {
-            let verdict =
-                self.decide_one(now, ask, tenants.first().copied().flatten(), mode, slots);
+        if let [request] = requests {
+            let verdict = self.decide_one(
+                now,
+                request,
+                tenants.first().copied().flatten(),
+                mode,
+                slots,
+            );
             out.extend(verdict);
             return verdict.is_some();
         }
-        let mut locked = LockedShards::new(self, now, asks);
-        if slots == Slots::Open && !locked.are_open(asks) {
+        let mut locked = LockedShards::new(self, now, requests);
+        if slots == Slots::Open && !locked.are_open(requests) {
             return false;
         }
         match tenants {
-            [] => self.decide_locked(&mut locked, now, asks, mode, out),
-            _ => out.extend(self.decide_shares(&mut locked, now, asks, tenants, mode)),
+            [] => self.decide_locked(&mut locked, now, requests, mode, out),
+            _ => out.extend(self.decide_shares(&mut locked, now, requests, tenants, mode)),
         }
         true
     }
@@ -121,27 +128,27 @@ impl Store {
         &self,
         locked: &mut LockedShards<'_>,
         now: Nanos,
-        asks: &[Ask],
+        requests: &[CounterRequest],
         mode: Mode,
         out: &mut impl Extend<Verdict>,
     ) {
-        let admits = |(index, ask): (usize, &Ask)| {
+        let admits = |(index, request): (usize, &CounterRequest)| {
             // Earlier asks of this check may be for the same counter. This ask must fit on top of their cost.
-            let pending = pending_before(asks, index);
-            let shard = locked.shard(ask.key);
-            !ask.rule.is_enforced()
-                || shard.is_some_and(|shard| shard.would_admit(now, ask, pending))
+            let pending = pending_before(requests, index);
+            let shard = locked.shard(request.key);
+            !request.rule.is_enforced()
+                || shard.is_some_and(|shard| shard.would_admit(now, request, pending))
         };
-        let should_charge = mode == Mode::Consume && asks.iter().enumerate().all(admits);
-        for (index, ask) in asks.iter().enumerate() {
-            let permit = self.issue_permit(&ask.rule);
-            let Some(shard) = locked.shard_mut(ask.key) else {
+        let should_charge = mode == Mode::Consume && requests.iter().enumerate().all(admits);
+        for (index, request) in requests.iter().enumerate() {
+            let permit = self.issue_permit(&request.rule);
+            let Some(shard) = locked.shard_mut(request.key) else {
                 continue;
             };
             let verdict = if should_charge {
-                shard.decide(now, ask, mode, permit)
+                shard.decide(now, request, mode, permit)
             } else {
-                shard.preview(now, ask, pending_before(asks, index))
+                shard.preview(now, request, pending_before(requests, index))
             };
             out.extend([verdict]);
         }
@@ -151,14 +158,16 @@ impl Store {
 /// The locks on all shards that one check needs. `INV-LOCK-ORDER`: each shard is locked once, in ascending order, so
 /// that checks which share several shards cannot deadlock.
 pub(super) struct LockedShards<'a> {
-    guards: SmallVec<[(usize, MutexGuard<'a, Shard>); INLINE_ASKS]>,
+    guards: SmallVec<[(usize, MutexGuard<'a, Shard>); INLINE_REQUESTS]>,
 }
 
 impl<'a> LockedShards<'a> {
-    pub(super) fn new(store: &'a Store, now: Nanos, asks: &[Ask]) -> Self {
+    pub(super) fn new(store: &'a Store, now: Nanos, requests: &[CounterRequest]) -> Self {
         store.reclaim(now);
-        let mut shards: SmallVec<[usize; INLINE_ASKS]> =
-            asks.iter().map(|ask| shard_of(ask.key)).collect();
+        let mut shards: SmallVec<[usize; INLINE_REQUESTS]> = requests
+            .iter()
+            .map(|request| shard_of(request.key))
+            .collect();
         shards.sort_unstable();
         shards.dedup();
         let guards = shards.into_iter().map(|shard| (shard, store.lock(shard)));
@@ -172,10 +181,10 @@ impl<'a> LockedShards<'a> {
         Some(guard)
     }
 
-    fn are_open(&self, asks: &[Ask]) -> bool {
-        asks.iter().all(|ask| {
-            self.shard(ask.key)
-                .is_some_and(|shard| shard.slots.is_open(ask.key))
+    fn are_open(&self, requests: &[CounterRequest]) -> bool {
+        requests.iter().all(|request| {
+            self.shard(request.key)
+                .is_some_and(|shard| shard.slots.is_open(request.key))
         })
     }
 
@@ -195,38 +204,50 @@ impl Shard {
     /// Decides one limit, and charges it if the check is admitted and consumes. A concurrency limit gives the number
     /// `permit` to the permit that it grants.
     #[inline]
-    pub(super) fn decide(&mut self, now: Nanos, ask: &Ask, mode: Mode, permit: u64) -> Verdict {
-        if used_receipts::is_claim_of(ask.key, &ask.rule.algorithm) {
-            return used_receipts::claim(self, now, ask, |shard, ask| {
-                shard.decide_on_counter(now, ask, mode, permit)
+    pub(super) fn decide(
+        &mut self,
+        now: Nanos,
+        request: &CounterRequest,
+        mode: Mode,
+        permit: u64,
+    ) -> Verdict {
+        if used_receipts::is_claim_of(request.key, &request.rule.algorithm) {
+            return used_receipts::claim(self, now, request, |shard, request| {
+                shard.decide_on_counter(now, request, mode, permit)
             });
         }
-        self.decide_on_counter(now, ask, mode, permit)
+        self.decide_on_counter(now, request, mode, permit)
     }
 
     #[inline]
-    fn decide_on_counter(&mut self, now: Nanos, ask: &Ask, mode: Mode, permit: u64) -> Verdict {
+    fn decide_on_counter(
+        &mut self,
+        now: Nanos,
+        request: &CounterRequest,
+        mode: Mode,
+        permit: u64,
+    ) -> Verdict {
         // `at` is `now` together with the offset to Unix time, which fixed windows need.
         let at = self.clock(now);
-        if let Some(refusal) = ban::refusal(self, at, ask, NOTHING_PENDING) {
+        if let Some(refusal) = ban::refusal(self, at, request, NOTHING_PENDING) {
             return refusal;
         }
         // When keys move to another node, that node takes over their counts and adds to them. This store must then
         // *retire* its copies: make them read-only. It puts that work off until its next write, which may be this one.
-        retirement::run_if_pending(self, now, SlotMask::of(ask.key));
+        retirement::run_if_pending(self, now, SlotMask::of(request.key));
 
         // A key may also have counters for failures and for a ban. A check uses the counter of charges.
-        let mut id = CounterId::new(ask.key, &ask.rule, Part::Charges);
+        let mut id = CounterId::new(request.key, &request.rule, Part::Charges);
         let found = self.table.look_up(id);
-        if !matches!(found, Lookup::Total(_)) || length::uses_ring(&ask.rule) {
+        if !matches!(found, Lookup::Total(_)) || length::uses_ring(&request.rule) {
             // The check may add or replace a cell.
             id.key = self.table.share_limit(id.key);
         }
         let must_send = self.must_send(id.key);
-        if let Lookup::Total(handle) = self.prepare_total(at, id, found, ask, mode)
+        if let Lookup::Total(handle) = self.prepare_total(at, id, found, request, mode)
             && let Some(cell) = self.table.cell_mut(handle)
         {
-            let (verdict, mut urgency) = decide_on_total(cell, at, ask, mode, permit);
+            let (verdict, mut urgency) = decide_on_total(cell, at, request, mode, permit);
             if !must_send && urgency != Urgency::None {
                 // `schedule_send` would have to look the cell up again for this.
                 cell::mark_sent(cell);
@@ -235,19 +256,19 @@ impl Shard {
             if cell::limit_of(cell) != id.key.limit() {
                 id.key = self.table.share_limit(id.key);
             }
-            if counter::should_charge(verdict.outcome, ask.cost, mode) {
+            if counter::should_charge(verdict.outcome, request.cost, mode) {
                 write::notify_evictor_and_replicas(self, now, id.key, urgency);
             }
             return verdict;
         }
 
         // The counter has no total yet. Only a charge creates one.
-        let preview = self.verdict_ignoring_ban(at, ask, NOTHING_PENDING);
-        if !counter::should_charge(preview.outcome, ask.cost, mode) {
+        let preview = self.verdict_ignoring_ban(at, request, NOTHING_PENDING);
+        if !counter::should_charge(preview.outcome, request.cost, mode) {
             return preview;
         }
-        let cell = write::create_counter(self, now, id, &ask.rule);
-        let (verdict, urgency) = decide_on_total(cell, at, ask, mode, permit);
+        let cell = write::create_counter(self, now, id, &request.rule);
+        let (verdict, urgency) = decide_on_total(cell, at, request, mode, permit);
         write::notify_evictor_and_replicas(self, now, id.key, urgency);
         verdict
     }
@@ -260,47 +281,47 @@ impl Shard {
         at: ClockReading,
         id: CounterId,
         mut found: Lookup,
-        ask: &Ask,
+        request: &CounterRequest,
         mode: Mode,
     ) -> Lookup {
         // If this store has only received counts for the key, it has no total yet. Add them up to create the total.
         if found == Lookup::ForeignOnly && mode == Mode::Consume {
-            sum::materialize(self, at, id, &ask.rule);
+            sum::materialize(self, at, id, &request.rule);
             found = self.table.look_up(id);
         }
         // A sliding log or a concurrency limit keeps its entries in a ring buffer. A full ring grows only for a charge.
-        if length::uses_ring(&ask.rule) && matches!(found, Lookup::Total(_)) {
-            let outcome = self.outcome_ignoring_ban(at, ask, NOTHING_PENDING);
-            if counter::should_charge(outcome, ask.cost, mode) {
-                write::grow_ring_if_full(self, at, id, &ask.rule);
+        if length::uses_ring(&request.rule) && matches!(found, Lookup::Total(_)) {
+            let outcome = self.outcome_ignoring_ban(at, request, NOTHING_PENDING);
+            if counter::should_charge(outcome, request.cost, mode) {
+                write::grow_ring_if_full(self, at, id, &request.rule);
                 found = self.table.look_up(id);
             }
         }
         // A charge records the rule's capacity in the cell. A capacity above 137 billion may need a longer cell.
-        if insert::widen_for(self, id, ask.rule.recorded_capacity()) {
+        if insert::widen_for(self, id, request.rule.recorded_capacity()) {
             found = self.table.look_up(id);
         }
         found
     }
 
     /// The verdict that one limit would give, without charging it.
-    pub(super) fn preview(&self, now: Nanos, ask: &Ask, pending: Cost) -> Verdict {
+    pub(super) fn preview(&self, now: Nanos, request: &CounterRequest, pending: Cost) -> Verdict {
         let at = self.clock(now);
-        let refusal = ban::refusal(self, at, ask, pending);
-        refusal.unwrap_or_else(|| self.verdict_ignoring_ban(at, ask, pending))
+        let refusal = ban::refusal(self, at, request, pending);
+        refusal.unwrap_or_else(|| self.verdict_ignoring_ban(at, request, pending))
     }
 
     /// Whether one limit would admit a check. Cheaper than `preview`: it computes no wait times.
-    pub(super) fn would_admit(&self, now: Nanos, ask: &Ask, pending: Cost) -> bool {
+    pub(super) fn would_admit(&self, now: Nanos, request: &CounterRequest, pending: Cost) -> bool {
         let at = self.clock(now);
-        ban::refusal(self, at, ask, pending).is_none()
-            && self.outcome_ignoring_ban(at, ask, pending) == Outcome::Allow
+        ban::refusal(self, at, request, pending).is_none()
+            && self.outcome_ignoring_ban(at, request, pending) == Outcome::Allow
     }
 
     /// The verdict of a peek for one unit, or `None` if the key has no usage and no ban.
     pub(super) fn read(&self, now: Nanos, key: KeyHash, rule: &Rule) -> Option<Verdict> {
         let at = self.clock(now);
-        let one = Ask {
+        let one = CounterRequest {
             key,
             rule: *rule,
             cost: Cost::ONE,
@@ -315,10 +336,15 @@ impl Shard {
     }
 
     /// Only whether the algorithm would admit the check, without the usage and wait times of a full verdict.
-    fn outcome_ignoring_ban(&self, at: ClockReading, ask: &Ask, pending: Cost) -> Outcome {
-        sum::with_total(&self.table, at, ask.key, &ask.rule, |state, at| {
-            let state = state.unwrap_or_else(|| CounterRef::empty(&ask.rule, at.now));
-            counter::outcome(&ask.rule, state, at, (ask.cost, pending))
+    fn outcome_ignoring_ban(
+        &self,
+        at: ClockReading,
+        request: &CounterRequest,
+        pending: Cost,
+    ) -> Outcome {
+        sum::with_total(&self.table, at, request.key, &request.rule, |state, at| {
+            let state = state.unwrap_or_else(|| CounterRef::empty(&request.rule, at.now));
+            counter::outcome(&request.rule, state, at, (request.cost, pending))
         })
     }
 
@@ -327,12 +353,12 @@ impl Shard {
     pub(super) fn verdict_ignoring_ban(
         &self,
         at: ClockReading,
-        ask: &Ask,
+        request: &CounterRequest,
         pending: Cost,
     ) -> Verdict {
-        sum::with_total(&self.table, at, ask.key, &ask.rule, |state, at| {
-            let state = state.unwrap_or_else(|| CounterRef::empty(&ask.rule, at.now));
-            counter::peek(&ask.rule, state, at, (ask.cost, pending))
+        sum::with_total(&self.table, at, request.key, &request.rule, |state, at| {
+            let state = state.unwrap_or_else(|| CounterRef::empty(&request.rule, at.now));
+            counter::peek(&request.rule, state, at, (request.cost, pending))
         })
     }
 }
@@ -342,11 +368,11 @@ impl Shard {
 fn decide_on_total(
     cell: &mut [u64],
     store_clock: ClockReading,
-    ask: &Ask,
+    request: &CounterRequest,
     mode: Mode,
     permit: u64,
 ) -> (Verdict, Urgency) {
-    let (rule, cost) = (&ask.rule, ask.cost);
+    let (rule, cost) = (&request.rule, request.cost);
     // A sliding window that came from another store runs on a shifted clock, which preserves its slice boundaries.
     let at = total::clock(cell, store_clock);
     let decided = total::write(cell, rule, |state| {

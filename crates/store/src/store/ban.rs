@@ -8,7 +8,7 @@
 
 mod state;
 
-use tollgate_limit::{Ask, Ban, Cost, KeyHash, Nanos, Rule, Verdict};
+use tollgate_limit::{Ban, Cost, CounterRequest, KeyHash, Nanos, Rule, Verdict};
 
 use self::state::begin;
 pub(super) use self::state::{
@@ -37,23 +37,23 @@ use crate::{
 pub(super) fn refusal(
     shard: &Shard,
     at: ClockReading,
-    ask: &Ask,
+    request: &CounterRequest,
     pending: Cost,
 ) -> Option<Verdict> {
     if !shard.table.has_bans() {
         return None;
     }
     // Only a rule with a ban looks for one.
-    let ban_left = ask.rule.ban.map_or(Nanos::ZERO, |_| {
-        remaining_under_rule(&shard.table, at.now, ask)
+    let ban_left = request.rule.ban.map_or(Nanos::ZERO, |_| {
+        remaining_under_rule(&shard.table, at.now, request)
     });
-    let left = ban_left.max(pause::remaining(&shard.table, at.now, ask.key));
+    let left = ban_left.max(pause::remaining(&shard.table, at.now, request.key));
     (left > Nanos::ZERO).then(|| {
         let mut verdict = shard
-            .verdict_ignoring_ban(at, ask, pending)
+            .verdict_ignoring_ban(at, request, pending)
             .banned_for(left);
         if ban_left > Nanos::ZERO {
-            verdict.used = verdict.used.max(ask.rule.capacity());
+            verdict.used = verdict.used.max(request.rule.capacity());
         }
         verdict
     })
@@ -61,14 +61,14 @@ pub(super) fn refusal(
 
 /// Counts a reported failure, and bans the key if its failures reach the limit. Failures during a ban are ignored.
 /// A key's charges, its failures and its ban are three separate counters.
-pub(super) fn record_failure(shard: &mut Shard, clock: ClockReading, ask: &Ask) {
-    let (key, rule) = (ask.key, &ask.rule);
+pub(super) fn record_failure(shard: &mut Shard, clock: ClockReading, request: &CounterRequest) {
+    let (key, rule) = (request.key, &request.rule);
     let Some(terms) = rule.ban else { return };
-    if remaining_under_rule(&shard.table, clock.now, ask) > Nanos::ZERO {
+    if remaining_under_rule(&shard.table, clock.now, request) > Nanos::ZERO {
         return;
     }
-    let is_banned = match Failure::of(ask) {
-        Failure::BanIfExhausted => is_exhausted(shard, clock, ask),
+    let is_banned = match Failure::of(request) {
+        Failure::BanIfExhausted => is_exhausted(shard, clock, request),
         Failure::Ban => true,
         Failure::Count(units) => {
             let id = CounterId::new(key, rule, Part::Failures);
@@ -95,24 +95,30 @@ enum Failure {
 }
 
 impl Failure {
-    fn of(ask: &Ask) -> Self {
-        match ask.cost.units() {
+    fn of(request: &CounterRequest) -> Self {
+        match request.cost.units() {
             0 => Self::BanIfExhausted,
-            units if units >= ask.rule.capacity() => Self::Ban,
+            units if units >= request.rule.capacity() => Self::Ban,
             units => Self::Count(units),
         }
     }
 }
 
-/// Whether a key's charges have reached both the ask's limit and the one that admitted the last of them. A key that
+/// Whether a key's charges have reached both the request's limit and the one that admitted the last of them. A key that
 /// stayed within an override, or within a limit that has been lowered since, has not earned a ban.
-fn is_exhausted(shard: &Shard, clock: ClockReading, ask: &Ask) -> bool {
-    sum::with_total(&shard.table, clock, ask.key, &ask.rule, |state, at| {
-        state.is_some_and(|state| {
-            let capacity = state.recorded_capacity.max(ask.rule.capacity());
-            CounterUsage::at(&ask.rule, state, at).used() >= capacity
-        })
-    })
+fn is_exhausted(shard: &Shard, clock: ClockReading, request: &CounterRequest) -> bool {
+    sum::with_total(
+        &shard.table,
+        clock,
+        request.key,
+        &request.rule,
+        |state, at| {
+            state.is_some_and(|state| {
+                let capacity = state.recorded_capacity.max(request.rule.capacity());
+                CounterUsage::at(&request.rule, state, at).used() >= capacity
+            })
+        },
+    )
 }
 
 /// Deletes a key's charges and failures and bans it, escalating from its earlier bans in any store.
@@ -134,12 +140,12 @@ pub(super) const fn shadow_key(key: KeyHash) -> KeyHash {
     KeyHash::from_halves(key.high(), key.low() ^ 0x5555_5555_5555_5555).with_limit(key.limit())
 }
 
-/// The time until the bans that the ask's rule reads have ended.
-fn remaining_under_rule(table: &Table, now: Nanos, ask: &Ask) -> Nanos {
-    let enforced = remaining_for_key(table, now, ask.key);
-    match ask.rule.is_enforced() {
+/// The time until the bans that the request's rule reads have ended.
+fn remaining_under_rule(table: &Table, now: Nanos, request: &CounterRequest) -> Nanos {
+    let enforced = remaining_for_key(table, now, request.key);
+    match request.rule.is_enforced() {
         true => enforced,
-        false => enforced.max(remaining_for_key(table, now, shadow_key(ask.key))),
+        false => enforced.max(remaining_for_key(table, now, shadow_key(request.key))),
     }
 }
 

@@ -188,18 +188,18 @@ mod tests {
     #[test]
     fn loading_equals_merging() {
         for algorithm in every_algorithm(100, 60_000) {
-            let ask = |number| one(key_in_shard(0, number), algorithm.into());
+            let request = |number| one(key_in_shard(0, number), algorithm.into());
             let [first, second, own, mut loaded, merged] = [1, 2, 3, 3, 3].map(store_of);
             let mut log = Vec::new();
             for (store, keys) in [(&first, 0..300), (&second, 5..9), (&own, 299..302)] {
                 for _ in 0..2 {
                     for number in keys.clone() {
-                        store.decide(NOW, &ask(number), Mode::Consume);
+                        store.decide(NOW, &request(number), Mode::Consume);
                     }
                     log.extend(export_all(store, NOW));
                 }
             }
-            first.adjust(NOW, &ask(1), Change::Reset);
+            first.adjust(NOW, &request(1), Change::Reset);
             log.extend(export_all(&first, NOW));
             log.extend_from_within(..300);
             log.push(Series {
@@ -245,13 +245,13 @@ mod tests {
     #[test]
     fn moving_and_merging_the_rest_equals_merging_everything() {
         for algorithm in every_algorithm(100, 60_000) {
-            let ask = |number| one(key_in_shard(0, number), algorithm.into());
+            let request = |number| one(key_in_shard(0, number), algorithm.into());
             let [first, second, saved, moved, merged] = [1, 2, 3, 4, 4].map(store_of);
             for number in 0..6 {
-                first.decide(NOW, &ask(number), Mode::Consume);
+                first.decide(NOW, &request(number), Mode::Consume);
             }
-            first.adjust(NOW, &ask(1), Change::Reset);
-            second.decide(NOW, &ask(0), Mode::Consume);
+            first.adjust(NOW, &request(1), Change::Reset);
+            second.decide(NOW, &request(0), Mode::Consume);
             let (ahead, saved_now) = (Nanos::from_millis(500_000), later(500));
             saved.close(&SlotSet::all());
             for store in [&first, &second] {
@@ -259,7 +259,7 @@ mod tests {
             }
             for store in [&moved, &merged] {
                 for number in [2, 9] {
-                    store.decide(NOW, &ask(number), Mode::Consume);
+                    store.decide(NOW, &request(number), Mode::Consume);
                 }
             }
             merge((&saved, saved_now), (&merged, NOW));

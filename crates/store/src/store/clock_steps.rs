@@ -153,7 +153,7 @@ mod tests {
 
     use crate::{
         Store, StoreConfig,
-        store::tests::{SECOND, ask, key, per_minute, store_since, window},
+        store::tests::{SECOND, key, per_minute, request, store_since, window},
     };
 
     const HOUR: u64 = 3600;
@@ -180,7 +180,7 @@ mod tests {
 
     /// The units used afterwards, and the seconds until the window ends.
     fn charge(store: &Store, second: u64, rule: Rule, cost: u64) -> (u64, u64) {
-        let verdict = store.decide(seconds(second), &ask(key(1), rule, cost), Mode::Consume);
+        let verdict = store.decide(seconds(second), &request(key(1), rule, cost), Mode::Consume);
         (verdict.used, verdict.reset_after.ceil_seconds())
     }
 

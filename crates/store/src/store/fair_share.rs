@@ -18,7 +18,7 @@ use std::iter;
 
 use smallvec::SmallVec;
 use tollgate_limit::{
-    Ask, Cost, KeyHash, Mode, Nanos, Outcome, Reason, SharedBucket, Tenant, TenantShare,
+    Cost, CounterRequest, KeyHash, Mode, Nanos, Outcome, Reason, SharedBucket, Tenant, TenantShare,
     UseCorrection, Verdict,
 };
 
@@ -32,17 +32,17 @@ impl Store {
         &self,
         shard: &mut Shard,
         now: Nanos,
-        ask: &Ask,
+        request: &CounterRequest,
         tenant: Tenant,
         mode: Mode,
     ) -> Verdict {
-        let headroom = shard.shares.headroom(ask, tenant, mode);
-        let mut verdict = shard.decide(now, &leaving_free(ask, headroom), mode, NO_PERMIT);
-        restore_terms(&mut verdict, ask, headroom);
-        if counter::should_charge(verdict.outcome, ask.cost, mode) {
+        let headroom = shard.shares.headroom(request, tenant, mode);
+        let mut verdict = shard.decide(now, &leaving_free(request, headroom), mode, NO_PERMIT);
+        restore_terms(&mut verdict, request, headroom);
+        if counter::should_charge(verdict.outcome, request.cost, mode) {
             shard
                 .shares
-                .charge(&self.share_budget, now, ask, tenant, verdict.used);
+                .charge(&self.share_budget, now, request, tenant, verdict.used);
         }
         verdict
     }
@@ -51,36 +51,36 @@ impl Store {
         &self,
         locked: &mut LockedShards<'_>,
         now: Nanos,
-        asks: &[Ask],
+        requests: &[CounterRequest],
         tenants: &[Option<Tenant>],
         mode: Mode,
     ) -> SmallVec<[Verdict; 2]> {
-        let headroom_of = |(ask, tenant): (&Ask, &Option<Tenant>)| {
-            let shared = locked.shard_mut(ask.key).zip(*tenant);
+        let headroom_of = |(request, tenant): (&CounterRequest, &Option<Tenant>)| {
+            let shared = locked.shard_mut(request.key).zip(*tenant);
             shared.map_or(0, |(shard, tenant)| {
-                shard.shares.headroom(ask, tenant, mode)
+                shard.shares.headroom(request, tenant, mode)
             })
         };
-        let headrooms: SmallVec<[u64; 2]> = iter::zip(asks, tenants).map(headroom_of).collect();
-        let narrowed: SmallVec<[Ask; 2]> = iter::zip(asks, &headrooms)
-            .map(|(ask, headroom)| leaving_free(ask, *headroom))
+        let headrooms: SmallVec<[u64; 2]> = iter::zip(requests, tenants).map(headroom_of).collect();
+        let narrowed: SmallVec<[CounterRequest; 2]> = iter::zip(requests, &headrooms)
+            .map(|(request, headroom)| leaving_free(request, *headroom))
             .collect();
         let mut verdicts = SmallVec::<[Verdict; 2]>::new();
         self.decide_locked(locked, now, &narrowed, mode, &mut verdicts);
 
-        let is_admitted = iter::zip(asks, &verdicts)
-            .all(|(ask, verdict)| verdict.is_allowed() || !ask.rule.is_enforced());
-        for ((ask, tenant), (verdict, headroom)) in
-            iter::zip(asks, tenants).zip(iter::zip(&mut verdicts, headrooms))
+        let is_admitted = iter::zip(requests, &verdicts)
+            .all(|(request, verdict)| verdict.is_allowed() || !request.rule.is_enforced());
+        for ((request, tenant), (verdict, headroom)) in
+            iter::zip(requests, tenants).zip(iter::zip(&mut verdicts, headrooms))
         {
-            restore_terms(verdict, ask, headroom);
+            restore_terms(verdict, request, headroom);
             if is_admitted
-                && counter::should_charge(verdict.outcome, ask.cost, mode)
-                && let Some((shard, tenant)) = locked.shard_mut(ask.key).zip(*tenant)
+                && counter::should_charge(verdict.outcome, request.cost, mode)
+                && let Some((shard, tenant)) = locked.shard_mut(request.key).zip(*tenant)
             {
                 shard
                     .shares
-                    .charge(&self.share_budget, now, ask, tenant, verdict.used);
+                    .charge(&self.share_budget, now, request, tenant, verdict.used);
             }
         }
         verdicts
@@ -108,7 +108,12 @@ impl Store {
             let mut shard = self.lock(shard_of(key));
             let (rule, units_per_minute) = shard.shares.rule_and_rate(now, key)?;
             let cost = Cost::ONE;
-            let verdict = shard.decide(now, &Ask { key, rule, cost }, Mode::Peek, NO_PERMIT);
+            let verdict = shard.decide(
+                now,
+                &CounterRequest { key, rule, cost },
+                Mode::Peek,
+                NO_PERMIT,
+            );
             Some(SharedBucket {
                 key,
                 units_per_minute,
@@ -149,26 +154,28 @@ impl Store {
     }
 }
 
-/// The ask that fits only if its cost fits and more than `headroom` units are free.
-const fn leaving_free(ask: &Ask, headroom: u64) -> Ask {
-    let mut narrowed = *ask;
+/// The request that fits only if its cost fits and more than `headroom` units are free.
+const fn leaving_free(request: &CounterRequest, headroom: u64) -> CounterRequest {
+    let mut narrowed = *request;
     if headroom > 0 {
-        let beyond_cost = headroom.saturating_add(1).saturating_sub(ask.cost.units());
-        narrowed.rule.set_aside = ask.rule.set_aside.saturating_add(beyond_cost);
+        let beyond_cost = headroom
+            .saturating_add(1)
+            .saturating_sub(request.cost.units());
+        narrowed.rule.set_aside = request.rule.set_aside.saturating_add(beyond_cost);
     }
     narrowed
 }
 
-/// Makes a verdict on [`leaving_free`] describe `ask`. A cost that does not fit the plain bucket keeps the plain reason.
-fn restore_terms(verdict: &mut Verdict, ask: &Ask, headroom: u64) {
+/// Makes a verdict on [`leaving_free`] describe `request`. A cost that does not fit the plain bucket keeps the plain reason.
+fn restore_terms(verdict: &mut Verdict, request: &CounterRequest, headroom: u64) {
     if headroom == 0 {
         return;
     }
-    let free = ask.rule.open_capacity().saturating_sub(verdict.used);
+    let free = request.rule.open_capacity().saturating_sub(verdict.used);
     verdict.remaining = verdict.remaining.min(free.saturating_sub(headroom));
     if verdict.outcome == Outcome::Refuse(Reason::SetAside)
-        && ask.rule.set_aside == 0
-        && ask.cost.units() > free
+        && request.rule.set_aside == 0
+        && request.cost.units() > free
     {
         verdict.outcome = Outcome::Refuse(Reason::LimitExceeded);
     }

@@ -224,8 +224,8 @@ mod tests {
         // No entries were merged: the first 5,000 expire on time.
         let half_expired = later(3600).saturating_add(Nanos::new(4_999));
         for key in keys {
-            let ask = one(key, sliding_log(10_000, 3600));
-            assert_eq!(used_at(&store, half_expired, &ask), 5_000);
+            let request = one(key, sliding_log(10_000, 3600));
+            assert_eq!(used_at(&store, half_expired, &request), 5_000);
         }
     }
 
@@ -288,15 +288,15 @@ mod tests {
         let limits = [1, (1 << 37) - 1, 1 << 37, 1 << 52];
         for (limit, milliseconds) in limits.into_iter().flat_map(|it| [(it, 2_500), (it, 3_000)]) {
             for algorithm in every_algorithm(limit, milliseconds) {
-                let (original, ask) = (store(0), ask(key(1), algorithm.into(), 1));
-                original.decide(NOW, &ask, Mode::Consume);
+                let (original, request) = (store(0), request(key(1), algorithm.into(), 1));
+                original.decide(NOW, &request, Mode::Consume);
                 let copy = copy_of(&original, 0);
                 let [mut sent, mut passed_on] = [Vec::new(), Vec::new()];
-                let slot = [ask.key.slot()].into_iter().collect();
+                let slot = [request.key.slot()].into_iter().collect();
                 original.export(NOW, &slot, &mut sent);
                 copy.export(NOW, &slot, &mut passed_on);
                 assert_eq!(passed_on, sent);
-                assert_eq!(used(&copy, &ask), 1, "{algorithm:?}");
+                assert_eq!(used(&copy, &request), 1, "{algorithm:?}");
             }
         }
     }
@@ -304,18 +304,18 @@ mod tests {
     #[test]
     fn owned_keys_include_received_counters_once() {
         let original = store(0);
-        let asks = [0, 1, 2].map(|it| one(key_in_shard(it, it), per_minute(20)));
-        for ask in &asks {
-            original.decide(NOW, ask, Mode::Consume);
+        let requests = [0, 1, 2].map(|it| one(key_in_shard(it, it), per_minute(20)));
+        for request in &requests {
+            original.decide(NOW, request, Mode::Consume);
         }
         let copy = copy_of(&original, 0);
         assert_eq!(copy.owned_keys(), 3);
-        copy.decide(NOW, &asks[0], Mode::Consume);
+        copy.decide(NOW, &requests[0], Mode::Consume);
         copy.decide(NOW, &one(key_in_shard(0, 9), per_minute(20)), Mode::Consume);
         assert_eq!(copy.owned_keys(), 4);
-        copy.close(&[asks[1].key.slot()].into_iter().collect());
+        copy.close(&[requests[1].key.slot()].into_iter().collect());
         assert_eq!(copy.owned_keys(), 3, "a replica is not owned");
-        copy.adjust(NOW, &asks[0], tollgate_limit::Change::Reset);
+        copy.adjust(NOW, &requests[0], tollgate_limit::Change::Reset);
         assert_eq!(copy.owned_keys(), 2);
         copy.sweep(later(3600), SHARD_COUNT);
         assert_eq!(copy.owned_keys(), 0);

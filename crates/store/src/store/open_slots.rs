@@ -17,7 +17,7 @@
 
 use std::sync::atomic::Ordering;
 
-use tollgate_limit::{Ask, Change, Cost, Nanos, SlotSet, series::Series};
+use tollgate_limit::{Change, Cost, CounterRequest, Nanos, SlotSet, series::Series};
 
 use super::{
     Store, adjust,
@@ -38,27 +38,38 @@ pub enum Slots {
 
 impl Store {
     /// Like [`adjust`](Self::adjust), but does nothing if the slot is closed. Returns whether it was open.
-    pub fn adjust_if_open(&self, now: Nanos, ask: &Ask, change: Change) -> bool {
-        let permit = self.issue_permit(&ask.rule);
-        let mut shard = self.lock_to_write(now, ask.key);
-        let is_open = shard.slots.is_open(ask.key);
+    pub fn adjust_if_open(&self, now: Nanos, request: &CounterRequest, change: Change) -> bool {
+        let permit = self.issue_permit(&request.rule);
+        let mut shard = self.lock_to_write(now, request.key);
+        let is_open = shard.slots.is_open(request.key);
         if is_open {
-            adjust::apply(&mut shard, now, ask, change, permit);
+            adjust::apply(&mut shard, now, request, change, permit);
         }
         is_open
     }
 
     /// Applies a refund in a store that may lack counts. Changes nothing and returns false if the key is not in
     /// `slots`, or if the counter lacks the units to refund or the permit to release.
-    pub fn refund_if_charged(&self, now: Nanos, ask: &Ask, refund: Change, slots: Slots) -> bool {
-        let mut shard = self.lock_to_write(now, ask.key);
-        (slots == Slots::Any || shard.slots.is_open(ask.key))
-            && adjust::refund_if_charged(&mut shard, now, ask, refund)
+    pub fn refund_if_charged(
+        &self,
+        now: Nanos,
+        request: &CounterRequest,
+        refund: Change,
+        slots: Slots,
+    ) -> bool {
+        let mut shard = self.lock_to_write(now, request.key);
+        (slots == Slots::Any || shard.slots.is_open(request.key))
+            && adjust::refund_if_charged(&mut shard, now, request, refund)
     }
 
     /// Refunds what [`drain_local_series`](Self::drain_local_series) has yet to pass on, and returns the rest.
-    pub fn refund_local(&self, now: Nanos, ask: &Ask, refund: Change) -> Cost {
-        adjust::refund_local(&mut self.lock_to_write(now, ask.key), now, ask, refund)
+    pub fn refund_local(&self, now: Nanos, request: &CounterRequest, refund: Change) -> Cost {
+        adjust::refund_local(
+            &mut self.lock_to_write(now, request.key),
+            now,
+            request,
+            refund,
+        )
     }
 
     /// Opens slots for the `_if_open` calls. All slots of a new store are open.

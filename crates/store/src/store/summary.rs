@@ -46,7 +46,7 @@ impl Summary {
 
 #[cfg(test)]
 mod tests {
-    use tollgate_limit::{Ask, Mode, Nanos, Rule, SHARD_COUNT};
+    use tollgate_limit::{CounterRequest, Mode, Nanos, Rule, SHARD_COUNT};
 
     use crate::store::{Store, shard_of, tests::*};
 
@@ -54,8 +54,8 @@ mod tests {
         (0..3).map(|_| store.sweep(now, SHARD_COUNT)).sum()
     }
 
-    fn is_skipped(store: &Store, now: Nanos, ask: &Ask) -> bool {
-        let summary = store.lock(shard_of(ask.key)).table.summary();
+    fn is_skipped(store: &Store, now: Nanos, request: &CounterRequest) -> bool {
+        let summary = store.lock(shard_of(request.key)).table.summary();
         summary.is_some_and(|summary| now < summary.next_expiry)
     }
 
@@ -72,15 +72,15 @@ mod tests {
     fn an_idle_shard_is_skipped_until_its_first_counter_expires() {
         for rule in rules() {
             let [owner, replica] = [1, 2].map(store_of);
-            let ask = ask(key(1), rule, 3);
-            owner.decide(NOW, &ask, Mode::Consume);
+            let request = request(key(1), rule, 3);
+            owner.decide(NOW, &request, Mode::Consume);
             merge_all(&replica, NOW, &due(&owner, later(1)));
             for store in [&owner, &replica] {
                 assert_eq!(sweep_three_times(store, later(1)), 0);
-                assert!(is_skipped(store, later(2), &ask), "{rule:?}");
+                assert!(is_skipped(store, later(2), &request), "{rule:?}");
             }
             for second in 2..200 {
-                let has_usage = owner.read(later(second), ask.key, &rule).is_some();
+                let has_usage = owner.read(later(second), request.key, &rule).is_some();
                 owner.sweep(later(second), SHARD_COUNT);
                 assert_eq!(owner.stats().keys, u64::from(has_usage), "{second} s");
             }
@@ -91,8 +91,8 @@ mod tests {
     #[test]
     fn a_write_or_a_clock_step_ends_the_skipping() {
         let store = store_of(1);
-        let long = ask(key_in_shard(7, 1), sliding_log(10, 3_600), 1);
-        let short = ask(key_in_shard(7, 2), sliding_log(10, 5), 1);
+        let long = request(key_in_shard(7, 1), sliding_log(10, 3_600), 1);
+        let short = request(key_in_shard(7, 2), sliding_log(10, 5), 1);
         store.decide(NOW, &long, Mode::Consume);
         sweep_three_times(&store, NOW);
         assert!(is_skipped(&store, later(10), &long));

@@ -16,9 +16,9 @@ mod switching_tiers;
 use std::{sync::mpsc, thread, time::Duration};
 
 use tollgate_limit::{
-    Algorithm, Alignment, Ask, Change, Concurrency, Cost, FixedWindow, KeyHash, LeakyBucket, Mode,
-    Nanos, Outcome, Reason, Rule, SHARD_COUNT, SlidingLog, SlidingWindow, SlotSet, TokenBucket,
-    Verdict, Window,
+    Algorithm, Alignment, Change, Concurrency, Cost, CounterRequest, FixedWindow, KeyHash,
+    LeakyBucket, Mode, Nanos, Outcome, Reason, Rule, SHARD_COUNT, SlidingLog, SlidingWindow,
+    SlotSet, TokenBucket, Verdict, Window,
     series::{MergeOutcome, Series},
 };
 
@@ -114,14 +114,14 @@ fn split_mix(state: &mut u64) -> u64 {
     mixed ^ (mixed >> 31)
 }
 
-pub(super) fn ask(key: KeyHash, rule: Rule, cost: u64) -> Ask {
+pub(super) fn request(key: KeyHash, rule: Rule, cost: u64) -> CounterRequest {
     let cost = Cost::new(cost).expect("a valid cost");
-    Ask { key, rule, cost }
+    CounterRequest { key, rule, cost }
 }
 
-/// An ask for one unit.
-pub(super) fn one(key: KeyHash, rule: Rule) -> Ask {
-    ask(key, rule, 1)
+/// A request for one unit.
+pub(super) fn one(key: KeyHash, rule: Rule) -> CounterRequest {
+    request(key, rule, 1)
 }
 
 /// A store whose monotonic clock started at the given Unix time.
@@ -177,23 +177,23 @@ pub(super) fn later(seconds: u64) -> Nanos {
     NOW.saturating_add(Nanos::new(seconds * SECOND))
 }
 
-fn decide_all(store: &Store, asks: &[Ask], mode: Mode) -> Vec<Verdict> {
+fn decide_all(store: &Store, requests: &[CounterRequest], mode: Mode) -> Vec<Verdict> {
     let mut verdicts = Vec::new();
-    store.decide_all(NOW, asks, mode, &mut verdicts);
+    store.decide_all(NOW, requests, mode, &mut verdicts);
     verdicts
 }
 
-pub(super) fn used(store: &Store, ask: &Ask) -> u64 {
-    used_at(store, NOW, ask)
+pub(super) fn used(store: &Store, request: &CounterRequest) -> u64 {
+    used_at(store, NOW, request)
 }
 
-pub(super) fn used_at(store: &Store, now: Nanos, ask: &Ask) -> u64 {
-    let read = store.read(now, ask.key, &ask.rule);
+pub(super) fn used_at(store: &Store, now: Nanos, request: &CounterRequest) -> u64 {
+    let read = store.read(now, request.key, &request.rule);
     read.map_or(0, |verdict| verdict.used)
 }
 
-pub(super) fn slot_of(ask: &Ask) -> SlotSet {
-    [ask.key.slot()].into_iter().collect()
+pub(super) fn slot_of(request: &CounterRequest) -> SlotSet {
+    [request.key.slot()].into_iter().collect()
 }
 
 pub(super) fn exported(store: &Store, now: Nanos, slots: &SlotSet) -> Vec<Series> {
@@ -230,27 +230,27 @@ pub(super) fn drained(store: &Store, now: Nanos, slots: &SlotSet) -> Vec<Series>
 #[test]
 fn a_key_is_counted_until_its_limit() {
     let store = store(16 * MEBIBYTE);
-    let ask = ask(key(1), per_minute(3), 1);
+    let request = request(key(1), per_minute(3), 1);
     for left in [2, 1, 0] {
-        let verdict = store.decide(NOW, &ask, Mode::Consume);
+        let verdict = store.decide(NOW, &request, Mode::Consume);
         assert_eq!((verdict.outcome, verdict.remaining), (Outcome::Allow, left));
     }
-    let refused = store.decide(NOW, &ask, Mode::Consume);
+    let refused = store.decide(NOW, &request, Mode::Consume);
     assert_eq!(refused.outcome, Outcome::Refuse(Reason::LimitExceeded));
-    assert_eq!(used(&store, &ask), 3);
+    assert_eq!(used(&store, &request), 3);
 }
 
 #[test]
 fn only_a_charge_creates_a_counter() {
     let store = store(16 * MEBIBYTE);
-    store.decide(NOW, &ask(key(1), per_minute(3), 1), Mode::Peek);
-    store.decide(NOW, &ask(key(1), per_minute(3), 4), Mode::Consume);
-    store.decide(NOW, &ask(key(1), per_minute(0), 1), Mode::Consume);
-    store.decide(NOW, &ask(key(1), per_minute(3), 0), Mode::Consume);
+    store.decide(NOW, &request(key(1), per_minute(3), 1), Mode::Peek);
+    store.decide(NOW, &request(key(1), per_minute(3), 4), Mode::Consume);
+    store.decide(NOW, &request(key(1), per_minute(0), 1), Mode::Consume);
+    store.decide(NOW, &request(key(1), per_minute(3), 0), Mode::Consume);
     for change in [refund_at(0), Change::Refund, Change::Failure, Change::Reset] {
-        store.adjust(NOW, &ask(key(1), per_minute(3), 1), change);
+        store.adjust(NOW, &request(key(1), per_minute(3), 1), change);
     }
-    store.adjust(NOW, &ask(key(1), per_minute(3), 0), Change::Charge);
+    store.adjust(NOW, &request(key(1), per_minute(3), 0), Change::Charge);
     store.set_baseline(NOW, key(1), &per_minute(3), 0);
     assert_eq!(store.stats().keys, 0);
     assert_eq!(store.read(NOW, key(1), &per_minute(3)), None);
@@ -263,8 +263,8 @@ fn a_refusal_by_one_limit_charges_none() {
         (key_in_shard(7, 1), key_in_shard(3, 2)),
         (key_in_shard(7, 3), key_in_shard(7, 4)),
     ] {
-        let wide = ask(first, per_minute(10), 1);
-        let narrow = ask(second, per_minute(1), 1);
+        let wide = request(first, per_minute(10), 1);
+        let narrow = request(second, per_minute(1), 1);
         let both = [wide, narrow];
         let verdicts = decide_all(&store, &both, Mode::Consume);
         assert!(verdicts.iter().all(Verdict::is_allowed));
@@ -278,7 +278,7 @@ fn a_refusal_by_one_limit_charges_none() {
         );
         assert_eq!(refuses.outcome, Outcome::Refuse(Reason::LimitExceeded));
         assert_eq!((used(&store, &wide), used(&store, &narrow)), (1, 1));
-        let fresh = [ask(key(90), per_minute(5), 1), narrow];
+        let fresh = [request(key(90), per_minute(5), 1), narrow];
         decide_all(&store, &fresh, Mode::Consume);
         assert_eq!(store.read(NOW, key(90), &per_minute(5)), None);
     }
@@ -287,7 +287,7 @@ fn a_refusal_by_one_limit_charges_none() {
 #[test]
 fn costs_for_the_same_counter_add_up() {
     let store = store(16 * MEBIBYTE);
-    let three = ask(key(1), per_minute(5), 3);
+    let three = request(key(1), per_minute(5), 3);
     let verdicts = decide_all(&store, &[three, three], Mode::Consume);
     assert!(verdicts[0].is_allowed());
     assert_eq!(
@@ -295,29 +295,33 @@ fn costs_for_the_same_counter_add_up() {
         Outcome::Refuse(Reason::CostExceedsLimit)
     );
     assert_eq!(used(&store, &three), 0);
-    let two = ask(key(1), per_minute(5), 2);
+    let two = request(key(1), per_minute(5), 2);
     let verdicts = decide_all(&store, &[two, two], Mode::Peek);
     assert!(verdicts.iter().all(Verdict::is_allowed));
     assert_eq!(used(&store, &two), 0);
     let verdicts = decide_all(&store, &[two, two], Mode::Consume);
     assert_eq!((verdicts[0].used, verdicts[1].used), (2, 4));
-    let verdicts = decide_all(&store, &[ask(key(1), per_minute(5), 1), two], Mode::Consume);
+    let verdicts = decide_all(
+        &store,
+        &[request(key(1), per_minute(5), 1), two],
+        Mode::Consume,
+    );
     assert!(verdicts[0].is_allowed());
     let wait = verdicts[1].retry_after.expect("a retry can succeed");
     let later = NOW.saturating_add(wait);
     let fits = |now| {
         store
-            .decide(now, &ask(key(1), per_minute(5), 3), Mode::Peek)
+            .decide(now, &request(key(1), per_minute(5), 3), Mode::Peek)
             .is_allowed()
     };
     assert!(fits(later) && !fits(later.saturating_sub(Nanos::new(1))));
 }
 
 #[test]
-fn decide_all_accepts_zero_asks_or_one() {
+fn decide_all_accepts_zero_requests_or_one() {
     let store = store(16 * MEBIBYTE);
     assert_eq!(decide_all(&store, &[], Mode::Consume), []);
-    let alone = ask(key(1), per_minute(5), 2);
+    let alone = request(key(1), per_minute(5), 2);
     let verdicts = decide_all(&store, &[alone], Mode::Consume);
     assert_eq!(verdicts.len(), 1);
     assert_eq!(used(&store, &alone), 2);
@@ -326,40 +330,40 @@ fn decide_all_accepts_zero_asks_or_one() {
 #[test]
 fn a_refund_applies_only_to_the_charged_slice() {
     let store = store(16 * MEBIBYTE);
-    let ask = ask(key(1), per_minute(5), 5);
-    let slice = store.decide(NOW, &ask, Mode::Consume).charged_slice;
-    let two = Ask {
+    let request = request(key(1), per_minute(5), 5);
+    let slice = store.decide(NOW, &request, Mode::Consume).charged_slice;
+    let two = CounterRequest {
         cost: Cost::new(2).expect("a valid cost"),
-        ..ask
+        ..request
     };
     store.adjust(NOW, &two, refund_at(slice + 1));
-    assert_eq!(used(&store, &ask), 5);
+    assert_eq!(used(&store, &request), 5);
     store.adjust(NOW, &two, refund_at(slice));
-    assert_eq!(used(&store, &ask), 3);
-    store.adjust(NOW, &ask, refund_at(slice));
-    assert_eq!(used(&store, &ask), 0);
+    assert_eq!(used(&store, &request), 3);
+    store.adjust(NOW, &request, refund_at(slice));
+    assert_eq!(used(&store, &request), 0);
 }
 
 #[test]
 fn a_baseline_sets_an_unknown_key_only() {
     let store = store(16 * MEBIBYTE);
-    let ask = ask(key(1), per_minute(5), 1);
-    store.set_baseline(NOW, ask.key, &ask.rule, 4);
-    assert_eq!(used(&store, &ask), 4);
-    store.set_baseline(NOW, ask.key, &ask.rule, 1);
-    assert_eq!((used(&store, &ask), store.stats().keys), (4, 1));
-    assert!(store.decide(NOW, &ask, Mode::Consume).is_allowed());
-    assert!(!store.decide(NOW, &ask, Mode::Consume).is_allowed());
+    let request = request(key(1), per_minute(5), 1);
+    store.set_baseline(NOW, request.key, &request.rule, 4);
+    assert_eq!(used(&store, &request), 4);
+    store.set_baseline(NOW, request.key, &request.rule, 1);
+    assert_eq!((used(&store, &request), store.stats().keys), (4, 1));
+    assert!(store.decide(NOW, &request, Mode::Consume).is_allowed());
+    assert!(!store.decide(NOW, &request, Mode::Consume).is_allowed());
 }
 
 #[test]
 fn a_later_count_replaces_a_baseline_until_the_first_charge() {
     let at = |millis| NOW.saturating_add(Nanos::from_millis(millis));
     for rule in [per_minute(9), sliding_log(9, 60), token_bucket(9, 3600, 9)] {
-        let (store, ask) = (store(16 * MEBIBYTE), ask(key(1), rule, 1));
+        let (store, request) = (store(16 * MEBIBYTE), request(key(1), rule, 1));
         let renew = |now, used, counted_at, mode| {
-            store.renew_baseline(at(now), ask.key, &rule, used, at(counted_at));
-            store.decide(at(now), &ask, mode).used
+            store.renew_baseline(at(now), request.key, &rule, used, at(counted_at));
+            store.decide(at(now), &request, mode).used
         };
         assert_eq!(renew(10, 4, 0, Mode::Peek), 4);
         assert_eq!(renew(20, 1, 5, Mode::Peek), 4);
@@ -371,11 +375,11 @@ fn a_later_count_replaces_a_baseline_until_the_first_charge() {
 #[test]
 fn another_window_of_a_key_is_another_counter() {
     let store = store(16 * MEBIBYTE);
-    let minute = ask(key(1), per_minute(5), 5);
-    let hour = ask(key(1), rule(5, 3600, 10), 5);
-    let coarse = ask(key(1), rule(5, 60, 1), 5);
-    for ask in [minute, hour, coarse] {
-        assert!(store.decide(NOW, &ask, Mode::Consume).is_allowed());
+    let minute = request(key(1), per_minute(5), 5);
+    let hour = request(key(1), rule(5, 3600, 10), 5);
+    let coarse = request(key(1), rule(5, 60, 1), 5);
+    for request in [minute, hour, coarse] {
+        assert!(store.decide(NOW, &request, Mode::Consume).is_allowed());
     }
     assert_eq!(store.stats().keys, 3);
     assert!(store.remove(key(1)));
@@ -388,9 +392,9 @@ fn sweeps_drop_empty_counters_and_wrap_around() {
     let store = store(16 * MEBIBYTE);
     let keys = 3000;
     for number in 0..keys {
-        store.decide(NOW, &ask(key(number), per_minute(5), 1), Mode::Consume);
+        store.decide(NOW, &request(key(number), per_minute(5), 1), Mode::Consume);
     }
-    let live = ask(key(keys), rule(5, 3600, 10), 5);
+    let live = request(key(keys), rule(5, 3600, 10), 5);
     store.decide(NOW, &live, Mode::Consume);
     assert_eq!(store.sweep(NOW, SHARD_COUNT), 0);
     let before = store.stats().bytes;
@@ -413,7 +417,7 @@ fn clearing_forgets_everything() {
     let store = store(16 * MEBIBYTE);
     let empty = store.stats();
     for number in 0..3000 {
-        store.decide(NOW, &ask(key(number), per_minute(5), 1), Mode::Consume);
+        store.decide(NOW, &request(key(number), per_minute(5), 1), Mode::Consume);
     }
     store.clear();
     assert_eq!(store.stats(), empty);
@@ -451,7 +455,7 @@ fn on_eight_threads(work: impl Fn(u64) -> u64 + Sync) -> u64 {
 #[test]
 fn concurrent_checks_of_one_key_admit_exactly_its_limit() {
     let store = store(16 * MEBIBYTE);
-    let one = ask(key(1), per_minute(50_000), 1);
+    let one = request(key(1), per_minute(50_000), 1);
     let admitted = on_eight_threads(|_| {
         let admitted = |_: &u32| store.decide(NOW, &one, Mode::Consume).is_allowed();
         (0..10_000).filter(admitted).count() as u64
@@ -460,9 +464,9 @@ fn concurrent_checks_of_one_key_admit_exactly_its_limit() {
     assert_eq!(used(&store, &one), 50_000);
 }
 
-fn consume_all(store: &Store, asks: &[Ask]) -> bool {
+fn consume_all(store: &Store, requests: &[CounterRequest]) -> bool {
     let mut verdicts: Vec<Verdict> = Vec::new();
-    store.decide_all(NOW, asks, Mode::Consume, &mut verdicts);
+    store.decide_all(NOW, requests, Mode::Consume, &mut verdicts);
     verdicts.iter().all(Verdict::is_allowed)
 }
 
@@ -470,20 +474,20 @@ fn consume_all(store: &Store, asks: &[Ask]) -> bool {
 #[test]
 fn overlapping_checks_neither_deadlock_nor_lose_charges() {
     let store = store(16 * MEBIBYTE);
-    let limits: Vec<Ask> = (0..6)
-        .map(|number| ask(key(number), per_minute(20_000), 1))
+    let limits: Vec<CounterRequest> = (0..6)
+        .map(|number| request(key(number), per_minute(20_000), 1))
         .collect();
-    let narrow = ask(key(99), per_minute(9000), 1);
+    let narrow = request(key(99), per_minute(9000), 1);
     let admitted = on_eight_threads(|thread| {
         let mut state = thread;
         let mut admitted = 0;
         for _ in 0..3000 {
-            let mut asks = limits.clone();
-            asks.push(narrow);
-            for at in (1..asks.len()).rev() {
-                asks.swap(at, split_mix(&mut state) as usize % (at + 1));
+            let mut requests = limits.clone();
+            requests.push(narrow);
+            for at in (1..requests.len()).rev() {
+                requests.swap(at, split_mix(&mut state) as usize % (at + 1));
             }
-            admitted += u64::from(consume_all(&store, &asks));
+            admitted += u64::from(consume_all(&store, &requests));
         }
         admitted
     });
@@ -498,24 +502,29 @@ impl Store {
     pub(super) fn decide_all(
         &self,
         now: Nanos,
-        asks: &[Ask],
+        requests: &[CounterRequest],
         mode: Mode,
         out: &mut impl Extend<Verdict>,
     ) {
-        self.decide_group(now, asks, &[], mode, Slots::Any, out);
+        self.decide_group(now, requests, &[], mode, Slots::Any, out);
     }
 
-    pub(super) fn decide_if_open(&self, now: Nanos, ask: &Ask, mode: Mode) -> Option<Verdict> {
-        self.decide_one(now, ask, None, mode, Slots::Open)
+    pub(super) fn decide_if_open(
+        &self,
+        now: Nanos,
+        request: &CounterRequest,
+        mode: Mode,
+    ) -> Option<Verdict> {
+        self.decide_one(now, request, None, mode, Slots::Open)
     }
 
     pub(super) fn decide_all_if_open(
         &self,
         now: Nanos,
-        asks: &[Ask],
+        requests: &[CounterRequest],
         mode: Mode,
         out: &mut impl Extend<Verdict>,
     ) -> bool {
-        self.decide_group(now, asks, &[], mode, Slots::Open, out)
+        self.decide_group(now, requests, &[], mode, Slots::Open, out)
     }
 }

@@ -17,7 +17,7 @@ mod tests;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 
 use tollgate_limit::{
-    Algorithm, Ask, KeyHash, LimitId, Nanos, Outcome, Reason, SlidingWindow, Verdict,
+    Algorithm, CounterRequest, KeyHash, LimitId, Nanos, Outcome, Reason, SlidingWindow, Verdict,
     series::{BASELINE_WRITER, Body, CounterKind, MergeOutcome, Series, WriterId},
 };
 
@@ -103,22 +103,22 @@ pub(super) fn is_claim(algorithm: &Algorithm) -> bool {
 pub(super) fn claim(
     shard: &mut Shard,
     now: Nanos,
-    ask: &Ask,
-    decide_on_counter: impl FnOnce(&mut Shard, &Ask) -> Verdict,
+    request: &CounterRequest,
+    decide_on_counter: impl FnOnce(&mut Shard, &CounterRequest) -> Verdict,
 ) -> Verdict {
     pack_if_full(shard, now);
     let mut lists = shard.used_receipts.iter();
-    let list = lists.find(|list| list.algorithm == ask.rule.algorithm);
-    if let Some(left) = list.and_then(|list| list.time_left(now, ask.key)) {
+    let list = lists.find(|list| list.algorithm == request.rule.algorithm);
+    if let Some(left) = list.and_then(|list| list.time_left(now, request.key)) {
         return Verdict {
             outcome: Outcome::Refuse(Reason::LimitExceeded),
             used: 1,
             ..Verdict::UNCOUNTED.banned_for(left)
         };
     }
-    let retention = list.and_then(|list| list.shortened_retention(now, ask.key));
-    let key = ask.key.with_limit(LimitId::USED_RECEIPTS);
-    let mut verdict = decide_on_counter(shard, &Ask { key, ..*ask });
+    let retention = list.and_then(|list| list.shortened_retention(now, request.key));
+    let key = request.key.with_limit(LimitId::USED_RECEIPTS);
+    let mut verdict = decide_on_counter(shard, &CounterRequest { key, ..*request });
     if let Some(retention) = retention {
         // The entry node takes the receipt's age from two wall clocks.
         let skew = RECEIPT_CLOCK_SKEW.min(Nanos::new(retention.as_nanos() / 2));
@@ -128,9 +128,11 @@ pub(super) fn claim(
 }
 
 /// Rolls back a claim that has been packed. Returns false if there is none.
-pub(super) fn roll_back(shard: &mut Shard, now: Nanos, ask: &Ask) -> bool {
-    is_claim(&ask.rule.algorithm)
-        && edit_list(shard, now, ask.rule.algorithm, |list| list.remove(ask.key))
+pub(super) fn roll_back(shard: &mut Shard, now: Nanos, request: &CounterRequest) -> bool {
+    is_claim(&request.rule.algorithm)
+        && edit_list(shard, now, request.rule.algorithm, |list| {
+            list.remove(request.key)
+        })
 }
 
 /// Call this before adding a claim to the shard.

@@ -5,8 +5,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tollgate_limit as limit;
 use tollgate_limit::{
-    CheckId, DecidedBy, DecidedCheck, LimitCheck, MAX_LIMITS_PER_POLICY, Nanos, Rule, Verdict,
-    Window,
+    CheckId, DecidedBy, Decision, LimitCheck, MAX_LIMITS_PER_POLICY, Nanos, Rule, Verdict, Window,
 };
 
 use crate::{
@@ -259,7 +258,7 @@ impl TryFrom<RawLimit<'_>> for LimitAnswer {
 
 /// Appends the answer to a check to a body.
 #[inline]
-pub fn put_decision(body: &mut Vec<u8>, decision: &DecidedCheck) -> Result<(), CodecError> {
+pub fn put_decision(body: &mut Vec<u8>, decision: &Decision) -> Result<(), CodecError> {
     let head = RawReply::Answer {
         boot: decision.id.boot,
         number: decision.id.number,
@@ -273,7 +272,7 @@ pub fn put_decision(body: &mut Vec<u8>, decision: &DecidedCheck) -> Result<(), C
 
 /// What a client reads from [`put_decision`].
 #[inline]
-pub fn answer_of(decision: &DecidedCheck) -> Result<Answer, CodecError> {
+pub fn answer_of(decision: &Decision) -> Result<Answer, CodecError> {
     let mut limits = Vec::with_capacity(decision.limits.len());
     for limit in &decision.limits {
         limits.push(RawLimit::from(limit).try_into()?);

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use tollgate_limit::{
-    AmendedLimit, CheckId, DecidedCheck, MAX_LIMITS_PER_POLICY, Nanos, NodeId, Verdict,
+    AmendedLimit, CheckId, Decision, MAX_LIMITS_PER_POLICY, Nanos, NodeId, Verdict,
 };
 
 use super::{
@@ -121,7 +121,7 @@ struct RawAdjusted<'a> {
 /// Appends a decision and its receipts to a body.
 pub fn put_receipted(
     body: &mut Vec<u8>,
-    decision: &DecidedCheck,
+    decision: &Decision,
     receipt: &str,
     permit_id: Option<&str>,
 ) -> Result<(), CodecError> {

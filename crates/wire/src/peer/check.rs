@@ -1,4 +1,4 @@
-//! A forwarded check: a header, and one ask per limit.
+//! A forwarded check: a header, and one request per limit.
 
 use serde::{Deserialize, Serialize};
 use tollgate_limit::{Cost, KeyHash, Mode};
@@ -8,7 +8,7 @@ use crate::{codec::CodecError, identity::BootId};
 /// The most limits in one forwarded check.
 pub const MAX_ASKS: usize = 64;
 
-/// The header of a check; its asks follow.
+/// The header of a check; its requests follow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CheckHead {
     /// How much longer the caller waits for a response, in microseconds.
@@ -18,8 +18,8 @@ pub struct CheckHead {
     /// Whether other owners decide the check's other limits, so that its charge may be rolled back.
     /// Ignored for a peek.
     pub is_provisional: bool,
-    /// How many asks follow, 1 to [`MAX_ASKS`].
-    pub asks: u8,
+    /// How many requests follow, 1 to [`MAX_ASKS`].
+    pub requests: u8,
     /// The role in which the receiver is addressed.
     pub way: Route,
 }
@@ -50,7 +50,7 @@ pub enum Route {
 
 /// One limit of a forwarded check: rule, key and cost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PeerAsk {
+pub struct PeerRequest {
     /// The number of the rule on this stream.
     pub shape: u16,
     key_high: u64,
@@ -58,8 +58,8 @@ pub struct PeerAsk {
     cost: u64,
 }
 
-impl PeerAsk {
-    /// An ask for `key` under the rule with the number `shape`.
+impl PeerRequest {
+    /// A request for `key` under the rule with the number `shape`.
     #[must_use]
     pub const fn new(shape: u16, key: KeyHash, cost: Cost) -> Self {
         Self {

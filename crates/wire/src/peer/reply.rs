@@ -12,7 +12,7 @@ use crate::{
 /// The header of the response to a check; the verdicts follow.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Verdicts {
-    /// The number of verdicts: one per ask, in the same order.
+    /// The number of verdicts: one per request, in the same order.
     pub count: u8,
     /// Details of the decision. `None`, which takes no bytes, means that the responder decided as the
     /// owner with no flag set.

@@ -5,7 +5,7 @@ use std::{borrow::Cow, num::NonZeroU64};
 use serde::{Deserialize, Serialize};
 use tollgate_limit::{Change, Mode, Nanos, Rule, TraceContext};
 
-use super::{CheckHead, MAX_ASKS, PeerAsk, Route, Switches};
+use super::{CheckHead, MAX_ASKS, PeerRequest, Route, Switches};
 use crate::{
     codec::{self, CodecError},
     identity::BootId,
@@ -36,7 +36,7 @@ pub struct Amend {
     /// Counts up without gaps on each link. The owner deduplicates by it.
     pub sequence: u64,
     /// Key, rule and cost.
-    pub ask: PeerAsk,
+    pub request: PeerRequest,
     /// The operation.
     pub change: Change,
 }
@@ -45,7 +45,7 @@ pub struct Amend {
 #[derive(Clone, Copy, Serialize, Deserialize)]
 struct RawAmend {
     sequence: u64,
-    ask: PeerAsk,
+    request: PeerRequest,
     change: RawChange,
 }
 
@@ -64,7 +64,7 @@ impl From<&Amend> for RawAmend {
     fn from(amend: &Amend) -> Self {
         Self {
             sequence: amend.sequence,
-            ask: amend.ask,
+            request: amend.request,
             change: match amend.change {
                 Change::GiveBack { slice, age } => RawChange::GiveBack {
                     slice,
@@ -86,7 +86,7 @@ impl From<RawAmend> for Amend {
     fn from(raw: RawAmend) -> Self {
         Self {
             sequence: raw.sequence,
-            ask: raw.ask,
+            request: raw.request,
             change: match raw.change {
                 RawChange::GiveBack { slice, age_nanos } => Change::GiveBack {
                     slice,
@@ -116,12 +116,12 @@ pub enum Request {
         /// The rule.
         rule: Rule,
     },
-    /// A check; [`read_ask`] takes its asks off the rest of the body.
+    /// A check; [`read_peer_request`] takes its requests off the rest of the body.
     Check(CheckHead),
     /// Adjusts a counter.
     Amend(Amend),
-    /// Reads a counter. The ask's cost is ignored.
-    Read(PeerAsk),
+    /// Reads a counter. The request's cost is ignored.
+    Read(PeerRequest),
     /// Checks that the peer is alive.
     Ping,
     /// Turns the stream into a [replication stream](crate::replica). It has no response.
@@ -155,22 +155,22 @@ enum RawRequest<'a> {
     Check {
         budget_micros: u32,
         mode: RawMode,
-        asks: u8,
+        requests: u8,
     },
     Amend(RawAmend),
-    Read(PeerAsk),
+    Read(PeerRequest),
     Ping,
     StandbyCheck {
         budget_micros: u32,
         mode: RawMode,
-        asks: u8,
+        requests: u8,
         link: u64,
         number: u64,
     },
     RelayedCheck {
         budget_micros: u32,
         mode: RawMode,
-        asks: u8,
+        requests: u8,
         boot: BootId,
         link: u64,
         number: u64,
@@ -220,7 +220,7 @@ pub fn put_request(body: &mut Vec<u8>, request: &Request) -> Result<(), CodecErr
         },
         Request::Check(head) => raw_check(head),
         Request::Amend(amend) => RawRequest::Amend(amend.into()),
-        Request::Read(ask) => RawRequest::Read(*ask),
+        Request::Read(request) => RawRequest::Read(*request),
         Request::Ping => RawRequest::Ping,
         Request::Follow => RawRequest::Follow,
         Request::Switches(switches) => RawRequest::Switches(Cow::Borrowed(switches)),
@@ -232,7 +232,7 @@ pub fn put_request(body: &mut Vec<u8>, request: &Request) -> Result<(), CodecErr
     codec::put(body, &raw)
 }
 
-/// Appends a check and its asks to a body; `head.asks` must be their number.
+/// Appends a check and its requests to a body; `head.requests` must be their number.
 ///
 /// # Errors
 /// [`CodecError::TooLarge`] if it does not fit into a frame.
@@ -240,10 +240,12 @@ pub fn put_request(body: &mut Vec<u8>, request: &Request) -> Result<(), CodecErr
 pub fn put_check(
     body: &mut Vec<u8>,
     head: &CheckHead,
-    asks: impl IntoIterator<Item = PeerAsk>,
+    requests: impl IntoIterator<Item = PeerRequest>,
 ) -> Result<(), CodecError> {
     codec::put(body, &raw_check(head))?;
-    asks.into_iter().try_for_each(|ask| codec::put(body, &ask))
+    requests
+        .into_iter()
+        .try_for_each(|request| codec::put(body, &request))
 }
 
 const fn raw_check(head: &CheckHead) -> RawRequest<'static> {
@@ -251,7 +253,7 @@ const fn raw_check(head: &CheckHead) -> RawRequest<'static> {
         budget_micros,
         mode,
         is_provisional,
-        asks,
+        requests,
         way,
     } = *head;
     let mode = match mode {
@@ -263,19 +265,19 @@ const fn raw_check(head: &CheckHead) -> RawRequest<'static> {
         Route::Owner => RawRequest::Check {
             budget_micros,
             mode,
-            asks,
+            requests,
         },
         Route::Standby { link, number } => RawRequest::StandbyCheck {
             budget_micros,
             mode,
-            asks,
+            requests,
             link,
             number,
         },
         Route::Relayed { boot, link, number } => RawRequest::RelayedCheck {
             budget_micros,
             mode,
-            asks,
+            requests,
             boot,
             link,
             number,
@@ -298,28 +300,33 @@ pub fn read_request(body: &mut &[u8]) -> Result<Request, CodecError> {
         RawRequest::Check {
             budget_micros,
             mode,
-            asks,
-        } => return check_head((budget_micros, mode, asks), Route::Owner),
+            requests,
+        } => return check_head((budget_micros, mode, requests), Route::Owner),
         RawRequest::StandbyCheck {
             budget_micros,
             mode,
-            asks,
+            requests,
             link,
             number,
-        } => return check_head((budget_micros, mode, asks), Route::Standby { link, number }),
+        } => {
+            return check_head(
+                (budget_micros, mode, requests),
+                Route::Standby { link, number },
+            );
+        }
         RawRequest::RelayedCheck {
             budget_micros,
             mode,
-            asks,
+            requests,
             boot,
             link,
             number,
         } => {
             let way = Route::Relayed { boot, link, number };
-            return check_head((budget_micros, mode, asks), way);
+            return check_head((budget_micros, mode, requests), way);
         }
         RawRequest::Amend(amend) => Request::Amend(amend.into()),
-        RawRequest::Read(ask) => Request::Read(ask),
+        RawRequest::Read(request) => Request::Read(request),
         RawRequest::Ping => Request::Ping,
         RawRequest::Follow => Request::Follow,
         RawRequest::Switches(switches) => Request::Switches(switches.into_owned()),
@@ -331,10 +338,10 @@ pub fn read_request(body: &mut &[u8]) -> Result<Request, CodecError> {
 
 #[inline]
 fn check_head(
-    (budget_micros, mode, asks): (u32, RawMode, u8),
+    (budget_micros, mode, requests): (u32, RawMode, u8),
     way: Route,
 ) -> Result<Request, CodecError> {
-    if asks == 0 || usize::from(asks) > MAX_ASKS {
+    if requests == 0 || usize::from(requests) > MAX_ASKS {
         return Err(CodecError::Malformed);
     }
     Ok(Request::Check(CheckHead {
@@ -344,7 +351,7 @@ fn check_head(
             RawMode::Consume | RawMode::ConsumeProvisionally => Mode::Consume,
         },
         is_provisional: matches!(mode, RawMode::ConsumeProvisionally),
-        asks,
+        requests,
         way,
     }))
 }
@@ -352,8 +359,8 @@ fn check_head(
 /// Takes the next ask of a check off its body, which must be empty after the last.
 ///
 /// # Errors
-/// [`CodecError`] if the ask is malformed.
+/// [`CodecError`] if the request is malformed.
 #[inline]
-pub fn read_ask(body: &mut &[u8]) -> Result<PeerAsk, CodecError> {
+pub fn read_peer_request(body: &mut &[u8]) -> Result<PeerRequest, CodecError> {
     codec::take(body)
 }

@@ -14,7 +14,7 @@ const VARIANT: u8 = 22;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SharingRequest {
-    /// The tenant of each ask of the check that follows in the same body.
+    /// The tenant of each request of the check that follows in the same body.
     Tenants(Tenants),
     /// Changes a tenant's recent use. It has no response and is not resent, because an error fades by itself.
     CorrectUse(UseCorrection),

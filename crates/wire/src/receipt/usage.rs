@@ -2,8 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use tollgate_limit::{
-    ChargedAt, Cost, CostSource, Counted, DecidedCheck, KeyHash, Limit, ReceiptItem, Usage,
-    UsageItem,
+    ChargedAt, Cost, CostSource, Counted, Decision, KeyHash, Limit, ReceiptItem, Usage, UsageItem,
 };
 
 use crate::codec::{self, CodecError};
@@ -31,7 +30,7 @@ enum RawUnits<'a> {
     OfTenant { position: usize, key: [u64; 2] },
 }
 
-pub(super) fn put_usage(bytes: &mut Vec<u8>, decision: &DecidedCheck) -> Result<(), CodecError> {
+pub(super) fn put_usage(bytes: &mut Vec<u8>, decision: &Decision) -> Result<(), CodecError> {
     let mut positions = 0..;
     for decided in &decision.limits {
         let position = ChargedAt::of(decided).and_then(|_| positions.next());

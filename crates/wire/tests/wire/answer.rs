@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tollgate_limit::{
-    Cost, DecidedCheck, Enforcement, LimitCheck, Nanos, Outcome, Reason, Rule, Verdict,
+    Cost, Decision, Enforcement, LimitCheck, Nanos, Outcome, Reason, Rule, Verdict,
 };
 use tollgate_wire::client::{Answer, put_decision, read_answer};
 
@@ -27,7 +27,7 @@ fn answer_of(verdicts: impl IntoIterator<Item = (Enforcement, Verdict)>) -> Answ
             ..limit_decision("l", rule, Cost::ZERO)
         }
     });
-    let decision = DecidedCheck {
+    let decision = Decision {
         limits: limits.collect(),
         ..resolve()
     };

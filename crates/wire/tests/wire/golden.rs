@@ -17,12 +17,12 @@ use tollgate_wire::{
     identity::{BootId, Identity, Phase},
     peer::{
         Attribution, CheckHead, Hello, Reply, Request, Route, Verdicts, put_check, put_reply,
-        put_request, put_verdicts, read_ask, read_reply, read_request, read_verdict,
+        put_request, put_verdicts, read_peer_request, read_reply, read_request, read_verdict,
     },
 };
 
 use crate::samples::{
-    CHANGES, algorithms, allowed, amend, ask, attribution, hex, identity, refused,
+    CHANGES, algorithms, allowed, amend, attribution, hex, identity, peer_request, refused,
     rule_on_all_terms, switches, unhex,
 };
 
@@ -80,7 +80,7 @@ fn peer_requests() {
         &Request::Hello(hello),
         "00 04 70726f64 fbfb00 02 6e31 fa 03",
     );
-    request(&Request::Read(ask()), &format!("04 {ASK}"));
+    request(&Request::Read(peer_request()), &format!("04 {ASK}"));
     request(&Request::Ping, "05");
     request(&Request::Follow, "08");
     request(
@@ -203,7 +203,7 @@ fn a_check_between_peers() {
         budget_micros: 20_000,
         mode: Mode::Peek,
         is_provisional: false,
-        asks: 2,
+        requests: 2,
         way: Route::Owner,
     };
     check(head, &format!("02 fb204e 01 02 {ASK} {ASK}"));
@@ -237,12 +237,12 @@ fn a_check_between_peers() {
 #[track_caller]
 fn check(head: CheckHead, golden: &str) {
     let mut body = Vec::new();
-    put_check(&mut body, &head, [ask(), ask()]).unwrap();
+    put_check(&mut body, &head, [peer_request(), peer_request()]).unwrap();
     assert_eq!(hex(&body), hex(&unhex(golden)));
     let body = &mut &*body;
     assert_eq!(read_request(body), Ok(Request::Check(head)));
-    assert_eq!(read_ask(body), Ok(ask()));
-    assert_eq!(read_ask(body), Ok(ask()));
+    assert_eq!(read_peer_request(body), Ok(peer_request()));
+    assert_eq!(read_peer_request(body), Ok(peer_request()));
     assert!(body.is_empty());
 }
 

@@ -13,17 +13,17 @@ use tollgate_wire::{
     frame::{self, FrameError, MAX_CLIENT_FRAME},
     identity::{BootId, Identity},
     peer::{
-        CheckHead, PeerAsk, Reply, Request, Route, put_check as put_check_of_peers, put_reply,
-        put_request, put_verdicts, read_ask, read_reply, read_request, read_verdict,
+        CheckHead, PeerRequest, Reply, Request, Route, put_check as put_check_of_peers, put_reply,
+        put_request, put_verdicts, read_peer_request, read_reply, read_request, read_verdict,
     },
     receipt,
     replica::{put_delivery, put_order, read_delivery, read_order},
 };
 
 use crate::samples::{
-    CHANGES, algorithms, allowed, amend, ask, attribution, decision, deliveries, fault, identity,
-    inline_calendar_check, inline_check, orders, policy_check, refused, rule_on_all_terms,
-    switches, unhex,
+    CHANGES, algorithms, allowed, amend, attribution, decision, deliveries, fault, identity,
+    inline_calendar_check, inline_check, orders, peer_request, policy_check, refused,
+    rule_on_all_terms, switches, unhex,
 };
 
 /// A decoder may allocate this much per input byte, plus a fixed amount.
@@ -40,12 +40,12 @@ fn read_all(bytes: &[u8]) -> [bool; 8] {
     let mut replies = bytes;
     [
         frame::split(bytes, MAX_CLIENT_FRAME).is_ok(),
-        read_request(&mut requests).is_ok() && read_ask(&mut requests).is_ok(),
+        read_request(&mut requests).is_ok() && read_peer_request(&mut requests).is_ok(),
         read_reply(&mut replies).is_ok() && read_verdict(&mut replies).is_ok(),
         read_check(bytes).is_ok(),
         read_answer(bytes).is_ok(),
         decode_gossip::<Identity>(bytes).is_ok(),
-        decode_gossip::<PeerAsk>(bytes).is_ok(),
+        decode_gossip::<PeerRequest>(bytes).is_ok(),
         std::str::from_utf8(bytes).is_ok_and(|text| receipt::open(text, &KEY).is_ok()),
     ]
 }
@@ -64,9 +64,9 @@ fn bodies() -> Vec<Vec<u8>> {
     let amends =
         CHANGES.map(|change| body(&|out| put_request(out, &Request::Amend(amend(change)))));
     let rest = vec![
-        body(&|out| put_request(out, &Request::Read(ask()))),
+        body(&|out| put_request(out, &Request::Read(peer_request()))),
         body(&|out| put_request(out, &Request::Switches(switches()))),
-        body(&|out| put_check_of_peers(out, &relayed(), [ask()])),
+        body(&|out| put_check_of_peers(out, &relayed(), [peer_request()])),
         body(&|out| put_verdicts(out, None, &[allowed(), refused()])),
         body(&|out| put_verdicts(out, Some(&attribution()), &[allowed(), refused()])),
         body(&|out| put_reply(out, &Reply::Counter(Some(refused())))),
@@ -96,7 +96,7 @@ fn relayed() -> CheckHead {
         budget_micros: 20_000,
         mode: Mode::Consume,
         is_provisional: false,
-        asks: 1,
+        requests: 1,
         way: Route::Relayed { boot, link, number },
     }
 }
@@ -299,7 +299,7 @@ fn the_check_path_allocates_nothing() {
         budget_micros: 20_000,
         mode: Mode::Consume,
         is_provisional: false,
-        asks: 1,
+        requests: 1,
         way: Route::Owner,
     };
     let mut out = Vec::with_capacity(4096);
@@ -307,10 +307,10 @@ fn the_check_path_allocates_nothing() {
         put_check(&mut out, &check).unwrap();
         assert!(read_check(&out).is_ok());
         out.clear();
-        put_check_of_peers(&mut out, &head, [ask()]).unwrap();
+        put_check_of_peers(&mut out, &head, [peer_request()]).unwrap();
         let mut body = &*out;
         assert!(read_request(&mut body).is_ok());
-        assert!(read_ask(&mut body).is_ok());
+        assert!(read_peer_request(&mut body).is_ok());
         out.clear();
         put_verdicts(&mut out, None, &[allowed()]).unwrap();
         let mut body = &*out;

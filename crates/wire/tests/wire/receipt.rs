@@ -5,7 +5,7 @@ use std::sync::Arc;
 use allocation_counter::measure;
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use tollgate_limit::{
-    AlgorithmSpec, Amount, ChargedAt, Cost, CostSource, CostSpec, Counted, DecidedCheck, Decider,
+    AlgorithmSpec, Amount, ChargedAt, Cost, CostSource, CostSpec, Counted, Decider, Decision,
     HashKey, KeyHash, KeyHasher, Limit, LimitCheck, LimitSpec, MAX_LIMITS_PER_POLICY,
     MAX_NAME_LENGTH, Nanos, Receipt, Rule,
 };
@@ -22,7 +22,7 @@ const KEY: HashKey = HashKey::new([7; 16]);
 const MADE: u64 = 1_700_000_000;
 
 #[track_caller]
-fn sealed(decision: &DecidedCheck, contents: Contents) -> String {
+fn sealed(decision: &Decision, contents: Contents) -> String {
     let mut text = String::new();
     seal(decision, contents, MADE, &KEY, |receipt| {
         text.push_str(receipt);
@@ -206,7 +206,7 @@ fn a_permit_id_records_only_permits() {
             ..limit_decision(name, rule(), Cost::ONE)
         }
     };
-    let decision = DecidedCheck {
+    let decision = Decision {
         limits: vec![
             limit_decision("rate", rule(), Cost::ONE),
             permit("one"),
@@ -354,7 +354,7 @@ fn the_largest_receipt_fits() {
         decision.boot = u64::MAX;
         LimitCheck { limit, ..decision }
     };
-    let decision = |limits: usize, attribute: &str| DecidedCheck {
+    let decision = |limits: usize, attribute: &str| Decision {
         limits: (0..limits).map(|at| largest(at, attribute)).collect(),
         ..charged(&[])
     };

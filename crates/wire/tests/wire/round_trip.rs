@@ -22,9 +22,9 @@ use tollgate_wire::{
     decode_gossip, encode_gossip, frame,
     identity::{BootId, Identity, MAX_TAIL, Phase},
     peer::{
-        Amend, Attribution, CheckHead, Hello, PeerAsk, Register, Reply, Request, Route, Switches,
-        put_check, put_reply, put_request, put_verdicts, read_ask, read_reply, read_request,
-        read_verdict,
+        Amend, Attribution, CheckHead, Hello, PeerRequest, Register, Reply, Request, Route,
+        Switches, put_check, put_reply, put_request, put_verdicts, read_peer_request, read_reply,
+        read_request, read_verdict,
     },
     receipt::{self, Contents},
 };
@@ -88,8 +88,8 @@ prop_compose! {
 }
 
 prop_compose! {
-    fn ask()(shape: u16, high: u64, low: u64, cost in 0..=MAX_UNITS) -> PeerAsk {
-        PeerAsk::new(shape, KeyHash::from_halves(high, low), Cost::new(cost).unwrap())
+    fn peer_request()(shape: u16, high: u64, low: u64, cost in 0..=MAX_UNITS) -> PeerRequest {
+        PeerRequest::new(shape, KeyHash::from_halves(high, low), Cost::new(cost).unwrap())
     }
 }
 
@@ -156,14 +156,14 @@ fn request() -> impl Strategy<Value = Request> {
             })
         ),
         (any::<u16>(), rule()).prop_map(|(number, rule)| Request::Shape { number, rule }),
-        (ask(), any::<u64>(), change()).prop_map(|(ask, sequence, change)| {
+        (peer_request(), any::<u64>(), change()).prop_map(|(request, sequence, change)| {
             Request::Amend(Amend {
                 sequence,
-                ask,
+                request,
                 change,
             })
         }),
-        ask().prop_map(Request::Read),
+        peer_request().prop_map(Request::Read),
         Just(Request::Ping),
         (any::<[u8; 16]>(), any::<NonZeroU64>())
             .prop_map(|(trace, span)| Request::Trace(TraceContext { trace, span })),
@@ -310,18 +310,18 @@ proptest! {
 
     #[test]
     fn checks_of_peers(
-        budget_micros: u32, peek: bool, is_part: bool, way in way(), asks in vec(ask(), 1..=64),
+        budget_micros: u32, peek: bool, is_part: bool, way in way(), requests in vec(peer_request(), 1..=64),
     ) {
         let mode = if peek { Mode::Peek } else { Mode::Consume };
-        let asked = asks.len().try_into().unwrap();
+        let asked = requests.len().try_into().unwrap();
         let is_provisional = is_part && !peek;
-        let head = CheckHead { budget_micros, mode, is_provisional, asks: asked, way };
+        let head = CheckHead { budget_micros, mode, is_provisional, requests: asked, way };
         let mut body = Vec::new();
-        put_check(&mut body, &head, asks.iter().copied()).unwrap();
+        put_check(&mut body, &head, requests.iter().copied()).unwrap();
         let body = &mut &*body;
         prop_assert_eq!(read_request(body), Ok(Request::Check(head)));
-        for ask in asks {
-            prop_assert_eq!(read_ask(body), Ok(ask));
+        for request in requests {
+            prop_assert_eq!(read_peer_request(body), Ok(request));
         }
         prop_assert!(body.is_empty());
     }

@@ -3,16 +3,16 @@
 use std::{sync::Arc, time::Duration};
 
 use tollgate_limit::{
-    Algorithm, AlgorithmSpec, Alignment, Amount, Ask, Ban, Body, CalendarUnit, Change, CheckId,
-    Concurrency, Cost, CounterKind, DecidedBy, DecidedCheck, Enforcement, Fallback, FixedWindow,
-    HashKey, KeyHash, LeakyBucket, Limit, LimitCheck, LimitSpec, Nanos, NodeId, Outcome, Reason,
-    Rule, Series, SlidingLog, SlidingWindow, SlotId, SlotSet, TimeZone, TokenBucket, Verdict,
-    Window, WriterId,
+    Algorithm, AlgorithmSpec, Alignment, Amount, Ban, Body, CalendarUnit, Change, CheckId,
+    Concurrency, Cost, CounterKind, CounterRequest, DecidedBy, Decision, Enforcement, Fallback,
+    FixedWindow, HashKey, KeyHash, LeakyBucket, Limit, LimitCheck, LimitSpec, Nanos, NodeId,
+    Outcome, Reason, Rule, Series, SlidingLog, SlidingWindow, SlotId, SlotSet, TimeZone,
+    TokenBucket, Verdict, Window, WriterId,
 };
 use tollgate_wire::{
     client::{Check, Fault, FaultKind, InlineAlgorithm, InlineLimit, Pairs, Subject},
     identity::{BootId, Identity, Phase},
-    peer::{Amend, Attribution, PeerAsk, Register, Switches},
+    peer::{Amend, Attribution, PeerRequest, Register, Switches},
     replica::{Delivery, Order},
 };
 
@@ -30,14 +30,14 @@ pub(crate) fn key() -> KeyHash {
     KeyHash::from_halves(0x0102_0304_0506_0708, 0x1112_1314_1516_1718)
 }
 
-pub(crate) fn ask() -> PeerAsk {
-    PeerAsk::new(3, key(), Cost::new(7).unwrap())
+pub(crate) fn peer_request() -> PeerRequest {
+    PeerRequest::new(3, key(), Cost::new(7).unwrap())
 }
 
 pub(crate) fn amend(change: Change) -> Amend {
     Amend {
         sequence: 300,
-        ask: ask(),
+        request: peer_request(),
         change,
     }
 }
@@ -288,7 +288,7 @@ const ENTRY_BOOT: u64 = 0x0a0b_0c0d_0e0f_1011;
 
 /// The decision of a limit with this rule and charge.
 pub(crate) fn limit_decision(name: &str, rule: Rule, charged: Cost) -> LimitCheck {
-    let selection = Ask {
+    let selection = CounterRequest {
         key: key(),
         rule,
         cost: charged,
@@ -302,8 +302,8 @@ pub(crate) fn limit_decision(name: &str, rule: Rule, charged: Cost) -> LimitChec
 }
 
 /// A check that one limit admitted and another refused, so nothing is charged.
-pub(crate) fn decision() -> DecidedCheck {
-    DecidedCheck::new(
+pub(crate) fn decision() -> Decision {
+    Decision::new(
         CheckId {
             boot: ENTRY_BOOT,
             number: 5,
@@ -321,12 +321,12 @@ pub(crate) fn decision() -> DecidedCheck {
 }
 
 /// An admitted check that charged 7 units to each of these rules.
-pub(crate) fn charged(rules: &[Rule]) -> DecidedCheck {
+pub(crate) fn charged(rules: &[Rule]) -> Decision {
     let limits = rules.iter().enumerate().map(|(at, rule)| {
         let cost = Cost::new(7).unwrap();
         limit_decision(&format!("l{at}"), *rule, cost)
     });
-    DecidedCheck {
+    Decision {
         limits: limits.collect(),
         ..resolve()
     }

@@ -2,7 +2,9 @@
 
 use std::borrow::Cow;
 
-use tollgate_limit::{Ask, Cost, CounterKind, KeyHash, LimitId, Mode, Nanos, NodeId, SlotSet};
+use tollgate_limit::{
+    Cost, CounterKind, CounterRequest, KeyHash, LimitId, Mode, Nanos, NodeId, SlotSet,
+};
 use tollgate_store::{Store, StoreConfig};
 use tollgate_wire::{
     identity::BootId,
@@ -167,7 +169,7 @@ fn packed_receipts_stay_readable() {
     };
     let store = Store::new(&StoreConfig::default());
     store.merge(Nanos::ZERO, &batch[0]);
-    let claim = Ask {
+    let claim = CounterRequest {
         key: KeyHash::from_halves(9, 3 << 24),
         rule: algorithm.into(),
         cost: Cost::ONE,

@@ -7,8 +7,8 @@ use serde_json::Value;
 use tollgate_config::PolicyFile;
 use tollgate_events::{Destination, Events, Outbox, Process, Recorder, Step, WriteError};
 use tollgate_limit::{
-    Attributes, CallKind, CheckId, Cost, DecidedCheck, Decider, HashKey, LimitCheck, MeteredCheck,
-    Nanos, NodeId, Outcome, Policies, Verdict,
+    Attributes, Call, CheckId, Cost, Decider, Decision, HashKey, LimitCheck, MeteredCheck, Nanos,
+    NodeId, Outcome, Policies, Verdict,
 };
 use tollgate_node::{Clock as _, CorrectionObserver as _, TokioClock};
 use tollgate_wire::receipt;
@@ -230,15 +230,15 @@ impl World {
             });
         };
         policy
-            .select_each(&attributes, cost, CallKind::Reserve, admit)
+            .select_each(&attributes, cost, Call::Reserve, admit)
             .unwrap();
         let id = CheckId { boot: 1, number: 1 };
-        let mut decision = DecidedCheck::new(id, limits);
+        let mut decision = Decision::new(id, limits);
         let unix = Nanos::from_millis(self.time_at(number));
         let check = MeteredCheck {
             attributes: &attributes,
             cost,
-            call: CallKind::Reserve,
+            call: Call::Reserve,
             unix,
         };
         node.events

@@ -8,7 +8,7 @@ use tollgate_limit::{Action, Cost, Ending, MAX_LIMITS_PER_POLICY};
 
 use super::{
     attributes::AttributesBody,
-    check::CheckRequest,
+    check::CheckBody,
     field::{
         boolean, cost, keep_first_fault, not_an_object, one_of, set_once, text, unknown_field,
     },
@@ -88,7 +88,7 @@ pub(crate) enum AdjustRequest<'a> {
         limits: Vec<String>,
     },
     /// Refunds the cost of this check, without a receipt.
-    Check(CheckRequest<'a>),
+    Check(CheckBody<'a>),
 }
 
 impl<'a> AdjustRequest<'a> {
@@ -101,7 +101,7 @@ impl<'a> AdjustRequest<'a> {
             return Err(de::Error::custom("not UTF-8"));
         };
         if adjustment == Adjustment::Refund && !has_id(text)? {
-            return Ok(CheckRequest::read(body)?.map(Self::Check));
+            return Ok(CheckBody::read(body)?.map(Self::Check));
         }
         let mut fields = AdjustBody::new(adjustment);
         let mut deserializer = serde_json::Deserializer::from_str(text);

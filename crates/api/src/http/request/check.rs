@@ -7,8 +7,8 @@ use std::{borrow::Cow, num::NonZeroU32};
 
 use serde::de::{self, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess};
 use tollgate_limit::{
-    Attributes, CallKind, CheckError, Cost, DEFAULT_POLICY, DecidedCheck, LimitSpec, Mode, Nanos,
-    NowOrLater, Question, SpecError, Subject, TraceContext, Turn,
+    Attributes, Call, CheckError, CheckRequest, Cost, DEFAULT_POLICY, Decision, LimitSpec, Mode,
+    Nanos, NowOrLater, SpecError, Subject, TraceContext, Turn,
 };
 
 use super::{
@@ -27,13 +27,13 @@ use crate::{
 };
 
 /// One check of a batch.
-pub(crate) type BatchItem<'a> = Result<CheckRequest<'a>, Fault>;
+pub(crate) type BatchItem<'a> = Result<CheckBody<'a>, Fault>;
 /// The checks of a batch. The outer fault concerns the batch as a whole.
 pub(crate) type Batch<'a> = Result<Vec<BatchItem<'a>>, Fault>;
 
 /// A parsed check. The limiter has yet to look up its policy or validate its inline limit.
 #[derive(Debug)]
-pub(crate) struct CheckRequest<'a> {
+pub(crate) struct CheckBody<'a> {
     subject: CheckSubject<'a>,
     cost: Cost,
     mode: Mode,
@@ -52,7 +52,7 @@ enum CheckSubject<'a> {
     },
 }
 
-impl<'a> CheckRequest<'a> {
+impl<'a> CheckBody<'a> {
     /// Parses the body of one check. The outer error is a syntax error.
     pub(crate) fn read(body: &'a [u8]) -> Result<Result<Self, Fault>, serde_json::Error> {
         // Validating UTF-8 once is faster than validating each string.
@@ -100,17 +100,17 @@ impl<'a> CheckRequest<'a> {
     /// Submits the check.
     pub(crate) fn submit<C: Checker>(
         self,
-        call: CallKind,
+        call: Call,
         checker: &C,
         (now, trace): (Nanos, Option<TraceContext>),
         turn: Option<Turn>,
-    ) -> Result<NowOrLater<DecidedCheck>, CheckError> {
+    ) -> Result<NowOrLater<Decision>, CheckError> {
         let receipt_ttl = self.ttl_ms.map(|ttl| Nanos::from_millis(ttl.get().into()));
-        self.with_question(call, checker, |question| {
-            question.trace = trace;
-            question.turn = turn;
-            question.receipt_ttl = receipt_ttl;
-            submit(checker, now, question, || Source::plain("check"))
+        self.with_request(call, checker, |request| {
+            request.trace = trace;
+            request.turn = turn;
+            request.receipt_ttl = receipt_ttl;
+            submit(checker, now, request, || Source::plain("check"))
         })
     }
 
@@ -123,23 +123,23 @@ impl<'a> CheckRequest<'a> {
         if self.mode == Mode::Peek {
             return Err(Fault::peeking_refund());
         }
-        Ok(self.with_question(CallKind::Refund, checker, |question| {
-            checker.refund(now, question)
+        Ok(self.with_request(Call::Refund, checker, |request| {
+            checker.refund(now, request)
         }))
     }
 
-    pub(super) fn with_question<C: Checker, T>(
+    pub(super) fn with_request<C: Checker, T>(
         self,
-        call: CallKind,
+        call: Call,
         checker: &C,
-        run: impl FnOnce(&mut Question<'_>) -> Result<T, CheckError>,
+        run: impl FnOnce(&mut CheckRequest<'_>) -> Result<T, CheckError>,
     ) -> Result<T, CheckError> {
         let Self { cost, mode, .. } = self;
         match self.subject {
             CheckSubject::Policy {
                 name: Cow::Borrowed(name),
                 attributes,
-            } => run(&mut Question::new(
+            } => run(&mut CheckRequest::new(
                 Subject::Policy { name, attributes },
                 call,
                 cost,
@@ -151,7 +151,7 @@ impl<'a> CheckRequest<'a> {
             } => {
                 let attributes = reborrow(&attributes)?;
                 let name = name.as_str();
-                run(&mut Question::new(
+                run(&mut CheckRequest::new(
                     Subject::Policy { name, attributes },
                     call,
                     cost,
@@ -160,7 +160,7 @@ impl<'a> CheckRequest<'a> {
             }
             CheckSubject::Inline { spec, key } => {
                 let limit = checker.inline_limit(*spec)?;
-                run(&mut Question::new(
+                run(&mut CheckRequest::new(
                     Subject::Inline { limit, key },
                     call,
                     cost,
@@ -198,7 +198,7 @@ const FIELDS: &str = "one of `policy`, `attributes`, `limit`, `key`, `cost`, `pe
 
 /// The fields of one check during parsing. Rare fields are boxed, because the struct is moved often.
 #[derive(Default)]
-pub(super) struct CheckBody<'a> {
+pub(super) struct CheckFields<'a> {
     policy: Option<Cow<'a, str>>,
     attributes: Option<AttributesBody<'a>>,
     pub(super) limit: Option<Box<InlineBody<'a>>>,
@@ -209,8 +209,8 @@ pub(super) struct CheckBody<'a> {
     pub(super) fault: Option<Box<Fault>>,
 }
 
-impl<'a> CheckBody<'a> {
-    pub(super) fn finish(self) -> Result<CheckRequest<'a>, Fault> {
+impl<'a> CheckFields<'a> {
+    pub(super) fn finish(self) -> Result<CheckBody<'a>, Fault> {
         if let Some(fault) = self.fault {
             return Err(*fault);
         }
@@ -252,7 +252,7 @@ impl<'a> CheckBody<'a> {
                 attributes: self.attributes.unwrap_or_default().finish(),
             },
         };
-        Ok(CheckRequest {
+        Ok(CheckBody {
             subject,
             cost,
             mode,
@@ -261,7 +261,7 @@ impl<'a> CheckBody<'a> {
     }
 }
 
-impl<'a> Members<'a> for CheckBody<'a> {
+impl<'a> Members<'a> for CheckFields<'a> {
     fn member<A: MapAccess<'a>>(
         &mut self,
         name: Cow<'a, str>,
@@ -304,10 +304,10 @@ impl<'a> Members<'a> for CheckBody<'a> {
 struct CheckSeed;
 
 impl<'a> DeserializeSeed<'a> for CheckSeed {
-    type Value = Result<CheckRequest<'a>, Fault>;
+    type Value = Result<CheckBody<'a>, Fault>;
 
     fn deserialize<D: Deserializer<'a>>(self, deserializer: D) -> Result<Self::Value, D::Error> {
-        let mut body = CheckBody::default();
+        let mut body = CheckFields::default();
         Ok(match Object(&mut body).deserialize(deserializer)? {
             Ok(()) => body.finish(),
             Err(value) => Err(not_an_object("body", &value)),

@@ -3,10 +3,10 @@
 use std::borrow::Cow;
 
 use serde::de::{DeserializeSeed as _, IgnoredAny, MapAccess};
-use tollgate_limit::{CallKind, CheckError, MAX_PAUSE, Nanos};
+use tollgate_limit::{Call, CheckError, MAX_PAUSE, Nanos};
 
 use super::{
-    check::{CheckBody, CheckRequest},
+    check::{CheckBody, CheckFields},
     field::{integer, keep_first_fault, not_an_object, set_once, unknown_field},
     inline::InlineBody,
     json::{Members, Object, Value},
@@ -18,7 +18,7 @@ const MILLIS: &str = "a whole number of milliseconds";
 
 #[derive(Debug)]
 pub(crate) struct PauseRequest<'a> {
-    pub(crate) check: CheckRequest<'a>,
+    pub(crate) check: CheckBody<'a>,
     /// The only limit of the policy to pause.
     limit_name: Option<Cow<'a, str>>,
     pub(crate) length: Nanos,
@@ -41,10 +41,9 @@ impl<'a> PauseRequest<'a> {
         self,
         checker: &C,
     ) -> Result<Result<Vec<PauseTarget>, Fault>, CheckError> {
-        self.check
-            .with_question(CallKind::Acquire, checker, |question| {
-                pause::targets(checker, &question.subject, self.limit_name.as_deref())
-            })
+        self.check.with_request(Call::Acquire, checker, |request| {
+            pause::targets(checker, &request.subject, self.limit_name.as_deref())
+        })
     }
 }
 
@@ -57,7 +56,7 @@ fn pause_length(value: &Value<'_>) -> Result<Nanos, Fault> {
 /// The fields of a pause during parsing.
 #[derive(Default)]
 struct PauseBody<'a> {
-    check: CheckBody<'a>,
+    check: CheckFields<'a>,
     limit_name: Option<Cow<'a, str>>,
     has_limit: Option<()>,
     length: Option<Nanos>,

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bytes::BytesMut;
 use http::{HeaderName, HeaderValue, Response, StatusCode, header};
 use tollgate_limit::{
-    CallKind, DecidedCheck, LimitCheck, Nanos, Outcome, Reason, RefusalCause, text::long_wait_note,
+    Call, Decision, LimitCheck, Nanos, Outcome, Reason, RefusalCause, text::long_wait_note,
 };
 
 use self::headers::Audience;
@@ -119,8 +119,8 @@ const PAUSED: &str = "Requests are paused";
 /// The response to a check that was decided at `now`. For an acquire, it also has the receipt of
 /// the permits.
 pub(crate) fn respond<C: Checker>(
-    decision: &DecidedCheck,
-    call: CallKind,
+    decision: &Decision,
+    call: Call,
     layout: HeaderLayout,
     checker: &C,
     now: Nanos,
@@ -128,7 +128,7 @@ pub(crate) fn respond<C: Checker>(
 ) -> Response<ResponseBody> {
     // A delay is reported only in the body.
     let has_body = !is_minimal || decision.delay() > Nanos::ZERO;
-    let style = match call == CallKind::Acquire {
+    let style = match call == Call::Acquire {
         true => refusal_style(decision, checker),
         false => None,
     };
@@ -146,7 +146,7 @@ pub(crate) fn respond<C: Checker>(
     )
 }
 
-fn refusal_style<C: Checker>(decision: &DecidedCheck, checker: &C) -> Option<Arc<RefusalStyle>> {
+fn refusal_style<C: Checker>(decision: &Decision, checker: &C) -> Option<Arc<RefusalStyle>> {
     let grounds = Grounds::of(decision)?;
     let of_policy = checker.refusal_style(decision.headline()?.limit.policy());
     RefusalStyle::of_refusal(of_policy, grounds, Some(decision))
@@ -154,7 +154,7 @@ fn refusal_style<C: Checker>(decision: &DecidedCheck, checker: &C) -> Option<Arc
 
 /// The response to a forward-auth request, without a body. The caller adds the notice of a refusal.
 pub(crate) fn respond_to_proxy<C: Checker>(
-    decision: &DecidedCheck,
+    decision: &Decision,
     families: HeaderFamilies,
     checker: &C,
     now: Nanos,
@@ -175,7 +175,7 @@ pub(crate) fn respond_to_proxy<C: Checker>(
 }
 
 /// What middleware tells a refused end user, unless the policy has its own text. `None` for an admission.
-pub(crate) fn default_notice(decision: &DecidedCheck) -> Option<Notice> {
+pub(crate) fn default_notice(decision: &Decision) -> Option<Notice> {
     let refusal = Refusal::of(decision.headline()?)?;
     let mut message = BytesMut::with_capacity(64);
     write_message(&mut message, &refusal);
@@ -189,7 +189,7 @@ pub(crate) fn default_notice(decision: &DecidedCheck) -> Option<Notice> {
 
 /// The response to `POST /v1/check-request`: that of an acquire, with the policy's statuses.
 pub(crate) fn respond_to_middleware<C: Checker>(
-    decision: &DecidedCheck,
+    decision: &Decision,
     policy: &str,
     checker: &C,
     now: Nanos,
@@ -211,7 +211,7 @@ pub(crate) fn respond_to_middleware<C: Checker>(
     };
     render(
         decision,
-        Some(CallKind::Acquire),
+        Some(Call::Acquire),
         (Audience::EndUser, layout),
         checker,
         now,
@@ -221,8 +221,8 @@ pub(crate) fn respond_to_middleware<C: Checker>(
 
 /// Writes a body if `body_of` is set. It selects the form for a check or an acquire.
 fn render<C: Checker>(
-    decision: &DecidedCheck,
-    body_of: Option<CallKind>,
+    decision: &Decision,
+    body_of: Option<Call>,
     (audience, layout): (Audience, HeaderLayout),
     checker: &C,
     now: Nanos,
@@ -278,8 +278,8 @@ fn render<C: Checker>(
 /// Appends a decision's JSON, with the default statuses.
 pub(crate) fn write_decision(
     out: &mut BytesMut,
-    decision: &DecidedCheck,
-    call: CallKind,
+    decision: &Decision,
+    call: Call,
     sealer: ReceiptSealer<'_>,
 ) {
     write_body(out, decision, call, sealer, DEFAULT_FORM);
@@ -288,8 +288,8 @@ pub(crate) fn write_decision(
 /// Appends a decision's JSON.
 fn write_body(
     out: &mut BytesMut,
-    decision: &DecidedCheck,
-    call: CallKind,
+    decision: &Decision,
+    call: Call,
     sealer: ReceiptSealer<'_>,
     form: RefusalForm<'_>,
 ) {
@@ -298,7 +298,7 @@ fn write_body(
     text(out, "{\"id\":\"");
     sealer.id(decision, |id| text(out, id));
     text(out, "\"");
-    if call == CallKind::Acquire {
+    if call == Call::Acquire {
         sealer.permit_id(decision, |id| {
             text(out, ",\"permit_id\":\"");
             text(out, id);
@@ -390,7 +390,7 @@ fn write_numbers(out: &mut BytesMut, limit: &LimitCheck) {
 /// Appends the fields that make a refusal a problem details object (RFC 9457).
 fn write_problem(
     out: &mut BytesMut,
-    decision: &DecidedCheck,
+    decision: &Decision,
     refusal: &Refusal<'_>,
     form: RefusalForm<'_>,
 ) {
@@ -464,7 +464,7 @@ fn write_message(out: &mut BytesMut, refusal: &Refusal<'_>) {
     text(out, &long_wait_note(seconds));
 }
 
-fn write_refusing_limits(out: &mut BytesMut, decision: &DecidedCheck) {
+fn write_refusing_limits(out: &mut BytesMut, decision: &Decision) {
     text(out, "[");
     let refusing = decision.limits.iter().filter(|limit| limit.refuses());
     for (index, limit) in refusing.enumerate() {

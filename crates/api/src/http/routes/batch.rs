@@ -10,7 +10,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, Uri, Version, 
 use http_body_util::Full;
 use httparse::{EMPTY_HEADER, Status};
 use hyper::body::Body;
-use tollgate_limit::CallKind;
+use tollgate_limit::Call;
 
 use super::{check, check_request};
 use crate::{
@@ -91,7 +91,7 @@ async fn decide_member<C: Checker, O>(
     let incoming = IncomingBody::new(request);
     let result = if endpoint == Endpoint::Check {
         let context = shared.check_context(caller.scope(), on_close);
-        check::decide(CallKind::Check, &*shared.checker, context, incoming).await
+        check::decide(Call::Check, &*shared.checker, context, incoming).await
     } else if endpoint == Endpoint::CheckRequest {
         check_request::decide(shared, caller.clone(), middleware, incoming, on_close).await
     } else {

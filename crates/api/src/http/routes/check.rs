@@ -7,14 +7,14 @@ use bytes::{Bytes, BytesMut};
 use futures_util::future::join_all;
 use http::{Response, header};
 use hyper::body::Body;
-use tollgate_limit::{CallKind, DecidedCheck, Nanos, NowOrLater};
+use tollgate_limit::{Call, Decision, Nanos, NowOrLater};
 
 use crate::{
     fault::Fault,
     http::{
         HttpConfig,
         auth::Caller,
-        request::{BodyLimits, IncomingBody, Wait, check::CheckRequest, json_body, not_json},
+        request::{BodyLimits, IncomingBody, Wait, check::CheckBody, json_body, not_json},
         response::{
             JSON, ResponseBody,
             decision::{HeaderLayout, respond, write_decision},
@@ -55,7 +55,7 @@ pub(crate) struct CheckContext<'a> {
 
 /// Handles one check, reservation or acquire.
 pub(crate) async fn decide<C: Checker, B: Body<Data = Bytes>>(
-    call: CallKind,
+    call: Call,
     checker: &C,
     context: CheckContext<'_>,
     incoming: IncomingBody<B>,
@@ -122,7 +122,7 @@ pub(crate) async fn decide<C: Checker, B: Body<Data = Bytes>>(
 }
 
 #[inline]
-fn parse_within<'a>(scope: Scope<'_>, body: &'a [u8]) -> Result<CheckRequest<'a>, Problem> {
+fn parse_within<'a>(scope: Scope<'_>, body: &'a [u8]) -> Result<CheckBody<'a>, Problem> {
     let parsed = parse(body);
     if let Ok(check) = &parsed {
         scope.require(check.policy())?;
@@ -131,9 +131,9 @@ fn parse_within<'a>(scope: Scope<'_>, body: &'a [u8]) -> Result<CheckRequest<'a>
 }
 
 #[inline]
-fn parse(body: &[u8]) -> Result<CheckRequest<'_>, Problem> {
+fn parse(body: &[u8]) -> Result<CheckBody<'_>, Problem> {
     // Each `?` would copy the check.
-    match CheckRequest::read(body) {
+    match CheckBody::read(body) {
         Ok(Ok(check)) => Ok(check),
         Ok(Err(fault)) => Err(fault.into()),
         Err(error) => Err(not_json(body, &error, EXAMPLE)),
@@ -151,8 +151,8 @@ pub(crate) async fn decide_batch<C: Checker, B: Body<Data = Bytes>>(
     let scope = caller.scope();
     let trace = incoming.trace;
     let body = json_body(limits, incoming, BATCH_EXAMPLE).await?;
-    let checks = CheckRequest::read_batch(&body)
-        .map_err(|error| not_json(&body, &error, BATCH_EXAMPLE))??;
+    let checks =
+        CheckBody::read_batch(&body).map_err(|error| not_json(&body, &error, BATCH_EXAMPLE))??;
     let mut out = BytesMut::with_capacity(checks.len().saturating_mul(ITEM_LENGTH));
     out.extend_from_slice(RESULTS);
     let mut checks = checks.into_iter();
@@ -163,7 +163,7 @@ pub(crate) async fn decide_batch<C: Checker, B: Body<Data = Bytes>>(
         for check in checks.by_ref() {
             let checked = check.map_err(Problem::from).and_then(|check| {
                 scope.require(check.policy())?;
-                let checked = check.submit(CallKind::Check, checker, (now, trace), None);
+                let checked = check.submit(Call::Check, checker, (now, trace), None);
                 checked.map_err(|error| Problem::of_check(error, checker))
             });
             started.push(decided(checked));
@@ -191,22 +191,16 @@ pub(crate) async fn decide_batch<C: Checker, B: Body<Data = Bytes>>(
     Ok(response)
 }
 
-async fn decided(
-    checked: Result<NowOrLater<DecidedCheck>, Problem>,
-) -> Result<DecidedCheck, Problem> {
+async fn decided(checked: Result<NowOrLater<Decision>, Problem>) -> Result<Decision, Problem> {
     Ok(checked?.resolve().await)
 }
 
-fn write_item(
-    out: &mut BytesMut,
-    result: &Result<DecidedCheck, Problem>,
-    sealer: ReceiptSealer<'_>,
-) {
+fn write_item(out: &mut BytesMut, result: &Result<Decision, Problem>, sealer: ReceiptSealer<'_>) {
     if out.len() > RESULTS.len() {
         out.extend_from_slice(b",");
     }
     match result {
-        Ok(decision) => write_decision(out, decision, CallKind::Check, sealer),
+        Ok(decision) => write_decision(out, decision, Call::Check, sealer),
         Err(problem) => {
             out.extend_from_slice(b"{\"error\":");
             problem.write(out);

@@ -26,7 +26,7 @@ use serde::Deserialize;
 use serde_json::{json, value::RawValue};
 use smallvec::SmallVec;
 use tollgate_limit::{
-    AttributeRules, Attributes, Cost, DecidedCheck, Duty, Limit, MAX_ATTRIBUTES, Nanos, NowOrLater,
+    AttributeRules, Attributes, Cost, Decision, Duty, Limit, MAX_ATTRIBUTES, Nanos, NowOrLater,
     Policy, Reading, client_address, header_text, is_private, parse_address,
 };
 use tollgate_wire::client::FIELDS_HEADER;
@@ -180,7 +180,7 @@ fn with_fields(
 #[inline]
 fn respond<C: Checker>(
     checker: &C,
-    outcome: Result<&DecidedCheck, &str>,
+    outcome: Result<&Decision, &str>,
     policy: &str,
     is_browser: &dyn Fn() -> bool,
     now: Nanos,

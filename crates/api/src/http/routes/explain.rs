@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use axum::{Extension, body::Body, extract::State, response::Response};
 use http::{Request, StatusCode};
 use ipnet::IpNet;
-use tollgate_limit::{Attributes, CallKind, Limit, Policy};
+use tollgate_limit::{Attributes, Call, Limit, Policy};
 
 use super::check::EXAMPLE;
 use crate::{
@@ -16,7 +16,7 @@ use crate::{
     http::{
         Shared,
         auth::Caller,
-        request::{IncomingBody, check::CheckRequest, json_body, not_json},
+        request::{IncomingBody, check::CheckBody, json_body, not_json},
         response::{
             JSON,
             problem::{Problem, boxed},
@@ -55,7 +55,7 @@ fn respond_to(
     caller: &Caller,
     body: &[u8],
 ) -> Result<Response, Problem> {
-    let check = CheckRequest::read(body).map_err(|error| not_json(body, &error, EXAMPLE))??;
+    let check = CheckBody::read(body).map_err(|error| not_json(body, &error, EXAMPLE))??;
     let attributes = check.attributes().ok_or_else(|| {
         let expected = "`policy` and `attributes`";
         Fault::new("limit", "an inline limit always applies", expected)
@@ -142,7 +142,7 @@ fn explain_limit(
     limit: &Limit,
     attributes: &Attributes<'_>,
 ) -> LimitExplanationBody {
-    let reason = why_unapplied(policy, limit, attributes, CallKind::Check);
+    let reason = why_unapplied(policy, limit, attributes, Call::Check);
     LimitExplanationBody {
         name: limit.name().to_owned(),
         applies: reason.is_none(),

@@ -14,8 +14,8 @@ use http::{
 use hyper::body::Body;
 use ipnet::IpNet;
 use tollgate_limit::{
-    Attributes, CallKind, CheckError, Cost, DecidedCheck, Duty, MAX_ATTRIBUTES, Mode, Nanos,
-    NowOrLater, Policy, Question, Subject, client_address, header_text,
+    Attributes, Call, CheckError, CheckRequest, Cost, Decision, Duty, MAX_ATTRIBUTES, Mode, Nanos,
+    NowOrLater, Policy, Subject, client_address, header_text,
 };
 
 use crate::{
@@ -104,7 +104,7 @@ async fn decide<C: Checker>(
         refusal_message: None,
     };
     let families = checker.headers(url.policy);
-    let notice_for = |grounds: Grounds<'_>, decision: Option<&DecidedCheck>| {
+    let notice_for = |grounds: Grounds<'_>, decision: Option<&Decision>| {
         let style = RefusalStyle::of_refusal(checker.refusal_style(url.policy), grounds, decision)?;
         Some(style.notice(
             grounds,
@@ -158,7 +158,7 @@ fn start_check<C: Checker>(
     now: Nanos,
     url: &AuthUrl<'_>,
     proxied: &ProxiedRequest<'_>,
-) -> Result<NowOrLater<DecidedCheck>, CheckError> {
+) -> Result<NowOrLater<Decision>, CheckError> {
     let policies = checker.policies();
     let policy = policies.policy(url.policy);
     let wanted = policy.map(|it| wanted_attributes(checker, it));
@@ -169,10 +169,10 @@ fn start_check<C: Checker>(
             .map(|it| proxied.attributes(it, &wanted))
             .unwrap_or_default(),
     };
-    let mut question = Question::new(subject, CallKind::Check, Cost::ONE, Mode::Consume);
-    question.trace = trace_of(&proxied.head.headers);
+    let mut request = CheckRequest::new(subject, Call::Check, Cost::ONE, Mode::Consume);
+    request.trace = trace_of(&proxied.head.headers);
     let has_header = |name: &str| proxied.head.headers.contains_key(name);
-    submit(checker, now, &question, || proxied.source(&has_header))
+    submit(checker, now, &request, || proxied.source(&has_header))
 }
 
 /// The attributes of a policy, and those that only a block uses.

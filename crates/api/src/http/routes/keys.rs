@@ -23,7 +23,7 @@ use crate::{
         Shared,
         audit::{self, Action, Change},
         auth::Caller,
-        request::check::CheckRequest,
+        request::check::CheckBody,
         response::{
             JSON,
             decision::write_limit_members,
@@ -300,7 +300,7 @@ fn inline_limit(
         .iter()
         .map(|(name, value)| (name.clone(), Value::from(value.as_str())));
     let body = to_json(&serde_json::json!({"limit": limit, "key": key.collect::<Value>()}));
-    let check = CheckRequest::read(&body).map_err(invalid)??;
+    let check = CheckBody::read(&body).map_err(invalid)??;
     let spec = check.into_inline_spec();
     let spec = spec.ok_or_else(|| Fault::new("inline", "not a limit", INLINE))?;
     Ok(checker.inline_limit(spec)?)

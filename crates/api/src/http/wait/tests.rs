@@ -7,7 +7,7 @@ use futures_util::{FutureExt as _, future::join_all};
 use http::Request;
 use http_body_util::Full;
 use tokio::time::Instant;
-use tollgate_limit::{CheckId, DecidedBy, DecidedCheck, Nanos, NowOrLater, Turn, Verdict};
+use tollgate_limit::{CheckId, DecidedBy, Decision, Nanos, NowOrLater, Turn, Verdict};
 
 use super::{MAX_WAITERS, Waiters, WaitingCheck};
 use crate::{
@@ -90,7 +90,7 @@ async fn waiters_beyond_the_bound_may_not_be_delayed() {
             allowed.set(Some(turn.max_delay));
             let limits = vec![tester.checker.decided("api", "per-key")];
             let id = CheckId { boot: 0, number: 0 };
-            Ok(NowOrLater::Now(DecidedCheck::new(id, limits)))
+            Ok(NowOrLater::Now(Decision::new(id, limits)))
         };
         let check = WaitingCheck {
             request: CHECK.as_bytes(),

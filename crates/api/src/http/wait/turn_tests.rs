@@ -20,8 +20,9 @@ use tokio::{
     time::{Instant, sleep},
 };
 use tollgate_limit::{
-    Action, Ask, Change, CheckError, CheckId, Cost, DecidedCheck, DelayCap, HashKey, Limit,
-    LimitCheck, LimitSpec, Nanos, NowOrLater, PauseError, Policies, Question, Receipt, Subject,
+    Action, Change, CheckError, CheckId, CheckRequest, Cost, CounterRequest, Decision, DelayCap,
+    HashKey, Limit, LimitCheck, LimitSpec, Nanos, NowOrLater, PauseError, Policies, Receipt,
+    Subject,
 };
 use tollgate_store::{Store, StoreConfig};
 
@@ -69,22 +70,22 @@ impl Checker for Entry {
     fn check(
         &self,
         _now: Nanos,
-        question: &Question<'_>,
-    ) -> Result<NowOrLater<DecidedCheck>, CheckError> {
-        let Subject::Inline { limit, key } = &question.subject else {
+        request: &CheckRequest<'_>,
+    ) -> Result<NowOrLater<Decision>, CheckError> {
+        let Subject::Inline { limit, key } = &request.subject else {
             panic!("not an inline limit");
         };
-        let it = limit.apply(key, question.cost)?.unwrap();
+        let it = limit.apply(key, request.cost)?.unwrap();
         let mut applied = [LimitCheck::new(limit, it, &node("n1"))];
-        let cap = DelayCap::shorten(&mut applied, question.turn);
+        let cap = DelayCap::shorten(&mut applied, request.turn);
         let [applied] = applied;
-        let (owner, latency, mode) = (Arc::clone(&self.owner), self.latency, question.mode);
+        let (owner, latency, mode) = (Arc::clone(&self.owner), self.latency, request.mode);
         Ok(NowOrLater::Later(Box::pin(async move {
             sleep(latency).await;
-            let verdict = owner.store.decide(owner.now(), &applied.ask(), mode);
+            let verdict = owner.store.decide(owner.now(), &applied.request(), mode);
             sleep(latency).await;
             let number = owner.checks.fetch_add(1, Ordering::Relaxed);
-            let mut decision = DecidedCheck::new(
+            let mut decision = Decision::new(
                 CheckId { boot: 1, number },
                 vec![LimitCheck {
                     charged: match verdict.is_allowed() {
@@ -115,13 +116,13 @@ impl Checker for Entry {
             let (key, rule, cost) = (item.charge.key, item.charge.rule, item.charge.cost);
             let (slice, age) = (item.charge.slice, Nanos::MAX);
             let change = Change::GiveBack { slice, age };
-            let ask = Ask { key, rule, cost };
-            self.owner.store.adjust(now, &ask, change);
+            let request = CounterRequest { key, rule, cost };
+            self.owner.store.adjust(now, &request, change);
         }
         Box::pin(ready(Ok(Vec::new())))
     }
 
-    fn refund(&self, _now: Nanos, _question: &Question<'_>) -> Result<Acted, CheckError> {
+    fn refund(&self, _now: Nanos, _request: &CheckRequest<'_>) -> Result<Acted, CheckError> {
         panic!("no test refunds without a receipt")
     }
 
@@ -152,18 +153,18 @@ impl Checker for Entry {
     fn confirm_turn<'a>(
         &'a self,
         _decided_at: Nanos,
-        _decision: &'a mut DecidedCheck,
+        _decision: &'a mut Decision,
     ) -> BoxFuture<'a, ()> {
         Box::pin(async {})
     }
 
-    fn abandon(&self, _decision: &DecidedCheck) {}
+    fn abandon(&self, _decision: &Decision) {}
 
     fn recent_stall(&self) -> Nanos {
         Nanos::ZERO
     }
 
-    fn withdraw(&self, _decided_at: Nanos, _decision: DecidedCheck) {}
+    fn withdraw(&self, _decided_at: Nanos, _decision: Decision) {}
 
     fn tap(&self) -> Option<&Arc<Tap>> {
         None

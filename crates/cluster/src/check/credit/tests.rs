@@ -3,7 +3,7 @@
 use tollgate_limit::{Algorithm, Alignment, FixedWindow};
 
 use super::*;
-use crate::testing::{admission, ask, at, rule, window};
+use crate::testing::{admission, at, request, rule, window};
 
 /// A limit of 1,000 then gives each member a credit of 10.
 fn terms(members_since: u64) -> CreditTerms {
@@ -14,11 +14,14 @@ fn terms(members_since: u64) -> CreditTerms {
     }
 }
 
-fn check(rule: Rule) -> Ask {
-    Ask { rule, ..ask(1, 1) }
+fn check(rule: Rule) -> CounterRequest {
+    CounterRequest {
+        rule,
+        ..request(1, 1)
+    }
 }
 
-fn hourly(limit: u64) -> Ask {
+fn hourly(limit: u64) -> CounterRequest {
     let alignment = Alignment::Epoch(window(3_600_000));
     check(Algorithm::FixedWindow(FixedWindow::new(limit, alignment)).into())
 }
@@ -37,17 +40,20 @@ fn response(sent_at: u64, used: u64) -> OwnerResponse {
 }
 
 /// Admits as many checks as the credit allows.
-fn drain(accounts: &CreditAccounts, now: u64, ask: &Ask, members_since: u64) -> u64 {
+fn drain(accounts: &CreditAccounts, now: u64, request: &CounterRequest, members_since: u64) -> u64 {
     let mut admitted = 0;
-    while accounts.hold(at(now), ask, &terms(members_since)).is_some() {
-        accounts.commit(ask.key, ask.cost);
+    while accounts
+        .hold(at(now), request, &terms(members_since))
+        .is_some()
+    {
+        accounts.commit(request.key, request.cost);
         admitted += 1;
     }
     admitted
 }
 
-fn charge(accounts: &CreditAccounts, ask: &Ask, response: &OwnerResponse) {
-    let charge = accounts.poll_charge(ask.key).unwrap();
+fn charge(accounts: &CreditAccounts, request: &CounterRequest, response: &OwnerResponse) {
+    let charge = accounts.poll_charge(request.key).unwrap();
     accounts.handle_charged(&charge, response.sent_at, response);
 }
 
@@ -55,50 +61,53 @@ fn charge(accounts: &CreditAccounts, ask: &Ask, response: &OwnerResponse) {
 fn a_new_key_needs_a_short_window_and_stable_members() {
     let short = check(rule(1_000));
     let stable_at = 2_000 + short.rule.window().span().ceil_millis();
-    for (now, ask, expected) in [
+    for (now, request, expected) in [
         (stable_at - 1, short, 0),
         (stable_at, short, 10),
         (9_000_000, hourly(1_000), 0),
     ] {
-        assert_eq!(drain(&CreditAccounts::default(), now, &ask, 0), expected);
+        assert_eq!(
+            drain(&CreditAccounts::default(), now, &request, 0),
+            expected
+        );
     }
 }
 
 #[test]
 fn only_a_reading_that_includes_the_charge_renews_the_credit() {
-    let (accounts, ask) = (CreditAccounts::default(), hourly(1_000));
-    assert_eq!(drain(&accounts, 5_000, &ask, 0), 0);
+    let (accounts, request) = (CreditAccounts::default(), hourly(1_000));
+    assert_eq!(drain(&accounts, 5_000, &request, 0), 0);
     for (sent_at, expected) in [(5_000, 10), (5_100, 0)] {
-        accounts.handle_forwarded(&ask, &response(sent_at, 1));
-        assert_eq!(drain(&accounts, sent_at + 80, &ask, 0), expected);
+        accounts.handle_forwarded(&request, &response(sent_at, 1));
+        assert_eq!(drain(&accounts, sent_at + 80, &request, 0), expected);
     }
-    charge(&accounts, &ask, &response(5_200, 993));
-    assert_eq!(drain(&accounts, 5_280, &ask, 0), 7);
+    charge(&accounts, &request, &response(5_200, 993));
+    assert_eq!(drain(&accounts, 5_280, &request, 0), 7);
 }
 
 #[test]
 fn usage_beyond_the_capacity_suspends_credit_until_it_has_expired() {
-    let (accounts, ask) = (CreditAccounts::default(), check(rule(1_000)));
-    assert_eq!(drain(&accounts, 90_000, &ask, 0), 10);
-    charge(&accounts, &ask, &response(90_100, 1_005));
+    let (accounts, request) = (CreditAccounts::default(), check(rule(1_000)));
+    assert_eq!(drain(&accounts, 90_000, &request, 0), 10);
+    charge(&accounts, &request, &response(90_100, 1_005));
     // An older response arrives late.
-    accounts.handle_forwarded(&ask, &response(90_050, 3));
-    assert_eq!(drain(&accounts, 90_679, &ask, 0), 0);
-    assert_eq!(drain(&accounts, 90_680, &ask, 0), 10);
+    accounts.handle_forwarded(&request, &response(90_050, 3));
+    assert_eq!(drain(&accounts, 90_679, &request, 0), 0);
+    assert_eq!(drain(&accounts, 90_680, &request, 0), 10);
 }
 
 #[test]
 fn a_charge_without_a_reading_needs_a_later_one() {
-    let (accounts, ask) = (CreditAccounts::default(), check(rule(1_000)));
-    drain(&accounts, 90_000, &ask, 0);
+    let (accounts, request) = (CreditAccounts::default(), check(rule(1_000)));
+    drain(&accounts, 90_000, &request, 0);
     let unread = OwnerResponse {
         verdict: None,
         ..response(90_100, 0)
     };
-    charge(&accounts, &ask, &unread);
+    charge(&accounts, &request, &unread);
     for (sent_at, expected) in [(90_100, 0), (90_101, 10)] {
-        accounts.handle_forwarded(&ask, &response(sent_at, 10));
-        assert_eq!(drain(&accounts, 90_200, &ask, 0), expected);
+        accounts.handle_forwarded(&request, &response(sent_at, 10));
+        assert_eq!(drain(&accounts, 90_200, &request, 0), expected);
     }
 }
 
@@ -120,20 +129,20 @@ fn another_rule_does_not_renew_the_credit() {
 
 #[test]
 fn a_membership_change_requires_a_reading_after_the_delay() {
-    let (accounts, ask) = (CreditAccounts::default(), hourly(1_000));
-    drain(&accounts, 5_000, &ask, 0);
+    let (accounts, request) = (CreditAccounts::default(), hourly(1_000));
+    drain(&accounts, 5_000, &request, 0);
     for (sent_at, expected) in [(5_000, 0), (7_999, 0), (8_000, 10)] {
-        accounts.handle_forwarded(&ask, &response(sent_at, 1));
-        assert_eq!(drain(&accounts, 8_100, &ask, 6_000), expected);
+        accounts.handle_forwarded(&request, &response(sent_at, 1));
+        assert_eq!(drain(&accounts, 8_100, &request, 6_000), expected);
     }
 }
 
 #[test]
 fn accounts_are_capped_and_outlive_what_they_owe() {
     let accounts = CreditAccounts::default();
-    let of_key = |key| Ask {
+    let of_key = |key| CounterRequest {
         rule: rule(1_000),
-        ..ask(key, 1)
+        ..request(key, 1)
     };
     let held = (0..200_000)
         .map(of_key)

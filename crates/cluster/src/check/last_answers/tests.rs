@@ -2,8 +2,8 @@
 
 use proptest::prelude::*;
 use tollgate_limit::{
-    Algorithm, Alignment, Ask, Cost, FixedWindow, KeyHash, LeakyBucket, Mode, Rule, SlidingLog,
-    SlidingWindow, TokenBucket,
+    Algorithm, Alignment, Cost, CounterRequest, FixedWindow, KeyHash, LeakyBucket, Mode, Rule,
+    SlidingLog, SlidingWindow, TokenBucket,
 };
 use tollgate_store::{Store, StoreConfig};
 
@@ -22,8 +22,8 @@ fn store() -> Store {
     })
 }
 
-fn ask(number: usize, rule: Rule, units: u64) -> Ask {
-    Ask {
+fn request(number: usize, rule: Rule, units: u64) -> CounterRequest {
+    CounterRequest {
         key: key(number),
         rule,
         cost: Cost::new(units).unwrap(),
@@ -63,9 +63,9 @@ proptest! {
         let (mut millis, mut admitted) = (0, Vec::new());
         for (index, (pause, units)) in checks.into_iter().enumerate() {
             millis += pause;
-            let (now, ask) = (at(millis), ask(1, rule, units));
-            let used = whole.read(now, ask.key, &rule).map_or(0, |verdict| verdict.used);
-            let known = answers.verdict(now, &ask).map_or(0, |verdict| verdict.used);
+            let (now, request) = (at(millis), request(1, rule, units));
+            let used = whole.read(now, request.key, &rule).map_or(0, |verdict| verdict.used);
+            let known = answers.verdict(now, &request).map_or(0, |verdict| verdict.used);
             // The stated exception: a slice's units leave together, and the entry may take one more slice.
             let most = if matches!(rule.algorithm, Algorithm::SlidingWindow(it) if !it.is_classic()) {
                 let recent = admitted.iter().filter(|(then, _)| millis - then < 14_000);
@@ -74,14 +74,14 @@ proptest! {
                 used
             };
             prop_assert!(known <= most, "{known} > {most} at check {index}");
-            let verdict = whole.decide(now, &ask, Mode::Consume);
+            let verdict = whole.decide(now, &request, Mode::Consume);
             admitted.extend(verdict.is_allowed().then_some((millis, units)));
             if index < lost_after {
-                answers.record_verdict(now, &ask, &verdict);
-                prop_assert_eq!(answers.used(now, ask.key), Some(verdict.used));
-            } else if verdict.is_allowed() && new_owner.decide(now, &ask, Mode::Peek).is_allowed() {
-                let partial = new_owner.decide(now, &ask, Mode::Consume);
-                answers.record_partial_verdict(now, &ask, &partial, ask.cost);
+                answers.record_verdict(now, &request, &verdict);
+                prop_assert_eq!(answers.used(now, request.key), Some(verdict.used));
+            } else if verdict.is_allowed() && new_owner.decide(now, &request, Mode::Peek).is_allowed() {
+                let partial = new_owner.decide(now, &request, Mode::Consume);
+                answers.record_partial_verdict(now, &request, &partial, request.cost);
             }
         }
     }
@@ -96,16 +96,16 @@ fn a_steady_key_is_remembered_for_a_slice_and_a_burst_until_it_leaves() {
         slices: 10,
     }));
     let (answers, owner) = (LastAnswers::new(), store());
-    let check = |millis, ask: Ask| {
-        let verdict = owner.decide(at(millis), &ask, Mode::Consume);
-        answers.record_verdict(at(millis), &ask, &verdict);
+    let check = |millis, request: CounterRequest| {
+        let verdict = owner.decide(at(millis), &request, Mode::Consume);
+        answers.record_verdict(at(millis), &request, &verdict);
     };
-    (0..=1_500).for_each(|number| check(number * 100, ask(1, rule, 1)));
+    (0..=1_500).for_each(|number| check(number * 100, request(1, rule, 1)));
     let used = answers.used(at(155_000), key(1)).unwrap();
     assert!((490..=510).contains(&used), "{used}");
     [0, 50_000]
         .into_iter()
-        .for_each(|millis| check(millis, ask(2, rule, 500)));
+        .for_each(|millis| check(millis, request(2, rule, 500)));
     let used = [99_900, 100_100].map(|millis| answers.used(at(millis), key(2)));
     assert_eq!(used, [Some(1_000), Some(0)]);
 }
@@ -116,7 +116,7 @@ fn a_spent_key_displaces_an_open_one() {
     for number in 0..MAX_LAST_ANSWERS {
         answers.record(at(0), key(number), 1, window(1_000));
     }
-    let spent = ask(MAX_LAST_ANSWERS, rule(10), 10);
+    let spent = request(MAX_LAST_ANSWERS, rule(10), 10);
     let verdict = store().decide(at(0), &spent, Mode::Consume);
     answers.record_verdict(at(0), &spent, &verdict);
     answers.sweep(at(1));

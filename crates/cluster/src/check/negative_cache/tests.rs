@@ -3,7 +3,8 @@
 mod model;
 
 use tollgate_limit::{
-    Algorithm, Ask, Concurrency, Enforcement, Mode, Nanos, Outcome, Reason, Rule, Verdict,
+    Algorithm, Concurrency, CounterRequest, Enforcement, Mode, Nanos, Outcome, Reason, Rule,
+    Verdict,
 };
 use tollgate_store::{Store, StoreConfig};
 
@@ -11,7 +12,7 @@ use super::{
     CacheLookup::{self, Denied, Nothing, Probe, Wait},
     MAX_CACHED_REFUSALS, MAX_REFUSAL_TTL, NegativeCache, PROVISIONAL_REFUSAL_TTL, ProbeTicket,
 };
-use crate::testing::{admission, ask, at, rule, window};
+use crate::testing::{admission, at, request, rule, window};
 
 /// A deadline that no test reaches unless it means to.
 const LATER: Nanos = at(1_000_000);
@@ -30,23 +31,28 @@ fn refusal(wait: Option<u64>) -> Verdict {
 }
 
 /// Reports a response that is not provisional, with the milliseconds at which it was requested and received.
-fn respond(cache: &NegativeCache, ask: &Ask, verdict: Verdict, (sent, received): (u64, u64)) {
-    cache.handle_answers(at(sent), at(received), (&[*ask], &[verdict]), false);
+fn respond(
+    cache: &NegativeCache,
+    request: &CounterRequest,
+    verdict: Verdict,
+    (sent, received): (u64, u64),
+) {
+    cache.handle_answers(at(sent), at(received), (&[*request], &[verdict]), false);
 }
 
-fn lookup(cache: &NegativeCache, now: u64, ask: &Ask) -> CacheLookup {
-    cache.lookup_or_probe(at(now), LATER, ask)
+fn lookup(cache: &NegativeCache, now: u64, request: &CounterRequest) -> CacheLookup {
+    cache.lookup_or_probe(at(now), LATER, request)
 }
 
-fn cache_with(ask: &Ask, verdict: Verdict, times: (u64, u64)) -> NegativeCache {
+fn cache_with(request: &CounterRequest, verdict: Verdict, times: (u64, u64)) -> NegativeCache {
     let cache = NegativeCache::new();
-    respond(&cache, ask, verdict, times);
+    respond(&cache, request, verdict, times);
     cache
 }
 
 #[track_caller]
-fn expect_hit(cache: &NegativeCache, now: u64, ask: &Ask) -> Verdict {
-    let known = lookup(cache, now, ask);
+fn expect_hit(cache: &NegativeCache, now: u64, request: &CounterRequest) -> Verdict {
+    let known = lookup(cache, now, request);
     let Denied(verdict) = known else {
         panic!("{known:?}")
     };
@@ -54,8 +60,13 @@ fn expect_hit(cache: &NegativeCache, now: u64, ask: &Ask) -> Verdict {
 }
 
 #[track_caller]
-fn expect_probe(cache: &NegativeCache, now: u64, until: u64, ask: &Ask) -> ProbeTicket {
-    let known = cache.lookup_or_probe(at(now), at(until), ask);
+fn expect_probe(
+    cache: &NegativeCache,
+    now: u64,
+    until: u64,
+    request: &CounterRequest,
+) -> ProbeTicket {
+    let known = cache.lookup_or_probe(at(now), at(until), request);
     let Probe(ticket) = known else {
         panic!("{known:?}")
     };
@@ -64,9 +75,9 @@ fn expect_probe(cache: &NegativeCache, now: u64, until: u64, ask: &Ask) -> Probe
 
 #[test]
 fn a_refusal_is_cached_for_its_retry_delay_from_when_it_was_sent() {
-    let cache = cache_with(&ask(1, 1), refusal(Some(400)), (100, 120));
-    assert_eq!(expect_hit(&cache, 120, &ask(1, 1)), refusal(Some(400)));
-    let later = expect_hit(&cache, 220, &ask(1, 1));
+    let cache = cache_with(&request(1, 1), refusal(Some(400)), (100, 120));
+    assert_eq!(expect_hit(&cache, 120, &request(1, 1)), refusal(Some(400)));
+    let later = expect_hit(&cache, 220, &request(1, 1));
     assert_eq!(
         later.retry_after,
         Some(at(300)),
@@ -74,9 +85,9 @@ fn a_refusal_is_cached_for_its_retry_delay_from_when_it_was_sent() {
     );
     assert_eq!(later.reset_after, at(8_900));
     assert_eq!(later.more_after, at(300), "no unit is known to come before");
-    assert_eq!(expect_hit(&cache, 219, &ask(1, 1)).more_after, at(1));
-    expect_hit(&cache, 499, &ask(1, 1));
-    let ticket = expect_probe(&cache, 500, 550, &ask(1, 1));
+    assert_eq!(expect_hit(&cache, 219, &request(1, 1)).more_after, at(1));
+    expect_hit(&cache, 499, &request(1, 1));
+    let ticket = expect_probe(&cache, 500, 550, &request(1, 1));
     cache.finish_probe(ticket);
     assert!(cache.is_empty());
 }
@@ -84,38 +95,41 @@ fn a_refusal_is_cached_for_its_retry_delay_from_when_it_was_sent() {
 #[test]
 fn a_refusal_is_cached_for_at_most_a_second_and_keeps_its_retry_delay() {
     for wait in [Some(60_000), None] {
-        let cache = cache_with(&ask(1, 1), refusal(wait), (100, 120));
-        let last = expect_hit(&cache, 1_099, &ask(1, 1));
+        let cache = cache_with(&request(1, 1), refusal(wait), (100, 120));
+        let last = expect_hit(&cache, 1_099, &request(1, 1));
         assert_eq!(last.retry_after, wait.map(|wait| at(wait - 979)));
-        let _ticket = expect_probe(&cache, 1_100, 1_150, &ask(1, 1));
+        let _ticket = expect_probe(&cache, 1_100, 1_150, &request(1, 1));
     }
 }
 
 /// P9: a provisional charge may be rolled back a round trip later.
 #[test]
 fn a_provisional_refusal_expires_early() {
-    let (cache, ask) = (NegativeCache::new(), ask(1, 1));
-    let answers = (&[ask][..], &[refusal(Some(60_000))][..]);
+    let (cache, request) = (NegativeCache::new(), request(1, 1));
+    let answers = (&[request][..], &[refusal(Some(60_000))][..]);
     cache.handle_answers(at(100), at(110), answers, true);
-    assert_eq!(expect_hit(&cache, 119, &ask).retry_after, Some(at(59_991)));
+    assert_eq!(
+        expect_hit(&cache, 119, &request).retry_after,
+        Some(at(59_991))
+    );
     assert_eq!(PROVISIONAL_REFUSAL_TTL, at(20));
-    let ticket = expect_probe(&cache, 120, 170, &ask);
+    let ticket = expect_probe(&cache, 120, 170, &request);
     // This refusal is not provisional.
     cache.handle_answers(at(120), at(130), answers, false);
     cache.finish_probe(ticket);
-    expect_hit(&cache, 1_119, &ask);
+    expect_hit(&cache, 1_119, &request);
 }
 
 #[test]
 fn an_entry_covers_the_same_key_and_rule_at_equal_or_higher_cost() {
-    let cache = cache_with(&ask(1, 3), refusal(Some(400)), (0, 0));
-    let mut other_rule = ask(1, 3);
+    let cache = cache_with(&request(1, 3), refusal(Some(400)), (0, 0));
+    let mut other_rule = request(1, 3);
     other_rule.rule = rule(11);
     for (other, should_hit) in [
-        (ask(1, 3), true),
-        (ask(1, 9), true),
-        (ask(1, 2), false),
-        (ask(2, 3), false),
+        (request(1, 3), true),
+        (request(1, 9), true),
+        (request(1, 2), false),
+        (request(2, 3), false),
         (other_rule, false),
     ] {
         let known = lookup(&cache, 1, &other);
@@ -138,58 +152,61 @@ fn refusals_that_may_not_repeat_are_not_cached() {
         ttl: window(60_000),
     }));
     for rule in [shadow, permits] {
-        let ask = Ask { rule, ..ask(1, 1) };
-        assert!(cache_with(&ask, refusal(Some(400)), (0, 0)).is_empty());
+        let request = CounterRequest {
+            rule,
+            ..request(1, 1)
+        };
+        assert!(cache_with(&request, refusal(Some(400)), (0, 0)).is_empty());
     }
     for verdict in [refusal(Some(0)), admission(10)] {
-        assert!(cache_with(&ask(1, 1), verdict, (0, 0)).is_empty());
+        assert!(cache_with(&request(1, 1), verdict, (0, 0)).is_empty());
     }
-    let late = cache_with(&ask(1, 1), refusal(Some(20)), (100, 120));
+    let late = cache_with(&request(1, 1), refusal(Some(20)), (100, 120));
     assert!(late.is_empty(), "it expired before the response arrived");
     let twice = NegativeCache::new();
-    let asks = [ask(1, 6), ask(1, 6), ask(2, 6)];
-    twice.handle_answers(at(0), at(0), (&asks, &[refusal(Some(400)); 3]), false);
-    assert_eq!(lookup(&twice, 1, &ask(1, 6)), Nothing);
-    expect_hit(&twice, 1, &ask(2, 6));
+    let requests = [request(1, 6), request(1, 6), request(2, 6)];
+    twice.handle_answers(at(0), at(0), (&requests, &[refusal(Some(400)); 3]), false);
+    assert_eq!(lookup(&twice, 1, &request(1, 6)), Nothing);
+    expect_hit(&twice, 1, &request(2, 6));
 }
 
 #[test]
 fn other_checks_wait_for_a_single_probe() {
-    let cache = cache_with(&ask(1, 1), refusal(Some(100)), (0, 0));
-    let ticket = expect_probe(&cache, 100, 150, &ask(1, 1));
-    assert_eq!(lookup(&cache, 101, &ask(1, 5)), Wait(at(150)));
+    let cache = cache_with(&request(1, 1), refusal(Some(100)), (0, 0));
+    let ticket = expect_probe(&cache, 100, 150, &request(1, 1));
+    assert_eq!(lookup(&cache, 101, &request(1, 5)), Wait(at(150)));
     // Refused again.
-    respond(&cache, &ask(1, 1), refusal(Some(100)), (100, 110));
+    respond(&cache, &request(1, 1), refusal(Some(100)), (100, 110));
     cache.finish_probe(ticket);
-    expect_hit(&cache, 110, &ask(1, 1));
+    expect_hit(&cache, 110, &request(1, 1));
     // Admitted.
-    let ticket = expect_probe(&cache, 200, 250, &ask(1, 1));
-    respond(&cache, &ask(1, 1), admission(10), (200, 210));
+    let ticket = expect_probe(&cache, 200, 250, &request(1, 1));
+    respond(&cache, &request(1, 1), admission(10), (200, 210));
     cache.finish_probe(ticket);
     assert!(cache.is_empty());
 }
 
 #[test]
 fn a_failed_probe_releases_the_waiting_checks() {
-    let cache = cache_with(&ask(1, 1), refusal(Some(100)), (0, 0));
-    let ticket = expect_probe(&cache, 100, 150, &ask(1, 1));
+    let cache = cache_with(&request(1, 1), refusal(Some(100)), (0, 0));
+    let ticket = expect_probe(&cache, 100, 150, &request(1, 1));
     cache.finish_probe(ticket);
-    assert_eq!(lookup(&cache, 120, &ask(1, 1)), Nothing);
+    assert_eq!(lookup(&cache, 120, &request(1, 1)), Nothing);
 }
 
 #[test]
 fn the_next_check_replaces_a_cancelled_probe() {
-    let cache = cache_with(&ask(1, 1), refusal(Some(100)), (0, 0));
-    let first = expect_probe(&cache, 100, 150, &ask(1, 1));
+    let cache = cache_with(&request(1, 1), refusal(Some(100)), (0, 0));
+    let first = expect_probe(&cache, 100, 150, &request(1, 1));
     cache.cancel_probe(first);
-    let second = expect_probe(&cache, 110, 160, &ask(1, 1));
+    let second = expect_probe(&cache, 110, 160, &request(1, 1));
     // An abandoned probe ends at its deadline.
-    let third = expect_probe(&cache, 160, 210, &ask(1, 1));
+    let third = expect_probe(&cache, 160, 210, &request(1, 1));
     for stale in [first, second] {
         cache.cancel_probe(stale);
         cache.finish_probe(stale);
         assert_eq!(
-            lookup(&cache, 170, &ask(1, 1)),
+            lookup(&cache, 170, &request(1, 1)),
             Wait(at(210)),
             "a stale ticket does not end the current probe"
         );
@@ -201,32 +218,32 @@ fn the_next_check_replaces_a_cancelled_probe() {
 /// An earlier request renews the entry, which expires again before the probe ends.
 #[test]
 fn renewing_an_entry_does_not_start_a_second_probe() {
-    let cache = cache_with(&ask(1, 1), refusal(Some(100)), (0, 0));
-    let ticket = expect_probe(&cache, 100, 150, &ask(1, 1));
-    respond(&cache, &ask(1, 1), refusal(Some(20)), (95, 101));
-    expect_hit(&cache, 114, &ask(1, 1));
-    assert_eq!(lookup(&cache, 115, &ask(1, 1)), Wait(at(150)));
+    let cache = cache_with(&request(1, 1), refusal(Some(100)), (0, 0));
+    let ticket = expect_probe(&cache, 100, 150, &request(1, 1));
+    respond(&cache, &request(1, 1), refusal(Some(20)), (95, 101));
+    expect_hit(&cache, 114, &request(1, 1));
+    assert_eq!(lookup(&cache, 115, &request(1, 1)), Wait(at(150)));
     // The probe fails, and the refusal that another check received meanwhile stays.
-    respond(&cache, &ask(1, 1), refusal(Some(90)), (95, 116));
+    respond(&cache, &request(1, 1), refusal(Some(90)), (95, 116));
     cache.finish_probe(ticket);
-    expect_hit(&cache, 184, &ask(1, 1));
-    let _next = expect_probe(&cache, 185, 235, &ask(1, 1));
+    expect_hit(&cache, 184, &request(1, 1));
+    let _next = expect_probe(&cache, 185, 235, &request(1, 1));
 }
 
 #[test]
 fn a_local_refund_removes_the_entry() {
-    let cache = cache_with(&ask(1, 1), refusal(Some(400)), (0, 0));
-    cache.forget(ask(2, 1).key);
-    expect_hit(&cache, 1, &ask(1, 1));
-    cache.forget(ask(1, 1).key);
-    assert_eq!(lookup(&cache, 1, &ask(1, 1)), Nothing);
+    let cache = cache_with(&request(1, 1), refusal(Some(400)), (0, 0));
+    cache.forget(request(2, 1).key);
+    expect_hit(&cache, 1, &request(1, 1));
+    cache.forget(request(1, 1).key);
+    assert_eq!(lookup(&cache, 1, &request(1, 1)), Nothing);
 }
 
 #[test]
 fn a_later_admission_removes_the_entry() {
     let answered = |cost, sent| {
-        let cache = cache_with(&ask(1, 2), refusal(Some(400)), (100, 120));
-        respond(&cache, &ask(1, cost), admission(10), (sent, 130));
+        let cache = cache_with(&request(1, 2), refusal(Some(400)), (100, 120));
+        respond(&cache, &request(1, cost), admission(10), (sent, 130));
         cache.is_empty()
     };
     assert!(answered(2, 100));
@@ -237,10 +254,15 @@ fn a_later_admission_removes_the_entry() {
 #[test]
 fn a_live_entry_is_replaced_only_by_a_stronger_one() {
     let both = |cost, (sent, received)| {
-        let cache = cache_with(&ask(1, 3), refusal(Some(400)), (100, 120));
-        respond(&cache, &ask(1, cost), refusal(Some(400)), (sent, received));
+        let cache = cache_with(&request(1, 3), refusal(Some(400)), (100, 120));
+        respond(
+            &cache,
+            &request(1, cost),
+            refusal(Some(400)),
+            (sent, received),
+        );
         let is_hit = |now, cost| {
-            let known = lookup(&cache, now, &ask(1, cost));
+            let known = lookup(&cache, now, &request(1, cost));
             matches!(known, Denied(_))
         };
         (is_hit(499, 2), is_hit(499, 3), is_hit(501, 5))
@@ -253,19 +275,19 @@ fn a_live_entry_is_replaced_only_by_a_stronger_one() {
 
 #[test]
 fn a_sweep_removes_entries_long_after_they_expire() {
-    let cache = cache_with(&ask(1, 1), refusal(Some(100)), (0, 0));
+    let cache = cache_with(&request(1, 1), refusal(Some(100)), (0, 0));
     let end = at(100).saturating_add(MAX_REFUSAL_TTL);
     let before = end.saturating_sub(Nanos::new(1));
     cache.sweep(before);
     assert_eq!(cache.len(), 1);
     let until = end.saturating_add(at(50));
     assert!(matches!(
-        cache.lookup_or_probe(before, until, &ask(1, 1)),
+        cache.lookup_or_probe(before, until, &request(1, 1)),
         Probe(_)
     ));
     cache.sweep(end);
     assert_eq!(cache.len(), 1, "a probe is in flight");
-    assert_eq!(cache.lookup_or_probe(until, LATER, &ask(1, 1)), Nothing);
+    assert_eq!(cache.lookup_or_probe(until, LATER, &request(1, 1)), Nothing);
     cache.sweep(until);
     assert!(cache.is_empty());
 }
@@ -275,11 +297,11 @@ fn a_full_cache_keeps_its_keys_and_drops_new_ones() {
     let cache = NegativeCache::new();
     let most = u64::try_from(MAX_CACHED_REFUSALS).unwrap();
     for key in 0..=most {
-        respond(&cache, &ask(key, 1), refusal(Some(400)), (0, 0));
+        respond(&cache, &request(key, 1), refusal(Some(400)), (0, 0));
     }
     assert_eq!(cache.len(), MAX_CACHED_REFUSALS);
-    assert_eq!(lookup(&cache, 1, &ask(most, 1)), Nothing);
-    expect_hit(&cache, 1, &ask(0, 1));
+    assert_eq!(lookup(&cache, 1, &request(most, 1)), Nothing);
+    expect_hit(&cache, 1, &request(0, 1));
 }
 
 /// P5: a larger cost is admitted after the stated delay. For buckets and fixed windows the delay is
@@ -289,9 +311,9 @@ fn a_larger_cost_gets_a_sufficient_retry_delay() {
     for rule in model::rules() {
         for cost in 1..=rule.capacity() + 1 {
             let store = Store::new(&StoreConfig::default());
-            let sized = |cost| Ask {
+            let sized = |cost| CounterRequest {
                 rule,
-                ..ask(1, cost)
+                ..request(1, cost)
             };
             let mut now = 1_000;
             let refused = loop {
@@ -328,8 +350,8 @@ fn a_larger_cost_gets_a_sufficient_retry_delay() {
 fn the_mutant_keeps_an_entry_after_a_refund() {
     use crate::sabotage::{Sabotage, set};
     set(Some(Sabotage::DenialsKeptAfterRefund));
-    let cache = cache_with(&ask(1, 1), refusal(Some(60_000)), (0, 0));
-    cache.forget(ask(1, 1).key);
-    expect_hit(&cache, 4_999, &ask(1, 1));
+    let cache = cache_with(&request(1, 1), refusal(Some(60_000)), (0, 0));
+    cache.forget(request(1, 1).key);
+    expect_hit(&cache, 4_999, &request(1, 1));
     set(None);
 }

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use super::{FairShare, Limit};
 use crate::{
-    Algorithm, Amount, Ask, Attributes, CallKind, ChargedAt, Cost, Decider, KeyHash, LimitCheck,
-    LimitSpec, Nanos, Policy, Rule, TierNumber, TierTable,
+    Algorithm, Amount, Attributes, Call, ChargedAt, Cost, CounterRequest, Decider, KeyHash,
+    LimitCheck, LimitSpec, Nanos, Policy, Rule, TierNumber, TierTable,
     policy::{
         cost_terms::MissingCost,
         tiers::{TierMap, TierRules},
@@ -161,7 +161,7 @@ impl Limit {
 pub struct MeteredCheck<'a, 'v> {
     pub attributes: &'a Attributes<'v>,
     pub cost: Cost,
-    pub call: CallKind,
+    pub call: Call,
 
     pub unix: Nanos,
 }
@@ -195,7 +195,12 @@ impl MeteredCheck<'_, '_> {
 
     /// The usage on a limit that was selected.
     #[must_use]
-    pub fn usage_of_selected(&self, limit: &Limit, selection: Ask, is_counted: bool) -> Usage {
+    pub fn usage_of_selected(
+        &self,
+        limit: &Limit,
+        selection: CounterRequest,
+        is_counted: bool,
+    ) -> Usage {
         let period = period_at(&selection.rule, self.unix);
         Usage {
             period,
@@ -206,11 +211,11 @@ impl MeteredCheck<'_, '_> {
 
     /// Applies a metered limit of `policy` even if the check's tier is unlimited.
     #[must_use]
-    pub fn apply_metered(&self, policy: &Policy, limit: &Limit) -> Option<Ask> {
+    pub fn apply_metered(&self, policy: &Policy, limit: &Limit) -> Option<CounterRequest> {
         let attributes = self.attributes;
         let applies = limit.is_metered()
             && limit.matches(attributes)
-            && (self.call == CallKind::Acquire || !limit.is_concurrency())
+            && (self.call == Call::Acquire || !limit.is_concurrency())
             && policy.exemption(attributes).is_none();
         if !applies {
             return None;
@@ -223,7 +228,7 @@ impl MeteredCheck<'_, '_> {
             Some(stated.unwrap_or(rule))
         })?;
         let key = limit.key_builder.hash(attributes);
-        Some(Ask {
+        Some(CounterRequest {
             key: key
                 .map_err(|missing| limit.record_skip(missing.name, attributes))
                 .ok()?,

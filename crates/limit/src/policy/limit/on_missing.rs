@@ -14,7 +14,7 @@
 
 use super::{Limit, key_builder::Origin};
 use crate::{
-    Ask,
+    CounterRequest,
     key::KeyHash,
     policy::{
         CheckError,
@@ -168,7 +168,7 @@ impl Limit {
         error: CheckError,
         tier: &TierRules,
         attributes: &Attributes<'_>,
-    ) -> Result<Option<Ask>, CheckError> {
+    ) -> Result<Option<CounterRequest>, CheckError> {
         if tier.is_shadow() && self.is_optional() && attributes.are_proxied() {
             self.record_skip(error.faulty_attribute().unwrap_or_default(), attributes);
             return Ok(None);

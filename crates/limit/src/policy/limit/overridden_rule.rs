@@ -2,7 +2,7 @@
 
 use super::Limit;
 use crate::{
-    Ask, Override, TierNumber,
+    CounterRequest, Override, TierNumber,
     policy::{
         CheckError,
         cost_terms::MissingCost,
@@ -46,7 +46,7 @@ impl Limit {
         number: u64,
         attributes: &Attributes<'_>,
         check_cost: Cost,
-    ) -> Result<Option<Ask>, CheckError> {
+    ) -> Result<Option<CounterRequest>, CheckError> {
         let tier = self.rules.tiers.representative();
         let rule = tier.and_then(|tier| self.rules.rule_for_check(tier, attributes).ok());
         let Some(rule) = rule.and_then(|rule| self.overridden_rule(&rule, number, attributes))
@@ -57,7 +57,7 @@ impl Limit {
             return Ok(None);
         };
         match self.cost_for(attributes, check_cost, MissingCost::SkipLimit) {
-            Ok(cost) => Ok(cost.map(|cost| Ask { key, rule, cost })),
+            Ok(cost) => Ok(cost.map(|cost| CounterRequest { key, rule, cost })),
             Err(error) => self.on_invalid_value(error, &TierRules::new(rule, None), attributes),
         }
     }

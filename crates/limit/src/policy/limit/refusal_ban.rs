@@ -5,7 +5,7 @@
 
 use super::Limit;
 use crate::{
-    counter_request::Ask,
+    counter_request::CounterRequest,
     key::KeyHash,
     policy::{
         spec::{BanSpec, LimitSpec, SpecError},
@@ -24,7 +24,7 @@ impl Limit {
     /// `None` if the limit does not ban for refusals, or the check was admitted. A refusal also does not count if the
     /// key is banned already, or if no node could decide the check.
     #[must_use]
-    pub fn refusal_to_count(&self, key: KeyHash, verdict: &Verdict) -> Option<Ask> {
+    pub fn refusal_to_count(&self, key: KeyHash, verdict: &Verdict) -> Option<CounterRequest> {
         let rule = self.refusal_ban_rule?;
         if matches!(
             verdict.outcome,
@@ -32,7 +32,7 @@ impl Limit {
         ) {
             return None;
         }
-        Some(Ask {
+        Some(CounterRequest {
             key,
             rule,
             cost: Cost::ONE,

@@ -8,7 +8,7 @@
 
 use super::Limit;
 use crate::{
-    counter_request::Ask,
+    counter_request::CounterRequest,
     key::LimitId,
     policy::{
         attribute_reader::AttributeReader,
@@ -144,10 +144,10 @@ impl Limit {
     #[must_use]
     pub fn distinct_marker(
         &self,
-        counter: &Ask,
+        counter: &CounterRequest,
         status: u16,
         attributes: &Attributes<'_>,
-    ) -> Option<Ask> {
+    ) -> Option<CounterRequest> {
         let mut entries = self.statuses.iter();
         let entry =
             entries.find(|it| it.status == status && it.matcher.mismatch(attributes).is_none())?;
@@ -161,7 +161,7 @@ impl Limit {
             .key_builder()
             .key_within(counter.key, &reader.name, &value);
         let window = counter.rule.window();
-        Some(Ask {
+        Some(CounterRequest {
             key: key.with_limit(LimitId::DISTINCT_VALUES),
             rule: Rule::new(Algorithm::SlidingLog(SlidingLog { limit: 1, window })),
             cost: Cost::ONE,
@@ -169,7 +169,7 @@ impl Limit {
     }
 }
 
-impl Ask {
+impl CounterRequest {
     /// The [`Change::Failure`](crate::Change::Failure) that starts the key's ban, if the report of a response has found
     /// the limit exhausted.
     #[must_use]

@@ -21,7 +21,7 @@ use super::{
     table::{Column, OverrideTable, Row},
 };
 use crate::{
-    Ask,
+    CounterRequest,
     ids::NodeId,
     key::HashKey,
     policy::limit_check::{Decider, LimitCheck, Overridden},
@@ -334,7 +334,7 @@ pub(super) fn refusal(
         }),
         verdict,
         decider: Decider::Override,
-        ..LimitCheck::new(placeholder, Ask { key, rule, cost }, entry)
+        ..LimitCheck::new(placeholder, CounterRequest { key, rule, cost }, entry)
     })
 }
 

@@ -30,7 +30,7 @@ use crate::{
     key::{HashKey, KeyHash},
     policy::limit_check::{Decider, LimitCheck, Overridden},
     policy::{
-        CallKind, CheckError, Limit, Policies, Policy,
+        Call, CheckError, Limit, Policies, Policy,
         spec::{SpecError, TierNumber},
     },
     request::{Attributes, credential_masks::Mask, same_name},
@@ -350,7 +350,7 @@ impl OverrideIndex {
         &self,
         (name, policy): (&str, &Policy),
         attributes: &Attributes<'_>,
-        (cost, call): (Cost, CallKind),
+        (cost, call): (Cost, Call),
         unix_ms: u64,
         entry: &NodeId,
         selected: &mut Vec<LimitCheck>,
@@ -397,12 +397,12 @@ fn is_only_unlimited_by_tier(
     policy: &Policy,
     limit: &Limit,
     attributes: &Attributes<'_>,
-    call: CallKind,
+    call: Call,
 ) -> bool {
     limit.rule_of(attributes).is_none()
         && limit.matches(attributes)
         // Concurrency limits apply only when the caller acquires permits.
-        && (call == CallKind::Acquire || !limit.is_concurrency())
+        && (call == Call::Acquire || !limit.is_concurrency())
         && policy.exemption(attributes).is_none()
 }
 

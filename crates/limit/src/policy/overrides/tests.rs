@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use super::{Override, OverrideIndex, OverrideSpec};
 use crate::{
-    AlgorithmSpec, Amount, AttributeRules, CallKind, ConditionSpec, Cost, HashKey, Limit,
-    LimitCheck, LimitSpec, Nanos, Policies, SetAsideSpec, TierNumber, TierTable,
-    policy::tests::attributes, policy::tests::entry,
+    AlgorithmSpec, Amount, AttributeRules, Call, ConditionSpec, Cost, HashKey, Limit, LimitCheck,
+    LimitSpec, Nanos, Policies, SetAsideSpec, TierNumber, TierTable, policy::tests::attributes,
+    policy::tests::entry,
 };
 
 const KEY: HashKey = HashKey::new([1; 16]);
@@ -70,10 +70,8 @@ impl Fixture {
 
     fn applied(&self, pairs: Pairs<'_>) -> Option<LimitCheck> {
         let (policy, attributes) = (self.0.policy("default").unwrap(), attributes(pairs));
-        let mut applied = policy
-            .select(&attributes, Cost::ONE, CallKind::Check)
-            .unwrap();
-        let (policy, call) = (("default", policy), (Cost::ONE, CallKind::Check));
+        let mut applied = policy.select(&attributes, Cost::ONE, Call::Check).unwrap();
+        let (policy, call) = (("default", policy), (Cost::ONE, Call::Check));
         let changed = self
             .1
             .override_limits(policy, &attributes, call, 0, &entry(), &mut applied);

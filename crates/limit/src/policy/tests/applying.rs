@@ -4,10 +4,10 @@ use std::collections::HashSet;
 
 use super::{attributes, limit, policy, spec};
 use crate::{
-    Ask,
+    CounterRequest,
     key::KeyHash,
     policy::{
-        CallKind, CheckError, Limit, Policy,
+        Call, CheckError, Limit, Policy,
         spec::{
             AlgorithmSpec, Amount, ConditionSpec, CostSpec, LimitSpec, SetAsideSpec, TierNumber,
             TierTable,
@@ -22,7 +22,7 @@ fn key_of(limit: &Limit, attributes: &Attributes<'_>) -> KeyHash {
     key.expect("all attributes are there")
 }
 
-fn apply(limit: &Limit, pairs: &[(&str, &str)]) -> Option<Ask> {
+fn apply(limit: &Limit, pairs: &[(&str, &str)]) -> Option<CounterRequest> {
     let applied = limit.apply(&attributes(pairs), Cost::ONE);
     applied.expect("no fault")
 }
@@ -156,7 +156,7 @@ fn an_exempt_check_has_no_limits_and_no_required_attributes() {
         }
         let policy = policy(specs);
         let select =
-            |pairs: &[(&str, &str)]| policy.select(&attributes(pairs), Cost::ONE, CallKind::Check);
+            |pairs: &[(&str, &str)]| policy.select(&attributes(pairs), Cost::ONE, Call::Check);
         let staff = select(&[("plan", "staff")]).expect("nothing is asked of them");
         assert!(staff.is_empty());
         assert!(select(&[("plan", "free")]).is_err());
@@ -246,17 +246,17 @@ fn only_acquires_use_concurrency_limits() {
         let names = applied.iter().map(|one| one.limit.name().to_owned());
         Ok(names.collect::<Vec<_>>())
     };
-    assert_eq!(names(&mixed, CallKind::Check), Ok(vec!["rate".to_owned()]));
+    assert_eq!(names(&mixed, Call::Check), Ok(vec!["rate".to_owned()]));
     let both = vec!["permits".to_owned(), "rate".to_owned()];
-    assert_eq!(names(&mixed, CallKind::Acquire), Ok(both));
+    assert_eq!(names(&mixed, Call::Acquire), Ok(both));
     assert_eq!(
-        names(&only_permits, CallKind::Check),
+        names(&only_permits, Call::Check),
         Err(CheckError::OnlyConcurrency)
     );
     // Without its key attribute the other limit is skipped too. That is an error unless the request is
     // proxied.
     let select = |policy: &Policy, attributes: &Attributes<'_>| {
-        let applied = policy.select(attributes, Cost::ONE, CallKind::Check)?;
+        let applied = policy.select(attributes, Cost::ONE, Call::Check)?;
         Ok(applied.len())
     };
     let only = Err(CheckError::OnlyConcurrency);

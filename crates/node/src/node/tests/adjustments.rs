@@ -7,9 +7,9 @@ use std::sync::{
 
 use tollgate_cluster::{Adjustment, AdjustmentEnvelope};
 use tollgate_limit::{
-    Action, ActionError, ActualCosts, AlgorithmSpec, AmendedLimit, Ask, BanSpec, CallKind, Change,
-    Cost, Counted, DecidedBy, DecidedCheck, Ending, Fallback, LimitSpec, Mode, Nanos, Outcome,
-    Question, Reason, Receipt, SlotSet,
+    Action, ActionError, ActualCosts, AlgorithmSpec, AmendedLimit, BanSpec, Call, Change,
+    CheckRequest, Cost, Counted, CounterRequest, DecidedBy, Decision, Ending, Fallback, LimitSpec,
+    Mode, Nanos, Outcome, Reason, Receipt, SlotSet,
 };
 
 use super::cluster::{Cluster, await_that, key_of, limit};
@@ -26,14 +26,14 @@ fn user(units: u64) -> LimitSpec {
     limit("user", units, Fallback::LocalFull)
 }
 
-fn question(user: &str, cost: u64, call: CallKind) -> Question<'_> {
-    let subject = super::cluster::question(&[("user", user)]).subject;
-    Question::new(subject, call, Cost::new(cost).unwrap(), Mode::Consume)
+fn request(user: &str, cost: u64, call: Call) -> CheckRequest<'_> {
+    let subject = super::cluster::request(&[("user", user)]).subject;
+    CheckRequest::new(subject, call, Cost::new(cost).unwrap(), Mode::Consume)
 }
 
 /// Runs a check that may take permits, and returns its decision and receipt.
-async fn ask(node: &Arc<Node>, user: &str, cost: u64) -> (DecidedCheck, Receipt) {
-    let checked = node.check(node.now(), &question(user, cost, CallKind::Acquire));
+async fn ask(node: &Arc<Node>, user: &str, cost: u64) -> (Decision, Receipt) {
+    let checked = node.check(node.now(), &request(user, cost, Call::Acquire));
     let decision = checked.unwrap().resolve().await;
     let receipt = Receipt::of(&decision, node.clock.unix_seconds(node.now()));
     (decision, receipt)
@@ -110,8 +110,8 @@ async fn refund_and_settle_apply_once_through_any_node() {
         }
     }
     assert!(!ask(entry, &user, 1).await.0.is_allowed());
-    let question = question(&user, 50, CallKind::Refund);
-    let refunded = Arc::clone(other).refund(other.now(), &question).unwrap();
+    let request = request(&user, 50, Call::Refund);
+    let refunded = Arc::clone(other).refund(other.now(), &request).unwrap();
     assert_eq!(used_in(&refunded.await), 60);
     assert_eq!(cluster.used(1, "user", &user), 60);
 }
@@ -278,12 +278,12 @@ async fn receipt_claims_are_not_tallied_or_cached() {
 /// An adjustment of the user's counter.
 fn amendment(cluster: &Cluster, user: &str, change: Change) -> Adjustment {
     let limit = &cluster.limit(0, "user");
-    let ask = Ask {
+    let request = CounterRequest {
         key: key_of(limit, "user", user),
         rule: *limit.representative_rule().unwrap(),
         cost: Cost::new(3).unwrap(),
     };
-    Adjustment { ask, change }
+    Adjustment { request, change }
 }
 
 #[tokio::test]
@@ -406,18 +406,15 @@ async fn a_check_does_not_wait_for_a_probe_that_has_ended() {
     for admitted in [true, true, false] {
         assert_eq!(ask(entry, &user, 1).await.0.is_allowed(), admitted);
     }
-    let refund = question(&user, 2, CallKind::Refund);
+    let refund = request(&user, 2, Call::Refund);
     let refunded = Arc::clone(owner).refund(owner.now(), &refund).unwrap();
     assert_eq!(used_in(&refunded.await), 0);
     // The entry node learns of the refund from its first check after the cached refusal expires.
     let known_until = entry.now().saturating_add(Nanos::from_millis(1_000));
     await_that("the denial is over", || entry.now() > known_until).await;
     let now = entry.now();
-    let [probe, other] = [(); 2].map(|()| {
-        entry
-            .check(now, &question(&user, 1, CallKind::Check))
-            .unwrap()
-    });
+    let [probe, other] =
+        [(); 2].map(|()| entry.check(now, &request(&user, 1, Call::Check)).unwrap());
     for checked in [probe, other] {
         let decision = checked.resolve().await;
         assert!(decision.is_allowed());

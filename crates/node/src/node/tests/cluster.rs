@@ -3,8 +3,8 @@
 use std::{sync::Arc, time::Duration};
 
 use tollgate_limit::{
-    AlgorithmSpec, Amount, Attributes, CallKind, ConditionSpec, Cost, DecidedCheck, Fallback,
-    HashKey, KeyHash, Limit, LimitSpec, Mode, Nanos, NodeId, Policies, Question, Subject,
+    AlgorithmSpec, Amount, Attributes, Call, CheckRequest, ConditionSpec, Cost, Decision, Fallback,
+    HashKey, KeyHash, Limit, LimitSpec, Mode, Nanos, NodeId, Policies, Subject,
 };
 
 use crate::{
@@ -132,7 +132,7 @@ impl Cluster {
     }
 
     /// Runs a check of cost one with these attributes.
-    pub(crate) async fn check(&self, node: usize, keys: &[(&str, &str)]) -> DecidedCheck {
+    pub(crate) async fn check(&self, node: usize, keys: &[(&str, &str)]) -> Decision {
         check(&self.nodes[node], keys).await
     }
 
@@ -190,13 +190,13 @@ pub(crate) fn policies(limits: &[LimitSpec]) -> Policies {
     policies
 }
 
-pub(crate) async fn check(node: &Arc<Node>, keys: &[(&str, &str)]) -> DecidedCheck {
-    let checked = node.check(node.now(), &question(keys)).unwrap();
+pub(crate) async fn check(node: &Arc<Node>, keys: &[(&str, &str)]) -> Decision {
+    let checked = node.check(node.now(), &request(keys)).unwrap();
     checked.resolve().await
 }
 
 /// A check of cost one with these attributes.
-pub(crate) fn question<'a>(keys: &[(&'a str, &'a str)]) -> Question<'a> {
+pub(crate) fn request<'a>(keys: &[(&'a str, &'a str)]) -> CheckRequest<'a> {
     let mut attributes = Attributes::new();
     for (name, value) in keys {
         attributes.insert(*name, *value).unwrap();
@@ -205,7 +205,7 @@ pub(crate) fn question<'a>(keys: &[(&'a str, &'a str)]) -> Question<'a> {
         name: "default",
         attributes,
     };
-    Question::new(subject, CallKind::Check, Cost::ONE, Mode::Consume)
+    CheckRequest::new(subject, Call::Check, Cost::ONE, Mode::Consume)
 }
 
 pub(crate) fn key_of(limit: &Limit, attribute: &str, value: &str) -> KeyHash {

@@ -32,8 +32,8 @@ async fn a_join_and_a_leave_keep_all_counts() {
     cluster.settle(2).await;
     for key in &keys {
         let mut admitted = 0;
-        for ask in 0..8 {
-            let decision = cluster.check(ask % 2, &[("user", key)]).await;
+        for request in 0..8 {
+            let decision = cluster.check(request % 2, &[("user", key)]).await;
             admitted += u32::from(decision.is_allowed());
             assert!(!decision.is_degraded(), "{key}");
         }

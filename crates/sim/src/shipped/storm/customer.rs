@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use rand::{RngExt as _, rngs::StdRng, seq::IndexedRandom as _};
 use tokio::time::sleep;
-use tollgate_limit::{Action, CallKind, Cost, DecidedBy, DecidedCheck, Receipt};
+use tollgate_limit::{Action, Call, Cost, DecidedBy, Decision, Receipt};
 use tollgate_node::Node;
 
 use super::{Weather, is_bucket};
@@ -204,14 +204,14 @@ impl Customer {
         }
     }
 
-    async fn check(&self, node: &Arc<Node>, units: u64) -> Option<DecidedCheck> {
+    async fn check(&self, node: &Arc<Node>, units: u64) -> Option<Decision> {
         let call = match self.is_permit() {
-            true => CallKind::Acquire,
-            false => CallKind::Check,
+            true => Call::Acquire,
+            false => Call::Check,
         };
         let values = [(&*self.limit, &*self.value)];
-        let question = ask::question(call, &values, Cost::new(units).ok()?).ok()?;
-        Some(node.check(node.now(), &question).ok()?.resolve().await)
+        let request = ask::request(call, &values, Cost::new(units).ok()?).ok()?;
+        Some(node.check(node.now(), &request).ok()?.resolve().await)
     }
 
     async fn refund(&mut self) {

@@ -4,9 +4,9 @@ use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::{task::JoinSet, time::sleep};
-use tollgate_limit::{CallKind, Nanos};
+use tollgate_limit::{Call, Nanos};
 use tollgate_node::Node;
-use tollgate_sim::rig::{Rig, ask::question};
+use tollgate_sim::rig::{Rig, ask::request};
 
 use crate::asking::{cost, receipt, settling};
 
@@ -22,12 +22,12 @@ pub(super) struct Group {
     pub(super) begins: f64,
     pub(super) obeys_retry_after: bool,
     /// Each check draws one of these.
-    pub(super) calls: Arc<[Call]>,
+    pub(super) calls: Arc<[ModelCall]>,
 }
 
 /// If the two costs differ, the check is a reservation, which a random node settles.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Call {
+pub(super) struct ModelCall {
     pub(super) estimate: u64,
     pub(super) actual: u64,
 }
@@ -39,7 +39,7 @@ pub(super) fn group(tenants: u32, demand: f64) -> Group {
         weight: 1,
         begins: 0.0,
         obeys_retry_after: false,
-        calls: [Call {
+        calls: [ModelCall {
             estimate: 1,
             actual: 1,
         }]
@@ -47,7 +47,7 @@ pub(super) fn group(tenants: u32, demand: f64) -> Group {
     }
 }
 
-pub(super) fn mean_cost(calls: &[Call]) -> f64 {
+pub(super) fn mean_cost(calls: &[ModelCall]) -> f64 {
     calls.iter().map(|call| call.actual as f64).sum::<f64>() / calls.len() as f64
 }
 
@@ -237,19 +237,24 @@ async fn send(
     records
 }
 
-async fn check([entry, other]: [Arc<Node>; 2], record: Record, weight: u32, call: Call) -> Record {
+async fn check(
+    [entry, other]: [Arc<Node>; 2],
+    record: Record,
+    weight: u32,
+    call: ModelCall,
+) -> Record {
     let tenant = format!("{}-{}", record.group, record.tenant);
     let weight = weight.to_string();
     let values = [("budget", "b"), ("tenant", &tenant), ("weight", &weight)];
     let is_estimate = call.estimate != call.actual;
     let kind = if is_estimate {
-        CallKind::Reserve
+        Call::Reserve
     } else {
-        CallKind::Check
+        Call::Check
     };
     let checked = entry.check(
         entry.now(),
-        &question(kind, &values, cost(call.estimate)).unwrap(),
+        &request(kind, &values, cost(call.estimate)).unwrap(),
     );
     let decision = checked.unwrap().resolve().await;
     let is_admitted = decision.is_allowed();

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use tokio::time::sleep;
 use tollgate_cluster::Cause;
-use tollgate_limit::DecidedCheck;
+use tollgate_limit::Decision;
 use tollgate_node::{Timeouts, id_of_address};
 use tollgate_sim::{
     Simulation,
@@ -21,7 +21,7 @@ use crate::{
 /// Some checks through `n1` must be marked. A node must name `cause`, and count it.
 async fn assert_marks(rig: &Rig, cause: Cause) {
     let decisions = check_all(node(rig, 1), 0..100).await;
-    assert!(decisions.iter().any(DecidedCheck::is_degraded));
+    assert!(decisions.iter().any(Decision::is_degraded));
     assert_named(rig, cause);
 }
 
@@ -43,7 +43,7 @@ fn assert_named(rig: &Rig, cause: Cause) {
 async fn assert_ends_after(rig: &Rig, wait: Duration) {
     sleep(wait).await;
     let decisions = check_all(node(rig, 1), 100..200).await;
-    assert!(!decisions.iter().any(DecidedCheck::is_degraded));
+    assert!(!decisions.iter().any(Decision::is_degraded));
     sleep(60 * SECOND).await;
     for (_, node) in rig.nodes() {
         assert_eq!(node.degraded_causes(), BTreeSet::new());

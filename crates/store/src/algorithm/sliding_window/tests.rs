@@ -36,7 +36,7 @@ impl Counter {
         Self { rule, state }
     }
 
-    fn ask(&mut self, now: u64, cost: u64, mode: Mode) -> Verdict {
+    fn request(&mut self, now: u64, cost: u64, mode: Mode) -> Verdict {
         let cost = Cost::new(cost).expect("a valid cost");
         let now = Nanos::new(now);
         let admission = Admission::of(&Rule::new(Algorithm::SlidingWindow(self.rule)));
@@ -49,11 +49,11 @@ impl Counter {
     }
 
     fn consume(&mut self, now: u64, cost: u64) -> Verdict {
-        self.ask(now, cost, Mode::Consume)
+        self.request(now, cost, Mode::Consume)
     }
 
     fn peek(&self, now: u64, cost: u64) -> Verdict {
-        self.clone().ask(now, cost, Mode::Peek)
+        self.clone().request(now, cost, Mode::Peek)
     }
 
     fn used(&self, now: u64) -> u64 {
@@ -563,7 +563,7 @@ proptest! {
     #[test]
     fn arbitrary_parameters_do_not_overflow(
         rule in wide_rule(),
-        asks in prop::collection::vec(
+        requests in prop::collection::vec(
             (
                 prop_oneof![any::<u64>(), 0..=Window::MAX.as_nanos(), Just(u64::MAX), Just(0)],
                 prop_oneof![0..=MAX_UNITS, Just(MAX_UNITS), 0_u64..100],
@@ -574,9 +574,9 @@ proptest! {
         limit_later in prop_oneof![0..=MAX_UNITS, 0_u64..100],
     ) {
         let mut counter = Counter::new(rule);
-        for (now, cost, peeks) in asks {
+        for (now, cost, peeks) in requests {
             let mode = if peeks { Mode::Peek } else { Mode::Consume };
-            let verdict = counter.ask(now, cost, mode);
+            let verdict = counter.request(now, cost, mode);
             prop_assert!(verdict.remaining <= counter.rule.limit);
             let never = cost > counter.rule.limit;
             prop_assert_eq!(verdict.retry_after.is_none(), never);

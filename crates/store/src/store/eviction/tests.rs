@@ -12,7 +12,9 @@ use crate::store::{
     Store,
     memory_budget::Priority,
     shard::{Shard, room},
-    tests::{BUDGET, MEBIBYTE, NOW, SECOND, ask, key, key_in_shard, one, per_minute, rule, store},
+    tests::{
+        BUDGET, MEBIBYTE, NOW, SECOND, key, key_in_shard, one, per_minute, request, rule, store,
+    },
 };
 
 /// One of three cell lengths. The limit varies, so that some keys reach it with one charge.
@@ -118,9 +120,9 @@ fn run(charges: Vec<Charge>, shape: fn(u64) -> Rule) -> Result<(), TestCaseError
     for Charge { number, step_ms } in charges {
         now = now.saturating_add(Nanos::from_millis(step_ms));
         let key = key_in_shard(0, number);
-        let ask = one(key, shape(number));
+        let request = one(key, shape(number));
         let before = usages(&shard, now);
-        shard.decide(now, &ask, Mode::Consume, 0);
+        shard.decide(now, &request, Mode::Consume, 0);
         shard.table.assert_invariants();
         prop_assert!(shard.bytes() <= BUDGET);
         let after = usages(&shard, now);
@@ -186,8 +188,8 @@ fn a_raised_limit_moves_its_key_ahead_of_the_cached_victims() {
     let mut charge = |number: u64, limit: u64| {
         let now = NOW.saturating_add(Nanos::new(number));
         let rule = rule(limit, 3600, 10);
-        let ask = one(key_in_shard(0, number), rule);
-        shard.decide(now, &ask, Mode::Consume, 0);
+        let request = one(key_in_shard(0, number), rule);
+        shard.decide(now, &request, Mode::Consume, 0);
         (shard.dropped.evicted, shard.dropped.evicted_at_limit)
     };
     let last = (0..).find(|number| charge(*number, 1).1 > 0);
@@ -224,14 +226,14 @@ const KEYS_PER_MEBIBYTE: u64 = 62_500;
 /// Charges `keys` keys once each, a microsecond apart, and checks one exhausted key in between.
 /// Returns how often that key was admitted.
 fn flood(store: &Store, keys: u64) -> u64 {
-    let exhausted = ask(key(u64::MAX), per_minute(20), 1);
+    let exhausted = request(key(u64::MAX), per_minute(20), 1);
     let mut admitted = 0;
     for _ in 0..20 {
         admitted += u64::from(store.decide(NOW, &exhausted, Mode::Consume).is_allowed());
     }
     for number in 0..keys {
         let now = NOW.saturating_add(Nanos::new(number * 1000));
-        store.decide(now, &ask(key(number), per_minute(20), 1), Mode::Consume);
+        store.decide(now, &request(key(number), per_minute(20), 1), Mode::Consume);
         if number % 1000 == 0 {
             admitted += u64::from(store.decide(now, &exhausted, Mode::Consume).is_allowed());
             let stats = store.stats();
@@ -260,7 +262,7 @@ fn assert_flood_at_the_limit_is_counted(mebibytes: u64) {
     let keys = mebibytes * KEYS_PER_MEBIBYTE;
     for number in 0..keys {
         let now = NOW.saturating_add(Nanos::new(number * 1000));
-        store.decide(now, &ask(key(number), per_minute(1), 1), Mode::Consume);
+        store.decide(now, &request(key(number), per_minute(1), 1), Mode::Consume);
     }
     let stats = store.stats();
     assert_eq!(stats.evicted, 0, "none was below its limit");
@@ -294,11 +296,11 @@ fn the_smallest_store_holds_some_keys_of_any_kind() {
     for number in 0..60_000 {
         let slices = u8::try_from(number % 60 + 1).expect("at most 60");
         let rule = rule(20, 60, slices);
-        let ask = ask(key(number), rule, 2);
-        let verdict = store.decide(NOW, &ask, Mode::Consume);
+        let request = request(key(number), rule, 2);
+        let verdict = store.decide(NOW, &request, Mode::Consume);
         assert_eq!(verdict.used, 2);
         let counted = store
-            .read(NOW, ask.key, &rule)
+            .read(NOW, request.key, &rule)
             .expect("an insert does not evict its own key");
         assert_eq!(counted.used, 2);
     }
@@ -314,7 +316,7 @@ fn mean_bytes_per_key(slices: u8) -> f64 {
     let (first, step) = (200_000_u64, 10_000);
     let (mut sum, mut samples) = (0.0, 0.0);
     for number in 0..2 * first {
-        store.decide(NOW, &ask(key(number), rule, 1), Mode::Consume);
+        store.decide(NOW, &request(key(number), rule, 1), Mode::Consume);
         if number >= first && number % step == 0 {
             let stats = store.stats();
             sum += stats.bytes as f64 / stats.keys as f64;

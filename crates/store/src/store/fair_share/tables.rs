@@ -18,7 +18,9 @@ use std::{
 };
 
 use hashbrown::HashTable;
-use tollgate_limit::{Ask, KeyHash, Mode, Nanos, Rule, Tenant, TenantShare, UseCorrection};
+use tollgate_limit::{
+    CounterRequest, KeyHash, Mode, Nanos, Rule, Tenant, TenantShare, UseCorrection,
+};
 
 /// The most bytes in all tables of a store.
 const MAX_BYTES: usize = 8 << 20;
@@ -49,13 +51,13 @@ pub(in crate::store) struct ShareTables(BTreeMap<KeyHash, Table>);
 
 impl ShareTables {
     /// The units that `tenant` must leave free. Also records the cost, which may never fit until the headroom has grown.
-    pub(super) fn headroom(&mut self, ask: &Ask, tenant: Tenant, mode: Mode) -> u64 {
-        let Some(table) = self.0.get_mut(&ask.key) else {
+    pub(super) fn headroom(&mut self, request: &CounterRequest, tenant: Tenant, mode: Mode) -> u64 {
+        let Some(table) = self.0.get_mut(&request.key) else {
             return 0;
         };
-        table.rule = ask.rule;
-        let capacity = ask.rule.open_capacity() as f64;
-        let cost = ask.cost.units() as f64;
+        table.rule = request.rule;
+        let capacity = request.rule.open_capacity() as f64;
+        let cost = request.cost.units() as f64;
         let largest_cost = table.largest_cost.max(cost);
         if mode != Mode::Peek && cost <= capacity {
             table.largest_cost = largest_cost;
@@ -69,25 +71,25 @@ impl ShareTables {
         &mut self,
         budget: &ShareBudget,
         now: Nanos,
-        ask: &Ask,
+        request: &CounterRequest,
         tenant: Tenant,
         used: u64,
     ) {
-        let units = ask.cost.units() as f64;
-        if let Some(table) = self.0.get_mut(&ask.key) {
+        let units = request.cost.units() as f64;
+        if let Some(table) = self.0.get_mut(&request.key) {
             return table.add(budget, now, tenant, units);
         }
         // The second half of the budget is for contended buckets, so that a flood of keys does not take it.
         if budget.used() > MAX_BYTES / 2 {
-            if used < ask.rule.open_capacity() / 2 {
+            if used < request.rule.open_capacity() / 2 {
                 return;
             }
             self.remove_idle(budget, now);
         }
-        let mut table = Table::new(now, ask.rule);
+        let mut table = Table::new(now, request.rule);
         if budget.try_take(now, table.bytes()) {
             table.add(budget, now, tenant, units);
-            self.0.insert(ask.key, table);
+            self.0.insert(request.key, table);
         }
     }
 

@@ -12,7 +12,8 @@ mod window_bound;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use tollgate_limit::{
-    Algorithm, Ask, Ban, Change, KeyHash, Mode, Nanos, Rule, SHARD_COUNT, SlotId, SlotSet,
+    Algorithm, Ban, Change, CounterRequest, KeyHash, Mode, Nanos, Rule, SHARD_COUNT, SlotId,
+    SlotSet,
     series::{MergeOutcome, Series},
 };
 
@@ -20,31 +21,31 @@ use crate::store::{Store, StoreConfig, tests::*};
 
 const DAY: u64 = 86_400;
 
-fn charge(store: &Store, now: Nanos, ask: &Ask) -> u64 {
-    store.decide(now, ask, Mode::Consume).used
+fn charge(store: &Store, now: Nanos, request: &CounterRequest) -> u64 {
+    store.decide(now, request, Mode::Consume).used
 }
 
 #[test]
 fn a_replica_reports_the_counts_of_the_writer() {
     for algorithm in every_algorithm(20, 60_000) {
         let (owner, standby) = (store_of(1), store_of(2));
-        let ask = ask(key(1), algorithm.into(), 1);
+        let request = request(key(1), algorithm.into(), 1);
         for _ in 0..7 {
-            assert!(owner.decide(NOW, &ask, Mode::Consume).is_allowed());
+            assert!(owner.decide(NOW, &request, Mode::Consume).is_allowed());
         }
-        let series = exported(&owner, NOW, &slot_of(&ask));
+        let series = exported(&owner, NOW, &slot_of(&request));
         assert_eq!(series.len(), 1, "{algorithm:?}");
         assert_eq!(merge_all(&standby, NOW, &series), [MergeOutcome::Taken]);
         assert_eq!(merge_all(&standby, NOW, &series), [MergeOutcome::Known]);
         assert_eq!(merge_all(&owner, NOW, &series), [MergeOutcome::Own]);
-        assert_eq!(used(&standby, &ask), 7, "{algorithm:?}");
+        assert_eq!(used(&standby, &request), 7, "{algorithm:?}");
         let stats = standby.stats();
         assert_eq!(
             (stats.keys, stats.foreign),
             (0, 1),
             "a read creates no total"
         );
-        let verdict = standby.decide(NOW, &ask, Mode::Consume);
+        let verdict = standby.decide(NOW, &request, Mode::Consume);
         assert_eq!(
             (verdict.is_allowed(), verdict.used),
             (true, 8),
@@ -58,44 +59,44 @@ fn a_replica_reports_the_counts_of_the_writer() {
 fn a_newer_series_replaces_the_older_one() {
     for algorithm in every_algorithm(20, 60_000) {
         let (owner, standby) = (store_of(1), store_of(2));
-        let ask = ask(key(1), algorithm.into(), 1);
-        let slots = slot_of(&ask);
+        let request = request(key(1), algorithm.into(), 1);
+        let slots = slot_of(&request);
         for round in 1..=4 {
-            owner.decide(NOW, &ask, Mode::Consume);
+            owner.decide(NOW, &request, Mode::Consume);
             merge_all(&standby, NOW, &exported(&owner, NOW, &slots));
-            standby.decide(NOW, &ask, Mode::Consume);
-            assert_eq!(used(&standby, &ask), 2 * round, "{algorithm:?}");
+            standby.decide(NOW, &request, Mode::Consume);
+            assert_eq!(used(&standby, &request), 2 * round, "{algorithm:?}");
         }
         // The owner has not received the standby's series yet.
-        assert_eq!(used(&owner, &ask), 4);
+        assert_eq!(used(&owner, &request), 4);
         let own = exported_local(&standby, NOW, &slots);
         assert_eq!(own.len(), 1);
         assert_ne!(own[0].writer, exported(&owner, NOW, &slots)[0].writer);
         merge_all(&owner, NOW, &own);
-        assert_eq!(used(&owner, &ask), 8, "{algorithm:?}");
+        assert_eq!(used(&owner, &request), 8, "{algorithm:?}");
         // An export includes the foreign series.
         let third = store_of(3);
         merge_all(&third, NOW, &exported(&owner, NOW, &slots));
-        assert_eq!(used(&third, &ask), 8, "{algorithm:?}");
+        assert_eq!(used(&third, &request), 8, "{algorithm:?}");
     }
 }
 
 #[test]
 fn a_baseline_is_not_exported() {
     let (fallback, owner) = (store_of(1), store_of(2));
-    let ask = ask(key(1), per_minute(20), 1);
-    let slots = slot_of(&ask);
-    fallback.set_baseline(NOW, ask.key, &ask.rule, 12);
+    let request = request(key(1), per_minute(20), 1);
+    let slots = slot_of(&request);
+    fallback.set_baseline(NOW, request.key, &request.rule, 12);
     for _ in 0..3 {
-        fallback.decide(NOW, &ask, Mode::Consume);
+        fallback.decide(NOW, &request, Mode::Consume);
     }
-    assert_eq!(used(&fallback, &ask), 15);
+    assert_eq!(used(&fallback, &request), 15);
     let own = drained(&fallback, NOW, &slots);
     assert_eq!(merge_all(&owner, NOW, &own), [MergeOutcome::Taken]);
-    assert_eq!(used(&owner, &ask), 3);
-    assert_eq!(used(&fallback, &ask), 0);
-    fallback.set_baseline(NOW, ask.key, &ask.rule, 12);
-    fallback.decide(NOW, &ask, Mode::Consume);
+    assert_eq!(used(&owner, &request), 3);
+    assert_eq!(used(&fallback, &request), 0);
+    fallback.set_baseline(NOW, request.key, &request.rule, 12);
+    fallback.decide(NOW, &request, Mode::Consume);
     let all = exported(&fallback, NOW, &slots);
     assert_eq!(all.len(), 1, "the baseline is not exported");
     assert_ne!(
@@ -103,7 +104,7 @@ fn a_baseline_is_not_exported() {
         "a series never restarts at zero"
     );
     merge_all(&owner, NOW, &all);
-    assert_eq!(used(&owner, &ask), 4);
+    assert_eq!(used(&owner, &request), 4);
 }
 
 #[test]
@@ -115,31 +116,31 @@ fn bans_their_escalation_and_resets_are_replicated() {
         escalation: 2000,
         longest: Nanos::from_millis(600_000),
     });
-    let ask = ask(key(1), rule, 1);
-    let slots = slot_of(&ask);
+    let request = request(key(1), rule, 1);
+    let slots = slot_of(&request);
     for _ in 0..2 {
-        owner.adjust(NOW, &ask, Change::Failure);
+        owner.adjust(NOW, &request, Change::Failure);
     }
     merge_all(&standby, NOW, &exported(&owner, NOW, &slots));
     // The third failure reaches the limit, with the two that were counted elsewhere.
-    standby.adjust(NOW, &ask, Change::Failure);
-    assert!(!standby.decide(NOW, &ask, Mode::Consume).is_allowed());
-    assert!(owner.decide(NOW, &ask, Mode::Consume).is_allowed());
+    standby.adjust(NOW, &request, Change::Failure);
+    assert!(!standby.decide(NOW, &request, Mode::Consume).is_allowed());
+    assert!(owner.decide(NOW, &request, Mode::Consume).is_allowed());
     merge_all(&owner, NOW, &exported(&standby, NOW, &slots));
-    let refused = owner.decide(NOW, &ask, Mode::Consume);
+    let refused = owner.decide(NOW, &request, Mode::Consume);
     assert_eq!(refused.retry_after, Some(Nanos::from_millis(60_000)));
     // The next ban escalates, although another store began the first.
     let after = later(61);
     for _ in 0..3 {
-        owner.adjust(after, &ask, Change::Failure);
+        owner.adjust(after, &request, Change::Failure);
     }
-    let refused = owner.decide(after, &ask, Mode::Consume);
+    let refused = owner.decide(after, &request, Mode::Consume);
     assert_eq!(refused.retry_after, Some(Nanos::from_millis(120_000)));
     // A reset lifts it everywhere.
-    owner.adjust(after, &ask, Change::Reset);
-    assert!(owner.decide(after, &ask, Mode::Consume).is_allowed());
+    owner.adjust(after, &request, Change::Reset);
+    assert!(owner.decide(after, &request, Mode::Consume).is_allowed());
     merge_all(&standby, after, &exported(&owner, after, &slots));
-    assert!(standby.decide(after, &ask, Mode::Consume).is_allowed());
+    assert!(standby.decide(after, &request, Mode::Consume).is_allowed());
 }
 
 // Opening, closing and forgetting slots.
@@ -147,8 +148,8 @@ fn bans_their_escalation_and_resets_are_replicated() {
 #[test]
 fn nothing_is_decided_or_changed_in_a_closed_slot() {
     let store = store_of(1);
-    let here = ask(key_in_shard(3, 1), per_minute(20), 1);
-    let elsewhere = ask(key_in_shard(4, 2), per_minute(20), 1);
+    let here = request(key_in_shard(3, 1), per_minute(20), 1);
+    let elsewhere = request(key_in_shard(4, 2), per_minute(20), 1);
     assert!(store.decide_if_open(NOW, &here, Mode::Consume).is_some());
     store.close(&slot_of(&here));
     let before = exported(&store, NOW, &SlotSet::all());
@@ -172,8 +173,8 @@ fn nothing_is_decided_or_changed_in_a_closed_slot() {
 fn sealing_exports_all_counters_or_only_the_unsent_ones() {
     for all in [false, true] {
         let store = store_of(1);
-        let sent = ask(key_in_shard(3, 1), per_minute(20), 1);
-        let unsent = Ask {
+        let sent = request(key_in_shard(3, 1), per_minute(20), 1);
+        let unsent = CounterRequest {
             key: KeyHash::from_halves(sent.key.high(), 77),
             ..sent
         };
@@ -201,11 +202,11 @@ fn sealing_exports_all_counters_or_only_the_unsent_ones() {
 #[test]
 fn a_forgotten_slot_gets_a_new_writer() {
     let (store, replica) = (store_of(1), store_of(2));
-    let one = ask(key(1), per_minute(20), 1);
-    let other = ask(key(2), per_minute(20), 1);
+    let one = request(key(1), per_minute(20), 1);
+    let other = request(key(2), per_minute(20), 1);
     let slots = slot_of(&one);
-    for ask in [one, one, other] {
-        store.decide(NOW, &ask, Mode::Consume);
+    for request in [one, one, other] {
+        store.decide(NOW, &request, Mode::Consume);
     }
     let first = exported(&store, NOW, &slots);
     merge_all(&replica, NOW, &first);
@@ -228,7 +229,7 @@ fn a_forgotten_slot_gets_a_new_writer() {
 #[test]
 fn a_recreated_counter_has_a_higher_version() {
     let (store, replica) = (store_of(1), store_of(2));
-    let one = ask(key(1), per_minute(20), 1);
+    let one = request(key(1), per_minute(20), 1);
     let slots = slot_of(&one);
     // More writes than microseconds.
     for _ in 0..20 {
@@ -259,12 +260,16 @@ fn versions_increase_regardless_of_the_clock() {
     let at = |millis| years.saturating_add(Nanos::from_millis(millis));
     for algorithm in every_algorithm(100, 60_000) {
         let (store, replica, before) = (store_of(1), store_of(2), store_of(3));
-        let one = ask(key(1), algorithm.into(), 1);
+        let one = request(key(1), algorithm.into(), 1);
         let slots = slot_of(&one);
         before.decide(at(0), &one, Mode::Consume);
         merge_all(&store, at(1), &exported(&before, at(1), &slots));
         // This refused check creates a total with an empty local series.
-        store.decide(at(2), &ask(key(1), algorithm.into(), 1_000), Mode::Consume);
+        store.decide(
+            at(2),
+            &request(key(1), algorithm.into(), 1_000),
+            Mode::Consume,
+        );
         merge_all(&replica, at(3), &exported(&store, at(3), &slots));
         for charge in 1..4 {
             store.decide(at(3 + charge), &one, Mode::Consume);
@@ -287,21 +292,24 @@ fn versions_increase_regardless_of_the_clock() {
 #[test]
 fn withdrawn_counts_are_removed_and_count_once_at_the_owner() {
     let (fallback, owner) = (store_of(1), store_of(2));
-    let asks: Vec<_> = (0..50)
-        .map(|number| ask(key(number), per_minute(20), 1))
+    let requests: Vec<_> = (0..50)
+        .map(|number| request(key(number), per_minute(20), 1))
         .collect();
     let mut out = Vec::new();
     for round in 1..=3 {
-        for ask in &asks {
-            fallback.decide(NOW, ask, Mode::Consume);
+        for request in &requests {
+            fallback.decide(NOW, request, Mode::Consume);
         }
         out.clear();
         fallback.drain_local_series(NOW, &SlotSet::all(), &mut out);
         assert_eq!((out.len(), fallback.stats().keys), (50, 0));
         merge_all(&owner, NOW, &out);
         merge_all(&owner, NOW, &out);
-        for ask in &asks {
-            assert_eq!((used(&fallback, ask), used(&owner, ask)), (0, round));
+        for request in &requests {
+            assert_eq!(
+                (used(&fallback, request), used(&owner, request)),
+                (0, round)
+            );
         }
     }
     let none: SlotSet = [SlotId::new(9)].into_iter().collect();
@@ -318,8 +326,8 @@ const ROUNDS: u64 = 40;
 fn sealing_during_concurrent_checks_loses_no_charge() {
     for round in 0..ROUNDS {
         let (store, replica) = (store_of(1), store_of(2));
-        let first = ask(key_in_shard(5, 1), per_minute(1_000_000), 1);
-        let second = Ask {
+        let first = request(key_in_shard(5, 1), per_minute(1_000_000), 1);
+        let second = CounterRequest {
             key: KeyHash::from_halves(first.key.high(), 2),
             ..first
         };
@@ -356,8 +364,8 @@ fn sealing_during_concurrent_checks_loses_no_charge() {
             is_open.store(false, Ordering::Relaxed);
             merge_all(&replica, NOW, &sent);
         });
-        for (ask, admitted) in [first, second].iter().zip(&admitted) {
-            assert_eq!(used(&replica, ask), admitted.load(Ordering::Relaxed));
+        for (request, admitted) in [first, second].iter().zip(&admitted) {
+            assert_eq!(used(&replica, request), admitted.load(Ordering::Relaxed));
         }
     }
 }

@@ -160,32 +160,32 @@ mod tests {
     fn a_delayed_copy_does_not_undo_a_reset() {
         for algorithm in every_algorithm(20, 60_000) {
             let (owner, standby) = (store_of(1), store_of(2));
-            let ask = ask(key(1), algorithm.into(), 1);
-            let slots = slot_of(&ask);
-            standby.decide(NOW, &ask, Mode::Consume);
+            let request = request(key(1), algorithm.into(), 1);
+            let slots = slot_of(&request);
+            standby.decide(NOW, &request, Mode::Consume);
             let reported = exported(&standby, NOW, &slots);
             merge_all(&owner, NOW, &reported);
-            owner.decide(NOW, &ask, Mode::Consume);
+            owner.decide(NOW, &request, Mode::Consume);
             let copied = exported(&owner, NOW, &slots);
-            owner.adjust(NOW, &ask, Change::Reset);
-            assert_eq!(used(&owner, &ask), 0);
+            owner.adjust(NOW, &request, Change::Reset);
+            assert_eq!(used(&owner, &request), 0);
             assert_eq!((owner.stats().keys, owner.stats().voids), (0, 2));
             assert!(owner.has_urgent(), "a reset is sent at once");
             let sent = due(&owner, NOW);
             assert_eq!(sent.len(), 2);
             for late in [&reported, &copied] {
                 merge_all(&owner, NOW, late);
-                assert_eq!(used(&owner, &ask), 0, "{algorithm:?}");
+                assert_eq!(used(&owner, &request), 0, "{algorithm:?}");
             }
             // The tombstones also delete the standby's own series.
             merge_all(&standby, NOW, &copied);
-            assert_eq!(used(&standby, &ask), 2);
+            assert_eq!(used(&standby, &request), 2);
             merge_all(&standby, NOW, &sent);
             merge_all(&standby, NOW, &copied);
-            assert_eq!(used(&standby, &ask), 0, "{algorithm:?}");
+            assert_eq!(used(&standby, &request), 0, "{algorithm:?}");
             // Later charges count normally.
-            owner.decide(NOW, &ask, Mode::Consume);
-            standby.decide(NOW, &ask, Mode::Consume);
+            owner.decide(NOW, &request, Mode::Consume);
+            standby.decide(NOW, &request, Mode::Consume);
             let third = store_of(3);
             for series in [
                 exported(&owner, NOW, &slots),
@@ -194,7 +194,7 @@ mod tests {
                 merge_all(&third, NOW, &copied);
                 merge_all(&third, NOW, &series);
             }
-            assert_eq!(used(&third, &ask), 2, "{algorithm:?}");
+            assert_eq!(used(&third, &request), 2, "{algorithm:?}");
         }
     }
 
@@ -203,27 +203,31 @@ mod tests {
     fn charges_after_a_reset_survive_a_round_trip() {
         for algorithm in every_algorithm(20, 60_000) {
             let (owner, standby, third) = (store_of(1), store_of(2), store_of(3));
-            let ask = |cost| ask(key(1), algorithm.into(), cost);
-            let slots = slot_of(&ask(1));
-            owner.decide(NOW, &ask(1), Mode::Consume);
-            owner.adjust(NOW, &ask(1), Change::Reset);
+            let request = |cost| request(key(1), algorithm.into(), cost);
+            let slots = slot_of(&request(1));
+            owner.decide(NOW, &request(1), Mode::Consume);
+            owner.adjust(NOW, &request(1), Change::Reset);
             let reset = exported(&owner, NOW, &slots);
             let now = later(1);
             for _ in 0..10 {
-                owner.decide(now, &ask(1), Mode::Consume);
+                owner.decide(now, &request(1), Mode::Consume);
             }
             merge_all(&standby, now, &exported(&owner, now, &slots));
             // This gives the standby a total, of which little is its own.
-            standby.decide(now, &ask(1), Mode::Consume);
+            standby.decide(now, &request(1), Mode::Consume);
             let sent = exported(&standby, now, &slots);
             merge_all(&owner, now, &sent);
-            assert_eq!(used_at(&owner, now, &ask(1)), 11, "{algorithm:?}");
+            assert_eq!(used_at(&owner, now, &request(1)), 11, "{algorithm:?}");
             for round in 0..2 {
                 merge_all(&third, now, &reset);
                 merge_all(&third, now, &sent);
                 merge_all(&third, now, &exported(&owner, now, &slots));
-                assert_eq!(used_at(&third, now, &ask(1)), 11 + round, "{algorithm:?}");
-                third.decide(now, &ask(1), Mode::Consume);
+                assert_eq!(
+                    used_at(&third, now, &request(1)),
+                    11 + round,
+                    "{algorithm:?}"
+                );
+                third.decide(now, &request(1), Mode::Consume);
             }
         }
     }
@@ -233,19 +237,19 @@ mod tests {
     #[test]
     fn a_reset_deletes_only_the_versions_that_the_owner_has() {
         let (owner, standby) = (store_of(1), store_of(2));
-        let ask = ask(key(1), per_minute(20), 1);
-        let slots = slot_of(&ask);
-        standby.decide(NOW, &ask, Mode::Consume);
+        let request = request(key(1), per_minute(20), 1);
+        let slots = slot_of(&request);
+        standby.decide(NOW, &request, Mode::Consume);
         merge_all(&owner, NOW, &exported(&standby, NOW, &slots));
-        standby.decide(NOW, &ask, Mode::Consume);
-        owner.adjust(NOW, &ask, Change::Reset);
+        standby.decide(NOW, &request, Mode::Consume);
+        owner.adjust(NOW, &request, Change::Reset);
         assert_eq!(
             merge_all(&standby, NOW, &due(&owner, NOW)),
             [MergeOutcome::Own]
         );
-        assert_eq!(used(&standby, &ask), 2);
+        assert_eq!(used(&standby, &request), 2);
         merge_all(&owner, NOW, &exported(&standby, NOW, &slots));
-        assert_eq!(used(&owner, &ask), 2);
+        assert_eq!(used(&owner, &request), 2);
     }
 
     #[test]
@@ -253,14 +257,14 @@ mod tests {
         for algorithm in every_algorithm(20, 3_600_000) {
             for (charged_at, expected) in [(1, 0), (3, 2)] {
                 let (owner, standby, third) = (store_of(1), store_of(2), store_of(3));
-                let ask = ask(key(1), algorithm.into(), 1);
-                let slots = slot_of(&ask);
+                let request = request(key(1), algorithm.into(), 1);
+                let slots = slot_of(&request);
                 standby.set_cluster_state(NOW, ClusterState::Unsettled);
                 standby.close(&slots);
-                standby.decide(NOW, &ask, Mode::Consume);
+                standby.decide(NOW, &request, Mode::Consume);
                 merge_all(&owner, NOW, &exported(&standby, NOW, &slots));
-                owner.adjust(later(2), &ask, Change::Reset);
-                standby.decide(later(charged_at), &ask, Mode::Consume);
+                owner.adjust(later(2), &request, Change::Reset);
+                standby.decide(later(charged_at), &request, Mode::Consume);
 
                 let now = later(4);
                 standby.end_failovers(now);
@@ -268,7 +272,7 @@ mod tests {
                     merge_all(store, now, &exported(&standby, now, &slots));
                 }
                 merge_all(&third, now, &exported(&owner, now, &slots));
-                let used = [&owner, &third].map(|it| used_at(it, now, &ask));
+                let used = [&owner, &third].map(|it| used_at(it, now, &request));
                 assert_eq!(used, [expected; 2], "{algorithm:?}");
             }
         }
@@ -285,33 +289,33 @@ mod tests {
             }),
             ..per_minute(3)
         };
-        let ask = ask(key(1), rule, 1);
-        let slots = slot_of(&ask);
-        owner.decide(NOW, &ask, Mode::Consume);
-        owner.adjust(NOW, &ask, Change::Failure);
+        let request = request(key(1), rule, 1);
+        let slots = slot_of(&request);
+        owner.decide(NOW, &request, Mode::Consume);
+        owner.adjust(NOW, &request, Change::Failure);
         let copied = exported(&owner, NOW, &slots);
         merge_all(&standby, NOW, &copied);
         for _ in 0..2 {
-            owner.adjust(NOW, &ask, Change::Failure);
+            owner.adjust(NOW, &request, Change::Failure);
         }
         merge_all(&standby, NOW, &due(&owner, NOW));
         merge_all(&standby, NOW, &copied);
-        assert!(!standby.decide(NOW, &ask, Mode::Consume).is_allowed());
+        assert!(!standby.decide(NOW, &request, Mode::Consume).is_allowed());
         let after = later(11);
-        assert!(standby.decide(after, &ask, Mode::Consume).is_allowed());
-        assert_eq!(used_at(&standby, after, &ask), 1);
+        assert!(standby.decide(after, &request, Mode::Consume).is_allowed());
+        assert_eq!(used_at(&standby, after, &request), 1);
         for _ in 0..2 {
-            standby.adjust(after, &ask, Change::Failure);
+            standby.adjust(after, &request, Change::Failure);
         }
-        assert!(standby.decide(after, &ask, Mode::Consume).is_allowed());
+        assert!(standby.decide(after, &request, Mode::Consume).is_allowed());
     }
 
     #[test]
     fn a_tombstone_expires_after_every_copy_of_its_series() {
         let store = store_of(1);
-        let ask = ask(key(1), per_minute(20), 1);
-        store.decide(NOW, &ask, Mode::Consume);
-        store.adjust(NOW, &ask, Change::Reset);
+        let request = request(key(1), per_minute(20), 1);
+        store.decide(NOW, &request, Mode::Consume);
+        store.adjust(NOW, &request, Change::Reset);
         assert_eq!(store.sweep(later(66), SHARD_COUNT), 0);
         assert_eq!(store.stats().voids, 1);
         assert_eq!(store.sweep(later(121), SHARD_COUNT), 1);

@@ -92,8 +92,8 @@ mod tests {
         let store = store_of(1);
         let at = |millis| NOW.saturating_add(Nanos::from_millis(millis));
         for millis in [1, 49, 50] {
-            let ask = ask(key_in_shard(millis, 1), per_minute(320), 1);
-            store.decide(at(millis), &ask, Mode::Consume);
+            let request = request(key_in_shard(millis, 1), per_minute(320), 1);
+            store.decide(at(millis), &request, Mode::Consume);
         }
         for (deadline, series) in [(250, 2), (300, 1)] {
             assert_eq!(store.next_due(), Some(at(deadline)));
@@ -108,8 +108,8 @@ mod tests {
         for (shards, sent) in [(64, 64), (65, 1)] {
             let store = store_of(1);
             for shard in 0..shards {
-                let ask = ask(key_in_shard(shard, 1), per_minute(320), 1);
-                store.decide(at(shard.min(1) * 200), &ask, Mode::Consume);
+                let request = request(key_in_shard(shard, 1), per_minute(320), 1);
+                store.decide(at(shard.min(1) * 200), &request, Mode::Consume);
             }
             for (millis, sent) in [(249, 0), (250, sent)] {
                 store.gather_due(at(millis));
@@ -121,7 +121,7 @@ mod tests {
     #[test]
     fn a_counter_is_urgent_once_a_large_part_of_its_limit_is_unsent() {
         let store = store_of(1);
-        let wide = ask(key(1), per_minute(320), 1);
+        let wide = request(key(1), per_minute(320), 1);
         store.decide(NOW, &wide, Mode::Consume);
         assert!(!store.has_urgent());
         let then = NOW.saturating_add(SEND_AFTER);
@@ -141,7 +141,7 @@ mod tests {
         assert_eq!(due(&store, then).len(), 1);
         assert!(!store.has_urgent());
         // With a small limit every charge is urgent, and so is every refund.
-        let narrow = ask(key(2), per_minute(10), 1);
+        let narrow = request(key(2), per_minute(10), 1);
         let slice = store.decide(then, &narrow, Mode::Consume).charged_slice;
         assert!(store.has_urgent());
         assert_eq!(due(&store, then).len(), 1);
@@ -155,7 +155,7 @@ mod tests {
     #[test]
     fn a_node_without_followers_queues_only_closed_slots() {
         let store = store_of(1);
-        let [own, foreign] = [1, 2].map(|shard| ask(key_in_shard(shard, 1), per_minute(10), 1));
+        let [own, foreign] = [1, 2].map(|shard| request(key_in_shard(shard, 1), per_minute(10), 1));
         store.close(&slot_of(&foreign));
         store.set_replicated(false);
         for _ in 0..2 {
@@ -177,7 +177,7 @@ mod tests {
     #[test]
     fn peeks_and_refusals_are_not_sent() {
         let store = store_of(1);
-        let one = ask(key(1), per_minute(1), 1);
+        let one = request(key(1), per_minute(1), 1);
         store.decide(NOW, &one, Mode::Peek);
         assert!(store.decide(NOW, &one, Mode::Consume).is_allowed());
         assert_eq!(due(&store, NOW).len(), 1);
@@ -189,8 +189,8 @@ mod tests {
     #[test]
     fn a_short_window_is_sent_only_in_a_handoff() {
         let store = store_of(1);
-        let short = ask(key(1), rule(10, 1, 10), 1);
-        let long = ask(key(1), rule(10, 2, 10), 1);
+        let short = request(key(1), rule(10, 1, 10), 1);
+        let long = request(key(1), rule(10, 2, 10), 1);
         store.decide(NOW, &short, Mode::Consume);
         assert!(!store.has_urgent());
         store.decide(NOW, &long, Mode::Consume);
@@ -207,15 +207,15 @@ mod tests {
     #[test]
     fn an_owner_passes_on_the_series_that_it_merges() {
         let (owner, standby, other) = (store_of(1), store_of(2), store_of(3));
-        let ask = ask(key(1), per_minute(20), 1);
-        standby.decide(NOW, &ask, Mode::Consume);
+        let request = request(key(1), per_minute(20), 1);
+        standby.decide(NOW, &request, Mode::Consume);
         let series = due(&standby, NOW);
         merge_all(&owner, NOW, &series);
         merge_all(&other, NOW, &due(&owner, NOW.saturating_add(SEND_AFTER)));
-        assert_eq!(used(&other, &ask), 1);
+        assert_eq!(used(&other, &request), 1);
         // A replica does not pass it on.
         let replica = store_of(4);
-        replica.close(&slot_of(&ask));
+        replica.close(&slot_of(&request));
         merge_all(&replica, NOW, &series);
         assert!(due(&replica, later(1)).is_empty());
     }
@@ -227,10 +227,10 @@ mod tests {
             for limit in [10, 1000] {
                 let (store, replica) = (store_of(1), store_of(2));
                 let keys = 5000;
-                let ask_of =
-                    |number| ask(key_in_shard(number % shards, number), per_minute(limit), 1);
+                let request_of =
+                    |number| request(key_in_shard(number % shards, number), per_minute(limit), 1);
                 for number in 0..keys {
-                    store.decide(NOW, &ask_of(number), Mode::Consume);
+                    store.decide(NOW, &request_of(number), Mode::Consume);
                 }
                 assert_eq!(store.has_urgent(), limit == 10);
                 let (mut out, mut calls) = (Vec::new(), 0);
@@ -248,7 +248,7 @@ mod tests {
                 assert!(calls > 10, "{calls} calls, {shards} shards, limit {limit}");
                 assert!(!store.has_urgent());
                 for number in 0..keys {
-                    assert_eq!(used(&replica, &ask_of(number)), 1, "key {number}");
+                    assert_eq!(used(&replica, &request_of(number)), 1, "key {number}");
                 }
                 assert!(due(&store, later(2)).is_empty(), "each was sent once");
                 assert_eq!(store.stats().due, 0);

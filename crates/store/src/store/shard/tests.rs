@@ -33,8 +33,8 @@ fn a_full_ring_doubles_only_for_an_admitted_check() {
         let key = key_in_shard(0, 1);
         let mut rooms = Vec::new();
         for number in 1..=100 {
-            let ask = one(key, rule);
-            let verdict = shard.decide(after(number), &ask, Mode::Consume, number);
+            let request = one(key, rule);
+            let verdict = shard.decide(after(number), &request, Mode::Consume, number);
             assert_eq!((verdict.is_allowed(), verdict.used), (true, number));
             rooms.push(room(&shard, key, &rule));
             shard.table.assert_invariants();
@@ -123,12 +123,12 @@ fn the_longest_ring_fits_the_largest_limit() {
 fn released_permits_make_room_for_others() {
     let mut shard = Shard::standalone(1024 * 1024, Nanos::ZERO);
     let (key, rule) = (key_in_shard(0, 1), permits(5));
-    let ask = one(key, rule);
+    let request = one(key, rule);
     for number in 1..=10_000 {
-        let verdict = shard.decide(after(number), &ask, Mode::Consume, number);
+        let verdict = shard.decide(after(number), &request, Mode::Consume, number);
         assert!(verdict.is_allowed());
         if let Some(slice) = number.checked_sub(4).filter(|slice| *slice > 0) {
-            adjust::apply(&mut shard, after(number), &ask, refund_at(slice), 0);
+            adjust::apply(&mut shard, after(number), &request, refund_at(slice), 0);
         }
     }
     assert_eq!(room(&shard, key, &rule), 6);
@@ -140,8 +140,8 @@ fn a_ring_in_a_shard_of_many_lengths_keeps_the_budget() {
     let mut shard = Shard::standalone(BUDGET, Nanos::ZERO);
     for slices in 1..=60 {
         let key = key_in_shard(0, u64::from(slices));
-        let ask = one(key, rule(20, 3600, slices));
-        shard.decide(NOW, &ask, Mode::Consume, 0);
+        let request = one(key, rule(20, 3600, slices));
+        shard.decide(NOW, &request, Mode::Consume, 0);
         assert!(shard.bytes() <= BUDGET);
     }
     let (key, log) = (key_in_shard(0, 99), sliding_log(10_000, 60));
@@ -167,8 +167,8 @@ fn a_growing_ring_evicts_expired_counters_first() {
         let (limit, seconds) = if number % 2 == 0 { (2, 5) } else { (20, 3600) };
         // With seven slices, a counter is as long as the smallest ring.
         let rule = rule(limit, seconds, 7);
-        let ask = one(key_in_shard(0, number), rule);
-        shard.decide(after(number), &ask, Mode::Consume, 0);
+        let request = one(key_in_shard(0, number), rule);
+        shard.decide(after(number), &request, Mode::Consume, 0);
         number += 1;
     }
     let later = after(10_000_000_000);
@@ -188,8 +188,8 @@ fn two_long_logs_in_a_shard_both_stay_enforced() {
     let mut admitted = [0_u64; 2];
     for (first, which) in [(0, 0), (20_000, 1), (40_000, 0), (60_000, 1)] {
         for number in 1..=15_000 {
-            let ask = [&a, &b][which];
-            let verdict = shard.decide(after(first + number), ask, Mode::Consume, 0);
+            let request = [&a, &b][which];
+            let verdict = shard.decide(after(first + number), request, Mode::Consume, 0);
             admitted[which] += u64::from(verdict.is_allowed());
         }
         assert!(shard.bytes() <= 256 * 1024);

@@ -12,7 +12,7 @@ fn is_concurrency(algorithm: &Algorithm) -> bool {
 fn a_refund_removes_only_its_own_charge() {
     for algorithm in every_algorithm(10, 60_000) {
         let store = store(16 * MEBIBYTE);
-        let of = |cost| ask(key(1), algorithm.into(), cost);
+        let of = |cost| request(key(1), algorithm.into(), cost);
         let consume = |now, cost| store.decide(now, &of(cost), Mode::Consume).charged_slice;
         let slice = consume(NOW, 4);
         let other = consume(NOW.saturating_add(Nanos::new(1)), 3);
@@ -37,7 +37,7 @@ fn a_refund_removes_only_its_own_charge() {
 fn an_expired_charge_is_not_refunded() {
     for algorithm in every_algorithm(10, 60_000) {
         let store = store(16 * MEBIBYTE);
-        let of = |cost| ask(key(1), algorithm.into(), cost);
+        let of = |cost| request(key(1), algorithm.into(), cost);
         let slice = store.decide(NOW, &of(10), Mode::Consume).charged_slice;
         // Two windows later the charge has expired, and an equal one takes its place.
         let now = later(121);
@@ -55,7 +55,7 @@ fn an_expired_charge_is_not_refunded() {
 fn a_refund_is_clamped_and_releases_no_permit() {
     for algorithm in every_algorithm(10, 60_000) {
         let store = store(16 * MEBIBYTE);
-        let of = |cost| ask(key(1), algorithm.into(), cost);
+        let of = |cost| request(key(1), algorithm.into(), cost);
         store.adjust(NOW, &of(3), Change::Refund);
         assert_eq!(store.stats().keys, 0, "a refund creates no counter");
         store.decide(NOW, &of(8), Mode::Consume);
@@ -75,7 +75,7 @@ fn a_refund_is_clamped_and_releases_no_permit() {
 fn a_debt_is_reported_and_delays_later_checks() {
     for algorithm in every_algorithm(10, 60_000) {
         let store = store(16 * MEBIBYTE);
-        let of = |cost| ask(key(1), algorithm.into(), cost);
+        let of = |cost| request(key(1), algorithm.into(), cost);
         store.decide(NOW, &of(4), Mode::Consume);
         store.adjust(NOW, &of(21), Change::Charge);
         let in_debt = store.decide(NOW, &of(1), Mode::Consume);
@@ -104,7 +104,7 @@ fn a_debt_is_reported_and_delays_later_checks() {
 fn a_forced_charge_creates_a_missing_counter() {
     for algorithm in every_algorithm(10, 60_000) {
         let store = store(16 * MEBIBYTE);
-        let of = |cost| ask(key(1), algorithm.into(), cost);
+        let of = |cost| request(key(1), algorithm.into(), cost);
         store.adjust(NOW, &of(7), Change::Charge);
         let verdict = store.decide(NOW, &of(3), Mode::Consume);
         assert_eq!((verdict.outcome, verdict.used), (Outcome::Allow, 10));
@@ -158,11 +158,11 @@ proptest! {
             now = now.saturating_add(Nanos::from_millis(step));
             if let Some(which) = refund && !unrefunded.is_empty() {
                 let refunded = unrefunded.remove(which.index(unrefunded.len()));
-                let ask = Ask { key: key(1), rule, cost: Cost::new(refunded.cost).expect("small") };
-                store.adjust(now, &ask, refund_at(refunded.slice));
+                let request = CounterRequest { key: key(1), rule, cost: Cost::new(refunded.cost).expect("small") };
+                store.adjust(now, &request, refund_at(refunded.slice));
             }
-            let ask = Ask { key: key(1), rule, cost: Cost::new(cost).expect("small") };
-            let verdict: Verdict = store.decide(now, &ask, Mode::Consume);
+            let request = CounterRequest { key: key(1), rule, cost: Cost::new(cost).expect("small") };
+            let verdict: Verdict = store.decide(now, &request, Mode::Consume);
             if verdict.is_allowed() {
                 let slice = verdict.charged_slice;
                 unrefunded.push(Admitted { now, cost, slice });
@@ -179,7 +179,7 @@ proptest! {
 #[test]
 fn a_bucket_refunds_the_part_that_has_not_drained() {
     let store = store(16 * MEBIBYTE);
-    let of = |cost| ask(key(1), token_bucket(60, 60, 60), cost);
+    let of = |cost| request(key(1), token_bucket(60, 60, 60), cost);
     let slice = store.decide(NOW, &of(60), Mode::Consume).charged_slice;
     // The actual cost was 30, and is settled after 30 units have drained.
     store.adjust(later(30), &of(30), refund_at(slice));
@@ -189,7 +189,7 @@ fn a_bucket_refunds_the_part_that_has_not_drained() {
 #[test]
 fn a_charge_behind_a_backlog_is_refunded_in_full() {
     let store = store(16 * MEBIBYTE);
-    let of = |cost| ask(key(1), token_bucket(500_000, 60, 500_000), cost);
+    let of = |cost| request(key(1), token_bucket(500_000, 60, 500_000), cost);
     store.decide(NOW, &of(400_000), Mode::Consume);
     let slice = store.decide(NOW, &of(4_000), Mode::Consume).charged_slice;
     let used = || store.decide(later(10), &of(1), Mode::Peek).used;
@@ -201,7 +201,7 @@ fn a_charge_behind_a_backlog_is_refunded_in_full() {
 #[test]
 fn a_client_whose_charges_are_all_refunded_is_never_refused() {
     let store = store(16 * MEBIBYTE);
-    let one = ask(key(1), token_bucket(5, 600, 5), 1);
+    let one = request(key(1), token_bucket(5, 600, 5), 1);
     let mut slices = Vec::new();
     for second in 0..3600_usize {
         let now = later(second as u64);
@@ -217,7 +217,7 @@ fn a_client_whose_charges_are_all_refunded_is_never_refused() {
 #[test]
 fn refunds_in_reverse_order_restore_the_level_exactly() {
     let store = store(16 * MEBIBYTE);
-    let of = |cost| ask(key(1), token_bucket(1, 1, 20), cost);
+    let of = |cost| request(key(1), token_bucket(1, 1, 20), cost);
     let first = store.decide(NOW, &of(10), Mode::Consume).charged_slice;
     let second = store.decide(NOW, &of(10), Mode::Consume).charged_slice;
     store.adjust(NOW, &of(10), refund_at(second));
@@ -229,7 +229,7 @@ fn refunds_in_reverse_order_restore_the_level_exactly() {
 #[test]
 fn earlier_refunds_do_not_count_as_drain() {
     let store = store(16 * MEBIBYTE);
-    let of = |cost| ask(key(1), token_bucket(36, 3_600, 100), cost);
+    let of = |cost| request(key(1), token_bucket(36, 3_600, 100), cost);
     let charge = |_| store.decide(NOW, &of(10), Mode::Consume).charged_slice;
     let mut slices: Vec<_> = (0..9).map(charge).collect();
     // A tenth of a unit has drained, so at most that much of each charge may remain.
@@ -245,7 +245,7 @@ fn earlier_refunds_do_not_count_as_drain() {
 /// In total, at most the drain of one slice, a seventh of the window, stays charged.
 #[test]
 fn reservations_may_be_settled_in_any_order() {
-    let of = |cost| ask(key(1), token_bucket(6_000, 60, 20_000), cost);
+    let of = |cost| request(key(1), token_bucket(6_000, 60, 20_000), cost);
     for turn in 0..20 {
         let store = store(16 * MEBIBYTE);
         let charge = |_| store.decide(NOW, &of(1_000), Mode::Consume).charged_slice;
@@ -267,7 +267,7 @@ fn reservations_may_be_settled_in_any_order() {
 #[test]
 fn overlapping_reservations_free_their_unused_units() {
     let store = store(16 * MEBIBYTE);
-    let of = |cost| ask(key(1), token_bucket(1_000_000, 60, 1_000_000), cost);
+    let of = |cost| request(key(1), token_bucket(1_000_000, 60, 1_000_000), cost);
     let mut open: Vec<(u64, u64)> = Vec::new();
     for number in 0..4_000_u64 {
         let millis = number * 50;
@@ -291,7 +291,7 @@ fn overlapping_reservations_free_their_unused_units() {
 #[test]
 fn a_charge_that_drained_early_is_not_refunded() {
     let store = store(16 * MEBIBYTE);
-    let of = |cost| ask(key(1), token_bucket(1, 1, 20), cost);
+    let of = |cost| request(key(1), token_bucket(1, 1, 20), cost);
     let first = store.decide(NOW, &of(10), Mode::Consume).charged_slice;
     let second = store.decide(NOW, &of(10), Mode::Consume).charged_slice;
     store.adjust(NOW, &of(10), refund_at(first));
@@ -303,7 +303,7 @@ fn a_charge_that_drained_early_is_not_refunded() {
 #[test]
 fn a_receipt_from_before_a_reset_refunds_nothing() {
     let store = store(16 * MEBIBYTE);
-    let of = |cost| ask(key(1), token_bucket(60, 60, 60), cost);
+    let of = |cost| request(key(1), token_bucket(60, 60, 60), cost);
     let slice = store.decide(NOW, &of(30), Mode::Consume).charged_slice;
     store.adjust(NOW, &of(1), Change::Reset);
     let now = later(1);
@@ -337,11 +337,11 @@ proptest! {
                 let refund = refund.min(*net);
                 if let Some(slice) = place.take() {
                     let age = Nanos::from_millis(now - *from);
-                    store.adjust(at, &ask(key(1), rule, refund), Change::GiveBack { slice, age });
+                    store.adjust(at, &request(key(1), rule, refund), Change::GiveBack { slice, age });
                     *net -= refund;
                 }
             }
-            let verdict = store.decide(at, &ask(key(1), rule, cost), Mode::Consume);
+            let verdict = store.decide(at, &request(key(1), rule, cost), Mode::Consume);
             if verdict.is_allowed() {
                 charges.push((now, cost, Some(verdict.charged_slice)));
             }

@@ -5,13 +5,13 @@ use tollgate_limit::{Ban, CalendarUnit, MAX_UNITS, TimeZone};
 
 use super::*;
 
-fn consume(store: &Store, now: Nanos, ask: &Ask) -> Verdict {
-    store.decide(now, ask, Mode::Consume)
+fn consume(store: &Store, now: Nanos, request: &CounterRequest) -> Verdict {
+    store.decide(now, request, Mode::Consume)
 }
 
 /// How many of `tries` checks are admitted at `now`.
-fn admitted(store: &Store, now: Nanos, ask: &Ask, tries: usize) -> usize {
-    let admit = |_: &usize| consume(store, now, ask).is_allowed();
+fn admitted(store: &Store, now: Nanos, request: &CounterRequest, tries: usize) -> usize {
+    let admit = |_: &usize| consume(store, now, request).is_allowed();
     (0..tries).filter(admit).count()
 }
 
@@ -19,7 +19,7 @@ fn admitted(store: &Store, now: Nanos, ask: &Ask, tries: usize) -> usize {
 fn a_token_bucket_admits_its_burst_and_then_its_rate() {
     let store = store(16 * MEBIBYTE);
     let bucket = Algorithm::TokenBucket(TokenBucket::new(60, window(60_000), 12));
-    let one = ask(key(1), bucket.into(), 1);
+    let one = request(key(1), bucket.into(), 1);
     assert_eq!(admitted(&store, NOW, &one, 100), 12);
     for half_minute in 1..=120 {
         let now = later(30 * half_minute);
@@ -61,7 +61,7 @@ fn a_token_bucket_admits_its_burst_and_then_its_rate() {
 fn a_leaky_bucket_spaces_requests_evenly() {
     let store = store(16 * MEBIBYTE);
     let bucket = Algorithm::LeakyBucket(LeakyBucket::new(10, window(1000), 4));
-    let one = ask(key(1), bucket.into(), 1);
+    let one = request(key(1), bucket.into(), 1);
     for place in 0..5 {
         let verdict = consume(&store, NOW, &one);
         assert!(verdict.is_allowed());
@@ -83,7 +83,10 @@ fn a_leaky_bucket_spaces_requests_evenly() {
             last_out = out;
         }
     }
-    let together = [ask(key(2), bucket.into(), 2), ask(key(2), bucket.into(), 1)];
+    let together = [
+        request(key(2), bucket.into(), 2),
+        request(key(2), bucket.into(), 1),
+    ];
     for mode in [Mode::Peek, Mode::Consume] {
         let verdicts = decide_all(&store, &together, mode);
         let delays = [verdicts[0].delay, verdicts[1].delay];
@@ -109,7 +112,7 @@ fn only_a_fixed_window_admits_twice_its_limit_around_a_boundary() {
         (2, log.into(), [100, 0]),
         (3, sliding, [100, 0]),
     ] {
-        let one = ask(key(number), rule, 1);
+        let one = request(key(number), rule, 1);
         let before = admitted(&store, at(0, 59), &one, 150);
         let after = admitted(&store, at(1, 0), &one, 150);
         assert_eq!([before, after], both, "{rule:?}");
@@ -120,7 +123,7 @@ fn only_a_fixed_window_admits_twice_its_limit_around_a_boundary() {
 fn a_cost_that_does_not_fit_leaves_room_for_one_that_does() {
     let store = store(16 * MEBIBYTE);
     for (number, algorithm) in (0..).zip(every_algorithm(10, 10_000)) {
-        let costs = |cost| ask(key(number), algorithm.into(), cost);
+        let costs = |cost| request(key(number), algorithm.into(), cost);
         let all = consume(&store, NOW, &costs(8));
         assert_eq!((all.outcome, all.remaining), (Outcome::Allow, 2));
         let refused = consume(&store, NOW, &costs(5));
@@ -136,7 +139,7 @@ fn a_cost_that_does_not_fit_leaves_room_for_one_that_does() {
 fn an_exhausted_tenant_limit_does_not_charge_the_user_limit() {
     for algorithm in every_algorithm(4, 3_600_000) {
         let store = store(16 * MEBIBYTE);
-        let one = |number| ask(key(number), algorithm.into(), 1);
+        let one = |number| request(key(number), algorithm.into(), 1);
         let (user, tenant, other) = (one(1), one(2), one(3));
         assert_eq!(admitted(&store, NOW, &tenant, 9), 4);
         for _ in 0..2 {
@@ -160,10 +163,13 @@ fn a_changed_limit_applies_to_existing_usage() {
         let store = store(1024 * MEBIBYTE);
         for number in 0..1000 {
             let now = NOW.saturating_add(Nanos::new(number));
-            assert_eq!(admitted(&store, now, &ask(key(1), before.into(), 1), 1), 1);
+            assert_eq!(
+                admitted(&store, now, &request(key(1), before.into(), 1), 1),
+                1
+            );
         }
         let now = NOW.saturating_add(Nanos::new(1000));
-        let one = ask(key(1), after.into(), 1);
+        let one = request(key(1), after.into(), 1);
         let raised = store.decide(now, &one, Mode::Peek);
         assert_eq!((raised.outcome, raised.remaining), (Outcome::Allow, 9000));
         let raised = consume(&store, now, &one);
@@ -173,10 +179,10 @@ fn a_changed_limit_applies_to_existing_usage() {
     for (number, (before, after)) in (0..).zip(before.into_iter().zip(after)) {
         let store = store(16 * MEBIBYTE);
         assert_eq!(
-            admitted(&store, NOW, &ask(key(number), before.into(), 1), 1),
+            admitted(&store, NOW, &request(key(number), before.into(), 1), 1),
             1
         );
-        let lowered = consume(&store, NOW, &ask(key(number), after.into(), 1));
+        let lowered = consume(&store, NOW, &request(key(number), after.into(), 1));
         assert_eq!((lowered.outcome, lowered.remaining), (Outcome::Allow, 8));
     }
 }
@@ -187,8 +193,8 @@ fn a_limit_lowered_below_its_use_admits_nothing_until_it_fits() {
     let (before, after) = (every_algorithm(100, 100_000), every_algorithm(10, 100_000));
     for (number, (before, after)) in (0..).zip(before.into_iter().zip(after)) {
         let store = store(16 * MEBIBYTE);
-        consume(&store, NOW, &ask(key(number), before.into(), 90));
-        let one = ask(key(number), after.into(), 1);
+        consume(&store, NOW, &request(key(number), before.into(), 90));
+        let one = request(key(number), after.into(), 1);
         let lowered = consume(&store, NOW, &one);
         assert!(!lowered.is_allowed(), "{after:?}");
         assert_eq!(lowered.remaining, 0);
@@ -219,7 +225,7 @@ fn a_cost_that_can_never_fit_has_no_retry_time() {
     ] {
         for algorithm in every_algorithm(limit, 1000) {
             for mode in [Mode::Peek, Mode::Consume] {
-                let verdict = store.decide(NOW, &ask(key(1), algorithm.into(), cost), mode);
+                let verdict = store.decide(NOW, &request(key(1), algorithm.into(), cost), mode);
                 assert_eq!(verdict.outcome, Outcome::Refuse(reason), "{algorithm:?}");
                 assert_eq!(verdict.retry_after, None, "{algorithm:?}");
             }
@@ -234,7 +240,7 @@ fn a_permit_is_released_once_or_expires() {
     let permits = every_algorithm(2, 30_000)
         .pop()
         .expect("concurrency is the last");
-    let one = ask(key(1), permits.into(), 1);
+    let one = request(key(1), permits.into(), 1);
     let first = consume(&store, NOW, &one);
     let second = consume(&store, later(1), &one);
     assert_ne!(first.charged_slice, second.charged_slice);
@@ -265,7 +271,7 @@ fn permits_of_one_acquire_are_released_together_or_in_part() {
     let permits = every_algorithm(5, 30_000)
         .pop()
         .expect("concurrency is the last");
-    let of = |cost| ask(key(1), permits.into(), cost);
+    let of = |cost| request(key(1), permits.into(), cost);
     let slice = consume(&store, NOW, &of(4)).charged_slice;
     store.adjust(NOW, &of(2), Change::Refund);
     assert_eq!(used(&store, &of(1)), 4, "a permit is not refunded");
@@ -291,7 +297,7 @@ fn a_failure_limit_also_bounds_attempts_in_flight() {
             ban: Some(ban),
             ..Rule::new(algorithm)
         };
-        let one = ask(key(1), rule, 1);
+        let one = request(key(1), rule, 1);
         assert_eq!(admitted(&store, NOW, &one, 1000), 5, "{algorithm:?}");
         assert_eq!(one.cost, Cost::ONE);
     }
@@ -309,7 +315,7 @@ fn assert_window_end(unit: CalendarUnit, zone: &str, (at, end): (&str, &str)) {
     let store = store_since(origin);
     let zone = TimeZone::named(zone).expect("a known zone");
     let rule = Algorithm::FixedWindow(FixedWindow::new(3, Alignment::Calendar(unit, zone)));
-    let all = ask(key(1), rule.into(), 3);
+    let all = request(key(1), rule.into(), 3);
     let now = at.saturating_sub(origin);
     assert!(store.decide(now, &all, Mode::Consume).is_allowed());
     let refused = store.decide(now, &all, Mode::Consume);

@@ -25,25 +25,25 @@ fn escalating() -> Ban {
     }
 }
 
-fn fail(store: &Store, now: Nanos, ask: &Ask) -> Verdict {
-    let verdict = store.decide(now, ask, Mode::Consume);
+fn fail(store: &Store, now: Nanos, request: &CounterRequest) -> Verdict {
+    let verdict = store.decide(now, request, Mode::Consume);
     if verdict.is_allowed() {
-        store.adjust(now, ask, Change::Failure);
+        store.adjust(now, request, Change::Failure);
     }
     verdict
 }
 
 /// Five failures at once.
-fn get_banned(store: &Store, now: Nanos, ask: &Ask) {
+fn get_banned(store: &Store, now: Nanos, request: &CounterRequest) {
     for _ in 0..5 {
-        assert_eq!(ban_remaining(store, now, ask), None);
-        assert!(fail(store, now, ask).is_allowed());
+        assert_eq!(ban_remaining(store, now, request), None);
+        assert!(fail(store, now, request).is_allowed());
     }
 }
 
-fn ban_remaining(store: &Store, now: Nanos, ask: &Ask) -> Option<Nanos> {
-    let peek = store.decide(now, ask, Mode::Peek);
-    let read = store.read(now, ask.key, &ask.rule);
+fn ban_remaining(store: &Store, now: Nanos, request: &CounterRequest) -> Option<Nanos> {
+    let peek = store.decide(now, request, Mode::Peek);
+    let read = store.read(now, request.key, &request.rule);
     if peek.outcome != Outcome::Refuse(Reason::Banned) {
         return None;
     }
@@ -67,7 +67,7 @@ fn the_last_allowed_failure_starts_a_ban_of_the_configured_length() {
             ban,
             ..Rule::new(algorithm)
         };
-        let one = ask(key(1), rule, 1);
+        let one = request(key(1), rule, 1);
         for _ in 0..4 {
             fail(&store, NOW, &one);
             assert_eq!(ban_remaining(&store, NOW, &one), None, "{algorithm:?}");
@@ -101,7 +101,7 @@ fn a_ban_clears_the_failures_that_caused_it() {
         longest: minutes(1),
     };
     let store = store(16 * MEBIBYTE);
-    let one = ask(key(1), five_in_ten_minutes(brief), 1);
+    let one = request(key(1), five_in_ten_minutes(brief), 1);
     for number in 0..3 {
         let now = NOW.saturating_add(minutes(number));
         get_banned(&store, now, &one);
@@ -112,7 +112,7 @@ fn a_ban_clears_the_failures_that_caused_it() {
 #[test]
 fn bans_grow_up_to_the_longest_and_are_forgotten_with_time() {
     let store = store(16 * MEBIBYTE);
-    let one = ask(key(1), five_in_ten_minutes(escalating()), 1);
+    let one = request(key(1), five_in_ten_minutes(escalating()), 1);
     let mut now = NOW;
     for hours in [1, 2, 4, 5, 5] {
         get_banned(&store, now, &one);
@@ -131,7 +131,7 @@ fn bans_grow_up_to_the_longest_and_are_forgotten_with_time() {
 #[test]
 fn only_a_reset_changes_an_active_ban() {
     let store = store(16 * MEBIBYTE);
-    let one = ask(key(1), five_in_ten_minutes(escalating()), 1);
+    let one = request(key(1), five_in_ten_minutes(escalating()), 1);
     let first = fail(&store, NOW, &one);
     for _ in 0..4 {
         fail(&store, NOW, &one);
@@ -174,7 +174,7 @@ fn only_a_reset_changes_an_active_ban() {
 #[test]
 fn successes_do_not_clear_failures() {
     let store = store(16 * MEBIBYTE);
-    let one = ask(key(1), five_in_ten_minutes(escalating()), 1);
+    let one = request(key(1), five_in_ten_minutes(escalating()), 1);
     for number in 0..4 {
         fail(&store, NOW, &one);
         let now = NOW.saturating_add(Nanos::new(number * SECOND));
@@ -190,9 +190,9 @@ fn successes_do_not_clear_failures() {
 #[test]
 fn the_retry_time_can_exceed_the_ban() {
     let store = store(16 * MEBIBYTE);
-    let one = ask(key(1), five_in_ten_minutes(escalating()), 1);
+    let one = request(key(1), five_in_ten_minutes(escalating()), 1);
     get_banned(&store, NOW, &one);
-    let six = Ask {
+    let six = CounterRequest {
         cost: Cost::new(6).expect("small"),
         ..one
     };
@@ -211,12 +211,12 @@ fn the_retry_time_can_exceed_the_ban() {
 #[test]
 fn without_a_ban_failed_attempts_only_stay_charged() {
     let store = store(16 * MEBIBYTE);
-    let one = Ask {
+    let one = CounterRequest {
         rule: Rule {
             ban: None,
             ..five_in_ten_minutes(escalating())
         },
-        ..ask(key(1), five_in_ten_minutes(escalating()), 1)
+        ..request(key(1), five_in_ten_minutes(escalating()), 1)
     };
     get_banned(&store, NOW, &one);
     let refused = store.decide(NOW, &one, Mode::Consume);
@@ -276,7 +276,7 @@ fn banned_at(logins: &[Login], rule: Rule) -> BTreeMap<String, u32> {
     {
         let next = numbers.len() as u64;
         let number = *numbers.entry(address).or_insert(next);
-        let one = ask(key(number), rule, 1);
+        let one = request(key(number), rule, 1);
         let verdict = store.decide(*at, &one, Mode::Consume);
         let count = failures.entry(address).or_default();
         *count += u32::from(*failed);

@@ -179,17 +179,17 @@ fn for_each_case<T: std::fmt::Debug>(
 fn check_wait(
     store: &Store,
     now: Nanos,
-    ask: &Ask,
+    request: &CounterRequest,
     refused: &Verdict,
 ) -> Result<(), TestCaseError> {
     let Some(wait) = refused.retry_after else {
-        prop_assert!(ask.cost.units() > ask.rule.open_capacity());
+        prop_assert!(request.cost.units() > request.rule.open_capacity());
         return Ok(());
     };
     prop_assert!(wait > Nanos::ZERO);
     let admits = |after: Nanos| {
         let then = now.saturating_add(after);
-        store.decide(then, ask, Mode::Peek).is_allowed()
+        store.decide(then, request, Mode::Peek).is_allowed()
     };
     prop_assert!(admits(wait), "after {wait:?}");
     prop_assert!(!admits(wait.saturating_sub(Nanos::new(1))));
@@ -210,23 +210,23 @@ fn a_retry_is_admitted_exactly_after_the_reported_wait() {
             for Arrival { step, cost, fails } in arrivals {
                 now = now.saturating_add(step);
                 let cost = Cost::new(cost).expect("small");
-                let ask = Ask { key, rule, cost };
-                let verdict = store.decide(now, &ask, Mode::Consume);
+                let request = CounterRequest { key, rule, cost };
+                let verdict = store.decide(now, &request, Mode::Consume);
                 if verdict.is_allowed() {
                     if fails && rule.ban.is_some() {
-                        store.adjust(now, &ask, Change::Failure);
+                        store.adjust(now, &request, Change::Failure);
                     }
                     continue;
                 }
-                check_wait(store, now, &ask, &verdict)?;
-                last = Some((ask, verdict));
+                check_wait(store, now, &request, &verdict)?;
+                last = Some((request, verdict));
             }
             // The same holds for a check that consumes.
-            if let Some((ask, _)) = last {
-                let again = store.decide(now, &ask, Mode::Consume);
+            if let Some((request, _)) = last {
+                let again = store.decide(now, &request, Mode::Consume);
                 if let (false, Some(wait)) = (again.is_allowed(), again.retry_after) {
                     let then = now.saturating_add(wait);
-                    prop_assert!(store.decide(then, &ask, Mode::Consume).is_allowed());
+                    prop_assert!(store.decide(then, &request, Mode::Consume).is_allowed());
                 }
             }
             Ok(())
@@ -254,14 +254,14 @@ fn verdicts_match_the_reference() {
                 now = now.saturating_add(step);
                 let before = reference.used(&rule.algorithm, now, Nanos::ZERO);
                 let fits = before + u128::from(cost) <= u128::from(rule.open_capacity());
-                let ask = Ask {
+                let request = CounterRequest {
                     key,
                     rule,
                     cost: Cost::new(cost).expect("small"),
                 };
-                let peek = store.decide(now, &ask, Mode::Peek);
+                let peek = store.decide(now, &request, Mode::Peek);
                 prop_assert_eq!((peek.is_allowed(), u128::from(peek.used)), (fits, before));
-                let verdict = store.decide(now, &ask, Mode::Consume);
+                let verdict = store.decide(now, &request, Mode::Consume);
                 prop_assert_eq!(verdict.is_allowed(), fits);
                 if fits {
                     reference.charge(now, cost);

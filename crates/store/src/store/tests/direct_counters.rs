@@ -1,7 +1,8 @@
 //! The counters that Envoy and Redis clients name, decided by a store.
 
 use tollgate_limit::{
-    Ask, CounterOperation, CounterState, DirectCounter, MAX_UNITS, Mode, Nanos, SlotSet, Window,
+    CounterOperation, CounterRequest, CounterState, DirectCounter, MAX_UNITS, Mode, Nanos, SlotSet,
+    Window,
 };
 
 use super::specs::HASH_KEY;
@@ -18,13 +19,13 @@ fn envoy(limit: u32) -> DirectCounter<'static> {
 }
 
 fn run(store: &Store, second: u64, operation: CounterOperation<'_>) -> CounterState {
-    let ask = Ask {
+    let request = CounterRequest {
         key: operation.counter.key(&HASH_KEY),
         rule: operation.counter.rule(),
         cost: operation.cost,
     };
     let now = seconds(second);
-    CounterState::new(&ask, &store.decide(now, &ask, Mode::Consume), now)
+    CounterState::new(&request, &store.decide(now, &request, Mode::Consume), now)
 }
 
 #[test]

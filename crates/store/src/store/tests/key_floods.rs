@@ -44,7 +44,7 @@ fn shadow_limits(seconds: [u64; 2]) -> Vec<(LimitId, Rule)> {
 /// A store, and the counters that it must keep.
 struct Site {
     store: Store,
-    kept: Vec<Ask>,
+    kept: Vec<CounterRequest>,
     random: u64,
 }
 
@@ -75,24 +75,24 @@ impl Site {
         range.start() + split_mix(&mut self.random) % (range.end() - range.start() + 1)
     }
 
-    fn charge(&mut self, limit: LimitId, rule: Rule, cost: u64) -> Ask {
-        let ask = ask(
+    fn charge(&mut self, limit: LimitId, rule: Rule, cost: u64) -> CounterRequest {
+        let request = request(
             key(split_mix(&mut self.random)).with_limit(limit),
             rule,
             cost,
         );
-        assert!(self.store.decide(NOW, &ask, Mode::Consume).is_allowed());
+        assert!(self.store.decide(NOW, &request, Mode::Consume).is_allowed());
         if rule.ban.is_some() {
-            self.store.adjust(NOW, &ask, Change::Failure);
+            self.store.adjust(NOW, &request, Change::Failure);
         }
-        ask
+        request
     }
 
     fn with(mut self, keys: u64, limit: LimitId, rule: Rule, units: RangeInclusive<u64>) -> Self {
         for _ in 0..keys {
             let cost = self.draw(units.clone());
-            let ask = self.charge(limit, rule, cost);
-            self.kept.push(ask);
+            let request = self.charge(limit, rule, cost);
+            self.kept.push(request);
         }
         self
     }
@@ -138,11 +138,12 @@ impl Site {
 
     #[track_caller]
     fn assert_kept(&self) {
-        let is_lost = |ask: &&Ask| match ask.rule.ban {
+        let is_lost = |request: &&CounterRequest| match request.rule.ban {
             Some(_) => {
-                self.store.decide(NOW, ask, Mode::Peek).outcome != Outcome::Refuse(Reason::Banned)
+                self.store.decide(NOW, request, Mode::Peek).outcome
+                    != Outcome::Refuse(Reason::Banned)
             }
-            None => used(&self.store, ask) != ask.cost.units(),
+            None => used(&self.store, request) != request.cost.units(),
         };
         let (stats, memory) = (self.store.stats(), self.store.memory_by_limit());
         assert_eq!(self.kept.iter().filter(is_lost).count(), 0, "{memory:?}");

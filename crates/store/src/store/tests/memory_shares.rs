@@ -16,19 +16,20 @@ fn large(limit: u64) -> Rule {
     rule(limit, 3600, 60)
 }
 
-fn quotas(rule: Rule) -> impl Iterator<Item = Ask> {
+fn quotas(rule: Rule) -> impl Iterator<Item = CounterRequest> {
     (0..200).map(move |number| one(key(number).with_limit(QUOTA), rule))
 }
 
-fn charge(store: &Store, asks: impl Iterator<Item = Ask>) {
-    for ask in asks {
-        assert!(store.decide(NOW, &ask, Mode::Consume).is_allowed());
+fn charge(store: &Store, requests: impl Iterator<Item = CounterRequest>) {
+    for request in requests {
+        assert!(store.decide(NOW, &request, Mode::Consume).is_allowed());
     }
 }
 
-fn flood(limit: LimitId, rule: Rule, cost: u64) -> impl Iterator<Item = Ask> {
+fn flood(limit: LimitId, rule: Rule, cost: u64) -> impl Iterator<Item = CounterRequest> {
     let first = u64::from(limit.0) << 32;
-    (first..first + FLOOD_KEYS).map(move |number| ask(key(number).with_limit(limit), rule, cost))
+    (first..first + FLOOD_KEYS)
+        .map(move |number| request(key(number).with_limit(limit), rule, cost))
 }
 
 fn assert_accounts(store: &Store) {
@@ -47,7 +48,7 @@ fn assert_accounts(store: &Store) {
 }
 
 fn assert_only_the_flood_paid(store: &Store, rule: Rule) {
-    assert!(quotas(rule).all(|ask| used(store, &ask) == 1));
+    assert!(quotas(rule).all(|request| used(store, &request) == 1));
     let stats = store.stats();
     let evicted = store.memory_by_limit()[&FLOOD].evicted;
     assert!(evicted > 0 && stats.bytes <= stats.max_bytes);
@@ -131,5 +132,5 @@ fn a_flood_does_not_cost_a_small_limit_the_last_charges_of_a_stalled_owner() {
     charge(&next, flood(FLOOD, large(3), 1).chain(quotas(large(100))));
     next.compact(NOW, SHARD_COUNT, ClusterState::Unsettled);
     merge_all(&next, NOW, &exported(&stalled, NOW, &SlotSet::all()));
-    assert!(quotas(large(100)).all(|ask| used(&next, &ask) == 3));
+    assert!(quotas(large(100)).all(|request| used(&next, &request) == 3));
 }

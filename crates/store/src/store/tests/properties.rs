@@ -126,14 +126,14 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 1..7)
 }
 
-fn run(store: &Store, ask: &Ask, step: Step) -> Result<(), TestCaseError> {
+fn run(store: &Store, request: &CounterRequest, step: Step) -> Result<(), TestCaseError> {
     let now = Nanos::new(step.now);
-    let rule = &ask.rule;
+    let rule = &request.rule;
     let before = store.decide(
         now,
-        &Ask {
+        &CounterRequest {
             cost: Cost::ONE,
-            ..*ask
+            ..*request
         },
         Mode::Peek,
     );
@@ -142,7 +142,7 @@ fn run(store: &Store, ask: &Ask, step: Step) -> Result<(), TestCaseError> {
     } else {
         Mode::Consume
     };
-    let verdict = store.decide(now, ask, mode);
+    let verdict = store.decide(now, request, mode);
     prop_assert!(verdict.remaining <= rule.open_capacity());
     prop_assert!(rule.open_capacity() <= rule.capacity());
     let is_banned = before.outcome == Outcome::Refuse(Reason::Banned);
@@ -170,8 +170,8 @@ fn run(store: &Store, ask: &Ask, step: Step) -> Result<(), TestCaseError> {
         8 => Change::Reset,
         _ => return Ok(()),
     };
-    store.adjust(now, ask, change);
-    if let Some(read) = store.read(now, ask.key, rule) {
+    store.adjust(now, request, change);
+    if let Some(read) = store.read(now, request.key, rule) {
         prop_assert!(read.remaining <= rule.capacity());
     }
     Ok(())
@@ -191,7 +191,7 @@ fn arbitrary_rules_clocks_and_costs_keep_the_bounds() {
         let key = key(number.get());
         for step in steps {
             let cost = Cost::new(step.cost).expect("at most the largest");
-            run(&store, &Ask { key, rule, cost }, step)?;
+            run(&store, &CounterRequest { key, rule, cost }, step)?;
             if let Some(limit) = limit_later {
                 rule = with_limit(rule, limit);
             }
@@ -267,13 +267,13 @@ fn call() -> impl Strategy<Value = Call> {
 }
 
 /// Three kinds of counter in two shards.
-fn ask_of(number: u64, cost: u64) -> Ask {
+fn request_of(number: u64, cost: u64) -> CounterRequest {
     let rule = match number % 3 {
         0 => rule(9, 60, 1),
         1 => rule(12, 30, 10),
         _ => rule(7, 10, 60),
     };
-    ask(key_in_shard(number % 2, number), rule, cost)
+    request(key_in_shard(number % 2, number), rule, cost)
 }
 
 fn sliding(rule: &Rule) -> &SlidingWindow {
@@ -302,10 +302,10 @@ impl Model {
     }
 
     fn decide(&mut self, now: Nanos, number: u64, cost: u64, mode: Mode) -> Verdict {
-        let ask = ask_of(number, cost);
-        let (rule, admission) = (sliding(&ask.rule), Admission::of(&ask.rule));
+        let request = request_of(number, cost);
+        let (rule, admission) = (sliding(&request.rule), Admission::of(&request.rule));
         let counter = self.counter(number, rule).edit();
-        sliding_window::decide(rule, &admission, counter, now, ask.cost, mode)
+        sliding_window::decide(rule, &admission, counter, now, request.cost, mode)
     }
 }
 
@@ -321,7 +321,7 @@ fn normalized(verdict: Verdict, cost: u64, mode: Mode) -> Verdict {
 fn apply(store: &Store, model: &mut Model, now: &mut Nanos, call: Call) {
     match call {
         Call::Decide { key, cost, mode } => {
-            let verdict = store.decide(*now, &ask_of(key, cost), mode);
+            let verdict = store.decide(*now, &request_of(key, cost), mode);
             let expected = model.decide(*now, key, cost, mode);
             assert_eq!(
                 normalized(verdict, cost, mode),
@@ -329,9 +329,9 @@ fn apply(store: &Store, model: &mut Model, now: &mut Nanos, call: Call) {
             );
         }
         Call::DecideAll { keys, cost } => {
-            let asks = keys.map(|key| ask_of(key, cost));
+            let requests = keys.map(|key| request_of(key, cost));
             let mut verdicts = Vec::new();
-            store.decide_all(*now, &asks, Mode::Consume, &mut verdicts);
+            store.decide_all(*now, &requests, Mode::Consume, &mut verdicts);
             let saved = model.counters.clone();
             let expected = keys.map(|key| model.decide(*now, key, cost, Mode::Consume));
             let all = expected.iter().all(Verdict::is_allowed);
@@ -347,24 +347,24 @@ fn apply(store: &Store, model: &mut Model, now: &mut Nanos, call: Call) {
             slices_ago,
             cost,
         } => {
-            let ask = ask_of(key, cost);
+            let request = request_of(key, cost);
             let slice = model.decide(*now, key, 1, Mode::Peek).charged_slice - slices_ago;
-            store.adjust(*now, &ask, refund_at(slice));
-            let counter = model.counter(key, sliding(&ask.rule)).edit();
-            sliding_window::refund_at(sliding(&ask.rule), counter, *now, slice, ask.cost);
+            store.adjust(*now, &request, refund_at(slice));
+            let counter = model.counter(key, sliding(&request.rule)).edit();
+            sliding_window::refund_at(sliding(&request.rule), counter, *now, slice, request.cost);
         }
         Call::SetBaseline { key, used } => {
-            let ask = ask_of(key, 1);
-            if store.read(*now, ask.key, &ask.rule).is_none() {
-                store.remove(ask.key);
-                store.set_baseline(*now, ask.key, &ask.rule, used);
-                let counter = model.counter(key, sliding(&ask.rule)).edit();
-                sliding_window::charge(sliding(&ask.rule), counter, *now, used);
+            let request = request_of(key, 1);
+            if store.read(*now, request.key, &request.rule).is_none() {
+                store.remove(request.key);
+                store.set_baseline(*now, request.key, &request.rule, used);
+                let counter = model.counter(key, sliding(&request.rule)).edit();
+                sliding_window::charge(sliding(&request.rule), counter, *now, used);
             }
         }
         Call::Remove { key } => {
-            let known = model.used(*now, key, sliding(&ask_of(key, 1).rule)) > 0;
-            let removed = store.remove(ask_of(key, 1).key);
+            let known = model.used(*now, key, sliding(&request_of(key, 1).rule)) > 0;
+            let removed = store.remove(request_of(key, 1).key);
             assert!(removed || !known);
             model.counters.remove(&key);
         }
@@ -391,9 +391,9 @@ proptest! {
             apply(&store, &mut model, &mut now, call);
         }
         for number in 0..150 {
-            let ask = ask_of(number, 1);
-            let used = model.used(now, number, sliding(&ask.rule));
-            let read = store.read(now, ask.key, &ask.rule);
+            let request = request_of(number, 1);
+            let used = model.used(now, number, sliding(&request.rule));
+            let read = store.read(now, request.key, &request.rule);
             prop_assert_eq!(read.map_or(0, |verdict| verdict.used), used);
         }
         let stats = store.stats();

@@ -15,7 +15,7 @@ fn only_the_named_callers_can_use_the_set_aside_share() {
             set_aside: 2,
             ..named
         };
-        let of = |rule, cost| ask(key(1), rule, cost);
+        let of = |rule, cost| request(key(1), rule, cost);
         let first = store.decide(NOW, &of(others, 5), Mode::Consume);
         assert_eq!((first.outcome, first.remaining), (Outcome::Allow, 3));
         let second = store.decide(NOW, &of(named, 2), Mode::Consume);
@@ -65,8 +65,8 @@ fn in_shadow(rule: Rule) -> Rule {
 fn a_shadow_refusal_neither_blocks_the_check_nor_is_charged() {
     for algorithm in every_algorithm(2, 60_000) {
         let store = store(16 * MEBIBYTE);
-        let shadow = ask(key(1), in_shadow(Rule::new(algorithm)), 1);
-        let enforced = ask(key(2), per_minute(10), 1);
+        let shadow = request(key(1), in_shadow(Rule::new(algorithm)), 1);
+        let enforced = request(key(2), per_minute(10), 1);
         for both in [[shadow, enforced], [enforced, shadow]]
             .iter()
             .cycle()
@@ -91,8 +91,8 @@ fn a_shadow_refusal_neither_blocks_the_check_nor_is_charged() {
 fn an_enforced_refusal_charges_no_shadow_limit() {
     for algorithm in every_algorithm(5, 60_000) {
         let store = store(16 * MEBIBYTE);
-        let shadow = ask(key(1), in_shadow(Rule::new(algorithm)), 1);
-        let enforced = ask(key(2), per_minute(1), 1);
+        let shadow = request(key(1), in_shadow(Rule::new(algorithm)), 1);
+        let enforced = request(key(2), per_minute(1), 1);
         for expected in [true, false, false] {
             let verdicts = decide_all(&store, &[shadow, enforced], Mode::Consume);
             assert!(verdicts[0].is_allowed());
@@ -115,9 +115,9 @@ fn a_shadow_ban_does_not_block_the_check() {
         ban: Some(ban),
         ..in_shadow(per_minute(1))
     };
-    let shadow = ask(key(1), failures, 1);
-    let enforced = ask(key(2), per_minute(10), 1);
-    let both: [Ask; 2] = [shadow, enforced];
+    let shadow = request(key(1), failures, 1);
+    let enforced = request(key(2), per_minute(10), 1);
+    let both: [CounterRequest; 2] = [shadow, enforced];
     decide_all(&store, &both, Mode::Consume);
     store.adjust(NOW, &shadow, Change::Failure);
     let verdicts = decide_all(&store, &both, Mode::Consume);
@@ -135,7 +135,7 @@ fn a_ban_refuses_a_check_of_several_limits_and_charges_none() {
         escalation: 1000,
         longest: hour,
     };
-    let banned = ask(
+    let banned = request(
         key(1),
         Rule {
             ban: Some(ban),
@@ -143,7 +143,7 @@ fn a_ban_refuses_a_check_of_several_limits_and_charges_none() {
         },
         1,
     );
-    let other = ask(key(2), per_minute(10), 1);
+    let other = request(key(2), per_minute(10), 1);
     store.adjust(NOW, &banned, Change::Failure);
     for mode in [Mode::Consume, Mode::Peek] {
         let verdicts = decide_all(&store, &[other, banned], mode);
@@ -167,7 +167,9 @@ fn tiers(limit: u64, ceiling: u64) -> [Rule; 2] {
 }
 
 fn peek_used(store: &Store, rule: Rule) -> u64 {
-    store.decide(NOW, &ask(key(1), rule, 1), Mode::Peek).used
+    store
+        .decide(NOW, &request(key(1), rule, 1), Mode::Peek)
+        .used
 }
 
 #[test]
@@ -177,7 +179,7 @@ fn a_smaller_tier_never_frees_what_a_larger_one_used() {
         let mut admitted = 0;
         for second in 0..10 {
             let now = later(second);
-            let seen = store.decide(now, &ask(key(1), free, 1), Mode::Consume);
+            let seen = store.decide(now, &request(key(1), free, 1), Mode::Consume);
             if second > 0 {
                 assert!(!seen.is_allowed());
                 assert!(
@@ -188,7 +190,7 @@ fn a_smaller_tier_never_frees_what_a_larger_one_used() {
                 assert_eq!(seen.remaining, 0);
             }
             while store
-                .decide(now, &ask(key(1), pro, 100), Mode::Consume)
+                .decide(now, &request(key(1), pro, 100), Mode::Consume)
                 .is_allowed()
             {
                 admitted += 100;
@@ -202,8 +204,8 @@ fn a_smaller_tier_never_frees_what_a_larger_one_used() {
 fn after_a_downgrade_the_wait_is_one_window_and_exact() {
     for (free, pro) in tiers(60, 6000).into_iter().zip(tiers(6000, 6000)) {
         let store = store(16 * MEBIBYTE);
-        store.decide(NOW, &ask(key(1), pro, 6000), Mode::Consume);
-        let check = |now, rule, mode| store.decide(now, &ask(key(1), rule, 1), mode);
+        store.decide(NOW, &request(key(1), pro, 6000), Mode::Consume);
+        let check = |now, rule, mode| store.decide(now, &request(key(1), rule, 1), mode);
         let turn = NOW.saturating_add(Nanos::from_millis(60_400));
         for second in [0, 1, 59, 60] {
             let refused = check(later(second), free, Mode::Consume);
@@ -228,14 +230,14 @@ fn after_a_downgrade_the_wait_is_one_window_and_exact() {
 fn a_temporary_upgrade_regains_no_capacity() {
     for (free, pro) in tiers(60, 6000).into_iter().zip(tiers(6000, 6000)) {
         let store = store(16 * MEBIBYTE);
-        store.decide(NOW, &ask(key(1), free, 60), Mode::Consume);
+        store.decide(NOW, &request(key(1), free, 60), Mode::Consume);
         // Two units drain in two seconds, at the rate under which they were charged.
-        let as_pro = store.decide(later(2), &ask(key(1), pro, 2), Mode::Consume);
+        let as_pro = store.decide(later(2), &request(key(1), pro, 2), Mode::Consume);
         assert_eq!((as_pro.outcome, as_pro.used), (Outcome::Allow, 60));
-        let as_free = store.decide(later(2), &ask(key(1), free, 1), Mode::Consume);
+        let as_free = store.decide(later(2), &request(key(1), free, 1), Mode::Consume);
         assert_eq!(as_free.retry_after, Some(Nanos::new(SECOND)));
         // From its first charge on, the larger tier has its own rate.
-        let peek = store.decide(later(3), &ask(key(1), pro, 1), Mode::Peek);
+        let peek = store.decide(later(3), &request(key(1), pro, 1), Mode::Peek);
         assert_eq!(peek.used, 0);
     }
 }
@@ -245,11 +247,11 @@ fn a_temporary_upgrade_regains_no_capacity() {
 fn a_smaller_tier_does_not_clamp_the_bucket() {
     for (free, pro) in tiers(60, 6000).into_iter().zip(tiers(6000, 6000)) {
         let store = store(16 * MEBIBYTE);
-        store.decide(NOW, &ask(key(1), free, 50), Mode::Consume);
-        store.decide(NOW, &ask(key(1), pro, 5000), Mode::Consume);
-        store.adjust(NOW, &ask(key(1), free, 7), Change::Charge);
+        store.decide(NOW, &request(key(1), free, 50), Mode::Consume);
+        store.decide(NOW, &request(key(1), pro, 5000), Mode::Consume);
+        store.adjust(NOW, &request(key(1), free, 7), Change::Charge);
         assert_eq!(peek_used(&store, pro), 5057);
-        store.adjust(NOW, &ask(key(1), free, 50), Change::Refund);
+        store.adjust(NOW, &request(key(1), free, 50), Change::Refund);
         assert_eq!(
             (peek_used(&store, pro), peek_used(&store, free)),
             (5007, 5007)
@@ -262,21 +264,21 @@ fn an_adjustment_under_an_old_rule_changes_neither_capacity_nor_rate() {
     for (old, new) in tiers(60, 60).into_iter().zip(tiers(6000, 6000)) {
         let store = store(16 * MEBIBYTE);
         let slice = store
-            .decide(NOW, &ask(key(1), old, 1), Mode::Consume)
+            .decide(NOW, &request(key(1), old, 1), Mode::Consume)
             .charged_slice;
         assert!(
             store
-                .decide(NOW, &ask(key(1), new, 5999), Mode::Consume)
+                .decide(NOW, &request(key(1), new, 5999), Mode::Consume)
                 .is_allowed()
         );
-        store.adjust(NOW, &ask(key(1), old, 1), refund_at(slice));
+        store.adjust(NOW, &request(key(1), old, 1), refund_at(slice));
         assert_eq!(peek_used(&store, new), 5999);
-        store.adjust(NOW, &ask(key(1), old, 2), Change::Charge);
-        store.adjust(NOW, &ask(key(1), old, 1), Change::Refund);
+        store.adjust(NOW, &request(key(1), old, 2), Change::Charge);
+        store.adjust(NOW, &request(key(1), old, 1), Change::Refund);
         assert_eq!(peek_used(&store, new), 6000);
         // The bucket still drains at the new rate.
-        store.adjust(later(1), &ask(key(1), old, 1), Change::Refund);
-        let peek = store.decide(later(2), &ask(key(1), new, 1), Mode::Peek);
+        store.adjust(later(1), &request(key(1), old, 1), Change::Refund);
+        let peek = store.decide(later(2), &request(key(1), new, 1), Mode::Peek);
         assert_eq!(peek.used, 5799);
     }
 }
@@ -286,16 +288,16 @@ fn an_adjustment_under_an_old_rule_changes_neither_capacity_nor_rate() {
 fn a_lowered_ceiling_clamps_the_level() {
     for (old, new) in tiers(6000, 6000).into_iter().zip(tiers(60, 60)) {
         let store = store(16 * MEBIBYTE);
-        store.decide(NOW, &ask(key(1), old, 6000), Mode::Consume);
+        store.decide(NOW, &request(key(1), old, 6000), Mode::Consume);
         assert_eq!(peek_used(&store, new), 60);
         assert!(
             store
-                .decide(later(1), &ask(key(1), new, 1), Mode::Consume)
+                .decide(later(1), &request(key(1), new, 1), Mode::Consume)
                 .is_allowed()
         );
         assert!(
             store
-                .decide(later(1), &ask(key(1), old, 5940), Mode::Peek)
+                .decide(later(1), &request(key(1), old, 5940), Mode::Peek)
                 .is_allowed()
         );
     }
@@ -306,7 +308,7 @@ fn a_lowered_ceiling_clamps_the_level() {
 fn an_exhausted_smaller_tier_is_at_its_limit() {
     for free in tiers(60, 6000) {
         let mut shard = Shard::standalone(64 * 1024, Nanos::ZERO);
-        shard.decide(NOW, &ask(key(1), free, 60), Mode::Consume, 0);
+        shard.decide(NOW, &request(key(1), free, 60), Mode::Consume, 0);
         let at = shard.clock(NOW);
         let usages: Vec<_> = shard
             .table

@@ -2,8 +2,9 @@
 
 use proptest::{prelude::*, test_runner::TestRunner};
 use tollgate_limit::{
-    AlgorithmSpec, Amount, Ask, Attributes, BanSpec, CalendarUnit, Change, Cost, CostSpec, Counted,
-    HashKey, Limit, LimitSpec, MAX_UNITS, Mode, Nanos, SetAsideSpec, TierNumber, TierTable,
+    AlgorithmSpec, Amount, Attributes, BanSpec, CalendarUnit, Change, Cost, CostSpec, Counted,
+    CounterRequest, HashKey, Limit, LimitSpec, MAX_UNITS, Mode, Nanos, SetAsideSpec, TierNumber,
+    TierTable,
 };
 
 use crate::{Store, StoreConfig};
@@ -144,18 +145,18 @@ fn any_spec_is_refused_or_decides() {
         };
         let rule = applied.rule;
         prop_assert!(rule.set_aside <= rule.capacity() && rule.capacity() <= MAX_UNITS);
-        let ask = Ask {
+        let request = CounterRequest {
             key: applied.key,
             rule,
             cost: applied.cost,
         };
         let now = Nanos::new(now);
         for change in [Change::Failure, Change::Charge, Change::Refund] {
-            let verdict = store.decide(now, &ask, Mode::Consume);
+            let verdict = store.decide(now, &request, Mode::Consume);
             prop_assert!(verdict.remaining <= rule.open_capacity());
-            store.adjust(now, &ask, change);
+            store.adjust(now, &request, change);
         }
-        store.remove(ask.key);
+        store.remove(request.key);
         Ok(())
     });
     if let Err(error) = result {

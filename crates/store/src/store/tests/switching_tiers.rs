@@ -2,8 +2,8 @@
 
 use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
 use tollgate_limit::{
-    AlgorithmSpec, Amount, AmountSource, Ask, Change, Cost, KeyHash, Limit, LimitSpec, Mode, Nanos,
-    Rule, TierNumber, TierTable, Verdict,
+    AlgorithmSpec, Amount, AmountSource, Change, Cost, CounterRequest, KeyHash, Limit, LimitSpec,
+    Mode, Nanos, Rule, TierNumber, TierTable, Verdict,
 };
 
 use super::specs::{HASH_KEY, attributes};
@@ -63,10 +63,10 @@ const fn token_bucket(burst: u64) -> AlgorithmSpec {
     }
 }
 
-fn ask(key: u64, rule: Rule, cost: u64) -> Ask {
+fn request(key: u64, rule: Rule, cost: u64) -> CounterRequest {
     let (key, cost) = (KeyHash::from_halves(key, key), Cost::new(cost));
     let cost = cost.expect("a valid cost");
-    Ask { key, rule, cost }
+    CounterRequest { key, rule, cost }
 }
 
 /// A store and its clock.
@@ -88,11 +88,12 @@ impl Rig {
     }
 
     fn check(&self, rule: Rule, cost: u64) -> Verdict {
-        (self.store).decide(self.now, &ask(0, rule, cost), Mode::Consume)
+        (self.store).decide(self.now, &request(0, rule, cost), Mode::Consume)
     }
 
     fn peek(&self, rule: Rule) -> Verdict {
-        self.store.decide(self.now, &ask(0, rule, 1), Mode::Peek)
+        self.store
+            .decide(self.now, &request(0, rule, 1), Mode::Peek)
     }
 
     /// Sends checks of one unit until one is refused, and returns how many passed.
@@ -133,9 +134,11 @@ fn adjustments_after_a_downgrade_do_not_restart_the_wait() {
     rig.wait_ms(2 * MINUTE_MS);
     assert_eq!(rig.check(free, 4).remaining, 6);
     // Only the larger tier gets the refund.
-    rig.store.adjust(rig.now, &ask(0, free, 2), Change::Refund);
+    rig.store
+        .adjust(rig.now, &request(0, free, 2), Change::Refund);
     assert_eq!((rig.peek(free).used, rig.peek(pro).used), (4, 48_002));
-    rig.store.adjust(rig.now, &ask(0, free, 25), Change::Charge);
+    rig.store
+        .adjust(rig.now, &request(0, free, 25), Change::Charge);
     assert_eq!(rig.peek(pro).used, 48_027);
     assert_eq!(rig.peek(free).retry_after, Some(Nanos::from_millis(20_000)));
 }
@@ -145,7 +148,7 @@ fn a_downgrade_does_not_forgive_debt() {
     let [free, pro] = stated([(60, 10), (6000, 60_000)]);
     let rig = Rig::new();
     rig.check(pro, 60_000);
-    (rig.store).adjust(rig.now, &ask(0, pro, 12_000), Change::Charge);
+    (rig.store).adjust(rig.now, &request(0, pro, 12_000), Change::Charge);
     let wait = Nanos::from_millis(3 * MINUTE_MS + 1000);
     assert_eq!(rig.peek(free).retry_after, Some(wait));
 }
@@ -221,7 +224,7 @@ proptest! {
                 prop_assert!(wait.as_nanos() <= WINDOW.as_nanos() + for_cost + 1, "{wait:?}");
                 let fits_after = |wait| {
                     let then = rig.now.saturating_add(wait);
-                    rig.store.decide(then, &ask(0, rule, cost), Mode::Peek).is_allowed()
+                    rig.store.decide(then, &request(0, rule, cost), Mode::Peek).is_allowed()
                 };
                 prop_assert!(fits_after(wait) && !fits_after(wait.saturating_sub(Nanos::new(1))));
                 continue;
@@ -236,7 +239,7 @@ proptest! {
             if run.0 != tier {
                 run = (tier, run.1 + 1);
             }
-            for repeated in [ask(1, rules[2], cost), ask(run.1, rule, cost)] {
+            for repeated in [request(1, rules[2], cost), request(run.1, rule, cost)] {
                 prop_assert!(rig.store.decide(rig.now, &repeated, Mode::Consume).is_allowed());
             }
         }

@@ -1,10 +1,12 @@
 //! Used receipts fit their budget, and none works twice.
 
-use tollgate_limit::{Ask, Change, Mode, Nanos, SHARD_COUNT, SlotSet, series::MergeOutcome};
+use tollgate_limit::{
+    Change, CounterRequest, Mode, Nanos, SHARD_COUNT, SlotSet, series::MergeOutcome,
+};
 
 use crate::store::{Slots, Store, tests::*};
 
-fn claim(number: u64) -> Ask {
+fn claim(number: u64) -> CounterRequest {
     one(key(number), rule(1, 3660, 1))
 }
 

@@ -4,7 +4,7 @@ use tollgate_limit::{Rule, Window};
 use tollgate_wire::{
     CodecError, decode_gossip, encode_gossip,
     identity::{Identity, MAX_TAIL},
-    peer::{CheckHead, MAX_ASKS, Request, read_ask, read_request},
+    peer::{CheckHead, MAX_ASKS, Request, read_peer_request, read_request},
 };
 
 use crate::samples::{hex, identity, unhex};
@@ -171,16 +171,18 @@ fn unknown_messages_and_changes_are_refused() {
 #[test]
 fn checks_out_of_range_are_refused() {
     refused_request("02 01 00 00");
-    let asks = u8::try_from(MAX_ASKS).unwrap();
-    refused_request(&format!("02 01 00 {:02x}", asks + 1));
-    let head = read_request(&mut &*unhex(&format!("02 01 00 {asks:02x}")));
-    assert!(matches!(head, Ok(Request::Check(CheckHead { asks: read, .. })) if read == asks));
+    let requests = u8::try_from(MAX_ASKS).unwrap();
+    refused_request(&format!("02 01 00 {:02x}", requests + 1));
+    let head = read_request(&mut &*unhex(&format!("02 01 00 {requests:02x}")));
+    assert!(
+        matches!(head, Ok(Request::Check(CheckHead { requests: read, .. })) if read == requests)
+    );
     for way in ["06", "07"] {
         refused_request(&format!("{way} 01 00 00 01 02 03"));
-        refused_request(&format!("{way} 01 00 {:02x} 01 02 03", asks + 1));
+        refused_request(&format!("{way} 01 00 {:02x} 01 02 03", requests + 1));
     }
-    let ask = read_ask(&mut &*unhex("03 01 02 fd0100000000002000")).unwrap();
-    assert_eq!(ask.cost(), Err(CodecError::Malformed));
+    let request = read_peer_request(&mut &*unhex("03 01 02 fd0100000000002000")).unwrap();
+    assert_eq!(request.cost(), Err(CodecError::Malformed));
 }
 
 #[test]

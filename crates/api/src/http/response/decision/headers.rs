@@ -9,9 +9,7 @@ use std::{cell::RefCell, ptr, sync::LazyLock};
 
 use bytes::{Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue, header};
-use tollgate_limit::{
-    Algorithm, DecidedCheck, LimitCheck, MAX_HEADER_INTEGER, Nanos, header_window,
-};
+use tollgate_limit::{Algorithm, Decision, LimitCheck, MAX_HEADER_INTEGER, Nanos, header_window};
 
 use crate::{
     header_families::{Draft, Family, HeaderFamilies},
@@ -68,10 +66,7 @@ impl Audience {
     }
 
     /// The limits that the headers list. Shadow limits cannot refuse a request, so they appear in none.
-    pub(super) fn limits(
-        self,
-        decision: &DecidedCheck,
-    ) -> impl Iterator<Item = &LimitCheck> + Clone {
+    pub(super) fn limits(self, decision: &Decision) -> impl Iterator<Item = &LimitCheck> + Clone {
         let limits = decision.limits.iter();
         limits.filter(move |check| check.is_advertised() && self.sees(check))
     }

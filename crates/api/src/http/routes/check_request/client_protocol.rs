@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use http::header;
-use tollgate_limit::{CheckError, Cost, Counted, DecidedCheck, Limit, Nanos, Reading};
+use tollgate_limit::{CheckError, Cost, Counted, Decision, Limit, Nanos, Reading};
 use tollgate_wire::client::{Fault, FaultKind, HttpRequest, HttpResponse, PartialRequest, Subject};
 
 use super::{DescribedRequest, Fields, Text, Unstarted, respond, start::StartedRequest};
@@ -55,7 +55,7 @@ pub(crate) fn start_request(
 /// The response for a decision, or else for the name of an invalid attribute.
 pub(crate) fn render_response(
     checker: &impl Checker,
-    outcome: Result<&DecidedCheck, &str>,
+    outcome: Result<&Decision, &str>,
     policy: &str,
     accepts_html: bool,
 ) -> HttpResponse {

@@ -4,8 +4,8 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use http::HeaderValue;
 use tollgate_limit::{
-    Attributes, CallKind, CheckError, Counted, DecidedCheck, Limit, Mode, Nanos, NowOrLater,
-    Policy, Question, Reading, Subject, TraceContext,
+    Attributes, Call, CheckError, CheckRequest, Counted, Decision, Limit, Mode, Nanos, NowOrLater,
+    Policy, Reading, Subject, TraceContext,
 };
 
 use super::{DescribedRequest, fields};
@@ -18,7 +18,7 @@ use crate::{
 /// A request's check, and the headers that its middleware gets besides the decision.
 #[derive(Debug)]
 pub(crate) struct StartedRequest {
-    pub(crate) checked: Result<NowOrLater<DecidedCheck>, CheckError>,
+    pub(crate) checked: Result<NowOrLater<Decision>, CheckError>,
     pub(crate) warning: Option<HeaderValue>,
     /// The value of [`REPORT`], if the policy takes reports.
     pub(crate) wanted_reports: Option<HeaderValue>,
@@ -131,16 +131,16 @@ impl DescribedRequest<'_> {
         now: Nanos,
         subject: Subject<'_>,
         trace: Option<TraceContext>,
-    ) -> Result<NowOrLater<DecidedCheck>, CheckError> {
+    ) -> Result<NowOrLater<Decision>, CheckError> {
         let call = match self.fields.status {
-            Some(status) => CallKind::Report(status),
-            None if self.takes_permits() => CallKind::Acquire,
-            None => CallKind::Check,
+            Some(status) => Call::Report(status),
+            None if self.takes_permits() => Call::Acquire,
+            None => Call::Check,
         };
-        let mut question = Question::new(subject, call, self.cost, Mode::Consume);
-        question.trace = trace;
+        let mut request = CheckRequest::new(subject, call, self.cost, Mode::Consume);
+        request.trace = trace;
         let has_header = |name: &str| !self.lines(name).is_empty();
-        submit(checker, now, &question, || self.source(&has_header))
+        submit(checker, now, &request, || self.source(&has_header))
     }
 }
 

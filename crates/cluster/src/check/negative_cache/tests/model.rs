@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, HashMap};
 
 use proptest::prelude::*;
 use tollgate_limit::{
-    Algorithm, Alignment, Ask, FixedWindow, KeyHash, LeakyBucket, Mode, Nanos, Rule, SlidingLog,
-    SlidingWindow, TokenBucket, Verdict,
+    Algorithm, Alignment, CounterRequest, FixedWindow, KeyHash, LeakyBucket, Mode, Nanos, Rule,
+    SlidingLog, SlidingWindow, TokenBucket, Verdict,
 };
 use tollgate_store::{Store, StoreConfig};
 
-use super::{MAX_REFUSAL_TTL, ask, at, window};
+use super::{MAX_REFUSAL_TTL, at, request, window};
 use crate::check::negative_cache::{CacheLookup, NegativeCache, ProbeTicket};
 
 /// One rule of each kind, of ten units in a second or so.
@@ -80,7 +80,7 @@ enum Event {
 }
 
 struct Request {
-    ask: Ask,
+    request: CounterRequest,
     step: Step,
     sent_at: Nanos,
     ticket: Option<ProbeTicket>,
@@ -136,56 +136,55 @@ impl World {
             let ((then, _), event) = entry.remove_entry();
             self.now = then;
             match event {
-                Event::Decide(request) => {
-                    let verdict = self.owner.decide(self.now(), &request.ask, Mode::Consume);
-                    let inbound = request.step.inbound;
-                    self.schedule(inbound, Event::End(request, Some(verdict)));
+                Event::Decide(sent) => {
+                    let verdict = self.owner.decide(self.now(), &sent.request, Mode::Consume);
+                    let inbound = sent.step.inbound;
+                    self.schedule(inbound, Event::End(sent, Some(verdict)));
                 }
-                Event::End(request, verdict) => self.end(&request, verdict),
+                Event::End(sent, verdict) => self.end(&sent, verdict),
             }
         }
         self.now = end;
     }
 
-    fn end(&mut self, request: &Request, verdict: Option<Verdict>) {
+    fn end(&mut self, sent: &Request, verdict: Option<Verdict>) {
         let now = self.now();
-        if let (Fate::Answered, Some(verdict)) = (request.step.fate, verdict) {
-            let answers = (&[request.ask][..], &[verdict][..]);
-            self.cache
-                .handle_answers(request.sent_at, now, answers, false);
+        if let (Fate::Answered, Some(verdict)) = (sent.step.fate, verdict) {
+            let answers = (&[sent.request][..], &[verdict][..]);
+            self.cache.handle_answers(sent.sent_at, now, answers, false);
             if verdict.is_allowed() {
-                self.admitted.insert(request.ask.key, now);
+                self.admitted.insert(sent.request.key, now);
             } else {
-                let refused = self.refused.entry(request.ask.key).or_default();
-                *refused = request.sent_at.max(*refused);
+                let refused = self.refused.entry(sent.request.key).or_default();
+                *refused = sent.sent_at.max(*refused);
             }
         }
-        let Some(ticket) = request.ticket else { return };
-        match request.step.fate {
+        let Some(ticket) = sent.ticket else { return };
+        match sent.step.fate {
             Fate::Answered | Fate::Lost => self.cache.finish_probe(ticket),
             Fate::Cancelled => self.cache.cancel_probe(ticket),
         }
         self.probes.retain(|_, probe| probe.0 != ticket);
     }
 
-    fn ask(&mut self, rule: Rule, step: Step) -> Result<(), TestCaseError> {
-        let mut ask = ask(step.key, step.cost);
-        ask.rule = rule;
+    fn request(&mut self, rule: Rule, step: Step) -> Result<(), TestCaseError> {
+        let mut request = request(step.key, step.cost);
+        request.rule = rule;
         let now = self.now();
         let until = now.saturating_add(DEADLINE);
-        let probe = self.probes.get(&ask.key).filter(|probe| now < probe.1);
-        let ticket = match self.cache.lookup_or_probe(now, until, &ask) {
+        let probe = self.probes.get(&request.key).filter(|probe| now < probe.1);
+        let ticket = match self.cache.lookup_or_probe(now, until, &request) {
             CacheLookup::Nothing => None,
             CacheLookup::Denied(verdict) => {
                 self.hits += 1;
-                let owner = self.owner.decide(now, &ask, Mode::Peek);
+                let owner = self.owner.decide(now, &request, Mode::Peek);
                 prop_assert!(
                     !owner.is_allowed(),
-                    "{ask:?} is refused, but would be admitted"
+                    "{request:?} is refused, but would be admitted"
                 );
                 prop_assert!(!verdict.is_allowed());
                 prop_assert!(verdict.retry_after != Some(Nanos::ZERO));
-                let since = self.refused[&ask.key];
+                let since = self.refused[&request.key];
                 prop_assert!(
                     now < since.saturating_add(MAX_REFUSAL_TTL),
                     "kept for too long"
@@ -202,25 +201,25 @@ impl World {
             }
             CacheLookup::Probe(ticket) => {
                 let since = probe.map(|probe| probe.1.saturating_sub(DEADLINE));
-                let admitted = self.admitted.get(&ask.key);
+                let admitted = self.admitted.get(&request.key);
                 prop_assert!(
                     since.is_none_or(|since| admitted.is_some_and(|at| since <= *at)),
                     "two probes of a key at once"
                 );
-                self.probes.insert(ask.key, (ticket, until));
+                self.probes.insert(request.key, (ticket, until));
                 Some(ticket)
             }
         };
-        let request = Request {
-            ask,
+        let sent = Request {
+            request,
             step,
             sent_at: now,
             ticket,
         };
         match step.fate {
             // The request reaches the owner even if its response is lost.
-            Fate::Answered | Fate::Lost => self.schedule(step.outbound, Event::Decide(request)),
-            Fate::Cancelled => self.schedule(step.outbound, Event::End(request, None)),
+            Fate::Answered | Fate::Lost => self.schedule(step.outbound, Event::Decide(sent)),
+            Fate::Cancelled => self.schedule(step.outbound, Event::End(sent, None)),
         }
         Ok(())
     }
@@ -234,7 +233,7 @@ proptest! {
         let mut world = World::new();
         for step in steps {
             world.run_until(world.now + step.elapsed);
-            world.ask(rules()[rule], step)?;
+            world.request(rules()[rule], step)?;
         }
         world.run_until(world.now + 1_000_000);
         world.cache.sweep(world.now().saturating_add(at(2_000)));
@@ -258,7 +257,7 @@ fn most_checks_of_a_flood_hit_the_cache() {
                 fate: Fate::Answered,
             };
             world.run_until(world.now + step.elapsed);
-            world.ask(rule, step).unwrap();
+            world.request(rule, step).unwrap();
         }
         assert!(world.hits * 10 > asked * 8, "{rule:?}: {}", world.hits);
     }

@@ -4,8 +4,8 @@ use std::collections::HashMap;
 
 use proptest::prelude::*;
 use tollgate_limit::{
-    Algorithm, Alignment, Ask, Ban, Change, Concurrency, FixedWindow, KeyHash, LeakyBucket, Mode,
-    Nanos, Outcome, Reason, Rule, SlidingLog, TokenBucket,
+    Algorithm, Alignment, Ban, Change, Concurrency, CounterRequest, FixedWindow, KeyHash,
+    LeakyBucket, Mode, Nanos, Outcome, Reason, Rule, SlidingLog, TokenBucket,
 };
 
 use super::{EvictionClass, recovery};
@@ -75,18 +75,18 @@ fn steps(most: u64) -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 1..600)
 }
 
-fn act(shard: &mut Shard, now: Nanos, ask: &Ask, operation: u8) {
+fn act(shard: &mut Shard, now: Nanos, request: &CounterRequest, operation: u8) {
     let change = match operation {
         0 => Change::Charge,
         1 => Change::Refund,
         2 => refund_at(1),
         3..6 => Change::Failure,
         _ => {
-            shard.decide(now, ask, Mode::Consume, 1);
+            shard.decide(now, request, Mode::Consume, 1);
             return;
         }
     };
-    adjust::apply(shard, now, ask, change, 1);
+    adjust::apply(shard, now, request, change, 1);
 }
 
 /// Checks the eviction order. The written key is skipped, because the operation itself adds and
@@ -125,12 +125,12 @@ fn run(steps: Vec<Step>) -> Result<(), TestCaseError> {
     } in steps
     {
         now = now.saturating_add(Nanos::from_millis(step_ms));
-        let ask = one(key_in_shard(0, number), rule_of(number));
+        let request = one(key_in_shard(0, number), rule_of(number));
         let before = usages(&shard, now);
-        act(&mut shard, now, &ask, operation);
+        act(&mut shard, now, &request, operation);
         shard.table.assert_invariants();
         prop_assert!(shard.bytes() <= BUDGET, "{} bytes", shard.bytes());
-        check_order(&before, &usages(&shard, now), ask.key)?;
+        check_order(&before, &usages(&shard, now), request.key)?;
     }
     Ok(())
 }
@@ -158,17 +158,17 @@ fn every_kind_and_length_has_an_arena() {
     let mut number = 0;
     let mut charge = |shard: &mut Shard, rule: Rule, times: u64| {
         number += 1;
-        let ask = one(key_in_shard(0, number), rule);
+        let request = one(key_in_shard(0, number), rule);
         for time in 1..=times {
             let now = NOW.saturating_add(Nanos::new(time));
-            let verdict = shard.decide(now, &ask, Mode::Consume, time);
+            let verdict = shard.decide(now, &request, Mode::Consume, time);
             assert_eq!(verdict.used, time);
         }
         if rule.ban.is_some() {
             for _ in 0..rule.capacity() {
-                adjust::apply(shard, NOW, &ask, Change::Failure, 0);
+                adjust::apply(shard, NOW, &request, Change::Failure, 0);
             }
-            let banned = shard.decide(NOW, &ask, Mode::Peek, 0);
+            let banned = shard.decide(NOW, &request, Mode::Peek, 0);
             assert_eq!(banned.outcome, Outcome::Refuse(Reason::Banned));
         }
     };
@@ -198,13 +198,13 @@ fn keys_with_all_their_cells_at_their_limit_make_room() {
     };
     for number in 0..400 {
         let now = NOW.saturating_add(Nanos::new(number));
-        let ask = one(key_in_shard(0, number), failures);
+        let request = one(key_in_shard(0, number), failures);
         // The ban clears the counts, so the charges come after it.
         for _ in 0..2 {
-            adjust::apply(&mut shard, now, &ask, Change::Failure, 0);
+            adjust::apply(&mut shard, now, &request, Change::Failure, 0);
         }
         for _ in 0..2 {
-            adjust::apply(&mut shard, now, &ask, Change::Charge, 0);
+            adjust::apply(&mut shard, now, &request, Change::Charge, 0);
         }
         shard.table.assert_invariants();
         assert!(shard.bytes() <= BUDGET);
@@ -222,8 +222,8 @@ fn the_ban_of_a_key_outlasts_its_other_cell() {
     let mut add_key = |shard: &mut Shard| {
         number += 1;
         let now = NOW.saturating_add(Nanos::new(number));
-        let ask = one(key_in_shard(0, number), full);
-        shard.decide(now, &ask, Mode::Consume, 0);
+        let request = one(key_in_shard(0, number), full);
+        shard.decide(now, &request, Mode::Consume, 0);
         now
     };
     for banned in 1000..1008 {
@@ -231,8 +231,8 @@ fn the_ban_of_a_key_outlasts_its_other_cell() {
             ban: Some(ban(7_200_000)),
             ..full
         };
-        let ask = one(key_in_shard(0, banned), failures);
-        adjust::apply(&mut shard, NOW, &ask, Change::Failure, 0);
+        let request = one(key_in_shard(0, banned), failures);
+        adjust::apply(&mut shard, NOW, &request, Change::Failure, 0);
     }
     while shard.dropped.evicted_at_limit == 0 {
         add_key(&mut shard);
@@ -242,7 +242,7 @@ fn the_ban_of_a_key_outlasts_its_other_cell() {
         ban: Some(ban(20_000)),
         ..rule(1, 10, 10)
     };
-    let ask = one(key_in_shard(0, u64::MAX), failures);
+    let request = one(key_in_shard(0, u64::MAX), failures);
     let now = add_key(&mut shard);
     for number in 10..16 {
         assert!(
@@ -256,11 +256,11 @@ fn the_ban_of_a_key_outlasts_its_other_cell() {
             "room in both arenas"
         );
     }
-    adjust::apply(&mut shard, now, &ask, Change::Failure, 0);
-    adjust::apply(&mut shard, now, &ask, Change::Charge, 0);
+    adjust::apply(&mut shard, now, &request, Change::Failure, 0);
+    adjust::apply(&mut shard, now, &request, Change::Charge, 0);
     let cells = |shard: &Shard| {
         let mut cells = 0;
-        shard.table.visit_key(ask.key, |_, cell| {
+        shard.table.visit_key(request.key, |_, cell| {
             cells += usize::from(cell::role(cell) != Role::Tombstone);
         });
         cells

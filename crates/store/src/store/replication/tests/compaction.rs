@@ -10,35 +10,40 @@ use crate::store::{
 const TICK: u64 = 2;
 
 /// Gives `store` the final series of a fallback that admitted one unit at `now`.
-fn receive_fallback(store: &Store, writer: u64, now: Nanos, ask: &Ask) -> Vec<Series> {
+fn receive_fallback(
+    store: &Store,
+    writer: u64,
+    now: Nanos,
+    request: &CounterRequest,
+) -> Vec<Series> {
     let fallback = store_of(writer);
-    fallback.decide(now, ask, Mode::Consume);
-    let series = drained(&fallback, now, &slot_of(ask));
+    fallback.decide(now, request, Mode::Consume);
+    let series = drained(&fallback, now, &slot_of(request));
     merge_all(store, now, &series);
     series
 }
 
-fn quotas() -> impl Iterator<Item = Ask> {
+fn quotas() -> impl Iterator<Item = CounterRequest> {
     let algorithms = every_algorithm(10_000, 3_650 * DAY * 1_000).into_iter();
-    algorithms.map(|algorithm| ask(key(1), algorithm.into(), 1))
+    algorithms.map(|algorithm| request(key(1), algorithm.into(), 1))
 }
 
 /// The series of a holder that has admitted 6,000 units.
-fn opening_usage(one: &Ask) -> Vec<Series> {
+fn opening_usage(one: &CounterRequest) -> Vec<Series> {
     let holder = store_of(100);
-    holder.decide(NOW, &ask(one.key, one.rule, 6_000), Mode::Consume);
+    holder.decide(NOW, &request(one.key, one.rule, 6_000), Mode::Consume);
     exported(&holder, NOW, &slot_of(one))
 }
 
 /// The longer sum wins, and the units that only the other has are lost.
 #[test]
 fn two_owners_that_fold_different_series_count_the_opening_usage_once() {
-    for ask in quotas() {
-        let (both, slots) = ([store_of(1), store_of(2)], slot_of(&ask));
+    for request in quotas() {
+        let (both, slots) = ([store_of(1), store_of(2)], slot_of(&request));
         for (store, writers) in both.iter().zip([10..15, 15..21]) {
-            merge_all(store, NOW, &opening_usage(&ask));
+            merge_all(store, NOW, &opening_usage(&request));
             for writer in writers {
-                receive_fallback(store, writer, later(TICK * writer), &ask);
+                receive_fallback(store, writer, later(TICK * writer), &request);
             }
             store.compact(later(60), SHARD_COUNT, ClusterState::Alone);
             assert_eq!(store.stats().folded, 1);
@@ -46,7 +51,7 @@ fn two_owners_that_fold_different_series_count_the_opening_usage_once() {
         let sent = both.each_ref().map(|it| exported(it, later(60), &slots));
         for store in &both {
             merge_all(store, later(60), &sent.concat());
-            assert_eq!(used_at(store, later(60), &ask), 6_006, "{ask:?}");
+            assert_eq!(used_at(store, later(60), &request), 6_006, "{request:?}");
         }
     }
 }
@@ -54,35 +59,35 @@ fn two_owners_that_fold_different_series_count_the_opening_usage_once() {
 /// A bucket's series lists the sums that its level includes, and may arrive before them.
 #[test]
 fn a_series_that_includes_a_sum_counts_once_beside_the_parts_of_that_sum() {
-    for ask in quotas() {
-        let (slots, opening) = (slot_of(&ask), opening_usage(&ask));
+    for request in quotas() {
+        let (slots, opening) = (slot_of(&request), opening_usage(&request));
         let [folder, writer, receiver] = [1, 2, 3].map(store_of);
         merge_all(&folder, NOW, &opening);
-        receive_fallback(&folder, 10, later(TICK), &ask);
+        receive_fallback(&folder, 10, later(TICK), &request);
         let now = later(60);
         folder.compact(now, SHARD_COUNT, ClusterState::Alone);
         let sum = exported(&folder, now, &slots);
         merge_all(&writer, now, &sum[..1]);
-        charge(&writer, now, &ask);
+        charge(&writer, now, &request);
 
         merge_all(&receiver, now, &opening);
-        charge(&receiver, now, &ask);
+        charge(&receiver, now, &request);
         merge_all(&receiver, now, &exported_local(&writer, now, &slots));
-        assert!(used_at(&receiver, now, &ask) <= 6_003, "{ask:?}");
+        assert!(used_at(&receiver, now, &request) <= 6_003, "{request:?}");
         merge_all(&receiver, now, &sum);
-        assert_eq!(used_at(&receiver, now, &ask), 6_003, "{ask:?}");
+        assert_eq!(used_at(&receiver, now, &request), 6_003, "{request:?}");
     }
 }
 
 /// As from two disks. The second pass comes after every tombstone is gone.
 #[test]
 fn series_that_arrive_again_after_any_number_of_folds_count_once() {
-    for (ask, is_settled) in quotas().flat_map(|ask| [(ask, true), (ask, false)]) {
-        let (store, mut saved) = (store_of(1), opening_usage(&ask));
+    for (request, is_settled) in quotas().flat_map(|request| [(request, true), (request, false)]) {
+        let (store, mut saved) = (store_of(1), opening_usage(&request));
         merge_all(&store, NOW, &saved);
         for writer in 10..70 {
             let now = later(TICK * writer);
-            saved.extend(receive_fallback(&store, writer, now, &ask));
+            saved.extend(receive_fallback(&store, writer, now, &request));
             if is_settled {
                 store.compact(now, SHARD_COUNT, ClusterState::Alone);
             }
@@ -92,41 +97,41 @@ fn series_that_arrive_again_after_any_number_of_folds_count_once() {
         store.sweep(now, SHARD_COUNT);
         assert!(store.stats().folded > 32 && store.stats().voids == 0);
         merge_all(&store, now, &saved);
-        assert_eq!(used_at(&store, now, &ask), 6_060, "{ask:?}");
+        assert_eq!(used_at(&store, now, &request), 6_060, "{request:?}");
     }
 }
 
 #[test]
 fn a_writer_drops_its_own_series_for_a_sum_that_holds_it() {
-    for ask in quotas() {
-        let (slots, owner, first) = (slot_of(&ask), store_of(1), store_of(10));
-        charge(&first, NOW, &ask);
+    for request in quotas() {
+        let (slots, owner, first) = (slot_of(&request), store_of(1), store_of(10));
+        charge(&first, NOW, &request);
         merge_all(&owner, NOW, &exported(&first, NOW, &slots));
-        charge(&owner, later(TICK), &ask);
+        charge(&owner, later(TICK), &request);
         owner.compact(later(60), SHARD_COUNT, ClusterState::Alone);
-        assert_eq!(owner.stats().folded, 1, "{ask:?}");
+        assert_eq!(owner.stats().folded, 1, "{request:?}");
         merge_all(&first, later(60), &exported(&owner, later(60), &slots)[..1]);
-        assert_eq!(charge(&first, later(60), &ask), 3, "{ask:?}");
+        assert_eq!(charge(&first, later(60), &request), 3, "{request:?}");
     }
 }
 
 /// What a writer adds to a folded series is lost. Final series, such as those of fallbacks, go first.
 #[test]
 fn a_full_counter_folds_the_series_that_may_still_grow_last() {
-    for ask in quotas() {
-        let (slots, owner, standby) = (slot_of(&ask), store_of(1), store_of(10));
+    for request in quotas() {
+        let (slots, owner, standby) = (slot_of(&request), store_of(1), store_of(10));
         for store in [&owner, &standby] {
-            charge(store, NOW, &ask);
+            charge(store, NOW, &request);
         }
         merge_all(&owner, NOW, &exported(&standby, NOW, &slots));
         for writer in 11..50 {
-            receive_fallback(&owner, writer, later(TICK * writer), &ask);
+            receive_fallback(&owner, writer, later(TICK * writer), &request);
         }
         assert!(owner.stats().folded > 0);
         let now = later(100);
-        charge(&standby, now, &ask);
+        charge(&standby, now, &request);
         merge_all(&owner, now, &exported_local(&standby, now, &slots));
-        assert_eq!(used_at(&owner, now, &ask), 42, "{ask:?}");
+        assert_eq!(used_at(&owner, now, &request), 42, "{request:?}");
     }
 }
 
@@ -134,8 +139,8 @@ fn a_full_counter_folds_the_series_that_may_still_grow_last() {
 /// standby.
 #[test]
 fn counts_outlive_any_number_of_owners() {
-    for ask in quotas() {
-        let slots = slot_of(&ask);
+    for request in quotas() {
+        let slots = slot_of(&request);
         let nodes = [1, 2, 3].map(store_of);
         nodes.iter().for_each(|node| node.close(&slots));
         let mut sum = 0;
@@ -143,13 +148,13 @@ fn counts_outlive_any_number_of_owners() {
             let now = later(round as u64);
             let [owner, standby] = [0, 1].map(|ahead| &nodes[(round + ahead) % 3]);
             owner.open(&slots);
-            owner.decide(now, &ask, Mode::Consume);
+            owner.decide(now, &request, Mode::Consume);
             let fallback = store_of(10 + round as u64);
-            fallback.decide(now, &ask, Mode::Consume);
+            fallback.decide(now, &request, Mode::Consume);
             let ended = drained(&fallback, now, &slots);
             merge_all(owner, now, &ended);
             sum += 2;
-            assert_eq!(used_at(owner, now, &ask), sum, "{round} {ask:?}");
+            assert_eq!(used_at(owner, now, &request), sum, "{round} {request:?}");
             merge_all(
                 standby,
                 now,
@@ -168,12 +173,16 @@ fn small_store(writer: u64) -> Store {
 
 #[test]
 fn a_holder_and_a_replica_bound_the_series_of_a_counter_and_agree_on_its_count() {
-    for ask in quotas() {
-        let (slots, owner, replica) = (slot_of(&ask), store_of(1), store_of(2));
+    for request in quotas() {
+        let (slots, owner, replica) = (slot_of(&request), store_of(1), store_of(2));
         replica.close(&slots);
         for writer in 10..50 {
             let now = later(TICK * writer);
-            merge_all(&replica, now, &receive_fallback(&owner, writer, now, &ask));
+            merge_all(
+                &replica,
+                now,
+                &receive_fallback(&owner, writer, now, &request),
+            );
         }
         let (both, now) = ([&owner, &replica], later(100));
         let series = both.map(|it| it.stats().foreign as usize);
@@ -181,7 +190,7 @@ fn a_holder_and_a_replica_bound_the_series_of_a_counter_and_agree_on_its_count()
         let sent = both.map(|it| exported(it, now, &slots));
         for store in both {
             merge_all(store, now, &sent.concat());
-            assert_eq!(used_at(store, now, &ask), 40, "{ask:?}");
+            assert_eq!(used_at(store, now, &request), 40, "{request:?}");
         }
     }
 }
@@ -189,42 +198,42 @@ fn a_holder_and_a_replica_bound_the_series_of_a_counter_and_agree_on_its_count()
 /// A sum cannot be made of only some series of a tick.
 #[test]
 fn a_counter_refuses_further_series_that_began_in_one_tick() {
-    for ask in quotas() {
+    for request in quotas() {
         let owner = store_of(1);
         for writer in 10..50 {
-            receive_fallback(&owner, writer, NOW, &ask);
+            receive_fallback(&owner, writer, NOW, &request);
         }
-        assert_eq!((used(&owner, &ask), owner.stats().refused), (32, 8));
+        assert_eq!((used(&owner, &request), owner.stats().refused), (32, 8));
     }
 }
 
 /// A node of an earlier release would add a sum to its parts.
 #[test]
 fn nothing_is_folded_until_every_peer_reads_sums() {
-    for ask in quotas() {
+    for request in quotas() {
         let owner = store_of(1);
         owner.set_peers_read_sums(false);
         for writer in 10..40 {
-            receive_fallback(&owner, writer, later(TICK * writer), &ask);
+            receive_fallback(&owner, writer, later(TICK * writer), &request);
         }
         owner.compact(later(600), SHARD_COUNT, ClusterState::Settled);
         assert_eq!(owner.stats().folded, 0);
         owner.set_peers_read_sums(true);
         owner.compact(later(600), SHARD_COUNT, ClusterState::Settled);
         assert_eq!((owner.stats().keys, owner.stats().foreign), (1, 0));
-        assert_eq!(used_at(&owner, later(600), &ask), 30, "{ask:?}");
+        assert_eq!(used_at(&owner, later(600), &request), 30, "{request:?}");
     }
 }
 
 #[test]
 fn expired_foreign_series_make_room() {
     let replica = store_of(2);
-    let ask = ask(key(1), per_minute(100), 1);
+    let request = request(key(1), per_minute(100), 1);
     for writer in 10..30 {
         let now = later(20 * writer);
         let other = store_of(writer);
-        other.decide(now, &ask, Mode::Consume);
-        let series = exported(&other, now, &slot_of(&ask));
+        other.decide(now, &request, Mode::Consume);
+        let series = exported(&other, now, &slot_of(&request));
         assert_eq!(merge_all(&replica, now, &series), [MergeOutcome::Taken]);
     }
     assert!(replica.stats().foreign <= MAX_HOLDER_SERIES as u64);
@@ -242,15 +251,15 @@ fn the_budget_holds_under_a_replicated_flood() {
     for number in 0..200_000_u64 {
         let now = NOW.saturating_add(Nanos::new(number * 10_000));
         let algorithm = algorithms[number as usize % algorithms.len()];
-        let ask = ask(key_in_shard(number % 7, number / 3), algorithm.into(), 1);
+        let request = request(key_in_shard(number % 7, number / 3), algorithm.into(), 1);
         if number % 3 != 0 {
-            source.decide(now, &ask, Mode::Consume);
+            source.decide(now, &request, Mode::Consume);
         }
         if number % 5 != 0 {
-            store.decide(now, &ask, Mode::Consume);
+            store.decide(now, &request, Mode::Consume);
         }
         if number % 97 == 0 {
-            store.adjust(now, &ask, Change::Reset);
+            store.adjust(now, &request, Change::Reset);
         }
         if number % 500 == 0 {
             sent.clear();
@@ -272,7 +281,7 @@ fn the_budget_holds_under_a_replicated_flood() {
 #[test]
 fn a_total_is_evicted_with_its_foreign_series() {
     let (store, source) = (small_store(1), store_of(2));
-    let shared = ask(key_in_shard(0, 0), per_minute(20), 1);
+    let shared = request(key_in_shard(0, 0), per_minute(20), 1);
     source.decide(NOW, &shared, Mode::Consume);
     let copied = exported(&source, NOW, &slot_of(&shared));
     merge_all(&store, NOW, &copied);
@@ -281,7 +290,7 @@ fn a_total_is_evicted_with_its_foreign_series() {
     let mut number = 1;
     while store.stats().evicted == 0 {
         for number in number..number + 1000 {
-            let fuller = ask(key_in_shard(0, number), per_minute(20), 15);
+            let fuller = request(key_in_shard(0, number), per_minute(20), 15);
             store.decide(later(1), &fuller, Mode::Consume);
         }
         number += 1000;

@@ -57,18 +57,22 @@ fn tidy(store: &Store, now: Nanos) {
     store.sweep(now, SHARD_COUNT);
 }
 
-fn yearly_asks() -> impl Iterator<Item = Ask> {
+fn yearly_requests() -> impl Iterator<Item = CounterRequest> {
     let algorithms = every_algorithm(100, YEAR_MS).into_iter();
-    algorithms.map(|algorithm| ask(key(1), algorithm.into(), 1))
+    algorithms.map(|algorithm| request(key(1), algorithm.into(), 1))
 }
 
 #[test]
 fn handoffs_leave_one_series_that_replaces_every_old_copy() {
-    for ask in yearly_asks() {
-        let (slots, mut holder, mut copies) = (slot_of(&ask), first_holder(), Vec::new());
+    for request in yearly_requests() {
+        let (slots, mut holder, mut copies) = (slot_of(&request), first_holder(), Vec::new());
         for round in 1..=30 {
-            assert_eq!(charge(&holder, later(round), &ask), round, "{ask:?}");
-            assert_eq!(cells(&holder), (1, 0, 0), "{ask:?}");
+            assert_eq!(
+                charge(&holder, later(round), &request),
+                round,
+                "{request:?}"
+            );
+            assert_eq!(cells(&holder), (1, 0, 0), "{request:?}");
             copies.extend(exported(&holder, later(round), &slots));
             let next = member(round + 1);
             hand_off((&holder, later(round)), (&next, later(round)), &slots);
@@ -76,27 +80,29 @@ fn handoffs_leave_one_series_that_replaces_every_old_copy() {
         }
         assert_eq!(copies.len(), 30);
         merge_all(&holder, later(31), &copies);
-        assert_eq!(cells(&holder), (0, 1, 0), "{ask:?}");
-        assert_eq!(used_at(&holder, later(31), &ask), 30, "{ask:?}");
+        assert_eq!(cells(&holder), (0, 1, 0), "{request:?}");
+        assert_eq!(used_at(&holder, later(31), &request), 30, "{request:?}");
     }
 }
 
 #[test]
 fn the_old_holder_follows_the_continued_series_and_counts_apart_during_failover() {
-    for (ask, is_running) in yearly_asks().flat_map(|ask| [(ask, true), (ask, false)]) {
-        let (slots, old, new) = (slot_of(&ask), first_holder(), member(2));
-        charge(&old, NOW, &ask);
+    for (request, is_running) in
+        yearly_requests().flat_map(|request| [(request, true), (request, false)])
+    {
+        let (slots, old, new) = (slot_of(&request), first_holder(), member(2));
+        charge(&old, NOW, &request);
         hand_off((&old, NOW), (&new, NOW), &slots);
         // Both charge at once. Had the old holder kept its series, the two versions would collide.
-        assert_eq!([&old, &new].map(|it| charge(it, NOW, &ask)), [2, 2]);
+        assert_eq!([&old, &new].map(|it| charge(it, NOW, &request)), [2, 2]);
         let mut report = Vec::new();
         old.export_local(NOW, &slots, &mut report);
         merge_all(&new, NOW, &report);
         settle(&new, later(10));
         assert_eq!(cells(&new), (1, 1, 0), "the standby may still be charging");
         merge_all(&old, later(10), &exported(&new, later(10), &slots));
-        let usage = |now| [&old, &new].map(|it| used_at(it, now, &ask));
-        assert_eq!(usage(later(10)), [3, 3], "{ask:?}");
+        let usage = |now| [&old, &new].map(|it| used_at(it, now, &request));
+        assert_eq!(usage(later(10)), [3, 3], "{request:?}");
 
         // The standby ends its series, or else it is idle for an hour.
         let end = if is_running { 20 } else { 3_700 };
@@ -114,23 +120,23 @@ fn the_old_holder_follows_the_continued_series_and_counts_apart_during_failover(
         assert_eq!(
             [cells(&old), cells(&new)],
             [(0, 1, 0), (1, 0, 0)],
-            "{ask:?}"
+            "{request:?}"
         );
-        assert_eq!(usage(later(end + 60)), [3, 3], "{ask:?}");
+        assert_eq!(usage(later(end + 60)), [3, 3], "{request:?}");
     }
 }
 
 #[test]
 fn both_sides_of_a_partition_count_and_are_compacted_after_it() {
-    for ask in yearly_asks() {
-        let (slots, cut_off) = (slot_of(&ask), first_holder());
-        charge(&cut_off, NOW, &ask);
+    for request in yearly_requests() {
+        let (slots, cut_off) = (slot_of(&request), first_holder());
+        charge(&cut_off, NOW, &request);
         let taker = fail_over(&cut_off, 2, NOW, &slots);
         let next = member(3);
-        charge(&taker, NOW, &ask);
+        charge(&taker, NOW, &request);
         hand_off((&taker, NOW), (&next, NOW), &slots);
         for store in [&cut_off, &cut_off, &next] {
-            charge(store, NOW, &ask);
+            charge(store, NOW, &request);
         }
         let stale = exported(&next, NOW, &slots);
         hand_off((&cut_off, NOW), (&next, NOW), &slots);
@@ -138,7 +144,7 @@ fn both_sides_of_a_partition_count_and_are_compacted_after_it() {
         assert_eq!(cells(&next), (1, 2, 0), "more counts may be on their way");
         settle(&next, later(15));
         tidy(&next, later(15));
-        assert_eq!(cells(&next), (1, 0, 0), "{ask:?}");
+        assert_eq!(cells(&next), (1, 0, 0), "{request:?}");
 
         // The sum needs no tombstone to reject a late copy of its parts.
         next.compact(later(600), SHARD_COUNT, ClusterState::Unsettled);
@@ -146,8 +152,8 @@ fn both_sides_of_a_partition_count_and_are_compacted_after_it() {
         merge_all(&taker, later(600), &exported(&next, later(600), &slots));
         for store in [&next, &taker] {
             settle(store, later(601));
-            assert_eq!(used_at(store, later(601), &ask), 5, "{ask:?}");
-            assert_eq!(exported(store, later(601), &slots).len(), 1, "{ask:?}");
+            assert_eq!(used_at(store, later(601), &request), 5, "{request:?}");
+            assert_eq!(exported(store, later(601), &slots).len(), 1, "{request:?}");
         }
     }
 }
@@ -155,9 +161,11 @@ fn both_sides_of_a_partition_count_and_are_compacted_after_it() {
 /// The majority takes the other side for stopped, compacts, and drops its tombstones before the partition heals.
 #[test]
 fn a_long_partition_keeps_the_counts_of_both_sides() {
-    for (ask, majority_charges) in yearly_asks().flat_map(|ask| [(ask, 1), (ask, 9)]) {
-        let (slots, minority) = (slot_of(&ask), first_holder());
-        (0..2).for_each(|_| _ = charge(&minority, NOW, &ask));
+    for (request, majority_charges) in
+        yearly_requests().flat_map(|request| [(request, 1), (request, 9)])
+    {
+        let (slots, minority) = (slot_of(&request), first_holder());
+        (0..2).for_each(|_| _ = charge(&minority, NOW, &request));
         let majority = fail_over(&minority, 1 << 32, NOW, &slots);
         minority.set_cluster_state(later(1), ClusterState::CutOff);
         for now in [later(10), later(3_700), later(3_800)] {
@@ -166,8 +174,8 @@ fn a_long_partition_keeps_the_counts_of_both_sides() {
                 settle(&majority, now);
                 tidy(&majority, now);
             }
-            charge(&minority, now, &ask);
-            (0..majority_charges).for_each(|_| _ = charge(&majority, now, &ask));
+            charge(&minority, now, &request);
+            (0..majority_charges).for_each(|_| _ = charge(&majority, now, &request));
         }
         assert_eq!([cells(&majority), cells(&minority)], [(1, 0, 0), (1, 1, 0)]);
         let now = later(3_800);
@@ -175,7 +183,7 @@ fn a_long_partition_keeps_the_counts_of_both_sides() {
         for store in [&majority, &minority] {
             merge_all(store, now, &sent.concat());
             let expected = 2 + 3 + 3 * majority_charges;
-            assert_eq!(used_at(store, now, &ask), expected, "{ask:?}");
+            assert_eq!(used_at(store, now, &request), expected, "{request:?}");
             assert_eq!(store.take_conflicts(), 0);
         }
     }
@@ -183,13 +191,13 @@ fn a_long_partition_keeps_the_counts_of_both_sides() {
 
 #[test]
 fn the_compaction_of_a_series_that_is_being_written_is_reported() {
-    let ask = yearly_asks().next().unwrap();
-    let (slots, first) = (slot_of(&ask), first_holder());
-    charge(&first, NOW, &ask);
+    let request = yearly_requests().next().unwrap();
+    let (slots, first) = (slot_of(&request), first_holder());
+    charge(&first, NOW, &request);
     let second = fail_over(&first, 2, NOW, &slots);
-    charge(&second, later(1), &ask);
+    charge(&second, later(1), &request);
     let third = fail_over(&second, 3, later(1), &slots);
-    charge(&second, later(2), &ask);
+    charge(&second, later(2), &request);
     settle(&third, later(10));
     merge_all(&second, later(10), &exported(&third, later(10), &slots));
     assert_eq!(second.take_conflicts(), 1);
@@ -197,33 +205,33 @@ fn the_compaction_of_a_series_that_is_being_written_is_reported() {
 
 #[test]
 fn handoffs_add_no_series_beside_that_of_a_lost_standby() {
-    for ask in yearly_asks() {
-        let (slots, first, standby) = (slot_of(&ask), first_holder(), member(100));
-        charge(&first, NOW, &ask);
+    for request in yearly_requests() {
+        let (slots, first, standby) = (slot_of(&request), first_holder(), member(100));
+        charge(&first, NOW, &request);
         let mut holder = fail_over(&first, 2, NOW, &slots);
-        charge(&holder, NOW, &ask);
+        charge(&holder, NOW, &request);
         merge_all(&standby, NOW, &exported(&holder, NOW, &slots));
-        charge(&standby, NOW, &ask);
+        charge(&standby, NOW, &request);
         merge_all(&holder, NOW, &exported(&standby, NOW, &slots));
         for round in 4..20 {
             let (next, now) = (member(round), later(round * 60));
             settle(&holder, now);
             hand_off((&holder, now), (&next, now), &slots);
             holder = next;
-            assert_eq!(charge(&holder, now, &ask), round, "{ask:?}");
-            assert!(cells(&holder).1 <= 2, "{ask:?}");
+            assert_eq!(charge(&holder, now, &request), round, "{request:?}");
+            assert!(cells(&holder).1 <= 2, "{request:?}");
         }
     }
 }
 
 #[test]
 fn a_store_continues_nothing_in_an_unknown_cluster() {
-    let ask = yearly_asks().next().unwrap();
+    let request = yearly_requests().next().unwrap();
     let (old, new) = (first_holder(), member(2));
     new.set_cluster_state(NOW, ClusterState::Unknown);
-    charge(&old, NOW, &ask);
-    hand_off((&old, NOW), (&new, NOW), &slot_of(&ask));
-    assert_eq!(charge(&new, NOW, &ask), 2);
+    charge(&old, NOW, &request);
+    hand_off((&old, NOW), (&new, NOW), &slot_of(&request));
+    assert_eq!(charge(&new, NOW, &request), 2);
     assert_eq!(cells(&new), (1, 1, 0));
 }
 
@@ -232,13 +240,13 @@ fn a_store_continues_nothing_in_an_unknown_cluster() {
 #[test]
 fn daily_handoffs_do_not_delay_the_expiry_of_a_sliding_window() {
     for slices in [1, 5] {
-        let ask = ask(key(1), rule(1_000, 10 * DAY, slices), 7);
-        let (slots, undisturbed) = (slot_of(&ask), store_of(1_000));
+        let request = request(key(1), rule(1_000, 10 * DAY, slices), 7);
+        let (slots, undisturbed) = (slot_of(&request), store_of(1_000));
         let (mut holder, mut ahead) = (first_holder(), 0);
         for day in 1..=30 {
             let (now, next_ahead) = (day * DAY, day * 1_234_567 % (9 * DAY));
-            let expected = undisturbed.decide(later(now), &ask, Mode::Consume);
-            let verdict = holder.decide(later(now + ahead), &ask, Mode::Consume);
+            let expected = undisturbed.decide(later(now), &request, Mode::Consume);
+            let verdict = holder.decide(later(now + ahead), &request, Mode::Consume);
             assert_eq!(
                 (verdict.used, verdict.reset_after),
                 (expected.used, expected.reset_after)
@@ -253,23 +261,23 @@ fn daily_handoffs_do_not_delay_the_expiry_of_a_sliding_window() {
 
 #[test]
 fn a_receipt_is_refunded_after_its_slot_has_left_and_returned() {
-    for ask in yearly_asks() {
-        let (slots, first, second) = (slot_of(&ask), first_holder(), member(2));
-        let slice = first.decide(NOW, &ask, Mode::Consume).charged_slice;
+    for request in yearly_requests() {
+        let (slots, first, second) = (slot_of(&request), first_holder(), member(2));
+        let slice = first.decide(NOW, &request, Mode::Consume).charged_slice;
         hand_off((&first, later(1)), (&second, later(DAY)), &slots);
-        charge(&second, later(DAY), &ask);
+        charge(&second, later(DAY), &request);
         // The delivery takes a second.
         hand_off((&second, later(DAY)), (&first, later(2)), &slots);
         let age = Nanos::from_millis(4_000);
         assert!(
-            first.adjust(later(3), &ask, Change::GiveBack { slice, age }),
-            "{ask:?}"
+            first.adjust(later(3), &request, Change::GiveBack { slice, age }),
+            "{request:?}"
         );
         // A bucket keeps what may have drained in the meantime, which rounds up to a unit.
-        let expected = 1..=1 + u64::from(is_bucket(&ask.rule.algorithm));
+        let expected = 1..=1 + u64::from(is_bucket(&request.rule.algorithm));
         assert!(
-            expected.contains(&used_at(&first, later(3), &ask)),
-            "{ask:?}"
+            expected.contains(&used_at(&first, later(3), &request)),
+            "{request:?}"
         );
         assert_eq!(cells(&first), (1, 0, 0));
     }
@@ -277,19 +285,19 @@ fn a_receipt_is_refunded_after_its_slot_has_left_and_returned() {
 
 #[test]
 fn resets_between_handoffs_leave_one_cell_and_stay_in_force() {
-    for ask in yearly_asks() {
-        let (slots, mut holder, mut copies) = (slot_of(&ask), first_holder(), Vec::new());
+    for request in yearly_requests() {
+        let (slots, mut holder, mut copies) = (slot_of(&request), first_holder(), Vec::new());
         for round in 1..=5 {
-            assert_eq!(charge(&holder, NOW, &ask), 1, "{ask:?}");
+            assert_eq!(charge(&holder, NOW, &request), 1, "{request:?}");
             copies.extend(exported(&holder, NOW, &slots));
             merge_all(&holder, NOW, &copies);
-            assert_eq!(charge(&holder, NOW, &ask), 2, "{ask:?}");
-            holder.adjust(NOW, &ask, Change::Reset);
+            assert_eq!(charge(&holder, NOW, &request), 2, "{request:?}");
+            holder.adjust(NOW, &request, Change::Reset);
             let next = member(round + 1);
             hand_off((&holder, NOW), (&next, NOW), &slots);
             holder = next;
             merge_all(&holder, NOW, &copies);
-            assert_eq!(cells(&holder), (0, 0, 1), "{ask:?}");
+            assert_eq!(cells(&holder), (0, 0, 1), "{request:?}");
         }
     }
 }
@@ -300,13 +308,13 @@ fn a_continued_log_grows_to_its_limit() {
     let log = logs
         .find(|it| matches!(it, Algorithm::SlidingLog(_)))
         .unwrap();
-    let ask = ask(key(1), log.into(), 1);
-    let (slots, old, new) = (slot_of(&ask), first_holder(), member(2));
-    charge(&old, NOW, &ask);
+    let request = request(key(1), log.into(), 1);
+    let (slots, old, new) = (slot_of(&request), first_holder(), member(2));
+    charge(&old, NOW, &request);
     let writer = exported(&old, NOW, &slots)[0].writer;
     hand_off((&old, NOW), (&new, NOW), &slots);
     for count in 2..=200 {
-        assert_eq!(charge(&new, later(count), &ask), count);
+        assert_eq!(charge(&new, later(count), &request), count);
     }
     let [series] = &exported(&new, later(200), &slots)[..] else {
         panic!("one series");
@@ -318,17 +326,17 @@ fn a_continued_log_grows_to_its_limit() {
 #[test]
 fn two_holders_of_one_series_agree_on_the_larger_and_report_it() {
     for charges in [[1, 2], [2, 1]] {
-        let ask = yearly_asks().next().unwrap();
-        let (slots, first) = (slot_of(&ask), first_holder());
-        charge(&first, NOW, &ask);
+        let request = yearly_requests().next().unwrap();
+        let (slots, first) = (slot_of(&request), first_holder());
+        charge(&first, NOW, &request);
         let second = fail_over(&first, 2, NOW, &slots);
         second.set_cluster_state(NOW, ClusterState::Alone);
         for (store, count) in [&first, &second].into_iter().zip(charges) {
-            (0..count).for_each(|_| _ = charge(store, NOW, &ask));
+            (0..count).for_each(|_| _ = charge(store, NOW, &request));
         }
         merge_all(&first, NOW, &exported(&second, NOW, &slots));
         merge_all(&second, NOW, &exported(&first, NOW, &slots));
-        assert_eq!([&first, &second].map(|it| used(it, &ask)), [3, 3]);
+        assert_eq!([&first, &second].map(|it| used(it, &request)), [3, 3]);
         assert_eq!(first.take_conflicts(), 1);
     }
 }
@@ -336,16 +344,20 @@ fn two_holders_of_one_series_agree_on_the_larger_and_report_it() {
 /// A crashed holder's last updates reached a replica, but not the node that took over.
 #[test]
 fn a_replica_that_was_ahead_at_a_crash_follows_the_next_holder() {
-    for (ask, charges) in yearly_asks().flat_map(|ask| [(ask, 1), (ask, 9)]) {
-        let (slots, crashed, replica) = (slot_of(&ask), first_holder(), member(3));
-        (0..4).for_each(|_| _ = charge(&crashed, NOW, &ask));
+    for (request, charges) in yearly_requests().flat_map(|request| [(request, 1), (request, 9)]) {
+        let (slots, crashed, replica) = (slot_of(&request), first_holder(), member(3));
+        (0..4).for_each(|_| _ = charge(&crashed, NOW, &request));
         let next = fail_over(&crashed, 2, NOW, &slots);
-        (0..3).for_each(|_| _ = charge(&crashed, NOW, &ask));
+        (0..3).for_each(|_| _ = charge(&crashed, NOW, &request));
         merge_all(&replica, NOW, &exported(&crashed, NOW, &slots));
-        (0..charges).for_each(|_| _ = charge(&next, NOW, &ask));
+        (0..charges).for_each(|_| _ = charge(&next, NOW, &request));
         settle(&next, later(15));
         merge_all(&replica, later(15), &exported(&next, later(15), &slots));
-        assert_eq!(used_at(&replica, later(15), &ask), 4 + charges, "{ask:?}");
+        assert_eq!(
+            used_at(&replica, later(15), &request),
+            4 + charges,
+            "{request:?}"
+        );
     }
 }
 
@@ -354,34 +366,38 @@ fn two_refunds_of_one_entry_both_apply_beside_a_standby_that_never_retires() {
     let all = SlotSet::all();
     let mut algorithms = every_algorithm(100, 3_600_000).into_iter();
     let log = algorithms.find(|algorithm| algorithm.name() == "sliding-log");
-    let ask = ask(key(1), log.unwrap().into(), 5);
+    let request = request(key(1), log.unwrap().into(), 5);
     let stalled = store_of(1);
-    (0..3).for_each(|second| _ = charge(&stalled, later(second), &ask));
+    (0..3).for_each(|second| _ = charge(&stalled, later(second), &request));
     let next = fail_over(&stalled, 2, later(3), &all);
     let standby = store_of(3);
     standby.close(&all);
-    standby.adjust(later(3), &ask, Change::Charge);
+    standby.adjust(later(3), &request, Change::Charge);
     for holder in [&stalled, &next] {
-        holder.adjust(later(3), &ask, Change::Refund);
+        holder.adjust(later(3), &request, Change::Refund);
     }
     for other in [&stalled, &standby] {
         merge_all(&next, later(3), &exported(other, later(3), &all));
     }
     settle(&next, later(10));
-    assert_eq!(used_at(&next, later(10), &ask), 10);
+    assert_eq!(used_at(&next, later(10), &request), 10);
 }
 
 /// The keys fill a third of the budget, and no holder is known to have stopped.
 #[test]
 fn a_full_store_compacts_before_it_evicts() {
     let limit = rule(100, 30 * DAY, 10);
-    let asks: Vec<_> = (0..36_000).map(|it| ask(key(it), limit, 1)).collect();
+    let requests: Vec<_> = (0..36_000).map(|it| request(key(it), limit, 1)).collect();
     let (all, mut saved, mut has_forced_continuation) = (SlotSet::all(), Vec::new(), false);
     for round in 1..=4 {
         let store = sized_store_of(round, StoreConfig::MIN_BYTES);
         store.set_cluster_state(NOW, ClusterState::Unsettled);
         merge_all(&store, NOW, &saved);
-        assert!(asks.iter().all(|ask| charge(&store, NOW, ask) == round));
+        assert!(
+            requests
+                .iter()
+                .all(|request| charge(&store, NOW, request) == round)
+        );
         assert_eq!(store.stats().evicted + store.stats().evicted_at_limit, 0);
         has_forced_continuation |= store.take_forced_continuation();
         due(&store, later(1));
@@ -397,7 +413,7 @@ fn a_full_store_that_is_cut_off_continues_nothing() {
     for _ in 0..4 {
         store.set_cluster_state(NOW, ClusterState::Unsettled);
         store.set_cluster_state(NOW, ClusterState::CutOff);
-        (0..36_000).for_each(|it| _ = charge(&store, NOW, &ask(key(it), limit, 1)));
+        (0..36_000).for_each(|it| _ = charge(&store, NOW, &request(key(it), limit, 1)));
     }
     assert!(store.stats().evicted > 0 && !store.take_forced_continuation());
 }
@@ -409,14 +425,14 @@ fn an_evicted_series_is_not_exported_as_the_local_series() {
     let mut shard = Shard::standalone(16 * 1024, Nanos::ZERO);
     for number in 0..400 {
         // Received counters are the least used, so they are evicted first.
-        let received = ask(key_in_shard(0, number), limit, 1);
+        let received = request(key_in_shard(0, number), limit, 1);
         charge(&old, NOW, &received);
         for series in exported(&old, NOW, &slot_of(&received)) {
             if series.key == received.key {
                 merge_series::merge_series(&mut shard, NOW, &series, &AtomicU64::new(0));
             }
         }
-        shard.decide(NOW, &ask(received.key, limit, 10), Mode::Consume, 0);
+        shard.decide(NOW, &request(received.key, limit, 10), Mode::Consume, 0);
         let id = CounterId::new(received.key, &limit, Part::Charges);
         let sent = export::local_series(&shard, NOW, id).unwrap();
         assert!(shard.plain_id(received.key).is_like(sent.writer));

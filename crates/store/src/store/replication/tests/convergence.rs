@@ -140,8 +140,8 @@ impl World {
         }
     }
 
-    fn ask(&self, key: u64, cost: u64) -> Ask {
-        ask(key_in_shard(key, key), self.rule, cost)
+    fn request(&self, key: u64, cost: u64) -> CounterRequest {
+        request(key_in_shard(key, key), self.rule, cost)
     }
 
     fn store(&self, store: u64) -> &Store {
@@ -149,7 +149,7 @@ impl World {
     }
 
     fn used(&self, store: u64, key: u64) -> i64 {
-        used(self.store(store), &self.ask(key, 1)).cast_signed()
+        used(self.store(store), &self.request(key, 1)).cast_signed()
     }
 
     /// Runs a call and adds the change in usage to `sums`.
@@ -157,11 +157,11 @@ impl World {
         &mut self,
         store: u64,
         key: u64,
-        call: impl FnOnce(&Store, &Ask) -> T,
+        call: impl FnOnce(&Store, &CounterRequest) -> T,
         cost: u64,
     ) -> T {
         let before = self.used(store, key);
-        let done = call(self.store(store), &self.ask(key, cost));
+        let done = call(self.store(store), &self.request(key, cost));
         self.sums[key as usize] += self.used(store, key) - before;
         done
     }
@@ -169,7 +169,9 @@ impl World {
     fn step(&mut self, step: &Step) {
         match step {
             Step::Decide { store, key, cost } => {
-                let decide = |store: &Store, ask: &Ask| store.decide(NOW, ask, Mode::Consume);
+                let decide = |store: &Store, request: &CounterRequest| {
+                    store.decide(NOW, request, Mode::Consume)
+                };
                 let verdict = self.observe(*store, *key, decide, *cost);
                 if verdict.is_allowed() {
                     self.charges.push(Charged {
@@ -235,7 +237,7 @@ impl World {
         self.observe(
             store,
             key,
-            |store, ask| store.adjust(NOW, ask, change),
+            |store, request| store.adjust(NOW, request, change),
             cost,
         );
     }

@@ -54,7 +54,7 @@ fn steps() -> impl Strategy<Value = Step> {
 }
 
 struct Cluster {
-    ask: Ask,
+    request: CounterRequest,
     stores: Vec<Store>,
     /// The ledger: one store that makes every charge.
     reference: Store,
@@ -67,7 +67,7 @@ impl Cluster {
     /// Every store has the opening usage, and the first wrote it.
     fn new(algorithm: Algorithm) -> Self {
         let mut cluster = Self {
-            ask: ask(key_in_shard(0, 1), algorithm.into(), 1),
+            request: request(key_in_shard(0, 1), algorithm.into(), 1),
             stores: Vec::new(),
             reference: store_at(1, 0),
             exports: Vec::new(),
@@ -87,7 +87,7 @@ impl Cluster {
     }
 
     fn step(&mut self, number: usize, step: &Step) {
-        let (now, slots, store) = (self.now, slot_of(&self.ask), &self.stores[number]);
+        let (now, slots, store) = (self.now, slot_of(&self.request), &self.stores[number]);
         match *step {
             Step::Charge(cost) => self.charge(store, cost),
             Step::ReceiveFallbacks(count) => {
@@ -124,9 +124,9 @@ impl Cluster {
     }
 
     fn charge(&self, store: &Store, cost: u64) {
-        let ask = ask(self.ask.key, self.ask.rule, cost);
-        if store.decide(self.now, &ask, Mode::Consume).is_allowed() {
-            self.reference.decide(self.now, &ask, Mode::Consume);
+        let request = request(self.request.key, self.request.rule, cost);
+        if store.decide(self.now, &request, Mode::Consume).is_allowed() {
+            self.reference.decide(self.now, &request, Mode::Consume);
         }
     }
 
@@ -156,7 +156,7 @@ impl Cluster {
     }
 
     fn used(&self, store: &Store) -> u64 {
-        used_at(store, self.now, &self.ask)
+        used_at(store, self.now, &self.request)
     }
 }
 

@@ -56,8 +56,8 @@ fn forged() -> impl Strategy<Value = Forged> {
         )
 }
 
-fn series(ask: &Ask, forged: &Forged) -> Series {
-    let algorithm = ask.rule.algorithm;
+fn series(request: &CounterRequest, forged: &Forged) -> Series {
+    let algorithm = request.rule.algorithm;
     let mut words = forged.words.clone();
     if forged.resize {
         let length = match forged.part {
@@ -72,7 +72,7 @@ fn series(ask: &Ask, forged: &Forged) -> Series {
         words.resize(length, 0);
     }
     Series {
-        key: ask.key,
+        key: request.key,
         counter: match forged.part {
             1 => CounterKind::Failures(algorithm),
             3 => CounterKind::Ban,
@@ -93,10 +93,10 @@ fn series(ask: &Ask, forged: &Forged) -> Series {
     }
 }
 
-fn act(store: &Store, now: Nanos, ask: &Ask, operation: u8) {
+fn act(store: &Store, now: Nanos, request: &CounterRequest, operation: u8) {
     let change = match operation {
         0 | 1 => {
-            store.decide(now, ask, Mode::Consume);
+            store.decide(now, request, Mode::Consume);
             return;
         }
         2 => Change::Refund,
@@ -111,14 +111,14 @@ fn act(store: &Store, now: Nanos, ask: &Ask, operation: u8) {
         _ => {
             let mut out = Vec::new();
             store.take_due(now, 100, &mut out);
-            store.export(now, &slot_of(ask), &mut out);
+            store.export(now, &slot_of(request), &mut out);
             let replica = store_of(7);
             merge_all(&replica, now, &out);
-            replica.decide(now, ask, Mode::Consume);
+            replica.decide(now, request, Mode::Consume);
             return;
         }
     };
-    store.adjust(now, ask, change);
+    store.adjust(now, request, change);
 }
 
 proptest! {
@@ -139,11 +139,11 @@ proptest! {
             ..Rule::new(algorithm)
         };
         for (forged, operation, now, cost) in steps {
-            let ask = ask(key(1), rule, cost);
+            let request = request(key(1), rule, cost);
             let now = Nanos::new(now);
-            store.merge(now, &series(&ask, &forged));
-            act(&store, now, &ask, operation);
-            let verdict = store.decide(now, &ask, Mode::Peek);
+            store.merge(now, &series(&request, &forged));
+            act(&store, now, &request, operation);
+            let verdict = store.decide(now, &request, Mode::Peek);
             prop_assert!(verdict.remaining <= rule.capacity());
             let stats = store.stats();
             prop_assert!(stats.bytes <= stats.max_bytes);
@@ -159,9 +159,9 @@ proptest! {
 #[test]
 fn a_tombstone_deletes_neither_newer_nor_future_charges() {
     let store = store_of(1);
-    let ask = ask(key(1), per_minute(20), 1);
-    store.decide(NOW, &ask, Mode::Consume);
-    let sent = exported(&store, NOW, &slot_of(&ask));
+    let request = request(key(1), per_minute(20), 1);
+    store.decide(NOW, &request, Mode::Consume);
+    let sent = exported(&store, NOW, &slot_of(&request));
     let tombstone = |version| Series {
         version,
         body: Body::Void,
@@ -171,14 +171,14 @@ fn a_tombstone_deletes_neither_newer_nor_future_charges() {
         store.merge(NOW, &tombstone(sent[0].version - 1)),
         MergeOutcome::Own
     );
-    assert_eq!(used(&store, &ask), 1);
+    assert_eq!(used(&store, &request), 1);
     assert_eq!(
         store.merge(NOW, &tombstone((1 << 48) - 1)),
         MergeOutcome::Taken
     );
-    store.decide(NOW, &ask, Mode::Consume);
+    store.decide(NOW, &request, Mode::Consume);
     let replica = store_of(2);
     merge_all(&replica, NOW, &sent);
-    merge_all(&replica, NOW, &exported(&store, NOW, &slot_of(&ask)));
-    assert_eq!(used(&replica, &ask), 1);
+    merge_all(&replica, NOW, &exported(&store, NOW, &slot_of(&request)));
+    assert_eq!(used(&replica, &request), 1);
 }

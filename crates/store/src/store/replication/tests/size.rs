@@ -50,20 +50,22 @@ fn writer_of(store: &Store) -> WriterId {
     exported(store, NOW, &SlotSet::all())[0].writer
 }
 
-fn total_length(store: &Store, ask: &Ask) -> usize {
-    let id = CounterId::new(ask.key, &ask.rule, Part::Charges);
+fn total_length(store: &Store, request: &CounterRequest) -> usize {
+    let id = CounterId::new(request.key, &request.rule, Part::Charges);
     store.lock(0).table.total(id).unwrap().len()
 }
 
 #[test]
 fn a_nearly_full_store_evicts_nothing_after_a_restart_and_a_handoff() {
     let algorithms = every_algorithm(100, MONTH_MS);
-    let asks = (0..).zip(algorithms.iter().cycle());
-    let asks = asks.map(|(it, algorithm)| ask(key_in_shard(it % 7, it), (*algorithm).into(), 1));
+    let requests = (0..).zip(algorithms.iter().cycle());
+    let requests =
+        requests.map(|(it, algorithm)| request(key_in_shard(it % 7, it), (*algorithm).into(), 1));
     let mut store = smallest_store(1);
-    let asks: Vec<_> = asks
-        .take_while(|ask| {
-            store.used_bytes() < StoreConfig::MIN_BYTES * 95 / 100 && charge(&store, NOW, ask) == 1
+    let requests: Vec<_> = requests
+        .take_while(|request| {
+            store.used_bytes() < StoreConfig::MIN_BYTES * 95 / 100
+                && charge(&store, NOW, request) == 1
         })
         .collect();
     let before = trimmed_bytes(&store, later(1));
@@ -72,10 +74,12 @@ fn a_nearly_full_store_evicts_nothing_after_a_restart_and_a_handoff() {
     for (round, replace) in (2..).zip([restart, hand_off]) {
         let now = later(round);
         store = replace(&store, later(round - 1), round, now);
-        let wrong = asks.iter().filter(|ask| charge(&store, now, ask) != round);
+        let wrong = requests
+            .iter()
+            .filter(|request| charge(&store, now, request) != round);
         let (wrong, stats) = (wrong.count(), store.stats());
         assert_eq!((wrong, stats.evicted, stats.evicted_at_limit), (0, 0, 0));
-        assert_eq!((stats.keys, stats.foreign), (asks.len() as u64, 0));
+        assert_eq!((stats.keys, stats.foreign), (requests.len() as u64, 0));
         assert!(trimmed_bytes(&store, later(round + 1)) <= before);
     }
 }
@@ -83,12 +87,18 @@ fn a_nearly_full_store_evicts_nothing_after_a_restart_and_a_handoff() {
 #[test]
 fn a_continued_total_is_as_long_as_a_fresh_one() {
     for algorithm in every_algorithm(100, MONTH_MS) {
-        let ask = ask(key_in_shard(0, 1), algorithm.into(), 1);
+        let request = request(key_in_shard(0, 1), algorithm.into(), 1);
         let (fresh, mut store) = (smallest_store(100), smallest_store(1));
         for round in 1..=30 {
             let now = later(2 * round);
-            assert_eq!([&fresh, &store].map(|it| charge(it, now, &ask)), [round; 2]);
-            assert_eq!(total_length(&store, &ask), total_length(&fresh, &ask));
+            assert_eq!(
+                [&fresh, &store].map(|it| charge(it, now, &request)),
+                [round; 2]
+            );
+            assert_eq!(
+                total_length(&store, &request),
+                total_length(&fresh, &request)
+            );
             store = restart(&store, now, round + 1, later(2 * round + 1));
         }
     }
@@ -98,18 +108,18 @@ fn a_continued_total_is_as_long_as_a_fresh_one() {
 #[test]
 fn a_window_with_a_fraction_of_a_second_is_continued() {
     for algorithm in every_algorithm(100, MONTH_MS + 1) {
-        let ask = ask(key_in_shard(0, 1), algorithm.into(), 1);
+        let request = request(key_in_shard(0, 1), algorithm.into(), 1);
         let (fresh, first) = (smallest_store(100), smallest_store(1));
         for store in [&fresh, &first] {
-            charge(store, NOW, &ask);
+            charge(store, NOW, &request);
         }
         let store = restart(&first, NOW, 2, later(1));
         for used in 2..=100 {
-            let counts = [&fresh, &store].map(|it| charge(it, later(used), &ask));
+            let counts = [&fresh, &store].map(|it| charge(it, later(used), &request));
             assert_eq!(counts, [used; 2], "{algorithm:?}");
-            assert!(total_length(&store, &ask) <= total_length(&fresh, &ask) + 4);
+            assert!(total_length(&store, &request) <= total_length(&fresh, &request) + 4);
         }
-        let series = exported(&store, later(100), &slot_of(&ask));
+        let series = exported(&store, later(100), &slot_of(&request));
         let writers: Vec<_> = series.iter().map(|it| it.writer).collect();
         assert_eq!(writers, [writer_of(&first)]);
     }
@@ -119,17 +129,17 @@ fn a_window_with_a_fraction_of_a_second_is_continued() {
 fn a_continued_total_records_a_limit_of_any_size() {
     let [small, large] = [100, MAX_UNITS].map(|limit| every_algorithm(limit, MONTH_MS));
     for (small, large) in small.into_iter().zip(large) {
-        let [small, large] = [small, large].map(|it| ask(key_in_shard(0, 1), it.into(), 1));
+        let [small, large] = [small, large].map(|it| request(key_in_shard(0, 1), it.into(), 1));
         let first = smallest_store(1);
         charge(&first, NOW, &small);
         let store = restart(&first, NOW, 2, later(1));
-        for (used, ask) in (2..).zip([small, large, large, small, large]) {
-            assert_eq!(charge(&store, later(1), &ask), used, "{ask:?}");
-            let [series] = &exported(&store, later(1), &slot_of(&ask))[..] else {
+        for (used, request) in (2..).zip([small, large, large, small, large]) {
+            assert_eq!(charge(&store, later(1), &request), used, "{request:?}");
+            let [series] = &exported(&store, later(1), &slot_of(&request))[..] else {
                 panic!("one series");
             };
             assert_eq!(series.writer, writer_of(&first));
-            let limit = ask.rule.recorded_capacity();
+            let limit = request.rule.recorded_capacity();
             assert!(matches!(series.body, Body::Counts { seen, .. } if seen == limit));
         }
         store.lock(0).table.assert_invariants();
@@ -140,7 +150,7 @@ fn a_continued_total_records_a_limit_of_any_size() {
 fn a_continued_bucket_adopts_a_limit_of_any_size() {
     let [small, large] = [100, MAX_UNITS].map(|limit| every_algorithm(limit, MONTH_MS));
     for (small, large) in small.into_iter().zip(large).filter(|it| is_bucket(&it.0)) {
-        let [small, large] = [small, large].map(|it| ask(key_in_shard(0, 1), it.into(), 1));
+        let [small, large] = [small, large].map(|it| request(key_in_shard(0, 1), it.into(), 1));
         let (first, other) = (smallest_store(1), smallest_store(3));
         charge(&first, NOW, &small);
         let store = restart(&first, NOW, 2, NOW);
@@ -158,18 +168,18 @@ fn a_continued_bucket_adopts_a_limit_of_any_size() {
 #[test]
 fn a_continued_sliding_window_expires_barely_late_and_never_early() {
     for (seconds, most_late) in [(60, 1), (30 * DAY, 10), (3_660 * DAY, 1_000)] {
-        let ask = ask(key(1), rule(1 << 36, seconds, 1), 1 << 33);
+        let request = request(key(1), rule(1 << 36, seconds, 1), 1 << 33);
         for behind in [1, 999_999, SECOND + 1, 59 * SECOND + 123_456_789] {
             // The charge is at the very start of a minute.
             let (first, now) = (smallest_store(1), later(201));
-            charge(&first, later(200), &ask);
-            let expected = first.decide(now, &ask, Mode::Peek).reset_after;
+            charge(&first, later(200), &request);
+            let expected = first.decide(now, &request, Mode::Peek).reset_after;
             let now_there = Nanos::new(now.as_nanos() + behind);
             let store = restart(&first, now, 2, now_there);
             // A refund of nothing continues the series without a charge.
-            store.adjust(now_there, &ask, refund_at(u64::MAX));
+            store.adjust(now_there, &request, refund_at(u64::MAX));
             for mode in [Mode::Peek, Mode::Consume, Mode::Consume] {
-                let actual = store.decide(now_there, &ask, mode).reset_after;
+                let actual = store.decide(now_there, &request, mode).reset_after;
                 let latest = expected.saturating_add(Nanos::from_millis(most_late));
                 assert!((expected..latest).contains(&actual), "{seconds} {behind}");
                 assert_eq!(store.stats().keys, 1);

@@ -103,10 +103,15 @@ impl Pair {
 
     fn apply(&mut self, now: u64, action: Action) {
         let local = at(now + self.ahead);
-        let asks = |cost| (ask(key(1), self.rule, cost), ask(key(1), log(10_000), cost));
+        let requests = |cost| {
+            (
+                request(key(1), self.rule, cost),
+                request(key(1), log(10_000), cost),
+            )
+        };
         match action {
             Action::Check { cost } => {
-                let (window, log) = asks(cost);
+                let (window, log) = requests(cost);
                 let verdict = self.holder.decide(local, &window, Mode::Consume);
                 if verdict.is_allowed() {
                     let logged = self.oracle.decide(at(now), &log, Mode::Consume);
@@ -119,9 +124,9 @@ impl Pair {
                     });
                 }
             }
-            Action::Force { cost } => self.adjust(now, asks(cost), [Change::Charge; 2]),
+            Action::Force { cost } => self.adjust(now, requests(cost), [Change::Charge; 2]),
             Action::RefundOldest { cost } => {
-                self.adjust(now, asks(cost), [Change::Refund; 2]);
+                self.adjust(now, requests(cost), [Change::Refund; 2]);
                 // It may have taken the units of any receipt.
                 self.charges.clear();
             }
@@ -131,7 +136,7 @@ impl Pair {
                 let age = Nanos::new(now.saturating_sub(charge.at));
                 let refunds =
                     [charge.slice, charge.log_entry].map(|slice| Change::GiveBack { slice, age });
-                self.adjust(now, asks(units), refunds);
+                self.adjust(now, requests(units), refunds);
             }
             Action::SetLimit { limit } => {
                 let Algorithm::SlidingWindow(old) = self.rule.algorithm else {
@@ -164,7 +169,12 @@ impl Pair {
         self.stores
     }
 
-    fn adjust(&self, now: u64, (window, log): (Ask, Ask), changes: [Change; 2]) {
+    fn adjust(
+        &self,
+        now: u64,
+        (window, log): (CounterRequest, CounterRequest),
+        changes: [Change; 2],
+    ) {
         self.holder
             .adjust(at(now + self.ahead), &window, changes[0]);
         self.oracle.adjust(at(now), &log, changes[1]);
@@ -257,13 +267,13 @@ proptest! {
         for (pause, writer, cost, kind) in steps {
             now += WINDOW / u64::from(slices) * pause / 1_000;
             let (store, local) = (&stores[writer], at(now + clocks[writer]));
-            let window = ask(key(1), pair.rule, cost);
+            let window = request(key(1), pair.rule, cost);
             let verdict = store.decide(local, &window, Mode::Consume);
             if verdict.is_allowed() && kind == 0 {
                 let (slice, age) = (verdict.charged_slice, Nanos::ZERO);
                 store.adjust(local, &window, Change::GiveBack { slice, age });
             } else if verdict.is_allowed() {
-                pair.oracle.decide(at(now), &ask(key(1), log(10_000), cost), Mode::Consume);
+                pair.oracle.decide(at(now), &request(key(1), log(10_000), cost), Mode::Consume);
             }
             if kind >= 6 {
                 send(writer, (writer + usize::from(kind) - 5) % 3, now);
@@ -341,15 +351,15 @@ fn random_traffic_gets_99_percent_of_what_a_log_admits() {
         .flat_map(|limit| [(limit, 90), (limit, 150)])
     {
         let (store, mut now) = (store_of(1), 0);
-        let asks = [
-            ask(key(1), per_minute(limit), 1),
-            ask(key(2), log(limit), 1),
+        let requests = [
+            request(key(1), per_minute(limit), 1),
+            request(key(2), log(limit), 1),
         ];
         let mut counts = [0_u64; 2];
         for _ in 0..(40 * limit).max(8_000) {
             now += gap(6e12 / f64::from((limit * percent) as u32));
-            for (count, ask) in counts.iter_mut().zip(&asks) {
-                *count += u64::from(store.decide(at(now), ask, Mode::Consume).is_allowed());
+            for (count, request) in counts.iter_mut().zip(&requests) {
+                *count += u64::from(store.decide(at(now), request, Mode::Consume).is_allowed());
             }
         }
         let [window, log] = counts;
@@ -363,7 +373,7 @@ fn random_traffic_gets_99_percent_of_what_a_log_admits() {
 #[test]
 fn a_series_without_hints_counts_in_full_until_its_slices_end() {
     let (old, new) = (store_of(1), store_of(2));
-    let half = ask(key(1), per_minute(100), 50);
+    let half = request(key(1), per_minute(100), 50);
     let start = 6 * SECOND - NOW.as_nanos() % (6 * SECOND);
     old.decide(at(start + SECOND), &half, Mode::Consume);
     old.decide(at(start + 20 * SECOND), &half, Mode::Consume);
